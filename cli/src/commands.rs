@@ -5,6 +5,7 @@
 //! linked into the small `shoal`; see [`IN_LAUNCHER`].
 
 pub(crate) mod about;
+mod address;
 pub(crate) mod build;
 pub(crate) mod compose;
 pub(crate) mod compose_files;
@@ -166,7 +167,7 @@ pub(crate) const GROUPS: &[Group] = &[
         title: "This host",
         scope: Scope::Host,
         commands: &[
-            Command::group("network", "Manage the networks of this host", NETWORK),
+            Command::group("network", "Manage the networks of this host and the overlay networks of the mesh", NETWORK),
             Command::group("volume", "Manage the volumes of this host", VOLUME),
             Command::group("system", "Show system information and disk usage, or remove unused data", SYSTEM),
             Command::group("migrate", "Copy images, volumes and compose projects from another engine", MIGRATE),
@@ -184,6 +185,7 @@ pub(crate) const GROUPS: &[Group] = &[
             Command::group("service", "Manage services that run on the mesh", SERVICE),
             Command::group("stack", "Manage stacks of services defined in compose files", STACK),
             Command::group("route", "Manage the routes that lead HTTP requests to services", ROUTE),
+            Command::group("address", "Manage floating IP addresses, which move to a healthy node", ADDRESS),
             Command::group("secret", "Manage secrets, such as passwords, that services get as files", SECRET),
             Command::group("config", "Manage configuration files that services get from the mesh", CONFIG),
             Command::group("kv", "Manage the key-value store that is replicated to every node", KV),
@@ -363,6 +365,7 @@ const NETWORK: &[Command] = &[
     command!("prune", network::prune::run(&network::prune::Prune)),
     command!("connect", network::connect::connect(&network::connect::Connect)),
     command!("disconnect", network::connect::disconnect(&network::connect::Disconnect)),
+    command!("check", network::check::run(&network::check::Check)),
     command!("reload", network::reload(&network::Reload)),
 ];
 
@@ -401,8 +404,9 @@ const MESH: &[Command] = &[
     command!("sites", mesh::status::sites(&Output)).about("List sites with their latency and free capacity"),
     Command::group("token", "Manage tokens for joining the mesh", TOKEN),
     command!("evict", mesh::evict(&mesh::Evict)),
-    command!("rotate-keys", mesh::recovery::rotate_keys(&mesh::Confirm))
-        .about("Replace the internal authority, ACME accounts and certificates, and list the secrets to change"),
+    command!("rotate-keys", mesh::recovery::rotate_keys(&mesh::Confirm)).about(
+        "Replace tunnel keys, the internal authority, ACME accounts and certificates; list the secrets to change",
+    ),
     Command::group("conflicts", "Inspect and resolve conflicts between concurrent writes", CONFLICTS),
     command!("audit", mesh::audit::run(&mesh::audit::Audit)),
     command!("backup", mesh::backup::backup(&mesh::backup::BackupFile)).about(
@@ -485,6 +489,12 @@ const ROUTE: &[Command] = &[
     command!("metrics", route::stats::metrics(&route::stats::Metrics)),
     command!("settings", route::settings::run(&route::settings::Settings)),
     Command::group("cert", "Manage the TLS certificates of routes", CERTIFICATE),
+];
+
+const ADDRESS: &[Command] = &[
+    command!("add", address::add(address::Add)),
+    command!("ls" | "list", address::ls(&Output)).about("List floating addresses and the nodes that hold them"),
+    command!("rm" | "remove", address::rm(&address::Rm)),
 ];
 
 const SECRET: &[Command] = &[

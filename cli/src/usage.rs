@@ -283,8 +283,6 @@ mod tests {
             let text = error_text(&line.split(' ').collect::<Vec<_>>());
             assert!(text.contains(alternative) && !text.contains("did you mean"), "{text}");
         }
-        let text = error_text(&["shoal", "network", "create", "-d", "overlay", "back"]);
-        assert!(text.contains("already share one network"), "{text}");
     }
 
     #[test]

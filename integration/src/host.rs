@@ -20,6 +20,7 @@ pub struct Host {
     machine: Option<Machine>,
     scratch: Scratch,
     shoal: PathBuf,
+    envs: Vec<(&'static str, &'static str)>,
 }
 
 impl Host {
@@ -33,6 +34,7 @@ impl Host {
             machine: None,
             scratch: Scratch::new(what),
             shoal: binaries::folder().join("shoal"),
+            envs: Vec::new(),
         };
         let _ = host.cmd("ip").args(["link", "set", "lo", "up"]).ok();
         host
@@ -42,6 +44,13 @@ impl Host {
     #[must_use]
     pub fn with_binaries(mut self, folder: &Path) -> Self {
         self.shoal = folder.join("shoal");
+        self
+    }
+
+    /// Sets an environment variable for all commands on this host.
+    #[must_use]
+    pub fn with_env(mut self, name: &'static str, value: &'static str) -> Self {
+        self.envs.push((name, value));
         self
     }
 
@@ -68,14 +77,15 @@ impl Host {
     /// Returns a command that runs on this host. Uses `nsenter`, because `ip netns exec` would hide
     /// the cgroup mounts.
     pub fn cmd(&self, program: impl AsRef<std::ffi::OsStr>) -> Cmd {
-        Cmd::new("nsenter")
+        let command = Cmd::new("nsenter")
             .arg(format!("--net={}", self.netns_path().display()))
             .args(self.overlay.as_ref().map(OverlayRoot::nsenter_flag))
             .args(self.machine.as_ref().map(Machine::nsenter_flag))
             .arg("--")
             .arg(program)
             .env("SHOAL_ROOT", self.root())
-            .env("SHOAL_CDI_DIRS", self.root().join("cdi"))
+            .env("SHOAL_CDI_DIRS", self.root().join("cdi"));
+        self.envs.iter().fold(command, |command, (name, value)| command.env(name, value))
     }
 
     /// Returns a command that runs `shoal` on this host.
@@ -106,6 +116,39 @@ impl Drop for Host {
         }
         let _ = Cmd::new("ip").args(["netns", "del", &self.netns]).attempt();
     }
+}
+
+/// nftables rules of a typical home router: masquerade outgoing traffic and drop unsolicited
+/// incoming traffic.
+const ROUTER: &str = "
+    table ip nat {
+        chain outward {
+            type nat hook postrouting priority 100;
+            oifname \"eth0\" masquerade;
+        }
+    }
+    table ip filter {
+        chain passing {
+            type filter hook forward priority 0; policy drop;
+            iifname \"in0\" accept;
+            ct state established,related accept;
+        }
+        chain own {
+            type filter hook input priority 0; policy accept;
+            iifname \"eth0\" ct state established,related accept;
+            iifname \"eth0\" drop;
+        }
+    }
+";
+
+/// A NAT router between a [`Lan`] and one host.
+#[derive(Debug)]
+pub struct Nat {
+    pub router: Host,
+    /// The router's address on the LAN.
+    pub outer_address: Ipv4Addr,
+    /// The private address of the host.
+    pub inner_address: Ipv4Addr,
 }
 
 /// A simulated switch for one /24 subnet, implemented as a bridge in its own network namespace.
@@ -144,6 +187,20 @@ impl Lan {
         let _ = host.cmd("ip").args(["addr", "add", &format!("{address}/24"), "dev", "eth0"]).ok();
         let _ = host.cmd("ip").args(["link", "set", "eth0", "up"]).ok();
         address
+    }
+
+    /// Connects `host` to this switch through a new router, in the subnet 192.168.`subnet`.0/24.
+    pub fn plug_behind_nat(&self, host: &Host, subnet: u8) -> Nat {
+        let router = Host::new("router");
+        let outer_address = self.plug(&router);
+        let [gateway, inner_address] = [1, 2].map(|last| Ipv4Addr::new(192, 168, subnet, last));
+        let ip = |host: &Host, commands: String| host.cmd("ip").args(["-batch", "-"]).input(commands).ok();
+        let cable = format!("link add in0 type veth peer name eth0 netns {}", host.netns);
+        ip(&router, format!("{cable}\naddr add {gateway}/24 dev in0\nlink set in0 up"));
+        ip(host, format!("addr add {inner_address}/24 dev eth0\nlink set eth0 up\nroute add default via {gateway}"));
+        let _ = router.cmd("sysctl").args(["-qw", "net.ipv4.ip_forward=1"]).ok();
+        let _ = router.cmd("nft").args(["-f", "-"]).input(ROUTER).ok();
+        Nat { router, outer_address, inner_address }
     }
 
     /// Sets a host's switch port up or down. Hosts are numbered from 1 in the order they were

@@ -16,6 +16,7 @@ mod lifecycle;
 mod load;
 mod logs;
 mod mirrors;
+mod networks;
 mod openapi;
 mod options;
 mod paths;

@@ -40,6 +40,8 @@ impl Machine {
             let request = self.0.cmd("curl").args(["--silent", "--noproxy", "*", "--max-time", "5", url]);
             eventually(url, PATIENCE, || (request.run().stdout == "from-secret\n").then_some(()));
         }
+        let by_name = self.current("shoal service exec site_web /busybox wget -qO- http://web/word");
+        eventually("the stack's names work", PATIENCE, || (by_name.run().stdout == "from-secret\n").then_some(()));
         let current = self.current("report").ok();
         current.lines().zip(report.lines()).for_each(|(current, older)| assert_eq!(current, older));
         assert_eq!(current.lines().count(), report.lines().count(), "{current}");

@@ -82,6 +82,7 @@ pub enum SubjectType {
     Route,
     Certificate,
     Mirror,
+    Address,
     #[serde(other)]
     Mesh,
 }
@@ -105,11 +106,15 @@ pub enum Kind {
     NetworkFailing,
     ProxyFailing,
     PortHeld,
+    RangeOverlap,
     ClockSkew,
     NameShared,
     RowsUnreadable,
     PathBroken,
     PathUnknown,
+    PathUnencrypted,
+    AddressUnheld,
+    AddressFailing,
     VolumeMissing,
     VolumeUnavailable,
     VolumeMoving,

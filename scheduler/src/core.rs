@@ -499,6 +499,13 @@ impl Core {
         self.nodes.values()
     }
 
+    /// Returns the mesh's IPv4 range, which follows from the subnet of any node.
+    #[must_use]
+    pub fn range(&self) -> ipnet::Ipv4Net {
+        let claim = self.nodes.get(&self.me).into_iter().chain(self.nodes()).find_map(|node| node.facts.overlay);
+        claim.map_or(container::overlay::DEFAULT_RANGE, |claim| service::subnets::range(claim.subnet))
+    }
+
     /// Returns true if the node is read-only.
     #[must_use]
     pub fn is_reader(&self, node: &NodeId) -> bool {

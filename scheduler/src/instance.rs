@@ -8,7 +8,7 @@ use crate::discovery::names::domain;
 use crate::generic_resource;
 use crate::placeholder::Values;
 use crate::workload::InstanceConfig;
-use container::{ContainerConfig, DeviceRequest, Mount, NetworkRef};
+use container::{ContainerConfig, DeviceRequest, Endpoint, Mount, NetworkRef};
 use service::{PlaceholderError, PortMode};
 use thiserror::Error;
 
@@ -25,7 +25,7 @@ pub enum InstanceError {
 
 impl InstanceConfig {
     /// Returns this instance's container configuration. The container joins the mesh network
-    /// `network`, unless it uses the `host`, `none` or `container:` network mode.
+    /// `network`, unless it has overlay networks or the mode `host`, `none` or `container:`.
     pub fn container(&self, network: Option<&str>) -> Result<ContainerConfig, InstanceError> {
         let spec = &self.service.spec;
         if let Some(field) = spec.template.container.unsupported_in_services().first() {
@@ -53,7 +53,12 @@ impl InstanceConfig {
         if !devices.is_empty() {
             container.device_requests.push(DeviceRequest::named(devices));
         }
-        let network = network.map(NetworkRef::from);
+        let overlays = &spec.template.overlays;
+        container.networks.splice(0..0, overlays.keys().map(|name| NetworkRef::from(name.as_str())));
+        for (name, own) in overlays.iter().filter(|(_, own)| own.addresses().next().is_some()) {
+            container.endpoints.insert(name.clone(), Endpoint { ip: own.ip, ip6: own.ip6, ..Endpoint::default() });
+        }
+        let network = network.filter(|_| overlays.is_empty()).map(NetworkRef::from);
         let has_own = container.networks.iter().any(|own| own.is_exclusive() || Some(own) == network.as_ref());
         container.networks.splice(0..0, network.filter(|_| !has_own));
         container.publish =

@@ -1,9 +1,10 @@
 //! Data types exchanged between the scheduler and the local container engine. The functions that
 //! use them are in the `node` crate.
 
-use crate::discovery::names::Names;
+use container::overlay::directory::Directory;
+use container::overlay::{Isolation, Slot};
 use container::{HealthStatus, HostPort, Protocol};
-use ipnet::{Ipv4Net, Ipv6Net};
+use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use service::{FailureKind, InstanceRow, NodeFacts, Service};
@@ -93,8 +94,7 @@ impl InstanceConfig {
         if !ports.is_empty() {
             labels.insert(LABEL_LISTEN.to_owned(), ports.join(","));
         }
-        let name = format!("{}.{}", instance.slot.task_name(&instance.service), instance.id);
-        Self { name, labels, instance, service, node }
+        Self { name: instance.container_name(), labels, instance, service, node }
     }
 }
 
@@ -111,7 +111,9 @@ pub struct Inventory {
     /// Named volumes whose data exists on this host alone.
     pub volumes: Vec<String>,
     /// Addresses of the host's interfaces, without link-local ones and those of container bridges.
-    pub addresses: BTreeSet<IpAddr>,
+    pub addresses: BTreeSet<IpNet>,
+    /// The destinations of the host's routes outside the mesh, each with its interface.
+    pub routes: Vec<(IpNet, String)>,
 }
 
 /// A volume of one host, as reported by the host's engine.
@@ -184,17 +186,19 @@ pub struct LogPart {
 pub struct PeerRoute {
     /// IPv6 subnet of the other node's containers.
     pub subnet6: Ipv6Net,
-    /// Address of the containers' host, where packets are sent.
-    pub remote: Ipv4Addr,
-    /// Address of this host that packets are sent from.
-    pub local: Ipv4Addr,
+    /// The peer's host address and this host's, if the packets travel without encryption.
+    pub plain: Option<(Ipv4Addr, Ipv4Addr)>,
+    /// The largest packet that reaches the peer's containers, in bytes.
+    pub mtu: u32,
 }
 
 /// The complete desired state of the overlay network on this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Traffic {
-    /// The host address at which peers reach this node.
-    pub underlay: Ipv4Addr,
+    /// The interface index of the TAP device, if WireGuard runs in user space.
+    pub tap: Option<u32>,
+    /// The peers between which this node may relay.
+    pub relayed: BTreeSet<Slot>,
     /// The VXLAN network identifier.
     pub vni: u32,
     /// The route to each reachable node, keyed by that node's container subnet.
@@ -217,6 +221,6 @@ pub struct Traffic {
     /// Maps each service's virtual IP address to the addresses of the instances that accept new
     /// connections for it.
     pub virtual_addresses: BTreeMap<IpAddr, BTreeSet<IpAddr>>,
-    /// The DNS names of services that containers in the mesh can resolve.
-    pub names: Names,
+    pub isolation: Isolation,
+    pub directory: Directory,
 }

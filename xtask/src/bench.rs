@@ -7,6 +7,7 @@ mod figure;
 mod image;
 mod measured;
 mod mesh;
+mod network;
 mod observe;
 mod processor;
 mod proxy;
@@ -28,7 +29,8 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
         Some("mesh") => mesh::run(&args[1..]),
         Some("proxy") => proxy::run(&args[1..]),
         Some("observe") => observe::run(&args[1..]),
-        _ => Err("bench takes one of: runtime image engine compose api build mesh proxy observe".into()),
+        Some("network") => network::run(&args[1..]),
+        _ => Err("bench takes one of: runtime image engine compose api build mesh proxy observe network".into()),
     }
 }
 

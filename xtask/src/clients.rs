@@ -44,6 +44,22 @@ pub(crate) const PAGE_PACKAGES: &[&str] = &[
     "typescript@5.9.3",
 ];
 
+/// Unpacks packages into the folder `$0`. apt gets its own state, so the machine's is unchanged.
+const UNPACK: &str = r#"
+mkdir -p "$0/apt/lists/partial" "$0/apt/parts" && cd "$0/apt"
+echo 'deb http://deb.debian.org/debian forky main' > sources.list
+touch status
+cat > config <<END
+Dir::Etc { SourceList "$PWD/sources.list"; SourceParts "$PWD/parts"; };
+Dir::State { Lists "$PWD/lists"; status "$PWD/status"; };
+Dir::Cache "$PWD";
+END
+apt-get -qq -c config update
+apt-get -qq -c config download "$@"
+for package in *.deb; do dpkg -x "$package" ..; done
+cd .. && rm -r apt
+"#;
+
 /// Installs every client that is missing or has another version.
 pub(crate) fn install() -> Result<()> {
     link("docker", &docker()?)?;
@@ -72,6 +88,12 @@ pub(crate) fn page_packages() -> Result<PathBuf> {
 /// Installs Traefik and Caddy for `bench proxy`, and returns their paths.
 pub(crate) fn proxies() -> Result<[PathBuf; 2]> {
     Ok([program("traefik", TRAEFIK)?, program("caddy", CADDY)?])
+}
+
+/// Installs wireguard-go for `bench network`, and returns its path. Debian 12's build is from 2022,
+/// and lacks segmentation offload.
+pub(crate) fn wireguard_go() -> Result<PathBuf> {
+    Ok(forky("wireguard-go", &["wireguard-go"])?.join("usr/bin/wireguard-go"))
 }
 
 /// Installs Ansible with only the collections for docker, because all of them are 20,000 files.
@@ -127,6 +149,15 @@ fn conda(name: &str, package: &str) -> Result<PathBuf> {
         let mut command = Command::new("micromamba");
         command.args(["create", "--quiet", "--yes", "--override-channels", "--channel", "conda-forge"]);
         command.arg("--root-prefix").arg(folder().join("conda")).arg("--prefix").arg(place).arg(package);
+        command
+    })
+}
+
+/// Unpacks packages of Debian forky into the folder `name`, and returns the folder.
+fn forky(name: &str, packages: &[&str]) -> Result<PathBuf> {
+    install_once(name, packages, |place| {
+        let mut command = Command::new("sh");
+        command.args(["-ec", UNPACK]).arg(place).args(packages);
         command
     })
 }

@@ -28,14 +28,15 @@ const HELP: &str = "cargo xtask COMMAND
   test [FILTER…]        hermetic tests, then integration tests on the release binaries
   ci [--quick]          format, lints, build, every test, the demo; --quick: only what needs no root
   demo [--keep]         run the demo
-  bench NAME [--json F] runtime | image | engine | compose | api | build | mesh | proxy | observe, against other
-                        tools
+  bench NAME [--json F] runtime | image | engine | compose | api | build | mesh | proxy | observe | network,
+                        against other tools
                         (runtime: --view v1|v2|vm, --vm adds a virtual machine, --build-youki)
                         (engine run|ps|data and image pull|mount|unpack|serve run one part;
                         SHOAL_BASELINE=DIR adds an older build to runtime, engine and observe)
                         (build --only CASE,… runs some cases)
                         (observe cpu|memory|disk|search runs one part; --quick shrinks the load)
                         (proxy cpu|latency|memory|restart runs one part)
+                        (network throughput|outage|load runs the named parts; --quick shortens them)
   clients               install the programs that the `clients` and `page` suites run, into target/clients
   dockerd               install dockerd 28.5, buildx and compose 5.5 for the soak tests, into target/clients
   corpus [FOLDER]       compare `shoal compose config` with docker compose on every YAML file below FOLDER;

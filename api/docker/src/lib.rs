@@ -20,7 +20,7 @@ mod images;
 mod json;
 mod mesh_node;
 mod networks;
-mod overlays;
+pub mod overlays;
 mod request;
 mod response;
 mod server;

@@ -5,21 +5,20 @@ mod create;
 use crate::connection::{delete, get, post};
 use crate::containers;
 use crate::context::Context;
-use crate::document::catalog::Overlay;
 use crate::document::container::types;
 use crate::document::network::{Entry, is_predefined};
 use crate::error::ApiError;
+use crate::mesh_node::client;
 use crate::overlays;
 use crate::request::Request;
 use crate::response::Response;
 use crate::version::Version;
 use axum::Router;
-use create::Wanted;
 use engine::filter::ListFilter;
 use engine::host::objects::prune_filter;
 use engine::{Container, EngineError};
 use hyper::StatusCode;
-use network::{Error, Mode};
+use network::{Driver, Error, Mode};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -37,55 +36,44 @@ pub(crate) fn routes() -> Router {
 
 fn list(context: &Context, request: &mut Request) -> Result<Response, ApiError> {
     let filter = ListFilter::networks(&request.filters()?)?;
-    let mut entries = Entry::list(&context.engine, &filter)?;
-    let overlays = overlays::list(context);
-    // The mesh's bridge on this host is listed as an overlay network.
-    entries.retain(|entry| !overlays.iter().any(|overlay| overlay.id == entry.id));
+    let entries = Entry::list(&context.engine, &filter)?;
     // Before version 1.28, the list includes each network's containers.
     let detailed = request.version < Version::v1(28);
     let document = |entry: &Entry| if detailed { entry.inspect(&context.engine) } else { Ok(entry.summary()) };
-    let mut documents = entries.iter().map(document).collect::<Result<Vec<Value>, _>>()?;
-    documents.extend(overlays::filtered(context, overlays, &filter)?.iter().map(Overlay::document));
-    Ok(Response::json(&documents))
+    Ok(Response::json(&entries.iter().map(document).collect::<Result<Vec<Value>, _>>()?))
 }
 
 fn inspect(context: &Context, request: &mut Request) -> Result<Response, ApiError> {
-    let scope = request.query("scope");
-    let overlays = if scope == Some("local") { Vec::new() } else { overlays::list(context) };
-    // Docker's client looks up the networks of a service in the scope `swarm`. A service of the
-    // mesh may also join local networks, so that scope includes them while a node runs.
-    if scope.is_some_and(|scope| scope != "local" && (scope != "swarm" || overlays.is_empty())) {
+    let entry = Entry::find(&context.engine, request.name())?;
+    let is_in_scope = match request.query("scope") {
+        None => true,
+        // Docker's client looks up the networks of a service in the scope `swarm`. A service of the
+        // mesh may also join local networks, so that scope includes them while a node runs.
+        Some("swarm") => entry.is_overlay() || client(context).connect().is_ok(),
+        Some(scope) => scope == entry.scope(),
+    };
+    if !is_in_scope {
         return Err(Error::NotFound { name: request.name().to_owned() }.into());
     }
-    let local = |name| Entry::find(&context.engine, name)?.inspect(&context.engine);
-    let Some(overlay) = overlays::select(context, overlays, request.name()) else {
-        return Ok(Response::json(&local(request.name())?));
-    };
-    let mut document = overlay.document();
-    // Every container on the mesh's bridge is on every overlay network.
-    if let Ok(mut bridge) = local(container::overlay::NETWORK) {
-        document["Containers"] = bridge["Containers"].take();
-    }
-    Ok(Response::json(&document))
+    Ok(Response::json(&entry.inspect(&context.engine)?))
 }
 
 fn create(context: &Context, request: &mut Request) -> Result<Response, ApiError> {
-    let (id, warning) = match request.json::<create::Body>()?.translate()? {
-        Wanted::Overlay(wanted) => (overlays::create(context, wanted)?, overlays::WARNING),
-        Wanted::Local(wanted) if overlays::list(context).iter().any(|overlay| overlay.name == wanted.name) => {
-            return Err(overlays::name_conflict(&wanted.name));
-        }
-        Wanted::Local(wanted) => (context.engine.create_network(&wanted)?.id, ""),
+    let wanted = request.json::<create::Body>()?.translate()?;
+    let (id, warnings) = match wanted.driver {
+        Driver::Overlay => overlays::create(context, &wanted).map(|view| (view.network.id, view.warnings))?,
+        Driver::Bridge | Driver::Macvlan => (context.engine.create_network(&wanted)?.id, Vec::new()),
     };
-    Ok(Response::json(&json!({"Id": id, "Warning": warning})).status(StatusCode::CREATED))
+    Ok(Response::json(&json!({"Id": id, "Warning": warnings.join("; ")})).status(StatusCode::CREATED))
 }
 
 fn remove(context: &Context, request: &mut Request) -> Result<Response, ApiError> {
-    if let Some(overlay) = overlays::find(context, request.name()) {
-        overlays::remove(context, &overlay)?;
+    let entry = Entry::find(&context.engine, request.name())?;
+    if entry.is_overlay() {
+        overlays::remove(context, entry.name)?;
         return Ok(Response::no_content());
     }
-    let Entry { id, name, .. } = Entry::find(&context.engine, request.name())?;
+    let Entry { id, name, .. } = entry;
     if is_predefined(&name) {
         return Err(Error::Predefined { name }.into());
     }
@@ -100,7 +88,8 @@ fn remove(context: &Context, request: &mut Request) -> Result<Response, ApiError
 
 fn prune(context: &Context, request: &mut Request) -> Result<Response, ApiError> {
     let filter = prune_filter(&request.filters()?)?;
-    let names = [context.engine.prune_networks(&filter)?, overlays::prune(context, &filter)].concat();
+    let mut names = context.engine.prune_networks(&filter)?;
+    overlays::prune(&context.engine, &filter, &mut names)?;
     Ok(Response::json(&json!({"NetworksDeleted": names})))
 }
 
@@ -115,7 +104,8 @@ struct Connect {
 fn connect(context: &Context, request: &mut Request) -> Result<Response, ApiError> {
     let Connect { container, endpoint_config } = request.json()?;
     let container = context.engine.find(&container)?;
-    let network = Entry::find(&context.engine, &overlays::local_name(context, request.name())?)?;
+    let network = Entry::find(&context.engine, request.name())?;
+    overlays::check_attachable(&context.engine, &network.name)?;
     let mut endpoint = containers::endpoint(endpoint_config)?;
     if request.version < Version::v1(44) {
         // In older versions the MAC address only reports state, and clients send stale values.
@@ -144,7 +134,7 @@ struct Disconnect {
 fn disconnect(context: &Context, request: &mut Request) -> Result<Response, ApiError> {
     let Disconnect { container, force } = request.json()?;
     let container = context.engine.find(&container)?;
-    let network = Entry::find(&context.engine, &overlays::local_name(context, request.name())?)?;
+    let network = Entry::find(&context.engine, request.name())?;
     if network.name == "host" {
         return Err(ApiError::bad_request(
             "container cannot be disconnected from host network or connected to host network",

@@ -122,6 +122,7 @@ mod tests {
         let _ = client::cluster_endpoints!(check);
         let _ = client::connection_endpoints!(check);
         let _ = client::fleet_endpoints!(check);
+        let _ = client::network_endpoints!(check);
         let _ = client::progress_endpoints!(check);
         let _ = client::route_endpoints!(check);
         let _ = client::service_endpoints!(check);

@@ -15,7 +15,7 @@ use hyper::body::{Bytes, Frame};
 use hyper::header::CONTENT_TYPE;
 use schemars::SchemaGenerator;
 use serde_json::{Value, json};
-use service::{InstanceRow, NodeFacts, NodePolicy, RolloutRow, ServiceRow, VolumeHome};
+use service::{FloatingAddress, InstanceRow, NodeFacts, NodePolicy, RolloutRow, ServiceRow, VolumeHome};
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
@@ -39,6 +39,7 @@ impl Schemas {
             "node-facts": generator.subschema_for::<NodeFacts>(),
             "node-policy": generator.subschema_for::<NodePolicy>(),
             "volume-home": generator.subschema_for::<VolumeHome>(),
+            "address": generator.subschema_for::<FloatingAddress>(),
             "audit": public_fields(&["at_ms", "who", "from", "what"]),
             "kv": {MARK: "all"},
         });
@@ -111,6 +112,13 @@ mod tests {
         let text = String::from_utf8(bytes.to_vec()).unwrap();
         assert!(!text.contains("hunter2"), "{text}");
         text
+    }
+
+    #[tokio::test]
+    async fn readers_see_neither_token_nor_hook_of_a_floating_address() {
+        let address = json!({"ip": "192.0.2.1", "token": "hunter2", "hook": "/hunter2", "holders": ["n1"]});
+        let text = text(request::AddressList::ENDPOINT, reply::ok(&json!([address]))).await;
+        assert!(text.contains("192.0.2.1") && text.contains("n1"), "{text}");
     }
 
     #[tokio::test]

@@ -41,7 +41,15 @@ impl Bench {
         };
         let socket = folder.path().join("socket");
         let client = Client::new(socket.clone());
-        let options = node::Options { mesh, socket, capacity: None, generic_resources: [].into(), acme: None };
+        let options = node::Options {
+            mesh,
+            socket,
+            capacity: None,
+            generic_resources: [].into(),
+            acme: None,
+            range: None,
+            is_lan_trusted: false,
+        };
         let listen = crate::ApiListen {
             address,
             folder: folder.path().join("api"),
@@ -126,9 +134,16 @@ fn a_deploy_reports_each_step_before_a_later_one_fails() {
     bench.client.call(&request::ServiceCreate { dry_run: false, resolve: Some(false), body: spec("taken") }).unwrap();
     let deploy = |names: &[&'static str]| {
         let services = names.iter().copied().map(spec).collect();
-        let body = StackDefinition { services, files: Vec::new(), resolve_image: ResolveImage::Never };
-        let request =
-            request::StackDeploy { name: "shop".to_owned(), prune: false, dry_run: false, progress: true, body };
+        let body =
+            StackDefinition { services, networks: Vec::new(), files: Vec::new(), resolve_image: ResolveImage::Never };
+        let request = request::StackDeploy {
+            name: "shop".to_owned(),
+            prune: false,
+            separate_networks: false,
+            dry_run: false,
+            progress: true,
+            body,
+        };
         let mut reported = Vec::new();
         let result = bench.client.call_with_progress(&request, |part| reported.extend(part.steps));
         (reported.iter().map(ToString::to_string).collect::<Vec<_>>(), result)

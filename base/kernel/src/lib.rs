@@ -4,6 +4,7 @@
 //! crate, so that the small helper binaries can link it.
 
 pub mod boot;
+pub mod checksum;
 pub mod child;
 pub mod descriptor;
 pub mod file;
@@ -19,6 +20,7 @@ pub mod readlink;
 pub mod seccomp;
 pub mod socket;
 pub mod sync;
+pub mod tap;
 pub mod terminal;
 pub mod time;
 pub mod trace;

@@ -42,6 +42,8 @@ pub enum Family {
     Netfilter,
     /// Socket diagnostics, used to list the host's sockets. See `sock_diag(7)`.
     Sockets,
+    /// Generic netlink, which carries the protocols of drivers such as WireGuard.
+    Generic,
 }
 
 /// A blocking netlink socket, bound to the network namespace in which it was opened.
@@ -58,6 +60,7 @@ impl Socket {
             Family::Route => SockProtocol::NetlinkRoute,
             Family::Netfilter => SockProtocol::NetlinkNetFilter,
             Family::Sockets => SockProtocol::NetlinkSockDiag,
+            Family::Generic => SockProtocol::NetlinkGeneric,
         };
         let fd = socket(AddressFamily::Netlink, SockType::Raw, SockFlag::SOCK_CLOEXEC, protocol)?;
         bind(fd.as_raw_fd(), &NetlinkAddr::new(0, 0))?;

@@ -5,6 +5,10 @@
 //! `fib` and `numgen` expressions. Constants come from `include/uapi/linux/netfilter/nf_tables.h`.
 //! Tests verify the encoding with `nft list ruleset`.
 
+mod ruleset;
+
+pub use ruleset::Ruleset;
+
 use crate::netlink::message::{APPEND, Buffer, CREATE, EXCL};
 use ipnet::IpNet;
 use std::net::{IpAddr, Ipv4Addr};
@@ -27,6 +31,8 @@ const DELSETELEM: u16 = SUBSYSTEM | 14;
 
 /// `NFPROTO_INET`: one table for IPv4 and IPv6.
 pub const INET: u8 = 1;
+/// `NFPROTO_BRIDGE`: a table for the frames on the ports of bridges.
+const BRIDGE: u8 = 7;
 /// The IPv4 family (`NFPROTO_IPV4`).
 pub const IPV4: u8 = 2;
 /// The IPv6 family (`NFPROTO_IPV6`).
@@ -127,7 +133,7 @@ pub enum Kind {
 }
 
 /// The value of an element.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Data {
     /// No value, for plain sets.
     None,
@@ -137,7 +143,7 @@ pub enum Data {
 }
 
 /// One element of a set or map.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Element {
     /// The key's bytes.
     pub key: Vec<u8>,
@@ -190,7 +196,7 @@ pub enum Verdict<'a> {
 }
 
 /// A rule, built as a sequence of expressions.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub struct Rule {
     expressions: Vec<Buffer>,
 }
@@ -224,6 +230,10 @@ mod fib {
 
 /// Keys of the nftables `meta` expression, which reads or sets packet metadata.
 pub mod meta {
+    /// The packet's length in bytes.
+    pub const LEN: u32 = 0;
+    /// The EtherType of the packet.
+    pub const PROTOCOL: u32 = 1;
     /// The packet's priority (`skb->priority`).
     pub const PRIORITY: u32 = 2;
     /// The packet's mark.
@@ -250,12 +260,16 @@ pub mod meta {
 pub mod ct {
     /// The key for a connection's state bits, such as new or established.
     pub const STATE: u32 = 0;
+    /// The key for a packet's direction: one byte, which is 1 for a reply.
+    pub const DIRECTION: u32 = 1;
     /// The key for a connection's status bits, which record for example whether NAT was applied.
     pub const STATUS: u32 = 2;
     /// The connection's mark.
     pub const MARK: u32 = 3;
     /// The conntrack zone. Connections in different zones are tracked separately.
     pub const ZONE: u32 = 17;
+    /// State bit of ICMP errors and other packets that belong to another connection.
+    pub const RELATED: u32 = 4;
     /// State bits of established and related connections.
     pub const ESTABLISHED_RELATED: u32 = 2 | 4;
     /// Status bits for source and destination NAT (`IPS_SRC_NAT | IPS_DST_NAT`).
@@ -360,6 +374,81 @@ impl Rule {
         })
     }
 
+    /// Writes an IPv4 address from `register` to `offset` in the IP header, and corrects the
+    /// checksums. Unlike NAT, this keeps no state.
+    pub fn set_address4(self, offset: u32, register: u32) -> Self {
+        const WITH_PSEUDO_HEADER: u32 = 1;
+        self.set_payload(1, (offset, 4), register, Some((10, WITH_PSEUDO_HEADER)))
+    }
+
+    /// Changes the source port of a UDP packet that has a checksum, without keeping state.
+    pub fn set_udp_source(self, port: u16) -> Self {
+        self.load(&port.to_be_bytes(), R1).set_payload(2, (0, 2), R1, Some((6, 0)))
+    }
+
+    /// Changes the destination port of a UDP packet over IPv4, and removes its checksum.
+    pub fn set_udp_destination(self, port: u16) -> Self {
+        let changed = self.load(&port.to_be_bytes(), R1).set_payload(2, (2, 2), R1, None);
+        changed.load(&[0, 0], R1).set_payload(2, (6, 2), R1, None)
+    }
+
+    /// `checksum` is the offset of the header's checksum, with the flags for its update.
+    fn set_payload(self, base: u32, (offset, length): Field, register: u32, checksum: Option<(u32, u32)>) -> Self {
+        self.push("payload", |b| {
+            b.be32(5, register);
+            b.be32(2, base);
+            b.be32(3, offset);
+            b.be32(4, length);
+            if let Some((offset, flags)) = checksum {
+                b.be32(6, 1);
+                b.be32(7, offset);
+                b.be32(8, flags);
+            }
+        })
+    }
+
+    /// Lowers the maximum segment size in a TCP SYN to what the routes of both directions carry.
+    pub fn clamp_mss(self) -> Self {
+        const SYN: u8 = 2;
+        const MSS_OF_ROUTE: u32 = 3;
+        const MSS_OPTION: u8 = 2;
+        let syn = self.protocol(6).transport_header(13, 1, R1).mask(R1, &[SYN]).differs(R1, &[0]);
+        let loaded = syn.push("rt", |b| {
+            b.be32(1, R1);
+            b.be32(2, MSS_OF_ROUTE);
+        });
+        loaded.in_network_order(2).push("exthdr", |b| {
+            b.be32(7, R1);
+            b.u8(2, MSS_OPTION);
+            b.be32(3, 2);
+            b.be32(4, 2);
+            b.be32(6, 1);
+        })
+    }
+
+    /// Matches packets of the transport protocol with this number.
+    pub fn protocol(self, number: u8) -> Self {
+        self.meta(meta::L4PROTO, R1).equals(R1, &[number])
+    }
+
+    /// Matches packets that are longer than `bytes`.
+    pub fn longer_than(self, bytes: u32) -> Self {
+        const GREATER: u32 = 4;
+        self.meta(meta::LEN, R1).in_network_order(4).compare(GREATER, R1, &bytes.to_be_bytes())
+    }
+
+    /// Converts the number of `bytes` bytes in `R1`.
+    fn in_network_order(self, bytes: u32) -> Self {
+        const HOST_TO_NETWORK: u32 = 1;
+        self.push("byteorder", |b| {
+            b.be32(1, R1);
+            b.be32(2, R1);
+            b.be32(3, HOST_TO_NETWORK);
+            b.be32(4, bytes);
+            b.be32(5, bytes);
+        })
+    }
+
     /// Matches if the register equals `value`.
     pub fn equals(self, register: u32, value: &[u8]) -> Self {
         self.compare(0, register, value)
@@ -403,6 +492,11 @@ impl Rule {
     /// Matches if the interface name or kind selected by `key` equals `name`.
     pub fn interface(self, key: u32, name: &str) -> Self {
         self.meta(key, R1).equals(R1, &ifname(name))
+    }
+
+    /// Matches if the interface name selected by `key` starts with `prefix`.
+    pub fn interface_prefix(self, key: u32, prefix: &str) -> Self {
+        self.meta(key, R1).equals(R1, prefix.as_bytes())
     }
 
     /// Matches if the address at `offset` in the network header is in `network`.
@@ -584,17 +678,24 @@ fn encode_verdict(b: &mut Buffer, verdict: Verdict<'_>) {
 /// An atomic transaction on one table.
 #[derive(Debug)]
 pub struct Batch<'a> {
+    family: u8,
     table: &'a str,
     buffer: Buffer,
     next_set: u32,
 }
 
 impl<'a> Batch<'a> {
-    /// Begins a transaction.
+    /// Begins a transaction on a table of the family inet.
     pub fn new(table: &'a str) -> Self {
         let mut buffer = Buffer::new();
         buffer.begin(BATCH_BEGIN, 0, &frame());
-        Self { table, buffer, next_set: 1 }
+        Self { family: INET, table, buffer, next_set: 1 }
+    }
+
+    /// Makes the following operations apply to the table of this name in the family bridge.
+    pub fn in_bridge_family(&mut self) -> &mut Self {
+        self.family = BRIDGE;
+        self
     }
 
     /// Finishes the transaction and returns the buffer and the sequence number of the last expected
@@ -615,7 +716,7 @@ impl<'a> Batch<'a> {
     }
 
     fn begin(&mut self, kind: u16, flags: u16) {
-        self.buffer.begin(kind, flags, &[INET, 0, 0, 0]);
+        self.buffer.begin(kind, flags, &[self.family, 0, 0, 0]);
     }
 
     /// Creates the table. With `exclusive`, the transaction fails if it already exists.

@@ -223,3 +223,17 @@ fn count(counter: &AtomicI32) {
         *libc::__errno_location() = errno;
     }
 }
+
+/// Lets the calling thread run before all ordinary threads of the host, if it is permitted. The
+/// threads and processes that it starts get the ordinary priority. See sched(7).
+pub fn prefer_this_thread() {
+    let lowest_real_time_priority: libc::c_int = 1;
+    let policy = libc::SCHED_FIFO | libc::SCHED_RESET_ON_FORK;
+    // SAFETY: the kernel reads a `struct sched_param`, which consists of one `int`.
+    let answer =
+        unsafe { libc::syscall(libc::SYS_sched_setscheduler, 0, policy, &raw const lowest_real_time_priority) };
+    if answer < 0 {
+        // SAFETY: the call takes no pointer. On Linux it affects only the calling thread.
+        unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, -20) };
+    }
+}

@@ -1,5 +1,6 @@
 //! The docker-compatible `network` commands.
 
+pub(super) mod check;
 pub(super) mod connect;
 pub(super) mod create;
 pub(crate) mod inspect;
@@ -9,6 +10,8 @@ pub(super) mod prune;
 use crate::error::Error;
 use crate::output::each;
 use clap::Args;
+use client::{Client, ClientError, request};
+use docker::document::network::Entry;
 use engine::Engine;
 use engine::filter::FilterError;
 use engine::host::objects::prune_filter;
@@ -29,11 +32,29 @@ pub(crate) struct Rm {
 pub(crate) struct Reload {}
 
 pub(crate) fn rm(engine: &Engine, rm: &Rm) -> Result<(), Error> {
-    each(&rm.networks, |name| match engine.remove_network(name) {
-        Ok(_) => Ok(Some(name.to_owned())),
-        Err(network::Error::NotFound { .. }) if rm.force => Ok(None),
-        Err(error) => Err(error.into()),
+    each(&rm.networks, |name| {
+        if let Some(overlay) = Entry::find(engine, name).ok().filter(Entry::is_overlay) {
+            return match Client::local(engine.roots()).call(&request::NetworkRemove { name: overlay.name }) {
+                Ok(_) => Ok(Some(name.to_owned())),
+                Err(error) if rm.force && error.status() == Some(404) => Ok(None),
+                Err(error) => Err(overlay_error("remove", name, error)),
+            };
+        }
+        match engine.remove_network(name) {
+            Ok(_) => Ok(Some(name.to_owned())),
+            Err(network::Error::NotFound { .. }) if rm.force => Ok(None),
+            Err(error) => Err(error.into()),
+        }
     })
+}
+
+/// Converts the error of a request for an overlay network. Like docker's, it has the exit code 1.
+fn overlay_error(verb: &str, name: &str, error: ClientError) -> Error {
+    match error {
+        ClientError::Connect { .. } => Error::from(error)
+            .context(format!("failed to {verb} overlay network {name}: it needs this host's mesh node")),
+        _ => Error::from(error).code(1),
+    }
 }
 
 pub(crate) fn reload(engine: &Engine, _args: &Reload) -> Result<(), Error> {
@@ -58,7 +79,8 @@ pub(super) fn invalid_filter(error: FilterError) -> Error {
     Error::from(error).code(2)
 }
 
-/// Removes unused networks for `system prune`.
+/// Removes this host's unused networks for `system prune`.
 pub(crate) fn prune_networks(engine: &Engine, filters: &[String]) -> Result<(), Error> {
-    prune::remove_unused(engine, &prune_filter(filters).map_err(invalid_filter)?)
+    prune::print(&engine.prune_networks(&prune_filter(filters).map_err(invalid_filter)?)?);
+    Ok(())
 }

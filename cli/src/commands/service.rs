@@ -9,6 +9,7 @@ mod file_flags;
 pub(super) mod history;
 pub(super) mod list;
 pub(super) mod logs;
+mod networks;
 mod options;
 pub(super) mod stats;
 pub(super) mod wait;

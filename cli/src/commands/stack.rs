@@ -33,7 +33,7 @@ enum ResolveImage {
     Never,
 }
 
-/// Create or update the services of a compose file
+/// Create or update the services and networks of a compose file
 #[derive(Debug, Args)]
 pub(crate) struct Deploy {
     #[command(flatten)]
@@ -52,9 +52,14 @@ pub(crate) struct Deploy {
 pub(crate) struct Plan {
     #[command(flatten)]
     file: File,
-    /// Remove the stack's services that are no longer in the compose file; a plan only lists them
+    /// Remove the stack's services and networks that are no longer in the compose file; a plan only
+    /// lists them
     #[arg(long)]
     prune: bool,
+    /// Move a stack that was deployed on the shared network `mesh` to the networks of its compose
+    /// file; services outside those networks can no longer reach it
+    #[arg(long)]
+    separate_networks: bool,
     /// When to resolve image tags to digests
     #[arg(long, value_enum, default_value_t = ResolveImage::Always, value_name = "WHEN")]
     resolve_image: ResolveImage,
@@ -99,7 +104,7 @@ pub(crate) struct Logs {
     which: logs::LogOptions,
 }
 
-/// Remove stacks with their services, secrets and configs
+/// Remove stacks with their services, networks, secrets and configs
 #[derive(Debug, Args)]
 pub(crate) struct Rm {
     /// Names of the stacks to remove
@@ -139,15 +144,16 @@ pub(crate) fn deploy(global: &Global, deploy: &Deploy) -> Result<(), Error> {
 
 /// Asks the node to deploy `stack`, and prints and returns its steps.
 fn send(client: &Client, stack: Stack, plan: &Plan, dry_run: bool) -> Result<Vec<StackStep>, Error> {
-    let Stack { name, services, files } = stack;
+    let Stack { name, services, networks, files } = stack;
     let files = files.into_iter().map(file::definition).collect::<Result<_, _>>()?;
     let resolve_image = match plan.resolve_image {
         ResolveImage::Always => view::ResolveImage::Always,
         ResolveImage::Changed => view::ResolveImage::Changed,
         ResolveImage::Never => view::ResolveImage::Never,
     };
-    let body = StackDefinition { services, files, resolve_image };
-    let request = request::StackDeploy { name, prune: plan.prune, dry_run, progress: true, body };
+    let body = StackDefinition { services, networks, files, resolve_image };
+    let Plan { prune, separate_networks, .. } = *plan;
+    let request = request::StackDeploy { name, prune, separate_networks, dry_run, progress: true, body };
     change(client, &request, StackStep::to_string)
 }
 

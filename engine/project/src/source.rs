@@ -272,13 +272,17 @@ fn network_settings(network: &model::Network) -> Result<network::Create, Error> 
     if !matches!(ipam_driver.as_str(), "" | "default") || !options.is_empty() {
         return Err(Error::new("ipam.driver and ipam.options are not supported"));
     }
-    let unsupported = |reason: network::Error| {
-        let hint = (kind == "overlay").then(|| "use `shoal stack deploy` to run the file on several hosts".to_owned());
-        Error::new(format!("driver {kind}: {reason}")).maybe_hint(hint)
-    };
+    let unsupported = |reason: network::Error| Error::new(format!("driver {kind}: {reason}"));
+    let driver = if kind.is_empty() { network::Driver::Bridge } else { kind.parse().map_err(unsupported)? };
+    if driver == network::Driver::Overlay {
+        return Err(Error::new("driver overlay: a compose project runs on one host").hint(format!(
+            "use `shoal stack deploy` to run the file on several hosts, or create the network with `shoal network \
+             create -d overlay --attachable {name}` and set `external: true`"
+        )));
+    }
     let mut settings = network::Create {
         name: name.clone(),
-        driver: if kind.is_empty() { network::Driver::Bridge } else { kind.parse().map_err(unsupported)? },
+        driver,
         subnets: Vec::new(),
         gateways: Vec::new(),
         ranges: Vec::new(),

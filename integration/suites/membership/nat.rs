@@ -12,29 +12,6 @@ struct NatMesh {
     inner: Vec<(Node, Host)>,
 }
 
-/// nftables rules of a typical home router: masquerade outgoing traffic and drop unsolicited
-/// incoming traffic.
-const ROUTER: &str = "
-    table ip nat {
-        chain outward {
-            type nat hook postrouting priority 100;
-            oifname \"eth0\" masquerade;
-        }
-    }
-    table ip filter {
-        chain passing {
-            type filter hook forward priority 0; policy drop;
-            iifname \"in0\" accept;
-            ct state established,related accept;
-        }
-        chain own {
-            type filter hook input priority 0; policy accept;
-            iifname \"eth0\" ct state established,related accept;
-            iifname \"eth0\" drop;
-        }
-    }
-";
-
 impl NatMesh {
     /// Creates the relay node and the two nodes behind NAT. If `knows_relay` is `true`, those two
     /// are given the relay's address explicitly; otherwise they must discover the relay themselves.
@@ -49,28 +26,14 @@ impl NatMesh {
         let circuit = format!("/ip4/{}/tcp/{}/p2p/{peer}/p2p-circuit", address.ip(), address.port());
         let token = relay.token(&[]);
         let mut inner = Vec::new();
-        for number in 2..=3u32 {
-            // Create a NAT router on the shared network, and a host on the router's private subnet
-            // that cannot be reached from outside.
-            let router = Host::new("router");
-            let _ = mesh.lan.plug(&router);
+        for number in 2..=3 {
             let host = Host::new("inside");
-            let subnet = format!("192.168.{number}");
-            let _ = router
-                .cmd("ip")
-                .args(["link", "add", "in0", "type", "veth", "peer", "name", "eth0", "netns", &host.netns])
-                .ok();
-            let _ = router.cmd("ip").args(["addr", "add", &format!("{subnet}.1/24"), "dev", "in0"]).ok();
-            let _ = router.cmd("ip").args(["link", "set", "in0", "up"]).ok();
-            let _ = host.cmd("ip").args(["addr", "add", &format!("{subnet}.2/24"), "dev", "eth0"]).ok();
-            let _ = host.cmd("ip").args(["link", "set", "eth0", "up"]).ok();
-            let _ = host.cmd("ip").args(["route", "add", "default", "via", &format!("{subnet}.1")]).ok();
-            let _ = router.cmd("sysctl").args(["-qw", "net.ipv4.ip_forward=1"]).ok();
-            let _ = router.cmd("nft").args(["-f", "-"]).input(ROUTER).ok();
-            let node = Node { host, name: format!("n{number}"), address: format!("{subnet}.2:4700"), plug: 0 };
+            let nat = mesh.lan.plug_behind_nat(&host, number);
+            let node =
+                Node { host, name: format!("n{number}"), address: format!("{}:4700", nat.inner_address), plug: 0 };
             let relay: &[&str] = if knows_relay { &["--listen", &circuit] } else { &[] };
             let _ = node.up_with(&[relay, &["--join", &token]].concat()).ok();
-            inner.push((node, router));
+            inner.push((node, nat.router));
         }
         for (node, _) in &inner {
             eventually(&format!("{} is linked with all", node.name), PATIENCE, || {

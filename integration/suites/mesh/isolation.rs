@@ -85,9 +85,11 @@ struct Overlay {
 
 impl Overlay {
     fn of(node: &Node) -> Self {
-        let routes = node.host.cmd("ip").args(["route", "show", "dev", "sh-vxlan"]).ok();
-        let mut words = routes.split_whitespace().skip_while(|word| *word != "id");
-        Self { number: words.nth(1).and_then(|number| number.parse().ok()).expect("the number of the network") }
+        eventually("a route shows the number of the network", PATIENCE, || {
+            let routes = node.host.cmd("ip").args(["route", "show", "dev", "sh-vxlan"]).run().stdout;
+            let mut words = routes.split_whitespace().skip_while(|word| *word != "id");
+            Some(Self { number: words.nth(1)?.parse().ok()? })
+        })
     }
 
     /// Builds a VXLAN packet like those that nodes exchange: a VXLAN header, the inner Ethernet,
@@ -114,8 +116,25 @@ fn device(container: Ipv4Addr) -> Ipv4Addr {
 
 #[test]
 fn outsiders_reach_only_published_ports() {
-    let mesh = Mesh::with(&[&[], &[]]);
+    scan_and_forge("all");
+}
+
+#[test]
+fn outsiders_reach_only_published_ports_on_a_trusted_lan() {
+    scan_and_forge("cross-site");
+}
+
+fn scan_and_forge(encryption: &str) {
+    // Only the routes of plain traffic are sure to show the number that a forger needs.
+    let flags = ["--encryption", "cross-site"];
+    let mesh = Mesh::with(&[&flags, &flags]);
     let [first, second] = &mesh.nodes[..] else { panic!("two nodes") };
+    let overlay = Overlay::of(first);
+    for node in &mesh.nodes {
+        let _ = node.shoal(["mesh", "down"]).ok();
+        let _ = node.shoal(["mesh", "up", "--detach", "--encryption", encryption]).ok();
+    }
+    mesh.all_alive();
     mesh.serve("web", 8080, 2);
     let (inside, here) = replica(first);
     let (far, there) = replica(second);
@@ -193,7 +212,6 @@ fn outsiders_reach_only_published_ports() {
 
     // Send forged VXLAN packets from a machine that is not a cluster member. They must not reach a
     // container or a program listening on the host's loopback address.
-    let overlay = Overlay::of(first);
     let receivers = [(&local, Ipv4Addr::LOCALHOST), (&inside, here)].map(|(netns, address)| {
         let socket = at(netns, move || UdpSocket::bind((address, HIDDEN)).expect("the port is free"));
         socket.set_read_timeout(Some(integration::scaled(PATIENCE))).expect("a timeout");

@@ -3,8 +3,8 @@
 //! Clients use both new and keep-alive connections and never retry. A reset or refused connection
 //! is a failure, and a response after more than a second counts as late.
 
-use crate::mesh::rig::{Mesh, Node, PATIENCE};
-use integration::{Host, eventually, pace, soon, unchanged};
+use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE, SERVE};
+use integration::{Host, Scratch, binaries, eventually, pace, soon, unchanged};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::collections::{BTreeMap, BTreeSet};
@@ -303,6 +303,107 @@ fn updates_drains_and_restarts_lose_no_request() {
         expect_none_failed("healed cut", request_count, &failed);
         total += request_count;
     }
+}
+
+/// Waits until each client has had a few more answers.
+fn await_requests(seen: &Seen) {
+    let goal = seen.request_count() + 50 * CLIENTS;
+    eventually("the clients send more requests", PATIENCE, || (seen.request_count() >= goal).then_some(()));
+}
+
+#[test]
+fn key_rotations_and_the_restart_of_every_node_lose_no_request() {
+    let mesh = Mesh::new();
+    mesh.serve("web", PORT, 3);
+    let nodes: Vec<&Node> = mesh.nodes.iter().collect();
+    for node in &nodes {
+        let _ = mesh.answers(node, PORT);
+    }
+    let key = |node: &Node| {
+        let file = std::fs::read(node.host.root().join("run/tunnel/key.json")).expect("the node has a key");
+        serde_json::from_slice::<serde_json::Value>(&file).expect("the file is JSON")["secret"].take()
+    };
+    let (_, request_count, failed) = under_load(&mesh, &nodes, GIVE_UP, |seen| {
+        for by in &nodes[..2] {
+            let before: Vec<_> = nodes.iter().map(|node| key(node)).collect();
+            let _ = by.shoal(["mesh", "rotate-keys", "--yes"]).ok();
+            for (node, before) in nodes.iter().zip(before) {
+                eventually(&format!("{} has a new key", node.name), PATIENCE, || (key(node) != before).then_some(()));
+            }
+            await_requests(seen);
+        }
+    });
+    expect_none_failed("key rotation", request_count, &failed);
+
+    let (_, request_count, failed) = under_load(&mesh, &nodes, GIVE_UP, |seen| {
+        for node in &nodes {
+            let _ = node.shoal(["mesh", "down"]).ok();
+            await_requests(seen);
+            node.up(None);
+            mesh.all_alive();
+        }
+        await_requests(seen);
+    });
+    expect_none_failed("restart of every node", request_count, &failed);
+}
+
+/// Upgrades one node after the other, and then moves the stack from `mesh` to its own network.
+#[test]
+#[ignore = "needs the binaries of an older version"]
+fn the_stack_of_an_older_node_loses_no_request_in_the_upgrade() {
+    let old = std::env::var_os("SHOAL_OLDER").expect("SHOAL_OLDER is the folder of the older binaries");
+    let links = Scratch::new("programs");
+    let install = |name: &str, folder: &std::path::Path| {
+        let _ = integration::Cmd::new("ln").arg("-sfn").arg(folder).arg(links.join(name)).ok();
+        links.join(name)
+    };
+    let host = |name| (Host::new("node").with_binaries(&install(name, old.as_ref())), &[][..]);
+    let mesh = Mesh::of(["n1", "n2"].map(host).into());
+    let nodes: Vec<&Node> = mesh.nodes.iter().collect();
+    let service = |node: &str| {
+        let deploy = format!("placement: {{constraints: [node.name=={node}]}}, update_config: {{order: start-first}}");
+        let health = "healthcheck: {test: [CMD, wget, -qO-, 'http://127.0.0.1:8000/'], interval: 500ms}";
+        format!("image: '{IMAGE}', command: {SERVE:?}, {health}, deploy: {{{deploy}}}")
+    };
+    let file = links.join("stack.yaml");
+    let text = format!("services: {{web: {{{}, ports: ['{PORT}:8000']}}, db: {{{}}}}}", service("n1"), service("n2"));
+    std::fs::write(&file, text).expect("the scratch folder is writable");
+    let deploy = |flags: &[&str]| {
+        let _ = nodes[0]
+            .shoal(["stack", "deploy", "--wait", "shop", "-c"])
+            .arg(&file)
+            .args(flags)
+            .deadline(3 * PATIENCE)
+            .ok();
+    };
+    let query = nodes[0].shoal(["service", "exec", "shop_web", "wget", "-qO-", "http://db:8000/"]);
+    deploy(&[]);
+    eventually("web reaches db", PATIENCE, || query.run().status.success().then_some(()));
+    for node in &nodes {
+        let _ = mesh.answers(node, PORT);
+    }
+    let (_, request_count, failed) = under_load(&mesh, &nodes, GIVE_UP, |seen| {
+        let check = || {
+            await_requests(seen);
+            let _ = query.ok();
+        };
+        for node in &nodes {
+            let _ = node.shoal(["mesh", "down"]).ok();
+            install(&node.name, &binaries::folder());
+            node.up(None);
+            mesh.all_alive();
+            check();
+        }
+        eventually("the traffic is encrypted", PATIENCE, || {
+            nodes[0].json(&["mesh", "members"]).to_string().contains(r#""is_encrypted":true"#).then_some(())
+        });
+        for (flags, is_separate) in [(&[][..], false), (&["--separate-networks"], true)] {
+            deploy(flags);
+            check();
+            assert_eq!(nodes[0].shoal(["network", "ls"]).ok().contains("shop_default"), is_separate);
+        }
+    });
+    expect_none_failed("upgrade", request_count, &failed);
 }
 
 /// Checks that no request fails in a mesh that mixes an older shoal version with the current one.

@@ -45,6 +45,7 @@ pub(crate) fn are_as_described(node: &Node) {
         let path = PARTS.iter().fold(pattern.clone(), |path, (part, name)| path.replace(part, name));
         let path = match path.as_str() {
             "/v1/containers/{id}" => format!("/v1/containers/{container}"),
+            "/v1/network-check" => format!("{path}?from=web&to=web"),
             "/v1/observe/metrics" => format!("{path}?match=node_load1"),
             _ => path,
         };

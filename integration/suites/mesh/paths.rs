@@ -58,7 +58,8 @@ fn requests_are_routed_only_to_reachable_nodes() {
     names_the_path(first, "n3", "4790/udp");
     all_answer(&mesh, first.address);
 
-    drop_arriving(third, "udp dport 4790 meta length > 1400 drop");
+    // The tunnels adapt to a small MTU, but not to one as small as this.
+    drop_arriving(third, "udp dport 4790 meta length > 600 drop");
     names_the_path(first, "n3", "MTU");
     all_answer(&mesh, first.address);
     let _ = third.host.cmd("nft").args(["delete", "table", "inet", "cut"]).ok();

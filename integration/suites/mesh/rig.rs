@@ -84,6 +84,28 @@ pub(crate) struct Node {
 }
 
 impl Node {
+    /// Prepares node number `plug` on a host whose switch serves the LAN of `on_lan`.
+    fn new(host: Host, address: Ipv4Addr, plug: u32, flags: &[&str], on_lan: Ipv4Addr) -> Self {
+        let [a, b, c, _] = on_lan.octets();
+        let plain = |plug: u8| format!("[[registry]]\nlocation = \"{a}.{b}.{c}.{plug}:5000\"\ninsecure = true\n");
+        let registries = REGISTRY_PLUGS.map(plain).concat();
+        std::fs::write(host.root().join(REGISTRIES), registries).expect("the scratch folder is writable");
+        let flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
+        Self { host, address, name: format!("n{plug}"), plug, flags }
+    }
+
+    /// Loads the test image, unless the host has it.
+    pub(crate) fn load_image(&self) {
+        if !self.shoal(["image", "inspect", IMAGE]).run().status.success() {
+            let _ = self.shoal(["load", "-i"]).arg(archive()).ok();
+        }
+    }
+
+    fn token(&self) -> String {
+        let output = self.shoal(["mesh", "token", "create"]).ok();
+        output.split_whitespace().last().expect("a token").to_owned()
+    }
+
     pub(crate) fn shoal<S: AsRef<std::ffi::OsStr>>(&self, args: impl IntoIterator<Item = S>) -> Cmd {
         self.host.shoal(args).env("CONTAINERS_REGISTRIES_CONF", self.host.root().join(REGISTRIES)).deadline(PATIENCE)
     }
@@ -136,6 +158,14 @@ impl Node {
         pids.into_iter().collect()
     }
 
+    /// Returns the pid of a process called `name` in the host's network namespace.
+    pub(crate) fn process(&self, name: &str) -> Option<i32> {
+        let pids = Cmd::new("ip").args(["netns", "pids", &self.host.netns]).ok();
+        let has_name =
+            |pid: &i32| std::fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|own| own.trim() == name);
+        pids.split_whitespace().filter_map(|pid| pid.parse().ok()).find(has_name)
+    }
+
     pub(crate) fn agent(&self) -> i32 {
         let status = Cmd::new("ip").args(["netns", "pids", &self.host.netns]).run().stdout;
         let is_agent = |pid: &i32| {
@@ -175,29 +205,31 @@ impl Mesh {
 
     /// Starts a mesh on the given hosts, each with its own `mesh up` flags.
     pub(crate) fn of(hosts: Vec<(Host, &[&str])>) -> Self {
-        let subnet = SUBNET.fetch_add(1, Ordering::Relaxed);
-        let lan = Lan::new(78, subnet);
-        let plain = |plug: u8| format!("[[registry]]\nlocation = \"10.78.{subnet}.{plug}:5000\"\ninsecure = true\n");
-        let registries = REGISTRY_PLUGS.map(plain).concat();
+        let lan = Lan::new(78, SUBNET.fetch_add(1, Ordering::Relaxed));
         let mut nodes = Vec::new();
         for (number, (host, flags)) in (1u32..).zip(hosts) {
             let address = lan.plug(&host);
-            std::fs::write(host.root().join(REGISTRIES), &registries).expect("the scratch folder is writable");
-            let flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
-            nodes.push(Node { host, address, name: format!("n{number}"), plug: number, flags });
+            nodes.push(Node::new(host, address, number, flags, address));
         }
         let client = Host::new("client");
         let client_address = lan.plug(&client);
         let _ = nodes[0].shoal(["load", "-i"]).arg(archive()).ok();
         nodes[0].up(None);
-        let token = nodes[0].shoal(["mesh", "token", "create"]).ok();
-        let token = token.split_whitespace().last().expect("a token").to_owned();
+        let token = nodes[0].token();
         for node in &nodes[1..] {
             node.up(Some(&token));
         }
         let mesh = Self { nodes, client, client_address, lan };
         mesh.all_alive();
         mesh
+    }
+
+    /// Starts a further node on a host that is not on the switch, but can reach the first node.
+    pub(crate) fn join(&mut self, host: Host, address: Ipv4Addr, flags: &[&str]) {
+        let number = u32::try_from(self.nodes.len()).expect("a few nodes") + 1;
+        let node = Node::new(host, address, number, flags, self.client_address);
+        node.up(Some(&self.nodes[0].token()));
+        self.nodes.push(node);
     }
 
     pub(crate) fn all_alive(&self) {

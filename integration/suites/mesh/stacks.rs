@@ -35,33 +35,6 @@ fn writer(client: &Path, node: Ipv4Addr, port: u16) -> TcpStream {
 }
 
 #[test]
-fn a_short_name_leaves_its_stack_only_through_a_shared_external_network() {
-    let mesh = Mesh::with(&[&[]]);
-    let node = &mesh.nodes[0];
-    let common = format!("image: {IMAGE}, command: sleep 1000, stop_signal: KILL");
-    let prod = format!(
-        "redis: {{{common}, hostname: cache, networks: {{default: {{aliases: [queue]}}}}}}, \
-         login: {{{common}, networks: {{sso: {{aliases: [auth]}}}}}}"
-    );
-    let test = format!("worker: {{{common}}}, web: {{{common}, networks: [sso]}}");
-    for (stack, services) in [("prod", prod), ("test", test)] {
-        let file = node.host.root().join("compose.yaml");
-        std::fs::write(&file, format!("services: {{{services}}}\nnetworks: {{sso: {{external: true}}}}")).unwrap();
-        let _ = node.shoal(["stack", "deploy", stack, "-c"]).arg(&file).deadline(SLOW).ok();
-    }
-    let [worker, web] = ["test_worker", "test_web"].map(|name| eventually(name, SLOW, || containers(node, name).pop()));
-    let resolves =
-        |id: &str, name: &str| !addresses_in(&lookup(node, Some(id), &format!("{name}."), ""), false).is_empty();
-    for name in ["worker", "prod_redis", "tasks.redis.prod.mesh", "login", "tasks.login", "auth"] {
-        eventually(name, SLOW, || resolves(&web, name).then_some(()));
-    }
-    for name in ["redis", "tasks.redis", "queue", "cache", "cache.mesh"] {
-        assert!(!resolves(&web, name), "{name}");
-    }
-    assert!(!resolves(&worker, "login"));
-}
-
-#[test]
 fn a_stack_is_deployed_named_reached_and_removed() {
     let mesh = Mesh::new();
     let first = &mesh.nodes[0];
@@ -270,8 +243,7 @@ networks: {{front: {{}}, back: {{driver: overlay}}}}
     let link = here.shoal(["exec", &id, "ip", "link", "show", "eth0"]).ok();
     assert!(link.contains("mtu 1450"), "{link}");
     let other = containers(there, "shop_web").pop().expect("one instance per node");
-    let inspect =
-        there.shoal(["inspect", "--format", "{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}", &other]);
+    let inspect = there.shoal(["inspect", "--format", "{{.NetworkSettings.Networks.shop_default.IPAddress}}", &other]);
     let address = inspect.ok().trim().to_owned();
     for size in ["1422", "4000"] {
         let _ = here.shoal(["exec", &id, "ping", "-c", "3", "-W", "5", "-s", size, &address]).ok();
@@ -356,7 +328,10 @@ configs: {site: {content: ' and a config'}}",
 
     write("password.txt", "two");
     let plan = stack("plan").run().expect_code(10).stdout;
-    assert_eq!(plan, "update    secret shop_password\nunchanged config shop_site\nupdate    shop_web\n");
+    assert_eq!(
+        plan,
+        "unchanged network shop_default\nupdate    secret shop_password\nunchanged config shop_site\nupdate    shop_web\n"
+    );
     stack("deploy").arg("--wait").ok();
     assert_eq!(files(), "two and a config");
 

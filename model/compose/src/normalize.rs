@@ -7,7 +7,7 @@ use crate::{Environment, Report, dotenv};
 use std::path::Path;
 
 /// The key of the network that services join if they name none.
-const DEFAULT_NETWORK: &str = "default";
+pub(crate) const DEFAULT_NETWORK: &str = "default";
 
 /// Fills in default values. With `implied`, also adds the default network and the dependencies that
 /// other keys imply.

@@ -1,4 +1,4 @@
-//! Turns a compose project into the services, secrets and configs of a stack.
+//! Turns a compose project into the services, networks, secrets and configs of a stack.
 //!
 //! No compose key is ignored silently. An unsupported key causes a warning if the service works the
 //! same without it, and an error otherwise.
@@ -12,6 +12,7 @@ pub use files::{StackFile, StackFileSource};
 
 use crate::model::{Origin, Volume};
 use crate::{Place, Project, Report};
+use container::overlay::Overlay;
 use service::{ServiceSpec, check_name};
 use std::fmt::Display;
 
@@ -21,23 +22,16 @@ pub struct Stack {
     pub name: String,
     /// The services, named `STACK_SERVICE` and sorted by name.
     pub services: Vec<ServiceSpec>,
+    /// The networks that the services use, except the external ones.
+    pub networks: Vec<Overlay>,
     /// The secrets and configs that the services use.
     pub files: Vec<StackFile>,
-}
-
-/// The treatment of a network that asks for encryption, which the mesh does not provide.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Unencrypted {
-    /// Report an error.
-    Refuse,
-    /// Report a warning. The user has accepted that traffic between nodes is not encrypted.
-    Allow,
 }
 
 impl Stack {
     /// Translates `project`, whose name becomes the stack's name. The stack must not be deployed if
     /// `report` has errors afterwards.
-    pub fn new(mut project: Project, unencrypted: Unencrypted, report: &mut Report) -> Self {
+    pub fn new(mut project: Project, report: &mut Report) -> Self {
         let is_named = match check_name(&project.name) {
             Ok(()) => true,
             Err(_) if project.name.is_empty() => {
@@ -55,8 +49,9 @@ impl Stack {
         if project.services.is_empty() {
             report.error(&Place::default(), "the project has no services");
         }
+        network::join_default(&mut project);
         project.remove_unused_resources();
-        network::check(&project, unencrypted, report);
+        let networks = network::overlays(&project, report);
         check_volumes(&project, report);
         let mut services = Vec::new();
         for (name, service) in &project.services {
@@ -69,7 +64,7 @@ impl Stack {
             }
             services.push(spec);
         }
-        Self { files: files::sources(&project, report), name: project.name, services }
+        Self { files: files::sources(&project, report), name: project.name, services, networks }
     }
 }
 

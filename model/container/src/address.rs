@@ -24,6 +24,12 @@ impl FromStr for MacAddress {
     }
 }
 
+impl std::fmt::Display for MacAddress {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.0.map(|byte| format!("{byte:02x}")).join(":"))
+    }
+}
+
 /// An additional line of `/etc/hosts`, given as `NAME:ADDRESS` or `NAME=ADDRESS`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExtraHost {

@@ -1,12 +1,196 @@
-//! The name and the address ranges of the mesh's overlay network. They are defined here because
-//! the monitor needs them and does not link the crate `service`, which divides the ranges.
+//! The address plan of the mesh's overlay, and a container's place on its networks. They are
+//! defined here because the monitor and the tunnel need them and do not link the crate `service`.
 
-use ipnet::Ipv4Net;
-use std::net::Ipv4Addr;
+pub mod directory;
+mod record;
 
-/// The IPv4 range of the overlay network. It holds all containers and virtual addresses.
-pub const RANGE: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 208, 0, 0), 12);
-/// The prefix length of the overlay network's IPv6 range.
+pub use record::{ENCRYPTED_OPTION, Overlay, Subnet, SubnetError, overlap};
+
+use ipnet::{IpNet, Ipv4Net};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+/// The IPv4 range of a mesh that was created without `--range`. A mesh's range holds all its
+/// containers and virtual addresses, and always has this size.
+pub const DEFAULT_RANGE: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 208, 0, 0), 12);
+/// The prefix length of the overlay's IPv6 range.
 pub const PREFIX6: u8 = 48;
-/// Name of the local bridge network that connects service containers to the mesh's overlay network.
+/// The name of the network that a service joins if it names no other. The local bridge that carries
+/// all overlay networks has this name too.
 pub const NETWORK: &str = "mesh";
+/// The UDP port of all traffic between the overlays of two hosts.
+pub const PORT: u16 = 4790;
+/// The MTU of the containers' interfaces: 1,500 bytes less the 50 of VXLAN.
+pub const MTU: u32 = 1450;
+/// The addresses inside the WireGuard tunnels, from the block that RFC 1112 reserves.
+pub const TUNNEL_RANGE: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(247, 0, 0, 0), 8);
+/// The name of the kernel's WireGuard device.
+pub const WIREGUARD_DEVICE: &str = "sh-wg";
+/// The MTU inside a WireGuard tunnel: 1,500 bytes less the 60 of WireGuard over IPv4.
+pub const WIREGUARD_MTU: u32 = 1440;
+/// The name of the TAP device of `shoal-tunnel`. It starts with the name of the VXLAN device, so
+/// that one firewall rule matches both.
+pub const TAP_DEVICE: &str = "sh-vxlan-tap";
+
+/// A protocol that shares [`PORT`] with VXLAN, so that users have only one port to open.
+///
+/// Its socket listens on a port of its own. The firewall tells the protocols apart by the first
+/// byte of a datagram, and rewrites the port.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Channel {
+    /// The port of the socket. Only root can bind it, and RPC clients choose higher ones.
+    pub local_port: u16,
+    /// The upper five bits of the first byte. VXLAN has the bit 0x08 set.
+    pub tag: u8,
+}
+
+impl Channel {
+    /// WireGuard, whose message types are 1 to 4.
+    pub const WIREGUARD: Self = Self { local_port: 479, tag: 0x00 };
+    /// The probes that look for a direct path between two hosts.
+    pub const PROBES: Self = Self { local_port: 480, tag: 0x10 };
+    /// The heartbeats of the candidates for a floating address.
+    pub const HEARTBEATS: Self = Self { local_port: 481, tag: 0x20 };
+    /// All protocols apart from VXLAN.
+    pub const ALL: [Self; 3] = [Self::WIREGUARD, Self::PROBES, Self::HEARTBEATS];
+}
+
+/// Returns the range of the mesh to which a container's or a node's address belongs.
+pub fn range_of(address: IpAddr) -> IpNet {
+    IpNet::new_assert(address, if address.is_ipv4() { DEFAULT_RANGE.prefix_len() } else { PREFIX6 }).trunc()
+}
+
+/// The index of a node's /24 within the mesh's /12, below 4,096.
+pub type Slot = u16;
+
+/// Returns the slot of a node's subnet.
+pub fn slot(subnet: Ipv4Net) -> Slot {
+    let [_, high, low, _] = subnet.network().octets();
+    u16::from_be_bytes([high, low]) & 0xfff
+}
+
+/// Returns the MAC address of a node's overlay devices. It is derived from the subnet, so nodes
+/// need not exchange it.
+pub fn mac(subnet: Ipv4Net) -> [u8; 6] {
+    let [a, b, c, d] = subnet.network().octets();
+    [0x02, 0x76, a, b, c, d]
+}
+
+/// An address in [`TUNNEL_RANGE`]: a node, as it is reached through the tunnel to `via`.
+///
+/// Each peer owns the /20 of all addresses that have it as `via`. A node can therefore use any
+/// peer as a relay, without a change to the configuration of the other two.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TunnelAddress {
+    pub via: Slot,
+    pub node: Slot,
+}
+
+impl TunnelAddress {
+    /// Returns a node's own address.
+    pub fn of(node: Slot) -> Self {
+        Self { via: node, node }
+    }
+
+    /// Splits an address. Returns `None` if it lies outside [`TUNNEL_RANGE`].
+    pub fn parse(address: Ipv4Addr) -> Option<Self> {
+        let [_, high, middle, low] = address.octets();
+        let via = u16::from_be_bytes([high, middle]) >> 4;
+        TUNNEL_RANGE.contains(&address).then_some(Self { via, node: u16::from_be_bytes([middle, low]) & 0xfff })
+    }
+
+    /// Returns the IPv4 address.
+    pub fn ip(self) -> Ipv4Addr {
+        (u32::from(TUNNEL_RANGE.network()) | u32::from(self.via) << 12 | u32::from(self.node)).into()
+    }
+}
+
+/// A container's place on one overlay network.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "NetworkMembership", extend("x-public" = true))]
+pub struct Membership {
+    /// Further DNS names on this network.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub aliases: Vec<String>,
+    /// The IPv4 address in the network's own subnet.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ip: Option<Ipv4Addr>,
+    /// The IPv6 address in the network's own subnet.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ip6: Option<Ipv6Addr>,
+}
+
+/// The overlay networks of a container or a service, by name. Without any, it is on [`NETWORK`].
+pub type Memberships = BTreeMap<String, Membership>;
+
+/// Returns true if the container or service is on no other network than [`NETWORK`].
+pub fn is_on_mesh_alone(memberships: &Memberships) -> bool {
+    memberships.keys().all(|name| name == NETWORK)
+}
+
+impl Membership {
+    /// Returns the addresses in the network's own subnets, IPv4 first.
+    pub fn addresses(&self) -> impl Iterator<Item = IpAddr> + use<> {
+        self.ip.map(IpAddr::V4).into_iter().chain(self.ip6.map(IpAddr::V6))
+    }
+
+    /// Sets the address of one family.
+    pub fn set(&mut self, address: IpAddr) {
+        match address {
+            IpAddr::V4(address) => self.ip = Some(address),
+            IpAddr::V6(address) => self.ip6 = Some(address),
+        }
+    }
+}
+
+impl From<&crate::Endpoint> for Membership {
+    fn from(endpoint: &crate::Endpoint) -> Self {
+        Self { aliases: endpoint.aliases.clone(), ip: endpoint.ip, ip6: endpoint.ip6 }
+    }
+}
+
+/// The facts from which one host's firewall decides who may talk to whom. It is empty while all
+/// containers of the mesh are on [`NETWORK`] alone.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Isolation {
+    /// The addresses of the containers and services on each network.
+    pub networks: BTreeMap<String, BTreeSet<IpAddr>>,
+    /// The subnets that networks have of their own.
+    pub subnets: BTreeSet<IpNet>,
+    /// The addresses of containers in those subnets, each with the subnet of its node.
+    pub owners: BTreeMap<IpAddr, Ipv4Net>,
+    /// The subnets of nodes whose release has no networks. All their containers are on [`NETWORK`].
+    pub older: BTreeSet<IpNet>,
+    /// This host's containers, except those that are on [`NETWORK`] alone.
+    pub containers: Vec<Isolated>,
+}
+
+/// A local container with its overlay networks.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Isolated {
+    /// The name of the host's end of its veth pair.
+    pub port: String,
+    pub mac: [u8; 6],
+    pub addresses: BTreeSet<IpAddr>,
+    pub networks: BTreeSet<String>,
+    /// True if all its networks are internal.
+    pub is_internal: bool,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn slots_and_tunnel_addresses_are_unique_within_a_range() {
+        let subnets = DEFAULT_RANGE.subnets(24).unwrap();
+        assert_eq!(subnets.map(slot).collect::<Vec<_>>(), (0..4096).collect::<Vec<_>>());
+        for (via, node) in [(0, 0), (1, 4095), (4095, 1), (0x123, 0x456)] {
+            let address = TunnelAddress { via, node };
+            assert_eq!(TunnelAddress::parse(address.ip()), Some(address));
+        }
+        assert_eq!(TunnelAddress::parse(Ipv4Addr::new(10, 0, 0, 1)), None);
+    }
+}

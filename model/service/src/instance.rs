@@ -272,6 +272,12 @@ pub struct InstanceRow {
 }
 
 impl InstanceRow {
+    /// Returns the name of the instance's container, `web.1.ID`.
+    #[must_use]
+    pub fn container_name(&self) -> String {
+        format!("{}.{}", self.slot.task_name(&self.service), self.id)
+    }
+
     /// Returns true if the instance is running and its health check, if any, passes.
     #[must_use]
     pub fn works(&self) -> bool {

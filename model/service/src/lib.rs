@@ -3,8 +3,10 @@
 //! Rows are plain data stored as JSON. All have version 1, except service rows that need a
 //! [`Feature`]. The crate does no I/O.
 
+mod address;
 mod disk;
 mod instance;
+mod member;
 mod node;
 mod node_id;
 mod placement;
@@ -17,11 +19,13 @@ pub mod subnets;
 mod time;
 mod volume;
 
+pub use address::FloatingAddress;
 pub use disk::{DiskFault, DiskFaultKind, TableDamage, TableRepair};
 pub use instance::{FailureKind, InstanceRow, OomKills, Phase, Slot, SlotError, Standby};
+pub use member::MemberRow;
 pub use node::{
     Absence, AbsenceKind, Availability, Node, NodeFacts, NodeLiveness, NodePolicy, OverlayFacts, Path, PathTrouble,
-    ProxyFacts, VolumeFacts, image_key, short_digest,
+    ProxyFacts, TunnelFacts, VolumeFacts, image_key, short_digest,
 };
 pub use node_id::NodeId;
 pub use request::{Answer, Release, Reserve};
@@ -29,10 +33,10 @@ pub use rollout::{RolloutFailure, RolloutRow, RolloutState};
 pub use row::{Edit, ServiceRow, history};
 pub use spec::{
     Constraint, DOMAIN, EXTERNAL_NETWORKS_LABEL, EndpointMode, ExpressionError, FailureAction, Feature, Field,
-    FileError, FileKind, FileRef, GIVEN_PORTS, LIST_MAX, Mode, NameError, Placeholder, PlaceholderError, Placement,
-    Port, PortMode, Preference, REPLICAS_MAX, RestartCondition, RestartPolicy, STACK_LABEL, STOP_GRACE_MS, Service,
-    ServiceError, ServiceSpec, TEXT_BYTES_MAX, Template, UpdateConfig, UpdateOrder, check_alias, check_name,
-    check_new_name, is_templated, oci_architecture, walk_placeholders,
+    FileError, FileKind, FileRef, GIVEN_PORTS, LIST_MAX, Mode, NameError, OVERLAY_NETWORKS_LABEL, Placeholder,
+    PlaceholderError, Placement, Port, PortMode, Preference, REPLICAS_MAX, RestartCondition, RestartPolicy,
+    STACK_LABEL, STOP_GRACE_MS, Service, ServiceError, ServiceSpec, TEXT_BYTES_MAX, Template, UpdateConfig,
+    UpdateOrder, check_alias, check_name, check_new_name, is_templated, oci_architecture, walk_placeholders,
 };
 pub use time::Ms;
 pub use volume::{MoveFailure, ServiceChange, VolumeHome};

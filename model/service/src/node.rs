@@ -44,7 +44,7 @@ impl Path {
             Self::Unknown | Self::Good => None,
             Self::SmallOnly => Some(PathTrouble {
                 what: "large packets to containers there are lost",
-                hint: "the MTU of a link on the way is likely below 1,500 bytes: raise it, or let fragments pass",
+                hint: "shoal is trying smaller packets; if this lasts, raise the MTU of the link on the way",
             }),
             Self::Silent => Some(PathTrouble {
                 what: "containers there cannot be reached from here",
@@ -169,12 +169,36 @@ pub struct NodeFacts {
     /// very long list is truncated.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub host_addresses: BTreeSet<std::net::IpAddr>,
+    /// The subnets of the host's interfaces. A very long list is truncated.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    #[schemars(with = "BTreeSet<String>")]
+    pub lans: BTreeSet<ipnet::IpNet>,
+    /// Absent if the node runs a release without encryption, or has no overlay.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tunnel: Option<TunnelFacts>,
+    /// The floating addresses that the node holds.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub floating: BTreeSet<std::net::IpAddr>,
     /// Absent if the node runs a release without HTTP routes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub proxy: Option<ProxyFacts>,
     /// Unknown fields written by a newer version, preserved unchanged.
     #[serde(flatten)]
     pub extra: BTreeMap<String, serde_json::Value>,
+}
+
+/// A node's end of the WireGuard tunnels.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+#[schemars(extend("x-public" = true))]
+pub struct TunnelFacts {
+    /// The public key, in hexadecimal.
+    pub key: String,
+    /// True if the operator allows plain traffic to the nodes of this site that allow it too.
+    pub is_lan_trusted: bool,
+    /// The peers to which the node has no direct path, by the index of their subnet.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub indirect: BTreeSet<u16>,
 }
 
 /// The facts about a node's standalone containers that affect the HTTP routes of other nodes.

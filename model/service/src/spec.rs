@@ -8,6 +8,7 @@ mod feature;
 mod files;
 mod job;
 mod name;
+mod networks;
 mod placeholder;
 mod port;
 mod routes;
@@ -16,12 +17,14 @@ pub(crate) use expression::Test;
 pub use expression::{Constraint, ExpressionError, Field, Preference, oci_architecture};
 pub use feature::Feature;
 pub use files::{FileError, FileKind, FileRef, is_templated};
-pub use name::{DOMAIN, EXTERNAL_NETWORKS_LABEL, NameError, STACK_LABEL, check_alias, check_name, check_new_name};
+pub use name::{DOMAIN, NameError, STACK_LABEL, check_alias, check_name, check_new_name};
+pub use networks::{EXTERNAL_NETWORKS_LABEL, OVERLAY_NETWORKS_LABEL};
 pub use placeholder::{Placeholder, PlaceholderError, walk_placeholders};
 pub use port::{GIVEN_PORTS, Port, PortMode};
 
 use ::routes::Route;
 use ::routes::declared::Readiness;
+use container::overlay::Memberships;
 use container::{ContainerConfig, Mount, MountKind};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -71,6 +74,10 @@ pub struct ServiceSpec {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(extend("x-public" = true))]
     pub aliases: Vec<String>,
+    /// The service's virtual addresses in the subnets of its networks. The node assigns them.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    #[schemars(extend("x-public" = true))]
+    pub virtual_addresses: BTreeSet<std::net::IpAddr>,
     /// Published ports.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ports: Vec<Port>,
@@ -159,6 +166,10 @@ pub struct Template {
     /// The container configuration used for each instance.
     #[serde(flatten)]
     pub container: ContainerConfig,
+    /// The overlay networks of the instances, by name. Without any, they are on `mesh`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[schemars(extend("x-public" = true))]
+    pub overlays: Memberships,
     /// The secrets and configs that each instance gets as files.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub files: Vec<FileRef>,
@@ -332,6 +343,7 @@ impl ServiceSpec {
             placement: Placement::default(),
             endpoint_mode: EndpointMode::default(),
             aliases: Vec::new(),
+            virtual_addresses: BTreeSet::new(),
             ports: Vec::new(),
             routes: Vec::new(),
             update: UpdateConfig::default(),
@@ -357,6 +369,7 @@ impl ServiceSpec {
         self.check_lists().map_err(|(field, reason)| self.error(field, reason))?;
         port::check(&self.ports, &self.template.container.networks).map_err(|reason| self.error("ports", reason))?;
         self.check_aliases().map_err(|error| self.error("aliases", error))?;
+        self.check_networks().map_err(|reason| self.error("networks", reason))?;
         self.check_template().map_err(|(field, reason)| self.error(field, reason))?;
         self.check_routes().map_err(|(field, reason)| self.error(field, reason))?;
         for (field, config) in [("update", &self.update), ("rollback", &self.rollback)] {
@@ -408,11 +421,12 @@ impl ServiceSpec {
     }
 
     /// Returns whether the old and new instance of a replica must not run at the same time, because
-    /// they would need the same host port, write to the same volume or do the same task of a job.
+    /// they would need the same host port or address, write to the same volume or do the same task
+    /// of a job.
     #[must_use]
     pub fn excludes_overlap(&self) -> bool {
         let host_port = self.ports.iter().any(|port| port.mode == PortMode::Host && port.published != 0);
-        self.mode.is_job() || host_port || self.has_exclusive_mount()
+        self.mode.is_job() || host_port || self.fixed_addresses().next().is_some() || self.has_exclusive_mount()
     }
 
     /// Returns whether two instances of a replica could write to the same data.
@@ -450,7 +464,7 @@ impl ServiceSpec {
             return self.job_warning();
         }
         let overridden = |config: &UpdateConfig| self.order(config) != config.order;
-        let reason = "the old and the new instance would share a host port or a writable mount";
+        let reason = "the old and the new instance would share a host port, an address or a writable mount";
         (overridden(&self.update) || overridden(&self.rollback))
             .then(|| format!("service {} uses stop-first instead of start-first: {reason}", self.name))
     }
@@ -470,6 +484,8 @@ impl ServiceSpec {
         let value = serde_json::to_value((&self.template, host_ports)).expect("the value serializes to JSON");
         let mut text = String::new();
         canonical(&value, &mut text);
+        // `canonical` leaves out the networks that have no settings.
+        text.extend(self.template.overlays.keys().map(|name| format!("{name:?}")));
         format!("{:016x}", crate::random::mix("revision", &text))
     }
 

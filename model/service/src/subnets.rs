@@ -1,25 +1,42 @@
 //! The address plan of the overlay network: the subnets that a node may claim for its containers.
 
-use container::overlay::{PREFIX6, RANGE};
+use container::overlay::{DEFAULT_RANGE, PREFIX6};
 use ipnet::{Ipv4Net, Ipv6Net};
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// The range for services' virtual IPv4 addresses, within the mesh's 10.208.0.0/12. Nodes with an
-/// older shoal release may have a container subnet in this range. Addresses in such a subnet are
-/// not given to services.
-pub const VIRTUAL_RANGE: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 223, 0, 0), 16);
 /// Number of /24 subnets available to nodes. The overlay's /12 range contains 4096, but the last
-/// 256 are reserved for the virtual IPs of services ([`VIRTUAL_RANGE`]).
+/// 256 are reserved for the virtual IPs of services ([`virtual_range`]).
 const SLOTS: u64 = 4096 - 256;
 /// Number of pseudo-random subnets that a node tries when choosing its own. Unless the mesh has
 /// thousands of nodes, at least one of them is almost certainly free.
 const CANDIDATES: u64 = 32;
 
-/// Returns true if an address belongs to the overlay network.
-#[must_use]
-pub fn is_in_range(address: Ipv4Addr) -> bool {
-    RANGE.contains(&address)
+/// Returns the range of the mesh in which a node has `subnet`.
+pub fn range(subnet: Ipv4Net) -> Ipv4Net {
+    Ipv4Net::new_assert(subnet.network(), DEFAULT_RANGE.prefix_len()).trunc()
+}
+
+/// A range that a mesh cannot have.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{given} is not a /12 in 10.0.0.0/8, 100.64.0.0/10 or 172.16.0.0/12; an example is 10.64.0.0/12")]
+pub struct RangeError {
+    pub given: Ipv4Net,
+}
+
+/// Checks that a mesh can have this range.
+pub fn check_range(given: Ipv4Net) -> Result<(), RangeError> {
+    let shared = Ipv4Net::new_assert(Ipv4Addr::new(100, 64, 0, 0), 10);
+    if given == range(given) && (given.network().is_private() || shared.contains(&given)) {
+        return Ok(());
+    }
+    Err(RangeError { given })
+}
+
+/// Returns the last /16 of a mesh's range, which holds the services' virtual IPv4 addresses. A node
+/// of an older release may have its subnet there. Such addresses are not given to services.
+pub fn virtual_range(range: Ipv4Net) -> Ipv4Net {
+    Ipv4Net::new_assert(range.broadcast(), 16).trunc()
 }
 
 /// Derives a node's IPv6 subnet from its IPv4 subnet, so that only IPv4 subnets have to be
@@ -34,10 +51,10 @@ pub fn subnet6(cluster: &str, subnet: Ipv4Net) -> Ipv6Net {
 }
 
 /// Returns the subnets that a node may claim, in order of preference, excluding those in `taken`.
-pub fn candidates(me: &str, taken: &BTreeSet<Ipv4Net>) -> Vec<Ipv4Net> {
+pub fn candidates(range: Ipv4Net, me: &str, taken: &BTreeSet<Ipv4Net>) -> Vec<Ipv4Net> {
     let at = |number: u64| {
         let slot = crate::random::mix(me, &number.to_string()) % SLOTS;
-        let first = u32::from(RANGE.network()) + (u32::try_from(slot).unwrap_or(0) << 8);
+        let first = u32::from(range.network()) + (u32::try_from(slot).unwrap_or(0) << 8);
         Ipv4Net::new(Ipv4Addr::from(first), 24).expect("24 is a prefix length")
     };
     (0..CANDIDATES).map(at).filter(|subnet| !taken.contains(subnet)).collect()
@@ -45,16 +62,29 @@ pub fn candidates(me: &str, taken: &BTreeSet<Ipv4Net>) -> Vec<Ipv4Net> {
 
 /// Returns the /48 that all IPv6 addresses of the mesh's containers come from.
 pub fn mesh6(cluster: &str) -> Ipv6Net {
-    let subnet = subnet6(cluster, Ipv4Net::new_assert(RANGE.network(), 24));
+    let subnet = subnet6(cluster, Ipv4Net::new_assert(DEFAULT_RANGE.network(), 24));
     Ipv6Net::new_assert(subnet.network(), PREFIX6).trunc()
 }
 
-/// Returns true if an IPv4 or IPv6 address belongs to the overlay network. `mesh6` is the overlay's
-/// IPv6 prefix.
-pub fn is_in_mesh(address: &IpAddr, mesh6: Ipv6Net) -> bool {
-    match address {
-        IpAddr::V4(address) => is_in_range(*address),
-        IpAddr::V6(address) => mesh6.contains(address),
+/// The IPv4 and the IPv6 range of a mesh.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Ranges {
+    pub v4: Ipv4Net,
+    pub v6: Ipv6Net,
+}
+
+impl Ranges {
+    /// Returns the ranges of the mesh with the id `cluster`.
+    pub fn new(v4: Ipv4Net, cluster: &str) -> Self {
+        Self { v4, v6: mesh6(cluster) }
+    }
+
+    /// Returns true if an address belongs to one of the ranges.
+    pub fn contains(&self, address: &IpAddr) -> bool {
+        match address {
+            IpAddr::V4(address) => self.v4.contains(address),
+            IpAddr::V6(address) => self.v6.contains(address),
+        }
     }
 }
 
@@ -64,11 +94,21 @@ mod tests {
 
     #[test]
     fn candidates_are_in_the_mesh_range_and_skip_taken_subnets() {
-        let all = candidates("node", &BTreeSet::new());
-        assert!(all.iter().all(|subnet| is_in_range(subnet.network()) && subnet.prefix_len() == 24));
-        assert!(all.iter().all(|subnet| !VIRTUAL_RANGE.contains(subnet)), "services have their addresses there");
-        let left = candidates("node", &BTreeSet::from([all[0]]));
+        let all = candidates(DEFAULT_RANGE, "node", &BTreeSet::new());
+        assert!(all.iter().all(|subnet| range(*subnet) == DEFAULT_RANGE && subnet.prefix_len() == 24));
+        assert!(
+            all.iter().all(|subnet| !virtual_range(DEFAULT_RANGE).contains(subnet)),
+            "services have their addresses there"
+        );
+        let left = candidates(DEFAULT_RANGE, "node", &BTreeSet::from([all[0]]));
         assert!(!left.contains(&all[0]) && left.contains(&all[1]));
+    }
+
+    #[test]
+    fn a_range_is_a_private_block_of_the_default_size() {
+        let is_valid = |text: &str| check_range(text.parse().unwrap()).is_ok();
+        assert!(["10.64.0.0/12", "100.112.0.0/12", "172.16.0.0/12"].into_iter().all(is_valid));
+        assert!(!["10.65.0.0/12", "10.64.0.0/16", "192.160.0.0/12", "0.0.0.0/0"].into_iter().any(is_valid));
     }
 
     #[test]

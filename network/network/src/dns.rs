@@ -26,6 +26,8 @@ pub mod kind {
     pub const PTR: u16 = 12;
     /// IPv6 address.
     pub const AAAA: u16 = 28;
+    /// The host and port of a service (RFC 2782).
+    pub const SRV: u16 = 33;
     /// EDNS.
     pub const OPT: u16 = 41;
     /// Every type.
@@ -169,16 +171,27 @@ pub enum Answer {
     Addresses(Vec<IpAddr>),
     /// The result of a reverse lookup.
     Name(String),
+    /// SRV records.
+    Servers(Vec<Server>),
     /// No records, with the given response code.
     Negative(Code),
 }
 
-/// Encodes a reply of at most `bytes` bytes. Omits addresses that do not fit and sets the
+/// The contents of an SRV record.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Server {
+    /// Clients use the servers with the lowest number that work.
+    pub priority: u16,
+    pub port: u16,
+    pub name: String,
+}
+
+/// Encodes a reply of at most `bytes` bytes. Omits records that do not fit and sets the
 /// truncation flag.
 pub fn reply(message: &[u8], query: &Query, answer: &Answer, bytes: usize) -> Vec<u8> {
     let code = match answer {
         Answer::Negative(code) => *code,
-        Answer::Addresses(_) | Answer::Name(_) => Code::NoError,
+        Answer::Addresses(_) | Answer::Name(_) | Answer::Servers(_) => Code::NoError,
     };
     let mut out = Vec::with_capacity(bytes.min(PLAIN_BYTES));
     out.extend_from_slice(&query.id.to_be_bytes());
@@ -186,32 +199,26 @@ pub fn reply(message: &[u8], query: &Query, answer: &Answer, bytes: usize) -> Ve
     out.extend_from_slice(&message[HEADER_BYTES..query.question_end]);
     let limit = bytes.saturating_sub(if query.edns.is_some() { 11 } else { 0 });
     let mut records = 0u16;
-    let mut truncated = false;
-    let mut authority = 0u8;
-    match answer {
-        Answer::Addresses(addresses) => {
-            for address in addresses {
-                let length = out.len();
-                push_address(&mut out, *address);
-                if out.len() > limit {
-                    out.truncate(length);
-                    truncated = true;
-                    break;
-                }
-                records += 1;
-            }
+    let values: Vec<(u16, Vec<u8>)> = match answer {
+        Answer::Addresses(addresses) => addresses.iter().map(|address| encode_address(*address)).collect(),
+        Answer::Name(name) => vec![(kind::PTR, encode_name(name))],
+        Answer::Servers(servers) => servers.iter().map(encode_server).collect(),
+        Answer::Negative(_) => Vec::new(),
+    };
+    for (kind, value) in &values {
+        let length = out.len();
+        push_header(&mut out, *kind, value.len());
+        out.extend_from_slice(value);
+        if out.len() > limit {
+            out.truncate(length);
+            break;
         }
-        Answer::Name(name) => {
-            let value = encode_name(name);
-            push_header(&mut out, kind::PTR, value.len());
-            out.extend_from_slice(&value);
-            records = 1;
-        }
-        Answer::Negative(Code::NoError | Code::NxDomain) => {
-            push_soa(&mut out);
-            authority = 1;
-        }
-        Answer::Negative(_) => {}
+        records += 1;
+    }
+    let truncated = usize::from(records) < values.len();
+    let authority = u8::from(matches!(answer, Answer::Negative(Code::NoError | Code::NxDomain)));
+    if authority == 1 {
+        push_soa(&mut out);
     }
     if query.edns.is_some() {
         let [high, low] = u16::try_from(EDNS_BYTES).unwrap_or(u16::MAX).to_be_bytes();
@@ -244,17 +251,16 @@ pub fn failure(message: &[u8], query: &Query, code: Code) -> Vec<u8> {
     out
 }
 
-fn push_address(out: &mut Vec<u8>, address: IpAddr) {
+fn encode_address(address: IpAddr) -> (u16, Vec<u8>) {
     match address {
-        IpAddr::V4(address) => {
-            push_header(out, kind::A, 4);
-            out.extend_from_slice(&address.octets());
-        }
-        IpAddr::V6(address) => {
-            push_header(out, kind::AAAA, 16);
-            out.extend_from_slice(&address.octets());
-        }
+        IpAddr::V4(address) => (kind::A, address.octets().into()),
+        IpAddr::V6(address) => (kind::AAAA, address.octets().into()),
     }
+}
+
+/// All servers get the highest weight, because HAProxy divides weights by 256.
+fn encode_server(Server { priority, port, name }: &Server) -> (u16, Vec<u8>) {
+    (kind::SRV, [[*priority, u16::MAX, *port].map(u16::to_be_bytes).as_flattened(), &encode_name(name)].concat())
 }
 
 /// Appends the header of a resource record. Its name field is a compression pointer to the name in

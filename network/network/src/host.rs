@@ -12,6 +12,7 @@ mod interface;
 mod ipam;
 pub mod netns;
 mod overlay;
+mod overlays;
 mod proxy;
 mod record;
 pub mod reserve;
@@ -21,22 +22,20 @@ mod sources;
 mod uplink;
 pub mod usernet;
 
-pub use addresses::host_addresses;
+pub use addresses::{foreign_routes, host_addresses};
 pub use attach::{Reservation, loopback, reserve, reserve_except, settle};
 pub use firewall::container_ports;
 pub use overlay::{Overlay, end_connections, forwarded_ports};
+pub use overlays::Reply;
 pub use proxy::ProxyPorts;
 pub use resolver::main as resolver_main;
 pub use resolver::redirect::is_resolver;
 
-use crate::{
-    Error, Member, Network, SERVICE_NAMES_FILE, SERVICE_NAMES_VERSION, ServiceNames, SharedNetworks, Step, plan,
-};
+use crate::{DIRECTORY_FILE, DIRECTORY_VERSION, DirectoryFile, Error, Member, Network, Step, plan};
+use container::overlay::directory::Directory;
 use kernel::file::absent;
-use std::collections::BTreeMap;
 use std::fs;
 use std::io;
-use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use uplink::Uplink;
 
@@ -140,7 +139,10 @@ impl Networks {
             if kept.exists() { Ok(()) } else { fs::write(kept, b"") }
         };
         write().step(|| format!("keep network {}", network.name))?;
-        resolver::end_outdated(&folder);
+        // A new resolver would not know the mesh's names before they are written.
+        if folder.join(DIRECTORY_FILE).exists() {
+            resolver::end_outdated(&folder);
+        }
         if network.has_names() { self.resolve(network) } else { Ok(()) }
     }
 
@@ -156,33 +158,24 @@ impl Networks {
         self.run_folder(&network.id).join(resolver::KEPT).exists()
     }
 
-    /// Replaces the cluster service names that a network's DNS resolver serves. The change applies
-    /// from the next query.
-    ///
-    /// `names` maps each service name to its addresses. A name with no addresses gets an empty
-    /// reply instead of NXDOMAIN.
-    ///
-    /// `stacks` maps a service name to the DNS domain of its stack. `shared` lists the services
-    /// that know each other's short names across stacks.
-    pub fn set_names(
-        &self,
-        network: &Network,
-        names: &BTreeMap<String, Vec<IpAddr>>,
-        stacks: &BTreeMap<String, String>,
-        shared: &SharedNetworks,
-    ) -> Result<(), Error> {
+    /// Replaces the mesh's names in the resolvers. The change applies from the next query.
+    pub fn set_directory(&self, network: &Network, directory: &Directory) -> Result<(), Error> {
         let folder = self.run_folder(&network.id);
-        let service_names = ServiceNames {
-            version: SERVICE_NAMES_VERSION,
-            names: names.clone().into_iter().collect(),
-            stacks: stacks.clone().into_iter().collect(),
-            shared: shared.clone(),
-        };
-        let path = folder.join(SERVICE_NAMES_FILE);
         let write = || -> io::Result<()> {
             fs::create_dir_all(&folder)?;
-            resolver::share(&self.run, &path, &serde_json::to_vec(&service_names)?)
+            let bytes = serde_json::to_vec(&DirectoryFile { version: DIRECTORY_VERSION, directory })?;
+            resolver::share(&self.run, &folder.join(DIRECTORY_FILE), &bytes)
         };
-        write().step(|| format!("write the names of network {}", network.name))
+        write().step(|| format!("write the names of network {}", network.name))?;
+        // The resolvers of the previous release read this file, which nobody updates any more.
+        let former = folder.join("names.json");
+        if former.exists() {
+            for network in self.list()?.iter().filter(|other| resolver::is_running(&self.run_folder(&other.id))) {
+                resolver::end_outdated(&self.run_folder(&network.id));
+                self.resolve(network)?;
+            }
+            kernel::file::remove(&former).step(|| format!("remove {}", former.display()))?;
+        }
+        Ok(())
     }
 }

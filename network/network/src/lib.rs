@@ -6,6 +6,7 @@ pub mod dns;
 pub mod host;
 pub(crate) mod names;
 pub mod overlay;
+mod overlays;
 pub mod plan;
 pub mod publish;
 pub(crate) mod record;
@@ -14,15 +15,17 @@ pub(crate) mod services;
 pub mod usernet;
 
 pub use container::port::{PortError, PortMapping};
+pub use overlays::Overlays;
 pub use publish::PublishedPort;
 pub use record::{Create, Driver, Network, Subnet};
 pub use services::ServicePorts;
 pub use usernet::UsernetError;
 
+use container::overlay::Memberships;
 use container::{NetworkRef, Protocol};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::PathBuf;
@@ -209,6 +212,9 @@ pub struct Attach {
     pub default_route: bool,
     /// Ports to publish (`-p`, `-P`). Set for only one of the container's networks.
     pub ports: Vec<PortMapping>,
+    /// All overlay networks of the container, unless that is `mesh` alone. They share an interface,
+    /// and replace `ip`, `ip6` and `aliases`.
+    pub overlays: Memberships,
 }
 
 /// A container's connection to a network. It is stored in the container's record and holds
@@ -257,6 +263,9 @@ pub struct Attachment {
     /// The published ports.
     #[serde(default)]
     pub ports: Vec<PublishedPort>,
+    /// The overlay networks behind this attachment to `mesh`, unless that is the only one.
+    #[serde(default, skip_serializing_if = "Memberships::is_empty")]
+    pub overlays: Memberships,
     /// Warnings to show to the user. Not stored.
     #[serde(skip)]
     pub warnings: Vec<String>,
@@ -271,7 +280,13 @@ pub const ATTACHMENT_VERSION: u32 = 1;
 impl Attachment {
     /// Returns true if container names resolve on the network. See [`Network::has_names`].
     pub fn has_names(&self) -> bool {
-        self.network != DEFAULT && self.driver == Driver::Bridge && !usernet::is_usernet(self)
+        self.network != DEFAULT && self.driver != Driver::Macvlan && !usernet::is_usernet(self)
+    }
+
+    /// Returns the overlay networks behind an attachment to `mesh`.
+    pub fn memberships(&self) -> Memberships {
+        let own = container::overlay::Membership { aliases: self.aliases.clone(), ip: None, ip6: None };
+        if self.overlays.is_empty() { [(self.network.clone(), own)].into() } else { self.overlays.clone() }
     }
 
     /// Returns the first IPv4 address.
@@ -291,30 +306,17 @@ impl Attachment {
     }
 }
 
-/// File in a network's runtime directory that holds the DNS names of mesh services.
-pub(crate) const SERVICE_NAMES_FILE: &str = "names.json";
-/// Format version of `names.json`.
-pub(crate) const SERVICE_NAMES_VERSION: u32 = 1;
+/// File in the runtime directory of the network `mesh` that holds the mesh's DNS names.
+pub(crate) const DIRECTORY_FILE: &str = "directory.json";
+/// Format version of `directory.json`.
+pub(crate) const DIRECTORY_VERSION: u32 = 1;
 
-/// The contents of `names.json`: DNS names of mesh services.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ServiceNames {
+/// The contents of `directory.json`.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct DirectoryFile<D> {
     pub(crate) version: u32,
-    pub(crate) names: HashMap<String, Vec<IpAddr>>,
-    /// Maps a service name to the DNS domain of the service's stack, or to an empty string if the
-    /// service is not in a stack.
-    ///
-    /// A name that is missing from this map resolves for every container. Older shoal versions do
-    /// not write this field.
-    #[serde(default)]
-    pub(crate) stacks: HashMap<String, String>,
-    #[serde(default)]
-    pub(crate) shared: SharedNetworks,
+    pub(crate) directory: D,
 }
-
-/// For each external network, the services that name it, each with its short names. All service
-/// names are in lower case.
-pub type SharedNetworks = BTreeMap<String, BTreeMap<String, Vec<String>>>;
 
 /// An attached container, stored in `members/CONTAINER.json` for the resolver and
 /// `network inspect`.

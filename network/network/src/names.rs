@@ -3,24 +3,23 @@
 //!
 //! A name is looked up among the aliases of the client's links, and then in this order:
 //!
-//! 1. Services in the client's own stack, and that stack's containers on this host.
-//! 2. Containers on user-defined networks, starting with the resolver's own network.
-//! 3. Fully qualified service names, which end in `.mesh`.
-//! 4. Services that share an external network with the client's service.
-//! 5. The upstream DNS servers. The caller performs this step.
-//! 6. Names of the form `STACK_SERVICE` (see [`Outcome::Fallback`]).
+//! 1. The services and containers of the client's own stack.
+//! 2. Containers on this host's own networks, starting with the resolver's.
+//! 3. The other services and containers on the client's overlay networks.
+//! 4. The upstream DNS servers. The caller performs this step.
+//! 5. On the network `mesh`, names of the form `STACK_SERVICE` (see [`Outcome::Fallback`]).
+
+mod view;
 
 use super::dns::{Answer, Code, Query, kind};
 use super::resolv::EMBEDDED;
-use super::{DEFAULT, Member, ServiceNames, SharedNetworks, split_link};
+use super::{DEFAULT, Member, split_link};
+use container::overlay::NETWORK;
+use container::overlay::directory::Directory;
 use ipnet::IpNet;
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
-
-/// The suffix of the domains of stacks, and of fully qualified service names.
-const MESH: &str = ".mesh";
-/// The prefix of the names that resolve to the instances of a service.
-const TASKS: &str = "tasks.";
+use view::{Reach, View};
 
 /// One container on one network.
 #[derive(Debug, Clone)]
@@ -30,8 +29,8 @@ struct Entry {
     links: Vec<String>,
     /// The name returned for PTR queries.
     canonical: String,
-    /// The service of an instance, whose container is named `SERVICE.SUFFIX`.
-    service: Option<String>,
+    /// Its overlay networks, if this is the network `mesh`.
+    overlays: BTreeSet<String>,
     addresses: Vec<IpAddr>,
     /// The container's DNS domain. When the container looks up `NAME`, `NAME.DOMAIN` is tried
     /// first.
@@ -42,69 +41,11 @@ struct Entry {
     dns: Vec<IpAddr>,
 }
 
-/// The DNS names of cluster services, as loaded from the `names.json` file of the cluster's service
-/// network.
-#[derive(Debug, Clone, Default)]
-struct Services {
-    addresses: HashMap<String, Vec<IpAddr>>,
-    /// Maps a service name to the DNS domain of its stack. A name without an entry is global and
-    /// resolves the same way for every container.
-    stacks: HashMap<String, String>,
-    /// The domains that belong to no stack. A service `my_app` without a stack has `my.mesh`.
-    stackless: HashSet<String>,
-    shared: SharedNetworks,
-}
-
-impl Services {
-    /// Returns the domain of the stack of a container with the DNS domain `domain`, or an empty
-    /// string if it is in no stack. A container stays in its stack after the services are removed.
-    fn stack<'a>(&self, domain: &'a str) -> &'a str {
-        if domain.ends_with(MESH) && !self.stackless.contains(domain) { domain } else { "" }
-    }
-
-    /// Returns the addresses of `name` among the services that share an external network with the
-    /// service `client`. A name that several stacks offer has none.
-    fn of_shared(&self, client: &str, name: &str) -> Option<Vec<IpAddr>> {
-        let (prefix, short) = name.strip_prefix(TASKS).map_or(("", name), |short| (TASKS, short));
-        let neighbours = self.shared.values().filter(|services| services.contains_key(client)).flatten();
-        let named = neighbours.filter(|(_, names)| names.iter().any(|known| known == short));
-        let owners: BTreeSet<&String> = named.map(|(service, _)| service).collect();
-        let stacks: BTreeSet<_> = owners.iter().map(|service| self.stacks.get(*service)).collect();
-        let addresses = owners.iter().filter_map(|service| self.addresses.get(&format!("{prefix}{service}{MESH}")));
-        (stacks.len() == 1).then(|| addresses.flatten().copied().collect())
-    }
-
-    /// Returns a fully qualified name of the service that has `address`.
-    fn name_of(&self, address: IpAddr) -> Option<&String> {
-        let names = self.addresses.iter().filter(|(_, addresses)| addresses.contains(&address)).map(|(name, _)| name);
-        names.filter(|name| name.ends_with(MESH) && !name.starts_with(TASKS)).min()
-    }
-
-    /// Returns the addresses of `name` if it spells out its stack, as `shop_db` does.
-    fn of_named_stack(&self, name: &str) -> Option<&Vec<IpAddr>> {
-        let stack = self.stacks.get(name)?.strip_suffix(MESH)?;
-        let rest = name.strip_prefix(TASKS).unwrap_or(name).strip_prefix(stack)?;
-        self.addresses.get(name).filter(|_| rest.starts_with('_'))
-    }
-
-    /// Returns the addresses of the service `name` if that service belongs to `stack`.
-    fn of_stack(&self, stack: &str, name: &str) -> Option<&Vec<IpAddr>> {
-        self.stacks.get(name).filter(|of| *of == stack).and_then(|_| self.addresses.get(name))
-    }
-
-    /// Returns the addresses of `name` if it is a global service name, meaning one that is not
-    /// scoped to a stack.
-    fn of_all(&self, name: &str) -> Option<&Vec<IpAddr>> {
-        self.addresses.get(name).filter(|_| !self.stacks.contains_key(name))
-    }
-}
-
 /// The containers attached to one network, indexed by DNS name.
 #[derive(Debug, Clone, Default)]
 struct Zone {
-    /// DNS names of cluster services. Set only for the cluster's service network, and `None` for
-    /// ordinary networks.
-    services: Option<Services>,
+    /// The mesh's names. Only the network `mesh` has them.
+    directory: Option<Directory>,
     network: String,
     entries: HashMap<String, Entry>,
     index: HashMap<String, Vec<String>>,
@@ -170,7 +111,7 @@ impl Names {
                 names,
                 links: member.attachment.links.iter().map(|link| link.to_ascii_lowercase()).collect(),
                 canonical,
-                service: member.name.split_once('.').map(|(service, _)| service.to_ascii_lowercase()),
+                overlays: member.attachment.memberships().into_keys().collect(),
                 addresses,
                 domain: member.attachment.domain.to_ascii_lowercase(),
                 outward: !member.attachment.gateways.is_empty(),
@@ -203,25 +144,9 @@ impl Names {
         }
     }
 
-    /// Replaces the DNS names of cluster services on a network. Pass `None` for an ordinary
-    /// network, which has no cluster services.
-    pub(crate) fn set_service_names(&mut self, network_id: &str, service_names: Option<ServiceNames>) {
-        let services = service_names.map(|service_names| {
-            let lower = |text: String| text.to_ascii_lowercase();
-            let stacks: HashMap<String, String> =
-                service_names.stacks.into_iter().map(|(name, stack)| (lower(name), lower(stack))).collect();
-            let domains: HashSet<&String> = stacks.values().collect();
-            let unscoped = stacks.iter().filter(|(_, stack)| stack.is_empty());
-            let implied = unscoped.filter_map(|(name, _)| Some(format!("{}{MESH}", name.split_once('_')?.0)));
-            let stackless = implied.filter(|domain| !domains.contains(domain)).collect();
-            Services {
-                addresses: service_names.names.into_iter().map(|(name, addresses)| (lower(name), addresses)).collect(),
-                stackless,
-                shared: service_names.shared,
-                stacks,
-            }
-        });
-        self.zones.entry(network_id.to_owned()).or_default().services = services;
+    /// Replaces the mesh's names on a network. Pass `None` for an ordinary network.
+    pub(crate) fn set_directory(&mut self, network_id: &str, directory: Option<Directory>) {
+        self.zones.entry(network_id.to_owned()).or_default().directory = directory;
     }
 
     /// Forgets a network with all its members.
@@ -256,15 +181,22 @@ impl Names {
         {
             return self.reverse(home, subnets, client, address);
         }
-        let lookup = |name: &str| match self.linked(home, client, name).or_else(|| self.first(home, client, name)) {
-            Some(addresses) => Some((addresses, true)),
-            None => Some((self.last(home, client, name)?, false)),
-        };
-        // The plain service name resolves to a virtual IP that only containers can connect to. If
-        // the query comes from the host instead, try `tasks.NAME` first, which resolves to the
-        // addresses of the service's containers.
-        let instances = if self.knows(home, client) { None } else { lookup(&format!("{TASKS}{}", query.name)) };
-        let Some((addresses, is_first)) = instances.or_else(|| lookup(&query.name)) else { return Outcome::Unknown };
+        let view = self.view(home, client);
+        if query.kind == kind::SRV
+            && let Some(servers) = view.as_ref().and_then(|view| view.servers(&query.name))
+        {
+            let is_empty = servers.is_empty();
+            return Outcome::Answer(if is_empty { Answer::Negative(Code::NoError) } else { Answer::Servers(servers) });
+        }
+        let name = query.name.as_str();
+        let in_mesh = |reach| view.as_ref()?.addresses(name, reach);
+        let first = (self.linked(home, client, name))
+            .or_else(|| in_mesh(Reach::Stack))
+            .or_else(|| self.on_this_host(home, client, name))
+            .or_else(|| in_mesh(Reach::Networks))
+            .or_else(|| self.just_started(home, client, view.as_ref()?, name));
+        let is_first = first.is_some();
+        let Some(addresses) = first.or_else(|| in_mesh(Reach::OtherStacks)) else { return Outcome::Unknown };
         let outcome = if is_first { Outcome::Answer } else { Outcome::Fallback };
         let mut fitting: Vec<IpAddr> = addresses
             .into_iter()
@@ -286,44 +218,42 @@ impl Names {
         let container = self.clients.get(&(home.to_owned(), client))?;
         self.networks(home, client).find_map(|zone| {
             let links = zone.entries.get(container)?.links.iter().map(|link| split_link(link));
-            let targets =
-                links.filter(|(_, alias)| *alias == name).filter_map(|(target, _)| zone.find(target, |_| true));
+            let find = |target| match self.view(home, client).filter(|_| zone.directory.is_some()) {
+                Some(view) => view
+                    .addresses(target, Reach::Networks)
+                    .or_else(|| zone.find(target, |own| view.sees(&own.overlays))),
+                None => zone.find(target, |_| true),
+            };
+            let targets = links.filter(|(_, alias)| *alias == name).filter_map(|(target, _)| find(target));
             Some(targets.flatten().collect::<Vec<_>>()).filter(|addresses| !addresses.is_empty())
         })
     }
 
-    /// Looks up `name` in the client's own stack, then on its user-defined networks, then among
-    /// global service names. A match here is answered without asking the upstream DNS servers.
-    fn first(&self, home: &str, client: IpAddr, name: &str) -> Option<Vec<IpAddr>> {
-        let domain = self.domain(home, client).unwrap_or_default();
-        let full = format!("{name}.{domain}");
-        let shared = || self.networks(home, client).filter_map(|zone| Some((zone, zone.services.as_ref()?)));
-        let of_users = || self.networks(home, client).filter(|zone| zone.services.is_none());
-        let of_stack = |(zone, services): (&Zone, &Services)| {
-            let stack = services.stack(domain);
-            let service = services.of_all(&full).or_else(|| services.of_stack(stack, name)).cloned();
-            let of_members = || zone.find(name, |entry| services.stack(&entry.domain) == stack);
-            service.or_else(|| if services.of_all(name).is_none() { of_members() } else { None })
+    /// Returns the part of the mesh's names that the client may see, if it is on an overlay.
+    fn view<'a>(&'a self, home: &'a str, client: IpAddr) -> Option<View<'a>> {
+        let (zone, directory) = self.networks(home, client).find_map(|zone| Some((zone, zone.directory.as_ref()?)))?;
+        let Some(container) = self.clients.get(&(home.to_owned(), client)) else {
+            return Some(View::of_host(directory));
         };
-        let of_domain = |zone: &Zone| if domain.is_empty() { None } else { zone.find(&full, |_| true) };
-        shared()
-            .find_map(of_stack)
-            .or_else(|| of_users().find_map(of_domain))
-            .or_else(|| of_users().find_map(|zone| zone.find(name, |_| true)))
-            .or_else(|| shared().find_map(|(_, services)| services.of_all(name).cloned()))
-            .or_else(|| shared().find_map(|(_, services)| services.of_shared(self.service(home, client)?, name)))
+        let entry = zone.entries.get(container)?;
+        // The node's list also follows the changes of a running service's networks.
+        let networks = directory.clients.get(container).map_or(&entry.overlays, |client| &client.networks);
+        Some(View::of_container(directory, networks, &entry.domain))
     }
 
-    /// Looks up a name of the form `STACK_SERVICE`. The result is used only if the upstream DNS
-    /// servers do not know the name.
-    fn last(&self, home: &str, client: IpAddr, name: &str) -> Option<Vec<IpAddr>> {
-        self.networks(home, client).find_map(|zone| zone.services.as_ref()?.of_named_stack(name).cloned())
+    /// Looks up `name` on the client's networks that exist on this host only.
+    fn on_this_host(&self, home: &str, client: IpAddr, name: &str) -> Option<Vec<IpAddr>> {
+        let zones = || self.networks(home, client).filter(|zone| zone.directory.is_none());
+        let find = |name: &str| zones().find_map(|zone| zone.find(name, |_| true));
+        self.domain(home, client).and_then(|domain| find(&format!("{name}.{domain}"))).or_else(|| find(name))
     }
 
-    /// Returns the service of the client's container.
-    fn service(&self, home: &str, client: IpAddr) -> Option<&str> {
-        let container = self.clients.get(&(home.to_owned(), client))?;
-        self.zones.get(home)?.entries.get(container)?.service.as_deref()
+    /// Looks up a container of the client's stack on this host that the node has not listed, which
+    /// happens on the network `mesh` in the first moment, or while the node is stopped.
+    fn just_started(&self, home: &str, client: IpAddr, view: &View<'_>, name: &str) -> Option<Vec<IpAddr>> {
+        let zone = self.networks(home, client).find(|zone| zone.directory.is_some())?;
+        let is_on_mesh = |own: &Entry| own.overlays.iter().eq([NETWORK]) && view.sees(&own.overlays);
+        zone.find(name, |own| is_on_mesh(own) && view.shares_stack(&own.domain))
     }
 
     /// Returns a client's upstream DNS servers. An empty list means the host's servers; `None`
@@ -331,8 +261,11 @@ impl Names {
     pub(crate) fn upstreams(&self, home: &str, client: IpAddr) -> Option<Vec<IpAddr>> {
         let container = self.clients.get(&(home.to_owned(), client))?;
         let places = self.places.get(container)?;
-        let entries = || places.iter().filter_map(|id| self.zones.get(id)?.entries.get(container));
-        if !entries().any(|entry| entry.outward) {
+        let zones = || places.iter().filter_map(|id| self.zones.get(id));
+        let entries = || zones().filter_map(|zone| zone.entries.get(container));
+        let is_internal = |zone: &Zone| Some(zone.directory.as_ref()?.clients.get(container)?.is_internal);
+        let mut open = zones().filter(|zone| is_internal(zone) != Some(true));
+        if !open.any(|zone| zone.entries.get(container).is_some_and(|entry| entry.outward)) {
             return None;
         }
         Some(entries().find(|entry| !entry.dns.is_empty()).map(|entry| entry.dns.clone()).unwrap_or_default())
@@ -360,13 +293,14 @@ impl Names {
     }
 
     fn reverse(&self, home: &str, subnets: &[IpNet], client: IpAddr, address: IpAddr) -> Outcome {
-        for zone in self.networks(home, client) {
-            if let Some(entry) = zone.entries.values().find(|entry| entry.addresses.contains(&address)) {
-                return Outcome::Answer(Answer::Name(entry.canonical.clone()));
-            }
-            if let Some(name) = zone.services.as_ref().and_then(|services| services.name_of(address)) {
-                return Outcome::Answer(Answer::Name(name.clone()));
-            }
+        let view = self.view(home, client);
+        let local = self.networks(home, client).find_map(|zone| {
+            let entry = zone.entries.values().find(|entry| entry.addresses.contains(&address))?;
+            let is_seen = |view: &View<'_>| entry.overlays.iter().eq([NETWORK]) && view.sees(&entry.overlays);
+            (zone.directory.is_none() || view.as_ref().is_some_and(is_seen)).then(|| entry.canonical.clone())
+        });
+        if let Some(name) = local.or_else(|| view?.name_of(address)) {
+            return Outcome::Answer(Answer::Name(name));
         }
         // No container has this address. If it lies in one of this network's subnets, answer
         // NXDOMAIN, because upstream DNS servers cannot know it either.
@@ -431,6 +365,7 @@ mod tests {
                 aliases: aliases.iter().map(|alias| (*alias).to_owned()).collect(),
                 domain: String::new(),
                 ports: Vec::new(),
+                overlays: BTreeMap::new(),
                 warnings: Vec::new(),
                 unknown: BTreeMap::new(),
             },
@@ -489,95 +424,6 @@ mod tests {
         assert_eq!(addresses(resolve(&names, "10.0.0.3", "web2", kind::A)), ["10.0.0.3"]);
     }
 
-    /// Builds service names from (name, addresses, stack) tuples. The stack `-` marks a global
-    /// name.
-    fn service_names(all: &[(&str, &str, &str)]) -> Option<ServiceNames> {
-        let addresses = |text: &str| text.split_whitespace().map(|text| text.parse().expect("an address")).collect();
-        Some(ServiceNames {
-            version: 1,
-            shared: SharedNetworks::new(),
-            names: all.iter().map(|(name, address, _)| ((*name).to_owned(), addresses(address))).collect(),
-            stacks: all
-                .iter()
-                .filter(|(_, _, stack)| *stack != "-")
-                .map(|(name, _, stack)| ((*name).to_owned(), (*stack).to_owned()))
-                .collect(),
-        })
-    }
-
-    /// Builds a shared service network with three containers: one in stack shop, one in stack blog,
-    /// and one without a stack that is also on a user-defined network.
-    fn stacks() -> Names {
-        let mut names = Names::default();
-        names.set_service_names(
-            "front",
-            service_names(&[
-                ("shop_db", "10.9.0.2", "shop.mesh"),
-                ("db.shop.mesh", "10.9.0.2", "-"),
-                ("blog_db", "10.9.0.3", "blog.mesh"),
-                ("db.blog.mesh", "10.9.0.3", "-"),
-                ("cache", "10.9.0.4", "blog.mesh"),
-                ("Api", "10.9.0.5 10.9.0.6", ""),
-                ("api.mesh", "10.9.0.5 10.9.0.6", "-"),
-                ("down", "", ""),
-                ("tasks.api", "10.208.1.2", ""),
-            ]),
-        );
-        for (id, name, address, domain) in [
-            ("a", "shop_web.1", "10.0.0.2/24", "shop.mesh"),
-            ("b", "blog_web.1", "10.0.0.3/24", "blog.mesh"),
-            ("c", "tool", "10.0.0.4/24", ""),
-        ] {
-            let mut member = member("front", id, name, &[address], &[]);
-            member.attachment.domain = domain.to_owned();
-            member.attachment.hostname = format!("host-{id}");
-            names.put("front", &member);
-        }
-        names.put("back", &member("back", "c", "tool", &["10.0.1.2/24"], &[]));
-        names.put("back", &member("back", "d", "cache", &["10.0.1.3/24"], &[]));
-        names
-    }
-
-    fn fallback(outcome: Outcome) -> Vec<String> {
-        match outcome {
-            Outcome::Fallback(answer) => addresses(Outcome::Answer(answer)),
-            other => panic!("{other:?}"),
-        }
-    }
-
-    #[test]
-    fn only_names_that_spell_out_their_stack_resolve_in_other_stacks() {
-        let names = stacks();
-        let shop = "10.0.0.2";
-        let blog = "10.0.0.3";
-        let tool = "10.0.0.4";
-        for (client, name, address) in [
-            (shop, "db", "10.9.0.2"),
-            (shop, "shop_db", "10.9.0.2"),
-            (shop, "db.blog.mesh", "10.9.0.3"),
-            (shop, "host-a", "10.0.0.2"),
-            (blog, "db", "10.9.0.3"),
-            (blog, "cache", "10.9.0.4"),
-            (tool, "host-c", "10.0.0.4"),
-            (tool, "cache", "10.0.1.3"),
-        ] {
-            assert_eq!(addresses(resolve(&names, client, name, kind::A)), [address], "{client} asks {name}");
-        }
-        assert_eq!(
-            addresses(resolve(&names, tool, "api", kind::A)),
-            ["10.9.0.5", "10.9.0.6"],
-            "both are without a stack"
-        );
-        assert_eq!(fallback(resolve(&names, shop, "blog_db", kind::A)), ["10.9.0.3"]);
-        for name in ["cache", "host-b", "host-b.front", "api", "tasks.api", "tool"] {
-            assert_eq!(resolve(&names, shop, name, kind::A), Outcome::Unknown, "{name} is outside the stack");
-        }
-        let host = "10.0.0.1";
-        assert_eq!(addresses(resolve(&names, host, "api", kind::A)), ["10.208.1.2"], "the host gets the instances");
-        assert_eq!(fallback(resolve(&names, host, "shop_db", kind::A)), ["10.9.0.2"]);
-        assert_eq!(resolve(&names, shop, "api.stripe.com", kind::A), Outcome::Unknown);
-    }
-
     #[test]
     fn reverse_questions_name_the_container() {
         let names = names();
@@ -615,13 +461,25 @@ mod tests {
     }
 
     #[test]
-    fn handles_services_without_addresses_and_files_without_stacks() {
-        assert_eq!(resolve(&stacks(), "10.0.0.4", "down", kind::A), Outcome::Answer(Answer::Negative(Code::NoError)));
-        let mut names = names();
-        let old: ServiceNames = serde_json::from_str(r#"{"version":1,"names":{"shop":["10.9.0.1"]}}"#).expect("a file");
-        names.set_service_names("front", Some(old));
-        assert_eq!(addresses(resolve(&names, "10.0.0.2", "shop", kind::A)), ["10.9.0.1"]);
-        assert_eq!(addresses(resolve(&names, "10.0.0.2", "api", kind::A)), ["10.0.0.2", "10.0.0.3"]);
+    fn containers_on_different_overlays_of_one_bridge_do_not_see_each_other() {
+        let mut names = Names::default();
+        for (id, address, overlay) in
+            [("a", "10.0.0.2/24", "test"), ("b", "10.0.0.3/24", "prod"), ("c", "10.0.0.4/24", NETWORK)]
+        {
+            let mut member = member(NETWORK, id, id, &[address], &[]);
+            member.attachment.overlays.insert(overlay.to_owned(), Default::default());
+            member.attachment.links = vec!["b:linked".to_owned()];
+            names.put("front", &member);
+        }
+        names.set_directory("front", Some(Directory::default()));
+        let nothing = Outcome::Answer(Answer::Negative(Code::NxDomain));
+        for client in ["10.0.0.2", "10.0.0.4"] {
+            assert_eq!(resolve(&names, client, "b", kind::A), Outcome::Unknown);
+            assert_eq!(resolve(&names, client, "linked", kind::A), Outcome::Unknown);
+            assert_eq!(resolve(&names, client, "3.0.0.10.in-addr.arpa", kind::PTR), nothing);
+        }
+        assert_eq!(resolve(&names, "10.0.0.2", "c", kind::A), Outcome::Unknown);
+        assert_eq!(addresses(resolve(&names, "10.0.0.4", "c", kind::A)), ["10.0.0.4"]);
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! The desired state of the overlay network between hosts: one VXLAN device, a route per peer, and
-//! ports published on every node. The caller chooses the peers and backends. Traffic is not
-//! encrypted.
+//! ports published on every node. The caller chooses the peers and backends, and sets up
+//! WireGuard for the peers whose packets are encrypted.
 //!
 //! Containers see the real client address. When a client connects to a published port on node A, A
 //! rewrites only the destination and forwards the packets to a container on node B. B recognizes A
@@ -8,7 +8,7 @@
 //! mark to route replies back through A, and A reverses the DNAT.
 
 use crate::{Create, Driver};
-use container::overlay::{PREFIX6, RANGE};
+use container::overlay::{Isolation, MTU, Slot, TunnelAddress, range_of, slot};
 use container::{HostPort, Protocol};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,8 +18,6 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 pub const DEVICE: &str = "sh-vxlan";
 /// The nf_tables table's name; the family is inet.
 pub const TABLE: &str = "shoal-mesh";
-/// Per-packet overhead of VXLAN over IPv4, in bytes.
-pub const OVERHEAD_BYTES: u32 = 50;
 /// Base value of the conntrack mark that records which peer node forwarded a connection. The top
 /// byte identifies the mark as shoal's. The low 12 bits hold the index of the peer's subnet.
 pub(crate) const MARK: u32 = 0x5a00_0000;
@@ -34,20 +32,16 @@ pub(crate) const RULE_PRIORITY: u32 = 5270;
 /// The overlay network settings of the local node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Local {
-    /// The host address at which peers reach this node.
-    pub underlay: Ipv4Addr,
     /// The addresses of this node's containers.
     pub subnet: Ipv4Net,
     /// The IPv6 subnet of this node's containers, if IPv6 is enabled.
     pub subnet6: Option<Ipv6Net>,
     /// Name of the bridge that connects this node's containers.
     pub bridge: String,
+    /// The bridge's MAC address.
+    pub bridge_mac: [u8; 6],
     /// The VXLAN network identifier, below 2^24.
     pub vni: u32,
-    /// The UDP port of the VXLAN tunnels.
-    pub port: u16,
-    /// The MTU of the physical network between the hosts, in bytes.
-    pub mtu: u32,
 }
 
 /// The overlay network addresses of another cluster node.
@@ -57,10 +51,27 @@ pub struct Peer {
     pub subnet: Ipv4Net,
     /// The IPv6 subnet of the peer's containers, if IPv6 is also enabled on this node.
     pub subnet6: Option<Ipv6Net>,
-    /// The peer's host address.
-    pub underlay: Ipv4Addr,
-    /// Source address of this host's packets to the peer.
-    pub local: Ipv4Addr,
+    pub carrier: Carrier,
+    /// The largest packet that reaches the peer's containers, in bytes.
+    pub mtu: u32,
+}
+
+/// The way in which VXLAN frames travel to a peer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Carrier {
+    /// Unencrypted, between two host addresses.
+    Plain { remote: Ipv4Addr, local: Ipv4Addr },
+    /// Through the kernel's WireGuard device. The frames are dropped while there is none.
+    Kernel,
+    /// Through `shoal-tunnel`, whose TAP device has this index.
+    Process(u32),
+}
+
+impl Peer {
+    /// Returns the peer's address inside the WireGuard tunnel.
+    pub(crate) fn tunnel_address(&self) -> Ipv4Addr {
+        TunnelAddress::of(slot(self.subnet)).ip()
+    }
 }
 
 /// A container that serves a published port.
@@ -102,6 +113,9 @@ pub struct Wanted {
     pub published: BTreeSet<OpenPort>,
     /// Virtual addresses of services.
     pub services: Services,
+    pub isolation: Isolation,
+    /// The peers between which the kernel may relay WireGuard packets.
+    pub relayed: BTreeSet<Slot>,
 }
 
 impl Wanted {
@@ -117,7 +131,7 @@ impl Wanted {
             None if self.local.owns(container) => {
                 self.ports.keys().any(|own| own.overlaps(&HostPort::any(port, Protocol::Tcp)))
             }
-            None => self.local.shares_mesh_with(container),
+            None => self.local.subnets().any(|subnet| range_of(subnet.addr()).contains(&container)),
         };
         !self.standing.contains(&container) && existed()
     }
@@ -144,57 +158,30 @@ impl Local {
         }
     }
 
-    /// Returns true if the address lies in the network that contains the subnets of all nodes: a
-    /// /12 for IPv4, a /48 for IPv6.
-    fn shares_mesh_with(&self, address: IpAddr) -> bool {
-        match address {
-            IpAddr::V4(address) => {
-                Ipv4Net::new(self.subnet.addr(), RANGE.prefix_len()).is_ok_and(|mesh| mesh.contains(&address))
-            }
-            IpAddr::V6(address) => {
-                let mesh = self.subnet6.and_then(|subnet| Ipv6Net::new(subnet.addr(), PREFIX6).ok());
-                mesh.is_some_and(|mesh| mesh.contains(&address))
-            }
-        }
-    }
-
-    /// Returns the request that creates this node's local bridge network for the overlay.
-    pub fn network(&self, name: &str) -> Create {
-        let option = |key: &str, value: String| (key.to_owned(), value);
-        Create {
-            name: name.to_owned(),
-            driver: Driver::Bridge,
-            subnets: std::iter::once(IpNet::V4(self.subnet)).chain(self.subnet6.map(IpNet::V6)).collect(),
-            options: [
-                option("com.docker.network.bridge.gateway_mode_ipv4", "routed".to_owned()),
-                option("com.docker.network.driver.mtu", self.inner_mtu().to_string()),
-            ]
-            .into(),
-            ..Create::default()
-        }
-    }
-
-    /// Returns the MTU inside the overlay.
-    pub fn inner_mtu(&self) -> u32 {
-        self.mtu.saturating_sub(OVERHEAD_BYTES)
+    /// Returns the subnets of this node's containers, IPv4 first.
+    pub(crate) fn subnets(&self) -> impl Iterator<Item = IpNet> + use<> {
+        std::iter::once(IpNet::V4(self.subnet)).chain(self.subnet6.map(IpNet::V6))
     }
 }
 
-/// Returns the network that contains `subnet`, those of all other nodes and the virtual addresses.
-pub(crate) fn mesh(subnet: IpNet) -> IpNet {
-    IpNet::new_assert(subnet.addr(), if subnet.addr().is_ipv4() { RANGE.prefix_len() } else { PREFIX6 }).trunc()
+/// Returns the request that creates the bridge network that carries all overlay networks.
+pub fn bridge_network(subnet: Ipv4Net, subnet6: Option<Ipv6Net>) -> Create {
+    let options = [
+        ("com.docker.network.bridge.gateway_mode_ipv4", "routed"),
+        ("com.docker.network.driver.mtu", &MTU.to_string()),
+    ];
+    Create {
+        name: container::overlay::NETWORK.to_owned(),
+        driver: Driver::Bridge,
+        subnets: std::iter::once(IpNet::V4(subnet)).chain(subnet6.map(IpNet::V6)).collect(),
+        options: options.map(|(key, value)| (key.to_owned(), value.to_owned())).into(),
+        ..Create::default()
+    }
 }
 
-/// Returns the index of a node's /24 subnet within the mesh's /12.
-pub(crate) fn slot(subnet: Ipv4Net) -> u32 {
-    (u32::from(subnet.network()) >> 8) & 0xfff
-}
-
-/// Returns the MAC address of a node's overlay device. It is derived from the subnet, so nodes need
-/// not exchange it.
-pub(crate) fn mac(subnet: Ipv4Net) -> [u8; 6] {
-    let [a, b, c, d] = subnet.network().octets();
-    [0x02, 0x76, a, b, c, d]
+/// Returns the conntrack mark of the connections that a node has forwarded.
+pub(crate) fn mark(subnet: Ipv4Net) -> u32 {
+    MARK | u32::from(slot(subnet))
 }
 
 /// Returns the IPv4 address of a node's overlay device: the subnet's network address, which is
@@ -240,6 +227,7 @@ pub(crate) fn spread(backends: &BTreeSet<Backend>, ipv4: bool) -> Vec<Backend> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use container::overlay::mac;
 
     fn net(text: &str) -> Ipv4Net {
         text.parse().expect("a network")
@@ -247,7 +235,7 @@ mod tests {
 
     #[test]
     fn slots_and_macs_are_unique_within_the_mesh_prefix() {
-        let slots: BTreeSet<u32> = (0..4096u32)
+        let slots: BTreeSet<Slot> = (0..4096u32)
             .map(|n| slot(Ipv4Net::new(Ipv4Addr::from(0x0ad0_0000 + (n << 8)), 24).expect("a /24")))
             .collect();
         assert_eq!(slots.len(), 4096);
@@ -260,13 +248,11 @@ mod tests {
             ["10.208.1.2", "10.208.2.2", "10.208.1.9"].map(|text| text.parse().expect("an address"));
         let wanted = |standing: &[IpAddr]| Wanted {
             local: Local {
-                underlay: Ipv4Addr::new(192, 0, 2, 1),
                 subnet: net("10.208.1.0/24"),
                 subnet6: None,
                 bridge: String::new(),
                 vni: 1,
-                port: 4790,
-                mtu: 1500,
+                bridge_mac: [0; 6],
             },
             peers: BTreeSet::new(),
             members: BTreeMap::new(),
@@ -274,6 +260,8 @@ mod tests {
             standing: standing.iter().copied().collect(),
             published: BTreeSet::new(),
             services: Services::default(),
+            isolation: Isolation::default(),
+            relayed: BTreeSet::new(),
         };
         let both = wanted(&[old, new]);
         let after = wanted(&[new]);

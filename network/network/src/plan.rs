@@ -1,5 +1,6 @@
 //! Pure functions that choose interface names, subnets and MAC addresses.
 
+use container::overlay::overlap;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -48,15 +49,6 @@ pub fn bridge_mac(network_id: &str) -> [u8; 6] {
     [0x06, bytes[0], bytes[1], bytes[2], bytes[3], bytes[4]]
 }
 
-/// Returns true if the two subnets overlap.
-pub fn overlap(a: &IpNet, b: &IpNet) -> bool {
-    match (a, b) {
-        (IpNet::V4(a), IpNet::V4(b)) => a.contains(b) || b.contains(a),
-        (IpNet::V6(a), IpNet::V6(b)) => a.contains(b) || b.contains(a),
-        _ => false,
-    }
-}
-
 /// Chooses a free IPv4 subnet: a /16 for the default network, a /24 for others.
 ///
 /// `salt` offsets the search, so that two engines on one host rarely collide. With 0, it starts at
@@ -88,14 +80,6 @@ pub fn subnet6(network_id: &str) -> Ipv6Net {
     let bits = u128::from(spread(&["ula", network_id])) & 0x00ff_ffff_ffff_ffff;
     let address = (0xfd_u128 << 120) | (bits << 64);
     Ipv6Net::new(Ipv6Addr::from(address), 64).expect("64 is a prefix length of IPv6").trunc()
-}
-
-/// Returns a subnet's first host address, which is the default gateway.
-pub fn first_address(subnet: &IpNet) -> IpAddr {
-    match subnet {
-        IpNet::V4(net) => IpAddr::V4(Ipv4Addr::from(u32::from(net.network()).saturating_add(1))),
-        IpNet::V6(net) => IpAddr::V6(Ipv6Addr::from(u128::from(net.network()).saturating_add(1))),
-    }
 }
 
 /// Returns the assignable addresses of a range, starting after `last` and wrapping around once.

@@ -1,6 +1,8 @@
 //! The record of a network, and the choice of subnets, gateway and bridge for a new one.
 
 use super::{DEFAULT, Error, plan};
+pub use container::overlay::Subnet;
+use container::overlay::{Overlay, overlap};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -18,6 +20,8 @@ pub enum Driver {
     Bridge,
     /// Macvlan interfaces on top of a host interface.
     Macvlan,
+    /// A network of the mesh. The bridge of the network `mesh` carries all of them.
+    Overlay,
 }
 
 impl std::fmt::Display for Driver {
@@ -25,6 +29,7 @@ impl std::fmt::Display for Driver {
         f.write_str(match self {
             Self::Bridge => "bridge",
             Self::Macvlan => "macvlan",
+            Self::Overlay => "overlay",
         })
     }
 }
@@ -36,28 +41,10 @@ impl std::str::FromStr for Driver {
         match text {
             "bridge" => Ok(Self::Bridge),
             "macvlan" => Ok(Self::Macvlan),
-            "overlay" => Err(Error::Invalid {
-                reason: "the services of a mesh already share one network, and containers join it with \
-                         `--network mesh`; supported drivers are bridge and macvlan"
-                    .to_owned(),
-            }),
-            _ => Err(Error::Invalid { reason: "supported drivers are bridge and macvlan".to_owned() }),
+            "overlay" => Ok(Self::Overlay),
+            _ => Err(Error::Invalid { reason: "supported drivers are bridge, macvlan and overlay".to_owned() }),
         }
     }
-}
-
-/// One subnet of a network.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Subnet {
-    pub subnet: IpNet,
-    /// The bridge's address, or the router's on a macvlan.
-    pub gateway: IpAddr,
-    /// The part of the subnet from which container addresses are allocated.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub range: Option<IpNet>,
-    /// Named addresses that are never assigned to containers (`--aux-address`).
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub reserved: BTreeMap<String, IpAddr>,
 }
 
 /// A network as recorded in `data/networks/NAME/network.json`.
@@ -77,7 +64,7 @@ pub struct Network {
     /// Blocks traffic to and from other networks.
     #[serde(default)]
     pub internal: bool,
-    /// docker's `Attachable` setting, kept only to report it. Any container can join any network.
+    /// True if containers outside services may join an overlay. Any container can join the others.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub attachable: bool,
     /// True if containers get IPv6 addresses.
@@ -120,6 +107,11 @@ const OPTION_PARENT: &str = "parent";
 impl Network {
     fn flag(&self, option: &str, default: bool) -> bool {
         self.options.get(option).map_or(default, |value| value == "true" || value == "1")
+    }
+
+    /// Returns true for an overlay network, which includes `mesh`.
+    pub fn is_of_mesh(&self) -> bool {
+        self.driver == Driver::Overlay || (self.name == container::overlay::NETWORK && self.routed())
     }
 
     /// Returns whether containers of this network may talk to each other.
@@ -176,6 +168,26 @@ pub struct Create {
     pub options: BTreeMap<String, String>,
 }
 
+impl Create {
+    /// Returns the overlay network that the request describes. The node assigns its id.
+    pub fn overlay(&self) -> Result<Overlay, Error> {
+        if self.no_ipv4 {
+            let reason = "an overlay network cannot disable IPv4: every container on it has an IPv4 address";
+            return Err(Error::Invalid { reason: reason.to_owned() });
+        }
+        Ok(Overlay {
+            name: self.name.clone(),
+            labels: self.labels.clone(),
+            attachable: self.attachable,
+            internal: self.internal,
+            ipv6: self.ipv6,
+            subnets: describe_subnets(self, self.subnets.clone())?,
+            options: self.options.clone(),
+            ..Overlay::default()
+        })
+    }
+}
+
 /// Validates a request and builds the new network's record, without I/O.
 pub(crate) fn build_record(request: &Create, id: &str, taken: &[IpNet], salt: u64, now: u64) -> Result<Network, Error> {
     let invalid = |reason: String| Error::Invalid { reason };
@@ -193,7 +205,7 @@ pub(crate) fn build_record(request: &Create, id: &str, taken: &[IpNet], salt: u6
     let subnets = choose_subnets(request, id, taken, salt)?;
     let bridge = match request.driver {
         Driver::Bridge => option(OPTION_NAME).cloned().unwrap_or_else(|| plan::bridge_name(id)),
-        Driver::Macvlan => String::new(),
+        Driver::Macvlan | Driver::Overlay => String::new(),
     };
     if bridge.len() > 15 || bridge.contains(['/', ' ']) {
         return Err(invalid(format!(
@@ -225,6 +237,11 @@ fn check_options(request: &Create) -> Result<(), Error> {
             &[OPTION_ICC, OPTION_MASQUERADE, OPTION_NAME, OPTION_GATEWAY_MODE, OPTION_BINDING, OPTION_MTU, "mtu"]
         }
         Driver::Macvlan => &[OPTION_PARENT, OPTION_MTU, "mtu", "macvlan_mode"],
+        Driver::Overlay => {
+            let name = &request.name;
+            let command = "shoal network create -d overlay";
+            return Err(Error::Invalid { reason: format!("an overlay belongs to the mesh: run `{command} {name}`") });
+        }
     };
     for (name, value) in &request.options {
         if !known.contains(&name.as_str()) {
@@ -260,7 +277,7 @@ fn choose_subnets(request: &Create, id: &str, taken: &[IpNet], salt: u64) -> Res
     let mut nets = request.subnets.clone();
     if request.driver == Driver::Bridge {
         for (at, net) in nets.iter().enumerate() {
-            if let Some(other) = taken.iter().chain(&nets[..at]).find(|other| plan::overlap(net, other)) {
+            if let Some(other) = taken.iter().chain(&nets[..at]).find(|other| overlap(net, other)) {
                 return Err(invalid(format!("subnet {net} overlaps {other}, which this host already uses")));
             }
         }
@@ -278,14 +295,13 @@ fn choose_subnets(request: &Create, id: &str, taken: &[IpNet], salt: u64) -> Res
     if request.ipv6 && !nets.iter().any(|net| net.addr().is_ipv6()) {
         nets.push(IpNet::V6(plan::subnet6(id)));
     }
-    for net in &nets {
-        if *net != net.trunc() {
-            return Err(invalid(format!("{net} is not a network address: use {}", net.trunc())));
-        }
-        if net.max_prefix_len() - net.prefix_len() < 2 {
-            return Err(invalid(format!("subnet {net} is too small for a gateway and a container")));
-        }
-    }
+    describe_subnets(request, nets)
+}
+
+/// Gives each of `nets` its gateway, range and reserved addresses from `request`.
+fn describe_subnets(request: &Create, mut nets: Vec<IpNet>) -> Result<Vec<Subnet>, Error> {
+    let invalid = |reason: String| Error::Invalid { reason };
+    nets.iter().try_for_each(|net| Subnet::new(*net).check()).map_err(|error| invalid(error.to_string()))?;
     nets.sort_by_key(|net| net.addr().is_ipv6());
     let outside = |what: &str, address: String| invalid(format!("{what} {address} is in none of the subnets"));
     if let Some(gateway) = request.gateways.iter().find(|gateway| !nets.iter().any(|net| net.contains(*gateway))) {
@@ -306,7 +322,7 @@ fn choose_subnets(request: &Create, id: &str, taken: &[IpNet], salt: u64) -> Res
                 .iter()
                 .copied()
                 .find(|gateway| subnet.contains(gateway))
-                .unwrap_or_else(|| plan::first_address(&subnet)),
+                .unwrap_or_else(|| Subnet::new(subnet).gateway),
             range: request.ranges.iter().copied().find(|range| subnet.contains(range)),
             reserved: request
                 .reserved

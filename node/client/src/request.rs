@@ -7,6 +7,7 @@
 mod cluster;
 mod connections;
 mod fleet;
+mod networks;
 mod routes;
 mod services;
 mod storage;
@@ -14,6 +15,7 @@ mod storage;
 pub use self::cluster::*;
 pub use self::connections::*;
 pub use self::fleet::*;
+pub use self::networks::*;
 pub use self::routes::*;
 pub use self::services::*;
 pub use self::storage::*;

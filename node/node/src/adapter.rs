@@ -18,7 +18,7 @@ use crate::host::traits::{self, Containers, FileContent, Running};
 use ::engine::container::record::{State, Status};
 use ::engine::log::{Entry, Query, Stream};
 use ::engine::{Container, Engine, EngineError, Filter, Roots};
-use ::network::host::host_addresses;
+use ::network::host::{foreign_routes, host_addresses};
 use cleanups::Cleanups;
 use container::overlay::NETWORK;
 use container::{ContainerConfig, HealthStatus, Mount};
@@ -52,6 +52,7 @@ pub struct Host {
     /// Looks up the variables that locate the registry settings.
     environment: fn(&str) -> Option<String>,
     network_state: Mutex<NetworkState>,
+    tunnel: Mutex<wireguard::Tunnel>,
     /// Names of the volumes that contained data when [`traits::Engine::inventory`] was last called.
     filled: Mutex<BTreeSet<String>>,
     contents: Mutex<Contents>,
@@ -82,6 +83,10 @@ impl Host {
             roots: roots.clone(),
             environment,
             network_state: Mutex::default(),
+            tunnel: Mutex::new(wireguard::Tunnel::new(
+                roots.run.join(traits::TUNNEL_FOLDER),
+                environment("SHOAL_WIREGUARD").is_some_and(|value| value == "userspace"),
+            )),
             filled: Mutex::default(),
             cleanups: Cleanups::new(roots),
             files: Files::new(&roots.run),
@@ -182,6 +187,7 @@ impl Host {
     fn create(&self, instance: &InstanceConfig, files: Vec<Mount>) -> Result<String, HostError> {
         let network = self.network_state().network.is_some().then_some(NETWORK);
         let mut container = instance.container(network)?;
+        self.wait_for_overlays(&instance.service.spec);
         container.mounts.extend(files);
         for port in self.routed_ports(&instance.service.spec.name) {
             let ports = container.labels.entry(LABEL_LISTEN.to_owned()).or_default();
@@ -220,7 +226,9 @@ impl traits::Engine for Host {
     fn inventory(&self) -> Option<Inventory> {
         let index = self.engine.images().ok()?.layout().index().ok()?;
         let networks = self.engine.networks().list().ok()?;
+        let bridge = networks.iter().find(|network| network.name == NETWORK).map_or("", |network| &network.bridge);
         Some(Inventory {
+            routes: foreign_routes(bridge).ok()?,
             images: index.manifests.iter().map(|entry| entry.digest.to_string()).collect(),
             image_names: index.manifests.iter().filter_map(|entry| entry.ref_name()).map(str::to_owned).collect(),
             networks: networks.into_iter().map(|network| network.name).collect(),

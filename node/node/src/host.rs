@@ -43,6 +43,9 @@ pub fn facts(options: &Options) -> NodeFacts {
         disk_fault: None,
         table_repair: None,
         host_addresses: BTreeSet::new(),
+        lans: BTreeSet::new(),
+        tunnel: None,
+        floating: BTreeSet::new(),
         proxy: Some(service::ProxyFacts::default()),
         extra: BTreeMap::new(),
     }

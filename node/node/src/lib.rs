@@ -55,6 +55,10 @@ pub struct Options {
     pub capacity: Option<container::Amount>,
     /// The generic resources that the node offers, each as `KIND=COUNT` or `KIND=NAME`.
     pub generic_resources: std::collections::BTreeSet<String>,
+    /// The IPv4 range of a new mesh. A node that joins one takes the range of its members.
+    pub range: Option<ipnet::Ipv4Net>,
+    /// True if traffic to the nodes of this site that say so too needs no encryption.
+    pub is_lan_trusted: bool,
     /// The settings for ordering certificates. Without them, this node orders none.
     pub acme: Option<routes::certificates::Acme>,
 }

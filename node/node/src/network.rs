@@ -1,22 +1,118 @@
-//! The overlay network between the containers of all nodes.
+//! The overlay networks between the containers of all nodes, and the floating addresses.
+//!
+//! One task, [`traffic::follow`], owns all state. The other modules are its parts.
 
+pub(crate) mod addresses;
+mod carriers;
+mod direct;
+mod key;
+mod link;
+mod members;
 pub(crate) mod paths;
+pub(crate) mod rows;
+mod subnet;
 pub(crate) mod traffic;
-pub(crate) mod tunnels;
+mod tunnels;
+mod wanted;
 
+use crate::error::HostError;
+use crate::host::traits::Engine;
 use crate::routes::edge::Edge;
 use crate::startup::Startup;
+use client::view::TunnelView;
+use key::Key;
+use p2p::table::Table;
 use scheduler::condition::report::Symptom;
-use service::NodeFacts;
+use scheduler::workload::Traffic;
+use service::{NodeFacts, NodeId};
 use std::sync::Arc;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, oneshot, watch};
+use traffic::State;
 
-/// Starts maintaining and probing the overlay network. Returns a handle to its current problems.
-pub(crate) fn start(node: &mut Startup, facts: NodeFacts, edge: Edge) -> watch::Receiver<Vec<Symptom>> {
+/// The most requests of containers and operations that wait for the task.
+const REQUESTS_MAX: usize = 256;
+
+/// A handle to the task that maintains the networks.
+#[derive(Debug)]
+pub(crate) struct Network {
+    refreshes: mpsc::Sender<oneshot::Sender<()>>,
+    state: watch::Receiver<State>,
+    keeper: addresses::Keeper,
+}
+
+impl Network {
+    /// Returns once the engine knows the networks that are in the table now.
+    pub(crate) async fn refresh(&self) {
+        let (done, refreshed) = oneshot::channel();
+        let _ = self.refreshes.send(done).await;
+        let _ = refreshed.await;
+    }
+
+    /// Returns the way to a peer's containers, if there is one.
+    pub(crate) fn tunnel(&self, peer: &NodeId) -> Option<TunnelView> {
+        self.state.borrow().tunnels.get(peer).cloned()
+    }
+
+    /// Returns the configuration that is in effect.
+    pub(crate) fn traffic(&self) -> Option<Arc<Traffic>> {
+        self.state.borrow().applied.clone()
+    }
+
+    /// Gives the floating addresses to other nodes. With `for_good`, none stays if nobody takes it.
+    pub(crate) async fn hand_over(&self, for_good: bool) {
+        let keeper = self.keeper.clone();
+        let _ = crate::spawn_blocking(move || keeper.stop(for_good)).await;
+    }
+}
+
+#[cfg(test)]
+impl Network {
+    /// Returns a handle without a task.
+    pub(crate) fn detached() -> Self {
+        let keeper = addresses::Keeper::new(Arc::default());
+        Self { refreshes: mpsc::channel(1).0, state: watch::channel(State::default()).1, keeper }
+    }
+}
+
+/// Claims this node's subnet, loads its key, and records both in `facts`.
+pub(crate) async fn prepare(node: &Startup, facts: &mut NodeFacts) -> Key {
+    subnet::claim(&node.mesh, &node.options, &node.engine, &node.me, facts).await;
+    let key = Key::load(node.engine.roots().filter(|_| facts.overlay.is_some()), node.clock.unix_ms());
+    // Peers refuse plain packets from a node with a key. After an upgrade, the key is therefore
+    // announced only once the tunnel is up.
+    let stored = node.mesh.get(p2p::table::Key::owned(Table::NODE_FACTS, node.mesh.id(), "")).await.ok().flatten();
+    let stored = stored.and_then(|row| row.body.parse::<NodeFacts>().ok());
+    if facts.overlay.is_some() && stored.is_none_or(|stored| stored.tunnel.is_some() || stored.overlay.is_none()) {
+        facts.tunnel = Some(key.facts(node.options.is_lan_trusted));
+    }
+    key
+}
+
+/// Starts maintaining and probing the networks. Also returns a handle to their current problems.
+pub(crate) fn start(
+    node: &mut Startup,
+    facts: NodeFacts,
+    key: Key,
+    edge: Edge,
+) -> (Network, watch::Receiver<Vec<Symptom>>) {
     let (targets_tx, targets) = watch::channel(paths::Targets::default());
     let (symptoms_tx, symptoms) = watch::channel(Vec::new());
-    let context = paths::Context { handle: node.handle.clone(), clock: node.clock, targets };
-    node.defer("path prober", paths::follow(context));
+    let (state_tx, state) = watch::channel(State::default());
+    let (refreshes_tx, refreshes) = mpsc::channel(REQUESTS_MAX);
+    let (joins_tx, joins) = mpsc::channel(REQUESTS_MAX);
+    let changed = Arc::clone(&node.network_changed);
+    let rows = rows::Watcher::new(node.mesh.clone(), Arc::clone(&changed));
+    let probes = direct::Probes::default();
+    let keeper = addresses::Keeper::new(Arc::clone(&changed));
+    node.defer(
+        "path prober",
+        paths::follow(paths::Context { handle: node.handle.clone(), clock: node.clock, targets }),
+    );
+    node.defer("network rows", rows.clone().follow());
+    if facts.overlay.is_some() {
+        node.defer("network joins", members::serve(Arc::clone(&node.engine), node.handle.tasks.clone(), joins_tx));
+        node.defer("direct paths", probes.clone().serve());
+    }
     let context = traffic::Context {
         symptoms: symptoms_tx,
         mesh: node.mesh.clone(),
@@ -25,11 +121,22 @@ pub(crate) fn start(node: &mut Startup, facts: NodeFacts, edge: Edge) -> watch::
         handle: node.handle.clone(),
         me: node.me.clone(),
         facts,
-        changed: Arc::clone(&node.network_changed),
+        changed,
         clock: node.clock,
         targets: targets_tx,
         edge,
+        state: state_tx,
+        rows,
+        keeper: keeper.clone(),
     };
-    node.defer("traffic", traffic::follow(context));
-    symptoms
+    node.defer("traffic", traffic::follow(context, carriers::Carriers::new(key, probes), joins, refreshes));
+    (Network { refreshes: refreshes_tx, state, keeper }, symptoms)
+}
+
+/// Removes the tunnel, its key and the mesh's network from a host that has left.
+pub(crate) fn remove(engine: &dyn Engine) -> Result<(), HostError> {
+    let stopped = engine
+        .roots()
+        .map_or(Ok(()), |roots| engine.tunnel(None).and_then(|_| Key::forget(&roots).map_err(HostError::of)));
+    engine.unroute().and(stopped)
 }

@@ -8,6 +8,7 @@
 //!
 //! An operation may use several parts of the node, so this module lies above all of them.
 
+mod addresses;
 mod backup;
 mod certificates;
 mod connections;
@@ -21,6 +22,8 @@ mod homes;
 mod kv;
 mod mesh;
 mod mirrors;
+mod network_check;
+mod networks;
 mod nodes;
 mod observe;
 mod progress;

@@ -65,7 +65,7 @@ impl Process {
         }
         let (mut node, inputs) = Startup::new(options, mesh, engine, clock);
         let mut facts = host::facts(&node.options);
-        network::traffic::claim(&node.mesh, &node.options, &node.engine, &node.me, &mut facts).await;
+        let key = network::prepare(&node, &mut facts).await;
         let secrets = secrets::start(&mut node).await?;
         let routes = routes::start(&mut node, secrets.clone()).await?;
         let pushes = images::start(&mut node).await?;
@@ -73,7 +73,7 @@ impl Process {
         let volumes = volumes::start(&mut node, worker.fetches()).await?;
         let (address, tls_endpoint) = tls.unzip();
         let fleet = fleet::start(&mut node, observed, routes.edge.clone(), address).await?;
-        let symptoms = network::start(&mut node, facts.clone(), routes.edge.clone());
+        let (network, symptoms) = network::start(&mut node, facts.clone(), key, routes.edge.clone());
         health::start(&mut node, &routes, symptoms).await?;
         let writer = cluster::start(&mut node);
         services::start(&mut node, inputs, &facts, worker.clone(), routes.edge.clone(), &writer).await?;
@@ -88,6 +88,7 @@ impl Process {
             pushes,
             volumes,
             edge: routes.edge,
+            network,
             fleet,
             clock,
             socket: node.options.socket,
@@ -151,8 +152,9 @@ impl Process {
 
     /// Shuts the node down. `end` is `None` after a fatal error.
     async fn end(mut self, end: Option<End>) {
-        let Context { mesh, handle, clock, worker, socket, state, .. } = &*self.context;
+        let Context { mesh, handle, clock, worker, socket, state, network, .. } = &*self.context;
         let engine = worker.engine();
+        network.hand_over(matches!(end, Some(End::Reboot | End::Left))).await;
         match end {
             Some(End::Down) => absence::announce(mesh, handle, *clock, AbsenceKind::Process).await,
             Some(End::Reboot) => absence::announce(mesh, handle, *clock, AbsenceKind::Reboot).await,
@@ -185,7 +187,7 @@ impl Process {
         if let Err(error) = secrets::forget_keys(&self.folder) {
             warn!("failed to delete the keys for secrets: {error}");
         }
-        let removed = tokio::task::spawn_blocking(move || (clear(&*engine, &me), engine.unroute())).await;
+        let removed = tokio::task::spawn_blocking(move || (clear(&*engine, &me), network::remove(&*engine))).await;
         if let Ok((cleared, unrouted)) = removed {
             for (what, error) in
                 [("failed to remove service containers", cleared), ("failed to remove the mesh network", unrouted)]
@@ -250,7 +252,15 @@ pub(crate) mod tests {
             ..p2p::mesh::Config::default()
         };
 
-        Options { mesh, socket: folder.join("socket"), capacity: None, generic_resources: [].into(), acme: None }
+        Options {
+            mesh,
+            socket: folder.join("socket"),
+            capacity: None,
+            generic_resources: [].into(),
+            acme: None,
+            range: None,
+            is_lan_trusted: false,
+        }
     }
 
     fn journal() -> Arc<Journal> {

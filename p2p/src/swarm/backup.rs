@@ -61,8 +61,9 @@ impl Task {
             drop(answer.send(Err(refused(format!("{RESTORES_MAX} restores are already in progress")))));
             return;
         }
-        // Write the homes of volumes first. Without them, a service would start on a new volume.
-        rows.sort_by_key(|row| row.key.table != Table::VOLUME_HOME);
+        // Write the homes of volumes and the networks first. Without them, a service would start
+        // on a new volume, or fail to start.
+        rows.sort_by_key(|row| ![Table::VOLUME_HOME, Table::NETWORK].contains(&row.key.table));
         self.restores.waiting.push_back(Restoring { rows: rows.into_iter(), written: 0, actor, answer });
         self.restores.due.get_or_insert_with(Instant::now);
     }

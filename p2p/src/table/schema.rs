@@ -102,6 +102,12 @@ tables! {
     VOLUME_HOME = 30 "volume-home" Anyone false;
     /// The problems that each node observes on its own host and on its paths to other nodes.
     NODE_REPORT = 31 "node-report" Owner false;
+    /// Overlay networks, keyed by name. The row `/rotation` asks all nodes for new tunnel keys.
+    NETWORK = 32 "network" Anyone false;
+    /// The containers on overlay networks, keyed by `NODE/CONTAINER`.
+    NETWORK_MEMBER = 33 "network-member" Owner false;
+    /// Floating addresses, keyed by address.
+    ADDRESS = 34 "address" Anyone false;
 }
 
 /// The protocol feature level that this build supports. A table may be written only when every

@@ -6,6 +6,7 @@
 use serde::{Deserialize, Serialize};
 use service::{Ms, NodeId, Path};
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 /// Maximum number of findings of one node. It keeps the row small while a whole site fails.
 pub const FINDINGS_MAX: usize = 64;
@@ -54,6 +55,14 @@ pub enum Symptom {
     Proxy { error: String, services: BTreeSet<String> },
     /// Another program listens on a port that `services` need.
     PortHeld { text: String, services: BTreeSet<String> },
+    /// A route of the host overlaps the mesh's range or the subnet of a network.
+    Overlap { text: String, is_wider: bool },
+    /// This node cannot hold a floating address.
+    Address { ip: IpAddr, error: String },
+    /// A floating address has no holder, or several.
+    Holders { ip: IpAddr, cause: String },
+    /// The packets to a peer are not encrypted, because its release cannot do that.
+    Unencrypted { peer: NodeId },
     /// This node cannot parse some rows.
     RowsUnreadable,
     /// Conflicting writes to rows other than services are unresolved.
@@ -81,7 +90,15 @@ impl Symptom {
     /// Returns false if every node observes the symptom itself, or if no peer would accept the row.
     #[must_use]
     pub fn is_published(&self) -> bool {
-        !matches!(self, Self::Expelled { .. } | Self::Conflicts { .. } | Self::Mirror { .. } | Self::ClockSkew { .. })
+        !matches!(
+            self,
+            Self::Expelled { .. }
+                | Self::Conflicts { .. }
+                | Self::Mirror { .. }
+                | Self::ClockSkew { .. }
+                | Self::Holders { .. }
+                | Self::Unencrypted { .. }
+        )
     }
 
     /// Returns the time for which the symptom must last before it is reported.
@@ -92,6 +109,8 @@ impl Symptom {
             // A dead host misses pings before it misses heartbeats. Without the delay, it would
             // first be diagnosed as a closed port.
             Self::Path { .. } => 3_000,
+            // An election, and a node's first start after an upgrade, take a moment.
+            Self::Holders { .. } | Self::Unencrypted { .. } => 3_000,
             // These occur briefly while a proxy or a container starts.
             Self::Proxy { .. } | Self::RouteNoBackend { .. } | Self::ClockSkew { .. } => 1_000,
             _ => 0,

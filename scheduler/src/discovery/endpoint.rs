@@ -9,7 +9,7 @@
 use crate::discovery::table::RouteTable;
 use ipnet::{Ipv4Net, Ipv6Net};
 use service::random::mix;
-use service::subnets::VIRTUAL_RANGE;
+use service::subnets::{Ranges, virtual_range};
 use service::{EndpointMode, ServiceRow};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -24,12 +24,12 @@ pub type Endpoint = BTreeMap<IpAddr, BTreeSet<IpAddr>>;
 
 /// Derives a service's virtual IPv4 address from its id. The last octet is never 0 or 255.
 #[must_use]
-pub fn address(service_id: &str) -> Ipv4Addr {
+pub fn address(service_id: &str, range: Ipv4Net) -> Ipv4Addr {
     /// Usable addresses in each /24.
     const EACH: u64 = 254;
     let number = mix("virtual-address", service_id) % (256 * EACH);
     let host = ((number / EACH) << 8) | (number % EACH + 1);
-    Ipv4Addr::from(u32::from(VIRTUAL_RANGE.network()) | u32::try_from(host).expect("16 bits"))
+    Ipv4Addr::from(u32::from(virtual_range(range).network()) | u32::try_from(host).expect("16 bits"))
 }
 
 /// Returns the network of the virtual IPv6 addresses. `mesh` is the mesh's /48.
@@ -42,9 +42,14 @@ pub fn network6(mesh: Ipv6Net) -> Ipv6Net {
 /// Returns whether the virtual address for a service id is free: no service has it, and no node's
 /// subnet contains it.
 #[must_use]
-pub fn is_free<'a>(id: &str, mut services: impl Iterator<Item = &'a ServiceRow>, subnets: &BTreeSet<Ipv4Net>) -> bool {
-    let own = address(id);
-    !is_in_node_subnet(own, subnets) && !services.any(|row| address(&row.id) == own)
+pub fn is_free<'a>(
+    id: &str,
+    mut services: impl Iterator<Item = &'a ServiceRow>,
+    subnets: &BTreeSet<Ipv4Net>,
+    range: Ipv4Net,
+) -> bool {
+    let own = address(id, range);
+    !is_in_node_subnet(own, subnets) && !services.any(|row| address(&row.id, range) == own)
 }
 
 fn is_in_node_subnet(address: Ipv4Addr, subnets: &BTreeSet<Ipv4Net>) -> bool {
@@ -54,22 +59,20 @@ fn is_in_node_subnet(address: Ipv4Addr, subnets: &BTreeSet<Ipv4Net>) -> bool {
 /// Returns the virtual addresses and their backends for all services that have any, keyed by
 /// service name.
 ///
-/// `subnets` are the container subnets of all nodes, and `mesh` is the mesh's IPv6 /48.
-/// `is_reachable` tells whether an instance's address is on the overlay network.
+/// `subnets` are the container subnets of all nodes.
 #[must_use]
 pub fn all<'a>(
     services: impl Iterator<Item = &'a ServiceRow>,
     table: &RouteTable,
     subnets: &BTreeSet<Ipv4Net>,
-    mesh: Ipv6Net,
-    is_reachable: impl Fn(&IpAddr) -> bool,
+    ranges: Ranges,
 ) -> BTreeMap<String, Endpoint> {
     let mut rows: Vec<&ServiceRow> = services.filter(|row| row.spec.endpoint_mode == EndpointMode::Vip).collect();
     rows.sort_by(|a, b| (a.created_ms, &a.id).cmp(&(b.created_ms, &b.id)));
     let mut taken = BTreeSet::new();
     let mut endpoints = BTreeMap::new();
     for row in rows {
-        let own = address(&row.id);
+        let own = address(&row.id, ranges.v4);
         if is_in_node_subnet(own, subnets) || !taken.insert(own) {
             continue;
         }
@@ -79,7 +82,7 @@ pub fn all<'a>(
         // IPv6. Clients prefer IPv6, so instances without it would otherwise get no connections.
         let of_all = |ipv4: bool| -> Option<BTreeSet<IpAddr>> {
             let of = |addresses: &[IpAddr]| {
-                addresses.iter().copied().find(|address| address.is_ipv4() == ipv4 && is_reachable(address))
+                addresses.iter().copied().find(|address| address.is_ipv4() == ipv4 && ranges.contains(address))
             };
             backends.iter().map(|backend| of(&backend.addresses)).collect()
         };
@@ -88,7 +91,7 @@ pub fn all<'a>(
         let Some(four) = of_all(true) else { continue };
         let mut endpoint = Endpoint::from([(own.into(), four)]);
         if let Some(six) = of_all(false).filter(|six| !six.is_empty()) {
-            let own6 = u128::from(network6(mesh).network()) | u128::from(u32::from(own));
+            let own6 = u128::from(network6(ranges.v6).network()) | u128::from(u32::from(own));
             endpoint.insert(Ipv6Addr::from(own6).into(), six);
         }
         endpoints.insert(row.spec.name.clone(), endpoint);
@@ -100,6 +103,7 @@ pub fn all<'a>(
 mod tests {
     use super::*;
     use crate::discovery::table::Backend;
+    use container::overlay::DEFAULT_RANGE;
     use service::ServiceSpec;
 
     fn row(name: &str, id: &str, created_ms: u64) -> ServiceRow {
@@ -122,25 +126,25 @@ mod tests {
         }
     }
 
-    fn mesh() -> Ipv6Net {
-        "fd12:3456:789a::/48".parse().expect("a network")
+    fn address(id: &str) -> Ipv4Addr {
+        super::address(id, DEFAULT_RANGE)
     }
 
     fn endpoints(rows: &[ServiceRow], table: &RouteTable, subnets: &[Ipv4Net]) -> BTreeMap<String, Endpoint> {
-        let of_mesh = |address: &IpAddr| !address.to_string().starts_with("192.168.");
-        all(rows.iter(), table, &subnets.iter().copied().collect(), mesh(), of_mesh)
+        let ranges = Ranges { v4: DEFAULT_RANGE, v6: "fd12::/48".parse().expect("a network") };
+        all(rows.iter(), table, &subnets.iter().copied().collect(), ranges)
     }
 
     #[test]
     fn service_gets_a_virtual_address_per_family_common_to_its_instances() {
         let rows = [row("web", "1", 0)];
         let own = address("1");
-        assert!(VIRTUAL_RANGE.contains(&own) && ![0, 255].contains(&own.octets()[3]), "{own}");
+        assert!(virtual_range(DEFAULT_RANGE).contains(&own) && ![0, 255].contains(&own.octets()[3]), "{own}");
         let known = |backends: &[&[&str]]| endpoints(&rows, &table("web", backends), &[]).remove("web");
         let both = known(&[&["10.208.1.2", "fd12::1"], &["10.208.2.2", "fd12::2"]]).expect("an endpoint");
         assert_eq!(both[&IpAddr::from(own)].len(), 2);
         let (own6, six) = both.last_key_value().expect("an IPv6 address");
-        assert!(own6.to_string().starts_with("fd12:3456:789a:ffff::") && six.len() == 2, "{both:?}");
+        assert!(own6.to_string().starts_with("fd12:0:0:ffff::") && six.len() == 2, "{both:?}");
         let one = known(&[&["10.208.1.2", "fd12::1"], &["10.208.2.2"]]).expect("an endpoint");
         assert_eq!(one.len(), 1, "by IPv6 all connections would go to one instance");
         assert_eq!(
@@ -166,7 +170,7 @@ mod tests {
         let of_node = Ipv4Net::new(address(&one), 24).expect("a subnet").trunc();
         assert!(endpoints(&rows, &RouteTable::default(), &[of_node]).is_empty(), "containers of an older node");
         let none = BTreeSet::new();
-        assert!(!is_free(&one, rows.iter(), &none) && is_free(&one, [].iter(), &none));
-        assert!(!is_free(&one, [].iter(), &BTreeSet::from([of_node])));
+        assert!(!is_free(&one, rows.iter(), &none, DEFAULT_RANGE) && is_free(&one, [].iter(), &none, DEFAULT_RANGE));
+        assert!(!is_free(&one, [].iter(), &BTreeSet::from([of_node]), DEFAULT_RANGE));
     }
 }

@@ -1,30 +1,27 @@
-//! Builds the DNS names of services (`web`, `tasks.web`, `web.shop.mesh`) and their addresses,
-//! which each node's resolver serves.
+//! Builds the DNS names on each network, which each node's resolver serves.
+//!
+//! - A service `web` gets `web` and `web.mesh`. One with a dot in its name gets only the second, so
+//!   that it cannot shadow a public domain.
+//! - A service `shop_web` in the stack `shop` also gets `web.shop.mesh`. The resolver appends a
+//!   container's domain, so the own stack's `web` always comes first.
+//! - Other stacks on the network know it as `web` too, unless several stacks have a `web` there.
+//! - Aliases, names of containers and host names follow, and never hide a name above.
+//!
+//! All services without a network share `mesh`. There, a stack does not see the short names of
+//! other stacks.
 
 use crate::discovery::endpoint::Endpoint;
 use crate::discovery::table::RouteTable;
-use service::{DOMAIN, EXTERNAL_NETWORKS_LABEL, STACK_LABEL, ServiceSpec, check_new_name};
+use crate::discovery::topology::{Container, Topology, prefer_own};
+use container::Protocol;
+use container::overlay::directory::{Client, Directory, Name, NamedPort, Replica, Target, Zone};
+use container::overlay::{Membership, NETWORK};
+use service::{DOMAIN, InstanceRow, STACK_LABEL, ServiceSpec, Slot, check_alias, check_new_name};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-/// The label that lists the overlay networks of a service of the Docker API, separated by commas.
-pub const OVERLAY_NETWORKS_LABEL: &str = "shoal.overlay-networks";
-/// The most networks that count in one label. Each gets a copy of the service's names.
-const NETWORKS_MAX: usize = 256;
-
-/// The DNS names of all services, in lower case.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Names {
-    /// Maps each DNS name to its IP addresses. The list can be empty if the service has no healthy
-    /// instance.
-    pub addresses: BTreeMap<String, Vec<IpAddr>>,
-    /// Maps each unqualified DNS name, such as `shop_web`, to the domain of its service's stack.
-    /// The value is empty for a service outside any stack.
-    pub stacks: BTreeMap<String, String>,
-    /// For each external network, the services that name it, each with its short names. These
-    /// services know each other's short names across stacks.
-    pub shared: BTreeMap<String, BTreeMap<String, Vec<String>>>,
-}
+/// The prefix of the service labels that name a port for SRV records, as in `shoal.srv.http=80`.
+const SRV_LABEL: &str = "shoal.srv.";
 
 /// Returns the DNS search domain for a service's containers, `STACK.mesh`. Returns an empty string
 /// for a service outside any stack.
@@ -33,198 +30,283 @@ pub fn domain(spec: &ServiceSpec) -> String {
     spec.stack_and_name().map(|(stack, _)| format!("{stack}.{DOMAIN}").to_ascii_lowercase()).unwrap_or_default()
 }
 
-/// Returns the networks through which a service shares its short names with other stacks.
-pub fn external_networks(spec: &ServiceSpec) -> impl Iterator<Item = &str> {
-    let lists = [EXTERNAL_NETWORKS_LABEL, OVERLAY_NETWORKS_LABEL].into_iter().filter_map(|key| spec.labels.get(key));
-    lists.flat_map(|list| list.split(',').take(NETWORKS_MAX)).filter(|name| !name.is_empty())
+/// The kinds of names. If two targets have the same name, the earlier kind wins.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Kind {
+    Service,
+    /// A service's name within its stack.
+    Inner,
+    Alias,
+    Host,
 }
 
-/// Returns the names of a service that have no dot.
-fn short_names(spec: &ServiceSpec) -> Vec<String> {
-    let inner = spec.stack_and_name().map(|(_, inner)| inner);
-    let own = inner.into_iter().chain([spec.name.as_str()]).filter(|name| check_new_name(name).is_ok());
-    let aliases = spec.aliases.iter().map(String::as_str).filter(|alias| !alias.contains('.'));
-    own.chain(aliases).map(str::to_ascii_lowercase).collect()
+/// A zone under construction.
+#[derive(Default)]
+struct Builder {
+    is_mesh: bool,
+    targets: Vec<Target>,
+    names: BTreeMap<String, (Kind, Name)>,
 }
 
-/// Returns the DNS names of all services.
-///
-/// - A service `web` gets `web` and `web.mesh`.
-/// - A service `shop_web` in the stack `shop` also gets `web.shop.mesh`. The resolver appends a
-///   container's domain, so the short name `web` resolves only in that stack.
-/// - A legacy service with dots in its name gets only the `.mesh` name, so that it cannot shadow a
-///   public domain.
-/// - An alias is treated like the short name `web`, but never hides a service's own name.
-///
-/// Each name resolves to the service's virtual addresses, if it has any. With the prefix `tasks.`,
-/// it resolves to the addresses of the instances.
-#[must_use]
-pub fn all<'a>(
-    table: &RouteTable,
-    endpoints: &BTreeMap<String, Endpoint>,
-    services: impl Iterator<Item = &'a ServiceSpec>,
-) -> Names {
-    let known = Known { table, endpoints };
-    let services: Vec<&ServiceSpec> = services.collect();
-    let stacks: BTreeSet<&str> =
-        services.iter().filter_map(|spec| spec.labels.get(STACK_LABEL)).map(String::as_str).collect();
-    let mut names = Names::default();
-    let mut aliases = Aliases::new();
-    for spec in services {
-        let lower = spec.name.to_ascii_lowercase();
-        names.put(&known, spec, &format!("{lower}.{DOMAIN}"), None);
-        let of_stack = spec.stack_and_name().filter(|(stack, _)| stacks.contains(stack));
-        let home = if of_stack.is_some() { domain(spec) } else { String::new() };
-        if check_new_name(&lower).is_ok() {
-            names.put(&known, spec, &lower, Some(&home));
+impl Builder {
+    /// Gives the last target a name. On `mesh`, only the stack `home` sees the name, if one is set.
+    fn name(&mut self, name: &str, kind: Kind, home: Option<&str>) {
+        let stack = home.filter(|_| self.is_mesh).map(str::to_owned);
+        let new = || (kind, Name { targets: Vec::new(), stack: stack.clone() });
+        let known = self.names.entry(name.to_ascii_lowercase()).or_insert_with(new);
+        if kind < known.0 {
+            *known = new();
         }
-        add_aliases(&mut aliases, spec, &home);
-        if let Some((_, inner)) = spec.stack_and_name().filter(|(_, inner)| check_new_name(inner).is_ok()) {
-            let inner = inner.to_ascii_lowercase();
-            names.put(&known, spec, &format!("{inner}.{}", domain(spec)), None);
-        }
-        for network in external_networks(spec) {
-            names.shared.entry(network.to_owned()).or_default().insert(lower.clone(), short_names(spec));
+        let target = self.targets.len() - 1;
+        if known.0 == kind && known.1.stack == stack && known.1.targets.last() != Some(&target) {
+            known.1.targets.push(target);
         }
     }
-    for (name, owners) in aliases {
-        let home = owners[0].1.as_deref();
-        if !names.addresses.contains_key(&name) && owners.iter().all(|(_, other)| other.as_deref() == home) {
-            owners.iter().for_each(|(owner, _)| names.add(&known, owner, &name, home));
+
+    /// Gives the last target a name that a user has chosen. `domain` and `home` are its stack's.
+    fn chosen_name(&mut self, name: &str, kind: Kind, domain: &str, home: &str) {
+        let is_short = !name.contains('.');
+        if check_alias(name).is_err() {
+            return;
         }
-    }
-    names
-}
-
-/// Maps each DNS name that comes from an alias to the services that have it, each with the `home`
-/// argument of [`Names::put`]. Services of one stack may share an alias.
-type Aliases<'a> = BTreeMap<String, Vec<(&'a ServiceSpec, Option<String>)>>;
-
-/// Adds the DNS names for the aliases of a service. An alias with a dot gets only a name in its
-/// stack's domain, so that it cannot shadow a public domain for other stacks.
-fn add_aliases<'a>(aliases: &mut Aliases<'a>, spec: &'a ServiceSpec, home: &str) {
-    let domain = domain(spec);
-    for alias in spec.aliases.iter().map(|alias| alias.to_ascii_lowercase()).collect::<BTreeSet<_>>() {
-        let is_short = !alias.contains('.');
         if !domain.is_empty() {
-            aliases.entry(format!("{alias}.{domain}")).or_default().push((spec, None));
+            self.name(&format!("{name}.{domain}"), kind, None);
         } else if is_short {
-            aliases.entry(format!("{alias}.{DOMAIN}")).or_default().push((spec, None));
+            self.name(&format!("{name}.{DOMAIN}"), kind, None);
         }
-        if is_short && home.is_empty() {
-            aliases.entry(alias).or_default().push((spec, Some(home.to_owned())));
+        if !self.is_mesh || (is_short && home.is_empty()) {
+            self.name(name, kind, Some(home));
         }
     }
-}
 
-/// The addresses of all services.
-struct Known<'a> {
-    table: &'a RouteTable,
-    endpoints: &'a BTreeMap<String, Endpoint>,
-}
-
-impl Names {
-    /// Adds the DNS entries `name` and `tasks.name` for a service. `home` is the domain of the
-    /// service's stack if `name` is unqualified, and `None` if `name` ends in `.mesh`.
-    fn put(&mut self, known: &Known<'_>, spec: &ServiceSpec, name: &str, home: Option<&str>) {
-        self.addresses.remove(name);
-        self.addresses.remove(&format!("tasks.{name}"));
-        self.add(known, spec, name, home);
-    }
-
-    /// Like [`Self::put`], but keeps the addresses that the entries already have.
-    fn add(&mut self, known: &Known<'_>, spec: &ServiceSpec, name: &str, home: Option<&str>) {
-        let backends = known.table.services.get(&spec.name).into_iter().flatten();
-        let instances: Vec<IpAddr> = backends.flat_map(|backend| backend.addresses.iter().copied()).collect();
-        let endpoint = known.endpoints.get(&spec.name);
-        let own = endpoint.map_or_else(|| instances.clone(), |endpoint| endpoint.keys().copied().collect());
-        for (name, addresses) in [(name.to_owned(), own), (format!("tasks.{name}"), instances)] {
-            if let Some(home) = home {
-                self.stacks.insert(name.clone(), home.to_owned());
+    fn service(&mut self, spec: &ServiceSpec, own: &Membership, home: &str) {
+        self.name(&format!("{}.{DOMAIN}", spec.name), Kind::Service, None);
+        if check_new_name(&spec.name).is_ok() {
+            self.name(&spec.name, Kind::Service, Some(home));
+        }
+        if let Some(inner) = inner_name(spec) {
+            self.name(&format!("{inner}.{}", domain(spec)), Kind::Service, None);
+            if !self.is_mesh {
+                self.name(inner, Kind::Inner, None);
             }
-            self.addresses.entry(name).or_default().extend(addresses);
         }
+        let common = spec.aliases.iter().filter(|alias| self.is_mesh || !alias.contains('.'));
+        for alias in common.chain(&own.aliases).collect::<Vec<_>>() {
+            self.chosen_name(alias, Kind::Alias, &domain(spec), home);
+        }
+    }
+
+    fn container(&mut self, container: &Container<'_>, network: &str, home: &str) {
+        let (name, domain) = match container.instance {
+            Some((row, spec)) => (format!("{}.{}", label(row, container), full_name(spec)), domain(spec)),
+            None => (format!("{}.{network}", container.name), String::new()),
+        };
+        let addresses = container.addresses_on(network);
+        self.targets.push(Target { name: name.to_ascii_lowercase(), addresses, ..Target::default() });
+        if container.instance.is_none() {
+            let aliases = container.networks.get(network).into_iter().flat_map(|own| &own.aliases);
+            aliases.chain([&container.name]).for_each(|name| self.chosen_name(name, Kind::Alias, "", ""));
+        } else {
+            self.name(&container.name, Kind::Host, Some(home));
+        }
+        for name in [container.hostname.as_str(), container.id.get(..12).unwrap_or_default()] {
+            self.chosen_name(name, Kind::Host, &domain, home);
+        }
+    }
+
+    fn finish(self) -> Zone {
+        let unique = self.names.into_iter().filter(|(_, (kind, name))| *kind != Kind::Inner || name.targets.len() == 1);
+        Zone { targets: self.targets, names: unique.map(|(text, (_, name))| (text, name)).collect() }
+    }
+}
+
+fn inner_name(spec: &ServiceSpec) -> Option<&str> {
+    spec.stack_and_name().map(|(_, inner)| inner).filter(|inner| check_new_name(inner).is_ok())
+}
+
+fn full_name(spec: &ServiceSpec) -> String {
+    let of_stack = inner_name(spec).map(|inner| format!("{inner}.{}", domain(spec)));
+    of_stack.unwrap_or_else(|| format!("{}.{DOMAIN}", spec.name)).to_ascii_lowercase()
+}
+
+/// Returns the first label of a replica's name.
+fn label(row: &InstanceRow, container: &Container<'_>) -> String {
+    match row.slot {
+        Slot::Number(number) => (u64::from(number) + 1).to_string(),
+        Slot::Node(_) => container.node.name().to_ascii_lowercase().replace('.', "-"),
+    }
+}
+
+fn ports(spec: &ServiceSpec) -> Vec<NamedPort> {
+    let named = spec.labels.iter().filter_map(|(key, value)| {
+        let (port, protocol) = value.split_once('/').unwrap_or((value, "tcp"));
+        let protocol = [Protocol::Tcp, Protocol::Udp].into_iter().find(|known| known.name() == protocol)?;
+        Some(NamedPort { name: key.strip_prefix(SRV_LABEL)?.to_ascii_lowercase(), protocol, port: port.parse().ok()? })
+    });
+    let published =
+        spec.ports.iter().map(|port| NamedPort { name: String::new(), protocol: port.protocol, port: port.target });
+    named.chain(published).collect()
+}
+
+/// Returns the names on all networks. `endpoints` holds all virtual addresses of each service.
+#[must_use]
+pub fn directory(topology: &Topology<'_>, table: &RouteTable, endpoints: &BTreeMap<String, Endpoint>) -> Directory {
+    let specs = || topology.sources.services.iter().map(|row| &row.spec);
+    let stacks: BTreeSet<&str> = specs().filter_map(|spec| spec.labels.get(STACK_LABEL)).map(String::as_str).collect();
+    let home =
+        |spec: &ServiceSpec| spec.stack_and_name().filter(|(stack, _)| stacks.contains(stack)).map(|_| domain(spec));
+    let mut replicas: BTreeMap<&str, Vec<&Container<'_>>> = BTreeMap::new();
+    for container in &topology.containers {
+        container.instance.iter().for_each(|(_, spec)| replicas.entry(&spec.name).or_default().push(container));
+    }
+    let mut zones: BTreeMap<String, Builder> = BTreeMap::new();
+    for spec in specs() {
+        let mut networks = spec.memberships();
+        if networks.is_empty() {
+            networks.insert(NETWORK.to_owned(), Membership::default());
+        }
+        let service =
+            Service { topology, spec, table, replicas: replicas.get(spec.name.as_str()).map_or(&[], Vec::as_slice) };
+        for (network, own) in networks {
+            let target = service.target(&network, endpoints.get(&spec.name));
+            let zone = zones
+                .entry(network.clone())
+                .or_insert_with(|| Builder { is_mesh: network == NETWORK, ..Builder::default() });
+            zone.targets.push(target);
+            zone.service(spec, &own, &home(spec).unwrap_or_default());
+        }
+    }
+    for container in &topology.containers {
+        for network in container.networks.keys() {
+            let zone = zones
+                .entry(network.clone())
+                .or_insert_with(|| Builder { is_mesh: network == NETWORK, ..Builder::default() });
+            zone.container(
+                container,
+                network,
+                &container.instance.and_then(|(_, spec)| home(spec)).unwrap_or_default(),
+            );
+        }
+    }
+    let client = |own: &Container<'_>| Client {
+        networks: own.networks.keys().cloned().collect(),
+        is_internal: topology.is_internal(&own.networks),
+    };
+    Directory {
+        zones: zones.into_iter().map(|(network, zone)| (network, zone.finish())).collect(),
+        clients: topology.separated().map(|own| (own.id.to_owned(), client(own))).collect(),
+        stackless: specs()
+            .filter(|spec| home(spec).is_none())
+            .map(domain)
+            .filter(|domain| !domain.is_empty())
+            .collect(),
+    }
+}
+
+/// A service with its running replicas.
+struct Service<'a> {
+    topology: &'a Topology<'a>,
+    spec: &'a ServiceSpec,
+    table: &'a RouteTable,
+    replicas: &'a [&'a Container<'a>],
+}
+
+impl Service<'_> {
+    /// Returns the service's addresses on `network`. Its name leads to its fixed or virtual
+    /// addresses, or else to its ready replicas in this node's site.
+    fn target(&self, network: &str, endpoint: Option<&Endpoint>) -> Target {
+        let sources = &self.topology.sources;
+        let site = sources.nodes.get(sources.me).map(|node| &node.facts.site);
+        let backends = self.table.services.get(&self.spec.name).into_iter().flatten();
+        let ready: BTreeSet<&String> = backends.map(|backend| &backend.instance).collect();
+        let replicas = self.replicas.iter().filter_map(|own| {
+            let (row, _) = own.instance?;
+            let is_near = Some(&own.node.facts.site) == site;
+            Some(Replica {
+                label: label(row, own),
+                addresses: own.addresses_on(network),
+                is_ready: ready.contains(&row.id),
+                is_near,
+            })
+        });
+        let replicas: Vec<Replica> = replicas.collect();
+        let fixed: Vec<IpAddr> =
+            self.spec.template.overlays.get(network).into_iter().flat_map(Membership::addresses).collect();
+        let addresses = match endpoint.map(|endpoint| endpoint.keys().copied()) {
+            _ if !fixed.is_empty() => fixed,
+            Some(all) => {
+                let own = all.clone().filter(|address| sources.offers(network, *address));
+                prefer_own(own.collect(), all.filter(|address| sources.ranges.contains(address)))
+            }
+            None => {
+                let has_near = replicas.iter().any(|replica| replica.is_ready && replica.is_near);
+                let chosen = replicas.iter().filter(|replica| replica.is_ready && replica.is_near == has_near);
+                chosen.flat_map(|replica| replica.addresses.clone()).collect()
+            }
+        };
+        Target { name: full_name(self.spec), addresses, replicas, ports: ports(self.spec) }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::discovery::table::Backend;
+    use crate::discovery::topology::tests::{World, on};
 
-    fn spec(name: &str, stack: Option<&str>) -> ServiceSpec {
-        let mut spec = ServiceSpec::new(name, "a");
-        spec.labels.extend(stack.map(|stack| (STACK_LABEL.to_owned(), stack.to_owned())));
-        spec
+    /// Returns the last octets of the addresses of a name, and the stack that alone sees it.
+    fn find(world: &World, network: &str, name: &str) -> Option<(Vec<u8>, Option<String>)> {
+        let zone = world.view(|topology, table| directory(topology, table, &BTreeMap::new())).zones.remove(network)?;
+        let name = zone.names.get(name)?;
+        let addresses = name.targets.iter().flat_map(|index| &zone.targets[*index].addresses);
+        let last = |address: &IpAddr| address.to_string().rsplit('.').next().unwrap().parse().unwrap();
+        Some((addresses.map(last).collect(), name.stack.clone()))
     }
 
     #[test]
-    fn a_service_answers_to_all_its_names_and_each_belongs_to_its_stack() {
-        let mut table = RouteTable::default();
-        let address = IpAddr::from([10, 0, 0, 1]);
-        let backend = |service: &str| Backend {
-            instance: service.to_owned(),
-            node: "a".into(),
-            site: String::new(),
-            addresses: vec![address],
-        };
-        table.services.insert("my_shop_db".to_owned(), vec![backend("my_shop_db")]);
-        let specs = [spec("my_shop_db", Some("my_shop")), spec("api", None)];
-        let names = all(&table, &BTreeMap::new(), specs.iter());
-        for name in ["my_shop_db", "tasks.my_shop_db", "db.my_shop.mesh", "tasks.db.my_shop.mesh"] {
-            assert_eq!(names.addresses.get(name), Some(&vec![address]), "{name}");
-        }
-        for name in ["api", "tasks.api", "api.mesh"] {
-            assert_eq!(names.addresses.get(name), Some(&Vec::new()), "{name}");
-        }
-        let home = |name: &str| names.stacks.get(name).map(String::as_str);
-        assert_eq!([home("db"), home("tasks.my_shop_db"), home("api")], [None, Some("my_shop.mesh"), Some("")]);
-        assert_eq!([home("api.mesh"), home("db.my_shop.mesh")], [None, None], "names below .mesh belong to no stack");
-        assert_eq!((domain(&specs[0]), domain(&specs[1])), ("my_shop.mesh".to_owned(), String::new()));
-
-        let own = IpAddr::from([10, 223, 0, 1]);
-        let endpoints = BTreeMap::from([("my_shop_db".to_owned(), Endpoint::from([(own, [address].into())]))]);
-        let names = all(&table, &endpoints, specs.iter()).addresses;
-        assert_eq!((&names["db.my_shop.mesh"], &names["tasks.db.my_shop.mesh"]), (&vec![own], &vec![address]));
-    }
-
-    #[test]
-    fn aliases_belong_to_their_stack_and_hide_no_service() {
-        let aliased = |name, stack, aliases: &[&str]| ServiceSpec {
-            aliases: aliases.iter().map(ToString::to_string).collect(),
-            ..spec(name, stack)
-        };
-        let specs = [
-            aliased("shop_db", Some("shop"), &["SQL", "store", "web", "db.example.com"]),
-            aliased("shop_web", Some("shop"), &["store"]),
-            aliased("blog_db", Some("blog"), &["sql"]),
-            aliased("api", None, &["rest", "api.example.com"]),
-        ];
-        let address = |last| IpAddr::from([10, 223, 0, last]);
-        let own = |(spec, last): (&ServiceSpec, u8)| (spec.name.clone(), Endpoint::from([(address(last), [].into())]));
-        let names = all(&RouteTable::default(), &specs.iter().zip(1..).map(own).collect(), specs.iter());
-        for (name, expected) in [
-            ("sql.shop.mesh", &[1][..]),
-            ("sql.blog.mesh", &[3]),
-            ("store.shop.mesh", &[1, 2]),
-            ("web.shop.mesh", &[2]),
-            ("db.example.com.shop.mesh", &[1]),
-            ("rest", &[4]),
+    fn on_the_common_network_short_names_belong_to_their_stack_and_hide_no_service() {
+        let mut world = World::default();
+        world.service("shop_db", &[]).aliases = ["SQL", "store", "web", "db.example.com"].map(String::from).into();
+        world.service("shop_web", &[]).aliases = vec!["store".to_owned()];
+        world.service("api", &[]).aliases = vec!["rest".to_owned()];
+        world.service("api.stripe.com", &[]);
+        world.container("mail.example.com", "b", "10.208.2.9", on(&[NETWORK]));
+        for (name, last, stack) in [
+            ("shop_db", &[2][..], Some("shop.mesh")),
+            ("db.shop.mesh", &[2], None),
+            ("sql.shop.mesh", &[2], None),
+            ("store.shop.mesh", &[2, 3], None),
+            ("web.shop.mesh", &[3], None),
+            ("db.example.com.shop.mesh", &[2], None),
+            ("rest", &[4], Some("")),
+            ("api.stripe.com.mesh", &[5], None),
         ] {
-            assert_eq!(names.addresses[name], expected.iter().copied().map(address).collect::<Vec<_>>(), "{name}");
+            assert_eq!(find(&world, NETWORK, name), Some((last.to_vec(), stack.map(str::to_owned))), "{name}");
         }
-        assert_eq!(names.stacks["rest"], "");
-        for name in ["sql", "store", "tasks.store", "db.example.com", "api.example.com"] {
-            assert!(!names.addresses.contains_key(name), "{name}");
+        for name in ["db", "sql", "db.example.com", "api.stripe.com", "mail.example.com"] {
+            assert_eq!(find(&world, NETWORK, name), None, "{name}");
         }
     }
 
     #[test]
-    fn old_dotted_service_name_does_not_shadow_public_dns() {
-        let specs = [spec("api.stripe.com", None), spec("shop_api.stripe.com", Some("shop")), spec("localhost", None)];
-        let names = all(&RouteTable::default(), &BTreeMap::new(), specs.iter()).addresses;
-        assert!(names.contains_key("api.stripe.com.mesh") && names.contains_key("localhost.mesh"));
-        assert!(names.keys().all(|name| name.ends_with(".mesh")), "{names:?}");
-        assert!(!names.contains_key("api.stripe.com.shop.mesh"), "the search domain must not shadow the name");
+    fn a_network_has_only_the_names_of_its_members() {
+        let mut world = World::default();
+        world.service("shop_db", &["back", "shared"]).template.container.hostname = "db-{{.Task.Slot}}".to_owned();
+        world.service("blog_db", &["shared"]);
+        world
+            .service("blog_web", &["shared"])
+            .template
+            .overlays
+            .get_mut("shared")
+            .unwrap()
+            .aliases
+            .push("www".to_owned());
+        world.container("tool", "b", "10.208.2.9", on(&["back"]));
+        for (network, name, last) in [("back", "db", 2), ("back", "db-1", 2), ("back", "tool", 9), ("shared", "www", 4)]
+        {
+            assert_eq!(find(&world, network, name), Some((vec![last], None)), "{name} on {network}");
+        }
+        for (network, name) in [("shared", "db"), ("shared", "tool"), ("back", "www"), (NETWORK, "shop_db")] {
+            assert_eq!(find(&world, network, name), None, "{name} on {network}");
+        }
     }
 }

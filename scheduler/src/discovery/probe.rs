@@ -61,8 +61,10 @@ pub struct Target {
     /// Address of a container on the node. The container may answer even if a firewall drops
     /// packets to the host itself.
     pub container: Option<Ipv4Addr>,
-    /// Address of the node's host, to which overlay packets are sent.
-    pub underlay: Ipv4Addr,
+    /// A number that changes whenever the packets take another way or use another key.
+    pub route: u64,
+    /// The size of a large ping, in bytes.
+    pub mtu: u32,
     /// Determines how often the node is pinged.
     pub watch: Watch,
 }
@@ -74,9 +76,8 @@ pub struct Probe {
     pub to: Ipv4Addr,
     /// The ICMP sequence number, which the reply echoes.
     pub number: u16,
-    /// True if the ping must be as large as the overlay network's MTU, to check that large packets
-    /// get through.
-    pub full: bool,
+    /// The size in bytes, if the ping must check that large packets get through.
+    pub full: Option<u32>,
 }
 
 /// The state of the pings of one size (small or MTU-sized) to one node.
@@ -214,7 +215,7 @@ impl Peer {
         // because a firewall may drop pings to the host only.
         let container = self.target.container.filter(|_| lane.tries % 2 == 1);
         lane.send(now, number, retry_max);
-        Probe { to: container.unwrap_or(self.target.device), number, full }
+        Probe { to: container.unwrap_or(self.target.device), number, full: full.then_some(self.target.mtu) }
     }
 }
 
@@ -228,7 +229,7 @@ pub struct Prober {
 }
 
 impl Prober {
-    /// Sets the nodes to probe. A node is probed immediately if its address changed or if its shoal
+    /// Sets the nodes to probe. A node is probed immediately if its route changed or if its shoal
     /// process is back after a planned stop.
     pub fn update(&mut self, targets: &BTreeMap<NodeId, Target>) {
         self.peers.retain(|node, _| targets.contains_key(node));
@@ -238,7 +239,7 @@ impl Prober {
             let peer = self.peers.entry(node.clone()).or_insert_with(fresh);
             let before = std::mem::replace(&mut peer.target, *target);
             let is_back = before.watch == Watch::Away && target.watch != Watch::Away;
-            if before.underlay != target.underlay || before.device != target.device || is_back {
+            if before.route != target.route || before.mtu != target.mtu || before.device != target.device || is_back {
                 peer.small.again();
                 peer.full.again();
             } else if before.watch < target.watch && peer.path() != Path::Good {
@@ -330,7 +331,7 @@ mod tests {
     const TRIP_MS: Ms = 20;
 
     fn target(watch: Watch) -> Target {
-        Target { device: DEVICE, container: Some(CONTAINER), underlay: Ipv4Addr::new(192, 0, 2, 1), watch }
+        Target { device: DEVICE, container: Some(CONTAINER), route: 0, mtu: 1_450, watch }
     }
 
     fn targets(watch: Watch) -> BTreeMap<NodeId, Target> {
@@ -374,7 +375,8 @@ mod tests {
                 if self.prober.poll_timeout() <= self.now {
                     let probes = self.prober.poll(self.now);
                     self.sent += probes.len();
-                    self.bytes += probes.iter().map(|probe| if probe.full { 1_500 } else { 86 }).sum::<usize>();
+                    self.bytes +=
+                        probes.iter().map(|probe| if probe.full.is_some() { 1_500 } else { 86 }).sum::<usize>();
                     flying.extend(probes.into_iter().filter(&answers).map(|probe| (self.now + TRIP_MS, probe)));
                 }
                 if until == Some(self.path()) {
@@ -391,7 +393,7 @@ mod tests {
         let mut prober = Prober::default();
         assert!(prober.poll(0).is_empty());
         let address = Ipv4Addr::LOCALHOST;
-        let target = Target { device: address, container: None, underlay: address, watch: Watch::Routed };
+        let target = Target { device: address, container: None, route: 0, mtu: 1_450, watch: Watch::Routed };
         prober.update(&BTreeMap::from([("peer".into(), target)]));
         assert_eq!(prober.poll_timeout(), 0);
     }
@@ -415,10 +417,10 @@ mod tests {
     #[test]
     fn lost_large_packets_are_told_apart_from_silence() {
         let mut rig = Rig::new(Watch::Routed);
-        assert!(rig.run(10_000, Some(Path::SmallOnly), |probe| !probe.full).is_some_and(|ms| ms <= 4_000));
-        assert_eq!(rig.run(60_000, Some(Path::Good), |probe| !probe.full), None);
+        assert!(rig.run(10_000, Some(Path::SmallOnly), |probe| probe.full.is_none()).is_some_and(|ms| ms <= 4_000));
+        assert_eq!(rig.run(60_000, Some(Path::Good), |probe| probe.full.is_none()), None);
         assert!(rig.run(20_000, Some(Path::Good), |_| true).is_some());
-        assert!(rig.run(20_000, Some(Path::SmallOnly), |probe| !probe.full).is_some());
+        assert!(rig.run(20_000, Some(Path::SmallOnly), |probe| probe.full.is_none()).is_some());
         assert!(rig.run(10_000, Some(Path::Silent), |_| false).is_some());
     }
 
@@ -495,7 +497,7 @@ mod tests {
             for probe in prober.poll(now) {
                 // Ignore the first hour as warm-up. Count four packets per probe: our ping and its
                 // reply, plus the same pair for the peer's probe of us.
-                bytes += if now < 3_600_000 { 0 } else { 4 * if probe.full { 1_500 } else { 86 } };
+                bytes += if now < 3_600_000 { 0 } else { 4 * if probe.full.is_some() { 1_500 } else { 86 } };
                 prober.answered(now, probe.to, probe.number);
             }
             now = prober.poll_timeout().max(now + 1);

@@ -50,6 +50,26 @@ impl RouteTable {
     pub fn addresses(&self) -> impl Iterator<Item = IpAddr> {
         self.services.values().flatten().flat_map(|backend| backend.addresses.iter().copied())
     }
+
+    /// Returns the services with their instances in `site`. A service without any there keeps all.
+    #[must_use]
+    pub fn near(&self, site: &str) -> Self {
+        let mut services = self.services.clone();
+        for backends in services.values_mut().filter(|all| all.iter().any(|backend| backend.site == site)) {
+            backends.retain(|backend| backend.site == site);
+        }
+        Self { ingress: BTreeMap::new(), services }
+    }
+}
+
+/// Returns true if a node's containers count as gone. A node that is down but answers pings may
+/// have lost only its shoal process.
+pub fn is_given_up(node: &Node) -> bool {
+    match node.liveness {
+        NodeLiveness::Left => true,
+        NodeLiveness::Down => !node.answers(),
+        NodeLiveness::Alive | NodeLiveness::Suspect => false,
+    }
 }
 
 /// Returns the addresses of instances whose existing connections should be kept: all that have not
@@ -59,17 +79,8 @@ pub fn standing<'a>(
     instances: impl Iterator<Item = &'a InstanceRow>,
     nodes: &BTreeMap<NodeId, &'a Node>,
 ) -> impl Iterator<Item = IpAddr> {
-    let lives = move |row: &&InstanceRow| {
-        let given_up = |node: &&Node| match node.liveness {
-            NodeLiveness::Left => true,
-            // A node that is marked down counts as dead only if its host does not answer pings
-            // either. If the host answers, only the shoal process may have stopped, and the
-            // containers can keep serving.
-            NodeLiveness::Down => !node.answers(),
-            NodeLiveness::Alive | NodeLiveness::Suspect => false,
-        };
-        !row.phase.ended() && !nodes.get(&row.node).is_some_and(given_up)
-    };
+    let lives =
+        move |row: &&InstanceRow| !row.phase.ended() && !nodes.get(&row.node).is_some_and(|node| is_given_up(node));
     instances.filter(lives).flat_map(|row| row.addresses.iter().copied())
 }
 

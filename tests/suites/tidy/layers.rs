@@ -34,6 +34,7 @@ const ONLY: &[(&str, &[&str])] = &[
     ("cli/runtime", &["base", "runtime"]),
     ("cli/monitor", &["base", "network/network", "engine/engine"]),
     ("cli/edge", &["network/edge"]),
+    ("cli/tunnel", &["network/wireguard"]),
     // These two run the programs as a user does.
     ("integration", &["tests/kit"]),
     ("xtask", &["base", "tests/kit"]),

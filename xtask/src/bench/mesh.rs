@@ -7,7 +7,7 @@
 //! simulator.
 
 mod far;
-mod rig;
+pub(super) mod rig;
 mod serf;
 mod trouble;
 

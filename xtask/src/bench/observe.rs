@@ -44,7 +44,7 @@ pub(super) fn run(args: &[String]) -> Result<()> {
 }
 
 /// Moves this process and its later children to new network and mount namespaces.
-fn isolate() -> Result<()> {
+pub(super) fn isolate() -> Result<()> {
     unshare(CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWNS)
         .map_err(|error| format!("failed to isolate the benchmark, which needs root: {error}"))?;
     shell::output("mount", &["--make-rslave", "/"])?;

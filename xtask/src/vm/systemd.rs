@@ -31,9 +31,9 @@ const FIRST: [&str; 8] = [
     "fs/overlayfs/overlay",
 ];
 
-/// Modules that containers and CRIU need and that the kernel does not load automatically.
+/// Modules that containers, the mesh and CRIU need and that the kernel does not load automatically.
 const LATER: &str = "veth tun bridge unix_diag inet_diag tcp_diag udp_diag raw_diag af_packet_diag netlink_diag nf_tables \
-                     nft_chain_nat nf_conntrack_netlink loop";
+                     nft_chain_nat nf_conntrack_netlink loop vxlan wireguard nft_meta_bridge";
 
 /// systemd units to mask, because they are slow under emulation and no test needs them.
 const MASKED: &str = "systemd-udevd.service systemd-udevd-kernel.socket systemd-udevd-control.socket \

@@ -16,7 +16,7 @@ use crate::overlays;
 use crate::request::Request;
 use crate::response::Response;
 use body::Wanted;
-use container::{Mount, MountKind};
+use container::{Mount, MountKind, NetworkRef};
 use engine::{Engine, EngineError};
 use hyper::StatusCode;
 use serde_json::json;
@@ -26,7 +26,8 @@ pub(super) fn create(context: &Context, request: &mut Request) -> Result<Respons
     let engine = &context.engine;
     let body = request.json()?;
     let mut wanted = Wanted::parse(body, request.query("name"), request.query("platform"))?;
-    overlays::localize(context, &mut wanted.config)?;
+    let mut networks = wanted.config.networks.iter().filter_map(NetworkRef::name);
+    networks.try_for_each(|name| overlays::check_attachable(engine, name))?;
     let created = complete(engine, &mut wanted).and_then(|()| engine.create(&wanted.config));
     let created = created.map_err(|error| refusal(error, &wanted.config.image))?;
     let sized = wanted.terminal_size.map_or(Ok(()), |size| engine.set_initial_size(&created.id, size));

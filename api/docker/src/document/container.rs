@@ -46,7 +46,11 @@ impl Facts {
         let network_ids = match attachments.is_empty() {
             // Get the network IDs with `list` rather than `find`, because `find` creates the
             // default network as a side effect and `inspect` should change nothing.
-            true => engine.networks().list().unwrap_or_default().into_iter().map(|one| (one.name, one.id)).collect(),
+            true => {
+                let local = engine.networks().list().unwrap_or_default();
+                let overlays = engine.networks().overlays();
+                local.into_iter().chain(overlays.records()).map(|one| (one.name, one.id)).collect()
+            }
             false => BTreeMap::new(),
         };
         let unconfined = || if apparmor::is_on() { "unconfined".to_owned() } else { String::new() };
@@ -69,7 +73,7 @@ impl Facts {
 /// Returns a container's network attachments. A container that has exited has none, even before
 /// its cleanup has released them.
 pub fn attachments(engine: &Engine, container: &Container) -> Vec<Attachment> {
-    if container.state.status.is_active() { engine.attachments(container) } else { Vec::new() }
+    if container.state.status.is_active() { engine.endpoints(container) } else { Vec::new() }
 }
 
 fn volume_folders(engine: &Engine, container: &Container) -> BTreeMap<String, PathBuf> {

@@ -62,7 +62,7 @@ fn settings(engine: &Engine) -> SystemInfo {
         logging_driver: Some("json-file".into()),
         plugins: Some(PluginsInfo {
             volume: strings(&["local"]),
-            network: strings(&["bridge", "host", "macvlan", "null"]),
+            network: strings(&["bridge", "host", "macvlan", "null", "overlay"]),
             authorization: None,
             log: strings(&["journald", "json-file", "k8s-file", "local", "syslog"]),
         }),

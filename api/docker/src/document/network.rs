@@ -1,8 +1,14 @@
-//! Networks as docker presents them, which includes `host` and `none`.
+//! Networks as docker presents them, which includes overlay networks, `host` and `none`.
 
+use crate::mesh_node::OPTIONAL_TIMEOUT;
+use client::request::NetworkList;
+use client::view::NetworkView;
+use client::{Client, ClientError};
+use container::overlay::NETWORK;
+use container::overlay::Overlay;
 use engine::filter::{ListFilter, Subject};
 use engine::{Engine, EngineError};
-use network::{Attachment, DEFAULT, Mode, Network, Subnet};
+use network::{Attachment, DEFAULT, Driver, Member, Mode, Network, Subnet};
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
 use text::time::{Nanos, rfc3339};
@@ -37,6 +43,10 @@ impl Entry {
     /// Finds a network by name, id or id prefix.
     pub fn find(engine: &Engine, text: &str) -> Result<Self, EngineError> {
         match engine.networks().find(text) {
+            Ok(network) if network.is_of_mesh() => Ok(Self::overlays(engine)
+                .into_iter()
+                .find(|own| own.id == network.id)
+                .unwrap_or_else(|| network.into())),
             Ok(network) => Ok(network.into()),
             Err(error @ network::Error::NotFound { .. }) => {
                 let is_meant = |entry: &Self| entry.name == text || !text.is_empty() && entry.id.starts_with(text);
@@ -52,17 +62,51 @@ impl Entry {
         // Look up the default network, because `find` creates it on demand. Otherwise it would be
         // missing from the list until a container first uses it.
         networks.find(DEFAULT)?;
-        let mut entries: Vec<Self> = networks.list()?.into_iter().map(Self::from).chain(Self::built_in()).collect();
+        let mut entries = Self::overlays(engine);
+        // The bridge of the mesh has the id of the overlay network `mesh`.
+        let mut local = networks.list()?;
+        local.retain(|network| entries.iter().all(|overlay| overlay.id != network.id));
+        entries.extend(local.into_iter().map(Self::from).chain(Self::built_in()));
         entries.retain(|entry| {
             let Self { id, name, driver, labels, stored: _ } = entry;
-            filter.fits(&Subject { id, name, driver, scope: "local", labels, built_in: is_predefined(name) })
+            let built_in = is_predefined(name) || (entry.is_overlay() && name == NETWORK);
+            filter.fits(&Subject { id, name, driver, scope: entry.scope(), labels, built_in })
         });
         if let Some(dangling) = filter.dangling {
-            let unused = engine.unused_networks()?;
-            entries.retain(|entry| unused.iter().any(|network| network.id == entry.id) == dangling);
+            let mut unused: Vec<String> = engine.unused_networks()?.into_iter().map(|network| network.id).collect();
+            if entries.iter().any(Self::is_overlay) {
+                unused.extend(unused_overlays(engine).into_iter().flatten().map(|overlay| overlay.id));
+            }
+            entries.retain(|entry| unused.contains(&entry.id) == dangling);
         }
         entries.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(entries)
+    }
+
+    /// Lists the overlay networks, with this host's bridge and its gateway in the mesh's range.
+    fn overlays(engine: &Engine) -> Vec<Self> {
+        let networks = engine.networks();
+        let mut records: Vec<Network> = networks.overlays().records().collect();
+        if let Some(Ok(bridge)) = records.first().map(|_| networks.find(NETWORK)) {
+            for record in &mut records {
+                record.bridge.clone_from(&bridge.bridge);
+                for own in &mut record.subnets {
+                    let mut gateways = bridge.subnets.iter().map(|local| local.gateway);
+                    own.gateway = gateways.find(|gateway| own.subnet.contains(gateway)).unwrap_or(own.gateway);
+                }
+            }
+        }
+        records.into_iter().map(Self::from).collect()
+    }
+
+    /// Returns true for a network that spans the mesh.
+    pub fn is_overlay(&self) -> bool {
+        self.stored.as_ref().is_some_and(|network| network.driver == Driver::Overlay)
+    }
+
+    /// Returns docker's `Scope`.
+    pub fn scope(&self) -> &'static str {
+        if self.is_overlay() { "swarm" } else { "local" }
     }
 
     fn built_in() -> impl Iterator<Item = Self> {
@@ -80,10 +124,18 @@ impl Entry {
         self.stored.as_ref().map_or(0, |network| network.created)
     }
 
-    /// Returns docker's inspect JSON, which includes the running containers on the network.
+    /// Returns docker's inspect JSON, which includes this host's running containers on the network.
     pub fn inspect(&self, engine: &Engine) -> Result<Value, EngineError> {
         let mut containers = Map::new();
-        if let Some(network) = &self.stored {
+        if self.is_overlay() {
+            let networks = engine.networks();
+            let overlays = networks.overlays();
+            for Member { name, attachment, .. } in networks.members(&networks.find(NETWORK)?)? {
+                for own in overlays.split(attachment).iter().filter(|own| own.network == self.name) {
+                    containers.insert(own.container.clone(), endpoint(&name, Some(own)));
+                }
+            }
+        } else if let Some(network) = &self.stored {
             for member in engine.networks().members(network)? {
                 containers
                     .insert(member.attachment.container.clone(), endpoint(&member.name, Some(&member.attachment)));
@@ -109,9 +161,9 @@ impl Entry {
             "Name": self.name,
             "Id": self.id,
             "Created": rfc3339(self.created()),
-            "Scope": "local",
+            "Scope": self.scope(),
             "Driver": self.driver,
-            "EnableIPv4": stored.is_none() || subnets.iter().any(|subnet| subnet.subnet.addr().is_ipv4()),
+            "EnableIPv4": stored.is_none() || self.is_overlay() || subnets.iter().any(|subnet| subnet.subnet.addr().is_ipv4()),
             "EnableIPv6": stored.is_some_and(|network| network.ipv6),
             "IPAM": {"Driver": "default", "Options": {}, "Config": subnets.iter().map(pool).collect::<Value>()},
             "Internal": stored.is_some_and(|network| network.internal),
@@ -161,4 +213,20 @@ fn endpoint(container_name: &str, attachment: Option<&Attachment>) -> Value {
         "IPv4Address": address(true),
         "IPv6Address": address(false),
     })
+}
+
+/// Lists the overlay networks that no service, no running container and no stopped container of
+/// this host uses. Without a running node, every network counts as used.
+pub(crate) fn unused_overlays(engine: &Engine) -> Result<Vec<Overlay>, ClientError> {
+    let mut views = match Client::local(engine.roots()).with_timeout(OPTIONAL_TIMEOUT).call(&NetworkList) {
+        Err(ClientError::Connect { .. } | ClientError::Refused { status: 404, .. }) => return Ok(Vec::new()),
+        views => views?,
+    };
+    let containers = engine.all().map(|all| all.0).unwrap_or_default();
+    views.retain(|NetworkView { network, services, containers: running, warnings: _ }| {
+        let mut named = containers.iter().flat_map(|container| &container.record.config.networks);
+        let is_named = named.any(|own| own.name() == Some(&network.name));
+        network.name != NETWORK && services.is_empty() && running.is_empty() && !is_named
+    });
+    Ok(views.into_iter().map(|view| view.network).collect())
 }

@@ -122,7 +122,7 @@ pub fn spec(spec: &ServiceSpec, catalog: &Catalog) -> Value {
 
 /// Returns docker's `TaskSpec`.
 fn task_template(spec: &ServiceSpec, catalog: &Catalog) -> Value {
-    let Template { container: config, restart, force, generic_resources, files: _, ready: _, extra: _ } =
+    let Template { container: config, restart, force, generic_resources, overlays: _, files: _, ready: _, extra: _ } =
         &spec.template;
     let resources = &config.resources;
     let generic = generic_resources.iter().map(|(kind, count)| generic_resource((kind, &count.to_string())));
@@ -158,10 +158,12 @@ fn placement(placement: &Placement) -> Value {
     })
 }
 
-/// Lists the networks that a service names. Its aliases apply on all its overlay networks.
+/// Lists the networks that a service names. `spec.aliases` apply on all its overlay networks.
 fn networks(spec: &ServiceSpec, catalog: &Catalog) -> Vec<Value> {
-    let overlays = Catalog::named_overlays(spec).into_iter();
-    let overlays = overlays.map(|name| json!({"Target": catalog.network_id(name), "Aliases": spec.aliases}));
+    let overlays = catalog.named_overlays(spec).into_iter().map(|(name, own)| {
+        let further = own.aliases.iter().filter(|alias| !spec.aliases.contains(alias));
+        json!({"Target": catalog.network_id(&name), "Aliases": Vec::from_iter(spec.aliases.iter().chain(further))})
+    });
     let local = spec
         .template
         .container
@@ -312,7 +314,7 @@ fn endpoint(spec: &ServiceSpec) -> Value {
 fn virtual_ips(view: &ServiceView, catalog: &Catalog) -> Vec<Value> {
     let mut entries = Vec::new();
     for network in catalog.overlays_of(&view.service.spec) {
-        let addresses = network.addresses(&view.virtual_addresses);
+        let addresses = catalog.addresses(&network, &view.virtual_addresses);
         entries.extend(addresses.into_iter().map(|address| json!({"NetworkID": network.id, "Addr": address})));
     }
     entries

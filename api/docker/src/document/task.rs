@@ -103,7 +103,8 @@ impl<'a> Task<'a> {
         });
         document["Spec"] = spelling::spec(&spec, catalog)["TaskTemplate"].take();
         if let Some(row) = self.instance() {
-            add_allocations(&mut document, row, &spec, catalog);
+            // Every instance is on the networks of the service's current spec.
+            add_allocations(&mut document, row, self.service().map_or(&spec, |view| &view.service.spec), catalog);
         }
         document
     }
@@ -140,8 +141,9 @@ fn placed(row: &InstanceRow, spec: &ServiceSpec) -> models::Task {
 
 /// Adds the addresses, devices and ports of an instance, which [`models::Task`] cannot hold.
 fn add_allocations(document: &mut Value, row: &InstanceRow, spec: &ServiceSpec, catalog: &Catalog) {
+    let addresses = [&row.addresses[..], catalog.own_addresses.get(&row.id).map_or(&[], Vec::as_slice)].concat();
     let networks = catalog.overlays_of(spec);
-    document["NetworksAttachments"] = networks.iter().map(|network| network.attachment(&row.addresses)).collect();
+    document["NetworksAttachments"] = networks.iter().map(|network| catalog.attachment(network, &addresses)).collect();
     let generic: Vec<_> = row.devices.iter().filter_map(|device| reservation(device)).map(generic_resource).collect();
     if !generic.is_empty() {
         document["GenericResources"] = generic.into();

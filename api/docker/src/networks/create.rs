@@ -54,17 +54,9 @@ struct ConfigFrom {
     network: String,
 }
 
-/// The network that a client asks for.
-#[derive(Debug)]
-pub(super) enum Wanted {
-    Local(Create),
-    /// An overlay network. The request's `driver` has no meaning.
-    Overlay(Create),
-}
-
 impl Body {
     /// Returns the engine's request. Fails if the body asks for something that shoal lacks.
-    pub(super) fn translate(self) -> Result<Wanted, ApiError> {
+    pub(super) fn translate(self) -> Result<Create, ApiError> {
         let Self {
             name,
             driver,
@@ -83,8 +75,7 @@ impl Body {
         if is_predefined(&name) {
             return Err(ApiError::forbidden(format!("operation is not permitted on predefined {name} network ")));
         }
-        let is_overlay = driver == "overlay";
-        let own_scope = if is_overlay { "swarm" } else { "local" };
+        let own_scope = if driver == "overlay" { "swarm" } else { "local" };
         let unsupported = [
             ("this Scope with this Driver", !scope.is_empty() && scope != own_scope),
             ("an IPAM driver other than default", !matches!(ipam_driver.as_str(), "" | "default")),
@@ -98,7 +89,7 @@ impl Body {
         }
         let mut request = Create {
             name,
-            driver: if is_overlay { Driver::default() } else { parse_driver(&driver)? },
+            driver: parse_driver(&driver)?,
             subnets: Vec::new(),
             gateways: Vec::new(),
             ranges: Vec::new(),
@@ -111,7 +102,7 @@ impl Body {
             options,
         };
         pools.into_iter().try_for_each(|pool| pool.add_to(&mut request))?;
-        Ok(if is_overlay { Wanted::Overlay(request) } else { Wanted::Local(request) })
+        Ok(request)
     }
 }
 
@@ -147,8 +138,7 @@ mod tests {
     use serde_json::{Value, json};
 
     fn translate(body: Value) -> Result<Create, ApiError> {
-        let (Wanted::Local(request) | Wanted::Overlay(request)) = crate::json::decode::<Body>(body)?.translate()?;
-        Ok(request)
+        crate::json::decode::<Body>(body)?.translate()
     }
 
     #[test]

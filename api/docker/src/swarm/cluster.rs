@@ -9,8 +9,8 @@ use crate::request::Request;
 use crate::response::Response;
 use ::client::view::{NodeView, StatusView};
 use bollard_stubs::models::{ClusterInfo, LocalNodeState, PeerNode, SwarmInfo, SwarmSpec, SwarmSpecEncryptionConfig};
+use client::ClientError;
 use client::request::Status;
-use client::{Client, ClientError};
 use serde_json::{Value, json};
 
 /// Returns the header `Swarm` of `/_ping`.
@@ -20,7 +20,7 @@ pub(crate) fn ping_header(context: &Context) -> &'static str {
 
 /// Returns the member `Swarm` of `/info`.
 pub(crate) fn info(context: &Context) -> Value {
-    let (state, error) = match active(&client(context).with_timeout(OPTIONAL_TIMEOUT)) {
+    let (state, error) = match active(context) {
         Ok(info) => return json!(info),
         Err(ClientError::Connect { .. }) => (LocalNodeState::INACTIVE, String::new()),
         Err(error) => (LocalNodeState::ERROR, format!("failed to ask the mesh node for its state: {error}")),
@@ -36,7 +36,8 @@ pub(crate) fn info(context: &Context) -> Value {
     extended(json!(info), json!({"RemoteManagers": null}))
 }
 
-fn active(client: &Client) -> Result<SwarmInfo, ClientError> {
+fn active(context: &Context) -> Result<SwarmInfo, ClientError> {
+    let client = &client(context).with_timeout(OPTIONAL_TIMEOUT);
     let status = client.call(&Status)?;
     let nodes = members(client)?;
     let manager = |view: &NodeView| {
@@ -53,13 +54,13 @@ fn active(client: &Client) -> Result<SwarmInfo, ClientError> {
         nodes: nodes.len().try_into().ok(),
         managers: managers.len().try_into().ok(),
         remote_managers: Some(managers),
-        cluster: Some(cluster(&status)),
+        cluster: Some(cluster(context, &status)),
     })
 }
 
 /// Returns docker's `ClusterInfo`. The sections of its spec are empty, because the mesh has no Raft
 /// log, dispatcher or certificate authority.
-fn cluster(status: &StatusView) -> ClusterInfo {
+fn cluster(context: &Context, status: &StatusView) -> ClusterInfo {
     ClusterInfo {
         id: Some(status.status.cluster.to_string()),
         version: version(1),
@@ -75,14 +76,14 @@ fn cluster(status: &StatusView) -> ClusterInfo {
         }),
         tls_info: empty(),
         root_rotation_in_progress: Some(false),
-        default_addr_pool: Some(vec![container::overlay::RANGE.to_string()]),
+        default_addr_pool: Some(vec![context.engine.networks().overlays().range.to_string()]),
         subnet_size: Some(24),
         ..ClusterInfo::default()
     }
 }
 
 pub(super) fn inspect(context: &Context, _: &mut Request) -> Result<Response, ApiError> {
-    let mut document = json!(cluster(&client(context).call(&Status)?));
+    let mut document = json!(cluster(context, &client(context).call(&Status)?));
     document["JoinTokens"] = json!({"Worker": "", "Manager": ""});
     Ok(Response::json(&document))
 }

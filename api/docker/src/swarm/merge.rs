@@ -10,14 +10,18 @@
 //! - the *given* spec, translated from the request.
 //!
 //! Only the fields in which the given spec differs from the base are changed in the stored spec.
+//! The networks with their aliases count as one field.
 
 use super::spec::Translator;
 use crate::document::catalog::Catalog;
-use crate::document::service;
+use crate::document::{service, spelling};
 use crate::error::ApiError;
 use crate::json;
-use ::service::{GIVEN_PORTS, Port, PortMode, ServiceSpec};
+use ::service::{EXTERNAL_NETWORKS_LABEL, GIVEN_PORTS, OVERLAY_NETWORKS_LABEL, Port, PortMode, ServiceSpec};
+use container::NetworkRef;
+use container::overlay::{Memberships, NETWORK};
 use serde_json::{Map, Value};
+use std::mem::take;
 
 /// The lists whose order means nothing. Docker's client sorts some of them in every update.
 const UNORDERED: [&str; 6] = ["mounts", "ports", "files", "ulimits", "cap_add", "cap_drop"];
@@ -28,13 +32,64 @@ pub(super) fn updated(
     mut given: ServiceSpec,
     catalog: &Catalog,
 ) -> Result<ServiceSpec, ApiError> {
-    let base = Translator::new(catalog).service(json::decode(service::spec(stored, catalog))?)?;
+    let translate = |document| Translator::new(catalog).service(json::decode(document)?);
+    let mut base = translate(service::spec(stored, catalog))?;
     keep_assigned_ports(&base.ports, &mut given.ports);
+    let [shown, wanted] = [&mut base, &mut given].map(Networks::take);
     let merge = || {
         let [stored, base, given] = [stored, &base, &given].map(serde_json::to_value);
         serde_json::from_value(member("", Some(&stored?), Some(&base?), Some(&given?)).unwrap_or_default())
     };
-    merge().map_err(|error| ApiError::internal(&error))
+    let mut merged: ServiceSpec = merge().map_err(|error| ApiError::internal(&error))?;
+    // Earlier releases stored one list of aliases. Only the spelling says which network had which.
+    let is_as_sent =
+        || translate(spelling::spec(stored, catalog)).is_ok_and(|mut sent| Networks::take(&mut sent) == wanted);
+    if wanted != shown && !is_as_sent() {
+        wanted.replace(&mut merged);
+    }
+    Ok(merged)
+}
+
+/// The fields of a spec that result from docker's `Networks`.
+#[derive(PartialEq)]
+struct Networks {
+    overlays: Memberships,
+    local: Vec<NetworkRef>,
+    aliases: Vec<String>,
+}
+
+impl Networks {
+    fn take(spec: &mut ServiceSpec) -> Self {
+        Self {
+            overlays: take(&mut spec.template.overlays),
+            local: take(&mut spec.template.container.networks),
+            aliases: take(&mut spec.aliases),
+        }
+    }
+
+    /// Replaces the networks of `spec`, but keeps its fixed addresses, which docker's spec lacks.
+    fn replace(self, spec: &mut ServiceSpec) {
+        let Self { mut overlays, local, aliases } = self;
+        for (name, own) in &mut overlays {
+            spec.template.overlays.get(name).into_iter().flat_map(|old| old.addresses()).for_each(|ip| own.set(ip));
+        }
+        (spec.template.overlays, spec.template.container.networks, spec.aliases) = (overlays, local, aliases);
+        spec.labels.retain(|key, _| key != OVERLAY_NETWORKS_LABEL && key != EXTERNAL_NETWORKS_LABEL);
+    }
+}
+
+/// Returns a warning if an update adds or removes the implied `mesh`, which clients do not see.
+pub(super) fn mesh_warning(stored: &ServiceSpec, new: &ServiceSpec) -> Option<String> {
+    let name = &new.name;
+    match [stored, new].map(|spec| (spec.memberships().contains_key(NETWORK), spec.template.overlays.is_empty())) {
+        [(true, true), (false, false)] => {
+            Some(format!("service {name} leaves the shared network {NETWORK}; to stay, add it to its networks"))
+        }
+        [(false, false), (true, true)] => {
+            Some(format!("service {name} has no other overlay network, so it joins the shared network {NETWORK}"))
+        }
+        _ => None,
+    }
 }
 
 /// Fills in the ports for which the client wants any number, with the numbers that they have now.
@@ -127,6 +182,47 @@ mod tests {
             container["CapabilityAdd"] = json!(["CAP_CHOWN", "CAP_NET_ADMIN"]);
         });
         assert_eq!(sorted, stored());
+    }
+
+    /// Sends `stored` back with `networks`, or else with those that `inspect` shows.
+    fn with_networks(stored: &ServiceSpec, networks: Option<Value>) -> ServiceSpec {
+        let mut document = spelling::spec(stored, &catalog());
+        networks.into_iter().for_each(|networks| document["TaskTemplate"]["Networks"] = networks);
+        let given = Translator::new(&catalog()).service(json::decode(document).unwrap()).unwrap();
+        updated(stored, given, &catalog()).unwrap()
+    }
+
+    fn catalog() -> Catalog {
+        let overlay = |name: &str| json!({"id": format!("id-{name}"), "name": name});
+        let mut catalog = Catalog::default();
+        catalog.overlays.networks = serde_json::from_value(["back", "front", NETWORK].map(overlay).into()).unwrap();
+        catalog
+    }
+
+    #[test]
+    fn a_service_of_an_earlier_release_keeps_its_form_until_its_networks_change() {
+        let mut old = ServiceSpec::new("web", "a:1");
+        old.labels.insert(OVERLAY_NETWORKS_LABEL.to_owned(), "back,front".to_owned());
+        old.aliases = vec!["a".to_owned(), "b".to_owned()];
+        assert_eq!(with_networks(&old, None), old);
+        let sent = json!([{"Target": "front", "Aliases": ["a"]}, {"Target": "back", "Aliases": ["b"]}]);
+        let mut request = service::spec(&old, &catalog());
+        request["TaskTemplate"]["Networks"] = sent.clone();
+        old.docker_spelling = spelling::record(&old, &request, &catalog());
+        assert_eq!([with_networks(&old, None), with_networks(&old, Some(sent))], [old.clone(), old.clone()]);
+
+        let new = with_networks(&old, Some(json!([{"Target": "id-back"}])));
+        assert_eq!(json!(new.memberships()), json!({"back": {}}));
+        assert!(new.labels.is_empty() && new.aliases.is_empty() && mesh_warning(&old, &new).is_some());
+    }
+
+    #[test]
+    fn a_fixed_address_survives_a_change_of_the_networks() {
+        let mut stored = ServiceSpec::new("web", "a:1");
+        stored.template.overlays = serde_json::from_value(json!({"back": {"ip": "10.1.0.5"}, "mesh": {}})).unwrap();
+        assert_eq!(with_networks(&stored, None), stored);
+        let new = with_networks(&stored, Some(json!([{"Target": "back"}, {"Target": "front"}])));
+        assert_eq!(json!(new.template.overlays), json!({"back": {"ip": "10.1.0.5"}, "front": {}}));
     }
 
     #[test]

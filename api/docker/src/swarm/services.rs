@@ -9,11 +9,11 @@ use crate::document::network::built_in_id;
 use crate::document::service::service;
 use crate::document::spelling;
 use crate::error::ApiError;
+use crate::json;
 use crate::mesh_node::{check_version, connect, find_service, out_of_sequence};
 use crate::request::Request;
 use crate::response::Response;
 use crate::version::Version;
-use crate::{json, overlays};
 use base64::Engine as _;
 use client::request::{ServiceCreate, ServiceList, ServiceRemove, ServiceRollback, ServiceUpdate};
 use client::view::ServiceView;
@@ -27,8 +27,8 @@ use service::{FileKind, PortMode, ServiceRow, ServiceSpec};
 pub(super) fn catalog(context: &Context, client: &Client) -> Result<Catalog, ApiError> {
     let local_networks = context.engine.networks().list()?.into_iter().map(|network| (network.name, network.id));
     let local_networks = local_networks.chain(["host", "none"].map(|name| (name.to_owned(), built_in_id(name))));
-    let overlays = overlays::all(context, client)?;
-    let mut catalog = Catalog { overlays, local_networks: local_networks.collect(), files: Default::default() };
+    let overlays = context.engine.networks().overlays();
+    let mut catalog = Catalog { overlays, local_networks: local_networks.collect(), ..Catalog::default() };
     for kind in FileKind::ALL {
         catalog.files.extend(client.list_files(kind)?.into_iter().map(|view| ((kind, view.name), view.id)));
     }
@@ -101,6 +101,7 @@ pub(super) fn update(context: &Context, request: &mut Request) -> Result<Respons
             let catalog = catalog(context, &client)?;
             let mut translator = Translator::new(&catalog);
             let spec = merge::updated(&stored.spec, translator.service(json::decode(given.clone())?)?, &catalog)?;
+            translator.warnings.extend(merge::mesh_warning(&stored.spec, &spec));
             let answer = store(spec, &given, &catalog, &|body, dry_run| {
                 let resolve = Some(pins_image(request));
                 let generation = Some(stored.generation);

@@ -3,15 +3,16 @@
 //! [`document::service`](crate::document::service) translates in the other direction.
 
 use super::container_spec::ContainerSpec;
-use crate::document::catalog::{Catalog, NETWORKS_LABEL};
+use crate::document::catalog::Catalog;
 use crate::document::model::MS;
 use crate::document::service::PLATFORMS_CONSTRAINT;
 use crate::error::ApiError;
 use crate::mesh_node::refuse;
+use container::overlay::{Membership, Memberships, NETWORK};
 use container::{Amount, Endpoint, InterfaceSettings, LogConfig};
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
-use service::{Mode, Placement, Port, RestartPolicy, ServiceSpec, Template, UpdateConfig};
+use service::{Mode, OVERLAY_NETWORKS_LABEL, Placement, Port, RestartPolicy, ServiceSpec, Template, UpdateConfig};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Docker's `ServiceSpec`.
@@ -223,6 +224,7 @@ impl<'a> Translator<'a> {
         let restart = restart_policy.translate()?;
         spec.template = Template {
             container,
+            overlays: Memberships::new(),
             files,
             generic_resources,
             ready: None,
@@ -234,13 +236,12 @@ impl<'a> Translator<'a> {
         self.attach(if networks.is_empty() { old_networks } else { networks }, spec)
     }
 
-    /// Sets the networks and aliases of `spec`. Overlay networks are only noted in a label, because
-    /// every instance is on the mesh's network anyway.
+    /// Sets the networks of `spec`. Aliases on local networks apply on all its overlay networks.
     fn attach(&mut self, attachments: Vec<Attachment>, spec: &mut ServiceSpec) -> Result<(), ApiError> {
-        let mut overlays = BTreeSet::new();
+        let mut overlays = Memberships::new();
         for Attachment { target, aliases, driver_opts } in attachments {
             let overlay = self.catalog.find_overlay(&target);
-            // An instance joins the mesh's network first, and then the local ones in their order.
+            // All overlay networks share the first interface. The local ones follow in order.
             let index = if overlay.is_some() { 0 } else { spec.template.container.networks.len() + 1 };
             for (key, value) in driver_opts {
                 let sysctls = interface_sysctls(&key, value, index)?;
@@ -250,19 +251,22 @@ impl<'a> Translator<'a> {
                 spec.template.container.sysctls.extend(sysctls);
             }
             match overlay {
-                Some(overlay) => drop(overlays.insert(overlay.name.as_str())),
+                Some(overlay) => overlays.entry(overlay.name.clone()).or_default().aliases.extend(aliases),
                 None => {
                     let local = self.catalog.local_networks.iter().find(|(_, id)| **id == target);
                     spec.template.container.networks.push(local.map_or(&target, |(name, _)| name).into());
+                    spec.aliases.extend(aliases);
                 }
             }
-            spec.aliases.extend(aliases);
         }
-        spec.aliases.sort();
-        spec.aliases.dedup();
-        spec.labels.remove(NETWORKS_LABEL);
-        if !overlays.is_empty() {
-            spec.labels.insert(NETWORKS_LABEL.to_owned(), Vec::from_iter(overlays).join(","));
+        for aliases in overlays.values_mut().map(|own| &mut own.aliases).chain([&mut spec.aliases]) {
+            aliases.sort();
+            aliases.dedup();
+        }
+        spec.labels.remove(OVERLAY_NETWORKS_LABEL);
+        // The node stores a service that is only on `mesh` without networks.
+        if overlays != [(NETWORK.to_owned(), Membership::default())].into() {
+            spec.template.overlays = overlays;
         }
         Ok(())
     }
@@ -397,8 +401,8 @@ impl PortConfig {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::document::catalog::Overlay;
     use crate::document::service;
+    use container::overlay::Overlay;
     use serde_json::{Value, json};
 
     fn translate(document: Value, catalog: &Catalog) -> Result<ServiceSpec, ApiError> {
@@ -425,9 +429,10 @@ mod tests {
     fn inspect_shows_every_setting_that_create_got() {
         let given: Value = serde_json::from_str(include_str!("full_spec.json")).unwrap();
         let overlay = Overlay { id: "n1".to_owned(), name: "front".to_owned(), ..Overlay::default() };
-        let catalog = Catalog { overlays: vec![overlay], ..Catalog::default() };
+        let mut catalog = Catalog::default();
+        catalog.overlays.networks.push(overlay);
         let spec = translate(given.clone(), &catalog).unwrap();
-        assert_eq!(spec.labels[NETWORKS_LABEL], "front");
+        assert_eq!(spec.template.overlays["front"].aliases, ["www"]);
         assert_contains(&service::spec(&spec.accept_new().unwrap().spec, &catalog), &given, "");
     }
 

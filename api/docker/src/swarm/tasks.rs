@@ -1,16 +1,19 @@
 //! `/tasks`, except for logs.
 
 use super::filters::Filters;
-use super::services::catalog;
+use super::services;
 use crate::context::Context;
+use crate::document::catalog::Catalog;
 use crate::document::task::Task;
 use crate::error::ApiError;
 use crate::mesh_node::{connect, find_node, find_service};
 use crate::request::Request;
 use crate::response::Response;
 use client::Client;
-use client::request::{Instances, ServiceList};
+use client::request::{Instances, Rows, ServiceList};
 use client::view::{InstanceView, ServiceView};
+use container::overlay::Membership;
+use service::MemberRow;
 use std::collections::BTreeMap;
 
 /// The values that docker accepts for the filter `desired-state`.
@@ -71,6 +74,19 @@ impl Snapshot {
             _ => Err(ApiError::bad_request(format!("task {wanted} is ambiguous ({} matches found)", found.len()))),
         }
     }
+}
+
+/// Fetches the catalog of services, with the instances' addresses in the networks' own subnets.
+fn catalog(context: &Context, client: &Client) -> Result<Catalog, ApiError> {
+    let mut catalog = services::catalog(context, client)?;
+    if catalog.overlays.networks.iter().any(|overlay| !overlay.subnets.is_empty()) {
+        let rows = client.call(&Rows { table: "network-member".to_owned(), prefix: None, watch: false })?;
+        let members = rows.into_iter().filter_map(|row| serde_json::from_value::<MemberRow>(row.body?).ok());
+        let addresses =
+            |row: MemberRow| Some((row.instance?, row.networks.values().flat_map(Membership::addresses).collect()));
+        catalog.own_addresses = members.filter_map(addresses).collect();
+    }
+    Ok(catalog)
 }
 
 pub(super) fn list(context: &Context, request: &mut Request) -> Result<Response, ApiError> {

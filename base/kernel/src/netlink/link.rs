@@ -1,5 +1,5 @@
-//! Creates, lists and removes network interfaces over netlink: bridges, veth pairs, macvlan and
-//! VXLAN.
+//! Creates, lists and removes network interfaces over netlink: bridges, veth pairs, macvlan,
+//! VXLAN and WireGuard.
 
 use super::Socket;
 use super::message::{ACK, Attributes, Buffer, CREATE, DUMP, EXCL, ne32, text};
@@ -38,6 +38,7 @@ const IFLA_VXLAN_PORT: u16 = 15;
 const IFLA_VXLAN_LEARNING: u16 = 7;
 const IFLA_VXLAN_COLLECT_METADATA: u16 = 25;
 const IFF_UP: u32 = 1;
+const IFF_LOWER_UP: u32 = 1 << 16;
 
 /// A MAC address.
 pub type Mac = [u8; 6];
@@ -65,6 +66,8 @@ pub struct Link {
     pub mtu: u32,
     /// True if the link is administratively up.
     pub up: bool,
+    /// True if the link is up and has a carrier.
+    pub has_carrier: bool,
     /// The type of a virtual interface, such as `bridge`, `veth` or `vxlan`. Empty for a physical
     /// one.
     pub kind: String,
@@ -185,6 +188,23 @@ pub fn vxlan_request(name: &str, mac: Mac, port: u16, mtu: u32) -> Buffer {
     b
 }
 
+/// Encodes a request to create a WireGuard device. A kernel without the driver answers
+/// `EOPNOTSUPP`.
+pub fn wireguard_request(name: &str, mtu: u32) -> Buffer {
+    let mut b = Buffer::message(RTM_NEWLINK, ACK | CREATE | EXCL, &info(0, 0, 0));
+    b.text(IFLA_IFNAME, name);
+    b.u32(IFLA_MTU, mtu);
+    b.nest(IFLA_LINKINFO, |b| b.text(IFLA_INFO_KIND, "wireguard"));
+    b
+}
+
+/// Sets a link's MAC address.
+pub fn set_mac(socket: &mut Socket, index: u32, mac: Mac) -> io::Result<()> {
+    let mut b = Buffer::message(RTM_NEWLINK, ACK, &info(index, 0, 0));
+    b.raw(IFLA_ADDRESS, &mac);
+    socket.acknowledged(&b)
+}
+
 /// Finds a link by name.
 pub fn find(socket: &mut Socket, name: &str) -> io::Result<Option<Link>> {
     let mut b = Buffer::message(RTM_GETLINK, 0, &info(0, 0, 0));
@@ -213,6 +233,7 @@ fn parse(payload: &[u8]) -> Option<Link> {
         address: Attributes::find(attributes, IFLA_ADDRESS).map(<[u8]>::to_vec).unwrap_or_default(),
         mtu: Attributes::find(attributes, IFLA_MTU).map_or(0, |value| ne32(value, 0)),
         up: ne32(payload, 8) & IFF_UP != 0,
+        has_carrier: ne32(payload, 8) & IFF_LOWER_UP != 0,
         kind: Attributes::find(attributes, IFLA_LINKINFO)
             .and_then(|info| Attributes::find(info, IFLA_INFO_KIND))
             .map(text)

@@ -27,7 +27,7 @@ const NESTED: u16 = 0x8000;
 const TYPE_MASK: u16 = 0x3fff;
 
 /// One or more netlink messages under construction.
-#[derive(Debug, Default, Clone)]
+#[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub struct Buffer {
     bytes: Vec<u8>,
     /// Offset of the current message.

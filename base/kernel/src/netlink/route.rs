@@ -7,8 +7,8 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use libc::{
     IFA_ADDRESS, IFA_BROADCAST, IFA_CACHEINFO, IFA_LOCAL, NDA_DST, NDA_LLADDR, NUD_PERMANENT, RT_SCOPE_HOST,
     RT_SCOPE_LINK, RT_SCOPE_UNIVERSE, RT_TABLE_LOCAL, RT_TABLE_MAIN, RTA_DST, RTA_GATEWAY, RTA_OIF, RTA_PREFSRC,
-    RTA_PRIORITY, RTA_TABLE, RTM_DELNEIGH, RTM_DELROUTE, RTM_DELRULE, RTM_GETADDR, RTM_GETROUTE, RTM_GETRULE,
-    RTM_NEWADDR, RTM_NEWNEIGH, RTM_NEWROUTE, RTM_NEWRULE, RTN_LOCAL, RTN_UNICAST, RTN_UNREACHABLE, RTPROT_STATIC,
+    RTA_PRIORITY, RTA_TABLE, RTM_DELROUTE, RTM_DELRULE, RTM_GETADDR, RTM_GETROUTE, RTM_GETRULE, RTM_NEWADDR,
+    RTM_NEWNEIGH, RTM_NEWROUTE, RTM_NEWRULE, RTN_LOCAL, RTN_UNICAST, RTN_UNREACHABLE, RTPROT_STATIC,
 };
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -19,6 +19,11 @@ const AF_INET6: u8 = 10;
 /// immediately. Detection is unnecessary because shoal's address allocator never hands out
 /// duplicates.
 const IFA_F_NODAD: u8 = 2;
+/// The attribute with the metric of an address's route.
+const IFA_RT_PRIORITY: u16 = 9;
+const RTA_METRICS: u16 = 8;
+const RTAX_LOCK: u16 = 1;
+const RTAX_MTU: u16 = 2;
 const RTA_ENCAP_TYPE: u16 = 21;
 const RTA_ENCAP: u16 = 22;
 const LWTUNNEL_ENCAP_IP: u16 = 2;
@@ -26,7 +31,7 @@ const LWTUNNEL_IP_ID: u16 = 1;
 const LWTUNNEL_IP_DST: u16 = 2;
 const LWTUNNEL_IP_SRC: u16 = 3;
 /// Metric of the `unreachable` routes that shoal adds. It is very high, so that any other route to
-/// the same network takes precedence.
+/// the same network takes precedence. It also marks the addresses of [`address_lease`].
 const LAST_METRIC: u32 = 0x5a00_0000;
 const RTNH_F_ONLINK: u32 = 4;
 const FRA_IIFNAME: u16 = 3;
@@ -52,17 +57,37 @@ fn raw(b: &mut Buffer, kind: u16, address: IpAddr) {
 
 /// Adds an address to an interface. Idempotent.
 pub fn address_add(socket: &mut Socket, index: u32, address: IpNet) -> io::Result<()> {
-    let mut header = [family(address.addr()), address.prefix_len(), IFA_F_NODAD, RT_SCOPE_UNIVERSE, 0, 0, 0, 0];
-    header[4..8].copy_from_slice(&index.to_ne_bytes());
-    let mut b = Buffer::message(RTM_NEWADDR, ACK | CREATE | REPLACE, &header);
-    raw(&mut b, IFA_LOCAL, address.addr());
-    raw(&mut b, IFA_ADDRESS, address.addr());
+    let mut b = address_message(RTM_NEWADDR, ACK | CREATE | REPLACE, index, address);
     if let IpNet::V4(net) = address
         && net.prefix_len() < 31
     {
         b.raw(IFA_BROADCAST, &net.broadcast().octets());
     }
     socket.acknowledged(&b)
+}
+
+/// Adds a single address that the kernel removes after `seconds`, or renews it. The kernel does not
+/// choose it as the source of new connections.
+pub fn address_lease(socket: &mut Socket, index: u32, address: IpAddr, seconds: u32) -> io::Result<()> {
+    let mut b = address_message(RTM_NEWADDR, ACK | CREATE | REPLACE, index, address.into());
+    b.raw(IFA_CACHEINFO, [0, seconds, 0, 0].map(u32::to_ne_bytes).as_flattened());
+    b.u32(IFA_RT_PRIORITY, LAST_METRIC);
+    socket.acknowledged(&b)
+}
+
+/// Removes an address from an interface, if it is there.
+pub fn address_remove(socket: &mut Socket, index: u32, address: IpNet) -> io::Result<()> {
+    let removed = socket.acknowledged(&address_message(libc::RTM_DELADDR, ACK, index, address));
+    tolerate(removed, &[libc::EADDRNOTAVAIL, libc::ENODEV])
+}
+
+fn address_message(kind: u16, flags: u16, index: u32, address: IpNet) -> Buffer {
+    let mut header = [family(address.addr()), address.prefix_len(), IFA_F_NODAD, RT_SCOPE_UNIVERSE, 0, 0, 0, 0];
+    header[4..8].copy_from_slice(&index.to_ne_bytes());
+    let mut b = Buffer::message(kind, flags, &header);
+    raw(&mut b, IFA_LOCAL, address.addr());
+    raw(&mut b, IFA_ADDRESS, address.addr());
+    b
 }
 
 /// The next hop of a route.
@@ -72,6 +97,8 @@ pub enum Via {
     Gateway(IpAddr),
     /// The destination is directly reachable on the interface.
     Link,
+    /// A gateway on the interface whose address lies in none of the interface's subnets.
+    OnLink(IpAddr),
     /// A gateway reached through a tunnel.
     Tunnel {
         /// The tunnel id (the VNI for VXLAN).
@@ -96,9 +123,18 @@ pub struct Route {
     pub interface: u32,
     /// The routing table, `None` for main.
     pub table: Option<u32>,
+    /// The largest packet in bytes, if it is below the MTU of the interface.
+    pub mtu: Option<u32>,
+    /// The source address of the packets that this host sends.
+    pub source: Option<IpAddr>,
 }
 
 impl Route {
+    /// Creates a route in the main table.
+    pub fn new(destination: IpNet, via: Via, interface: u32) -> Self {
+        Self { destination, via, interface, table: None, mtu: None, source: None }
+    }
+
     /// Creates a default route via `gateway`.
     pub fn default(gateway: IpAddr, interface: u32) -> Self {
         let destination = match gateway {
@@ -106,7 +142,7 @@ impl Route {
             IpAddr::V6(_) => Ipv6Net::new(Ipv6Addr::UNSPECIFIED, 0).map(IpNet::V6),
         }
         .expect("prefix length 0 fits both families");
-        Self { destination, via: Via::Gateway(gateway), interface, table: None }
+        Self::new(destination, Via::Gateway(gateway), interface)
     }
 
     fn encode(&self, kind: u16, flags: u16) -> Buffer {
@@ -126,7 +162,7 @@ impl Route {
             0,
             0,
         ];
-        if matches!(self.via, Via::Tunnel { .. }) {
+        if matches!(self.via, Via::Tunnel { .. } | Via::OnLink(_)) {
             header[8..12].copy_from_slice(&RTNH_F_ONLINK.to_ne_bytes());
         }
         let mut b = Buffer::message(kind, flags, &header);
@@ -137,8 +173,18 @@ impl Route {
         if let Some(number) = self.table {
             b.u32(RTA_TABLE, number);
         }
+        if let Some(mtu) = self.mtu {
+            // Before Linux 5.13, an MTU applies to forwarded packets only if it is locked.
+            b.nest(RTA_METRICS, |b| {
+                b.u32(RTAX_LOCK, 1 << RTAX_MTU);
+                b.u32(RTAX_MTU, mtu);
+            });
+        }
+        if let Some(source) = self.source {
+            raw(&mut b, RTA_PREFSRC, source);
+        }
         match self.via {
-            Via::Gateway(gateway) => raw(&mut b, RTA_GATEWAY, gateway),
+            Via::Gateway(gateway) | Via::OnLink(gateway) => raw(&mut b, RTA_GATEWAY, gateway),
             Via::Link => {}
             Via::Tunnel { id, remote, local, gateway } => {
                 raw(&mut b, RTA_GATEWAY, gateway);
@@ -205,13 +251,8 @@ fn refusal(kind: u16, flags: u16, destination: IpNet) -> Buffer {
     b
 }
 
-/// Removes a route, if it exists.
-pub fn route_remove(socket: &mut Socket, route: &Route) -> io::Result<()> {
-    tolerate(socket.acknowledged(&route.encode(RTM_DELROUTE, ACK)), &[libc::ESRCH, libc::ENODEV, libc::ENOENT])
-}
-
 /// Removes the route to a destination, if it exists, regardless of its next hop.
-pub fn route_remove_any(socket: &mut Socket, route: &Route) -> io::Result<()> {
+pub fn route_remove(socket: &mut Socket, route: &Route) -> io::Result<()> {
     // In a delete request, scope `RT_SCOPE_NOWHERE` (255) and route type 0 act as wildcards.
     let mut header = [family(route.destination.addr()), route.destination.prefix_len(), 0, 0, 0, 0, 255, 0, 0, 0, 0, 0];
     header[4] = route.table.map_or(RT_TABLE_MAIN, |number| u8::try_from(number).unwrap_or(0));
@@ -233,25 +274,34 @@ fn dump_both(socket: &mut Socket, kind: u16) -> io::Result<Vec<Message>> {
     Ok(answers)
 }
 
-/// Returns the table and destination of each unicast route through an interface.
-pub fn by_interface(socket: &mut Socket, interface: u32) -> io::Result<Vec<(u32, IpNet)>> {
-    let mut found = Vec::new();
-    for answer in dump_both(socket, RTM_GETROUTE)? {
-        let Some(attributes) = answer.payload.get(12..) else { continue };
+/// A unicast route that the kernel has.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Listed {
+    pub table: u32,
+    pub destination: IpNet,
+    /// The outgoing interface's index, or 0 if the route has several next hops.
+    pub interface: u32,
+    pub gateway: Option<IpAddr>,
+}
+
+/// Lists the unicast routes of all tables.
+pub fn list(socket: &mut Socket) -> io::Result<Vec<Listed>> {
+    let parse = |payload: &[u8]| {
+        let attributes = payload.get(12..).filter(|_| payload[7] == RTN_UNICAST)?;
         let number = |kind| Attributes::find(attributes, kind).map(|value| ne32(value, 0));
-        // Skip non-unicast routes, such as the kernel's local and broadcast routes.
-        if number(RTA_OIF) != Some(interface) || answer.payload[7] != RTN_UNICAST {
-            continue;
-        }
-        let table = number(RTA_TABLE).unwrap_or_else(|| u32::from(answer.payload[4]));
         let destination = match Attributes::find(attributes, RTA_DST) {
-            Some(value) => network(answer.payload[0], answer.payload[1], value),
-            None if answer.payload[0] == AF_INET6 => Ipv6Net::new(Ipv6Addr::UNSPECIFIED, 0).ok().map(IpNet::V6),
-            None => Ipv4Net::new(Ipv4Addr::UNSPECIFIED, 0).ok().map(IpNet::V4),
+            Some(value) => network(payload[0], payload[1], value)?,
+            None if payload[0] == AF_INET6 => Ipv6Net::default().into(),
+            None => Ipv4Net::default().into(),
         };
-        found.extend(destination.map(|destination| (table, destination)));
-    }
-    Ok(found)
+        Some(Listed {
+            table: number(RTA_TABLE).unwrap_or_else(|| u32::from(payload[4])),
+            destination,
+            interface: number(RTA_OIF).unwrap_or(0),
+            gateway: Attributes::find(attributes, RTA_GATEWAY).and_then(|value| address(payload[0], value)),
+        })
+    };
+    Ok(dump_both(socket, RTM_GETROUTE)?.iter().filter_map(|answer| parse(&answer.payload)).collect())
 }
 
 /// Adds a permanent neighbour entry.
@@ -260,13 +310,6 @@ pub fn neighbour_add(socket: &mut Socket, interface: u32, address: IpAddr, mac: 
     raw(&mut b, NDA_DST, address);
     b.raw(NDA_LLADDR, &mac);
     socket.acknowledged(&b)
-}
-
-/// Removes a neighbour entry, if it exists.
-pub fn neighbour_remove(socket: &mut Socket, interface: u32, address: IpAddr) -> io::Result<()> {
-    let mut b = Buffer::message(RTM_DELNEIGH, ACK, &neighbour(interface, address));
-    raw(&mut b, NDA_DST, address);
-    tolerate(socket.acknowledged(&b), &[libc::ENOENT])
 }
 
 fn neighbour(interface: u32, address: IpAddr) -> [u8; 12] {
@@ -338,6 +381,10 @@ pub struct HostAddress {
     /// True if the address never expires. This is the case for a statically configured address, but
     /// not for one from DHCP or a router advertisement.
     pub permanent: bool,
+    /// The prefix length of its subnet.
+    pub prefix_len: u8,
+    /// True if [`address_lease`] added it.
+    pub is_leased: bool,
 }
 
 /// Lists the host's addresses of global scope.
@@ -357,6 +404,8 @@ fn host_address(payload: &[u8]) -> Option<HostAddress> {
         interface: ne32(payload, 4),
         address: address(payload[0], value)?,
         permanent: lifetime.is_some_and(|info| ne32(info, 4) == FOREVER),
+        prefix_len: payload[1],
+        is_leased: Attributes::find(attributes, IFA_RT_PRIORITY).is_some_and(|value| ne32(value, 0) == LAST_METRIC),
     };
     (payload[3] == RT_SCOPE_UNIVERSE).then_some(found)
 }

@@ -104,7 +104,7 @@ fn place(definition: &Command, before: &[String], typed: &str) -> Option<Place> 
 /// networks for `--network`.
 fn of_flag(word: &str) -> Option<Vec<Kind>> {
     Some(vec![match word {
-        "--network" | "--net" => Kind::Network,
+        "--network" | "--net" | "--network-add" | "--network-rm" => Kind::Network,
         "-v" | "--volume" => Kind::Volume,
         "--volumes-from" | "--link" => Kind::Container,
         _ => return None,
@@ -141,7 +141,8 @@ fn known(kind: Kind, root: Option<PathBuf>) -> Vec<String> {
         }
         Kind::Network => {
             let own = engine.networks().list().unwrap_or_default().into_iter().map(|network| network.name);
-            own.chain(["bridge", "host", "none"].map(str::to_owned)).collect()
+            let overlays = engine.networks().overlays().networks.into_iter().map(|overlay| overlay.name);
+            own.chain(overlays).chain(["bridge", "host", "none"].map(str::to_owned)).collect()
         }
         Kind::Volume => {
             let volumes = engine.volumes().list().unwrap_or_default();

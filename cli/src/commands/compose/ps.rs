@@ -152,7 +152,7 @@ fn row(engine: &Engine, member: &Member, no_trunc: bool, with_size: bool) -> Val
 
 /// Returns the published and exposed ports of a container, ordered by container port.
 fn publishers(engine: &Engine, member: &Member) -> Vec<Value> {
-    let attachments = if member.is_active() { engine.attachments(&member.container) } else { Vec::new() };
+    let attachments = if member.is_active() { engine.endpoints(&member.container) } else { Vec::new() };
     let mut ports = BTreeSet::new();
     for port in attachments.iter().flat_map(|attachment| &attachment.ports) {
         for address in port.host_addresses() {

@@ -45,6 +45,7 @@ fn report(rotation: KeyRotation) -> Result<(), Error> {
     let KeyRotation { new_authority, reordered, uploaded_certificates, secrets, configs, definitions, failures } =
         rotation;
     println!("New values of secrets and configs are encrypted with a new key.");
+    println!("All nodes replace the keys of their tunnels.");
     if new_authority {
         println!("The internal authority has a new root. Replace the old one on all clients: shoal route cert ca");
     }

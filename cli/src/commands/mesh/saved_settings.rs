@@ -55,6 +55,9 @@ pub(super) struct SavedSettings {
     /// Site of this node, such as its datacenter [default: default]
     #[arg(long)]
     pub(super) site: Option<String>,
+    /// Container traffic to encrypt between nodes [default: all]
+    #[arg(long, value_enum, value_name = "TRAFFIC")]
+    pub(super) encryption: Option<Encryption>,
     /// Set a label on this node
     #[arg(long, value_name = "KEY=VALUE")]
     #[serde(default)]
@@ -80,6 +83,17 @@ pub(super) struct SavedSettings {
     #[serde(flatten)]
     #[arg(skip)]
     pub(super) unknown: BTreeMap<String, serde_json::Value>,
+}
+
+/// The value of `--encryption`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
+#[serde(rename_all = "kebab-case")]
+pub(super) enum Encryption {
+    /// Encrypt the traffic to every node
+    All,
+    /// Only for a trusted LAN: send plain traffic to the nodes of this site that chose this too,
+    /// unless a network has the option `encrypted`
+    CrossSite,
 }
 
 impl SavedSettings {

@@ -166,9 +166,9 @@ pub(crate) fn sites(client: &Client, output: &Output) -> Result<(), Error> {
 
 fn print_members(output: &Output, members: &[MemberView]) -> Result<(), Error> {
     output.print(
-        &["ID", "NAME", "SITE", "STATUS", "ROLE", "RTT", "BUSY", "MEMORY FREE", "DISK FREE", "ADDRESS"],
+        &["ID", "NAME", "SITE", "STATUS", "ROLE", "RTT", "BUSY", "MEMORY FREE", "DISK FREE", "ADDRESS", "TUNNEL"],
         members,
-        |MemberView { member, absence, means, path }| {
+        |MemberView { member, absence, means, path, tunnel }| {
             let id = member.id.to_string();
             let free = |of: fn(&HostCapacity) -> String| means.as_ref().map_or_else(|| "-".to_owned(), of);
             let mark = if member.is_self { " *" } else { "" };
@@ -185,6 +185,7 @@ fn print_members(output: &Output, members: &[MemberView]) -> Result<(), Error> {
                     free(|means| show_memory(means.memory_free_bytes)),
                     free(|means| show_memory(means.disk_free_bytes)),
                     member.addresses.first().cloned().unwrap_or_default(),
+                    tunnel.as_ref().map_or_else(|| "-".to_owned(), ToString::to_string),
                 ],
                 id,
             }

@@ -1,7 +1,7 @@
 //! `shoal mesh up`: runs this host's node in the foreground or background.
 
 use super::acme_flags::CLEAR_SETTING;
-use super::saved_settings::{SavedSettings, is_member};
+use super::saved_settings::{Encryption, SavedSettings, is_member};
 use crate::commands::Global;
 use crate::commands::connection::{local_client, roots};
 use crate::commands::image::serve::stop_signal;
@@ -10,8 +10,11 @@ use crate::error::Error;
 use clap::Args;
 use client::{Client, request};
 use container::Amount;
+use container::overlay::{NETWORK, overlap, range_of};
 use engine::host::process::{NODE_OOM_SCORE, protect_from_oom};
+use ipnet::{IpNet, Ipv4Net};
 use native::ApiListen;
+use network::host::{Networks, foreign_routes};
 use node::Clock;
 use node::journal::Journal;
 use node::journal::spool::BoundedFile;
@@ -48,6 +51,10 @@ pub(crate) struct Up {
     /// A member can also pass --join to reconnect if all other nodes have new addresses
     #[arg(long, value_name = "TOKEN[@HOST:PORT]")]
     join: Option<String>,
+    /// Private /12 for the containers and services of a new mesh, such as 10.64.0.0/12; it cannot
+    /// change later [default: 10.208.0.0/12]
+    #[arg(long, value_name = "CIDR", value_parser = parse_range)]
+    range: Option<Ipv4Net>,
     /// Run the node in the background and return once it is ready
     #[arg(short, long)]
     detach: bool,
@@ -75,7 +82,8 @@ pub(crate) fn join(global: &Global, join: Join) -> Result<(), Error> {
 pub(crate) fn run(global: &Global, up: Up) -> Result<(), Error> {
     let is_docker_api_new = up.settings.docker_api.is_some();
     let up = Up { settings: resumed(global, up.settings)?, ..up };
-    let options = options(global, &up.settings, up.join.as_deref())?;
+    up.range.map(|range| check_range(global, range, up.join.is_some())).transpose()?;
+    let options = options(global, &up)?;
     if up.detach && !up.detached {
         global.log.begin()?;
         return detach(global, &options);
@@ -162,6 +170,7 @@ fn resumed(global: &Global, mut settings: SavedSettings) -> Result<SavedSettings
     settings.generic_resource.retain(|text| text != CLEAR_SETTING);
     settings.name = settings.name.or(kept.name);
     settings.site = settings.site.or(kept.site);
+    settings.encryption = settings.encryption.or(kept.encryption);
     settings.cpus = settings.cpus.or(kept.cpus);
     settings.memory = settings.memory.or(kept.memory);
     settings.api = settings.api.or(kept.api);
@@ -195,7 +204,36 @@ fn quantity(
     text.map(|text| parse(text).map_err(|error| refused(text, error))).transpose()
 }
 
-fn options(global: &Global, settings: &SavedSettings, join: Option<&str>) -> Result<node::Options, Error> {
+fn parse_range(text: &str) -> Result<Ipv4Net, String> {
+    let range = text.parse().map_err(|_| "expected an IPv4 range such as 10.64.0.0/12")?;
+    ::service::subnets::check_range(range).map(|()| range).map_err(|error| error.to_string())
+}
+
+/// Fails unless this host can create a mesh with `range`, or is in a mesh that has it.
+fn check_range(global: &Global, range: Ipv4Net, joins: bool) -> Result<(), Error> {
+    let failed = |reason: String| Error::new(format!("failed to use the range {range}: {reason}")).code(2);
+    if joins {
+        return Err(failed("a node that joins takes the range of its mesh".to_owned()).hint("leave out --range"));
+    }
+    let roots = roots(global)?;
+    let range = IpNet::from(range);
+    let bridge = Networks::new(&roots.data, &roots.run, |_| true).find(NETWORK).ok();
+    let subnets = bridge.iter().filter(|bridge| bridge.is_of_mesh()).flat_map(|bridge| &bridge.subnets);
+    match subnets.map(|own| range_of(own.gateway)).find(|own| own.addr().is_ipv4()) {
+        Some(own) if own == range => Ok(()),
+        Some(own) => Err(failed(format!("this host's mesh has the range {own}, which cannot change"))
+            .hint("leave out --range, or run `shoal mesh leave` and create a new mesh")),
+        None => {
+            let routes = foreign_routes("").map_err(|error| Error::from(error).context("failed to list routes"))?;
+            routes.iter().find(|(route, _)| overlap(route, &range)).map_or(Ok(()), |(route, interface)| {
+                Err(failed(format!("it overlaps this host's route to {route} on {interface}"))
+                    .hint("choose another /12 in 10.0.0.0/8, 100.64.0.0/10 or 172.16.0.0/12"))
+            })
+        }
+    }
+}
+
+fn options(global: &Global, Up { settings, join, range, .. }: &Up) -> Result<node::Options, Error> {
     let roots = roots(global)?;
     let mut labels = BTreeMap::new();
     for label in &settings.label {
@@ -209,7 +247,7 @@ fn options(global: &Global, settings: &SavedSettings, join: Option<&str>) -> Res
     }
     let name = settings.name.clone().unwrap_or_else(kernel::machine::hostname);
     ::service::check_name(&name).map_err(|reason| Error::new(format!("--name: {reason}")).code(2))?;
-    let intent = match join {
+    let intent = match join.as_deref() {
         Some(FROM_STDIN) => Intent::Join(token_from(std::io::stdin().lock())?),
         Some(text) => Intent::Join(token_in(text).to_owned()),
         None => Intent::ResumeOrCreate,
@@ -244,6 +282,8 @@ fn options(global: &Global, settings: &SavedSettings, join: Option<&str>) -> Res
         capacity,
         generic_resources: scheduler::generic_resource::declare(&settings.generic_resource)
             .map_err(|error| Error::from(error).code(2))?,
+        range: *range,
+        is_lan_trusted: settings.encryption == Some(Encryption::CrossSite),
         acme: settings.acme.settings()?,
     })
 }

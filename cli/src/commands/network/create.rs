@@ -1,16 +1,22 @@
 //! `network create`.
 
-use super::pair;
+use super::{overlay_error, pair};
 use crate::error::Error;
 use clap::Args;
+use client::{Client, request};
 use engine::Engine;
 use network::Driver;
 use std::net::IpAddr;
 
 /// Create a network
+///
+/// An overlay network spans all nodes of the mesh. Services and containers reach each other only if
+/// they share a network.
+///
+/// Example: shoal network create -d overlay --attachable backend
 #[derive(Debug, Args)]
 pub(crate) struct Create {
-    /// Network driver: bridge or macvlan
+    /// Network driver: bridge, macvlan, or overlay for a network on all nodes of the mesh
     #[arg(short, long, default_value = "bridge")]
     driver: Driver,
     /// Subnet of the network, such as 10.1.0.0/16 (repeat to add an IPv6 subnet)
@@ -31,11 +37,11 @@ pub(crate) struct Create {
     /// Enable IPv4 on the network
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value_t = true)]
     ipv4: bool,
-    /// Accepted for docker compatibility; all networks are attachable
-    #[arg(long, hide = true)]
+    /// Let containers outside services join an overlay network; other networks always allow that
+    #[arg(long)]
     attachable: bool,
-    /// Accepted for docker compatibility; all networks are local to this host
-    #[arg(long, hide = true, value_parser = ["local"])]
+    /// Accepted for docker compatibility; the driver decides the scope
+    #[arg(long, hide = true, value_parser = ["local", "swarm"])]
     scope: Option<String>,
     /// Accepted for docker compatibility; shoal always allocates addresses itself
     #[arg(long, hide = true, value_parser = ["default"])]
@@ -46,7 +52,7 @@ pub(crate) struct Create {
     /// Set a label on the network
     #[arg(long, value_name = "KEY=VALUE", value_parser = pair)]
     label: Vec<(String, String)>,
-    /// Set a driver option, such as com.docker.network.driver.mtu=1400 or parent=eth0
+    /// Set a driver option, such as com.docker.network.driver.mtu=1400, parent=eth0 or encrypted
     #[arg(short, long, value_name = "KEY=VALUE", value_parser = pair)]
     opt: Vec<(String, String)>,
     /// Name of the network
@@ -55,6 +61,11 @@ pub(crate) struct Create {
 
 /// Creates the network and prints its ID.
 pub(crate) fn run(engine: &Engine, args: &Create) -> Result<(), Error> {
+    let is_overlay = args.driver == Driver::Overlay;
+    if let Some(scope) = args.scope.as_ref().filter(|scope| (*scope == "swarm") != is_overlay) {
+        let text = format!("a network with the driver {} cannot have the scope {scope}", args.driver);
+        return Err(Error::new(text).hint("leave out --scope").code(2));
+    }
     let net = |text: &String| {
         text.parse().map_err(|_| Error::new(format!("invalid CIDR address: {text}")).hint("write it as 10.1.0.0/16"))
     };
@@ -68,7 +79,7 @@ pub(crate) fn run(engine: &Engine, args: &Create) -> Result<(), Error> {
             Ok((name.clone(), parsed))
         })
         .collect::<Result<_, Error>>()?;
-    let network = engine.create_network(&network::Create {
+    let wanted = network::Create {
         name: args.name.clone(),
         driver: args.driver,
         subnets: args.subnet.iter().map(net).collect::<Result<_, _>>()?,
@@ -81,7 +92,14 @@ pub(crate) fn run(engine: &Engine, args: &Create) -> Result<(), Error> {
         no_ipv4: !args.ipv4,
         labels: args.label.iter().cloned().collect(),
         options: args.opt.iter().cloned().collect(),
-    })?;
-    println!("{}", network.id);
+    };
+    if is_overlay {
+        let created = Client::local(engine.roots()).call(&request::NetworkCreate { body: wanted.overlay()? });
+        let view = created.map_err(|error| overlay_error("create", &args.name, error))?;
+        super::warn(&view.warnings);
+        println!("{}", view.network.id);
+    } else {
+        println!("{}", engine.create_network(&wanted)?.id);
+    }
     Ok(())
 }

@@ -46,7 +46,7 @@ pub(crate) fn run(engine: &Engine, args: &Ls) -> Result<(), Error> {
                 "ID": short(&row.id),
                 "Name": row.name,
                 "Driver": row.driver,
-                "Scope": "local",
+                "Scope": row.scope(),
                 "CreatedAt": text::time::rfc3339(row.created()),
                 "IPv6": row.stored.as_ref().is_some_and(|network| network.ipv6).to_string(),
                 "Internal": row.stored.as_ref().is_some_and(|network| network.internal).to_string(),

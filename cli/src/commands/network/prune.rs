@@ -5,10 +5,9 @@ use crate::error::Error;
 use crate::output::prompt::agreed;
 use clap::Args;
 use engine::Engine;
-use engine::filter::PruneFilter;
 use engine::host::objects::prune_filter;
 
-/// Remove all networks that no container uses
+/// Remove all networks that no container or service uses, including overlay networks
 #[derive(Debug, Args)]
 pub(crate) struct Prune {
     /// Do not prompt for confirmation
@@ -23,18 +22,18 @@ pub(crate) struct Prune {
 /// Removes unused networks and prints their names.
 pub(crate) fn run(engine: &Engine, args: &Prune) -> Result<(), Error> {
     let filters = prune_filter(&args.filter).map_err(invalid_filter)?;
-    if !agreed("all networks not used by at least one container", args.force)? {
+    if !agreed("all networks not used by at least one container or service", args.force)? {
         return Ok(());
     }
-    remove_unused(engine, &filters)
+    let mut removed = engine.prune_networks(&filters)?;
+    let overlays = docker::overlays::prune(engine, &filters, &mut removed);
+    print(&removed);
+    Ok(overlays?)
 }
 
-/// Removes networks that no running or stopped container uses, and prints their names in docker's
-/// format.
-pub(super) fn remove_unused(engine: &Engine, filters: &PruneFilter) -> Result<(), Error> {
-    let removed = engine.prune_networks(filters)?;
+/// Prints the names of the removed networks in docker's format.
+pub(super) fn print(removed: &[String]) {
     if !removed.is_empty() {
         println!("Deleted Networks:\n{}\n", removed.join("\n"));
     }
-    Ok(())
 }

@@ -4,7 +4,8 @@ use super::container_flags::{Removals, put};
 use super::file_flags::UpdateFiles;
 use super::history::roll_back;
 use super::list::warn;
-use super::options::{Shared, add_network, parse_env, parse_mount, parse_ports, words};
+use super::networks;
+use super::options::{Shared, parse_env, parse_mount, parse_ports, words};
 use super::wait::{Wait, wait_for};
 use crate::commands::container::flags::pair;
 use crate::error::Error;
@@ -12,6 +13,7 @@ use crate::output::each;
 use crate::output::listing::{Form, print_document};
 use clap::Args;
 use client::{Client, request};
+use docker::document::catalog::Catalog;
 use service::{Constraint, GIVEN_PORTS, Mode, Port, Preference, ServiceSpec};
 
 /// Update a service
@@ -85,10 +87,10 @@ pub(crate) struct Update {
     /// Remove a placement preference
     #[arg(long, value_name = "PREFERENCE")]
     placement_pref_rm: Vec<String>,
-    /// Connect the service to a network: NAME or name=NAME,alias=ALIAS
+    /// Connect the service to a further network: NAME or name=NAME,alias=ALIAS,ip=IP,ip6=IP
     #[arg(long, value_name = "NETWORK")]
     network_add: Vec<String>,
-    /// Disconnect the service from a network
+    /// Disconnect the service from a network, such as the default network `mesh`
     #[arg(long, value_name = "NETWORK")]
     network_rm: Vec<String>,
     /// Stop reserving a generic resource
@@ -159,7 +161,9 @@ pub(crate) fn update(client: &Client, update: Update) -> Result<(), Error> {
     }
     // `--image` resolves the tag again, even if the name is unchanged.
     let resolve = if update.no_resolve_image { Some(false) } else { update.image.as_ref().map(|_| true) };
-    let view = client.change_service(&update.service, update.dry_run, resolve, &|spec| change(&update, spec))?;
+    let catalog = networks::catalog(client, !(update.network_add.is_empty() && update.network_rm.is_empty()))?;
+    let view =
+        client.change_service(&update.service, update.dry_run, resolve, &|spec| change(&update, spec, &catalog))?;
     warn(&view);
     let spec = view.service.spec;
     let name = spec.name.clone();
@@ -177,7 +181,7 @@ pub(crate) fn update(client: &Client, update: Update) -> Result<(), Error> {
     wait_for(client, &[name], &update.wait)
 }
 
-fn change(update: &Update, spec: &mut ServiceSpec) -> Result<(), Error> {
+fn change(update: &Update, spec: &mut ServiceSpec, catalog: &Catalog) -> Result<(), Error> {
     if let Some(replicas) = update.replicas {
         replicated(spec, replicas)?;
     }
@@ -216,8 +220,7 @@ fn change(update: &Update, spec: &mut ServiceSpec) -> Result<(), Error> {
     edit(&mut spec.placement.constraints, &update.constraint_add, &update.constraint_rm, constraint);
     let preference = |text: &String| text.parse::<Preference>().map_or_else(|_| text.clone(), |read| read.to_string());
     edit(&mut spec.placement.preferences, &update.placement_pref_add, &update.placement_pref_rm, preference);
-    spec.template.container.networks.retain(|name| !update.network_rm.contains(&name.to_string()));
-    update.network_add.iter().try_for_each(|text| add_network(spec, text))?;
+    networks::change(spec, &update.network_add, &update.network_rm, catalog)?;
     update.removals.apply(spec);
     update.shared.apply(spec)
 }
@@ -336,7 +339,7 @@ mod tests {
         let words = ["update"].into_iter().chain(flags.split(' ')).chain(["web"]);
         let mut spec = spec.clone();
         let line = Line::try_parse_from(words).expect("a good line");
-        change(&line.update, &mut spec).expect("it can be changed");
+        change(&line.update, &mut spec, &Catalog::default()).expect("it can be changed");
         spec
     }
 

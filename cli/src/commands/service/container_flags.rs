@@ -16,7 +16,7 @@ use text::quantity::{parse_bytes, parse_limit};
 /// Flags that set a value or add a list entry. Unset flags leave the spec unchanged.
 #[derive(Debug, Default, Args)]
 pub(crate) struct ContainerFlags {
-    /// Add a DNS name for the service
+    /// Add a DNS name for the service on all its networks
     #[arg(long, visible_alias = "network-alias-add", value_name = "NAME")]
     network_alias: Vec<String>,
     /// Add a DNS server for resolving names other than service names
@@ -96,7 +96,7 @@ pub(crate) struct ContainerFlags {
     /// Accepted with a warning; Linux has only one kind of isolation
     #[arg(long, hide = true, value_parser = ["default", "process"])]
     isolation: Option<String>,
-    /// Accepted with a warning; services reach each other on all ports
+    /// Accepted with a warning; services on a shared network reach each other on all ports
     #[arg(long, hide = true)]
     expose: Vec<String>,
     /// Accepted with a warning; services find each other by name
@@ -160,7 +160,7 @@ impl ContainerFlags {
     fn warnings(&self) -> impl Iterator<Item = &'static str> {
         let all = [
             (self.isolation.is_some(), "--isolation has no effect on Linux"),
-            (!self.expose.is_empty(), "--expose has no effect: services reach each other on all ports"),
+            (!self.expose.is_empty(), "--expose has no effect: all ports are open to services on a shared network"),
             (!self.link.is_empty(), "--link has no effect: services find each other by name or --network-alias"),
         ];
         all.into_iter().filter_map(|(is_given, text)| is_given.then_some(text))

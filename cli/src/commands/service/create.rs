@@ -2,7 +2,8 @@
 
 use super::file_flags::CreateFiles;
 use super::list::warn;
-use super::options::{Shared, add_network, parse_env, parse_mount, parse_ports, read_env_file};
+use super::networks;
+use super::options::{Shared, parse_env, parse_mount, parse_ports, read_env_file};
 use super::wait::{Wait, wait_for};
 use crate::commands::Global;
 use crate::commands::connection::HostFlag;
@@ -11,6 +12,7 @@ use crate::error::Error;
 use crate::output::listing::{Form, print_document};
 use clap::{Args, ValueEnum};
 use client::request;
+use docker::document::catalog::Catalog;
 use service::{Mode, ServiceSpec};
 use std::path::PathBuf;
 
@@ -51,8 +53,8 @@ pub(crate) struct Create {
     /// Publish a port on every node: [[IP:]PUBLISHED:]TARGET[/udp]
     #[arg(short, long, value_name = "PORT")]
     publish: Vec<String>,
-    /// Connect to a node-local network in addition to the mesh network, or use `host` or `none`
-    /// networking. Long form: name=NAME,alias=ALIAS
+    /// Connect to an overlay network [default: mesh] or also to a node-local one, or use `host` or
+    /// `none` networking. Long form: name=NAME,alias=ALIAS,ip=IP,ip6=IP
     #[arg(long, value_name = "NETWORK")]
     network: Vec<String>,
     /// Add a placement constraint, such as 'node.labels.disk == ssd'
@@ -93,7 +95,7 @@ enum ModeName {
 /// Creates the service.
 pub(crate) fn run(global: &Global, create: Create) -> Result<(), Error> {
     let client = create.at.client(global)?;
-    let spec = spec(&create)?;
+    let spec = spec(&create, &networks::catalog(&client, !create.network.is_empty())?)?;
     spec.check_creation()?;
     spec.clone().accept_new()?;
     super::list::warn_of_missing_sources(&spec, &create.at);
@@ -110,7 +112,7 @@ pub(crate) fn run(global: &Global, create: Create) -> Result<(), Error> {
     wait_for(&client, &[name], &create.wait).map_err(|error| error.hint(hint))
 }
 
-fn spec(create: &Create) -> Result<ServiceSpec, Error> {
+fn spec(create: &Create, catalog: &Catalog) -> Result<ServiceSpec, Error> {
     let name = create.name.clone().unwrap_or_else(|| name_of(&create.image));
     let mut spec = ServiceSpec::new(&name, &create.image);
     spec.mode = mode(create)?;
@@ -129,7 +131,7 @@ fn spec(create: &Create) -> Result<ServiceSpec, Error> {
     template.container.labels = create.container_label.iter().map(|label| pair(label)).collect();
     template.container.mounts = create.mount.iter().map(|mount| parse_mount(mount)).collect::<Result<_, _>>()?;
     template.files = create.files.parse()?;
-    create.network.iter().try_for_each(|text| add_network(&mut spec, text))?;
+    create.network.iter().try_for_each(|text| networks::join(&mut spec, text, catalog))?;
     create.shared.apply(&mut spec)?;
     Ok(spec)
 }

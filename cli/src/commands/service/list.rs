@@ -1,5 +1,6 @@
 //! `shoal service ls|ps|inspect`, with docker-compatible output.
 
+use super::networks;
 use crate::commands::connection::HostFlag;
 use crate::error::Error;
 use crate::output::conditions;
@@ -9,7 +10,6 @@ use client::convergence::{job_progress, state_word};
 use client::view::{InstanceView, ServiceView};
 use client::{Client, request};
 use container::MountKind;
-use docker::document::catalog::Catalog;
 use docker::document::service::service;
 use engine::filter::has_label;
 use service::random::is_id;
@@ -274,7 +274,10 @@ pub(crate) fn inspect(client: &Client, inspect: &Inspect) -> Result<(), Error> {
         views.push(client.call(&request::ServiceGet { name: service.to_owned() })?);
     }
     if !inspect.pretty {
-        inspect.how.print(&views, |view| service(view, &Catalog::default()))?;
+        let mut catalog = networks::catalog(client, true)?;
+        // The documents refer to networks by name, as they do to secrets and configs.
+        catalog.overlays.networks.iter_mut().for_each(|overlay| overlay.id.clone_from(&overlay.name));
+        inspect.how.print(&views, |view| service(view, &catalog))?;
         return Ok(());
     }
     for view in &views {
@@ -300,6 +303,7 @@ fn pretty(view: &ServiceView) {
     for constraint in &spec.placement.constraints {
         println!("Constraint:   {constraint}");
     }
+    networks::describe(spec).for_each(|network| println!("Network:      {network}"));
     if !spec.aliases.is_empty() {
         println!("Aliases:      {}", spec.aliases.join(", "));
     }
@@ -366,7 +370,7 @@ mod tests {
             "revision": "r", "running": 2, "wanted": 3, "current": 2, "guarantee": "",
         }))
         .unwrap();
-        let document = service(&view, &Catalog::default());
+        let document = service(&view, &docker::document::catalog::Catalog::default());
         for (template, wanted) in [
             ("{{.Spec.Name}}", "web"),
             ("{{.Spec.TaskTemplate.ContainerSpec.Image}}", "shop/web:1"),

@@ -1,12 +1,12 @@
 //! Docker-compatible flags shared by `service create` and `service update`, and their conversion to
 //! a service spec.
 
-use super::container_flags::{ContainerFlags, add, set};
+use super::container_flags::{ContainerFlags, set};
 use crate::commands::container::flags::{Common, HealthTiming, here, pair};
 use crate::error::Error;
 use crate::remote::caller;
 use clap::{Args, ValueEnum};
-use container::{HealthCheck, Mount, NetworkAttachment, ParseError, Protocol, Setting};
+use container::{HealthCheck, Mount, Protocol, Setting};
 use network::PortMapping;
 use service::{EndpointMode, FailureAction, Port, PortMode, RestartCondition, ServiceSpec, UpdateConfig, UpdateOrder};
 use std::path::Path;
@@ -335,20 +335,6 @@ fn long_port(text: &str) -> Result<Port, String> {
 /// Parses docker's mount syntax: `type=…,source=…,target=…,readonly`.
 pub(crate) fn parse_mount(text: &str) -> Result<Mount, Error> {
     container::parse_mount_template(text, &here()).map_err(|error| Error::new(format!("--mount {error}")).code(2))
-}
-
-/// Connects a service to the network given as `NAME` or `name=NAME,alias=…`.
-pub(crate) fn add_network(spec: &mut ServiceSpec, text: &str) -> Result<(), Error> {
-    let bad = |reason: &str| Error::new(format!("--network {text:?}: {reason}")).code(2);
-    let NetworkAttachment { name, endpoint } = text.parse().map_err(|error: ParseError| bad(&error.reason))?;
-    let mut endpoint = endpoint.unwrap_or_default();
-    let aliases = std::mem::take(&mut endpoint.aliases);
-    if endpoint != container::Endpoint::default() {
-        return Err(bad("the instances of a service cannot have a fixed address or interface settings"));
-    }
-    add(&mut spec.template.container.networks, &[name]);
-    add(&mut spec.aliases, &aliases);
-    Ok(())
 }
 
 /// Parses `KEY=VALUE`. A bare `KEY` takes its value from the current environment.

@@ -9,7 +9,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use client::view::FileDefinition;
 use compose::Options;
-use compose::stack::{Stack, StackFile, StackFileSource, Unencrypted};
+use compose::stack::{Stack, StackFile, StackFileSource};
 use engine::Engine;
 use std::path::PathBuf;
 
@@ -26,10 +26,6 @@ pub(crate) struct File {
     /// Enable the services of this profile
     #[arg(long, value_name = "NAME")]
     profile: Vec<String>,
-    /// Accept networks that ask for encryption, although the mesh sends the traffic of containers
-    /// unencrypted; only safe if the nodes are connected through a VPN
-    #[arg(long)]
-    allow_unencrypted: bool,
 }
 
 impl File {
@@ -47,10 +43,9 @@ impl File {
 
     /// Reads the stack and prints its warnings. `name` overrides the name in the files.
     pub(super) fn read(&self, name: Option<&str>) -> Result<Stack, Error> {
-        let unencrypted = if self.allow_unencrypted { Unencrypted::Allow } else { Unencrypted::Refuse };
         let options = self.options(name)?;
         let (folder, mut stack) =
-            load_with(&options, |project, report| (project.folder.clone(), Stack::new(project, unencrypted, report)))?;
+            load_with(&options, |project, report| (project.folder.clone(), Stack::new(project, report)))?;
         for spec in &mut stack.services {
             let container = &mut spec.template.container;
             let profile = container.seccomp_file();

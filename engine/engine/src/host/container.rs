@@ -337,12 +337,15 @@ impl Engine {
 
     /// Appends the `connect` or `disconnect` event of a container that starts or has stopped.
     fn attachment_event(&self, attachment: &network::Attachment, action: &str) {
-        let attributes = BTreeMap::from([
-            ("name".to_owned(), attachment.network.clone()),
-            ("type".to_owned(), attachment.driver.to_string()),
-            ("container".to_owned(), attachment.container.clone()),
-        ]);
-        self.happened("network", action, &attachment.network_id, attributes);
+        for network::Attachment { network, network_id, driver, container, .. } in self.split(attachment.clone()) {
+            let attributes = [("name", network), ("type", driver.to_string()), ("container", container)];
+            self.happened(
+                "network",
+                action,
+                &network_id,
+                attributes.map(|(key, value)| (key.to_owned(), value)).into(),
+            );
+        }
     }
 
     /// Returns the path of the `shoal-runtime` executable.
@@ -365,6 +368,11 @@ impl Engine {
     /// Returns the path of the `shoal-edge` executable.
     pub fn edge(&self) -> Result<PathBuf, EngineError> {
         helper("shoal-edge", "SHOAL_EDGE")
+    }
+
+    /// Returns the path of the `shoal-tunnel` executable.
+    pub fn tunnel(&self) -> Result<PathBuf, EngineError> {
+        helper("shoal-tunnel", "SHOAL_TUNNEL")
     }
 }
 

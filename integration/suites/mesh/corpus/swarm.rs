@@ -9,21 +9,12 @@ use std::time::Duration;
 
 /// The share of files, in percent, that must run.
 const GOAL_PERCENT: usize = 90;
-/// The flag without which `stack deploy` refuses a network that asks for encryption.
-const ALLOW_UNENCRYPTED: &str = "--allow-unencrypted";
 /// Timeout of `stack deploy --wait`. The first health check of some services runs after a minute.
 const WAIT: Duration = Duration::from_secs(150);
 
-/// A stack whose replicas all run.
-struct Deployed {
-    replicas: usize,
-    needs_flag: bool,
-}
-
 #[test]
 fn a_swarm_stack_runs_all_its_replicas() {
-    let stack = deploy(&own_folder(), "stacks/weather.yaml").unwrap();
-    assert_eq!((stack.replicas, stack.needs_flag), (5, false));
+    assert_eq!(deploy(&own_folder(), "stacks/weather.yaml").unwrap(), 5);
 }
 
 #[test]
@@ -33,20 +24,16 @@ fn swarm_stacks_run_all_their_replicas() {
     let index = std::fs::read_to_string(own_folder().join("public.tsv")).expect("the index is readable");
     let rows = index.lines().filter_map(|row| Some(row.split_once("\tswarm\t")?.0));
     let files: Vec<String> = rows.map(|row| row.replacen('/', "+", 1).replace('\t', "/")).collect();
-    let describe = |Deployed { replicas, needs_flag }: &Deployed| match needs_flag {
-        true => format!("{replicas} replicas, only with {ALLOW_UNENCRYPTED}"),
-        false => format!("{replicas} replicas"),
-    };
+    let describe = |replicas: &usize| format!("{replicas} replicas");
     let files: Vec<&str> = files.iter().map(String::as_str).collect();
     let results = check_each(&files, |file| deploy(&corpus, file), describe);
-    let share = |count: usize| format!("{count} of {} ({} %)", results.len(), count * 100 / results.len().max(1));
     let passed = results.iter().flatten().count();
-    let without_flag = results.iter().flatten().filter(|stack| !stack.needs_flag).count();
-    println!("stacks: {} run with {ALLOW_UNENCRYPTED}, {} without it", share(passed), share(without_flag));
+    println!("stacks: {passed} of {} run ({} %)", results.len(), passed * 100 / results.len().max(1));
     assert!(passed * 100 >= results.len() * GOAL_PERCENT, "{GOAL_PERCENT} % of the stacks must run");
 }
 
-fn deploy(corpus: &Path, file: &str) -> Checked<Deployed> {
+/// Returns the number of running replicas.
+fn deploy(corpus: &Path, file: &str) -> Checked<usize> {
     let image_folder = rig::archive().parent().expect("a file is in a folder");
     let node = |_| (Host::new("node").with_private_files(&[image_folder]), &[][..]);
     let mesh = Mesh::of((0..3).map(node).collect());
@@ -58,20 +45,14 @@ fn deploy(corpus: &Path, file: &str) -> Checked<Deployed> {
 
     let timeout = format!("{}s", WAIT.as_secs());
     let args = ["stack", "deploy", "-c", project.file_name(), "--wait", "--wait-timeout", &timeout, NAME];
-    let command = project.shoal(host, &args).deadline(WAIT + rig::PATIENCE);
-    let mut outcome = command.attempt()?;
-    let needs_flag = !outcome.status.success() && outcome.stderr.contains(ALLOW_UNENCRYPTED);
-    if needs_flag {
-        outcome = command.arg(ALLOW_UNENCRYPTED).attempt()?;
-    }
+    let outcome = project.shoal(host, &args).deadline(WAIT + rig::PATIENCE).attempt()?;
     if !outcome.status.success() {
         return Err(errors(&outcome));
     }
-    Ok(Deployed { replicas: count_replicas(&mesh, &project)?, needs_flag })
+    count_replicas(&mesh, &project)
 }
 
-/// Creates the files, volumes, node labels, secrets and configs that the stack expects. External
-/// networks need no command, because a network of a mesh exists as soon as a service names it.
+/// Creates the files, volumes, node labels, networks, secrets and configs that the stack expects.
 pub(super) fn prepare(mesh: &Mesh, project: &Project) -> Checked<()> {
     // shoal has no volume plugins, and uses an existing volume of the same name instead.
     let volumes = entries(&project.model["volumes"]).map(|(_, volume)| volume);
@@ -90,6 +71,9 @@ pub(super) fn prepare(mesh: &Mesh, project: &Project) -> Checked<()> {
         for label in &labels {
             let _ = output(&node.shoal(["node", "update", "--label-add", label, "self"]))?;
         }
+    }
+    for name in project.external("networks").filter(|name| !["host", "bridge", "none"].contains(name)) {
+        let _ = output(&mesh.nodes[0].shoal(["network", "create", "-d", "overlay", name]))?;
     }
     for (section, command) in [("secrets", "secret"), ("configs", "config")] {
         for name in project.external(section) {

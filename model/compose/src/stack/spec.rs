@@ -4,7 +4,7 @@ use super::{Keys, deploy, files, network};
 use crate::model::{Project, Service, VolumeOptions};
 use container::{ContainerConfig, HealthCheck};
 use routes::declared::Declared;
-use service::{EXTERNAL_NETWORKS_LABEL, RestartCondition, RestartPolicy, STACK_LABEL, STOP_GRACE_MS, ServiceSpec};
+use service::{RestartCondition, RestartPolicy, STACK_LABEL, STOP_GRACE_MS, ServiceSpec};
 
 /// Docker's default timing and retries for a health check. They are written into the service spec
 /// if the compose file gives none.
@@ -17,7 +17,7 @@ pub(super) fn spec(project: &Project, name: &str, service: &Service, keys: &mut 
     spec.template.files = files::references(project, service, keys);
     spec.template.restart = restart(&service.restart, keys);
     spec.ports = network::ports(service, keys);
-    spec.aliases = network::aliases(project, name, service);
+    network::apply(project, name, service, &mut spec, keys);
     let Declared { service: _, routes, ready } = project.declared(name, service, keys.report);
     (spec.routes, spec.template.ready) = (routes, ready);
     deploy::apply(service, &mut spec, keys);
@@ -38,10 +38,6 @@ pub(super) fn spec(project: &Project, name: &str, service: &Service, keys: &mut 
         spec.placement.constraints.push(format!("node.platform.arch == {}", platform.architecture));
     }
     spec.labels.insert(STACK_LABEL.to_owned(), project.name.clone());
-    let external = network::external(project, service);
-    if !external.is_empty() {
-        spec.labels.insert(EXTERNAL_NETWORKS_LABEL.to_owned(), external.join(","));
-    }
     report_keys_of_one_host(service, keys);
     spec
 }
@@ -76,7 +72,6 @@ fn key_of(field: &str) -> &str {
 fn container(project: &Project, name: &str, service: &Service, keys: &mut Keys<'_>) -> ContainerConfig {
     let mut config = project.template(name, service, keys.report);
     config.interactive = service.stdin_open;
-    config.networks = network::networks(project, service, keys);
     config.stop_grace_ms.get_or_insert(STOP_GRACE_MS);
     config.labels.insert(STACK_LABEL.to_owned(), project.name.clone());
     if let Some(HealthCheck { interval, timeout, retries, .. }) =
@@ -129,7 +124,11 @@ fn report_keys_of_one_host(service: &Service, keys: &mut Keys<'_>) {
         ("build", service.build.is_some() && has_image, "the nodes pull the image"),
         ("container_name", !service.container_name.is_empty(), "instances are named STACK_SERVICE.SLOT"),
         ("develop", service.develop.is_some(), "`stack deploy` watches no files"),
-        ("expose", !service.expose.is_empty() && !has_traffic_keys, "services reach all of each other's ports"),
+        (
+            "expose",
+            !service.expose.is_empty() && !has_traffic_keys,
+            "services on one network reach all of each other's ports",
+        ),
         ("links", !service.links.is_empty(), "services find each other by name and by the link's alias"),
         ("restart", !service.restart.is_empty() && has_policy, "deploy.restart_policy overrides it"),
         ("pull_policy", !service.pull_policy.is_empty() && pulls, "--resolve-image decides when tags are looked up"),

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 /// Translates the file `text` to the stack `shop`, and returns it with its errors and warnings.
-fn translate(text: &str, unencrypted: Unencrypted) -> (Stack, Vec<String>, Vec<String>) {
+fn translate(text: &str) -> (Stack, Vec<String>, Vec<String>) {
     let options = Options {
         current_dir: "/srv".into(),
         environment: [("TOKEN".to_owned(), "hunter2".to_owned())].into(),
@@ -22,14 +22,14 @@ fn translate(text: &str, unencrypted: Unencrypted) -> (Stack, Vec<String>, Vec<S
         |path: &Path| if path.ends_with("f") { Ok(text.to_owned()) } else { Err(std::io::ErrorKind::NotFound.into()) };
     let mut report = Report::default();
     let project = crate::load(&options, &read, &mut report).unwrap_or_else(|| panic!("{report:?}"));
-    let stack = Stack::new(project, unencrypted, &mut report);
+    let stack = Stack::new(project, &mut report);
     let lines = |all: BTreeSet<Diagnostic>| all.iter().map(ToString::to_string).collect();
     (stack, lines(report.errors), lines(report.warnings))
 }
 
 /// Returns the stack and the warnings for a file that has no errors.
 fn accepted(text: &str) -> (Stack, Vec<String>) {
-    let (stack, errors, warnings) = translate(text, Unencrypted::Refuse);
+    let (stack, errors, warnings) = translate(text);
     assert_eq!(errors, [""; 0]);
     (stack, warnings)
 }
@@ -80,7 +80,7 @@ networks: {node: {external: true, name: host}}
     let mounts: Vec<_> = container.mounts.iter().map(|mount| (mount.kind, mount.source.as_str())).collect();
     assert_eq!(mounts, [(MountKind::Volume, "shop_data"), (MountKind::Bind, "/srv/conf"), (MountKind::Tmpfs, "")]);
     assert_eq!(web.labels[STACK_LABEL], "shop");
-    assert_eq!(web.required_features(), BTreeSet::new(), "nodes of release 0.2.0 can run the service");
+    assert_eq!(web.required_features(), [service::Feature::Networks].into(), "release 0.2.0 has all others");
     let [warning] = warnings.as_slice() else { panic!("one warning: {warnings:?}") };
     assert!(warning.starts_with("f:11:5: service shop_web uses stop-first"), "{warning}");
 }
@@ -98,8 +98,7 @@ fn keys_without_which_a_service_works_the_same_only_warn() {
     links: ['db:database']
     depends_on: [db]
     ports: ['0.0.0.0:80:80']
-    volumes: [{type: volume, target: /a, volume: {}}]
-networks: {default: {attachable: true}}",
+    volumes: [{type: volume, target: /a, volume: {}}]",
     );
     let expected = [
         "f:5:5 services.web.build",
@@ -109,10 +108,9 @@ networks: {default: {attachable: true}}",
         "f:9:5 services.web.depends_on",
         "f:10:13 services.web.ports",
         "f:11:42 services.web.volumes.volume",
-        "f:12:22 networks.default.attachable",
     ];
     assert_eq!(subjects(&warnings), expected);
-    assert_eq!(stack.services[0].aliases, ["database", "sql"]);
+    assert_eq!(stack.services[0].template.overlays["shop_default"].aliases, ["database", "sql"]);
 }
 
 #[test]
@@ -124,9 +122,9 @@ fn every_key_that_a_service_cannot_honour_is_reported_at_once() {
     volumes_from: [db]
     cgroup_parent: x
     ports: ['8000-8009:80']
-    networks: {back: {ipv4_address: 10.0.0.2}}
+    networks: {back: {ipv4_address: 10.0.0}}
     deploy: {placement: {constraints: [nonsense]}}
-networks: {back: {internal: true}}";
+networks: {back: {ipam: {config: [{subnet: 10.0.0.1/24}]}}}";
     let expected = [
         "f:2:8 services.db.build",
         "f:2:41 services.db.deploy.replicas",
@@ -135,9 +133,9 @@ networks: {back: {internal: true}}";
         "f:7:13 services.web.ports.published",
         "f:8:23 services.web.networks.back.ipv4_address",
         "f:9:26 services.web.deploy.placement.constraints",
-        "f:10:19 networks.back.internal",
+        "f:10:19 networks.back.ipam",
     ];
-    assert_eq!(subjects(&translate(text, Unencrypted::Refuse).1), expected);
+    assert_eq!(subjects(&translate(text).1), expected);
 }
 
 #[test]
@@ -156,11 +154,31 @@ fn a_network_named_none_isolates_the_service() {
 }
 
 #[test]
-fn an_encrypted_network_needs_the_consent_of_the_user() {
-    let text = "services: {a: {image: a}}\nnetworks: {default: {driver_opts: {encrypted: ''}}}";
-    assert!(translate(text, Unencrypted::Refuse).1[0].contains("--allow-unencrypted"));
-    let (_, errors, warnings) = translate(text, Unencrypted::Allow);
-    assert_eq!((errors.len(), warnings.len()), (0, 1));
+fn networks_become_overlays_and_memberships() {
+    let (stack, _) = accepted(
+        "services:
+  db: {image: db, networks: {back: {aliases: [sql], ipv4_address: 10.1.0.9}, proxy: }}
+  old: {image: old, network_mode: bridge}
+networks:
+  back:
+    internal: true
+    driver_opts: {encrypted: ''}
+    ipam: {config: [{subnet: 10.1.0.0/24, gateway: 10.1.0.254, ip_range: 10.1.0.0/25, aux_addresses: {a: 10.1.0.3}}]}
+  proxy: {external: true}
+  unused: {}",
+    );
+    let [back, default] = stack.networks.as_slice() else { panic!("two networks: {:?}", stack.networks) };
+    assert_eq!((&back.name[..], &default.name[..]), ("shop_back", "shop_default"));
+    assert!(back.internal && back.demands_encryption() && back.labels[STACK_LABEL] == "shop");
+    let subnet = serde_json::json!({
+        "subnet": "10.1.0.0/24", "gateway": "10.1.0.254", "range": "10.1.0.0/25", "reserved": {"a": "10.1.0.3"},
+    });
+    assert_eq!(serde_json::json!(back.subnets), serde_json::json!([subnet]));
+    let memberships: Vec<_> = stack.services.iter().map(|spec| &spec.template.overlays).collect();
+    let expected = serde_json::json!([
+        {"shop_back": {"aliases": ["sql"], "ip": "10.1.0.9"}, "proxy": {}}, {"shop_default": {}},
+    ]);
+    assert_eq!(serde_json::json!(memberships), expected);
 }
 
 #[test]
@@ -229,7 +247,7 @@ fn routes_get_the_only_port_and_the_defaults_of_lb_and_keep_the_revision() {
             "shop_web-shop.test-api-2 shop_web:80,shop_new:81 Latency 10000"
         ]
     );
-    assert_eq!(web.features, [service::Feature::ServiceRoutes].into());
+    assert_eq!(web.features, [service::Feature::ServiceRoutes, service::Feature::Networks].into());
     let revision = |mesh| accepted(&file(mesh)).0.services[1].clone().accept_new().unwrap().revision;
     assert_eq!(web.revision, revision("{}"));
     assert_ne!(web.revision, revision("{ready: {tcp: {}}}"));

@@ -52,6 +52,8 @@ pub enum Feature {
     GenericResources,
     /// A route that passes on repeated slashes.
     KeepSlashes,
+    /// Overlay networks that keep services apart.
+    Networks,
 }
 
 impl Feature {
@@ -71,6 +73,7 @@ impl Feature {
             Self::DeviceRequests => !container.device_requests.is_empty(),
             Self::ServiceRoutes => !spec.routes.is_empty() || spec.template.ready.is_some(),
             Self::KeepSlashes => spec.routes.iter().any(|route| route.upstream.keep_slashes),
+            Self::Networks => !spec.template.overlays.is_empty(),
             Self::Standby => false,
             Self::GenericResources => !spec.template.generic_resources.is_empty(),
             Self::TemplatedFiles => spec.template.files.iter().any(|file| file.templated),

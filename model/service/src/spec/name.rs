@@ -6,8 +6,6 @@ use thiserror::Error;
 pub const DOMAIN: &str = "mesh";
 /// The label that holds the name of a service's stack, as in docker.
 pub const STACK_LABEL: &str = "com.docker.stack.namespace";
-/// The label that lists the external networks of a service in a compose file, separated by commas.
-pub const EXTERNAL_NETWORKS_LABEL: &str = "shoal.external-networks";
 
 /// An error from validating the name of a service, node or other mesh object.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]

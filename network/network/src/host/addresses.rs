@@ -2,20 +2,38 @@
 //! and container bridges are excluded.
 
 use crate::overlay::DEVICE;
+use container::overlay::WIREGUARD_DEVICE;
+use ipnet::IpNet;
 use kernel::netlink::link::{self, Link};
 use kernel::netlink::route::{self, HostAddress};
 use kernel::netlink::{Family, Socket};
 use std::collections::BTreeSet;
 use std::io;
-use std::net::IpAddr;
 
-/// Returns the addresses of the host's interfaces. Leaves out loopback and link-local addresses,
-/// the overlay's device and container bridges.
-pub fn host_addresses() -> io::Result<BTreeSet<IpAddr>> {
+/// Returns the addresses of the host's interfaces, with their prefix lengths. Leaves out loopback,
+/// link-local and floating addresses, the overlay's devices and container bridges.
+pub fn host_addresses() -> io::Result<BTreeSet<IpNet>> {
     let mut socket = Socket::open(Family::Route)?;
     let links = link::list(&mut socket)?;
     let addresses = route::host_addresses(&mut socket)?;
-    Ok(outward(&links, &addresses).map(|(_, found)| found.address).collect())
+    Ok(outward(&links, &addresses).filter_map(|(_, found)| IpNet::new(found.address, found.prefix_len).ok()).collect())
+}
+
+/// Returns the destinations of this host's routes with their interfaces, except those of the mesh,
+/// whose bridge is `bridge`. Routes wider than a /8 stand for a default route and are left out.
+pub fn foreign_routes(bridge: &str) -> io::Result<Vec<(IpNet, String)>> {
+    let mut socket = Socket::open(Family::Route)?;
+    let links = link::list(&mut socket)?;
+    let foreign = route::list(&mut socket)?.into_iter().filter_map(|route| {
+        let name = &links.iter().find(|link| link.index == route.interface)?.name;
+        let is_foreign = route.destination.prefix_len() >= 8 && name != bridge && !is_of_overlay(name);
+        is_foreign.then(|| (route.destination, name.clone()))
+    });
+    Ok(foreign.collect())
+}
+
+fn is_of_overlay(interface: &str) -> bool {
+    interface.starts_with(DEVICE) || interface == WIREGUARD_DEVICE
 }
 
 /// Pairs each of the host's IP addresses with its interface. Skips the interfaces that do not lead
@@ -24,10 +42,10 @@ pub(crate) fn outward<'a>(
     links: &'a [Link],
     addresses: &'a [HostAddress],
 ) -> impl Iterator<Item = (&'a Link, &'a HostAddress)> + use<'a> {
-    let leads_out = |link: &&Link| link.name != DEVICE && !is_container_bridge(link, links);
+    let leads_out = |link: &&Link| !is_of_overlay(&link.name) && !is_container_bridge(link, links);
     addresses
         .iter()
-        .filter(|found| !found.address.is_loopback())
+        .filter(|found| !found.address.is_loopback() && !found.is_leased)
         .filter_map(move |found| Some((links.iter().find(|link| link.index == found.interface)?, found)))
         .filter(move |(link, _)| leads_out(link))
 }
@@ -46,11 +64,17 @@ mod tests {
     fn link(index: u32, name: &str, kind: &str, master: u32) -> Link {
         let name = name.to_owned();
         let kind = kind.to_owned();
-        Link { index, name, kind, master, address: Vec::new(), mtu: 1500, up: true }
+        Link { index, name, kind, master, address: Vec::new(), mtu: 1500, up: true, has_carrier: true }
     }
 
     fn address(interface: u32, address: &str) -> HostAddress {
-        HostAddress { interface, address: address.parse().expect("an address"), permanent: true }
+        HostAddress {
+            interface,
+            address: address.parse().expect("an address"),
+            permanent: true,
+            is_leased: false,
+            prefix_len: 24,
+        }
     }
 
     #[test]

@@ -18,9 +18,11 @@ use super::ipam::Refusal;
 use super::resolver;
 use crate::host::Networks;
 use crate::{
-    ATTACHMENT_VERSION, Attach, Attachment, Driver, Error, Member, Network, PublishedPort, Step, Subnet, overlay, plan,
+    ATTACHMENT_VERSION, Attach, Attachment, Driver, Error, Member, Network, PublishedPort, Step, Subnet, plan,
 };
 use bridge::{build, frames_are_filtered};
+use container::MacAddress;
+use container::overlay::{NETWORK, range_of};
 use ipnet::IpNet;
 use kernel::file::absent;
 use kernel::netlink::link::{self, PortMode, VethEnd};
@@ -43,6 +45,13 @@ impl Networks {
     ///
     /// The attachment is rolled back on failure.
     pub fn attach(&self, network: &Network, request: &Attach) -> Result<Attachment, Error> {
+        if !request.overlays.is_empty() {
+            let mut request = request.clone();
+            let own = request.overlays.get_mut(NETWORK);
+            (request.ip, request.ip6, request.aliases) =
+                own.map(|own| (own.ip.take(), own.ip6.take(), own.aliases.clone())).unwrap_or_default();
+            return self.attach_here(&self.find(NETWORK)?, &request);
+        }
         if self.uplink.is_none() {
             return self.attach_here(network, request);
         }
@@ -84,6 +93,7 @@ impl Networks {
             hostname: request.hostname.clone(),
             domain: request.domain.clone(),
             ports: Vec::new(),
+            overlays: request.overlays.clone(),
             warnings: Vec::new(),
             unknown: BTreeMap::new(),
         };
@@ -104,7 +114,7 @@ impl Networks {
         let _use = self.hold(network)?;
         self.lease(network, request, out)?;
         let mac = request.mac.unwrap_or_else(|| plan::container_mac(out.ipv4(), &out.container, &network.id));
-        out.mac = mac_text(mac);
+        out.mac = MacAddress(mac).to_string();
         let netns =
             File::open(&request.netns).step(|| format!("open network namespace {}", request.netns.display()))?;
         let mut inside = Socket::open_in(Family::Route, &request.netns)
@@ -112,8 +122,12 @@ impl Networks {
         out.interface = interface_name(&mut inside, request)?;
         let mut host = Socket::open(Family::Route).step(|| "open a netlink socket".to_owned())?;
         match network.driver {
-            Driver::Bridge => {
+            Driver::Bridge | Driver::Overlay => {
                 let bridge = build(network, &self.run, &mut host, &mut out.warnings)?;
+                out.host_interface = plan::host_interface(&out.container, &network.id);
+                if !out.overlays.is_empty() {
+                    self.join(&request.name, out)?;
+                }
                 self.link_veth(network, &mut host, &bridge, (&netns, mac), out)?;
             }
             Driver::Macvlan => link_macvlan(network, &mut host, &netns, mac, &out.interface)?,
@@ -122,6 +136,9 @@ impl Networks {
             // A macvlan interface has no end on the host by which `detach` could remove it.
             let _ = link::remove(&mut inside, &out.interface);
             return Err(error);
+        }
+        if !out.overlays.is_empty() {
+            self.set_own_addresses(&mut inside, None, out).step(|| format!("add addresses to {}", out.interface))?;
         }
         // If the host's DNS servers listen only on loopback, containers cannot reach them. In that
         // case, point the container at shoal's resolver, which runs on the host and can forward the
@@ -143,6 +160,9 @@ impl Networks {
             out.warnings.push(format!("network {} publishes no ports; -p has no effect on it", network.name));
         }
         self.enrol(&network.id, &request.name, out)?;
+        if network.is_of_mesh() {
+            self.wake_node();
+        }
         if !network.has_names() && !stands_in {
             return Ok(());
         }
@@ -211,9 +231,8 @@ impl Networks {
         host: &mut Socket,
         bridge: &link::Link,
         (netns, mac): (&File, link::Mac),
-        out: &mut Attachment,
+        out: &Attachment,
     ) -> Result<(), Error> {
-        out.host_interface = plan::host_interface(&out.container, &network.id);
         let outer = VethEnd { name: &out.host_interface, mac: None };
         let inner = VethEnd { name: &out.interface, mac: Some(mac) };
         let request = link::veth_request(outer, inner, netns.as_fd(), bridge.index, bridge.mtu);
@@ -269,6 +288,9 @@ impl Networks {
             leases.give_back(&attachment.container, net.addr()).step(|| format!("release address {}", net.addr()))
         });
         self.close();
+        if attachment.network == NETWORK {
+            self.wake_node();
+        }
         let forgotten = match resolver::redirect::is_left(&run) {
             true => self.find(&attachment.network_id).map_or(Ok(()), |network| self.forget_resolver(&network)),
             false => Ok(()),
@@ -507,9 +529,9 @@ fn configure(network: &Network, request: &Attach, inside: &mut Socket, out: &Att
             .step(|| format!("give {} the address {address}", out.interface))?;
     }
     link::up(inside, interface).step(|| format!("set {} up", out.interface))?;
-    if !request.default_route && network.name == container::overlay::NETWORK && network.routed() {
+    if !request.default_route && network.is_of_mesh() {
         for (address, gateway) in out.addresses.iter().zip(&out.gateways) {
-            let destination = overlay::mesh(*address);
+            let destination = range_of(address.addr());
             route::route_add(inside, &route::Route { destination, ..route::Route::default(*gateway, interface) })
                 .step(|| format!("add the route to {destination}"))?;
         }
@@ -546,8 +568,4 @@ fn interface_name(inside: &mut Socket, request: &Attach) -> Result<String, Error
         }
         number += 1;
     }
-}
-
-fn mac_text(mac: link::Mac) -> String {
-    mac.map(|byte| format!("{byte:02x}")).join(":")
 }

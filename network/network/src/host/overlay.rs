@@ -4,8 +4,11 @@
 //! Applying is idempotent. The first call also removes obsolete state left by an earlier process.
 
 mod guard;
+mod isolation;
 mod ports;
+mod routes;
 mod services;
+mod tunnel;
 
 pub use ports::forwarded_ports;
 
@@ -13,22 +16,18 @@ use super::firewall::conntrack;
 use super::firewall::table::LEASE;
 use super::interface::BRIDGE_GROUP;
 use super::sources::Sources;
-use crate::overlay::{
-    DEVICE, Local, MARK, MARK_MASK, OpenPort, Peer, RULE_PRIORITY, TABLE, TABLE_BASE, Wanted, device_address,
-    device_address6, mac, slot, source_towards_home,
-};
+use crate::overlay::{DEVICE, Local, MARK, OpenPort, Peer, TABLE, Wanted, mark, source_towards_home};
 use crate::plan::BRIDGE_PREFIX;
 use crate::{Error, Step};
-use ipnet::{IpNet, Ipv4Net, Ipv6Net};
-use kernel::netlink::link;
+use container::overlay::mac;
+use ipnet::IpNet;
 use kernel::netlink::message::Buffer;
-use kernel::netlink::route::{self, Route, Via};
 use kernel::netlink::{Family, Socket};
 use kernel::nftables::{
     Batch, Element, Hook, INET, IPV4, IPV6, Kind, R1, R2, R32, Rule, SUBSYSTEM, Type, Verdict, ct, ifname, meta, octets,
 };
+use routes::Routes;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::{Duration, Instant};
@@ -42,6 +41,7 @@ const OPENED_MAX: Duration = Duration::from_secs(30);
 #[derive(Debug, Default)]
 pub struct Overlay {
     applied: Option<Wanted>,
+    routes: Routes,
     /// Container ports that [`Overlay::open`] has opened in the firewall but that have not yet been
     /// passed to [`Overlay::apply`], each with the time at which it was opened.
     opened: BTreeMap<OpenPort, Instant>,
@@ -102,17 +102,12 @@ impl Overlay {
         let same_node = before.as_ref().is_some_and(|before| before.local == wanted.local);
         let before = before.filter(|_| same_node);
         let mut socket = Socket::open(Family::Route).step(|| "open a netlink socket".to_owned())?;
-        let device = device(&mut socket, &wanted.local)?;
-        let known: BTreeSet<Peer> = before.as_ref().map(|before| before.peers.clone()).unwrap_or_default();
-        let mut refused = None;
-        // Add the routes to new peer nodes before updating the firewall, and remove old routes only
-        // afterwards. This way the firewall never forwards a connection to a container that has no
-        // route.
-        for peer in wanted.peers.difference(&known) {
-            if let Err(error) = add_peer(&mut socket, &wanted.local, device, peer) {
-                refused.get_or_insert(error);
-            }
+        // Add routes before the firewall changes, and remove old ones only afterwards. This way the
+        // firewall never forwards a connection to a container that has no route.
+        if before.is_none() {
+            self.routes = Routes::default();
         }
+        let refused = self.routes.add(&mut socket, wanted)?;
         services::close_routes(&mut socket, &wanted.services)?;
         if before.is_none() {
             self.sources.rewrite();
@@ -124,16 +119,14 @@ impl Overlay {
         } else {
             changed?;
         }
-        if before.is_none() {
-            loopback().step(|| format!("enable route_localnet on {DEVICE}"))?;
-        }
+        self.routes.allow_loopback()?;
         if refused.is_none() {
             self.applied = Some(wanted.clone());
         }
         // The new routes and firewall rules are now in effect. Remove the obsolete routes and
         // conntrack entries. If that fails, return the error, but do not undo the new
         // configuration.
-        let cleaned = self.clean_up(&mut socket, device, before.as_ref(), wanted);
+        let cleaned = self.clean_up(&mut socket, before.as_ref(), wanted);
         refused.map_or(cleaned, Err)
     }
 
@@ -143,22 +136,13 @@ impl Overlay {
     /// On the first call (`before` is `None`), this also terminates TCP connections to removed
     /// containers. Later calls only add those containers to `self.gone`, and the caller terminates
     /// the connections.
-    fn clean_up(
-        &mut self,
-        socket: &mut Socket,
-        device: u32,
-        before: Option<&Wanted>,
-        wanted: &Wanted,
-    ) -> Result<(), Error> {
-        let (routes, ended) = match before {
-            Some(before) => {
-                self.gone.extend(before.standing.difference(&wanted.standing));
-                self.gone.retain(|address| !wanted.standing.contains(address));
-                let mut left = before.peers.difference(&wanted.peers);
-                (left.try_for_each(|peer| remove_peer(socket, &wanted.local, device, peer, wanted)), Ok(()))
-            }
-            None => (remove_stale_routes(socket, &wanted.local, device, &wanted.peers), end_lost(wanted)),
-        };
+    fn clean_up(&mut self, socket: &mut Socket, before: Option<&Wanted>, wanted: &Wanted) -> Result<(), Error> {
+        let routes = self.routes.remove_obsolete(socket, &wanted.local);
+        let ended = before.map_or_else(|| end_lost(wanted), |_| Ok(()));
+        if let Some(before) = before {
+            self.gone.extend(before.standing.difference(&wanted.standing));
+            self.gone.retain(|address| !wanted.standing.contains(address));
+        }
         let flows = ports::forget_gone(before.map(|before| &before.ports), &wanted.ports);
         let services = services::forget_gone(before.map(|before| &before.services), &wanted.services);
         routes.and(ended).and(flows).and(services)
@@ -189,175 +173,13 @@ impl Overlay {
     pub fn remove(&mut self, local: &Local) -> Result<(), Error> {
         self.applied = None;
         let mut socket = Socket::open(Family::Route).step(|| "open a netlink socket".to_owned())?;
-        if let Some(device) = link::find(&mut socket, DEVICE).step(|| format!("look up {DEVICE}"))? {
-            remove_stale_routes(&mut socket, local, device.index, &BTreeSet::new())?;
-            link::remove(&mut socket, DEVICE).step(|| format!("remove {DEVICE}"))?;
-        }
-        route::refuse_no_more(&mut socket).step(|| "remove the routes that refuse unused addresses".to_owned())?;
+        self.routes = Routes::default();
+        routes::remove_all(&mut socket, local)?;
+        isolation::remove_bridge_table();
         let mut batch = Batch::new(TABLE);
         batch.table(false).table_remove();
         commit(batch, "remove table inet shoal-mesh")
     }
-}
-
-/// Ensures that the overlay device exists and returns its index. Replaces the device if the node's
-/// subnet has changed.
-fn device(socket: &mut Socket, local: &Local) -> Result<u32, Error> {
-    let step = || format!("create device {DEVICE}");
-    let found = link::find(socket, DEVICE).step(step)?;
-    if let Some(found) = found {
-        if found.address == mac(local.subnet) {
-            return Ok(found.index);
-        }
-        link::remove(socket, DEVICE).step(|| format!("replace device {DEVICE}"))?;
-    }
-    socket
-        .acknowledged(&link::vxlan_request(DEVICE, mac(local.subnet), local.port, local.inner_mtu()))
-        .step(|| format!("create device {DEVICE} on UDP port {} (is another vxlan on that port?)", local.port))?;
-    let made = link::find(socket, DEVICE).step(step)?.ok_or_else(|| Error::NotFound { name: DEVICE.to_owned() })?;
-    let address = Ipv4Net::new(device_address(local.subnet), 32).expect("32 is a prefix length of IPv4");
-    route::address_add(socket, made.index, IpNet::V4(address))
-        .step(|| format!("give {DEVICE} the address {address}"))?;
-    settings().step(|| format!("set up {DEVICE}"))?;
-    if local.subnet6.is_some() {
-        settings6().step(|| format!("set up {DEVICE} for IPv6"))?;
-    }
-    Ok(made.index)
-}
-
-/// Enables IPv6 on the overlay device, without autoconfiguration or duplicate address detection.
-/// The overlay has no routers to discover, and per-node subnets keep addresses unique.
-fn settings6() -> io::Result<()> {
-    for (name, value) in [("disable_ipv6", "0"), ("accept_ra", "0"), ("autoconf", "0"), ("accept_dad", "0")] {
-        fs::write(format!("/proc/sys/net/ipv6/conf/{DEVICE}/{name}"), value)?;
-    }
-    Ok(())
-}
-
-/// Enables IP forwarding and relaxes reverse path filtering on the overlay device. Strict filtering
-/// would drop packets that other nodes forward from external clients, because this host's route to
-/// those clients uses a different interface.
-fn settings() -> io::Result<()> {
-    let read = |name: &str| fs::read_to_string(format!("/proc/sys/net/ipv4/conf/{name}/rp_filter")).unwrap_or_default();
-    // For reverse path filtering, the kernel uses the higher of `all/rp_filter` and the device's
-    // own value. If `all` is 0, the filter can be turned off for the overlay device. Otherwise
-    // loose mode (2) is the most permissive setting available.
-    let value = if read("all").trim() == "0" { "0" } else { "2" };
-    fs::write(format!("/proc/sys/net/ipv4/conf/{DEVICE}/rp_filter"), value)?;
-    fs::write("/proc/sys/net/ipv4/ip_forward", "1")
-}
-
-/// Enables `route_localnet` on the overlay device. This lets host programs reach a published port
-/// through 127.0.0.1 even if the container runs on another node.
-///
-/// Call this only after the firewall rules are installed. Without them, the setting would expose
-/// the host's loopback addresses to the overlay.
-fn loopback() -> io::Result<()> {
-    fs::write(format!("/proc/sys/net/ipv4/conf/{DEVICE}/route_localnet"), "1")
-}
-
-/// Returns the routes through the VXLAN tunnel to one peer node. There are two per IP version:
-/// - A route to the peer's container subnet, in the main routing table.
-/// - A default route, in a separate routing table for this peer (see [`back_rules`]).
-fn routes(local: &Local, device: u32, peer: &Peer) -> Vec<Route> {
-    let via = |gateway| Via::Tunnel { id: u64::from(local.vni), remote: peer.underlay, local: peer.local, gateway };
-    let via4 = via(IpAddr::V4(device_address(peer.subnet)));
-    let anywhere = Ipv4Net::new(Ipv4Addr::UNSPECIFIED, 0).expect("0 is a prefix length");
-    let anywhere6 = Ipv6Net::new(Ipv6Addr::UNSPECIFIED, 0).expect("0 is a prefix length");
-    let back = Some(TABLE_BASE + slot(peer.subnet));
-    let mut routes = vec![
-        Route { destination: IpNet::V4(peer.subnet), via: via4, interface: device, table: None },
-        Route { destination: IpNet::V4(anywhere), via: via4, interface: device, table: back },
-    ];
-    if let Some(subnet) = peer.subnet6 {
-        let via6 = via(IpAddr::V6(device_address6(peer.subnet)));
-        routes.extend([
-            Route { destination: IpNet::V6(subnet), via: via6, interface: device, table: None },
-            Route { destination: IpNet::V6(anywhere6), via: via6, interface: device, table: back },
-        ]);
-    }
-    routes
-}
-
-/// Returns the addresses of a peer's overlay device, one per address family in use.
-fn gateways(peer: &Peer) -> impl Iterator<Item = IpAddr> {
-    let six = peer.subnet6.map(|_| IpAddr::V6(device_address6(peer.subnet)));
-    std::iter::once(IpAddr::V4(device_address(peer.subnet))).chain(six)
-}
-
-/// Returns the policy routing rules that send replies back through `peer`, one per IP version.
-///
-/// A connection that `peer` forwarded to a local container gets a mark that identifies `peer`.
-/// These rules match the container's replies by that mark. They select a routing table whose
-/// default route leads to `peer`.
-fn back_rules<'a>(local: &'a Local, peer: &Peer) -> impl Iterator<Item = route::Rule<'a>> + use<'a> {
-    let slot = slot(peer.subnet);
-    let families = if peer.subnet6.is_some() { &[false, true][..] } else { &[false] };
-    families.iter().map(move |ipv6| route::Rule {
-        ipv6: *ipv6,
-        interface: &local.bridge,
-        mark: MARK | slot,
-        mask: MARK_MASK,
-        table: TABLE_BASE + slot,
-        priority: RULE_PRIORITY,
-    })
-}
-
-fn add_peer(socket: &mut Socket, local: &Local, device: u32, peer: &Peer) -> Result<(), Error> {
-    let step = || format!("add the route to {} via {}", peer.subnet, peer.underlay);
-    for gateway in gateways(peer) {
-        route::neighbour_add(socket, device, gateway, mac(peer.subnet)).step(step)?;
-    }
-    for entry in routes(local, device, peer) {
-        route::route_add(socket, &entry).step(step)?;
-    }
-    back_rules(local, peer).try_for_each(|rule| route::rule_add(socket, &rule).step(step))
-}
-
-fn remove_peer(socket: &mut Socket, local: &Local, device: u32, peer: &Peer, wanted: &Wanted) -> Result<(), Error> {
-    // Keep the routes if a current peer has the same subnet. This happens when a node changes its
-    // host address, and `add_peer` has then already updated the routes.
-    if wanted.peers.iter().any(|other| other.subnet == peer.subnet) {
-        return Ok(());
-    }
-    let step = || format!("remove the route to {}", peer.subnet);
-    back_rules(local, peer).try_for_each(|rule| route::rule_remove(socket, &rule).step(step))?;
-    for entry in routes(local, device, peer) {
-        route::route_remove(socket, &entry).step(step)?;
-    }
-    gateways(peer).try_for_each(|gateway| route::neighbour_remove(socket, device, gateway).step(step))
-}
-
-/// Removes routes and rules that an earlier process added for nodes that are no longer peers.
-fn remove_stale_routes(socket: &mut Socket, local: &Local, device: u32, peers: &BTreeSet<Peer>) -> Result<(), Error> {
-    let step = || "remove obsolete overlay routes".to_owned();
-    let keep: BTreeSet<Ipv4Net> = peers.iter().map(|peer| peer.subnet).collect();
-    let keep6: BTreeSet<Ipv6Net> = peers.iter().filter_map(|peer| peer.subnet6).collect();
-    for (table, destination) in route::by_interface(socket, device).step(step)? {
-        let is_back = table & 0xff00_0000 == TABLE_BASE;
-        let wanted = match destination {
-            _ if is_back => keep.iter().any(|net| TABLE_BASE + slot(*net) == table),
-            IpNet::V4(subnet) => keep.contains(&subnet) || subnet.prefix_len() == 32,
-            // Keep the IPv6 routes to current peers. Also keep routes outside the unique local
-            // range (fc00::/7), such as the link-local route, because the kernel added those
-            // itself.
-            IpNet::V6(subnet) => keep6.contains(&subnet) || !subnet.network().is_unique_local(),
-        };
-        if !wanted {
-            let table = is_back.then_some(table);
-            let entry = Route { destination, via: Via::Link, interface: device, table };
-            route::route_remove_any(socket, &entry).step(step)?;
-        }
-    }
-    for (ipv6, mark, table) in route::rules_at(socket, RULE_PRIORITY).step(step)? {
-        if !keep.iter().any(|net| MARK | slot(*net) == mark) {
-            let interface = local.bridge.as_str();
-            let mask = MARK_MASK;
-            let rule = route::Rule { ipv6, interface, mark, mask, table, priority: RULE_PRIORITY };
-            route::rule_remove(socket, &rule).step(step)?;
-        }
-    }
-    Ok(())
 }
 
 fn commit(batch: Batch<'_>, what: &str) -> Result<(), Error> {
@@ -375,7 +197,11 @@ fn is_present() -> io::Result<bool> {
 /// Updates the table from `before` to `wanted` in one transaction. Without `before`, replaces the
 /// whole table, using conntrack zones if `zones` is set.
 fn firewall(before: Option<&Wanted>, wanted: &Wanted, zones: bool) -> Result<(), Error> {
+    if before == Some(wanted) {
+        return Ok(());
+    }
     let mut batch = Batch::new(TABLE);
+    let empty = batch.next_sequence();
     match before {
         None => {
             // Create the table so that deleting it cannot fail, then delete and recreate it. The
@@ -386,16 +212,13 @@ fn firewall(before: Option<&Wanted>, wanted: &Wanted, zones: bool) -> Result<(),
             services::change(&mut batch, None, &wanted.services);
             guard::frame(&mut batch, &wanted.local);
             guard::fill(&mut batch, None, wanted);
+            tunnel::frame(&mut batch);
             peers(&mut batch, &wanted.peers);
             homes(&mut batch, wanted);
             ports::change(&mut batch, &BTreeMap::new(), &wanted.ports);
         }
         Some(before) => {
             let same_homes = before.members == wanted.members && before.peers == wanted.peers;
-            let same_ports = before.ports == wanted.ports && before.published == wanted.published;
-            if same_homes && same_ports && before.services == wanted.services {
-                return Ok(());
-            }
             guard::fill(&mut batch, Some(before), wanted);
             if !same_homes {
                 batch.set_flush("homes4").set_flush("homes6");
@@ -409,8 +232,15 @@ fn firewall(before: Option<&Wanted>, wanted: &Wanted, zones: bool) -> Result<(),
             ports::change(&mut batch, &before.ports, &wanted.ports);
         }
     }
-    commit(batch, "change the ports of table inet shoal-mesh")?;
+    tunnel::relay(wanted).write(&before.map(tunnel::relay).unwrap_or_default(), &mut batch);
+    let has_bridge_table = isolation::change(&mut batch, before, wanted);
+    if batch.next_sequence() != empty {
+        commit(batch, "change table inet shoal-mesh")?;
+    }
     if before.is_none() {
+        if !has_bridge_table {
+            isolation::remove_bridge_table();
+        }
         let mut batch = Batch::new(TABLE);
         services::refuse(&mut batch, &wanted.local, &wanted.services);
         // Ignore a failure, because Linux before 5.9 does not support these reject rules. On those
@@ -433,7 +263,8 @@ fn frame(batch: &mut Batch<'_>, local: &Local, zones: bool) {
         .chain("prerouting", hook("nat", 0, -101))
         .chain("output", hook("nat", 3, -101))
         .chain("postrouting", hook("nat", 4, 99));
-    let device = ifname(DEVICE);
+    // The name is also a prefix of the TAP device's.
+    let device = DEVICE.as_bytes().to_vec();
     let bridge = ifname(&local.bridge);
     let from = |name: &[u8]| Rule::new().meta(meta::IIFNAME, R1).equals(R1, name);
     const NEW: u32 = 8;
@@ -538,8 +369,7 @@ fn questions(batch: &mut Batch<'_>, local: &Local) {
 /// runs on A. Without SNAT, A would receive packets with its own address as the source and drop
 /// them.
 fn homeward(batch: &mut Batch<'_>, local: &Local) {
-    let device = ifname(DEVICE);
-    let leaves = || Rule::new().meta(meta::OIFNAME, R1).equals(R1, &device);
+    let leaves = || Rule::new().interface_prefix(meta::OIFNAME, DEVICE);
     if let Some(source) = source_towards_home(local, true) {
         let subnet = local.subnet.netmask().octets();
         let rule = leaves().family(IPV4).network_header(12, 4, R32).network_header(16, 4, R32 + 1);
@@ -583,7 +413,7 @@ fn homes(batch: &mut Batch<'_>, wanted: &Wanted) {
 fn peers(batch: &mut Batch<'_>, peers: &BTreeSet<Peer>) {
     let elements: Vec<Element> = peers
         .iter()
-        .map(|peer| Element::value(mac(peer.subnet).to_vec(), (MARK | slot(peer.subnet)).to_ne_bytes().to_vec()))
+        .map(|peer| Element::value(mac(peer.subnet).to_vec(), mark(peer.subnet).to_ne_bytes().to_vec()))
         .collect();
     for some in elements.chunks(ELEMENTS_MAX) {
         batch.add("peers", some, false);

@@ -60,7 +60,8 @@ impl Networks {
     }
 
     fn create_locked(&self, request: &Create) -> Result<Network, Error> {
-        if self.data.join(&request.name).exists() {
+        let is_overlay = request.name != container::overlay::NETWORK && self.overlays().get(&request.name).is_some();
+        if is_overlay || self.data.join(&request.name).exists() {
             return Err(Error::Exists { name: request.name.clone() });
         }
         let id = kernel::random::new_id();
@@ -107,10 +108,12 @@ impl Networks {
         // the host.
         taken.extend(self.uplink.as_ref().map(|_| crate::usernet::SUBNET));
         taken.extend(self.list()?.iter().flat_map(|network| network.subnets.iter().map(|subnet| subnet.subnet)));
+        taken.extend(self.overlays().networks.iter().flat_map(|overlay| &overlay.subnets).map(|own| own.subnet));
         Ok(taken)
     }
 
-    /// Finds a network by name, id or id prefix. Creates the default network on first use.
+    /// Finds a local or an overlay network by name, id or id prefix. Creates the default network on
+    /// first use.
     pub fn find(&self, name: &str) -> Result<Network, Error> {
         if is_name(name)
             && let Some(network) = read(&self.data.join(name))?
@@ -120,8 +123,10 @@ impl Networks {
         if name == DEFAULT {
             return self.make_default();
         }
-        let mut found: Vec<Network> =
-            self.list()?.into_iter().filter(|network| !name.is_empty() && network.id.starts_with(name)).collect();
+        let mut found = self.list()?;
+        found.extend(self.overlays().records().filter(|overlay| overlay.name != container::overlay::NETWORK));
+        let is_name = found.iter().any(|network| network.name == name);
+        found.retain(|own| if is_name { own.name == name } else { !name.is_empty() && own.id.starts_with(name) });
         match found.len() {
             1 => Ok(found.remove(0)),
             0 => Err(Error::NotFound { name: name.to_owned() }),
@@ -138,7 +143,7 @@ impl Networks {
         self.create_locked(&Create { name: DEFAULT.to_owned(), ..Create::default() })
     }
 
-    /// Lists the networks, sorted by name. The default network appears only after its first use.
+    /// Lists the local networks by name. The default network appears only after its first use.
     pub fn list(&self) -> Result<Vec<Network>, Error> {
         let entries = absent(fs::read_dir(&self.data)).step(|| format!("list {}", self.data.display()))?;
         let mut networks = Vec::new();

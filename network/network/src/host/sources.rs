@@ -114,11 +114,26 @@ mod tests {
 
     fn link(index: u32, name: &str) -> Link {
         let kind = String::new();
-        Link { index, name: name.to_owned(), kind, master: 0, address: Vec::new(), mtu: 1500, up: true }
+        Link {
+            index,
+            name: name.to_owned(),
+            kind,
+            master: 0,
+            address: Vec::new(),
+            mtu: 1500,
+            up: true,
+            has_carrier: true,
+        }
     }
 
     fn address(interface: u32, address: &str, permanent: bool) -> HostAddress {
-        HostAddress { interface, address: address.parse().expect("an address"), permanent }
+        HostAddress {
+            interface,
+            address: address.parse().expect("an address"),
+            permanent,
+            is_leased: false,
+            prefix_len: 24,
+        }
     }
 
     #[test]

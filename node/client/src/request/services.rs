@@ -160,13 +160,15 @@ endpoints! {
 endpoints! {
     list progress_endpoints;
 
-    /// Create or update the services, secrets and configs of a stack
+    /// Create or update the services, networks, secrets and configs of a stack
     ///
-    /// Ports, images, secrets and configs are checked before the first change. If a later step
-    /// fails, the earlier ones stay, and the request can be repeated.
+    /// Ports, networks, images, secrets and configs are checked before the first change. If a later
+    /// step fails, the earlier ones stay, and the request can be repeated.
     StackDeploy(name): Operator PUT "/v1/stacks/{name}" (StackDefinition) => StackChange, {
-        /// Remove the stack's services that the definition lacks
+        /// Remove the stack's services and networks that the definition lacks
         prune: bool,
+        /// Move a stack that is on the network `mesh` to its own networks
+        separate_networks: bool,
         /// Return the plan and change nothing
         dry_run: bool,
         /// Send server-sent events: `progress` for each step, then `done` or `failed`
@@ -177,7 +179,7 @@ endpoints! {
         body_bytes_max: LARGE_BODY_BYTES_MAX,
         check_body: Some(check_templates),
         example: r#"{"services": [{"name": "shop_web", "template": {"image": "docker.io/library/nginx:1.27"}}]}"#;
-    /// Remove a stack with its services, secrets and configs
+    /// Remove a stack with its services, networks, secrets and configs
     StackRemove(name): Operator DELETE "/v1/stacks/{name}" => StackChange, {
         /// Return the plan and change nothing
         dry_run: bool,

@@ -105,6 +105,9 @@ pub struct MemberView {
     /// this member.
     #[serde(default)]
     pub path: Path,
+    /// The tunnel to this member. Absent for the answering node, and for a member without one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tunnel: Option<super::TunnelView>,
 }
 
 /// The status of a node and its view of the mesh.

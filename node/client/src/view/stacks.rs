@@ -1,17 +1,21 @@
 //! The definition of a stack, and the changes that deploy or remove it.
 
+use container::overlay::Overlay;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use service::{FileKind, ServiceSpec};
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// The services, secrets and configs that a stack should have.
+/// The services, networks, secrets and configs that a stack should have.
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[expect(missing_debug_implementations, reason = "the values of secrets must not be printed")]
 pub struct StackDefinition {
     /// The services, with their full names. Each gets the label of the stack.
     pub services: Vec<ServiceSpec>,
+    /// The stack's own networks. Each gets the label of the stack. All others must exist.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub networks: Vec<Overlay>,
     #[serde(default)]
     pub files: Vec<FileDefinition>,
     #[serde(default)]
@@ -53,12 +57,15 @@ pub struct StackChange {
     pub warnings: Vec<String>,
 }
 
-/// The treatment of one service, secret or config.
+/// The treatment of one service, network, secret or config.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct StackStep {
     pub action: StackAction,
-    /// The kind of a secret or config. A service has none.
+    /// The kind of a secret or config. A service or network has none.
     pub kind: Option<FileKind>,
+    /// True for a network. Older clients would fail to read a further `kind`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_network: bool,
     pub name: String,
 }
 
@@ -77,9 +84,13 @@ pub enum StackAction {
 }
 
 impl StackStep {
-    /// Returns the name of a service, or the kind and name of a secret or config.
+    /// Returns the name of a service, or the kind and name of another object.
     pub fn subject(&self) -> String {
-        self.kind.map_or_else(|| self.name.clone(), |kind| format!("{kind} {}", self.name))
+        match self.kind {
+            Some(kind) => format!("{kind} {}", self.name),
+            None if self.is_network => format!("network {}", self.name),
+            None => self.name.clone(),
+        }
     }
 }
 

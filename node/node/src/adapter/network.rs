@@ -3,21 +3,23 @@
 use super::Host;
 use crate::error::HostError;
 use crate::host::traits;
-use container::overlay::NETWORK;
+use container::overlay::directory::Directory;
+use container::overlay::{self, NETWORK};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use network::host::Overlay;
-use network::overlay::{Backend, Local, Peer, Services, Wanted};
-use network::{Network, ServicePorts};
-use scheduler::discovery::names::Names;
-use scheduler::workload::Traffic;
-use std::net::Ipv4Addr;
+use network::overlay::{Backend, Carrier, Local, Peer, Services, Wanted, bridge_network};
+use network::{Member, Network, Overlays, ServicePorts};
+use scheduler::workload::{PeerRoute, Traffic};
+use service::ServiceSpec;
+use service::subnets::{check_range, range};
+use std::os::unix::net::UnixListener;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
 
 /// The directory of IPv6 sysctls. It does not exist if the kernel lacks IPv6.
 const IPV6: &str = "/proc/sys/net/ipv6/conf";
-/// The UDP port of the VXLAN tunnels between nodes.
-const VXLAN_PORT: u16 = 4790;
-/// The assumed MTU of the underlying network (standard Ethernet).
-const UNDERLAY_MTU: u32 = 1500;
+/// The time by which the row of a new network may lag behind that of a service on it.
+const OVERLAYS_WITHIN: Duration = Duration::from_secs(5);
 
 /// The overlay network state that this process has applied.
 #[derive(Debug, Default)]
@@ -25,7 +27,7 @@ pub(super) struct NetworkState {
     pub(super) overlay: Overlay,
     pub(super) network: Option<Network>,
     local: Option<Local>,
-    names: Option<Names>,
+    directory: Option<Directory>,
     /// The ports published by services, as last passed to the engine. The engine does not let
     /// standalone containers on this host publish them.
     holders: Option<ServicePorts>,
@@ -53,15 +55,37 @@ fn services(traffic: &Traffic, six: bool) -> Services {
     }
 }
 
-/// Returns a network's mesh subnet and creation time in ms, or an error if it has no subnet in the
-/// mesh's range.
+/// Returns a network's mesh subnet and creation time in ms, or an error if no node has
+/// created it.
 fn subnet_of(network: &Network) -> Result<(Ipv4Net, u64), HostError> {
+    let is_of_mesh = |subnet: Ipv4Net| {
+        let mut options = bridge_network(subnet, None).options.into_iter();
+        check_range(range(subnet)).is_ok() && options.all(|(key, _)| network.options.contains_key(&key))
+    };
     let subnet = network.subnets.iter().find_map(|subnet| match subnet.subnet {
-        IpNet::V4(net) if service::subnets::is_in_range(net.network()) => Some(net),
+        IpNet::V4(net) if is_of_mesh(net) => Some(net),
         _ => None,
     });
     let subnet = subnet.ok_or_else(|| HostError::ForeignNetwork { name: NETWORK.to_owned() })?;
     Ok((subnet, network.created / 1_000_000))
+}
+
+fn carrier(route: &PeerRoute, tap: Option<u32>) -> Carrier {
+    match route.plain {
+        Some((remote, local)) => Carrier::Plain { remote, local },
+        None => tap.map_or(Carrier::Kernel, Carrier::Process),
+    }
+}
+
+impl Host {
+    /// Waits a moment if the engine does not know a network of the service yet.
+    pub(super) fn wait_for_overlays(&self, spec: &ServiceSpec) {
+        let deadline = Instant::now() + OVERLAYS_WITHIN;
+        let is_missing = |name: &String| self.engine.networks().overlays().get(name).is_none();
+        while spec.template.overlays.keys().any(is_missing) && Instant::now() < deadline {
+            std::thread::sleep(Duration::from_millis(50));
+        }
+    }
 }
 
 impl traits::Network for Host {
@@ -73,16 +97,8 @@ impl traits::Network for Host {
                 let mut failed = HostError::NoSubnet;
                 let six = has_ipv6();
                 let made = candidates.iter().find_map(|(subnet, subnet6)| {
-                    let local = Local {
-                        underlay: Ipv4Addr::UNSPECIFIED,
-                        subnet: *subnet,
-                        subnet6: six.then_some(*subnet6),
-                        bridge: String::new(),
-                        vni: 0,
-                        port: VXLAN_PORT,
-                        mtu: UNDERLAY_MTU,
-                    };
-                    networks.create(&local.network(NETWORK)).map_err(|error| failed = HostError::of(error)).ok()
+                    let request = bridge_network(*subnet, six.then_some(*subnet6));
+                    networks.create(&request).map_err(|error| failed = HostError::of(error)).ok()
                 });
                 made.ok_or(failed)?
             }
@@ -99,16 +115,14 @@ impl traits::Network for Host {
         let Some(network) = &network_state.network else { return Ok(()) };
         let (subnet, _) = subnet_of(network)?;
         let local = Local {
-            underlay: traffic.underlay,
             subnet,
             subnet6: network.subnets.iter().find_map(|subnet| match subnet.subnet {
                 IpNet::V6(net) => Some(net),
                 IpNet::V4(_) => None,
             }),
             bridge: network.bridge.clone(),
+            bridge_mac: network::plan::bridge_mac(&network.id),
             vni: traffic.vni,
-            port: VXLAN_PORT,
-            mtu: UNDERLAY_MTU,
         };
         network_state.local = Some(local.clone());
         // Forward to IPv6 backends only if this host's container network has an IPv6 subnet.
@@ -126,8 +140,8 @@ impl traits::Network for Host {
                 .map(|(subnet, way)| Peer {
                     subnet: *subnet,
                     subnet6: network_state.local.as_ref().and_then(|local| local.subnet6).map(|_| way.subnet6),
-                    underlay: way.remote,
-                    local: way.local,
+                    carrier: carrier(way, traffic.tap),
+                    mtu: way.mtu,
                 })
                 .collect(),
             members: traffic.members.clone(),
@@ -135,10 +149,12 @@ impl traits::Network for Host {
             standing: traffic.standing.clone(),
             published: traffic.published.clone(),
             services: services(traffic, six),
+            isolation: traffic.isolation.clone(),
+            relayed: traffic.relayed.clone(),
         };
         // Create the bridge network before applying the overlay. Both enable IP forwarding, but
         // only `prepare` first blocks forwarding between the host's own interfaces. Ignore an error
-        // here, because `set_names` below fails with the same error.
+        // here, because `set_directory` below fails with the same error.
         let _ = self.engine.networks().prepare(network);
         // Do not return yet if applying the overlay fails, so that the reserved ports and DNS names
         // below are still updated.
@@ -147,12 +163,46 @@ impl traits::Network for Host {
             self.engine.networks().set_service_ports(&traffic.holders).map_err(HostError::of)?;
             network_state.holders = Some(traffic.holders.clone());
         }
-        if network_state.names.as_ref() != Some(&traffic.names) {
-            let Names { addresses, stacks, shared } = &traffic.names;
-            self.engine.networks().set_names(network, addresses, stacks, shared).map_err(HostError::of)?;
-            network_state.names = Some(traffic.names.clone());
+        if network_state.directory.as_ref() != Some(&traffic.directory) {
+            self.engine.networks().set_directory(network, &traffic.directory).map_err(HostError::of)?;
+            network_state.directory = Some(traffic.directory.clone());
         }
         applied
+    }
+
+    fn set_overlays(&self, overlays: &[overlay::Overlay]) -> Result<(), HostError> {
+        let Some(bridge) = self.network_state().network.clone() else { return Ok(()) };
+        let (subnet, created_ms) = subnet_of(&bridge)?;
+        let networks = [overlay::Overlay::mesh(&bridge.id, created_ms)].iter().chain(overlays).cloned().collect();
+        let overlays = Overlays { range: range(subnet), networks, ..Overlays::default() };
+        self.engine.networks().set_overlays(Some(&overlays)).map_err(HostError::of)
+    }
+
+    fn listen_for_joins(&self) -> Result<UnixListener, HostError> {
+        self.engine.networks().listen_for_joins().map_err(HostError::of)
+    }
+
+    fn members(&self) -> Result<Vec<Member>, HostError> {
+        let network = self.network_state().network.clone();
+        network.map_or(Ok(Vec::new()), |network| self.engine.networks().members(&network).map_err(HostError::of))
+    }
+
+    fn record_member(&self, member: &Member) -> Result<(), HostError> {
+        self.engine.networks().rename(&member.attachment, &member.name).map_err(HostError::of)
+    }
+
+    fn namespace(&self, container: &str) -> Result<PathBuf, HostError> {
+        Ok(self.engine.find(container).map_err(HostError::of)?.netns())
+    }
+
+    fn tunnel(&self, config: Option<&wireguard::Config>) -> Result<wireguard::Status, HostError> {
+        let mut tunnel = self.tunnel.lock().expect("the lock is not poisoned");
+        let program = || self.engine.tunnel().map_err(std::io::Error::other);
+        let applied = match config {
+            Some(config) => tunnel.apply(config, program),
+            None => tunnel.remove().map(|()| wireguard::Status::default()),
+        };
+        applied.map_err(HostError::of)
     }
 
     fn sweep(&self) -> Result<(), HostError> {
@@ -198,8 +248,9 @@ impl traits::Network for Host {
             return Ok(());
         }
         self.engine.networks().remove(NETWORK).map_err(HostError::of)?;
+        self.engine.networks().set_overlays(None).map_err(HostError::of)?;
         network_state.network = None;
-        network_state.names = None;
+        network_state.directory = None;
         network_state.holders = None;
         // Clear the list of host ports that standalone containers may not publish. Ignore errors,
         // because the list is disregarded once this process exits.

@@ -120,7 +120,11 @@ impl Host {
             labels,
             is_ready: state.status == Status::Running && matches!(health, HealthStatus::None | HealthStatus::Healthy),
             address,
-            networks: attachments.iter().map(|own| (own.network.clone(), own.aliases.clone())).collect(),
+            networks: attachments
+                .iter()
+                .flat_map(Attachment::memberships)
+                .map(|(name, own)| (name, own.aliases))
+                .collect(),
             stopped_siblings: BTreeMap::new(),
             exposed: exposed.map(|(port, _)| port).collect(),
             published: published

@@ -2,7 +2,8 @@
 
 use crate::error::{HostError, StartError};
 use crate::host::traits::{
-    Containers, Engine, FileContent, Images, LocalContainer, Network, Proxy, ReadPart, Running, VolumeStatus, Volumes,
+    Containers, Engine, FileContent, Images, LocalContainer, Member, Network, Proxy, ReadPart, Running, TunnelConfig,
+    TunnelStatus, VolumeStatus, Volumes,
 };
 use container::{ContainerConfig, Mount};
 use ipnet::{Ipv4Net, Ipv6Net};
@@ -185,6 +186,24 @@ impl Network for Idle {
     }
     fn route(&self, _: &Traffic) -> Result<(), HostError> {
         Ok(())
+    }
+    fn set_overlays(&self, _: &[container::overlay::Overlay]) -> Result<(), HostError> {
+        Ok(())
+    }
+    fn listen_for_joins(&self) -> Result<std::os::unix::net::UnixListener, HostError> {
+        cannot()
+    }
+    fn members(&self) -> Result<Vec<Member>, HostError> {
+        Ok(Vec::new())
+    }
+    fn record_member(&self, _: &Member) -> Result<(), HostError> {
+        cannot()
+    }
+    fn namespace(&self, _: &str) -> Result<PathBuf, HostError> {
+        cannot()
+    }
+    fn tunnel(&self, _: Option<&TunnelConfig>) -> Result<TunnelStatus, HostError> {
+        cannot()
     }
     fn sweep(&self) -> Result<(), HostError> {
         Ok(())

@@ -5,9 +5,11 @@
 //! method may block, so call them on a blocking thread.
 
 use crate::error::{HostError, StartError};
+use container::overlay::Overlay;
 use container::{ContainerConfig, HostPort, Mount};
 use futures::future::BoxFuture;
 use ipnet::{Ipv4Net, Ipv6Net};
+pub use network::Member;
 use oci::Digest;
 use routes::upstream::Endpoint;
 use scheduler::exec::ExecRequest;
@@ -20,11 +22,14 @@ use std::fmt;
 use std::net::IpAddr;
 use std::ops::Range;
 use std::os::fd::OwnedFd;
-use std::os::unix::net::UnixStream;
+use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::PathBuf;
+pub use wireguard::{Config as TunnelConfig, Status as TunnelStatus};
 
 /// The name of the HTTP proxy's directory below the run directory.
 pub const PROXY_FOLDER: &str = "edge";
+/// The name of the directory with the tunnel's key and control socket, below the run directory.
+pub const TUNNEL_FOLDER: &str = "tunnel";
 
 /// All operations that the node needs from this host's container engine.
 pub trait Engine: Images + Containers + Volumes + Network + Proxy {
@@ -181,6 +186,18 @@ pub trait Network: Send + Sync + 'static {
     /// Applies the routes to other nodes, the published ports and the DNS names of services. Only
     /// changes since the previous call are written to the kernel.
     fn route(&self, traffic: &Traffic) -> Result<(), HostError>;
+    /// Gives the engine the mesh's overlay networks, apart from `mesh` itself.
+    fn set_overlays(&self, overlays: &[Overlay]) -> Result<(), HostError>;
+    /// Opens the socket on which containers ask to join overlay networks.
+    fn listen_for_joins(&self) -> Result<UnixListener, HostError>;
+    /// Returns this host's containers on overlay networks.
+    fn members(&self) -> Result<Vec<Member>, HostError>;
+    /// Records the addresses that a container has been granted.
+    fn record_member(&self, member: &Member) -> Result<(), HostError>;
+    /// Returns the path of a running container's network namespace.
+    fn namespace(&self, container: &str) -> Result<PathBuf, HostError>;
+    /// Applies the configuration of WireGuard, or removes the device if there is none.
+    fn tunnel(&self, config: Option<&TunnelConfig>) -> Result<TunnelStatus, HostError>;
     /// Closes the connections to containers that no longer have a route since an earlier call to
     /// [`Self::route`]. This can be slow.
     fn sweep(&self) -> Result<(), HostError>;

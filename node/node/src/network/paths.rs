@@ -5,6 +5,7 @@
 //! connectivity breaks or recovers. [`Prober`] decides when to probe, and this module does the
 //! socket I/O.
 
+use super::carriers::Ways;
 use crate::journal::{self, Subject};
 use crate::streams::watched;
 use crate::{Clock, Handle};
@@ -15,7 +16,7 @@ use rustix::net::{
 };
 use scheduler::core::{Core, Event};
 use scheduler::discovery::probe::{Probe, Prober, Target, Watch};
-use scheduler::workload::PeerRoute;
+use scheduler::discovery::topology::Member;
 use service::{Ms, NodeId, NodeLiveness, Path};
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -24,8 +25,6 @@ use std::time::Duration;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::watch;
 
-/// The MTU of the overlay network: 1,500 bytes minus 50 bytes of VXLAN overhead.
-pub(crate) const PACKET_BYTES: usize = 1_450;
 /// Size in bytes of a small ping, which consists of only the IPv4 and ICMP headers.
 const SMALL_BYTES: usize = 28;
 /// Sizes of an IPv4 header without options and of an ICMP echo header.
@@ -51,8 +50,8 @@ pub(crate) struct Targets {
 }
 
 /// Returns the peers that this host has an overlay route to, with the addresses to ping on each.
-pub(super) fn targets(core: &Core, own: Ipv4Net, peers: &BTreeMap<Ipv4Net, PeerRoute>) -> Targets {
-    let mut containers: BTreeMap<&NodeId, Option<Ipv4Addr>> = BTreeMap::new();
+pub(super) fn targets(core: &Core, own: Ipv4Net, ways: &Ways, members: &[Member]) -> Targets {
+    let mut containers: BTreeMap<&NodeId, Option<Ipv4Addr>> = members.iter().map(|own| (&own.node, None)).collect();
     for row in core.instances().filter(|row| row.works()) {
         let address = row.addresses.iter().find_map(|address| match address {
             IpAddr::V4(address) => Some(*address),
@@ -62,8 +61,8 @@ pub(super) fn targets(core: &Core, own: Ipv4Net, peers: &BTreeMap<Ipv4Net, PeerR
         *known = known.or(address);
     }
     let nodes = core.nodes().filter_map(|node| {
-        let subnet = node.facts.overlay.as_ref()?.subnet;
-        let peer_route = peers.get(&subnet)?;
+        let way = ways.peers.get(&node.id)?;
+        let subnet = way.subnet;
         let container = containers.get(&node.id);
         let watch = match node.liveness {
             _ if container.is_none() => Watch::Seldom,
@@ -71,7 +70,10 @@ pub(super) fn targets(core: &Core, own: Ipv4Net, peers: &BTreeMap<Ipv4Net, PeerR
             _ => Watch::Away,
         };
         let container = container.copied().flatten().filter(|address| subnet.contains(address));
-        Some((node.id.clone(), Target { device: subnet.network(), container, underlay: peer_route.remote, watch }))
+        Some((
+            node.id.clone(),
+            Target { device: subnet.network(), container, route: way.route, mtu: way.view.mtu, watch },
+        ))
     });
     Targets { own: Some(own.network()), nodes: nodes.collect() }
 }
@@ -137,7 +139,7 @@ pub(crate) async fn follow(mut context: Context) {
                 context.handle.event(Event::Path(node.clone(), path)).await;
             }
             if before != Some(path) {
-                note(node, &targets.nodes[node], before, path);
+                note(node, before, path);
                 reported.insert(node.clone(), path);
             }
         }
@@ -151,14 +153,10 @@ pub(crate) async fn follow(mut context: Context) {
 }
 
 /// Writes a journal entry if overlay connectivity to `node` was lost or restored.
-fn note(node: &NodeId, target: &Target, before: Option<Path>, path: Path) {
+fn note(node: &NodeId, before: Option<Path>, path: Path) {
     match path.trouble() {
         Some(trouble) => {
-            journal::fault(
-                "path",
-                Subject::Node(node),
-                &format!("{} (its host is {}): {}", trouble.what, target.underlay, trouble.hint),
-            );
+            journal::fault("path", Subject::Node(node), &format!("{}: {}", trouble.what, trouble.hint));
         }
         None if before.is_some_and(|before| before.trouble().is_some()) => {
             journal::note("path", Subject::Node(node), "containers there are reached again");
@@ -196,7 +194,7 @@ impl Echo {
 
     /// Sends an ICMP echo request. Send errors are ignored, so the probe then simply times out.
     fn send(&self, probe: &Probe) {
-        let packet = request(self.id, probe.number, if probe.full { PACKET_BYTES } else { SMALL_BYTES });
+        let packet = request(self.id, probe.number, probe.full.map_or(SMALL_BYTES, |bytes| bytes as usize));
         let _ = sendto(&self.socket, &packet, SendFlags::empty(), &SocketAddrV4::new(probe.to, 0));
     }
 
@@ -227,19 +225,9 @@ fn request(id: u16, number: u16, bytes: usize) -> Vec<u8> {
     packet[0] = ECHO_REQUEST;
     packet[4..6].copy_from_slice(&id.to_be_bytes());
     packet[6..8].copy_from_slice(&number.to_be_bytes());
-    let sum = checksum(&packet);
-    packet[2..4].copy_from_slice(&sum.to_be_bytes());
+    let sum = kernel::checksum::of(&[&packet]);
+    packet[2..4].copy_from_slice(&sum);
     packet
-}
-
-/// Returns the checksum of RFC 1071.
-fn checksum(packet: &[u8]) -> u16 {
-    let words = packet.chunks(2).map(|pair| u32::from(pair[0]) << 8 | pair.get(1).map_or(0, |last| u32::from(*last)));
-    let mut sum = words.sum::<u32>();
-    while sum > 0xffff {
-        sum = (sum & 0xffff) + (sum >> 16);
-    }
-    !u16::try_from(sum).unwrap_or(0)
 }
 
 /// Parses a raw IPv4 packet. Returns `None` unless it is an ICMP echo request, or an echo reply
@@ -262,8 +250,8 @@ mod tests {
 
     #[test]
     fn icmp_echo_packets_are_built_and_parsed() {
-        let packet = request(7, 9, PACKET_BYTES);
-        assert_eq!((packet.len(), checksum(&packet)), (PACKET_BYTES - IP_BYTES, 0));
+        let packet = request(7, 9, 1_450);
+        assert_eq!((packet.len(), kernel::checksum::of(&[&packet])), (1_450 - IP_BYTES, [0, 0]));
         assert_eq!(request(7, 9, SMALL_BYTES).len(), ECHO_BYTES);
         let arrived = |kind: u8| {
             let mut all = vec![0x45, 0, 0, 0, 0, 0, 0, 0, 64, 1, 0, 0, 10, 208, 1, 0, 10, 208, 2, 0];

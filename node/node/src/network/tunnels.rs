@@ -1,23 +1,33 @@
-//! Chooses the outer source and destination IP addresses for VXLAN packets to each peer.
+//! Chooses the outer source and destination IP addresses for packets to each peer.
 //!
 //! The choice is based on the addresses that the peer announces, the remote address of the control
 //! connection to it, ping results and the local routing table. A peer that this host has no route
 //! to gets no [`Tunnel`].
 
+use container::overlay::Slot;
+use ipnet::Ipv4Net;
 use scheduler::core::Core;
-use service::{Ms, NodeId, NodeLiveness, Path};
-use std::collections::BTreeMap;
+use service::subnets::range;
+use service::{Ms, Node, NodeId, NodeLiveness, OverlayFacts, Path};
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
+use wireguard::PublicKey;
 
+/// The MTU of Ethernet. The overlay sends no larger packets.
+const ETHERNET_MTU: u32 = 1_500;
+/// The most host addresses of a peer that are tried.
+const ADDRESSES_MAX: usize = 16;
 /// How long to wait for a peer to answer pings at one of its addresses before moving the VXLAN
 /// tunnel to its next address. The wait grows by this amount with each move.
 const TRY_MS: Ms = 5_000;
 /// Maximum delay before switching from an unresponsive peer address to the next candidate.
 const TRY_MS_MAX: Ms = 60_000;
 
-/// The information about a peer that is used to choose the destination address of its VXLAN tunnel.
+/// The information about a peer that is used to choose the way to it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Seen {
+    pub(super) name: String,
+    pub(super) subnet: Ipv4Net,
     /// The address that the peer announces as its VXLAN endpoint.
     pub(super) announced: Ipv4Addr,
     /// All IPv4 addresses of the peer's host.
@@ -26,6 +36,13 @@ pub(super) struct Seen {
     pub(super) is_alive: bool,
     /// The result of pinging the peer through the current [`Tunnel`].
     pub(super) path: Path,
+    /// True if its host answers although its node process does not.
+    pub(super) is_unattended: bool,
+    pub(super) key: Option<PublicKey>,
+    /// True if its packets need no encryption, or cannot have it.
+    pub(super) is_plain: bool,
+    /// The nodes to which it has no direct path.
+    pub(super) indirect: BTreeSet<Slot>,
 }
 
 /// The source and destination IP addresses in the outer header of VXLAN packets to one peer node.
@@ -45,29 +62,62 @@ pub(super) struct Tunnel {
 /// The tunnel addresses of all reachable nodes.
 pub(super) type Tunnels = BTreeMap<NodeId, Tunnel>;
 
-/// Returns the other nodes that have a subnet in the overlay.
-pub(super) fn seen(core: &Core, me: &NodeId) -> BTreeMap<NodeId, Seen> {
+/// Validates the overlay settings that a node has announced. Its container subnet must be a /24
+/// inside the mesh's range, and its host address must be a unicast address outside that range.
+fn is_sound(claim: &OverlayFacts, range: Ipv4Net) -> bool {
+    let whole =
+        claim.subnet.prefix_len() == 24 && claim.subnet == claim.subnet.trunc() && range.contains(&claim.subnet);
+    whole && is_host(claim.underlay, range)
+}
+
+/// Returns true if `address` can be that of a host.
+pub(super) fn is_host(address: Ipv4Addr, range: Ipv4Net) -> bool {
+    let is_special = address.is_unspecified() || address.is_loopback() || address.octets()[0] >= 224;
+    !is_special && !range.contains(&address)
+}
+
+/// Returns the peers that hold a subnet. If several nodes claim a subnet or a key, the oldest claim
+/// wins, and then the lowest node id. `may_be_plain` is true if this node trusts its LAN.
+pub(super) fn seen(core: &Core, me: &NodeId, own: OverlayFacts, may_be_plain: bool) -> BTreeMap<NodeId, Seen> {
+    let site = core.nodes().find(|node| node.id == *me).map(|node| &node.facts.site);
     let others = core.nodes().filter(|node| node.id != *me && node.liveness != NodeLiveness::Left);
-    let peers = others.filter_map(|node| {
-        let announced = node.facts.overlay.as_ref()?.underlay;
-        let is_alive = node.liveness == NodeLiveness::Alive;
-        let addresses = node.facts.host_addresses.iter().filter_map(dotted).collect();
-        Some((node.id.clone(), Seen { announced, addresses, is_alive, path: node.path }))
+    let others = others.filter(|node| !core.is_reader(&node.id) && !core.is_reader(me));
+    holders(others, own, |node| may_be_plain && Some(&node.facts.site) == site)
+}
+
+fn holders<'a>(
+    nodes: impl Iterator<Item = &'a Node>,
+    own: OverlayFacts,
+    is_trusted: impl Fn(&Node) -> bool,
+) -> BTreeMap<NodeId, Seen> {
+    let range = range(own.subnet);
+    let mut claims: Vec<_> =
+        nodes.filter_map(|node| Some((node, node.facts.overlay.filter(|claim| is_sound(claim, range))?))).collect();
+    claims.sort_by_key(|(node, claim)| (claim.since_ms, &node.id));
+    let mut subnets = BTreeSet::from([own.subnet]);
+    let mut keys = BTreeSet::new();
+    let peers = claims.into_iter().filter(|(_, claim)| subnets.insert(claim.subnet)).filter_map(|(node, claim)| {
+        let tunnel = node.facts.tunnel.as_ref();
+        let addresses = node.facts.host_addresses.iter().filter_map(dotted).filter(|address| is_host(*address, range));
+        let seen = Seen {
+            name: node.name().to_owned(),
+            subnet: claim.subnet,
+            announced: claim.underlay,
+            addresses: addresses.take(ADDRESSES_MAX).collect(),
+            is_alive: node.liveness == NodeLiveness::Alive,
+            path: node.path,
+            is_unattended: node.liveness != NodeLiveness::Alive && node.answers(),
+            key: tunnel.and_then(|tunnel| PublicKey::parse(&tunnel.key)).filter(|key| keys.insert(key.0)),
+            is_plain: tunnel.is_none_or(|tunnel| tunnel.is_lan_trusted && is_trusted(node)),
+            indirect: tunnel.map(|tunnel| tunnel.indirect.clone()).unwrap_or_default(),
+        };
+        (seen.is_plain || seen.key.is_some()).then(|| (node.id.clone(), seen))
     });
     peers.collect()
 }
 
-fn dotted(address: &IpAddr) -> Option<Ipv4Addr> {
-    match address {
-        IpAddr::V4(address) if !address.is_loopback() && !service::subnets::is_in_range(*address) => Some(*address),
-        _ => None,
-    }
-}
-
-/// Returns true if the tunnels must be recomputed: some peer has no [`Tunnel`] yet, or has
-/// announced a new address since its tunnel was chosen.
-pub(super) fn is_stale(tunnels: &Tunnels, seen: &BTreeMap<NodeId, Seen>) -> bool {
-    seen.iter().any(|(node, seen)| tunnels.get(node).is_none_or(|tunnel| tunnel.announced != seen.announced))
+pub(super) fn dotted(address: &IpAddr) -> Option<Ipv4Addr> {
+    if let IpAddr::V4(address) = address { Some(*address) } else { None }
 }
 
 /// Recomputes the tunnel addresses for all peers. `remotes` holds the remote IP address of the
@@ -81,7 +131,8 @@ pub(super) fn review(
 ) -> Tunnels {
     let remote = |node: &NodeId| dotted(remotes.get(&node.parse::<p2p::NodeId>().ok()?)?);
     let chosen = seen.iter().filter_map(|(node, seen)| {
-        let mut candidates: Vec<Ipv4Addr> = remote(node).into_iter().collect();
+        let mut candidates: Vec<Ipv4Addr> =
+            remote(node).filter(|at| is_host(*at, range(seen.subnet))).into_iter().collect();
         candidates.extend(Some(seen.announced).filter(|announced| !candidates.contains(announced)));
         candidates.retain(|address| toward(*address).is_some());
         if seen.is_alive && (candidates.is_empty() || seen.path == Path::Silent) {
@@ -168,6 +219,12 @@ pub(super) fn toward(peer: Ipv4Addr) -> Option<Ipv4Addr> {
     }
 }
 
+/// Returns the largest packet that the kernel sends to `peer` in one piece.
+pub(super) fn mtu_toward(peer: Ipv4Addr) -> u32 {
+    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok().filter(|socket| socket.connect((peer, 9)).is_ok());
+    socket.and_then(|socket| rustix::net::sockopt::ip_mtu(socket).ok()).unwrap_or(ETHERNET_MTU).min(ETHERNET_MTU)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -176,7 +233,47 @@ mod tests {
     const TALKS: Ipv4Addr = Ipv4Addr::new(10, 2, 0, 2);
 
     fn seen(path: Path) -> Seen {
-        Seen { announced: ANNOUNCED, addresses: Vec::new(), is_alive: true, path }
+        let peer = node("a", "10.208.7.0/24", "10.1.0.2", 0);
+        Seen { path, ..holders([&peer].into_iter(), own(), |_| false).remove("a").unwrap() }
+    }
+
+    fn node(id: &str, subnet: &str, underlay: &str, since_ms: Ms) -> Node {
+        let mut node = Node { id: id.into(), ..Node::default() };
+        node.facts.overlay =
+            Some(OverlayFacts { subnet: subnet.parse().unwrap(), underlay: underlay.parse().unwrap(), since_ms });
+        node
+    }
+
+    fn own() -> OverlayFacts {
+        node("me", "10.208.1.0/24", "10.1.0.1", 0).facts.overlay.unwrap()
+    }
+
+    #[test]
+    fn only_the_oldest_sound_claim_of_a_subnet_counts() {
+        let subnets = ["0.0.0.0/0", "10.208.8.9/24", "10.208.0.0/16", "192.168.1.0/24", "10.208.1.0/24"];
+        let mut nodes = Vec::from(subnets.map(|subnet| node(subnet, subnet, "192.0.2.1", 0)));
+        nodes.extend(["127.0.0.1", "224.0.0.1", "247.0.0.1", "10.208.9.1"].map(|at| node(at, "10.208.8.0/24", at, 0)));
+        nodes.extend(
+            [("a", 2), ("c", 1), ("b", 1)].map(|(id, since_ms)| node(id, "10.208.7.0/24", "192.0.2.1", since_ms)),
+        );
+        assert_eq!(Vec::from_iter(holders(nodes.iter(), own(), |_| false).into_keys()), ["b"]);
+    }
+
+    #[test]
+    fn a_node_with_a_key_is_plain_only_if_both_sides_allow_it() {
+        let is_plain = |key: &str, is_lan_trusted, is_trusted_here| {
+            let mut peer = node("a", "10.208.7.0/24", "192.0.2.1", 0);
+            peer.facts.tunnel =
+                Some(service::TunnelFacts { key: key.repeat(32), is_lan_trusted, ..Default::default() });
+            holders([&peer].into_iter(), own(), |_| is_trusted_here).get("a").map(|seen| seen.is_plain)
+        };
+        let found = [
+            is_plain("ab", true, true),
+            is_plain("ab", true, false),
+            is_plain("ab", false, true),
+            is_plain("?", false, true),
+        ];
+        assert_eq!(found, [Some(true), Some(false), Some(false), None]);
     }
 
     #[test]

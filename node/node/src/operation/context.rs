@@ -107,6 +107,7 @@ pub struct Context {
     pub(crate) pushes: Arc<Pushes>,
     pub(crate) volumes: Volumes,
     pub(crate) edge: Edge,
+    pub(crate) network: crate::network::Network,
     /// Runs the operations that also work without a node.
     pub fleet: Fleet,
     pub(crate) clock: Clock,
@@ -124,10 +125,10 @@ pub(crate) struct State {
     pub(super) feeds: Feeds,
     /// The actor and the description of the latest volume copies.
     pub(super) copies: Mutex<VecDeque<(String, String)>>,
-    /// Prevents two concurrent requests from assigning the same published port to different
-    /// services. Used ports are looked up in the scheduler's state, so a request holds this lock
-    /// until its service has appeared there.
-    pub(super) ports: tokio::sync::Mutex<()>,
+    /// Prevents two concurrent requests from assigning the same published port, address or subnet,
+    /// and a network from being removed while a service joins it. Services are looked up in the
+    /// scheduler's state, so a request holds this lock until its service has appeared there.
+    pub(super) admission: tokio::sync::Mutex<()>,
     /// Read-locked by each remote command that stops this node, until its client has the result.
     pub(crate) stopping_commands: Arc<tokio::sync::RwLock<()>>,
 }

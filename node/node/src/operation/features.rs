@@ -30,10 +30,7 @@ fn compare<'a>(
     before: Option<&BTreeSet<Feature>>,
 ) -> Result<Option<String>, String> {
     let older = older_members(nodes, needed);
-    let Some((_, feature)) = older.first() else { return Ok(None) };
-    let names: BTreeSet<&str> = older.iter().map(|(node, _)| node.name()).collect();
-    let names = Vec::from_iter(names).join(", ");
-    let problem = format!("service {service} needs the feature {feature}, which shoal lacks on {names}");
+    let Some(problem) = describe(&older).map(|lack| format!("service {service} {lack}")) else { return Ok(None) };
     if before.is_some_and(|before| older.iter().any(|(node, _)| node.missing_feature(before).is_none())) {
         return Err(format!(
             "{problem}: the old instances and ports would stay there; upgrade or evict these nodes, or remove the \
@@ -43,6 +40,17 @@ fn compare<'a>(
     Ok(Some(format!(
         "{problem}: until they are upgraded, these nodes do not run it, publish its ports or resolve its name"
     )))
+}
+
+/// Returns "needs the feature F, which shoal lacks on NODES" if a member lacks one of `needed`.
+pub(super) fn lack<'a>(nodes: impl Iterator<Item = &'a Node>, needed: &BTreeSet<Feature>) -> Option<String> {
+    describe(&older_members(nodes, needed))
+}
+
+fn describe(older: &[(&Node, Feature)]) -> Option<String> {
+    let (_, feature) = older.first()?;
+    let names: BTreeSet<&str> = older.iter().map(|(node, _)| node.name()).collect();
+    Some(format!("needs the feature {feature}, which shoal lacks on {}", Vec::from_iter(names).join(", ")))
 }
 
 /// Fails if a member cannot read `route`, and would therefore answer its requests with 503.

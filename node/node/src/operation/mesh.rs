@@ -71,7 +71,8 @@ impl Operation for request::Members {
             .map(|member| {
                 let id = member.id.to_string();
                 let (absence, path) = known.get(id.as_str()).copied().unwrap_or_default();
-                MemberView { absence, means: means.remove(&id), path, member }
+                let tunnel = context.network.tunnel(&NodeId::new(&id));
+                MemberView { absence, means: means.remove(&id), path, tunnel, member }
             })
             .collect();
         Ok(views)

@@ -151,6 +151,7 @@ async fn rotate(context: &Context, failures: Vec<String>, actor: &Actor) -> Resu
     let secrets = context.worker.secrets();
     context.mesh.audit(actor.clone(), "rotate the keys of the mesh".to_owned()).await?;
     secrets.rotate_key().await?;
+    crate::network::rows::request_rotation(&context.mesh).await?;
     let mut rotation = context.certificates.rotate(actor).await?;
     rotation.failures.splice(..0, failures);
     for (kind, names) in [(FileKind::Secret, &mut rotation.secrets), (FileKind::Config, &mut rotation.configs)] {

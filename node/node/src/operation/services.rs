@@ -5,15 +5,14 @@
 
 mod admission;
 mod instances;
+pub(super) mod networks;
 pub(super) mod view;
 
 use super::context::{Call, Context, Operation, durability_name};
 use super::features;
 use crate::host::traits::Images;
 use crate::images::pin::pin as pin_image;
-use admission::{
-    check_template, free_id, held_ports, networks_exist, one_at_a_time, pinned, select_versions, settle_ports,
-};
+use admission::{check_template, free_id, held_ports, one_at_a_time, pinned, select_versions, settle_ports};
 use client::view::{Deployment, Done, PinView, ServiceView};
 use client::{Problem, request};
 use p2p::table::{Body as RowBody, Key, Row, Table};
@@ -45,6 +44,7 @@ impl Operation for request::ServiceGet {
 impl Operation for request::ServiceCreate {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<ServiceView, Problem> {
         let mut spec = self.body;
+        networks::classify(context, &mut spec, None).await?;
         let checked = spec.check_creation().and_then(|()| spec.clone().accept_new());
         checked.map_err(Problem::refused)?;
         let name = spec.name.clone();
@@ -54,13 +54,14 @@ impl Operation for request::ServiceCreate {
             )));
         }
         check_template(context, &spec)?;
-        networks_exist(context, &spec, &[]).await?;
+        networks::check_local(context, &spec, &[]).await?;
         select_versions(context, &mut spec.template.files, &[]).await?;
         let mut warnings = if self.resolve == Some(false) { Vec::new() } else { pinned(context, &mut spec).await };
-        // Hold the port assignment lock, so that concurrent requests on this node do not choose the
-        // same published port for different services.
+        // Hold the admission lock, so that concurrent requests on this node do not choose the same
+        // published port or address for different services.
         let _one = one_at_a_time(context, &spec).await;
         settle_ports(context, &mut spec).await?;
+        networks::assign(context, &mut spec).await?;
         warnings.extend(held_ports(context, &spec, &[]).await?);
         warnings.extend(spec.order_warning());
         let service = spec.clone().accept_new().map_err(Problem::refused)?;
@@ -139,6 +140,7 @@ impl Operation for request::ServiceUpdate {
             let text = format!("the service is at generation {}, not {wanted}: somebody changed it", before.generation);
             return Err(Problem::conflict(text));
         }
+        networks::classify(context, &mut spec, Some(&before.spec)).await?;
         // Reject fields that this version does not know, unless the stored spec has the same field
         // with the same value. In that case a node with a newer shoal version wrote the field, and
         // the client has only sent it back.
@@ -165,10 +167,11 @@ impl Operation for request::ServiceUpdate {
         let named = self.resolve == Some(true) || spec.template.container.image != before.spec.template.container.image;
         let mut warnings =
             if named && self.resolve != Some(false) { pinned(context, &mut spec).await } else { Vec::new() };
-        networks_exist(context, &spec, &before.spec.template.container.networks).await?;
+        networks::check_local(context, &spec, &before.spec.template.container.networks).await?;
         select_versions(context, &mut spec.template.files, &before.spec.template.files).await?;
         let _one = one_at_a_time(context, &spec).await;
         settle_ports(context, &mut spec).await?;
+        networks::assign(context, &mut spec).await?;
         warnings.extend(held_ports(context, &spec, &before.spec.ports).await?);
         warnings.extend(spec.order_warning());
         spec.number_job_run(&before.spec);
@@ -206,11 +209,12 @@ impl Operation for request::ServiceRollback {
         });
         let mut row = before.restored(target, outcome, context.clock.unix_ms());
         select_versions(context, &mut row.spec.template.files, &[]).await?;
-        networks_exist(context, &row.spec, &before.spec.template.container.networks).await?;
+        networks::check_local(context, &row.spec, &before.spec.template.container.networks).await?;
         let _one = one_at_a_time(context, &row.spec).await;
         if row.spec.ports != before.spec.ports {
             settle_ports(context, &mut row.spec).await?;
         }
+        networks::assign(context, &mut row.spec).await?;
         // A port that a container has taken meanwhile must not block the way back to a healthy
         // release.
         let held = held_ports(context, &row.spec, &before.spec.ports).await;

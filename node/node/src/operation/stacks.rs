@@ -1,9 +1,10 @@
 //! Operations that plan, deploy and remove stacks.
 //!
-//! A stack is the set of services, secrets and configs with the same stack label. Each step is the
-//! operation for a single object, with its checks and its audit entry.
+//! A stack is the set of services, networks, secrets and configs with the same stack label. Each
+//! step is the operation for a single object, with its checks and its audit entry.
 
 mod files;
+mod networks;
 mod plan;
 
 use super::context::{Call, Context, Operation};
@@ -13,9 +14,10 @@ use crate::images::pin;
 use client::Problem;
 use client::request::{ServiceCreate, ServiceRemove, ServiceUpdate, StackDeploy, StackRemove};
 use client::view::{FileView, StackAction, StackChange, StackStep};
+use networks::Unused;
 use plan::{Image, Step};
 use service::{FileKind, STACK_LABEL, ServiceRow};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 impl Operation for StackDeploy {
@@ -26,7 +28,8 @@ impl Operation for StackDeploy {
         }
         let (deployed, outside) = services(context, &self.name).await?;
         plan::check_ports(&self.body.services, &outside)?;
-        let warnings = pin_images(context, &mut self, &deployed).await?;
+        let mut warnings = networks::prepare(context, &mut self, &deployed).await?;
+        warnings.extend(pin_images(context, &mut self, &deployed).await?);
         if !self.dry_run {
             deploy(context, &call.without_progress(), &self, true, &mut StackChange::default()).await?;
         }
@@ -46,7 +49,8 @@ impl Operation for StackRemove {
     }
 }
 
-/// Removes the services of a stack, and then its secrets and configs that no other service uses.
+/// Removes the services of a stack, and then its secrets, configs and networks that nothing else
+/// uses.
 async fn remove(
     context: &Arc<Context>,
     call: &Call,
@@ -72,11 +76,13 @@ async fn remove(
             if !stack.dry_run {
                 secrets::remove(context, call, kind, &name, false).await?;
             }
-            let step = StackStep { action: StackAction::Remove, kind: Some(kind), name };
+            let step = StackStep { action: StackAction::Remove, kind: Some(kind), is_network: false, name };
             record(call, change, Some(step), Vec::new()).await?;
         }
     }
-    // A failed deploy can leave a stack that has only secrets or configs.
+    let unused = Unused { stack: &stack.name, wanted: BTreeSet::new(), replaced: &names };
+    networks::remove(context, call, unused, stack.dry_run, change).await?;
+    // A failed deploy can leave a stack without services.
     if change.steps.is_empty() && change.warnings.is_empty() {
         return Err(Problem::not_found(format!("no stack {}", stack.name)));
     }
@@ -137,7 +143,7 @@ fn missing_image(tag: &str, cause: &pin::TagError) -> Problem {
     ))
 }
 
-/// Stores the secrets and configs, and then the services with their current versions.
+/// Stores the networks, secrets and configs, and then the services with their current versions.
 async fn deploy(
     context: &Arc<Context>,
     call: &Call,
@@ -145,6 +151,7 @@ async fn deploy(
     dry_run: bool,
     change: &mut StackChange,
 ) -> Result<(), Problem> {
+    networks::create(context, call, &stack.body.networks, dry_run, change).await?;
     let mut specs = stack.body.services.clone();
     for file in &stack.body.files {
         let mut warnings = Vec::new();
@@ -157,12 +164,19 @@ async fn deploy(
             reference.version.clone_from(&current.version);
             reference.templated = current.templated;
         }
-        let step = StackStep { action, kind: Some(file.kind), name: current.name };
+        let step = StackStep { action, kind: Some(file.kind), is_network: false, name: current.name };
         record(call, change, Some(step), Vec::new()).await?;
     }
     let (deployed, _) = services(context, &stack.name).await?;
     for step in plan::steps(specs, &deployed, stack.prune)? {
         apply(context, call, step, dry_run, change).await?;
+    }
+    if stack.prune {
+        let joined = stack.body.services.iter().flat_map(|spec| spec.memberships().into_keys());
+        let wanted = joined.chain(stack.body.networks.iter().map(|network| network.name.clone())).collect();
+        let replaced: Vec<String> = deployed.into_iter().map(|row| row.spec.name).collect();
+        let unused = Unused { stack: &stack.name, wanted, replaced: &replaced };
+        networks::remove(context, call, unused, dry_run, change).await?;
     }
     Ok(())
 }
@@ -183,7 +197,7 @@ async fn apply(
     };
     let warnings = if dry_run { Ok(Vec::new()) } else { Box::pin(write(context, call, step)).await };
     let warnings = warnings.map_err(|problem| Problem { detail: format!("{name}: {problem}"), ..problem })?;
-    record(call, change, Some(StackStep { action, kind: None, name }), warnings).await
+    record(call, change, Some(StackStep { action, kind: None, is_network: false, name }), warnings).await
 }
 
 /// Runs the operation of `step`, and returns its warnings.
@@ -224,7 +238,7 @@ mod tests {
 
     #[test]
     fn a_failed_deploy_reports_its_changes_and_warnings() {
-        let step = |action, name: &str| StackStep { action, kind: None, name: name.to_owned() };
+        let step = |action, name: &str| StackStep { action, kind: None, is_network: false, name: name.to_owned() };
         let steps = vec![step(StackAction::Unchanged, "db"), step(StackAction::Create, "web")];
         let done = StackChange { steps, warnings: vec!["port 80 is held".to_owned()] };
         let expected = Problem::conflict("app: exists (already changed: web)\nWARNING: port 80 is held");

@@ -1,6 +1,8 @@
 //! Tests of operations on a real single-node mesh and scheduler, with a fake engine that runs no
 //! containers.
 
+mod networks;
+
 use super::context::{Context, Operation, Principal};
 use super::stream::Event;
 use super::{nodes, tokens};
@@ -43,7 +45,8 @@ impl Bench {
         let options = crate::process::tests::options(folder.path());
         let mesh = Mesh::start(options.mesh.clone()).await.unwrap();
         let (mut node, inputs) = Startup::new(options, mesh, Arc::new(Idle::default()), clock);
-        let facts = NodeFacts { v: 1, name: "n1".to_owned(), ..NodeFacts::default() };
+        let facts =
+            NodeFacts { v: 1, name: "n1".to_owned(), features: service::Feature::names(), ..NodeFacts::default() };
         let secrets = crate::secrets::start(&mut node).await.unwrap();
         let routes = crate::routes::start(&mut node, secrets.clone()).await.unwrap();
         let pushes = crate::images::start(&mut node).await.unwrap();
@@ -71,6 +74,7 @@ impl Bench {
             pushes,
             volumes,
             edge: routes.edge,
+            network: crate::network::Network::detached(),
             fleet,
             clock,
             socket: options.socket,
@@ -164,7 +168,7 @@ async fn update_rejects_a_field_that_services_do_not_support() {
     let bench = Bench::start().await;
     let mut web = spec("a:1", 1);
     bench.call(create(web.clone())).await.unwrap();
-    web.template.container.privileged = true;
+    web.template.container.publish_all = true;
     assert!(bench.call(update(web)).await.is_err());
 }
 

@@ -68,6 +68,24 @@ impl Diagnosis<'_> {
                 .failing(about(node, Kind::PortHeld, &format!("{text} on {name}")), services)
                 .severity(Severity::Warning)
                 .remedy("stop that program, or use another port"),
+            Symptom::Overlap { text, is_wider } => about(node, Kind::RangeOverlap, text)
+                .severity(if *is_wider { Severity::Info } else { Severity::Warning })
+                .remedy("containers cannot reach machines with such addresses: change that route, or create the network or the mesh anew with --subnet or --range"),
+            Symptom::Address { ip, error } => {
+                let subject = SubjectType::Address.named(&ip.to_string());
+                Condition::new(Kind::AddressFailing, subject, &format!("{name} cannot hold it: {error}"))
+                    .remedy(&format!("correct that on {name}, or remove the address: shoal address rm {ip}"))
+            }
+            Symptom::Holders { ip, cause } => {
+                Condition::new(Kind::AddressUnheld, SubjectType::Address.named(&ip.to_string()), cause)
+                    .severity(Severity::Critical)
+                    .remedy("shoal address ls shows its candidates, which must share a LAN and reach each other on 4790/udp")
+            }
+            Symptom::Unencrypted { peer } => {
+                let peer = self.core.nodes.get(peer)?.name();
+                let cause = format!("the traffic of containers is not encrypted, because {peer} runs an older release");
+                Condition::new(Kind::PathUnencrypted, SubjectType::Path.named(peer), &cause).remedy(&format!("upgrade {peer}"))
+            }
             Symptom::RowsUnreadable => about(node, Kind::RowsUnreadable, "some rows come from a newer version")
                 .remedy(&format!("upgrade {name}; shoal mesh status there names the rows")),
             Symptom::Conflicts { count } => {

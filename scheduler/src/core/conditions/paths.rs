@@ -61,7 +61,7 @@ fn describe(name: &str, state: Path, group: &[&BrokenPath<'_>]) -> Condition {
         Path::SmallOnly => (Kind::PathBroken, "large packets are lost"),
         Path::Unknown | Path::Good => (Kind::PathUnknown, "no working path is known"),
     };
-    let no_route = "give the hosts a direct route to each other, because relays carry no traffic of containers";
+    let no_route = "give the hosts a route to each other, or to one member that can relay between them";
     let cause = format!("{what} between the containers of {name} and those of {others}");
     Condition::new(kind, SubjectType::Path.named(name), &cause)
         .severity(Severity::Info)

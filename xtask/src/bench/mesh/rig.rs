@@ -1,4 +1,5 @@
-//! The test bed of the mesh benchmark: one network namespace and node per host, joined by a router.
+//! The test bed of the mesh and network benchmarks: one network namespace and node per host, joined
+//! by a router or a bridge.
 //!
 //! It collects resource usage and timestamped events. Dropping it kills its processes and removes
 //! its namespaces.
@@ -37,19 +38,19 @@ pub(super) struct Cost {
 
 /// A simulated host: a network namespace that runs one shoal node.
 #[derive(Debug)]
-pub(super) struct Node {
-    pub(super) netns: String,
-    pub(super) address: String,
-    name: String,
-    root: PathBuf,
+pub(crate) struct Node {
+    pub(crate) netns: String,
+    pub(crate) address: String,
+    pub(crate) name: String,
+    pub(crate) root: PathBuf,
 }
 
 /// The simulated hosts and the router namespace (`switch`) that connects them.
 #[derive(Debug)]
-pub(super) struct Rig {
-    pub(super) nodes: Vec<Node>,
+pub(crate) struct Rig {
+    pub(crate) nodes: Vec<Node>,
     pub(super) switch: String,
-    pub(super) folder: PathBuf,
+    pub(crate) folder: PathBuf,
 }
 
 /// Polls `done` until it returns true or `within` has passed. Returns false on timeout.
@@ -69,6 +70,35 @@ pub(super) fn until(within: Duration, mut done: impl FnMut() -> bool) -> bool {
 impl Rig {
     /// Creates the router and the hosts.
     pub(super) fn new(count: usize) -> Result<Self> {
+        let rig = Self::unaddressed(count)?;
+        let switch = &rig.switch;
+        // Connect the hosts through a router instead of a bridge. On a bridge, 50 hosts would need
+        // 2,450 ARP entries, but the kernel allows only 1,024 across all namespaces (`gc_thresh3`).
+        output("ip", &["netns", "exec", switch, "sysctl", "-qw", "net.ipv4.ip_forward=1"])?;
+        for (number, Node { netns, address, .. }) in (1..).zip(&rig.nodes) {
+            ip(&format!("-n {switch} addr add {GATEWAY}/32 dev p{number}"))?;
+            ip(&format!("-n {switch} route add {address}/32 dev p{number}"))?;
+            ip(&format!("-n {netns} addr add {address}/32 dev eth0"))?;
+            ip(&format!("-n {netns} route add {GATEWAY}/32 dev eth0"))?;
+            ip(&format!("-n {netns} route add default via {GATEWAY}"))?;
+        }
+        Ok(rig)
+    }
+
+    /// Creates hosts that share the subnet 10.77.0.0/24 on a bridge.
+    pub(crate) fn on_lan(count: usize) -> Result<Self> {
+        let rig = Self::unaddressed(count)?;
+        let switch = &rig.switch;
+        ip(&format!("-n {switch} link add br0 up type bridge"))?;
+        for (number, Node { netns, address, .. }) in (1..).zip(&rig.nodes) {
+            ip(&format!("-n {switch} link set p{number} master br0"))?;
+            ip(&format!("-n {netns} addr add {address}/24 dev eth0"))?;
+        }
+        Ok(rig)
+    }
+
+    /// Creates the namespaces, and a veth pair from each host to `switch`.
+    fn unaddressed(count: usize) -> Result<Self> {
         let shoal = bin_dir().join("shoal");
         if !shoal.exists() {
             return Err(format!("{} is not built; run: cargo xtask build", shoal.display()));
@@ -78,30 +108,29 @@ impl Rig {
         let mut rig = Self { nodes: Vec::new(), switch: format!("bm{pid}-s"), folder };
         std::fs::create_dir_all(&rig.folder).map_err(|error| format!("{}: {error}", rig.folder.display()))?;
         rig.clean_when_broken_off(count)?;
-        let ip = |args: &str| output("ip", &args.split(' ').collect::<Vec<_>>()).map(drop);
         let switch = rig.switch.clone();
         ip(&format!("netns add {switch}"))?;
-        // Connect the hosts through a router instead of a bridge. On a bridge, 50 hosts would need
-        // 2,450 ARP entries, but the kernel allows only 1,024 across all namespaces (`gc_thresh3`).
-        output("ip", &["netns", "exec", &switch, "sysctl", "-qw", "net.ipv4.ip_forward=1"])?;
         ip(&format!("-n {switch} link set lo up"))?;
         for number in 1..=count {
             let netns = host(pid, number);
             let address = format!("10.77.0.{number}");
             ip(&format!("netns add {netns}"))?;
             let root = rig.folder.join(number.to_string());
-            rig.nodes.push(Node { netns: netns.clone(), address: address.clone(), name: format!("n{number}"), root });
+            rig.nodes.push(Node { netns: netns.clone(), address, name: format!("n{number}"), root });
             ip(&format!("-n {switch} link add p{number} type veth peer name eth0 netns {netns}"))?;
             ip(&format!("-n {switch} link set p{number} up"))?;
-            ip(&format!("-n {switch} addr add {GATEWAY}/32 dev p{number}"))?;
-            ip(&format!("-n {switch} route add {address}/32 dev p{number}"))?;
             ip(&format!("-n {netns} link set lo up"))?;
-            ip(&format!("-n {netns} addr add {address}/32 dev eth0"))?;
             ip(&format!("-n {netns} link set eth0 up"))?;
-            ip(&format!("-n {netns} route add {GATEWAY}/32 dev eth0"))?;
-            ip(&format!("-n {netns} route add default via {GATEWAY}"))?;
         }
         Ok(rig)
+    }
+
+    /// Cuts the power of the host with the index `at`. The link goes first, so that no other host
+    /// hears of closed sockets.
+    pub(crate) fn power_off(&self, at: usize) -> Result<()> {
+        ip(&format!("-n {} link set p{} down", self.switch, at + 1))?;
+        end(&self.nodes[at].netns);
+        Ok(())
     }
 
     /// Arranges for cleanup on SIGINT, SIGTERM and SIGHUP.
@@ -154,14 +183,24 @@ fn host(pid: u32, number: usize) -> String {
     format!("bm{pid}-{number}")
 }
 
-fn pids(netns: &str) -> Vec<i32> {
+/// Runs `ip` with the words of `line`, and returns its output.
+pub(crate) fn ip(line: &str) -> Result<String> {
+    output("ip", &line.split(' ').collect::<Vec<_>>())
+}
+
+/// Returns the processes in a network namespace.
+pub(crate) fn pids(netns: &str) -> Vec<i32> {
     let text = output("ip", &["netns", "pids", netns]).unwrap_or_default();
     text.split_whitespace().filter_map(|pid| pid.parse().ok()).collect()
 }
 
-/// Kills all processes in one of the benchmark's namespaces.
+/// Kills all processes in one of the benchmark's namespaces, and their children. Containers are
+/// such children, and have namespaces of their own.
 fn end(netns: &str) {
-    for pid in pids(netns) {
+    let inside = pids(netns);
+    let parents: Vec<String> = inside.iter().map(i32::to_string).collect();
+    let children = output("pgrep", &["--parent", &parents.join(",")]).unwrap_or_default();
+    for pid in inside.into_iter().chain(children.lines().filter_map(|pid| pid.parse().ok())) {
         let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
     }
     until(Duration::from_secs(5), || pids(netns).is_empty());
@@ -177,7 +216,7 @@ fn remove<'a>(namespaces: impl Iterator<Item = &'a String>, folder: &Path) {
 
 impl Node {
     /// Returns a command that runs in this host's network namespace.
-    pub(super) fn inside(&self, program: impl AsRef<std::ffi::OsStr>) -> Command {
+    pub(crate) fn inside(&self, program: impl AsRef<std::ffi::OsStr>) -> Command {
         let mut command = Command::new("nsenter");
         command.arg(format!("--net=/run/netns/{}", self.netns)).arg("--").arg(program);
         command.env("SHOAL_ROOT", &self.root).stdin(Stdio::null());
@@ -185,7 +224,7 @@ impl Node {
     }
 
     /// Runs `shoal` on this host and returns its stdout.
-    pub(super) fn shoal(&self, args: &[&str]) -> Result<String> {
+    pub(crate) fn shoal(&self, args: &[&str]) -> Result<String> {
         let out = self.inside(bin_dir().join("shoal")).args(args).output().map_err(|error| error.to_string())?;
         if !out.status.success() {
             return Err(format!("{} {}: {}", self.name, args.join(" "), String::from_utf8_lossy(&out.stderr).trim()));
@@ -194,7 +233,7 @@ impl Node {
     }
 
     /// Returns the command that starts the node.
-    pub(super) fn up_command(&self, token: Option<&str>) -> Command {
+    pub(crate) fn up_command(&self, token: Option<&str>) -> Command {
         let mut command = self.inside(bin_dir().join("shoal"));
         let listen = format!("{}:{PORT}", self.address);
         command.args(["mesh", "up", "--detach", "--name", &self.name, "--listen", &listen]);
@@ -308,7 +347,7 @@ impl Node {
     }
 
     /// Returns the number of members that this node considers alive.
-    pub(super) fn alive(&self) -> Option<usize> {
+    pub(crate) fn alive(&self) -> Option<usize> {
         usize::try_from(self.json("/v1/status")?["alive"].as_u64()?).ok()
     }
 

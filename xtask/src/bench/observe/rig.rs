@@ -148,13 +148,13 @@ impl Host {
 }
 
 /// Finds a program of a Debian package.
-pub(super) fn debian(name: &str, package: &str) -> Result<String> {
+pub(crate) fn debian(name: &str, package: &str) -> Result<String> {
     let path = shell::find(name).ok_or_else(|| format!("{name} is missing; run: apt-get install {package}"))?;
     Ok(path.to_string_lossy().into_owned())
 }
 
 /// Repeats `attempt` until it succeeds.
-pub(super) fn wait_for<T>(what: &str, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
+pub(crate) fn wait_for<T>(what: &str, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
     let began = Instant::now();
     loop {
         match attempt() {
@@ -170,7 +170,7 @@ pub(super) fn at_least(found: usize, wanted: u32, what: &str) -> Result<()> {
     (found >= wanted as usize).then_some(()).ok_or_else(|| format!("{found} of {wanted} {what}"))
 }
 
-pub(super) fn read(path: &str) -> Result<String> {
+pub(crate) fn read(path: &str) -> Result<String> {
     fs::read_to_string(path).map_err(|error| format!("failed to read {path}: {error}"))
 }
 
@@ -187,6 +187,6 @@ pub(super) fn bytes_in(paths: &[&str]) -> Result<f64> {
     Ok(sizes.lines().filter_map(|size| size.parse::<f64>().ok()).sum())
 }
 
-pub(super) fn median(values: &[f64]) -> f64 {
+pub(crate) fn median(values: &[f64]) -> f64 {
     crate::bench::measured::least_and_median(values).1
 }

@@ -5,10 +5,11 @@ use super::{Container, Engine};
 use crate::error::EngineError;
 use crate::host::monitor::client::{Client, ReplyOutcome};
 use crate::monitor::protocol::{Reply, Request};
+use container::overlay::{Membership, Memberships, NETWORK};
 use container::{Endpoint, InterfaceSettings, NetworkRef, Setting};
 use network::host::Networks;
 use network::host::usernet;
-use network::{Attach, Attachment, Mode};
+use network::{Attach, Attachment, Driver, Mode, Network};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -49,7 +50,9 @@ impl Engine {
         let mac = wanted.mac.as_ref().map(Setting::checked).transpose()?.map(|mac| mac.0);
         let interface = InterfaceSettings::of(wanted)?;
         let mut warnings = Vec::new();
-        if locked.is_active() {
+        let place = (network.name.clone(), Membership::from(wanted));
+        let add = |overlays: &mut Memberships| overlays.extend([place.clone()]);
+        if locked.is_active() && !self.change_overlays(&locked.container, &network, add)? {
             let mut attachments = self.attachments(&locked.container);
             let way_out = self.way_out(&attachments)?;
             let leads_out = way_out.is_none() && !network.internal;
@@ -65,7 +68,7 @@ impl Engine {
                     container: locked.container.record.id.clone(),
                     name: locked.container.record.name.clone(),
                     hostname: locked.container.record.hostname(),
-                    netns: namespace(&locked.container),
+                    netns: locked.container.netns(),
                     ip: wanted.ip,
                     ip6: wanted.ip6,
                     mac,
@@ -75,11 +78,12 @@ impl Engine {
                     domain: locked.container.record.config.domainname.clone(),
                     dns: locked.container.record.config.dns.iter().filter_map(|text| text.parse().ok()).collect(),
                     default_route: leads_out,
+                    overlays: (network.driver == Driver::Overlay).then_some(place).into_iter().collect(),
                     ..Attach::default()
                 },
             )?;
             if leads_out && let Err(error) = self.publish_on(&networks, &locked.container, &mut attachment) {
-                networks.disconnect(&attachment, &namespace(&locked.container))?;
+                networks.disconnect(&attachment, &locked.container.netns())?;
                 return Err(error);
             }
             warnings.append(&mut attachment.warnings);
@@ -118,23 +122,29 @@ impl Engine {
         let network = networks.find(network)?;
         let mut locked = self.lock(container)?;
         let mut names = own_networks(&locked.container)?;
+        let is_member = names.contains(&network.name);
+        let remove = |overlays: &mut Memberships| drop(overlays.remove(&network.name));
+        let keeps_interface = !is_member || self.change_overlays(&locked.container, &network, remove)?;
+        let is_leaving = |own: &Attachment| match network.is_of_mesh() {
+            true => own.network == NETWORK && !keeps_interface,
+            false => own.network_id == network.id,
+        };
         let attachments = self.attachments(&locked.container);
         let way_out = self.way_out(&attachments)?;
-        let led_out = way_out.is_some_and(|at| attachments[at].network_id == network.id);
+        let led_out = way_out.is_some_and(|at| is_leaving(&attachments[at]));
         let before = attachments.clone();
-        let (gone, mut kept): (Vec<Attachment>, Vec<Attachment>) =
-            attachments.into_iter().partition(|attachment| attachment.network_id == network.id);
-        if gone.is_empty() && !names.contains(&network.name) && !force {
+        let (gone, mut kept): (Vec<Attachment>, Vec<Attachment>) = attachments.into_iter().partition(is_leaving);
+        if gone.is_empty() && !is_member && !force {
             return Err(locked.container.state_error(format!("is not on network {}", network.name)));
         }
         for attachment in &gone {
-            networks.disconnect(attachment, &namespace(&locked.container))?;
+            networks.disconnect(attachment, &locked.container.netns())?;
         }
         self.save_attachments(&locked.container, &kept)?;
         if led_out && let Some(at) = self.way_out(&kept)? {
             // The disconnected network provided the default route and the published ports. Move
             // both to the first remaining network that is not internal.
-            networks.set_default_routes(&kept[at], &namespace(&locked.container))?;
+            networks.set_default_routes(&kept[at], &locked.container.netns())?;
             self.publish_on(&networks, &locked.container, &mut kept[at])?;
             self.save_attachments(&locked.container, &kept)?;
         }
@@ -157,6 +167,32 @@ impl Engine {
         Ok(warnings)
     }
 
+    /// Applies `change` to the overlay networks that share the container's interface on the mesh.
+    /// Returns false and does nothing if `network` needs an interface to be added or removed.
+    fn change_overlays(
+        &self,
+        container: &Container,
+        network: &Network,
+        change: impl FnOnce(&mut Memberships),
+    ) -> Result<bool, EngineError> {
+        let mut attachments = self.attachments(container);
+        let Some(own) = attachments.iter_mut().find(|own| own.network == NETWORK && network.is_of_mesh()) else {
+            return Ok(false);
+        };
+        let mut overlays = own.memberships();
+        change(&mut overlays);
+        if overlays.is_empty() {
+            return Ok(false);
+        }
+        self.networks().rejoin(container.name(), own, overlays, &container.netns())?;
+        self.save_attachments(container, &attachments)?;
+        // A container that had only internal networks has no default route yet.
+        if let Some(at) = self.way_out(&attachments)? {
+            self.networks().set_default_routes(&attachments[at], &container.netns())?;
+        }
+        Ok(true)
+    }
+
     /// Publishes a running container's ports on the network of `attachment`. The host ports need no
     /// new reservation, because the container's monitor process reserved them when the container
     /// started.
@@ -175,8 +211,7 @@ impl Engine {
     /// and published ports. This is the first network that is not internal.
     fn way_out(&self, attachments: &[Attachment]) -> Result<Option<usize>, EngineError> {
         let networks = self.networks();
-        let internal = |attachment: &Attachment| networks.find(&attachment.network_id).map(|network| network.internal);
-        let internal = attachments.iter().map(internal).collect::<Result<Vec<_>, _>>()?;
+        let internal = attachments.iter().map(|own| networks.is_internal(own)).collect::<Result<Vec<_>, _>>()?;
         Ok(super::launch::outward(internal.into_iter()))
     }
 
@@ -223,6 +258,9 @@ fn notify_monitor(container: &Container) -> Option<String> {
     }
 }
 
-fn namespace(container: &Container) -> PathBuf {
-    container.run.join("netns")
+impl Container {
+    /// Returns the path of the container's network namespace, which exists while it runs.
+    pub fn netns(&self) -> PathBuf {
+        self.run.join("netns")
+    }
 }

@@ -11,6 +11,7 @@ use crate::host::monitor::client::Client;
 use crate::host::monitor::lock;
 use crate::monitor::protocol::{Reply, Request};
 use crate::monitor::{Join, PLAN_VERSION, Plan};
+use container::overlay::{Membership, Memberships, is_on_mesh_alone};
 use container::{ContainerConfig, LogConfig, Setting};
 use kernel::file::{self, Durable};
 use kernel::process::ProcessId;
@@ -19,7 +20,7 @@ use network::host::netns;
 use network::host::resolver::embedded;
 use network::host::{loopback, reserve, settle, usernet};
 use network::usernet::{Wanted, attachment};
-use network::{Attach, Attachment, Mode};
+use network::{Attach, Attachment, Mode, Network};
 use oci::spec::Spec;
 use std::fs;
 use std::io;
@@ -255,6 +256,7 @@ impl Engine {
         let mut found = names.iter().map(|name| networks.find(name)).collect::<Result<Vec<_>, _>>()?;
         let first_id = found.first().map(|network| network.id.clone());
         found.sort_by_key(|network| std::cmp::Reverse(config.gw_priority(&network.name)));
+        let overlays = merge_overlays(&mut found, config, first_id.as_deref())?;
         let outward = outward(found.iter().map(|network| network.internal));
         let mut attachments: Vec<Attachment> = Vec::new();
         for (at, network) in found.iter().enumerate() {
@@ -286,6 +288,7 @@ impl Engine {
                 dns: config.dns.iter().filter_map(|text| text.parse().ok()).collect(),
                 default_route: leads_out,
                 ports: if leads_out { network.bound(self.ports(container)?) } else { Vec::new() },
+                overlays: if network.is_of_mesh() { overlays.clone() } else { Memberships::new() },
             };
             let mut attachment = networks.attach(network, &request)?;
             warnings.append(&mut attachment.warnings);
@@ -345,6 +348,15 @@ impl Engine {
     /// Returns the container's current network attachments.
     pub fn attachments(&self, container: &Container) -> Vec<Attachment> {
         file::load(&container.data.join("network.json")).unwrap_or_default()
+    }
+
+    /// Like [`Self::attachments`], but with an entry for each overlay network, as users know them.
+    pub fn endpoints(&self, container: &Container) -> Vec<Attachment> {
+        self.attachments(container).into_iter().flat_map(|attachment| self.split(attachment)).collect()
+    }
+
+    pub(super) fn split(&self, attachment: Attachment) -> Vec<Attachment> {
+        if attachment.overlays.is_empty() { vec![attachment] } else { self.networks().overlays().split(attachment) }
     }
 
     /// Stores the container's network attachments in `network.json`.
@@ -484,6 +496,26 @@ impl Engine {
 /// Converts (rows, columns) to the runtime spec's console size.
 pub(super) fn console_size((rows, columns): (u16, u16)) -> oci::spec::ConsoleSize {
     oci::spec::ConsoleSize { height: rows, width: columns }
+}
+
+/// Keeps only the first of the overlay networks, because they share one interface. Returns the
+/// container's place on all of them, unless it is on `mesh` alone.
+fn merge_overlays(
+    networks: &mut Vec<Network>,
+    config: &ContainerConfig,
+    first_id: Option<&str>,
+) -> Result<Memberships, EngineError> {
+    let mut overlays = Memberships::new();
+    let mut is_internal = true;
+    for network in networks.iter().filter(|network| network.is_of_mesh()) {
+        let own = config.endpoint(&network.name, first_id == Some(&network.id))?;
+        overlays.insert(network.name.clone(), Membership::from(&own));
+        is_internal &= network.internal;
+    }
+    let mut is_first = true;
+    networks.retain(|network| !network.is_of_mesh() || std::mem::take(&mut is_first));
+    networks.iter_mut().filter(|network| network.is_of_mesh()).for_each(|network| network.internal = is_internal);
+    Ok(if is_on_mesh_alone(&overlays) { Memberships::new() } else { overlays })
 }
 
 /// Selects the network that provides a container's default route and published ports: the first one

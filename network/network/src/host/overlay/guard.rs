@@ -3,8 +3,8 @@
 //! containers.
 //!
 //! The chains are:
-//! - `wrapped` checks incoming VXLAN packets. It accepts them only from cluster members, and never
-//!   from a container bridge.
+//! - `wrapped` checks incoming VXLAN packets. It accepts them from the WireGuard device and from
+//!   the peers with plain traffic, and never from a container bridge.
 //! - `unwrapped` checks the packets after decapsulation. Containers of the sending node may reach
 //!   every container on this node. All other sources may reach only published ports.
 //! - `between` drops forwarded connections to cluster containers, unless they come from the overlay
@@ -14,12 +14,13 @@
 //! - `outgoing` stops programs on this host from sending forged VXLAN packets to members.
 
 use super::ELEMENTS_MAX;
-use crate::overlay::{DEVICE, Local, MARK, OpenPort, Wanted, device_address, mac, mesh};
+use crate::overlay::{Carrier, DEVICE, Local, MARK, OpenPort, Wanted, device_address};
 use crate::plan::BRIDGE_PREFIX;
+use container::overlay::{PORT, TUNNEL_RANGE, WIREGUARD_DEVICE, mac, range_of};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use kernel::nftables::{Batch, Element, Hook, IPV4, IPV6, Kind, R1, R32, Rule, Type, Verdict, ct, meta, octets, part};
 use std::collections::BTreeSet;
-use std::net::Ipv6Addr;
+use std::net::{IpAddr, Ipv6Addr};
 
 /// Name of the nftables set that holds the host addresses of all cluster members.
 const MEMBERS: &str = "members";
@@ -30,7 +31,7 @@ const SENDERS: &str = "senders";
 /// Packet priority that tags locally generated packets as they enter the overlay device. The tag
 /// lets the firewall tell real VXLAN packets from ones that a local program has forged.
 /// Unprivileged programs cannot set this priority themselves.
-const OWN: u32 = 0x7368_6f76;
+pub(super) const OWN: u32 = 0x7368_6f76;
 
 /// `IPPROTO_UDP`.
 const UDP: u8 = 17;
@@ -44,24 +45,72 @@ const NETWORK_NUMBER: u32 = 12;
 const INNER_SOURCE: u32 = 22;
 
 /// Header offsets and set names of one IP version.
-struct Version {
-    family: u8,
+pub(super) struct Version {
+    pub(super) family: u8,
+    pub(super) address: Type,
     /// Offsets of the source and destination address in the IP header.
-    source: u32,
-    destination: u32,
+    pub(super) source: u32,
+    pub(super) destination: u32,
     /// Length of an address in bytes.
-    length: u32,
+    pub(super) length: u32,
     /// Name of the nftables set that pairs each peer node's overlay MAC address with its container
     /// subnet.
     origins: &'static str,
     /// Set of (container address, protocol, port) for the service ports published on this node.
     published: &'static str,
+    /// Set of the addresses that local containers have in the networks' own subnets.
+    pub(super) hosted: &'static str,
+    /// Set that pairs each peer's MAC address with its containers' addresses in those subnets.
+    owners: &'static str,
 }
 
-const V4: Version =
-    Version { family: IPV4, source: 12, destination: 16, length: 4, origins: "origins4", published: "published4" };
-const V6: Version =
-    Version { family: IPV6, source: 8, destination: 24, length: 16, origins: "origins6", published: "published6" };
+pub(super) const V4: Version = Version {
+    family: IPV4,
+    address: Type::IPV4_ADDR,
+    source: 12,
+    destination: 16,
+    length: 4,
+    origins: "origins4",
+    published: "published4",
+    hosted: "hosted4",
+    owners: "owners4",
+};
+pub(super) const V6: Version = Version {
+    family: IPV6,
+    address: Type::IPV6_ADDR,
+    source: 8,
+    destination: 24,
+    length: 16,
+    origins: "origins6",
+    published: "published6",
+    hosted: "hosted6",
+    owners: "owners6",
+};
+
+impl Version {
+    pub(super) fn of(address: IpAddr) -> &'static Self {
+        if address.is_ipv4() { &V4 } else { &V6 }
+    }
+
+    /// Starts a rule that matches packets of this version.
+    pub(super) fn rule(&self) -> Rule {
+        Rule::new().family(self.family)
+    }
+
+    /// Starts a rule that matches packets to a published port of a local container.
+    pub(super) fn to_published(&self) -> Rule {
+        // The key is (address, protocol, port) in consecutive 4-byte registers.
+        let next = R32 + self.length / 4;
+        let address = self.rule().network_header(self.destination, self.length, R1);
+        address.meta(meta::L4PROTO, next).transport_header(2, 2, next + 1).in_set(self.published, R1)
+    }
+
+    /// Starts a rule that matches packets from a peer's container in a network's own subnet.
+    fn of_owner(&self) -> Rule {
+        let source = self.rule().link_header(LINK_SOURCE, 6, R32).network_header(self.source, self.length, R32 + 2);
+        source.in_set(self.owners, R1)
+    }
+}
 
 /// Extends `rule` to load the packet's source MAC address and source subnet into registers.
 /// Together they form the lookup key for the `origins` set, which records the subnet that each node
@@ -93,27 +142,35 @@ pub(super) fn frame(batch: &mut Batch<'_>, local: &Local) {
         // sees a packet's final source port.
         .chain("shadow", hook(4, 151))
         .chain("outgoing", hook(3, -300));
-    for chain in ["sender", "relay", "program", "inner", "host", "container", "isolated"] {
+    for version in [V4, V6] {
+        let owner = Type::concat(&[Type::ETHER_ADDR, version.address]);
+        batch.set(version.hosted, version.address, Kind::Set).set(version.owners, owner, Kind::Set);
+    }
+    for chain in ["sender", "frame", "relay", "program", "inner", "host", "container", "isolated"] {
         batch.chain(chain, None);
     }
     wrapped(batch, local);
-    outgoing(batch, local);
+    outgoing(batch);
     unwrapped(batch, local);
     between(batch, local);
 }
 
 /// Offsets of the source and destination port in a UDP header.
-const FROM_PORT: u32 = 0;
-const TO_PORT: u32 = 2;
+pub(super) const FROM_PORT: u32 = 0;
+pub(super) const TO_PORT: u32 = 2;
+/// The offset of the first byte after the UDP header, and the bit that VXLAN sets in it.
+pub(super) const PAYLOAD: u32 = 8;
+const VXLAN_FLAG: u8 = 0x08;
 
-/// Starts a rule that matches UDP packets on the overlay's VXLAN port. `offset` selects whether the
-/// source port (`FROM_PORT`) or the destination port (`TO_PORT`) is compared.
-fn on_port(local: &Local, offset: u32) -> Rule {
-    Rule::new()
-        .meta(meta::L4PROTO, R1)
-        .equals(R1, &[UDP])
-        .transport_header(offset, 2, R1)
-        .equals(R1, &local.port.to_be_bytes())
+/// Starts a rule that matches UDP packets whose port at `offset` is `port`.
+pub(super) fn on_port(port: u16, offset: u32) -> Rule {
+    Rule::new().protocol(UDP).transport_header(offset, 2, R1).equals(R1, &port.to_be_bytes())
+}
+
+/// Starts a rule that matches the VXLAN packets to the overlay's port, or all others to that port.
+pub(super) fn to_overlay_port(is_vxlan: bool) -> Rule {
+    let flag = on_port(PORT, TO_PORT).transport_header(PAYLOAD, 1, R1).mask(R1, &[VXLAN_FLAG]);
+    flag.equals(R1, &[if is_vxlan { VXLAN_FLAG } else { 0 }])
 }
 
 fn to_member(rule: Rule) -> Rule {
@@ -125,29 +182,37 @@ fn to_member(rule: Rule) -> Rule {
 /// Dropping every VXLAN packet that belongs to a local socket would not work, because a real VXLAN
 /// packet still belongs to the socket that sent its inner packet. Packets are therefore tagged with
 /// the priority `OWN` when they enter the overlay device, and tagged packets are allowed.
-fn outgoing(batch: &mut Batch<'_>, local: &Local) {
+fn outgoing(batch: &mut Batch<'_>) {
     let own = Rule::new().meta(meta::PRIORITY, R1).equals(R1, &OWN.to_ne_bytes());
     batch
         .rule(
             "shadow",
             &Rule::new().interface(meta::OIFNAME, DEVICE).meta(meta::SKUID, R1).meta_set_value(meta::PRIORITY, OWN),
         )
-        .rule("outgoing", &to_member(on_port(local, TO_PORT)).verdict(Verdict::Jump("program")))
+        .rule("outgoing", &to_member(to_overlay_port(true)).verdict(Verdict::Jump("program")))
         .rule("program", &own.meta_set_value(meta::PRIORITY, 0).verdict(Verdict::Accept))
         .rule("program", &Rule::new().meta(meta::SKUID, R1).verdict(Verdict::Drop));
 }
 
 fn wrapped(batch: &mut Batch<'_>, local: &Local) {
     let from_containers = || Rule::new().meta(meta::IIFNAME, R1).equals(R1, BRIDGE_PREFIX.as_bytes());
+    let tunnelled = |rule: Rule| rule.interface(meta::IIFNAME, WIREGUARD_DEVICE);
     let [_, number @ ..] = local.vni.to_be_bytes();
     batch
-        .rule("wrapped", &on_port(local, TO_PORT).verdict(Verdict::Jump("sender")))
+        .rule("wrapped", &tunnelled(to_overlay_port(false)).verdict(Verdict::Accept))
+        .rule("wrapped", &tunnelled(to_overlay_port(true)).verdict(Verdict::Jump("frame")))
+        .rule("wrapped", &tunnelled(Rule::new()).verdict(Verdict::Drop))
+        .rule("wrapped", &on_port(PORT, TO_PORT).verdict(Verdict::Jump("sender")))
+        .rule("sender", &V4.rule().within(V4.source, TUNNEL_RANGE.into()).verdict(Verdict::Drop))
         .rule("sender", &from_containers().verdict(Verdict::Drop))
         // Drop packets from any bridge that fail the reverse path check. A container of another
         // engine, such as docker, could otherwise spoof the address of a cluster member.
         .rule("sender", &Rule::new().interface(meta::IIFKIND, "bridge").fails_reverse_path().verdict(Verdict::Drop))
+        // The other protocols on this port authenticate their senders themselves.
+        .rule("sender", &to_overlay_port(false).verdict(Verdict::Accept))
+        .rule("sender", &Rule::new().verdict(Verdict::Jump("frame")))
         .rule(
-            "sender",
+            "frame",
             &Rule::new()
                 .family(IPV4)
                 .transport_header(NETWORK_NUMBER, 3, R1)
@@ -157,26 +222,51 @@ fn wrapped(batch: &mut Batch<'_>, local: &Local) {
                 .in_set(SENDERS, R1)
                 .verdict(Verdict::Accept),
         )
-        .rule("sender", &Rule::new().verdict(Verdict::Drop));
+        .rule("frame", &Rule::new().verdict(Verdict::Drop));
     // Do not forward packets from containers to the VXLAN port of a cluster member. Masquerading
     // would give them this host's source address, so the member would trust them as overlay
     // traffic.
     batch
-        .rule("between", &to_member(on_port(local, TO_PORT)).verdict(Verdict::Jump("relay")))
+        .rule("between", &tunnelled(Rule::new()).interface(meta::OIFNAME, WIREGUARD_DEVICE).verdict(Verdict::Accept))
+        .rule("between", &tunnelled(Rule::new()).verdict(Verdict::Drop))
+        .rule("between", &Rule::new().interface(meta::OIFNAME, WIREGUARD_DEVICE).verdict(Verdict::Drop))
+        .rule("between", &to_member(on_port(PORT, TO_PORT)).verdict(Verdict::Jump("relay")))
+        .rule(
+            "relay",
+            &to_overlay_port(false)
+                .meta(meta::IIFNAME, R1)
+                .differs(R1, BRIDGE_PREFIX.as_bytes())
+                .verdict(Verdict::Return),
+        )
         .rule("relay", &from_containers().verdict(Verdict::Drop))
         .rule("relay", &Rule::new().network_header(V4.source, 4, R1).not_in_set(MEMBERS, R1).verdict(Verdict::Drop))
         .rule("relay", &Rule::new().fails_reverse_path().verdict(Verdict::Drop))
-        .rule("shadow", &to_member(on_port(local, FROM_PORT)).verdict(Verdict::Drop));
+        .rule(
+            "shadow",
+            &on_port(PORT, FROM_PORT)
+                .meta(meta::PRIORITY, R1)
+                .equals(R1, &OWN.to_ne_bytes())
+                .meta_set_value(meta::PRIORITY, 0)
+                .verdict(Verdict::Accept),
+        )
+        .rule("shadow", &Rule::new().interface(meta::OIFNAME, WIREGUARD_DEVICE).verdict(Verdict::Accept))
+        .rule(
+            "shadow",
+            &to_member(on_port(PORT, FROM_PORT))
+                .network_header(V4.source, 4, R1)
+                .not_in_set(MEMBERS, R1)
+                .verdict(Verdict::Drop),
+        );
 }
 
 fn unwrapped(batch: &mut Batch<'_>, local: &Local) {
     let known = || Rule::new().ct_any(ct::STATE, ct::ESTABLISHED_RELATED);
-    let versions = || std::iter::once((&V4, IpNet::V4(local.subnet))).chain(local.subnet6.map(|net| (&V6, net.into())));
+    let versions = || local.subnets().map(|subnet| (Version::of(subnet.addr()), subnet));
 
     // Filter packets from the VXLAN device in the chain `inner`. First accept two kinds of
     // established traffic: connections that a peer forwarded here, which carry shoal's conntrack
     // mark, and (in the loop) replies from containers on other nodes.
-    batch.rule("unwrapped", &Rule::new().interface(meta::IIFNAME, DEVICE).verdict(Verdict::Jump("inner"))).rule(
+    batch.rule("unwrapped", &Rule::new().interface_prefix(meta::IIFNAME, DEVICE).verdict(Verdict::Jump("inner"))).rule(
         "inner",
         &known()
             .ct(ct::MARK, R1)
@@ -185,8 +275,9 @@ fn unwrapped(batch: &mut Batch<'_>, local: &Local) {
             .verdict(Verdict::Accept),
     );
     for (version, subnet) in versions() {
-        let answers = known().family(version.family).within(version.source, mesh(subnet));
-        batch.rule("inner", &answers.verdict(Verdict::Accept));
+        let answers = known().family(version.family).within(version.source, range_of(subnet.addr()));
+        let of_owner = version.of_owner().ct_any(ct::STATE, ct::ESTABLISHED_RELATED);
+        batch.rule("inner", &answers.verdict(Verdict::Accept)).rule("inner", &of_owner.verdict(Verdict::Accept));
     }
 
     batch
@@ -195,7 +286,10 @@ fn unwrapped(batch: &mut Batch<'_>, local: &Local) {
     for (version, subnet) in versions() {
         let of_family = || Rule::new().family(version.family);
         let to_container = of_family().within(version.destination, subnet);
-        batch.rule("inner", &to_container.verdict(Verdict::Jump("container")));
+        let to_hosted = of_family().header_in((version.destination, version.length), version.hosted);
+        for rule in [to_container, to_hosted] {
+            batch.rule("inner", &rule.verdict(Verdict::Jump("container")));
+        }
 
         // Match packets sent by a container on another node, but not packets sent by that node's
         // own programs, which may reach only published ports. The source address tells them apart:
@@ -205,18 +299,12 @@ fn unwrapped(batch: &mut Batch<'_>, local: &Local) {
             .network_header(version.source, version.length, R1)
             .mask(R1, &of_host)
             .differs(R1, &vec![0; of_host.len()]);
-        let forged = origin(of_family().within(version.source, mesh(subnet)), version, subnet);
-        // The lookup key is (address, protocol, port) in consecutive 4-byte registers. `next` is
-        // the register for the protocol, directly after the address.
-        let next = R32 + version.length / 4;
-        let client = of_family()
-            .network_header(version.destination, version.length, R1)
-            .meta(meta::L4PROTO, next)
-            .transport_header(2, 2, next + 1);
+        let forged = origin(of_family().within(version.source, range_of(subnet.addr())), version, subnet);
         batch
             .rule("container", &origin(container, version, subnet).in_set(version.origins, R1).verdict(Verdict::Accept))
             .rule("container", &forged.not_in_set(version.origins, R1).verdict(Verdict::Drop))
-            .rule("container", &client.in_set(version.published, R1).verdict(Verdict::Accept));
+            .rule("container", &version.of_owner().verdict(Verdict::Accept))
+            .rule("container", &version.to_published().verdict(Verdict::Accept));
     }
     // Allow the pings with which nodes check connectivity. A node pings a peer's overlay device,
     // and pings one of the peer's containers if the device does not reply.
@@ -240,8 +328,8 @@ fn between(batch: &mut Batch<'_>, local: &Local) {
     batch.rule("between", &Rule::new().ct_any(ct::STATE, ct::ESTABLISHED_RELATED).verdict(Verdict::Accept));
     for name in [DEVICE, &local.bridge] {
         batch
-            .rule("between", &Rule::new().interface(meta::OIFNAME, name).verdict(Verdict::Jump("isolated")))
-            .rule("isolated", &Rule::new().interface(meta::IIFNAME, name).verdict(Verdict::Accept));
+            .rule("between", &Rule::new().interface_prefix(meta::OIFNAME, name).verdict(Verdict::Jump("isolated")))
+            .rule("isolated", &Rule::new().interface_prefix(meta::IIFNAME, name).verdict(Verdict::Accept));
     }
     // Accept connections that went through DNAT, which means that they arrived on a published port.
     batch
@@ -270,21 +358,38 @@ pub(super) fn fill(batch: &mut Batch<'_>, before: Option<&Wanted>, wanted: &Want
 
 /// Returns the name of each nftables set of the overlay filter, with the entries that it should
 /// contain.
-fn elements(wanted: &Wanted) -> [(&'static str, Vec<Element>); 6] {
+fn elements(wanted: &Wanted) -> [(&'static str, Vec<Element>); 10] {
     let padded = |subnet: Ipv4Net| part(&mac(subnet));
     let members = || wanted.members.iter().filter(|(address, _)| address.is_ipv4());
-    let senders = members().map(|(address, subnet)| [octets(*address), padded(*subnet)].concat());
+    let plain = wanted.peers.iter().filter(|peer| matches!(peer.carrier, Carrier::Plain { .. }));
+    let plain: BTreeSet<Ipv4Net> = plain.map(|peer| peer.subnet).collect();
+    let tunnels: Vec<(IpAddr, Ipv4Net)> =
+        wanted.peers.iter().map(|peer| (peer.tunnel_address().into(), peer.subnet)).collect();
+    let hosts = || members().map(|(address, subnet)| (*address, *subnet));
+    let senders = hosts().filter(|(_, subnet)| plain.contains(subnet)).chain(tunnels.iter().copied());
+    let senders = senders.map(|(address, subnet)| [octets(address), padded(subnet)].concat());
+    let owned = |ipv4: bool, is_local: bool| {
+        let owners = wanted.isolation.owners.iter().filter(|(address, _)| address.is_ipv4() == ipv4);
+        let key = |(address, owner): (&IpAddr, &Ipv4Net)| {
+            Element::key([if is_local { Vec::new() } else { padded(*owner) }, octets(*address)].concat())
+        };
+        owners.filter(|(_, owner)| (**owner == wanted.local.subnet) == is_local).map(key).collect()
+    };
     let origins4 = wanted.peers.iter().map(|peer| [padded(peer.subnet), octets(peer.subnet.network().into())].concat());
     let origins6 = wanted.peers.iter().filter_map(|peer| {
         peer.subnet6.map(|subnet6| [padded(peer.subnet), octets(subnet6.network().into())].concat())
     });
     [
-        (MEMBERS, members().map(|(address, _)| Element::key(octets(*address))).collect()),
+        (MEMBERS, hosts().chain(tunnels.iter().copied()).map(|(address, _)| Element::key(octets(address))).collect()),
         (SENDERS, senders.map(Element::key).collect()),
         (V4.origins, origins4.map(Element::key).collect()),
         (V6.origins, origins6.map(Element::key).collect()),
         (V4.published, opened(&wanted.published, true)),
         (V6.published, opened(&wanted.published, false)),
+        (V4.hosted, owned(true, true)),
+        (V6.hosted, owned(false, true)),
+        (V4.owners, owned(true, false)),
+        (V6.owners, owned(false, false)),
     ]
 }
 

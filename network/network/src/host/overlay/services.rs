@@ -154,7 +154,6 @@ mod tests {
     use crate::overlay::TABLE;
     use kernel::netlink::Family;
     use nix::sched::{CloneFlags, unshare};
-    use std::net::Ipv4Addr;
 
     fn services(addresses: &[(&str, &[&str])]) -> Services {
         let ip = |text: &&str| text.parse::<IpAddr>().expect("an address");
@@ -168,13 +167,11 @@ mod tests {
     /// caller must have entered a new network namespace.
     fn change_all() {
         let local = Local {
-            underlay: Ipv4Addr::LOCALHOST,
             subnet: "10.208.1.0/24".parse().expect("a network"),
             subnet6: None,
             bridge: "sh-test".to_owned(),
             vni: 1,
-            port: 4790,
-            mtu: 1500,
+            bridge_mac: [0; 6],
         };
         let states = [
             services(&[("10.223.0.1", &["10.208.1.2", "10.208.2.2"]), ("fd00:0:0:ffff::1", &["fd00::1"])]),

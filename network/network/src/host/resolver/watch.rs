@@ -4,7 +4,8 @@
 //! Only changed files are re-read, unless the event queue overflows.
 
 use crate::names::Names;
-use crate::{Member, SERVICE_NAMES_FILE, SERVICE_NAMES_VERSION, ServiceNames};
+use crate::{DIRECTORY_FILE, DIRECTORY_VERSION, DirectoryFile, Member};
+use container::overlay::directory::Directory;
 use kernel::file::{Draft, Durable};
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify, WatchDescriptor};
 use std::collections::HashMap;
@@ -18,8 +19,8 @@ use std::path::{Path, PathBuf};
 /// Maximum size of the JSON file that describes one attached container.
 const MEMBER_BYTES_MAX: u64 = 1 << 20;
 
-/// Maximum size of the mesh service names file, enough for 100,000 services.
-const SERVICE_NAMES_BYTES_MAX: u64 = 16 << 20;
+/// Maximum size of the file with the mesh's names, enough for 100,000 replicas.
+const DIRECTORY_BYTES_MAX: u64 = 64 << 20;
 
 /// The events after which a file or directory may be readable for the first time.
 const APPEARS: AddWatchFlags =
@@ -98,7 +99,7 @@ impl Watch {
         if let Ok(watch) = self.inotify.add_watch(&folder, changes) {
             self.watches.insert(watch, (id.to_owned(), false));
         }
-        read_service_names(&folder, id, names);
+        read_directory(&folder, id, names);
         let members = folder.join("members");
         let Ok(watch) = self.inotify.add_watch(&members, changes) else { return Ok(()) };
         self.watches.insert(watch, (id.to_owned(), true));
@@ -151,8 +152,8 @@ impl Watch {
                 names.remove_network(id);
             }
         } else if !inner {
-            if name == SERVICE_NAMES_FILE {
-                read_service_names(&self.root.join(id), id, names);
+            if name == DIRECTORY_FILE {
+                read_directory(&self.root.join(id), id, names);
             } else if name == "members" && !event.mask.contains(AddWatchFlags::IN_DELETE) {
                 self.add_network(id, names)?;
             }
@@ -167,15 +168,13 @@ impl Watch {
     }
 }
 
-/// Loads the DNS names of cluster services from a network's `names.json` into `names`.
-fn read_service_names(folder: &Path, id: &str, names: &mut Names) {
-    let path = folder.join(SERVICE_NAMES_FILE);
-    let service_names: Option<ServiceNames> = load(&path, SERVICE_NAMES_BYTES_MAX);
-    // If `names.json` exists but cannot be read, record an empty list of services instead of
-    // `None`. `None` would tell the resolver that this is an ordinary network, and not the network
-    // of the cluster's services.
-    let known = service_names.filter(|service_names| service_names.version == SERVICE_NAMES_VERSION);
-    names.set_service_names(id, path.exists().then(|| known.unwrap_or_default()));
+/// Loads the mesh's names from a network's `directory.json`, if it has one.
+fn read_directory(folder: &Path, id: &str, names: &mut Names) {
+    let path = folder.join(DIRECTORY_FILE);
+    let file =
+        load::<DirectoryFile<Directory>>(&path, DIRECTORY_BYTES_MAX).filter(|file| file.version == DIRECTORY_VERSION);
+    // An unreadable file counts as empty. Without one, all containers would see each other's names.
+    names.set_directory(id, path.exists().then(|| file.map(|file| file.directory).unwrap_or_default()));
 }
 
 /// Reloads a container's DNS names from its file in the `members` directory. Removes the names if

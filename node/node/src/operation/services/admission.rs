@@ -6,13 +6,12 @@ use crate::instances::requests;
 use crate::network::traffic;
 use crate::operation::context::Context;
 use client::Problem;
-use container::{HostPort, NetworkRef};
+use container::HostPort;
 use scheduler::core::Core;
 use scheduler::discovery::endpoint;
-use scheduler::place::lacks_network;
 use service::random::{Rng, mix};
 use service::{FileRef, GIVEN_PORTS, Ms, Node, NodeId, NodeLiveness, Port, PortMode, Service, ServiceSpec};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
@@ -27,7 +26,7 @@ const IDS_MAX: usize = 32;
 /// tries up to [`IDS_MAX`] ids to find an unused address. If all are in use, returns the first id.
 pub(super) fn free_id(core: &Core, mut rng: Rng, now: Ms) -> String {
     let subnets = traffic::subnets(core);
-    let is_free = |id: &String| endpoint::is_free(id, core.services().map(|(row, _)| row), &subnets);
+    let is_free = |id: &String| endpoint::is_free(id, core.services().map(|(row, _)| row), &subnets, core.range());
     let first = rng.id(now);
     std::iter::once(first.clone()).chain((1..IDS_MAX).map(|_| rng.id(now))).find(is_free).unwrap_or(first)
 }
@@ -38,39 +37,6 @@ pub(super) fn check_template(context: &Context, spec: &ServiceSpec) -> Result<()
     checked.map_err(Problem::refused)
 }
 
-/// Fails if the spec uses a network that exists on no node. The networks in `before` were already
-/// used by the service before this update and are not checked.
-pub(super) async fn networks_exist(
-    context: &Context,
-    spec: &ServiceSpec,
-    before: &[NetworkRef],
-) -> Result<(), Problem> {
-    let engine = context.worker.engine();
-    let own = tokio::task::spawn_blocking(move || engine.inventory()).await.ok().flatten();
-    let own: BTreeSet<String> = own.map(|inventory| inventory.networks.into_iter().collect()).unwrap_or_default();
-    let new: Vec<NetworkRef> = spec
-        .template
-        .container
-        .networks
-        .iter()
-        .filter(|name| !before.contains(name) && !own.contains(&name.to_string()))
-        .cloned()
-        .collect();
-    let query = move |core: &Core, _| -> Option<NetworkRef> {
-        let lacks = |name: &NetworkRef, node: &Node| lacks_network(std::slice::from_ref(name), node).is_some();
-        new.into_iter().find(|name| core.placeable().all(|node| lacks(name, node)))
-    };
-    match context.query(query).await? {
-        None => Ok(()),
-        Some(name) => {
-            let text = format!(
-                "no node has a network {name}; create it on the nodes that should run the service: shoal network create {name}"
-            );
-            Err(Problem::refused(text))
-        }
-    }
-}
-
 /// Pins a service's image to its digest. Returns any warning from resolving the tag.
 pub(super) async fn pinned(context: &Context, spec: &mut ServiceSpec) -> Vec<String> {
     let pin =
@@ -79,14 +45,14 @@ pub(super) async fn pinned(context: &Context, spec: &mut ServiceSpec) -> Vec<Str
     pin.warning.into_iter().collect()
 }
 
-/// Takes the lock that serializes the assignment of published ports, if the service has ingress
-/// ports (ports published on every node).
+/// Takes the lock that serializes the assignment of published ports and addresses, if the service
+/// has ingress ports (ports published on every node) or overlay networks.
 pub(super) async fn one_at_a_time<'a>(
     context: &'a Context,
     spec: &ServiceSpec,
 ) -> Option<tokio::sync::MutexGuard<'a, ()>> {
-    match spec.ports.iter().any(|port| port.mode == PortMode::Ingress) {
-        true => Some(context.state.ports.lock().await),
+    match spec.ports.iter().any(|port| port.mode == PortMode::Ingress) || !spec.template.overlays.is_empty() {
+        true => Some(context.state.admission.lock().await),
         false => None,
     }
 }

@@ -91,7 +91,8 @@ pub(super) fn with_addresses(core: &Core, cluster: &str, mut views: Vec<ServiceV
     let mut endpoints = traffic::endpoints(core, &route_table(core), cluster);
     for view in &mut views {
         let endpoint = endpoints.remove(&view.service.spec.name).unwrap_or_default();
-        view.virtual_addresses = endpoint.into_keys().collect();
+        let in_subnets = view.service.spec.virtual_addresses.iter().copied();
+        view.virtual_addresses = endpoint.into_keys().chain(in_subnets).collect();
     }
     views
 }

@@ -34,7 +34,7 @@ pub(super) struct Service {
     pub(super) stack: Option<String>,
     /// Its name within the stack, and its DNS aliases.
     pub(super) aliases: Vec<String>,
-    /// The external networks through which other stacks know its aliases.
+    /// The networks through which other stacks know its aliases.
     pub(super) networks: BTreeSet<String>,
     pub(super) workload: Workload,
     /// The routes of `x-mesh.routes`.
@@ -102,11 +102,15 @@ impl Service {
         let published = spec.ports.iter().filter(|port| port.protocol == container::Protocol::Tcp);
 
         let ports = published.map(|port| port.target).collect();
+        let mut networks = spec.memberships();
+        let aliases: Vec<String> =
+            networks.values().flat_map(|own| &own.aliases).chain(&spec.aliases).cloned().collect();
+        networks.remove(container::overlay::NETWORK);
         let (stack, inner) = spec.stack_and_name().unzip();
         Self {
             stack: stack.map(str::to_owned),
-            aliases: inner.map(str::to_owned).into_iter().chain(spec.aliases.iter().cloned()).collect(),
-            networks: scheduler::discovery::names::external_networks(spec).map(str::to_owned).collect(),
+            aliases: inner.map(str::to_owned).into_iter().chain(aliases).collect(),
+            networks: networks.into_keys().collect(),
             workload: Workload { name: spec.name.clone(), labels, ports },
             routes: routes::declared::owned(&spec.name, &spec.routes).collect(),
             instances,
@@ -125,7 +129,9 @@ fn instance(spec: &ServiceSpec, row: &InstanceRow, node: &Node, me: &NodeId) -> 
         // A release without HTTP routes does not open its firewall for the proxies of other nodes.
         let subnet = node.facts.overlay.filter(|_| node.facts.proxy.is_some())?.subnet;
         let is_on_overlay = |address: &IpAddr| match address {
-            IpAddr::V4(address) => subnet.contains(address) && service::subnets::is_in_range(*address),
+            IpAddr::V4(address) => {
+                subnet.contains(address) && service::subnets::check_range(service::subnets::range(subnet)).is_ok()
+            }
             IpAddr::V6(_) => false,
         };
         row.addresses.iter().copied().find(is_on_overlay)?

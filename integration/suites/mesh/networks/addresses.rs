@@ -1,0 +1,120 @@
+//! Tests networks with their own subnets, and containers that join a network by hand.
+
+use super::{Container, Inbox, PORT, create_network, parse, refused, serve, service, shoal};
+use crate::mesh::rig::{IMAGE, Mesh, PATIENCE, ask};
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+const SUBNETS: &str = "--attachable --ipv6 --subnet 10.60.0.0/24 --subnet fd60::/64";
+
+fn is_in_subnet(address: &IpAddr) -> bool {
+    ["10.60.0.", "fd60::"].iter().any(|prefix| address.to_string().starts_with(prefix))
+}
+
+#[test]
+fn a_subnet_gives_replicas_services_and_containers_their_addresses() {
+    let mesh = Mesh::with(&[&[], &[]]);
+    let [first, second] = &mesh.nodes[..] else { panic!("two nodes") };
+    create_network(&mesh.nodes, "numbered", SUBNETS);
+    create_network(&mesh.nodes, "plain", "--attachable");
+    serve(first, "web", "--global --network name=numbered,alias=www --network name=plain,alias=site");
+    serve(first, "db", "--constraint node.name==n2 --network name=numbered,ip=10.60.0.50,ip6=fd60::50");
+    let tool = Container::run(first, "--name tool --network numbered --ip 10.60.0.60 --ip6 fd60::60");
+    let other = Container::run(second, "--network plain");
+
+    let virtual_addresses = tool.reach("web");
+    assert_eq!(tool.reach("www"), virtual_addresses);
+    let mut all = Vec::from_iter(virtual_addresses);
+    for node in &mesh.nodes {
+        let own = tool.reach(&format!("{}.web", node.name));
+        assert!(own.is_subset(&Container::replica(node, "web").addresses()), "{own:?}");
+        all.extend(own);
+    }
+    assert!(all.iter().all(is_in_subnet) && BTreeSet::from_iter(&all).len() == 6, "{all:?}");
+
+    let db = Container::replica(second, "db");
+    let [of_db, of_tool] = [["10.60.0.50", "fd60::50"], ["10.60.0.60", "fd60::60"]].map(|own| own.map(parse));
+    assert_eq!((tool.reach("db"), db.reach("tool")), (of_db.into(), of_tool.into()));
+    for (to, from) in of_db.into_iter().zip(of_tool) {
+        let answer = ask(&tool.netns, to, PORT).expect("db answers");
+        assert!(answer.ends_with(&format!(" {from}")), "db sees the address in the subnet: {answer}");
+    }
+
+    assert!(!other.reach("site").iter().any(is_in_subnet));
+    assert_eq!((other.resolve("www"), tool.resolve("site")), (BTreeSet::new(), BTreeSet::new()));
+    assert!(Inbox::open(&db.netns).is_closed(&other, &db.addresses()));
+
+    shoal(first, "service restart db").ok();
+    assert_eq!(tool.reach("db"), of_db.into(), "the next replica takes the address over");
+}
+
+#[test]
+fn a_container_joins_and_leaves_an_attachable_network_and_is_found_from_another_node() {
+    let mesh = Mesh::with(&[&[], &[]]);
+    let [first, second] = &mesh.nodes[..] else { panic!("two nodes") };
+    create_network(&mesh.nodes, "plain", "--attachable");
+    create_network(&mesh.nodes, "numbered", SUBNETS);
+    create_network(&mesh.nodes, "closed", "");
+    let tool = Container::run(first, "--name tool --hostname bench --network plain --network-alias helper");
+    let near = Container::run(second, "--network plain");
+    for name in ["tool", "bench", "helper"] {
+        assert_eq!(near.reach(name), tool.addresses(), "{name}");
+    }
+    let reason = "network closed not manually attachable";
+    refused(first, &format!("run --rm --network closed {IMAGE} true"), reason);
+    refused(first, "network connect closed tool", reason);
+
+    let far = Container::run(second, "--name far --network numbered");
+    let inbox = Inbox::open(&tool.netns);
+    assert!(inbox.is_closed(&far, &tool.addresses()));
+    shoal(first, "network connect --alias guest numbered tool").ok();
+    assert!(far.reach("guest").iter().all(is_in_subnet));
+    tool.reach("far");
+    let addresses = tool.addresses();
+
+    shoal(first, "network disconnect numbered tool").ok();
+    far.await_no_name("tool");
+    inbox.await_closed(&far, &addresses, PATIENCE);
+    assert_eq!(near.reach("tool"), tool.addresses());
+    shoal(first, "rm -f tool").ok();
+    near.await_no_name("tool");
+}
+
+#[test]
+fn bad_subnets_and_the_removal_of_a_used_network_change_nothing() {
+    let mesh = Mesh::with(&[&[]]);
+    let node = &mesh.nodes[0];
+    create_network(&mesh.nodes, "numbered", SUBNETS);
+    create_network(&mesh.nodes, "tiny", "--attachable --subnet 10.61.0.0/30");
+    serve(node, "db", "--network name=numbered,ip=10.60.0.50");
+    Container::run(node, "--name only --network tiny");
+    let state = || {
+        ["network ls", "service history --format {{.Revision}} db", "service ls -q", "ps -aq"]
+            .map(|line| shoal(node, line).ok())
+    };
+    let before = state();
+
+    let create = |subnet: &str| format!("network create -d overlay --ipv6 --subnet {subnet} new");
+    let run = |flags: &str| format!("run --rm {flags} {IMAGE} true");
+    let lan = format!("{}/24", std::net::Ipv4Addr::from_bits(node.address.to_bits() & !0xff));
+    for (line, text) in [
+        (create("10.60.0.128/25"), "the subnet of network numbered"),
+        (create("fd60::/48"), "the subnet of network numbered"),
+        (create("10.209.0.0/24"), "the address range of the mesh"),
+        (create(&lan), "overlaps"),
+        ("network create -d overlay tiny".to_owned(), "already exists"),
+        (service("new", "--network tiny"), "exhausted"),
+        ("service update --network-add tiny db".to_owned(), "exhausted"),
+        (run("--network tiny"), "tiny"),
+        (service("new", "--network name=numbered,ip=10.60.0.50"), "in use"),
+        (run("--network numbered --ip 10.60.0.50"), "10.60.0.50"),
+        (service("new", "--network name=numbered,ip=10.62.0.1"), "outside"),
+        ("service scale db=2".to_owned(), "only one replica"),
+        ("network rm numbered".to_owned(), "in use by service db"),
+        ("network rm tiny".to_owned(), "only"),
+        ("network rm mesh".to_owned(), "pre-defined"),
+    ] {
+        refused(node, &line, text);
+    }
+    assert_eq!(state(), before);
+}

@@ -1,0 +1,58 @@
+//! The overlay networks of a service.
+
+use super::{LIST_MAX, ServiceSpec, check_alias, check_name};
+use container::NetworkRef;
+use container::overlay::{Membership, Memberships, NETWORK};
+use std::net::IpAddr;
+
+/// The label in which earlier releases list a stack service's external networks, with commas.
+pub const EXTERNAL_NETWORKS_LABEL: &str = "shoal.external-networks";
+/// The label in which earlier releases list the overlay networks of a service of the Docker API.
+pub const OVERLAY_NETWORKS_LABEL: &str = "shoal.overlay-networks";
+/// The most networks of one service. Each gets a copy of its names and a firewall rule.
+const NETWORKS_MAX: usize = 256;
+
+impl ServiceSpec {
+    /// Returns the overlay networks of the service's replicas. There are none in the network modes
+    /// `host` and `none`.
+    ///
+    /// A service that names no network is on `mesh`. One that an earlier release created is also on
+    /// the networks in its labels, which then only shared names.
+    pub fn memberships(&self) -> Memberships {
+        if self.template.container.networks.iter().any(NetworkRef::is_exclusive) {
+            return Memberships::new();
+        }
+        if !self.template.overlays.is_empty() {
+            return self.template.overlays.clone();
+        }
+        let lists =
+            [EXTERNAL_NETWORKS_LABEL, OVERLAY_NETWORKS_LABEL].into_iter().filter_map(|key| self.labels.get(key));
+        let labelled = lists.flat_map(|list| list.split(',').take(NETWORKS_MAX)).filter(|name| !name.is_empty());
+        labelled.chain([NETWORK]).map(|name| (name.to_owned(), Membership::default())).collect()
+    }
+
+    /// Returns the addresses that the user has chosen for the service's only replica.
+    pub fn fixed_addresses(&self) -> impl Iterator<Item = IpAddr> {
+        self.template.overlays.values().flat_map(Membership::addresses)
+    }
+
+    pub(super) fn check_networks(&self) -> Result<(), String> {
+        let overlays = &self.template.overlays;
+        let aliases = || overlays.values().flat_map(|own| &own.aliases);
+        if overlays.len() > NETWORKS_MAX || aliases().count().max(self.virtual_addresses.len()) > LIST_MAX {
+            return Err(format!("a service can have {NETWORKS_MAX} networks and {LIST_MAX} aliases"));
+        }
+        let names = overlays.keys().try_for_each(|name| check_name(name));
+        names.and_then(|()| aliases().try_for_each(|alias| check_alias(alias))).map_err(|error| error.to_string())?;
+        let exclusive = self.template.container.networks.iter().find(|network| network.is_exclusive());
+        if let Some((mode, name)) = exclusive.zip(overlays.keys().next()) {
+            return Err(format!("the network {mode} excludes the network {name}"));
+        }
+        match self.fixed_addresses().next() {
+            Some(address) if self.replicas().is_none_or(|replicas| replicas > 1) => {
+                Err(format!("only one replica can have the fixed address {address}; remove it, or run one replica"))
+            }
+            _ => Ok(()),
+        }
+    }
+}

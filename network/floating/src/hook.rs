@@ -1,0 +1,56 @@
+//! Runs the program that tells a cloud where an address is.
+
+use std::net::IpAddr;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::sync::mpsc::{Receiver, channel};
+use std::time::{Duration, Instant};
+
+/// A hook that runs longer is killed. Clouds need a few seconds to move an address.
+const RUN_WITHIN: Duration = Duration::from_secs(60);
+const POLL: Duration = Duration::from_millis(20);
+
+/// The runs of one address's hook. Only one runs at a time, and only the latest state is reported.
+#[derive(Debug, Default)]
+pub(crate) struct Hook {
+    /// True if the last run was told that this host has the address.
+    has_reported_holding: bool,
+    running: Option<Receiver<Result<(), String>>>,
+}
+
+impl Hook {
+    /// Starts `PROGRAM take ADDRESS` or `PROGRAM release ADDRESS` if `is_holder` has changed.
+    /// Returns the error of a `take` that has ended.
+    pub(crate) fn follow(&mut self, program: &Path, address: IpAddr, is_holder: bool) -> Option<String> {
+        if let Some(running) = &self.running {
+            let result = running.try_recv().ok()?;
+            self.running = None;
+            return result.err().filter(|_| self.has_reported_holding);
+        }
+        if is_holder != std::mem::replace(&mut self.has_reported_holding, is_holder) {
+            let mut command = Command::new(program);
+            command.arg(if is_holder { "take" } else { "release" }).arg(address.to_string());
+            let (result, running) = channel();
+            let name = program.display().to_string();
+            let work =
+                move || drop(result.send(run(command).map_err(|error| format!("its hook {name} failed: {error}"))));
+            match std::thread::Builder::new().name("address hook".to_owned()).spawn(work) {
+                Ok(_) => self.running = Some(running),
+                Err(error) => return Some(format!("failed to start its hook: {error}")),
+            }
+        }
+        None
+    }
+}
+
+/// Runs a hook. Its standard error goes to the node's log.
+fn run(mut command: Command) -> std::io::Result<()> {
+    let mut child = command.stdin(Stdio::null()).stdout(Stdio::null()).spawn()?;
+    let deadline = Instant::now() + RUN_WITHIN;
+    while child.try_wait()?.is_none() && Instant::now() < deadline {
+        std::thread::sleep(POLL);
+    }
+    child.kill()?;
+    let status = child.wait()?;
+    if status.success() { Ok(()) } else { Err(std::io::Error::other(status.to_string())) }
+}

@@ -1,0 +1,257 @@
+//! The names of the mesh that one client may see.
+//!
+//! Each name `web` of a service has these further forms:
+//!
+//! - `tasks.web`: all ready replicas.
+//! - `2.web` and `web.2`: one replica, whether it is ready or not.
+//! - `_80._tcp.web` and `_http._tcp.web`: SRV records.
+
+use crate::dns::Server;
+use container::overlay::NETWORK;
+use container::overlay::directory::{Directory, Name, Replica, Target, Zone};
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+/// The suffix of the domains of stacks, and of fully qualified names.
+const MESH: &str = ".mesh";
+
+/// The names among which one step of a lookup searches.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Reach {
+    /// Those of the client's stack.
+    Stack,
+    /// Those that all containers of a network see.
+    Networks,
+    /// Those on the network `mesh` that spell out another stack, as `shop_db` does.
+    OtherStacks,
+}
+
+#[derive(Debug)]
+pub(super) struct View<'a> {
+    directory: &'a Directory,
+    /// The client's networks, or `None` for the host, which sees all.
+    networks: Option<&'a BTreeSet<String>>,
+    /// The client's DNS domain.
+    domain: &'a str,
+}
+
+impl<'a> View<'a> {
+    pub(super) fn of_host(directory: &'a Directory) -> Self {
+        Self { directory, networks: None, domain: "" }
+    }
+
+    pub(super) fn of_container(directory: &'a Directory, networks: &'a BTreeSet<String>, domain: &'a str) -> Self {
+        Self { directory, networks: Some(networks), domain }
+    }
+
+    /// Returns true if the client is on one of `networks`.
+    pub(super) fn sees(&self, networks: &BTreeSet<String>) -> bool {
+        self.networks.is_none_or(|own| !own.is_disjoint(networks))
+    }
+
+    /// Returns true if a container with this DNS domain is in the client's stack, or both in none.
+    pub(super) fn shares_stack(&self, domain: &str) -> bool {
+        self.stack(domain) == self.stack(self.domain)
+    }
+
+    fn stack<'b>(&self, domain: &'b str) -> &'b str {
+        if domain.ends_with(MESH) && !self.directory.stackless.contains(domain) { domain } else { "" }
+    }
+
+    fn zones(&self) -> Vec<(&'a String, &'a Zone)> {
+        let zones = &self.directory.zones;
+        match self.networks {
+            Some(networks) => networks.iter().filter_map(|network| zones.get_key_value(network)).collect(),
+            None => zones.iter().collect(),
+        }
+    }
+
+    /// Returns the services or containers that are called `name`.
+    fn targets(&self, name: &str, reach: Reach) -> Option<Vec<&'a Target>> {
+        self.zones().into_iter().find_map(|(network, zone)| {
+            let get =
+                |name: &str, stack: Option<&str>| zone.names.get(name).filter(|own| own.stack.as_deref() == stack);
+            // The host belongs to no stack, so short names would be ambiguous for it.
+            let is_full = || name.ends_with(MESH) || zone.names.contains_key(&format!("{name}{MESH}"));
+            let found = match reach {
+                Reach::Stack => {
+                    get(&format!("{name}.{}", self.domain), None).or_else(|| get(name, Some(self.stack(self.domain))))
+                }
+                Reach::Networks if self.networks.is_none() && network != NETWORK && !is_full() => None,
+                Reach::Networks => {
+                    let (short, last) = name.rsplit_once('.').unwrap_or_default();
+                    get(name, None).or_else(|| get(short, None).filter(|_| last.eq_ignore_ascii_case(network)))
+                }
+                Reach::OtherStacks => zone.names.get(name).filter(|own| spells_out_stack(name, own)),
+            };
+            Some(found?.targets.iter().filter_map(|index| zone.targets.get(*index)).collect())
+        })
+    }
+
+    /// Returns the addresses of a name in any of its forms. A known name may have none.
+    pub(super) fn addresses(&self, name: &str, reach: Reach) -> Option<Vec<IpAddr>> {
+        let ready = |target: &'a Target| target.replicas.iter().filter(|replica| replica.is_ready);
+        let of = |replicas: Vec<&Replica>| replicas.into_iter().flat_map(|replica| replica.addresses.clone()).collect();
+        if let Some(targets) = self.targets(name, reach) {
+            // Only containers can connect to a virtual address.
+            let own = |target: &'a Target| match self.networks.is_none() && !target.replicas.is_empty() {
+                true => of(ready(target).collect()),
+                false => target.addresses.clone(),
+            };
+            return Some(targets.into_iter().flat_map(own).collect());
+        }
+        if let Some(targets) = name.strip_prefix("tasks.").and_then(|service| self.targets(service, reach)) {
+            return Some(of(targets.into_iter().flat_map(ready).collect()));
+        }
+        let is_number = |label: &str| label.parse::<u32>().is_ok();
+        let last = name.rsplit_once('.').filter(|(_, label)| is_number(label)).map(|(service, label)| (label, service));
+        name.split_once('.').into_iter().chain(last).find_map(|(label, service)| {
+            let replicas = self.targets(service, reach)?.into_iter().flat_map(|target| &target.replicas);
+            Some(of(ready_or_all(replicas.filter(|replica| replica.label == label).collect())))
+                .filter(|all: &Vec<_>| !all.is_empty())
+        })
+    }
+
+    /// Returns the SRV records of `_PORT._PROTOCOL.SERVICE`, or of all ports of `SERVICE`.
+    pub(super) fn servers(&self, name: &str) -> Option<Vec<Server>> {
+        let parts = name.strip_prefix('_').and_then(|rest| {
+            let (port, rest) = rest.split_once("._")?;
+            rest.split_once('.').map(|(protocol, service)| (Some((port, protocol)), service))
+        });
+        let (wanted, service) = parts.unwrap_or((None, name));
+        let service = service.strip_prefix("tasks.").unwrap_or(service);
+        let targets = [Reach::Stack, Reach::Networks, Reach::OtherStacks]
+            .into_iter()
+            .find_map(|reach| self.targets(service, reach))?;
+        let mut servers = Vec::new();
+        for target in targets {
+            let named = target
+                .ports
+                .iter()
+                .filter(|own| wanted.is_none_or(|wanted| wanted == (&own.name, own.protocol.name())));
+            let number = wanted.and_then(|(port, _)| port.parse().ok());
+            for port in named.map(|own| own.port).chain(number).collect::<BTreeSet<u16>>() {
+                servers.extend(ready_or_all(target.replicas.iter().collect()).into_iter().map(|replica| Server {
+                    priority: u16::from(!replica.is_near),
+                    port,
+                    name: format!("{}.{}", replica.label, target.name),
+                }));
+            }
+        }
+        servers.dedup();
+        Some(servers)
+    }
+
+    /// Returns the fully qualified name of the replica, service or container that has `address`.
+    pub(super) fn name_of(&self, address: IpAddr) -> Option<String> {
+        self.zones().into_iter().flat_map(|(_, zone)| &zone.targets).find_map(|target| {
+            let replica = target.replicas.iter().find(|replica| replica.addresses.contains(&address));
+            let replica = replica.map(|replica| format!("{}.{}", replica.label, target.name));
+            replica.or_else(|| target.addresses.contains(&address).then(|| target.name.clone()))
+        })
+    }
+}
+
+fn spells_out_stack(name: &str, own: &Name) -> bool {
+    let stack = own.stack.as_deref().and_then(|domain| domain.strip_suffix(MESH));
+    stack.and_then(|stack| name.strip_prefix(stack)).is_some_and(|rest| rest.starts_with('_'))
+}
+
+/// Keeps the ready replicas, if there are any. Members of a cluster must find each other first.
+fn ready_or_all(mut replicas: Vec<&Replica>) -> Vec<&Replica> {
+    if replicas.iter().any(|replica| replica.is_ready) {
+        replicas.retain(|replica| replica.is_ready);
+    }
+    replicas
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use container::Protocol;
+    use container::overlay::directory::NamedPort;
+
+    fn address(last: u8) -> IpAddr {
+        [10, 0, 0, last].into()
+    }
+
+    /// The service `db` of the stack `shop`, on the networks `back` and `mesh`.
+    fn directory() -> Directory {
+        let replica = |last: u8, is_ready, is_near| Replica {
+            label: last.to_string(),
+            addresses: vec![address(last)],
+            is_ready,
+            is_near,
+        };
+        let target = Target {
+            name: "db.shop.mesh".to_owned(),
+            addresses: vec![address(99)],
+            replicas: vec![replica(1, true, true), replica(2, true, false), replica(3, false, true)],
+            ports: vec![NamedPort { name: "sql".to_owned(), protocol: Protocol::Tcp, port: 5432 }],
+        };
+        let zone = |names: &[(&str, Option<&str>)]| {
+            let name = |(name, stack): &(&str, Option<&str>)| {
+                ((*name).to_owned(), Name { targets: vec![0], stack: stack.map(str::to_owned) })
+            };
+            Zone { targets: vec![target.clone()], names: names.iter().map(name).collect() }
+        };
+        let back = zone(&[("db", None), ("db.shop.mesh", None)]);
+        let mesh = zone(&[("shop_db", Some("shop.mesh")), ("db.shop.mesh", None)]);
+        Directory { zones: [("back".to_owned(), back), (NETWORK.to_owned(), mesh)].into(), ..Directory::default() }
+    }
+
+    fn ask(network: &str, domain: &str, name: &str, reach: Reach) -> Option<Vec<IpAddr>> {
+        View::of_container(&directory(), &[network.to_owned()].into(), domain).addresses(name, reach)
+    }
+
+    #[test]
+    fn each_form_of_a_name_selects_its_replicas() {
+        for (name, expected) in
+            [("db", &[99][..]), ("db.back", &[99]), ("tasks.db", &[1, 2]), ("3.db", &[3]), ("db.3", &[3])]
+        {
+            assert_eq!(
+                ask("back", "", name, Reach::Networks),
+                Some(expected.iter().copied().map(address).collect()),
+                "{name}"
+            );
+            assert_eq!(ask("front", "", name, Reach::Networks), None, "{name} needs a common network");
+        }
+        assert_eq!(ask("back", "", "www.db", Reach::Networks), None);
+    }
+
+    #[test]
+    fn on_the_mesh_only_names_that_spell_out_their_stack_leave_it() {
+        assert!(ask(NETWORK, "shop.mesh", "db", Reach::Stack).is_some());
+        assert!(
+            [Reach::Stack, Reach::Networks, Reach::OtherStacks].iter().all(|reach| ask(
+                NETWORK,
+                "blog.mesh",
+                "db",
+                *reach
+            )
+            .is_none())
+        );
+        assert!(ask(NETWORK, "blog.mesh", "shop_db", Reach::OtherStacks).is_some());
+    }
+
+    #[test]
+    fn the_host_gets_replicas_and_no_short_names() {
+        let directory = directory();
+        let host = View::of_host(&directory);
+        assert_eq!(host.addresses("db.shop.mesh", Reach::Networks), Some(vec![address(1), address(2)]));
+        assert_eq!(host.addresses("db", Reach::Networks), None);
+        assert_eq!(host.name_of(address(3)).as_deref(), Some("3.db.shop.mesh"));
+    }
+
+    #[test]
+    fn srv_records_name_ready_replicas_and_rank_the_own_site_first() {
+        let directory = directory();
+        let networks = ["back".to_owned()].into();
+        let view = View::of_container(&directory, &networks, "");
+        let server = |priority, label: &str| Server { priority, port: 5432, name: format!("{label}.db.shop.mesh") };
+        for name in ["_sql._tcp.db", "_5432._tcp.db", "db"] {
+            assert_eq!(view.servers(name), Some(vec![server(0, "1"), server(1, "2")]), "{name}");
+        }
+        assert_eq!((view.servers("_sql._udp.db"), view.servers("_sql._tcp.other")), (Some(Vec::new()), None));
+    }
+}

@@ -1,0 +1,137 @@
+//! Chooses the candidates for each floating address, and tells the keeper this node's part.
+
+use super::tunnels::dotted;
+use crate::health::brief;
+use floating::{Address, Fitness, State};
+use scheduler::condition::report::Symptom;
+use scheduler::core::Core;
+use service::random::mix;
+use service::{Availability, FloatingAddress, Node, NodeId, NodeLiveness};
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use tokio::sync::Notify;
+
+/// The number of nodes that exchange heartbeats for one address.
+const CANDIDATES_MAX: usize = 5;
+
+fn rank(address: &FloatingAddress, node: &Node) -> u64 {
+    mix(&address.ip.to_string(), &node.id)
+}
+
+fn fitness(core: &Core, address: &FloatingAddress, node: &Node) -> Fitness {
+    let serves = |name: &String| {
+        let mut instances = core.service(name).into_iter().flat_map(|(row, _)| core.instances_of(&row.id));
+        instances.any(|row| row.node == node.id && row.works())
+    };
+    let is_fit = node.policy.availability != Availability::Drain && address.service.as_ref().is_none_or(serves);
+    if is_fit { Fitness::Fit } else { Fitness::LastResort }
+}
+
+/// Returns the nodes that compete for an address, the best first. Nodes that are down fill the
+/// list, because their silence tells a node that it may be cut off.
+pub(crate) fn candidates<'a>(core: &'a Core, address: &FloatingAddress) -> Vec<&'a Node> {
+    let mut nodes: Vec<&Node> =
+        core.placeable().filter(|node| node.liveness != NodeLiveness::Left && address.allows(node)).collect();
+    let order = |node: &&Node| (node.liveness != NodeLiveness::Down, fitness(core, address, node), rank(address, node));
+    nodes.sort_by_cached_key(|node| std::cmp::Reverse(order(node)));
+    nodes.truncate(CANDIDATES_MAX);
+    nodes
+}
+
+/// Returns the running nodes that say that they hold an address.
+pub(crate) fn holders(core: &Core, ip: IpAddr) -> impl Iterator<Item = &Node> {
+    let runs = |node: &&Node| node.liveness == NodeLiveness::Alive && node.facts.absence.is_none();
+    core.nodes().filter(runs).filter(move |node| node.facts.floating.contains(&ip))
+}
+
+/// Returns the address to which a node's heartbeats for `ip` are sent.
+fn host(node: &Node, ip: IpAddr) -> Option<Ipv4Addr> {
+    let on_lan = |own: &&IpAddr| node.facts.lans.iter().any(|lan| lan.contains(*own) && lan.contains(&ip));
+    node.facts.host_addresses.iter().filter(on_lan).find_map(dotted).or(Some(node.facts.overlay?.underlay))
+}
+
+/// Returns this node's part in the election of each address that it may hold.
+pub(super) fn plan(core: &Core, me: &NodeId, addresses: &[FloatingAddress]) -> Vec<Address> {
+    let Some(own) = core.placeable().find(|node| node.id == *me) else { return Vec::new() };
+    let part = |address: &FloatingAddress| {
+        let mut nodes = candidates(core, address);
+        let is_candidate = nodes.iter().any(|node| node.id == *me);
+        nodes.extend(holders(core, address.ip));
+        let peers = nodes.into_iter().filter(|node| node.id != *me).filter_map(|node| host(node, address.ip));
+        Some(Address {
+            ip: address.ip,
+            token: u128::from_str_radix(&address.token, 16).ok()?,
+            rank: rank(address, own),
+            fitness: fitness(core, address, own),
+            is_candidate,
+            peers: std::collections::BTreeSet::from_iter(peers).into_iter().collect(),
+            hook: address.hook.as_ref().map(Into::into),
+        })
+    };
+    addresses.iter().filter(|address| address.allows(own)).filter_map(part).collect()
+}
+
+/// Returns a symptom for each address that does not have exactly one holder.
+pub(super) fn symptoms(core: &Core, addresses: &[FloatingAddress]) -> Vec<Symptom> {
+    let symptom = |address: &FloatingAddress| {
+        let cause = match &holders(core, address.ip).map(Node::name).collect::<Vec<_>>()[..] {
+            [_] => return None,
+            [] if candidates(core, address).is_empty() => {
+                "no node is on its LAN and satisfies its constraints".to_owned()
+            }
+            [] => "no node holds it".to_owned(),
+            names => format!("several nodes hold it: {}", names.join(", ")),
+        };
+        Some(Symptom::Holders { ip: address.ip, cause: brief(&cause) })
+    };
+    addresses.iter().filter_map(symptom).collect()
+}
+
+/// A started thread with its current addresses.
+type Running = (floating::Keeper, Vec<Address>);
+
+/// The thread that runs the elections. It starts with the first address.
+#[derive(Debug, Clone)]
+pub(super) struct Keeper {
+    running: Arc<Mutex<Option<Running>>>,
+    changed: Arc<Notify>,
+}
+
+impl Keeper {
+    pub(super) fn new(changed: Arc<Notify>) -> Self {
+        Self { running: Arc::default(), changed }
+    }
+
+    fn running(&self) -> MutexGuard<'_, Option<Running>> {
+        self.running.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Replaces the addresses, and returns their states.
+    pub(super) fn configure(&self, addresses: Vec<Address>) -> BTreeMap<IpAddr, State> {
+        let failed = |error: io::Error| State {
+            is_holder: false,
+            fault: Some(format!("failed to start the election: {error}")),
+        };
+        let mut running = self.running();
+        if running.is_none() && !addresses.is_empty() {
+            let changed = Arc::clone(&self.changed);
+            match floating::Keeper::start(move || changed.notify_one()).map_err(failed) {
+                Ok(keeper) => *running = Some((keeper, Vec::new())),
+                Err(state) => return addresses.iter().map(|address| (address.ip, state.clone())).collect(),
+            }
+        }
+        let Some((keeper, known)) = running.as_mut() else { return BTreeMap::new() };
+        if *known != addresses {
+            known.clone_from(&addresses);
+            keeper.configure(addresses);
+        }
+        keeper.states()
+    }
+
+    /// See [`floating::Keeper::stop`].
+    pub(super) fn stop(&self, for_good: bool) {
+        self.running().iter().for_each(|(keeper, _)| keeper.stop(for_good));
+    }
+}

@@ -1,0 +1,153 @@
+//! Reads the tables of networks, their members and floating addresses. Malformed rows are skipped.
+
+use container::overlay::{NETWORK, Overlay, overlap};
+use p2p::Mesh;
+use p2p::mesh::{Change, Error};
+use p2p::table::{Body, Key, Row, Table};
+use scheduler::discovery::topology::Member;
+use serde::{Deserialize, Serialize};
+use service::{FloatingAddress, MemberRow, NodeId, check_name};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use tokio::sync::Notify;
+
+/// The prefix of the keys under which the previous release kept networks in the key-value store.
+pub(crate) const LEGACY_PREFIX: &str = "docker/networks/";
+/// The key of a [`Rotation`] in the table `network`. No network can have this name.
+const ROTATION: &str = "/rotation";
+
+/// A request that all nodes replace their WireGuard keys.
+#[derive(Debug, Serialize, Deserialize)]
+struct Rotation {
+    v: u32,
+    id: String,
+}
+
+/// Asks all nodes to replace their WireGuard keys.
+pub(crate) async fn request_rotation(mesh: &Mesh) -> Result<(), Error> {
+    let body = Body::json(&Rotation { v: 1, id: kernel::random::new_id() }).expect("the value serializes to JSON");
+    mesh.put(Key::global(Table::NETWORK, ROTATION), body).await.map(drop)
+}
+
+/// Returns the overlay networks apart from `mesh`, sorted by name.
+pub(crate) async fn overlays(mesh: &Mesh) -> Result<Vec<Overlay>, Error> {
+    let mut overlays = BTreeMap::new();
+    for (table, prefix) in [(Table::KV, LEGACY_PREFIX), (Table::NETWORK, "")] {
+        let parse = |row: Row| {
+            let mut overlay: Overlay = row.body.parse().ok()?;
+            if table == Table::KV {
+                overlay.subnets.clear();
+            }
+            let is_named = row.key.id.strip_prefix(prefix) == Some(&overlay.name) && overlay.name != NETWORK;
+            let is_valid = overlay.v == 1 && check_name(&overlay.name).is_ok() && overlay.check_subnets().is_ok();
+            (is_named && is_valid).then(|| (overlay.name.clone(), overlay))
+        };
+        overlays.extend(mesh.rows_with(table, prefix, true).await?.into_iter().filter_map(parse));
+    }
+    Ok(overlays.into_values().collect())
+}
+
+/// Returns the published containers of all nodes.
+pub(crate) async fn members(mesh: &Mesh) -> Result<Vec<Member>, Error> {
+    let parse = |row: Row| {
+        let body = row.body.parse::<MemberRow>().ok().filter(|body| body.v == 1)?;
+        Some(Member { node: NodeId::new(row.key.owner()?), container: row.key.rest().to_owned(), row: body })
+    };
+    Ok(mesh.rows_with(Table::NETWORK_MEMBER, "", true).await?.into_iter().filter_map(parse).collect())
+}
+
+/// Returns the floating addresses.
+pub(crate) async fn addresses(mesh: &Mesh) -> Result<Vec<FloatingAddress>, Error> {
+    let parse =
+        |row: Row| row.body.parse().ok().filter(|own: &FloatingAddress| own.v == 1 && own.ip.to_string() == row.key.id);
+    Ok(mesh.rows_with(Table::ADDRESS, "", true).await?.into_iter().filter_map(parse).collect())
+}
+
+/// The contents of the three tables.
+#[derive(Debug, Default)]
+pub(super) struct Rows {
+    pub(super) overlays: Vec<Overlay>,
+    /// The networks that have lost a subnet to an older network, described for the user.
+    pub(super) clashes: Vec<String>,
+    pub(super) members: Vec<Member>,
+    pub(super) addresses: Vec<FloatingAddress>,
+    /// The id of the last request for new keys, or an empty text.
+    pub(super) rotation: String,
+}
+
+/// Removes the subnets that overlap one of an older network, as they can after a partition.
+fn settle_clashes(overlays: &mut [Overlay]) -> Vec<String> {
+    let age = |overlay: &Overlay| (overlay.created_ms, overlay.name.clone());
+    let all: Vec<_> =
+        overlays.iter().flat_map(|other| other.subnets.iter().map(|own| (age(other), own.subnet))).collect();
+    let mut clashes = Vec::new();
+    for overlay in overlays {
+        let own_age = age(overlay);
+        overlay.subnets.retain(|own| {
+            let older = all.iter().find(|(age, subnet)| *age < own_age && overlap(subnet, &own.subnet));
+            let describe = |((_, name), _): &(_, _)| {
+                format!("network {} does not use {}, which overlaps network {name}", own_age.1, own.subnet)
+            };
+            clashes.extend(older.map(describe));
+            older.is_none()
+        });
+    }
+    clashes
+}
+
+/// Notices changes of the tables.
+#[derive(Debug, Clone)]
+pub(super) struct Watcher {
+    mesh: Mesh,
+    is_stale: Arc<AtomicBool>,
+    changed: Arc<Notify>,
+}
+
+impl Watcher {
+    pub(super) fn new(mesh: Mesh, changed: Arc<Notify>) -> Self {
+        Self { mesh, is_stale: Arc::new(true.into()), changed }
+    }
+
+    /// Makes the next call of [`Self::read`] read the tables.
+    pub(super) fn invalidate(&self) {
+        self.is_stale.store(true, Ordering::SeqCst);
+    }
+
+    /// Wakes the task after each change, until the mesh stops.
+    pub(super) async fn follow(self) {
+        let tables = [Table::NETWORK, Table::NETWORK_MEMBER, Table::ADDRESS, Table::KV];
+        futures::future::join_all(tables.map(|table| self.follow_table(table))).await;
+    }
+
+    async fn follow_table(&self, table: Table) {
+        while let Ok(mut changes) = self.mesh.watch(table).await {
+            let mut next = Some(Change::Lagged);
+            while let Some(change) = next {
+                if !matches!(change, Change::Row(row) if table == Table::KV && !row.key.id.starts_with(LEGACY_PREFIX)) {
+                    self.invalidate();
+                    self.changed.notify_one();
+                }
+                next = changes.recv().await;
+            }
+        }
+    }
+
+    /// Returns the rows if they may have changed since the last call.
+    pub(super) async fn read(&self) -> Result<Option<Rows>, Error> {
+        if !self.is_stale.swap(false, Ordering::SeqCst) {
+            return Ok(None);
+        }
+        let mesh = &self.mesh;
+        let rotation =
+            mesh.get(Key::global(Table::NETWORK, ROTATION)).await?.and_then(|row| row.body.parse::<Rotation>().ok());
+        let mut overlays = overlays(mesh).await?;
+        Ok(Some(Rows {
+            clashes: settle_clashes(&mut overlays),
+            overlays,
+            members: members(mesh).await?,
+            addresses: addresses(mesh).await?,
+            rotation: rotation.map(|rotation| rotation.id).unwrap_or_default(),
+        }))
+    }
+}

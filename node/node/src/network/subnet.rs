@@ -1,0 +1,133 @@
+//! Claims this node's subnet, and describes the host's addresses and contents to its peers.
+
+use super::tunnels::{is_host, is_local, toward};
+use crate::host::traits::Engine;
+use crate::journal::{self, Subject};
+use crate::{Options, blocking};
+use container::overlay::DEFAULT_RANGE;
+use ipnet::{IpNet, Ipv4Net};
+use p2p::Mesh;
+use p2p::table::Table;
+use scheduler::workload::Inventory;
+use service::subnets::{candidates, check_range, range, subnet6};
+use service::{NodeFacts, NodeId, OverlayFacts, image_key, short_digest};
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// The time that a node that has just joined waits for the facts of a member.
+const FACTS_WITHIN: Duration = Duration::from_secs(10);
+
+/// Determines the IPv4 address at which peers reach this host. Tries, in order: a configured
+/// advertise or listen address, the source address of the route to a peer, and this node's
+/// addresses in the member list.
+pub(super) async fn underlay(mesh: &Mesh, options: &Options, range: Ipv4Net) -> Option<Ipv4Addr> {
+    let good = |address: Ipv4Addr| is_host(address, range).then_some(address);
+    let configured = options.mesh.advertise.iter().chain(&options.mesh.listen);
+    let configured =
+        configured.filter_map(|text| dotted(text).or_else(|| text.rsplit_once(':')?.0.parse().ok())).find_map(good);
+    if configured.is_some() {
+        return configured;
+    }
+    let members = mesh.members().await.ok()?;
+    let of_peers = members.iter().filter(|member| !member.is_self).flat_map(|member| member.addresses.clone());
+    // Convert the peers' addresses to socket addresses, resolving any host names.
+    let of_peers = p2p::mesh::sockets(&of_peers.collect::<Vec<_>>()).await;
+    let of_peers = of_peers.iter().filter_map(|socket| match socket.ip() {
+        IpAddr::V4(address) => good(address),
+        IpAddr::V6(_) => None,
+    });
+    // Use the source address of the route to a peer. Skip peer addresses that also exist on this
+    // host (such as a `docker0` address), because the route to them is local.
+    if let Some(address) = of_peers.filter(|peer| !is_local(*peer)).find_map(|peer| good(toward(peer)?)) {
+        return Some(address);
+    }
+    let of_ours = members.iter().filter(|member| member.is_self).flat_map(|member| &member.addresses);
+    of_ours.filter_map(|text| good(dotted(text)?)).next()
+}
+
+/// Extracts the IPv4 address from a multiaddr such as `/ip4/10.0.0.1/tcp/4700`.
+fn dotted(text: &str) -> Option<Ipv4Addr> {
+    text.strip_prefix("/ip4/")?.split('/').next()?.parse().ok()
+}
+
+/// Returns the claims of the other nodes. A node that has just joined waits for the first, because
+/// it tells the mesh's range.
+async fn other_claims(mesh: &Mesh) -> Vec<OverlayFacts> {
+    let deadline = Instant::now() + FACTS_WITHIN;
+    loop {
+        let mut rows = mesh.rows_with(Table::NODE_FACTS, "", true).await.unwrap_or_default();
+        rows.retain(|row| row.key.owner() != Some(mesh.id()));
+        if !rows.is_empty() || !mesh.joined() || Instant::now() >= deadline {
+            return rows.iter().filter_map(|row| row.body.parse::<NodeFacts>().ok()?.overlay).collect();
+        }
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
+
+/// Allocates an overlay subnet for this node's containers and records it in `facts`. A failure is
+/// only logged. Containers then use the host's default network instead.
+pub(super) async fn claim(
+    mesh: &Mesh,
+    options: &Options,
+    engine: &Arc<dyn Engine>,
+    me: &NodeId,
+    facts: &mut NodeFacts,
+) {
+    let mut others = other_claims(mesh).await;
+    others.retain(|claim| check_range(range(claim.subnet)).is_ok());
+    let of_mesh = others.iter().min_by_key(|claim| claim.since_ms).map(|claim| range(claim.subnet));
+    let taken = others.iter().map(|claim| claim.subnet).collect();
+    let cluster = mesh.cluster().to_string();
+    let candidates = candidates(of_mesh.or(options.range).unwrap_or(DEFAULT_RANGE), me, &taken);
+    let candidates: Vec<_> = candidates.into_iter().map(|subnet| (subnet, subnet6(&cluster, subnet))).collect();
+    if let Some(inventory) = inventory(engine).await {
+        apply_inventory(facts, inventory);
+    }
+    let engine = Arc::clone(engine);
+    match blocking(move || engine.claim(&candidates)).await {
+        Ok(Some((subnet, since_ms))) => {
+            // If this host's external address cannot be determined yet, use loopback. The periodic
+            // refresh replaces it once a peer has joined.
+            let underlay = underlay(mesh, options, range(subnet)).await.unwrap_or(Ipv4Addr::LOCALHOST);
+            facts.overlay = Some(OverlayFacts { subnet, underlay, since_ms });
+        }
+        Ok(None) => facts.overlay = None,
+        Err(error) => journal::fault("traffic", Subject::Node(me), &format!("no network between containers: {error}")),
+    }
+}
+
+/// Maximum number of local images that a node announces to its peers. The limit keeps the
+/// announcement to a few kilobytes.
+const IMAGES_MAX: usize = 512;
+/// Maximum number of local volumes that a node announces to its peers.
+const VOLUMES_MAX: usize = 512;
+/// Maximum number of host IP addresses that a node announces to its peers. A host normally exceeds
+/// it only if it has many container bridges.
+pub(super) const ADDRESSES_MAX: usize = 64;
+
+/// Returns the engine's list of images, networks, volumes and addresses of this host.
+pub(super) async fn inventory(engine: &Arc<dyn Engine>) -> Option<Inventory> {
+    let engine = Arc::clone(engine);
+    tokio::task::spawn_blocking(move || engine.inventory()).await.ok()?
+}
+
+/// Copies the host's current images, networks, volumes and addresses into `facts`, the record that
+/// this node publishes about itself.
+pub(super) fn apply_inventory(facts: &mut NodeFacts, inventory: Inventory) {
+    let digests = inventory.images.iter().map(|digest| short_digest(digest));
+    let names = inventory.image_names.iter().map(|name| image_key(name));
+    let images: BTreeSet<String> = digests.chain(names).take(IMAGES_MAX).collect();
+    let networks = Some(inventory.networks.into_iter().collect());
+    // Keep the volume sizes that were measured earlier. They should still be accurate: a volume is
+    // measured only while several nodes have a copy of it, and no service may use the volume during
+    // that time.
+    let known = |name: &String| facts.volumes.as_ref().and_then(|known| known.get(name)).cloned().unwrap_or_default();
+    let volumes = inventory.volumes.into_iter().take(VOLUMES_MAX).map(|name| (name.clone(), known(&name)));
+    let volumes = Some(volumes.collect());
+    let addresses: BTreeSet<IpAddr> = inventory.addresses.iter().map(IpNet::addr).take(ADDRESSES_MAX).collect();
+    let lans = inventory.addresses.iter().map(IpNet::trunc).take(ADDRESSES_MAX).collect();
+    (facts.images, facts.networks, facts.devices) = (images, networks, inventory.devices);
+    (facts.volumes, facts.host_addresses, facts.lans) = (volumes, addresses, lans);
+}

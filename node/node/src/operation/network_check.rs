@@ -1,0 +1,269 @@
+//! Tries the path from a container to a service or another container, and names what stops it.
+//!
+//! The node of the sender asks DNS and connects from inside the sender's network namespace.
+
+use super::context::{Call, Context, Operation};
+use super::relay;
+use crate::network::rows;
+use client::view::{CheckStep, PathCheck};
+use client::{Problem, request};
+use container::overlay::NETWORK;
+use network::dns::{self, kind};
+use scheduler::core::Core;
+use scheduler::discovery::names::domain;
+use scheduler::discovery::topology::Member;
+use scheduler::workload::Traffic;
+use service::{NodeId, NodeLiveness, Path, Phase, check_name};
+use std::collections::BTreeSet;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The time that the resolver and the receiver each have to answer.
+const ANSWER_WITHIN: Duration = Duration::from_secs(3);
+/// The port that is tried if the user names none. A refusal proves the path too.
+const DISCARD_PORT: u16 = 9;
+
+/// The container from which the path is tried.
+#[derive(Debug)]
+struct Sender {
+    node: NodeId,
+    container: String,
+    /// Its name with that of its node.
+    description: String,
+    service: Option<String>,
+    domain: String,
+}
+
+/// Finds a running container of `name` on a live node, preferably on `me`.
+fn find_sender(core: &Core, members: &[Member], name: &str, me: &NodeId) -> Option<Sender> {
+    let describe = |name: &str, node: &NodeId| format!("{name} on {}", core.name_of(node));
+    let replicas = core.instances().filter(|row| row.phase == Phase::Running).filter_map(|row| {
+        let task = row.slot.task_name(&row.service);
+        let spec = &core.service(&row.service).filter(|_| row.service == name || task == name)?.0.spec;
+        let container = row.container.clone()?;
+        let description = describe(&task, &row.node);
+        Some(Sender {
+            node: row.node.clone(),
+            container,
+            description,
+            service: Some(row.service.clone()),
+            domain: domain(spec),
+        })
+    });
+    let containers = members.iter().filter(|own| own.row.name == name).map(|Member { node, container, .. }| Sender {
+        node: node.clone(),
+        container: container.clone(),
+        description: describe(name, node),
+        service: None,
+        domain: String::new(),
+    });
+    let is_alive =
+        |sender: &Sender| core.nodes().any(|node| node.id == sender.node && node.liveness == NodeLiveness::Alive);
+    replicas.chain(containers).filter(is_alive).min_by_key(|sender| sender.node != *me)
+}
+
+impl Operation for request::NetworkCheck {
+    async fn run(self, context: &Arc<Context>, _: &Call) -> Result<PathCheck, Problem> {
+        let parse = |port| {
+            u16::try_from(port)
+                .ok()
+                .filter(|port| *port != 0)
+                .ok_or_else(|| Problem::bad_request(format!("{port} is not a port")))
+        };
+        let port = self.port.map(parse).transpose()?;
+        let members = rows::members(&context.mesh).await?;
+        let from = self.from.clone();
+        let me = NodeId::new(context.id());
+        let sender = context.query(move |core, _| find_sender(core, &members, &from, &me)).await?;
+        let mut report = Report::default();
+        let Some(sender) = sender else {
+            let finding = format!("no running replica or container on an overlay network is called {}", self.from);
+            report.fail("sender", finding, "`shoal service ls` and `shoal ps` list the names");
+            return Ok(report.0);
+        };
+        if sender.node == NodeId::new(context.id()) {
+            report.pass("sender", sender.description.clone());
+            report.follow(context, &sender, &self.to.to_ascii_lowercase(), port).await?;
+            return Ok(report.0);
+        }
+        let failed = |error: &dyn std::fmt::Display| {
+            Problem::unreachable(format!("failed to ask the node of {}: {error}", sender.description))
+        };
+        let node =
+            sender.node.parse().ok().filter(|_| !self.local).ok_or_else(|| failed(&"the container has moved"))?;
+        let answer = relay::call(context, node, &Self { local: true, ..self }).await.map_err(|error| failed(&error))?;
+        let detail = answer["detail"].as_str().unwrap_or("it runs an older release").to_owned();
+        serde_json::from_value(answer).map_err(|_| failed(&detail))
+    }
+}
+
+#[derive(Default)]
+struct Report(PathCheck);
+
+impl Report {
+    fn pass(&mut self, step: &str, finding: String) {
+        self.0.steps.push(CheckStep { step: step.to_owned(), finding, remedy: None });
+    }
+
+    fn fail(&mut self, step: &str, finding: String, remedy: &str) {
+        self.0.steps.push(CheckStep { step: step.to_owned(), finding, remedy: Some(remedy.to_owned()) });
+    }
+
+    /// Adds the steps from a local sender on, until one fails.
+    async fn follow(&mut self, context: &Context, sender: &Sender, to: &str, port: Option<u16>) -> Result<(), Problem> {
+        let traffic = context
+            .network
+            .traffic()
+            .ok_or_else(|| Problem::unreachable("this node has not set up its networks yet"))?;
+        let engine = context.worker.engine();
+        let container = sender.container.clone();
+        let namespace = crate::blocking(move || engine.namespace(&container)).await.map_err(Problem::refused)?;
+        let name = to.to_owned();
+        let resolved = match to.parse() {
+            Ok(address) => Some(address),
+            Err(_) if to.len() > 253 || to.split('.').any(|label| check_name(label).is_err()) => None,
+            Err(_) => inside(&namespace, move || resolve(&name)).await.ok().flatten(),
+        };
+        let Some(address) = self.find(&traffic, sender, to, resolved) else { return Ok(()) };
+        let backends = traffic.virtual_addresses.get(&address).cloned().unwrap_or_else(|| [address].into());
+        if backends.is_empty() {
+            self.fail("replicas", format!("{to} has no ready replica"), "`shoal mesh doctor` names the cause");
+        } else if self.paths(context, &traffic, &backends).await? {
+            let target = SocketAddr::new(address, port.unwrap_or(DISCARD_PORT));
+            self.connection(
+                target,
+                port.is_some(),
+                inside(&namespace, move || TcpStream::connect_timeout(&target, ANSWER_WITHIN)).await.err(),
+            );
+        }
+        Ok(())
+    }
+
+    /// Adds the steps `network` and `name`, and returns the address to connect to.
+    fn find(&mut self, traffic: &Traffic, sender: &Sender, to: &str, resolved: Option<IpAddr>) -> Option<IpAddr> {
+        let own = traffic
+            .directory
+            .clients
+            .get(&sender.container)
+            .map_or_else(|| [NETWORK.to_owned()].into(), |own| own.networks.clone());
+        let zones = || traffic.directory.zones.iter();
+        let has = |target: &container::overlay::directory::Target| {
+            resolved.is_some_and(|address| target.addresses.contains(&address))
+        };
+        let mut theirs: BTreeSet<String> =
+            zones().filter(|(_, zone)| zone.targets.iter().any(has)).map(|(name, _)| name.clone()).collect();
+        let address = resolved.filter(|_| !theirs.is_empty());
+        if address.is_none() {
+            let names = [to.to_owned(), format!("{to}.{}", sender.domain)];
+            theirs.extend(
+                zones()
+                    .filter(|(_, zone)| names.iter().any(|name| zone.names.contains_key(name)))
+                    .map(|(name, _)| name.clone()),
+            );
+        }
+        let list = |networks: &mut dyn Iterator<Item = &String>| networks.cloned().collect::<Vec<_>>().join(", ");
+        let Some(first) = theirs.first() else {
+            self.fail(
+                "name",
+                format!("no service or running container is known as {to}"),
+                "`shoal service ls` lists the names",
+            );
+            return None;
+        };
+        if own.is_disjoint(&theirs) {
+            let finding = format!(
+                "no shared network: the sender is on {}, and {to} is on {}",
+                list(&mut own.iter()),
+                list(&mut theirs.iter())
+            );
+            let remedy = match &sender.service {
+                Some(service) => format!("if they should talk: shoal service update --network-add {first} {service}"),
+                None => format!("if they should talk: shoal network connect {first} CONTAINER"),
+            };
+            self.fail("network", finding, &remedy);
+            return None;
+        }
+        self.pass("network", format!("both are on {}", list(&mut own.intersection(&theirs))));
+        match address {
+            Some(address) => self.pass("name", format!("{to} is {address}")),
+            None => self.fail(
+                "name",
+                format!("{to} has no address for the sender"),
+                &format!("check that it has a ready replica; from another stack, use {to}.mesh"),
+            ),
+        }
+        address
+    }
+
+    /// Adds a step for each node that has one of `backends`. Returns false if a path is broken.
+    async fn paths(
+        &mut self,
+        context: &Context,
+        traffic: &Traffic,
+        backends: &BTreeSet<IpAddr>,
+    ) -> Result<bool, Problem> {
+        let owner =
+            |address: &IpAddr| traffic.isolation.owners.get(address).map_or(*address, |subnet| subnet.network().into());
+        let addresses: Vec<IpAddr> = backends.iter().map(owner).collect();
+        let query = move |core: &Core, _| -> Vec<(NodeId, String, Path)> {
+            let has = |subnet: ipnet::IpNet| addresses.iter().any(|address| subnet.contains(address));
+            let nodes = core.nodes().filter(|node| node.facts.overlay.is_some_and(|claim| has(claim.subnet.into())));
+            nodes.map(|node| (node.id.clone(), node.name().to_owned(), node.path)).collect()
+        };
+        for (node, name, path) in context.query(query).await? {
+            if let Some(trouble) = path.trouble() {
+                self.fail("path", format!("to {name}: {}", trouble.what), trouble.hint);
+                return Ok(false);
+            }
+            let way = context.network.tunnel(&node).map(|tunnel| format!("{tunnel}, MTU {}", tunnel.mtu));
+            self.pass("path", format!("to {name}: {}", way.as_deref().unwrap_or("on the same host")));
+        }
+        Ok(true)
+    }
+
+    fn connection(&mut self, target: SocketAddr, has_port: bool, error: Option<io::Error>) {
+        match error {
+            None if has_port => self.pass("connection", format!("{target} accepts connections")),
+            Some(error) if error.kind() != io::ErrorKind::ConnectionRefused => {
+                self.fail(
+                    "connection",
+                    format!("failed to connect to {target}: {error}"),
+                    "look for a firewall on either host: shoal mesh doctor",
+                );
+            }
+            _ if has_port => {
+                self.fail(
+                    "connection",
+                    format!("{target} refuses connections"),
+                    "make the program listen on that port, on 0.0.0.0",
+                );
+            }
+            _ => self.pass("connection", format!("{} answers", target.ip())),
+        }
+    }
+}
+
+/// Runs blocking work in a network namespace.
+async fn inside<T: Send + 'static>(
+    namespace: &std::path::Path,
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    let namespace = PathBuf::from(namespace);
+    crate::spawn_blocking(move || kernel::netlink::in_namespace(&namespace, work)?).await?
+}
+
+/// Asks the container's resolver for an IPv4 address.
+fn resolve(name: &str) -> io::Result<Option<IpAddr>> {
+    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
+    socket.set_read_timeout(Some(ANSWER_WITHIN))?;
+    socket.connect((network::resolv::EMBEDDED, 53))?;
+    let query = dns::query(rand::random(), name, kind::A);
+    socket.send(&query)?;
+    let mut reply = [0; dns::PLAIN_BYTES];
+    let length = socket.recv(&mut reply)?;
+    // The mesh's resolver sends only A records after the question.
+    Ok(reply[..length].get(query.len()..).and_then(<[u8]>::last_chunk::<4>).map(|octets| IpAddr::from(*octets)))
+}

@@ -1,0 +1,212 @@
+//! Operations that list, create and remove overlay networks.
+
+use super::context::{Call, Context, Operation, durability_name};
+use super::features;
+use crate::network::rows::{self, LEGACY_PREFIX};
+use client::view::{Done, NetworkView};
+use client::{Problem, request};
+use container::overlay::{NETWORK, Overlay, overlap};
+use ipnet::IpNet;
+use p2p::table::{Body as RowBody, Key, Table};
+use scheduler::core::Core;
+use scheduler::discovery::topology::Member;
+use scheduler::workload::Inventory;
+use service::subnets::mesh6;
+use service::{Feature, NodeLiveness};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// The length of a network's id, as in Docker Swarm.
+const ID_CHARS: usize = 25;
+/// The shortest prefix that selects a network by its id. A name such as `db` must not.
+const ID_PREFIX_MIN: usize = 4;
+/// The most networks of a mesh, and the largest one as JSON. Every start of a container reads all.
+const NETWORKS_MAX: usize = 1_024;
+const NETWORK_BYTES_MAX: usize = 16 << 10;
+/// The names that `--network` understands on every host.
+const PREDEFINED: [&str; 5] = [NETWORK, "bridge", "default", "host", "none"];
+
+/// Returns all overlay networks, with `mesh` first.
+pub(super) async fn overlays(context: &Context) -> Result<Vec<Overlay>, Problem> {
+    // `mesh` has the id of this host's bridge, which the engine's copy of the networks records.
+    let roots = context.worker.engine().roots();
+    let read = move || {
+        let roots = roots?;
+        network::host::Networks::new(&roots.data, &roots.run, |_| true).overlays().get(NETWORK).cloned()
+    };
+    let mesh = crate::spawn_blocking(read).await.ok().flatten().unwrap_or_else(|| Overlay::mesh(NETWORK, 0));
+    Ok(std::iter::once(mesh).chain(rows::overlays(&context.mesh).await?).collect())
+}
+
+/// Finds a network by its name, or else by a prefix of its id that no other id has.
+pub(super) fn find<'a>(overlays: &'a [Overlay], wanted: &str) -> Option<&'a Overlay> {
+    overlays.iter().find(|overlay| overlay.name == wanted).or_else(|| {
+        let mut fits = overlays.iter().filter(|own| wanted.len() >= ID_PREFIX_MIN && own.id.starts_with(wanted));
+        fits.next().filter(|_| fits.next().is_none())
+    })
+}
+
+/// Returns this host's inventory, which is empty if the engine fails to list it.
+pub(super) async fn inventory(context: &Context) -> Inventory {
+    let engine = context.worker.engine();
+    tokio::task::spawn_blocking(move || engine.inventory()).await.ok().flatten().unwrap_or_default()
+}
+
+/// Returns `NAME on NODE` for a container outside services, unless its node has left.
+pub(super) fn standalone_name(core: &Core, member: &Member) -> Option<String> {
+    member.row.instance.is_none().then_some(())?;
+    let node = core.nodes().find(|node| node.id == member.node && node.liveness != NodeLiveness::Left)?;
+    Some(format!("{} on {}", member.row.name, node.name()))
+}
+
+impl Operation for request::NetworkList {
+    async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<NetworkView>, Problem> {
+        list(context).await
+    }
+}
+
+pub(super) async fn list(context: &Context) -> Result<Vec<NetworkView>, Problem> {
+    let overlays = overlays(context).await?;
+    let members = rows::members(&context.mesh).await?;
+    let query = move |core: &Core, _| {
+        let mut users: BTreeMap<String, (Vec<String>, Vec<String>)> = BTreeMap::new();
+        for (row, _) in core.services() {
+            for network in row.spec.memberships().into_keys() {
+                users.entry(network).or_default().0.push(row.spec.name.clone());
+            }
+        }
+        for (member, name) in members.iter().filter_map(|member| Some((member, standalone_name(core, member)?))) {
+            for network in member.row.networks.keys() {
+                users.entry(network.clone()).or_default().1.push(name.clone());
+            }
+        }
+        let view = |network: Overlay| {
+            let (services, containers) = users.remove(&network.name).unwrap_or_default();
+            NetworkView { network, services, containers, warnings: Vec::new() }
+        };
+        overlays.into_iter().map(view).collect()
+    };
+    context.query(query).await
+}
+
+impl Operation for request::NetworkCreate {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<NetworkView, Problem> {
+        let id = kernel::random::new_id()[..ID_CHARS].to_owned();
+        let network = Overlay { v: 1, id, created_ms: context.clock.unix_ms(), ..self.body };
+        let inventory = inventory(context).await;
+        let admission = context.state.admission.lock().await;
+        let warnings = check_new(context, &network, &overlays(context).await?, &inventory).await?;
+        let key = Key::global(Table::NETWORK, &network.name);
+        let body = RowBody::json(&network).expect("the value serializes to JSON");
+        let own = key.clone();
+        context.put_if(call, key, body, move |get| get(&own).is_none_or(|row| row.deleted)).await?;
+        drop(admission);
+        context.network.refresh().await;
+        Ok(NetworkView { network, services: Vec::new(), containers: Vec::new(), warnings })
+    }
+}
+
+/// Fails if `network` cannot be created beside `others`. Otherwise returns the warnings about it.
+pub(super) async fn check_new(
+    context: &Context,
+    network: &Overlay,
+    others: &[Overlay],
+    inventory: &Inventory,
+) -> Result<Vec<String>, Problem> {
+    let name = &network.name;
+    let failed = |reason: String| format!("failed to create network {name}: {reason}");
+    service::check_name(name).map_err(|error| Problem::refused(format!("the network's name: {error}")))?;
+    if PREDEFINED.contains(&name.as_str()) {
+        return Err(Problem::forbidden(format!("{name} is a pre-defined network and cannot be created")));
+    }
+    if others.iter().any(|other| other.name == *name) || inventory.networks.contains(name) {
+        return Err(Problem::conflict(format!("network with name {name} already exists")));
+    }
+    if others.len() >= NETWORKS_MAX {
+        let reason = format!("a mesh can have {NETWORKS_MAX} networks; remove some with `shoal network prune`");
+        return Err(Problem::refused(failed(reason)));
+    }
+    if RowBody::json(network).expect("the value serializes to JSON").0.len() > NETWORK_BYTES_MAX {
+        return Err(Problem::refused(failed(format!("its labels and options exceed {NETWORK_BYTES_MAX} bytes"))));
+    }
+    network.check_subnets().map_err(|error| Problem::refused(failed(error.to_string())))?;
+    let used = used_subnets(context, others, inventory).await?;
+    for subnet in network.subnets.iter().map(|own| own.subnet) {
+        if let Some((other, owner)) = used.iter().find(|(other, _)| overlap(other, &subnet)) {
+            let reason = format!("subnet {subnet} overlaps {other}, {owner}; choose another subnet");
+            return Err(Problem::conflict(failed(reason)));
+        }
+    }
+    let mut warnings: Vec<String> = network.warnings().collect();
+    if let Some(problem) = lack_of_feature(context).await? {
+        if network.internal || !network.subnets.is_empty() {
+            let reason = format!("an internal network or a subnet {problem}; upgrade or evict these nodes");
+            return Err(Problem::refused(failed(reason)));
+        }
+        warnings.push(format!("network {name} {problem}: until they are upgraded, their containers cannot join it"));
+    }
+    Ok(warnings)
+}
+
+/// Returns the end of a sentence that names the members without overlay networks, if there are any.
+pub(super) async fn lack_of_feature(context: &Context) -> Result<Option<String>, Problem> {
+    context.query(|core, _| features::lack(core.nodes(), &BTreeSet::from([Feature::Networks]))).await
+}
+
+/// Returns the subnets that a new network must not overlap, each with its owner.
+async fn used_subnets(
+    context: &Context,
+    overlays: &[Overlay],
+    inventory: &Inventory,
+) -> Result<Vec<(IpNet, String)>, Problem> {
+    let query = |core: &Core, _| -> (IpNet, Vec<(IpNet, String)>) {
+        let nodes = core.nodes().filter(|node| node.liveness != NodeLiveness::Left);
+        let lans =
+            nodes.flat_map(|node| node.facts.lans.iter().map(|lan| (*lan, format!("a LAN of node {}", node.name()))));
+        (core.range().into(), lans.collect())
+    };
+    let (range, lans) = context.query(query).await?;
+    let ranges = [range, mesh6(&context.mesh.cluster().to_string()).into()];
+    let mut used = Vec::from(ranges.map(|range| (range, "the address range of the mesh".to_owned())));
+    for Overlay { name, subnets, .. } in overlays {
+        used.extend(subnets.iter().map(|own| (own.subnet, format!("the subnet of network {name}"))));
+    }
+    used.extend(lans);
+    used.extend(inventory.routes.iter().map(|(route, link)| (*route, format!("this host's route through {link}"))));
+    Ok(used)
+}
+
+impl Operation for request::NetworkRemove {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
+        let admission = context.state.admission.lock().await;
+        let views = list(context).await?;
+        let overlays: Vec<Overlay> = views.iter().map(|view| view.network.clone()).collect();
+        let missing = || Problem::not_found(format!("network {} not found; `shoal network ls` lists them", self.name));
+        let found = find(&overlays, &self.name).and_then(|found| views.iter().find(|view| view.network == *found));
+        let view = found.ok_or_else(missing)?;
+        let name = &view.network.name;
+        if name == NETWORK {
+            return Err(Problem::forbidden(format!("{NETWORK} is a pre-defined network and cannot be removed")));
+        }
+        if let Some(user) = user(view) {
+            return Err(Problem::conflict(format!(
+                "network {name} is in use by {user}; disconnect or remove it first"
+            )));
+        }
+        let mut durability = None;
+        for key in [Key::global(Table::KV, format!("{LEGACY_PREFIX}{name}")), Key::global(Table::NETWORK, name)] {
+            if context.mesh.get(key.clone()).await?.is_some_and(|row| !row.deleted) {
+                durability = Some(durability_name(context.delete(call, key).await?.durability));
+            }
+        }
+        drop(admission);
+        context.network.refresh().await;
+        Ok(Done { subject: name.clone(), durability, count: None })
+    }
+}
+
+/// Names one service or container that is on the network.
+pub(super) fn user(view: &NetworkView) -> Option<String> {
+    let service = view.services.first().map(|name| format!("service {name}"));
+    service.or_else(|| view.containers.first().map(|name| format!("container {name}")))
+}

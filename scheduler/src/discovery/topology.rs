@@ -1,0 +1,384 @@
+//! Lists the containers of the mesh with their networks, and derives who may talk to whom.
+//!
+//! A replica is on the networks of its service's current spec, not of the spec that started it.
+//! A stack can therefore move to another network without a moment in which its parts are apart.
+
+use crate::discovery::endpoint::Endpoint;
+use crate::discovery::table::{RouteTable, is_given_up};
+use crate::placeholder::Values;
+use container::overlay::{Isolated, Isolation, Membership, Memberships, Overlay, is_on_mesh_alone};
+use ipnet::IpNet;
+use service::subnets::{Ranges, subnet6};
+use service::{EndpointMode, Feature, InstanceRow, MemberRow, Node, NodeId, ServiceRow, ServiceSpec};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+/// A row of the table `network-member` with its key.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Member {
+    pub node: NodeId,
+    /// The container's id.
+    pub container: String,
+    pub row: MemberRow,
+}
+
+/// The rows from which a [`Topology`] is built. All but those of this node are untrusted.
+#[derive(Debug)]
+pub struct Sources<'a> {
+    pub me: &'a NodeId,
+    /// The mesh's id.
+    pub cluster: &'a str,
+    pub ranges: Ranges,
+    /// This node, and the nodes to which it has a route.
+    pub nodes: &'a BTreeMap<NodeId, &'a Node>,
+    pub overlays: &'a [Overlay],
+    pub services: Vec<&'a ServiceRow>,
+    pub instances: Vec<&'a InstanceRow>,
+    /// The rows of other nodes, and all containers of this host.
+    pub members: &'a [Member],
+}
+
+/// A running container.
+#[derive(Debug, Clone)]
+pub struct Container<'a> {
+    pub id: &'a str,
+    pub node: &'a Node,
+    pub name: String,
+    pub hostname: String,
+    /// Its addresses in its node's subnets.
+    pub addresses: Vec<IpAddr>,
+    /// Its networks, with the addresses that it may use in their subnets.
+    pub networks: Memberships,
+    /// Present for a replica.
+    pub instance: Option<(&'a InstanceRow, &'a ServiceSpec)>,
+    since_ms: u64,
+}
+
+impl Container<'_> {
+    /// Returns the addresses under which the other members of `network` know the container.
+    pub fn addresses_on(&self, network: &str) -> Vec<IpAddr> {
+        let own = self.networks.get(network).into_iter().flat_map(Membership::addresses).collect();
+        prefer_own(own, self.addresses.iter().copied())
+    }
+}
+
+/// Returns the addresses `own` in a network's subnets. Without one of IPv4, adds those of `common`
+/// that `own` has no counterpart for.
+pub(super) fn prefer_own(mut own: Vec<IpAddr>, common: impl Iterator<Item = IpAddr>) -> Vec<IpAddr> {
+    if !own.iter().any(IpAddr::is_ipv4) {
+        let has_ipv6 = !own.is_empty();
+        own.splice(0..0, common.filter(|address| address.is_ipv4() || !has_ipv6));
+    }
+    own
+}
+
+/// The containers and services of the mesh, as one node sees them.
+#[derive(Debug)]
+pub struct Topology<'a> {
+    pub sources: Sources<'a>,
+    pub containers: Vec<Container<'a>>,
+    /// The names of local containers, each with an address that an older container has too.
+    pub displaced: Vec<(String, IpAddr)>,
+}
+
+impl<'a> Topology<'a> {
+    /// Lists the containers. If two claim an address in a network's subnet, the older keeps it.
+    pub fn new(sources: Sources<'a>) -> Self {
+        let mut containers = sources.containers();
+        containers.sort_by_key(|container| (container.since_ms, container.id));
+        let mut taken = BTreeSet::new();
+        let mut displaced = Vec::new();
+        for container in &mut containers {
+            for (network, own) in &mut container.networks {
+                let mut may_keep = |address: IpAddr| {
+                    let is_offered = sources.offers(network, address);
+                    let is_first = is_offered && taken.insert(address);
+                    if is_offered && !is_first && container.node.id == *sources.me {
+                        displaced.push((container.name.clone(), address));
+                    }
+                    is_first
+                };
+                own.ip = own.ip.filter(|ip| may_keep((*ip).into()));
+                own.ip6 = own.ip6.filter(|ip| may_keep((*ip).into()));
+            }
+        }
+        Self { sources, containers, displaced }
+    }
+
+    /// Returns the virtual addresses that services have in the subnets of their networks, by
+    /// service. An address is left out while a backend in `table` has none in that subnet.
+    pub fn subnet_endpoints(&self, table: &RouteTable) -> BTreeMap<String, Endpoint> {
+        let mut rows = self.sources.services.clone();
+        rows.retain(|row| row.spec.endpoint_mode == EndpointMode::Vip && !row.spec.virtual_addresses.is_empty());
+        rows.sort_by_key(|row| (row.created_ms, &row.id));
+        let own_addresses =
+            |container: &Container<'_>| Vec::from_iter(container.networks.values().flat_map(Membership::addresses));
+        let mut taken: BTreeSet<IpAddr> = self.containers.iter().flat_map(own_addresses).collect();
+        let replicas: BTreeMap<&str, &Container<'_>> =
+            self.containers.iter().filter_map(|own| Some((own.instance?.0.id.as_str(), own))).collect();
+        let mut endpoints: BTreeMap<String, Endpoint> = BTreeMap::new();
+        for ServiceRow { spec, .. } in rows {
+            for address in spec.virtual_addresses.iter().copied().filter(|address| taken.insert(*address)) {
+                let Some(network) = spec.template.overlays.keys().find(|name| self.sources.offers(name, address))
+                else {
+                    continue;
+                };
+                let backends = table.services.get(&spec.name).into_iter().flatten().map(|backend| {
+                    let own = replicas.get(backend.instance.as_str())?.networks.get(network)?;
+                    own.addresses().find(|own| own.is_ipv4() == address.is_ipv4())
+                });
+                if let Some(backends) = backends.collect() {
+                    endpoints.entry(spec.name.clone()).or_default().insert(address, backends);
+                }
+            }
+        }
+        endpoints
+    }
+
+    /// Returns true if all of `networks` are internal.
+    pub(super) fn is_internal(&self, networks: &Memberships) -> bool {
+        networks.keys().all(|name| self.sources.overlay(name).is_some_and(|overlay| overlay.internal))
+    }
+
+    /// Returns the local containers that are on another network than `mesh`.
+    pub(super) fn separated(&self) -> impl Iterator<Item = &Container<'a>> {
+        self.containers.iter().filter(|own| own.node.id == *self.sources.me && !is_on_mesh_alone(&own.networks))
+    }
+
+    /// Returns the facts for this host's firewall. `link` returns the host's interface and the MAC
+    /// address of a local container.
+    pub fn isolation(
+        &self,
+        endpoints: &BTreeMap<String, Endpoint>,
+        link: impl Fn(&str) -> Option<(String, [u8; 6])>,
+    ) -> Isolation {
+        let Sources { services, overlays, nodes, ranges, .. } = &self.sources;
+        let mut isolation = Isolation::default();
+        let mut alone = self.containers.iter().filter(|own| own.instance.is_none()).map(|own| &own.networks);
+        if alone.all(is_on_mesh_alone) && services.iter().all(|row| is_on_mesh_alone(&row.spec.template.overlays)) {
+            return isolation;
+        }
+        for container in &self.containers {
+            let common =
+                container.addresses.iter().copied().filter(|address| self.sources.owns(container.node, address));
+            for (name, own) in &container.networks {
+                isolation.networks.entry(name.clone()).or_default().extend(common.clone().chain(own.addresses()));
+                isolation
+                    .owners
+                    .extend(own.addresses().filter_map(|ip| Some((ip, container.node.facts.overlay?.subnet))));
+            }
+        }
+        for ServiceRow { spec, .. } in services {
+            for name in spec.memberships().into_keys() {
+                let addresses = endpoints.get(&spec.name).into_iter().flat_map(BTreeMap::keys).copied();
+                let on_network = addresses.filter(|ip| ranges.contains(ip) || self.sources.offers(&name, *ip));
+                isolation.networks.entry(name.clone()).or_default().extend(on_network);
+            }
+        }
+        isolation.subnets = overlays.iter().flat_map(|overlay| &overlay.subnets).map(|own| own.subnet).collect();
+        let older = nodes.values().filter(|node| !node.facts.features.contains(Feature::Networks.name()));
+        isolation.older =
+            older.filter(|node| node.id != *self.sources.me).flat_map(|node| self.sources.subnets(node)).collect();
+        let isolated = self.separated().filter_map(|own| {
+            let (port, mac) = link(own.id)?;
+            let addresses = own.networks.values().flat_map(Membership::addresses).chain(own.addresses.iter().copied());
+            let networks = own.networks.keys().cloned().collect();
+            Some(Isolated {
+                port,
+                mac,
+                addresses: addresses.collect(),
+                networks,
+                is_internal: self.is_internal(&own.networks),
+            })
+        });
+        isolation.containers = isolated.collect();
+        isolation
+    }
+}
+
+impl<'a> Sources<'a> {
+    pub(super) fn overlay(&self, name: &str) -> Option<&'a Overlay> {
+        self.overlays.iter().find(|overlay| overlay.name == name)
+    }
+
+    /// Returns true if a container may have `address` in a subnet of `network`.
+    pub(super) fn offers(&self, network: &str, address: IpAddr) -> bool {
+        self.overlay(network).is_some_and(|overlay| overlay.subnets.iter().any(|subnet| subnet.offers(address)))
+    }
+
+    fn subnets(&self, node: &Node) -> impl Iterator<Item = IpNet> + use<> {
+        let both = |subnet| [IpNet::V4(subnet), IpNet::V6(subnet6(self.cluster, subnet))];
+        node.facts.overlay.map(|claim| both(claim.subnet)).into_iter().flatten()
+    }
+
+    fn owns(&self, node: &Node, address: &IpAddr) -> bool {
+        self.subnets(node).any(|subnet| subnet.contains(address))
+    }
+
+    fn containers(&self) -> Vec<Container<'a>> {
+        let node = |id: &NodeId| self.nodes.get(id).copied().filter(|node| !is_given_up(node));
+        let specs: BTreeMap<&str, &ServiceSpec> =
+            self.services.iter().map(|row| (row.id.as_str(), &row.spec)).collect();
+        let mut of_instances: BTreeMap<(&NodeId, &str), &Member> =
+            self.members.iter().filter_map(|own| Some(((&own.node, own.row.instance.as_deref()?), own))).collect();
+        let replicas = self.instances.iter().filter(|row| !row.phase.ended()).filter_map(|row| {
+            let node = node(&row.node)?;
+            let spec = specs.get(row.service_id.as_str())?;
+            replica(row, spec, node, of_instances.remove(&(&row.node, row.id.as_str())))
+        });
+        let mut containers: Vec<Container<'a>> = replicas.collect();
+        // A local replica stays on its networks while it outlives its service.
+        let orphans = of_instances.into_values().filter(|own| own.node == *self.me);
+        for Member { node: id, container, row } in
+            self.members.iter().filter(|own| own.row.instance.is_none()).chain(orphans)
+        {
+            let Some(node) = node(id) else { continue };
+            containers.push(Container {
+                id: container,
+                node,
+                name: row.name.clone(),
+                hostname: row.hostname.clone(),
+                addresses: row.addresses.iter().copied().filter(|address| self.owns(node, address)).collect(),
+                networks: row.networks.clone(),
+                instance: None,
+                since_ms: row.since_ms,
+            });
+        }
+        containers
+    }
+}
+
+/// Describes a replica, unless it has no container yet.
+fn replica<'a>(
+    row: &'a InstanceRow,
+    spec: &'a ServiceSpec,
+    node: &'a Node,
+    member: Option<&'a Member>,
+) -> Option<Container<'a>> {
+    let id = member.map(|member| member.container.as_str()).or(row.container.as_deref())?;
+    let member = member.map(|member| &member.row);
+    let name = row.container_name();
+    let values = Values { instance: row, spec, node: &node.facts, task_name: &name };
+    let hostname = member
+        .map_or_else(|| values.fill(&spec.template.container.hostname).unwrap_or_default(), |own| own.hostname.clone());
+    let mut networks = spec.memberships();
+    for (network, own) in &mut networks {
+        (own.ip, own.ip6) =
+            member.and_then(|own| own.networks.get(network)).map_or((None, None), |own| (own.ip, own.ip6));
+    }
+    let addresses = member.map_or(&row.addresses, |own| &own.addresses).clone();
+    let since_ms = member.map_or(0, |own| own.since_ms);
+    Some(Container { id, node, name, hostname, addresses, networks, instance: Some((row, spec)), since_ms })
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+    use crate::discovery::table;
+    use container::overlay::{DEFAULT_RANGE, NETWORK, Subnet};
+    use service::{OverlayFacts, Phase, STACK_LABEL};
+
+    /// A mesh of the nodes `a`, which is the local one, and `b`.
+    #[derive(Debug, Default)]
+    pub(crate) struct World {
+        pub(crate) overlays: Vec<Overlay>,
+        pub(crate) services: Vec<ServiceRow>,
+        pub(crate) instances: Vec<InstanceRow>,
+        pub(crate) members: Vec<Member>,
+    }
+
+    pub(crate) fn ip(text: &str) -> IpAddr {
+        text.parse().unwrap()
+    }
+
+    pub(crate) fn on(networks: &[&str]) -> Memberships {
+        networks.iter().map(|name| ((*name).to_owned(), Membership::default())).collect()
+    }
+
+    impl World {
+        pub(crate) fn network(&mut self, name: &str, subnet: &str) {
+            let subnets = subnet.parse().map(Subnet::new).into_iter().collect();
+            self.overlays.push(Overlay { name: name.to_owned(), attachable: true, subnets, ..Overlay::default() });
+        }
+
+        /// Adds a service with one replica on `b`.
+        pub(crate) fn service(&mut self, name: &str, networks: &[&str]) -> &mut ServiceSpec {
+            let mut row = table::tests::service(name, name, 0);
+            row.spec.template.overlays = on(networks);
+            row.spec.labels.extend(name.split_once('_').map(|(stack, _)| (STACK_LABEL.to_owned(), stack.to_owned())));
+            self.instances.push(InstanceRow {
+                service: name.to_owned(),
+                service_id: name.to_owned(),
+                container: Some(format!("c-{name}")),
+                addresses: vec![ip(&format!("10.208.2.{}", self.services.len() + 2))],
+                ..crate::health::tests::row(name, "b", Phase::Running)
+            });
+            self.services.push(row);
+            &mut self.services.last_mut().unwrap().spec
+        }
+
+        pub(crate) fn container(&mut self, name: &str, node: &str, address: &str, networks: Memberships) {
+            let since_ms = self.members.len() as u64;
+            let row = MemberRow {
+                name: name.to_owned(),
+                addresses: vec![ip(address)],
+                networks,
+                since_ms,
+                ..MemberRow::default()
+            };
+            self.members.push(Member { node: node.into(), container: name.to_owned(), row });
+        }
+
+        pub(crate) fn view<T>(&self, read: impl FnOnce(&Topology<'_>, &RouteTable) -> T) -> T {
+            let all = [("a", 1), ("b", 2)].map(|(id, slot)| {
+                let mut node = Node { id: id.into(), ..Node::default() };
+                let subnet = format!("10.208.{slot}.0/24").parse().unwrap();
+                node.facts.overlay = Some(OverlayFacts { subnet, underlay: [192, 0, 2, slot].into(), since_ms: 0 });
+                node.facts.features = Feature::names();
+                node
+            });
+            let nodes = all.iter().map(|node| (node.id.clone(), node)).collect();
+            let topology = Topology::new(Sources {
+                me: &all[0].id,
+                cluster: "m",
+                ranges: Ranges::new(DEFAULT_RANGE, "m"),
+                nodes: &nodes,
+                overlays: &self.overlays,
+                services: self.services.iter().collect(),
+                instances: self.instances.iter().collect(),
+                members: &self.members,
+            });
+            read(&topology, &table::build(self.services.iter(), self.instances.iter(), &nodes))
+        }
+
+        fn isolation(&self) -> Isolation {
+            self.view(|topology, _| topology.isolation(&BTreeMap::new(), |id| Some((id.to_owned(), [0; 6]))))
+        }
+    }
+
+    #[test]
+    fn the_firewall_needs_no_rules_until_something_leaves_the_common_network() {
+        let mut world = World::default();
+        world.service("old", &[]).labels.insert(service::EXTERNAL_NETWORKS_LABEL.to_owned(), "front".to_owned());
+        assert_eq!(world.isolation(), Isolation::default());
+        world.container("new", "a", "10.208.1.2", on(&["front"]));
+        let isolation = world.isolation();
+        assert_eq!(isolation.networks["front"], [ip("10.208.1.2"), ip("10.208.2.2")].into());
+        assert_eq!(isolation.networks[NETWORK], [ip("10.208.2.2")].into());
+        assert_eq!(isolation.containers.len(), 1);
+    }
+
+    #[test]
+    fn a_row_cannot_claim_the_address_of_another_container() {
+        let mut world = World::default();
+        world.network("back", "172.30.0.0/24");
+        let at = |address: &str| {
+            [("back".to_owned(), Membership { ip: address.parse().ok(), ..Membership::default() })].into()
+        };
+        world.container("first", "b", "10.208.1.9", at("172.30.0.5"));
+        world.container("second", "a", "10.208.1.2", at("172.30.0.5"));
+        world.container("outside", "b", "10.208.2.3", at("192.0.2.7"));
+        assert_eq!(world.isolation().networks["back"], ["10.208.1.2", "10.208.2.3", "172.30.0.5"].map(ip).into());
+        assert_eq!(world.view(|topology, _| topology.displaced.clone()), [("second".to_owned(), ip("172.30.0.5"))]);
+    }
+}
