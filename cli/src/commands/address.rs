@@ -22,6 +22,7 @@ const HELD_WITHIN: Duration = Duration::from_secs(10);
 #[derive(Debug, Args)]
 pub(crate) struct Add {
     /// A free IPv4 or IPv6 address of this node's LAN
+    #[arg(value_parser = parse_ip)]
     ip: IpAddr,
     /// Prefer the nodes that run a ready replica of this service
     #[arg(long, value_name = "NAME")]
@@ -88,4 +89,8 @@ pub(crate) fn ls(client: &Client, output: &Output) -> Result<(), Error> {
 
 pub(crate) fn rm(client: &Client, rm: &Rm) -> Result<(), Error> {
     each(&rm.addresses, |ip| Ok(client.call(&request::AddressRemove { ip: ip.to_owned() })?.subject))
+}
+
+fn parse_ip(text: &str) -> Result<IpAddr, &'static str> {
+    text.parse().map_err(|_| "expected an IPv4 or IPv6 address without a prefix length, such as 192.0.2.10")
 }

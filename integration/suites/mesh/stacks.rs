@@ -243,7 +243,7 @@ networks: {{front: {{}}, back: {{driver: overlay}}}}
     let link = here.shoal(["exec", &id, "ip", "link", "show", "eth0"]).ok();
     assert!(link.contains("mtu 1450"), "{link}");
     let other = containers(there, "shop_web").pop().expect("one instance per node");
-    let inspect = there.shoal(["inspect", "--format", "{{.NetworkSettings.Networks.shop_default.IPAddress}}", &other]);
+    let inspect = there.shoal(["inspect", "--format", "{{.NetworkSettings.Networks.shop_front.IPAddress}}", &other]);
     let address = inspect.ok().trim().to_owned();
     for size in ["1422", "4000"] {
         let _ = here.shoal(["exec", &id, "ping", "-c", "3", "-W", "5", "-s", size, &address]).ok();
@@ -252,7 +252,7 @@ networks: {{front: {{}}, back: {{driver: overlay}}}}
     // Check container-to-container traffic across nodes over IPv6. The receiver must see the
     // sending container's own address as the source.
     let six = |node: &Node, id: &str| {
-        let format = "{{range .NetworkSettings.Networks}}{{.GlobalIPv6Address}}{{end}}";
+        let format = "{{.NetworkSettings.Networks.shop_front.GlobalIPv6Address}}";
         node.shoal(["inspect", "--format", format, id]).ok().trim().to_owned()
     };
     let from = six(here, &id);

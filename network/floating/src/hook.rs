@@ -1,7 +1,7 @@
 //! Runs the program that tells a cloud where an address is.
 
 use std::net::IpAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
@@ -40,6 +40,17 @@ impl Hook {
             }
         }
         None
+    }
+
+    /// Reports the release of the address, after the run that is in progress.
+    pub(crate) fn finish(mut self, program: PathBuf, address: IpAddr) {
+        match self.running.take() {
+            None => drop(self.follow(&program, address, false)),
+            Some(running) => drop(std::thread::Builder::new().spawn(move || {
+                let _ = running.recv();
+                self.follow(&program, address, false)
+            })),
+        }
     }
 }
 

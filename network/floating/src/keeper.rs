@@ -7,7 +7,7 @@ use crate::lan::Lan;
 use container::overlay::{Channel, PORT};
 use kernel::netlink::{Family, Socket, link, route};
 use nix::poll::PollFlags;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::os::fd::AsFd;
@@ -24,8 +24,10 @@ const PAUSE_MS: Ms = 15_000;
 const HAND_OVER_MS: Ms = 500;
 /// The lease of an address that nobody took from a stopping node. Its containers keep serving.
 const UNATTENDED_SECONDS: u32 = 600;
-/// The most heartbeats that are read in a row, so that a flood cannot stop this node's own.
+/// The most heartbeats that are read in a row, and the pause after that. A flood must neither stop
+/// this node's own nor take a CPU at real-time priority.
 const READS_MAX: usize = 1_024;
+const REST: Duration = Duration::from_millis(2);
 
 /// A floating address, with this node's part in its election.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -40,6 +42,8 @@ pub struct Address {
     pub is_candidate: bool,
     /// The hosts of the other candidates.
     pub peers: Vec<Ipv4Addr>,
+    /// The addresses of all nodes that may hold it. An evicted node still knows the token.
+    pub senders: BTreeSet<Ipv4Addr>,
     /// The program that tells a cloud where the address is.
     pub hook: Option<PathBuf>,
 }
@@ -169,6 +173,7 @@ fn configure(host: &mut Host, seats: &mut Vec<Seat>, addresses: Vec<Address>) {
 }
 
 fn wait(host: &Host, seats: &[Seat], until: Ms) {
+    std::thread::sleep(REST);
     let lans = seats.iter().filter_map(|seat| seat.lan.as_ref()).flat_map(Lan::descriptors);
     let sources: Vec<_> = lans.chain([host.socket.as_fd()]).map(|source| (source, PollFlags::POLLIN, ())).collect();
     let _ = kernel::poll::ready(&sources, Some(Duration::from_millis(until.saturating_sub(host.now()))));
@@ -179,9 +184,12 @@ fn receive(host: &Host, seats: &mut [Seat]) -> bool {
     let mut is_urgent = false;
     let mut buffer = [0; 64];
     for _ in 0..READS_MAX {
-        let Ok((length, from)) = host.socket.recv_from(&mut buffer) else { break };
+        let Ok((length, from @ SocketAddr::V4(sender))) = host.socket.recv_from(&mut buffer) else { break };
         let Some(heartbeat) = Heartbeat::parse(&buffer[..length]) else { continue };
-        for seat in seats.iter_mut().filter(|seat| seat.address.token == heartbeat.token) {
+        for seat in seats
+            .iter_mut()
+            .filter(|seat| seat.address.token == heartbeat.token && seat.address.senders.contains(sender.ip()))
+        {
             is_urgent |= seat.election.heard(host.now(), heartbeat);
             seat.holder = if heartbeat.is_holder { Some(from) } else { seat.holder.filter(|holder| *holder != from) };
         }
@@ -295,17 +303,18 @@ impl Seat {
     }
 
     /// Ends this node's part in the election. If a step fails, the address expires by itself.
-    fn leave(mut self, host: &mut Host, may_stay: bool) {
-        let Some(lan) = self.lan.as_ref().filter(|_| self.election.is_holder()) else { return };
-        if may_stay {
-            let _ = route::address_lease(&mut host.netlink, lan.link.index, self.address.ip, UNATTENDED_SECONDS);
-            return;
+    fn leave(self, host: &mut Host, may_stay: bool) {
+        if let Some(lan) = self.lan.as_ref().filter(|_| self.election.is_holder()) {
+            if may_stay {
+                let _ = route::address_lease(&mut host.netlink, lan.link.index, self.address.ip, UNATTENDED_SECONDS);
+                return;
+            }
+            for action in [Action::Release, Action::Heartbeat(Fitness::Unfit, false)] {
+                let _ = self.perform(host, action);
+            }
         }
-        for action in [Action::Release, Action::Heartbeat(Fitness::Unfit, false)] {
-            let _ = self.perform(host, action);
-        }
-        if let Some(program) = &self.address.hook {
-            self.hook.follow(program, self.address.ip, false);
+        if let Some(program) = self.address.hook {
+            self.hook.finish(program, self.address.ip);
         }
     }
 }

@@ -104,7 +104,7 @@ impl Core {
         } else if spec.order(config) == UpdateOrder::StartFirst {
             return None;
         } else if is_one_batch && spec.excludes_overlap() {
-            format!("{stops_first}: they cannot share a host port or a writable mount")
+            format!("{stops_first}: they cannot share a host port, an address or a writable mount")
         } else if is_one_batch {
             format!("{stops_first}; `{flag} start-first` avoids that")
         } else if config.failure_action == FailureAction::Continue || config.max_failure_ratio >= 1.0 {

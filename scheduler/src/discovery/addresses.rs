@@ -15,8 +15,8 @@ use thiserror::Error;
 pub enum Refusal {
     #[error("network {network} not found")]
     Unknown { network: String },
-    // This is docker's wording.
-    #[error("network {network} not manually attachable")]
+    // This begins with docker's wording.
+    #[error("network {network} not manually attachable: only services can join a network that lacks --attachable")]
     NotAttachable { network: String },
     #[error("{address} is not a usable address of network {network}; a fixed address needs a network with --subnet")]
     Outside { network: String, address: IpAddr },

@@ -16,11 +16,11 @@ use crate::discovery::topology::{Container, Topology, prefer_own};
 use container::Protocol;
 use container::overlay::directory::{Client, Directory, Name, NamedPort, Replica, Target, Zone};
 use container::overlay::{Membership, NETWORK};
-use service::{DOMAIN, InstanceRow, STACK_LABEL, ServiceSpec, Slot, check_alias, check_new_name};
+use service::{DOMAIN, InstanceRow, STACK_LABEL, ServiceRow, ServiceSpec, Slot, check_alias, check_new_name};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-/// The prefix of the service labels that name a port for SRV records, as in `shoal.srv.http=80`.
+/// The prefix of the labels that name a port for SRV records, as in `shoal.srv.http=80`.
 const SRV_LABEL: &str = "shoal.srv.";
 
 /// Returns the DNS search domain for a service's containers, `STACK.mesh`. Returns an empty string
@@ -138,7 +138,7 @@ fn label(row: &InstanceRow, container: &Container<'_>) -> String {
 }
 
 fn ports(spec: &ServiceSpec) -> Vec<NamedPort> {
-    let named = spec.labels.iter().filter_map(|(key, value)| {
+    let named = spec.labels.iter().chain(&spec.template.container.labels).filter_map(|(key, value)| {
         let (port, protocol) = value.split_once('/').unwrap_or((value, "tcp"));
         let protocol = [Protocol::Tcp, Protocol::Udp].into_iter().find(|known| known.name() == protocol)?;
         Some(NamedPort { name: key.strip_prefix(SRV_LABEL)?.to_ascii_lowercase(), protocol, port: port.parse().ok()? })
@@ -160,8 +160,8 @@ pub fn directory(topology: &Topology<'_>, table: &RouteTable, endpoints: &BTreeM
         container.instance.iter().for_each(|(_, spec)| replicas.entry(&spec.name).or_default().push(container));
     }
     let mut zones: BTreeMap<String, Builder> = BTreeMap::new();
-    for spec in specs() {
-        let mut networks = spec.memberships();
+    for ServiceRow { id, spec, .. } in &topology.sources.services {
+        let mut networks = topology.memberships[id.as_str()].clone();
         if networks.is_empty() {
             networks.insert(NETWORK.to_owned(), Membership::default());
         }

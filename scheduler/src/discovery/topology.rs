@@ -1,15 +1,16 @@
 //! Lists the containers of the mesh with their networks, and derives who may talk to whom.
 //!
 //! A replica is on the networks of its service's current spec, not of the spec that started it.
-//! A stack can therefore move to another network without a moment in which its parts are apart.
+//! While a stack moves from `mesh` to its own networks, the services that have not moved yet are on
+//! both. Its parts are therefore never apart.
 
 use crate::discovery::endpoint::Endpoint;
 use crate::discovery::table::{RouteTable, is_given_up};
 use crate::placeholder::Values;
-use container::overlay::{Isolated, Isolation, Membership, Memberships, Overlay, is_on_mesh_alone};
+use container::overlay::{Isolated, Isolation, Membership, Memberships, NETWORK, Overlay, is_on_mesh_alone};
 use ipnet::IpNet;
 use service::subnets::{Ranges, subnet6};
-use service::{EndpointMode, Feature, InstanceRow, MemberRow, Node, NodeId, ServiceRow, ServiceSpec};
+use service::{EndpointMode, Feature, InstanceRow, MemberRow, Node, NodeId, STACK_LABEL, ServiceRow, ServiceSpec};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
@@ -77,6 +78,8 @@ pub(super) fn prefer_own(mut own: Vec<IpAddr>, common: impl Iterator<Item = IpAd
 pub struct Topology<'a> {
     pub sources: Sources<'a>,
     pub containers: Vec<Container<'a>>,
+    /// The networks of each service, by its id.
+    pub memberships: BTreeMap<&'a str, Memberships>,
     /// The names of local containers, each with an address that an older container has too.
     pub displaced: Vec<(String, IpAddr)>,
 }
@@ -84,7 +87,8 @@ pub struct Topology<'a> {
 impl<'a> Topology<'a> {
     /// Lists the containers. If two claim an address in a network's subnet, the older keeps it.
     pub fn new(sources: Sources<'a>) -> Self {
-        let mut containers = sources.containers();
+        let memberships = sources.memberships();
+        let mut containers = sources.containers(&memberships);
         containers.sort_by_key(|container| (container.since_ms, container.id));
         let mut taken = BTreeSet::new();
         let mut displaced = Vec::new();
@@ -102,7 +106,7 @@ impl<'a> Topology<'a> {
                 own.ip6 = own.ip6.filter(|ip| may_keep((*ip).into()));
             }
         }
-        Self { sources, containers, displaced }
+        Self { sources, containers, memberships, displaced }
     }
 
     /// Returns the virtual addresses that services have in the subnets of their networks, by
@@ -135,9 +139,9 @@ impl<'a> Topology<'a> {
         endpoints
     }
 
-    /// Returns true if all of `networks` are internal.
+    /// Returns true if all of `networks` are internal. A removed network counts as internal.
     pub(super) fn is_internal(&self, networks: &Memberships) -> bool {
-        networks.keys().all(|name| self.sources.overlay(name).is_some_and(|overlay| overlay.internal))
+        networks.keys().all(|name| name != NETWORK && self.sources.overlay(name).is_none_or(|overlay| overlay.internal))
     }
 
     /// Returns the local containers that are on another network than `mesh`.
@@ -159,8 +163,7 @@ impl<'a> Topology<'a> {
             return isolation;
         }
         for container in &self.containers {
-            let common =
-                container.addresses.iter().copied().filter(|address| self.sources.owns(container.node, address));
+            let common = container.addresses.iter().copied();
             for (name, own) in &container.networks {
                 isolation.networks.entry(name.clone()).or_default().extend(common.clone().chain(own.addresses()));
                 isolation
@@ -168,10 +171,10 @@ impl<'a> Topology<'a> {
                     .extend(own.addresses().filter_map(|ip| Some((ip, container.node.facts.overlay?.subnet))));
             }
         }
-        for ServiceRow { spec, .. } in services {
-            for name in spec.memberships().into_keys() {
+        for ServiceRow { id, spec, .. } in services {
+            for name in self.memberships[id.as_str()].keys() {
                 let addresses = endpoints.get(&spec.name).into_iter().flat_map(BTreeMap::keys).copied();
-                let on_network = addresses.filter(|ip| ranges.contains(ip) || self.sources.offers(&name, *ip));
+                let on_network = addresses.filter(|ip| ranges.contains(ip) || self.sources.offers(name, *ip));
                 isolation.networks.entry(name.clone()).or_default().extend(on_network);
             }
         }
@@ -215,7 +218,27 @@ impl<'a> Sources<'a> {
         self.subnets(node).any(|subnet| subnet.contains(address))
     }
 
-    fn containers(&self) -> Vec<Container<'a>> {
+    fn memberships(&self) -> BTreeMap<&'a str, Memberships> {
+        let mut of_stacks: BTreeMap<&String, BTreeSet<&String>> = BTreeMap::new();
+        for ServiceRow { spec, .. } in
+            self.services.iter().filter(|row| !row.spec.template.overlays.contains_key(NETWORK))
+        {
+            spec.labels
+                .get(STACK_LABEL)
+                .iter()
+                .for_each(|stack| of_stacks.entry(stack).or_default().extend(spec.template.overlays.keys()));
+        }
+        let of_service = |ServiceRow { id, spec, .. }: &'a ServiceRow| {
+            let mut networks = spec.memberships();
+            let is_left_behind = spec.template.overlays.is_empty() && spec.template.container.networks.is_empty();
+            let moved = spec.labels.get(STACK_LABEL).filter(|_| is_left_behind).and_then(|stack| of_stacks.get(stack));
+            networks.extend(moved.into_iter().flatten().map(|name| ((*name).clone(), Membership::default())));
+            (id.as_str(), networks)
+        };
+        self.services.iter().copied().map(of_service).collect()
+    }
+
+    fn containers(&self, memberships: &BTreeMap<&str, Memberships>) -> Vec<Container<'a>> {
         let node = |id: &NodeId| self.nodes.get(id).copied().filter(|node| !is_given_up(node));
         let specs: BTreeMap<&str, &ServiceSpec> =
             self.services.iter().map(|row| (row.id.as_str(), &row.spec)).collect();
@@ -224,7 +247,10 @@ impl<'a> Sources<'a> {
         let replicas = self.instances.iter().filter(|row| !row.phase.ended()).filter_map(|row| {
             let node = node(&row.node)?;
             let spec = specs.get(row.service_id.as_str())?;
-            replica(row, spec, node, of_instances.remove(&(&row.node, row.id.as_str())))
+            let networks = memberships.get(row.service_id.as_str())?.clone();
+            let mut replica = replica(row, spec, node, networks, of_instances.remove(&(&row.node, row.id.as_str())))?;
+            replica.addresses.retain(|address| self.owns(node, address));
+            Some(replica)
         });
         let mut containers: Vec<Container<'a>> = replicas.collect();
         // A local replica stays on its networks while it outlives its service.
@@ -253,6 +279,7 @@ fn replica<'a>(
     row: &'a InstanceRow,
     spec: &'a ServiceSpec,
     node: &'a Node,
+    mut networks: Memberships,
     member: Option<&'a Member>,
 ) -> Option<Container<'a>> {
     let id = member.map(|member| member.container.as_str()).or(row.container.as_deref())?;
@@ -261,7 +288,6 @@ fn replica<'a>(
     let values = Values { instance: row, spec, node: &node.facts, task_name: &name };
     let hostname = member
         .map_or_else(|| values.fill(&spec.template.container.hostname).unwrap_or_default(), |own| own.hostname.clone());
-    let mut networks = spec.memberships();
     for (network, own) in &mut networks {
         (own.ip, own.ip6) =
             member.and_then(|own| own.networks.get(network)).map_or((None, None), |own| (own.ip, own.ip6));
@@ -275,8 +301,8 @@ fn replica<'a>(
 pub(super) mod tests {
     use super::*;
     use crate::discovery::table;
-    use container::overlay::{DEFAULT_RANGE, NETWORK, Subnet};
-    use service::{OverlayFacts, Phase, STACK_LABEL};
+    use container::overlay::{DEFAULT_RANGE, Subnet};
+    use service::{OverlayFacts, Phase};
 
     /// A mesh of the nodes `a`, which is the local one, and `b`.
     #[derive(Debug, Default)]
@@ -366,6 +392,20 @@ pub(super) mod tests {
         assert_eq!(isolation.networks["front"], [ip("10.208.1.2"), ip("10.208.2.2")].into());
         assert_eq!(isolation.networks[NETWORK], [ip("10.208.2.2")].into());
         assert_eq!(isolation.containers.len(), 1);
+    }
+
+    #[test]
+    fn a_stack_stays_together_while_it_moves_and_stays_shut_in_while_it_is_removed() {
+        let mut world = World::default();
+        world.service("shop_web", &["shop_default"]);
+        world.service("shop_db", &[]);
+        world.service("blog_db", &[]);
+        world.instances[2].addresses.push(ip("192.0.2.7"));
+        world.container("stopping", "a", "10.208.1.2", on(&["removed"]));
+        let isolation = world.isolation();
+        assert_eq!(isolation.networks["shop_default"], ["10.208.2.2", "10.208.2.3"].map(ip).into());
+        assert_eq!(isolation.networks[NETWORK], ["10.208.2.3", "10.208.2.4"].map(ip).into());
+        assert!(isolation.containers[0].is_internal);
     }
 
     #[test]

@@ -46,7 +46,7 @@ pub(crate) struct Create {
     /// Accepted for docker compatibility; shoal always allocates addresses itself
     #[arg(long, hide = true, value_parser = ["default"])]
     ipam_driver: Option<String>,
-    /// Block all traffic into and out of the network
+    /// Give containers no way out of the network; ports and routes of services still lead in
     #[arg(long)]
     internal: bool,
     /// Set a label on the network

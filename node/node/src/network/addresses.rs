@@ -43,13 +43,17 @@ pub(crate) fn candidates<'a>(core: &'a Core, address: &FloatingAddress) -> Vec<&
 /// Returns the running nodes that say that they hold an address.
 pub(crate) fn holders(core: &Core, ip: IpAddr) -> impl Iterator<Item = &Node> {
     let runs = |node: &&Node| node.liveness == NodeLiveness::Alive && node.facts.absence.is_none();
-    core.nodes().filter(runs).filter(move |node| node.facts.floating.contains(&ip))
+    core.placeable().filter(runs).filter(move |node| node.facts.floating.contains(&ip))
 }
 
 /// Returns the address to which a node's heartbeats for `ip` are sent.
 fn host(node: &Node, ip: IpAddr) -> Option<Ipv4Addr> {
     let on_lan = |own: &&IpAddr| node.facts.lans.iter().any(|lan| lan.contains(*own) && lan.contains(&ip));
     node.facts.host_addresses.iter().filter(on_lan).find_map(dotted).or(Some(node.facts.overlay?.underlay))
+}
+
+fn hosts(node: &Node) -> impl Iterator<Item = Ipv4Addr> {
+    node.facts.host_addresses.iter().filter_map(dotted).chain(node.facts.overlay.map(|claim| claim.underlay))
 }
 
 /// Returns this node's part in the election of each address that it may hold.
@@ -67,6 +71,7 @@ pub(super) fn plan(core: &Core, me: &NodeId, addresses: &[FloatingAddress]) -> V
             fitness: fitness(core, address, own),
             is_candidate,
             peers: std::collections::BTreeSet::from_iter(peers).into_iter().collect(),
+            senders: core.placeable().filter(|node| address.allows(node)).flat_map(hosts).collect(),
             hook: address.hook.as_ref().map(Into::into),
         })
     };
@@ -90,9 +95,9 @@ pub(super) fn symptoms(core: &Core, addresses: &[FloatingAddress]) -> Vec<Sympto
 }
 
 /// A started thread with its current addresses.
-type Running = (floating::Keeper, Vec<Address>);
+type Running = (floating::Keeper, Option<Vec<Address>>);
 
-/// The thread that runs the elections. It starts with the first address.
+/// The thread that runs the elections.
 #[derive(Debug, Clone)]
 pub(super) struct Keeper {
     running: Arc<Mutex<Option<Running>>>,
@@ -115,16 +120,17 @@ impl Keeper {
             fault: Some(format!("failed to start the election: {error}")),
         };
         let mut running = self.running();
-        if running.is_none() && !addresses.is_empty() {
+        if running.is_none() {
             let changed = Arc::clone(&self.changed);
             match floating::Keeper::start(move || changed.notify_one()).map_err(failed) {
-                Ok(keeper) => *running = Some((keeper, Vec::new())),
+                Ok(keeper) => *running = Some((keeper, None)),
                 Err(state) => return addresses.iter().map(|address| (address.ip, state.clone())).collect(),
             }
         }
         let Some((keeper, known)) = running.as_mut() else { return BTreeMap::new() };
-        if *known != addresses {
-            known.clone_from(&addresses);
+        // Even an empty first list is needed: it removes the leases of an earlier process.
+        if known.as_ref() != Some(&addresses) {
+            *known = Some(addresses.clone());
             keeper.configure(addresses);
         }
         keeper.states()

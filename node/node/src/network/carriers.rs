@@ -8,6 +8,7 @@ use super::key::Key;
 use super::link::{Link, Situation, VXLAN_BYTES, inside_wireguard, relay_of};
 use super::tunnels::{self, Seen, Tunnels};
 use crate::blocking;
+use crate::error::HostError;
 use crate::host::traits::Engine;
 use crate::journal::{self, Subject};
 use client::view::TunnelView;
@@ -78,6 +79,19 @@ impl Carriers {
     /// containers run without their node process, because that peer would not learn the new key.
     pub(super) fn rotate(&mut self, rotation: &str, unix_ms: Ms) -> bool {
         !self.seen.values().any(|peer| peer.is_unattended) && self.key.rotate(rotation, unix_ms)
+    }
+
+    /// Starts a tunnel without peers, to learn whether this host can.
+    pub(super) async fn try_tunnel(
+        &mut self,
+        engine: &Arc<dyn Engine>,
+        subnet: Ipv4Net,
+        vni: u32,
+    ) -> Result<(), HostError> {
+        let config = Config { key: self.key.secret.clone(), subnet, vni, peers: Vec::new() };
+        let engine = Arc::clone(engine);
+        self.status = Some(blocking(move || engine.tunnel(Some(&config))).await?);
+        Ok(())
     }
 
     /// Returns true while a review should follow within a second.

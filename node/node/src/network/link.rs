@@ -18,6 +18,8 @@ const TRY_MS: Ms = 6_000;
 const RETURN_MS: (Ms, Ms) = (10_000, 300_000);
 /// The time that a smaller MTU gets to prove itself.
 const STEP_MS: Ms = 1_000;
+/// The time after which a relayed path, which probes cannot measure, tries its full MTU again.
+const RELAYED_LIMIT_MS: Ms = 600_000;
 /// The MTUs that are tried if large packets vanish. They fit links of 1,484 down to 1,212 bytes.
 const STEPS: [u32; 6] = [1_374, 1_342, 1_310, 1_278, 1_166, 1_102];
 /// The bytes that VXLAN adds to a packet, and those that WireGuard adds over IPv4.
@@ -101,7 +103,8 @@ impl Link {
     /// Returns the MTU for containers. `known` follows from the interfaces and from ICMP errors.
     pub(super) fn mtu(&mut self, situation: &Situation, known: u32) -> u32 {
         let Situation { now, path, endpoint, answer, .. } = *situation;
-        let mut limit = self.limit.filter(|(_, of)| *of == endpoint).map(|(limit, _)| limit);
+        let has_expired = endpoint.and_then(relay_of).is_some() && now >= self.step_at + RELAYED_LIMIT_MS;
+        let mut limit = self.limit.filter(|(_, of)| *of == endpoint && !has_expired).map(|(limit, _)| limit);
         if answer.zip(self.larger_probe()).is_some_and(|(answer, bytes)| answer.bytes >= bytes) {
             limit = limit.and_then(step_above);
         } else if path == Path::SmallOnly && now >= self.step_at {
@@ -168,5 +171,7 @@ mod tests {
         ]);
         let found = steps.map(|(now, path, bytes)| link.mtu(&at(now, path, DIRECT, bytes), known));
         assert_eq!(found.collect::<Vec<_>>(), [1_390, 1_374, 1_374, 1_342, 1_374, 1_374, 1_390]);
+        let relayed = [(8_000, Path::SmallOnly), (9_000, Path::Good), (900_000, Path::Good)];
+        assert_eq!(relayed.map(|(now, path)| link.mtu(&at(now, path, via(1), 0), 1_326)), [1_310, 1_310, 1_326]);
     }
 }

@@ -1,5 +1,6 @@
 //! This host's containers on overlay networks: their requests to join, and their published rows.
 
+use crate::error::HostError;
 use crate::host::traits::Engine;
 use crate::{Handle, blocking};
 use network::host::Reply;
@@ -67,10 +68,15 @@ async fn answer(mut stream: UnixStream, joins: mpsc::Sender<Option<Join>>) {
 pub(super) struct Local(pub(super) BTreeMap<String, (network::Member, Ms)>);
 
 impl Local {
-    /// Reads the engine's list again, unless that fails. `published` are this node's rows.
-    pub(super) async fn reload(&mut self, engine: &Arc<dyn Engine>, published: &[&Member], now: Ms) {
+    /// Reads the engine's list again. `published` are this node's rows.
+    pub(super) async fn reload(
+        &mut self,
+        engine: &Arc<dyn Engine>,
+        published: &[&Member],
+        now: Ms,
+    ) -> Result<(), HostError> {
         let engine = Arc::clone(engine);
-        let Ok(members) = blocking(move || engine.members()).await else { return };
+        let members = blocking(move || engine.members()).await?;
         let dated = members.into_iter().map(|member| {
             let id = member.attachment.container.clone();
             let stored = || published.iter().find(|own| own.container == id).map(|own| own.row.since_ms);
@@ -78,6 +84,7 @@ impl Local {
             (id, (member, since_ms))
         });
         self.0 = dated.collect();
+        Ok(())
     }
 
     /// Describes the containers as rows.

@@ -7,6 +7,7 @@ use crate::{Options, blocking};
 use container::overlay::DEFAULT_RANGE;
 use ipnet::{IpNet, Ipv4Net};
 use p2p::Mesh;
+use p2p::membership::Role;
 use p2p::table::Table;
 use scheduler::workload::Inventory;
 use service::subnets::{candidates, check_range, range, subnet6};
@@ -52,13 +53,15 @@ fn dotted(text: &str) -> Option<Ipv4Addr> {
     text.strip_prefix("/ip4/")?.split('/').next()?.parse().ok()
 }
 
-/// Returns the claims of the other nodes. A node that has just joined waits for the first, because
+/// Returns the claims of the other members. A node that has just joined waits for the first, because
 /// it tells the mesh's range.
 async fn other_claims(mesh: &Mesh) -> Vec<OverlayFacts> {
     let deadline = Instant::now() + FACTS_WITHIN;
     loop {
         let mut rows = mesh.rows_with(Table::NODE_FACTS, "", true).await.unwrap_or_default();
-        rows.retain(|row| row.key.owner() != Some(mesh.id()));
+        let mut members = mesh.members().await.unwrap_or_default();
+        members.retain(|member| !member.is_self && member.role >= Role::Member);
+        rows.retain(|row| members.iter().any(|member| row.key.owner() == Some(member.id)));
         if !rows.is_empty() || !mesh.joined() || Instant::now() >= deadline {
             return rows.iter().filter_map(|row| row.body.parse::<NodeFacts>().ok()?.overlay).collect();
         }

@@ -149,6 +149,8 @@ struct DataPath {
     resolver_error: Option<String>,
     /// The reason why the engine does not know the current networks.
     mirror_error: Option<String>,
+    /// The reason why a node that has never encrypted cannot begin.
+    upgrade_error: Option<String>,
     /// The symptoms that the last update has found in the mesh's state.
     findings: Vec<Symptom>,
     /// The service that publishes each port.
@@ -182,7 +184,8 @@ impl DataPath {
         let is_off = || std::fs::read("/proc/sys/net/ipv4/ip_forward").is_ok_and(|value| value.starts_with(b"0"));
         let has_replicas = self.applied.as_ref().is_some_and(|applied| !applied.standing.is_empty());
         let forwarding = (has_replicas && is_off()).then_some("the kernel does not forward packets");
-        let errors = [&self.apply_error, &self.resolver_error, &self.mirror_error, &carriers.error];
+        let errors =
+            [&self.apply_error, &self.resolver_error, &self.mirror_error, &self.upgrade_error, &carriers.error];
         let errors = errors.into_iter().filter_map(Option::as_deref).chain(forwarding);
         let ports = self.held.iter().map(|held| Symptom::PortHeld {
             text: brief(&held.to_string()),
@@ -249,9 +252,14 @@ impl DataPath {
         let rows = Arc::clone(&self.rows);
         let published: Vec<&Member> = rows.members.iter().filter(|member| member.node == context.me).collect();
         let mut before = if self.joins.is_empty() { Local::default() } else { self.local.clone() };
-        if !std::mem::replace(&mut self.knows_containers, true) {
-            self.local.reload(&context.engine, &published, context.clock.unix_ms()).await;
+        if !self.knows_containers
+            && let Err(error) = self.local.reload(&context.engine, &published, context.clock.unix_ms()).await
+        {
+            // Without the list, the firewall would put all containers on one network.
+            record_error(context, Some(format!("the data path could not be changed: {error}")), &mut self.apply_error);
+            return Some(());
         }
+        self.knows_containers = true;
         let mut replies = Vec::new();
         for join in std::mem::take(&mut self.joins) {
             let reply = self.admit(context, carriers, &join.container).await?;
@@ -279,7 +287,7 @@ impl DataPath {
         }
         members::publish(&context.mesh, &context.handle, &published, &local, replies).await;
         context.targets.send_if_modified(|known| std::mem::replace(known, targets) != *known);
-        context.facts.tunnel = Some(carriers.facts(context.options.is_lan_trusted));
+        context.facts.tunnel = self.upgrade_error.is_none().then(|| carriers.facts(context.options.is_lan_trusted));
         self.keep_addresses(context, addresses, self.apply_error.is_some() || carriers.error.is_some());
         Some(())
     }
@@ -290,7 +298,15 @@ impl DataPath {
         let may_be_plain =
             context.options.is_lan_trusted && !self.rows.overlays.iter().any(Overlay::demands_encryption);
         let query = move |core: &Core, _| core.settled().then(|| tunnels::seen(core, &me, own, may_be_plain));
-        let Some(seen) = context.handle.query(query).await? else { return Some(false) };
+        let Some(mut seen) = context.handle.query(query).await? else { return Some(false) };
+        let vni = vni(&context.mesh.cluster().to_string());
+        // An upgraded node keeps its plain paths until it has a tunnel that can replace them.
+        if context.facts.tunnel.is_none() && self.is_due {
+            let failure = carriers.try_tunnel(&context.engine, own.subnet, vni).await.err();
+            let text = failure.map(|error| format!("this node's traffic stays unencrypted: {error}"));
+            record_error(context, text, &mut self.upgrade_error);
+        }
+        seen.values_mut().for_each(|peer| peer.is_plain |= self.upgrade_error.is_some());
         let has_changed = std::mem::replace(&mut carriers.seen, seen) != carriers.seen;
         let has_rotated = carriers.rotate(&self.rows.rotation, context.clock.unix_ms());
         if has_rotated {
@@ -300,17 +316,8 @@ impl DataPath {
             let now = context.clock.now();
             let remotes = context.mesh.remotes().await.unwrap_or_default();
             carriers.tunnels = tunnels::review(&carriers.tunnels, &carriers.seen, &remotes, own.underlay, now);
-            let Context { engine, me: id, facts, mesh, .. } = context;
-            carriers
-                .review(&Own {
-                    engine,
-                    id,
-                    subnet: own.subnet,
-                    vni: vni(&mesh.cluster().to_string()),
-                    lans: &facts.lans,
-                    now,
-                })
-                .await;
+            let Context { engine, me: id, facts, .. } = context;
+            carriers.review(&Own { engine, id, subnet: own.subnet, vni, lans: &facts.lans, now }).await;
         }
         Some(true)
     }

@@ -75,9 +75,9 @@ fn place(core: &Core, me: &NodeId, cluster: &str, address: &mut FloatingAddress)
         Some(lan) if ip == lan.network() || (ip.is_ipv4() && ip == lan.broadcast()) => {
             Err(format!("{ip} is reserved in {lan}"))
         }
-        _ if candidates(core, address).is_empty() => {
-            Err(format!("no node that is on the LAN of {ip} satisfies the constraints"))
-        }
+        _ if candidates(core, address).is_empty() => Err(format!(
+            "no node that is on the LAN of {ip} satisfies the constraints; `shoal node update --label-add` sets labels"
+        )),
         _ => Ok(()),
     }
 }

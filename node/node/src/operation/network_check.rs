@@ -8,12 +8,13 @@ use crate::network::rows;
 use client::view::{CheckStep, PathCheck};
 use client::{Problem, request};
 use container::overlay::NETWORK;
+use container::overlay::directory::Target;
 use network::dns::{self, kind};
 use scheduler::core::Core;
 use scheduler::discovery::names::domain;
 use scheduler::discovery::topology::Member;
 use scheduler::workload::Traffic;
-use service::{NodeId, NodeLiveness, Path, Phase, check_name};
+use service::{DOMAIN, NodeId, NodeLiveness, Path, Phase, STACK_LABEL, check_name};
 use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
@@ -33,8 +34,28 @@ struct Sender {
     container: String,
     /// Its name with that of its node.
     description: String,
-    service: Option<String>,
+    owner: Owner,
     domain: String,
+}
+
+/// The object that decides on the networks of a sender, with its name.
+#[derive(Debug)]
+enum Owner {
+    Stack(String),
+    Service(String),
+    Container(String),
+}
+
+impl Owner {
+    fn advice(&self, networks: &str) -> String {
+        match self {
+            Self::Stack(stack) => format!("give both a common network in the file of stack {stack}, and deploy it"),
+            Self::Service(name) => format!("shoal service update --network-add NETWORK {name}, with one of {networks}"),
+            Self::Container(name) => {
+                format!("shoal network connect NETWORK {name}, with an attachable one of {networks}")
+            }
+        }
+    }
 }
 
 /// Finds a running container of `name` on a live node, preferably on `me`.
@@ -42,22 +63,24 @@ fn find_sender(core: &Core, members: &[Member], name: &str, me: &NodeId) -> Opti
     let describe = |name: &str, node: &NodeId| format!("{name} on {}", core.name_of(node));
     let replicas = core.instances().filter(|row| row.phase == Phase::Running).filter_map(|row| {
         let task = row.slot.task_name(&row.service);
-        let spec = &core.service(&row.service).filter(|_| row.service == name || task == name)?.0.spec;
+        let label = task
+            .strip_prefix(&row.service)?
+            .trim_start_matches('.')
+            .replace(row.node.as_str(), &core.name_of(&row.node));
+        let names =
+            [format!("{label}.{}", row.service), format!("{}.{label}", row.service), task.clone(), row.service.clone()];
+        let spec = &core.service(&row.service).filter(|_| names.iter().any(|own| own == name))?.0.spec;
+        let owner =
+            spec.labels.get(STACK_LABEL).cloned().map_or_else(|| Owner::Service(row.service.clone()), Owner::Stack);
         let container = row.container.clone()?;
         let description = describe(&task, &row.node);
-        Some(Sender {
-            node: row.node.clone(),
-            container,
-            description,
-            service: Some(row.service.clone()),
-            domain: domain(spec),
-        })
+        Some(Sender { node: row.node.clone(), container, description, owner, domain: domain(spec) })
     });
     let containers = members.iter().filter(|own| own.row.name == name).map(|Member { node, container, .. }| Sender {
         node: node.clone(),
         container: container.clone(),
         description: describe(name, node),
-        service: None,
+        owner: Owner::Container(name.to_owned()),
         domain: String::new(),
     });
     let is_alive =
@@ -81,7 +104,11 @@ impl Operation for request::NetworkCheck {
         let mut report = Report::default();
         let Some(sender) = sender else {
             let finding = format!("no running replica or container on an overlay network is called {}", self.from);
-            report.fail("sender", finding, "`shoal service ls` and `shoal ps` list the names");
+            report.fail(
+                "sender",
+                finding,
+                "`shoal service ls`, `shoal service ps SERVICE` and `shoal ps` list the names",
+            );
             return Ok(report.0);
         };
         if sender.node == NodeId::new(context.id()) {
@@ -150,40 +177,37 @@ impl Report {
             .get(&sender.container)
             .map_or_else(|| [NETWORK.to_owned()].into(), |own| own.networks.clone());
         let zones = || traffic.directory.zones.iter();
-        let has = |target: &container::overlay::directory::Target| {
-            resolved.is_some_and(|address| target.addresses.contains(&address))
-        };
+        let has = |target: &Target| resolved.is_some_and(|address| target.addresses.contains(&address));
         let mut theirs: BTreeSet<String> =
             zones().filter(|(_, zone)| zone.targets.iter().any(has)).map(|(name, _)| name.clone()).collect();
         let address = resolved.filter(|_| !theirs.is_empty());
         if address.is_none() {
-            let names = [to.to_owned(), format!("{to}.{}", sender.domain)];
-            theirs.extend(
-                zones()
-                    .filter(|(_, zone)| names.iter().any(|name| zone.names.contains_key(name)))
-                    .map(|(name, _)| name.clone()),
-            );
+            // Several targets can have a short name. That of the sender's stack is the one meant.
+            let named =
+                |name: &str| zones().find_map(|(_, zone)| zone.targets.get(*zone.names.get(name)?.targets.first()?));
+            let target = [format!("{to}.{}", sender.domain), format!("{to}.{DOMAIN}"), to.to_owned()]
+                .iter()
+                .find_map(|name| named(name));
+            let is_meant = |other: &Target| target.is_some_and(|target| target.name == other.name);
+            theirs.extend(zones().filter(|(_, zone)| zone.targets.iter().any(is_meant)).map(|(name, _)| name.clone()));
         }
         let list = |networks: &mut dyn Iterator<Item = &String>| networks.cloned().collect::<Vec<_>>().join(", ");
-        let Some(first) = theirs.first() else {
-            self.fail(
-                "name",
-                format!("no service or running container is known as {to}"),
-                "`shoal service ls` lists the names",
-            );
-            return None;
-        };
+        if theirs.is_empty() {
+            match resolved {
+                Some(address) if to.parse() == Ok(address) => self.pass("network", format!("{to} is outside the mesh")),
+                _ => self.fail(
+                    "name",
+                    format!("no service or running container is known as {to}"),
+                    "`shoal service ls` lists the names; for a machine outside the mesh, give its address",
+                ),
+            }
+            return to.parse().ok();
+        }
         if own.is_disjoint(&theirs) {
-            let finding = format!(
-                "no shared network: the sender is on {}, and {to} is on {}",
-                list(&mut own.iter()),
-                list(&mut theirs.iter())
-            );
-            let remedy = match &sender.service {
-                Some(service) => format!("if they should talk: shoal service update --network-add {first} {service}"),
-                None => format!("if they should talk: shoal network connect {first} CONTAINER"),
-            };
-            self.fail("network", finding, &remedy);
+            let theirs = list(&mut theirs.iter());
+            let finding =
+                format!("no shared network: the sender is on {}, and {to} is on {theirs}", list(&mut own.iter()));
+            self.fail("network", finding, &format!("if they should talk: {}", sender.owner.advice(&theirs)));
             return None;
         }
         self.pass("network", format!("both are on {}", list(&mut own.intersection(&theirs))));
@@ -231,7 +255,7 @@ impl Report {
                 self.fail(
                     "connection",
                     format!("failed to connect to {target}: {error}"),
-                    "look for a firewall on either host: shoal mesh doctor",
+                    "look for a firewall on the way, or an internal network: shoal mesh doctor",
                 );
             }
             _ if has_port => {

@@ -83,8 +83,8 @@ impl Diagnosis<'_> {
             }
             Symptom::Unencrypted { peer } => {
                 let peer = self.core.nodes.get(peer)?.name();
-                let cause = format!("the traffic of containers is not encrypted, because {peer} runs an older release");
-                Condition::new(Kind::PathUnencrypted, SubjectType::Path.named(peer), &cause).remedy(&format!("upgrade {peer}"))
+                let cause = format!("the traffic of containers is not encrypted, because {peer} runs an older release or has no tunnel yet");
+                Condition::new(Kind::PathUnencrypted, SubjectType::Path.named(peer), &cause).remedy(&format!("upgrade {peer}, or run shoal mesh doctor there"))
             }
             Symptom::RowsUnreadable => about(node, Kind::RowsUnreadable, "some rows come from a newer version")
                 .remedy(&format!("upgrade {name}; shoal mesh status there names the rows")),

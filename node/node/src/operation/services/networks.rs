@@ -190,7 +190,7 @@ impl<'a> Claims<'a> {
         let mut addresses = BTreeSet::new();
         for (name, own) in &spec.template.overlays {
             let Some(overlay) = overlays.iter().find(|overlay| overlay.name == *name) else {
-                if stored.contains_key(name) {
+                if before.is_some_and(|before| before.template.overlays.contains_key(name)) {
                     continue;
                 }
                 let hint = format!("create it with `shoal network create -d overlay {name}`");

@@ -70,7 +70,11 @@ async fn reason_to_share(
     known: &[Overlay],
 ) -> Result<Option<String>, Problem> {
     let is_separate = |ServiceRow { spec, .. }: &ServiceRow| {
-        !spec.template.overlays.is_empty() || spec.template.container.networks.iter().any(|own| own.name().is_some())
+        // `service update --network-add` leaves a service on `mesh`, and does not move its stack.
+        let overlays = &spec.template.overlays;
+        let is_on_own = stack.body.networks.iter().any(|own| overlays.contains_key(&own.name));
+        let has_left = !overlays.is_empty() && (is_on_own || !overlays.contains_key(NETWORK) || overlays.len() == 1);
+        has_left || spec.template.container.networks.iter().any(|own| own.name().is_some())
     };
     let specs = &stack.body.services;
     if deployed.iter().any(is_separate) || specs.iter().all(|spec| spec.template.overlays.is_empty()) {
@@ -78,8 +82,7 @@ async fn reason_to_share(
     }
     let is_on_mesh = deployed.iter().any(|row| !row.spec.memberships().is_empty());
     let is_used = |overlay: &&Overlay| specs.iter().any(|spec| spec.template.overlays.contains_key(&overlay.name));
-    // The user of a deployed stack with an encrypted network has accepted plain traffic before.
-    let is_strict = |overlay: &Overlay| overlay.internal || (overlay.demands_encryption() && !is_on_mesh);
+    let is_strict = |overlay: &Overlay| overlay.internal || overlay.demands_encryption();
     let must_separate = stack.separate_networks
         || stack.body.networks.iter().chain(known).filter(is_used).any(is_strict)
         || specs.iter().any(|spec| spec.fixed_addresses().next().is_some());
