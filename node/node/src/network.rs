@@ -138,5 +138,6 @@ pub(crate) fn remove(engine: &dyn Engine) -> Result<(), HostError> {
     let stopped = engine
         .roots()
         .map_or(Ok(()), |roots| engine.tunnel(None).and_then(|_| Key::forget(&roots).map_err(HostError::of)));
-    engine.unroute().and(stopped)
+    let forgotten = engine.set_overlays(None);
+    engine.unroute().and(stopped).and(forgotten)
 }

@@ -144,7 +144,7 @@ mod tests {
         let both = known(&[&["10.208.1.2", "fd12::1"], &["10.208.2.2", "fd12::2"]]).expect("an endpoint");
         assert_eq!(both[&IpAddr::from(own)].len(), 2);
         let (own6, six) = both.last_key_value().expect("an IPv6 address");
-        assert!(own6.to_string().starts_with("fd12:0:0:ffff::") && six.len() == 2, "{both:?}");
+        assert!(own6.to_string().starts_with("fd12::ffff:") && six.len() == 2, "{both:?}");
         let one = known(&[&["10.208.1.2", "fd12::1"], &["10.208.2.2"]]).expect("an endpoint");
         assert_eq!(one.len(), 1, "by IPv6 all connections would go to one instance");
         assert_eq!(

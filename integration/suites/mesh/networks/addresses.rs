@@ -1,9 +1,11 @@
 //! Tests networks with their own subnets, and containers that join a network by hand.
 
-use super::{Container, Inbox, PORT, create_network, parse, refused, serve, service, shoal};
+use super::{Container, Inbox, PORT, create_network, ip, parse, refused, serve, service, shoal};
 use crate::mesh::rig::{IMAGE, Mesh, PATIENCE, ask};
+use integration::eventually;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::time::Duration;
 
 const SUBNETS: &str = "--attachable --ipv6 --subnet 10.60.0.0/24 --subnet fd60::/64";
 
@@ -44,6 +46,9 @@ fn a_subnet_gives_replicas_services_and_containers_their_addresses() {
     assert_eq!((other.resolve("www"), tool.resolve("site")), (BTreeSet::new(), BTreeSet::new()));
     assert!(Inbox::open(&db.netns).is_closed(&other, &db.addresses()));
 
+    shoal(first, "restart -t 0 tool").ok();
+    let answers = || ask(&db.netns, of_tool[0], PORT);
+    eventually("tool answers before the neighbour cache expires", Duration::from_secs(5), answers);
     shoal(first, "service restart db").ok();
     assert_eq!(tool.reach("db"), of_db.into(), "the next replica takes the address over");
 }
@@ -112,9 +117,59 @@ fn bad_subnets_and_the_removal_of_a_used_network_change_nothing() {
         ("service scale db=2".to_owned(), "only one replica"),
         ("network rm numbered".to_owned(), "in use by service db"),
         ("network rm tiny".to_owned(), "only"),
+        ("address add 10.60.0.50 --hook /bin/true".to_owned(), "subnet of network numbered"),
         ("network rm mesh".to_owned(), "pre-defined"),
     ] {
         refused(node, &line, text);
     }
     assert_eq!(state(), before);
+}
+
+#[test]
+fn two_nodes_fill_a_subnet_at_once_without_sharing_an_address() {
+    let mesh = Mesh::with(&[&[], &[]]);
+    create_network(&mesh.nodes, "small", "--attachable --subnet 10.60.0.0/29");
+    mesh.nodes.iter().for_each(|node| node.load_image());
+    let start = |node| {
+        let outcome = shoal(node, &format!("run -d --network small {IMAGE} sleep 600")).run();
+        assert!(outcome.status.success() || outcome.stderr.contains("no free address"), "{}", outcome.stderr);
+        outcome.status.success().then(|| Container::new(node, outcome.stdout.trim()).addresses())
+    };
+    let mut addresses: Vec<IpAddr> = std::thread::scope(|scope| {
+        let starts = mesh.nodes.iter().cycle().take(10).map(|node| scope.spawn(move || start(node)));
+        Vec::from_iter(starts).into_iter().filter_map(|start| start.join().expect("no panic")).flatten().collect()
+    });
+    addresses.retain(is_in_subnet);
+    assert_eq!((addresses.len(), BTreeSet::from_iter(&addresses).len()), (5, 5), "{addresses:?}");
+}
+
+#[test]
+fn a_local_network_leaves_an_overlay_alone_and_a_host_that_leaves_sends_nothing_in_plain() {
+    let mesh = Mesh::with(&[&[], &[]]);
+    let [first, second] = &mesh.nodes[..] else { panic!("two nodes") };
+    create_network(&mesh.nodes, "closed", "--attachable --internal");
+    let far = Container::run(first, "--name far --network closed --network mesh");
+    let tool = Container::run(second, "--name tool --network closed");
+    shoal(second, "network create local").ok();
+    for change in ["connect", "disconnect"] {
+        shoal(second, &format!("network {change} local tool")).ok();
+        tool.reach("far");
+    }
+    eventually("n1 refuses the name of a network of n2", PATIENCE, || {
+        let error = shoal(first, "network create -d overlay local").run().stderr;
+        let _ = shoal(first, "network rm local").run();
+        error.contains("already exists on the host n2").then_some(())
+    });
+
+    let stays = Container::run(second, "--network mesh");
+    let address = *stays.reach("far").first().expect("far has an IPv4 address");
+    shoal(second, "mesh leave --yes").ok();
+    ip(&second.host, &format!("route replace default via {}", first.address));
+    let rule = format!(
+        "table ip seen {{ chain out {{ type filter hook postrouting priority 0; ip daddr {address} counter; }}; }}\n"
+    );
+    second.host.cmd("nft").args(["-f", "-"]).input(rule).ok();
+    assert!(Inbox::open(&far.netns).is_closed(&stays, &[address].into()));
+    assert!(second.host.cmd("nft").arg("list table ip seen").ok().contains("packets 0 "));
+    shoal(second, "network create closed").ok();
 }

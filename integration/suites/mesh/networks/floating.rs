@@ -175,4 +175,11 @@ fn an_address_follows_its_service_and_constraint_runs_its_hook_and_must_be_free(
     refused(first, "address add 192.0.2.1", "in no subnet of this host");
     refused(first, &format!("address add {following} --service absent"), "no service absent");
     assert_eq!(shoal(first, "address ls --format json").ok(), "");
+
+    shoal(first, &format!("address add {pinned} --constraint node.name==n2")).ok();
+    await_on(second, pinned);
+    shoal(second, "mesh down").ok();
+    shoal(first, &format!("address rm {pinned}")).ok();
+    second.up(None);
+    eventually("the restarted node drops the address", PATIENCE, || (!has(second, pinned)).then_some(()));
 }

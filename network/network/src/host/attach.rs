@@ -529,7 +529,8 @@ fn configure(network: &Network, request: &Attach, inside: &mut Socket, out: &Att
             .step(|| format!("give {} the address {address}", out.interface))?;
     }
     link::up(inside, interface).step(|| format!("set {} up", out.interface))?;
-    if !request.default_route && network.is_of_mesh() {
+    // The default route can move to another network while the container runs.
+    if network.is_of_mesh() {
         for (address, gateway) in out.addresses.iter().zip(&out.gateways) {
             let destination = range_of(address.addr());
             route::route_add(inside, &route::Route { destination, ..route::Route::default(*gateway, interface) })

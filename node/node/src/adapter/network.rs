@@ -170,7 +170,8 @@ impl traits::Network for Host {
         applied
     }
 
-    fn set_overlays(&self, overlays: &[overlay::Overlay]) -> Result<(), HostError> {
+    fn set_overlays(&self, overlays: Option<&[overlay::Overlay]>) -> Result<(), HostError> {
+        let Some(overlays) = overlays else { return self.engine.networks().set_overlays(None).map_err(HostError::of) };
         let Some(bridge) = self.network_state().network.clone() else { return Ok(()) };
         let (subnet, created_ms) = subnet_of(&bridge)?;
         let networks = [overlay::Overlay::mesh(&bridge.id, created_ms)].iter().chain(overlays).cloned().collect();
@@ -248,7 +249,6 @@ impl traits::Network for Host {
             return Ok(());
         }
         self.engine.networks().remove(NETWORK).map_err(HostError::of)?;
-        self.engine.networks().set_overlays(None).map_err(HostError::of)?;
         network_state.network = None;
         network_state.directory = None;
         network_state.holders = None;

@@ -187,7 +187,7 @@ impl Network for Idle {
     fn route(&self, _: &Traffic) -> Result<(), HostError> {
         Ok(())
     }
-    fn set_overlays(&self, _: &[container::overlay::Overlay]) -> Result<(), HostError> {
+    fn set_overlays(&self, _: Option<&[container::overlay::Overlay]>) -> Result<(), HostError> {
         Ok(())
     }
     fn listen_for_joins(&self) -> Result<std::os::unix::net::UnixListener, HostError> {

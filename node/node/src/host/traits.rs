@@ -186,8 +186,9 @@ pub trait Network: Send + Sync + 'static {
     /// Applies the routes to other nodes, the published ports and the DNS names of services. Only
     /// changes since the previous call are written to the kernel.
     fn route(&self, traffic: &Traffic) -> Result<(), HostError>;
-    /// Gives the engine the mesh's overlay networks, apart from `mesh` itself.
-    fn set_overlays(&self, overlays: &[Overlay]) -> Result<(), HostError>;
+    /// Gives the engine the mesh's overlay networks, apart from `mesh`. `None` is for a host that
+    /// has left the mesh.
+    fn set_overlays(&self, overlays: Option<&[Overlay]>) -> Result<(), HostError>;
     /// Opens the socket on which containers ask to join overlay networks.
     fn listen_for_joins(&self) -> Result<UnixListener, HostError>;
     /// Returns this host's containers on overlay networks.

@@ -3,6 +3,7 @@
 use crate::error::HostError;
 use crate::host::traits::Engine;
 use crate::{Handle, blocking};
+use container::overlay::Memberships;
 use network::host::Reply;
 use p2p::Mesh;
 use p2p::supervisor::Spawner;
@@ -30,6 +31,10 @@ const RETRY: Duration = Duration::from_secs(1);
 pub(super) struct Join {
     pub(super) container: String,
     pub(super) reply: oneshot::Sender<Reply>,
+    /// The networks as the container asked for them, once they have been read.
+    pub(super) requested: Option<Memberships>,
+    /// The addresses that it has been offered, and the time at which they become its own.
+    pub(super) offer: Option<(Memberships, Ms)>,
 }
 
 /// Passes on the requests of containers. `None` only says that the containers have changed.
@@ -57,7 +62,14 @@ async fn answer(mut stream: UnixStream, joins: mpsc::Sender<Option<Join>>) {
     let mut reader = BufReader::new((&mut stream).take(REQUEST_BYTES_MAX));
     let _ = tokio::time::timeout(REQUEST_WITHIN, reader.read_line(&mut line)).await;
     let (reply, replied) = oneshot::channel();
-    let _ = joins.send(line.strip_suffix('\n').map(|container| Join { container: container.to_owned(), reply })).await;
+    let _ = joins
+        .send(line.strip_suffix('\n').map(|container| Join {
+            container: container.to_owned(),
+            reply,
+            requested: None,
+            offer: None,
+        }))
+        .await;
     if let Ok(reply) = replied.await {
         let _ = stream.write_all(&serde_json::to_vec(&reply).expect("the value serializes to JSON")).await;
     }

@@ -32,9 +32,9 @@ use scheduler::core::Core;
 use scheduler::discovery::topology::Member;
 use scheduler::workload::{Inventory, Traffic};
 use service::subnets::range;
-use service::{NodeFacts, NodeId, NodeLiveness, OverlayFacts};
+use service::{Ms, NodeFacts, NodeId, NodeLiveness, OverlayFacts};
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
@@ -47,6 +47,10 @@ const SETTLE: Duration = Duration::from_millis(10);
 const POLL_EVERY: Duration = Duration::from_secs(2);
 /// Interval of the reviews while the path to a live peer is broken.
 const SEARCH_EVERY: Duration = Duration::from_secs(1);
+
+/// The time in which a conflicting address of another node arrives, and the interval of the checks.
+const CONFIRM_MS: Ms = 300;
+const CONFIRM_EVERY: Duration = Duration::from_millis(100);
 
 /// The results that operations read.
 #[derive(Debug, Default)]
@@ -112,6 +116,7 @@ pub(super) async fn follow(
         tokio::select! {
             () = context.changed.notified(), if own.is_some() => tokio::time::sleep(SETTLE).await,
             () = tokio::time::sleep(SEARCH_EVERY), if carriers.is_searching() => data_path.is_due = true,
+            () = tokio::time::sleep(CONFIRM_EVERY), if !data_path.joins.is_empty() => {}
             Some(join) = joins.recv() => {
                 data_path.joins.extend(join.into_iter().chain(std::iter::from_fn(|| joins.try_recv().ok()).flatten()));
                 data_path.knows_containers = false;
@@ -175,6 +180,7 @@ struct Plan {
     traffic: Traffic,
     targets: Targets,
     local: Vec<Member>,
+    displaced: Vec<(String, IpAddr)>,
     addresses: Vec<floating::Address>,
     findings: Vec<Symptom>,
 }
@@ -221,7 +227,7 @@ impl DataPath {
         if self.mirrored.as_ref() != Some(&self.rows.overlays) {
             let engine = Arc::clone(&context.engine);
             let rows = Arc::clone(&self.rows);
-            let written = blocking(move || engine.set_overlays(&rows.overlays)).await;
+            let written = blocking(move || engine.set_overlays(Some(&rows.overlays))).await;
             self.mirrored = written.is_ok().then(|| self.rows.overlays.clone());
             record_error(context, written.err().map(|error| error.to_string()), &mut self.mirror_error);
         }
@@ -261,8 +267,11 @@ impl DataPath {
         }
         self.knows_containers = true;
         let mut replies = Vec::new();
-        for join in std::mem::take(&mut self.joins) {
-            let reply = self.admit(context, carriers, &join.container).await?;
+        for mut join in std::mem::take(&mut self.joins) {
+            let reply = match &join.offer {
+                Some((offered, _)) => Reply::Granted(offered.clone()),
+                None => self.admit(context, carriers, &mut join).await?,
+            };
             if matches!(reply, Reply::Refused(_)) {
                 // The engine takes the request back, which must not take effect meanwhile.
                 self.local.0.remove(&join.container);
@@ -271,7 +280,7 @@ impl DataPath {
             replies.push((join, reply));
         }
         let inputs = self.inputs(context, carriers);
-        let Plan { mut traffic, targets, local, addresses, findings } =
+        let Plan { mut traffic, targets, local, displaced, addresses, findings } =
             context.handle.query(move |core, _| plan(core, &inputs, own, &routes.plan.open_endpoints)).await?;
         self.findings = findings;
         let had = self.applied.as_ref().map(|applied| applied.ports.keys().copied().collect()).unwrap_or_default();
@@ -285,6 +294,7 @@ impl DataPath {
         if let Some(error) = &self.apply_error {
             replies.iter_mut().for_each(|(_, reply)| *reply = Reply::Refused(error.clone()));
         }
+        let replies = self.confirm(replies, displaced, context.clock.now());
         members::publish(&context.mesh, &context.handle, &published, &local, replies).await;
         context.targets.send_if_modified(|known| std::mem::replace(known, targets) != *known);
         context.facts.tunnel = self.upgrade_error.is_none().then(|| carriers.facts(context.options.is_lan_trusted));
@@ -323,7 +333,12 @@ impl DataPath {
     }
 
     /// Decides on the request of a container, and records its addresses.
-    async fn admit(&mut self, context: &Context, carriers: &Carriers, container: &str) -> Option<Reply> {
+    async fn admit(&mut self, context: &Context, carriers: &Carriers, join: &mut Join) -> Option<Reply> {
+        let container = join.container.as_str();
+        if let Some((member, _)) = self.local.0.get_mut(container) {
+            let own = &mut member.attachment.overlays;
+            *own = join.requested.get_or_insert_with(|| own.clone()).clone();
+        }
         let inputs = self.inputs(context, carriers);
         let id = container.to_owned();
         let decision = context.handle.query(move |core, _| inputs.admit(core, &id)).await?;
@@ -331,7 +346,6 @@ impl DataPath {
             return Some(Reply::Refused(format!("the node does not find the container {container}")));
         };
         let granted = match decision {
-            Ok(granted) if granted == member.attachment.overlays => Ok(granted),
             Ok(granted) => {
                 member.attachment.overlays.clone_from(&granted);
                 let engine = Arc::clone(&context.engine);
@@ -344,6 +358,34 @@ impl DataPath {
             Err(refusal) => Err(refusal.to_string()),
         };
         Some(granted.map_or_else(Reply::Refused, Reply::Granted))
+    }
+
+    /// Returns the replies that are final. Addresses in a subnet are first published for a moment,
+    /// because another node may have chosen them too. The container that loses tries again.
+    fn confirm(
+        &mut self,
+        replies: Vec<(Join, Reply)>,
+        mut displaced: Vec<(String, IpAddr)>,
+        now: Ms,
+    ) -> Vec<(Join, Reply)> {
+        let mut done = Vec::new();
+        for (mut join, reply) in replies {
+            let name = self.local.0.get(&join.container).map(|(member, _)| &member.name);
+            let has_lost = displaced.extract_if(.., |(loser, _)| Some(&*loser) == name).count() > 0;
+            if let Reply::Granted(granted) = &reply
+                && granted.values().any(|own| own.addresses().next().is_some())
+                && (has_lost || now < join.offer.get_or_insert_with(|| (granted.clone(), now + CONFIRM_MS)).1)
+            {
+                join.offer.take_if(|_| has_lost);
+                self.joins.push(join);
+            } else {
+                done.push((join, reply));
+            }
+        }
+        self.findings.extend(displaced.iter().map(|(name, address)| Symptom::Network {
+            error: brief(&format!("an older container has the address {address} of {name}, which must be restarted")),
+        }));
+        done
     }
 
     /// Passes the floating addresses to the keeper, and records which of them this node holds.
@@ -385,25 +427,26 @@ impl DataPath {
 fn plan(core: &Core, inputs: &Inputs, own: OverlayFacts, open: &BTreeSet<routes::upstream::Endpoint>) -> Plan {
     let Inputs { me, rows, ways, range, .. } = inputs;
     let mut members = inputs.members(core);
-    let (mut traffic, mut errors) = inputs.traffic(core, &members);
+    let (mut traffic, displaced) = inputs.traffic(core, &members);
     traffic.published.extend(routed(core, open, me));
     let alive = core.placeable().filter(|node| node.liveness == NodeLiveness::Alive);
     let mut outside =
         alive.filter_map(|node| Some((node, node.facts.overlay.filter(|claim| !range.contains(&claim.subnet))?)));
-    errors.extend(outside.find(|(_, claim)| claim.since_ms < own.since_ms).map(|(node, claim)| {
+    let error = outside.find(|(_, claim)| claim.since_ms < own.since_ms).map(|(node, claim)| {
         format!(
             "this node uses the range {range}, but {} has {}; leave the mesh and join again",
             node.name(),
             claim.subnet
         )
-    }));
-    let errors = errors.iter().map(|error| Symptom::Network { error: brief(error) });
+    });
+    let errors = error.iter().map(|error| Symptom::Network { error: brief(error) });
     let targets = paths::targets(core, own.subnet, ways, &members);
     members.retain(|member| member.node == *me);
     Plan {
         traffic,
         targets,
         local: members,
+        displaced,
         addresses: addresses::plan(core, me, &rows.addresses),
         findings: errors.chain(addresses::symptoms(core, &rows.addresses)).collect(),
     }

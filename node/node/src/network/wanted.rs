@@ -91,8 +91,8 @@ impl Inputs {
         Some(self.topology(core, &self.nodes(core), &members).admit(&joiner, &all.collect()))
     }
 
-    /// Returns the desired state, and an error for each local container that has lost an address.
-    pub(super) fn traffic(&self, core: &Core, members: &[Member]) -> (Traffic, Vec<String>) {
+    /// Returns the desired state, and the local containers that have lost an address.
+    pub(super) fn traffic(&self, core: &Core, members: &[Member]) -> (Traffic, Vec<(String, IpAddr)>) {
         let Self { me, cluster, range, ways, .. } = self;
         let nodes = self.nodes(core);
         let topology = self.topology(core, &nodes, members);
@@ -134,10 +134,7 @@ impl Inputs {
             directory: names::directory(&topology, &routes, &endpoints),
             virtual_addresses: endpoints.into_values().flatten().collect(),
         };
-        let lost = |(name, address): &(String, IpAddr)| {
-            format!("an older container has the address {address} of {name}, which must be restarted")
-        };
-        (traffic, topology.displaced.iter().map(lost).collect())
+        (traffic, topology.displaced)
     }
 }
 

@@ -88,6 +88,14 @@ impl Operation for request::AddressAdd {
         let mut address = FloatingAddress { v: 1, token, created_ms: context.clock.unix_ms(), ..self.body };
         let ip = address.ip;
         check(&address).map_err(Problem::refused)?;
+        if let Some(overlay) =
+            rows::overlays(&context.mesh).await?.iter().find(|overlay| overlay.subnet_of(ip).is_some())
+        {
+            return Err(Problem::refused(format!(
+                "{ip} lies in the subnet of network {}; choose another",
+                overlay.name
+            )));
+        }
         let known = rows::addresses(&context.mesh).await?;
         if known.iter().any(|other| other.ip == ip) {
             return Err(Problem::conflict(format!("the address {ip} exists; `shoal address rm {ip}` removes it")));

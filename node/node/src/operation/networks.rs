@@ -122,6 +122,15 @@ pub(super) async fn check_new(
     if others.iter().any(|other| other.name == *name) || inventory.networks.contains(name) {
         return Err(Problem::conflict(format!("network with name {name} already exists")));
     }
+    let wanted = name.clone();
+    let me = service::NodeId::new(context.id());
+    let query = move |core: &Core, _| {
+        let mut others = core.placeable().filter(|node| node.id != me && node.liveness != NodeLiveness::Left);
+        Some(others.find(|node| node.facts.networks.iter().any(|own| own.contains(&wanted)))?.name().to_owned())
+    };
+    if let Some(node) = context.query(query).await? {
+        return Err(Problem::conflict(format!("network with name {name} already exists on the host {node}")));
+    }
     if others.len() >= NETWORKS_MAX {
         let reason = format!("a mesh can have {NETWORKS_MAX} networks; remove some with `shoal network prune`");
         return Err(Problem::refused(failed(reason)));

@@ -325,6 +325,13 @@ fn unwrapped(batch: &mut Batch<'_>, local: &Local) {
 }
 
 fn between(batch: &mut Batch<'_>, local: &Local) {
+    // Without a route to a peer, packets for its containers would take the default route, in plain.
+    for range in local.subnets().map(|subnet| range_of(subnet.addr())) {
+        let version = Version::of(range.addr());
+        let to_range = version.rule().interface(meta::IIFNAME, &local.bridge).within(version.destination, range);
+        let leaving = to_range.meta(meta::OIFNAME, R1).differs(R1, BRIDGE_PREFIX.as_bytes());
+        batch.rule("between", &leaving.verdict(Verdict::Drop));
+    }
     batch.rule("between", &Rule::new().ct_any(ct::STATE, ct::ESTABLISHED_RELATED).verdict(Verdict::Accept));
     for name in [DEVICE, &local.bridge] {
         batch
