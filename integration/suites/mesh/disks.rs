@@ -23,7 +23,7 @@ fn serve(mesh: &Mesh) {
     let _ = mesh.nodes[0].shoal(create.split(' ')).args(SERVE).deadline(2 * PATIENCE).ok();
 }
 
-fn api(node: &Node, path: &str) -> Value {
+pub(crate) fn api(node: &Node, path: &str) -> Value {
     let curl = Cmd::new("curl").args(["-sgf", "--unix-socket"]).arg(node.host.root().join("run/node.sock"));
     serde_json::from_str(&curl.arg(format!("http://node/v1/{path}")).ok()).expect("the answer is JSON")
 }

@@ -357,8 +357,10 @@ fn the_stack_of_an_older_node_loses_no_request_in_the_upgrade() {
         let _ = integration::Cmd::new("ln").arg("-sfn").arg(folder).arg(links.join(name)).ok();
         links.join(name)
     };
-    let host = |name| (Host::new("node").with_binaries(&install(name, old.as_ref())), &[][..]);
-    let mesh = Mesh::of(["n1", "n2"].map(host).into());
+    // At first the upgraded nodes cannot start their tunnels.
+    let tunnel: &str = links.join("tunnel").display().to_string().leak();
+    let host = || Host::new("node").with_env("SHOAL_WIREGUARD", "userspace").with_env("SHOAL_TUNNEL", tunnel);
+    let mesh = Mesh::of(["n1", "n2"].map(|name| (host().with_binaries(&install(name, old.as_ref())), &[][..])).into());
     let nodes: Vec<&Node> = mesh.nodes.iter().collect();
     let service = |node: &str| {
         let deploy = format!("placement: {{constraints: [node.name=={node}]}}, update_config: {{order: start-first}}");
@@ -394,6 +396,11 @@ fn the_stack_of_an_older_node_loses_no_request_in_the_upgrade() {
             mesh.all_alive();
             check();
         }
+        let is_reported =
+            || nodes[1].shoal(["mesh", "doctor"]).run().stdout.contains("stays unencrypted").then_some(());
+        eventually("the missing tunnel is reported", PATIENCE, is_reported);
+        check();
+        install("tunnel", &binaries::folder().join("shoal-tunnel"));
         eventually("the traffic is encrypted", PATIENCE, || {
             nodes[0].json(&["mesh", "members"]).to_string().contains(r#""is_encrypted":true"#).then_some(())
         });

@@ -1,10 +1,11 @@
 //! Tests floating addresses: their holder, its successor after a fault, and their settings.
 
 use super::{PORT, addresses_of, ip, parse, refused, serve, shoal};
-use crate::mesh::rig::{Mesh, Node, PATIENCE, ask};
-use integration::{Cmd, Scratch, eventually};
+use crate::mesh::disks::api;
+use crate::mesh::rig::{Mesh, Node, PATIENCE, ask, at};
+use integration::{Cmd, Scratch, eventually, soon};
 use serde_json::{Value, json};
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::time::Duration;
 
 const PUBLISHED: u16 = 8080;
@@ -135,7 +136,7 @@ fn an_address_follows_its_service_and_constraint_runs_its_hook_and_must_be_free(
     };
     let scratch = Scratch::new("hook");
     let hook = scratch.join("hook");
-    Cmd::new("install").arg("/dev/stdin").arg(&hook).input("#!/bin/sh\necho \"$*\" >> \"$0.log\"\n").ok();
+    Cmd::new("install").arg("/dev/stdin").arg(&hook).input("#!/bin/sh\necho \"$*\" >> \"$0.log\"\nsleep 2\n").ok();
     let await_runs = |verb: &str, count: usize| {
         eventually(&format!("the hook has run {count} times with {verb}"), PATIENCE, || {
             let log = std::fs::read_to_string(scratch.join("hook.log")).ok()?;
@@ -153,6 +154,14 @@ fn an_address_follows_its_service_and_constraint_runs_its_hook_and_must_be_free(
         await_on(second, address);
     }
     await_runs("take", 1);
+
+    // A host that knows the token but is no member claims to be the best holder.
+    let rows = api(first, &format!("rows/address?prefix={pinned}"));
+    let token = u128::from_str_radix(rows[0]["body"]["token"].as_str().expect("a token"), 16).expect("a number");
+    let heartbeat = [&[0x20, 1, 2, 1][..], &token.to_be_bytes(), &[0xff; 8]].concat();
+    let socket = at(&mesh.client.netns_path(), || UdpSocket::bind("0.0.0.0:0").expect("a free port"));
+    let yields = || socket.send_to(&heartbeat, (second.address, 4790)).ok().filter(|_| !has(second, pinned));
+    assert_eq!(soon(HAND_OVER, yields), None);
 
     shoal(first, "service update --wait --constraint-rm node.name==n2 --constraint-add node.name==n1 web").ok();
     await_on(first, following);

@@ -216,6 +216,7 @@ fn adding_and_removing_a_network_opens_and_closes_the_path_and_the_check_says_wh
     }
     await_check(first, "web db", 0, "encrypted");
     await_check(first, "web db:81", 1, "refuses connections");
+    await_check(second, &format!("1.web {}", mesh.client_address), 0, "outside the mesh");
 
     shoal(first, "service update --wait --network-rm front db").ok();
     let db = Container::replica(second, "db");
@@ -261,7 +262,17 @@ fn stacks_meet_only_on_an_external_network_and_remove_their_own() {
         assert!(inbox.is_closed(outsider, &addresses));
     }
     assert_eq!(worker.resolve("login"), BTreeSet::new());
+    await_check(first, "test_worker redis", 1, "in the file of stack test");
+
+    // A node that cannot list its containers must keep their filters.
+    let plant = r#"for folder in "$0"/run/networks/*/members; do echo torn > "$folder/torn.json"; done"#;
+    Cmd::new("sh").args(["-ec", plant]).arg(second.host.root()).ok();
+    shoal(second, "mesh down").ok();
+    second.up(None);
+    let is_reported = || shoal(second, "mesh doctor").run().stdout.contains("torn.json").then_some(());
+    eventually("the node reports the file", PATIENCE, is_reported);
     assert!(Inbox::open(&login.netns).is_closed(&worker, &login.addresses()));
+    Cmd::new("sh").args(["-ec", r#"rm "$0"/run/networks/*/members/torn.json"#]).arg(second.host.root()).ok();
 
     shoal(first, "stack rm prod").ok();
     let left = networks();

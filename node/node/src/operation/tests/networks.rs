@@ -110,3 +110,23 @@ async fn a_stack_of_an_earlier_release_stays_on_mesh_until_it_is_told_to_leave()
     bench.call(request::StackDeploy { separate_networks: true, ..request() }).await.unwrap();
     assert_eq!(lines(&bench.call(request()).await.unwrap()), ["Unchanged network shop_default", "Unchanged shop_web"]);
 }
+
+#[tokio::test]
+async fn one_added_network_does_not_move_an_old_stack_but_encryption_does() {
+    let bench = Bench::start().await;
+    let labelled = |name, external: &str, overlays| {
+        let labels = from_value(json!({service::STACK_LABEL: "shop", service::EXTERNAL_NETWORKS_LABEL: external}));
+        ServiceSpec { labels: labels.unwrap(), ..member(name, 1, overlays) }
+    };
+    bench.call(create(labelled("shop_web", "gone", json!({})))).await.unwrap();
+    bench.call(network("a", "10.1.0.0/24")).await.unwrap();
+    let add = |overlays| update(labelled("shop_web", "gone", overlays));
+    assert_fails(bench.call(add(json!({"mesh": {}, "gone": {}, "a": {}}))).await, "no overlay network gone");
+    bench.call(add(json!({"mesh": {}, "a": {}}))).await.unwrap();
+    let web = [member("shop_web", 1, json!({"shop_default": {}}))];
+    let change = bench.call(deploy(&web, json!([{"name": "shop_default"}]))).await.unwrap();
+    assert!(change.warnings[0].contains("--separate-networks"), "{change:?}");
+    let change =
+        bench.call(deploy(&web, json!([{"name": "shop_default", "options": {"encrypted": ""}}]))).await.unwrap();
+    assert_eq!(lines(&change)[0], "Create network shop_default");
+}
