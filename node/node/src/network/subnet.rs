@@ -53,8 +53,8 @@ fn dotted(text: &str) -> Option<Ipv4Addr> {
     text.strip_prefix("/ip4/")?.split('/').next()?.parse().ok()
 }
 
-/// Returns the claims of the other members. A node that has just joined waits for the first, because
-/// it tells the mesh's range.
+/// Returns the claims of the other members. A node that has just joined waits for the first,
+/// because it tells the mesh's range.
 async fn other_claims(mesh: &Mesh) -> Vec<OverlayFacts> {
     let deadline = Instant::now() + FACTS_WITHIN;
     loop {
