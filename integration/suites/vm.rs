@@ -1,5 +1,5 @@
 //! Runs other suites in virtual machines with `xtask vm`: the runtime suite on pure cgroup v2 with
-//! Linux 6.1, the systemd suite, the kernel's WireGuard, and the AppArmor and SELinux suites.
+//! Linux 6.1, the systemd suite, and the AppArmor and SELinux suites.
 //!
 //! The VM's kernel lacks some features. The runtime must report each with a clear error.
 
@@ -74,15 +74,13 @@ fn runtime_suite_passes_on_pure_cgroup_v2() {
 }
 
 #[test]
-fn scopes_checkpoints_and_kernel_wireguard_work_under_a_running_systemd() {
+fn scopes_and_checkpoints_work_under_a_running_systemd() {
     let _all = CORES.write().unwrap_or_else(PoisonError::into_inner);
     let suite = std::env::current_exe().expect("/proc is mounted");
     let outcome = Cmd::new(env!("CARGO"))
         .args(["run", "-q", "-p", "xtask", "--", "vm", "--systemd", "--"])
-        // The mesh tests have time limits for real CPUs.
-        .args(["env", "SHOAL_TIME_SCALE=6"])
         .arg(suite)
-        .args(["--ignored", "--test-threads", "1", "systemd::", "mesh::networks::kernel::"])
+        .args(["--ignored", "--test-threads", "1", "systemd::"])
         .folder(Path::new(env!("CARGO_MANIFEST_DIR")))
         .env("SHOAL_BIN_DIR", binaries::folder())
         .deadline(DEADLINE)
@@ -93,7 +91,7 @@ fn scopes_checkpoints_and_kernel_wireguard_work_under_a_running_systemd() {
     }
     assert!(!outcome.stdout.contains(testkit::SKIP_MARKER), "{}", outcome.stdout);
     assert!(outcome.status.success(), "{}\n{}", outcome.stdout, outcome.stderr);
-    assert!(outcome.stdout.contains("test result: ok. 9 passed"), "{}", outcome.stdout);
+    assert!(outcome.stdout.contains("test result: ok. 8 passed"), "{}", outcome.stdout);
 }
 
 fn labels(module: &str, tests: usize) {

@@ -160,6 +160,13 @@ pub(crate) const COUNTS: &[Count] = &[
         variable: None,
     },
     Count {
+        name: "wireguard",
+        round: "runs of the kernel's WireGuard against shoal-tunnel, in a virtual machine",
+        ci: 0,
+        soak: 1,
+        variable: None,
+    },
+    Count {
         name: "sim",
         round: "simulator seeds: n with 7 nodes, n/100 with 1,000 nodes, n/10 with services (--only NAME, --fresh)",
         ci: 200,

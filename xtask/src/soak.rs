@@ -53,6 +53,7 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
         "dockerfile" => dockerfile(number),
         "api" => api(number),
         "upgrade" => upgrade(number, args),
+        "wireguard" => wireguard(number),
         "sim" => sim::run(number, args),
         _ => Err(format!("soak test {name} has no runner")),
     }
@@ -168,6 +169,19 @@ fn api(runs: u32) -> Result<()> {
         shell::status(command)?;
     }
     Ok(())
+}
+
+/// Runs three nodes in a virtual machine whose kernel has WireGuard. Under emulation, that needs
+/// idle CPUs, which CI does not have.
+fn wireguard(rounds: u32) -> Result<()> {
+    let own = std::env::current_exe().map_err(|error| format!("failed to find this program: {error}"))?;
+    let suite = suite::binary("suites")?;
+    (0..rounds).try_for_each(|_| {
+        let mut command = Command::new(&own);
+        command.args(["vm", "--systemd", "--", "env", "SHOAL_TIME_SCALE=6"]).arg(&suite);
+        command.args(["--ignored", "mesh::networks::kernel::"]).env("SHOAL_BIN_DIR", shell::bin_dir());
+        shell::status(command)
+    })
 }
 
 /// The version that `soak upgrade` starts from by default.

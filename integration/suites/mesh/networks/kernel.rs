@@ -1,4 +1,4 @@
-//! Tests the kernel's WireGuard against `shoal-tunnel`. `suites/vm.rs` runs this in a VM.
+//! Tests the kernel's WireGuard against `shoal-tunnel`. `soak wireguard` runs this in a VM.
 
 use super::tunnels::is_readable_on_lan;
 use super::{
@@ -8,7 +8,7 @@ use crate::mesh::rig::Mesh;
 use integration::Host;
 
 #[test]
-#[ignore = "needs a kernel with WireGuard: suites/vm.rs runs it"]
+#[ignore = "needs a kernel with WireGuard: run cargo xtask soak wireguard"]
 fn kernel_and_user_space_nodes_talk_and_relay_for_each_other() {
     let mesh = Mesh::of(vec![(Host::new("node"), &[]), (userspace_host(), &[]), (Host::new("node"), &[])]);
     let [kernel, user, far] = &mesh.nodes[..] else { panic!("three nodes") };
