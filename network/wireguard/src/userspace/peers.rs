@@ -26,6 +26,8 @@ const VXLAN_FLAG: u8 = 0x08;
 const UDP: u8 = 17;
 /// The number of timer runs in a second.
 const DIRECT_RUNS: u8 = 4;
+/// The number of timer runs for which a session outlives a change of key: five seconds.
+const RETIRED_RUNS: u8 = 20;
 
 /// The receiver of the packets that leave the process.
 pub(super) trait Output {
@@ -35,16 +37,50 @@ pub(super) trait Output {
     fn deliver(&mut self, frame: &[u8]);
 }
 
+/// The session of a former key.
+struct Retired {
+    session: Tunn,
+    /// An unconfirmed session only receives. The peer may already have begun to send on it.
+    is_confirmed: bool,
+    runs_left: u8,
+}
+
 struct Peer {
     key: PublicKey,
     mac: [u8; 6],
     session: Tunn,
+    /// True once the peer has used `session`.
+    is_confirmed: bool,
+    /// Newest last. They carry the traffic while the two sides learn a new key at different times.
+    retired: Vec<Retired>,
     endpoint: Option<SocketAddrV4>,
     /// The number of timer runs for which relayed packets do not change the endpoint.
     direct_for: u8,
 }
 
 impl Peer {
+    fn encrypt(&mut self, packet: Packet) -> Option<WgKind> {
+        match self.retired.iter_mut().rfind(|old| old.is_confirmed && !self.is_confirmed) {
+            Some(old) => {
+                old.session.handle_outgoing_packet(packet, None).filter(|sent| matches!(sent, WgKind::Data(_)))
+            }
+            None => self.session.handle_outgoing_packet(packet, None),
+        }
+    }
+
+    /// Tries the retired sessions on a data packet.
+    fn decrypt_retired(&mut self, datagram: &[u8]) -> Option<Packet> {
+        self.retired.iter_mut().find_map(|old| {
+            let data =
+                Packet::copy_from(datagram).try_into_wg().ok().filter(|packet| matches!(packet, WgKind::Data(_)))?;
+            if let TunnResult::WriteToTunnel(packet) = old.session.handle_incoming_packet(data) {
+                Some(packet)
+            } else {
+                None
+            }
+        })
+    }
+
     /// Follows the peer to the source of an authentic packet. After a change to the direct path,
     /// slower packets still arrive through the relay, and would otherwise undo the change.
     fn roam(&mut self, from: SocketAddrV4) {
@@ -100,18 +136,35 @@ impl Peers {
             let endpoint = wanted.endpoint(old.as_ref().and_then(|old| old.endpoint));
             let direct_for =
                 if wanted.is_redirected { DIRECT_RUNS } else { old.as_ref().map_or(0, |old| old.direct_for) };
-            let old = old.filter(|old| is_same_key && old.key == *key);
-            if old.is_none() || wanted.is_redirected {
+            let mut retired = Vec::new();
+            let mut is_confirmed = false;
+            let mut kept = None;
+            if let Some(old) = old {
+                retired = old.retired;
+                if is_same_key && old.key == *key {
+                    (is_confirmed, kept) = (old.is_confirmed, Some(old.session));
+                } else {
+                    retired.push(Retired {
+                        session: old.session,
+                        is_confirmed: old.is_confirmed,
+                        runs_left: RETIRED_RUNS,
+                    });
+                }
+            }
+            if kept.is_none() || wanted.is_redirected {
                 to_greet.push(slot(*subnet));
             }
             let Identity { secret, limiter, .. } = &identity;
             let new = || Tunn::new(secret.clone(), key.0.into(), None, None, self.indexes.clone(), Arc::clone(limiter));
-            let mut session = old.map_or_else(new, |old| old.session);
+            let mut session = kept.unwrap_or_else(new);
             let keepalive = wanted.needs_keepalive.then_some(KEEPALIVE_SECONDS);
             if session.persistent_keepalive() != keepalive {
                 session.set_persistent_keepalive(keepalive);
             }
-            self.peers.insert(slot(*subnet), Peer { key: *key, mac: mac(*subnet), session, endpoint, direct_for });
+            self.peers.insert(
+                slot(*subnet),
+                Peer { key: *key, mac: mac(*subnet), session, is_confirmed, retired, endpoint, direct_for },
+            );
         }
         self.identity = Some(identity);
         for slot in to_greet {
@@ -130,7 +183,11 @@ impl Peers {
         for (slot, packet) in self.peers.iter_mut().filter_map(due).collect::<Vec<_>>() {
             self.transmit(slot, Some(packet), output);
         }
-        self.peers.values_mut().for_each(|peer| peer.direct_for = peer.direct_for.saturating_sub(1));
+        for peer in self.peers.values_mut() {
+            peer.direct_for = peer.direct_for.saturating_sub(1);
+            peer.retired.iter_mut().for_each(|old| old.runs_left -= 1);
+            peer.retired.retain(|old| old.runs_left > 0);
+        }
         self.by_index.retain(|index, _| self.indexes.in_use(*index));
         self.identity.iter().for_each(|identity| identity.limiter.try_reset_count());
     }
@@ -146,7 +203,7 @@ impl Peers {
     }
 
     fn encrypt(&mut self, to: Slot, packet: Packet, output: &mut impl Output) {
-        let encrypted = self.peers.get_mut(&to).and_then(|peer| peer.session.handle_outgoing_packet(packet, None));
+        let encrypted = self.peers.get_mut(&to).and_then(|peer| peer.encrypt(packet));
         self.transmit(to, encrypted, output);
     }
 
@@ -204,12 +261,20 @@ impl Peers {
         let Some((sender, peer)) = sender.and_then(|slot| Some((slot, self.peers.get_mut(&slot)?))) else { return };
         let confirms_session = matches!(packet, WgKind::HandshakeResp(_) | WgKind::Data(_));
         match peer.session.handle_incoming_packet(packet) {
-            TunnResult::Done | TunnResult::Err(_) => return,
+            TunnResult::Done => return,
+            TunnResult::Err(_) => {
+                return peer
+                    .decrypt_retired(datagram)
+                    .into_iter()
+                    .for_each(|packet| self.unwrap(sender, &packet, output));
+            }
             TunnResult::WriteToNetwork(reply) => {
+                peer.is_confirmed |= confirms_session;
                 peer.roam(from);
                 self.transmit(sender, Some(reply), output);
             }
             TunnResult::WriteToTunnel(packet) => {
+                peer.is_confirmed |= confirms_session;
                 peer.roam(from);
                 self.unwrap(sender, &packet, output);
             }
@@ -377,13 +442,22 @@ mod tests {
     }
 
     #[test]
-    fn a_new_key_works_once_both_sides_have_it_and_a_removed_peer_is_out() {
+    fn a_change_of_key_loses_no_frame_and_a_removed_peer_is_out() {
         let mut chain = Chain::new();
         for order in [[0, 1], [1, 0]] {
             chain.keys[0] = SecretKey::generate();
-            order.into_iter().for_each(|node| chain.configure(node, |_| {}));
-            assert_eq!((chain.carry(0, 0, 1), chain.carry(1, 1, 0)), (vec![1], vec![0]));
+            for node in order {
+                chain.configure(node, |_| {});
+                assert_eq!((chain.carry(0, 0, 1), chain.carry(1, 1, 0)), (vec![1], vec![0]));
+            }
         }
+        chain.keys[0] = SecretKey::generate();
+        chain.configure(1, |_| {});
+        let (peers, wire) = &mut chain.nodes[1];
+        (0..RETIRED_RUNS).for_each(|_| peers.run_timers(wire));
+        assert_eq!(chain.carry(0, 0, 1), [0; 0], "the former key has expired");
+        chain.configure(0, |_| {});
+        assert_eq!(chain.carry(0, 0, 1), [1]);
         chain.configure(1, |peers| peers.retain(|peer| peer.subnet != subnet(0)));
         assert_eq!(chain.carry(0, 0, 1), [0; 0]);
     }
