@@ -20,7 +20,7 @@ use crate::id::NodeId;
 use crate::membership::Role;
 use crate::membership::view::{Verdict, View};
 use crate::node::event::Alarm;
-use crate::table::tombstone::ClosedDay;
+use crate::table::tombstone::ClosedPeriod;
 use crate::table::{Body, Damage, Key, Position, Replica, Row, Table, Version, rows};
 use crate::wire::Message;
 use links::Link;
@@ -101,7 +101,7 @@ pub struct Node {
     /// to the current time while the node has no connections, because an isolated node cannot find
     /// out whether another node has the same name.
     named_ms: u64,
-    published: BTreeMap<NodeId, Vec<ClosedDay>>,
+    published: BTreeMap<NodeId, Vec<ClosedPeriod>>,
     dropped: BTreeMap<u32, (u64, u64)>,
     /// The offline members that were last reported as blocking the garbage collection of
     /// tombstones. Used to avoid raising the same alarm twice.

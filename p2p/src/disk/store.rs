@@ -29,7 +29,7 @@ const FORMAT: u64 = 1;
 /// [`Store::put`] hands the batch back to the caller.
 pub const BATCHES_MAX: usize = 1_024;
 /// Size of redb's page cache. It is small because the node already holds the table in memory.
-const CACHE_BYTES: usize = 4 * 1024 * 1024;
+const CACHE_BYTES: usize = 1024 * 1024;
 
 /// A list of database changes as (database key, encoded row). `None` deletes the row.
 pub type Batch = Vec<(Position, Option<Vec<u8>>)>;

@@ -880,7 +880,7 @@ mod tests {
             }
             let _ = serde_json::from_slice::<Facts>(&bytes);
             let _ = crate::table::tombstone::published(&bytes);
-            let _ = crate::table::tombstone::day_of(&bytes);
+            let _ = crate::table::tombstone::period_of(&bytes);
         }
     }
 }

@@ -6,13 +6,18 @@ use crate::id::NodeId;
 use crate::membership::view::{Verdict, read_watch};
 use crate::membership::{Liveness, Role};
 use crate::table::row::Version;
-use crate::table::tombstone::{self, ClosedDay};
+use crate::table::tombstone::{self, ClosedPeriod};
 use crate::table::{Key, Position, Row, Table, codec, rows};
 
 /// An alarm is raised if an offline member blocks the garbage collection of deletion markers
 /// (tombstones) for this many days. A tombstone can be collected only after every member has
 /// confirmed that it has the tombstone.
-const BLOCKED_DAYS: u32 = 7;
+const BLOCKED_DAYS: u64 = 7;
+/// The number of collected periods that a node remembers and publishes.
+const DROPPED_MAX: usize = 64;
+/// The number of periods that are collected at a time, the oldest first. No node therefore gets so
+/// far ahead of another that it no longer publishes the digests that the other waits for.
+const CLOSING_MAX: usize = DROPPED_MAX / 2;
 /// Maximum number of member names in the alarm that reports offline members as blocking the garbage
 /// collection of tombstones.
 const BLOCKERS_NAMED: usize = 3;
@@ -98,29 +103,31 @@ impl Node {
         self.out.push_back(Output::Store(self.batch, rows));
     }
 
-    /// Garbage-collects tombstones, grouped by the day of the deletion. This node publishes a
-    /// digest of its tombstones for each past day. It drops a day's tombstones once all members
-    /// have published the same digest.
+    /// Garbage-collects tombstones, grouped by the period of the deletion. This node publishes a
+    /// digest of its tombstones for each past period. It drops a period's tombstones once all
+    /// members have published the same digest.
     pub(super) fn forget_tombstones(&mut self, now: Now) {
-        let held: Vec<(u32, rows::Sum)> =
-            self.replica.rows().tombstone_days().filter(|(day, _)| tombstone::is_closed(*day, now.unix_ms)).collect();
-        // Publish the digest of a day's tombstones (deletion markers) only after those tombstones
-        // are saved on the local disk. The digest allows peers to discard their copies. If it were
-        // published earlier and this node crashed, no copy of the tombstones would remain, and the
-        // deleted rows would reappear from this node's disk.
+        let held: Vec<(u32, rows::Sum)> = self.replica.rows().closed_periods(now.unix_ms).take(CLOSING_MAX).collect();
+        // Publish the digest of a period's tombstones (deletion markers) only after those
+        // tombstones are saved on the local disk. The digest allows peers to discard their copies.
+        // If it were published earlier and this node crashed, no copy of the tombstones would
+        // remain, and the deleted rows would reappear from this node's disk.
         let batch = self.batch + u64::from(!self.unsaved.is_empty());
-        let safe = self.closing.take().filter(|(batch, _)| *batch <= self.durable).map(|(_, days)| days);
-        let closed: Vec<(u32, rows::Sum)> =
-            held.iter().copied().filter(|day| safe.as_ref().is_some_and(|days| days.contains(day))).collect();
-        self.closing = Some((batch, held.clone()));
-        let mine: Vec<ClosedDay> = closed
+        let safe = self.closing.take().filter(|(batch, _)| *batch <= self.durable).map(|(_, periods)| periods);
+        let closed: Vec<(u32, rows::Sum)> = held
             .iter()
-            .map(|(day, sum)| ClosedDay { day: *day, print: sum.print, dropped: false })
+            .copied()
+            .filter(|period| safe.as_ref().is_some_and(|periods| periods.contains(period)))
+            .collect();
+        self.closing = Some((batch, held.clone()));
+        let mine: Vec<ClosedPeriod> = closed
+            .iter()
+            .map(|(period, sum)| ClosedPeriod { period: *period, print: sum.print, dropped: false })
             .chain(
                 self.dropped
                     .iter()
-                    .filter(|(day, _)| held.iter().all(|(other, _)| other != *day))
-                    .map(|(day, (print, _))| ClosedDay { day: *day, print: *print, dropped: true }),
+                    .filter(|(period, _)| held.iter().all(|(other, _)| other != *period))
+                    .map(|(period, (print, _))| ClosedPeriod { period: *period, print: *print, dropped: true }),
             )
             .collect();
         let me = self.setup.id;
@@ -130,36 +137,38 @@ impl Node {
             let _ = self.put(now, Key::owned(Table::TOMBSTONES, me, ""), Some(body));
         }
         self.name_blockers(now, &held);
-        for (day, sum) in closed {
+        for (period, sum) in closed {
             let mut others = self.view.peers().keys().filter(|node| **node != me);
-            let agreed = others.all(|node| self.has_confirmed(*node, day, sum)) || self.may_follow_members(day);
+            let agreed = others.all(|node| self.has_confirmed(*node, period, sum)) || self.may_follow_members(period);
             if agreed {
-                let keys = self.replica.drop_tombstones(day);
+                let keys = self.replica.drop_tombstones(period);
                 self.count("tombstones_dropped", keys.len() as u64);
                 self.forgotten(keys);
-                self.dropped.insert(day, (sum.print, now.ms));
-                while self.dropped.len() > 64 {
-                    self.dropped.pop_first();
+                self.dropped.insert(period, (sum.print, now.ms));
+                let first = self.dropped.iter().min_by_key(|(_, (_, at))| *at).map(|(period, _)| *period);
+                if let Some(first) = first.filter(|_| self.dropped.len() > DROPPED_MAX) {
+                    self.dropped.remove(&first);
                 }
             }
         }
     }
 
-    /// Returns `true` if `node` has all the tombstones of `day` that its role allows it to have.
-    fn has_confirmed(&self, node: NodeId, day: u32, all: rows::Sum) -> bool {
+    /// Returns `true` if `node` has all the tombstones of `period` that its role allows it to have.
+    fn has_confirmed(&self, node: NodeId, period: u32, all: rows::Sum) -> bool {
         let has = |sum: rows::Sum| {
-            tombstone::may_drop(day, sum.print, std::iter::once(self.published.get(&node).map(Vec::as_slice)))
+            tombstone::may_drop(period, sum.print, std::iter::once(self.published.get(&node).map(Vec::as_slice)))
         };
-        let public = (self.roles.get(&node) == Some(&Role::Reader)).then(|| self.replica.rows().public_tombstones(day));
+        let public =
+            (self.roles.get(&node) == Some(&Role::Reader)).then(|| self.replica.rows().public_tombstones(period));
         has(all) || public.is_some_and(|public| public.count == 0 || has(public))
     }
 
-    /// Returns `true` if this node may only read and a member has dropped the tombstones of `day`.
-    /// A reader cannot check the digests of members, which also cover the private tables.
-    fn may_follow_members(&self, day: u32) -> bool {
+    /// Returns `true` if this node may only read and a member has dropped the tombstones of
+    /// `period`. A reader cannot check the digests of members, which also cover the private tables.
+    fn may_follow_members(&self, period: u32) -> bool {
         let of_members = self.published.iter().filter(|(node, _)| self.role(**node) > Role::Reader);
         self.role(self.setup.id) == Role::Reader
-            && of_members.flat_map(|(_, days)| days).any(|closed| closed.day == day && closed.dropped)
+            && of_members.flat_map(|(_, periods)| periods).any(|closed| closed.period == period && closed.dropped)
     }
 
     /// Deletes this node's failure reports about peers that have recovered or left. A report is
@@ -184,10 +193,11 @@ impl Node {
     /// not confirmed them. The alarm names those members, so that an operator can decide whether to
     /// evict them.
     fn name_blockers(&mut self, now: Now, held: &[(u32, rows::Sum)]) {
-        let today = u32::try_from(now.unix_ms / tombstone::DAY_MS).unwrap_or(u32::MAX);
+        // A day is closed two days after it began.
+        let long_ago = now.unix_ms.saturating_sub((BLOCKED_DAYS - 2) * tombstone::DAY_MS);
         let old: Vec<(u32, rows::Sum)> =
-            held.iter().copied().filter(|(day, _)| day.saturating_add(BLOCKED_DAYS) <= today).collect();
-        let waits = |node: &NodeId| old.iter().any(|(day, sum)| !self.has_confirmed(*node, *day, *sum));
+            held.iter().copied().filter(|(period, _)| tombstone::is_closed(*period, long_ago)).collect();
+        let waits = |node: &NodeId| old.iter().any(|(period, sum)| !self.has_confirmed(*node, *period, *sum));
         let blockers: Vec<String> = self
             .view
             .peers()
@@ -202,9 +212,8 @@ impl Node {
         }
         self.blockers.clone_from(&names);
         if !names.is_empty() {
-            let days = old.len();
             let text = format!(
-                "deletions of {days} days are kept because {names} has not confirmed them and is down; evict it if it does not come back"
+                "old deletions are kept because {names} has not confirmed them and is down; evict it if it does not come back"
             );
             self.alarm(now, "tombstones", text);
         }

@@ -151,8 +151,8 @@ impl Node {
                 }
             }
             _ if head.deleted => {
-                let day = tombstone::day_of(head.body);
-                let deaf = self.dropped.get(&day).is_some_and(|(_, at)| now.ms < at + DROPPED_IGNORE_MS);
+                let period = tombstone::period_of(head.body);
+                let deaf = self.dropped.get(&period).is_some_and(|(_, at)| now.ms < at + DROPPED_IGNORE_MS);
                 if deaf && self.replica.rows().packed(rows::position(&head.to_row().key)).is_none() {
                     return Ok(Fit::Ignored);
                 }

@@ -330,6 +330,22 @@ fn tombstone_digests_are_published_only_once_durable() {
 }
 
 #[test]
+fn the_tombstones_of_instances_go_within_minutes_even_if_many_periods_have_piled_up() {
+    let mut lab = Lab::new(&[1, 2]);
+    let now = lab.now;
+    let instances = (0..100).map(|number| Key::owned(Table::INSTANCE, id(1), &number.to_string()));
+    for (age, key) in (0..).zip(instances.chain([Key::global(Table::SERVICE, "web")])) {
+        lab.of(1).put(now, key.clone(), Some(Body(vec![1]))).unwrap();
+        lab.of(1).put_dated(now, UNIX_MS - age * tombstone::SHORT_MS, key, None).unwrap();
+    }
+    lab.now.unix_ms += 2 * tombstone::SHORT_MS;
+    for _ in 0..20 {
+        lab.pass(TOMBSTONES_MS, |_, _, _| true);
+    }
+    assert_eq!([1, 2].map(|node| lab.of(node).replica().rows().tombstones()), [1, 1], "that of the service stays");
+}
+
+#[test]
 fn a_reconnected_peer_gets_a_new_hello() {
     let mut lab = Lab::new(&[1, 2]);
     let now = lab.now;
@@ -996,7 +1012,7 @@ fn a_malformed_verdict_is_quarantined_until_deleted() {
             key: Key::owned(Table::WATCH, id(2), "not-a-node"),
             version: Version::Owned { owner: id(2), epoch: 9, seq },
             deleted,
-            body: if deleted { tombstone::body(UNIX_MS) } else { Body(vec![255; 40]) },
+            body: if deleted { tombstone::body(Table::KV, UNIX_MS) } else { Body(vec![255; 40]) },
         };
         lab.of(1).handle(now, Input::Message(id(2), Message::Rows(vec![codec::encode(&row)])));
         assert_eq!(lab.of(1).replica().quarantined().count(), named);

@@ -15,7 +15,7 @@ use super::node_of;
 use super::stream_limits::{Admitted, StreamLimiter};
 use crate::id::NodeId;
 use crate::membership::Role;
-use crate::mesh::{CALL_MAX, Handler, Serve};
+use crate::mesh::{CALL_MAX, Handler, Refusal, Serve};
 use crate::supervisor::Supervisor;
 use crate::wire;
 
@@ -116,6 +116,21 @@ pub(crate) async fn role_of(admitted: &Admitted, node: NodeId) -> Option<Role> {
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
+}
+
+/// Wraps a handler so that it runs on the current runtime, and not on the mesh's thread.
+pub(crate) fn on_this_runtime(handler: Handler) -> Handler {
+    let runtime = tokio::runtime::Handle::current();
+    Arc::new(move |peer, request| {
+        let handler = Arc::clone(&handler);
+        // Dropping the set aborts a call that has timed out.
+        let mut call = tokio::task::JoinSet::new();
+        call.spawn_on(async move { handler(peer, request).await }.in_current_span(), &runtime);
+        Box::pin(async move {
+            let answer = call.join_next().await.and_then(Result::ok);
+            answer.unwrap_or_else(|| Err(Refusal::new("the handler of the call has failed")))
+        })
+    })
 }
 
 /// Starts serving a protocol.

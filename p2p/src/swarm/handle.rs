@@ -251,12 +251,13 @@ impl Mesh {
     }
 
     /// Registers `handler` for calls on `protocol` (`/shoal/NAME/VERSION`). A bounded number of
-    /// calls run concurrently.
+    /// calls run concurrently, on the caller's runtime.
     ///
     /// # Errors
     /// [`Error::Start`] when the protocol is served already.
     pub async fn serve(&self, protocol: &str, handler: Handler) -> Result<(), Error> {
         let protocol = protocol.to_owned();
+        let handler = super::calls::on_this_runtime(handler);
         self.query(move |task| task.serve(protocol, Serve::Calls(handler))).await?
     }
 

@@ -9,7 +9,7 @@ use libp2p::swarm::dial_opts::DialOpts;
 use libp2p::swarm::{DialError, SwarmEvent};
 use libp2p::{Multiaddr, Swarm};
 use tokio::sync::{mpsc, watch as latest};
-use tracing::info;
+use tracing::{Instrument as _, info};
 
 use super::behaviour::{self, Behaviour};
 use super::handle::Mesh;
@@ -44,6 +44,8 @@ const ANSWER_TIME: Duration = Duration::from_secs(4);
 const NAMED_MAX: usize = 6;
 /// Delay before a joining node tries relay addresses, so that direct ones are tried first.
 const RELAYS_LATER: Duration = Duration::from_millis(500);
+/// Time in which the connections of a stopped mesh send their last bytes.
+const CLOSE_TIME: Duration = Duration::from_secs(2);
 
 fn wrong(text: impl std::fmt::Display) -> Error {
     Error::Start(text.to_string())
@@ -57,8 +59,31 @@ impl Mesh {
     /// Fails if the state files are inaccessible, an address cannot be bound, the token is
     /// rejected, or no member responds.
     pub async fn start(config: Config) -> Result<Self, Error> {
-        let (task, inbox, joined) = prepare(config).await?;
-        Ok(launch(task, inbox, joined))
+        let mut builder = tokio::runtime::Builder::new_multi_thread();
+        let runtime = builder.worker_threads(1).thread_name("mesh").enable_all().build().map_err(wrong)?;
+        let start = async { prepare(config).await.map(|(task, inbox, joined)| launch(task, inbox, joined)) };
+        let started = runtime.spawn(start.in_current_span());
+        let thread = MeshThread(Some(runtime));
+        let mesh = started.await.map_err(wrong)??;
+        let mut ended = mesh.ended.clone();
+        tokio::spawn(async move {
+            let _ = ended.wait_for(Option::is_some).await;
+            tokio::time::sleep(CLOSE_TIME).await;
+            drop(thread);
+        });
+        Ok(mesh)
+    }
+}
+
+/// The thread of the mesh task and its connections. It runs no task of the caller, so heartbeats
+/// never wait behind one. It ends with the mesh, or with the caller's runtime.
+struct MeshThread(Option<tokio::runtime::Runtime>);
+
+impl Drop for MeshThread {
+    fn drop(&mut self) {
+        if let Some(runtime) = self.0.take() {
+            runtime.shutdown_background();
+        }
     }
 }
 

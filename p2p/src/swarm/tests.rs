@@ -177,8 +177,9 @@ fn mute(config: Config) -> [std::sync::mpsc::Sender<()>; 2] {
         let node = runtime.block_on(async {
             // Retry, because the previous node releases the database lock asynchronously.
             let node = loop {
-                match Mesh::start(config.clone()).await {
-                    Ok(node) => break node,
+                // `Mesh::start` would use a thread of its own, which this one cannot freeze.
+                match super::start::prepare(config.clone()).await {
+                    Ok((task, inbox, joined)) => break super::start::launch(task, inbox, joined),
                     Err(_) => tokio::time::sleep(Duration::from_millis(20)).await,
                 }
             };
@@ -504,4 +505,14 @@ async fn the_mesh_stops_and_names_the_task_when_an_acceptor_exits() {
         assert_eq!(exit.to_string(), format!("the {name} task exited: it was aborted"));
         assert!(mesh.has_stopped() && mesh.status().await == Err(Error::Stopped));
     }
+}
+
+#[tokio::test]
+async fn a_blocked_runtime_does_not_stop_the_mesh() {
+    let dir = tempfile::tempdir().unwrap();
+    let mesh = Mesh::start(config(dir.path(), "a", Intent::ResumeOrCreate)).await.unwrap();
+    let (done, answer) = std::sync::mpsc::channel();
+    mesh.commands.send(super::commands::Command::Run(Box::new(move |_| done.send(()).unwrap()))).await.unwrap();
+    // This wait blocks the only thread of the test's runtime.
+    answer.recv_timeout(std::time::Duration::from_secs(60)).unwrap();
 }

@@ -144,7 +144,7 @@ impl Replica {
             shared_after(held.as_ref().map(|row| &row.version), unix_ms, self.me, id)
         };
         let deleted = body.is_none();
-        let body = body.unwrap_or_else(|| tombstone::body(unix_ms));
+        let body = body.unwrap_or_else(|| tombstone::body(key.table, unix_ms));
         self.merge(&codec::encode(&Row { key, version, deleted, body }))
     }
 
@@ -337,7 +337,7 @@ impl Replica {
             // independently, so derive the tombstone's write id from the record's id instead of
             // choosing it at random. All nodes then write an identical tombstone.
             let version = shared_after(Some(&held.version), time_ms, writer, held_id.wrapping_add(1));
-            let row = Row { key, version, deleted: true, body: tombstone::body(time_ms) };
+            let row = Row { key, version, deleted: true, body: tombstone::body(Table::CONFLICT, time_ms) };
             let packed = codec::encode(&row);
             self.rows.merge(&codec::head(&packed).expect("it was just written"), &packed);
             stand.push(row);
@@ -397,10 +397,9 @@ impl Replica {
         self.rows.remove(position(key)).map(|row| row.key)
     }
 
-    /// Garbage-collects the tombstones written on `day` (in days since 1970), and returns their
-    /// keys.
-    pub fn drop_tombstones(&mut self, day: u32) -> Vec<Key> {
-        self.rows.tombstones_of(day).into_iter().filter_map(|at| self.rows.remove(at)).map(|row| row.key).collect()
+    /// Garbage-collects the tombstones written in `period`, and returns their keys.
+    pub fn drop_tombstones(&mut self, period: u32) -> Vec<Key> {
+        self.rows.tombstones_of(period).into_iter().filter_map(|at| self.rows.remove(at)).map(|row| row.key).collect()
     }
 
     /// Marks a row as unparsable until it is next written.

@@ -90,7 +90,7 @@ pub struct Row {
     pub version: Version,
     /// `true` if the row is a tombstone.
     pub deleted: bool,
-    /// The content. For a tombstone, this is the day of the deletion (see `table::tombstone`).
+    /// The content. For a tombstone, this is the period of the deletion (see `table::tombstone`).
     pub body: Body,
 }
 

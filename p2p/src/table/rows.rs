@@ -236,7 +236,7 @@ impl Rows {
         // Collection waits until all nodes hold the same set of registered tombstones, and some
         // nodes never have those rows.
         let everywhere = incoming.site.is_none() && !incoming.table.is_hot();
-        self.insert(at, packed, (incoming.deleted && everywhere).then(|| tombstone::day_of(incoming.body)));
+        self.insert(at, packed, (incoming.deleted && everywhere).then(|| tombstone::period_of(incoming.body)));
         (at, loser.map_or(Merged::Replaced, Merged::Won))
     }
 
@@ -246,8 +246,8 @@ impl Rows {
             self.uncount(at, &before);
         }
         self.sums.entry(Class::at(at)).or_default().add(print);
-        if let Some(day) = tombstone {
-            self.tombstones.entry(day).or_default().insert(at);
+        if let Some(period) = tombstone {
+            self.tombstones.entry(period).or_default().insert(at);
         }
     }
 
@@ -265,11 +265,11 @@ impl Rows {
         }
         let head = codec::head(&entry.packed).expect("stored rows were validated on insertion");
         if head.deleted {
-            let day = tombstone::day_of(head.body);
-            if let Some(bucket) = self.tombstones.get_mut(&day) {
+            let period = tombstone::period_of(head.body);
+            if let Some(bucket) = self.tombstones.get_mut(&period) {
                 bucket.remove(&at);
                 if bucket.is_empty() {
-                    self.tombstones.remove(&day);
+                    self.tombstones.remove(&period);
                 }
             }
         }
@@ -319,32 +319,33 @@ impl Rows {
         self.map.iter().map(|(at, entry)| (*at, &*entry.packed))
     }
 
-    /// Groups the tombstones by the day of the deletion, and returns each day with a digest of its
+    /// Returns each period of deletions that is closed at `unix_ms`, with a digest of its
     /// tombstones.
-    pub fn tombstone_days(&self) -> impl Iterator<Item = (u32, Sum)> + '_ {
-        self.tombstones.iter().map(|(day, bucket)| {
-            let mut sum = Sum::default();
-            for at in bucket {
-                sum.add(self.map[at].print);
-            }
-            (*day, sum)
-        })
+    pub fn closed_periods(&self, unix_ms: u64) -> impl Iterator<Item = (u32, Sum)> + '_ {
+        self.tombstones.iter().filter(move |(period, _)| tombstone::is_closed(**period, unix_ms)).map(
+            |(period, bucket)| {
+                let mut sum = Sum::default();
+                for at in bucket {
+                    sum.add(self.map[at].print);
+                }
+                (*period, sum)
+            },
+        )
     }
 
-    /// Returns the digest of the tombstones of `day` in the tables that readers get.
+    /// Returns the digest of the tombstones of `period` in the tables that readers get.
     #[must_use]
-    pub fn public_tombstones(&self, day: u32) -> Sum {
+    pub fn public_tombstones(&self, period: u32) -> Sum {
         let mut sum = Sum::default();
-        for at in self.tombstones_of(day).into_iter().filter(|at| Class::at(*at).table().is_public()) {
+        for at in self.tombstones_of(period).into_iter().filter(|at| Class::at(*at).table().is_public()) {
             sum.add(self.map[&at].print);
         }
         sum
     }
 
-    /// Returns the sort keys of the tombstones (deletion markers) written on `day`, in days since
-    /// 1970.
+    /// Returns the sort keys of the tombstones (deletion markers) written in `period`.
     #[must_use]
-    pub fn tombstones_of(&self, day: u32) -> Vec<Position> {
-        self.tombstones.get(&day).map(|bucket| bucket.iter().copied().collect()).unwrap_or_default()
+    pub fn tombstones_of(&self, period: u32) -> Vec<Position> {
+        self.tombstones.get(&period).map(|bucket| bucket.iter().copied().collect()).unwrap_or_default()
     }
 }

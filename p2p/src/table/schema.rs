@@ -87,8 +87,8 @@ tables! {
     CONFLICT = 23 "conflict" Anyone false;
     /// Availability and labels of nodes, set by operators.
     NODE_POLICY = 25 "node-policy" Anyone false;
-    /// Checksums of deletion markers (tombstones), one per node and past day. A day's tombstones
-    /// are garbage-collected once all nodes have published the same checksum for that day.
+    /// Checksums of deletion markers (tombstones), one per node and past period. They are
+    /// garbage-collected once all nodes have published the same checksum for their period.
     TOMBSTONES = 26 "tombstones" Owner false;
     /// The health status of service instances. It is separate from the `instance` table because it
     /// changes more often.

@@ -246,8 +246,8 @@ pub(crate) fn body(bytes: &[u8]) -> String {
         outcome += &format!("token {:?} ", row.check(UNIX_MS).err());
     }
     let days = tombstone::published(bytes);
-    assert!(days.len() <= tombstone::DAYS_MAX);
+    assert!(days.len() <= tombstone::PERIODS_MAX);
     assert_eq!(tombstone::published(&tombstone::publish(&days).0), days);
-    let _ = tombstone::day_of(bytes);
+    let _ = tombstone::period_of(bytes);
     format!("{outcome}{} days", days.len().min(9))
 }
