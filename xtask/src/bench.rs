@@ -12,6 +12,7 @@ mod observe;
 mod processor;
 mod proxy;
 mod runtime;
+mod services;
 mod youki;
 
 pub(crate) use measured::{MEASURED, measured};
@@ -30,7 +31,10 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
         Some("proxy") => proxy::run(&args[1..]),
         Some("observe") => observe::run(&args[1..]),
         Some("network") => network::run(&args[1..]),
-        _ => Err("bench takes one of: runtime image engine compose api build mesh proxy observe network".into()),
+        Some("services") => services::run(&args[1..]),
+        _ => {
+            Err("bench takes one of: runtime image engine compose api build mesh proxy observe network services".into())
+        }
     }
 }
 

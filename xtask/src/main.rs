@@ -28,22 +28,25 @@ const HELP: &str = "cargo xtask COMMAND
   test [FILTER…]        hermetic tests, then integration tests on the release binaries
   ci [--quick]          format, lints, build, every test, the demo; --quick: only what needs no root
   demo [--keep]         run the demo
-  bench NAME [--json F] runtime | image | engine | compose | api | build | mesh | proxy | observe | network,
-                        against other tools
+  bench NAME [--json F] runtime | image | engine | compose | api | build | mesh | proxy | observe | network |
+                        services, against other tools
                         (runtime: --view v1|v2|vm, --vm adds a virtual machine, --build-youki)
                         (engine run|ps|data and image pull|mount|unpack|serve run one part;
-                        SHOAL_BASELINE=DIR adds an older build to runtime, engine and observe)
+                        SHOAL_BASELINE=DIR adds an older build to runtime, engine, observe and services)
                         (build --only CASE,… runs some cases)
                         (observe cpu|memory|disk|search runs one part; --quick shrinks the load)
                         (proxy cpu|latency|memory|restart runs one part)
                         (network throughput|outage|load runs the named parts; --quick shortens them)
+                        (services --only deploy,change,rest,power,churn --without baseline,plain,swarm;
+                        --services N, --minutes N, --rounds N and --settle SECONDS change the sizes)
   clients               install the programs that the `clients` and `page` suites run, into target/clients
   dockerd               install dockerd 28.5, buildx and compose 5.5 for the soak tests, into target/clients
   corpus [FOLDER]       compare `shoal compose config` with docker compose on every YAML file below FOLDER;
                         by default on the public files of integration/corpus/public.tsv, which it fetches
   soak NAME [--count N] run a CI test with many more iterations (attacks: --minutes M ends it sooner, --write)
   sim --seeds N         the simulator over N seeds (--seed S replays one; --nodes K; --services); --inject CLASS|all: inject
-                        a bug and show the checkers' reports; --figures [N]: mesh benchmark results
+                        a bug and show the checkers' reports; --figures [N]: mesh benchmark results;
+                        --scale N: the cost for one of N nodes
   fuzz [NAME --seconds N --seed S]  mutate the seeds in tests/fuzz/corpus/NAME
   vm [--systemd] -- CMD a command in a small virtual machine with pure cgroup v2 (--lsm apparmor|selinux: enable that security module)
   measure               sizes of files and functions, documentation, unsafe blocks

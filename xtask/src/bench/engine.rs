@@ -9,7 +9,7 @@ mod api;
 mod build;
 mod compose;
 mod data;
-mod processes;
+pub(super) mod processes;
 
 use super::figure::Figures;
 use super::measured::{Cost, cost, least_and_median, whole_cost};

@@ -341,7 +341,7 @@ fn changes(rig: &Rig, net: &str, figures: &mut Figures) -> Result<()> {
 }
 
 /// Formats a membership event as `SUBJECT MESSAGE`.
-fn verdict(data: &serde_json::Value) -> Option<String> {
+pub(super) fn verdict(data: &serde_json::Value) -> Option<String> {
     Some(format!("{} {}", data["subject"].as_str()?, data["message"].as_str()?))
 }
 

@@ -3,7 +3,7 @@
 //! Each part creates hosts on a bridge, in private network and mount namespaces.
 
 mod address;
-mod lan;
+pub(super) mod lan;
 mod throughput;
 
 use super::figure::Figures;

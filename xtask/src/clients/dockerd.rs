@@ -4,6 +4,7 @@
 
 use super::{conda, folder, forky, link_into};
 use crate::shell::{self, Result};
+use std::path::PathBuf;
 
 /// Packages of Debian forky, which run on Debian 12 when unpacked. Forky's runc does not, so
 /// dockerd uses the machine's.
@@ -20,11 +21,17 @@ pub(crate) const COMPOSE: &str = "docker-compose=5.5.1";
 
 /// Installs the programs that are missing, and prints dockerd's version.
 pub(crate) fn install() -> Result<()> {
+    let bin = engine()?;
+    link_into(&bin, "docker-compose", &conda("dockerd/compose", COMPOSE)?.join("bin/docker-compose"))?;
+    shell::run(&bin.join("dockerd").to_string_lossy(), &["--version"])
+}
+
+/// Installs all programs but compose, and returns the folder of their links.
+pub(crate) fn engine() -> Result<PathBuf> {
     let bin = folder().join("dockerd/bin");
     let unpacked = forky("dockerd/debian", PACKAGES)?;
     for (parent, name) in PROGRAMS {
         link_into(&bin, name, &unpacked.join(parent).join(name))?;
     }
-    link_into(&bin, "docker-compose", &conda("dockerd/compose", COMPOSE)?.join("bin/docker-compose"))?;
-    shell::run(&bin.join("dockerd").to_string_lossy(), &["--version"])
+    Ok(bin)
 }

@@ -39,16 +39,16 @@ pub(super) fn tree(root: u32) -> Result<Vec<Process>> {
 
 /// A process at the time when `/proc` was read.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Process {
-    pub(super) pid: u32,
+pub(crate) struct Process {
+    pub(crate) pid: u32,
     parent: u32,
     /// The CPU time of the process and of the children that it has waited for.
-    pub(super) cpu_ms: f64,
+    pub(crate) cpu_ms: f64,
 }
 
 impl Process {
     /// Reads the fields `ppid`, `utime`, `stime`, `cutime` and `cstime`; see proc_pid_stat(5).
-    fn read(pid: u32) -> Option<Self> {
+    pub(crate) fn read(pid: u32) -> Option<Self> {
         let text = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
         let fields: Vec<&str> = text.rsplit_once(") ")?.1.split(' ').collect();
         let ticks: f64 = fields.get(11..15)?.iter().filter_map(|field| field.parse::<f64>().ok()).sum();
@@ -56,7 +56,7 @@ impl Process {
     }
 
     /// Returns the proportional set size in MB, or `None` if the process has exited.
-    pub(super) fn memory_mb(&self) -> Option<f64> {
+    pub(crate) fn memory_mb(&self) -> Option<f64> {
         let text = fs::read_to_string(format!("/proc/{}/smaps_rollup", self.pid)).ok()?;
         let line = text.lines().find_map(|line| line.strip_prefix("Pss:"))?;
         Some(line.split_whitespace().next()?.parse::<f64>().ok()? / 1024.0)

@@ -1,14 +1,15 @@
-//! The test bed of the mesh and network benchmarks: one network namespace and node per host, joined
-//! by a router or a bridge.
+//! The test bed of the mesh, network and services benchmarks: one network namespace and node per
+//! host, joined by a router or a bridge.
 //!
 //! It collects resource usage and timestamped events. Dropping it kills its processes and removes
 //! its namespaces.
 
 use crate::shell::{Result, bin_dir, output};
+use nix::sched::{CloneFlags, setns};
 use nix::sys::signal::{SigSet, Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
@@ -43,6 +44,10 @@ pub(crate) struct Node {
     pub(crate) address: String,
     pub(crate) name: String,
     pub(crate) root: PathBuf,
+    /// The program that [`Self::shoal`] and [`Self::up_command`] run.
+    pub(crate) program: PathBuf,
+    /// The process that holds the host's mount namespace, after [`Self::unshare_mounts`].
+    mount_holder: Option<u32>,
 }
 
 /// The simulated hosts and the router namespace (`switch`) that connects them.
@@ -54,7 +59,7 @@ pub(crate) struct Rig {
 }
 
 /// Polls `done` until it returns true or `within` has passed. Returns false on timeout.
-pub(super) fn until(within: Duration, mut done: impl FnMut() -> bool) -> bool {
+pub(crate) fn until(within: Duration, mut done: impl FnMut() -> bool) -> bool {
     let deadline = Instant::now() + within;
     loop {
         if done() {
@@ -99,24 +104,32 @@ impl Rig {
 
     /// Creates the namespaces, and a veth pair from each host to `switch`.
     fn unaddressed(count: usize) -> Result<Self> {
-        let shoal = bin_dir().join("shoal");
+        let shoal = std::path::absolute(bin_dir().join("shoal")).map_err(|error| error.to_string())?;
         if !shoal.exists() {
             return Err(format!("{} is not built; run: cargo xtask build", shoal.display()));
         }
         let pid = std::process::id();
         let folder = std::env::temp_dir().join(format!("shoal-bench-mesh-{pid}"));
-        let mut rig = Self { nodes: Vec::new(), switch: format!("bm{pid}-s"), folder };
+        let mut rig = Self { nodes: Vec::new(), switch: format!("{}s", prefix()), folder };
         std::fs::create_dir_all(&rig.folder).map_err(|error| format!("{}: {error}", rig.folder.display()))?;
-        rig.clean_when_broken_off(count)?;
+        rig.clean_when_broken_off()?;
         let switch = rig.switch.clone();
         ip(&format!("netns add {switch}"))?;
         ip(&format!("-n {switch} link set lo up"))?;
         for number in 1..=count {
-            let netns = host(pid, number);
+            let netns = format!("{}{number}", prefix());
             let address = format!("10.77.0.{number}");
             ip(&format!("netns add {netns}"))?;
             let root = rig.folder.join(number.to_string());
-            rig.nodes.push(Node { netns: netns.clone(), address, name: format!("n{number}"), root });
+            let name = format!("n{number}");
+            rig.nodes.push(Node {
+                netns: netns.clone(),
+                address,
+                name,
+                root,
+                program: shoal.clone(),
+                mount_holder: None,
+            });
             ip(&format!("-n {switch} link add p{number} type veth peer name eth0 netns {netns}"))?;
             ip(&format!("-n {switch} link set p{number} up"))?;
             ip(&format!("-n {netns} link set lo up"))?;
@@ -134,20 +147,17 @@ impl Rig {
     }
 
     /// Arranges for cleanup on SIGINT, SIGTERM and SIGHUP.
-    fn clean_when_broken_off(&self, count: usize) -> Result<()> {
+    fn clean_when_broken_off(&self) -> Result<()> {
         let mut signals = SigSet::empty();
         [Signal::SIGINT, Signal::SIGTERM, Signal::SIGHUP].into_iter().for_each(|signal| signals.add(signal));
         // Block the termination signals in this thread, and thereby in all threads spawned later.
         // Only the cleanup thread below then receives them, through `sigwait`.
         signals.thread_block().map_err(|error| format!("block signals: {error}"))?;
-        let pid = std::process::id();
-        let switch = self.switch.clone();
         let folder = self.folder.clone();
         #[expect(clippy::disallowed_methods, reason = "main is in the middle of a measurement and would go on")]
         std::thread::spawn(move || {
             if signals.wait().is_ok() {
-                let hosts: Vec<String> = (1..=count).map(|number| host(pid, number)).collect();
-                remove(hosts.iter().chain([&switch]), &folder);
+                remove(&folder);
                 std::process::exit(130);
             }
         });
@@ -174,13 +184,13 @@ impl Rig {
 
 impl Drop for Rig {
     fn drop(&mut self) {
-        remove(self.nodes.iter().map(|node| &node.netns).chain([&self.switch]), &self.folder);
+        remove(&self.folder);
     }
 }
 
-/// Returns the name of a host's network namespace.
-fn host(pid: u32, number: usize) -> String {
-    format!("bm{pid}-{number}")
+/// Returns the start of the names of this process's network namespaces.
+fn prefix() -> String {
+    format!("bm{}-", std::process::id())
 }
 
 /// Runs `ip` with the words of `line`, and returns its output.
@@ -195,19 +205,43 @@ pub(crate) fn pids(netns: &str) -> Vec<i32> {
 }
 
 /// Kills all processes in one of the benchmark's namespaces, and their children. Containers are
-/// such children, and have namespaces of their own.
+/// such children, and have namespaces of their own. Their cgroups are removed.
 fn end(netns: &str) {
-    let inside = pids(netns);
-    let parents: Vec<String> = inside.iter().map(i32::to_string).collect();
-    let children = output("pgrep", &["--parent", &parents.join(",")]).unwrap_or_default();
-    for pid in inside.into_iter().chain(children.lines().filter_map(|pid| pid.parse().ok())) {
-        let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
-    }
-    until(Duration::from_secs(5), || pids(netns).is_empty());
+    let mut cgroups = BTreeSet::new();
+    until(Duration::from_secs(30), || {
+        let inside = pids(netns);
+        let parents: Vec<String> = inside.iter().map(i32::to_string).collect();
+        let children = output("pgrep", &["--parent", &parents.join(",")]).unwrap_or_default();
+        for pid in inside.into_iter().chain(children.lines().filter_map(|pid| pid.parse().ok())) {
+            cgroups.extend(cgroups_of(&pid.to_string()));
+            let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
+        }
+        parents.is_empty()
+    });
+    let mut cgroups = &cgroups - &cgroups_of("self");
+    until(Duration::from_secs(5), || {
+        cgroups.retain(|path| std::fs::remove_dir(path).is_err() && path.exists());
+        cgroups.is_empty()
+    });
 }
 
-fn remove<'a>(namespaces: impl Iterator<Item = &'a String>, folder: &Path) {
-    for netns in namespaces {
+/// Returns the directories of a process's cgroups, except for the roots of the hierarchies.
+fn cgroups_of(process: &str) -> BTreeSet<PathBuf> {
+    let mount = Path::new("/sys/fs/cgroup");
+    let directory = |line: &str| {
+        let (controllers, path) = line.split_once(':')?.1.split_once(":/")?;
+        let is_hybrid = controllers.is_empty() && mount.join("unified").exists();
+        let hierarchy = if is_hybrid { "unified" } else { controllers.trim_start_matches("name=") };
+        (!path.is_empty()).then(|| mount.join(hierarchy).join(path))
+    };
+    let text = std::fs::read_to_string(format!("/proc/{process}/cgroup")).unwrap_or_default();
+    text.lines().filter_map(directory).collect()
+}
+
+/// Removes this process's network namespaces with their processes, and `folder`.
+fn remove(folder: &Path) {
+    let list = ip("netns list").unwrap_or_default();
+    for netns in list.split_whitespace().filter(|name| name.starts_with(&prefix())) {
         end(netns);
         let _ = output("ip", &["netns", "del", netns]);
     }
@@ -215,9 +249,36 @@ fn remove<'a>(namespaces: impl Iterator<Item = &'a String>, folder: &Path) {
 }
 
 impl Node {
-    /// Returns a command that runs in this host's network namespace.
+    /// Gives this host a mount table of its own, with a tmpfs on `/run` and on shoal's run
+    /// directory. All its mounts then end with its processes.
+    pub(crate) fn unshare_mounts(&mut self) -> Result<()> {
+        let script = r#"mount -t tmpfs tmpfs /run && mount --mkdir -t tmpfs tmpfs "$0/run" || exit
+            sleep infinity >/dev/null 2>&1 & echo $!"#;
+        let failed = |cause: String| format!("failed to unshare the mounts of {}: {cause}", self.name);
+        let out = self.inside("unshare").args(["--mount", "sh", "-c", script]).arg(&self.root).output();
+        let out = out.map_err(|error| failed(error.to_string()))?;
+        let pid = String::from_utf8_lossy(&out.stdout).trim().parse();
+        self.mount_holder = Some(pid.map_err(|_| failed(String::from_utf8_lossy(&out.stderr).into_owned()))?);
+        Ok(())
+    }
+
+    /// Returns the path under which this process sees the host's root directory with its mounts.
+    pub(crate) fn visible_root(&self) -> String {
+        let view = self.mount_holder.map(|pid| format!("/proc/{pid}/root"));
+        format!("{}{}", view.unwrap_or_default(), self.root.display())
+    }
+
+    /// Moves the calling thread to this host's network namespace.
+    pub(crate) fn enter(&self) -> Result<()> {
+        let path = format!("/run/netns/{}", self.netns);
+        let enter = std::fs::File::open(&path).and_then(|file| Ok(setns(file, CloneFlags::CLONE_NEWNET)?));
+        enter.map_err(|error| format!("failed to enter {path}: {error}"))
+    }
+
+    /// Returns a command that runs in this host's namespaces.
     pub(crate) fn inside(&self, program: impl AsRef<std::ffi::OsStr>) -> Command {
         let mut command = Command::new("nsenter");
+        command.args(self.mount_holder.map(|pid| format!("--mount=/proc/{pid}/ns/mnt")));
         command.arg(format!("--net=/run/netns/{}", self.netns)).arg("--").arg(program);
         command.env("SHOAL_ROOT", &self.root).stdin(Stdio::null());
         command
@@ -225,7 +286,7 @@ impl Node {
 
     /// Runs `shoal` on this host and returns its stdout.
     pub(crate) fn shoal(&self, args: &[&str]) -> Result<String> {
-        let out = self.inside(bin_dir().join("shoal")).args(args).output().map_err(|error| error.to_string())?;
+        let out = self.inside(&self.program).args(args).output().map_err(|error| error.to_string())?;
         if !out.status.success() {
             return Err(format!("{} {}: {}", self.name, args.join(" "), String::from_utf8_lossy(&out.stderr).trim()));
         }
@@ -234,7 +295,7 @@ impl Node {
 
     /// Returns the command that starts the node.
     pub(crate) fn up_command(&self, token: Option<&str>) -> Command {
-        let mut command = self.inside(bin_dir().join("shoal"));
+        let mut command = self.inside(&self.program);
         let listen = format!("{}:{PORT}", self.address);
         command.args(["mesh", "up", "--detach", "--name", &self.name, "--listen", &listen]);
         command.args(["--cpus", "1", "--memory", "256m"]);
@@ -278,7 +339,7 @@ impl Node {
     }
 
     fn socket(&self) -> PathBuf {
-        self.root.join("run/node.sock")
+        Path::new(&self.visible_root()).join("run/node.sock")
     }
 
     fn request(&self, method: &str, path: &str, body: &str) -> Result<UnixStream> {
@@ -335,7 +396,7 @@ impl Node {
         self.json("/v1/status").and_then(|status| status["counters"][name].as_u64()).unwrap_or(0)
     }
 
-    pub(super) fn json(&self, path: &str) -> Option<Value> {
+    pub(crate) fn json(&self, path: &str) -> Option<Value> {
         serde_json::from_str(&self.get(path).ok()?).ok()
     }
 
@@ -352,7 +413,7 @@ impl Node {
     }
 
     /// Returns this node's id.
-    pub(super) fn id(&self) -> Result<String> {
+    pub(crate) fn id(&self) -> Result<String> {
         let status = self.json("/v1/status").ok_or_else(|| format!("{} does not answer", self.name))?;
         Ok(status["id"].as_str().unwrap_or_default().to_owned())
     }
@@ -391,11 +452,11 @@ type Event = (usize, String);
 
 /// The events received from all nodes, with their arrival times.
 #[derive(Debug, Default, Clone)]
-pub(super) struct Events(Arc<Mutex<Vec<(Event, Instant)>>>);
+pub(crate) struct Events(Arc<Mutex<Vec<(Event, Instant)>>>);
 
 impl Events {
     /// Subscribes to a node's events and returns once the stream is open.
-    pub(super) fn add(&self, rig: &Rig, at: usize, path: &str, read: fn(&Value) -> Option<String>) -> Result<()> {
+    pub(crate) fn add(&self, rig: &Rig, at: usize, path: &str, read: fn(&Value) -> Option<String>) -> Result<()> {
         let stream = rig.nodes[at].request("GET", path, "")?;
         let mut lines = BufReader::new(stream);
         let mut head = String::new();
@@ -441,7 +502,7 @@ impl Events {
     }
 
     /// Returns the texts of the matching events.
-    pub(super) fn words(&self, fits: impl Fn(&Event) -> bool) -> Vec<String> {
+    pub(crate) fn words(&self, fits: impl Fn(&Event) -> bool) -> Vec<String> {
         let all = self.0.lock().expect("no reader panics");
         all.iter().filter(|(event, _)| fits(event)).map(|(event, _)| event.1.clone()).collect()
     }

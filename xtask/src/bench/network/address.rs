@@ -8,7 +8,6 @@ use crate::bench::figure::Figures;
 use crate::bench::mesh::rig::{Node, ip};
 use crate::bench::observe::rig::{debian, median, read, wait_for};
 use crate::shell::{self, Result};
-use nix::sched::{CloneFlags, setns};
 use serde_json::Value;
 use std::fs::File;
 use std::net::{Ipv4Addr, TcpStream};
@@ -165,9 +164,7 @@ impl Setup {
 
     /// Moves the calling thread to the client's host.
     fn enter_client(&self) -> Result<()> {
-        let path = format!("/run/netns/{}", self.lan.rig.nodes[NODES].netns);
-        let enter = File::open(&path).and_then(|file| Ok(setns(file, CloneFlags::CLONE_NEWNET)?));
-        enter.map_err(|error| format!("failed to enter {path}: {error}"))
+        self.lan.rig.nodes[NODES].enter()
     }
 }
 

@@ -77,7 +77,7 @@ impl Process {
 }
 
 /// Returns the standard output of a command that must succeed.
-pub(super) fn output(command: &mut Command) -> Result<String> {
+pub(crate) fn output(command: &mut Command) -> Result<String> {
     let line = shell::line(command);
     let output = command.output().map_err(|error| format!("failed to run {line}: {error}"))?;
     let [stdout, stderr] = [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
@@ -85,7 +85,7 @@ pub(super) fn output(command: &mut Command) -> Result<String> {
 }
 
 /// Returns the seconds for which the machine's CPUs have worked, interrupts included.
-pub(super) fn busy_seconds() -> Result<f64> {
+pub(crate) fn busy_seconds() -> Result<f64> {
     let text = read("/proc/stat")?;
     let ticks: Vec<f64> = text.split_whitespace().skip(1).map_while(|ticks| ticks.parse().ok()).collect();
     let [user, nice, system, _idle, _iowait, irq, softirq, ..] = ticks[..] else {

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-pub(super) const IMAGE: &str = "localhost/bench:1";
+pub(crate) const IMAGE: &str = "localhost/bench:1";
 /// Netdata finds new cgroups only after ten of its intervals.
 const PATIENCE: Duration = Duration::from_secs(180);
 
@@ -38,10 +38,7 @@ impl Rig {
         for page in 0..8 {
             rig.write(&format!("rootfs/www/page{page}"), &"x".repeat(317 << page))?;
         }
-        let script = r#"cd "$0" && mkdir rootfs/bin && cp "$1" rootfs/bin/ &&
-            for name in $("$1" --list); do [ "$name" = busybox ] || ln -s busybox "rootfs/bin/$name"; done &&
-            tar -C rootfs -cf image.tar ."#;
-        shell::output("sh", &["-c", script, &rig.path(""), &debian("busybox", "busybox-static")?])?;
+        pack_busybox(&rig.path(""))?;
         Ok(rig)
     }
 
@@ -147,6 +144,14 @@ impl Host {
     }
 }
 
+/// Adds BusyBox to `FOLDER/rootfs`, and packs that directory into `FOLDER/image.tar`.
+pub(crate) fn pack_busybox(folder: &str) -> Result<()> {
+    let script = r#"cd "$0" && mkdir -p rootfs/bin && cp "$1" rootfs/bin/ &&
+        for name in $("$1" --list); do [ "$name" = busybox ] || ln -s busybox "rootfs/bin/$name"; done &&
+        tar -C rootfs -cf image.tar ."#;
+    shell::output("sh", &["-c", script, folder, &debian("busybox", "busybox-static")?]).map(drop)
+}
+
 /// Finds a program of a Debian package.
 pub(crate) fn debian(name: &str, package: &str) -> Result<String> {
     let path = shell::find(name).ok_or_else(|| format!("{name} is missing; run: apt-get install {package}"))?;
@@ -182,7 +187,7 @@ pub(super) fn status(pid: u32, key: &str) -> Result<u32> {
 }
 
 /// Returns the sum of the sizes of all files in and below `paths`.
-pub(super) fn bytes_in(paths: &[&str]) -> Result<f64> {
+pub(crate) fn bytes_in(paths: &[&str]) -> Result<f64> {
     let sizes = shell::output("find", &[paths, &["-type", "f", "-printf", "%s\n"]].concat())?;
     Ok(sizes.lines().filter_map(|size| size.parse::<f64>().ok()).sum())
 }
