@@ -119,6 +119,32 @@ impl Host {
         Ok(series.into_iter().map(|(key, samples)| Series { labels: labels(key), samples }).collect())
     }
 
+    /// Returns up to `series_max` series with their samples between `since` and `until`: first the
+    /// host's, then those of containers in the order of their names. Reads only as many rings as it
+    /// needs and no other samples, so the range must be recent.
+    pub fn recent_samples(
+        &self,
+        selectors: &[Selector],
+        since: Millis,
+        until: Millis,
+        series_max: usize,
+    ) -> Vec<Series> {
+        let scope = Scope { node: None, clock_offset_ms: 0, summaries: false };
+        let wanted = |parts: &[&str]| selectors.iter().any(|selector| scope.selects(selector, parts));
+        let marks = Marks::new();
+        let selection = Selection { wanted: &wanted, range: (since, until), marks: &marks, interval: self.interval() };
+        let series = Ring::by_name(self.engine(), since).flat_map(|ring| {
+            let mut windows = Windows::new(Tier::Raw.window());
+            ring.read(self.engine(), &selection, &mut windows);
+            let mut found: BTreeMap<Key, Vec<(Millis, f64)>> = BTreeMap::new();
+            for track in windows.take().flatten() {
+                found.entry(track.key).or_default().extend(track.samples.iter().map(|one| (one.time, one.value)));
+            }
+            found.into_iter().map(|(key, samples)| Series { labels: key.labels(), samples })
+        });
+        series.take(series_max).collect()
+    }
+
     /// Returns the writer of the head file `name`, for samples at the configured interval. Keep
     /// the writer between calls: it then writes labels only when they change.
     pub fn head_writer(&self, name: &str) -> HeadWriter {

@@ -9,6 +9,7 @@
 mod absence;
 mod brake;
 pub mod causes;
+mod changes;
 pub mod conditions;
 mod conflicts;
 mod duties;
@@ -29,8 +30,11 @@ mod spread;
 mod standby;
 mod startup;
 mod stewardship;
+mod timers;
+mod usage;
 
 pub use brake::MassFailure;
+pub use changes::Cursor;
 pub use readiness::NOT_CHECKED;
 
 use crate::condition::report::{Observation, Report};
@@ -45,6 +49,7 @@ use service::{
     RolloutRow, Service, ServiceRow, Slot, VolumeHome,
 };
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 
 /// How long to wait for the membership protocol to report a node that this scheduler does not know
 /// yet. After that, the instances on the unknown node count as lost.
@@ -52,6 +57,9 @@ const LISTEN_FIRST_MS: u64 = 10_000;
 /// Maximum number of outstanding reservations (requests to a node to run an instance) sent by this
 /// node. Each times out after [`RESERVE_MS_MAX`].
 const PENDING_MAX: usize = 256;
+/// The limit that replaces [`PENDING_MAX`] for the replicas of lost nodes. It is higher, so that a
+/// large deploy cannot delay a failover.
+const PENDING_FAILOVER_MAX: usize = 2 * PENDING_MAX;
 /// How long to wait for a node to answer a request to run an instance. If the node accepts, the
 /// same timeout applies again while waiting for the instance to appear in the replicated table.
 pub const RESERVE_MS_MAX: u64 = 5_000;
@@ -289,7 +297,7 @@ struct LocalInstance {
     orphan_since: Option<Ms>,
     /// The service definition that came with the request to run this instance. It is used until the
     /// service appears in this node's copy of the replicated table.
-    reserved_with: Option<Box<Known>>,
+    reserved_with: Option<Arc<Known>>,
     running_since: Option<Ms>,
     /// The last line of output, which is published if the exit turns out to be a failure.
     last_log: Option<String>,
@@ -310,8 +318,8 @@ struct Watch {
     progress_at: Ms,
     /// Time of the last change to the service's definition.
     changed_at: Ms,
-    /// Time at which the scheduler must re-evaluate this service.
-    wake: Option<Ms>,
+    /// Time from which the service may have conditions, if nothing changes.
+    examine_at: Option<Ms>,
     /// Set while a rollout is running.
     progress: Option<progress::Progress>,
     /// The reason why the last placement failed.
@@ -334,9 +342,17 @@ pub struct Core {
     nodes: BTreeMap<NodeId, Node>,
     /// Descriptions and policies received for nodes that are not in the mesh's member list.
     unnamed: nodes::Unnamed,
-    services: BTreeMap<String, Known>,
-    instances: BTreeMap<String, InstanceRow>,
+    services: BTreeMap<String, Arc<Known>>,
+    /// The published ports of all services, each with its service's name.
+    by_port: BTreeSet<(u16, String)>,
+    /// The rows are boxed, because the tree's nodes are half empty when ids arrive in order.
+    instances: BTreeMap<String, Box<InstanceRow>>,
+    /// The resources that `instances` and `pending` reserve on each node.
+    used: BTreeMap<NodeId, Used>,
     by_service: BTreeMap<String, BTreeSet<String>>,
+    /// The name of its service and the id of each instance.
+    by_name: BTreeSet<(String, String)>,
+    changes: changes::Changes,
     rollouts: BTreeMap<String, RolloutRow>,
     /// Records which node stores each volume, keyed by volume name and replica slot number.
     homes: BTreeMap<(String, u32), VolumeHome>,
@@ -348,9 +364,19 @@ pub struct Core {
     works_since: BTreeMap<String, Ms>,
     /// For each exited instance, the local time at which this node learned of the exit.
     ended_seen: BTreeMap<String, Ms>,
+    /// The services that must be reconciled.
     dirty: BTreeSet<String>,
-    own_dirty: bool,
+    /// The times at which services become `dirty`.
+    wakes: timers::Timers,
+    /// The services with a replica that waits for a node or has not started.
+    unsettled: BTreeSet<String>,
+    /// The services whose local instances must be examined.
+    own_dirty: BTreeSet<String>,
+    /// The times at which services become `own_dirty`.
+    own_wakes: timers::Timers,
+    /// The earliest time that the current step of [`Self::do_duties`] has asked for.
     own_wake: Option<Ms>,
+    version: u64,
     startup: startup::Startup,
     repair: repair::Repair,
     /// Names of services whose stored definition this version of shoal cannot parse or validate.
@@ -397,6 +423,7 @@ impl Core {
             Event::Restarted(node) => self.restarted(node),
             Event::MemberName { node, name } => {
                 if let Some(known) = self.nodes.get_mut(&node).filter(|known| known.facts.name.is_empty()) {
+                    self.version += u64::from(!name.is_empty());
                     known.facts.name = name;
                 }
             }
@@ -408,16 +435,10 @@ impl Core {
             Event::Policy(node, policy) => self.policy_changed(node, policy),
             Event::Service(row) => self.service_changed(*row),
             Event::ServiceUnclear(name) => {
+                self.touch(&name);
                 self.unreadable.insert(name);
-                self.own_dirty = true;
             }
-            Event::ServiceGone(name) => {
-                self.unreadable.remove(&name);
-                self.repair.missing.remove(&name);
-                self.services.remove(&name);
-                self.watches.remove(&name);
-                self.own_dirty = true;
-            }
+            Event::ServiceGone(name) => self.service_gone(&name),
             Event::Conflict(version) => self.conflict_seen(*version),
             Event::ConflictGone(id) => self.conflict_gone(&id),
             Event::Instance(row) => self.instance_changed(*row),
@@ -434,12 +455,12 @@ impl Core {
                     // a needless rollout of the old revision.
                     self.watches.entry(name.clone()).or_default().changed_at = self.now;
                 }
-                self.rollouts.insert(name.clone(), row);
-                self.dirty.insert(name);
+                self.touch(&name);
+                self.rollouts.insert(name, row);
             }
             Event::RolloutGone(name) => {
                 self.rollouts.remove(&name);
-                self.dirty.insert(name);
+                self.touch(&name);
             }
             Event::Home(row) => self.home_changed(*row),
             Event::HomeGone(key) => self.home_gone(&key),
@@ -459,7 +480,7 @@ impl Core {
             Event::Readers(readers) => {
                 self.readers = readers;
                 let of_readers = |row: &&InstanceRow| self.readers.contains(&row.node);
-                let ids: Vec<String> = self.instances.values().filter(of_readers).map(|row| row.id.clone()).collect();
+                let ids: Vec<String> = self.instances().filter(of_readers).map(|row| row.id.clone()).collect();
                 ids.iter().for_each(|id| self.instance_gone(id));
                 self.all_dirty();
             }
@@ -482,16 +503,22 @@ impl Core {
     /// Returns the deadline for the next [`Event::Tick`], or `None` if no timer is set.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Ms> {
-        let services = self.watches.values().filter_map(|watch| watch.wake);
+        let duties = self.own_wakes.next().into_iter().chain(self.rebalance.wake).min();
         let pending = self.pending.values().map(|pending| pending.deadline);
-        services
-            .chain(pending)
-            .chain(self.repair.paused_until.filter(|_| self.ready()).or(self.own_wake))
+        pending
+            .chain(self.wakes.next())
+            .chain(self.repair.paused_until.filter(|_| self.ready()).or(duties))
             .chain(self.startup.wake)
             .chain(self.stale_until.values().copied())
             .chain(self.unnamed.wake())
             .chain(self.absences.wake())
             .min()
+    }
+
+    /// Returns a number that grows whenever a node, service, instance, rollout or volume changes.
+    #[must_use]
+    pub fn version(&self) -> u64 {
+        self.version
     }
 
     /// Returns all known nodes, ordered by id.
@@ -533,17 +560,17 @@ impl Core {
     /// Returns an instance by its id.
     #[must_use]
     pub fn instance(&self, id: &str) -> Option<&InstanceRow> {
-        self.instances.get(id)
+        self.instances.get(id).map(Box::as_ref)
     }
 
     /// Returns every instance, ordered by id.
     pub fn instances(&self) -> impl Iterator<Item = &InstanceRow> {
-        self.instances.values()
+        self.instances.values().map(Box::as_ref)
     }
 
     /// Returns the instances of the service with this id, ordered by instance id.
     pub fn instances_of<'a>(&'a self, service_id: &str) -> impl Iterator<Item = &'a InstanceRow> + use<'a> {
-        self.by_service.get(service_id).into_iter().flatten().filter_map(|id| self.instances.get(id))
+        self.by_service.get(service_id).into_iter().flatten().filter_map(|id| self.instance(id))
     }
 
     /// Returns the state of a service's latest rollout.
@@ -575,14 +602,13 @@ impl Core {
 
     fn service_changed(&mut self, row: ServiceRow) {
         let name = row.spec.name.clone();
+        self.touch(&name);
         match row.accept() {
             Ok(service) => {
                 self.unreadable.remove(&name);
                 let watch = self.watches.entry(name.clone()).or_default();
                 (watch.progress_at, watch.changed_at) = (self.now, self.now);
-                self.services.insert(name.clone(), Known { row, service });
-                self.dirty.insert(name);
-                self.own_dirty = true;
+                self.replace_service(&name, Some(Known { row, service }));
             }
             Err(error) => {
                 let message = format!("ignoring the service's row and leaving its instances unchanged: {error}");
@@ -590,6 +616,38 @@ impl Core {
                 self.unreadable.insert(name);
             }
         }
+    }
+
+    fn service_gone(&mut self, name: &str) {
+        self.unreadable.remove(name);
+        self.repair.missing.remove(name);
+        self.replace_service(name, None);
+        self.watches.remove(name);
+        self.wakes.set(name, None);
+        self.conflicts.open.remove(name);
+        self.touch(name);
+    }
+
+    /// Stores or removes a service, and updates the index of ports.
+    fn replace_service(&mut self, name: &str, known: Option<Known>) {
+        self.changes.record(name);
+        for port in self.services.remove(name).iter().flat_map(|old| &old.row.spec.ports) {
+            self.by_port.remove(&(port.published, name.to_owned()));
+        }
+        let Some(known) = known else { return };
+        for port in known.row.spec.ports.iter().filter(|port| port.mode == service::PortMode::Ingress) {
+            // The other services may lose the port to this one.
+            let rivals: Vec<String> = self.publishers(port.published).map(|row| row.spec.name.clone()).collect();
+            self.dirty.extend(rivals);
+            self.by_port.insert((port.published, name.to_owned()));
+        }
+        self.services.insert(name.to_owned(), Arc::new(known));
+    }
+
+    /// Returns the services that publish this port number on every node, ordered by name.
+    fn publishers(&self, port: u16) -> impl Iterator<Item = &ServiceRow> {
+        let entries = self.by_port.range((port, String::new())..).take_while(move |(other, _)| *other == port);
+        entries.filter_map(|(_, name)| Some(&self.services.get(name)?.row))
     }
 
     fn instance_changed(&mut self, row: InstanceRow) {
@@ -613,7 +671,7 @@ impl Core {
     fn index(&mut self, row: InstanceRow) {
         let id = row.id.clone();
         let now = self.now;
-        self.pending.remove(&id);
+        self.remove_pending(&id);
         if row.works() {
             self.works_since.entry(id.clone()).or_insert(now);
         } else {
@@ -626,16 +684,22 @@ impl Core {
         if let Some(watch) = self.watches.get_mut(&row.service) {
             watch.progress_at = now;
         }
-        self.dirty.insert(row.service.clone());
         if row.node == self.me {
             self.own.entry(id.clone()).or_default();
         }
-        self.own_dirty = true;
-        self.instances.insert(id, row);
+        let service = row.service.clone();
+        if let Some(old) = self.replace_instance(&id, Some(row)).filter(|old| old.service != service) {
+            self.changes.record(&old.service);
+            self.touch(&old.service);
+            self.by_name.remove(&(old.service, id.clone()));
+        }
+        self.changes.record(&service);
+        self.touch(&service);
+        self.by_name.insert((service, id));
     }
 
     fn instance_gone(&mut self, id: &str) {
-        let Some(row) = self.instances.remove(id) else { return };
+        let Some(row) = self.replace_instance(id, None) else { return };
         self.works_since.remove(id);
         self.ended_seen.remove(id);
         self.own.remove(id);
@@ -645,25 +709,33 @@ impl Core {
                 self.by_service.remove(&row.service_id);
             }
         }
-        self.dirty.insert(row.service);
-        self.own_dirty = true;
+        self.changes.record(&row.service);
+        self.touch(&row.service);
+        self.by_name.remove(&(row.service, row.id));
+    }
+
+    /// Marks a service and its local instances for evaluation.
+    fn touch(&mut self, service: &str) {
+        self.version += 1;
+        self.dirty.insert(service.to_owned());
+        self.own_dirty.insert(service.to_owned());
     }
 
     fn all_dirty(&mut self) {
         self.dirty.extend(self.services.keys().cloned());
-        self.own_dirty = true;
+        self.all_own_dirty();
+    }
+
+    fn all_own_dirty(&mut self) {
+        self.version += 1;
+        let local = self.own.keys().filter_map(|id| self.instances.get(id));
+        self.own_dirty.extend(local.map(|row| row.service.clone()));
     }
 
     fn tick(&mut self) {
         let now = self.now;
-        for (name, watch) in &mut self.watches {
-            // Clear an expired timer now, while marking the service for evaluation. The evaluation
-            // may skip the service, and a timer that stayed expired would then cause a busy loop.
-            if watch.wake.take_if(|at| *at <= now).is_some() {
-                self.dirty.insert(name.clone());
-            }
-        }
-        self.own_dirty |= self.own_wake.is_some_and(|at| at <= now);
+        self.dirty.extend(self.wakes.expire(now));
+        self.own_dirty.extend(self.own_wakes.expire(now));
         self.tick_nodes();
         self.tick_absences();
         let late: Vec<String> =
@@ -681,43 +753,31 @@ impl Core {
         if self.repair.paused_until.is_some() {
             return;
         }
-        if std::mem::take(&mut self.own_dirty) {
-            self.do_duties();
-        }
+        self.do_duties();
         if !self.settled() {
             return;
         }
-        let dirty = std::mem::take(&mut self.dirty);
-        if dirty.is_empty() {
-            return;
-        }
-        let mut used = self.used();
-        for name in dirty {
-            self.steward(&name, &mut used);
-        }
-    }
-
-    /// Returns the resources reserved on each node, including those of instances that were
-    /// requested but have not appeared yet.
-    fn used(&self) -> BTreeMap<NodeId, Used> {
-        self.used_except(|_| false)
-    }
-
-    fn used_except(&self, is_ignored: impl Fn(&InstanceRow) -> bool) -> BTreeMap<NodeId, Used> {
-        let mut used: BTreeMap<NodeId, Used> = BTreeMap::new();
-        for row in self.instances.values().filter(|row| !row.phase.ended() && !is_ignored(row)) {
-            used.entry(row.node.clone()).or_default().add(row);
-        }
-        for pending in self.pending.values() {
-            let on_node = used.entry(pending.node.clone()).or_default();
-            on_node.amount.cpu_nanos = on_node.amount.cpu_nanos.saturating_add(pending.amount.cpu_nanos);
-            on_node.amount.memory_bytes = on_node.amount.memory_bytes.saturating_add(pending.amount.memory_bytes);
-            *on_node.per_service.entry(pending.service_id.clone()).or_default() += 1;
-            if let (Some(known), Some(node)) = (self.services.get(&pending.service), self.nodes.get(&pending.node)) {
-                on_node.reserve_devices(&known.service, node);
+        let mut dirty = Vec::new();
+        for name in std::mem::take(&mut self.dirty) {
+            match self.services.get(&name) {
+                Some(known) => {
+                    dirty.push(Arc::clone(known));
+                    self.unsettled.insert(name);
+                }
+                None => drop(self.unsettled.remove(&name)),
             }
         }
-        used
+        // The forecast passes each service once, from the oldest to the youngest.
+        dirty.sort_by(|a, b| spread::age(a).cmp(&spread::age(b)));
+        let mut forecast = None;
+        for known in dirty {
+            let name = &known.row.spec.name;
+            self.steward(&known, &mut forecast);
+            self.watches.entry(name.clone()).or_default().examine_at = Some(0);
+            if self.is_placed(&known) {
+                self.unsettled.remove(name);
+            }
+        }
     }
 
     fn note(&mut self, kind: &'static str, subject: &str, message: String) {

@@ -4,6 +4,8 @@
 pub mod addresses;
 pub mod endpoint;
 pub mod names;
+pub mod parts;
 pub mod probe;
 pub mod table;
 pub mod topology;
+pub mod traffic;

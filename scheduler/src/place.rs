@@ -19,6 +19,10 @@ use std::collections::{BTreeMap, BTreeSet};
 /// two, because the many stewards of a large mesh would otherwise all choose the emptiest node.
 const COMPARED_MAX: usize = 32;
 
+/// Addresses of a node's subnet that replicas leave alone: those of the network, the gateway and
+/// the broadcast, and three for other containers.
+const SPARE_ADDRESSES: u32 = 6;
+
 /// The resources already reserved on one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Used {
@@ -35,20 +39,31 @@ pub struct Used {
 impl Used {
     /// Adds an active instance's reserved resources, devices and host ports to the totals.
     pub fn add(&mut self, row: &InstanceRow) {
-        self.amount.cpu_nanos = self.amount.cpu_nanos.saturating_add(row.reserved.cpu_nanos);
-        self.amount.memory_bytes = self.amount.memory_bytes.saturating_add(row.reserved.memory_bytes);
+        self.add_instance(&row.service_id, row.reserved);
         self.ports.extend(row.host_ports.iter().map(Port::on_host));
         self.devices.extend(row.devices.iter().cloned());
-        *self.per_service.entry(row.service_id.clone()).or_default() += 1;
     }
 
     /// Adds an instance of `service` that `node` has not accepted yet.
     pub fn add_planned(&mut self, service: &Service, service_id: &str, node: &Node) {
-        let amount = service.spec.template.container.resources.reservations;
+        self.add_instance(service_id, service.spec.template.container.resources.reservations);
+        self.reserve_devices(service, node);
+    }
+
+    /// Adds an instance without its host ports and devices.
+    pub(crate) fn add_instance(&mut self, service_id: &str, amount: Amount) {
         self.amount.cpu_nanos = self.amount.cpu_nanos.saturating_add(amount.cpu_nanos);
         self.amount.memory_bytes = self.amount.memory_bytes.saturating_add(amount.memory_bytes);
         *self.per_service.entry(service_id.to_owned()).or_default() += 1;
-        self.reserve_devices(service, node);
+    }
+
+    /// Undoes [`Self::add_instance`].
+    pub(crate) fn remove_instance(&mut self, service_id: &str, amount: Amount) {
+        self.amount = score::free(&self.amount, &amount);
+        match self.per_service.get_mut(service_id) {
+            Some(count) if *count > 1 => *count -= 1,
+            _ => drop(self.per_service.remove(service_id)),
+        }
     }
 
     /// Returns the number of instances of all services.
@@ -75,6 +90,8 @@ struct Candidate<'a> {
     outgoing: u32,
     /// The number of instances of other services.
     others: u32,
+    /// The number of further instances for which the node's subnet has addresses.
+    free_addresses: u32,
     /// The resources that other stewards are about to reserve.
     expected: Amount,
     /// The time of the service's latest repeated failure on this node.
@@ -157,6 +174,7 @@ impl<'a> Placer<'a> {
                 count,
                 outgoing: 0,
                 others: used.instances() - count,
+                free_addresses: address_limit(service, node) - used.instances(),
                 expected: Amount::default(),
                 failed_at: None,
                 hash: mix(service_id, &node.id),
@@ -259,8 +277,11 @@ impl<'a> Placer<'a> {
             let used = Used { per_service, devices: candidate.reserved_devices.clone(), ..Used::default() };
             let mut node = candidate.node.clone();
             node.facts.capacity = candidate.free;
-            let obstacle = check_resources(self.service, "", &node, &used).err().unwrap_or(Obstacle::HostPort);
-            no_fit.count(obstacle);
+            let other = match candidate.free_addresses {
+                0 => Obstacle::Addresses(address_limit(self.service, &node)),
+                _ => Obstacle::HostPort,
+            };
+            no_fit.count(check_resources(self.service, "", &node, &used).err().unwrap_or(other));
         }
         no_fit
     }
@@ -299,6 +320,7 @@ impl<'a> Placer<'a> {
         let requested = self.service.spec.template.container.resources.reservations;
         let candidate = &mut self.candidates[index];
         candidate.count += 1;
+        candidate.free_addresses = candidate.free_addresses.saturating_sub(1);
         candidate.free.cpu_nanos = candidate.free.cpu_nanos.saturating_sub(requested.cpu_nanos);
         candidate.free.memory_bytes = candidate.free.memory_bytes.saturating_sub(requested.memory_bytes);
         for (level, group) in candidate.groups.iter().enumerate() {
@@ -312,7 +334,7 @@ impl<'a> Placer<'a> {
         let devices = choose_devices(self.service, candidate.node, &candidate.reserved_devices);
         candidate.reserved_devices.extend(devices.unwrap_or_default());
         let lacks_devices = choose_devices(self.service, candidate.node, &candidate.reserved_devices).is_err();
-        candidate.full = one_each || host_port || lacks || lacks_devices;
+        candidate.full = one_each || host_port || lacks || lacks_devices || candidate.free_addresses == 0;
     }
 }
 
@@ -367,7 +389,16 @@ pub fn allowed(service: &Service, node: &Node) -> Result<(), Obstacle> {
     node.missing_feature(&service.features).map_or(Ok(()), |feature| Err(Obstacle::Feature(feature)))
 }
 
-/// Checks that one more instance fits a node's free resources, host ports and replica limit.
+/// Returns the number of instances at which a node has no address left for one of `service`. Every
+/// instance counts, because its row does not say whether it needs an address.
+fn address_limit(service: &Service, node: &Node) -> u32 {
+    let needs_address = !service.spec.template.container.networks.iter().any(NetworkRef::is_exclusive);
+    let addresses =
+        node.facts.overlay.and_then(|overlay| 1u32.checked_shl(32 - u32::from(overlay.subnet.prefix_len())));
+    addresses.filter(|_| needs_address).map_or(u32::MAX, |addresses| addresses.saturating_sub(SPARE_ADDRESSES))
+}
+
+/// Checks that one more instance fits a node's resources, addresses, host ports and replica limit.
 pub fn check_resources(service: &Service, service_id: &str, node: &Node, used: &Used) -> Result<(), Obstacle> {
     let requested = service.spec.template.container.resources.reservations;
     let free = score::free(&node.facts.capacity, &used.amount);
@@ -381,6 +412,10 @@ pub fn check_resources(service: &Service, service_id: &str, node: &Node, used: &
     let limit = service.spec.placement.max_replicas_per_node;
     if limit != 0 && used.per_service.get(service_id).copied().unwrap_or(0) >= limit {
         return Err(Obstacle::MaxReplicas(limit));
+    }
+    let addresses = address_limit(service, node);
+    if used.instances() >= addresses {
+        return Err(Obstacle::Addresses(addresses));
     }
     let taken = service
         .spec

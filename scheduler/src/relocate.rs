@@ -105,10 +105,7 @@ fn free_memory_after(
 }
 
 fn take(used: &mut Used, slot: &SlotWithData<'_>) {
-    let requested = slot.service.spec.template.container.resources.reservations;
-    used.amount.cpu_nanos = used.amount.cpu_nanos.saturating_add(requested.cpu_nanos);
-    used.amount.memory_bytes = used.amount.memory_bytes.saturating_add(requested.memory_bytes);
-    *used.per_service.entry(slot.service_id.to_owned()).or_default() += 1;
+    used.add_instance(slot.service_id, slot.service.spec.template.container.resources.reservations);
 }
 
 #[cfg(test)]

@@ -1,15 +1,13 @@
 //! Data types exchanged between the scheduler and the local container engine. The functions that
 //! use them are in the `node` crate.
 
-use container::overlay::directory::Directory;
-use container::overlay::{Isolation, Slot};
-use container::{HealthStatus, HostPort, Protocol};
-use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+use container::HealthStatus;
+use ipnet::IpNet;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use service::{FailureKind, InstanceRow, NodeFacts, Service};
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 
 /// The container label that holds the instance id. Every service container has it.
 pub const LABEL_INSTANCE: &str = "shoal.instance";
@@ -179,48 +177,4 @@ pub struct LogPart {
     /// log rotation removed them since the last read.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub gap: bool,
-}
-
-/// The route to another node's containers.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct PeerRoute {
-    /// IPv6 subnet of the other node's containers.
-    pub subnet6: Ipv6Net,
-    /// The peer's host address and this host's, if the packets travel without encryption.
-    pub plain: Option<(Ipv4Addr, Ipv4Addr)>,
-    /// The largest packet that reaches the peer's containers, in bytes.
-    pub mtu: u32,
-}
-
-/// The complete desired state of the overlay network on this node.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Traffic {
-    /// The interface index of the TAP device, if WireGuard runs in user space.
-    pub tap: Option<u32>,
-    /// The peers between which this node may relay.
-    pub relayed: BTreeSet<Slot>,
-    /// The VXLAN network identifier.
-    pub vni: u32,
-    /// The route to each reachable node, keyed by that node's container subnet.
-    pub peers: BTreeMap<Ipv4Net, PeerRoute>,
-    /// Maps each host address of the other mesh members to that member's container subnet. Overlay
-    /// packets are accepted only from these addresses.
-    pub members: BTreeMap<IpAddr, Ipv4Net>,
-    /// Published port → address and port of the instances that take new connections.
-    pub ports: BTreeMap<HostPort, BTreeSet<(IpAddr, u16)>>,
-    /// Maps each published port to the name of the service that publishes it.
-    pub holders: BTreeMap<HostPort, String>,
-    /// Addresses of the instances whose existing connections are kept, including instances that are
-    /// shutting down. Connections to any other instance are closed.
-    pub standing: BTreeSet<IpAddr>,
-    /// The ports of local containers that clients may connect to, as (container address, protocol,
-    /// container port). A port is listed for as long as its container runs.
-    pub published: BTreeSet<(IpAddr, Protocol, u16)>,
-    /// The networks from which services get their virtual addresses.
-    pub virtual_subnets: (Ipv4Net, Ipv6Net),
-    /// Maps each service's virtual IP address to the addresses of the instances that accept new
-    /// connections for it.
-    pub virtual_addresses: BTreeMap<IpAddr, BTreeSet<IpAddr>>,
-    pub isolation: Isolation,
-    pub directory: Directory,
 }

@@ -8,6 +8,7 @@ pub mod monitor;
 pub mod net;
 pub mod placing;
 pub mod random;
+pub mod scale;
 pub mod services;
 pub mod swim;
 pub mod world;

@@ -8,6 +8,7 @@ pub mod checksum;
 pub mod child;
 pub mod descriptor;
 pub mod file;
+pub mod heap;
 pub mod machine;
 pub mod mount;
 pub mod netlink;

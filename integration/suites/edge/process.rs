@@ -73,6 +73,40 @@ fn a_bad_snapshot_keeps_the_routes_and_prevents_an_upgrade() {
 }
 
 #[test]
+fn a_patch_replaces_the_backends_of_its_own_snapshot() {
+    rig::isolate();
+    let mut routes = snapshot(&[route(json!({}))], &[]);
+    let proxy = Proxy::start(&routes);
+    let pools = [rig::pool("app", &[echo("one")])];
+    let serves = || {
+        assert_eq!(proxy.control(&json!("status"))["error"], Value::Null);
+        proxy.get("/", &[]).status() == 200
+    };
+    let patch = |generation: u64| {
+        let fresh = proxy.dir().join("patch.new");
+        let patch = json!({"version": 1, "generation": generation, "pools": pools});
+        std::fs::write(&fresh, patch.to_string()).expect("a file");
+        std::fs::rename(fresh, proxy.dir().join("patch.json")).expect("a rename");
+    };
+    patch(1);
+    assert!(!serves(), "the patch belongs to the next snapshot");
+    routes["generation"] = json!(1);
+    proxy.apply(&routes);
+    assert!(serves());
+    routes["generation"] = json!(2);
+    proxy.apply(&routes);
+    assert!(!serves(), "the patch belongs to the previous snapshot");
+    patch(2);
+    assert!(serves());
+    assert_eq!(proxy.control(&json!("answers"))[0]["statuses"], json!([0, 2, 0, 0, 2]));
+
+    let reads_patches = || proxy.control(&json!("status"))["reads_patches"] == true;
+    assert!(reads_patches());
+    proxy.start_process();
+    assert!(serves() && !reads_patches(), "the replaced process may be of an older release");
+}
+
+#[test]
 fn a_taken_port_is_reported_and_opened_once_it_is_free() {
     rig::isolate();
     let other = TcpListener::bind("127.0.0.1:80").expect("a free port");

@@ -46,7 +46,7 @@ fn a_removed_label_and_a_dead_host_are_named_by_every_command() {
     assert!(doctor.contains("affects db") && doctor.matches("BAD").count() == 1, "{doctor}");
     for command in ["service ls", "service explain db", "node ls"] {
         let text = output(first, command);
-        assert!(text.contains("node-down") && !text.contains("4790"), "{command}: {text}");
+        assert!(text.contains("node-down") && !text.contains("4790/udp"), "{command}: {text}");
     }
     let curl = first.host.cmd("curl").args(["-s", "http://node/metrics", "--unix-socket"]);
     let metrics = curl.arg(first.host.root().join("run/node.sock")).ok();

@@ -151,10 +151,11 @@ impl From<&crate::Endpoint> for Membership {
     }
 }
 
-/// The facts from which one host's firewall decides who may talk to whom. It is empty while all
-/// containers of the mesh are on [`NETWORK`] alone.
+/// The facts from which one host's firewall decides who may talk to whom.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Isolation {
+    /// False while all containers of the mesh are on [`NETWORK`] alone. All else is then empty.
+    pub is_needed: bool,
     /// The addresses of the containers and services on each network.
     pub networks: BTreeMap<String, BTreeSet<IpAddr>>,
     /// The subnets that networks have of their own.
@@ -164,11 +165,41 @@ pub struct Isolation {
     /// The subnets of nodes whose release has no networks. All their containers are on [`NETWORK`].
     pub older: BTreeSet<IpNet>,
     /// This host's containers, except those that are on [`NETWORK`] alone.
-    pub containers: Vec<Isolated>,
+    pub containers: BTreeSet<Isolated>,
+}
+
+impl Isolation {
+    /// Adds the addresses and containers of `other`.
+    pub fn add(&mut self, other: &Self) {
+        for (network, addresses) in &other.networks {
+            self.networks.entry(network.clone()).or_default().extend(addresses);
+        }
+        self.owners.extend(&other.owners);
+        self.containers.extend(other.containers.iter().cloned());
+    }
+
+    /// Removes the addresses and containers of `other`.
+    pub fn remove(&mut self, other: &Self) {
+        for (network, addresses) in &other.networks {
+            let Some(own) = self.networks.get_mut(network) else { continue };
+            for address in addresses {
+                own.remove(address);
+            }
+            if own.is_empty() {
+                self.networks.remove(network);
+            }
+        }
+        for address in other.owners.keys() {
+            self.owners.remove(address);
+        }
+        for container in &other.containers {
+            self.containers.remove(container);
+        }
+    }
 }
 
 /// A local container with its overlay networks.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Isolated {
     /// The name of the host's end of its veth pair.
     pub port: String,

@@ -35,6 +35,8 @@ pub enum Request {
     TakeOver,
     /// Answers with [`crate::stats::Stats`].
     Stats,
+    /// Answers with a list of [`Answers`], which omits the routes that have given no answer.
+    Answers,
     /// Answers with the statistics as a text in Prometheus's format.
     Metrics,
     /// Answers with [`crate::explain::Explanation`].
@@ -50,6 +52,16 @@ pub struct Status {
     /// The reason why the snapshot on disk is not in use.
     pub error: Option<String>,
     pub listeners: Vec<Listener>,
+    /// True if every process that may still take requests reads [`crate::snapshot::Patch`].
+    #[serde(default)]
+    pub reads_patches: bool,
+}
+
+/// The number of a route's answers in each class of statuses, from 1xx to 5xx.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Answers {
+    pub route: String,
+    pub statuses: [u64; 5],
 }
 
 /// The state of one entry point.

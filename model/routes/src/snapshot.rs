@@ -1,4 +1,4 @@
-//! The file in which a node tells its proxy everything that the proxy needs.
+//! The files in which a node tells its proxy everything that the proxy needs.
 
 use crate::route::Route;
 use crate::upstream::Endpoint;
@@ -9,7 +9,9 @@ use std::net::{IpAddr, SocketAddr};
 
 /// The snapshot's name in the proxy's directory. The node replaces the file atomically.
 pub const FILE: &str = "snapshot.json";
-/// The version of the format. The proxy keeps its previous snapshot if it meets another version.
+/// The name of the file with the [`Patch`]. The node replaces it atomically too.
+pub const PATCH_FILE: &str = "patch.json";
+/// The version of both formats. The proxy keeps its previous routes if it meets another version.
 pub const VERSION: u32 = 1;
 
 /// The complete configuration of one proxy. It contains private keys.
@@ -36,6 +38,17 @@ impl Snapshot {
     pub fn backends(&self, endpoint: &Endpoint) -> &[Backend] {
         self.pools.iter().find(|pool| pool.endpoint == *endpoint).map_or(&[], |pool| &pool.backends)
     }
+}
+
+/// All pools that have changed since a snapshot. They replace the snapshot's pools of their
+/// endpoints, so that a new instance does not make the proxy read and compile every route.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Patch {
+    pub version: u32,
+    /// The generation of the snapshot. The patch does not apply to any other.
+    pub generation: u64,
+    pub pools: Vec<Pool>,
 }
 
 /// A port on which the proxy accepts connections, with and without TLS.

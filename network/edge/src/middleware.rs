@@ -237,12 +237,16 @@ impl Step {
     }
 }
 
-fn called_backends(source: &Middleware, snapshot: &Snapshot) -> Vec<SocketAddr> {
+/// Returns the service that a middleware sends requests to.
+pub(crate) fn called_endpoint(source: &Middleware) -> Option<&routes::upstream::Endpoint> {
     match source {
         Middleware::ForwardAuth(ForwardAuth { endpoint: Some(endpoint), .. })
-        | Middleware::ErrorPage(ErrorPage { page: Page::Service { endpoint, .. }, .. }) => {
-            snapshot.backends(endpoint).iter().map(|backend| backend.address).collect()
-        }
-        _ => Vec::new(),
+        | Middleware::ErrorPage(ErrorPage { page: Page::Service { endpoint, .. }, .. }) => Some(endpoint),
+        _ => None,
     }
+}
+
+fn called_backends(source: &Middleware, snapshot: &Snapshot) -> Vec<SocketAddr> {
+    let backends = called_endpoint(source).into_iter().flat_map(|endpoint| snapshot.backends(endpoint));
+    backends.map(|backend| backend.address).collect()
 }

@@ -52,7 +52,7 @@ impl Proxy {
 
     /// Serves new requests from `config`.
     pub(crate) fn reconfigure(&self, config: Arc<Config>) {
-        self.connections.retain(&config.snapshot);
+        self.connections.retain(config.pools(), &config.snapshot.routes);
         self.config.replace(config);
     }
 

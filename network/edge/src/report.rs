@@ -1,4 +1,4 @@
-//! Answers the control requests `stats`, `metrics` and `explain`.
+//! Answers the control requests `stats`, `answers`, `metrics` and `explain`.
 
 mod explain;
 
@@ -8,6 +8,7 @@ use crate::access_log::AccessLog;
 use crate::balance::View;
 use crate::config::{ActiveRoute, Config};
 use crate::stats::{BackendStats, Totals};
+use routes::control::Answers;
 use routes::stats::{BackendCounts, Counts, RouteCounts, Stats};
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -23,6 +24,13 @@ pub(crate) fn stats(config: &Config, totals: &Totals, log: &AccessLog) -> Stats 
         unrouted: unrouted.read(),
         routes: config.routes.iter().map(|active| route_counts(active)).collect(),
     }
+}
+
+/// Reads the statuses of the routes that have given an answer.
+pub(crate) fn answers(config: &Config) -> Vec<Answers> {
+    let all = config.routes.iter().map(|active| (&active.route.name, active.stats.counters().read().statuses));
+    let used = all.filter(|(_, statuses)| *statuses != [0; 5]);
+    used.map(|(route, statuses)| Answers { route: route.clone(), statuses }).collect()
 }
 
 /// Returns the counters in Prometheus's text format.

@@ -23,9 +23,9 @@ use crate::http1::client::Failure;
 use crate::message::{Body, Client, Request, Response};
 use http::StatusCode;
 use http::header::{HOST, HeaderValue};
+use routes::Route;
 use routes::route::Limits;
 use routes::snapshot::Backend;
-use routes::{Route, Snapshot};
 use std::collections::HashSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -74,13 +74,13 @@ fn unavailable(reason: Unavailable) -> Refusal {
 }
 
 impl Connections {
-    /// Closes the idle connections to backends that are not in `snapshot`. Connections that are in
+    /// Closes the idle connections to backends that are not in `pools`. Connections that are in
     /// use close after their request.
-    pub(crate) fn retain(&self, snapshot: &Snapshot) {
-        let backends = snapshot.pools.iter().flat_map(|pool| &pool.backends);
+    pub(crate) fn retain<'a>(&self, pools: impl Iterator<Item = &'a routes::snapshot::Pool>, routes: &[Route]) {
+        let backends = pools.flat_map(|pool| &pool.backends);
         let addresses: HashSet<SocketAddr> = backends.map(|backend| backend.address).collect();
         self.pool.retain(&addresses);
-        self.budgets.retain(&snapshot.routes);
+        self.budgets.retain(routes);
     }
 
     /// Sends a request to one of the route's backends. A failure becomes a response.

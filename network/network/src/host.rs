@@ -31,9 +31,10 @@ pub use proxy::ProxyPorts;
 pub use resolver::main as resolver_main;
 pub use resolver::redirect::is_resolver;
 
-use crate::{DIRECTORY_FILE, DIRECTORY_VERSION, DirectoryFile, Error, Member, Network, Step, plan};
+use crate::{DIRECTORY_FOLDER, DIRECTORY_VERSION, DirectoryFile, Error, Member, Network, Step, plan};
 use container::overlay::directory::Directory;
 use kernel::file::absent;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -114,6 +115,14 @@ impl Networks {
     pub fn members(&self, network: &Network) -> Result<Vec<Member>, Error> {
         record::members(&self.run_folder(&network.id))
     }
+
+    /// Returns the container with this id, if it is attached to the network.
+    pub fn member(&self, network: &Network, container: &str) -> Result<Option<Member>, Error> {
+        if container.contains('/') {
+            return Ok(None);
+        }
+        record::member(&self.run_folder(&network.id).join(format!("members/{container}.json")))
+    }
 }
 
 impl Networks {
@@ -140,7 +149,7 @@ impl Networks {
         };
         write().step(|| format!("keep network {}", network.name))?;
         // A new resolver would not know the mesh's names before they are written.
-        if folder.join(DIRECTORY_FILE).exists() {
+        if folder.join(DIRECTORY_FOLDER).exists() {
             resolver::end_outdated(&folder);
         }
         if network.has_names() { self.resolve(network) } else { Ok(()) }
@@ -158,13 +167,36 @@ impl Networks {
         self.run_folder(&network.id).join(resolver::KEPT).exists()
     }
 
-    /// Replaces the mesh's names in the resolvers. The change applies from the next query.
-    pub fn set_directory(&self, network: &Network, directory: &Directory) -> Result<(), Error> {
+    /// Changes the mesh's names in the resolvers, from the next query on. The names are stored in
+    /// parts. `changed` holds new content by the key of a part, and `None` for a part to remove.
+    /// With `is_complete`, all other parts are removed too.
+    pub fn set_names(
+        &self,
+        network: &Network,
+        changed: &BTreeMap<u64, Option<&Directory>>,
+        is_complete: bool,
+    ) -> Result<(), Error> {
         let folder = self.run_folder(&network.id);
+        let parts = folder.join(DIRECTORY_FOLDER);
+        let path = |key: &u64| parts.join(format!("{key:016x}.json"));
         let write = || -> io::Result<()> {
-            fs::create_dir_all(&folder)?;
-            let bytes = serde_json::to_vec(&DirectoryFile { version: DIRECTORY_VERSION, directory })?;
-            resolver::share(&self.run, &folder.join(DIRECTORY_FILE), &bytes)
+            fs::create_dir_all(&parts)?;
+            // If a part splits, or two merge, a name is in its new file before it leaves the old.
+            let mut contents = Vec::from_iter(changed.iter().filter_map(|(key, own)| Some((key, (*own)?))));
+            contents.sort_by_cached_key(|(key, _)| path(key).exists());
+            for (key, directory) in contents {
+                let bytes = serde_json::to_vec(&DirectoryFile { version: DIRECTORY_VERSION, directory })?;
+                resolver::share(&self.run, &path(key), &bytes)?;
+            }
+            let mut gone: Vec<PathBuf> =
+                changed.iter().filter(|(_, own)| own.is_none()).map(|(key, _)| path(key)).collect();
+            if is_complete {
+                let known: BTreeSet<PathBuf> = changed.keys().map(path).collect();
+                gone.extend(
+                    fs::read_dir(&parts)?.flatten().map(|entry| entry.path()).filter(|path| !known.contains(path)),
+                );
+            }
+            gone.iter().try_for_each(|path| kernel::file::remove(path))
         };
         write().step(|| format!("write the names of network {}", network.name))?;
         // The resolvers of the previous release read this file, which nobody updates any more.

@@ -306,12 +306,12 @@ impl Attachment {
     }
 }
 
-/// File in the runtime directory of the network `mesh` that holds the mesh's DNS names.
-pub(crate) const DIRECTORY_FILE: &str = "directory.json";
-/// Format version of `directory.json`.
+/// The folder with the parts of the mesh's DNS names, in the runtime directory of `mesh`.
+pub(crate) const DIRECTORY_FOLDER: &str = "directory";
+/// Format version of the files in that folder.
 pub(crate) const DIRECTORY_VERSION: u32 = 1;
 
-/// The contents of `directory.json`.
+/// The contents of a file in [`DIRECTORY_FOLDER`].
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct DirectoryFile<D> {
     pub(crate) version: u32,

@@ -9,13 +9,14 @@
 //! 4. The upstream DNS servers. The caller performs this step.
 //! 5. On the network `mesh`, names of the form `STACK_SERVICE` (see [`Outcome::Fallback`]).
 
+mod index;
 mod view;
 
 use super::dns::{Answer, Code, Query, kind};
 use super::resolv::EMBEDDED;
 use super::{DEFAULT, Member, split_link};
 use container::overlay::NETWORK;
-use container::overlay::directory::Directory;
+use index::Index;
 use ipnet::IpNet;
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -45,7 +46,7 @@ struct Entry {
 #[derive(Debug, Clone, Default)]
 struct Zone {
     /// The mesh's names. Only the network `mesh` has them.
-    directory: Option<Directory>,
+    directory: Option<Index>,
     network: String,
     entries: HashMap<String, Entry>,
     index: HashMap<String, Vec<String>>,
@@ -144,9 +145,9 @@ impl Names {
         }
     }
 
-    /// Replaces the mesh's names on a network. Pass `None` for an ordinary network.
-    pub(crate) fn set_directory(&mut self, network_id: &str, directory: Option<Directory>) {
-        self.zones.entry(network_id.to_owned()).or_default().directory = directory;
+    /// Returns the mesh's names on a network. An ordinary network has `None`.
+    pub(crate) fn directory(&mut self, network_id: &str) -> &mut Option<Index> {
+        &mut self.zones.entry(network_id.to_owned()).or_default().directory
     }
 
     /// Forgets a network with all its members.
@@ -237,7 +238,7 @@ impl Names {
         };
         let entry = zone.entries.get(container)?;
         // The node's list also follows the changes of a running service's networks.
-        let networks = directory.clients.get(container).map_or(&entry.overlays, |client| &client.networks);
+        let networks = directory.client(container).map_or(&entry.overlays, |client| &client.networks);
         Some(View::of_container(directory, networks, &entry.domain))
     }
 
@@ -263,7 +264,7 @@ impl Names {
         let places = self.places.get(container)?;
         let zones = || places.iter().filter_map(|id| self.zones.get(id));
         let entries = || zones().filter_map(|zone| zone.entries.get(container));
-        let is_internal = |zone: &Zone| Some(zone.directory.as_ref()?.clients.get(container)?.is_internal);
+        let is_internal = |zone: &Zone| Some(zone.directory.as_ref()?.client(container)?.is_internal);
         let mut open = zones().filter(|zone| is_internal(zone) != Some(true));
         if !open.any(|zone| zone.entries.get(container).is_some_and(|entry| entry.outward)) {
             return None;
@@ -471,7 +472,7 @@ mod tests {
             member.attachment.links = vec!["b:linked".to_owned()];
             names.put("front", &member);
         }
-        names.set_directory("front", Some(Directory::default()));
+        names.directory("front").get_or_insert_default();
         let nothing = Outcome::Answer(Answer::Negative(Code::NxDomain));
         for client in ["10.0.0.2", "10.0.0.4"] {
             assert_eq!(resolve(&names, client, "b", kind::A), Outcome::Unknown);

@@ -80,13 +80,7 @@ pub struct Backend {
     /// The container's address, on any node. It serves only clients of the same address family.
     pub address: IpAddr,
     pub port: u16,
-    /// Relative share of new connections, clamped between 1 and [`WEIGHT_MAX`].
-    pub weight: u32,
 }
-
-/// Maximum load-balancing weight of a backend. It is limited because a backend with weight N takes
-/// N entries in an nftables map.
-pub const WEIGHT_MAX: u32 = 100;
 
 /// A container port open to clients, as (container address, protocol, container port).
 pub type OpenPort = (IpAddr, Protocol, u16);
@@ -119,6 +113,28 @@ pub struct Wanted {
 }
 
 impl Wanted {
+    /// Removes the ports, addresses and containers of `old`, and adds those of `new`.
+    pub(crate) fn replace(&mut self, old: &Self, new: &Self) {
+        for port in old.ports.keys() {
+            self.ports.remove(port);
+        }
+        for address in &old.standing {
+            self.standing.remove(address);
+        }
+        for port in &old.published {
+            self.published.remove(port);
+        }
+        for address in old.services.addresses.keys() {
+            self.services.addresses.remove(address);
+        }
+        self.isolation.remove(&old.isolation);
+        self.ports.extend(new.ports.clone());
+        self.standing.extend(&new.standing);
+        self.published.extend(&new.published);
+        self.services.addresses.extend(new.services.addresses.clone());
+        self.isolation.add(&new.isolation);
+    }
+
     /// Returns true if a TCP connection to the published `port` should be terminated because its
     /// target, `container`, has been removed. `before` is the previously applied state, if there is
     /// one.
@@ -210,20 +226,6 @@ pub(crate) fn device_address6(subnet: Ipv4Net) -> Ipv6Addr {
     Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0x76, u16::from_be_bytes([a, b]), u16::from_be_bytes([c, d]))
 }
 
-/// Returns the backends of one address family, each repeated according to its weight, for random
-/// selection.
-pub(crate) fn spread(backends: &BTreeSet<Backend>, ipv4: bool) -> Vec<Backend> {
-    let of_family: Vec<&Backend> = backends.iter().filter(|backend| backend.address.is_ipv4() == ipv4).collect();
-    let even = of_family.iter().all(|backend| backend.weight == of_family[0].weight);
-    of_family
-        .into_iter()
-        .flat_map(|backend| {
-            let times = if even { 1 } else { backend.weight.clamp(1, WEIGHT_MAX) };
-            std::iter::repeat_n(*backend, times as usize)
-        })
-        .collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -272,17 +274,5 @@ mod tests {
         assert!(after.has_lost(None, 80, old) && wanted(&[old]).has_lost(None, 81, new));
         assert!(!after.has_lost(None, 81, plain), "not a service container");
         assert!(!after.has_lost(None, 80, "172.17.0.2".parse().expect("an address")), "not a mesh container");
-    }
-
-    #[test]
-    fn equal_weights_need_one_element_each() {
-        let backend = |last, weight| Backend { address: Ipv4Addr::new(10, 208, 0, last).into(), port: 80, weight };
-        let six = Backend { address: "fd00::1".parse().expect("an address"), port: 80, weight: 9 };
-        let count = |backends: [Backend; 2]| spread(&BTreeSet::from(backends), true).len();
-        assert_eq!(count([backend(1, 5), backend(2, 5)]), 2);
-        assert_eq!(count([backend(1, 3), backend(2, 1)]), 4);
-        assert_eq!(count([backend(1, 0), backend(2, 4_000_000_000)]), 101);
-        assert_eq!(count([backend(1, 3), six]), 1, "families are weighted separately");
-        assert!(spread(&BTreeSet::from([backend(1, 1)]), false).is_empty());
     }
 }

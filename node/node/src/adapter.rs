@@ -8,38 +8,31 @@ mod contents;
 pub(crate) mod exec;
 mod files;
 mod images;
+mod listing;
 mod network;
 mod proxy;
+mod tracker;
 mod volumes;
 
 use crate::error::{HostError, StartError};
-use crate::host::listening;
-use crate::host::traits::{self, Containers, FileContent, Running};
-use ::engine::container::record::{State, Status};
+use crate::host::traits::{self, Containers, ContainersChanged, FileContent, Listing, Running};
 use ::engine::log::{Entry, Query, Stream};
 use ::engine::{Container, Engine, EngineError, Filter, Roots};
 use ::network::host::{foreign_routes, host_addresses};
 use cleanups::Cleanups;
 use container::overlay::NETWORK;
-use container::{ContainerConfig, HealthStatus, Mount};
+use container::{ContainerConfig, Mount};
 use contents::Contents;
 use files::Files;
 use image::pull::PullOptions;
 use image::remote::Settings;
 use network::NetworkState;
 use scheduler::exec::ExecRequest;
-use scheduler::workload::{
-    InstanceConfig, Inventory, LABEL_INSTANCE, LABEL_LISTEN, LABEL_NODE, LABEL_SERVICE, LogPart, LogQuery, Observed,
-    RunDetails,
-};
+use scheduler::workload::{InstanceConfig, Inventory, LABEL_LISTEN, LABEL_SERVICE, LogPart, LogQuery};
 use service::{FailureKind, PortMode, ServiceSpec};
 use std::collections::BTreeSet;
-use std::sync::{Mutex, MutexGuard};
-use std::time::Duration;
-
-/// Maximum time to wait for an instance without a health check to listen on its ports. After that
-/// it is considered ready even if it does not listen.
-const LISTEN_MAX: Duration = Duration::from_secs(15);
+use std::sync::{Arc, Mutex, MutexGuard};
+use tracker::Tracker;
 
 /// Maximum size of one container's log in a response.
 const LOG_BYTES_MAX: usize = 2 << 20;
@@ -58,6 +51,7 @@ pub struct Host {
     contents: Mutex<Contents>,
     cleanups: Cleanups,
     files: Files,
+    tracker: Arc<Tracker>,
     /// The service ports that HTTP routes use.
     routed: Mutex<BTreeSet<routes::upstream::Endpoint>>,
 }
@@ -90,6 +84,7 @@ impl Host {
             filled: Mutex::default(),
             cleanups: Cleanups::new(roots),
             files: Files::new(&roots.run),
+            tracker: Arc::new(Tracker::new().map_err(HostError::of)?),
             routed: Mutex::default(),
         };
         // Unreadable settings prevent the node from starting.
@@ -114,39 +109,6 @@ impl Host {
         Ok(())
     }
 
-    fn observed(&self, container: &Container) -> Option<Observed> {
-        let state = &container.state;
-        Some(match state.status {
-            Status::Created | Status::Restarting => Observed::Starting,
-            Status::Running | Status::Paused => Observed::Running {
-                container: container.record.id.clone(),
-                health: match state.health.as_ref().map(|health| health.status) {
-                    // On a stalled disk, the monitor cannot record the exit. Keep traffic away.
-                    _ if !state.process.alive() => HealthStatus::Starting,
-                    None if begins(container) => HealthStatus::Starting,
-                    None => HealthStatus::None,
-                    Some(status) => status,
-                },
-                addresses: self.addresses(container),
-                details: RunDetails {
-                    oom_kills: if state.oom_killed { self.engine.reading(container).oom_kills.max(1) } else { 0 },
-                    listening: open_ports(container),
-                    paused: state.status == Status::Paused,
-                },
-            },
-            Status::Exited if state.error == State::HOST_RESTARTED => {
-                Observed::Ended { code: None, message: state.error.clone() }
-            }
-            Status::Exited => {
-                let memory = if state.oom_killed { "killed by the kernel: out of memory" } else { "" };
-                let message = if state.error.is_empty() { memory.to_owned() } else { state.error.clone() };
-                Observed::Ended { code: Some(state.exit_code), message }
-            }
-            Status::Dead => Observed::Ended { code: None, message: "its monitor or its host went away".to_owned() },
-            Status::Removing => return None,
-        })
-    }
-
     fn addresses(&self, container: &Container) -> Vec<std::net::IpAddr> {
         let attachments = self.engine.attachments(container);
         let of_mesh = attachments.iter().any(|attachment| attachment.network == NETWORK);
@@ -169,19 +131,6 @@ impl Host {
         self.network_state().overlay.open(&each.collect()).map_err(HostError::of)
     }
 
-    /// Removes the secrets and configs of instances that have no container.
-    fn sweep_files(&self) {
-        self.files.sweep(|| {
-            let (containers, _) = self.engine.all().ok()?;
-            Some(
-                containers
-                    .iter()
-                    .filter_map(|container| container.record.labels().get(LABEL_INSTANCE).cloned())
-                    .collect(),
-            )
-        });
-    }
-
     /// Creates the container of an instance and returns its id. `files` are the mounts of its
     /// secrets and configs.
     fn create(&self, instance: &InstanceConfig, files: Vec<Mount>) -> Result<String, HostError> {
@@ -198,24 +147,6 @@ impl Host {
         limits.cpu_nanos = limits.cpu_nanos.min(host_cpu_nanos());
         Ok(self.engine.create_to_start(&container).map_err(HostError::of)?.id)
     }
-}
-
-/// Returns true if the container still counts as starting: it does not yet listen on all of its
-/// service's ports, and it was started less than [`LISTEN_MAX`] ago.
-fn begins(container: &Container) -> bool {
-    let Some(ports) = container.record.config.labels.get(LABEL_LISTEN) else { return false };
-    // Both times count from the boot, so setting the clock has no effect. A tick has 10 ms.
-    let now = Duration::try_from(rustix::time::clock_gettime(rustix::time::ClockId::Boottime)).unwrap_or_default();
-    let ran = now.saturating_sub(Duration::from_millis(container.state.process.start.saturating_mul(10)));
-    ran < LISTEN_MAX && !listening::everywhere(container.state.process.pid, ports)
-}
-
-/// Returns the TCP ports that a container has open to the outside, if its service needs one.
-fn open_ports(container: &Container) -> Option<BTreeSet<u16>> {
-    /// The list is part of the instance's row. A container on the host's network can have more.
-    const PORTS_MAX: usize = 32;
-    container.record.config.labels.get(LABEL_LISTEN).filter(|ports| ports.contains("/tcp"))?;
-    crate::host::listeners::reachable_ports(container.state.process.pid).ok().filter(|ports| ports.len() <= PORTS_MAX)
 }
 
 impl traits::Engine for Host {
@@ -254,9 +185,11 @@ impl Containers for Host {
         let files = self.files.write(&instance.instance.id, files).map_err(HostError::of)?;
         // Reuse a container with this name: it was created for this instance before the node
         // restarted.
-        let id = match self.engine.resolve(&instance.name) {
-            Ok(id) => id,
-            Err(_) => self.create(instance, files)?,
+        let id = match self.engine.id_of(&instance.name) {
+            Ok(Some(id)) => id,
+            Ok(None) | Err(_) => {
+                self.create(instance, files).inspect_err(|_| self.files.remove(&instance.instance.id))?
+            }
         };
         drop(protected);
         let started = self.engine.start(&id);
@@ -276,36 +209,19 @@ impl Containers for Host {
     }
 
     fn remove(&self, container: &str) -> Result<(), HostError> {
-        let removed = self.engine.remove(container, true, true);
-        self.sweep_files();
-        match removed {
-            Err(EngineError::NoSuchContainer { .. }) => Ok(()),
-            other => other.map_err(HostError::of),
+        match self.engine.remove(container, true, true) {
+            Ok(()) | Err(EngineError::NoSuchContainer { .. }) => self.forget(container),
+            Err(error) => return Err(HostError::of(error)),
         }
+        Ok(())
     }
 
-    fn list(&self, node: &str) -> Result<Vec<(String, String, Observed)>, HostError> {
-        let (containers, _) = self.engine.all().map_err(HostError::of)?;
-        containers.iter().filter(|container| container.abandoned).for_each(|container| self.cleanups.begin(container));
-        let is_ours =
-            |container: &&Container| container.record.labels().get(LABEL_NODE).is_some_and(|owner| owner == node);
-        // Remove the secret and config files of instances that have no container. Such files remain
-        // after a failed start, or after a user has removed the container.
-        let mut leftover = self.files.instances();
-        for instance in containers.iter().filter_map(|container| container.record.config.labels.get(LABEL_INSTANCE)) {
-            leftover.remove(instance);
-        }
-        if !leftover.is_empty() {
-            self.sweep_files();
-        }
-        Ok(containers
-            .iter()
-            .filter(is_ours)
-            .filter_map(|container| {
-                let instance = container.record.config.labels.get(LABEL_INSTANCE)?.clone();
-                Some((instance, container.record.id.clone(), self.observed(container)?))
-            })
-            .collect())
+    fn list(&self, node: &str, ids: Option<&[String]>) -> Result<Listing, HostError> {
+        ids.map_or_else(|| self.list_all(node), |ids| Ok(self.list_some(node, ids)))
+    }
+
+    fn watch(&self, changed: ContainersChanged) -> Result<(), HostError> {
+        self.tracker.watch(&self.roots.run, changed).map_err(HostError::of)
     }
 
     fn logs(&self, container: &str, log_query: &LogQuery) -> Result<LogPart, HostError> {

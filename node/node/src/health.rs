@@ -21,6 +21,7 @@ use scheduler::condition::report::{Observation, Onsets, Report, Symptom};
 use scheduler::core::{Core, Event};
 use scheduler::mirror::{Policy, State};
 use service::{Ms, NodeId, NodeLiveness, Path};
+use std::cell::LazyCell;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -114,10 +115,11 @@ impl Context {
         let policies = mirror::policies(&self.mesh).await?;
         let states = mirror::read_states(&self.mesh).await?;
         let conflicts = self.mesh.conflicts().await.ok()?;
-        let services: BTreeSet<String> =
-            self.handle.query(|core, _| core.services().map(|(row, _)| row.spec.name.clone()).collect()).await?;
-        let is_of_service = |key: &Key| key.table == Table::SERVICE && services.contains(&key.id);
-        let count = conflicts.iter().filter(|conflict| !is_of_service(&conflict.key)).count();
+        let count = move |core: &Core, _| {
+            let is_of_service = |key: &Key| key.table == Table::SERVICE && core.service(&key.id).is_some();
+            conflicts.iter().filter(|conflict| !is_of_service(&conflict.key)).count()
+        };
+        let count = self.handle.query(count).await?;
         let sites = members.iter().filter(|member| member.liveness == Liveness::Alive);
         let sites = sites.map(|member| member.site.as_str()).collect();
         let mirrors = policies.iter().filter_map(|policy| failing_mirror(policy, &states, &sites));
@@ -159,7 +161,8 @@ fn membership(status: &Status, members: &[Member], now: Ms) -> Vec<Symptom> {
 /// Returns the paths to live peers that are not known to work. A peer without replicas is pinged
 /// rarely, so a missing result counts only for the others.
 fn paths(core: &Core, me: &NodeId) -> Vec<Symptom> {
-    let serving: BTreeSet<&NodeId> = core.instances().filter(|row| row.works()).map(|row| &row.node).collect();
+    let serving: LazyCell<BTreeSet<&NodeId>, _> =
+        LazyCell::new(|| core.instances().filter(|row| row.works()).map(|row| &row.node).collect());
     core.placeable()
         .filter(|node| node.id != *me && node.liveness == NodeLiveness::Alive && !core.is_reader(me))
         .filter(|node| node.path.trouble().is_some() || (node.path == Path::Unknown && serving.contains(&node.id)))

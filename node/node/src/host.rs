@@ -2,7 +2,6 @@
 
 #[cfg(test)]
 pub(crate) mod idle;
-pub(crate) mod listeners;
 pub mod listening;
 pub mod traits;
 

@@ -23,18 +23,27 @@ use client::view::TunnelView;
 use key::Key;
 use p2p::table::Table;
 use scheduler::condition::report::Symptom;
-use scheduler::workload::Traffic;
+use scheduler::discovery::traffic::Traffic;
 use service::{NodeFacts, NodeId};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use traffic::State;
 
 /// The most requests of containers and operations that wait for the task.
 const REQUESTS_MAX: usize = 256;
 
+/// The time that other nodes get to stop sending connections to an instance, after this node has.
+/// It matters only if the node is so busy that the scheduler's own delay has passed by then.
+const PEERS_WITHIN: Duration = Duration::from_millis(500);
+/// The longest time for which a busy task delays the stop of an instance.
+const DRAINED_WITHIN: Duration = Duration::from_secs(5);
+
 /// A handle to the task that maintains the networks.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct Network {
+    stale_rows: Arc<AtomicBool>,
     refreshes: mpsc::Sender<oneshot::Sender<()>>,
     state: watch::Receiver<State>,
     keeper: addresses::Keeper,
@@ -43,6 +52,21 @@ pub(crate) struct Network {
 impl Network {
     /// Returns once the engine knows the networks that are in the table now.
     pub(crate) async fn refresh(&self) {
+        self.stale_rows.store(true, Ordering::SeqCst);
+        self.updated().await;
+    }
+
+    /// Returns once the instances that are stopping now get no new connections.
+    pub(crate) async fn drained(&self) {
+        let _ = tokio::time::timeout(DRAINED_WITHIN, self.updated()).await;
+        let withdrawn = self.state.borrow().withdrawn;
+        if let Some(at) = withdrawn {
+            tokio::time::sleep_until(at + PEERS_WITHIN).await;
+        }
+    }
+
+    /// Returns after an update that begins after this call.
+    async fn updated(&self) {
         let (done, refreshed) = oneshot::channel();
         let _ = self.refreshes.send(done).await;
         let _ = refreshed.await;
@@ -70,7 +94,12 @@ impl Network {
     /// Returns a handle without a task.
     pub(crate) fn detached() -> Self {
         let keeper = addresses::Keeper::new(Arc::default());
-        Self { refreshes: mpsc::channel(1).0, state: watch::channel(State::default()).1, keeper }
+        Self {
+            stale_rows: Arc::default(),
+            refreshes: mpsc::channel(1).0,
+            state: watch::channel(State::default()).1,
+            keeper,
+        }
     }
 }
 
@@ -101,7 +130,8 @@ pub(crate) fn start(
     let (refreshes_tx, refreshes) = mpsc::channel(REQUESTS_MAX);
     let (joins_tx, joins) = mpsc::channel(REQUESTS_MAX);
     let changed = Arc::clone(&node.network_changed);
-    let rows = rows::Watcher::new(node.mesh.clone(), Arc::clone(&changed));
+    let stale_rows = Arc::new(AtomicBool::new(true));
+    let rows = rows::Watcher::new(node.mesh.clone(), Arc::clone(&stale_rows), Arc::clone(&changed));
     let probes = direct::Probes::default();
     let keeper = addresses::Keeper::new(Arc::clone(&changed));
     node.defer(
@@ -130,7 +160,7 @@ pub(crate) fn start(
         keeper: keeper.clone(),
     };
     node.defer("traffic", traffic::follow(context, carriers::Carriers::new(key, probes), joins, refreshes));
-    (Network { refreshes: refreshes_tx, state, keeper }, symptoms)
+    (Network { stale_rows, refreshes: refreshes_tx, state, keeper }, symptoms)
 }
 
 /// Removes the tunnel, its key and the mesh's network from a host that has left.

@@ -34,6 +34,8 @@ const SETTLE_WITHIN: Duration = Duration::from_secs(1);
 const RESULT_WITHIN: Duration = Duration::from_secs(5);
 /// Maximum time for a newly joined node to learn the names and liveness of the other members.
 const NAMES_WITHIN: Duration = Duration::from_secs(3);
+/// The interval at which the memory that a burst of work has freed is returned to the kernel.
+const RELEASE_EVERY: Duration = Duration::from_secs(30);
 
 /// A running node.
 #[expect(missing_debug_implementations, reason = "it consists of handles")]
@@ -76,7 +78,9 @@ impl Process {
         let (network, symptoms) = network::start(&mut node, facts.clone(), key, routes.edge.clone());
         health::start(&mut node, &routes, symptoms).await?;
         let writer = cluster::start(&mut node);
-        services::start(&mut node, inputs, &facts, worker.clone(), routes.edge.clone(), &writer).await?;
+        services::start(&mut node, inputs, &facts, worker.clone(), routes.edge.clone(), network.clone(), &writer)
+            .await?;
+        node.defer("heap", release_memory());
         node.spawn_deferred();
         let (shutdown, ended) = mpsc::channel(1);
         let context = Arc::new(Context {
@@ -200,11 +204,18 @@ impl Process {
     }
 }
 
+async fn release_memory() {
+    loop {
+        tokio::time::sleep(RELEASE_EVERY).await;
+        kernel::heap::release_free_pages();
+    }
+}
+
 /// Removes all service containers after this node has left the mesh. Continues after a failure and
 /// returns the first error.
 fn clear(engine: &dyn Engine, me: &NodeId) -> Result<(), HostError> {
     let mut done = engine.protect_images(&std::collections::BTreeSet::new());
-    for (_, container, _) in engine.list(me)? {
+    for (_, container, _) in engine.list(me, None)?.replicas {
         let removed = engine.stop(&container, 0).and_then(|()| engine.remove(&container));
         done = done.and(removed);
     }

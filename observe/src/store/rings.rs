@@ -10,15 +10,18 @@ use crate::metrics::names::{Metric, container_labels, container_metric, host_met
 use crate::metrics::track::{Key, Sample, Windows, interval};
 use crate::series::{Labels, Millis, NAME};
 use engine::observe::{Field, Kept, Point};
-use engine::{Engine, EngineError};
+use engine::{Container, Engine, EngineError};
 use kernel::file::Durable;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::time::{Duration, UNIX_EPOCH};
 
 pub(super) const MARKS: &str = "marks.json";
 const VERSION: u32 = 1;
 /// The name of the host's ring in [`Marks`]. Other rings have their container's id.
 const HOST: &str = "host";
+/// The directory of a removed container may look this much older than its last sample.
+const REMOVAL_MARGIN: Duration = Duration::from_secs(2);
 
 /// The time up to which each ring is in blocks.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
@@ -71,13 +74,35 @@ impl Ring {
     ) -> Result<(), E> {
         visit(Self::Host)?;
         for container in engine.list(true, None, &engine::Filter::default()).map_err(unlisted)?.containers {
-            let record = &container.record;
-            visit(Self::Container(container_labels(&record.id, &record.name, &record.image, &record.config.labels)))?;
+            visit(Self::of(&container))?;
         }
-        engine.removed().into_iter().filter(|kept| kept.ring_file().exists()).try_for_each(|kept| {
-            let about = &kept.description;
-            visit(Self::Removed(container_labels(&about.id, &about.name, &about.image, &about.labels), Box::new(kept)))
-        })
+        engine.removed().into_iter().filter_map(Self::of_removed).try_for_each(visit)
+    }
+
+    /// Returns the host's ring, then those of the containers that exist or were removed after
+    /// `since`, ordered by name. An existing container is loaded only when its turn comes.
+    pub(super) fn by_name(engine: &Engine, since: Millis) -> impl Iterator<Item = Self> {
+        let since = UNIX_EPOCH + Duration::from_millis(since.max(0).unsigned_abs()).saturating_sub(REMOVAL_MARGIN);
+        let mut owners: Vec<_> = engine.container_names().into_iter().map(|name| (name, None)).collect();
+        let removed = engine.removed_since(since).into_iter();
+        owners.extend(removed.map(|kept| (kept.description.name.clone(), Some(Box::new(kept)))));
+        owners.sort_by(|one, other| one.0.cmp(&other.0));
+        let containers = owners.into_iter().filter_map(|(name, kept)| match kept {
+            Some(kept) => Self::of_removed(*kept),
+            None => Some(Self::of(&engine.load(&engine.id_of(&name).ok()??).ok()?)),
+        });
+        std::iter::once(Self::Host).chain(containers)
+    }
+
+    fn of(container: &Container) -> Self {
+        let record = &container.record;
+        Self::Container(container_labels(&record.id, &record.name, &record.image, &record.config.labels))
+    }
+
+    fn of_removed(kept: Kept) -> Option<Self> {
+        let about = &kept.description;
+        let labels = container_labels(&about.id, &about.name, &about.image, &about.labels);
+        kept.ring_file().exists().then(|| Self::Removed(labels, Box::new(kept)))
     }
 
     /// Returns the ring's name in [`Marks`].

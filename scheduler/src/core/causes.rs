@@ -81,13 +81,12 @@ impl Core {
     /// created concurrently or during a network partition.
     #[must_use]
     pub fn lost_ports(&self, row: &ServiceRow) -> Vec<String> {
-        let age = |row: &ServiceRow| (row.created_ms, row.spec.name.clone());
-        let own = age(row);
+        let is_older = |other: &&ServiceRow| (other.created_ms, &other.spec.name) < (row.created_ms, &row.spec.name);
         let mut lost = Vec::new();
         for port in row.spec.ports.iter().filter(|port| port.mode == PortMode::Ingress) {
             let same = |other: &&Port| other.mode == PortMode::Ingress && other.on_host().overlaps(&port.on_host());
-            let older = self.services().map(|(other, _)| other).filter(|other| other.id != row.id && age(other) < own);
-            if let Some(other) = older.into_iter().find(|other| other.spec.ports.iter().any(|port| same(&port))) {
+            let mut older = self.publishers(port.published).filter(|other| other.id != row.id).filter(is_older);
+            if let Some(other) = older.find(|other| other.spec.ports.iter().any(|port| same(&port))) {
                 lost.push(format!("port {} is taken by service {}", port.on_host(), other.spec.name));
             }
         }

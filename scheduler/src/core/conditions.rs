@@ -30,6 +30,8 @@ pub(super) struct Health {
     reports: BTreeMap<NodeId, Report>,
     observation: Observation,
     observed_ms: Option<Ms>,
+    /// True if a report or the observation has changed since the last round.
+    has_changed: bool,
     active: BTreeMap<Key, Active>,
 }
 
@@ -42,7 +44,7 @@ struct Active {
 
 /// A set of conditions with their consequences, the most severe first.
 #[derive(Debug, Clone)]
-pub struct Conditions(Vec<Condition>);
+pub struct Conditions(pub(super) Vec<Condition>);
 
 impl Conditions {
     /// Returns the root causes.
@@ -83,22 +85,45 @@ impl Core {
     }
 
     pub(super) fn report_changed(&mut self, node: NodeId, report: Option<Report>) {
-        match report {
-            Some(mut report) => {
-                report.findings.truncate(FINDINGS_MAX);
-                self.health.reports.insert(node, report);
+        let before = self.health.reports.remove(&node);
+        let report = report.map(|mut report| {
+            report.findings.truncate(FINDINGS_MAX);
+            report
+        });
+        self.health.has_changed |= report != before;
+        self.health.reports.extend(report.map(|report| (node, report)));
+    }
+
+    /// Computes the conditions of the whole mesh, but skips each service that had none in the last
+    /// round and has not changed since.
+    pub(super) fn conditions_of_round(&mut self) -> Vec<Condition> {
+        let now = self.now;
+        let examines_all = std::mem::take(&mut self.health.has_changed);
+        let mut names = self.unreadable.clone();
+        for (name, watch) in &mut self.watches {
+            if examines_all || watch.examine_at.is_some_and(|at| at <= now) || self.dirty.contains(name) {
+                let Some(known) = self.services.get(name) else { continue };
+                watch.examine_at = Some(services::image_copy_due(known)).filter(|at| *at > now);
+                names.insert(name.clone());
             }
-            None => drop(self.health.reports.remove(&node)),
         }
+        let conditions = Diagnosis::run(self, names.iter().map(String::as_str).collect(), now);
+        for name in conditions.iter().flat_map(|condition| &condition.affects) {
+            if let Some(watch) = self.watches.get_mut(name) {
+                watch.examine_at = Some(now);
+            }
+        }
+        conditions
     }
 
     /// Stores this node's findings, and emits an event for each root cause that began or ended.
     pub(super) fn observed(&mut self, observation: Observation) {
+        self.health.has_changed |= self.health.observation != observation;
         self.health.observation = observation;
         self.health.observed_ms = Some(self.now);
-        let conditions = self.conditions(self.now);
+        let conditions = self.conditions_of_round();
         let mut before = std::mem::take(&mut self.health.active);
-        for condition in conditions.0 {
+        for condition in conditions {
             let key = condition.key();
             if self.health.active.contains_key(&key) {
                 continue;

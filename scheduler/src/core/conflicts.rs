@@ -23,7 +23,7 @@ pub(super) struct Conflicts {
     lost: BTreeMap<String, LostVersion>,
     /// Services with an unresolved edit conflict, each with the time at which this node will write
     /// the winning version.
-    open: BTreeMap<String, Ms>,
+    pub(super) open: BTreeMap<String, Ms>,
 }
 
 impl Core {
@@ -47,12 +47,12 @@ impl Core {
             );
             self.note("conflict", &name, text);
         }
-        self.dirty.insert(name);
+        self.touch(&name);
     }
 
     pub(super) fn conflict_gone(&mut self, id: &str) {
         if let Some(version) = self.conflicts.lost.remove(id) {
-            self.dirty.insert(version.service);
+            self.touch(&version.service);
         }
     }
 

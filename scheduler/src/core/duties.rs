@@ -17,6 +17,7 @@ use service::{
     Answer, FailureKind, InstanceRow, Ms, OomKills, Phase, PortMode, Release, Reserve, STOP_GRACE_MS, Slot, Standby,
 };
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 /// If a replica is running twice, the instance that will be kept must be healthy for this long
 /// before the duplicate is stopped.
@@ -69,12 +70,9 @@ impl Core {
             return Err("the node has a newer generation of the service".to_owned());
         }
         let node = self.nodes.get(&self.me).ok_or_else(|| "the node's capacity is not known yet".to_owned())?;
-        let mut used = Used::default();
         let ends_first =
             |row: &InstanceRow| reserve.standby && row.service_id == reserve.service.id && row.slot == reserve.slot;
-        for row in self.instances.values().filter(|row| row.node == self.me && !row.phase.ended() && !ends_first(row)) {
-            used.add(row);
-        }
+        let used = self.used_locally(ends_first);
         admit(&service, &reserve.service.id, node, &used).map_err(|obstacle| obstacle.to_string())?;
         let devices = choose_devices(&service, node, &used.devices).map_err(|obstacle| obstacle.to_string())?;
         let me = self.me.clone();
@@ -95,8 +93,8 @@ impl Core {
         }
         // If the service was removed and recreated under the same name, the old service's instance
         // may still be writing to the volume. Refuse the new instance until the old one has exited.
-        let mut former = self.instances.values().filter(here).filter(|row| row.service == service.spec.name);
-        if service.spec.excludes_overlap() && former.any(|row| !ends_first(row)) {
+        let has_former = self.instances_named(&service.spec.name).filter(here).any(|row| !ends_first(row));
+        if has_former && service.spec.excludes_overlap() {
             return Err("the slot's last instance has not ended yet".to_owned());
         }
         let host_ports = service
@@ -142,9 +140,17 @@ impl Core {
             extra: BTreeMap::new(),
         };
         self.own
-            .insert(row.id.clone(), LocalInstance { reserved_with: Some(Box::new(known)), ..LocalInstance::default() });
+            .insert(row.id.clone(), LocalInstance { reserved_with: Some(Arc::new(known)), ..LocalInstance::default() });
         self.put(row);
         Ok(())
+    }
+
+    /// Returns the resources of the local instances, apart from those that `ends_first` selects.
+    /// Requests do not count, because this node decides which of them become instances.
+    fn used_locally(&self, ends_first: impl Fn(&InstanceRow) -> bool) -> Used {
+        let mut used = Used::default();
+        self.active_local_instances().filter(|row| !ends_first(row)).for_each(|row| used.add(row));
+        used
     }
 
     /// Handles a request to stop a local instance, sent by the node that coordinates the service.
@@ -176,7 +182,7 @@ impl Core {
         if self.too_early(id, &seen) {
             return;
         }
-        let Some(mut row) = self.instances.get(id).filter(|row| row.node == self.me).cloned() else {
+        let Some(mut row) = self.instance(id).filter(|row| row.node == self.me).cloned() else {
             // The container is labelled as a service instance, but the instance's record was
             // deleted while this node was down. Remove the orphaned container.
             self.actions.push_back(Action::Remove(id.to_owned()));
@@ -303,24 +309,25 @@ impl Core {
                 }
             }
         }
-        self.own_dirty = true;
+        self.all_own_dirty();
     }
 
     /// Schedules a retry after a container failed to stop.
     pub(super) fn stop_failed(&mut self, id: &str, message: &str) {
         let now = self.now;
-        let Some(row) = self.instances.get(id).filter(|row| row.node == self.me && !row.phase.ended()) else { return };
+        let Some(row) = self.instance(id).filter(|row| row.node == self.me && !row.phase.ended()) else { return };
         let service = row.service.clone();
         let task = row.slot.task_name(&row.service);
         let own = self.own.entry(id.to_owned()).or_default();
         own.stop_sent = false;
         own.stop_at = Some(now + STOP_AGAIN_MS);
-        self.own_dirty = true;
+        self.own_dirty.insert(service.clone());
         self.note("stop", &service, format!("failed to stop {task}, will retry: {message}"));
     }
 
     /// Stops all local instances and refuses new ones.
     pub(super) fn retire(&mut self) {
+        self.version += u64::from(!self.retired);
         self.retired = true;
         let mine: Vec<String> = self.own.keys().cloned().collect();
         for id in mine {
@@ -328,12 +335,26 @@ impl Core {
         }
     }
 
-    /// Reconciles every local instance: starts, stops or prunes it as needed.
+    /// Reconciles the local instances of the services that have changed.
     pub(super) fn do_duties(&mut self) {
-        self.own_wake = None;
-        let mine: Vec<String> = self.own.keys().cloned().collect();
-        for id in &mine {
-            let Some(row) = self.instances.get(id).cloned() else { continue };
+        let mut is_rebalance_due = self.is_rebalance_due();
+        for service in std::mem::take(&mut self.own_dirty) {
+            let local = self.instances_named(&service).filter(|row| row.node == self.me);
+            let mine: Vec<String> = local.map(|row| row.id.clone()).collect();
+            is_rebalance_due |= !mine.is_empty();
+            self.reconcile_local(&mine);
+            self.own_wakes.set(&service, self.own_wake.take());
+        }
+        if is_rebalance_due {
+            self.rebalance();
+            self.rebalance.wake = self.own_wake.take();
+        }
+    }
+
+    /// Starts, stops or prunes the local instances of one service as needed.
+    fn reconcile_local(&mut self, mine: &[String]) {
+        for id in mine {
+            let Some(row) = self.instance(id).cloned() else { continue };
             if row.phase.ended() {
                 continue;
             }
@@ -345,14 +366,13 @@ impl Core {
             }
             self.drive(id);
         }
-        self.prune(&mine);
-        self.rebalance();
+        self.prune(mine);
     }
 
     /// Moves a local instance forward: starts it if it is only reserved, or sends it the stop
     /// signal if it is stopping and its delay has passed.
     fn drive(&mut self, id: &str) {
-        let Some(row) = self.instances.get(id).cloned() else { return };
+        let Some(row) = self.instance(id).cloned() else { return };
         let now = self.now;
         let listed = self.ready();
         let unreadable = self.is_unreadable(&row.service);
@@ -393,10 +413,10 @@ impl Core {
                     return;
                 };
                 if row.standby.is_some() {
-                    return self.drive_standby(row, known);
+                    return self.drive_standby(row, &known);
                 }
                 (own.start_sent, own.claimed) = (true, true);
-                self.actions.push_back(Action::Start(Box::new(row), Box::new(known.service)));
+                self.actions.push_back(Action::Start(Box::new(row), Box::new(known.service.clone())));
             }
             _ => {}
         }
@@ -519,7 +539,7 @@ impl Core {
     /// Marks an instance as stopping, which removes it from the routes, and schedules its stop
     /// signal.
     fn stop(&mut self, id: &str, reason: &str) {
-        let Some(mut row) = self.instances.get(id).cloned() else { return };
+        let Some(mut row) = self.instance(id).cloned() else { return };
         if row.phase.ended() || row.phase == Phase::Stopping {
             return;
         }
@@ -539,7 +559,7 @@ impl Core {
         let mut kept: BTreeMap<(&str, Slot), usize> = BTreeMap::new();
         let mut drop: BTreeSet<String> = BTreeSet::new();
         for id in mine.iter().rev() {
-            let Some(row) = self.instances.get(id).filter(|row| row.phase.ended()) else { continue };
+            let Some(row) = self.instance(id).filter(|row| row.phase.ended()) else { continue };
             let known = self.services.get(&row.service).filter(|known| known.row.id == row.service_id);
             let is_obsolete = match (&row.slot, known.map(|known| known.service.spec.replicas())) {
                 (Slot::Number(number), Some(Some(replicas))) => *number >= replicas,
@@ -564,12 +584,12 @@ impl Core {
 
     /// Returns the service definition that an instance was created from. Looks in the replicated
     /// table first, then falls back to the copy that came with the request to run the instance.
-    pub(super) fn known_for(&self, row: &InstanceRow) -> Option<Known> {
+    pub(super) fn known_for(&self, row: &InstanceRow) -> Option<Arc<Known>> {
         let table = self
             .services
             .get(&row.service)
             .filter(|known| known.row.id == row.service_id && known.service.revision == row.revision);
-        let carried = || self.own.get(&row.id).and_then(|own| own.reserved_with.as_deref());
+        let carried = || self.own.get(&row.id).and_then(|own| own.reserved_with.as_ref());
         table.or_else(carried).cloned()
     }
 
@@ -578,13 +598,13 @@ impl Core {
     }
 
     pub(super) fn put_if_changed(&mut self, row: InstanceRow) {
-        if self.instances.get(&row.id) != Some(&row) {
+        if self.instance(&row.id) != Some(&row) {
             self.put(row);
         }
     }
 
     fn put(&mut self, mut row: InstanceRow) {
-        if self.instances.get(&row.id).is_none_or(|before| before.phase != row.phase) {
+        if self.instance(&row.id).is_none_or(|before| before.phase != row.phase) {
             row.changed_ms = self.now;
         }
         self.index(row.clone());

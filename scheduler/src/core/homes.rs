@@ -15,6 +15,7 @@ use service::{
     VolumeHome,
 };
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 /// The nodes on which a replica can run, given where its volumes are stored.
 #[derive(Debug, Clone, PartialEq)]
@@ -137,16 +138,16 @@ impl Core {
     /// Returns the replicas of a service that cannot start because of a volume.
     #[must_use]
     pub fn volume_waits(&self, service: &str) -> Vec<VolumeWait> {
-        let has_mounts = |known: &&Known| !known.service.spec.template.container.mounts.is_empty();
+        let has_mounts = |known: &&Arc<Known>| !known.service.spec.template.container.mounts.is_empty();
         let Some(known) = self.services.get(service).filter(has_mounts) else { return Vec::new() };
         let is_active = |row: &&InstanceRow| {
             row.phase < Phase::Stopping && self.nodes.get(&row.node).is_some_and(|node| !is_lost(node))
         };
         let mut occupied = self.finished(service);
         occupied.extend(self.instances_of(&known.row.id).filter(is_active).map(|row| row.slot.clone()));
-        let used = self.used();
+        let used = &self.used;
         let empty = self.open_slots(known).into_iter().filter(|slot| !occupied.contains(slot));
-        empty.filter_map(|slot| self.volume_wait(known, &slot, &used, &BTreeSet::new())).collect()
+        empty.filter_map(|slot| self.volume_wait(known, &slot, used, &BTreeSet::new())).collect()
     }
 
     pub(super) fn home_changed(&mut self, row: VolumeHome) {
@@ -172,7 +173,7 @@ impl Core {
     fn mounts_dirty(&mut self) {
         let with = self.services.iter().filter(|(_, known)| !known.service.spec.template.container.mounts.is_empty());
         self.dirty.extend(with.map(|(name, _)| name.clone()));
-        self.own_dirty = true;
+        self.all_own_dirty();
     }
 
     fn named(&self, node: &NodeId) -> NamedNode {
@@ -354,7 +355,7 @@ impl Core {
     pub(super) fn away(&self, known: &Known, row: &InstanceRow) -> Option<String> {
         let Slot::Number(number) = row.slot else { return None };
         let made_from = self.known_for(row).or_else(|| self.former(row));
-        let known = made_from.as_ref().unwrap_or(known);
+        let known = made_from.as_deref().unwrap_or(known);
         let mounts = kept(known, &row.slot);
         mounts.iter().filter_map(|kept| self.home(&kept.volume, number)).find_map(|home| {
             let volume = &home.volume;
@@ -441,16 +442,16 @@ impl Core {
         let Slot::Number(number) = row.slot else { return };
         let lacks = |kept: &PersistentMount<'_>| self.home(&kept.volume, number).is_none();
         if kept(&known, &row.slot).iter().any(lacks) {
-            self.actions.push_back(Action::Claim(Box::new(row.clone()), Box::new(known.service)));
+            self.actions.push_back(Action::Claim(Box::new(row.clone()), Box::new(known.service.clone())));
         }
     }
 
     /// Returns the service with the earlier spec that the instance was created from.
-    pub(super) fn former(&self, row: &InstanceRow) -> Option<Known> {
+    pub(super) fn former(&self, row: &InstanceRow) -> Option<Arc<Known>> {
         let known = self.services.get(&row.service).filter(|known| known.row.id == row.service_id)?;
         let service = known.row.specs().find(|spec| spec.revision() == row.revision)?.clone().accept().ok()?;
         let spec = service.spec.clone();
-        Some(Known { row: ServiceRow { spec, ..known.row.clone() }, service })
+        Some(Arc::new(Known { row: ServiceRow { spec, ..known.row.clone() }, service }))
     }
 }
 

@@ -5,7 +5,7 @@ use super::Core;
 use crate::place::eligible;
 use service::random::mix;
 use service::{Node, NodeLiveness, image_key};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 impl Core {
     /// Returns the nodes that have `image` and are not down.
@@ -21,8 +21,12 @@ impl Core {
     #[must_use]
     pub fn images_to_copy(&self) -> BTreeMap<String, usize> {
         let mut ranks = BTreeMap::new();
+        let mut seen = BTreeSet::new();
         for known in self.services.values().filter(|_| !self.retired) {
             let image = &known.service.spec.template.container.image;
+            if !seen.insert(image) {
+                continue;
+            }
             let [holder] = self.image_holders(image)[..] else { continue };
             let mut others: Vec<&Node> =
                 self.placeable().filter(|node| node.id != holder.id && node.liveness == NodeLiveness::Alive).collect();
@@ -30,7 +34,7 @@ impl Core {
                 (node.facts.arch != holder.facts.arch, eligible(&known.service, node).is_err(), mix(image, &node.id))
             });
             if let Some(rank) = others.iter().position(|node| node.id == self.me) {
-                ranks.entry(image.clone()).or_insert(rank);
+                ranks.insert(image.clone(), rank);
             }
         }
         ranks

@@ -73,7 +73,7 @@ impl Core {
             return Some(DrainWait::NotReady(cause));
         }
         if successors.is_empty()
-            && let Some(cause) = self.no_fit_for(known, &row.slot, &self.used(), Some(&row.node))
+            && let Some(cause) = self.no_fit_for(known, &row.slot, &self.used, Some(&row.node))
         {
             return Some(DrainWait::NoFit(cause));
         }

@@ -78,8 +78,8 @@ impl Core {
             if liveness == NodeLiveness::Down && before.is_some() && !is_away {
                 self.count_down();
             }
+            self.all_dirty();
         }
-        self.all_dirty();
     }
 
     /// Stores the description that a node has published of itself. A node publishes it only after
@@ -103,6 +103,7 @@ impl Core {
             self.unnamed.until.insert(node.clone(), self.now + LISTEN_FIRST_MS);
         }
         let known = self.node_mut(&node);
+        let has_changed = known.facts != facts || known.has_stale_instances || known.doubtful;
         known.facts = facts;
         (known.has_stale_instances, known.doubtful) = (false, false);
         let is_back = known.liveness == NodeLiveness::Down && known.facts.absence.is_none();
@@ -111,7 +112,9 @@ impl Core {
         if is_back {
             self.announced_while_down.insert(node);
         }
-        self.all_dirty();
+        if has_changed {
+            self.all_dirty();
+        }
     }
 
     /// Stores the result of probing a node over the overlay network. Ignores unknown nodes.
@@ -132,6 +135,7 @@ impl Core {
             known.has_stale_instances = true;
             self.stale_until.insert(node, self.now + STALE_MS_MAX);
         }
+        self.all_dirty();
     }
 
     pub(super) fn member_gone(&mut self, node: NodeId) {

@@ -25,7 +25,7 @@ impl Core {
         // After a restart of the node, the engine's report may still be missing. The caller repeats
         // the result until the row has it.
         let Some(of_engine) = self.own.get(id).and_then(|own| own.health) else { return };
-        let Some(mut row) = self.instances.get(id).filter(|row| row.phase == Phase::Running).cloned() else { return };
+        let Some(mut row) = self.instance(id).filter(|row| row.phase == Phase::Running).cloned() else { return };
         let task = row.slot.task_name(&row.service);
         match (row.unready.as_deref(), &failure) {
             (None, Some(cause)) => {

@@ -9,6 +9,7 @@ use super::{Core, Known};
 use crate::place::{Placer, Used};
 use service::{InstanceRow, Ms, NodeId, Slot};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 /// The time after this node's start in which it hands replicas over. A later restart of a healthy
 /// replica would surprise the operator.
@@ -28,6 +29,8 @@ pub(super) struct Rebalance {
     begins_at: Ms,
     /// The deadline of the current move.
     move_until: Ms,
+    /// The time of the next step.
+    pub(super) wake: Option<Ms>,
 }
 
 impl Core {
@@ -36,6 +39,12 @@ impl Core {
     pub(super) fn await_late_nodes(&mut self) {
         let late = self.placeable().filter(|node| node.id != self.me && node.facts.v == 0);
         self.rebalance.late = late.map(|node| node.id.clone()).collect();
+    }
+
+    /// Returns true if a late node has arrived, or if the time for the next step has come.
+    pub(super) fn is_rebalance_due(&self) -> bool {
+        let has_arrived = |id| self.nodes.get(id).is_some_and(|node| node.facts.v != 0);
+        self.rebalance.wake.is_some_and(|at| at <= self.now) || self.rebalance.late.iter().any(has_arrived)
     }
 
     /// Starts the next move, or gives up the current one.
@@ -51,8 +60,8 @@ impl Core {
         }
     }
 
-    fn active_local_instances(&self) -> impl Iterator<Item = &InstanceRow> {
-        self.own.keys().filter_map(|id| self.instances.get(id)).filter(|row| !row.phase.ended())
+    pub(super) fn active_local_instances(&self) -> impl Iterator<Item = &InstanceRow> {
+        self.own.keys().filter_map(|id| self.instance(id)).filter(|row| !row.phase.ended())
     }
 
     fn notice_arrivals(&mut self) {
@@ -66,10 +75,10 @@ impl Core {
     }
 
     fn begin_move(&mut self) {
-        let used = self.used();
+        let used = &self.used;
         let candidates = self.active_local_instances().filter(|row| self.rebalance.candidates.contains(&row.id));
-        let movable: Vec<&InstanceRow> = candidates.filter(|row| self.has_better_node(row, &used)).collect();
-        let next = movable.iter().filter(|row| row.works()).max_by_key(|row| counts(&used, &self.me, row));
+        let movable: Vec<&InstanceRow> = candidates.filter(|row| self.has_better_node(row, used)).collect();
+        let next = movable.iter().filter(|row| row.works()).max_by_key(|row| counts(used, &self.me, row));
         if let Some(row) = next.map(|row| InstanceRow::clone(row)) {
             self.rebalance.candidates.remove(&row.id);
             self.rebalance.move_until = self.now + MOVE_MS_MAX;
@@ -83,7 +92,7 @@ impl Core {
 
     /// Returns true if the instance can move without a gap, and the move evens out the spread.
     fn has_better_node(&self, row: &InstanceRow, used: &BTreeMap<NodeId, Used>) -> bool {
-        let is_current = |known: &&Known| known.row.id == row.service_id && known.service.revision == row.revision;
+        let is_current = |known: &&Arc<Known>| known.row.id == row.service_id && known.service.revision == row.revision;
         let Some(known) = self.services.get(&row.service).filter(is_current) else { return false };
         let Affinity::Free(but) = self.affinity(known, &row.slot) else { return false };
         let spec = &known.service.spec;

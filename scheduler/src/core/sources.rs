@@ -35,12 +35,11 @@ impl Core {
             (_, Affinity::Nowhere(_)) => return false,
             (_, Affinity::Free(but)) => but,
         };
-        let used = self.used();
         let is_trying = |node: &Node| {
             self.instances_of(&known.row.id).any(|row| row.slot == *slot && row.node == node.id && !row.phase.ended())
         };
         let could_run = |node: &&Node| {
-            let fits = self.obstacle(known, &node.id, &used, &BTreeSet::new()).is_none();
+            let fits = self.obstacle(known, &node.id, &self.used, &BTreeSet::new()).is_none();
             is_trying(node) || (fits && !but.contains_key(&node.id))
         };
         self.placeable().filter(could_run).all(|node| lacking.contains(&node.id))

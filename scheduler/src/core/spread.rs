@@ -11,6 +11,7 @@ use crate::reconcile::NodeEffect;
 use crate::rollout;
 use service::{InstanceRow, Ms, NodeId, Phase, Slot, UpdateOrder};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 /// Maximum number of nodes that one prediction examines, summed over the replicas. It keeps a burst
 /// of services in a large mesh from occupying the scheduler.
@@ -18,36 +19,74 @@ const EXAMINED_MAX: usize = 1_024;
 /// The time for which a repeated failure on a node affects placement.
 const FAILURE_MS: Ms = 10 * 60_000;
 
+/// The choices that other stewards are expected to make. One forecast serves a batch of services,
+/// which must ask in the order of their age.
+pub(super) struct Forecast {
+    /// The unsettled services that the forecast has not reached, the youngest first.
+    ahead: Vec<Arc<Known>>,
+    /// The services that it has passed, but whose starting instances are not in `planned` yet.
+    passed: Vec<Arc<Known>>,
+    /// The running instances and those of the passed services. The first prediction counts them.
+    planned: Option<BTreeMap<NodeId, Used>>,
+    expected: BTreeMap<NodeId, Used>,
+    /// The number of predictions that are left.
+    budget: usize,
+}
+
 impl Core {
     /// Predicts the replicas of services older than `known` that each node is about to get.
-    pub(super) fn expected_before(&self, known: &Known) -> BTreeMap<NodeId, Used> {
-        let mut older: Vec<&Known> = self.services.values().filter(|other| age(other) < age(known)).collect();
-        older.sort_by_key(|other| age(other));
-        // Instances that have not started yet are added in the order of their services, because
-        // the stewards of older services may not have seen them.
-        let mut planned: BTreeMap<NodeId, Used> = BTreeMap::new();
-        for row in self.instances().filter(|row| matches!(row.phase, Phase::Running | Phase::Stopping)) {
-            planned.entry(row.node.clone()).or_default().add(row);
-        }
-        let mut budget = EXAMINED_MAX / self.nodes.len().max(1);
-        let mut expected = BTreeMap::new();
-        for other in older {
-            let starting = self.instances_of(&other.row.id).filter(|row| row.phase < Phase::Running);
-            let pending = self.pending.values().filter(|pending| pending.service_id == other.row.id);
-            for node in starting.map(|row| &row.node).chain(pending.map(|pending| &pending.node)) {
-                self.plan_instance(other, node, &mut planned);
-            }
-            for slot in self.unplaced(other).take(budget) {
-                budget -= 1;
-                let Some(node) = self.predict(other, &slot, &planned) else { break };
-                self.plan_instance(other, &node, &mut planned);
-                self.plan_instance(other, &node, &mut expected);
+    pub(super) fn expected_before<'a>(
+        &self,
+        known: &Known,
+        forecast: &'a mut Option<Forecast>,
+    ) -> &'a BTreeMap<NodeId, Used> {
+        let Forecast { ahead, passed, planned, expected, budget } = forecast.get_or_insert_with(|| self.forecast());
+        while let Some(other) = ahead.pop_if(|other| age(other) < age(known)) {
+            passed.push(Arc::clone(&other));
+            for slot in self.unplaced(&other).take(*budget) {
+                *budget -= 1;
+                let planned = planned.get_or_insert_with(|| self.used_by_running());
+                // Instances that have not started yet are added in the order of their services,
+                // because the stewards of older services may not have seen them.
+                for earlier in passed.drain(..) {
+                    self.starting(&earlier).for_each(|node| self.plan_instance(&earlier, node, planned));
+                }
+                let Some(node) = self.predict(&other, &slot, planned) else { break };
+                self.plan_instance(&other, &node, planned);
+                self.plan_instance(&other, &node, expected);
             }
         }
         expected
     }
 
-    fn plan_instance(&self, known: &Known, node: &NodeId, planned: &mut BTreeMap<NodeId, Used>) {
+    fn forecast(&self) -> Forecast {
+        let mut ahead: Vec<_> = self.unsettled.iter().filter_map(|name| self.services.get(name)).cloned().collect();
+        ahead.sort_by(|a, b| age(b).cmp(&age(a)));
+        let budget = EXAMINED_MAX / self.nodes.len().max(1);
+        Forecast { ahead, passed: Vec::new(), planned: None, expected: BTreeMap::new(), budget }
+    }
+
+    fn used_by_running(&self) -> BTreeMap<NodeId, Used> {
+        let mut used: BTreeMap<NodeId, Used> = BTreeMap::new();
+        for row in self.instances().filter(|row| matches!(row.phase, Phase::Running | Phase::Stopping)) {
+            used.entry(row.node.clone()).or_default().add(row);
+        }
+        used
+    }
+
+    /// Returns the node of each instance that was requested or reserved, but does not run yet.
+    fn starting<'a>(&'a self, known: &'a Known) -> impl Iterator<Item = &'a NodeId> {
+        let starting = self.instances_of(&known.row.id).filter(|row| row.phase < Phase::Running);
+        let pending = self.pending.values().filter(|pending| pending.service_id == known.row.id);
+        starting.map(|row| &row.node).chain(pending.map(|pending| &pending.node))
+    }
+
+    /// Returns true if no replica of the service waits for a node or for its start.
+    pub(super) fn is_placed(&self, known: &Known) -> bool {
+        self.starting(known).next().is_none() && self.unplaced(known).next().is_none()
+    }
+
+    pub(super) fn plan_instance(&self, known: &Known, node: &NodeId, planned: &mut BTreeMap<NodeId, Used>) {
         if let Some(node) = self.nodes.get(node) {
             planned.entry(node.id.clone()).or_default().add_planned(&known.service, &known.row.id, node);
         }
@@ -113,6 +152,6 @@ impl Core {
 }
 
 /// Returns the key by which all nodes order the services.
-fn age(known: &Known) -> (Ms, &str) {
+pub(super) fn age(known: &Known) -> (Ms, &str) {
     (known.row.created_ms, &known.row.spec.name)
 }

@@ -14,6 +14,7 @@ use crate::reconcile::{NodeEffect, SlotView};
 use crate::workload::Observed;
 use service::{Feature, InstanceRow, Ms, NodeId, Phase, Release, Slot, Standby};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 /// Interval at which a request to stop a predecessor is repeated, and its end is checked.
 const RETRY_MS: Ms = 1_000;
@@ -49,13 +50,14 @@ impl Core {
         let may_stay = |known: &Known| self.standing_of(&known.service, row) == NodeEffect::Good;
         row.works()
             && self.nodes.get(&row.node).is_some_and(|node| node.disk_fault().is_some())
-            && self.services.get(&row.service).is_some_and(may_stay)
+            && self.services.get(&row.service).map(Arc::as_ref).is_some_and(may_stay)
     }
 
     /// Returns the resources that are reserved once the instances of `slot` have ended.
     pub(super) fn used_after(&self, known: &Known, slot: &Slot) -> BTreeMap<NodeId, Used> {
         let id = &known.row.id;
-        let mut used = self.used_except(|row| row.service_id == *id && row.slot == *slot);
+        let ending: Vec<_> = self.instances_of(id).filter(|row| row.slot == *slot && !row.phase.ended()).collect();
+        let mut used = self.used_except(&ending);
         // For spreading, each other replica that is being replaced counts only on its new node.
         let others = || self.instances_of(id).filter(|row| row.slot != *slot && !row.phase.ended());
         let requested = self.pending.values().filter(|pending| pending.service_id == *id).map(|pending| &pending.slot);
@@ -122,14 +124,14 @@ impl Core {
     }
 
     /// Prepares a local standby instance, and ends its standby once its predecessors have ended.
-    pub(super) fn drive_standby(&mut self, mut row: InstanceRow, known: Known) {
+    pub(super) fn drive_standby(&mut self, mut row: InstanceRow, known: &Known) {
         if row.standby == Some(Standby::Preparing) {
             if !std::mem::replace(&mut self.own.entry(row.id.clone()).or_default().prepare_sent, true) {
                 row.phase = Phase::Preparing;
                 self.put_if_changed(row.clone());
-                self.actions.push_back(Action::Prepare(Box::new(row), Box::new(known.service)));
+                self.actions.push_back(Action::Prepare(Box::new(row), Box::new(known.service.clone())));
             }
-        } else if self.settled() && self.predecessors(&known, &row.slot).is_empty() {
+        } else if self.settled() && self.predecessors(known, &row.slot).is_empty() {
             row.standby = None;
             self.put_if_changed(row);
         } else {
@@ -141,7 +143,7 @@ impl Core {
     /// Records the result of an [`Action::Prepare`].
     pub(super) fn prepared(&mut self, id: &str, failure: Option<Observed>) {
         let is_preparing = |row: &&InstanceRow| row.standby == Some(Standby::Preparing) && row.phase < Phase::Stopping;
-        let Some(row) = self.instances.get(id).filter(is_preparing).cloned() else { return };
+        let Some(row) = self.instance(id).filter(is_preparing).cloned() else { return };
         match failure {
             Some(failure) => self.container_seen(id, failure),
             None => self.put_if_changed(InstanceRow { standby: Some(Standby::Prepared), ..row }),

@@ -7,7 +7,10 @@
 mod update;
 
 use super::homes::Affinity;
-use super::{AVOID_MS, Action, Core, Known, PENDING_MAX, Pending, RESERVE_MS_MAX};
+use super::spread::Forecast;
+use super::{
+    AVOID_MS, Action, Core, Known, LISTEN_FIRST_MS, PENDING_FAILOVER_MAX, PENDING_MAX, Pending, RESERVE_MS_MAX,
+};
 use crate::health::{Next, after_end};
 use crate::place::{
     Placer, Used, admit,
@@ -102,22 +105,23 @@ impl Core {
     /// Reconciles one service: schedules its missing instances and advances its rollout. If another
     /// node is the service's coordinator (steward), this node acts only after a delay, as a
     /// fallback.
-    pub(super) fn steward(&mut self, name: &str, used: &mut BTreeMap<NodeId, Used>) {
-        if self.retired {
+    pub(super) fn steward(&mut self, known: &Known, forecast: &mut Option<Forecast>) {
+        let name = &known.row.spec.name;
+        if self.retired || self.unreadable.contains(name) {
             return;
         }
-        let Some(known) = self.services.get(name).filter(|_| !self.unreadable.contains(name)).cloned() else { return };
         let rows: Vec<_> = self.instances_of(&known.row.id).cloned().collect();
-        let Some(snapshot) = self.snapshot(&known, &rows) else { return };
+        let Some(snapshot) = self.snapshot(known, &rows) else { return };
         let mut wake = Wake::default();
-        self.wake_for_lost(&known, &mut wake);
-        self.track_progress(&known, &snapshot.slots);
+        self.wake_for_lost(known, &mut wake);
+        self.track_progress(known, &snapshot.slots);
 
         let mut missing = self.missing_slots(&snapshot, &mut wake);
-        let conflict_until = self.settle_conflict(&known, snapshot.rank);
+        let conflict_until = self.settle_conflict(known, snapshot.rank);
+        conflict_until.into_iter().for_each(|at| wake.at(at));
         let replacements = if known.service.spec.mode.is_job() {
-            self.hold_back_tasks(&known, &snapshot.slots, &snapshot.pending, &mut missing.attempts, &mut wake);
-            self.record_results(&known, snapshot.rank, &mut wake);
+            self.hold_back_tasks(known, &snapshot.slots, &snapshot.pending, &mut missing.attempts, &mut wake);
+            self.record_results(known, snapshot.rank, &mut wake);
             Vec::new()
         } else {
             self.drive_rollout(&snapshot, conflict_until, &mut wake)
@@ -127,15 +131,15 @@ impl Core {
         let mut due = self.due(name, &missing.attempts, &snapshot.slots, snapshot.rank, &mut wake);
         if let Some(fallback) = &snapshot.fallback {
             let old = due.extract_if(.., |(slot, _)| missing.falling_back.contains(slot)).collect();
-            self.place(fallback, old, false, used, &mut wake);
+            self.place(fallback, old, None, forecast, &mut wake);
         }
         for slot in &replacements {
-            let attempt = self.next_attempt(&known, &snapshot.slots[slot], &mut wake);
+            let attempt = self.next_attempt(known, &snapshot.slots[slot], &mut wake);
             due.push((slot.clone(), attempt.unwrap_or_default()));
         }
-        let placed = self.place_current(&snapshot, due, used, &mut wake);
-        self.track_unplaced(&known, replacements.into_iter().filter(|slot| !placed.contains(slot)), &mut wake);
-        self.watches.entry(name.to_owned()).or_default().wake = wake.0;
+        let placed = self.place_current(&snapshot, due, forecast, &mut wake);
+        self.track_unplaced(known, replacements.into_iter().filter(|slot| !placed.contains(slot)), &mut wake);
+        self.wakes.set(name, wake.0);
     }
 
     /// Classifies a service's instances. Returns `None` if this node may not schedule.
@@ -194,18 +198,17 @@ impl Core {
         &mut self,
         snapshot: &Snapshot<'_>,
         due: Vec<(Slot, u32)>,
-        used: &mut BTreeMap<NodeId, Used>,
+        forecast: &mut Option<Forecast>,
         wake: &mut Wake,
     ) -> BTreeSet<Slot> {
         let (successors, others): (Vec<_>, Vec<_>) = due.into_iter().partition(|(slot, _)| snapshot.stops_first(slot));
         let mut placed = BTreeSet::new();
         for (slot, attempt) in successors.into_iter().take(PENDING_MAX) {
             // A successor may use the resources that its predecessor will release.
-            let mut used_after = self.used_after(snapshot.known, &slot);
-            placed.extend(self.place(snapshot.known, vec![(slot, attempt)], true, &mut used_after, wake));
-            *used = self.used();
+            let used_after = self.used_after(snapshot.known, &slot);
+            placed.extend(self.place(snapshot.known, vec![(slot, attempt)], Some(used_after), forecast, wake));
         }
-        placed.extend(self.place(snapshot.known, others, false, used, wake));
+        placed.extend(self.place(snapshot.known, others, None, forecast, wake));
         placed
     }
 
@@ -216,7 +219,7 @@ impl Core {
         let known = self.services.get(name)?;
         let mut wanted = self.open_slots(known);
         wanted.retain(|slot| !self.is_done(known, slot));
-        let used = self.used();
+        let used = &self.used;
         let avoid = BTreeSet::new();
         let has_one = |slot: &Slot| {
             let counts = |row: &InstanceRow| self.standing_of(&known.service, row) != NodeEffect::Lost;
@@ -232,11 +235,11 @@ impl Core {
         // Check first for a replica that cannot start because of where its volumes are, for example
         // on a node that is down. Report such a replica whatever its restart policy is.
         let mut empty = wanted.iter().filter(|slot| !has_one(slot));
-        if let Some(why) = empty.find_map(|slot| self.barred(known, slot, &used, &avoid)) {
+        if let Some(why) = empty.find_map(|slot| self.barred(known, slot, used, &avoid)) {
             return Some(why);
         }
         if let Some(missing) = wanted.iter().find(|slot| !has_one(slot) && !waits(slot)) {
-            return self.no_fit_for(known, missing, &used, None);
+            return self.no_fit_for(known, missing, used, None);
         }
         // An update keeps each old instance until a node has taken the new one, so also check the
         // replicas that still have their old instance.
@@ -255,10 +258,10 @@ impl Core {
     /// Returns the reason why no node can take the instance that a rollout needs for `slot`.
     pub(super) fn no_fit_for_successor(&self, known: &Known, slot: &Slot) -> Option<String> {
         let used = match rollout::order(&known.service, self.current_rollout(known)) {
-            UpdateOrder::StopFirst => self.used_after(known, slot),
-            UpdateOrder::StartFirst => self.used(),
+            UpdateOrder::StopFirst => &self.used_after(known, slot),
+            UpdateOrder::StartFirst => &self.used,
         };
-        self.no_fit_for(known, slot, &used, None)
+        self.no_fit_for(known, slot, used, None)
     }
 
     /// Returns the reason why no node, apart from `drained`, can take a new instance of `slot`.
@@ -359,8 +362,12 @@ impl Core {
         self.nodes.values().filter(|node| !self.readers.contains(&node.id))
     }
 
-    /// Schedules a wake-up for the time at which the instances of a down node count as lost.
+    /// Schedules a wake-up for the time at which the instances of a down or unknown node are lost.
     fn wake_for_lost(&self, known: &Known, wake: &mut Wake) {
+        let unknown_at = self.begun + LISTEN_FIRST_MS;
+        if unknown_at > self.now && self.instances_of(&known.row.id).any(|row| !self.nodes.contains_key(&row.node)) {
+            wake.at(unknown_at);
+        }
         for node in self.nodes.values().filter(|node| node.liveness == NodeLiveness::Down) {
             let at = node.silent_since_ms.saturating_add(known.service.spec.lost_after_ms);
             if at > self.now {
@@ -462,80 +469,37 @@ impl Core {
         due
     }
 
-    /// Chooses a node for each replica slot in `due`, and asks that node to run an instance. With
-    /// `standby`, the instance waits until its predecessors have ended. Returns the slots for which
-    /// a node was found.
+    /// Chooses a node for each replica slot in `due`, and asks that node to run an instance.
+    /// Returns the slots for which a node was found.
+    ///
+    /// With `used_after`, the instance waits on standby until its predecessors have ended. The
+    /// value holds the reservations without those predecessors.
     fn place(
         &mut self,
         known: &Known,
-        due: Vec<(Slot, u32)>,
-        standby: bool,
-        used: &mut BTreeMap<NodeId, Used>,
+        mut due: Vec<(Slot, u32)>,
+        used_after: Option<BTreeMap<NodeId, Used>>,
+        forecast: &mut Option<Forecast>,
         wake: &mut Wake,
     ) -> Vec<Slot> {
+        self.limit_requests(known, &mut due, wake);
         if due.is_empty() {
             return Vec::new();
         }
-        let name = known.row.spec.name.clone();
+        let standby = used_after.is_some();
+        // For a standby instance, `used_after` already leaves out the instances that are replaced.
+        let outgoing = if standby { Vec::new() } else { self.outgoing(known, &due) };
+        let used = used_after.as_ref().unwrap_or(&self.used);
+        let name = &known.row.spec.name;
         let avoid: BTreeSet<NodeId> =
-            self.watches.get(&name).map(|watch| watch.avoid.keys().cloned().collect()).unwrap_or_default();
-        let mut chosen: Vec<(Slot, u32, NodeId)> = Vec::new();
-        let mut why: Option<String> = None;
-        let amount = known.service.spec.template.container.resources.reservations;
-        {
-            let failing = &self.without_image(known, wake) | &self.without_source(known);
-            // For a standby instance, `used` already leaves out the instances that are replaced.
-            let outgoing = if standby { Vec::new() } else { self.outgoing(known, &due) };
-            let mut placer = Placer::new(&known.service, &known.row.id, self.placeable(), used, &avoid)
-                .replacing(outgoing.into_iter())
-                .without(failing)
-                .after_failures(&self.repeated_failures(known))
-                .expecting(&self.expected_before(known));
-            let capacity = PENDING_MAX.saturating_sub(self.pending.len());
-            if due.len() > capacity {
-                // This node has too many unanswered requests to other nodes, so some replicas must
-                // wait. Set a timer to retry them. We cannot rely on the answers to trigger the
-                // retry, because an answer only triggers a new evaluation of the service that it
-                // belongs to.
-                wake.at(self.now + CROWDED_MS);
-            }
-            for (slot, attempt) in due.into_iter().take(capacity) {
-                let affinity = self.affinity(known, &slot);
-                // If a replica that no volume or slot ties to particular nodes fits nowhere, the
-                // remaining replicas will not fit either, so the loop can stop early.
-                let is_unrestricted =
-                    matches!((&affinity, &slot), (Affinity::Free(but), Slot::Number(_)) if but.is_empty());
-                let node = match (affinity, &slot) {
-                    (Affinity::At(node, volume), _) => match self.obstacle_at_home(known, &node, used, &avoid) {
-                        None => {
-                            placer.count(&node);
-                            Ok(node)
-                        }
-                        Some(obstacle) => Err(self.waits_for(known, &slot, &node, &volume, &obstacle)),
-                    },
-                    (Affinity::Nowhere(why), _) => Err(why.to_string()),
-                    (Affinity::Free(_), Slot::Node(node)) => {
-                        self.fits(known, node, used, &avoid).map_err(|why| why.to_string())
-                    }
-                    (Affinity::Free(but), Slot::Number(_)) => placer.place_but(&but).map_err(|why| why.to_string()),
-                };
-                match node {
-                    Ok(node) => {
-                        if let Some(target) = self.nodes.get(&node) {
-                            used.entry(node.clone()).or_default().add_planned(&known.service, &known.row.id, target);
-                        }
-                        chosen.push((slot, attempt, node));
-                    }
-                    Err(no_fit) => {
-                        why.get_or_insert(no_fit);
-                        if is_unrestricted {
-                            break;
-                        }
-                    }
-                }
-            }
-        }
-        self.report_no_fit(&name, why, wake);
+            self.watches.get(name).map(|watch| watch.avoid.keys().cloned().collect()).unwrap_or_default();
+        let placer = Placer::new(&known.service, &known.row.id, self.placeable(), used, &avoid)
+            .replacing(outgoing.into_iter())
+            .without(&self.without_image(known, wake) | &self.without_source(known))
+            .after_failures(&self.repeated_failures(known))
+            .expecting(self.expected_before(known, forecast));
+        let (chosen, why) = self.choose(known, due, placer, used, &avoid);
+        self.report_no_fit(name, why, wake);
         let placed = chosen.iter().map(|(slot, ..)| slot.clone()).collect();
         for (slot, attempt, node) in chosen {
             if standby && !self.supports_standby(&node) {
@@ -543,22 +507,92 @@ impl Core {
                 continue;
             }
             let id = self.rng.id(self.now);
-            self.pending.insert(
-                id.clone(),
-                Pending {
-                    service: name.clone(),
-                    service_id: known.row.id.clone(),
-                    slot: slot.clone(),
-                    node: node.clone(),
-                    amount,
-                    deadline: self.now + RESERVE_MS_MAX,
-                },
-            );
+            let pending = Pending {
+                service: name.clone(),
+                service_id: known.row.id.clone(),
+                slot: slot.clone(),
+                node: node.clone(),
+                amount: known.service.spec.template.container.resources.reservations,
+                deadline: self.now + RESERVE_MS_MAX,
+            };
+            self.add_pending(id.clone(), pending, &known.service);
             let mut service = known.row.clone();
             service.history.omit_past();
             self.actions.push_back(Action::Reserve(node, Box::new(Reserve { id, slot, attempt, standby, service })));
         }
         placed
+    }
+
+    /// Drops the slots that must wait because this node has too many unanswered requests.
+    fn limit_requests(&self, known: &Known, due: &mut Vec<(Slot, u32)>, wake: &mut Wake) {
+        if self.pending.len() + due.len() <= PENDING_MAX {
+            return;
+        }
+        let is_lost =
+            |row: &&InstanceRow| !row.phase.ended() && self.standing_of(&known.service, row) == NodeEffect::Lost;
+        let lost: BTreeSet<&Slot> = self.instances_of(&known.row.id).filter(is_lost).map(|row| &row.slot).collect();
+        let mut requests = self.pending.len();
+        due.retain(|(slot, _)| {
+            let is_allowed = requests < if lost.contains(slot) { PENDING_FAILOVER_MAX } else { PENDING_MAX };
+            if is_allowed {
+                requests += 1;
+            } else {
+                // An answer triggers an evaluation only of its own service, so set a timer.
+                wake.at(self.now + CROWDED_MS);
+            }
+            is_allowed
+        });
+    }
+
+    /// Returns the slots that fit, each with its node, and the reason for the first that does not.
+    fn choose(
+        &self,
+        known: &Known,
+        due: Vec<(Slot, u32)>,
+        mut placer: Placer<'_>,
+        used: &BTreeMap<NodeId, Used>,
+        avoid: &BTreeSet<NodeId>,
+    ) -> (Vec<(Slot, u32, NodeId)>, Option<String>) {
+        let mut chosen: Vec<(Slot, u32, NodeId)> = Vec::new();
+        let mut why = None;
+        for (slot, attempt) in due {
+            let affinity = self.affinity(known, &slot);
+            // If a replica that no volume or slot ties to particular nodes fits nowhere, the
+            // remaining replicas will not fit either, so the loop can stop early.
+            let is_unrestricted =
+                matches!((&affinity, &slot), (Affinity::Free(but), Slot::Number(_)) if but.is_empty());
+            let node = match (affinity, &slot) {
+                (Affinity::At(node, volume), _) => {
+                    let mut at_home: BTreeMap<_, _> =
+                        used.get(&node).map(|used| (node.clone(), used.clone())).into_iter().collect();
+                    for (.., earlier) in chosen.iter().filter(|(.., earlier)| *earlier == node) {
+                        self.plan_instance(known, earlier, &mut at_home);
+                    }
+                    match self.obstacle_at_home(known, &node, &at_home, avoid) {
+                        None => {
+                            placer.count(&node);
+                            Ok(node)
+                        }
+                        Some(obstacle) => Err(self.waits_for(known, &slot, &node, &volume, &obstacle)),
+                    }
+                }
+                (Affinity::Nowhere(why), _) => Err(why.to_string()),
+                (Affinity::Free(_), Slot::Node(node)) => {
+                    self.fits(known, node, used, avoid).map_err(|why| why.to_string())
+                }
+                (Affinity::Free(but), Slot::Number(_)) => placer.place_but(&but).map_err(|why| why.to_string()),
+            };
+            match node {
+                Ok(node) => chosen.push((slot, attempt, node)),
+                Err(no_fit) => {
+                    why.get_or_insert(no_fit);
+                    if is_unrestricted {
+                        break;
+                    }
+                }
+            }
+        }
+        (chosen, why)
     }
 
     /// Returns the nodes to avoid because they recently failed to pull the service's image. The
@@ -642,10 +676,10 @@ impl Core {
             // Otherwise the replica would look missing and be scheduled twice.
             Answer::Accepted => pending.deadline = self.now + RESERVE_MS_MAX,
             Answer::Refused(reason) => {
-                let pending = self.pending.remove(id).expect("the entry was found above");
-                let until = self.now + AVOID_MS;
-                let watch = self.watches.entry(pending.service.clone()).or_default();
-                watch.avoid.insert(pending.node.clone(), until);
+                let pending = self.remove_pending(id).expect("the entry was found above");
+                if let Some(watch) = self.watches.get_mut(&pending.service) {
+                    watch.avoid.insert(pending.node.clone(), self.now + AVOID_MS);
+                }
                 let slot = pending.slot.task_name(&pending.service);
                 self.note("refused", &pending.service, format!("{} refused {slot}: {reason}", pending.node));
                 self.dirty.insert(pending.service);

@@ -13,6 +13,7 @@ mod options;
 mod partitions;
 mod readiness;
 mod releases;
+mod scale;
 mod spread;
 
 /// Simulated network latency for table replication and for calls between nodes.
@@ -305,6 +306,9 @@ impl Sim {
                 .map(|row| row.reserved.memory_bytes)
                 .sum();
             assert!(memory <= 4 << 30, "node{n} reserves {memory}");
+            if core.instances.len() < 50 {
+                scale::check_totals(core);
+            }
         }
     }
 

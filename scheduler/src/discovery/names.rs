@@ -16,7 +16,7 @@ use crate::discovery::topology::{Container, Topology, prefer_own};
 use container::Protocol;
 use container::overlay::directory::{Client, Directory, Name, NamedPort, Replica, Target, Zone};
 use container::overlay::{Membership, NETWORK};
-use service::{DOMAIN, InstanceRow, STACK_LABEL, ServiceRow, ServiceSpec, Slot, check_alias, check_new_name};
+use service::{DOMAIN, InstanceRow, ServiceRow, ServiceSpec, Slot, check_alias, check_new_name};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
@@ -152,9 +152,8 @@ fn ports(spec: &ServiceSpec) -> Vec<NamedPort> {
 #[must_use]
 pub fn directory(topology: &Topology<'_>, table: &RouteTable, endpoints: &BTreeMap<String, Endpoint>) -> Directory {
     let specs = || topology.sources.services.iter().map(|row| &row.spec);
-    let stacks: BTreeSet<&str> = specs().filter_map(|spec| spec.labels.get(STACK_LABEL)).map(String::as_str).collect();
-    let home =
-        |spec: &ServiceSpec| spec.stack_and_name().filter(|(stack, _)| stacks.contains(stack)).map(|_| domain(spec));
+    let is_stack = |(stack, _): &(&str, &str)| topology.sources.stacks.networks(stack).is_some();
+    let home = |spec: &ServiceSpec| spec.stack_and_name().filter(is_stack).map(|_| domain(spec));
     let mut replicas: BTreeMap<&str, Vec<&Container<'_>>> = BTreeMap::new();
     for container in &topology.containers {
         container.instance.iter().for_each(|(_, spec)| replicas.entry(&spec.name).or_default().push(container));

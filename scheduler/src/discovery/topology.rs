@@ -10,7 +10,7 @@ use crate::placeholder::Values;
 use container::overlay::{Isolated, Isolation, Membership, Memberships, NETWORK, Overlay, is_on_mesh_alone};
 use ipnet::IpNet;
 use service::subnets::{Ranges, subnet6};
-use service::{EndpointMode, Feature, InstanceRow, MemberRow, Node, NodeId, STACK_LABEL, ServiceRow, ServiceSpec};
+use service::{EndpointMode, InstanceRow, MemberRow, Node, NodeId, STACK_LABEL, ServiceRow, ServiceSpec};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
@@ -21,6 +21,49 @@ pub struct Member {
     /// The container's id.
     pub container: String,
     pub row: MemberRow,
+    /// The host's interface and the MAC address, if it is a local container.
+    pub link: Option<(String, [u8; 6])>,
+}
+
+impl Member {
+    /// Returns true if the container is on another network than `mesh`.
+    pub(super) fn is_separated(&self) -> bool {
+        !is_on_mesh_alone(&self.row.networks)
+    }
+}
+
+/// The facts that follow from the stacks and networks of all services together.
+#[derive(Debug, Default)]
+pub struct Stacks {
+    /// The stacks, each with the networks to which some of its services have moved from `mesh`.
+    networks: BTreeMap<String, BTreeSet<String>>,
+    are_separated: bool,
+}
+
+impl Stacks {
+    /// Derives the facts from all services of the mesh.
+    pub fn of<'a>(services: impl Iterator<Item = &'a ServiceRow>) -> Self {
+        let mut stacks = Self::default();
+        for ServiceRow { spec, .. } in services {
+            let overlays = &spec.template.overlays;
+            stacks.are_separated |= !is_on_mesh_alone(overlays);
+            if let Some(stack) = spec.labels.get(STACK_LABEL) {
+                let moved = overlays.keys().filter(|_| !overlays.contains_key(NETWORK));
+                stacks.networks.entry(stack.clone()).or_default().extend(moved.cloned());
+            }
+        }
+        stacks
+    }
+
+    /// Returns the networks of a stack, or `None` if no service has its label.
+    pub(super) fn networks(&self, stack: &str) -> Option<&BTreeSet<String>> {
+        self.networks.get(stack)
+    }
+
+    /// Returns true if a service is on another network than `mesh`.
+    pub(super) fn are_separated(&self) -> bool {
+        self.are_separated
+    }
 }
 
 /// The rows from which a [`Topology`] is built. All but those of this node are untrusted.
@@ -33,10 +76,12 @@ pub struct Sources<'a> {
     /// This node, and the nodes to which it has a route.
     pub nodes: &'a BTreeMap<NodeId, &'a Node>,
     pub overlays: &'a [Overlay],
+    /// Derived from all services of the mesh, of which `services` may be some.
+    pub stacks: &'a Stacks,
     pub services: Vec<&'a ServiceRow>,
     pub instances: Vec<&'a InstanceRow>,
     /// The rows of other nodes, and all containers of this host.
-    pub members: &'a [Member],
+    pub members: Vec<&'a Member>,
 }
 
 /// A running container.
@@ -52,6 +97,7 @@ pub struct Container<'a> {
     pub networks: Memberships,
     /// Present for a replica.
     pub instance: Option<(&'a InstanceRow, &'a ServiceSpec)>,
+    link: Option<&'a (String, [u8; 6])>,
     since_ms: u64,
 }
 
@@ -149,19 +195,10 @@ impl<'a> Topology<'a> {
         self.containers.iter().filter(|own| own.node.id == *self.sources.me && !is_on_mesh_alone(&own.networks))
     }
 
-    /// Returns the facts for this host's firewall. `link` returns the host's interface and the MAC
-    /// address of a local container.
-    pub fn isolation(
-        &self,
-        endpoints: &BTreeMap<String, Endpoint>,
-        link: impl Fn(&str) -> Option<(String, [u8; 6])>,
-    ) -> Isolation {
-        let Sources { services, overlays, nodes, ranges, .. } = &self.sources;
+    /// Returns the addresses and local containers for this host's firewall.
+    pub fn isolation(&self, endpoints: &BTreeMap<String, Endpoint>) -> Isolation {
+        let Sources { services, ranges, .. } = &self.sources;
         let mut isolation = Isolation::default();
-        let mut alone = self.containers.iter().filter(|own| own.instance.is_none()).map(|own| &own.networks);
-        if alone.all(is_on_mesh_alone) && services.iter().all(|row| is_on_mesh_alone(&row.spec.template.overlays)) {
-            return isolation;
-        }
         for container in &self.containers {
             let common = container.addresses.iter().copied();
             for (name, own) in &container.networks {
@@ -178,12 +215,8 @@ impl<'a> Topology<'a> {
                 isolation.networks.entry(name.clone()).or_default().extend(on_network);
             }
         }
-        isolation.subnets = overlays.iter().flat_map(|overlay| &overlay.subnets).map(|own| own.subnet).collect();
-        let older = nodes.values().filter(|node| !node.facts.features.contains(Feature::Networks.name()));
-        isolation.older =
-            older.filter(|node| node.id != *self.sources.me).flat_map(|node| self.sources.subnets(node)).collect();
         let isolated = self.separated().filter_map(|own| {
-            let (port, mac) = link(own.id)?;
+            let (port, mac) = own.link?.clone();
             let addresses = own.networks.values().flat_map(Membership::addresses).chain(own.addresses.iter().copied());
             let networks = own.networks.keys().cloned().collect();
             Some(Isolated {
@@ -209,30 +242,17 @@ impl<'a> Sources<'a> {
         self.overlay(network).is_some_and(|overlay| overlay.subnets.iter().any(|subnet| subnet.offers(address)))
     }
 
-    fn subnets(&self, node: &Node) -> impl Iterator<Item = IpNet> + use<> {
-        let both = |subnet| [IpNet::V4(subnet), IpNet::V6(subnet6(self.cluster, subnet))];
-        node.facts.overlay.map(|claim| both(claim.subnet)).into_iter().flatten()
-    }
-
     fn owns(&self, node: &Node, address: &IpAddr) -> bool {
-        self.subnets(node).any(|subnet| subnet.contains(address))
+        subnets(self.cluster, node).any(|subnet| subnet.contains(address))
     }
 
     fn memberships(&self) -> BTreeMap<&'a str, Memberships> {
-        let mut of_stacks: BTreeMap<&String, BTreeSet<&String>> = BTreeMap::new();
-        for ServiceRow { spec, .. } in
-            self.services.iter().filter(|row| !row.spec.template.overlays.contains_key(NETWORK))
-        {
-            spec.labels
-                .get(STACK_LABEL)
-                .iter()
-                .for_each(|stack| of_stacks.entry(stack).or_default().extend(spec.template.overlays.keys()));
-        }
         let of_service = |ServiceRow { id, spec, .. }: &'a ServiceRow| {
             let mut networks = spec.memberships();
             let is_left_behind = spec.template.overlays.is_empty() && spec.template.container.networks.is_empty();
-            let moved = spec.labels.get(STACK_LABEL).filter(|_| is_left_behind).and_then(|stack| of_stacks.get(stack));
-            networks.extend(moved.into_iter().flatten().map(|name| ((*name).clone(), Membership::default())));
+            let moved =
+                spec.labels.get(STACK_LABEL).filter(|_| is_left_behind).and_then(|stack| self.stacks.networks(stack));
+            networks.extend(moved.into_iter().flatten().map(|name| (name.clone(), Membership::default())));
             (id.as_str(), networks)
         };
         self.services.iter().copied().map(of_service).collect()
@@ -242,8 +262,12 @@ impl<'a> Sources<'a> {
         let node = |id: &NodeId| self.nodes.get(id).copied().filter(|node| !is_given_up(node));
         let specs: BTreeMap<&str, &ServiceSpec> =
             self.services.iter().map(|row| (row.id.as_str(), &row.spec)).collect();
-        let mut of_instances: BTreeMap<(&NodeId, &str), &Member> =
-            self.members.iter().filter_map(|own| Some(((&own.node, own.row.instance.as_deref()?), own))).collect();
+        let mut of_instances: BTreeMap<(&NodeId, &str), &Member> = self
+            .members
+            .iter()
+            .copied()
+            .filter_map(|own| Some(((&own.node, own.row.instance.as_deref()?), own)))
+            .collect();
         let replicas = self.instances.iter().filter(|row| !row.phase.ended()).filter_map(|row| {
             let node = node(&row.node)?;
             let spec = specs.get(row.service_id.as_str())?;
@@ -255,8 +279,8 @@ impl<'a> Sources<'a> {
         let mut containers: Vec<Container<'a>> = replicas.collect();
         // A local replica stays on its networks while it outlives its service.
         let orphans = of_instances.into_values().filter(|own| own.node == *self.me);
-        for Member { node: id, container, row } in
-            self.members.iter().filter(|own| own.row.instance.is_none()).chain(orphans)
+        for Member { node: id, container, row, link } in
+            self.members.iter().copied().filter(|own| own.row.instance.is_none()).chain(orphans)
         {
             let Some(node) = node(id) else { continue };
             containers.push(Container {
@@ -267,11 +291,18 @@ impl<'a> Sources<'a> {
                 addresses: row.addresses.iter().copied().filter(|address| self.owns(node, address)).collect(),
                 networks: row.networks.clone(),
                 instance: None,
+                link: link.as_ref(),
                 since_ms: row.since_ms,
             });
         }
         containers
     }
+}
+
+/// Returns the IPv4 and IPv6 subnets of a node's containers in the mesh with the id `cluster`.
+pub fn subnets(cluster: &str, node: &Node) -> impl Iterator<Item = IpNet> + use<> {
+    let both = |subnet| [IpNet::V4(subnet), IpNet::V6(subnet6(cluster, subnet))];
+    node.facts.overlay.map(|claim| both(claim.subnet)).into_iter().flatten()
 }
 
 /// Describes a replica, unless it has no container yet.
@@ -283,6 +314,7 @@ fn replica<'a>(
     member: Option<&'a Member>,
 ) -> Option<Container<'a>> {
     let id = member.map(|member| member.container.as_str()).or(row.container.as_deref())?;
+    let link = member.and_then(|member| member.link.as_ref());
     let member = member.map(|member| &member.row);
     let name = row.container_name();
     let values = Values { instance: row, spec, node: &node.facts, task_name: &name };
@@ -294,7 +326,7 @@ fn replica<'a>(
     }
     let addresses = member.map_or(&row.addresses, |own| &own.addresses).clone();
     let since_ms = member.map_or(0, |own| own.since_ms);
-    Some(Container { id, node, name, hostname, addresses, networks, instance: Some((row, spec)), since_ms })
+    Some(Container { id, node, name, hostname, addresses, networks, instance: Some((row, spec)), link, since_ms })
 }
 
 #[cfg(test)]
@@ -302,7 +334,7 @@ pub(super) mod tests {
     use super::*;
     use crate::discovery::table;
     use container::overlay::{DEFAULT_RANGE, Subnet};
-    use service::{OverlayFacts, Phase};
+    use service::{Feature, OverlayFacts, Phase};
 
     /// A mesh of the nodes `a`, which is the local one, and `b`.
     #[derive(Debug, Default)]
@@ -352,7 +384,12 @@ pub(super) mod tests {
                 since_ms,
                 ..MemberRow::default()
             };
-            self.members.push(Member { node: node.into(), container: name.to_owned(), row });
+            self.members.push(Member {
+                node: node.into(),
+                container: name.to_owned(),
+                row,
+                link: Some((name.to_owned(), [0; 6])),
+            });
         }
 
         pub(crate) fn view<T>(&self, read: impl FnOnce(&Topology<'_>, &RouteTable) -> T) -> T {
@@ -364,6 +401,7 @@ pub(super) mod tests {
                 node
             });
             let nodes = all.iter().map(|node| (node.id.clone(), node)).collect();
+            let stacks = Stacks::of(self.services.iter());
             let topology = Topology::new(Sources {
                 me: &all[0].id,
                 cluster: "m",
@@ -372,13 +410,14 @@ pub(super) mod tests {
                 overlays: &self.overlays,
                 services: self.services.iter().collect(),
                 instances: self.instances.iter().collect(),
-                members: &self.members,
+                stacks: &stacks,
+                members: self.members.iter().collect(),
             });
             read(&topology, &table::build(self.services.iter(), self.instances.iter(), &nodes))
         }
 
         fn isolation(&self) -> Isolation {
-            self.view(|topology, _| topology.isolation(&BTreeMap::new(), |id| Some((id.to_owned(), [0; 6]))))
+            self.view(|topology, _| topology.isolation(&BTreeMap::new()))
         }
     }
 
@@ -386,8 +425,9 @@ pub(super) mod tests {
     fn the_firewall_needs_no_rules_until_something_leaves_the_common_network() {
         let mut world = World::default();
         world.service("old", &[]).labels.insert(service::EXTERNAL_NETWORKS_LABEL.to_owned(), "front".to_owned());
-        assert_eq!(world.isolation(), Isolation::default());
+        assert!(!Stacks::of(world.services.iter()).are_separated());
         world.container("new", "a", "10.208.1.2", on(&["front"]));
+        assert!(world.members[0].is_separated());
         let isolation = world.isolation();
         assert_eq!(isolation.networks["front"], [ip("10.208.1.2"), ip("10.208.2.2")].into());
         assert_eq!(isolation.networks[NETWORK], [ip("10.208.2.2")].into());
@@ -405,7 +445,7 @@ pub(super) mod tests {
         let isolation = world.isolation();
         assert_eq!(isolation.networks["shop_default"], ["10.208.2.2", "10.208.2.3"].map(ip).into());
         assert_eq!(isolation.networks[NETWORK], ["10.208.2.3", "10.208.2.4"].map(ip).into());
-        assert!(isolation.containers[0].is_internal);
+        assert!(isolation.containers.first().unwrap().is_internal);
     }
 
     #[test]

@@ -30,6 +30,8 @@ pub enum Obstacle {
     Devices(DeviceShortage),
     /// The node has reached `max_replicas_per_node`.
     MaxReplicas(u32),
+    /// The node runs this many instances, for which its subnet has addresses.
+    Addresses(u32),
     /// A required host port is in use on the node.
     HostPort,
     /// The node has no network with this name.
@@ -77,6 +79,7 @@ impl fmt::Display for Obstacle {
                 write!(f, "short of {kind} (need {need}, free {free})")
             }
             Self::MaxReplicas(limit) => write!(f, "already run {limit} of it (max_replicas_per_node)"),
+            Self::Addresses(limit) => write!(f, "have no free address (a node's subnet holds {limit} replicas)"),
             Self::HostPort => f.write_str("have the host port taken"),
             Self::Network(name) => write!(f, "have no network {name}"),
             Self::Disk(kind) => write!(f, "have a {kind} disk"),

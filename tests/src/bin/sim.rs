@@ -3,13 +3,14 @@
 
 use std::process::ExitCode;
 
-use tests::sim::{figures, inject, random, services};
+use tests::sim::{figures, inject, random, scale, services};
 
 const HELP: &str = "usage: sim --seed S | --seeds N [--from S]   random histories of 3 to 7 machines, or of
            [--nodes K] [--services]        K machines; --services: also run services (default: 7 machines)
            [--verbose]                     print counters after every step to standard error
        sim --inject CLASS|all              inject a bug and print the checker's report
-       sim --figures [NODES]               print mesh benchmarks (default: 1,000 machines)";
+       sim --figures [NODES]               print mesh benchmarks (default: 1,000 machines)
+       sim --scale NODES                   print the cost for one node, with ten replicas on each";
 
 fn main() -> ExitCode {
     let words: Vec<String> = std::env::args().skip(1).collect();
@@ -20,6 +21,11 @@ fn main() -> ExitCode {
     }
     if let Some(count) = value("--figures") {
         figures::all(usize::try_from(count.unwrap_or(1_000)).unwrap_or(1_000));
+        return ExitCode::SUCCESS;
+    }
+    if let Some(count) = value("--scale") {
+        let Some(count @ 2..=10_000) = count.and_then(|count| usize::try_from(count).ok()) else { return usage() };
+        scale::all(count);
         return ExitCode::SUCCESS;
     }
     let nodes = match value("--nodes") {

@@ -41,13 +41,19 @@ pub(super) fn cpu_seconds() -> f64 {
     (ticks(11) + ticks(12)) / 100.0
 }
 
+/// Returns the resident memory of this process.
+pub(super) fn resident_bytes() -> u64 {
+    let text = std::fs::read_to_string("/proc/self/statm").unwrap_or_default();
+    text.split_whitespace().nth(1).and_then(|pages| pages.parse::<u64>().ok()).unwrap_or(0) * 4096
+}
+
 fn percentile(values: &mut [u64], of_hundred: usize) -> u64 {
     values.sort_unstable();
     let at = (values.len() * of_hundred).div_ceil(100).saturating_sub(1);
     values.get(at).copied().unwrap_or(0)
 }
 
-fn settled(seed: u64, count: usize, sites: usize, profile: Profile) -> World {
+pub(super) fn settled(seed: u64, count: usize, sites: usize, profile: Profile) -> World {
     let mut world = World::new(seed, count, sites, profile);
     world.start_all();
     // Let the cluster become idle before measuring. In the first 30 s, nodes may still publish
@@ -289,12 +295,8 @@ fn merges() {
             })
         })
         .collect();
-    let resident = || {
-        let text = std::fs::read_to_string("/proc/self/statm").unwrap_or_default();
-        text.split_whitespace().nth(1).and_then(|pages| pages.parse::<u64>().ok()).unwrap_or(0) * 4096
-    };
     let mut replica = Replica::new(NodeId(1), "s".into(), 1);
-    let before = resident();
+    let before = resident_bytes();
     let start = cpu_seconds();
     for row in &packed {
         let _ = replica.merge(row);
@@ -302,7 +304,7 @@ fn merges() {
     let took = (cpu_seconds() - start).max(0.001);
     figure(
         "g8_ram_bytes_a_row",
-        (resident() - before) as f64 / rows as f64,
+        (resident_bytes() - before) as f64 / rows as f64,
         Some(("automerge-published", 1_819.0)),
         250.0,
         true,

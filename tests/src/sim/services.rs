@@ -92,7 +92,7 @@ pub struct Services {
     seed: u64,
 }
 
-fn facts(at: usize, site: &str) -> NodeFacts {
+pub(super) fn facts(at: usize, site: &str) -> NodeFacts {
     NodeFacts {
         v: 1,
         name: format!("n{at}"),

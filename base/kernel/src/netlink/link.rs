@@ -208,9 +208,18 @@ pub fn set_mac(socket: &mut Socket, index: u32, mac: Mac) -> io::Result<()> {
 /// Finds a link by name.
 pub fn find(socket: &mut Socket, name: &str) -> io::Result<Option<Link>> {
     let mut b = Buffer::message(RTM_GETLINK, 0, &info(0, 0, 0));
+    b.text(IFLA_IFNAME, name);
+    get(socket, b)
+}
+
+/// Looks up a link by its index.
+pub fn by_index(socket: &mut Socket, index: u32) -> io::Result<Option<Link>> {
+    get(socket, Buffer::message(RTM_GETLINK, 0, &info(index, 0, 0)))
+}
+
+fn get(socket: &mut Socket, mut b: Buffer) -> io::Result<Option<Link>> {
     // The kernel would add up the link's IPv6 counters over all CPUs.
     b.u32(IFLA_EXT_MASK, RTEXT_FILTER_SKIP_STATS);
-    b.text(IFLA_IFNAME, name);
     match socket.query(&b) {
         Ok(answers) => Ok(answers.iter().find_map(|answer| parse(&answer.payload))),
         Err(error) if error.raw_os_error() == Some(libc::ENODEV) => Ok(None),

@@ -107,6 +107,7 @@ pub(crate) fn run(global: &Global, up: Up) -> Result<(), Error> {
             task => task?,
         };
     protect_from_oom(NODE_OOM_SCORE);
+    kernel::heap::use_one_arena();
     let journal = Arc::new(Journal::open(Clock::start(), &options.mesh.dir));
     let file = up.detached.then(|| options.mesh.dir.join(LOG));
     // Declare the log guard before the tokio runtime, so that it is dropped after the runtime.

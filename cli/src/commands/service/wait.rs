@@ -11,6 +11,13 @@ use text::quantity::{parse_duration_ms, show_duration};
 
 /// Interval for polling the state of services.
 const POLL_EVERY: Duration = Duration::from_millis(100);
+/// With many services the interval is this long for each of them, because each takes a request.
+const PAUSE_PER_SERVICE: Duration = Duration::from_millis(5);
+/// The longest interval. It is below the time for which a service must stay converged.
+const POLL_EVERY_MAX: Duration = Duration::from_millis(1_500);
+/// The lines of more services than this are too many to follow, so a total is printed too.
+const TOTAL_ABOVE: usize = 10;
+
 /// Flags that control waiting after a change to services.
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct Wait {
@@ -66,6 +73,7 @@ pub(crate) fn wait_for(client: &Client, names: &[String], wait: &Wait) -> Result
     // Poll all services in turn, so that a slow service does not hide the failure of another.
     let mut left: Vec<Progress> = names.iter().map(|name| Progress::new(name)).collect();
     loop {
+        let before = left.len();
         let mut next = Vec::new();
         for mut progress in left {
             let view = client.call(&request::ServiceGet { name: progress.name.clone() })?;
@@ -78,6 +86,9 @@ pub(crate) fn wait_for(client: &Client, names: &[String], wait: &Wait) -> Result
             }
         }
         left = next;
+        if !wait.quiet && names.len() > TOTAL_ABOVE && left.len() < before {
+            eprintln!("{} of {} services have converged", names.len() - left.len(), names.len());
+        }
         let Some(first) = left.first() else { return Ok(()) };
         if Instant::now() > deadline {
             let text = format!("{} has not converged after {}: {}", first.name, show_duration(patience), first.shown);
@@ -85,6 +96,7 @@ pub(crate) fn wait_for(client: &Client, names: &[String], wait: &Wait) -> Result
                 .hint(format!("for details, run: shoal service explain {}", first.name))
                 .code(4));
         }
-        std::thread::sleep(POLL_EVERY);
+        let pause = PAUSE_PER_SERVICE.saturating_mul(u32::try_from(left.len()).unwrap_or(u32::MAX));
+        std::thread::sleep(pause.clamp(POLL_EVERY, POLL_EVERY_MAX));
     }
 }

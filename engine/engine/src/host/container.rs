@@ -135,12 +135,10 @@ impl Engine {
     pub fn resolve(&self, name: &str) -> Result<String, EngineError> {
         let name = name.strip_prefix('/').unwrap_or(name);
         let missing = || EngineError::NoSuchContainer { name: name.to_owned(), similar: None };
-        if name.is_empty() || name.contains(['/', '\0']) || name.starts_with('.') {
+        if !is_file_name(name) {
             return Err(missing());
         }
-        if let Some(id) = self.names().holder(name)?
-            && is_recorded(&self.roots.container_data(&id))
-        {
+        if let Some(id) = self.id_of(name)? {
             return Ok(id);
         }
         if !name.bytes().all(|byte| byte.is_ascii_hexdigit()) {
@@ -155,6 +153,12 @@ impl Engine {
             1 => Ok(found.remove(0)),
             count => Err(EngineError::Ambiguous { prefix: name.to_owned(), count }),
         }
+    }
+
+    /// Returns the id of the container with exactly this name.
+    pub fn id_of(&self, name: &str) -> Result<Option<String>, EngineError> {
+        let holder = if is_file_name(name) { self.names().holder(name)? } else { None };
+        Ok(holder.filter(|id| is_recorded(&self.roots.container_data(id))))
     }
 
     /// Returns all container names in arbitrary order, without loading the containers.
@@ -398,6 +402,10 @@ impl Locked {
         drop(self.lock);
         self.container
     }
+}
+
+fn is_file_name(name: &str) -> bool {
+    !name.is_empty() && !name.contains(['/', '\0']) && !name.starts_with('.')
 }
 
 fn lock_file(folder: &Path) -> io::Result<Flock<fs::File>> {

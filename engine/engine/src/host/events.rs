@@ -11,17 +11,18 @@ use nix::poll::{PollFd, PollFlags};
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, Write};
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// The size above which the event log is rotated to `.1`.
 pub const FILE_BYTES_MAX: u64 = 4 << 20;
+const FILE_NAME: &str = "events.jsonl";
 
 /// Returns the path of the event log in the run directory.
 pub fn file(run: &Path) -> PathBuf {
-    run.join("events.jsonl")
+    run.join(FILE_NAME)
 }
 
 /// Records an image event: `pull`, `push`, `tag`, `untag`, `delete`, `load`, `save` or `import`. As
@@ -91,9 +92,29 @@ impl Watcher {
     /// Blocks until the directory changes or the timeout expires. `None` waits forever.
     pub fn wait(&self, timeout: Option<Duration>) -> io::Result<()> {
         kernel::poll::wait(&mut [PollFd::new(self.watch.as_fd(), PollFlags::POLLIN)], timeout)?;
-        let mut discarded = [0u8; 4096];
-        while nix::unistd::read(&self.watch, &mut discarded).is_ok_and(|count| count > 0) {}
+        self.drain();
         Ok(())
+    }
+
+    /// Discards the pending notifications. Returns true if one was not about the event log.
+    pub fn drain(&self) -> bool {
+        let mut buffer = [0u8; 4096];
+        let mut has_other = false;
+        while let Ok(count @ 1..) = nix::unistd::read(&self.watch, &mut buffer) {
+            let mut rest = &buffer[..count];
+            // `struct inotify_event` ends with the length of the padded name that follows it.
+            while let Some(([.., a, b, c, d], after)) = rest.split_first_chunk::<16>() {
+                has_other |= !after.starts_with(FILE_NAME.as_bytes()) || [*a, *b, *c, *d] == [0; 4];
+                rest = after.get(u32::from_ne_bytes([*a, *b, *c, *d]) as usize..).unwrap_or_default();
+            }
+        }
+        has_other
+    }
+}
+
+impl AsFd for Watcher {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.watch.as_fd()
     }
 }
 
@@ -191,6 +212,18 @@ mod tests {
 
     fn numbers(events: &[Event]) -> Vec<u64> {
         events.iter().map(|event| event.id.parse().unwrap()).collect()
+    }
+
+    #[test]
+    fn watcher_tells_events_from_other_files() {
+        let scratch = std::env::temp_dir().join(format!("shoal-events-watcher-{}", std::process::id()));
+        let watcher = Watcher::new(&scratch).unwrap();
+        append(&file(&scratch), &event(0)).unwrap();
+        assert!(!watcher.drain());
+        append(&file(&scratch), &event(1)).unwrap();
+        fs::write(scratch.join("other"), "").unwrap();
+        assert!(watcher.drain());
+        fs::remove_dir_all(&scratch).unwrap();
     }
 
     #[test]

@@ -1,11 +1,11 @@
-//! The DNS names of the mesh. The node writes them to `directory.json`, and resolvers serve them.
+//! The DNS names of the mesh. The node writes them to files, and resolvers serve them.
 
 use crate::Protocol;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-/// The names of all overlay networks, in lower case, as one node sees them.
+/// The names of some services and containers, in lower case, as one node sees them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Directory {
     /// The names on each network.

@@ -33,7 +33,7 @@ fn share(dir: &Path) -> io::Result<()> {
         let entry = entry?;
         let path = entry.path();
         let shared = entry.file_type().and_then(|kind| {
-            if kind.is_file() && entry.file_name() == snapshot::FILE {
+            if kind.is_file() && [snapshot::FILE, snapshot::PATCH_FILE].iter().any(|own| entry.file_name() == *own) {
                 lchown(&path, None, Some(USER)).and_then(|()| add_mode(&path, 0o040))
             } else if kind.is_socket() || path.file_prefix() == Path::new(control::ACCESS_LOG).file_prefix() {
                 lchown(&path, Some(USER), Some(USER))

@@ -2,6 +2,7 @@
 //! and container bridges are excluded.
 
 use crate::overlay::DEVICE;
+use crate::plan::BRIDGE_PREFIX;
 use container::overlay::WIREGUARD_DEVICE;
 use ipnet::IpNet;
 use kernel::netlink::link::{self, Link};
@@ -14,8 +15,8 @@ use std::io;
 /// link-local and floating addresses, the overlay's devices and container bridges.
 pub fn host_addresses() -> io::Result<BTreeSet<IpNet>> {
     let mut socket = Socket::open(Family::Route)?;
-    let links = link::list(&mut socket)?;
     let addresses = route::host_addresses(&mut socket)?;
+    let links = links(&mut socket, addresses.iter().map(|found| found.interface))?;
     Ok(outward(&links, &addresses).filter_map(|(_, found)| IpNet::new(found.address, found.prefix_len).ok()).collect())
 }
 
@@ -23,13 +24,24 @@ pub fn host_addresses() -> io::Result<BTreeSet<IpNet>> {
 /// whose bridge is `bridge`. Routes wider than a /8 stand for a default route and are left out.
 pub fn foreign_routes(bridge: &str) -> io::Result<Vec<(IpNet, String)>> {
     let mut socket = Socket::open(Family::Route)?;
-    let links = link::list(&mut socket)?;
-    let foreign = route::list(&mut socket)?.into_iter().filter_map(|route| {
+    let routes = route::list(&mut socket)?;
+    let links = links(&mut socket, routes.iter().map(|route| route.interface))?;
+    let foreign = routes.into_iter().filter_map(|route| {
         let name = &links.iter().find(|link| link.index == route.interface)?.name;
         let is_foreign = route.destination.prefix_len() >= 8 && name != bridge && !is_of_overlay(name);
         is_foreign.then(|| (route.destination, name.clone()))
     });
     Ok(foreign.collect())
+}
+
+/// Returns at least the links with these indexes, and the ports of foreign bridges among them.
+/// Listing all links is slow on a host with many containers.
+pub(crate) fn links(socket: &mut Socket, indexes: impl Iterator<Item = u32>) -> io::Result<Vec<Link>> {
+    let indexes: BTreeSet<u32> = indexes.filter(|index| *index != 0).collect();
+    let links: Vec<Link> =
+        indexes.into_iter().filter_map(|index| link::by_index(socket, index).transpose()).collect::<io::Result<_>>()?;
+    let is_foreign_bridge = |link: &Link| link.kind == "bridge" && !link.name.starts_with(BRIDGE_PREFIX);
+    if links.iter().any(is_foreign_bridge) { link::list(socket) } else { Ok(links) }
 }
 
 fn is_of_overlay(interface: &str) -> bool {

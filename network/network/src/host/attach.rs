@@ -159,10 +159,7 @@ impl Networks {
         } else if !request.ports.is_empty() {
             out.warnings.push(format!("network {} publishes no ports; -p has no effect on it", network.name));
         }
-        self.enrol(&network.id, &request.name, out)?;
-        if network.is_of_mesh() {
-            self.wake_node();
-        }
+        self.rename(out, &request.name)?;
         if !network.has_names() && !stands_in {
             return Ok(());
         }
@@ -289,7 +286,7 @@ impl Networks {
         });
         self.close();
         if attachment.network == NETWORK {
-            self.wake_node();
+            self.wake_node(&attachment.container);
         }
         let forgotten = match resolver::redirect::is_left(&run) {
             true => self.find(&attachment.network_id).map_or(Ok(()), |network| self.forget_resolver(&network)),
@@ -377,6 +374,9 @@ impl Networks {
             })?;
         }
         absent(fs::remove_file(&member)).step(|| format!("remove {}", member.display()))?;
+        if network.is_of_mesh() {
+            self.wake_node(container);
+        }
         addresses
             .iter()
             .try_for_each(|address| leases.give_back(container, *address).step(|| format!("release address {address}")))
@@ -447,13 +447,17 @@ impl Networks {
 
     /// Changes the name under which an attached container is known on the network.
     pub fn rename(&self, attachment: &Attachment, name: &str) -> Result<(), Error> {
-        self.enrol(&attachment.network_id, name, attachment)
+        self.enrol(name, attachment)?;
+        if attachment.network == NETWORK {
+            self.wake_node(&attachment.container);
+        }
+        Ok(())
     }
 
     /// Writes the JSON file that records a container as a member of the network. The DNS resolver
     /// and `network inspect` read these files.
-    fn enrol(&self, network: &str, name: &str, attachment: &Attachment) -> Result<(), Error> {
-        let folder = self.run_folder(network).join("members");
+    pub fn enrol(&self, name: &str, attachment: &Attachment) -> Result<(), Error> {
+        let folder = self.run_folder(&attachment.network_id).join("members");
         let member = Member { name: name.to_owned(), attachment: attachment.clone() };
         let path = folder.join(format!("{}.json", attachment.container));
         let write = || -> io::Result<()> {

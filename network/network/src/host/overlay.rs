@@ -3,6 +3,7 @@
 //!
 //! Applying is idempotent. The first call also removes obsolete state left by an earlier process.
 
+mod balancer;
 mod guard;
 mod isolation;
 mod ports;
@@ -42,8 +43,8 @@ const OPENED_MAX: Duration = Duration::from_secs(30);
 pub struct Overlay {
     applied: Option<Wanted>,
     routes: Routes,
-    /// Container ports that [`Overlay::open`] has opened in the firewall but that have not yet been
-    /// passed to [`Overlay::apply`], each with the time at which it was opened.
+    /// The ports in `applied` that only [`Overlay::open`] has asked for so far, each with the time
+    /// at which it was opened.
     opened: BTreeMap<OpenPort, Instant>,
     /// Addresses of removed containers whose TCP connections still have to be terminated with
     /// [`end_connections`].
@@ -52,6 +53,8 @@ pub struct Overlay {
     /// True if the kernel has rejected nftables rules that use conntrack zones, so that the rules
     /// are now built without them.
     unzoned: bool,
+    /// True if a change has found the table missing, and [`Overlay::maintain`] has not said so yet.
+    was_flushed: bool,
 }
 
 impl Overlay {
@@ -71,18 +74,52 @@ impl Overlay {
         self.make(&wanted)
     }
 
+    /// Replaces some ports, addresses and containers of the applied state, at a cost that does not
+    /// depend on the others. `old` and `new` list them, and have the applied state's other fields.
+    ///
+    /// Returns false if the kernel is unchanged, and the caller must call [`Self::apply`].
+    pub fn patch(&mut self, mut old: Wanted, mut new: Wanted) -> Result<bool, Error> {
+        let Some(applied) = &self.applied else { return Ok(false) };
+        let Some(containers) = isolation::neighbours(&applied.isolation, &old.isolation, &new.isolation) else {
+            return Ok(false);
+        };
+        // Both states need the chains and maps that other entries keep in use.
+        let ports = ports::neighbours(&applied.ports, &old.ports);
+        let addresses = services::neighbours(&applied.services, &old.services);
+        for state in [&mut old, &mut new] {
+            state.isolation.containers.extend(containers.iter().cloned());
+            state.ports.extend(ports.clone());
+            state.services.addresses.extend(addresses.clone());
+        }
+        self.opened.retain(|port, since| {
+            let is_kept = !new.published.contains(port) && since.elapsed() < OPENED_MAX;
+            // The kernel has the port, so it is either removed or not added again.
+            old.published.extend((!is_kept).then_some(*port));
+            is_kept
+        });
+        if firewall(Some(&old), &new, !self.unzoned).is_err() {
+            self.was_flushed |= is_present().is_ok_and(|is_present| !is_present);
+            self.applied = None;
+            return Ok(false);
+        }
+        self.applied.iter_mut().for_each(|applied| applied.replace(&old, &new));
+        self.forget_gone(Some(&old), &new).map(|()| true)
+    }
+
     /// Opens the firewall for the ports of a container that has just started. This cannot wait for
     /// the next [`Self::apply`], because other nodes may already be sending connections to the
     /// container.
     pub fn open(&mut self, ports: &BTreeSet<OpenPort>) -> Result<(), Error> {
-        let now = Instant::now();
-        self.opened.extend(ports.iter().map(|port| (*port, now)));
-        if self.applied.is_none() || ports.is_empty() {
-            return Ok(());
+        let is_new = |port: &&OpenPort| self.applied.as_ref().is_none_or(|applied| !applied.published.contains(port));
+        let ports: BTreeSet<OpenPort> = ports.iter().filter(is_new).copied().collect();
+        if let Some(applied) = self.applied.as_mut().filter(|_| !ports.is_empty()) {
+            let mut batch = Batch::new(TABLE);
+            guard::open(&mut batch, &ports);
+            commit(batch, "open ports of a container in table inet shoal-mesh")?;
+            applied.published.extend(&ports);
         }
-        let mut batch = Batch::new(TABLE);
-        guard::open(&mut batch, ports);
-        commit(batch, "open ports of a container in table inet shoal-mesh")
+        self.opened.extend(ports.into_iter().map(|port| (port, Instant::now())));
+        Ok(())
     }
 
     /// Returns true if the service container with this address still exists and may have open
@@ -113,6 +150,7 @@ impl Overlay {
             self.sources.rewrite();
         }
         let changed = firewall(before.as_ref(), wanted, !self.unzoned);
+        self.was_flushed |= changed.is_err() && before.is_some() && is_present().is_ok_and(|is_present| !is_present);
         if changed.is_err() && before.is_none() && !self.unzoned {
             firewall(None, wanted, false)?;
             self.unzoned = true;
@@ -139,13 +177,19 @@ impl Overlay {
     fn clean_up(&mut self, socket: &mut Socket, before: Option<&Wanted>, wanted: &Wanted) -> Result<(), Error> {
         let routes = self.routes.remove_obsolete(socket, &wanted.local);
         let ended = before.map_or_else(|| end_lost(wanted), |_| Ok(()));
+        let flows = self.forget_gone(before, wanted);
+        routes.and(ended).and(flows)
+    }
+
+    /// Notes the containers that are gone, and deletes the UDP flows to former backends.
+    fn forget_gone(&mut self, before: Option<&Wanted>, wanted: &Wanted) -> Result<(), Error> {
         if let Some(before) = before {
             self.gone.extend(before.standing.difference(&wanted.standing));
             self.gone.retain(|address| !wanted.standing.contains(address));
         }
         let flows = ports::forget_gone(before.map(|before| &before.ports), &wanted.ports);
         let services = services::forget_gone(before.map(|before| &before.services), &wanted.services);
-        routes.and(ended).and(flows).and(services)
+        flows.and(services)
     }
 
     /// Performs periodic maintenance of the overlay's nftables table.
@@ -154,14 +198,16 @@ impl Overlay {
     /// the table and returns true. Otherwise it refreshes the expiring map entries that select the
     /// SNAT address for outgoing container traffic.
     pub fn maintain(&mut self) -> Result<bool, Error> {
-        let Some(wanted) = self.applied.clone() else { return Ok(false) };
+        if self.applied.is_none() {
+            return Ok(false);
+        }
         if is_present().step(|| format!("look up table inet {TABLE}"))? {
             // Ignore a failure to refresh the SNAT addresses. Their map entries then expire, and
             // outgoing traffic falls back to `masquerade` until a later refresh succeeds.
             let _ = self.sources.maintain();
-            return Ok(false);
+            return Ok(std::mem::take(&mut self.was_flushed));
         }
-        self.applied = None;
+        let Some(wanted) = self.applied.take() else { return Ok(false) };
         let done = self.make(&wanted);
         // If `make` failed, `self.applied` is still `None`. Put the desired state back, so that the
         // next call of this function tries again to recreate the nftables table.
@@ -202,20 +248,23 @@ fn firewall(before: Option<&Wanted>, wanted: &Wanted, zones: bool) -> Result<(),
     }
     let mut batch = Batch::new(TABLE);
     let empty = batch.next_sequence();
+    if before.is_none() {
+        // Create the table so that deleting it cannot fail, then delete and recreate it. The
+        // transaction is atomic, so packets never see a missing table.
+        batch.table(false).table_remove().table(true);
+    }
+    ports::rules(&wanted.ports).write(&before.map(|own| ports::rules(&own.ports)).unwrap_or_default(), &mut batch);
+    let translated = before.map(|own| services::rules(&own.services)).unwrap_or_default();
+    services::rules(&wanted.services).write(&translated, &mut batch);
     match before {
         None => {
-            // Create the table so that deleting it cannot fail, then delete and recreate it. The
-            // transaction is atomic, so packets never see a missing table.
-            batch.table(false).table_remove().table(true);
             frame(&mut batch, &wanted.local, zones);
             services::frame(&mut batch, &wanted.local);
-            services::change(&mut batch, None, &wanted.services);
             guard::frame(&mut batch, &wanted.local);
             guard::fill(&mut batch, None, wanted);
             tunnel::frame(&mut batch);
             peers(&mut batch, &wanted.peers);
             homes(&mut batch, wanted);
-            ports::change(&mut batch, &BTreeMap::new(), &wanted.ports);
         }
         Some(before) => {
             let same_homes = before.members == wanted.members && before.peers == wanted.peers;
@@ -224,12 +273,10 @@ fn firewall(before: Option<&Wanted>, wanted: &Wanted, zones: bool) -> Result<(),
                 batch.set_flush("homes4").set_flush("homes6");
                 homes(&mut batch, wanted);
             }
-            services::change(&mut batch, Some(&before.services), &wanted.services);
             if before.peers != wanted.peers {
                 batch.set_flush("peers");
                 peers(&mut batch, &wanted.peers);
             }
-            ports::change(&mut batch, &before.ports, &wanted.ports);
         }
     }
     tunnel::relay(wanted).write(&before.map(tunnel::relay).unwrap_or_default(), &mut batch);
@@ -253,7 +300,6 @@ fn firewall(before: Option<&Wanted>, wanted: &Wanted, zones: bool) -> Result<(),
 fn frame(batch: &mut Batch<'_>, local: &Local, zones: bool) {
     let hook = |kind, number, priority| Some(Hook { kind, number, priority });
     batch
-        .set(ports::ON_ALL, Type::concat(&[Type::PROTOCOL, Type::PORT]), Kind::VerdictMap)
         .set("peers", Type::ETHER_ADDR, Kind::Map(Type::MARK))
         .set("homes4", Type::concat(&[Type::IPV4_ADDR, Type::IPV4_ADDR]), Kind::Set)
         .set("homes6", Type::concat(&[Type::IPV6_ADDR, Type::IPV6_ADDR]), Kind::Set)
@@ -299,9 +345,7 @@ fn frame(batch: &mut Batch<'_>, local: &Local, zones: bool) {
     ports::frame(batch, local);
     questions(batch, local);
     for chain in ["prerouting", "output"] {
-        let to_port =
-            |rule: Rule| rule.meta(meta::L4PROTO, R32).transport_header(2, 2, R32 + 1).map(ports::ON_ALL, R1, 0);
-        batch.rule(chain, &to_port(Rule::new().family(IPV4).destined_here()));
+        batch.rule(chain, &ports::forward(guard::V4.rule(), &guard::V4, false));
         if local.subnet6.is_some() {
             let six = || Rule::new().family(IPV6);
             // Skip DNAT for packets from a link-local address (fe80::/10) and for packets to ::1,
@@ -311,7 +355,7 @@ fn frame(batch: &mut Batch<'_>, local: &Local, zones: bool) {
             batch
                 .rule(chain, &of_link.verdict(Verdict::Return))
                 .rule(chain, &loopback.verdict(Verdict::Return))
-                .rule(chain, &to_port(six().destined_here()));
+                .rule(chain, &ports::forward(six(), &guard::V6, false));
         }
     }
     homeward(batch, local);
@@ -440,3 +484,6 @@ fn end_tcp(is_lost: impl Fn(u16, IpAddr) -> bool) -> Result<(), Error> {
         .map(|_| ())
         .step(|| "delete conntrack entries of containers that are gone".to_owned())
 }
+
+#[cfg(test)]
+mod tests;

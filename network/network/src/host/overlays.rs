@@ -1,7 +1,8 @@
 //! The engine's side of overlay networks: the list that the node keeps, and the node's socket.
 //!
 //! A container asks the node before it gets a link, so the packet filter knows it from its first
-//! packet. The request is one line with the container's id, and the answer is a [`Reply`].
+//! packet. The request is one line with the container's id, and the answer is a [`Reply`]. An id
+//! without the end of the line only tells the node that the container has changed.
 
 use super::Networks;
 use crate::{Attachment, Error, Overlays, Step};
@@ -67,15 +68,15 @@ impl Networks {
         open(format!("/proc/self/fd/{}/{SOCKET}", folder.as_raw_fd()))
     }
 
-    /// Tells the node, if one runs, that the containers on the bridge of `mesh` have changed.
-    pub(super) fn wake_node(&self) {
-        // The node also looks every few seconds.
-        let _ = self.at_socket(UnixStream::connect);
+    /// Tells the node, if one runs, that a container on the bridge of `mesh` has changed.
+    pub(super) fn wake_node(&self, container: &str) {
+        // The node also reads all containers from time to time.
+        let _ = self.at_socket(UnixStream::connect).and_then(|mut stream| stream.write_all(container.as_bytes()));
     }
 
     /// Records the container as a member of `attachment.overlays`, and lets the node admit it.
     pub(super) fn join(&self, name: &str, attachment: &mut Attachment) -> Result<(), Error> {
-        self.rename(attachment, name)?;
+        self.enrol(name, attachment)?;
         let names = Vec::from_iter(attachment.overlays.keys().cloned()).join(", ");
         let step = || format!("ask this host's node to join the network {names} (start it with `shoal mesh up`)");
         match self.ask_node(&attachment.container).step(step)? {
@@ -117,7 +118,6 @@ impl Networks {
             *attachment = next;
         }
         let recorded = self.rename(attachment, name);
-        self.wake_node();
         changed.and(recorded)
     }
 

@@ -217,6 +217,13 @@ fn read(folder: &Path) -> Result<Option<Network>, Error> {
     Ok(Some(network))
 }
 
+/// Reads a member file, if it exists.
+pub(super) fn member(path: &Path) -> Result<Option<Member>, Error> {
+    let bytes = absent(fs::read(path)).step(|| format!("read {}", path.display()))?;
+    let member = bytes.map(|bytes| serde_json::from_slice(&bytes)).transpose();
+    member.map_err(|error| Error::Record { path: path.to_owned(), reason: error.to_string() })
+}
+
 /// Reads a network's member files, sorted by container id. Skips files that are removed
 /// concurrently.
 pub(super) fn members(run: &Path) -> Result<Vec<Member>, Error> {
@@ -230,10 +237,7 @@ pub(super) fn members(run: &Path) -> Result<Vec<Member>, Error> {
         if path.extension().is_none_or(|extension| extension != "json") {
             continue;
         }
-        let Some(bytes) = absent(fs::read(&path)).step(|| format!("read {}", path.display()))? else { continue };
-        let member: Member =
-            serde_json::from_slice(&bytes).map_err(|error| Error::Record { path, reason: error.to_string() })?;
-        members.push(member);
+        members.extend(member(&path)?);
     }
     members.sort_by(|a, b| a.attachment.container.cmp(&b.attachment.container));
     Ok(members)

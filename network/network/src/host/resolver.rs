@@ -536,7 +536,7 @@ mod tests {
         let mut names = Names::default();
         let zone = r#"{"targets":[{"name":"shop.mesh","addresses":["10.9.0.1"]}],"names":{"shop":{"targets":[0]}}}"#;
         let directory = format!(r#"{{"zones":{{"mesh":{zone}}},"clients":{{}},"stackless":[]}}"#);
-        names.set_directory("web", serde_json::from_str(&directory).ok());
+        names.directory("web").get_or_insert_default().set("shop", serde_json::from_str(&directory).ok());
         let mut shared = Shared { config: config(true), names: RwLock::new(names) };
         let code = |shared: &Shared, client: &str| match shared.decide(&dns::query(1, "shop", 1), ip(client), None, 1) {
             (Next::Reply(reply), _) => reply[3] & 15,

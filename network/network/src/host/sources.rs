@@ -38,8 +38,12 @@ impl Sources {
     /// deletes the conntrack entries of connections that use an address the host no longer has.
     pub(crate) fn maintain(&mut self) -> Result<(), Error> {
         let mut socket = Socket::open(Family::Route).step(|| "open a netlink socket".to_owned())?;
-        let links = link::list(&mut socket).step(|| "list links".to_owned())?;
         let addresses = route::host_addresses(&mut socket).step(|| "list addresses".to_owned())?;
+        let mut indexes: Vec<u32> = addresses.iter().map(|found| found.interface).collect();
+        for (name, _) in self.fixed.keys() {
+            indexes.extend(link::find(&mut socket, name).step(|| format!("look up {name}"))?.map(|link| link.index));
+        }
+        let links = super::addresses::links(&mut socket, indexes.into_iter()).step(|| "list links".to_owned())?;
         let fixed = fixed(&self.fixed, &links, &addresses);
         let is_fresh = self.written.is_some_and(|written| written.elapsed() < RENEW_EVERY);
         if is_fresh && fixed == self.fixed {

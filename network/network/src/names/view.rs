@@ -6,9 +6,10 @@
 //! - `2.web` and `web.2`: one replica, whether it is ready or not.
 //! - `_80._tcp.web` and `_http._tcp.web`: SRV records.
 
+use super::index::Index;
 use crate::dns::Server;
 use container::overlay::NETWORK;
-use container::overlay::directory::{Directory, Name, Replica, Target, Zone};
+use container::overlay::directory::{Name, Replica, Target};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
@@ -28,7 +29,7 @@ pub(super) enum Reach {
 
 #[derive(Debug)]
 pub(super) struct View<'a> {
-    directory: &'a Directory,
+    directory: &'a Index,
     /// The client's networks, or `None` for the host, which sees all.
     networks: Option<&'a BTreeSet<String>>,
     /// The client's DNS domain.
@@ -36,11 +37,11 @@ pub(super) struct View<'a> {
 }
 
 impl<'a> View<'a> {
-    pub(super) fn of_host(directory: &'a Directory) -> Self {
+    pub(super) fn of_host(directory: &'a Index) -> Self {
         Self { directory, networks: None, domain: "" }
     }
 
-    pub(super) fn of_container(directory: &'a Directory, networks: &'a BTreeSet<String>, domain: &'a str) -> Self {
+    pub(super) fn of_container(directory: &'a Index, networks: &'a BTreeSet<String>, domain: &'a str) -> Self {
         Self { directory, networks: Some(networks), domain }
     }
 
@@ -55,25 +56,21 @@ impl<'a> View<'a> {
     }
 
     fn stack<'b>(&self, domain: &'b str) -> &'b str {
-        if domain.ends_with(MESH) && !self.directory.stackless.contains(domain) { domain } else { "" }
+        if domain.ends_with(MESH) && !self.directory.is_stackless(domain) { domain } else { "" }
     }
 
-    fn zones(&self) -> Vec<(&'a String, &'a Zone)> {
-        let zones = &self.directory.zones;
-        match self.networks {
-            Some(networks) => networks.iter().filter_map(|network| zones.get_key_value(network)).collect(),
-            None => zones.iter().collect(),
-        }
+    fn networks(&self) -> Vec<&'a String> {
+        self.networks.map_or_else(|| self.directory.networks().collect(), |own| own.iter().collect())
     }
 
     /// Returns the services or containers that are called `name`.
     fn targets(&self, name: &str, reach: Reach) -> Option<Vec<&'a Target>> {
-        self.zones().into_iter().find_map(|(network, zone)| {
-            let get =
-                |name: &str, stack: Option<&str>| zone.names.get(name).filter(|own| own.stack.as_deref() == stack);
+        self.networks().into_iter().find_map(|network| {
+            let find = |name: &str| self.directory.name(network, name);
+            let get = |name: &str, stack: Option<&str>| find(name).filter(|(own, _)| own.stack.as_deref() == stack);
             // The host belongs to no stack, so short names would be ambiguous for it.
-            let is_full = || name.ends_with(MESH) || zone.names.contains_key(&format!("{name}{MESH}"));
-            let found = match reach {
+            let is_full = || name.ends_with(MESH) || find(&format!("{name}{MESH}")).is_some();
+            let (found, zone) = match reach {
                 Reach::Stack => {
                     get(&format!("{name}.{}", self.domain), None).or_else(|| get(name, Some(self.stack(self.domain))))
                 }
@@ -82,9 +79,9 @@ impl<'a> View<'a> {
                     let (short, last) = name.rsplit_once('.').unwrap_or_default();
                     get(name, None).or_else(|| get(short, None).filter(|_| last.eq_ignore_ascii_case(network)))
                 }
-                Reach::OtherStacks => zone.names.get(name).filter(|own| spells_out_stack(name, own)),
-            };
-            Some(found?.targets.iter().filter_map(|index| zone.targets.get(*index)).collect())
+                Reach::OtherStacks => find(name).filter(|(own, _)| spells_out_stack(name, own)),
+            }?;
+            Some(found.targets.iter().filter_map(|index| zone.targets.get(*index)).collect())
         })
     }
 
@@ -144,7 +141,8 @@ impl<'a> View<'a> {
 
     /// Returns the fully qualified name of the replica, service or container that has `address`.
     pub(super) fn name_of(&self, address: IpAddr) -> Option<String> {
-        self.zones().into_iter().flat_map(|(_, zone)| &zone.targets).find_map(|target| {
+        let zones = self.networks().into_iter().flat_map(|network| self.directory.zones(network));
+        zones.flat_map(|zone| &zone.targets).find_map(|target| {
             let replica = target.replicas.iter().find(|replica| replica.addresses.contains(&address));
             let replica = replica.map(|replica| format!("{}.{}", replica.label, target.name));
             replica.or_else(|| target.addresses.contains(&address).then(|| target.name.clone()))
@@ -169,14 +167,14 @@ fn ready_or_all(mut replicas: Vec<&Replica>) -> Vec<&Replica> {
 mod tests {
     use super::*;
     use container::Protocol;
-    use container::overlay::directory::NamedPort;
+    use container::overlay::directory::{Directory, NamedPort, Zone};
 
     fn address(last: u8) -> IpAddr {
         [10, 0, 0, last].into()
     }
 
     /// The service `db` of the stack `shop`, on the networks `back` and `mesh`.
-    fn directory() -> Directory {
+    fn directory() -> Index {
         let replica = |last: u8, is_ready, is_near| Replica {
             label: last.to_string(),
             addresses: vec![address(last)],
@@ -197,7 +195,10 @@ mod tests {
         };
         let back = zone(&[("db", None), ("db.shop.mesh", None)]);
         let mesh = zone(&[("shop_db", Some("shop.mesh")), ("db.shop.mesh", None)]);
-        Directory { zones: [("back".to_owned(), back), (NETWORK.to_owned(), mesh)].into(), ..Directory::default() }
+        let zones = [("back".to_owned(), back), (NETWORK.to_owned(), mesh)].into();
+        let mut index = Index::default();
+        index.set("db", Some(Directory { zones, ..Directory::default() }));
+        index
     }
 
     fn ask(network: &str, domain: &str, name: &str, reach: Reach) -> Option<Vec<IpAddr>> {

@@ -12,7 +12,7 @@ use std::time::Duration;
 use tracing::warn;
 
 /// Maximum number of concurrent cleanups. Containers over the limit are skipped, and picked up
-/// again when the node next polls its containers.
+/// again when the node next reads them.
 const THREADS_MAX: usize = 16;
 /// Delay before a failed cleanup may be retried.
 const AGAIN: Duration = Duration::from_secs(5);

@@ -54,9 +54,7 @@ impl Files {
             return Ok(Vec::new());
         }
         let path = self.folder.join(instance);
-        // Accept only alphanumeric instance ids, to prevent path traversal. The id comes from
-        // another node and is used as a directory name.
-        let written = match !instance.is_empty() && instance.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
+        let written = match is_valid(instance) {
             true => fill(&path, contents),
             false => Err(io::Error::other("the instance id is invalid")),
         };
@@ -69,11 +67,17 @@ impl Files {
         let Ok(_exclusive) = self.starting.try_write() else { return };
         let instances = self.instances();
         let Some(needed) = (!instances.is_empty()).then(with_container).flatten() else { return };
-        for instance in instances.difference(&needed) {
-            let path = self.folder.join(instance);
-            if let Err(error) = detach(&path).and_then(|()| fs::remove_dir(&path)) {
-                warn!("failed to remove {}: {error}", path.display());
-            }
+        instances.difference(&needed).for_each(|instance| self.remove(instance));
+    }
+
+    /// Removes the files of an instance that has no container, if there are any.
+    pub(super) fn remove(&self, instance: &str) {
+        let path = self.folder.join(instance);
+        if is_valid(instance)
+            && path.exists()
+            && let Err(error) = kernel::file::absent(detach(&path).and_then(|()| fs::remove_dir(&path)))
+        {
+            warn!("failed to remove {}: {error}", path.display());
         }
     }
 
@@ -82,6 +86,12 @@ impl Files {
         let entries = fs::read_dir(&self.folder).into_iter().flatten().flatten();
         entries.filter_map(|entry| entry.file_name().into_string().ok()).collect()
     }
+}
+
+/// Accepts only alphanumeric instance ids, to prevent path traversal. An id comes from another node
+/// or from a label, and is used as a directory name.
+fn is_valid(instance: &str) -> bool {
+    !instance.is_empty() && instance.bytes().all(|byte| byte.is_ascii_alphanumeric())
 }
 
 fn fill(folder: &Path, contents: &[FileContent]) -> io::Result<Vec<Mount>> {

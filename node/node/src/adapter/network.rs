@@ -3,15 +3,16 @@
 use super::Host;
 use crate::error::HostError;
 use crate::host::traits;
-use container::overlay::directory::Directory;
 use container::overlay::{self, NETWORK};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
-use network::host::Overlay;
+use network::host::{Networks, Overlay};
 use network::overlay::{Backend, Carrier, Local, Peer, Services, Wanted, bridge_network};
 use network::{Member, Network, Overlays, ServicePorts};
-use scheduler::workload::{PeerRoute, Traffic};
+use scheduler::discovery::parts::Parts;
+use scheduler::discovery::traffic::{Frame, PeerRoute, Traffic};
 use service::ServiceSpec;
 use service::subnets::{check_range, range};
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::net::UnixListener;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -27,10 +28,12 @@ pub(super) struct NetworkState {
     pub(super) overlay: Overlay,
     pub(super) network: Option<Network>,
     local: Option<Local>,
-    directory: Option<Directory>,
-    /// The ports published by services, as last passed to the engine. The engine does not let
-    /// standalone containers on this host publish them.
-    holders: Option<ServicePorts>,
+    /// The state that `overlay` has, unless applying it has failed.
+    applied: Option<Traffic>,
+    /// The parts whose names the resolvers have.
+    named: Option<Parts>,
+    /// The parts whose ports standalone containers may not publish, and the ports that are exempt.
+    reserved: Option<(Parts, BTreeSet<container::HostPort>)>,
     /// True if another program flushed the firewall rules of this host's container networks and
     /// they have not been restored yet.
     flushed: bool,
@@ -44,14 +47,99 @@ fn has_ipv6() -> bool {
     allows("all") && allows("default")
 }
 
-/// Returns the services' virtual IP addresses and subnets. IPv6 ones are included only if `six` is
-/// true, meaning that this host has IPv6.
-fn services(traffic: &Traffic, six: bool) -> Services {
-    let (subnet, subnet6) = traffic.virtual_subnets;
-    let known = traffic.virtual_addresses.iter().filter(|(address, _)| address.is_ipv4() || six);
-    Services {
-        subnets: std::iter::once(IpNet::V4(subnet)).chain(six.then_some(IpNet::V6(subnet6))).collect(),
-        addresses: known.map(|(address, containers)| (*address, containers.clone())).collect(),
+/// Combines `frame` and `parts`. IPv6 is included only if this host's containers have it.
+fn wanted(local: &Local, frame: &Frame, parts: &Parts) -> Wanted {
+    let Frame { tap, relayed, vni: _, peers, members, held, virtual_subnets: (subnet, subnet6), isolation } = frame;
+    let six = local.subnet6.is_some();
+    let parts = parts.iter().map(|(_, part)| part);
+    let ports = parts.clone().flat_map(|part| &part.ports).filter(|own| !held.contains(&own.port)).map(|own| {
+        let known = own.backends.iter().filter(|(address, _)| address.is_ipv4() || six);
+        (own.port, known.map(|(address, port)| Backend { address: *address, port: *port }).collect())
+    });
+    let peers = peers.iter().map(|(subnet, way)| Peer {
+        subnet: *subnet,
+        subnet6: six.then_some(way.subnet6),
+        carrier: carrier(way, *tap),
+        mtu: way.mtu,
+    });
+    let addresses = parts.clone().flat_map(|part| &part.virtual_addresses);
+    let mut isolation = isolation.clone();
+    parts.clone().for_each(|part| isolation.add(&part.isolation));
+    Wanted {
+        local: local.clone(),
+        peers: peers.collect(),
+        members: members.clone(),
+        ports: ports.collect(),
+        standing: parts.clone().flat_map(|part| &part.standing).copied().collect(),
+        published: parts.flat_map(|part| &part.published).copied().collect(),
+        services: Services {
+            subnets: std::iter::once(IpNet::V4(*subnet)).chain(six.then_some(IpNet::V6(*subnet6))).collect(),
+            addresses: addresses.filter(|(address, _)| address.is_ipv4() || six).cloned().collect(),
+        },
+        isolation,
+        relayed: relayed.clone(),
+    }
+}
+
+/// Returns the ports that `parts` publish, apart from the `held` ones, each with its service.
+fn service_ports(parts: &Parts, held: &BTreeSet<container::HostPort>) -> ServicePorts {
+    let ports = parts.iter().flat_map(|(_, part)| &part.ports).filter(|own| !held.contains(&own.port));
+    ports.map(|own| (own.port, own.service.clone())).collect()
+}
+
+impl NetworkState {
+    /// Makes the kernel's routes and firewall match `traffic`.
+    fn apply(
+        &mut self,
+        networks: &Networks,
+        network: &Network,
+        local: &Local,
+        traffic: &Traffic,
+    ) -> Result<(), network::Error> {
+        let Traffic { frame, parts } = traffic;
+        let before = self.applied.take().filter(|before| before.frame == *frame);
+        let is_patched = before.map(|before| {
+            let old = wanted(local, frame, &before.parts.without(parts));
+            self.overlay.patch(old, wanted(local, frame, &parts.without(&before.parts)))
+        });
+        if is_patched.transpose()? != Some(true) {
+            // Both enable IP forwarding, but only `prepare` first blocks forwarding between the
+            // host's own interfaces. If it fails, `tend` reports the same error.
+            let _ = networks.prepare(network);
+            self.overlay.apply(&wanted(local, frame, parts))?;
+        }
+        self.applied = Some(traffic.clone());
+        Ok(())
+    }
+
+    /// Tells the engine which ports standalone containers may not publish.
+    fn reserve(&mut self, networks: &Networks, Traffic { frame, parts }: &Traffic) -> Result<(), network::Error> {
+        let is_current = self.reserved.take().is_some_and(|(before, held)| {
+            let changed = |one: &Parts, other| service_ports(&one.without(other), &held);
+            held == frame.held && changed(&before, parts) == changed(parts, &before)
+        });
+        if !is_current {
+            networks.set_service_ports(&service_ports(parts, &frame.held))?;
+        }
+        self.reserved = Some((parts.clone(), frame.held.clone()));
+        Ok(())
+    }
+
+    /// Gives the resolvers the names that have changed.
+    fn name(&mut self, networks: &Networks, network: &Network, parts: &Parts) -> Result<(), network::Error> {
+        let named = self.named.take();
+        let is_complete = named.is_none();
+        let before = named.unwrap_or_default();
+        let differing = [before.without(parts), parts.without(&before)];
+        let directory = |key| parts.get(key).map(|part| &part.directory);
+        let keys = differing.iter().flat_map(Parts::iter).map(|(key, _)| key);
+        let keys = keys.filter(|key| before.get(*key).map(|part| &part.directory) != directory(*key));
+        let changed: BTreeMap<_, _> = keys.map(|key| (key, directory(key))).collect();
+        if is_complete || !changed.is_empty() {
+            networks.set_names(network, &changed, is_complete)?;
+        }
+        self.named = Some(parts.clone());
+        Ok(())
     }
 }
 
@@ -110,64 +198,25 @@ impl traits::Network for Host {
     }
 
     fn route(&self, traffic: &Traffic) -> Result<(), HostError> {
-        let mut guard = self.network_state();
-        let network_state = &mut *guard;
-        let Some(network) = &network_state.network else { return Ok(()) };
-        let (subnet, _) = subnet_of(network)?;
+        let mut state = self.network_state();
+        let Some(network) = state.network.clone() else { return Ok(()) };
         let local = Local {
-            subnet,
+            subnet: subnet_of(&network)?.0,
             subnet6: network.subnets.iter().find_map(|subnet| match subnet.subnet {
                 IpNet::V6(net) => Some(net),
                 IpNet::V4(_) => None,
             }),
             bridge: network.bridge.clone(),
             bridge_mac: network::plan::bridge_mac(&network.id),
-            vni: traffic.vni,
+            vni: traffic.frame.vni,
         };
-        network_state.local = Some(local.clone());
-        // Forward to IPv6 backends only if this host's container network has an IPv6 subnet.
-        let six = local.subnet6.is_some();
-        let ports = traffic.ports.iter().map(|(published, backends)| {
-            let known = backends.iter().filter(|(address, _)| address.is_ipv4() || six);
-            let each = known.map(|(address, port)| Backend { address: *address, port: *port, weight: 1 });
-            (*published, each.collect())
-        });
-        let wanted = Wanted {
-            local,
-            peers: traffic
-                .peers
-                .iter()
-                .map(|(subnet, way)| Peer {
-                    subnet: *subnet,
-                    subnet6: network_state.local.as_ref().and_then(|local| local.subnet6).map(|_| way.subnet6),
-                    carrier: carrier(way, traffic.tap),
-                    mtu: way.mtu,
-                })
-                .collect(),
-            members: traffic.members.clone(),
-            ports: ports.collect(),
-            standing: traffic.standing.clone(),
-            published: traffic.published.clone(),
-            services: services(traffic, six),
-            isolation: traffic.isolation.clone(),
-            relayed: traffic.relayed.clone(),
-        };
-        // Create the bridge network before applying the overlay. Both enable IP forwarding, but
-        // only `prepare` first blocks forwarding between the host's own interfaces. Ignore an error
-        // here, because `set_directory` below fails with the same error.
-        let _ = self.engine.networks().prepare(network);
-        // Do not return yet if applying the overlay fails, so that the reserved ports and DNS names
-        // below are still updated.
-        let applied = network_state.overlay.apply(&wanted).map_err(HostError::of);
-        if network_state.holders.as_ref() != Some(&traffic.holders) {
-            self.engine.networks().set_service_ports(&traffic.holders).map_err(HostError::of)?;
-            network_state.holders = Some(traffic.holders.clone());
-        }
-        if network_state.directory.as_ref() != Some(&traffic.directory) {
-            self.engine.networks().set_directory(network, &traffic.directory).map_err(HostError::of)?;
-            network_state.directory = Some(traffic.directory.clone());
-        }
-        applied
+        let networks = self.engine.networks();
+        // A failure of one step does not keep the others from running.
+        let applied = state.apply(&networks, &network, &local, traffic);
+        state.local = Some(local);
+        let reserved = state.reserve(&networks, traffic);
+        let named = state.name(&networks, &network, &traffic.parts);
+        applied.and(reserved).and(named).map_err(HostError::of)
     }
 
     fn set_overlays(&self, overlays: Option<&[overlay::Overlay]>) -> Result<(), HostError> {
@@ -183,13 +232,16 @@ impl traits::Network for Host {
         self.engine.networks().listen_for_joins().map_err(HostError::of)
     }
 
-    fn members(&self) -> Result<Vec<Member>, HostError> {
-        let network = self.network_state().network.clone();
-        network.map_or(Ok(Vec::new()), |network| self.engine.networks().members(&network).map_err(HostError::of))
+    fn members(&self, only: Option<&BTreeSet<String>>) -> Result<Vec<Member>, HostError> {
+        let Some(network) = self.network_state().network.clone() else { return Ok(Vec::new()) };
+        let networks = self.engine.networks();
+        let some =
+            |ids: &BTreeSet<String>| ids.iter().filter_map(|id| networks.member(&network, id).transpose()).collect();
+        only.map_or_else(|| networks.members(&network), some).map_err(HostError::of)
     }
 
     fn record_member(&self, member: &Member) -> Result<(), HostError> {
-        self.engine.networks().rename(&member.attachment, &member.name).map_err(HostError::of)
+        self.engine.networks().enrol(&member.name, &member.attachment).map_err(HostError::of)
     }
 
     fn namespace(&self, container: &str) -> Result<PathBuf, HostError> {
@@ -250,8 +302,9 @@ impl traits::Network for Host {
         }
         self.engine.networks().remove(NETWORK).map_err(HostError::of)?;
         network_state.network = None;
-        network_state.directory = None;
-        network_state.holders = None;
+        network_state.applied = None;
+        network_state.named = None;
+        network_state.reserved = None;
         // Clear the list of host ports that standalone containers may not publish. Ignore errors,
         // because the list is disregarded once this process exits.
         let _ = self.engine.networks().set_service_ports(&ServicePorts::new());

@@ -4,24 +4,20 @@ use super::Host;
 use crate::error::HostError;
 use crate::host::traits::{self, LocalContainer, compose_service};
 use ::engine::container::record::Status;
-use ::engine::event::Event;
-use ::engine::host::events::{self, Follower, Watcher};
-use ::engine::{Container, Engine, Filter};
+use ::engine::{Container, Filter};
 use container::{HealthStatus, HostPort, Protocol};
 use network::host::ProxyPorts;
 use network::{Attachment, Driver, Mode};
 use routes::upstream::Endpoint;
+use scheduler::workload::LABEL_INSTANCE;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
-use std::time::Duration;
 
 /// The label with which a container chooses among its networks.
 const NETWORK_LABEL: &str = "traefik.docker.network";
 /// The prefixes of the labels that count only if the container itself has them, not its image.
 const RESERVED_LABELS: [&str; 3] = ["com.docker.compose.", "shoal.", "traefik."];
-/// The pause between two reads of the event log, so that a burst of events is read as one.
-const PAUSE: Duration = Duration::from_millis(20);
 
 impl traits::Proxy for Host {
     fn proxy_folder(&self) -> Option<PathBuf> {
@@ -33,8 +29,7 @@ impl traits::Proxy for Host {
     }
 
     fn running(&self) -> Result<Vec<LocalContainer>, HostError> {
-        let listed = self.engine.list(false, None, &Filter::default()).map_err(HostError::of)?;
-        let mut running: Vec<_> = listed.containers.iter().map(|container| self.local(container)).collect();
+        let mut running: Vec<_> = self.proxy_containers(false)?.iter().map(|container| self.local(container)).collect();
         let may_name_server =
             |key: &String| key == routes::declared::LABEL || key.to_ascii_lowercase().contains(".middlewares");
         if running.iter().any(|own| own.labels.keys().any(may_name_server)) {
@@ -43,22 +38,8 @@ impl traits::Proxy for Host {
         Ok(running)
     }
 
-    fn watch_running(&self, changed: Box<dyn Fn(bool) -> bool + Send>) -> Result<(), HostError> {
-        let engine = Engine::open(self.engine.roots()).map_err(HostError::of)?;
-        let watcher = Watcher::new(&engine.roots().run).map_err(HostError::of)?;
-        let mut follower = Follower::new(&events::file(&engine.roots().run), false).map_err(HostError::of)?;
-        let follow = move || {
-            while watcher.wait(None).is_ok() {
-                let mut news = follower.news().unwrap_or_default();
-                news.retain(affects_routes);
-                news.iter().for_each(|event| engine.await_effect(event));
-                if !changed(!news.is_empty()) {
-                    return;
-                }
-                std::thread::sleep(PAUSE);
-            }
-        };
-        std::thread::Builder::new().name("events".to_owned()).spawn(follow).map(drop).map_err(HostError::of)
+    fn watch_running(&self, changed: Box<dyn Fn(bool) -> bool + Send>) {
+        self.tracker.set_proxy(changed);
     }
 
     fn offer_ports(&self, all: &BTreeSet<u16>, releasable: &BTreeSet<u16>) -> Result<(), HostError> {
@@ -82,8 +63,17 @@ impl Host {
         routed.iter().filter(|endpoint| endpoint.service == service).map(|endpoint| endpoint.port).collect()
     }
 
+    /// Returns the containers that matter to the proxy. `all` includes the stopped ones.
+    fn proxy_containers(&self, all: bool) -> Result<Vec<Container>, HostError> {
+        let mut ids = self.engine.ids().map_err(HostError::of)?;
+        self.tracker.retain_for_proxy(&mut ids);
+        let mut listed = self.engine.list_among(ids, all, None, &Filter::default()).map_err(HostError::of)?;
+        listed.containers.retain(matters_to_proxy);
+        Ok(listed.containers)
+    }
+
     fn add_stopped_siblings(&self, running: &mut [LocalContainer]) -> Result<(), HostError> {
-        let all = self.engine.list(true, None, &Filter::default()).map_err(HostError::of)?.containers;
+        let all = self.proxy_containers(true)?;
         let ids: BTreeSet<String> = running.iter().map(|own| own.id.clone()).collect();
         for stopped in all.iter().filter(|other| !ids.contains(&other.record.id)).map(|other| self.local(other)) {
             let Some((project, service)) = compose_service(&stopped) else { continue };
@@ -152,8 +142,11 @@ fn address(attachments: &[Attachment], preferred: Option<&str>) -> Option<IpAddr
     chosen.addresses.first().map(ipnet::IpNet::addr)
 }
 
-fn affects_routes(event: &Event) -> bool {
-    matches!(event.kind.as_str(), "container" | "network") && !event.action.starts_with("exec_")
+/// Returns false for a replica that publishes no port of its own. The proxy learns of replicas from
+/// the table.
+pub(super) fn matters_to_proxy(container: &Container) -> bool {
+    let config = &container.record.config;
+    !config.labels.contains_key(LABEL_INSTANCE) || !config.publish.is_empty() || config.publish_all
 }
 
 #[cfg(test)]

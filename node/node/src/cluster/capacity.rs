@@ -102,7 +102,7 @@ impl Sampler {
             memory_free_bytes,
             disk_bytes: disk.0,
             disk_free_bytes: disk.1,
-            ports: crate::host::listeners::ports().into_iter().take(PORTS_MAX).collect(),
+            ports: crate::host::listening::tcp_ports().into_iter().take(PORTS_MAX).collect(),
             extra: BTreeMap::new(),
         }
     }

@@ -109,7 +109,7 @@ impl Request for Recall {
         let read = move |host: &Host| {
             let last = sample_times(&host.samples_of(Some(&name), &reference(), since, until)?).max();
             let Some(last) = last else { return Ok(Vec::new()) };
-            summaries::read(host, Some(&name), since.max(last - SPAN_MAX_MS), until)
+            summaries::read(host, &name, since.max(last - SPAN_MAX_MS), until)
         };
         let summary = fleet.blocking(Work::Metrics, read).await?;
         Ok(summaries::accepted(summary, -caller.offset_ms, now_ms() - caller.offset_ms))

@@ -9,18 +9,15 @@ mod state;
 use super::{Caller, ErrorKind, Fleet, FleetError, NodeProcess, Request, Work, now_ms};
 use client::view::{Deployment, NodeState, TasksView};
 use observe::series::Millis;
+use scheduler::core::{Core, Cursor};
 use serde::{Deserialize, Serialize};
 use service::{Availability, NodeLiveness};
-use state::State;
+use state::{Changes, State};
 use std::time::Duration;
 use tracing::warn;
 
 /// Interval between two looks at the scheduler. States that last less long may be missed.
 const POLL_EVERY: Duration = Duration::from_secs(1);
-/// In a large mesh the interval is this long for each task, because each look copies all tasks.
-const PAUSE_PER_TASK: Duration = Duration::from_millis(1);
-/// The interval stays below the pause after which the history counts as interrupted.
-const POLL_EVERY_MAX: Duration = Duration::from_secs(8);
 /// Number of peers that are asked for a time at which this node recorded nothing.
 const PEERS_QUERIED: usize = 3;
 
@@ -29,20 +26,32 @@ pub(crate) async fn record(fleet: Fleet) {
     let (Ok(host), Some(process)) = (fleet.host(), fleet.process()) else { return std::future::pending().await };
     let mut writer = files::Writer::new(host.task_history_folder());
     let mut has_failed = false;
-    while let Ok(state) = current(process).await {
-        let pause = PAUSE_PER_TASK.saturating_mul(u32::try_from(state.tasks.len()).unwrap_or(u32::MAX));
-        let written = crate::spawn_blocking(move || (writer.write(now_ms(), state), writer)).await;
-        let Ok((result, returned)) = written else { return };
-        if let Some(error) = result.as_ref().err().filter(|_| !has_failed) {
-            warn!("failed to record the history of tasks in {}: {error}", host.task_history_folder().display());
+    let mut state = State::default();
+    let mut cursor = Cursor::default();
+    loop {
+        let query = move |core: &Core, _| (state.changes(core, &mut cursor), state, cursor);
+        let Some(answer) = process.handle.query(query).await else { return };
+        let changes;
+        (changes, state, cursor) = answer;
+        if changes != Changes::default() || writer.is_due(now_ms()) {
+            let write = move || (writer.write(now_ms(), &mut state, changes), writer, state);
+            let Ok(written) = crate::spawn_blocking(write).await else { return };
+            let result;
+            (result, writer, state) = written;
+            if let Some(error) = result.as_ref().err().filter(|_| !has_failed) {
+                warn!("failed to record the history of tasks in {}: {error}", host.task_history_folder().display());
+            }
+            has_failed = result.is_err();
         }
-        (writer, has_failed) = (returned, result.is_err());
-        tokio::time::sleep(pause.clamp(POLL_EVERY, POLL_EVERY_MAX)).await;
+        tokio::time::sleep(POLL_EVERY).await;
     }
 }
 
-async fn current(process: &NodeProcess) -> Result<State, FleetError> {
-    let state = process.handle.query(|core, _| State::of(core)).await;
+async fn current<T: Send + 'static>(
+    process: &NodeProcess,
+    read: impl FnOnce(&Core) -> T + Send + 'static,
+) -> Result<T, FleetError> {
+    let state = process.handle.query(move |core, _| read(core)).await;
     state.ok_or_else(|| FleetError::new(ErrorKind::Busy, "the node is shutting down; try another node"))
 }
 
@@ -81,7 +90,7 @@ pub(crate) async fn tasks(fleet: &Fleet, at: Option<Millis>) -> Result<TasksView
     view.oldest_ms = oldest.unwrap_or(now);
     let state = match at {
         Some(at_ms) => recorded(fleet, MapAt { at_ms }, &mut view.warnings).await?,
-        None => current(process).await?,
+        None => current(process, State::of).await?,
     };
     (view.nodes, view.tasks) = (state.nodes.into_values().collect(), state.tasks.into_values().collect());
     view.nodes.sort_by(|one, other| one.name.cmp(&other.name));
@@ -112,7 +121,9 @@ async fn recorded(fleet: &Fleet, request: MapAt, warnings: &mut Vec<String>) -> 
 /// Returns the versions of the service with the id `service` that this node has seen, oldest first.
 pub(crate) async fn deployments(fleet: &Fleet, service: String) -> Result<Vec<Deployment>, FleetError> {
     let Some(process) = fleet.process() else { return Ok(Vec::new()) };
-    let latest = current(process).await?.services.remove(&service);
+    let id = service.clone();
+    let latest =
+        current(process, move |core| core.services().find(|(row, _)| row.id == id).map(state::deployment)).await?;
     let mut all =
         fleet.blocking(Work::Read, move |host| Ok(files::deployments(&host.task_history_folder(), &service))).await?;
     all.extend(latest);

@@ -78,7 +78,9 @@ impl Sender {
         let earliest = until.saturating_sub(self.interval.saturating_mul(INTERVALS_MAX)).max(0);
         let since = |node: &Node| self.sent.get(&node.id).map_or(earliest, |sent| earliest.max(sent + 1));
         let Some(first) = keepers.iter().map(since).min() else { return Ok(()) };
-        let series = self.fleet.blocking(Work::Read, move |host| read(host, None, first, until)).await?;
+        let own = move |host: &Host| Ok(host.recent_samples(&*SELECTORS, first, until, SERIES_MAX));
+        let mut series = self.fleet.blocking(Work::Read, own).await?;
+        series.retain(belongs);
         let requests = keepers
             .iter()
             .map(|node| (node.clone(), Keep { interval_ms: self.interval, series: after(&series, since(node)) }));
@@ -105,8 +107,9 @@ fn epoch(node: &Node) -> (String, Option<u64>) {
     (node.id.clone(), node.peer.as_ref().map(|member| member.epoch))
 }
 
-/// Returns this host's own summary, or the one that it keeps of the node `of`.
-pub(super) fn read(host: &Host, of: Option<&str>, since: Millis, until: Millis) -> Result<Vec<Series>, FleetError> {
+/// Returns the summary that this host keeps of `node`.
+pub(super) fn read(host: &Host, node: &str, since: Millis, until: Millis) -> Result<Vec<Series>, FleetError> {
+    let of = Some(node);
     let [own, services] = &*SELECTORS;
     // A host with hundreds of containers exceeds the limit of a query. Its own series still count.
     let mut containers = host.samples_of(of, services, since, until).unwrap_or_default();

@@ -1,13 +1,15 @@
 //! Checks this node's HTTP proxy, the backends of its routes, and the statuses that clients get.
 
 use super::brief;
-use crate::routes::edge::{Edge, State, proxy};
+use crate::routes::edge::proxy::{self, ProxyError};
+use crate::routes::edge::{Edge, State};
 use routes::Route;
-use routes::control::Request;
+use routes::control::{Answers, Request};
 use routes::stats::Stats;
 use scheduler::condition::report::Symptom;
 use service::Ms;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::path::Path;
 use std::time::Duration;
 
 /// The proxy counts as frozen if it takes longer to send its statistics.
@@ -35,8 +37,8 @@ impl Monitor {
             return Vec::new();
         }
         let mut error = state.error.clone();
-        match tokio::time::timeout(ANSWER_WITHIN, proxy::ask(folder, Request::Stats)).await {
-            Ok(Ok(stats)) => self.record(before, stats, now),
+        match tokio::time::timeout(ANSWER_WITHIN, answers(folder)).await {
+            Ok(Ok(answers)) => self.record(before, answers, now),
             Ok(Err(_)) | Err(_) => error = error.or_else(|| Some("it does not answer".to_owned())),
         }
         let failure = error.map(|error| Symptom::Proxy { error: brief(&error), services: services(routes) });
@@ -46,26 +48,37 @@ impl Monitor {
         failure.into_iter().chain(ports).chain(of_routes).collect()
     }
 
-    fn record(&mut self, mut before: BTreeMap<String, Window>, stats: Stats, now: Ms) {
-        for route in stats.routes {
-            let mut window = before.remove(&route.name).unwrap_or_default();
-            let statuses = route.counts.statuses;
+    fn record(&mut self, mut before: BTreeMap<String, Window>, answers: Vec<Answers>, now: Ms) {
+        for Answers { route, statuses } in answers {
+            let mut window = before.remove(&route).unwrap_or_default();
             window.push(Sample { at: now, answers: statuses.iter().sum(), failures: statuses[4] });
-            self.0.insert(route.name, window);
+            self.0.insert(route, window);
         }
     }
 
     fn check_route(&self, route: &Route, state: &State) -> Option<Symptom> {
-        let name = route.name.clone();
+        let name = || route.name.clone();
         if let Some(fault) = &route.fault {
-            return Some(Symptom::RouteInvalid { route: name, fault: brief(fault), services: services([route]) });
+            return Some(Symptom::RouteInvalid { route: name(), fault: brief(fault), services: services([route]) });
         }
         let mut targets = route.targets.iter().filter(|target| target.weight > 0);
-        if let Some(target) = targets.find(|target| state.snapshot.backends(&target.endpoint).is_empty()) {
-            return Some(Symptom::RouteNoBackend { route: name, target: target.endpoint.service.clone() });
+        let is_empty = |endpoint| state.served.pool(endpoint).is_none_or(|pool| pool.backends.is_empty());
+        if let Some(target) = targets.find(|target| is_empty(&target.endpoint)) {
+            return Some(Symptom::RouteNoBackend { route: name(), target: target.endpoint.service.clone() });
         }
-        self.0.get(&name)?.is_failing().then(|| Symptom::RouteErrors { route: name, services: services([route]) })
+        self.0
+            .get(&route.name)?
+            .is_failing()
+            .then(|| Symptom::RouteErrors { route: name(), services: services([route]) })
     }
+}
+
+/// Asks the proxy for the answers of its routes. An older proxy only knows the whole statistics.
+async fn answers(folder: &Path) -> Result<Vec<Answers>, ProxyError> {
+    let answers = proxy::ask(folder, Request::Answers).await;
+    let Err(ProxyError::Refused(_)) = answers else { return answers };
+    let Stats { routes, .. } = proxy::ask(folder, Request::Stats).await?;
+    Ok(routes.into_iter().map(|route| Answers { route: route.name, statuses: route.counts.statuses }).collect())
 }
 
 /// Returns the names of the targets of `routes`.

@@ -2,15 +2,16 @@
 
 use crate::error::{HostError, StartError};
 use crate::host::traits::{
-    Containers, Engine, FileContent, Images, LocalContainer, Member, Network, Proxy, ReadPart, Running, TunnelConfig,
-    TunnelStatus, VolumeStatus, Volumes,
+    Containers, ContainersChanged, Engine, FileContent, Images, Listing, LocalContainer, Member, Network, Proxy,
+    ReadPart, Running, TunnelConfig, TunnelStatus, VolumeStatus, Volumes,
 };
 use container::{ContainerConfig, Mount};
 use ipnet::{Ipv4Net, Ipv6Net};
 use oci::Digest;
+use scheduler::discovery::traffic::Traffic;
 use scheduler::exec::ExecRequest;
 use scheduler::mirror::{Policy, Report};
-use scheduler::workload::{InstanceConfig, Inventory, LogPart, LogQuery, Observed, Traffic, VolumeSeen};
+use scheduler::workload::{InstanceConfig, Inventory, LogPart, LogQuery, VolumeSeen};
 use service::VolumeFacts;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -53,9 +54,7 @@ impl Proxy for Idle {
     fn running(&self) -> Result<Vec<LocalContainer>, HostError> {
         Ok(Vec::new())
     }
-    fn watch_running(&self, _: Box<dyn Fn(bool) -> bool + Send>) -> Result<(), HostError> {
-        Ok(())
-    }
+    fn watch_running(&self, _: Box<dyn Fn(bool) -> bool + Send>) {}
     fn offer_ports(&self, _: &BTreeSet<u16>, _: &BTreeSet<u16>) -> Result<(), HostError> {
         Ok(())
     }
@@ -114,8 +113,11 @@ impl Containers for Idle {
     fn remove(&self, _: &str) -> Result<(), HostError> {
         Ok(())
     }
-    fn list(&self, _: &str) -> Result<Vec<(String, String, Observed)>, HostError> {
-        Ok(Vec::new())
+    fn list(&self, _: &str, _: Option<&[String]>) -> Result<Listing, HostError> {
+        Ok(Listing::default())
+    }
+    fn watch(&self, _: ContainersChanged) -> Result<(), HostError> {
+        Ok(())
     }
     fn logs(&self, _: &str, _: &LogQuery) -> Result<LogPart, HostError> {
         Ok(LogPart::default())
@@ -193,7 +195,7 @@ impl Network for Idle {
     fn listen_for_joins(&self) -> Result<std::os::unix::net::UnixListener, HostError> {
         cannot()
     }
-    fn members(&self) -> Result<Vec<Member>, HostError> {
+    fn members(&self, _: Option<&BTreeSet<String>>) -> Result<Vec<Member>, HostError> {
         Ok(Vec::new())
     }
     fn record_member(&self, _: &Member) -> Result<(), HostError> {

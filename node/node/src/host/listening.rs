@@ -1,31 +1,39 @@
-//! Finds listening ports and their processes by reading `/proc`. Unlike a test connection, this
-//! leaves no trace in the application's log.
+//! Finds the listening ports of this host or of a container, and their processes. Unlike a test
+//! connection, this leaves no trace in the application's log.
+//!
+//! TCP sockets come from sock_diag(7), because reading `/proc/net/tcp` makes the kernel walk its
+//! whole connection table, which takes about 10 ms even on an idle host. UDP sockets come from
+//! `/proc/net/udp`, which is cheap and needs no kernel module.
 
 use container::{HostPort, Protocol};
+use kernel::netlink::{self, Family};
 use kernel::socket::{TCP_LISTEN, UDP_BOUND, parse_table};
 use network::host::{container_ports, forwarded_ports, is_resolver};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::net::IpAddr;
+use std::time::Duration;
+use std::{fmt, io};
 
-/// Returns true if all `ports` (`8000/tcp,53/udp`) are open in the network namespace of process
-/// `pid`. If the socket table cannot be read, the ports count as open.
-#[must_use]
-pub fn everywhere(pid: i32, ports: &str) -> bool {
-    let open = |protocol: &str| -> Option<BTreeSet<u16>> {
-        let read = |file: &str| std::fs::read_to_string(format!("/proc/{pid}/net/{file}"));
-        let state = if protocol == "tcp" { TCP_LISTEN } else { UDP_BOUND };
-        let mut found = bound(&read(protocol).ok()?, state);
-        // Ignore a missing `tcp6` or `udp6` file, because a kernel without IPv6 has neither.
-        found.extend(read(&format!("{protocol}6")).map(|text| bound(&text, state)).unwrap_or_default());
-        Some(found)
-    };
-    let mut wanted = ports.split(',').filter_map(|port| {
-        let (number, protocol) = port.split_once('/')?;
-        Some((number.parse::<u16>().ok()?, protocol))
-    });
-    wanted.all(|(number, protocol)| open(protocol).is_none_or(|open| open.contains(&number)))
+/// The netlink message type `SOCK_DIAG_BY_FAMILY`.
+const BY_FAMILY: u16 = 20;
+/// Length of `struct inet_diag_req_v2`.
+const REQUEST_BYTES: usize = 56;
+/// The address families `AF_INET` and `AF_INET6`.
+const INET: u8 = 2;
+const INET6: u8 = 10;
+/// Timeout for the netlink reply, which is normally immediate.
+const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+
+/// Returns all listening TCP ports of this host.
+pub(crate) fn tcp_ports() -> BTreeSet<u16> {
+    sockets(None, Protocol::Tcp).unwrap_or_default().iter().map(|socket| socket.port).collect()
+}
+
+/// Returns the open ports in the network namespace of process `pid`, except those on loopback.
+pub(crate) fn reachable_ports(pid: i32, protocol: Protocol) -> io::Result<BTreeSet<u16>> {
+    let sockets = sockets(Some(pid), protocol)?;
+    Ok(sockets.iter().filter(|socket| !socket.address.is_loopback()).map(|socket| socket.port).collect())
 }
 
 /// A port on which a host process listens.
@@ -54,23 +62,26 @@ impl fmt::Display for Held {
 /// owner of a socket requires scanning all processes.
 #[must_use]
 pub fn held(ports: &[HostPort], known: &[Held]) -> Vec<Held> {
-    let mut found: BTreeMap<HostPort, u64> = BTreeMap::new();
+    with_programs(holders(ports), known)
+}
+
+/// Returns the `ports` on which host processes listen, each with the inode of the socket.
+fn holders(ports: &[HostPort]) -> BTreeMap<HostPort, u64> {
+    let mut found = BTreeMap::new();
     for protocol in [Protocol::Tcp, Protocol::Udp] {
         if !ports.iter().any(|port| port.protocol == protocol) {
             continue;
         }
-        let state = if protocol == Protocol::Tcp { TCP_LISTEN } else { UDP_BOUND };
-        for end in ["", "6"] {
-            // Treat a missing file as empty, because a kernel without IPv6 has no `tcp6` or `udp6`
-            // file.
-            let table = std::fs::read_to_string(format!("/proc/self/net/{}{end}", protocol.name())).unwrap_or_default();
-            for socket in sockets(&table, state) {
-                let wanted = ports.iter().filter(|port| socket.holds(protocol, port));
-                let of_program = wanted.filter(|_| !is_resolver(socket.address, socket.port));
-                found.extend(of_program.map(|port| (*port, socket.inode)));
-            }
+        for socket in sockets(None, protocol).unwrap_or_default() {
+            let wanted = ports.iter().filter(|port| socket.holds(protocol, port));
+            let of_program = wanted.filter(|_| !is_resolver(socket.address, socket.port));
+            found.extend(of_program.map(|port| (*port, socket.inode)));
         }
     }
+    found
+}
+
+fn with_programs(found: BTreeMap<HostPort, u64>, known: &[Held]) -> Vec<Held> {
     let before = |port: &HostPort| known.iter().find(|held| held.port == *port);
     let new: BTreeSet<u64> = found.iter().filter(|(port, _)| before(port).is_none()).map(|(_, inode)| *inode).collect();
     let programs = if new.is_empty() { BTreeMap::new() } else { programs(&new) };
@@ -84,12 +95,18 @@ pub fn held(ports: &[HostPort], known: &[Held]) -> Vec<Held> {
 /// Returns the `ports` that a service cannot get, because a host process or a container has them.
 /// A port that the firewall already forwards to a service stays with that service.
 pub(crate) fn unavailable(ports: &[HostPort], known: &[Held]) -> Vec<Held> {
-    let forwarded = forwarded_ports();
     let published = container_ports();
-    let new = ports.iter().copied().filter(|port| !forwarded.contains(port));
-    let (taken, rest): (Vec<_>, Vec<_>) = new.partition(|port| published.iter().any(|other| other.overlaps(port)));
+    let (mut taken, rest): (Vec<_>, Vec<_>) =
+        ports.iter().partition(|port| published.iter().any(|other| other.overlaps(port)));
+    let mut found = holders(&rest);
+    // The firewall has an entry for each port of each service, so read it only if it matters.
+    if !taken.is_empty() || !found.is_empty() {
+        let forwarded = forwarded_ports();
+        taken.retain(|port| !forwarded.contains(port));
+        found.retain(|port, _| !forwarded.contains(port));
+    }
     let taken = taken.into_iter().map(|port| Held { port, program: "a container".to_owned(), is_published: false });
-    taken.chain(held(&rest, known)).collect()
+    taken.chain(with_programs(found, known)).collect()
 }
 
 /// Maps each socket inode in `sockets` to the name and pid of a process that has it open, by
@@ -113,12 +130,8 @@ fn programs(sockets: &BTreeSet<u64>) -> BTreeMap<u64, String> {
     found
 }
 
-/// Returns the ports of the non-loopback sockets in `state` from a `/proc/net` table.
-fn bound(table: &str, state: u8) -> BTreeSet<u16> {
-    sockets(table, state).filter(|socket| !socket.address.is_loopback()).map(|socket| socket.port).collect()
-}
-
-/// One line of a `/proc/net` socket table.
+/// A listening TCP socket or a bound UDP socket.
+#[derive(Debug, PartialEq, Eq)]
 struct Socket {
     address: IpAddr,
     port: u16,
@@ -133,33 +146,93 @@ impl Socket {
     }
 }
 
-fn sockets(table: &str, state: u8) -> impl Iterator<Item = Socket> {
-    let entries = parse_table(table).filter(move |entry| entry.state == state);
-    entries.map(|entry| Socket {
+/// Returns the listening sockets in the network namespace of process `pid`, or else of this host.
+fn sockets(pid: Option<i32>, protocol: Protocol) -> io::Result<Vec<Socket>> {
+    let process = pid.map_or_else(|| "/proc/self".to_owned(), |pid| format!("/proc/{pid}"));
+    let queried = match (protocol, pid) {
+        (Protocol::Tcp, None) => ask_kernel(),
+        (Protocol::Tcp, Some(_)) => netlink::in_namespace(format!("{process}/ns/net").as_ref(), ask_kernel).flatten(),
+        _ => return read_tables(&process, protocol),
+    };
+    queried.or_else(|_| read_tables(&process, protocol))
+}
+
+/// Queries netlink for the listening TCP sockets in the network namespace of this thread.
+fn ask_kernel() -> io::Result<Vec<Socket>> {
+    let mut socket = netlink::Socket::open(Family::Sockets)?;
+    socket.set_timeout(ANSWER_WITHIN)?;
+    let mut found = Vec::new();
+    for family in [INET, INET6] {
+        let mut request = [0; REQUEST_BYTES];
+        request[..2].copy_from_slice(&[family, Protocol::Tcp.number()]);
+        request[4..8].copy_from_slice(&(1u32 << TCP_LISTEN).to_ne_bytes());
+        // `struct inet_diag_msg` has the port at byte 4, the address at 8 and the inode at 68.
+        found.extend(socket.dump(BY_FAMILY, &request)?.iter().filter_map(|answer| {
+            let address = answer.payload.get(8..)?;
+            Some(Socket {
+                address: match family {
+                    INET => IpAddr::from(*address.first_chunk::<4>()?),
+                    _ => IpAddr::from(*address.first_chunk::<16>()?).to_canonical(),
+                },
+                port: u16::from_be_bytes(*answer.payload.get(4..)?.first_chunk()?),
+                inode: u32::from_ne_bytes(*answer.payload.get(68..)?.first_chunk()?).into(),
+            })
+        }));
+    }
+    Ok(found)
+}
+
+/// Reads the listening sockets from the tables below `process`, a directory in `/proc`.
+fn read_tables(process: &str, protocol: Protocol) -> io::Result<Vec<Socket>> {
+    let read = |end: &str| std::fs::read_to_string(format!("{process}/net/{}{end}", protocol.name()));
+    // A kernel without IPv6 has no `tcp6` or `udp6` file.
+    let tables = [read("")?, read("6").unwrap_or_default()];
+    let state = if protocol == Protocol::Tcp { TCP_LISTEN } else { UDP_BOUND };
+    let entries = tables.iter().flat_map(|table| parse_table(table)).filter(|entry| entry.state == state);
+    let sockets = entries.map(|entry| Socket {
         address: entry.local.ip().to_canonical(),
         port: entry.local.port(),
         inode: entry.inode,
-    })
+    });
+    Ok(sockets.collect())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::net::{TcpListener, TcpStream, UdpSocket};
 
-    const TCP: &str = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid
-   0: 00000000:1F40 00000000:0000 0A 00000000:00000000 00:00000000 00000000     0        0 1
-   1: 0100007F:1F41 00000000:0000 0A 00000000:00000000 00:00000000 00000000     0        0 2
-   2: 0200000A:1F42 0300000A:C001 01 00000000:00000000 00:00000000 00000000     0        0 3
-";
+    fn me() -> i32 {
+        i32::try_from(std::process::id()).expect("a pid")
+    }
 
     #[test]
-    #[cfg(target_endian = "little")]
-    fn only_non_loopback_listeners_count() {
-        assert_eq!(bound(TCP, TCP_LISTEN), BTreeSet::from([8000]));
-        let six = "head\n 0: 00000000000000000000000001000000:0050 0:0 0A\n 1: 00000000000000000000000000000000:0051 0:0 0A\n";
-        assert_eq!(bound(six, TCP_LISTEN), BTreeSet::from([81]));
-        assert_eq!(bound("head\n 0: 00000000:0035 00000000:0000 07 0\n", UDP_BOUND), BTreeSet::from([53]));
-        assert_eq!(bound("", TCP_LISTEN), BTreeSet::new());
+    fn netlink_and_proc_find_the_same_listeners_and_no_connections() {
+        let listeners = ["127.0.0.1:0", "[::1]:0"].map(|address| TcpListener::bind(address).ok());
+        let wanted: Vec<_> = listeners.iter().flatten().map(|one| one.local_addr().unwrap()).collect();
+        let client = TcpStream::connect(wanted[0]).unwrap();
+        let connected = client.local_addr().unwrap();
+        let [queried, read] = [ask_kernel(), read_tables("/proc/self", Protocol::Tcp)].map(|found| {
+            let mut found = found.unwrap();
+            found.retain(|socket| {
+                wanted.iter().chain([&connected]).any(|own| *own == (socket.address, socket.port).into())
+            });
+            found
+        });
+        assert_eq!(queried.len(), wanted.len(), "{queried:?}");
+        assert_eq!(queried, read);
+    }
+
+    #[test]
+    fn only_non_loopback_sockets_are_reachable() {
+        for (address, is_reachable) in [("0.0.0.0:0", true), ("127.0.0.1:0", false)] {
+            let tcp = TcpListener::bind(address).unwrap();
+            let udp = UdpSocket::bind(address).unwrap();
+            for (protocol, own) in [(Protocol::Tcp, tcp.local_addr()), (Protocol::Udp, udp.local_addr())] {
+                assert_eq!(reachable_ports(me(), protocol).unwrap().contains(&own.unwrap().port()), is_reachable);
+            }
+        }
+        assert!(reachable_ports(-1, Protocol::Tcp).is_err());
     }
 
     #[test]
@@ -172,21 +245,12 @@ mod tests {
     }
 
     #[test]
-    fn a_process_that_cannot_be_read_is_not_waited_for() {
-        assert!(everywhere(-1, "80/tcp"));
-    }
-
-    #[test]
     fn this_process_is_seen_to_listen() {
         let socket = std::net::TcpListener::bind("0.0.0.0:0").expect("a port is free");
         let port = socket.local_addr().expect("it is bound").port();
-        let me = i32::try_from(std::process::id()).expect("a pid");
-        assert!(everywhere(me, &format!("{port}/tcp")));
         let found = held(&[HostPort::any(port, Protocol::Tcp), HostPort::any(port, Protocol::Udp)], &[]);
         let [found] = found.as_slice() else { panic!("one: {found:?}") };
         assert_eq!(found.port, HostPort::any(port, Protocol::Tcp));
-        assert!(found.program.ends_with(&format!("({me})")), "{found}");
-        drop(socket);
-        assert!(!everywhere(me, &format!("{port}/tcp")));
+        assert!(found.program.ends_with(&format!("({})", me())), "{found}");
     }
 }

@@ -12,9 +12,10 @@ use ipnet::{Ipv4Net, Ipv6Net};
 pub use network::Member;
 use oci::Digest;
 use routes::upstream::Endpoint;
+use scheduler::discovery::traffic::Traffic;
 use scheduler::exec::ExecRequest;
 use scheduler::mirror::{Policy, Report};
-use scheduler::workload::{InstanceConfig, Inventory, LogPart, LogQuery, Observed, Traffic, VolumeSeen};
+use scheduler::workload::{InstanceConfig, Inventory, LogPart, LogQuery, Observed, VolumeSeen};
 use serde::{Deserialize, Serialize};
 use service::{FileRef, VolumeFacts};
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,6 +25,7 @@ use std::ops::Range;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::PathBuf;
+use std::time::Duration;
 pub use wireguard::{Config as TunnelConfig, Status as TunnelStatus};
 
 /// The name of the HTTP proxy's directory below the run directory.
@@ -80,9 +82,12 @@ pub trait Containers: Send + Sync + 'static {
     fn stop(&self, container: &str, grace_ms: u64) -> Result<(), HostError>;
     /// Removes a stopped container and its log. Also succeeds if the container does not exist.
     fn remove(&self, container: &str) -> Result<(), HostError>;
-    /// Lists the service containers whose [`LABEL_NODE`](scheduler::workload::LABEL_NODE) label
-    /// equals `node`, as (instance id, container id, state).
-    fn list(&self, node: &str) -> Result<Vec<(String, String, Observed)>, HostError>;
+    /// Reads the containers with these `ids`, or else all. The replicas among them are those whose
+    /// [`LABEL_NODE`](scheduler::workload::LABEL_NODE) label equals `node`.
+    fn list(&self, node: &str, ids: Option<&[String]>) -> Result<Listing, HostError>;
+    /// Calls `changed` with the ids of containers that [`Self::list`] should read again, or with
+    /// `None` if any container may have changed, until it returns false. Does not block.
+    fn watch(&self, changed: ContainersChanged) -> Result<(), HostError>;
     /// Returns a section of a container's log.
     fn logs(&self, container: &str, log_query: &LogQuery) -> Result<LogPart, HostError>;
     /// Starts an additional process in a running container.
@@ -90,6 +95,20 @@ pub trait Containers: Send + Sync + 'static {
     /// Starts a process on a terminal in the container that `ask.instance` names. The process also
     /// ends if this process dies. Its `errors` hold only the reason for a failed start.
     fn terminal(&self, ask: &ExecRequest) -> Result<Running, HostError>;
+}
+
+/// The callback of [`Containers::watch`].
+pub type ContainersChanged = Box<dyn Fn(Option<Vec<String>>) -> bool + Send>;
+
+/// The result of [`Containers::list`].
+#[derive(Debug, Default)]
+pub struct Listing {
+    /// The instance id, container id and state of each replica.
+    pub replicas: Vec<(String, String, Observed)>,
+    /// The requested containers that no longer exist or are being removed.
+    pub gone: Vec<String>,
+    /// The containers that may change without an event, each with the pause before its next read.
+    pub again: Vec<(String, Duration)>,
 }
 
 /// Operations on this host's volumes.
@@ -191,8 +210,8 @@ pub trait Network: Send + Sync + 'static {
     fn set_overlays(&self, overlays: Option<&[Overlay]>) -> Result<(), HostError>;
     /// Opens the socket on which containers ask to join overlay networks.
     fn listen_for_joins(&self) -> Result<UnixListener, HostError>;
-    /// Returns this host's containers on overlay networks.
-    fn members(&self) -> Result<Vec<Member>, HostError>;
+    /// Returns this host's containers on overlay networks, or `only` those with these ids.
+    fn members(&self, only: Option<&BTreeSet<String>>) -> Result<Vec<Member>, HostError>;
     /// Records the addresses that a container has been granted.
     fn record_member(&self, member: &Member) -> Result<(), HostError>;
     /// Returns the path of a running container's network namespace.
@@ -218,11 +237,12 @@ pub trait Proxy: Send + Sync + 'static {
     fn proxy_folder(&self) -> Option<PathBuf>;
     /// Returns the path of `shoal-edge`.
     fn proxy_program(&self) -> Result<PathBuf, HostError>;
-    /// Returns the containers that run or are about to restart.
+    /// Returns the containers that run or are about to restart, except replicas that publish no
+    /// port of their own.
     fn running(&self) -> Result<Vec<LocalContainer>, HostError>;
     /// Calls `changed` whenever [`Self::running`] or [`Self::requested_ports`] may have changed,
     /// until it returns false. Its argument is true if a container has changed. Does not block.
-    fn watch_running(&self, changed: Box<dyn Fn(bool) -> bool + Send>) -> Result<(), HostError>;
+    fn watch_running(&self, changed: Box<dyn Fn(bool) -> bool + Send>);
     /// Tells starting containers which ports the proxy may open, and which it gives up on request.
     fn offer_ports(&self, all: &BTreeSet<u16>, releasable: &BTreeSet<u16>) -> Result<(), HostError>;
     /// Returns those of `ports` that a starting container has asked for.

@@ -86,8 +86,7 @@ enum Next {
 }
 
 impl Checks {
-    /// Takes the current routes and local containers. Returns the ids of the containers that must
-    /// get no traffic. Call this after each change of the scheduler's state.
+    /// Takes the current routes and local containers. Returns [`Self::failing`].
     pub(crate) fn update(&self, routes: &[Route], containers: &[Subject]) -> BTreeSet<String> {
         let mut state = self.state();
         // The containers that a starting node finds keep their traffic until a check fails.
@@ -101,11 +100,22 @@ impl Checks {
             state.containers.insert(subject.id.clone(), renew(runs, subject, &of_routes, failure.as_deref()));
         }
         state.of_routes = Some(of_routes);
-        self.wake.notify_one();
-        state.containers.iter().filter(|(_, runs)| failure(runs).is_some()).map(|(id, _)| id.clone()).collect()
+        drop(state);
+        self.wake();
+        self.failing()
     }
 
-    /// Runs the checks for as long as the node runs. Calls `changed` when [`Self::update`] may
+    /// Returns the ids of the containers that must get no traffic.
+    pub(crate) fn failing(&self) -> BTreeSet<String> {
+        self.state().containers.iter().filter(|(_, runs)| failure(runs).is_some()).map(|(id, _)| id.clone()).collect()
+    }
+
+    /// Makes the task compare its results with the rows of this node's instances.
+    pub(crate) fn wake(&self) {
+        self.wake.notify_one();
+    }
+
+    /// Runs the checks for as long as the node runs. Calls `changed` when [`Self::failing`] may
     /// return other containers.
     pub(crate) async fn run(self, handle: Handle, me: NodeId, changed: impl Fn()) {
         let mut attempts = FuturesUnordered::new();
@@ -137,7 +147,8 @@ impl Checks {
     /// instance's row lacks. `reported` is the scheduler's set of checked services.
     async fn compare(&self, handle: &Handle, me: &NodeId, reported: &mut BTreeSet<String>) {
         let me = me.clone();
-        let Some(instances) = handle.query(move |core, _| running(core, &me)).await else { return };
+        let checks = self.clone();
+        let Some(instances) = handle.query(move |core, _| running(core, &me, &checks.state())).await else { return };
         let events = self.state().compare(instances, reported);
         for event in events {
             handle.event(event).await;
@@ -322,9 +333,12 @@ fn failure(runs: &[Run]) -> Option<&str> {
     runs.iter().find_map(|run| run.failure.as_deref())
 }
 
-/// Returns the running instances of the node `me`, each with the failure in its row.
-fn running(core: &Core, me: &NodeId) -> Vec<(Subject, Option<String>)> {
+/// Returns the running instances of the node `me` that have a check or a failure, each with the
+/// failure in its row.
+fn running(core: &Core, me: &NodeId, state: &State) -> Vec<(Subject, Option<String>)> {
     let rows = core.instances().filter(|row| row.node == *me && row.phase == Phase::Running);
+    let is_routed = |service| state.of_routes.as_ref().is_some_and(|plans| plans.contains_key(service));
+    let rows = rows.filter(|row| row.ready.is_some() || row.unready.is_some() || is_routed(&row.service));
     rows.map(|row| {
         // An instance without an address uses the host's network.
         let address = row.addresses.iter().copied().min().unwrap_or_else(|| Ipv4Addr::LOCALHOST.into());

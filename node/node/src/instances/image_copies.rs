@@ -18,17 +18,41 @@ const PATIENCE: Duration = Duration::from_secs(60);
 /// The pause between two attempts of one node.
 const RETRY_AFTER: Duration = Duration::from_secs(120);
 
+/// A value that is derived from the scheduler's state, and that state's version.
+#[derive(Default)]
+struct Derived<T> {
+    value: T,
+    version: Option<u64>,
+}
+
+impl<T: Send + 'static> Derived<T> {
+    /// Derives the value again if the state has changed. Returns `None` if the node stops.
+    async fn update(&mut self, handle: &Handle, derive: fn(&Core) -> T) -> Option<()> {
+        let seen = self.version;
+        let query = move |core: &Core, _| {
+            let version = Some(core.version());
+            (core.ready() && version != seen).then(|| Self { value: derive(core), version })
+        };
+        if let Some(new) = handle.query(query).await? {
+            *self = new;
+        }
+        Some(())
+    }
+}
+
 /// Fetches the images that only one other node has, one at a time, until the node stops.
 pub(crate) async fn copy(handle: Handle, worker: Worker, me: NodeId) {
     let mut waiting_since: BTreeMap<String, Instant> = BTreeMap::new();
-    while let Some(ranks) = handle.query(|core, _| core.images_to_copy()).await {
+    let mut ranks = Derived::default();
+    while ranks.update(&handle, Core::images_to_copy).await.is_some() {
+        let ranks = &ranks.value;
         let now = Instant::now();
         waiting_since.retain(|image, _| ranks.contains_key(image));
         let mut due = None;
         for (image, rank) in ranks {
             let since = *waiting_since.entry(image.clone()).or_insert(now);
-            if now >= since + FIRST_DELAY + PATIENCE * u32::try_from(rank).unwrap_or(u32::MAX) {
-                due = Some(image);
+            if now >= since + FIRST_DELAY + PATIENCE * u32::try_from(*rank).unwrap_or(u32::MAX) {
+                due = Some(image.clone());
             }
         }
         if let Some(image) = due {
@@ -48,12 +72,14 @@ pub(crate) async fn copy(handle: Handle, worker: Worker, me: NodeId) {
 
 /// Gives the engine the list of the services' images whenever it changes, until the node stops.
 pub(crate) async fn protect(handle: Handle, worker: Worker) {
-    let list = |core: &Core, _| -> Option<BTreeSet<String>> {
-        core.ready().then(|| core.services().map(|(row, _)| row.spec.template.container.image.clone()).collect())
+    let list = |core: &Core| -> Option<BTreeSet<String>> {
+        let images: BTreeSet<&String> = core.services().map(|(row, _)| &row.spec.template.container.image).collect();
+        Some(images.into_iter().cloned().collect())
     };
+    let mut images = Derived::default();
     let mut stored = None;
-    while let Some(images) = handle.query(list).await {
-        if let Some(images) = images.filter(|images| stored.as_ref() != Some(images)) {
+    while images.update(&handle, list).await.is_some() {
+        if let Some(images) = images.value.as_ref().filter(|images| stored.as_ref() != Some(*images)).cloned() {
             let engine = worker.engine();
             match blocking(move || engine.protect_images(&images).map(|()| images)).await {
                 Ok(images) => stored = Some(images),

@@ -6,13 +6,12 @@
 mod prepare;
 
 use crate::error::{HostError, StartError};
-use crate::host::traits::{Engine, Images, Volumes};
+use crate::host::traits::{Engine, Images, Listing, Volumes};
 use crate::images::blobs::{self, FetchError};
 use crate::secrets::Secrets;
 use crate::volumes::fetches::{Fetches, ImageState};
 use crate::volumes::{VolumeError, homes};
 use crate::{Handle, blocking};
-use container::HealthStatus;
 use p2p::Mesh;
 use scheduler::core::Event;
 use scheduler::home;
@@ -36,14 +35,13 @@ const PULLS_MAX: usize = 8;
 const STOPS_MAX: usize = 128;
 /// Capacity of an instance's operation queue. It needs only one start, one stop and one removal.
 const QUEUE_MAX: usize = 8;
-/// Normal interval for polling container state.
-const LIST_EVERY: Duration = Duration::from_millis(500);
-/// Polling interval while a new container is not ready yet. It is short, because the container
-/// receives no traffic until a poll finds it ready.
-const LIST_SOON: Duration = Duration::from_millis(50);
-/// After a container starts, its state is polled at the short interval `LIST_SOON` for at most this
-/// long.
-const SOON_MAX: Duration = Duration::from_secs(20);
+/// Interval at which all containers are read. This finds the changes whose event was lost, and
+/// replicas that no longer listen.
+const LIST_EVERY: Duration = Duration::from_secs(30);
+/// The pause before containers are read again after a failure, or while events cannot be trusted.
+const LIST_AGAIN: Duration = Duration::from_millis(500);
+/// The pause before a vanished container is read again, if its instance was busy.
+const BUSY_AGAIN: Duration = Duration::from_millis(50);
 /// Delay between attempts to register this node as the owner of a service volume.
 const CLAIM_AGAIN: Duration = Duration::from_secs(1);
 /// Maximum number of attempts to register this node as the owner of a running instance's volumes.
@@ -52,8 +50,6 @@ const CLAIMS_MAX: usize = 600;
 /// Maximum number of retries when registering this node as the owner of a new instance's volumes
 /// fails. After that, the instance is reported as failed.
 const CLAIM_FAILURES_MAX: usize = 10;
-/// Upper limit of the polling interval while this node has no containers.
-const LIST_IDLE: Duration = Duration::from_secs(5);
 
 /// A handle to the containers of this node; clones share it.
 #[derive(Clone)]
@@ -66,11 +62,12 @@ pub struct Worker {
     handle: Handle,
     state: Arc<Mutex<State>>,
     permits: Arc<Semaphore>,
+    /// The permits for replacing lost replicas, which must not queue behind a deploy.
+    failovers: Arc<Semaphore>,
     pulls: Arc<Semaphore>,
     stops: Arc<Semaphore>,
-    /// Notified when a container starts, so that the task that polls container state switches to
-    /// its short interval immediately.
-    started: Arc<Notify>,
+    /// Wakes [`Self::watch`] when a read has become due earlier.
+    rescheduled: Arc<Notify>,
     /// Held from listing the engine's containers until the result has been sent to the scheduler,
     /// so that an older listing never arrives after a newer one.
     listing: Arc<tokio::sync::Mutex<()>>,
@@ -94,8 +91,12 @@ struct State {
     queues: HashMap<String, mpsc::Sender<Operation>>,
     /// Sequence number of the most recent poll of the engine's container list.
     listings: u64,
-    /// Time of the latest container start.
-    started: Option<Instant>,
+    /// The time of the next read, by container id. Containers at rest have no entry.
+    due: HashMap<String, Instant>,
+    /// The instances whose container is being removed. Reads in between are ignored.
+    removing: BTreeSet<String>,
+    /// True if events may have been lost since all containers were last read.
+    missed_events: bool,
     /// The tracing span of each instance, kept until its container is removed.
     spans: HashMap<String, Span>,
     /// Maps an instance id to the number of the last container listing that began before the
@@ -111,27 +112,28 @@ impl State {
         self.listings
     }
 
-    /// Returns true if a recently started container is not ready yet.
-    fn is_starting(&self) -> bool {
-        let begins = |seen: &Observed| {
-            matches!(seen, Observed::Starting | Observed::Running { health: HealthStatus::Starting, .. })
-        };
-        self.started.is_some_and(|at| at.elapsed() < SOON_MAX) && self.seen.values().any(begins)
+    /// Makes sure that a container is read after `pause` at the latest.
+    fn read_within(&mut self, container: String, pause: Duration) {
+        let time = Instant::now() + pause;
+        self.due.entry(container).and_modify(|due| *due = time.min(*due)).or_insert(time);
     }
 
     /// Records that an operation on an instance has just finished.
     fn act(&mut self, id: &str) {
         let listing = self.listings;
         self.acted.insert(id.to_owned(), listing);
+        self.removing.remove(id);
     }
 
-    /// Applies a container listing and returns the changes since the previous one.
-    fn take(&mut self, listing: u64, listed: Vec<(String, String, Observed)>) -> Vec<(String, Observed)> {
+    /// Applies a listing of all containers or of some, and returns the changes.
+    fn take(&mut self, listing: u64, listed: Listing, is_full: bool) -> Vec<(String, Observed)> {
+        let Listing { replicas, gone, again } = listed;
+        again.into_iter().for_each(|(container, pause)| self.read_within(container, pause));
         let mut events = Vec::new();
         let mut present = BTreeSet::new();
         let is_old = |acted: &HashMap<String, u64>, id: &str| acted.get(id).is_some_and(|at| *at >= listing);
-        for (id, container, seen) in listed {
-            if !is_old(&self.acted, &id) {
+        for (id, container, seen) in replicas {
+            if !is_old(&self.acted, &id) && !self.removing.contains(&id) {
                 self.containers.insert(id.clone(), container);
                 if self.seen.get(&id) != Some(&seen) {
                     self.seen.insert(id.clone(), seen.clone());
@@ -140,13 +142,22 @@ impl State {
             }
             present.insert(id);
         }
-        // Report containers that are missing from the listing as gone. Skip instances with a queued
-        // or running operation, because that operation reports its own result. Also skip those that
-        // changed after the listing began.
-        let is_gone =
-            |id: &&String| !present.contains(*id) && !self.queues.contains_key(*id) && !is_old(&self.acted, id);
-        let gone: Vec<String> = self.seen.keys().filter(is_gone).cloned().collect();
-        for id in gone {
+        let missing: Vec<String> = match is_full {
+            true => self.seen.keys().filter(|id| !present.contains(*id)).cloned().collect(),
+            false => {
+                let gone = self.containers.iter().filter(|(_, container)| gone.contains(container));
+                gone.map(|(id, _)| id.clone()).collect()
+            }
+        };
+        for id in missing {
+            // Wait for a queued or running operation, because it reports its own result. Also wait
+            // if the instance has changed after the listing began.
+            if self.queues.contains_key(&id) || is_old(&self.acted, &id) {
+                if let Some(container) = self.containers.get(&id).cloned() {
+                    self.read_within(container, BUSY_AGAIN);
+                }
+                continue;
+            }
             self.seen.remove(&id);
             self.containers.remove(&id);
             events.push((id, Observed::Ended { code: None, message: "its container is gone".to_owned() }));
@@ -158,7 +169,7 @@ impl State {
 
 #[derive(Debug)]
 enum Operation {
-    Start(Box<InstanceConfig>),
+    Start { config: Box<InstanceConfig>, is_failover: bool },
     Stop(u64),
     Remove,
 }
@@ -180,9 +191,10 @@ impl Worker {
             handle,
             state: Arc::default(),
             permits: bound(OPERATIONS_MAX),
+            failovers: bound(OPERATIONS_MAX),
             pulls: bound(PULLS_MAX),
             stops: bound(STOPS_MAX),
-            started: Arc::default(),
+            rescheduled: Arc::default(),
             listing: Arc::default(),
             mesh,
             secrets,
@@ -218,9 +230,10 @@ impl Worker {
     }
 
     /// Queues a start, which fetches the image and then creates and starts the container.
-    pub(crate) fn start(&self, row: InstanceRow, service: Service) {
+    pub(crate) fn start(&self, row: InstanceRow, service: Service, is_failover: bool) {
         let id = row.id.clone();
-        self.queue(&id, Operation::Start(Box::new(InstanceConfig::new(row, service, NodeFacts::clone(&self.facts)))));
+        let config = Box::new(InstanceConfig::new(row, service, NodeFacts::clone(&self.facts)));
+        self.queue(&id, Operation::Start { config, is_failover });
     }
 
     /// Registers this node as the owner of each volume of a running instance that has no owner yet.
@@ -293,29 +306,64 @@ impl Worker {
         blocking(move || engine.logs(&container, &request)).await
     }
 
-    /// Lists containers for as long as the node runs, and reports what changed.
+    /// Reads the containers that change for as long as the node runs, and reports the changes.
     pub(crate) async fn watch(self) {
+        let is_watched = self.watch_engine().await;
         let mut first = true;
+        let mut listed = Instant::now();
+        let mut list_every = Duration::ZERO;
         loop {
-            // `list_once` returns `None` if the engine could not list its containers. The next
-            // iteration then tries again.
-            let count = self.list_once().await;
-            if count.is_some() && std::mem::take(&mut first) {
-                self.handle.event(Event::ContainersListed).await;
-            }
-            let pause = {
+            let (missed_events, due) = {
                 let state = self.state.lock().expect("the lock is not poisoned");
-                match count {
-                    Some(0) if state.queues.is_empty() => LIST_IDLE.min(LIST_EVERY * 4),
-                    _ if state.is_starting() => LIST_SOON,
-                    _ => LIST_EVERY,
-                }
+                (state.missed_events, state.due.values().min().copied())
             };
-            tokio::select! {
-                () = tokio::time::sleep(pause) => {}
-                () = self.started.notified() => {}
+            let all_due = listed + if missed_events { list_every.min(LIST_AGAIN) } else { list_every };
+            let next = due.map_or(all_due, |due| due.min(all_due));
+            if next > Instant::now() {
+                let _ = tokio::time::timeout_at(next.into(), self.rescheduled.notified()).await;
+            } else if all_due > Instant::now() {
+                self.list_once(false).await;
+            } else {
+                let is_listed = self.list_once(true).await.is_some();
+                listed = Instant::now();
+                list_every = if is_listed && is_watched { LIST_EVERY } else { LIST_AGAIN };
+                if is_listed && std::mem::take(&mut first) {
+                    self.handle.event(Event::ContainersListed).await;
+                }
             }
         }
+    }
+
+    /// Lets the engine schedule reads of the containers that change. Returns false on failure.
+    async fn watch_engine(&self) -> bool {
+        let state = Arc::downgrade(&self.state);
+        let rescheduled = Arc::clone(&self.rescheduled);
+        let changed = move |containers: Option<Vec<String>>| {
+            let Some(state) = state.upgrade() else { return false };
+            let mut state = state.lock().expect("the lock is not poisoned");
+            match containers {
+                Some(containers) if containers.is_empty() => return true,
+                Some(containers) => containers.into_iter().for_each(|id| state.read_within(id, Duration::ZERO)),
+                None => state.missed_events = true,
+            }
+            rescheduled.notify_one();
+            true
+        };
+        let engine = self.engine();
+        let watched = blocking(move || engine.watch(Box::new(changed))).await;
+        watched.inspect_err(|error| warn!("failed to watch the containers, so they are polled: {error}")).is_ok()
+    }
+
+    /// Records that an operation on an instance has finished, and reads its container. The read
+    /// after a failure is delayed, because its report makes the scheduler repeat the operation.
+    async fn finished(&self, id: &str, container: String, has_failed: bool) {
+        {
+            let mut state = self.state.lock().expect("the lock is not poisoned");
+            state.act(id);
+            state.read_within(container, if has_failed { LIST_AGAIN } else { Duration::ZERO });
+        }
+        self.list_once(false).await;
+        self.rescheduled.notify_one();
     }
 
     fn queue(&self, id: &str, operation: Operation) {
@@ -351,8 +399,9 @@ impl Worker {
                 }
             };
             match operation {
-                Operation::Start(request) => {
-                    if let Err(failure) = self.do_start(&id, *request, &mut operations, &mut next).await {
+                Operation::Start { config, is_failover } => {
+                    let permits = if is_failover { &self.failovers } else { &self.permits };
+                    if let Err(failure) = self.do_start(&id, *config, permits, &mut operations, &mut next).await {
                         self.send(&id, failure).await;
                     }
                 }
@@ -368,6 +417,7 @@ impl Worker {
         &self,
         id: &str,
         request: InstanceConfig,
+        permits: &Semaphore,
         operations: &mut mpsc::Receiver<Operation>,
         next: &mut Option<Operation>,
     ) -> Result<(), Observed> {
@@ -426,7 +476,7 @@ impl Worker {
             operation = operations.recv() => return interrupted(operation, "its secrets and configs"),
         };
         let files = files.map_err(ended)?;
-        let Ok(permit) = self.permits.acquire().await else { return Ok(()) };
+        let Ok(permit) = permits.acquire().await else { return Ok(()) };
         self.send(id, Observed::Starting).await;
         let engine = Arc::clone(&self.engine);
         let config = Arc::clone(&request);
@@ -434,18 +484,16 @@ impl Worker {
         drop(permit);
         match started {
             // The container has started. The scheduler learns its state only from listings of the
-            // engine's containers, so record the container and list them right away.
+            // engine's containers, so record the container and read it right away.
             Ok(container) => {
-                {
-                    let mut state = self.state.lock().expect("the lock is not poisoned");
-                    state.containers.insert(id.to_owned(), container);
-                    state.started = Some(Instant::now());
-                    state.act(id);
-                }
-                self.started.notify_one();
+                self.state
+                    .lock()
+                    .expect("the lock is not poisoned")
+                    .containers
+                    .insert(id.to_owned(), container.clone());
                 // The volumes exist now. Checking them again records that.
                 let _ = self.claim_homes(&request).await;
-                self.list_once().await;
+                self.finished(id, container, false).await;
             }
             Err(StartError { kind, cause }) => {
                 // Report a missing executable as exit code 127, as `docker run` does.
@@ -456,15 +504,24 @@ impl Worker {
         Ok(())
     }
 
-    /// Lists all containers and reports changes to the scheduler. Returns the number of containers.
-    async fn list_once(&self) -> Option<usize> {
+    /// Reads all containers or those that are due, and reports changes to the scheduler. Returns
+    /// `None` if the engine failed.
+    async fn list_once(&self, is_full: bool) -> Option<()> {
         let _turn = self.listing.lock().await;
-        let listing = self.state.lock().expect("the lock is not poisoned").begin_listing();
+        let (listing, due) = {
+            let mut state = self.state.lock().expect("the lock is not poisoned");
+            let now = Instant::now();
+            state.missed_events &= !is_full;
+            let due: Vec<String> = state.due.extract_if(|_, due| *due <= now).map(|(id, _)| id).collect();
+            (state.begin_listing(), due)
+        };
+        if due.is_empty() && !is_full {
+            return Some(());
+        }
         let engine = Arc::clone(&self.engine);
         let me = self.me.clone();
-        let listed = tokio::task::spawn_blocking(move || engine.list(&me)).await.ok()?.ok()?;
-        let count = listed.len();
-        let events = self.state.lock().expect("the lock is not poisoned").take(listing, listed);
+        let listed = blocking(move || engine.list(&me, (!is_full).then_some(&due))).await.ok()?;
+        let events = self.state.lock().expect("the lock is not poisoned").take(listing, listed, is_full);
         for (id, seen) in events {
             if matches!(seen, Observed::Ended { code: Some(1..), .. })
                 && let Some(line) = self.last_log(&id).await
@@ -473,7 +530,7 @@ impl Worker {
             }
             self.handle.event(Event::Container { id, seen }).await;
         }
-        Some(count)
+        Some(())
     }
 
     /// Fetches an image unless this host has it.
@@ -530,23 +587,18 @@ impl Worker {
         };
         let Ok(permit) = self.stops.acquire().await else { return };
         let engine = Arc::clone(&self.engine);
-        let stopped = blocking(move || engine.stop(&container, grace_ms)).await;
+        let target = container.clone();
+        let stopped = blocking(move || engine.stop(&target, grace_ms)).await;
         drop(permit);
-        self.state.lock().expect("the lock is not poisoned").act(id);
-        match stopped {
-            Ok(()) => {
-                self.list_once().await;
-            }
-            Err(error) => {
-                let message = error.to_string();
-                warn!("failed to stop: {message}");
-                // The stop failed. Forget the container's last reported state, so that the next
-                // container listing reports it as running again. That makes the scheduler repeat
-                // the stop.
-                self.state.lock().expect("the lock is not poisoned").seen.remove(id);
-                self.handle.event(Event::StopFailed { id: id.to_owned(), message }).await;
-            }
+        if let Err(error) = &stopped {
+            let message = error.to_string();
+            warn!("failed to stop: {message}");
+            self.handle.event(Event::StopFailed { id: id.to_owned(), message }).await;
+            // Forget the container's last reported state, so that the next read reports it as
+            // running again. That makes the scheduler repeat the stop.
+            self.state.lock().expect("the lock is not poisoned").seen.remove(id);
         }
+        self.finished(id, container, stopped.is_err()).await;
     }
 
     async fn do_remove(&self, id: &str) {
@@ -554,17 +606,20 @@ impl Worker {
             let mut state = self.state.lock().expect("the lock is not poisoned");
             state.seen.remove(id);
             state.spans.remove(id);
-            state.containers.remove(id)
+            let Some(container) = state.containers.remove(id) else { return };
+            state.removing.insert(id.to_owned());
+            container
         };
-        let Some(container) = container else { return };
-        let Ok(_permit) = self.permits.acquire().await else { return };
+        let Ok(permit) = self.permits.acquire().await else { return };
         let engine = Arc::clone(&self.engine);
-        let removed = blocking(move || engine.stop(&container, 0).and_then(|()| engine.remove(&container))).await;
-        match removed {
+        let target = container.clone();
+        let removed = blocking(move || engine.stop(&target, 0).and_then(|()| engine.remove(&target))).await;
+        drop(permit);
+        match &removed {
             Ok(()) => info!("removed"),
             Err(error) => warn!("failed to remove: {error}"),
         }
-        self.state.lock().expect("the lock is not poisoned").act(id);
+        self.finished(id, container, removed.is_err()).await;
     }
 
     async fn send(&self, id: &str, seen: Observed) {
@@ -623,20 +678,51 @@ mod tests {
         (id.to_owned(), format!("c{id}"), seen)
     }
 
+    fn listing(replicas: Vec<(String, String, Observed)>) -> Listing {
+        Listing { replicas, ..Listing::default() }
+    }
+
+    #[test]
+    fn reading_only_the_changed_containers_reports_the_same_as_reading_all() {
+        // Each pair of bits is the state of one container. All sequences of three steps are tried.
+        let replica = |world: u32, number: u32| {
+            let (id, container, seen) = running(&number.to_string());
+            let states = [None, Some(Observed::Starting), Some(seen), Some(ended("exit"))];
+            states[(world >> (2 * number) & 3) as usize].clone().map(|seen| (id, container, seen))
+        };
+        for worlds in 0..1 << 12 {
+            let mut full = State::default();
+            let mut partial = State::default();
+            let mut before = 0;
+            for (step, world) in (1..).zip([worlds & 15, worlds >> 4 & 15, worlds >> 8]) {
+                let mut some = Listing::default();
+                for number in (0..2).filter(|number| replica(world, *number) != replica(before, *number)) {
+                    match replica(world, number) {
+                        Some(replica) => some.replicas.push(replica),
+                        None => some.gone.push(format!("c{number}")),
+                    }
+                }
+                let all = listing((0..2).filter_map(|number| replica(world, number)).collect());
+                assert_eq!(partial.take(step, some, false), full.take(step, all, true), "{worlds:03x}");
+                before = world;
+            }
+        }
+    }
+
     #[test]
     fn listing_that_overlaps_an_operation_is_ignored_for_that_instance() {
         let mut state = State::default();
         let first = state.begin_listing();
-        assert_eq!(state.take(first, vec![running("a"), running("b")]).len(), 2);
+        assert_eq!(state.take(first, listing(vec![running("a"), running("b")]), true).len(), 2);
         // Simulate a race: after the second container listing has begun, instance `a` is removed
         // and instance `b` is started.
         let second = state.begin_listing();
         state.act("a");
         state.act("b");
-        assert_eq!(state.take(second, vec![running("a")]), []);
+        assert_eq!(state.take(second, listing(vec![running("a")]), true), []);
         // A listing that begins after those operations is up to date, so its result is applied.
         let third = state.begin_listing();
-        let events = state.take(third, vec![running("b")]);
+        let events = state.take(third, listing(vec![running("b")]), true);
         assert!(matches!(events.as_slice(), [(id, Observed::Ended { .. })] if id == "a"), "{events:?}");
     }
 }

@@ -11,7 +11,7 @@ use p2p::table::{Body, Key, Table};
 use scheduler::core::Core;
 use scheduler::discovery::topology::Member;
 use service::{MemberRow, Ms, NodeId};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
@@ -35,10 +35,20 @@ pub(super) struct Join {
     pub(super) requested: Option<Memberships>,
     /// The addresses that it has been offered, and the time at which they become its own.
     pub(super) offer: Option<(Memberships, Ms)>,
+    /// Its entry from before the request, once that has been replaced.
+    pub(super) former: Option<Local>,
 }
 
-/// Passes on the requests of containers. `None` only says that the containers have changed.
-pub(super) async fn serve(engine: Arc<dyn Engine>, tasks: Spawner, joins: mpsc::Sender<Option<Join>>) {
+/// A message of the engine about a container.
+#[derive(Debug)]
+pub(super) enum Notice {
+    Join(Join),
+    /// The container with this id has changed.
+    Changed(String),
+}
+
+/// Passes on the messages of the engine.
+pub(super) async fn serve(engine: Arc<dyn Engine>, tasks: Spawner, joins: mpsc::Sender<Notice>) {
     let open = || -> Result<_, crate::error::Cause> {
         let listener = engine.listen_for_joins()?;
         listener.set_nonblocking(true)?;
@@ -57,76 +67,108 @@ pub(super) async fn serve(engine: Arc<dyn Engine>, tasks: Spawner, joins: mpsc::
     }
 }
 
-async fn answer(mut stream: UnixStream, joins: mpsc::Sender<Option<Join>>) {
+async fn answer(mut stream: UnixStream, joins: mpsc::Sender<Notice>) {
     let mut line = String::new();
     let mut reader = BufReader::new((&mut stream).take(REQUEST_BYTES_MAX));
     let _ = tokio::time::timeout(REQUEST_WITHIN, reader.read_line(&mut line)).await;
     let (reply, replied) = oneshot::channel();
-    let _ = joins
-        .send(line.strip_suffix('\n').map(|container| Join {
-            container: container.to_owned(),
-            reply,
-            requested: None,
-            offer: None,
-        }))
-        .await;
+    let notice = match line.strip_suffix('\n') {
+        Some(container) => {
+            Notice::Join(Join { container: container.to_owned(), reply, requested: None, offer: None, former: None })
+        }
+        None => return drop(joins.send(Notice::Changed(line)).await),
+    };
+    let _ = joins.send(notice).await;
     if let Ok(reply) = replied.await {
         let _ = stream.write_all(&serde_json::to_vec(&reply).expect("the value serializes to JSON")).await;
     }
 }
 
-/// The containers of this host, by id, each with the time at which it joined.
-#[derive(Debug, Clone, Default)]
-pub(super) struct Local(pub(super) BTreeMap<String, (network::Member, Ms)>);
+/// A container of this host.
+#[derive(Debug)]
+pub(super) struct Entry {
+    member: network::Member,
+    /// The time at which it joined.
+    since_ms: Ms,
+    /// Its description as a row, once that has been computed.
+    described: Option<Arc<Member>>,
+}
+
+/// The containers of this host, by id.
+#[derive(Debug, Default)]
+pub(super) struct Local(BTreeMap<String, Entry>);
 
 impl Local {
-    /// Reads the engine's list again. `published` are this node's rows.
+    /// Reads all containers again, or `only` some. `published` are this node's rows. Returns the
+    /// entries that were replaced.
     pub(super) async fn reload(
         &mut self,
         engine: &Arc<dyn Engine>,
+        only: Option<BTreeSet<String>>,
         published: &[&Member],
         now: Ms,
-    ) -> Result<(), HostError> {
+    ) -> Result<Self, HostError> {
         let engine = Arc::clone(engine);
-        let members = blocking(move || engine.members()).await?;
-        let dated = members.into_iter().map(|member| {
+        let (members, only) = blocking(move || engine.members(only.as_ref()).map(|members| (members, only))).await?;
+        let before = match only {
+            Some(ids) => ids.iter().filter_map(|id| self.0.remove_entry(id)).collect(),
+            None => std::mem::take(&mut self.0),
+        };
+        for member in members {
             let id = member.attachment.container.clone();
             let stored = || published.iter().find(|own| own.container == id).map(|own| own.row.since_ms);
-            let since_ms = self.0.get(&id).map(|(_, since_ms)| *since_ms).or_else(stored).unwrap_or(now);
-            (id, (member, since_ms))
-        });
-        self.0 = dated.collect();
-        Ok(())
+            let since_ms = before.get(&id).map(|entry| entry.since_ms).or_else(stored).unwrap_or(now);
+            self.0.insert(id, Entry { member, since_ms, described: None });
+        }
+        Ok(Self(before))
+    }
+
+    /// Removes and returns the entry of one container.
+    pub(super) fn take(&mut self, container: &str) -> Self {
+        Self(self.0.remove_entry(container).into_iter().collect())
+    }
+
+    /// Replaces the entry of a container with the result of an earlier [`Self::take`].
+    pub(super) fn restore(&mut self, container: &str, former: Self) {
+        self.0.remove(container);
+        self.0.extend(former.0);
+    }
+
+    pub(super) fn name(&self, container: &str) -> Option<&String> {
+        Some(&self.0.get(container)?.member.name)
+    }
+
+    pub(super) fn get_mut(&mut self, container: &str) -> Option<&mut network::Member> {
+        let entry = self.0.get_mut(container)?;
+        entry.described = None;
+        Some(&mut entry.member)
     }
 
     /// Describes the containers as rows.
-    pub(super) fn rows(&self, core: &Core, me: &NodeId) -> Vec<Member> {
-        let instances = || core.instances().filter(|row| row.node == *me);
-        let by_id: BTreeMap<&str, &str> =
-            instances().filter_map(|row| Some((row.container.as_deref()?, row.id.as_str()))).collect();
-        let describe = |(id, (network::Member { name, attachment }, since_ms)): (&String, &(network::Member, Ms))| {
-            // A starting instance has no container id in its row yet.
-            let by_name = || core.instance(name.rsplit('.').next()?).filter(|row| row.container_name() == *name);
-            let instance = by_id.get(id.as_str()).copied().or_else(|| Some(&by_name()?.id));
-            let row = MemberRow {
-                v: 1,
-                name: name.clone(),
-                hostname: attachment.hostname.clone(),
-                addresses: attachment.addresses.iter().map(ipnet::IpNet::addr).collect(),
-                networks: attachment.memberships(),
-                instance: instance.map(str::to_owned),
-                since_ms: *since_ms,
-            };
-            Member { node: me.clone(), container: id.clone(), row }
-        };
-        self.0.iter().map(describe).collect()
+    pub(super) fn rows<'a>(&'a mut self, core: &'a Core, me: &'a NodeId) -> impl Iterator<Item = Arc<Member>> + 'a {
+        self.0.values_mut().map(move |Entry { member, since_ms, described }| {
+            Arc::clone(described.get_or_insert_with(|| Arc::new(describe(core, me, member, *since_ms))))
+        })
     }
+}
 
-    /// Returns the host's interface and the MAC address of a container.
-    pub(super) fn link(&self, container: &str) -> Option<(String, [u8; 6])> {
-        let attachment = &self.0.get(container)?.0.attachment;
-        Some((attachment.host_interface.clone(), attachment.mac.parse::<container::MacAddress>().ok()?.0))
-    }
+fn describe(core: &Core, me: &NodeId, network::Member { name, attachment }: &network::Member, since_ms: Ms) -> Member {
+    // A starting instance has no container id in its row yet, and a container can be renamed.
+    let by_name = name.rsplit('.').next().and_then(|id| core.instance(id)).filter(|row| row.container_name() == *name);
+    let by_id =
+        || core.instances().find(|row| row.node == *me && row.container.as_ref() == Some(&attachment.container));
+    let row = MemberRow {
+        v: 1,
+        name: name.clone(),
+        hostname: attachment.hostname.clone(),
+        addresses: attachment.addresses.iter().map(ipnet::IpNet::addr).collect(),
+        networks: attachment.memberships(),
+        instance: by_name.or_else(by_id).map(|row| row.id.clone()),
+        since_ms,
+    };
+    let link =
+        attachment.mac.parse::<container::MacAddress>().ok().map(|mac| (attachment.host_interface.clone(), mac.0));
+    Member { node: me.clone(), container: attachment.container.clone(), row, link }
 }
 
 /// Writes the differences between this node's rows and `local`. Sends `replies` once another node
@@ -135,15 +177,16 @@ pub(super) async fn publish(
     mesh: &Mesh,
     handle: &Handle,
     published: &[&Member],
-    local: &[Member],
+    local: &[Arc<Member>],
     replies: Vec<(Join, Reply)>,
 ) {
     let is_needed = |own: &&Member| {
         own.row.instance.is_none() || own.row.networks.values().any(|on| on.addresses().next().is_some())
     };
-    let wanted: Vec<&Member> = local.iter().filter(is_needed).collect();
+    let wanted: Vec<&Member> = local.iter().map(|own| &**own).filter(is_needed).collect();
     let gone = published.iter().filter(|old| wanted.iter().all(|new| new.container != old.container));
-    let changed = wanted.iter().filter(|new| !published.contains(new));
+    let changed =
+        wanted.iter().filter(|new| !published.iter().any(|old| old.container == new.container && old.row == new.row));
     let writes: Vec<_> =
         gone.map(|own| (own, None)).chain(changed.map(|own| (own, Body::json(&own.row).ok()))).collect();
     let mut pending = Vec::new();

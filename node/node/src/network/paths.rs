@@ -50,7 +50,7 @@ pub(crate) struct Targets {
 }
 
 /// Returns the peers that this host has an overlay route to, with the addresses to ping on each.
-pub(super) fn targets(core: &Core, own: Ipv4Net, ways: &Ways, members: &[Member]) -> Targets {
+pub(super) fn targets(core: &Core, own: Ipv4Net, ways: &Ways, members: &[std::sync::Arc<Member>]) -> Targets {
     let mut containers: BTreeMap<&NodeId, Option<Ipv4Addr>> = members.iter().map(|own| (&own.node, None)).collect();
     for row in core.instances().filter(|row| row.works()) {
         let address = row.addresses.iter().find_map(|address| match address {

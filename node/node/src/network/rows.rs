@@ -52,7 +52,12 @@ pub(crate) async fn overlays(mesh: &Mesh) -> Result<Vec<Overlay>, Error> {
 pub(crate) async fn members(mesh: &Mesh) -> Result<Vec<Member>, Error> {
     let parse = |row: Row| {
         let body = row.body.parse::<MemberRow>().ok().filter(|body| body.v == 1)?;
-        Some(Member { node: NodeId::new(row.key.owner()?), container: row.key.rest().to_owned(), row: body })
+        Some(Member {
+            node: NodeId::new(row.key.owner()?),
+            container: row.key.rest().to_owned(),
+            row: body,
+            link: None,
+        })
     };
     Ok(mesh.rows_with(Table::NETWORK_MEMBER, "", true).await?.into_iter().filter_map(parse).collect())
 }
@@ -70,7 +75,7 @@ pub(super) struct Rows {
     pub(super) overlays: Vec<Overlay>,
     /// The networks that have lost a subnet to an older network, described for the user.
     pub(super) clashes: Vec<String>,
-    pub(super) members: Vec<Member>,
+    pub(super) members: Vec<Arc<Member>>,
     pub(super) addresses: Vec<FloatingAddress>,
     /// The id of the last request for new keys, or an empty text.
     pub(super) rotation: String,
@@ -105,13 +110,9 @@ pub(super) struct Watcher {
 }
 
 impl Watcher {
-    pub(super) fn new(mesh: Mesh, changed: Arc<Notify>) -> Self {
-        Self { mesh, is_stale: Arc::new(true.into()), changed }
-    }
-
-    /// Makes the next call of [`Self::read`] read the tables.
-    pub(super) fn invalidate(&self) {
-        self.is_stale.store(true, Ordering::SeqCst);
+    /// Creates a watcher. Setting `is_stale` makes the next call of [`Self::read`] read the tables.
+    pub(super) fn new(mesh: Mesh, is_stale: Arc<AtomicBool>, changed: Arc<Notify>) -> Self {
+        Self { mesh, is_stale, changed }
     }
 
     /// Wakes the task after each change, until the mesh stops.
@@ -125,7 +126,7 @@ impl Watcher {
             let mut next = Some(Change::Lagged);
             while let Some(change) = next {
                 if !matches!(change, Change::Row(row) if table == Table::KV && !row.key.id.starts_with(LEGACY_PREFIX)) {
-                    self.invalidate();
+                    self.is_stale.store(true, Ordering::SeqCst);
                     self.changed.notify_one();
                 }
                 next = changes.recv().await;
@@ -145,7 +146,7 @@ impl Watcher {
         Ok(Some(Rows {
             clashes: settle_clashes(&mut overlays),
             overlays,
-            members: members(mesh).await?,
+            members: members(mesh).await?.into_iter().map(Arc::new).collect(),
             addresses: addresses(mesh).await?,
             rotation: rotation.map(|rotation| rotation.id).unwrap_or_default(),
         }))

@@ -6,14 +6,15 @@
 
 use super::addresses::{self, Keeper};
 use super::carriers::{Carriers, Own};
-use super::members::{self, Join, Local};
+use super::members::{self, Join, Local, Notice};
 use super::paths::{self, Targets};
 use super::rows::{Rows, Watcher};
 use super::subnet::{apply_inventory, claim, inventory, underlay};
 use super::tunnels;
-use super::wanted::{Inputs, routed, vni};
+use super::wanted::{Inputs, Memory, vni};
 pub(crate) use super::wanted::{endpoints, subnets};
 use crate::cluster::facts;
+use crate::error::HostError;
 use crate::health::brief;
 use crate::host::listening::{self, Held};
 use crate::host::traits::Engine;
@@ -24,13 +25,16 @@ use client::view::TunnelView;
 use container::HostPort;
 use container::overlay::{DEFAULT_RANGE, Overlay, overlap};
 use floating::Fitness;
+use futures::FutureExt as _;
 use ipnet::{IpNet, Ipv4Net};
 use network::host::Reply;
 use p2p::Mesh;
 use scheduler::condition::report::Symptom;
 use scheduler::core::Core;
+use scheduler::discovery::parts::Parts;
 use scheduler::discovery::topology::Member;
-use scheduler::workload::{Inventory, Traffic};
+use scheduler::discovery::traffic::Traffic;
+use scheduler::workload::Inventory;
 use service::subnets::range;
 use service::{Ms, NodeFacts, NodeId, NodeLiveness, OverlayFacts};
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,13 +42,20 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
+use tokio::time::Instant;
 
 /// Debounce delay, so that a burst of scheduler events causes only one update of the kernel's
 /// network configuration.
 const SETTLE: Duration = Duration::from_millis(10);
+/// A stream of changes causes one update in this time, which serves all that have arrived.
+const PACE: Duration = Duration::from_millis(100);
+/// The number of updates that may follow each other without that pause. One replica needs fewer.
+const BURST: u32 = 8;
 /// Interval for polling the host's state and rechecking the network configuration, even if no
 /// change was signalled.
 const POLL_EVERY: Duration = Duration::from_secs(2);
+/// Interval at which all local containers are read, because a killed command reports no change.
+const RELOAD_EVERY: Duration = Duration::from_secs(30);
 /// Interval of the reviews while the path to a live peer is broken.
 const SEARCH_EVERY: Duration = Duration::from_secs(1);
 
@@ -57,6 +68,8 @@ const CONFIRM_EVERY: Duration = Duration::from_millis(100);
 pub(super) struct State {
     pub(super) tunnels: BTreeMap<NodeId, TunnelView>,
     pub(super) applied: Option<Arc<Traffic>>,
+    /// The last time at which an instance stopped getting new connections.
+    pub(super) withdrawn: Option<Instant>,
 }
 
 /// The state and node components used by [`follow`], the task that maintains container networking.
@@ -90,7 +103,7 @@ impl Context {
 pub(super) async fn follow(
     mut context: Context,
     mut carriers: Carriers,
-    mut joins: mpsc::Receiver<Option<Join>>,
+    mut notices: mpsc::Receiver<Notice>,
     mut refreshes: mpsc::Receiver<oneshot::Sender<()>>,
 ) {
     let mut data_path = DataPath { is_due: true, ..DataPath::default() };
@@ -100,35 +113,39 @@ pub(super) async fn follow(
         Box::pin(poll_host(Arc::clone(&context.engine), context.mesh.clone(), Arc::clone(&options), context.range()))
     };
     let mut poll_host = begin_poll(&context);
+    let mut waiting: Vec<oneshot::Sender<()>> = Vec::new();
+    let mut paced_until = Instant::now();
     loop {
         let own = context.facts.overlay;
         match own {
             Some(own) if data_path.update(&mut context, &mut carriers, own).await.is_none() => return,
             Some(_) => {}
             None => {
+                data_path.read_rows(&context).await;
                 context.targets.send_if_modified(|targets| std::mem::take(targets) != Targets::default());
             }
         }
         publish_facts(&context, &published);
         context.symptoms.send_replace(data_path.symptoms(&context, &carriers));
         let tunnels = carriers.ways.peers.iter().map(|(node, way)| (node.clone(), way.view.clone())).collect();
-        context.state.send_replace(State { tunnels, applied: data_path.applied.clone() });
+        context.state.send_replace(State {
+            tunnels,
+            applied: data_path.applied.clone(),
+            withdrawn: data_path.withdrawn,
+        });
+        for done in waiting.drain(..) {
+            let _ = done.send(());
+        }
         tokio::select! {
             () = context.changed.notified(), if own.is_some() => tokio::time::sleep(SETTLE).await,
             () = tokio::time::sleep(SEARCH_EVERY), if carriers.is_searching() => data_path.is_due = true,
             () = tokio::time::sleep(CONFIRM_EVERY), if !data_path.joins.is_empty() => {}
-            Some(join) = joins.recv() => {
-                data_path.joins.extend(join.into_iter().chain(std::iter::from_fn(|| joins.try_recv().ok()).flatten()));
-                data_path.knows_containers = false;
-            }
-            Some(done) = refreshes.recv() => {
-                context.rows.invalidate();
-                data_path.read_rows(&context).await;
-                let _ = done.send(());
-            }
+            Some(notice) = notices.recv() => data_path.notice(notice),
+            Some(done) = refreshes.recv() => waiting.push(done),
             host_state = &mut poll_host => {
-                (data_path.is_due, data_path.knows_containers) = (true, false);
-                let HostState { unanswered, inventory, underlay } = host_state;
+                data_path.is_due = true;
+                let HostState { unanswered, inventory, underlay, is_forwarding_off } = host_state;
+                data_path.is_forwarding_off = is_forwarding_off;
                 record_error(&context, unanswered, &mut data_path.resolver_error);
                 data_path.host_routes = inventory.iter().flat_map(|inventory| inventory.routes.clone()).collect();
                 let moved = refresh(&mut context, inventory, underlay).await;
@@ -141,6 +158,11 @@ pub(super) async fn follow(
                 }
             }
         }
+        paced_until = paced_until.max(Instant::now()) + PACE;
+        tokio::time::sleep(paced_until.duration_since(Instant::now()).saturating_sub(PACE * BURST)).await;
+        context.changed.notified().now_or_never();
+        std::iter::from_fn(|| notices.try_recv().ok()).for_each(|notice| data_path.notice(notice));
+        waiting.extend(std::iter::from_fn(|| refreshes.try_recv().ok()));
     }
 }
 
@@ -158,19 +180,21 @@ struct DataPath {
     upgrade_error: Option<String>,
     /// The symptoms that the last update has found in the mesh's state.
     findings: Vec<Symptom>,
-    /// The service that publishes each port.
-    publishers: BTreeMap<HostPort, String>,
     /// Published service ports that are not forwarded, because a process on this host already
     /// listens on them.
     held: Vec<Held>,
     rows: Arc<Rows>,
     /// The networks that the engine knows.
     mirrored: Option<Vec<Overlay>>,
-    local: Local,
-    /// False if `local` must be read again.
-    knows_containers: bool,
+    memory: Memory,
+    /// The time at which all local containers were read, or `None` if that is due.
+    reloaded: Option<Instant>,
+    /// The ids of the local containers that must be read again.
+    stale: BTreeSet<String>,
+    withdrawn: Option<Instant>,
     joins: Vec<Join>,
     host_routes: Vec<(IpNet, String)>,
+    is_forwarding_off: bool,
     /// True if the next update should review the path to each peer. Set periodically.
     is_due: bool,
 }
@@ -179,23 +203,38 @@ struct DataPath {
 struct Plan {
     traffic: Traffic,
     targets: Targets,
-    local: Vec<Member>,
-    displaced: Vec<(String, IpAddr)>,
+    local: Vec<Arc<Member>>,
     addresses: Vec<floating::Address>,
     findings: Vec<Symptom>,
 }
 
 impl DataPath {
+    fn notice(&mut self, notice: Notice) {
+        match notice {
+            Notice::Changed(container) => {
+                self.stale.insert(container);
+            }
+            Notice::Join(join) => {
+                self.stale.insert(join.container.clone());
+                self.joins.push(join);
+            }
+        }
+    }
+
     fn symptoms(&self, context: &Context, carriers: &Carriers) -> Vec<Symptom> {
-        let is_off = || std::fs::read("/proc/sys/net/ipv4/ip_forward").is_ok_and(|value| value.starts_with(b"0"));
-        let has_replicas = self.applied.as_ref().is_some_and(|applied| !applied.standing.is_empty());
-        let forwarding = (has_replicas && is_off()).then_some("the kernel does not forward packets");
+        let parts = || self.applied.iter().flat_map(|applied| applied.parts.iter()).map(|(_, part)| part);
+        let has_replicas = parts().any(|part| !part.standing.is_empty());
+        let forwarding = (has_replicas && self.is_forwarding_off).then_some("the kernel does not forward packets");
         let errors =
             [&self.apply_error, &self.resolver_error, &self.mirror_error, &self.upgrade_error, &carriers.error];
         let errors = errors.into_iter().filter_map(Option::as_deref).chain(forwarding);
         let ports = self.held.iter().map(|held| Symptom::PortHeld {
             text: brief(&held.to_string()),
-            services: self.publishers.get(&held.port).into_iter().cloned().collect(),
+            services: parts()
+                .flat_map(|part| &part.ports)
+                .filter(|own| own.port == held.port)
+                .map(|own| own.service.clone())
+                .collect(),
         });
         let older = carriers.seen.iter().filter(|(_, peer)| peer.is_alive && peer.key.is_none());
         let older = older.map(|(peer, _)| Symptom::Unencrypted { peer: peer.clone() });
@@ -240,8 +279,33 @@ impl DataPath {
             range: context.range(),
             rows: Arc::clone(&self.rows),
             ways: Arc::clone(&carriers.ways),
-            local: self.local.clone(),
         }
+    }
+
+    /// Runs `work` on the scheduler's task. Returns `None` if the node is shutting down.
+    async fn query<T: Send + 'static>(
+        &mut self,
+        context: &Context,
+        carriers: &Carriers,
+        work: impl FnOnce(&Core, &Inputs, &mut Memory) -> T + Send + 'static,
+    ) -> Option<T> {
+        let inputs = self.inputs(context, carriers);
+        let mut memory = std::mem::take(&mut self.memory);
+        let (result, memory) = context.handle.query(move |core, _| (work(core, &inputs, &mut memory), memory)).await?;
+        self.memory = memory;
+        Some(result)
+    }
+
+    /// Reads the local containers that may have changed, and returns their former entries.
+    async fn reload(&mut self, context: &Context, published: &[&Member]) -> Result<Local, HostError> {
+        let recent = self.reloaded.take().filter(|at| at.elapsed() < RELOAD_EVERY);
+        let stale = std::mem::take(&mut self.stale);
+        let before = match recent.map(|_| stale) {
+            Some(only) if only.is_empty() => Local::default(),
+            only => self.memory.local.reload(&context.engine, only, published, context.clock.unix_ms()).await?,
+        };
+        self.reloaded = Some(recent.unwrap_or_else(Instant::now));
+        Ok(before)
     }
 
     /// Computes the desired network configuration and applies it if it has changed. Returns `None`
@@ -256,39 +320,43 @@ impl DataPath {
             return Some(());
         }
         let rows = Arc::clone(&self.rows);
-        let published: Vec<&Member> = rows.members.iter().filter(|member| member.node == context.me).collect();
-        let mut before = if self.joins.is_empty() { Local::default() } else { self.local.clone() };
-        if !self.knows_containers
-            && let Err(error) = self.local.reload(&context.engine, &published, context.clock.unix_ms()).await
-        {
-            // Without the list, the firewall would put all containers on one network.
-            record_error(context, Some(format!("the data path could not be changed: {error}")), &mut self.apply_error);
-            return Some(());
-        }
-        self.knows_containers = true;
+        let published: Vec<&Member> =
+            rows.members.iter().map(|own| &**own).filter(|own| own.node == context.me).collect();
+        let mut before = match self.reload(context, &published).await {
+            Ok(before) => before,
+            Err(error) => {
+                // Without the list, the firewall would put all containers on one network.
+                record_error(
+                    context,
+                    Some(format!("the data path could not be changed: {error}")),
+                    &mut self.apply_error,
+                );
+                return Some(());
+            }
+        };
         let mut replies = Vec::new();
         for mut join in std::mem::take(&mut self.joins) {
+            join.former.get_or_insert_with(|| before.take(&join.container));
             let reply = match &join.offer {
                 Some((offered, _)) => Reply::Granted(offered.clone()),
                 None => self.admit(context, carriers, &mut join).await?,
             };
             if matches!(reply, Reply::Refused(_)) {
                 // The engine takes the request back, which must not take effect meanwhile.
-                self.local.0.remove(&join.container);
-                self.local.0.extend(before.0.remove_entry(&join.container));
+                self.memory.local.restore(&join.container, join.former.take().unwrap_or_default());
             }
             replies.push((join, reply));
         }
-        let inputs = self.inputs(context, carriers);
-        let Plan { mut traffic, targets, local, displaced, addresses, findings } =
-            context.handle.query(move |core, _| plan(core, &inputs, own, &routes.plan.open_endpoints)).await?;
+        let plan = move |core: &Core, inputs: &Inputs, memory: &mut Memory| {
+            plan(core, inputs, memory, own, &routes.plan.open_endpoints)
+        };
+        let Plan { mut traffic, targets, local, addresses, findings } = self.query(context, carriers, plan).await?;
         self.findings = findings;
-        let had = self.applied.as_ref().map(|applied| applied.ports.keys().copied().collect()).unwrap_or_default();
-        self.publishers.clone_from(&traffic.holders);
-        skip_held_ports(context, &mut traffic, &had, &mut self.held).await;
-        if self.applied.as_deref() == Some(&traffic) {
-            self.apply_error = None;
-        } else {
+        let displaced = traffic.parts.iter().flat_map(|(_, part)| part.displaced.clone()).collect();
+        self.check_ports(context, &traffic.parts).await;
+        traffic.frame.held = self.held.iter().map(|held| held.port).collect();
+        // A failed attempt may have left a part of its state behind.
+        if self.apply_error.is_some() || self.applied.as_deref() != Some(&traffic) {
             self.apply(context, traffic).await;
         }
         if let Some(error) = &self.apply_error {
@@ -335,14 +403,14 @@ impl DataPath {
     /// Decides on the request of a container, and records its addresses.
     async fn admit(&mut self, context: &Context, carriers: &Carriers, join: &mut Join) -> Option<Reply> {
         let container = join.container.as_str();
-        if let Some((member, _)) = self.local.0.get_mut(container) {
+        if let Some(member) = self.memory.local.get_mut(container) {
             let own = &mut member.attachment.overlays;
             *own = join.requested.get_or_insert_with(|| own.clone()).clone();
         }
-        let inputs = self.inputs(context, carriers);
         let id = container.to_owned();
-        let decision = context.handle.query(move |core, _| inputs.admit(core, &id)).await?;
-        let Some((decision, (member, _))) = decision.zip(self.local.0.get_mut(container)) else {
+        let decision =
+            self.query(context, carriers, move |core, inputs, memory| inputs.admit(core, memory, &id)).await?;
+        let Some((decision, member)) = decision.zip(self.memory.local.get_mut(container)) else {
             return Some(Reply::Refused(format!("the node does not find the container {container}")));
         };
         let granted = match decision {
@@ -370,7 +438,7 @@ impl DataPath {
     ) -> Vec<(Join, Reply)> {
         let mut done = Vec::new();
         for (mut join, reply) in replies {
-            let name = self.local.0.get(&join.container).map(|(member, _)| &member.name);
+            let name = self.memory.local.name(&join.container);
             let has_lost = displaced.extract_if(.., |(loser, _)| Some(&*loser) == name).count() > 0;
             if let Reply::Granted(granted) = &reply
                 && granted.values().any(|own| own.addresses().next().is_some())
@@ -404,6 +472,33 @@ impl DataPath {
         );
     }
 
+    /// Finds the newly published ports that a host process already listens on. Otherwise a service
+    /// that publishes port 22 could lock users out of SSH. Forwarded ports are not checked again.
+    async fn check_ports(&mut self, context: &Context, parts: &Parts) {
+        let ports = |parts: &Parts| -> BTreeSet<HostPort> {
+            parts.iter().flat_map(|(_, part)| &part.ports).map(|own| own.port).collect()
+        };
+        let none = Parts::default();
+        let before = self.applied.as_ref().map_or(&none, |applied| &applied.parts);
+        let [old, new] = [before.without(parts), parts.without(before)].each_ref().map(ports);
+        let is_published =
+            |port: &HostPort| parts.iter().flat_map(|(_, part)| &part.ports).any(|own| own.port == *port);
+        let held = self.held.iter().map(|held| held.port).filter(is_published);
+        let unchecked = Vec::from_iter(new.difference(&old).copied().chain(held).collect::<BTreeSet<_>>());
+        let known = self.held.clone();
+        let found = match unchecked.is_empty() {
+            true => Vec::new(),
+            false => {
+                crate::spawn_blocking(move || listening::unavailable(&unchecked, &known)).await.unwrap_or_default()
+            }
+        };
+        for port in found.iter().filter(|port| !self.held.contains(port)) {
+            let text = format!("{port} on this host, so this node does not forward it to the service");
+            journal::fault("port", Subject::Node(&context.me), &text);
+        }
+        self.held = found;
+    }
+
     async fn apply(&mut self, context: &Context, next: Traffic) {
         let engine = Arc::clone(&context.engine);
         let next = Arc::new(next);
@@ -412,8 +507,14 @@ impl DataPath {
             Ok(()) => {
                 sweep(context);
                 self.apply_error = None;
-                if self.applied.replace(next).is_none() {
-                    record_error(context, tend(&context.engine).await, &mut self.resolver_error);
+                let Some(before) = self.applied.replace(Arc::clone(&next)) else {
+                    return record_error(context, tend(&context.engine).await, &mut self.resolver_error);
+                };
+                let ready = |one: &Traffic, other: &Traffic| -> BTreeSet<IpAddr> {
+                    one.parts.without(&other.parts).iter().flat_map(|(_, part)| part.ready.clone()).collect()
+                };
+                if !ready(&before, &next).is_subset(&ready(&next, &before)) {
+                    self.withdrawn = Some(Instant::now());
                 }
             }
             Err(error) => {
@@ -424,11 +525,16 @@ impl DataPath {
     }
 }
 
-fn plan(core: &Core, inputs: &Inputs, own: OverlayFacts, open: &BTreeSet<routes::upstream::Endpoint>) -> Plan {
+fn plan(
+    core: &Core,
+    inputs: &Inputs,
+    memory: &mut Memory,
+    own: OverlayFacts,
+    routed: &BTreeSet<routes::upstream::Endpoint>,
+) -> Plan {
     let Inputs { me, rows, ways, range, .. } = inputs;
-    let mut members = inputs.members(core);
-    let (mut traffic, displaced) = inputs.traffic(core, &members);
-    traffic.published.extend(routed(core, open, me));
+    let mut members = inputs.members(core, memory);
+    let traffic = inputs.traffic(core, memory, &members, routed);
     let alive = core.placeable().filter(|node| node.liveness == NodeLiveness::Alive);
     let mut outside =
         alive.filter_map(|node| Some((node, node.facts.overlay.filter(|claim| !range.contains(&claim.subnet))?)));
@@ -446,7 +552,6 @@ fn plan(core: &Core, inputs: &Inputs, own: OverlayFacts, open: &BTreeSet<routes:
         traffic,
         targets,
         local: members,
-        displaced,
         addresses: addresses::plan(core, me, &rows.addresses),
         findings: errors.chain(addresses::symptoms(core, &rows.addresses)).collect(),
     }
@@ -465,33 +570,13 @@ fn sweep(context: &Context) {
     });
 }
 
-/// Removes a newly published port from the configuration `next` if a host process already listens
-/// on it. Otherwise a service that publishes port 22 could lock users out of SSH. The ports in
-/// `had` are already being forwarded and are not checked.
-async fn skip_held_ports(context: &Context, next: &mut Traffic, had: &BTreeSet<HostPort>, held: &mut Vec<Held>) {
-    let new: Vec<HostPort> = next.ports.keys().filter(|port| !had.contains(port)).copied().collect();
-    let known = held.clone();
-    let found = match new.is_empty() {
-        true => Vec::new(),
-        false => tokio::task::spawn_blocking(move || listening::unavailable(&new, &known)).await.unwrap_or_default(),
-    };
-    for port in &found {
-        next.ports.remove(&port.port);
-        next.holders.remove(&port.port);
-    }
-    for port in found.iter().filter(|port| !held.contains(port)) {
-        let text = format!("{port} on this host, so this node does not forward it to the service");
-        journal::fault("port", Subject::Node(&context.me), &text);
-    }
-    *held = found;
-}
-
 /// The result of [`poll_host`].
 struct HostState {
     /// The error message if this node's DNS resolver could not be started.
     unanswered: Option<String>,
     inventory: Option<Inventory>,
     underlay: Option<Ipv4Addr>,
+    is_forwarding_off: bool,
 }
 
 /// Sleeps, then reads the parts of the host's state that have no change notifications, such as its
@@ -500,7 +585,12 @@ struct HostState {
 async fn poll_host(engine: Arc<dyn Engine>, mesh: Mesh, options: Arc<Options>, range: Ipv4Net) -> HostState {
     tokio::time::sleep(POLL_EVERY).await;
     let unanswered = tend(&engine).await;
-    HostState { unanswered, inventory: inventory(&engine).await, underlay: underlay(&mesh, &options, range).await }
+    HostState {
+        unanswered,
+        inventory: inventory(&engine).await,
+        underlay: underlay(&mesh, &options, range).await,
+        is_forwarding_off: std::fs::read("/proc/sys/net/ipv4/ip_forward").is_ok_and(|value| value.starts_with(b"0")),
+    }
 }
 
 /// Ensures that the DNS resolver for service containers is running. Returns an error message if it

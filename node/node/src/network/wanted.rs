@@ -5,17 +5,17 @@ use super::members::Local;
 use super::rows::Rows;
 use super::subnet::ADDRESSES_MAX;
 use super::tunnels::is_host;
-use container::Protocol;
-use container::overlay::Memberships;
+use container::overlay::{Isolation, Memberships};
 use ipnet::Ipv4Net;
 use scheduler::core::Core;
 use scheduler::discovery::addresses::Refusal;
 use scheduler::discovery::endpoint::{self, Endpoint};
-use scheduler::discovery::topology::{Member, Sources, Topology};
-use scheduler::discovery::{names, table};
-use scheduler::workload::{PeerRoute, Traffic};
+use scheduler::discovery::parts::{self, Planner};
+use scheduler::discovery::table;
+use scheduler::discovery::topology::{self, Member, Sources, Stacks, Topology};
+use scheduler::discovery::traffic::{Frame, PeerRoute, Traffic};
 use service::subnets::{Ranges, subnet6, virtual_range};
-use service::{InstanceRow, Node, NodeFacts, NodeId, NodeLiveness, Port, PortMode, ServiceRow};
+use service::{Feature, Node, NodeFacts, NodeId, NodeLiveness};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
@@ -43,7 +43,13 @@ pub(super) struct Inputs {
     pub(super) range: Ipv4Net,
     pub(super) rows: Arc<Rows>,
     pub(super) ways: Arc<Ways>,
+}
+
+/// The state that one computation leaves for the next.
+#[derive(Debug, Default)]
+pub(super) struct Memory {
     pub(super) local: Local,
+    planner: Planner,
 }
 
 impl Inputs {
@@ -55,49 +61,55 @@ impl Inputs {
     }
 
     /// Returns the containers of all nodes. Those of this host are more recent than their rows.
-    pub(super) fn members(&self, core: &Core) -> Vec<Member> {
-        self.rows
-            .members
-            .iter()
-            .filter(|member| member.node != self.me)
-            .cloned()
-            .chain(self.local.rows(core, &self.me))
-            .collect()
-    }
-
-    fn topology<'a>(
-        &'a self,
-        core: &'a Core,
-        nodes: &'a BTreeMap<NodeId, &'a Node>,
-        members: &'a [Member],
-    ) -> Topology<'a> {
-        Topology::new(Sources {
-            me: &self.me,
-            cluster: &self.cluster,
-            ranges: Ranges::new(self.range, &self.cluster),
-            nodes,
-            overlays: &self.rows.overlays,
-            services: core.services().map(|(row, _)| row).collect(),
-            instances: core.instances().collect(),
-            members,
-        })
+    pub(super) fn members(&self, core: &Core, memory: &mut Memory) -> Vec<Arc<Member>> {
+        let others = self.rows.members.iter().filter(|member| member.node != self.me);
+        others.cloned().chain(memory.local.rows(core, &self.me)).collect()
     }
 
     /// Returns the networks of a local container with its addresses, or `None` if it is gone.
-    pub(super) fn admit(&self, core: &Core, container: &str) -> Option<Result<Memberships, Refusal>> {
-        let mut members = self.members(core);
+    pub(super) fn admit(
+        &self,
+        core: &Core,
+        memory: &mut Memory,
+        container: &str,
+    ) -> Option<Result<Memberships, Refusal>> {
+        let mut members = self.members(core, memory);
         let joiner = members.remove(members.iter().position(|own| own.node == self.me && own.container == container)?);
+        // Other services and containers matter only as the holders of addresses in subnets.
+        let mut overlays = self.rows.overlays.iter().filter(|overlay| joiner.row.networks.contains_key(&overlay.name));
+        let has_subnet = overlays.any(|overlay| !overlay.subnets.is_empty());
+        let services: Vec<_> = if has_subnet { core.services().map(|(row, _)| row).collect() } else { Vec::new() };
+        let own = || joiner.row.instance.iter().filter_map(|id| core.instance(id)).collect();
+        let nodes = self.nodes(core);
+        let stacks = Stacks::of(services.iter().copied());
+        let topology = Topology::new(Sources {
+            me: &self.me,
+            cluster: &self.cluster,
+            ranges: Ranges::new(self.range, &self.cluster),
+            nodes: &nodes,
+            overlays: &self.rows.overlays,
+            stacks: &stacks,
+            services,
+            instances: if has_subnet { core.instances().collect() } else { own() },
+            members: members.iter().filter(|_| has_subnet).map(|member| &**member).collect(),
+        });
         let all = core.placeable().filter(|node| node.liveness != NodeLiveness::Left).map(|node| &node.id);
-        Some(self.topology(core, &self.nodes(core), &members).admit(&joiner, &all.collect()))
+        Some(topology.admit(&joiner, &all.collect()))
     }
 
-    /// Returns the desired state, and the local containers that have lost an address.
-    pub(super) fn traffic(&self, core: &Core, members: &[Member]) -> (Traffic, Vec<(String, IpAddr)>) {
-        let Self { me, cluster, range, ways, .. } = self;
-        let nodes = self.nodes(core);
-        let topology = self.topology(core, &nodes, members);
-        let ranges = topology.sources.ranges;
-        let routes = table::build(core.services().map(|(row, _)| row), core.instances(), &nodes);
+    /// Returns the desired state. `routed` are the service ports to which HTTP proxies connect.
+    pub(super) fn traffic(
+        &self,
+        core: &Core,
+        memory: &mut Memory,
+        members: &[Arc<Member>],
+        routed: &BTreeSet<routes::upstream::Endpoint>,
+    ) -> Traffic {
+        let Self { me, cluster, range, ways, rows } = self;
+        let nodes = &self.nodes(core);
+        let ranges = Ranges::new(*range, cluster);
+        let inputs = parts::Inputs { me, cluster, ranges, nodes, overlays: &rows.overlays, members, routed };
+        let parts = memory.planner.update(core, inputs).clone();
         let peers = ways.peers.values().map(|way| {
             let plain = way.hosts.filter(|_| !way.view.is_encrypted);
             (way.subnet, PeerRoute { subnet6: subnet6(cluster, way.subnet), plain, mtu: way.view.mtu })
@@ -107,34 +119,25 @@ impl Inputs {
             ways.peers.iter().filter_map(|(id, way)| Some((way.subnet, facts(id)?.overlay?.underlay, facts(id)?)));
         let mut hosts = self::members(hosts, *range);
         hosts.extend(ways.peers.values().filter_map(|way| Some((IpAddr::V4(way.hosts?.0), way.subnet))));
-        let ports = routes.ingress.iter().map(|(key, ingress)| {
-            let backends = ingress.backends.iter().flat_map(|backend| &backend.addresses);
-            (
-                *key,
-                backends.filter(|address| ranges.contains(address)).map(|address| (*address, ingress.target)).collect(),
-            )
+        let older =
+            nodes.values().filter(|node| node.id != *me && !node.facts.features.contains(Feature::Networks.name()));
+        let isolation = memory.planner.is_separated().then(|| Isolation {
+            is_needed: true,
+            subnets: rows.overlays.iter().flat_map(|overlay| &overlay.subnets).map(|own| own.subnet).collect(),
+            older: older.flat_map(|node| topology::subnets(cluster, node)).collect(),
+            ..Isolation::default()
         });
-        let near = routes.near(facts(me).map_or("", |facts| &facts.site));
-        let mut endpoints = endpoints(core, &near, cluster);
-        for (service, own) in topology.subnet_endpoints(&near) {
-            endpoints.entry(service).or_default().extend(own);
-        }
-        let traffic = Traffic {
+        let frame = Frame {
             tap: ways.tap,
             relayed: if ways.tap.is_some() { BTreeSet::new() } else { ways.relayed.clone() },
             vni: vni(cluster),
             peers: peers.collect(),
             members: hosts,
-            ports: ports.collect(),
-            holders: routes.ingress.iter().map(|(key, ingress)| (*key, ingress.service.clone())).collect(),
-            standing: table::standing(core.instances(), &nodes).chain(routes.addresses()).collect(),
-            published: published(core.services().map(|(row, _)| row), core.instances(), me),
+            held: BTreeSet::new(),
             virtual_subnets: (virtual_range(*range), endpoint::network6(ranges.v6)),
-            isolation: topology.isolation(&endpoints, |container| self.local.link(container)),
-            directory: names::directory(&topology, &routes, &endpoints),
-            virtual_addresses: endpoints.into_values().flatten().collect(),
+            isolation: isolation.unwrap_or_default(),
         };
-        (traffic, topology.displaced)
+        Traffic { frame, parts }
     }
 }
 
@@ -156,60 +159,9 @@ fn members<'a>(
     others.chain(nodes.map(|(subnet, underlay, _)| (underlay.into(), subnet))).collect()
 }
 
-/// Returns the container addresses and ports on `node` that may receive traffic from published
-/// ports. Instances that are stopping are included, because other nodes may briefly keep routing
-/// connections to them.
-fn published<'a>(
-    services: impl Iterator<Item = &'a ServiceRow>,
-    instances: impl Iterator<Item = &'a InstanceRow>,
-    node: &str,
-) -> BTreeSet<(IpAddr, Protocol, u16)> {
-    let ports: BTreeMap<&str, &[Port]> = services.map(|row| (row.id.as_str(), row.spec.ports.as_slice())).collect();
-    let own = instances.filter(|row| row.node == node && !row.phase.ended());
-    own.flat_map(|row| {
-        let ports = ports.get(row.service_id.as_str()).copied().unwrap_or_default();
-        let ports = ports.iter().filter(|port| port.mode == PortMode::Ingress);
-        ports.flat_map(|port| row.addresses.iter().map(|address| (*address, port.protocol, port.target)))
-    })
-    .collect()
-}
-
-/// Returns the container addresses and ports on `node` to which the HTTP proxies of other nodes
-/// connect. As in [`published`], instances that are stopping are included.
-pub(super) fn routed<'a>(
-    core: &'a Core,
-    endpoints: &'a BTreeSet<routes::upstream::Endpoint>,
-    node: &'a str,
-) -> impl Iterator<Item = (IpAddr, Protocol, u16)> + 'a {
-    endpoints.iter().flat_map(move |endpoint| {
-        let instances = core.service(&endpoint.service).into_iter().flat_map(|(row, _)| core.instances_of(&row.id));
-        let own = instances.filter(move |row| row.node == node && !row.phase.ended());
-        own.flat_map(|row| &row.addresses).map(|address| (*address, Protocol::Tcp, endpoint.port))
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::samples::{row, service};
-    use service::Phase;
-
-    #[test]
-    fn clients_reach_published_ports_of_this_nodes_containers_until_they_end() {
-        let mut services = [service("web", "sid")];
-        let host = Port { protocol: Protocol::Udp, mode: PortMode::Host, ..Port::new(8081, 81) };
-        services[0].spec.ports.push(host);
-        let address = |last| IpAddr::V4(Ipv4Addr::new(10, 208, 1, last));
-        let rows: Vec<InstanceRow> =
-            [("a", Phase::Running), ("a", Phase::Stopping), ("a", Phase::Failed), ("b", Phase::Running)]
-                .into_iter()
-                .zip(1..)
-                .map(|((node, phase), last)| InstanceRow { addresses: vec![address(last)], ..row("i", node, phase) })
-                .collect();
-        let open = published(services.iter(), rows.iter(), "a");
-        assert_eq!(open, [(address(1), Protocol::Tcp, 80), (address(2), Protocol::Tcp, 80)].into());
-        assert_eq!(published([].iter(), rows.iter(), "a"), BTreeSet::new(), "the service is gone");
-    }
 
     #[test]
     fn a_member_is_known_by_every_address_of_its_host() {

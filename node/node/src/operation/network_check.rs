@@ -12,8 +12,9 @@ use container::overlay::directory::Target;
 use network::dns::{self, kind};
 use scheduler::core::Core;
 use scheduler::discovery::names::domain;
+use scheduler::discovery::parts::Part;
 use scheduler::discovery::topology::Member;
-use scheduler::workload::Traffic;
+use scheduler::discovery::traffic::Traffic;
 use service::{DOMAIN, NodeId, NodeLiveness, Path, Phase, STACK_LABEL, check_name};
 use std::collections::BTreeSet;
 use std::io;
@@ -155,7 +156,8 @@ impl Report {
             Err(_) => inside(&namespace, move || resolve(&name)).await.ok().flatten(),
         };
         let Some(address) = self.find(&traffic, sender, to, resolved) else { return Ok(()) };
-        let backends = traffic.virtual_addresses.get(&address).cloned().unwrap_or_else(|| [address].into());
+        let endpoint = parts(&traffic).flat_map(|part| &part.virtual_addresses).find(|(own, _)| *own == address);
+        let backends = endpoint.map_or_else(|| [address].into(), |(_, backends)| backends.clone());
         if backends.is_empty() {
             self.fail("replicas", format!("{to} has no ready replica"), "`shoal mesh doctor` names the cause");
         } else if self.paths(context, &traffic, &backends).await? {
@@ -171,12 +173,10 @@ impl Report {
 
     /// Adds the steps `network` and `name`, and returns the address to connect to.
     fn find(&mut self, traffic: &Traffic, sender: &Sender, to: &str, resolved: Option<IpAddr>) -> Option<IpAddr> {
-        let own = traffic
-            .directory
-            .clients
-            .get(&sender.container)
+        let own = parts(traffic)
+            .find_map(|part| part.directory.clients.get(&sender.container))
             .map_or_else(|| [NETWORK.to_owned()].into(), |own| own.networks.clone());
-        let zones = || traffic.directory.zones.iter();
+        let zones = || parts(traffic).flat_map(|part| &part.directory.zones);
         let has = |target: &Target| resolved.is_some_and(|address| target.addresses.contains(&address));
         let mut theirs: BTreeSet<String> =
             zones().filter(|(_, zone)| zone.targets.iter().any(has)).map(|(name, _)| name.clone()).collect();
@@ -229,8 +229,11 @@ impl Report {
         traffic: &Traffic,
         backends: &BTreeSet<IpAddr>,
     ) -> Result<bool, Problem> {
-        let owner =
-            |address: &IpAddr| traffic.isolation.owners.get(address).map_or(*address, |subnet| subnet.network().into());
+        let owner = |address: &IpAddr| {
+            parts(traffic)
+                .find_map(|part| part.isolation.owners.get(address))
+                .map_or(*address, |subnet| subnet.network().into())
+        };
         let addresses: Vec<IpAddr> = backends.iter().map(owner).collect();
         let query = move |core: &Core, _| -> Vec<(NodeId, String, Path)> {
             let has = |subnet: ipnet::IpNet| addresses.iter().any(|address| subnet.contains(address));
@@ -290,4 +293,8 @@ fn resolve(name: &str) -> io::Result<Option<IpAddr>> {
     let length = socket.recv(&mut reply)?;
     // The mesh's resolver sends only A records after the question.
     Ok(reply[..length].get(query.len()..).and_then(<[u8]>::last_chunk::<4>).map(|octets| IpAddr::from(*octets)))
+}
+
+fn parts(traffic: &Traffic) -> impl Iterator<Item = &Part> {
+    traffic.parts.iter().map(|(_, part)| part)
 }

@@ -22,16 +22,12 @@ use service::random::{Rng, mix};
 use service::{Ms, RolloutRow, RolloutState, Service, ServiceRow, ServiceSpec};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use view::{find, with_addresses};
+use view::{find, find_id, lookup};
 
 impl Operation for request::ServiceList {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<ServiceView>, Problem> {
         let cluster = context.mesh.cluster().to_string();
-        let query = move |core: &Core, now: Ms| -> Vec<ServiceView> {
-            let views = core.services().map(|(row, service)| view::view(core, row, service, now)).collect();
-            with_addresses(core, &cluster, views)
-        };
-        context.query(query).await
+        context.query(move |core, now| view::all(core, &cluster, now)).await
     }
 }
 
@@ -116,13 +112,13 @@ struct Stored {
 
 /// Reads a service by name, id or id prefix. Unlike [`find`], this includes the earlier revisions.
 async fn stored(context: &Context, wanted: &str) -> Result<Stored, Problem> {
-    let name = find(context, wanted).await?.service.spec.name;
+    let wanted = wanted.to_owned();
     let query = move |core: &Core, _| {
-        let (row, _) = core.service(&name)?;
-        Some(Stored { row: row.clone(), outcome: core.outcome(&name), is_paused: core.is_paused(&name) })
+        let (row, _) = lookup(core, &wanted)?;
+        let name = &row.spec.name;
+        Ok(Stored { row: row.clone(), outcome: core.outcome(name), is_paused: core.is_paused(name) })
     };
-    let stored = context.query(query).await?;
-    stored.ok_or_else(|| Problem::not_found(format!("service {wanted} was just removed")))
+    context.query(query).await?
 }
 
 /// Updates a service, and returns its view with the warnings about the change.
@@ -356,8 +352,8 @@ pub(super) async fn restore(context: &Context, call: &Call, saved: &Row) -> Resu
 
 impl Operation for request::ServiceRemove {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
-        let name = match find(context, &self.name).await {
-            Ok(view) => view.service.spec.name,
+        let name = match stored(context, &self.name).await {
+            Ok(stored) => stored.row.spec.name,
             // The scheduler does not list a service whose record this version cannot parse. Look in
             // the replicated table directly, so that such a service can still be removed.
             Err(problem) => match context.mesh.get(Key::global(Table::SERVICE, &self.name)).await? {
@@ -382,7 +378,7 @@ impl Operation for request::ServiceRemove {
 /// Lists the versions of a service's spec that this node's history holds.
 impl Operation for request::ServiceDeployments {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<Deployment>, Problem> {
-        let id = find(context, &self.name).await?.service.id;
+        let id = find_id(context, &self.name).await?;
         Ok(crate::fleet::history::deployments(&context.fleet, id).await?)
     }
 }

@@ -26,8 +26,8 @@ impl Operation for StackDeploy {
         for spec in &mut self.body.services {
             spec.labels.insert(STACK_LABEL.to_owned(), self.name.clone());
         }
-        let (deployed, outside) = services(context, &self.name).await?;
-        plan::check_ports(&self.body.services, &outside)?;
+        let deployed = services(context, &self.name).await?;
+        check_ports(context, &self).await?;
         let mut warnings = networks::prepare(context, &mut self, &deployed).await?;
         warnings.extend(pin_images(context, &mut self, &deployed).await?);
         if !self.dry_run {
@@ -57,7 +57,7 @@ async fn remove(
     stack: &StackRemove,
     change: &mut StackChange,
 ) -> Result<(), Problem> {
-    let (deployed, _) = services(context, &stack.name).await?;
+    let deployed = services(context, &stack.name).await?;
     let names: Vec<String> = deployed.into_iter().map(|row| row.spec.name).collect();
     for name in &names {
         apply(context, call, Step::Remove(name.clone()), stack.dry_run, change).await?;
@@ -103,10 +103,27 @@ async fn record(
     Ok(())
 }
 
-/// Returns the services of `stack`, and all others.
-async fn services(context: &Context, stack: &str) -> Result<(Vec<ServiceRow>, Vec<ServiceRow>), Problem> {
-    let rows: Vec<ServiceRow> = context.query(|core, _| core.services().map(|(row, _)| row.clone()).collect()).await?;
-    Ok(rows.into_iter().partition(|row| row.spec.labels.get(STACK_LABEL).is_some_and(|label| label == stack)))
+/// Returns the services of `stack`.
+async fn services(context: &Context, stack: &str) -> Result<Vec<ServiceRow>, Problem> {
+    let stack = stack.to_owned();
+    context
+        .query(move |core, _| core.services().map(|(row, _)| row).filter(|row| is_in(row, &stack)).cloned().collect())
+        .await
+}
+
+/// Fails if a service outside the stack publishes one of its ports.
+async fn check_ports(context: &Context, stack: &StackDeploy) -> Result<(), Problem> {
+    let name = stack.name.clone();
+    let specs = stack.body.services.clone();
+    context
+        .query(move |core, _| {
+            plan::check_ports(&specs, core.services().map(|(row, _)| row).filter(|row| !is_in(row, &name)))
+        })
+        .await?
+}
+
+fn is_in(row: &ServiceRow, stack: &str) -> bool {
+    row.spec.labels.get(STACK_LABEL).is_some_and(|label| label == stack)
 }
 
 /// Replaces the image tags of the services by digests, and returns warnings. Each tag is resolved
@@ -167,7 +184,7 @@ async fn deploy(
         let step = StackStep { action, kind: Some(file.kind), is_network: false, name: current.name };
         record(call, change, Some(step), Vec::new()).await?;
     }
-    let (deployed, _) = services(context, &stack.name).await?;
+    let deployed = services(context, &stack.name).await?;
     for step in plan::steps(specs, &deployed, stack.prune)? {
         apply(context, call, step, dry_run, change).await?;
     }

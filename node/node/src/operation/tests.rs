@@ -54,7 +54,17 @@ impl Bench {
         let volumes = crate::volumes::start(&mut node, worker.fetches()).await.unwrap();
         let fleet = crate::fleet::start(&mut node, None, routes.edge.clone(), None).await.unwrap();
         let writer = crate::cluster::start(&mut node);
-        crate::services::start(&mut node, inputs, &facts, worker.clone(), routes.edge.clone(), &writer).await.unwrap();
+        crate::services::start(
+            &mut node,
+            inputs,
+            &facts,
+            worker.clone(),
+            routes.edge.clone(),
+            crate::network::Network::detached(),
+            &writer,
+        )
+        .await
+        .unwrap();
         let Startup { options, mesh, handle, tasks, .. } = node;
         let (outer, mut received) = mpsc::channel(1_024);
         let pushed = Arc::new(AtomicUsize::new(0));

@@ -2,9 +2,12 @@
 //! the supervision of that process.
 //!
 //! One task ([`task`]) gathers the facts, derives a [`Plan`] with pure functions ([`plan`],
-//! [`entry_points`]) and applies it ([`proxy`]). Other tasks meet it through an [`Edge`].
+//! [`entry_points`]) and applies it ([`served`], [`proxy`]). Other tasks meet it through an
+//! [`Edge`].
 
 mod access_log;
+#[cfg(test)]
+pub(crate) mod churn;
 mod cluster;
 mod entry_points;
 mod handle;
@@ -13,6 +16,7 @@ pub(crate) mod peers;
 mod plan;
 pub(crate) mod proxy;
 pub(crate) mod rows;
+mod served;
 pub(crate) mod task;
 #[cfg(test)]
 mod tests;

@@ -4,12 +4,14 @@ use crate::cluster::writer::{self, Writer};
 use crate::instances::requests;
 use crate::instances::worker::Worker;
 use crate::journal::{self, Subject};
+use crate::network::Network;
 use crate::routes::edge::Edge;
 use crate::startup::Startup;
 use crate::{Clock, Handle, Input};
 use container::HealthStatus;
 use p2p::Mesh;
 use scheduler::core::{Action, Config, Core, Event, Note};
+use scheduler::reconcile::NodeEffect;
 use scheduler::workload::Observed;
 use service::{Answer, InstanceRow, NodeFacts, NodeId};
 use std::collections::HashMap;
@@ -22,6 +24,10 @@ use tracing::{Span, debug, info, info_span, warn};
 /// timer, the work is delayed by at most this long.
 const SLEEP_MAX: Duration = Duration::from_secs(1);
 
+/// Maximum number of inputs that the scheduler takes before it checks its timers and acts. A steady
+/// stream of inputs therefore cannot delay a failover.
+const BATCH_MAX: usize = 256;
+
 /// Maximum time to wait at startup for the scheduler to load the tables and list the local
 /// containers. After that the API starts anyway, so that users can diagnose a broken engine.
 const READY_WITHIN: Duration = Duration::from_secs(20);
@@ -33,6 +39,7 @@ pub(crate) async fn start(
     facts: &NodeFacts,
     worker: Worker,
     edge: Edge,
+    network: Network,
     writer: &Writer,
 ) -> Result<(), p2p::mesh::Error> {
     let (ready_tx, mut ready) = tokio::sync::watch::channel(false);
@@ -49,8 +56,9 @@ pub(crate) async fn start(
         call_serial: 0,
         changed: Arc::clone(&node.network_changed),
         edge,
+        network,
         ready: ready_tx,
-        settled: false,
+        version: 0,
     };
     node.tasks.spawn("scheduler", driver.run(inputs));
     // Without the tables and the list of local containers, the API would show incomplete data.
@@ -72,17 +80,17 @@ struct Driver {
     worker: Worker,
     calls: HashMap<u64, oneshot::Sender<Answer>>,
     call_serial: u64,
-    /// Wakes the task that updates network routing. Notified after each scheduler event that may
-    /// change the routes.
+    /// Wakes the task that updates network routing. Notified when the scheduler's state has
+    /// changed.
     changed: Arc<Notify>,
     /// Woken together with `changed`, to update the backends of HTTP routes.
     edge: Edge,
+    network: Network,
     /// Set to true once the scheduler has loaded the replicated tables and the list of local
     /// containers.
     ready: tokio::sync::watch::Sender<bool>,
-    /// True once the scheduler has had time after startup to synchronize with its peers, as
-    /// reported by [`Core::settled`].
-    settled: bool,
+    /// The [`Core::version`] at which `changed` was last notified.
+    version: u64,
 }
 
 impl Driver {
@@ -94,31 +102,25 @@ impl Driver {
             self.notify_progress();
             let now = self.clock.now();
             let sleep = self.core.poll_timeout().map_or(SLEEP_MAX, |at| Duration::from_millis(at.saturating_sub(now)));
-            tokio::select! {
-                input = inputs.recv() => match input {
-                    Some(input) => {
-                        self.take(input);
-                        // Take all queued inputs now, so that the scheduler plans once for the
-                        // whole batch instead of once per input.
-                        while let Ok(input) = inputs.try_recv() {
-                            self.take(input);
-                        }
-                    }
-                    None => return,
-                },
-                () = tokio::time::sleep(sleep.min(SLEEP_MAX)) => self.core.handle(self.clock.now(), Event::Tick),
+            match tokio::time::timeout(sleep.min(SLEEP_MAX), inputs.recv()).await {
+                Ok(Some(input)) => {
+                    // Take the queued inputs too, so that the scheduler plans once for all of them.
+                    let queued = std::iter::from_fn(|| inputs.try_recv().ok());
+                    std::iter::once(input).chain(queued).take(BATCH_MAX).for_each(|input| self.take(input));
+                }
+                Ok(None) => return,
+                Err(_) => {}
             }
+            self.core.handle(self.clock.now(), Event::Tick);
         }
     }
 
-    /// Wakes waiting tasks at two points during startup: when the scheduler has loaded its local
-    /// state (`ready`), and when it has had time to synchronize with peers (`settled`).
+    /// Wakes the tasks that wait for the scheduler to load its state, or for that state to change.
     fn notify_progress(&mut self) {
         if self.core.ready() && !*self.ready.borrow() {
             self.ready.send_replace(true);
         }
-        if self.core.settled() && !self.settled {
-            self.settled = true;
+        if std::mem::replace(&mut self.version, self.core.version()) != self.version {
             self.changed.notify_one();
             self.edge.wake();
         }
@@ -131,16 +133,10 @@ impl Driver {
                 if let Event::Container { id, seen } | Event::Prepared { id, failure: Some(seen) } = &event {
                     self.span(id).in_scope(|| log_state(seen));
                 }
-                let affects_routes =
-                    !matches!(event, Event::Tick | Event::Reserved { .. } | Event::Report(..) | Event::Observation(_));
                 let note = super::events::describe(&self.core, &event, now);
                 self.core.handle(now, event);
                 if let Some(note) = note {
                     self.note(&note);
-                }
-                if affects_routes {
-                    self.changed.notify_one();
-                    self.edge.wake();
                 }
             }
             Input::Reserve(reserve, answer) => {
@@ -176,6 +172,20 @@ impl Driver {
             None => Subject::Service(name, None),
         };
         journal::note(note.kind, subject, &note.message);
+    }
+
+    /// Stops an instance's container once no new connections are sent to it.
+    fn stop(&self, id: String, grace_ms: u64) {
+        let span = self.span(&id);
+        if self.core.instance(&id).is_none_or(|row| row.phase.ended() || row.addresses.is_empty()) {
+            return span.in_scope(|| self.worker.stop(id, grace_ms));
+        }
+        let network = self.network.clone();
+        let worker = self.worker.clone();
+        self.handle.tasks.spawn("instance stop", async move {
+            network.drained().await;
+            span.in_scope(|| worker.stop(id, grace_ms));
+        });
     }
 
     async fn act(&mut self, action: Action) {
@@ -216,10 +226,14 @@ impl Driver {
             }
             // Call the worker inside the instance's tracing span. The worker saves the span and
             // uses it for all later log lines about this instance.
-            Action::Start(row, service) => instance_span(&row).in_scope(|| self.worker.start(*row, *service)),
+            Action::Start(row, service) => {
+                let mut of_slot = self.core.instances_of(&row.service_id).filter(|other| other.slot == row.slot);
+                let is_failover = of_slot.any(|other| self.core.standing_of(&service, other) == NodeEffect::Lost);
+                instance_span(&row).in_scope(|| self.worker.start(*row, *service, is_failover));
+            }
             Action::Prepare(row, service) => instance_span(&row).in_scope(|| self.worker.prepare(*row, *service)),
             Action::Claim(row, service) => instance_span(&row).in_scope(|| self.worker.claim(*row, *service)),
-            Action::Stop { id, grace_ms } => self.span(&id).in_scope(|| self.worker.stop(id, grace_ms)),
+            Action::Stop { id, grace_ms } => self.stop(id, grace_ms),
             Action::Remove(id) => self.span(&id).in_scope(|| self.worker.remove(id)),
             Action::Note(note) => self.note(&note),
         }

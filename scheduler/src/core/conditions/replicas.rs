@@ -85,7 +85,6 @@ impl Diagnosis<'_> {
         let name = &known.row.spec.name;
         let is_settled = |row: &&InstanceRow| row.revision == known.service.revision && row.attempt == 0;
         if replicas.missing.is_empty() && replicas.serving.iter().all(is_settled) {
-            // Looking for obstacles takes a pass over the instances of all services.
             return Vec::new();
         }
         let waits = self.core.volume_waits(name);

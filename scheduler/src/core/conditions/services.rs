@@ -13,6 +13,11 @@ const RECENT_MS: Ms = 600_000;
 /// After a change, the nodes have this long to make the second copy of the service's image.
 const IMAGE_COPY_MS: Ms = 120_000;
 
+/// Returns the time from which a single copy of the service's image is a condition.
+pub(super) fn image_copy_due(known: &Known) -> Ms {
+    known.row.updated_ms.saturating_add(IMAGE_COPY_MS)
+}
+
 /// Creates a warning about a service.
 pub(super) fn about(known: &Known, kind: Kind, cause: &str) -> Condition {
     let name = &known.row.spec.name;
@@ -141,7 +146,7 @@ impl Diagnosis<'_> {
     fn single_image(&self, known: &Known) -> Option<Condition> {
         let image = &known.service.spec.template.container.image;
         let live = self.core.placeable().filter(|node| node.liveness == NodeLiveness::Alive);
-        if self.now < known.row.updated_ms.saturating_add(IMAGE_COPY_MS) || live.count() < 2 {
+        if self.now < image_copy_due(known) || live.count() < 2 {
             return None;
         }
         let [holder] = self.core.image_holders(image)[..] else { return None };

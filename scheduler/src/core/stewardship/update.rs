@@ -189,7 +189,7 @@ impl Core {
                 self.actions.push_back(Action::PutService(Box::new(service.clone())));
                 self.service_changed(service);
             }
-            self.dirty.insert(name);
+            self.touch(&name);
             return Vec::new();
         }
         step.replace

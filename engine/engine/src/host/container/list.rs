@@ -24,11 +24,21 @@ impl Engine {
     /// many containers. Stopped containers are included if `all` or `last` is set, or if the filter
     /// has a `status=` or `exited=` condition.
     pub fn list(&self, all: bool, last: Option<usize>, filter: &Filter) -> Result<Listed, EngineError> {
+        self.list_among(self.ids()?, all, last, filter)
+    }
+
+    /// Like [`Self::list`], but reads only the containers with these full `ids`.
+    pub fn list_among(
+        &self,
+        mut ids: Vec<String>,
+        all: bool,
+        last: Option<usize>,
+        filter: &Filter,
+    ) -> Result<Listed, EngineError> {
         let all = filter.includes_stopped(all, last);
         let is_wanted = self.selector(all, filter)?;
         // One listing of the run directories saves a file lookup for every stopped container.
         let started = self.with_run_folder();
-        let mut ids = self.ids()?;
         ids.retain(|id| all || started.contains(id));
         let loaded = kernel::parallel::map(&ids, |id| self.load_as(id, started.contains(id)));
         let mut containers = Vec::new();

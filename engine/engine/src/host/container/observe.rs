@@ -17,7 +17,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::process::Child;
 use std::sync::mpsc::{self, RecvTimeoutError, SyncSender};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 use text::time::Nanos;
 
 /// Maximum number of removed containers whose descriptions outlast a compaction. Each listing
@@ -95,6 +95,15 @@ impl Engine {
         let mut all: Vec<_> = self.kept_folders(REMOVED).filter_map(|folder| load(folder).ok()).collect();
         all.sort_by_key(|kept| std::cmp::Reverse(kept.description.removed));
         all
+    }
+
+    /// Returns at least those of [`Self::removed`] that were removed after `time`, in any order.
+    pub fn removed_since(&self, time: SystemTime) -> Vec<Kept> {
+        let is_new = |path: &PathBuf| fs::metadata(path).and_then(|meta| meta.modified()).is_ok_and(|at| at >= time);
+        if !is_new(&self.removed_folder()) {
+            return Vec::new();
+        }
+        self.kept_folders(REMOVED).filter(is_new).filter_map(|folder| load(folder).ok()).collect()
     }
 
     /// Returns the directory that has an entry for each of [`Self::removed`].

@@ -63,10 +63,13 @@ pub(super) fn build(
 
 /// Creates a network's bridge if it is missing.
 pub(crate) fn make_present(network: &Network, run: &Path) -> Result<(), Error> {
-    if network.driver != Driver::Bridge || Path::new("/sys/class/net").join(&network.bridge).exists() {
+    if network.driver != Driver::Bridge {
         return Ok(());
     }
     let mut host = Socket::open(Family::Route).step(|| "open a netlink socket".to_owned())?;
+    if link::find(&mut host, &network.bridge).step(|| format!("look up bridge {}", network.bridge))?.is_some() {
+        return Ok(());
+    }
     build(network, run, &mut host, &mut Vec::new()).map(drop)
 }
 

@@ -344,20 +344,15 @@ fn between(batch: &mut Batch<'_>, local: &Local) {
         .rule("isolated", &Rule::new().verdict(Verdict::Drop));
 }
 
-/// Writes the cluster members and published ports of `wanted` into the nftables sets. If the
-/// previous state is given in `before`, unchanged sets are skipped.
+/// Adds and removes the members and published ports in which `wanted` differs from `before`.
 pub(super) fn fill(batch: &mut Batch<'_>, before: Option<&Wanted>, wanted: &Wanted) {
-    let old = before.map(elements);
-    let new = elements(wanted);
-    for (at, (set, list)) in new.iter().enumerate() {
-        let had = old.as_ref().map(|old| &old[at].1);
-        if had == Some(list) {
-            continue;
+    let mut old = before.map(elements).into_iter().flatten();
+    for (set, new) in elements(wanted) {
+        let old = old.next().map(|(_, old)| old).unwrap_or_default();
+        for some in Vec::from_iter(old.difference(&new).cloned()).chunks(ELEMENTS_MAX) {
+            batch.remove(set, some);
         }
-        if had.is_some() {
-            batch.set_flush(set);
-        }
-        for some in list.chunks(ELEMENTS_MAX) {
+        for some in Vec::from_iter(new.difference(&old).cloned()).chunks(ELEMENTS_MAX) {
             batch.add(set, some, false);
         }
     }
@@ -365,7 +360,7 @@ pub(super) fn fill(batch: &mut Batch<'_>, before: Option<&Wanted>, wanted: &Want
 
 /// Returns the name of each nftables set of the overlay filter, with the entries that it should
 /// contain.
-fn elements(wanted: &Wanted) -> [(&'static str, Vec<Element>); 10] {
+fn elements(wanted: &Wanted) -> [(&'static str, BTreeSet<Element>); 10] {
     let padded = |subnet: Ipv4Net| part(&mac(subnet));
     let members = || wanted.members.iter().filter(|(address, _)| address.is_ipv4());
     let plain = wanted.peers.iter().filter(|peer| matches!(peer.carrier, Carrier::Plain { .. }));
@@ -404,7 +399,7 @@ fn elements(wanted: &Wanted) -> [(&'static str, Vec<Element>); 10] {
 /// existing entries.
 pub(super) fn open(batch: &mut Batch<'_>, ports: &BTreeSet<OpenPort>) {
     for (set, ipv4) in [(V4.published, true), (V6.published, false)] {
-        let elements = opened(ports, ipv4);
+        let elements = Vec::from_iter(opened(ports, ipv4));
         if !elements.is_empty() {
             batch.add(set, &elements, false);
         }
@@ -412,7 +407,7 @@ pub(super) fn open(batch: &mut Batch<'_>, ports: &BTreeSet<OpenPort>) {
 }
 
 /// Returns the set elements for the ports of one address family.
-fn opened(ports: &BTreeSet<OpenPort>, ipv4: bool) -> Vec<Element> {
+fn opened(ports: &BTreeSet<OpenPort>, ipv4: bool) -> BTreeSet<Element> {
     let of_family = ports.iter().filter(|(address, ..)| address.is_ipv4() == ipv4);
     let key = |(address, protocol, port): &OpenPort| {
         [octets(*address), part(&[protocol.number()]), part(&port.to_be_bytes())].concat()

@@ -45,6 +45,23 @@ pub(super) fn change(batch: &mut Batch<'_>, before: Option<&Wanted>, wanted: &Wa
     needs_table(wanted)
 }
 
+/// Prepares [`change`] for a pair of states that list only the entries `old` and `new`, which
+/// replace each other in `applied`. Returns the containers that both states need as well: one for
+/// each chain that stays. Returns `None` if the change affects routes, or needs a new set.
+pub(super) fn neighbours(applied: &Isolation, old: &Isolation, new: &Isolation) -> Option<Vec<Isolated>> {
+    if old == new {
+        return Some(Vec::new());
+    }
+    let is_used =
+        |network: &String| network == NETWORK || applied.containers.iter().any(|own| own.networks.contains(network));
+    if old.owners != new.owners || !new.containers.iter().flat_map(|own| &own.networks).all(is_used) {
+        return None;
+    }
+    let mut groups = BTreeSet::new();
+    let staying = applied.containers.difference(&old.containers);
+    Some(staying.filter(|own| groups.insert(&own.networks)).cloned().collect())
+}
+
 /// Removes the bridge table of an earlier process. It is no error if the kernel lacks the family.
 pub(super) fn remove_bridge_table() {
     let mut batch = Batch::new(TABLE);
@@ -78,7 +95,7 @@ fn discard(rule: Rule) -> Rule {
 fn packets(wanted: &Wanted) -> Ruleset {
     let Wanted { local, isolation, .. } = wanted;
     let mut rules = Ruleset::default();
-    if *isolation == Isolation::default() {
+    if !isolation.is_needed {
         return rules;
     }
     // Replies pass. The other direction is always checked, so leaving a network ends connections.

@@ -1,18 +1,19 @@
-//! Published ports of services in the table `shoal-mesh`. Each port has a chain that translates the
-//! destination to a random backend, and an entry in a verdict map that jumps to this chain.
+//! Published ports of services in the table `shoal-mesh`. Sets list the ports, and a [`Balancer`]
+//! translates the destination to a random backend.
 
-use super::ELEMENTS_MAX;
+use super::balancer::Balancer;
+use super::guard::{V4, V6, Version};
 use crate::host::firewall::{conntrack, host_ports};
-use crate::overlay::{Backend, Local, TABLE, spread};
+use crate::overlay::{Backend, Local, TABLE};
 use crate::{Error, Step};
 use container::{HostPort, Protocol};
-use kernel::nftables::{Batch, Data, Element, IPV4, IPV6, Kind, R1, R2, R32, Rule, Type, meta, octets, part};
+use kernel::nftables::{Batch, Element, Kind, R1, Rule, Ruleset, Type, Verdict, octets, part};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-/// The verdict map of ports on all host addresses, keyed by protocol and port.
-pub(super) const ON_ALL: &str = "ingress";
-/// The verdict maps of ports on one IPv4 or IPv6 address, keyed by address, protocol and port.
+/// The set of ports on all host addresses, keyed by protocol and port.
+const ON_ALL: &str = "ingress";
+/// The sets of ports on one IPv4 or IPv6 address, keyed by address, protocol and port.
 const ON_ONE4: &str = "ingress4";
 const ON_ONE6: &str = "ingress6";
 
@@ -23,113 +24,57 @@ pub fn forwarded_ports() -> Vec<HostPort> {
     host_ports(TABLE, &[ON_ALL, ON_ONE4, ON_ONE6])
 }
 
-/// Creates the verdict maps for ports that are published on a single host address, and the rules
-/// that look up each packet's destination in these maps.
+/// Returns the set and the balancer of the ports on one address, or on all.
+fn kind(version: &'static Version, has_address: bool) -> (&'static str, Balancer) {
+    let on_one = if version.family == V4.family { ON_ONE4 } else { ON_ONE6 };
+    (if has_address { on_one } else { ON_ALL }, Balancer { version, has_address, has_port: true })
+}
+
+/// Extends `rule` to forward the packets to the ports that are published on one address, or on all.
+pub(super) fn forward(rule: Rule, version: &'static Version, has_address: bool) -> Rule {
+    let (set, balancer) = kind(version, has_address);
+    balancer.load(rule.destined_here()).0.in_set(set, R1).verdict(Verdict::Jump(&balancer.name()))
+}
+
+/// Adds the rules for the ports that are published on a single host address.
 pub(super) fn frame(batch: &mut Batch<'_>, local: &Local) {
-    let key = |address| Type::concat(&[address, Type::PROTOCOL, Type::PORT]);
-    batch.set(ON_ONE4, key(Type::IPV4_ADDR), Kind::VerdictMap).set(ON_ONE6, key(Type::IPV6_ADDR), Kind::VerdictMap);
-    let look_up = |rule: Rule, (offset, length): (u32, u32), map| {
-        let next = R32 + length / 4;
-        let address = rule.destined_here().network_header(offset, length, R1);
-        address.meta(meta::L4PROTO, next).transport_header(2, 2, next + 1).map(map, R1, 0)
-    };
     // In the `prerouting` chain, do not forward packets addressed to 127.0.0.0/8. Another machine
     // on the LAN can send such a packet, and DNAT would rewrite it before the kernel rejects it.
     // That machine could then reach a port published only on loopback. The host's own packets are
     // not affected, because they pass through the `output` chain instead.
-    let not_loopback = Rule::new().family(IPV4).network_header(16, 1, R1).differs(R1, &[127]);
-    batch
-        .rule("prerouting", &look_up(not_loopback, (16, 4), ON_ONE4))
-        .rule("output", &look_up(Rule::new().family(IPV4), (16, 4), ON_ONE4));
+    let not_loopback = V4.rule().network_header(16, 1, R1).differs(R1, &[127]);
+    batch.rule("prerouting", &forward(not_loopback, &V4, true)).rule("output", &forward(V4.rule(), &V4, true));
     if local.subnet6.is_some() {
         for chain in ["prerouting", "output"] {
-            batch.rule(chain, &look_up(Rule::new().family(IPV6), (24, 16), ON_ONE6));
+            batch.rule(chain, &forward(V6.rule(), &V6, true));
         }
     }
 }
 
-/// Updates the chains and maps from `before` to `wanted`.
-pub(super) fn change(batch: &mut Batch<'_>, before: &Ports, wanted: &Ports) {
-    for (port, backends) in wanted {
-        match before.get(port) {
-            None => open(batch, port, backends),
-            Some(old) if old == backends => {}
-            Some(_) => {
-                let name = chain_name(port);
-                batch.chain_flush(&name).set_flush(&name).set_flush(&six(&name));
-                fill(batch, &name, backends);
-            }
-        }
-    }
-    before.keys().filter(|port| !wanted.contains_key(port)).for_each(|port| close(batch, port));
-}
-
-/// Returns the name of a port's chain, such as `tcp-80` or `tcp-80-on-127.0.0.1`. The map of the
-/// port's IPv4 backends has the same name. Colons in an IPv6 address become dots, because the `nft`
-/// tool cannot parse names with colons.
-fn chain_name(HostPort { port, protocol, address }: &HostPort) -> String {
-    match address {
-        Some(address) => format!("{protocol}-{port}-on-{address}").replace(':', "."),
-        None => format!("{protocol}-{port}"),
-    }
-}
-
-/// Returns the name of a port's IPv6 backend map.
-fn six(chain: &str) -> String {
-    format!("{chain}-6")
-}
-
-/// Returns the verdict map of a port and the port's entry in it.
-fn entry(HostPort { port, protocol, address }: &HostPort, data: Data) -> (&'static str, Element) {
-    let map = match address {
-        None => ON_ALL,
-        Some(IpAddr::V4(_)) => ON_ONE4,
-        Some(IpAddr::V6(_)) => ON_ONE6,
+/// Returns the sets and chains for `ports`.
+pub(super) fn rules(ports: &Ports) -> Ruleset {
+    let key = |HostPort { port, protocol, address }: &HostPort| {
+        [address.map(octets).unwrap_or_default(), part(&[protocol.number()]), part(&port.to_be_bytes())].concat()
     };
-    let key = [address.map(octets).unwrap_or_default(), part(&[protocol.number()]), part(&port.to_be_bytes())];
-    (map, Element { key: key.concat(), data, range_end: false })
-}
-
-fn open(batch: &mut Batch<'_>, port: &HostPort, backends: &BTreeSet<Backend>) {
-    let name = chain_name(port);
-    let of = |address| Kind::Map(Type::concat(&[address, Type::PORT]));
-    batch.set(&name, Type::INTEGER, of(Type::IPV4_ADDR)).set(&six(&name), Type::INTEGER, of(Type::IPV6_ADDR));
-    batch.chain(&name, None);
-    fill(batch, &name, backends);
-    let (map, jump) = entry(port, Data::Jump(name));
-    batch.add(map, &[jump], false);
-}
-
-fn fill(batch: &mut Batch<'_>, chain: &str, backends: &BTreeSet<Backend>) {
-    for (family, map) in [(IPV4, chain.to_owned()), (IPV6, six(chain))] {
-        fill_map(batch, chain, family, &map, &spread(backends, family == IPV4));
+    let mut rules = Ruleset::default();
+    for (version, has_address) in [(&V4, false), (&V6, false), (&V4, true), (&V6, true)] {
+        let (set, balancer) = kind(version, has_address);
+        let family = has_address.then_some(version.family);
+        let own = ports.iter().filter(|(port, _)| port.address.map(|address| Version::of(address).family) == family);
+        rules.set(set, Type::concat(&balancer.key()), Kind::Set, own.clone().map(|(port, _)| Element::key(key(port))));
+        balancer.add(&mut rules, own.map(|(port, all)| (key(port), all.iter().map(|own| (own.address, own.port)))));
     }
+    rules
 }
 
-/// Fills the backend map of one address family and adds a rule that picks a random entry. Does
-/// nothing if there are no backends.
-fn fill_map(batch: &mut Batch<'_>, chain: &str, family: u8, map: &str, list: &[Backend]) {
-    let Ok(count @ 1..) = u32::try_from(list.len()) else { return };
-    let elements: Vec<Element> = (0u32..)
-        .zip(list)
-        .map(|(number, backend)| {
-            let value = [octets(backend.address), part(&backend.port.to_be_bytes())].concat();
-            Element::value(number.to_ne_bytes().to_vec(), value)
-        })
-        .collect();
-    for some in elements.chunks(ELEMENTS_MAX) {
-        batch.add(map, some, false);
-    }
-    // The map lookup loads the backend's address and then its port into consecutive nftables
-    // registers. The port's register therefore depends on the length of the address.
-    let port = if family == IPV4 { R32 + 1 } else { R2 };
-    batch.rule(chain, &Rule::new().family(family).random(count, R1).map(map, R1, R1).dnat(family, R1, port));
-}
-
-fn close(batch: &mut Batch<'_>, port: &HostPort) {
-    let name = chain_name(port);
-    let (map, element) = entry(port, Data::None);
-    batch.remove(map, &[element]).chain_flush(&name).chain_remove(&name).set_remove(&name).set_remove(&six(&name));
+/// Returns ports of `applied`, apart from `old`, that together use all the maps that stay.
+pub(super) fn neighbours(applied: &Ports, old: &Ports) -> Ports {
+    let mut shapes = BTreeSet::new();
+    let is_first = |(port, backends): &(&HostPort, &BTreeSet<Backend>)| {
+        let ipv4 = backends.iter().filter(|backend| backend.address.is_ipv4()).count();
+        !old.contains_key(port) && shapes.insert((port.address.map(|own| own.is_ipv4()), ipv4, backends.len()))
+    };
+    applied.iter().filter(is_first).map(|(port, backends)| (*port, backends.clone())).collect()
 }
 
 /// Deletes stale UDP conntrack entries for each published port whose set of backend containers has
@@ -166,7 +111,7 @@ mod tests {
 
     #[test]
     fn restricting_a_udp_port_to_one_address_ends_its_flows() {
-        let backend = Backend { address: IpAddr::from([10, 208, 0, 2]), port: 53, weight: 1 };
+        let backend = Backend { address: IpAddr::from([10, 208, 0, 2]), port: 53 };
         let on = |address: &str| {
             let port = HostPort { port: 53, protocol: Protocol::Udp, address: address.parse().ok() };
             Ports::from([(port, BTreeSet::from([backend]))])

@@ -7,18 +7,16 @@
 //! table `shoal` also rewrite the source address. Otherwise the container would reply directly over
 //! the bridge and bypass the reverse translation.
 
-use super::ELEMENTS_MAX;
+use super::balancer::Balancer;
+use super::guard::{V4, V6, Version};
 use crate::host::firewall::conntrack;
 use crate::overlay::{Local, Services};
 use crate::{Error, Step};
 use kernel::netlink::{Socket, route};
-use kernel::nftables::{Batch, Data, Element, Hook, IPV4, IPV6, Kind, R1, Rule, Type, ifname, meta, octets};
+use kernel::nftables::{Batch, Hook, IPV4, IPV6, R1, Rule, Ruleset, Verdict, ifname, meta, octets};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-/// Names of the IPv4 and IPv6 nftables maps that send each service's virtual IP to that service's
-/// load-balancing chain.
-const MAPS: [&str; 2] = ["services4", "services6"];
 /// Name of the nftables chain that checks whether a packet is addressed to a service's virtual IP.
 /// It runs before the chains that handle published ports.
 const CHAIN: &str = "services";
@@ -27,29 +25,17 @@ const PRIORITY: i32 = -102;
 const REFUSE: &str = "refuse";
 const AFTER_TRANSLATION: i32 = -90;
 
-fn map_of(address: IpAddr) -> &'static str {
-    MAPS[usize::from(address.is_ipv6())]
+fn balancer(version: &'static Version) -> Balancer {
+    Balancer { version, has_address: true, has_port: false }
 }
 
-/// Returns the name of the nftables chain for a virtual IP. The map of its backend containers has
-/// the same name. Colons in IPv6 addresses are replaced with dots, because the `nft` tool cannot
-/// parse names with colons.
-fn name(address: IpAddr) -> String {
-    format!("service-{address}").replace(':', ".")
-}
-
-/// Creates the nftables maps from each service's virtual IP to its load-balancing chain, and the
-/// chain that looks up packets in those maps.
+/// Creates the chain that passes the packets of containers to the balancers.
 pub(super) fn frame(batch: &mut Batch<'_>, local: &Local) {
-    batch
-        .set(MAPS[0], Type::IPV4_ADDR, Kind::VerdictMap)
-        .set(MAPS[1], Type::IPV6_ADDR, Kind::VerdictMap)
-        .chain(CHAIN, Some(Hook { kind: "nat", number: 0, priority: PRIORITY }));
-    let bridge = ifname(&local.bridge);
-    let from_container = |family| Rule::new().meta(meta::IIFNAME, R1).equals(R1, &bridge).family(family);
-    batch
-        .rule(CHAIN, &from_container(IPV4).network_header(16, 4, R1).map(MAPS[0], R1, 0))
-        .rule(CHAIN, &from_container(IPV6).network_header(24, 16, R1).map(MAPS[1], R1, 0));
+    batch.chain(CHAIN, Some(Hook { kind: "nat", number: 0, priority: PRIORITY }));
+    for version in [&V4, &V6] {
+        let from_container = version.rule().interface(meta::IIFNAME, &local.bridge);
+        batch.rule(CHAIN, &from_container.verdict(Verdict::Jump(&balancer(version).name())));
+    }
 }
 
 /// Adds rules that reject packets from containers to unused virtual IPs, with a TCP reset or ICMP
@@ -71,52 +57,23 @@ pub(super) fn refuse(batch: &mut Batch<'_>, local: &Local, services: &Services) 
     }
 }
 
-/// Updates the nftables maps and chains for the services' virtual IPs from the state `before` to
-/// the state `wanted`. Pass `None` for `before` if the table is new and empty.
-pub(super) fn change(batch: &mut Batch<'_>, before: Option<&Services>, wanted: &Services) {
-    let none = BTreeMap::new();
-    let before = before.map_or(&none, |before| &before.addresses);
-    for (address, containers) in &wanted.addresses {
-        match before.get(address) {
-            None => open(batch, *address, containers),
-            Some(old) if old == containers => {}
-            Some(_) => {
-                let name = name(*address);
-                batch.chain_flush(&name).set_flush(&name);
-                fill(batch, *address, containers);
-            }
-        }
+/// Returns the maps and chains for the virtual addresses. One without containers is not translated.
+pub(super) fn rules(services: &Services) -> Ruleset {
+    let mut rules = Ruleset::default();
+    for version in [&V4, &V6] {
+        let own = services.addresses.iter().filter(|(address, _)| Version::of(**address).family == version.family);
+        balancer(version)
+            .add(&mut rules, own.map(|(address, all)| (octets(*address), all.iter().map(|own| (*own, 0)))));
     }
-    for address in before.keys().filter(|address| !wanted.addresses.contains_key(address)) {
-        let name = name(*address);
-        let element = Element { key: octets(*address), data: Data::None, range_end: false };
-        batch.remove(map_of(*address), &[element]).chain_flush(&name).chain_remove(&name).set_remove(&name);
-    }
+    rules
 }
 
-fn open(batch: &mut Batch<'_>, address: IpAddr, containers: &BTreeSet<IpAddr>) {
-    let name = name(address);
-    let of_family = if address.is_ipv4() { Type::IPV4_ADDR } else { Type::IPV6_ADDR };
-    batch.set(&name, Type::INTEGER, Kind::Map(of_family)).chain(&name, None);
-    fill(batch, address, containers);
-    batch.add(map_of(address), &[Element { key: octets(address), data: Data::Jump(name), range_end: false }], false);
-}
-
-/// Writes the backend containers of a virtual IP into its nftables map, and adds a DNAT rule that
-/// picks one at random. If there are no containers, no rule is added, so packets hit the subnet's
-/// `unreachable` route and are rejected.
-fn fill(batch: &mut Batch<'_>, address: IpAddr, containers: &BTreeSet<IpAddr>) {
-    let Ok(count @ 1..) = u32::try_from(containers.len()) else { return };
-    let name = name(address);
-    let elements: Vec<Element> = (0u32..)
-        .zip(containers)
-        .map(|(number, container)| Element::value(number.to_ne_bytes().to_vec(), octets(*container)))
-        .collect();
-    for some in elements.chunks(ELEMENTS_MAX) {
-        batch.add(&name, some, false);
-    }
-    let family = if address.is_ipv4() { IPV4 } else { IPV6 };
-    batch.rule(&name, &Rule::new().random(count, R1).map(&name, R1, R1).dnat_address(family, R1));
+/// Returns virtual addresses of `applied`, apart from `old`, that together use all maps that stay.
+pub(super) fn neighbours(applied: &Services, old: &Services) -> BTreeMap<IpAddr, BTreeSet<IpAddr>> {
+    let mut shapes = BTreeSet::new();
+    let staying = applied.addresses.iter().filter(|(address, _)| !old.addresses.contains_key(address));
+    let first = staying.filter(|(address, all)| shapes.insert((address.is_ipv4(), all.len())));
+    first.map(|(address, all)| (*address, all.clone())).collect()
 }
 
 /// Adds an `unreachable` route for each subnet of virtual addresses. Packets to an unused address
@@ -145,72 +102,4 @@ pub(super) fn forget_gone(before: Option<&Services>, wanted: &Services) -> Resul
     conntrack::forget_udp_behind(&changed)
         .map(|_| ())
         .step(|| "delete conntrack entries of removed containers".to_owned())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::host::overlay::commit;
-    use crate::overlay::TABLE;
-    use kernel::netlink::Family;
-    use nix::sched::{CloneFlags, unshare};
-
-    fn services(addresses: &[(&str, &[&str])]) -> Services {
-        let ip = |text: &&str| text.parse::<IpAddr>().expect("an address");
-        Services {
-            subnets: ["10.223.0.0/16", "fd00:0:0:ffff::/64"].map(|text| text.parse().expect("a network")).to_vec(),
-            addresses: addresses.iter().map(|(own, all)| (ip(own), all.iter().map(ip).collect())).collect(),
-        }
-    }
-
-    /// Applies a series of virtual IP changes and checks that the kernel accepts each one. The
-    /// caller must have entered a new network namespace.
-    fn change_all() {
-        let local = Local {
-            subnet: "10.208.1.0/24".parse().expect("a network"),
-            subnet6: None,
-            bridge: "sh-test".to_owned(),
-            vni: 1,
-            bridge_mac: [0; 6],
-        };
-        let states = [
-            services(&[("10.223.0.1", &["10.208.1.2", "10.208.2.2"]), ("fd00:0:0:ffff::1", &["fd00::1"])]),
-            services(&[("10.223.0.1", &[]), ("10.223.0.2", &["10.208.1.2"])]),
-            services(&[("10.223.0.1", &["10.208.1.2"])]),
-            services(&[]),
-        ];
-        let mut before = None;
-        for wanted in &states {
-            let mut batch = Batch::new(TABLE);
-            if before.is_none() {
-                batch.table(true);
-                frame(&mut batch, &local);
-                refuse(&mut batch, &local, wanted);
-            }
-            change(&mut batch, before, wanted);
-            commit(batch, "change the services").expect("the kernel accepts the change");
-            forget_gone(before, wanted).expect("the kernel accepts the change");
-            before = Some(wanted);
-        }
-        let mut socket = Socket::open(Family::Route).expect("a socket");
-        for _ in 0..2 {
-            close_routes(&mut socket, &states[0]).expect("adding the routes is idempotent");
-        }
-        let closed =
-            |socket: &mut Socket| route::networks_in_use(socket).expect("a list").contains(&states[0].subnets[0]);
-        assert!(closed(&mut socket));
-        route::refuse_no_more(&mut socket).expect("the kernel accepts the change");
-        assert!(!closed(&mut socket));
-    }
-
-    #[test]
-    fn kernel_accepts_all_virtual_address_changes() {
-        let thread = std::thread::spawn(|| match unshare(CloneFlags::CLONE_NEWNET) {
-            Ok(()) => change_all(),
-            // Skip the test if creating a network namespace is not permitted, because that requires
-            // root.
-            Err(errno) => assert_eq!(errno, nix::errno::Errno::EPERM),
-        });
-        thread.join().expect("no change was refused");
-    }
 }

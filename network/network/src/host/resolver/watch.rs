@@ -4,7 +4,7 @@
 //! Only changed files are re-read, unless the event queue overflows.
 
 use crate::names::Names;
-use crate::{DIRECTORY_FILE, DIRECTORY_VERSION, DirectoryFile, Member};
+use crate::{DIRECTORY_FOLDER, DIRECTORY_VERSION, DirectoryFile, Member};
 use container::overlay::directory::Directory;
 use kernel::file::{Draft, Durable};
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify, WatchDescriptor};
@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 /// Maximum size of the JSON file that describes one attached container.
 const MEMBER_BYTES_MAX: u64 = 1 << 20;
 
-/// Maximum size of the file with the mesh's names, enough for 100,000 replicas.
+/// Maximum size of a file with names of the mesh, enough for 100,000 replicas.
 const DIRECTORY_BYTES_MAX: u64 = 64 << 20;
 
 /// The events after which a file or directory may be readable for the first time.
@@ -34,9 +34,27 @@ pub(super) struct Watch {
     /// The `run/networks` directory, watched for new networks.
     root: PathBuf,
     root_watch: WatchDescriptor,
-    /// Maps each inotify watch to a network id and a flag. The flag is true if the watch is on
-    /// `run/networks/ID/members`, and false if it is on `run/networks/ID`.
-    watches: HashMap<WatchDescriptor, (String, bool)>,
+    /// The network id and the folder of each inotify watch.
+    watches: HashMap<WatchDescriptor, (String, Folder)>,
+}
+
+/// A watched folder of a network.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Folder {
+    /// `run/networks/ID`, which holds the other two.
+    Top,
+    Members,
+    Directory,
+}
+
+impl Folder {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Top => "",
+            Self::Members => "members",
+            Self::Directory => DIRECTORY_FOLDER,
+        }
+    }
 }
 
 /// Extracts the container id from a file name of the form `ID.json`. Returns `None` for other names
@@ -89,26 +107,44 @@ impl Watch {
         Ok(())
     }
 
-    /// Watches a network's directory and its `members` subdirectory, and loads their contents.
+    /// Watches the folders of a network, and loads their contents.
     fn add_network(&mut self, id: &str, names: &mut Names) -> io::Result<()> {
-        let folder = self.root.join(id);
-        if id.is_empty() || !folder.is_dir() {
+        if id.is_empty() || !self.root.join(id).is_dir() {
             return Ok(());
         }
-        let changes = APPEARS | AddWatchFlags::IN_DELETE;
-        if let Ok(watch) = self.inotify.add_watch(&folder, changes) {
-            self.watches.insert(watch, (id.to_owned(), false));
+        [Folder::Top, Folder::Directory, Folder::Members].into_iter().try_for_each(|folder| self.add(id, folder, names))
+    }
+
+    fn add(&mut self, id: &str, folder: Folder, names: &mut Names) -> io::Result<()> {
+        let path = self.root.join(id).join(folder.name());
+        if folder == Folder::Directory {
+            // An unreadable folder counts as empty. Without one, all containers would see each
+            // other's names.
+            *names.directory(id) = path.exists().then(Default::default);
         }
-        read_directory(&folder, id, names);
-        let members = folder.join("members");
-        let Ok(watch) = self.inotify.add_watch(&members, changes) else { return Ok(()) };
-        self.watches.insert(watch, (id.to_owned(), true));
-        for entry in fs::read_dir(&members)? {
-            if let Some(container) = container(&entry?.file_name()) {
-                read_member(&members, id, container, names);
+        let Ok(watch) = self.inotify.add_watch(&path, APPEARS | AddWatchFlags::IN_DELETE) else { return Ok(()) };
+        self.watches.insert(watch, (id.to_owned(), folder));
+        if folder != Folder::Top {
+            for entry in fs::read_dir(&path)? {
+                self.read(id, folder, &entry?.file_name(), names);
             }
         }
         Ok(())
+    }
+
+    /// Reads one file again. Its names are removed if it is missing or corrupt.
+    fn read(&self, id: &str, folder: Folder, name: &OsStr, names: &mut Names) {
+        let Some(stem) = container(name) else { return };
+        let path = self.root.join(id).join(folder.name()).join(name);
+        if folder == Folder::Directory {
+            let file = load::<DirectoryFile<Directory>>(&path, DIRECTORY_BYTES_MAX);
+            let part = file.filter(|file| file.version == DIRECTORY_VERSION).map(|file| file.directory);
+            return names.directory(id).get_or_insert_default().set(stem, part);
+        }
+        match load::<Member>(&path, MEMBER_BYTES_MAX) {
+            Some(member) if member.attachment.container == stem => names.put(id, &member),
+            _ => names.remove(id, stem),
+        }
     }
 
     /// Reads all pending inotify events and updates `names` accordingly.
@@ -131,8 +167,8 @@ impl Watch {
                     }
                     continue;
                 }
-                let Some((id, inner)) = self.watches.get(&event.wd).cloned() else { continue };
-                self.apply(&event, &id, inner, name, names)?;
+                let Some((id, folder)) = self.watches.get(&event.wd).cloned() else { continue };
+                self.apply(&event, &id, folder, name, names)?;
             }
         }
     }
@@ -141,49 +177,23 @@ impl Watch {
         &mut self,
         event: &nix::sys::inotify::InotifyEvent,
         id: &str,
-        inner: bool,
+        folder: Folder,
         name: &OsStr,
         names: &mut Names,
     ) -> io::Result<()> {
         if event.mask.contains(AddWatchFlags::IN_IGNORED) {
             // The kernel has removed this inotify watch because its directory was deleted.
             self.watches.remove(&event.wd);
-            if inner {
+            if folder == Folder::Members {
                 names.remove_network(id);
             }
-        } else if !inner {
-            if name == DIRECTORY_FILE {
-                read_directory(&self.root.join(id), id, names);
-            } else if name == "members" && !event.mask.contains(AddWatchFlags::IN_DELETE) {
-                self.add_network(id, names)?;
-            }
-        } else if let Some(container) = container(name) {
-            if event.mask.contains(AddWatchFlags::IN_DELETE) {
-                names.remove(id, container);
-            } else {
-                read_member(&self.root.join(id).join("members"), id, container, names);
-            }
+        } else if folder != Folder::Top {
+            self.read(id, folder, name, names);
+        } else if let Some(inner) = [Folder::Members, Folder::Directory].into_iter().find(|inner| name == inner.name())
+        {
+            self.add(id, inner, names)?;
         }
         Ok(())
-    }
-}
-
-/// Loads the mesh's names from a network's `directory.json`, if it has one.
-fn read_directory(folder: &Path, id: &str, names: &mut Names) {
-    let path = folder.join(DIRECTORY_FILE);
-    let file =
-        load::<DirectoryFile<Directory>>(&path, DIRECTORY_BYTES_MAX).filter(|file| file.version == DIRECTORY_VERSION);
-    // An unreadable file counts as empty. Without one, all containers would see each other's names.
-    names.set_directory(id, path.exists().then(|| file.map(|file| file.directory).unwrap_or_default()));
-}
-
-/// Reloads a container's DNS names from its file in the `members` directory. Removes the names if
-/// the file is missing or corrupt.
-fn read_member(members: &Path, id: &str, container: &str, names: &mut Names) {
-    let path = members.join(format!("{container}.json"));
-    match load::<Member>(&path, MEMBER_BYTES_MAX) {
-        Some(member) if member.attachment.container == container => names.put(id, &member),
-        _ => names.remove(id, container),
     }
 }
 

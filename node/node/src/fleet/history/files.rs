@@ -42,8 +42,6 @@ struct OpenFile {
     last: Millis,
     /// The size of the lines after the first.
     bytes: usize,
-    /// The state after the last line.
-    state: State,
 }
 
 impl Writer {
@@ -51,21 +49,24 @@ impl Writer {
         Self { folder, open: None }
     }
 
-    /// Records the state at the time `now`. After a failure, the next call begins a new file.
-    pub(super) fn write(&mut self, now: Millis, state: State) -> io::Result<()> {
+    /// Returns true if a line must be written at the time `now` even if nothing has changed.
+    pub(super) fn is_due(&self, now: Millis) -> bool {
+        self.open.as_ref().is_none_or(|open| !(open.last..open.last + LINE_EVERY_MS).contains(&now))
+    }
+
+    /// Applies `changes` to `state` and records them. After a failure, the next call begins a new
+    /// file.
+    pub(super) fn write(&mut self, now: Millis, state: &mut State, changes: Changes) -> io::Result<()> {
+        let line = line(now, &changes);
+        state.apply(changes);
         let usable = |open: &OpenFile| now >= open.last && now - open.start < FILE_MS && open.bytes < FILE_BYTES;
         let Some(mut open) = self.open.take().filter(usable) else { return self.begin(now, state) };
-        let changes = state.since(&open.state);
-        if changes != Changes::default() || now - open.last >= LINE_EVERY_MS {
-            let line = line(now, &changes);
-            open.file.write_all(&line)?;
-            (open.last, open.bytes, open.state) = (now, open.bytes + line.len(), state);
-        }
-        self.open = Some(open);
+        open.file.write_all(&line)?;
+        self.open = Some(OpenFile { last: now, bytes: open.bytes + line.len(), ..open });
         Ok(())
     }
 
-    fn begin(&mut self, now: Millis, state: State) -> io::Result<()> {
+    fn begin(&mut self, now: Millis, state: &State) -> io::Result<()> {
         // Create no data directory, so that a deleted one stays deleted. The write reports errors.
         for folder in self.folder.parent().into_iter().chain([self.folder.as_path()]) {
             let _ = fs::DirBuilder::new().mode(0o700).create(folder);
@@ -74,7 +75,7 @@ impl Writer {
         let path = self.folder.join(format!("{now}{SUFFIX}"));
         kernel::file::replace(&path, &line(now, &state.since(&State::default())), kernel::file::Durable::No)?;
         let file = File::options().append(true).open(path)?;
-        self.open = Some(OpenFile { file, start: now, last: now, bytes: 0, state });
+        self.open = Some(OpenFile { file, start: now, last: now, bytes: 0 });
         Ok(())
     }
 }
@@ -155,8 +156,10 @@ mod tests {
     fn the_past_is_known_for_the_times_at_which_the_node_ran() {
         let folder = tempfile::tempdir().unwrap();
         let mut writer = Writer::new(folder.path().to_owned());
+        let mut before = State::default();
         for (after, state) in [(0, state(1)), (1_000, state(2)), (2_000, State::default()), (600_000, state(3))] {
-            writer.write(START + after, state).unwrap();
+            let changes = state.since(&before);
+            writer.write(START + after, &mut before, changes).unwrap();
         }
         writer.open.unwrap().file.write_all(b"[18000").unwrap();
         let at = |after| state_at(folder.path(), START + after);
@@ -171,11 +174,11 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let mut writer = Writer::new(folder.path().to_owned());
         for step in 0..40 {
-            writer.write(START + step * FILE_MS, state(1)).unwrap();
+            writer.write(START + step * FILE_MS, &mut state(1), Changes::default()).unwrap();
         }
         let now = START + 39 * FILE_MS;
         assert_eq!((files(folder.path()).len(), oldest(folder.path(), now)), (14, now - KEEP_MS));
-        writer.write(now - 5_000, state(2)).unwrap();
+        writer.write(now - 5_000, &mut state(2), Changes::default()).unwrap();
         assert_eq!(state_at(folder.path(), now), Some(state(2)));
     }
 }

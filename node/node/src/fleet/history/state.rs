@@ -1,10 +1,10 @@
 //! The recorded state of a mesh, and the difference between two states. This module does no I/O.
 
 use client::view::{Deployment, NodeState, Task};
-use scheduler::core::Core;
+use scheduler::core::{Core, Cursor};
 use serde::{Deserialize, Serialize};
-use service::{InstanceRow, Node, NodeLiveness};
-use std::collections::BTreeMap;
+use service::{InstanceRow, Node, NodeLiveness, Service, ServiceRow};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum length of a task's message. The history needs only its beginning.
 const MESSAGE_CHARS_MAX: usize = 200;
@@ -35,21 +35,37 @@ pub(super) struct Changes {
 impl State {
     /// Returns the state that the scheduler sees.
     pub(super) fn of(core: &Core) -> Self {
-        let services = core.services().map(|(row, service)| Deployment {
-            id: row.id.clone(),
-            generation: row.generation,
-            at_ms: row.updated_ms,
-            revision: service.revision.clone(),
-            image: row.spec.template.container.image.clone(),
-            replicas: row.spec.mode.replicas(),
-            rolled_back: row.rolled_back,
-        });
-        let nodes = core.nodes().filter(|node| node.liveness != NodeLiveness::Left);
         Self {
-            nodes: nodes.map(|node| (node.id.to_string(), node_state(node))).collect(),
+            nodes: nodes(core),
             tasks: core.instances().map(|row| (row.id.clone(), task(row))).collect(),
-            services: services.map(|deployment| (deployment.id.clone(), deployment)).collect(),
+            services: core.services().map(deployment).map(|deployment| (deployment.id.clone(), deployment)).collect(),
         }
+    }
+
+    /// Returns the changes that turn this state, which the scheduler had at `cursor`, into the
+    /// current one.
+    pub(super) fn changes(&self, core: &Core, cursor: &mut Cursor) -> Changes {
+        let Some(names) = core.changed_services(cursor) else { return Self::of(core).since(self) };
+        let mut changes = Changes { nodes: difference(&self.nodes, &nodes(core)), ..Changes::default() };
+        if names.is_empty() {
+            return changes;
+        }
+        let tasks = names.iter().flat_map(|name| core.instances_named(name)).map(task);
+        let new = tasks.filter(|task| self.tasks.get(&task.id) != Some(task));
+        changes.tasks.extend(new.map(|task| (task.id.clone(), Some(task))));
+        let named = self.tasks.values().filter(|task| names.contains(task.service.as_str()));
+        changes
+            .tasks
+            .extend(named.filter(|task| core.instance(&task.id).is_none()).map(|task| (task.id.clone(), None)));
+        let services = names.iter().filter_map(|name| core.service(name)).map(deployment);
+        let new = services.filter(|service| self.services.get(&service.id) != Some(service));
+        changes.services.extend(new.map(|service| (service.id.clone(), Some(service))));
+        // A name that has no service, or a new one, may have had another service before.
+        if names.iter().any(|name| core.service(name).is_none_or(|(row, _)| !self.services.contains_key(&row.id))) {
+            let ids: BTreeSet<&String> = core.services().map(|(row, _)| &row.id).collect();
+            changes.services.extend(self.services.keys().filter(|id| !ids.contains(id)).map(|id| (id.clone(), None)));
+        }
+        changes
     }
 
     /// Returns the changes that turn `before` into this state.
@@ -83,6 +99,23 @@ fn update<T>(entries: &mut BTreeMap<String, T>, changed: Changed<T>) {
     }
 }
 
+pub(super) fn deployment((row, service): (&ServiceRow, &Service)) -> Deployment {
+    Deployment {
+        id: row.id.clone(),
+        generation: row.generation,
+        at_ms: row.updated_ms,
+        revision: service.revision.clone(),
+        image: row.spec.template.container.image.clone(),
+        replicas: row.spec.mode.replicas(),
+        rolled_back: row.rolled_back,
+    }
+}
+
+fn nodes(core: &Core) -> BTreeMap<String, NodeState> {
+    let nodes = core.nodes().filter(|node| node.liveness != NodeLiveness::Left);
+    nodes.map(|node| (node.id.to_string(), node_state(node))).collect()
+}
+
 fn node_state(node: &Node) -> NodeState {
     NodeState {
         id: node.id.to_string(),
@@ -106,5 +139,23 @@ fn task(row: &InstanceRow) -> Task {
         container: row.container.clone(),
         exit_code: row.exit_code,
         message: row.message.chars().take(MESSAGE_CHARS_MAX).collect(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_changes_add_up_to_the_whole_state() {
+        for seed in 0..40 {
+            let mut state = State::default();
+            let mut cursor = Cursor::default();
+            crate::routes::edge::churn::run(seed, |core| {
+                let changes = state.changes(core, &mut cursor);
+                assert_eq!(changes, State::of(core).since(&state), "seed {seed}");
+                state.apply(changes);
+            });
+        }
     }
 }

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 pub(super) fn list(state: &State) -> RouteList {
     let mut routes: Vec<_> = state.plan.routes.iter().map(|route| details(route, state)).collect();
     routes.sort_by(|one, other| one.route.name.cmp(&other.route.name));
-    let open = state.snapshot.entry_points.iter().map(|entry_point| entry_point.port);
+    let open = state.served.snapshot.entry_points.iter().map(|entry_point| entry_point.port);
     let ports: BTreeSet<u16> = open.chain(state.closed.keys().copied()).collect();
     let ports = ports.into_iter().map(|port| PortState { port, error: state.closed.get(&port).cloned() });
     let traefik = state.plan.traefik.clone();
@@ -20,8 +20,7 @@ pub(super) fn list(state: &State) -> RouteList {
 
 pub(super) fn details(route: &Route, state: &State) -> RouteDetails {
     let endpoints = state.plan.endpoints.get(&route.name).into_iter().flatten();
-    let pool = |endpoint| state.snapshot.pools.binary_search_by(|pool| pool.endpoint.cmp(endpoint)).ok();
-    let pools = endpoints.filter_map(|endpoint| state.snapshot.pools.get(pool(endpoint)?).cloned()).collect();
+    let pools = endpoints.filter_map(|endpoint| state.served.pool(endpoint).cloned()).collect();
     RouteDetails { route: route.clone(), pools, warnings: route_warnings(route, state).collect() }
 }
 

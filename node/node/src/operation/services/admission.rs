@@ -11,7 +11,6 @@ use scheduler::core::Core;
 use scheduler::discovery::endpoint;
 use service::random::{Rng, mix};
 use service::{FileRef, GIVEN_PORTS, Ms, Node, NodeId, NodeLiveness, Port, PortMode, Service, ServiceSpec};
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
@@ -60,18 +59,23 @@ pub(super) async fn one_at_a_time<'a>(
 /// Picks a free port number for each ingress port that does not specify one. Fails if a requested
 /// port is already published by another service.
 pub(super) async fn settle_ports(context: &Context, spec: &mut ServiceSpec) -> Result<(), Problem> {
-    let name = spec.name.clone();
-    let query = move |core: &Core, _| -> BTreeMap<HostPort, String> {
-        let others = core.services().filter(|(row, _)| row.spec.name != name);
-        others
-            .flat_map(|(row, _)| row.spec.ports.iter().map(|port| (port, row.spec.name.clone())))
-            .filter(|(port, _)| port.mode == PortMode::Ingress && port.published != 0)
-            .map(|(port, name)| (port.on_host(), name))
-            .collect()
-    };
-    let mut taken = context.query(query).await?;
-    let begin = usize::try_from(mix(&spec.name, "ports")).unwrap_or(0) % GIVEN_PORTS.len();
-    for port in spec.ports.iter_mut().filter(|port| port.mode == PortMode::Ingress) {
+    if spec.ports.iter().any(|port| port.mode == PortMode::Ingress) {
+        let name = spec.name.clone();
+        let ports = spec.ports.clone();
+        spec.ports = context.query(move |core, _| settled_ports(core, &name, ports)).await??;
+    }
+    Ok(())
+}
+
+fn settled_ports(core: &Core, name: &str, mut ports: Vec<Port>) -> Result<Vec<Port>, Problem> {
+    let others = core.services().filter(|(row, _)| row.spec.name != name);
+    let mut taken: Vec<(HostPort, &str)> = others
+        .flat_map(|(row, _)| row.spec.ports.iter().map(|port| (port, row.spec.name.as_str())))
+        .filter(|(port, _)| port.mode == PortMode::Ingress && port.published != 0)
+        .map(|(port, name)| (port.on_host(), name))
+        .collect();
+    let begin = usize::try_from(mix(name, "ports")).unwrap_or(0) % GIVEN_PORTS.len();
+    for port in ports.iter_mut().filter(|port| port.mode == PortMode::Ingress) {
         let holder = |port: Port| taken.iter().find(|(other, _)| other.overlaps(&port.on_host()));
         if port.published == 0 {
             let mut from_begin = GIVEN_PORTS.cycle().skip(begin).take(GIVEN_PORTS.len());
@@ -80,9 +84,9 @@ pub(super) async fn settle_ports(context: &Context, spec: &mut ServiceSpec) -> R
         } else if let Some((port, other)) = holder(*port) {
             return Err(Problem::conflict(format!("port {port} is published by service {other}")));
         }
-        taken.insert(port.on_host(), spec.name.clone());
+        taken.push((port.on_host(), name));
     }
-    Ok(())
+    Ok(ports)
 }
 
 /// Returns a warning for each newly published port that a program on some node already listens on.

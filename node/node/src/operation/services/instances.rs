@@ -1,6 +1,6 @@
 //! Operations that list the instances of services, their logs and their published ports.
 
-use super::view::{find, route_table};
+use super::view::{find_id, route_table};
 use crate::instances::requests;
 use crate::operation::context::{Call, Context, Operation};
 use crate::operation::nodes;
@@ -19,7 +19,7 @@ const TAIL_MAX: usize = 10_000;
 impl Operation for request::Instances {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<InstanceView>, Problem> {
         let service = match self.service.as_ref() {
-            Some(name) => Some(find(context, name).await?.service.id),
+            Some(name) => Some(find_id(context, name).await?),
             None => None,
         };
         let node = match self.node.as_ref() {
@@ -27,13 +27,14 @@ impl Operation for request::Instances {
             None => None,
         };
         let query = move |core: &Core, now: Ms| -> Vec<InstanceView> {
-            let mut views: Vec<InstanceView> = core
-                .instances()
-                .filter(|row| service.as_ref().is_none_or(|id| row.service_id == *id))
+            let rows: Vec<&InstanceRow> =
+                service.map_or_else(|| core.instances().collect(), |id| core.instances_of(&id).collect());
+            let mut views: Vec<InstanceView> = rows
+                .into_iter()
                 .filter(|row| node.as_ref().is_none_or(|id| row.node == *id))
                 .map(|row| instance_view(core, row, now))
                 .collect();
-            views.sort_by_key(|view| {
+            views.sort_by_cached_key(|view| {
                 (view.instance.service.clone(), view.instance.slot.clone(), std::cmp::Reverse(view.instance.id.clone()))
             });
             views
@@ -46,7 +47,7 @@ impl Operation for request::Instances {
 /// an error in its instances' entries.
 impl Operation for request::ServiceLogs {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<LogView>, Problem> {
-        let id = find(context, &self.name).await?.service.id;
+        let id = find_id(context, &self.name).await?;
         let tail = self.tail.unwrap_or(usize::MAX);
         let since = self.since;
         let after = positions(self.after.as_deref().unwrap_or_default())?;

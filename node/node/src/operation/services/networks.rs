@@ -129,20 +129,34 @@ pub(in crate::operation) async fn assign_all(
     specs: Vec<ServiceSpec>,
     overlays: Vec<Overlay>,
 ) -> Result<Vec<ServiceSpec>, Problem> {
-    let members = rows::members(&context.mesh).await?;
+    let members = if specs.iter().any(|spec| has_subnet(spec, &overlays)) {
+        rows::members(&context.mesh).await?
+    } else {
+        Vec::new()
+    };
     let query = move |core: &Core, _| {
         let mut done: Vec<ServiceSpec> = Vec::new();
         for mut spec in specs {
-            let stored = core.services().map(|(row, _)| &row.spec);
-            let mut others: BTreeMap<&str, &ServiceSpec> =
-                stored.chain(&done).map(|other| (other.name.as_str(), other)).collect();
-            let before = others.remove(spec.name.as_str());
-            spec.virtual_addresses = Claims::new(core, &members, others).virtual_addresses(&spec, before, &overlays)?;
+            let stored = core.service(&spec.name).map(|(row, _)| &row.spec);
+            let before = done.iter().rfind(|other| other.name == spec.name).or(stored);
+            let claims = if has_subnet(&spec, &overlays) {
+                let all = core.services().map(|(row, _)| &row.spec).chain(&done);
+                let others = all.filter(|other| other.name != spec.name).map(|other| (other.name.as_str(), other));
+                Claims::new(core, &members, others.collect())
+            } else {
+                Claims { core, others: BTreeMap::new(), taken: BTreeMap::new(), replicas: BTreeMap::new() }
+            };
+            spec.virtual_addresses = claims.virtual_addresses(&spec, before, &overlays)?;
             done.push(spec);
         }
         Ok(done)
     };
     context.query(query).await?
+}
+
+/// Returns true if a network of `spec` has a subnet. Otherwise it competes for no addresses.
+fn has_subnet(spec: &ServiceSpec, overlays: &[Overlay]) -> bool {
+    overlays.iter().any(|overlay| !overlay.subnets.is_empty() && spec.template.overlays.contains_key(&overlay.name))
 }
 
 /// The addresses in the networks' subnets that one service finds in use.

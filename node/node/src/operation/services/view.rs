@@ -6,9 +6,11 @@ use client::Problem;
 use client::view::{ServiceConflict, ServiceView};
 use scheduler::conflict::LostVersion;
 use scheduler::core::Core;
+use scheduler::discovery::endpoint::{self, Endpoint};
 use scheduler::discovery::table::{self, RouteTable};
 use scheduler::reconcile::{NodeEffect, wanted};
 use service::random::is_id;
+use service::subnets::Ranges;
 use service::{InstanceRow, Ms, Service, ServiceRow};
 use std::collections::BTreeSet;
 
@@ -18,22 +20,40 @@ const JOB_GUARANTEE: &str = "at least once: a task that is known to have complet
     a task can run twice if its node fails or the network is partitioned";
 
 /// Finds a service by name, id or id prefix.
-pub(crate) async fn find(context: &Context, wanted: &str) -> Result<ServiceView, Problem> {
-    let name = wanted.to_owned();
-    let cluster = context.mesh.cluster().to_string();
-    let query = move |core: &Core, now: Ms| -> Vec<ServiceView> {
-        if let Some((row, service)) = core.service(&name) {
-            return with_addresses(core, &cluster, vec![view(core, row, service, now)]);
-        }
-        let by_id = core.services().filter(|(row, _)| name.len() >= 4 && is_id(&row.id, &name));
-        with_addresses(core, &cluster, by_id.map(|(row, service)| view(core, row, service, now)).collect())
-    };
-    let mut found = context.query(query).await?;
-    match found.len() {
-        1 => Ok(found.remove(0)),
-        0 => Err(Problem::not_found(format!("no service {wanted}; `shoal service ls` lists them"))),
-        more => Err(Problem::conflict(format!("{more} services have an id that begins with {wanted}"))),
+pub(super) fn lookup<'a>(core: &'a Core, wanted: &str) -> Result<(&'a ServiceRow, &'a Service), Problem> {
+    if let Some(found) = core.service(wanted) {
+        return Ok(found);
     }
+    let by_id: Vec<_> = core.services().filter(|(row, _)| wanted.len() >= 4 && is_id(&row.id, wanted)).collect();
+    match by_id[..] {
+        [found] => Ok(found),
+        [] => Err(Problem::not_found(format!("no service {wanted}; `shoal service ls` lists them"))),
+        _ => Err(Problem::conflict(format!("{} services have an id that begins with {wanted}", by_id.len()))),
+    }
+}
+
+/// Returns the id of the service that [`lookup`] finds.
+pub(super) async fn find_id(context: &Context, wanted: &str) -> Result<String, Problem> {
+    let wanted = wanted.to_owned();
+    context.query(move |core, _| Ok(lookup(core, &wanted)?.0.id.clone())).await?
+}
+
+/// Returns the view of the service that [`lookup`] finds.
+pub(crate) async fn find(context: &Context, wanted: &str) -> Result<ServiceView, Problem> {
+    let wanted = wanted.to_owned();
+    let cluster = context.mesh.cluster().to_string();
+    let query = move |core: &Core, now: Ms| {
+        let (row, service) = lookup(core, &wanted)?;
+        Ok(with_addresses(view(core, row, service, now), endpoint_of(core, row, &cluster)))
+    };
+    context.query(query).await?
+}
+
+/// Returns the views of all services.
+pub(super) fn all(core: &Core, cluster: &str, now: Ms) -> Vec<ServiceView> {
+    let mut endpoints = traffic::endpoints(core, &route_table(core), cluster);
+    let each = |(row, service)| with_addresses(view(core, row, service, now), endpoints.remove(&row.spec.name));
+    core.services().map(each).collect()
 }
 
 pub(super) fn view(core: &Core, row: &ServiceRow, service: &Service, now: Ms) -> ServiceView {
@@ -85,19 +105,42 @@ fn conflict(core: &Core, version: &LostVersion) -> ServiceConflict {
     }
 }
 
-/// Fills in the virtual IP addresses of the services in `views`. They are computed in one pass,
-/// because each service's address depends on which addresses the other services have taken.
-pub(super) fn with_addresses(core: &Core, cluster: &str, mut views: Vec<ServiceView>) -> Vec<ServiceView> {
-    let mut endpoints = traffic::endpoints(core, &route_table(core), cluster);
-    for view in &mut views {
-        let endpoint = endpoints.remove(&view.service.spec.name).unwrap_or_default();
-        let in_subnets = view.service.spec.virtual_addresses.iter().copied();
-        view.virtual_addresses = endpoint.into_keys().chain(in_subnets).collect();
-    }
-    views
+fn with_addresses(mut view: ServiceView, endpoint: Option<Endpoint>) -> ServiceView {
+    let in_subnets = view.service.spec.virtual_addresses.iter().copied();
+    view.virtual_addresses = endpoint.unwrap_or_default().into_keys().chain(in_subnets).collect();
+    view
+}
+
+/// Returns the endpoint of one service. Of the others, only older ones with its address matter.
+fn endpoint_of(core: &Core, row: &ServiceRow, cluster: &str) -> Option<Endpoint> {
+    let nodes = core.nodes().map(|node| (node.id.clone(), node)).collect();
+    let table = table::build(std::iter::once(row), core.instances_of(&row.id), &nodes);
+    let range = core.range();
+    let own = endpoint::address(&row.id, range);
+    let is_rival =
+        |other: &&ServiceRow| other.created_ms <= row.created_ms && endpoint::address(&other.id, range) == own;
+    let rivals = core.services().map(|(other, _)| other).filter(is_rival);
+    endpoint::all(rivals, &table, &traffic::subnets(core), Ranges::new(range, cluster)).remove(&row.spec.name)
 }
 
 pub(super) fn route_table(core: &Core) -> RouteTable {
     let nodes = core.nodes().map(|node| (node.id.clone(), node)).collect();
     table::build(core.services().map(|(row, _)| row), core.instances(), &nodes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_service_has_the_endpoint_that_it_has_among_all() {
+        for seed in 0..20 {
+            crate::routes::edge::churn::run(seed, |core| {
+                let mut all = traffic::endpoints(core, &route_table(core), "c");
+                for (row, _) in core.services() {
+                    assert_eq!(endpoint_of(core, row, "c"), all.remove(&row.spec.name), "seed {seed}");
+                }
+            });
+        }
+    }
 }

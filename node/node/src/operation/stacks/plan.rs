@@ -61,7 +61,10 @@ fn keep_order<T: Clone + PartialEq>(new: &mut [T], deployed: &[T]) {
 }
 
 /// Fails if one of the services outside the stack publishes a port of `specs`.
-pub(super) fn check_ports(specs: &[ServiceSpec], outside: &[ServiceRow]) -> Result<(), Problem> {
+pub(super) fn check_ports<'a>(
+    specs: &[ServiceSpec],
+    outside: impl IntoIterator<Item = &'a ServiceRow>,
+) -> Result<(), Problem> {
     let wanted: Vec<HostPort> = specs.iter().flat_map(fixed_ports).collect();
     for ServiceRow { spec: other, .. } in outside {
         if let Some(port) = fixed_ports(other).find(|port| wanted.iter().any(|own| own.overlaps(port))) {

@@ -4,39 +4,81 @@ use container::{HostPort, NetworkRef};
 use routes::Route;
 use routes::traefik::{Workload, is_traefik};
 use routes::upstream::Endpoint;
-use scheduler::core::Core;
+use scheduler::core::{Core, Cursor};
 use scheduler::discovery::table;
-use service::{InstanceRow, LIST_MAX, Node, NodeId, NodeLiveness, ServiceSpec};
+use scheduler::presence::Presence;
+use service::{InstanceRow, LIST_MAX, Node, NodeId, NodeLiveness, OverlayFacts, Path, ServiceRow, ServiceSpec};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
 /// The services and nodes of the mesh, as one node sees them.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct Cluster {
+    pub(super) members: Members,
+    pub(super) services: BTreeMap<String, Service>,
+    /// The ports of entry points that services publish on every node, each with the service's name.
+    pub(super) published: Vec<(HostPort, String)>,
+}
+
+/// The facts about nodes that the routes depend on.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(super) struct Members {
     /// The name of this node.
     pub(super) node: String,
     /// True if this node may only read. It then serves no routes.
     pub(super) is_reader: bool,
-    pub(super) services: BTreeMap<String, Service>,
-    /// A Traefik that runs as a service or on another node, described for the user.
-    pub(super) traefik: Option<String>,
+    /// A Traefik that runs as a container on another node, described for the user.
+    traefik: Option<String>,
     /// The service ports that the containers of other nodes have routes to.
     pub(super) foreign_endpoints: BTreeSet<Endpoint>,
-    /// The ports that services publish on every node, each with the service's name.
-    pub(super) published: Vec<(HostPort, String)>,
     /// The names of the members whose release has no HTTP routes.
     pub(super) older_nodes: Vec<String>,
 }
 
+/// Keeps a [`Cluster`] equal to the scheduler's state.
+#[derive(Debug, Default)]
+pub(super) struct Follower {
+    pub(super) cluster: Cluster,
+    cursor: Cursor,
+    hosts: Vec<Host>,
+    /// The ports of all entry points.
+    ports: BTreeSet<u16>,
+}
+
+/// The facts about a node that decide whether and where its instances get requests.
+#[derive(Debug, PartialEq)]
+struct Host {
+    id: NodeId,
+    name: String,
+    presence: Presence,
+    path: Path,
+    overlay: Option<OverlayFacts>,
+    has_proxy: bool,
+}
+
+/// The effect of one update of a [`Cluster`].
+#[derive(Debug, Default)]
+pub(super) struct Changes {
+    /// True if anything but the instances has changed.
+    pub(super) affects_plan: bool,
+    /// The services in which other instances get requests.
+    pub(super) backends: BTreeSet<String>,
+    /// True if the row of an instance on this node may have changed.
+    pub(super) affects_checks: bool,
+}
+
 /// A service of the mesh.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct Service {
     pub(super) stack: Option<String>,
     /// Its name within the stack, and its DNS aliases.
     pub(super) aliases: Vec<String>,
     /// The networks through which other stacks know its aliases.
     pub(super) networks: BTreeSet<String>,
-    pub(super) workload: Workload,
+    /// `None` if it has none of Traefik's labels.
+    pub(super) workload: Option<Workload>,
+    /// True if it runs Traefik, or is going to.
+    is_traefik: bool,
     /// The routes of `x-mesh.routes`.
     pub(super) routes: Vec<Route>,
     /// The instances that get new requests.
@@ -44,7 +86,7 @@ pub(super) struct Service {
 }
 
 /// An instance or a container that gets new requests.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq)]
 pub(super) struct Instance {
     pub(super) name: String,
     pub(super) address: IpAddr,
@@ -53,36 +95,113 @@ pub(super) struct Instance {
 }
 
 impl Cluster {
-    /// Copies the facts out of the scheduler. Instances are chosen as for published ports.
-    pub(super) fn of(core: &Core, me: &NodeId) -> Self {
-        let nodes: BTreeMap<NodeId, &Node> = core.nodes().map(|node| (node.id.clone(), node)).collect();
-        let routes = table::build(core.services().map(|(row, _)| row), core.instances(), &nodes);
-        let service = |spec: &ServiceSpec| {
-            let rows = routes.services.get(&spec.name).into_iter().flatten();
-            let rows = rows.filter_map(|backend| core.instance(&backend.instance));
-            Service::new(spec, rows.filter_map(|row| instance(spec, row, nodes.get(&row.node)?, me)).collect())
+    /// Describes a Traefik that runs as a service or on another node.
+    pub(super) fn traefik(&self) -> Option<String> {
+        let service = self.services.iter().find(|(_, service)| service.is_traefik);
+        service.map(|(name, _)| format!("service {name}")).or_else(|| self.members.traefik.clone())
+    }
+
+    fn set(&mut self, name: &str, service: Option<Service>, changes: &mut Changes) {
+        let mut before = self.services.remove(name);
+        let instances = service.as_ref().map(|service| &service.instances);
+        if before.as_ref().map(|before| &before.instances) != instances {
+            changes.backends.insert(name.to_owned());
+        }
+        if let Some((before, instances)) = before.as_mut().zip(instances) {
+            before.instances.clone_from(instances);
+        }
+        changes.affects_plan |= before != service;
+        self.services.extend(service.map(|service| (name.to_owned(), service)));
+    }
+}
+
+impl Follower {
+    /// Copies the changed facts out of the scheduler. `ports` are those of all entry points.
+    pub(super) fn update(&mut self, core: &Core, me: &NodeId, ports: BTreeSet<u16>) -> Changes {
+        let mut changes = Changes::default();
+        let members = Members::of(core, me);
+        changes.affects_plan = members != self.cluster.members;
+        self.cluster.members = members;
+        let hosts: Vec<Host> = core.nodes().map(Host::of).collect();
+        let changed = core.changed_services(&mut self.cursor).filter(|_| hosts == self.hosts && ports == self.ports);
+        self.hosts = hosts;
+        self.ports = ports;
+        let names: BTreeSet<String> = match changed {
+            Some(names) => names.into_iter().map(str::to_owned).collect(),
+            None => {
+                core.services().map(|(row, _)| &row.spec.name).chain(self.cluster.services.keys()).cloned().collect()
+            }
         };
+        if !names.is_empty() {
+            self.update_services(core, me, &names, &mut changes);
+            self.update_published(core, &names, &mut changes);
+        }
+        changes
+    }
+
+    /// Instances are chosen as for published ports.
+    fn update_services(&mut self, core: &Core, me: &NodeId, names: &BTreeSet<String>, changes: &mut Changes) {
+        let nodes: BTreeMap<NodeId, &Node> = core.nodes().map(|node| (node.id.clone(), node)).collect();
+        let service = |row: &ServiceRow| {
+            let ServiceRow { id, spec, .. } = row;
+            let table = table::build(std::iter::once(row), core.instances_named(&spec.name), &nodes);
+            let rows = table.services.values().flatten().filter_map(|backend| core.instance(&backend.instance));
+            let instances = rows.filter_map(|row| instance(spec, row, nodes.get(&row.node)?, me)).collect();
+            let is_wanted = spec.replicas() != Some(0) || core.instances_of(id).any(|row| !row.phase.ended());
+            Service {
+                is_traefik: is_wanted && is_traefik(&spec.template.container.image),
+                ..Service::new(spec, instances)
+            }
+        };
+        for name in names {
+            self.cluster.set(name, core.service(name).map(|(row, _)| service(row)), changes);
+            changes.affects_checks |= core.instances_named(name).any(|row| row.node == *me);
+        }
+    }
+
+    fn update_published(&mut self, core: &Core, names: &BTreeSet<String>, changes: &mut Changes) {
+        let publishes = |row: &ServiceRow| row.spec.ports.iter().any(|port| self.ports.contains(&port.published));
+        let was_holder = self.cluster.published.iter().any(|(_, holder)| names.contains(holder));
+        if was_holder || names.iter().filter_map(|name| core.service(name)).any(|(row, _)| publishes(row)) {
+            let rows = core.services().map(|(row, _)| row).filter(|row| publishes(row));
+            let ingress = table::build(rows, std::iter::empty(), &BTreeMap::new()).ingress.into_iter();
+            let wanted = ingress.filter(|(own, _)| self.ports.contains(&own.port));
+            let published: Vec<_> = wanted.map(|(port, ingress)| (port, ingress.service)).collect();
+            changes.affects_plan |= published != self.cluster.published;
+            self.cluster.published = published;
+        }
+    }
+}
+
+impl Host {
+    fn of(node: &Node) -> Self {
+        Self {
+            id: node.id.clone(),
+            name: node.name().to_owned(),
+            presence: Presence::of(node),
+            path: node.path,
+            overlay: node.facts.overlay,
+            has_proxy: node.facts.proxy.is_some(),
+        }
+    }
+}
+
+impl Members {
+    fn of(core: &Core, me: &NodeId) -> Self {
         let members = || core.nodes().filter(|node| node.liveness != NodeLiveness::Left && !core.is_reader(&node.id));
         let runs = |node: &&Node| node.liveness != NodeLiveness::Down || node.away || node.answers();
         let others = || members().filter(|node| node.id != *me).filter(runs);
         let announced = || others().filter_map(|node| Some((node.name(), node.facts.proxy.as_ref()?)));
-        let as_container =
-            announced().find_map(|(node, facts)| Some(format!("container {} on {node}", facts.traefik.as_ref()?)));
-        let as_service = core.services().map(|(row, _)| row).find(|row| {
-            let is_wanted = row.spec.replicas() != Some(0) || core.instances_of(&row.id).any(|row| !row.phase.ended());
-            is_wanted && is_traefik(&row.spec.template.container.image)
-        });
         let older = members().filter(|node| node.facts.v != 0 && node.facts.proxy.is_none());
         Self {
-            node: nodes.get(me).map_or(me.as_str(), |node| node.name()).to_owned(),
+            node: core.nodes().find(|node| node.id == *me).map_or(me.as_str(), Node::name).to_owned(),
             is_reader: core.is_reader(me),
-            services: core.services().map(|(row, _)| (row.spec.name.clone(), service(&row.spec))).collect(),
-            traefik: as_service.map(|row| format!("service {}", row.spec.name)).or(as_container),
+            traefik: announced()
+                .find_map(|(node, facts)| Some(format!("container {} on {node}", facts.traefik.as_ref()?))),
             foreign_endpoints: announced()
                 .flat_map(|(_, facts)| facts.endpoints.iter().take(LIST_MAX))
                 .cloned()
                 .collect(),
-            published: routes.ingress.iter().map(|(port, ingress)| (*port, ingress.service.clone())).collect(),
             older_nodes: older.map(|node| node.name().to_owned()).collect(),
         }
     }
@@ -100,7 +219,7 @@ impl Service {
             }
         }
         let published = spec.ports.iter().filter(|port| port.protocol == container::Protocol::Tcp);
-
+        let has_labels = labels.keys().any(|key| key.to_ascii_lowercase().starts_with("traefik"));
         let ports = published.map(|port| port.target).collect();
         let mut networks = spec.memberships();
         let aliases: Vec<String> =
@@ -111,7 +230,8 @@ impl Service {
             stack: stack.map(str::to_owned),
             aliases: inner.map(str::to_owned).into_iter().chain(aliases).collect(),
             networks: networks.into_keys().collect(),
-            workload: Workload { name: spec.name.clone(), labels, ports },
+            workload: has_labels.then(|| Workload { name: spec.name.clone(), labels, ports }),
+            is_traefik: false,
             routes: routes::declared::owned(&spec.name, &spec.routes).collect(),
             instances,
         }

@@ -1,7 +1,7 @@
 //! The state that the task of HTTP routes shares with the node's other tasks.
 
 use super::plan::Plan;
-use routes::Snapshot;
+use super::served::Served;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -30,9 +30,9 @@ struct Shared {
 /// The result of one round of the task.
 #[derive(Debug)]
 pub(crate) struct State {
-    pub(crate) plan: Plan,
-    /// The snapshot that the proxy was given.
-    pub(crate) snapshot: Arc<Snapshot>,
+    pub(crate) plan: Arc<Plan>,
+    /// The routes and backends that the proxy was given.
+    pub(crate) served: Served,
     /// The process id of the proxy, if it runs.
     pub(crate) pid: Option<u32>,
     /// The reason why the proxy does not serve the snapshot.

@@ -8,6 +8,11 @@ use service::DOMAIN;
 /// Marks the name of local containers if a service of the mesh has the same name.
 const LOCAL: &str = ".local";
 
+/// Returns the containers that are no instances of services.
+pub(super) fn standalone(containers: &[LocalContainer]) -> impl Iterator<Item = &LocalContainer> {
+    containers.iter().filter(|own| !own.labels.contains_key(scheduler::workload::LABEL_INSTANCE))
+}
+
 /// The services of the mesh and the standalone containers of this host.
 #[derive(Debug)]
 pub(super) struct Names<'a> {
@@ -18,8 +23,7 @@ pub(super) struct Names<'a> {
 
 impl<'a> Names<'a> {
     pub(super) fn new(cluster: &'a Cluster, containers: &'a [LocalContainer]) -> Self {
-        let is_standalone = |own: &&LocalContainer| !own.labels.contains_key(scheduler::workload::LABEL_INSTANCE);
-        Self { cluster, containers: containers.iter().filter(is_standalone).collect() }
+        Self { cluster, containers: standalone(containers).collect() }
     }
 
     /// Returns the name by which the routes of `container` lead to it and its replicas.

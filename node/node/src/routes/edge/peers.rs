@@ -72,9 +72,10 @@ async fn answer(edge: &Edge, ask: Ask) -> Result<Value, String> {
     match ask {
         Ask::Stats if edge.state().is_some_and(|state| state.plan.routes.is_empty()) => Ok(Value::Null),
         Ask::Stats => proxy::ask(&folder, routes::control::Request::Stats).await.map_err(|error| error.to_string()),
-        Ask::KeptPorts => {
-            Ok(edge.state().map(|state| entry_points::kept(&state.snapshot.entry_points, &state.plan.routes)).into())
-        }
+        Ask::KeptPorts => Ok(edge
+            .state()
+            .map(|state| entry_points::kept(&state.served.snapshot.entry_points, &state.plan.routes))
+            .into()),
         Ask::Log { tail, after } => {
             let read = crate::spawn_blocking(move || access_log::read(&folder, tail, after.as_deref())).await;
             let part = read.unwrap_or_else(|error| Err(error.into()));

@@ -17,7 +17,7 @@ use service::ProxyFacts;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The routes of one node, and their consequences for the rest of the node.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct Plan {
     /// The name of this node.
     pub(crate) node: String,
@@ -44,13 +44,13 @@ pub(crate) struct Plan {
 /// Combines the `stored` routes with those that services and containers define.
 pub(super) fn derive(stored: &[Route], names: &Names<'_>, entry_points: &[EntryPoint]) -> Plan {
     let cluster = names.cluster;
-    if cluster.is_reader {
+    if cluster.members.is_reader {
         let notes = vec!["this node may only read, so it serves no routes; ask another node".to_owned()];
-        return Plan { node: cluster.node.clone(), notes, ..Plan::default() };
+        return Plan { node: cluster.members.node.clone(), notes, ..Plan::default() };
     }
     let own_traefik = names.containers.iter().find(|own| traefik::is_traefik(&own.image)).map(|own| own.name.clone());
-    let traefik = own_traefik.as_ref().map(|name| format!("container {name} on {}", cluster.node));
-    let traefik = traefik.or_else(|| cluster.traefik.clone());
+    let traefik = own_traefik.as_ref().map(|name| format!("container {name} on {}", cluster.members.node));
+    let traefik = traefik.or_else(|| cluster.traefik());
     let mut notes = Vec::new();
     let mut routes = stored.to_vec();
     routes.extend(cluster.services.values().flat_map(|service| service.routes.clone()));
@@ -76,11 +76,11 @@ pub(super) fn derive(stored: &[Route], names: &Names<'_>, entry_points: &[EntryP
     let of_containers = routes.iter().filter(|route| is_local(route, names)).flat_map(|route| &endpoints[&route.name]);
     let of_containers = of_containers.filter(|endpoint| cluster.services.contains_key(&endpoint.service));
     Plan {
-        node: cluster.node.clone(),
+        node: cluster.members.node.clone(),
         unknown: used().filter(|endpoint| !names.exists(&endpoint.service)).cloned().collect(),
-        open_endpoints: of_services().chain(cluster.foreign_endpoints.iter().cloned()).collect(),
+        open_endpoints: of_services().chain(cluster.members.foreign_endpoints.iter().cloned()).collect(),
         entry_points: entry_points.iter().flat_map(|entry_point| entry_point.names.clone()).collect(),
-        older_nodes: cluster.older_nodes.clone(),
+        older_nodes: cluster.members.older_nodes.clone(),
         facts: ProxyFacts { traefik: own_traefik, endpoints: of_containers.cloned().collect() },
         routes,
         endpoints,
@@ -106,38 +106,44 @@ pub(super) fn checked_containers(plan: &Plan, names: &Names<'_>) -> Vec<Subject>
     subjects.into_values().collect()
 }
 
-/// Returns the backends of every endpoint in `plan`. `failing` holds the ids of the containers
-/// that fail an active check.
+/// Returns the backends of every endpoint in `plan`, sorted by endpoint. `failing` holds the ids of
+/// the containers that fail an active check.
 pub(super) fn pools(plan: &Plan, names: &Names<'_>, failing: &BTreeSet<String>) -> Vec<Pool> {
-    let pool = |endpoint: &Endpoint| {
-        let of_service =
-            names.cluster.services.get(&endpoint.service).into_iter().flat_map(|own| own.instances.clone());
-        let ready = names.containers(&endpoint.service).filter(|own| own.is_ready && !failing.contains(&own.id));
-        let local = ready.filter_map(|own| {
-            Some(Instance { name: own.name.clone(), address: own.address?, node: plan.node.clone() })
-        });
-        // Instances are sorted by age, so during an update the old one keeps the replica's name.
-        let mut taken = BTreeSet::new();
-        let backend = |Instance { name, address, node }| Backend {
-            name: unique(name, &mut taken),
-            address: (address, endpoint.port).into(),
-            node,
-            weight: 1,
-        };
-        let mut backends: Vec<Backend> = of_service.chain(local).map(backend).collect();
-        backends.sort_by(|one, other| one.name.cmp(&other.name));
-        Pool { endpoint: endpoint.clone(), backends }
-    };
-    plan.endpoints.values().flatten().collect::<BTreeSet<_>>().into_iter().map(pool).collect()
+    let endpoints: BTreeSet<&Endpoint> = plan.endpoints.values().flatten().collect();
+    endpoints.into_iter().map(|endpoint| pool(endpoint, names, failing)).collect()
 }
 
-/// Returns the ports that services and `containers` publish, each with a description of its holder.
-pub(super) fn published(cluster: &Cluster, containers: &[LocalContainer]) -> Vec<(HostPort, String)> {
+/// Returns one of the [`pools`].
+pub(super) fn pool(endpoint: &Endpoint, names: &Names<'_>, failing: &BTreeSet<String>) -> Pool {
+    let of_service = names.cluster.services.get(&endpoint.service).into_iter().flat_map(|own| own.instances.clone());
+    let ready = names.containers(&endpoint.service).filter(|own| own.is_ready && !failing.contains(&own.id));
+    let node = &names.cluster.members.node;
+    let local =
+        ready.filter_map(|own| Some(Instance { name: own.name.clone(), address: own.address?, node: node.clone() }));
+    // Instances are sorted by age, so during an update the old one keeps the replica's name.
+    let mut taken = BTreeSet::new();
+    let backend = |Instance { name, address, node }| Backend {
+        name: unique(name, &mut taken),
+        address: (address, endpoint.port).into(),
+        node,
+        weight: 1,
+    };
+    let mut backends: Vec<Backend> = of_service.chain(local).map(backend).collect();
+    backends.sort_by(|one, other| one.name.cmp(&other.name));
+    Pool { endpoint: endpoint.clone(), backends }
+}
+
+/// Returns those `ports` of entry points that services and `containers` publish, each with a
+/// description of its holder.
+pub(super) fn published(
+    cluster: &Cluster,
+    containers: &[LocalContainer],
+    ports: &BTreeSet<u16>,
+) -> Vec<(HostPort, String)> {
     let of_services = cluster.published.iter().map(|(port, service)| (*port, format!("the service {service}")));
-    let of_containers = containers
-        .iter()
-        .flat_map(|own| own.published.iter().map(|port| (*port, format!("the container {}", own.name))));
-    of_containers.chain(of_services).collect()
+    let all = containers.iter().flat_map(|own| own.published.iter().map(|port| (*port, &own.name)));
+    let of_containers = all.filter(|(own, _)| ports.contains(&own.port));
+    of_containers.map(|(port, name)| (port, format!("the container {name}"))).chain(of_services).collect()
 }
 
 /// Returns the routes of `x-mesh.routes` of a container. They answer 503 if they are unreadable.
@@ -164,7 +170,7 @@ fn label_routes(cluster: &Cluster, owners: &[(String, &LocalContainer)], entry_p
         labels: own.labels.clone(),
         ports: own.exposed.iter().copied().collect(),
     });
-    let workloads = cluster.services.values().map(|service| service.workload.clone()).chain(of_containers);
+    let workloads = cluster.services.values().filter_map(|service| service.workload.clone()).chain(of_containers);
     traefik::translate(&workloads.collect::<Vec<_>>(), entry_points)
 }
 

@@ -1,13 +1,11 @@
 //! Starts, watches, upgrades and stops the process `shoal-edge`.
 
-use kernel::file::{Draft, Durable};
-use routes::Snapshot;
 use routes::control::{self, Message, Request, Status};
 use rustix::process::{Pid, Signal, kill_process};
 use serde::de::DeserializeOwned;
 use std::io;
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -68,6 +66,7 @@ pub async fn stop(folder: &Path) -> bool {
         answer => answer.is_ok(),
     };
     let _ = std::fs::remove_file(folder.join(routes::snapshot::FILE));
+    let _ = std::fs::remove_file(folder.join(routes::snapshot::PATCH_FILE));
     stopped
 }
 
@@ -115,26 +114,6 @@ fn is_runnable(pid: i32) -> bool {
 
 fn kill(pid: i32) -> bool {
     Pid::from_raw(pid).is_some_and(|pid| kill_process(pid, Signal::KILL).is_ok())
-}
-
-/// Returns the snapshot that an earlier node process left in `folder`.
-pub(super) fn read_snapshot(folder: &Path) -> Option<Snapshot> {
-    serde_json::from_slice(&std::fs::read(folder.join(routes::snapshot::FILE)).ok()?).ok()
-}
-
-/// Replaces the snapshot in `folder`.
-pub(super) fn write_snapshot(folder: &Path, snapshot: &Snapshot) -> Result<(), ProxyError> {
-    let path = folder.join(routes::snapshot::FILE);
-    let bytes = serde_json::to_vec(snapshot).expect("the value serializes to JSON");
-    let made = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(folder);
-    let written = made.and_then(|()| {
-        let mut draft = Draft::private(&path)?;
-        // The file inherits the group of the directory, which is that of the unprivileged proxy.
-        draft.file.set_permissions(std::fs::Permissions::from_mode(0o640))?;
-        io::Write::write_all(&mut draft.file, &bytes)?;
-        draft.place(Durable::No)
-    });
-    written.map_err(|cause| ProxyError::Write { path, cause })
 }
 
 /// The program and the options with which the proxy should run.

@@ -1,12 +1,13 @@
 //! The task that keeps the proxy's snapshot current and the proxy running.
 
-use super::cluster::Cluster;
+use super::cluster::{Changes, Follower};
 use super::entry_points::{self, Choice, Holders, Users};
 use super::handle::{Edge, State};
-use super::names::Names;
+use super::names::{Names, standalone};
 use super::plan::{self, Plan};
 use super::proxy::{self, Launch, Process};
 use super::rows::{self, Stored};
+use super::served::Served;
 use crate::cluster::facts;
 use crate::host::listening::{self, Held};
 use crate::host::traits::{LocalContainer, Proxy};
@@ -19,22 +20,23 @@ use p2p::Mesh;
 use p2p::table::Table;
 use routes::Snapshot;
 use routes::control::{Request, Status};
-use routes::snapshot::{EntryPoint, Pool};
+use routes::snapshot::EntryPoint;
 use service::{NodeId, ProxyFacts};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
 /// A burst of changes within this time causes one round.
 const SETTLE: Duration = Duration::from_millis(5);
-/// The pause after a round that found no routes. Without it, a busy node that has no routes would
-/// copy the scheduler's state and list the containers for every change.
-const IDLE_PAUSE: Duration = Duration::from_secs(1);
+/// After a round that derived all routes, the next one waits this long for each route. A deploy of
+/// many services is then applied in batches.
+const PAUSE_PER_ROUTE: Duration = Duration::from_micros(100);
 /// The interval of rounds without a cause. They notice a new binary and nodes that turned silent.
 const ROUND_EVERY: Duration = Duration::from_secs(2);
-/// The containers are listed this often without an event, because a killed monitor writes none.
+/// The containers are listed this often without an event, in case one was lost.
 const LIST_EVERY: Duration = Duration::from_secs(10);
 
 /// The node components that [`follow`] uses.
@@ -58,11 +60,10 @@ pub(crate) async fn follow(context: Context) {
     task.watch_containers();
     while task.round().await.is_some() {
         let Context { edge, mesh, .. } = &task.context;
-        let is_idle = edge.state().is_some_and(|state| state.plan.routes.is_empty());
         tokio::select! {
-            () = edge.woken(is_idle.then_some(IDLE_PAUSE)) => tokio::time::sleep(SETTLE).await,
-            () = tokio::time::sleep(ROUND_EVERY) => {}
-            Ok(()) = certificates.changed() => {}
+            () = edge.woken(task.pause.take()) => tokio::time::sleep(SETTLE).await,
+            () = tokio::time::sleep_until(task.due.into()) => {}
+            Ok(()) = certificates.changed() => task.is_outdated = true,
             change = changes.recv() => {
                 while changes.try_recv().is_ok() {}
                 edge.invalidate();
@@ -74,9 +75,18 @@ pub(crate) async fn follow(context: Context) {
             () = task.process.ended() => {
                 // Restart from the snapshot on disk at once. The round reports a failure.
                 let _ = task.ensure().await;
+                task.due = Instant::now();
             }
         }
     }
+}
+
+/// The events of the engine that no round has handled yet.
+#[derive(Default)]
+struct Events {
+    /// Any event may be a starting container's request for a port.
+    any: AtomicBool,
+    of_containers: AtomicBool,
 }
 
 struct Task {
@@ -85,11 +95,25 @@ struct Task {
     process: Process,
     stored: Stored,
     /// The local containers, or `None` until the engine has listed them once.
-    containers: Option<Arc<Vec<LocalContainer>>>,
-    /// The invalidation count and the time at which `stored` and `containers` were read.
-    read: Option<(u64, Instant)>,
-    /// The snapshot on disk. At first it is the one that an earlier node process wrote.
-    written: Option<Arc<Snapshot>>,
+    containers: Option<Vec<LocalContainer>>,
+    /// The invalidation count at which `stored` was read.
+    read: Option<u64>,
+    /// The time at which `containers` was read, unless they have changed since.
+    listed: Option<Instant>,
+    events: Arc<Events>,
+    follower: Follower,
+    /// True if the plan and the snapshot must be derived again.
+    is_outdated: bool,
+    /// The ids of the containers that fail an active check.
+    failing: BTreeSet<String>,
+    /// The time from which a round talks to the proxy even if nothing has changed.
+    due: Instant,
+    /// The least time until the next round.
+    pause: Option<Duration>,
+    /// The files on disk. At first they are those that an earlier node process wrote.
+    written: Option<Served>,
+    /// The proxy's [`Status::reads_patches`].
+    reads_patches: bool,
     /// The ports on which the proxy listens.
     open: BTreeSet<u16>,
     /// All ports of entry points and the releasable ones, as starting containers know them.
@@ -104,14 +128,22 @@ struct Task {
 
 impl Task {
     fn new(context: Context) -> Self {
-        let written = context.edge.folder().and_then(proxy::read_snapshot).map(Arc::new);
+        let written = context.edge.folder().and_then(Served::read);
         Self {
             me: NodeId::new(context.mesh.id()),
             process: Process::new(context.edge.folder().map(Path::to_owned).unwrap_or_default()),
             stored: Stored::default(),
             containers: None,
             read: None,
-            open: written.iter().flat_map(|snapshot| ports(&snapshot.entry_points)).collect(),
+            listed: None,
+            events: Arc::default(),
+            follower: Follower::default(),
+            is_outdated: true,
+            failing: BTreeSet::new(),
+            due: Instant::now(),
+            pause: None,
+            reads_patches: false,
+            open: written.iter().flat_map(|served| ports(&served.snapshot.entry_points)).collect(),
             written,
             offered: Default::default(),
             held: Vec::new(),
@@ -125,62 +157,104 @@ impl Task {
     fn watch_containers(&self) {
         let edge = self.context.edge.clone();
         let mesh = self.context.mesh.clone();
+        let events = Arc::clone(&self.events);
         let changed = move |is_container: bool| {
-            if is_container {
-                edge.invalidate();
-            }
+            events.of_containers.fetch_or(is_container, Ordering::SeqCst);
+            events.any.store(true, Ordering::SeqCst);
             edge.wake();
             !mesh.has_stopped()
         };
-        if let Err(error) = self.context.engine.watch_running(Box::new(changed)) {
-            let text = format!("failed to watch the containers, so their routes change late: {error}");
-            journal::fault("route", Subject::Node(&self.me), &text);
-        }
+        self.context.engine.watch_running(Box::new(changed));
     }
 
-    /// Derives the routes and applies them. Returns `None` if the node is shutting down.
+    /// Brings the proxy up to date. Returns `None` if the node is shutting down.
     async fn round(&mut self) -> Option<()> {
         let invalidations = self.context.edge.invalidations();
+        let is_due = self.events.any.swap(false, Ordering::SeqCst) || Instant::now() >= self.due;
         let mut error = self.read_sources(invalidations).await?;
-        let me = self.me.clone();
-        let containers = self.containers.clone().unwrap_or_default();
-        let query = self.context.handle.query(move |core, _| core.settled().then(|| Cluster::of(core, &me)));
-        // Until the node has its tables and has heard its peers, the proxy keeps its last backends.
-        let Some(cluster) = query.await? else { return Some(()) };
-        let names = Names::new(&cluster, &containers);
         let all = self.entry_points();
-        let plan = plan::derive(&self.stored.routes, &names, &all);
-        let failing = self.context.checks.update(&plan.routes, &plan::checked_containers(&plan, &names));
-        let pools = plan::pools(&plan, &names, &failing);
-        let mut choice = self.choose(&all, &plan, &plan::published(&cluster, &containers));
-        let snapshot = self.snapshot(&plan, pools, std::mem::take(&mut choice.open));
+        // Until the node has its tables and has heard its peers, the proxy keeps its last backends.
+        let Some(changes) = self.follow_cluster(&all).await? else {
+            self.due = Instant::now() + ROUND_EVERY;
+            return Some(());
+        };
+        self.is_outdated |= changes.affects_plan || self.context.checks.failing() != self.failing;
+        let before = self.context.edge.state().filter(|_| !self.is_outdated);
+        if !is_due && before.as_ref().is_some_and(|state| state.served.endpoints(&changes.backends).next().is_none()) {
+            return Some(());
+        }
+        self.due = Instant::now() + ROUND_EVERY;
+        let plan = before.as_ref().map_or_else(|| self.derive(&all), |state| Arc::clone(&state.plan));
+        let mut choice = self.choose(&all, &plan);
+        let patched = before.and_then(|state| self.patch(&state.served, &changes.backends, &choice.open));
+        let served = patched.unwrap_or_else(|| self.snapshot(&plan, std::mem::take(&mut choice.open)));
         if self.containers.is_some() {
-            error = error.or(self.apply(&snapshot, &mut choice.closed).await.err());
+            error = error.or(self.apply(&served, &mut choice.closed).await.err());
         }
         if error.is_none() {
             self.offer(ports(&all).collect(), choice.releasable);
-            self.context.certificates.confirm(&snapshot.challenges);
+            self.context.certificates.confirm(&served.snapshot.challenges);
         }
         let pid = self.process.pid();
         let closed = choice.closed;
-        self.publish(State { plan, snapshot, pid, error, closed, invalidations });
+        self.publish(State { plan, served, pid, error, closed, invalidations });
         self.announce();
         Some(())
     }
 
     /// Reads the table and the containers if they may have changed. The inner value is a failure.
     async fn read_sources(&mut self, invalidations: u64) -> Option<Option<String>> {
-        if self.read.is_some_and(|(seen, at)| seen == invalidations && at.elapsed() < LIST_EVERY) {
+        if self.read.replace(invalidations) != Some(invalidations) {
+            self.stored = rows::read(&self.context.mesh).await.ok()?;
+            self.is_outdated = true;
+            self.listed = None;
+        }
+        let has_events = self.events.of_containers.swap(false, Ordering::SeqCst);
+        self.listed = self.listed.filter(|at| !has_events && at.elapsed() < LIST_EVERY);
+        if self.listed.is_some() {
             return Some(None);
         }
-        self.stored = rows::read(&self.context.mesh).await.ok()?;
         let engine = Arc::clone(&self.context.engine);
-        match blocking(move || engine.running()).await {
-            Ok(containers) => self.containers = Some(Arc::new(containers)),
+        let containers = match blocking(move || engine.running()).await {
+            Ok(containers) => containers,
             Err(error) => return Some(Some(format!("failed to list the containers: {error}"))),
-        }
-        self.read = Some((invalidations, Instant::now()));
+        };
+        self.is_outdated |= self.containers.as_ref().is_none_or(|old| standalone(old).ne(standalone(&containers)));
+        self.containers = Some(containers);
+        self.listed = Some(Instant::now());
         Some(None)
+    }
+
+    /// Takes over the scheduler's changes. The inner value is `None` until the node has settled.
+    async fn follow_cluster(&mut self, all: &[EntryPoint]) -> Option<Option<Changes>> {
+        let me = self.me.clone();
+        let ports = ports(all).collect();
+        let mut follower = std::mem::take(&mut self.follower);
+        let query = self
+            .context
+            .handle
+            .query(move |core, _| (core.settled().then(|| follower.update(core, &me, ports)), follower));
+        let (changes, follower) = query.await?;
+        self.follower = follower;
+        if changes.as_ref().is_some_and(|changes| changes.affects_checks) {
+            self.context.checks.wake();
+        }
+        Some(changes)
+    }
+
+    fn names(&self) -> Names<'_> {
+        Names::new(&self.follower.cluster, self.containers.as_deref().unwrap_or_default())
+    }
+
+    /// Derives the routes, and gives them to the checks.
+    fn derive(&mut self, all: &[EntryPoint]) -> Arc<Plan> {
+        let names = self.names();
+        let plan = plan::derive(&self.stored.routes, &names, all);
+        self.failing = self.context.checks.update(&plan.routes, &plan::checked_containers(&plan, &names));
+        self.is_outdated = false;
+        self.pause =
+            u32::try_from(plan.routes.len()).ok().filter(|count| *count > 0).map(|count| PAUSE_PER_ROUTE * count);
+        Arc::new(plan)
     }
 
     /// Returns all entry points. Unreadable settings leave them as they are, because the defaults
@@ -188,14 +262,15 @@ impl Task {
     fn entry_points(&self) -> Vec<EntryPoint> {
         match &self.stored.settings {
             Ok(settings) => settings.entry_points(),
-            Err(_) => self.written.as_ref().map(|snapshot| snapshot.entry_points.clone()).unwrap_or_default(),
+            Err(_) => self.written.as_ref().map(|served| served.snapshot.entry_points.clone()).unwrap_or_default(),
         }
     }
 
-    fn choose(&mut self, all: &[EntryPoint], plan: &Plan, published: &[(HostPort, String)]) -> Choice {
+    fn choose(&mut self, all: &[EntryPoint], plan: &Plan) -> Choice {
         let all_ports: BTreeSet<u16> = ports(all).collect();
-        let present = published.iter().filter(|(own, _)| all_ports.contains(&own.port)).cloned().collect();
-        let reserved = self.holders.update(present, Instant::now());
+        let containers = self.containers.as_deref().unwrap_or_default();
+        let published = &plan::published(&self.follower.cluster, containers, &all_ports);
+        let reserved = self.holders.update(published.clone(), Instant::now());
         let choose = |task: &Self| {
             let requested = task.context.engine.requested_ports(&all_ports);
             let users = Users { published, reserved: &reserved, requested: &requested, open: &task.open };
@@ -216,9 +291,18 @@ impl Task {
         }
     }
 
-    /// Returns the snapshot for `plan`. It is the one on disk if nothing has changed.
-    fn snapshot(&self, plan: &Plan, pools: Vec<Pool>, entry_points: Vec<EntryPoint>) -> Arc<Snapshot> {
-        let before = self.written.clone().unwrap_or_default();
+    /// Returns `before` with the current backends of `services`, if a patch can express the change.
+    fn patch(&self, before: &Served, services: &BTreeSet<String>, entry_points: &[EntryPoint]) -> Option<Served> {
+        let names = self.names();
+        let next =
+            before.patched(before.endpoints(services).map(|endpoint| plan::pool(endpoint, &names, &self.failing)))?;
+        (next.snapshot.entry_points == entry_points && (self.reads_patches || !next.has_patch())).then_some(next)
+    }
+
+    /// Returns the whole snapshot for `plan`. It is the one on disk if nothing has changed.
+    fn snapshot(&self, plan: &Plan, entry_points: Vec<EntryPoint>) -> Served {
+        let written = self.written.clone().unwrap_or_default();
+        let before = &written.snapshot;
         let (certificates, challenges) = self.context.certificates.for_routes(&plan.routes);
         let next = Snapshot {
             version: routes::snapshot::VERSION,
@@ -226,21 +310,21 @@ impl Task {
             node: plan.node.clone(),
             entry_points,
             routes: plan.routes.clone(),
-            pools,
+            pools: plan::pools(plan, &self.names(), &self.failing),
             certificates,
             challenges,
             settings: self.stored.settings.as_ref().map_or_else(|_| before.settings.clone(), |own| own.general()),
         };
-        if next == *before {
-            return before;
+        if next == **before && !written.has_patch() {
+            return written;
         }
-        Arc::new(Snapshot { generation: self.context.clock.unix_ms().max(before.generation + 1), ..next })
+        Served::new(Snapshot { generation: self.context.clock.unix_ms().max(before.generation + 1), ..next })
     }
 
-    /// Makes the proxy serve `snapshot`, and adds the ports that it could not open to `closed`.
-    async fn apply(&mut self, snapshot: &Arc<Snapshot>, closed: &mut BTreeMap<u16, String>) -> Result<(), String> {
+    /// Gives `served` to the proxy, and adds the ports that it could not open to `closed`.
+    async fn apply(&mut self, served: &Served, closed: &mut BTreeMap<u16, String>) -> Result<(), String> {
         let Some(folder) = self.context.edge.folder().map(Path::to_owned) else { return Ok(()) };
-        if snapshot.routes.is_empty() {
+        if served.snapshot.routes.is_empty() {
             // In the first round, a proxy may run whose snapshot this build cannot read.
             if self.written.take().is_some() || self.context.edge.state().is_none() {
                 self.process.stop().await;
@@ -249,15 +333,18 @@ impl Task {
             self.process.reap();
             return Ok(());
         }
-        if self.written.as_ref().is_none_or(|written| written.generation != snapshot.generation) {
-            proxy::write_snapshot(&folder, snapshot).map_err(|error| error.to_string())?;
-            self.written = Some(Arc::clone(snapshot));
-        }
+        served.write(&folder, self.written.as_ref()).map_err(|error| error.to_string())?;
+        self.written = Some(served.clone());
         let ensured = self.ensure().await;
         if self.process.pid().is_none() {
             return ensured;
         }
         let status: Status = proxy::ask(&folder, Request::Status).await.map_err(|error| error.to_string())?;
+        self.reads_patches = status.reads_patches;
+        if served.has_patch() && !self.reads_patches {
+            // Another process has taken over. The next round writes a whole snapshot.
+            self.due = Instant::now();
+        }
         closed.extend(self.closed_listeners(&status).await);
         status.error.map_or(ensured, |error| Err(format!("shoal-edge keeps its previous routes: {error}")))
     }
@@ -324,7 +411,9 @@ impl Task {
             journal::fault("route", Subject::Node(&self.me), problem);
         }
         self.reported = problems;
-        let is_new = edge.state().is_none_or(|before| before.plan.open_endpoints != state.plan.open_endpoints);
+        let differs =
+            |old: &Arc<Plan>| !Arc::ptr_eq(old, &state.plan) && old.open_endpoints != state.plan.open_endpoints;
+        let is_new = edge.state().is_none_or(|before| differs(&before.plan));
         if is_new {
             engine.set_routed(&state.plan.open_endpoints);
         }

@@ -1,16 +1,17 @@
 //! Tests of the pure parts: stored rows, names, backends and entry points.
 
-use super::cluster::{Cluster, Instance, Service};
+use super::cluster::{Cluster, Follower, Instance, Service};
 use super::entry_points::{Holders, Users, choose};
 use super::names::Names;
 use super::plan::{self, Plan};
-use super::{access_log, rows};
+use super::served::Served;
+use super::{access_log, churn, rows};
 use crate::host::traits::LocalContainer;
 use client::view::{Listen, ProxySettings, SettingsError};
 use container::{HostPort, Protocol};
 use p2p::table::Body;
-use routes::Route;
 use routes::route::Source;
+use routes::{Route, Snapshot};
 use serde_json::{Value, json};
 use service::{STACK_LABEL, ServiceSpec};
 use std::collections::BTreeSet;
@@ -47,6 +48,47 @@ fn derive(cluster: &Cluster, containers: &[LocalContainer]) -> (Plan, Vec<String
     };
     let pools = plan::pools(&plan, &names, &BTreeSet::new()).into_iter().map(show).collect();
     (plan, pools)
+}
+
+#[test]
+fn changes_and_patches_give_the_routes_and_backends_of_a_fresh_start() {
+    let me = churn::ME.into();
+    let all = ProxySettings::default().entry_points();
+    let none = BTreeSet::new();
+    let folder = tempfile::tempdir().unwrap();
+    let mut patches = 0;
+    for seed in 0..20 {
+        let mut follower = Follower::default();
+        let mut plan = Plan::default();
+        let mut written: Option<Served> = None;
+        churn::run(seed, |core| {
+            let changes = follower.update(core, &me, [80, 443].into());
+            let mut fresh = Follower::default();
+            fresh.update(core, &me, [80, 443].into());
+            assert_eq!(follower.cluster, fresh.cluster, "seed {seed}");
+            let names = Names::new(&follower.cluster, &[]);
+            let whole = plan::derive(&[], &names, &all);
+            let pools = plan::pools(&whole, &names, &none);
+            let served = match &written {
+                Some(before) if !changes.affects_plan => {
+                    assert_eq!(plan, whole, "seed {seed}");
+                    let changed = before.endpoints(&changes.backends).map(|own| plan::pool(own, &names, &none));
+                    before.patched(changed).unwrap()
+                }
+                _ => {
+                    let generation = written.as_ref().map_or(0, |before| before.snapshot.generation + 1);
+                    Served::new(Snapshot { generation, pools: pools.clone(), ..Snapshot::default() })
+                }
+            };
+            served.write(folder.path(), written.as_ref()).unwrap();
+            let read = Served::read(folder.path()).unwrap();
+            assert!(pools.iter().all(|pool| read.pool(&pool.endpoint) == Some(pool)), "seed {seed}");
+            patches += usize::from(served.has_patch());
+            plan = whole;
+            written = Some(served);
+        });
+    }
+    assert!(patches > 100, "only {patches} steps had a patch");
 }
 
 #[test]

@@ -145,7 +145,7 @@ fn is_routed() -> Rule {
 }
 
 /// Adds the rules that pass frames only between the ports of a common network.
-fn forwarding(rules: &mut Ruleset, containers: &[Isolated]) {
+fn forwarding(rules: &mut Ruleset, containers: &BTreeSet<Isolated>) {
     let to_port = || Rule::new().meta(meta::OIFNAME, R1);
     let to_network = |network: &str| accept(to_port().in_set(&named("network", [network]), R1));
     let to_unlisted = || accept(to_port().not_in_set("ports", R1));
