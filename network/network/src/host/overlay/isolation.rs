@@ -54,7 +54,9 @@ pub(super) fn neighbours(applied: &Isolation, old: &Isolation, new: &Isolation) 
     }
     let is_used =
         |network: &String| network == NETWORK || applied.containers.iter().any(|own| own.networks.contains(network));
-    if old.owners != new.owners || !new.containers.iter().flat_map(|own| &own.networks).all(is_used) {
+    // The route to an address in a network's subnet names the local container that has it.
+    let moves_route = old.owners != new.owners || (!new.owners.is_empty() && old.containers != new.containers);
+    if moves_route || !new.containers.iter().flat_map(|own| &own.networks).all(is_used) {
         return None;
     }
     let mut groups = BTreeSet::new();

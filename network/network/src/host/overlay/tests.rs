@@ -119,3 +119,17 @@ fn patches_leave_the_same_rules_as_a_complete_rewrite() {
     });
     thread.join().unwrap();
 }
+
+#[test]
+fn an_address_that_passes_to_another_local_container_needs_new_routes() {
+    let fixed = IpAddr::from([10, 60, 0, 50]);
+    let held_by = |last: u8| {
+        let addresses = [fixed, [10, 208, 1, last].into()].into();
+        let networks = ["back".to_owned()].into();
+        let container =
+            Isolated { port: format!("veth{last}"), mac: [last; 6], addresses, networks, is_internal: false };
+        let owners = [(fixed, "10.208.1.0/24".parse().unwrap())].into();
+        Isolation { owners, containers: [container].into(), ..Isolation::default() }
+    };
+    assert_eq!(isolation::neighbours(&held_by(2), &held_by(2), &held_by(3)), None);
+}
