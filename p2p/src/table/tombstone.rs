@@ -5,8 +5,8 @@
 //! kept as long as a member is offline, so that its stale data cannot bring deleted rows back.
 //!
 //! A period is a day, so that a disk restored from a recent snapshot brings nothing back either.
-//! Only the rows of containers have periods of five minutes. They are deleted most often, and only
-//! their owner stores them, which checks them against its containers and services at its start.
+//! The rows of containers are deleted most often, and have periods of five minutes. Only their
+//! owner stores them on disk. When it starts, it checks them against its containers and services.
 
 use super::codec::{Reader, put_varint};
 use super::row::{Body, Table};
