@@ -16,6 +16,8 @@ use std::time::Duration;
 
 /// `NFNL_SUBSYS_NFTABLES`, shifted into the high byte of the netlink message type.
 pub const SUBSYSTEM: u16 = 10 << 8;
+/// The elements of one message share an attribute, which netlink limits to 64 KiB.
+const ELEMENTS_MAX: usize = 500;
 const BATCH_BEGIN: u16 = 16;
 const BATCH_END: u16 = 17;
 const NEWTABLE: u16 = SUBSYSTEM;
@@ -841,16 +843,20 @@ impl<'a> Batch<'a> {
     /// Adds elements to a set or map. With `exclusive`, the transaction fails with `EEXIST` if one
     /// of the keys already exists.
     pub fn add(&mut self, set: &str, elements: &[Element], exclusive: bool) -> &mut Self {
-        self.begin(NEWSETELEM, if exclusive { CREATE | EXCL } else { CREATE });
-        self.elements(set, elements, true);
+        for some in elements.chunks(ELEMENTS_MAX) {
+            self.begin(NEWSETELEM, if exclusive { CREATE | EXCL } else { CREATE });
+            self.elements(set, some, true);
+        }
         self
     }
 
     /// Removes elements from a set or map. The transaction fails with `ENOENT` if one of the keys
     /// does not exist.
     pub fn remove(&mut self, set: &str, elements: &[Element]) -> &mut Self {
-        self.begin(DELSETELEM, 0);
-        self.elements(set, elements, false);
+        for some in elements.chunks(ELEMENTS_MAX) {
+            self.begin(DELSETELEM, 0);
+            self.elements(set, some, false);
+        }
         self
     }
 

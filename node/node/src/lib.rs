@@ -39,7 +39,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Instant;
 use thiserror::Error;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tracing::Span;
 
@@ -135,6 +135,8 @@ pub(crate) enum Input {
 pub(crate) struct Handle {
     pub(crate) inputs: mpsc::Sender<Input>,
     pub(crate) tasks: Spawner,
+    /// Publishes [`Core::version`], so that a task can wait for the scheduler's state to change.
+    pub(crate) version: watch::Sender<u64>,
 }
 
 impl Handle {

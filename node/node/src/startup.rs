@@ -37,7 +37,7 @@ impl Startup {
     ) -> (Self, mpsc::Receiver<Input>) {
         let (inputs, receiver) = mpsc::channel(INPUTS_MAX);
         let tasks = Supervisor::default();
-        let handle = Handle { inputs, tasks: tasks.spawner() };
+        let handle = Handle { inputs, tasks: tasks.spawner(), version: Default::default() };
         let me = NodeId::new(mesh.id());
         let network_changed = Arc::default();
         (Self { options, mesh, me, clock, engine, handle, network_changed, tasks, deferred: Vec::new() }, receiver)

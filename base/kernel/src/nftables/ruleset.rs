@@ -3,9 +3,6 @@
 use super::{Batch, Element, Hook, Kind, Rule, Type};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The elements of one message share an attribute, which netlink limits to 64 KiB.
-const ELEMENTS_MAX: usize = 500;
-
 /// Some of the chains and sets of a table. A name must always have the same hook or type.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Ruleset {
@@ -47,14 +44,10 @@ impl Ruleset {
             }
         }
         for name in before.sets.keys() {
-            for some in before.surplus(self, name).chunks(ELEMENTS_MAX) {
-                batch.remove(name, some);
-            }
+            batch.remove(name, &before.surplus(self, name));
         }
         for name in self.sets.keys() {
-            for some in self.surplus(before, name).chunks(ELEMENTS_MAX) {
-                batch.add(name, some, false);
-            }
+            batch.add(name, &self.surplus(before, name), false);
         }
         for name in before.sets.keys().filter(|name| !self.sets.contains_key(*name)) {
             batch.set_remove(name);

@@ -448,9 +448,7 @@ fn homes(batch: &mut Batch<'_>, wanted: &Wanted) {
         }
     }
     for (set, elements) in [("homes4", homes4), ("homes6", homes6)] {
-        for some in elements.chunks(ELEMENTS_MAX) {
-            batch.add(set, some, false);
-        }
+        batch.add(set, &elements, false);
     }
 }
 
@@ -459,14 +457,8 @@ fn peers(batch: &mut Batch<'_>, peers: &BTreeSet<Peer>) {
         .iter()
         .map(|peer| Element::value(mac(peer.subnet).to_vec(), mark(peer.subnet).to_ne_bytes().to_vec()))
         .collect();
-    for some in elements.chunks(ELEMENTS_MAX) {
-        batch.add("peers", some, false);
-    }
+    batch.add("peers", &elements, false);
 }
-
-/// Maximum number of nftables set elements in one netlink message. The elements share one nested
-/// attribute, and netlink limits an attribute to 64 KiB.
-const ELEMENTS_MAX: usize = 500;
 
 /// Ends the TCP connections to containers that disappeared before this process started.
 fn end_lost(wanted: &Wanted) -> Result<(), Error> {

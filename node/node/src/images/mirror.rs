@@ -377,7 +377,7 @@ mod tests {
         });
         let idle = Arc::new(Idle::default());
         let images: Arc<dyn Images> = Arc::<Idle>::clone(&idle);
-        let handle = Handle { inputs, tasks: Spawner::default() };
+        let handle = Handle { inputs, tasks: Spawner::default(), version: Default::default() };
         tokio::spawn(follow(Context { mesh: mesh.clone(), images, handle, clock, me, pushes: Pushes::new() }));
         let policy = Policy { v: 1, id: "p".to_owned(), name: "web".to_owned(), every_ms: 1_000, ..Policy::default() };
         let key = Key::global(Table::MIRROR_POLICY, "web");

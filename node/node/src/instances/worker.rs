@@ -18,7 +18,7 @@ use scheduler::home;
 use scheduler::workload::{InstanceConfig, LogPart, LogQuery, Observed};
 use service::{FailureKind, InstanceRow, NodeFacts, NodeId, Service, Slot};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 use thiserror::Error;
 use tokio::sync::{Notify, Semaphore, mpsc};
@@ -308,7 +308,7 @@ impl Worker {
 
     /// Reads the containers that change for as long as the node runs, and reports the changes.
     pub(crate) async fn watch(self) {
-        let is_watched = self.watch_engine().await;
+        let watcher = self.watch_engine().await;
         let mut first = true;
         let mut listed = Instant::now();
         let mut list_every = Duration::ZERO;
@@ -326,7 +326,7 @@ impl Worker {
             } else {
                 let is_listed = self.list_once(true).await.is_some();
                 listed = Instant::now();
-                list_every = if is_listed && is_watched { LIST_EVERY } else { LIST_AGAIN };
+                list_every = if is_listed && watcher.strong_count() > 0 { LIST_EVERY } else { LIST_AGAIN };
                 if is_listed && std::mem::take(&mut first) {
                     self.handle.event(Event::ContainersListed).await;
                 }
@@ -334,11 +334,15 @@ impl Worker {
         }
     }
 
-    /// Lets the engine schedule reads of the containers that change. Returns false on failure.
-    async fn watch_engine(&self) -> bool {
+    /// Lets the engine schedule reads of the containers that change. The result lives as long as
+    /// the engine's watcher does.
+    async fn watch_engine(&self) -> Weak<()> {
+        let alive = Arc::new(());
+        let watcher = Arc::downgrade(&alive);
         let state = Arc::downgrade(&self.state);
         let rescheduled = Arc::clone(&self.rescheduled);
         let changed = move |containers: Option<Vec<String>>| {
+            let _owned = &alive;
             let Some(state) = state.upgrade() else { return false };
             let mut state = state.lock().expect("the lock is not poisoned");
             match containers {
@@ -350,8 +354,10 @@ impl Worker {
             true
         };
         let engine = self.engine();
-        let watched = blocking(move || engine.watch(Box::new(changed))).await;
-        watched.inspect_err(|error| warn!("failed to watch the containers, so they are polled: {error}")).is_ok()
+        if let Err(error) = blocking(move || engine.watch(Box::new(changed))).await {
+            warn!("failed to watch the containers, so they are polled: {error}");
+        }
+        watcher
     }
 
     /// Records that an operation on an instance has finished, and reads its container. The read
@@ -522,10 +528,13 @@ impl Worker {
         let me = self.me.clone();
         let listed = blocking(move || engine.list(&me, (!is_full).then_some(&due))).await.ok()?;
         let events = self.state.lock().expect("the lock is not poisoned").take(listing, listed, is_full);
-        for (id, seen) in events {
-            if matches!(seen, Observed::Ended { code: Some(1..), .. })
-                && let Some(line) = self.last_log(&id).await
-            {
+        // All logs are read at once, so that many failures delay the next listing only once.
+        let lines = events.iter().map(|(id, seen)| async move {
+            if matches!(seen, Observed::Ended { code: Some(1..), .. }) { self.last_log(id).await } else { None }
+        });
+        let lines = futures::future::join_all(lines).await;
+        for ((id, seen), line) in events.into_iter().zip(lines) {
+            if let Some(line) = line {
                 self.handle.event(Event::LastLog { id: id.clone(), line }).await;
             }
             self.handle.event(Event::Container { id, seen }).await;

@@ -172,14 +172,15 @@ fn describe(core: &Core, me: &NodeId, network::Member { name, attachment }: &net
 }
 
 /// Writes the differences between this node's rows and `local`. Sends `replies` once another node
-/// has the rows, so that a container's first connection finds its peers prepared.
+/// has the rows, so that a container's first connection finds its peers prepared. Returns true if
+/// there were differences.
 pub(super) async fn publish(
     mesh: &Mesh,
     handle: &Handle,
     published: &[&Member],
     local: &[Arc<Member>],
     replies: Vec<(Join, Reply)>,
-) {
+) -> bool {
     let is_needed = |own: &&Member| {
         own.row.instance.is_none() || own.row.networks.values().any(|on| on.addresses().next().is_some())
     };
@@ -189,6 +190,7 @@ pub(super) async fn publish(
         wanted.iter().filter(|new| !published.iter().any(|old| old.container == new.container && old.row == new.row));
     let writes: Vec<_> =
         gone.map(|own| (own, None)).chain(changed.map(|own| (own, Body::json(&own.row).ok()))).collect();
+    let has_writes = !writes.is_empty();
     let mut pending = Vec::new();
     for (own, body) in writes {
         // The next update repeats a write that has failed.
@@ -200,4 +202,5 @@ pub(super) async fn publish(
             replies.into_iter().for_each(|(join, reply)| drop(join.reply.send(reply)));
         });
     }
+    has_writes
 }

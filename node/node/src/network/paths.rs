@@ -52,13 +52,18 @@ pub(crate) struct Targets {
 /// Returns the peers that this host has an overlay route to, with the addresses to ping on each.
 pub(super) fn targets(core: &Core, own: Ipv4Net, ways: &Ways, members: &[std::sync::Arc<Member>]) -> Targets {
     let mut containers: BTreeMap<&NodeId, Option<Ipv4Addr>> = members.iter().map(|own| (&own.node, None)).collect();
-    for row in core.instances().filter(|row| row.works()) {
+    let mut lacking = ways.peers.len();
+    for row in core.instances().filter(|row| row.works() && ways.peers.contains_key(&row.node)) {
         let address = row.addresses.iter().find_map(|address| match address {
             IpAddr::V4(address) => Some(*address),
             IpAddr::V6(_) => None,
         });
         let known = containers.entry(&row.node).or_default();
+        lacking -= usize::from(known.is_none() && address.is_some());
         *known = known.or(address);
+        if lacking == 0 {
+            break;
+        }
     }
     let nodes = core.nodes().filter_map(|node| {
         let way = ways.peers.get(&node.id)?;

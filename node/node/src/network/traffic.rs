@@ -5,7 +5,7 @@
 //! kernel keeps the configuration after the node process exits, so traffic keeps flowing.
 
 use super::addresses::{self, Keeper};
-use super::carriers::{Carriers, Own};
+use super::carriers::{Carriers, Own, Ways};
 use super::members::{self, Join, Local, Notice};
 use super::paths::{self, Targets};
 use super::rows::{Rows, Watcher};
@@ -122,6 +122,7 @@ pub(super) async fn follow(
             Some(_) => {}
             None => {
                 data_path.read_rows(&context).await;
+                data_path.routed_on = None;
                 context.targets.send_if_modified(|targets| std::mem::take(targets) != Targets::default());
             }
         }
@@ -154,7 +155,7 @@ pub(super) async fn follow(
                     // This node switched to a new container subnet, which removed the old network
                     // with its routes and published ports. Forget what was applied, so that the
                     // next update applies everything again.
-                    (data_path.applied, data_path.mirrored) = (None, None);
+                    (data_path.applied, data_path.mirrored, data_path.routed_on) = (None, None, None);
                 }
             }
         }
@@ -197,15 +198,24 @@ struct DataPath {
     is_forwarding_off: bool,
     /// True if the next update should review the path to each peer. Set periodically.
     is_due: bool,
+    /// The inputs of the last routing, unless it has left work or another input has changed.
+    routed_on: Option<Basis>,
 }
 
-/// The results of one look at the scheduler's state.
+/// The inputs of the traffic rules, except for the local containers.
+#[derive(PartialEq)]
+struct Basis {
+    /// The scheduler's [`Core::version`].
+    version: u64,
+    ways: Arc<Ways>,
+    routed: BTreeSet<routes::upstream::Endpoint>,
+}
+
+/// The traffic rules, and the values that are computed with them.
 struct Plan {
     traffic: Traffic,
     targets: Targets,
     local: Vec<Arc<Member>>,
-    addresses: Vec<floating::Address>,
-    findings: Vec<Symptom>,
 }
 
 impl DataPath {
@@ -262,6 +272,7 @@ impl DataPath {
     async fn read_rows(&mut self, context: &Context) {
         if let Ok(Some(rows)) = context.rows.read().await {
             self.rows = Arc::new(rows);
+            self.routed_on = None;
         }
         if self.mirrored.as_ref() != Some(&self.rows.overlays) {
             let engine = Arc::clone(&context.engine);
@@ -302,7 +313,10 @@ impl DataPath {
         let stale = std::mem::take(&mut self.stale);
         let before = match recent.map(|_| stale) {
             Some(only) if only.is_empty() => Local::default(),
-            only => self.memory.local.reload(&context.engine, only, published, context.clock.unix_ms()).await?,
+            only => {
+                self.routed_on = None;
+                self.memory.local.reload(&context.engine, only, published, context.clock.unix_ms()).await?
+            }
         };
         self.reloaded = Some(recent.unwrap_or_else(Instant::now));
         Ok(before)
@@ -322,7 +336,7 @@ impl DataPath {
         let rows = Arc::clone(&self.rows);
         let published: Vec<&Member> =
             rows.members.iter().map(|own| &**own).filter(|own| own.node == context.me).collect();
-        let mut before = match self.reload(context, &published).await {
+        let before = match self.reload(context, &published).await {
             Ok(before) => before,
             Err(error) => {
                 // Without the list, the firewall would put all containers on one network.
@@ -334,6 +348,32 @@ impl DataPath {
                 return Some(());
             }
         };
+        let version = *context.handle.version.borrow();
+        let basis = Basis { version, ways: Arc::clone(&carriers.ways), routed: routes.plan.open_endpoints.clone() };
+        let review = move |core: &Core, inputs: &Inputs, _: &mut Memory| review_mesh(core, inputs, own);
+        let (addresses, findings) = self.query(context, carriers, review).await?;
+        self.findings = findings;
+        if self.routed_on.as_ref() != Some(&basis) {
+            let is_done = self.route(context, carriers, own, &basis, &published, before).await?;
+            self.routed_on = is_done.then_some(basis);
+        }
+        context.facts.tunnel = self.upgrade_error.is_none().then(|| carriers.facts(context.options.is_lan_trusted));
+        self.keep_addresses(context, addresses, self.apply_error.is_some() || carriers.error.is_some());
+        Some(())
+    }
+
+    /// Admits the waiting containers, and applies the traffic rules. `before` has the former entries
+    /// of local containers. Returns false if this must be repeated even though no input changes.
+    async fn route(
+        &mut self,
+        context: &Context,
+        carriers: &Carriers,
+        own: OverlayFacts,
+        basis: &Basis,
+        published: &[&Member],
+        mut before: Local,
+    ) -> Option<bool> {
+        let has_joins = !self.joins.is_empty();
         let mut replies = Vec::new();
         for mut join in std::mem::take(&mut self.joins) {
             join.former.get_or_insert_with(|| before.take(&join.container));
@@ -347,12 +387,11 @@ impl DataPath {
             }
             replies.push((join, reply));
         }
-        let plan = move |core: &Core, inputs: &Inputs, memory: &mut Memory| {
-            plan(core, inputs, memory, own, &routes.plan.open_endpoints)
-        };
-        let Plan { mut traffic, targets, local, addresses, findings } = self.query(context, carriers, plan).await?;
-        self.findings = findings;
-        let displaced = traffic.parts.iter().flat_map(|(_, part)| part.displaced.clone()).collect();
+        let routed = basis.routed.clone();
+        let plan = move |core: &Core, inputs: &Inputs, memory: &mut Memory| plan(core, inputs, memory, own, &routed);
+        let Plan { mut traffic, targets, local } = self.query(context, carriers, plan).await?;
+        let displaced: Vec<_> = traffic.parts.iter().flat_map(|(_, part)| part.displaced.clone()).collect();
+        let has_displaced = !displaced.is_empty();
         self.check_ports(context, &traffic.parts).await;
         traffic.frame.held = self.held.iter().map(|held| held.port).collect();
         // A failed attempt may have left a part of its state behind.
@@ -363,11 +402,9 @@ impl DataPath {
             replies.iter_mut().for_each(|(_, reply)| *reply = Reply::Refused(error.clone()));
         }
         let replies = self.confirm(replies, displaced, context.clock.now());
-        members::publish(&context.mesh, &context.handle, &published, &local, replies).await;
+        let has_written = members::publish(&context.mesh, &context.handle, published, &local, replies).await;
         context.targets.send_if_modified(|known| std::mem::replace(known, targets) != *known);
-        context.facts.tunnel = self.upgrade_error.is_none().then(|| carriers.facts(context.options.is_lan_trusted));
-        self.keep_addresses(context, addresses, self.apply_error.is_some() || carriers.error.is_some());
-        Some(())
+        Some(!has_joins && !has_displaced && !has_written && self.held.is_empty() && self.apply_error.is_none())
     }
 
     /// Reviews the ways to the peers if that is due. Returns false until the scheduler has settled.
@@ -532,9 +569,16 @@ fn plan(
     own: OverlayFacts,
     routed: &BTreeSet<routes::upstream::Endpoint>,
 ) -> Plan {
-    let Inputs { me, rows, ways, range, .. } = inputs;
     let mut members = inputs.members(core, memory);
     let traffic = inputs.traffic(core, memory, &members, routed);
+    let targets = paths::targets(core, own.subnet, &inputs.ways, &members);
+    members.retain(|member| member.node == inputs.me);
+    Plan { traffic, targets, local: members }
+}
+
+/// Returns the floating addresses, and the symptoms that the mesh's state shows.
+fn review_mesh(core: &Core, inputs: &Inputs, own: OverlayFacts) -> (Vec<floating::Address>, Vec<Symptom>) {
+    let Inputs { me, rows, range, .. } = inputs;
     let alive = core.placeable().filter(|node| node.liveness == NodeLiveness::Alive);
     let mut outside =
         alive.filter_map(|node| Some((node, node.facts.overlay.filter(|claim| !range.contains(&claim.subnet))?)));
@@ -546,15 +590,8 @@ fn plan(
         )
     });
     let errors = error.iter().map(|error| Symptom::Network { error: brief(error) });
-    let targets = paths::targets(core, own.subnet, ways, &members);
-    members.retain(|member| member.node == *me);
-    Plan {
-        traffic,
-        targets,
-        local: members,
-        addresses: addresses::plan(core, me, &rows.addresses),
-        findings: errors.chain(addresses::symptoms(core, &rows.addresses)).collect(),
-    }
+    let findings = errors.chain(addresses::symptoms(core, &rows.addresses)).collect();
+    (addresses::plan(core, me, &rows.addresses), findings)
 }
 
 /// Closes connections to containers that no longer exist. This runs in a background task, because

@@ -66,6 +66,7 @@ impl Bench {
         .await
         .unwrap();
         let Startup { options, mesh, handle, tasks, .. } = node;
+        let version = handle.version.clone();
         let (outer, mut received) = mpsc::channel(1_024);
         let pushed = Arc::new(AtomicUsize::new(0));
         let counted = Arc::clone(&pushed);
@@ -77,7 +78,7 @@ impl Bench {
         });
         let context = Arc::new(Context {
             mesh,
-            handle: Handle { inputs: outer, tasks: tasks.spawner() },
+            handle: Handle { inputs: outer, tasks: tasks.spawner(), version },
             worker,
             certificates: routes.certificates,
             journal: Arc::new(Journal::new(clock)),

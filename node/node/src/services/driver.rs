@@ -58,7 +58,6 @@ pub(crate) async fn start(
         edge,
         network,
         ready: ready_tx,
-        version: 0,
     };
     node.tasks.spawn("scheduler", driver.run(inputs));
     // Without the tables and the list of local containers, the API would show incomplete data.
@@ -89,8 +88,6 @@ struct Driver {
     /// Set to true once the scheduler has loaded the replicated tables and the list of local
     /// containers.
     ready: tokio::sync::watch::Sender<bool>,
-    /// The [`Core::version`] at which `changed` was last notified.
-    version: u64,
 }
 
 impl Driver {
@@ -120,7 +117,8 @@ impl Driver {
         if self.core.ready() && !*self.ready.borrow() {
             self.ready.send_replace(true);
         }
-        if std::mem::replace(&mut self.version, self.core.version()) != self.version {
+        let version = self.core.version();
+        if self.handle.version.send_if_modified(|published| std::mem::replace(published, version) != version) {
             self.changed.notify_one();
             self.edge.wake();
         }

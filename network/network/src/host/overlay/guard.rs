@@ -13,7 +13,6 @@
 //!   conntrack would mistake incoming VXLAN traffic for replies and deliver it to a container.
 //! - `outgoing` stops programs on this host from sending forged VXLAN packets to members.
 
-use super::ELEMENTS_MAX;
 use crate::overlay::{Carrier, DEVICE, Local, MARK, OpenPort, Wanted, device_address};
 use crate::plan::BRIDGE_PREFIX;
 use container::overlay::{PORT, TUNNEL_RANGE, WIREGUARD_DEVICE, mac, range_of};
@@ -349,12 +348,8 @@ pub(super) fn fill(batch: &mut Batch<'_>, before: Option<&Wanted>, wanted: &Want
     let mut old = before.map(elements).into_iter().flatten();
     for (set, new) in elements(wanted) {
         let old = old.next().map(|(_, old)| old).unwrap_or_default();
-        for some in Vec::from_iter(old.difference(&new).cloned()).chunks(ELEMENTS_MAX) {
-            batch.remove(set, some);
-        }
-        for some in Vec::from_iter(new.difference(&old).cloned()).chunks(ELEMENTS_MAX) {
-            batch.add(set, some, false);
-        }
+        batch.remove(set, &Vec::from_iter(old.difference(&new).cloned()));
+        batch.add(set, &Vec::from_iter(new.difference(&old).cloned()), false);
     }
 }
 
