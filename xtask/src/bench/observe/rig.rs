@@ -186,7 +186,7 @@ pub(super) fn status(pid: u32, key: &str) -> Result<u32> {
     number.ok_or_else(|| format!("process {pid} has no {key}"))
 }
 
-/// Returns the sum of the sizes of all files in and below `paths`.
+/// Returns the sum of the sizes of all files in and below `paths`. Tests of find(1) may follow.
 pub(crate) fn bytes_in(paths: &[&str]) -> Result<f64> {
     let sizes = shell::output("find", &[paths, &["-type", "f", "-printf", "%s\n"]].concat())?;
     Ok(sizes.lines().filter_map(|size| size.parse::<f64>().ok()).sum())

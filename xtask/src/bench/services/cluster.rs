@@ -42,12 +42,20 @@ pub(super) struct Cluster<'a> {
 impl<'a> Cluster<'a> {
     /// Starts `contender` on `count` hosts that all have the image.
     pub(super) fn new(contender: &'a Contender, count: u16) -> Result<Self> {
+        Self::with_config(contender, count, "")
+    }
+
+    /// Like [`Self::new`], with settings for each host's `config.toml`.
+    pub(super) fn with_config(contender: &'a Contender, count: u16, config: &str) -> Result<Self> {
         let (Contender::Mesh(program) | Contender::Plain(program) | Contender::Swarm(program)) = contender;
         let live = usize::from(count);
         let mut rig = Rig::on_lan(1 + live)?;
         for node in &mut rig.nodes[1..] {
             node.program.clone_from(program);
             node.unshare_mounts()?;
+            let file = format!("{}/config.toml", node.visible_root());
+            let text = format!("version = 1\n{config}");
+            fs::write(&file, text).map_err(|error| format!("failed to write {file}: {error}"))?;
         }
         let cluster = Self { contender, rig, live };
         pack_busybox(&cluster.path(""))?;
@@ -175,7 +183,7 @@ impl<'a> Cluster<'a> {
 }
 
 /// The command of every container. The page is the file `/etc/hostname`.
-const COMMAND: [&str; 4] = ["/bin/httpd", "-f", "-h", "/etc"];
+pub(super) const COMMAND: [&str; 4] = ["/bin/httpd", "-f", "-h", "/etc"];
 
 /// Returns a service of a compose file. As process 1, `httpd` ignores SIGTERM.
 pub(super) fn service(port: u16) -> Value {
@@ -183,7 +191,7 @@ pub(super) fn service(port: u16) -> Value {
 }
 
 /// Returns the response to a request for the page.
-fn get(node: &Node, port: u16) -> Option<String> {
+pub(super) fn get(node: &Node, port: u16) -> Option<String> {
     let address = SocketAddr::new(node.address.parse().ok()?, port);
     let mut stream = TcpStream::connect_timeout(&address, CONNECT_WITHIN).ok()?;
     stream.set_read_timeout(Some(ANSWER_WITHIN)).ok()?;
