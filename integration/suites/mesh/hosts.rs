@@ -81,6 +81,15 @@ fn host_programs_keep_their_ports_and_port_53_can_be_published() {
         });
     }
 
+    // The node restores the rules and the names that another program has deleted.
+    let _ = second.host.cmd("nft").args(["flush", "table", "inet", "shoal-mesh"]).ok();
+    eventually("the published port answers after a flush of its table", PATIENCE, || mesh.ask(second, 8087));
+    let folders = format!("ls -d {}/run/networks/*/directory", second.host.root().display());
+    let _ = second.host.cmd("sh").args(["-c", &format!("rm -r $({folders})")]).ok();
+    eventually("the names are written again", PATIENCE, || {
+        second.host.cmd("sh").args(["-c", &format!("{folders}/*.json")]).run().status.success().then_some(())
+    });
+
     // Simulate a firewall restart, which flushes all nftables rules. shoal must restore its rules,
     // so that the published port works again.
     let _ = second.host.cmd("nft").args(["flush", "ruleset"]).ok();

@@ -167,6 +167,11 @@ impl Networks {
         self.run_folder(&network.id).join(resolver::KEPT).exists()
     }
 
+    /// Returns the time at which a file of the mesh's names was last added, replaced or removed.
+    pub fn names_changed_at(&self, network: &Network) -> Option<std::time::SystemTime> {
+        fs::metadata(self.run_folder(&network.id).join(DIRECTORY_FOLDER)).ok()?.modified().ok()
+    }
+
     /// Changes the mesh's names in the resolvers, from the next query on. The names are stored in
     /// parts. `changed` holds new content by the key of a part, and `None` for a part to remove.
     /// With `is_complete`, all other parts are removed too.

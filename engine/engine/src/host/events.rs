@@ -189,7 +189,11 @@ impl Place {
     /// Parses newly appended complete lines into `events`.
     fn read(&mut self, events: &mut Vec<Event>) -> io::Result<()> {
         let length = self.file.metadata()?.len();
-        if length <= self.offset {
+        if length < self.offset {
+            // Another program has truncated the file.
+            self.offset = 0;
+        }
+        if length == self.offset {
             return Ok(());
         }
         let mut text = vec![0; usize::try_from(length - self.offset).map_err(io::Error::other)?];
@@ -197,9 +201,15 @@ impl Place {
         let whole = text.iter().rposition(|&byte| byte == b'\n').map_or(0, |at| at + 1);
         self.offset += whole as u64;
         let lines = text[..whole].split(|&byte| byte == b'\n');
-        events.extend(lines.filter_map(|line| serde_json::from_slice::<Event>(line).ok()));
+        events.extend(lines.filter_map(parse));
         Ok(())
     }
+}
+
+/// Returns the event at the end of `line`. A write to a full disk can leave a fragment before it.
+fn parse(line: &[u8]) -> Option<Event> {
+    let mut starts = (0..line.len()).filter(|at| *at == 0 || line[*at..].starts_with(br#"{"version":"#));
+    starts.find_map(|at| serde_json::from_slice(&line[at..]).ok())
 }
 
 #[cfg(test)]
@@ -223,6 +233,21 @@ mod tests {
         append(&file(&scratch), &event(1)).unwrap();
         fs::write(scratch.join("other"), "").unwrap();
         assert!(watcher.drain());
+        fs::remove_dir_all(&scratch).unwrap();
+    }
+
+    #[test]
+    fn follower_misses_no_event_after_a_fragment_or_a_truncation() {
+        let scratch = std::env::temp_dir().join(format!("shoal-events-damage-{}", std::process::id()));
+        fs::create_dir(&scratch).unwrap();
+        let path = file(&scratch);
+        fs::write(&path, r#"{"version":1,"ti"#).unwrap();
+        let mut follower = Follower::new(&path, true).unwrap();
+        append(&path, &event(1)).unwrap();
+        assert_eq!(numbers(&follower.news().unwrap()), [1]);
+        fs::write(&path, "").unwrap();
+        append(&path, &event(2)).unwrap();
+        assert_eq!(numbers(&follower.news().unwrap()), [2]);
         fs::remove_dir_all(&scratch).unwrap();
     }
 

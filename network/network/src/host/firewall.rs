@@ -17,7 +17,7 @@ use std::net::IpAddr;
 use table::{ForeignInterfaces, GENERATION, NetworkRules, PortElement, TABLE, apart_elements, network_elements};
 
 const GETCHAIN: u16 = SUBSYSTEM | 4;
-const GETRULE: u16 = SUBSYSTEM | 7;
+pub(super) const GETRULE: u16 = SUBSYSTEM | 7;
 const GETSETELEM: u16 = SUBSYSTEM | 13;
 
 /// A connection to nf_tables in one network namespace, with the table `inet shoal` present.

@@ -13,8 +13,8 @@ mod tunnel;
 
 pub use ports::forwarded_ports;
 
-use super::firewall::conntrack;
 use super::firewall::table::LEASE;
+use super::firewall::{GETRULE, conntrack};
 use super::interface::BRIDGE_GROUP;
 use super::sources::Sources;
 use crate::overlay::{DEVICE, Local, MARK, OpenPort, Peer, TABLE, Wanted, mark, source_towards_home};
@@ -22,10 +22,10 @@ use crate::plan::BRIDGE_PREFIX;
 use crate::{Error, Step};
 use container::overlay::mac;
 use ipnet::IpNet;
-use kernel::netlink::message::Buffer;
+use kernel::netlink::message::{Buffer, DUMP};
 use kernel::netlink::{Family, Socket};
 use kernel::nftables::{
-    Batch, Element, Hook, INET, IPV4, IPV6, Kind, R1, R2, R32, Rule, SUBSYSTEM, Type, Verdict, ct, ifname, meta, octets,
+    Batch, Element, Hook, INET, IPV4, IPV6, Kind, R1, R2, R32, Rule, Type, Verdict, ct, ifname, meta, octets,
 };
 use routes::Routes;
 use std::collections::{BTreeMap, BTreeSet};
@@ -194,7 +194,7 @@ impl Overlay {
 
     /// Performs periodic maintenance of the overlay's nftables table.
     ///
-    /// If the table is missing, for example because a firewall restart flushed it, this recreates
+    /// If the table is missing or empty, for example after a firewall restart, this recreates
     /// the table and returns true. Otherwise it refreshes the expiring map entries that select the
     /// SNAT address for outgoing container traffic.
     pub fn maintain(&mut self) -> Result<bool, Error> {
@@ -233,11 +233,12 @@ fn commit(batch: Batch<'_>, what: &str) -> Result<(), Error> {
     committed.step(|| what.to_owned())
 }
 
+/// Returns true if the table has its rules. `nft flush table` leaves it with empty chains.
 fn is_present() -> io::Result<bool> {
-    const GETTABLE: u16 = SUBSYSTEM | 1;
-    let mut b = Buffer::message(GETTABLE, 0, &[INET, 0, 0, 0]);
+    let mut b = Buffer::message(GETRULE, DUMP, &[INET, 0, 0, 0]);
     b.text(1, TABLE);
-    Ok(kernel::file::absent(Socket::open(Family::Netfilter)?.query(&b))?.is_some())
+    b.text(2, "postrouting");
+    Ok(kernel::file::absent(Socket::open(Family::Netfilter)?.query(&b))?.is_some_and(|rules| !rules.is_empty()))
 }
 
 /// Updates the table from `before` to `wanted` in one transaction. Without `before`, replaces the

@@ -15,7 +15,7 @@ use service::subnets::{check_range, range};
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::net::UnixListener;
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 /// The directory of IPv6 sysctls. It does not exist if the kernel lacks IPv6.
 const IPV6: &str = "/proc/sys/net/ipv6/conf";
@@ -32,6 +32,8 @@ pub(super) struct NetworkState {
     applied: Option<Traffic>,
     /// The parts whose names the resolvers have.
     named: Option<Parts>,
+    /// The time of their files. If it differs, another program has changed them.
+    named_at: Option<SystemTime>,
     /// The parts whose ports standalone containers may not publish, and the ports that are exempt.
     reserved: Option<(Parts, BTreeSet<container::HostPort>)>,
     /// True if another program flushed the firewall rules of this host's container networks and
@@ -127,7 +129,7 @@ impl NetworkState {
 
     /// Gives the resolvers the names that have changed.
     fn name(&mut self, networks: &Networks, network: &Network, parts: &Parts) -> Result<(), network::Error> {
-        let named = self.named.take();
+        let named = self.named.take().filter(|_| self.named_at == networks.names_changed_at(network));
         let is_complete = named.is_none();
         let before = named.unwrap_or_default();
         let differing = [before.without(parts), parts.without(&before)];
@@ -137,6 +139,7 @@ impl NetworkState {
         let changed: BTreeMap<_, _> = keys.map(|key| (key, directory(key))).collect();
         if is_complete || !changed.is_empty() {
             networks.set_names(network, &changed, is_complete)?;
+            self.named_at = networks.names_changed_at(network);
         }
         self.named = Some(parts.clone());
         Ok(())
@@ -166,6 +169,16 @@ fn carrier(route: &PeerRoute, tap: Option<u32>) -> Carrier {
 }
 
 impl Host {
+    /// Starts the resolver if it has ended, and restores its files if another program changed them.
+    fn keep_resolver(&self, network: &Network) -> Result<(), network::Error> {
+        let networks = self.engine.networks();
+        networks.keep(network)?;
+        let mut state = self.network_state();
+        let is_current = state.named.is_some() && state.named_at == networks.names_changed_at(network);
+        let parts = state.applied.as_ref().filter(|_| !is_current).map(|applied| applied.parts.clone());
+        parts.map_or(Ok(()), |parts| state.name(&networks, network, &parts))
+    }
+
     /// Waits a moment if the engine does not know a network of the service yet.
     pub(super) fn wait_for_overlays(&self, spec: &ServiceSpec) {
         let deadline = Instant::now() + OVERLAYS_WITHIN;
@@ -272,7 +285,7 @@ impl traits::Network for Host {
 
     fn tend(&self) -> Result<(), HostError> {
         let network = self.network_state().network.clone();
-        let kept = network.map_or(Ok(()), |network| self.engine.networks().keep(&network).map_err(HostError::of));
+        let kept = network.map_or(Ok(()), |network| self.keep_resolver(&network).map_err(HostError::of));
         let flushed = {
             let mut network_state = self.network_state();
             // If the overlay's nftables rules were flushed, assume that the rules of this host's

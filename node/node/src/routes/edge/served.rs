@@ -7,7 +7,7 @@ use routes::upstream::Endpoint;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -20,6 +20,13 @@ pub(crate) struct Served {
     /// Its pools are sorted, and may be outdated: use [`Self::pool`].
     pub(crate) snapshot: Arc<Snapshot>,
     patch: Arc<BTreeMap<Endpoint, Pool>>,
+}
+
+/// The inode and the size of the snapshot's file and of the patch's, if they exist.
+pub(super) type Stamps = [Option<(u64, u64)>; 2];
+
+pub(super) fn stamps(folder: &Path) -> Stamps {
+    [FILE, PATCH_FILE].map(|name| std::fs::metadata(folder.join(name)).ok().map(|file| (file.ino(), file.len())))
 }
 
 impl Served {
@@ -39,20 +46,25 @@ impl Served {
         Some(served)
     }
 
-    /// Replaces the files in `folder` that differ from the `written` ones.
-    pub(super) fn write(&self, folder: &Path, written: Option<&Self>) -> Result<(), ProxyError> {
+    /// Replaces the files in `folder` that differ from the `written` ones, and those that another
+    /// program has changed since they had the stamps `known`. Returns the new stamps.
+    pub(super) fn write(&self, folder: &Path, written: Option<&Self>, known: Stamps) -> Result<Stamps, ProxyError> {
         let generation = self.snapshot.generation;
         let written = written.filter(|written| written.snapshot.generation == generation);
-        if written.is_none() {
+        let found = stamps(folder);
+        if written.is_none() || found[0] != known[0] {
             replace(folder, FILE, &*self.snapshot)?;
-            let path = folder.join(PATCH_FILE);
-            absent(std::fs::remove_file(&path)).map_err(|cause| ProxyError::Write { path, cause })?;
         }
-        if self.has_patch() && written.is_none_or(|written| written.patch != self.patch) {
-            let pools = self.patch.values().cloned().collect();
-            replace(folder, PATCH_FILE, &Patch { version: VERSION, generation, pools })?;
+        if written.is_none_or(|written| written.patch != self.patch) || found[1] != known[1] {
+            if self.has_patch() {
+                let pools = self.patch.values().cloned().collect();
+                replace(folder, PATCH_FILE, &Patch { version: VERSION, generation, pools })?;
+            } else {
+                let path = folder.join(PATCH_FILE);
+                absent(std::fs::remove_file(&path)).map_err(|cause| ProxyError::Write { path, cause })?;
+            }
         }
-        Ok(())
+        Ok(stamps(folder))
     }
 
     pub(super) fn has_patch(&self) -> bool {

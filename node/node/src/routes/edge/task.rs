@@ -7,7 +7,7 @@ use super::names::{Names, standalone};
 use super::plan::{self, Plan};
 use super::proxy::{self, Launch, Process};
 use super::rows::{self, Stored};
-use super::served::Served;
+use super::served::{Served, Stamps, stamps};
 use crate::cluster::facts;
 use crate::host::listening::{self, Held};
 use crate::host::traits::{LocalContainer, Proxy};
@@ -112,6 +112,7 @@ struct Task {
     pause: Option<Duration>,
     /// The files on disk. At first they are those that an earlier node process wrote.
     written: Option<Served>,
+    stamps: Stamps,
     /// The proxy's [`Status::reads_patches`].
     reads_patches: bool,
     /// The ports on which the proxy listens.
@@ -145,6 +146,7 @@ impl Task {
             reads_patches: false,
             open: written.iter().flat_map(|served| ports(&served.snapshot.entry_points)).collect(),
             written,
+            stamps: context.edge.folder().map(stamps).unwrap_or_default(),
             offered: Default::default(),
             held: Vec::new(),
             holders: Holders::default(),
@@ -333,7 +335,7 @@ impl Task {
             self.process.reap();
             return Ok(());
         }
-        served.write(&folder, self.written.as_ref()).map_err(|error| error.to_string())?;
+        self.stamps = served.write(&folder, self.written.as_ref(), self.stamps).map_err(|error| error.to_string())?;
         self.written = Some(served.clone());
         let ensured = self.ensure().await;
         if self.process.pid().is_none() {

@@ -57,6 +57,8 @@ fn changes_and_patches_give_the_routes_and_backends_of_a_fresh_start() {
     let none = BTreeSet::new();
     let folder = tempfile::tempdir().unwrap();
     let mut patches = 0;
+    let mut step = 0;
+    let mut stamps = Default::default();
     for seed in 0..20 {
         let mut follower = Follower::default();
         let mut plan = Plan::default();
@@ -80,7 +82,15 @@ fn changes_and_patches_give_the_routes_and_backends_of_a_fresh_start() {
                     Served::new(Snapshot { generation, pools: pools.clone(), ..Snapshot::default() })
                 }
             };
-            served.write(folder.path(), written.as_ref()).unwrap();
+            // Other programs empty or delete a file now and then.
+            step += 1;
+            let file = folder.path().join([routes::snapshot::FILE, routes::snapshot::PATCH_FILE][step % 2]);
+            match step % 7 {
+                0 => std::fs::write(file, "").unwrap(),
+                1 => drop(std::fs::remove_file(file)),
+                _ => {}
+            }
+            stamps = served.write(folder.path(), written.as_ref(), stamps).unwrap();
             let read = Served::read(folder.path()).unwrap();
             assert!(pools.iter().all(|pool| read.pool(&pool.endpoint) == Some(pool)), "seed {seed}");
             patches += usize::from(served.has_patch());
