@@ -14,6 +14,7 @@ pub(crate) mod container;
 pub(crate) mod context;
 pub(crate) mod grep;
 pub(crate) mod image;
+mod job;
 mod kv;
 mod log_query;
 pub(crate) mod mesh;
@@ -170,7 +171,7 @@ pub(crate) const GROUPS: &[Group] = &[
             Command::group("network", "Manage the networks of this host and the overlay networks of the mesh", NETWORK),
             Command::group("volume", "Manage the volumes of this host", VOLUME),
             Command::group("system", "Show system information and disk usage, or remove unused data", SYSTEM),
-            Command::group("migrate", "Copy images, volumes and compose projects from another engine", MIGRATE),
+            Command::group("migrate", "Take over workloads from Docker, Marathon or Chronos", MIGRATE),
             command!("ui", ui::run(&ui::Args)).with_log_of_its_own(),
             command!("info", system::info::info(&system::info::Args)),
             command!("version", system::info::version(&system::info::Args)).about("Show version information"),
@@ -183,6 +184,7 @@ pub(crate) const GROUPS: &[Group] = &[
             Command::group("mesh", "Manage the mesh, a peer-to-peer cluster of hosts", MESH),
             Command::group("node", "Manage the nodes of the mesh", NODE),
             Command::group("service", "Manage services that run on the mesh", SERVICE),
+            Command::group("job", "Manage jobs that run on a schedule or after other jobs", JOB),
             Command::group("stack", "Manage stacks of services defined in compose files", STACK),
             Command::group("route", "Manage the routes that lead HTTP requests to services", ROUTE),
             Command::group("address", "Manage floating IP addresses, which move to a healthy node", ADDRESS),
@@ -391,7 +393,13 @@ const SYSTEM: &[Command] = &[
     command!("import-metrics", system::compact::import(&system::compact::ImportArgs)).hidden(),
 ];
 
-const MIGRATE: &[Command] = &[command!("docker", migrate::docker(&migrate::Args))];
+const MIGRATE: &[Command] = &[
+    command!("docker", migrate::docker(&migrate::Args)),
+    command!("marathon", migrate::marathon(&migrate::Definitions))
+        .about("Print a compose file for Marathon's apps, and list the fields that it cannot express"),
+    command!("chronos", migrate::chronos(&migrate::Definitions))
+        .about("Print a compose file for Chronos's jobs, and list the fields that it cannot express"),
+];
 
 const MESH: &[Command] = &[
     command!("up", mesh::up::run(mesh::up::Up)).with_log_of_its_own(),
@@ -403,6 +411,7 @@ const MESH: &[Command] = &[
     command!("rtt", mesh::status::rtt(&Output)).about("Show round-trip times to mesh members, nearest first"),
     command!("sites", mesh::status::sites(&Output)).about("List sites with their latency and free capacity"),
     Command::group("token", "Manage tokens for joining the mesh", TOKEN),
+    command!("rebalance", mesh::rebalance::run(&mesh::rebalance::Rebalance)),
     command!("evict", mesh::evict(&mesh::Evict)),
     command!("rotate-keys", mesh::recovery::rotate_keys(&mesh::Confirm)).about(
         "Replace tunnel keys, the internal authority, ACME accounts and certificates; list the secrets to change",
@@ -453,24 +462,49 @@ const SERVICE: &[Command] = &[
     command!("scale", service::change::scale(&service::change::Scale)),
     command!("restart", service::change::restart(&service::change::Restart)),
     command!("history", service::history::history(&service::history::History)),
+    command!("promote", service::promote::run(&service::promote::Promote)),
     command!("rollback", service::history::rollback(&service::history::Rollback)),
     command!("rm" | "remove", service::change::rm(&service::change::Rm)),
     command!("logs", service::logs::run(&service::logs::Logs)),
     command!("stats", service::stats::services(&service::stats::Services)),
+    command!("run", service::run::run(service::run::Run)).with_codes_of_the_container(),
     command!("exec", service::exec::run(service::exec::Exec)),
     command!("explain", service::explain::run(&service::explain::Explain)),
     command!("wait", service::wait::run(&service::wait::WaitFor)),
 ];
 
+const JOB: &[Command] = &[
+    command!("create", job::change::create(job::change::Create)),
+    command!("ls" | "list", job::list::ls(&Output)).about("List scheduled jobs"),
+    command!("history", job::list::history(&job::list::History)),
+    command!("explain", job::list::explain(&job::list::Explain)),
+    command!("inspect", job::list::inspect(&job::list::Inspect)),
+    command!("logs", job::list::logs(&job::list::Logs)),
+    command!("run", job::change::run(&job::change::Run)),
+    command!("update", job::change::update(job::change::Update)),
+    command!("pause", job::change::pause(&job::change::Names)).about("Stop planning runs; active runs go on"),
+    command!("resume", job::change::resume(&job::change::Names)).about("Plan the runs of paused jobs again"),
+    command!("rm" | "remove", job::change::rm(&job::change::Names)).about("Remove jobs, and stop their runs"),
+];
+
 const STACK: &[Command] = &[
     command!("deploy" | "up", stack::deploy(&stack::Deploy)),
     command!("plan", stack::plan(&stack::Plan)),
+    command!("history", stack::release::history(&stack::release::History)),
+    command!("rollback", stack::release::rollback(&stack::release::Rollback)),
     command!("config", stack::config(&stack::Config)),
     command!("ls" | "list", stack::ls(&Output)).about("List stacks"),
     command!("ps", stack::ps(&stack::Ps)),
     command!("services", stack::services(&stack::One)).about("List the services of a stack"),
     command!("logs", stack::logs(&stack::Logs)),
     command!("rm" | "remove" | "down", stack::rm(&stack::Rm)),
+    Command::group("quota", "Manage the limits for the CPUs, memory and replicas of stacks", QUOTA),
+];
+
+const QUOTA: &[Command] = &[
+    command!("set", stack::quota::set(stack::quota::Set)),
+    command!("show" | "ls", stack::quota::show(&stack::quota::Show)),
+    command!("rm" | "remove", stack::quota::rm(&stack::quota::Rm)),
 ];
 
 const ROUTE: &[Command] = &[

@@ -30,11 +30,9 @@ const UNSUPPORTED_COMMANDS: [(&str, &str); 14] = [
 ];
 
 /// Commands that shoal does not have yet, with the nearest alternative.
-const MISSING_COMMANDS: [(&str, &str); 4] = [
-    ("shoal cron", "let a systemd timer run a job again with `shoal service update --force JOB`"),
+const MISSING_COMMANDS: [(&str, &str); 2] = [
+    ("shoal cron", "use `shoal job create --schedule EXPRESSION`"),
     ("shoal alert", "let Prometheus scrape /metrics, or watch the exit code of `shoal mesh doctor`"),
-    ("shoal stack rollback", "deploy the earlier file, or run `shoal service rollback` for each service"),
-    ("shoal service run", "`shoal service exec SERVICE COMMAND` runs a command in a replica, with its secrets"),
 ];
 
 /// Unsupported docker and podman flags, with an explanation or alternative.

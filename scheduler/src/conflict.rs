@@ -5,7 +5,7 @@
 //! overrides that choice: the version from the node that saw more live mesh members wins, so the
 //! larger side of a partition prevails. The module does no I/O.
 
-use service::{Edit, Ms, NodeId, ServiceRow};
+use service::{Edit, Ms, NodeId, ServiceRow, TrialStage};
 
 /// Maximum number of entries in `ServiceRow::settled`, which lists the conflicting edits of a
 /// service that have already been resolved. At the limit, the oldest entries are dropped.
@@ -96,9 +96,20 @@ pub fn settle<'a>(
     let fewest = all().map(ServiceRow::alive).min().unwrap_or_default();
     let was_partitioned = usize::try_from(fewest).is_ok_and(|fewest| fewest * 2 <= members);
     // Never recreate the replicas of a job, because its completed tasks would run again.
-    let anew = was_partitioned && !winner.spec.mode.is_job();
+    // The old instances of an update that is not promoted must stay too.
+    let anew = was_partitioned && !winner.spec.mode.is_job() && winner.open_trial().is_none();
     let highest = |of: fn(&ServiceRow) -> u64| all().map(of).max().unwrap_or_default();
     let mut next = winner.clone();
+    // After a promotion the old instances may be gone, so its candidates must keep their traffic.
+    let is_promotion = |row: &&ServiceRow| {
+        row.history.trial.as_ref().zip(winner.history.trial.as_ref()).is_some_and(|(trial, own)| {
+            trial.stage == TrialStage::Promoted && trial.first_generation == own.first_generation
+        })
+    };
+    if let Some(promoted) = all().find(is_promotion) {
+        let is_same = promoted.spec.revision() == winner.spec.revision();
+        next.history.trial = promoted.history.trial.clone().filter(|_| is_same);
+    }
     if anew {
         // The replicas are recreated by a rolling update, which rolls back to `previous` if it
         // fails. Set `previous` to the winning spec too, so that such a rollback cannot undo the

@@ -20,27 +20,36 @@ pub mod jobs;
 pub mod leaving;
 pub mod moves;
 mod nodes;
+mod preemption;
 mod progress;
+mod quotas;
 mod readiness;
-mod rebalance;
+pub mod rebalance;
 mod repair;
 mod revisions;
+pub mod runs;
+mod scale;
+mod sharing;
 mod sources;
 mod spread;
+mod stacks;
 mod standby;
 mod startup;
 mod stewardship;
 mod timers;
+mod trials;
 mod usage;
 
 pub use brake::MassFailure;
 pub use changes::Cursor;
 pub use readiness::NOT_CHECKED;
+pub use scale::SCALED_DOWN;
 
 use crate::condition::report::{Observation, Report};
 use crate::conflict::{LostVersion, Settlement};
 use crate::place::Used;
 use crate::reconcile::{NodeEffect, standing};
+use crate::trial::meter::Readings;
 use crate::workload::Observed;
 use container::{Amount, HealthStatus};
 use service::random::Rng;
@@ -80,6 +89,9 @@ const HISTORY_MAX: usize = 4;
 pub enum Event {
     /// A timer tick, sent when the deadline from [`Core::poll_timeout`] is reached.
     Tick,
+    /// This host's system clock was read, in ms since 1970. `peers` has the offset of each live
+    /// peer's clock from it.
+    Clocks { unix_ms: Ms, peers: Vec<i64> },
     /// A node's liveness (alive, suspect, down or left) has changed, as seen by the local node.
     Member { node: NodeId, liveness: NodeLiveness },
     /// The shoal process on a node restarted. An [`Event::Member`] with that node's liveness
@@ -124,11 +136,21 @@ pub enum Event {
     Rollout(String, RolloutRow),
     /// The rollout state of the named service was deleted from the replicated table.
     RolloutGone(String),
+    /// Autoscaling chose a count for the named service; `None` if its row was deleted.
+    Scale(String, Option<service::ScaleRow>),
+    /// The request to rebalance the mesh was written; `None` if it was removed.
+    Rebalance(Option<service::RebalanceRow>),
+    /// The releases of the named stack changed; `None` if the stack was removed.
+    Stack(String, Option<Box<service::stack::StackRow>>),
+    /// The counters of all proxies were read, to judge the canaries of the named services.
+    ProxiesRead(Vec<String>, Readings),
     /// The record of which node stores a replica's volume was created or changed.
     Home(Box<VolumeHome>),
     /// A volume was removed, so the record of its location was deleted. The payload is the record's
     /// [`VolumeHome::key`].
     HomeGone(String),
+    /// The quota of the named stack changed; `None` if it was removed.
+    Quota(String, Option<service::Quota>),
     /// A request to run an instance on this node. The number is a call id for [`Action::Answer`].
     Reserve(u64, Box<Reserve>),
     /// A request to stop an instance on this node.
@@ -202,6 +224,8 @@ pub enum Action {
     DropInstance(String),
     /// Write the rollout state of the named service.
     PutRollout(String, RolloutRow),
+    /// Write the request to rebalance the mesh, because it has completed.
+    PutRebalance(service::RebalanceRow),
     /// Write a service's definition to the replicated table. Used for automatic rollbacks.
     PutService(Box<ServiceRow>),
     /// Resolve a conflict between concurrent edits of a service, by replacing the current version
@@ -281,6 +305,8 @@ struct LocalInstance {
     /// Time at which to send the stop signal. The signal is delayed so that other nodes can first
     /// stop routing traffic to the instance.
     stop_at: Option<Ms>,
+    /// The grace period of its spec, which is still needed after the service has been removed.
+    grace_ms: Option<Ms>,
     stop_sent: bool,
     start_sent: bool,
     prepare_sent: bool,
@@ -299,6 +325,8 @@ struct LocalInstance {
     /// service appears in this node's copy of the replicated table.
     reserved_with: Option<Arc<Known>>,
     running_since: Option<Ms>,
+    /// Time by which the peers have heard of this instance of a run.
+    announced_at: Option<Ms>,
     /// The last line of output, which is published if the exit turns out to be a failure.
     last_log: Option<String>,
     /// The health that the engine last reported, without the effect of readiness checks.
@@ -322,6 +350,8 @@ struct Watch {
     examine_at: Option<Ms>,
     /// Set while a rollout is running.
     progress: Option<progress::Progress>,
+    /// Set while this node judges the service's canaries.
+    metering: Option<trials::Metering>,
     /// The reason why the last placement failed.
     no_fit: Option<String>,
     /// Nodes that recently refused an instance of this service, each with the time until which the
@@ -354,6 +384,7 @@ pub struct Core {
     by_name: BTreeSet<(String, String)>,
     changes: changes::Changes,
     rollouts: BTreeMap<String, RolloutRow>,
+    stacks: BTreeMap<String, service::stack::StackRow>,
     /// Records which node stores each volume, keyed by volume name and replica slot number.
     homes: BTreeMap<(String, u32), VolumeHome>,
     own: BTreeMap<String, LocalInstance>,
@@ -400,7 +431,13 @@ pub struct Core {
     /// Timers for nodes whose shoal process was stopped deliberately while their containers keep
     /// running.
     absences: absence::Absences,
+    /// The counts of autoscaled services, by name.
+    scales: BTreeMap<String, scale::Scale>,
     brake: brake::Brake,
+    schedules: runs::Schedules,
+    priorities: preemption::Priorities,
+    quotas: quotas::Quotas,
+    sharing: sharing::Sharing,
     rebalance: rebalance::Rebalance,
     health: conditions::Health,
     actions: VecDeque<Action>,
@@ -419,6 +456,7 @@ impl Core {
         self.now = now.max(self.now);
         match event {
             Event::Tick => self.tick(),
+            Event::Clocks { unix_ms, peers } => self.clocks_read(unix_ms, peers),
             Event::Member { node, liveness } => self.member(node, liveness),
             Event::Restarted(node) => self.restarted(node),
             Event::MemberName { node, name } => {
@@ -448,7 +486,9 @@ impl Core {
                 }
             }
             Event::Rollout(name, row) => {
-                if self.services.get(&name).is_some_and(|known| known.service.revision != row.revision) {
+                if row.runs.is_some() {
+                    self.runs_seen(&name, &row);
+                } else if self.services.get(&name).is_some_and(|known| known.service.revision != row.revision) {
                     // This rollout record is for a different revision of the service than the one
                     // we have, so a service update is probably on its way. Reset `changed_at` to
                     // make the scheduler wait for that update. Otherwise the scheduler would start
@@ -462,8 +502,13 @@ impl Core {
                 self.rollouts.remove(&name);
                 self.touch(&name);
             }
+            Event::Stack(name, row) => self.stack_changed(name, row),
+            Event::Rebalance(request) => self.rebalance_requested(request),
+            Event::Scale(name, row) => self.scale_changed(name, row),
+            Event::ProxiesRead(names, readings) => names.iter().for_each(|name| self.proxies_read(name, &readings)),
             Event::Home(row) => self.home_changed(*row),
             Event::HomeGone(key) => self.home_gone(&key),
+            Event::Quota(stack, quota) => self.quota_changed(stack, quota),
             Event::Reserve(call, reserve) => self.handle_reserve(call, *reserve),
             Event::Release(call, release) => self.handle_release(call, &release),
             Event::Reserved { id, answer } => self.reserve_answered(&id, answer),
@@ -608,7 +653,10 @@ impl Core {
                 self.unreadable.remove(&name);
                 let watch = self.watches.entry(name.clone()).or_default();
                 (watch.progress_at, watch.changed_at) = (self.now, self.now);
+                watch.metering.take_if(|_| row.open_trial().is_none());
+                let service = self.scaled(&row, service);
                 self.replace_service(&name, Some(Known { row, service }));
+                self.schedule_changed(&name);
             }
             Err(error) => {
                 let message = format!("ignoring the service's row and leaving its instances unchanged: {error}");
@@ -622,6 +670,7 @@ impl Core {
         self.unreadable.remove(name);
         self.repair.missing.remove(name);
         self.replace_service(name, None);
+        self.schedule_changed(name);
         self.watches.remove(name);
         self.wakes.set(name, None);
         self.conflicts.open.remove(name);
@@ -631,6 +680,10 @@ impl Core {
     /// Stores or removes a service, and updates the index of ports.
     fn replace_service(&mut self, name: &str, known: Option<Known>) {
         self.changes.record(name);
+        let old = self.services.get(name).map(|known| &known.row.spec);
+        let new = known.as_ref().map(|known| &known.row.spec);
+        self.priorities.replace_service(old, new);
+        self.quotas.replace_service(old, new);
         for port in self.services.remove(name).iter().flat_map(|old| &old.row.spec.ports) {
             self.by_port.remove(&(port.published, name.to_owned()));
         }
@@ -753,12 +806,14 @@ impl Core {
         if self.repair.paused_until.is_some() {
             return;
         }
+        self.begin_sharing();
         self.do_duties();
         if !self.settled() {
             return;
         }
         let mut dirty = Vec::new();
         for name in std::mem::take(&mut self.dirty) {
+            self.update_claim(&name);
             match self.services.get(&name) {
                 Some(known) => {
                     dirty.push(Arc::clone(known));

@@ -41,6 +41,10 @@ impl InstanceConfig {
         for text in container.env.iter_mut().chain([&mut container.hostname]) {
             *text = self.filled(text)?;
         }
+        if let service::Slot::Run(run) = self.instance.slot {
+            let time = text::time::timestamp(run.time().saturating_mul(1_000_000));
+            container.env.extend([format!("SHOAL_JOB_RUN={run}"), format!("SHOAL_JOB_TIME={time:.0}")]);
+        }
         for mount in &mut container.mounts {
             *mount = self.filled_mount(mount)?;
         }

@@ -4,22 +4,30 @@
 //! nodes deterministically. [`core::Core`] makes the decisions for one node, and the `node` crate
 //! carries them out.
 
+pub mod autoscale;
 pub mod condition;
 pub mod conflict;
 pub mod core;
 pub mod discovery;
 pub mod exec;
+pub mod fairness;
 pub mod generic_resource;
 pub mod health;
 pub mod home;
 pub mod instance;
 pub mod mirror;
+pub mod one_off;
 pub mod place;
 pub mod placeholder;
+pub mod preempt;
 pub mod presence;
+pub mod quota;
 pub mod reconcile;
+pub mod release;
 pub mod relocate;
 pub mod rollout;
+pub mod schedule;
 pub mod steward;
+pub mod trial;
 pub mod volume_wait;
 pub mod workload;

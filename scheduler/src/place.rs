@@ -118,6 +118,8 @@ pub struct Placer<'a> {
     failing: BTreeSet<NodeId>,
     /// The image's entry in [`service::NodeFacts::images`].
     image: String,
+    /// The node at which a request waits for the instance.
+    near: Option<NodeId>,
 }
 
 impl<'a> Placer<'a> {
@@ -138,6 +140,7 @@ impl<'a> Placer<'a> {
             no_fit: NoFit::new(&service.spec.name),
             failing: BTreeSet::new(),
             image: image_key(&service.spec.template.container.image),
+            near: None,
         };
         let mut names: Vec<BTreeMap<String, usize>> = vec![BTreeMap::new(); service.preferences.len()];
         for node in nodes {
@@ -192,6 +195,14 @@ impl<'a> Placer<'a> {
         self
     }
 
+    /// Prefers a fast start to an even load, because a request waits at `node`: a node that has the
+    /// image, and among those `node` itself.
+    #[must_use]
+    pub fn near(mut self, node: Option<NodeId>) -> Self {
+        self.near = node;
+        self
+    }
+
     /// Spreads the service as if one instance on each of `nodes` had ended. These instances keep
     /// their resources, and still count against the limit of replicas per node.
     #[must_use]
@@ -239,6 +250,10 @@ impl<'a> Placer<'a> {
     /// Like [`Self::place`], but excludes the nodes listed in `but`.
     pub fn place_but(&mut self, but: &BTreeMap<NodeId, Obstacle>) -> Result<NodeId, NoFit> {
         let mut tier = self.best_tier(but);
+        if let Some(near) = &self.near {
+            keep_if_any(&mut tier, |index| self.candidates[*index].node.facts.images.contains(&self.image));
+            keep_if_any(&mut tier, |index| self.candidates[*index].node.id == *near);
+        }
         if tier.len() > COMPARED_MAX {
             let order = |&index: &usize| (self.candidates[index].failed_at, self.candidates[index].hash);
             tier.select_nth_unstable_by_key(1, order);

@@ -66,6 +66,7 @@ pub fn fill_for_slot(text: &str, spec: &ServiceSpec, service_id: &str, slot: &Sl
             Some(Placeholder::ServiceLabel(key)) => {
                 out.push_str(spec.labels.get(key).map_or("", String::as_str));
             }
+            Some(Placeholder::TaskSlot) if matches!(slot, Slot::Run(_)) => of_instance = true,
             Some(Placeholder::TaskSlot) => out.push_str(slot.task_name("").trim_start_matches('.')),
             Some(Placeholder::NodeId) => out.push_str("{{.Node.ID}}"),
             Some(Placeholder::NodeHostname) => out.push_str("{{.Node.Hostname}}"),

@@ -75,10 +75,11 @@ impl SlotView<'_> {
 }
 
 /// Returns the replicas that a service should run: one per replica number, or one per eligible node
-/// for a global service.
+/// for a global service. A scheduled job has none, because its slots come and go with its runs.
 #[must_use]
 pub fn wanted<'a>(service: &Service, nodes: impl Iterator<Item = &'a Node>) -> Vec<Slot> {
     match service.spec.replicas() {
+        _ if service.spec.schedule.is_some() => Vec::new(),
         Some(replicas) => (0..replicas).map(Slot::Number).collect(),
         None => nodes
             .filter(|node| matches!(node.liveness, NodeLiveness::Alive | NodeLiveness::Suspect))

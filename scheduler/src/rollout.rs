@@ -19,6 +19,8 @@ pub struct Step {
     pub state: Option<(RolloutState, String)>,
     /// True if the last healthy revision should be restored.
     pub roll_back: bool,
+    /// True if the candidates of a canary or blue-green update should be promoted.
+    pub promote: bool,
 }
 
 /// The inputs of [`step`].
@@ -105,6 +107,10 @@ pub fn step(facts: &Facts<'_>) -> Step {
         let state = if facts.rolled_back { RolloutState::RollbackStarted } else { RolloutState::Updating };
         return Step { state: Some((state, String::new())), ..Step::default() };
     }
+    if state == RolloutState::AwaitingPromotion {
+        // `crate::trial` decides the steps before the promotion, so the update has been promoted.
+        return Step { state: Some((RolloutState::Updating, String::new())), ..Step::default() };
+    }
     if let Some(step) = failure(facts, state) {
         return step;
     }
@@ -154,7 +160,8 @@ pub fn order(service: &Service, rollout: Option<&RolloutRow>) -> UpdateOrder {
     service.spec.order(config(service, rollout))
 }
 
-fn failure(facts: &Facts<'_>, state: RolloutState) -> Option<Step> {
+/// Returns the step that `failure_action` demands, if too many new instances have failed.
+pub(crate) fn failure(facts: &Facts<'_>, state: RolloutState) -> Option<Step> {
     let config = config(facts.service, facts.rollout);
     let slots = facts.wanted.len().max(1);
     #[expect(clippy::cast_precision_loss, reason = "slots are at most 10,000")]
@@ -258,6 +265,7 @@ mod tests {
                 changed_ms: 0,
                 done: BTreeSet::new(),
                 failed: BTreeSet::new(),
+                runs: None,
             };
             step(&Facts {
                 service: &self.service,

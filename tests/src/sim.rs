@@ -9,6 +9,7 @@ pub mod net;
 pub mod placing;
 pub mod random;
 pub mod scale;
+pub mod schedules;
 pub mod services;
 pub mod swim;
 pub mod world;

@@ -11,6 +11,8 @@ const SEEDS: u64 = 200;
 const SERVICE_SEEDS: u64 = 10;
 /// Number of random simulations of a newly started mesh.
 const YOUNG_SEEDS: u64 = 40;
+/// Number of random simulations of scheduled jobs.
+const SCHEDULE_SEEDS: u64 = 4;
 /// Number of random simulations of the container monitor.
 const MONITOR_SEEDS: u64 = 3_000;
 
@@ -29,6 +31,15 @@ fn random_histories_keep_the_monitor_invariants() {
         if let Err(broken) = monitor::seed(seed) {
             panic!("{broken}");
         }
+    }
+}
+
+#[test]
+fn scheduled_jobs_lose_no_run_and_repeat_one_only_as_documented() {
+    use tests::sim::schedules::{Size, history};
+    for seed in 1..=SCHEDULE_SEEDS {
+        let totals = history(seed, Size { days: 9, jobs: 20, faults: 30 }).unwrap_or_else(|broken| panic!("{broken}"));
+        assert!(totals.planned > 80 && totals.faults > 15, "seed {seed}: {totals:?}");
     }
 }
 
@@ -238,6 +249,15 @@ fn services_fill_every_slot_once_after_machines_died_stalled_and_were_cut_off() 
 fn routes_stay_valid_after_a_partition_heals() {
     for seed in 1..=8 {
         if let Err(broken) = services::healed(seed, 3 + usize::try_from(seed % 4).expect("below four")) {
+            panic!("seed {seed}: {broken}");
+        }
+    }
+}
+
+#[test]
+fn replicas_spread_again_after_an_outage() {
+    for seed in 1..=4 {
+        if let Err(broken) = services::spread_again(seed, 2 + usize::try_from(seed).expect("a small number")) {
             panic!("seed {seed}: {broken}");
         }
     }

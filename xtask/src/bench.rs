@@ -31,10 +31,10 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
         Some("proxy") => proxy::run(&args[1..]),
         Some("observe") => observe::run(&args[1..]),
         Some("network") => network::run(&args[1..]),
+        Some("wake") => services::wake::run(&args[1..]),
         Some("services") => services::run(&args[1..]),
-        _ => {
-            Err("bench takes one of: runtime image engine compose api build mesh proxy observe network services".into())
-        }
+        _ => Err("bench takes one of: runtime image engine compose api build mesh proxy observe network services wake"
+            .into()),
     }
 }
 

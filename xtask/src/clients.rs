@@ -96,6 +96,11 @@ pub(crate) fn wireguard_go() -> Result<PathBuf> {
     Ok(forky("wireguard-go", &["wireguard-go"])?.join("usr/bin/wireguard-go"))
 }
 
+/// Installs the Python packages of `soak django`, and returns their folder.
+pub(crate) fn django() -> Result<PathBuf> {
+    pip("django", &["django==5.2.7", "gunicorn==23.0.0", "psycopg2-binary==2.9.10"])
+}
+
 /// Installs Ansible with only the collections for docker, because all of them are 20,000 files.
 fn ansible() -> Result<()> {
     const UNPACK: &str = r#"

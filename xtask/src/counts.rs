@@ -97,6 +97,13 @@ pub(crate) const COUNTS: &[Count] = &[
         variable: Some("SHOAL_GUNICORN_REQUESTS"),
     },
     Count {
+        name: "django",
+        round: "a Django release with a migration and two bad releases, while a client counts failed requests",
+        ci: 0,
+        soak: 3,
+        variable: None,
+    },
+    Count {
         name: "data",
         round: "updates, crashes, restarts, reboots, drains or partitions while a service writes to its volume",
         ci: 4,
@@ -123,6 +130,13 @@ pub(crate) const COUNTS: &[Count] = &[
         ci: 2,
         soak: 60,
         variable: Some("SHOAL_OBSERVE_ROUNDS"),
+    },
+    Count {
+        name: "schedules",
+        round: "seconds in which a job runs every 2 s while the node processes are killed in turn",
+        ci: 20,
+        soak: 300,
+        variable: Some("SHOAL_SCHEDULE_SECONDS"),
     },
     Count {
         name: "corpus",

@@ -43,12 +43,14 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
         "image" => case("random_pushes_pulls", "SHOAL_IMAGE_OPERATIONS", number),
         "load" => load(number, counts::of("kills")?.soak),
         "gunicorn" => case("gunicorn_with", "SHOAL_GUNICORN_REQUESTS", number),
+        "django" => django(number),
         "kills" => load(0, number),
         "data" => data(number, args),
         "operator" => operator(number, given("--seed")?, given("--from")?),
         "compose" => compose(number, given("--seed")?, given("--from")?, args),
         "corpus" => corpus(number, args),
         "observe" => case("observe::faults::", "SHOAL_OBSERVE_ROUNDS", number),
+        "schedules" => case("a_job_runs_once_for_each_time", "SHOAL_SCHEDULE_SECONDS", number),
         "builds" => builds::run(number, args),
         "dockerfile" => dockerfile(number),
         "api" => api(number),
@@ -84,6 +86,14 @@ fn crash(stride: u32) -> Result<()> {
 fn case(name: &str, variable: &str, number: u32) -> Result<()> {
     let mut command = Command::new(suite::binary("suites")?);
     command.args([name, "--nocapture"]).env(variable, number.to_string()).env("SHOAL_BIN_DIR", shell::bin_dir());
+    shell::status(command)
+}
+
+/// Releases a Django application with PostgreSQL `rounds` times, while a client sends requests.
+fn django(rounds: u32) -> Result<()> {
+    let mut command = Command::new(suite::binary("suites")?);
+    command.args(["django_is_released", "--ignored", "--nocapture"]).env("SHOAL_BIN_DIR", shell::bin_dir());
+    command.env("SHOAL_DJANGO", crate::clients::django()?).env("SHOAL_DJANGO_ROUNDS", rounds.max(1).to_string());
     shell::status(command)
 }
 

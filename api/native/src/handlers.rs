@@ -38,6 +38,7 @@ pub(crate) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
     routes.extend(client::service_endpoints!(on_node));
     routes.extend(client::progress_endpoints!(with_progress));
     routes.extend(client::network_endpoints!(on_node));
+    routes.extend(client::quota_endpoints!(on_node));
     routes.extend(client::route_endpoints!(on_node));
     routes.extend(client::storage_endpoints!(on_node));
     routes.extend(client::fleet_endpoints!(on_fleet));
@@ -228,8 +229,8 @@ mod tests {
     fn every_action_is_recorded() {
         // The paths whose operations write a row with the actor, or an audit entry.
         let recorded = "addresses api-tokens backup certificate-authority certificates commands configs conflicts \
-            containers down http-routes images instances key-rotation kv leave members mirrors networks nodes \
-            proxy/settings restore secrets services stacks standbys tokens volume-homes volumes";
+            containers down http-routes images instances jobs key-rotation kv leave members mirrors networks nodes \
+            proxy/settings quotas rebalance restore secrets services stacks standbys tokens volume-homes volumes";
         // The paths that change nothing in the mesh or on a host.
         let harmless = "proxy/explain pushes session";
         for Endpoint { method, path, .. } in endpoints().filter(|endpoint| endpoint.method != "GET") {

@@ -124,6 +124,7 @@ mod tests {
         let _ = client::fleet_endpoints!(check);
         let _ = client::network_endpoints!(check);
         let _ = client::progress_endpoints!(check);
+        let _ = client::quota_endpoints!(check);
         let _ = client::route_endpoints!(check);
         let _ = client::service_endpoints!(check);
         let _ = client::storage_endpoints!(check);

@@ -35,6 +35,7 @@ impl Schemas {
         let rows = json!({
             "service": generator.subschema_for::<ServiceRow>(),
             "rollout": generator.subschema_for::<RolloutRow>(),
+            "rebalance": generator.subschema_for::<service::RebalanceRow>(),
             "instance": generator.subschema_for::<InstanceRow>(),
             "node-facts": generator.subschema_for::<NodeFacts>(),
             "node-policy": generator.subschema_for::<NodePolicy>(),

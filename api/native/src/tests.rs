@@ -134,8 +134,15 @@ fn a_deploy_reports_each_step_before_a_later_one_fails() {
     bench.client.call(&request::ServiceCreate { dry_run: false, resolve: Some(false), body: spec("taken") }).unwrap();
     let deploy = |names: &[&'static str]| {
         let services = names.iter().copied().map(spec).collect();
-        let body =
-            StackDefinition { services, networks: Vec::new(), files: Vec::new(), resolve_image: ResolveImage::Never };
+        let body = StackDefinition {
+            services,
+            networks: Vec::new(),
+            files: Vec::new(),
+            resolve_image: ResolveImage::Never,
+            quota: None,
+            depends_on: Default::default(),
+            on_failure: None,
+        };
         let request = request::StackDeploy {
             name: "shop".to_owned(),
             prune: false,

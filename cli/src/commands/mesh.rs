@@ -5,6 +5,7 @@ pub(super) mod audit;
 pub(super) mod backup;
 pub(super) mod doctor;
 pub(crate) mod lost;
+pub(super) mod rebalance;
 pub(super) mod recovery;
 mod saved_settings;
 pub(super) mod status;

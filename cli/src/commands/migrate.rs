@@ -1,10 +1,12 @@
-//! `shoal migrate docker`: copies images, volumes and compose projects from Docker.
+//! `shoal migrate`: copies images, volumes and compose projects from Docker, and converts the
+//! definitions of Marathon and Chronos.
 
 use super::compose::console;
 use crate::commands::Global;
 use crate::error::Error;
 use crate::output::table;
 use project::migrate::{self, Docker, Filter, Inventory, Migration, Row};
+use std::path::{Path, PathBuf};
 
 /// The address at which dockerd listens by default.
 const DOCKER_SOCKET: &str = "unix:///var/run/docker.sock";
@@ -55,6 +57,41 @@ enum Kind {
     Volumes,
     /// Compose projects, with their images and volumes
     Projects,
+}
+
+/// Arguments of the commands that convert JSON.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Definitions {
+    /// JSON file with the definitions, or with an answer of the API (`-` for standard input)
+    file: PathBuf,
+}
+
+pub(crate) fn marathon(_: &Global, args: &Definitions) -> Result<(), Error> {
+    convert(&args.file, mesos::marathon)
+}
+
+pub(crate) fn chronos(_: &Global, args: &Definitions) -> Result<(), Error> {
+    convert(&args.file, mesos::chronos)
+}
+
+/// Prints the compose file to stdout, and the differences to stderr.
+fn convert(path: &Path, convert: fn(&str) -> Result<mesos::Conversion, mesos::ConvertError>) -> Result<(), Error> {
+    let json =
+        if path == Path::new("-") { std::io::read_to_string(std::io::stdin()) } else { std::fs::read_to_string(path) };
+    let mesos::Conversion { compose, notes, ignored, errors } = convert(&json.map_err(Error::io("read", path))?)
+        .map_err(|error| Error::new(format!("failed to convert {}: {error}", path.display())))?;
+    print!("{compose}");
+    if !notes.is_empty() {
+        eprintln!("These fields are not in the file, or work differently:");
+        notes.iter().for_each(|note| eprintln!("  {note}"));
+    }
+    if !ignored.is_empty() {
+        eprintln!("Left out as state or defaults of the old scheduler: {}", Vec::from_iter(ignored).join(", "));
+    }
+    if errors.is_empty() {
+        return Ok(());
+    }
+    Err(Error::new(format!("correct the printed file before you deploy it:\n  {}", errors.join("\n  "))))
 }
 
 pub(crate) fn docker(global: &Global, args: &Args) -> Result<(), Error> {

@@ -24,11 +24,13 @@ use std::path::Path;
 use std::process::ExitCode;
 
 /// Commands that always run on the client, because they need nothing but its files.
-const ON_CLIENT: [&str; 8] = [
+const ON_CLIENT: [&str; 10] = [
     "login",
     "logout",
     "compose config",
     "stack config",
+    "migrate marathon",
+    "migrate chronos",
     "builder install",
     "builder uninstall",
     "buildx install",

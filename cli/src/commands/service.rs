@@ -1,5 +1,6 @@
 //! The `service` commands.
 
+mod autoscale;
 pub(super) mod change;
 mod container_flags;
 pub(super) mod create;
@@ -11,5 +12,7 @@ pub(super) mod list;
 pub(super) mod logs;
 mod networks;
 mod options;
+pub(super) mod promote;
+pub(super) mod run;
 pub(super) mod stats;
 pub(super) mod wait;

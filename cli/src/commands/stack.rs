@@ -3,6 +3,8 @@
 //! A stack is the set of services that share the same stack label.
 
 pub(crate) mod file;
+pub(super) mod quota;
+pub(crate) mod release;
 
 use crate::commands::Global;
 use crate::commands::connection::HostFlag;
@@ -19,6 +21,7 @@ use client::{Client, request};
 use compose::stack::Stack;
 use file::File;
 use service::STACK_LABEL;
+use service::stack::OnFailure;
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 
@@ -31,6 +34,15 @@ enum ResolveImage {
     Changed,
     /// Never resolve tags
     Never,
+}
+
+/// The reactions to a failed release.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Reaction {
+    /// Change no further service
+    Stop,
+    /// Restore the last release that succeeded; jobs are neither undone nor run again
+    Rollback,
 }
 
 /// Create or update the services and networks of a compose file
@@ -63,6 +75,10 @@ pub(crate) struct Plan {
     /// When to resolve image tags to digests
     #[arg(long, value_enum, default_value_t = ResolveImage::Always, value_name = "WHEN")]
     resolve_image: ResolveImage,
+    /// What to do if a service of the release fails [default: `x-mesh.on_failure` in the compose
+    /// file, or stop]
+    #[arg(long, value_enum, value_name = "ACTION")]
+    on_failure: Option<Reaction>,
     /// Name of the stack [default: the `name` in the compose file]
     stack: Option<String>,
 }
@@ -116,7 +132,7 @@ pub(crate) struct Rm {
 }
 
 pub(crate) fn plan(client: &Client, plan: &Plan) -> Result<ExitCode, Error> {
-    let steps = send(client, plan.file.read(plan.stack.as_deref())?, plan, true)?;
+    let steps = send(client, plan.file.read(plan.stack.as_deref())?, plan, true)?.steps;
     Ok(if steps.iter().all(|step| step.action == StackAction::Unchanged) {
         ExitCode::SUCCESS
     } else {
@@ -132,26 +148,38 @@ pub(crate) fn deploy(global: &Global, deploy: &Deploy) -> Result<(), Error> {
         stack.services.iter().flat_map(|spec| spec.labels.keys().chain(spec.template.container.labels.keys()));
     let has_routers = labels.any(|key| key.starts_with("traefik."));
     let names: Vec<String> = stack.services.iter().map(|spec| spec.name.clone()).collect();
-    send(&client, stack, &deploy.plan, deploy.dry_run)?;
+    let name = stack.name.clone();
+    let change = send(&client, stack, &deploy.plan, deploy.dry_run)?;
     if deploy.dry_run {
         return Ok(());
+    }
+    let staged = change.release.filter(|release| release.staged);
+    if let Some(release) = &staged {
+        release::follow(&client, &name, release, &deploy.wait)?;
     }
     if has_routers {
         crate::commands::route::list::warn_of_faults(&client, &names);
     }
-    wait_for(&client, &names, &deploy.wait)
+    if staged.is_some() { Ok(()) } else { wait_for(&client, &names, &deploy.wait) }
 }
 
 /// Asks the node to deploy `stack`, and prints and returns its steps.
-fn send(client: &Client, stack: Stack, plan: &Plan, dry_run: bool) -> Result<Vec<StackStep>, Error> {
-    let Stack { name, services, networks, files } = stack;
+fn send(client: &Client, stack: Stack, plan: &Plan, dry_run: bool) -> Result<StackChange, Error> {
+    let Stack { name, services, networks, depends_on, on_failure, quota, files } = stack;
     let files = files.into_iter().map(file::definition).collect::<Result<_, _>>()?;
     let resolve_image = match plan.resolve_image {
         ResolveImage::Always => view::ResolveImage::Always,
         ResolveImage::Changed => view::ResolveImage::Changed,
         ResolveImage::Never => view::ResolveImage::Never,
     };
-    let body = StackDefinition { services, networks, files, resolve_image };
+    let on_failure = match plan.on_failure {
+        Some(Reaction::Stop) => OnFailure::Stop,
+        Some(Reaction::Rollback) => OnFailure::Rollback,
+        None => on_failure,
+    };
+    // Older nodes refuse the field, so the default is not sent.
+    let on_failure = Some(on_failure).filter(|reaction| *reaction != OnFailure::Stop);
+    let body = StackDefinition { services, networks, depends_on, on_failure, quota, files, resolve_image };
     let Plan { prune, separate_networks, .. } = *plan;
     let request = request::StackDeploy { name, prune, separate_networks, dry_run, progress: true, body };
     change(client, &request, StackStep::to_string)
@@ -165,12 +193,12 @@ pub(crate) fn rm(client: &Client, rm: &Rm) -> Result<(), Error> {
 }
 
 /// Sends a request that changes a stack. Prints each step as `line` formats it, and each warning,
-/// as soon as the node reports them. Returns the steps.
+/// as soon as the node reports them.
 fn change<R: client::Request<Response = StackChange>>(
     client: &Client,
     request: &R,
     line: fn(&StackStep) -> String,
-) -> Result<Vec<StackStep>, Error> {
+) -> Result<StackChange, Error> {
     let print = |part: StackChange| {
         part.steps.iter().for_each(|step| println!("{}", line(step)));
         warn(&part.warnings);
@@ -183,7 +211,7 @@ fn change<R: client::Request<Response = StackChange>>(
             let restart = "the node runs an older version; restart it: shoal mesh down, then shoal mesh up --detach";
             Err(Error::from(error).hint(if is_older { restart } else { "shoal stack ls" }))
         }
-        result => Ok(result?.steps),
+        result => Ok(result?),
     }
 }
 

@@ -24,7 +24,7 @@ pub(crate) struct PruneArgs {
     /// Also remove unused anonymous volumes
     #[arg(long)]
     volumes: bool,
-    /// Also remove stored metrics, archived logs and the logs of removed containers
+    /// Also remove this host's stored metrics, archived logs and the logs of removed containers
     #[arg(long, conflicts_with = "filter")]
     history: bool,
     /// Do not prompt for confirmation

@@ -2,7 +2,7 @@
 //!
 //! Every response is the line `HOSTNAME VERSION CLIENT`. If `LOG` is set, requests are logged to
 //! stdout. On SIGTERM the server finishes pending requests, closes keep-alive connections and
-//! exits.
+//! exits. `STATUS` replaces the status 200.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener, TcpStream, UdpSocket};
@@ -48,8 +48,9 @@ pub fn run(args: &[&str]) -> ExitCode {
             });
         }
     });
+    // SIGSTOP and SIGCONT interrupt the wait.
     // SAFETY: `set` was initialized above, and `sigwaitinfo` accepts a null `info` pointer.
-    unsafe { libc::sigwaitinfo(&raw const set, std::ptr::null_mut()) };
+    while unsafe { libc::sigwaitinfo(&raw const set, std::ptr::null_mut()) } != libc::SIGTERM {}
     DRAINING.store(true, Ordering::SeqCst);
     let until = Instant::now() + DRAIN_MAX;
     while OPEN.load(Ordering::SeqCst) > 0 && Instant::now() < until {
@@ -90,7 +91,8 @@ fn connection(stream: &TcpStream) -> std::io::Result<()> {
         kept &= !DRAINING.load(Ordering::SeqCst);
         let body = line(from, "tcp");
         let word = if kept { "keep-alive" } else { "close" };
-        let head = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\nConnection: {word}\r\n\r\n", body.len());
+        let status = std::env::var("STATUS").unwrap_or_else(|_| "200".to_owned());
+        let head = format!("HTTP/1.1 {status} OK\r\nContent-Length: {}\r\nConnection: {word}\r\n\r\n", body.len());
         (&mut &*stream).write_all((head + &body).as_bytes())?;
     }
     stream.shutdown(std::net::Shutdown::Write)

@@ -195,6 +195,34 @@ fn expect_none_failed(what: &str, request_count: usize, failed: &[Failure]) {
 }
 
 #[test]
+fn a_rebalance_outlives_its_client_and_loses_no_request() {
+    let mesh = Mesh::new();
+    let nodes: Vec<&Node> = mesh.nodes.iter().collect();
+    let run = |at: usize, line: &str| nodes[at].shoal(line.split(' ')).deadline(2 * PATIENCE).ok();
+    let spread = || [0, 1, 2].map(|at| run(at, "ps -q").lines().count());
+    run(0, "node update --availability pause n2");
+    run(0, "node update --availability pause n3");
+    mesh.serve("web", PORT, 3);
+    run(0, "service update --rebalance-max-moves-per-min 60 web");
+    run(0, "node activate n2");
+    run(0, "node activate n3");
+    nodes.iter().for_each(|node| drop(mesh.answers(node, PORT)));
+    let plan = run(0, "mesh rebalance --dry-run");
+    assert_eq!((plan.matches("planned").count(), spread()), (2, [3, 0, 0]), "{plan}");
+
+    let (output, request_count, failed) = under_load(&mesh, &nodes, GIVE_UP, |_| {
+        run(1, "mesh rebalance --detach");
+        eventually("a replica moves without a client", PATIENCE, || (spread()[1..] != [0, 0]).then_some(()));
+        run(2, "mesh rebalance")
+    });
+    expect_none_failed("rebalance", request_count, &failed);
+    assert!(output.contains("Completed: 2 moved, 0 failed"), "{output}");
+    assert_eq!(spread(), [1, 1, 1]);
+    assert!(run(0, "mesh rebalance --dry-run").contains("web: no other node is less loaded"));
+    assert!(run(0, "mesh rebalance --stop").starts_with("Stopped"));
+}
+
+#[test]
 fn updates_drains_and_restarts_lose_no_request() {
     let mesh = Mesh::new();
     mesh.serve("web", PORT, 3);

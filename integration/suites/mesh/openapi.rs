@@ -37,9 +37,11 @@ pub(crate) fn are_as_described(node: &Node) {
     for (pattern, calls) in document["paths"].as_object().expect("calls by path") {
         // Skip the endpoints that need the name of an existing mirror, route or image. Also skip
         // `/v1/events`, because its response never ends.
-        let skipped = ["/v1/mirrors/{name}", "/v1/http-routes/{name}", "/v1/images/pin", "/v1/events"];
+        let skipped =
+            ["/v1/mirrors/{name}", "/v1/jobs/{name}", "/v1/http-routes/{name}", "/v1/images/pin", "/v1/events"];
         let upgrades = !calls["get"]["responses"]["101"].is_null();
-        if calls["get"].is_null() || upgrades || skipped.contains(&pattern.as_str()) {
+        let needs_stack = pattern == "/v1/stacks/{name}/releases";
+        if calls["get"].is_null() || upgrades || needs_stack || skipped.contains(&pattern.as_str()) {
             continue;
         }
         let path = PARTS.iter().fold(pattern.clone(), |path, (part, name)| path.replace(part, name));

@@ -27,7 +27,11 @@ fn services_spread_although_one_node_has_the_image() {
 #[test]
 fn replicas_spread_again_after_all_hosts_were_off() {
     let mesh = Mesh::with(&[&[], &[]]);
-    create(&mesh.nodes[0], "web", &["--replicas", "2"]);
+    create(
+        &mesh.nodes[0],
+        "web",
+        &["--replicas", "2", "--rebalance-after", "2s", "--rebalance-max-moves-per-min", "60"],
+    );
     wait_for_containers(&mesh.nodes, 1);
     mesh.nodes.iter().for_each(Node::kill);
     mesh.nodes[0].up(None);

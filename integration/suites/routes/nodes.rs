@@ -25,7 +25,7 @@ fn list(node: &Node) -> Value {
 }
 
 /// Routes [`HOST`] to port 8000 of `service`.
-fn add_route(node: &Node, service: &str) {
+pub(super) fn add_route(node: &Node, service: &str) {
     let targets = json!([{"endpoint": {"service": service, "port": 8000}, "weight": 1}]);
     let route = json!({"name": "shop", "rule": format!("Host(`{HOST}`)"), "targets": targets});
     api(node, "PUT", "http-routes/shop", &route);
@@ -51,7 +51,7 @@ fn has_ended(pid: Pid) -> bool {
 }
 
 /// Returns the whole response to a request for [`HOST`] on port 80 of `node`, or the error.
-fn get(mesh: &Mesh, node: &Node) -> String {
+pub(super) fn get(mesh: &Mesh, node: &Node) -> String {
     let address = node.address;
     let exchange = move || {
         let mut stream = TcpStream::connect((address, 80))?;
@@ -63,7 +63,7 @@ fn get(mesh: &Mesh, node: &Node) -> String {
     at(&mesh.client.netns_path(), exchange).unwrap_or_else(|error| error.to_string())
 }
 
-fn await_response(mesh: &Mesh, node: &Node, text: &str) {
+pub(super) fn await_response(mesh: &Mesh, node: &Node, text: &str) {
     let what = format!("the response through {} contains {text:?}", node.name);
     eventually(&what, PATIENCE, || get(mesh, node).contains(text).then_some(()));
 }

@@ -357,7 +357,7 @@ fn top_level_key(project: &mut Project, &Entry { key, place, node }: &Entry<'_>,
         // The project's name was read earlier, and `version` is obsolete. Only the type is checked.
         "name" | "version" => reader.apply(key, &mut String::new(), node, Merge::merge),
         "include" => {}
-        "x-mesh" => reader.fail(place, "x-mesh belongs inside a service"),
+        "x-mesh" => reader.apply(key, &mut project.mesh, node, Merge::merge),
         _ if key.starts_with("x-") => {
             reader.apply(key, project.extensions.entry(key.to_owned()).or_default(), node, Merge::merge);
         }

@@ -4,6 +4,7 @@
 //! (<https://github.com/compose-spec/compose-spec>). An empty string, an empty collection, zero and
 //! `None` mean that the key is not set. Paths on the host are absolute.
 
+mod autoscale;
 mod build;
 mod deploy;
 mod mount;
@@ -14,6 +15,7 @@ mod service;
 mod traffic;
 
 pub use crate::read::Origin;
+pub use autoscale::*;
 pub use build::*;
 pub use deploy::*;
 pub use mount::*;
@@ -49,6 +51,8 @@ pub struct Project {
     pub secrets: BTreeMap<String, FileSource>,
     pub configs: BTreeMap<String, FileSource>,
     pub models: BTreeMap<String, Model>,
+    /// The top-level key `x-mesh`.
+    pub mesh: StackOptions,
     /// The top-level keys that start with `x-`.
     pub extensions: BTreeMap<String, yaml::Node>,
 }

@@ -31,6 +31,7 @@ impl Project {
             ("secrets", yaml::to_node(&self.secrets)?),
             ("configs", yaml::to_node(&self.configs)?),
             ("models", yaml::to_node(&self.models)?),
+            ("x-mesh", yaml::to_node(&self.mesh)?),
         ];
         let used =
             sections.into_iter().filter(|(key, node)| *key == "services" || node.value != Value::Map(Vec::new()));

@@ -3,9 +3,12 @@
 //! No compose key is ignored silently. An unsupported key causes a warning if the service works the
 //! same without it, and an error otherwise.
 
+mod autoscale;
 mod deploy;
 mod files;
+mod job;
 mod network;
+mod order;
 mod spec;
 
 pub use files::{StackFile, StackFileSource};
@@ -13,7 +16,9 @@ pub use files::{StackFile, StackFileSource};
 use crate::model::{Origin, Volume};
 use crate::{Place, Project, Report};
 use container::overlay::Overlay;
+use service::stack::{Dependencies, OnFailure};
 use service::{ServiceSpec, check_name};
+use std::collections::BTreeMap;
 use std::fmt::Display;
 
 /// Everything that `stack deploy` creates for a compose project.
@@ -26,6 +31,10 @@ pub struct Stack {
     pub networks: Vec<Overlay>,
     /// The secrets and configs that the services use.
     pub files: Vec<StackFile>,
+    /// The dependencies of each service that has any.
+    pub depends_on: BTreeMap<String, Dependencies>,
+    pub on_failure: OnFailure,
+    pub quota: Option<service::Quota>,
 }
 
 impl Stack {
@@ -54,6 +63,11 @@ impl Stack {
         let networks = network::overlays(&project, report);
         check_volumes(&project, report);
         let mut services = Vec::new();
+        let on_failure = match project.mesh.on_failure.unwrap_or_default() {
+            crate::model::OnFailure::Stop => OnFailure::Stop,
+            crate::model::OnFailure::Rollback => OnFailure::Rollback,
+        };
+        let mut depends_on = BTreeMap::new();
         for (name, service) in &project.services {
             let keys = &mut Keys { section: format!("services.{name}"), origin: &service.origin, report };
             let spec = spec::spec(&project, name, service, keys);
@@ -62,10 +76,35 @@ impl Stack {
             if is_named {
                 spec::validate(&spec, keys);
             }
+            let dependencies = order::dependencies(&project, service, keys);
+            if !dependencies.is_empty() {
+                depends_on.insert(spec.name.clone(), dependencies);
+            }
             services.push(spec);
         }
-        Self { files: files::sources(&project, report), name: project.name, services, networks }
+        let quota = project.mesh.quota.as_ref().map(|options| quota(options, report));
+        Self {
+            files: files::sources(&project, report),
+            name: project.name,
+            services,
+            networks,
+            depends_on,
+            on_failure,
+            quota,
+        }
     }
+}
+
+fn quota(options: &crate::model::QuotaOptions, report: &mut Report) -> service::Quota {
+    let quota = service::Quota {
+        cpu_nanos: options.cpus.map(|cpus| cpus.0),
+        memory_bytes: options.memory.and_then(|bytes| bytes.0.try_into().ok()),
+        replicas: options.replicas.map(u64::from),
+    };
+    if quota == service::Quota::default() {
+        report.error(&options.origin.place, "x-mesh.quota: expected a limit for cpus, memory or replicas");
+    }
+    quota
 }
 
 fn check_volumes(project: &Project, report: &mut Report) {

@@ -37,6 +37,8 @@ pub enum Request {
     Stats,
     /// Answers with a list of [`Answers`], which omits the routes that have given no answer.
     Answers,
+    /// Answers with the [`crate::demand::Demand`] for these services.
+    Demand(std::collections::BTreeSet<String>),
     /// Answers with the statistics as a text in Prometheus's format.
     Metrics,
     /// Answers with [`crate::explain::Explanation`].

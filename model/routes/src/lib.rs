@@ -6,6 +6,7 @@
 
 pub mod control;
 pub mod declared;
+pub mod demand;
 pub mod explain;
 pub mod middleware;
 pub mod options;

@@ -38,6 +38,12 @@ impl Snapshot {
     pub fn backends(&self, endpoint: &Endpoint) -> &[Backend] {
         self.pools.iter().find(|pool| pool.endpoint == *endpoint).map_or(&[], |pool| &pool.backends)
     }
+
+    /// Returns [`Pool::wakes`] of `endpoint`.
+    #[must_use]
+    pub fn wakes(&self, endpoint: &Endpoint) -> bool {
+        self.pools.iter().any(|pool| pool.wakes && pool.endpoint == *endpoint)
+    }
 }
 
 /// All pools that have changed since a snapshot. They replace the snapshot's pools of their
@@ -96,6 +102,9 @@ pub(crate) fn is_named(entry: &EntryPoint, name: &str) -> bool {
 pub struct Pool {
     pub endpoint: Endpoint,
     pub backends: Vec<Backend>,
+    /// True if the service may sleep. Without a backend, a request then waits and wakes it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub wakes: bool,
 }
 
 /// One instance of a service, or one container.

@@ -86,7 +86,8 @@ pub struct Counts {
     pub errors: u64,
     /// Requests that ended before the response was complete.
     pub aborted: u64,
-    /// Attempts after the first one of each request.
+    /// Attempts after the first one of each request. For a backend, the attempts that it failed and
+    /// that another attempt followed.
     pub retries: u64,
     /// Requests by the time until their response began. See [`LATENCY_BOUNDS_US`].
     pub latency: [u64; LATENCY_BOUNDS_US.len() + 1],

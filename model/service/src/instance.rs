@@ -1,6 +1,8 @@
 //! A row of the table `instance`: one run of one replica on one node.
 
 use crate::node_id::NodeId;
+use crate::rebalance::Handover;
+use crate::run::RunId;
 use crate::spec::{Mode, Port, ServiceSpec};
 use crate::time::Ms;
 use container::{Amount, HealthStatus};
@@ -13,13 +15,15 @@ use std::str::FromStr;
 use thiserror::Error;
 
 /// Identifies one replica of a service: by number if the service is replicated, by node if it is
-/// global.
+/// global, and by run if it is a scheduled job.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Slot {
     /// The zero-based replica number of a replicated service.
     Number(u32),
     /// The replica of a global service that runs on the given node.
     Node(NodeId),
+    /// One run of a scheduled job.
+    Run(RunId),
 }
 
 impl Slot {
@@ -30,6 +34,18 @@ impl Slot {
         match self {
             Self::Number(number) => format!("{service}.{}", u64::from(*number) + 1),
             Self::Node(node) => format!("{service}.{node}"),
+            Self::Run(run) => format!("{service}.{run}"),
+        }
+    }
+
+    /// Returns the replica number under which the homes of the slot's volumes are recorded. All
+    /// runs of a job share their volumes.
+    #[must_use]
+    pub fn volume_number(&self) -> Option<u32> {
+        match self {
+            Self::Number(number) => Some(*number),
+            Self::Run(_) => Some(0),
+            Self::Node(_) => None,
         }
     }
 
@@ -50,6 +66,7 @@ impl fmt::Display for Slot {
         match self {
             Self::Number(number) => write!(f, "{number}"),
             Self::Node(node) => write!(f, "@{node}"),
+            Self::Run(run) => run.fmt(f),
         }
     }
 }
@@ -66,6 +83,7 @@ impl FromStr for Slot {
     fn from_str(text: &str) -> Result<Self, SlotError> {
         match text.strip_prefix('@') {
             Some(node) if !node.is_empty() => Ok(Self::Node(node.into())),
+            _ if text.ends_with('Z') => text.parse().map(Self::Run).map_err(|_| SlotError { text: text.to_owned() }),
             _ => text.parse().map(Self::Number).map_err(|_| SlotError { text: text.to_owned() }),
         }
     }
@@ -77,7 +95,7 @@ impl JsonSchema for Slot {
     }
 
     fn json_schema(_: &mut schemars::SchemaGenerator) -> schemars::Schema {
-        schemars::json_schema!({"type": "string", "x-public": true, "description": "A number from 0, or `@` and a node's id"})
+        schemars::json_schema!({"type": "string", "x-public": true, "description": "A number from 0, `@` and a node's id, or a run's id"})
     }
 }
 
@@ -211,6 +229,13 @@ pub struct InstanceRow {
     /// Set until the instance that this one replaces has ended, if the two must not overlap.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub standby: Option<Standby>,
+    /// The ids of the instances on this node whose resources this one takes over. It starts when
+    /// they have ended.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub awaits: Vec<String>,
+    /// The name of the service of a higher priority for which this instance was stopped.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub preempted_by: Option<String>,
     /// The result of the health check.
     #[serde(default)]
     pub health: HealthStatus,
@@ -243,6 +268,9 @@ pub struct InstanceRow {
     /// replacement works.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub rebalancing: bool,
+    /// Present if an outage affected the instance's place, or if it has begun a move.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub handover: Option<Box<Handover>>,
     /// The kind of failure, if a retry cannot fix it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure: Option<FailureKind>,
@@ -322,7 +350,7 @@ mod tests {
 
     #[test]
     fn slots_round_trip_through_text() {
-        for slot in [Slot::Number(0), Slot::Number(41), Slot::Node("12D3".into())] {
+        for slot in [Slot::Number(0), Slot::Number(41), Slot::Node("12D3".into()), Slot::Run(RunId::at(7))] {
             assert_eq!(slot.to_string().parse::<Slot>().unwrap(), slot);
         }
         assert!("x".parse::<Slot>().is_err());

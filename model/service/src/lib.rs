@@ -10,13 +10,19 @@ mod member;
 mod node;
 mod node_id;
 mod placement;
+mod quota;
 pub mod random;
+mod rebalance;
 mod request;
 mod rollout;
 mod row;
+mod run;
+mod scale;
 mod spec;
+pub mod stack;
 pub mod subnets;
 mod time;
+mod timetable;
 mod volume;
 
 pub use address::FloatingAddress;
@@ -28,15 +34,25 @@ pub use node::{
     ProxyFacts, TunnelFacts, VolumeFacts, image_key, short_digest,
 };
 pub use node_id::NodeId;
+pub use quota::{Quota, QuotaRow};
+pub use rebalance::{Handover, RebalanceConfig, RebalanceRow, RebalanceState};
 pub use request::{Answer, Release, Reserve};
 pub use rollout::{RolloutFailure, RolloutRow, RolloutState};
+pub use row::trial::{Trial, TrialStage};
 pub use row::{Edit, ServiceRow, history};
+pub use run::{Run, RunCursor, RunId, RunIdError, RunLog, RunState};
+pub use scale::{Hindrance, ScaleRow};
+pub use spec::{Autoscale, AutoscaleError, parse_percent};
+pub use spec::{CatchUp, ONE_OFF_LABEL, Overlap, Schedule};
 pub use spec::{
     Constraint, DOMAIN, EXTERNAL_NETWORKS_LABEL, EndpointMode, ExpressionError, FailureAction, Feature, Field,
     FileError, FileKind, FileRef, GIVEN_PORTS, LIST_MAX, Mode, NameError, OVERLAY_NETWORKS_LABEL, Placeholder,
-    PlaceholderError, Placement, Port, PortMode, Preference, REPLICAS_MAX, RestartCondition, RestartPolicy,
-    STACK_LABEL, STOP_GRACE_MS, Service, ServiceError, ServiceSpec, TEXT_BYTES_MAX, Template, UpdateConfig,
-    UpdateOrder, check_alias, check_name, check_new_name, is_templated, oci_architecture, walk_placeholders,
+    PlaceholderError, Placement, Port, PortMode, Preference, Priority, PriorityError, REPLICAS_MAX, RestartCondition,
+    RestartPolicy, STACK_LABEL, STOP_GRACE_MS, Service, ServiceError, ServiceSpec, TEXT_BYTES_MAX, Template,
+    UpdateConfig, UpdateOrder, check_alias, check_name, check_new_name, is_templated, oci_architecture,
+    walk_placeholders,
 };
+pub use spec::{ErrorLimit, RolloutPolicy, RolloutStrategy};
 pub use time::Ms;
+pub use timetable::{Timetable, TimetableError};
 pub use volume::{MoveFailure, ServiceChange, VolumeHome};

@@ -17,6 +17,9 @@ pub struct Reserve {
     /// True if the new instance must wait until the replica's other instances have ended.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub standby: bool,
+    /// True if the instance fits nowhere, so the receiver may stop instances of a lower priority.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub preempt: bool,
     /// The service's definition, included in case it has not been replicated to the receiver yet.
     pub service: ServiceRow,
 }

@@ -1,6 +1,7 @@
 //! A row of the table `rollout`: the progress of a rolling update.
 
 use crate::instance::Slot;
+use crate::run::RunLog;
 use crate::time::Ms;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -20,7 +21,7 @@ pub struct RolloutRow {
     pub generation: u64,
     /// The current state.
     pub state: RolloutState,
-    /// The reason why the update was paused or rolled back.
+    /// The reason why the update was paused or rolled back, or why its canaries cannot be judged.
     #[serde(default)]
     pub message: String,
     /// The kind of failure that `message` describes.
@@ -38,14 +39,20 @@ pub struct RolloutRow {
     /// `done`.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub failed: BTreeSet<Slot>,
+    /// The runs of a scheduled job, whatever their revision.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub runs: Option<RunLog>,
 }
 
-/// The state of a rolling update, named as in docker.
+/// The state of a rolling update. All but `awaiting_promotion` are named as in docker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum RolloutState {
     /// Replicas are being updated.
     Updating,
+    /// The new instances of a canary or blue-green update are ready. The old ones stay until the
+    /// update is promoted.
+    AwaitingPromotion,
     /// The update is paused because too many new instances failed. It stays paused until the
     /// service is changed again.
     Paused,
@@ -60,10 +67,10 @@ pub enum RolloutState {
 }
 
 impl RolloutState {
-    /// Returns true while an update or a rollback replaces instances.
+    /// Returns true while an update or a rollback replaces instances or awaits its promotion.
     #[must_use]
     pub fn is_running(self) -> bool {
-        matches!(self, Self::Updating | Self::RollbackStarted)
+        matches!(self, Self::Updating | Self::AwaitingPromotion | Self::RollbackStarted)
     }
 
     /// Returns true if an update or a rollback has failed and waits for an operator.
@@ -83,6 +90,8 @@ pub enum RolloutFailure {
     NotReady,
     /// No node had taken a new instance at the deadline.
     NoFit,
+    /// The canaries failed too many requests.
+    ErrorRatio,
     /// A reason written by a newer version of shoal that this version does not recognize.
     #[serde(other)]
     Other,

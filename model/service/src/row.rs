@@ -1,6 +1,7 @@
 //! A row of the table `service`: the desired state of one service.
 
 pub mod history;
+pub(crate) mod trial;
 mod version;
 
 use crate::spec::ServiceSpec;

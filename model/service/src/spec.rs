@@ -3,25 +3,36 @@
 //! A [`ServiceSpec`] is untrusted input from a user or a peer, so its names, numbers and lists are
 //! checked here. The scheduler trusts the resulting [`Service`].
 
+mod autoscale;
 mod expression;
 mod feature;
 mod files;
 mod job;
 mod name;
 mod networks;
+mod one_off;
 mod placeholder;
 mod port;
+mod priority;
 mod routes;
+mod schedule;
+mod strategy;
 
+pub use autoscale::{Autoscale, AutoscaleError, parse_percent};
 pub(crate) use expression::Test;
 pub use expression::{Constraint, ExpressionError, Field, Preference, oci_architecture};
 pub use feature::Feature;
 pub use files::{FileError, FileKind, FileRef, is_templated};
 pub use name::{DOMAIN, NameError, STACK_LABEL, check_alias, check_name, check_new_name};
 pub use networks::{EXTERNAL_NETWORKS_LABEL, OVERLAY_NETWORKS_LABEL};
+pub use one_off::ONE_OFF_LABEL;
 pub use placeholder::{Placeholder, PlaceholderError, walk_placeholders};
 pub use port::{GIVEN_PORTS, Port, PortMode};
+pub use priority::{Priority, PriorityError};
+pub use schedule::{CatchUp, Overlap, Schedule};
+pub use strategy::{ErrorLimit, RolloutPolicy, RolloutStrategy};
 
+use crate::rebalance::RebalanceConfig;
 use ::routes::Route;
 use ::routes::declared::Readiness;
 use container::overlay::Memberships;
@@ -61,11 +72,21 @@ pub struct ServiceSpec {
     /// A fixed number of replicas, or one per node.
     #[serde(default)]
     pub mode: Mode,
+    /// Lets the mesh choose the number of replicas. Changing it replaces no instance.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub autoscale: Option<Autoscale>,
+    /// Makes a replicated job with one task run repeatedly. Changing it replaces no instance.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub schedule: Option<Schedule>,
     /// The template from which instances are created.
     pub template: Template,
     /// Rules for choosing nodes.
     #[serde(default)]
     pub placement: Placement,
+    /// From 0 to 100; the default is 50. A replica that fits nowhere preempts replicas of a lower
+    /// priority. Changing it replaces no instance.
+    #[serde(default, skip_serializing_if = "Priority::is_default")]
+    pub priority: Priority,
     /// Selects whether the service's DNS name resolves to a virtual IP or to the instances'
     /// addresses.
     #[serde(default, skip_serializing_if = "EndpointMode::is_default")]
@@ -90,6 +111,9 @@ pub struct ServiceSpec {
     /// Settings for rollbacks.
     #[serde(default)]
     pub rollback: UpdateConfig,
+    /// The strategy of updates, if they wait for a promotion.
+    #[serde(default, skip_serializing_if = "RolloutPolicy::is_default")]
+    pub rollout: RolloutPolicy,
     /// Milliseconds within which a new replica of an update or a rollback must be ready; 0 for no
     /// limit. The default is 5 minutes plus the start period of the health check.
     // Older releases preserve unknown fields here, but not in `update`.
@@ -99,6 +123,9 @@ pub struct ServiceSpec {
     /// never replaced before the node is declared down.
     #[serde(default = "lost_after_default")]
     pub lost_after_ms: u64,
+    /// Limits for moves to less loaded nodes.
+    #[serde(default, skip_serializing_if = "RebalanceConfig::is_default")]
+    pub rebalance: RebalanceConfig,
     /// The fields that a client of the Docker API spelled differently, by JSON pointer. Each value
     /// is a hash of the stored field, a space and the client's JSON. Only that API reads them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -332,6 +359,8 @@ impl ServiceSpec {
             name: name.to_owned(),
             labels: BTreeMap::new(),
             mode: Mode::default(),
+            schedule: None,
+            autoscale: None,
             template: Template {
                 container: ContainerConfig {
                     image: image.to_owned(),
@@ -341,6 +370,7 @@ impl ServiceSpec {
                 ..Template::default()
             },
             placement: Placement::default(),
+            priority: Priority::default(),
             endpoint_mode: EndpointMode::default(),
             aliases: Vec::new(),
             virtual_addresses: BTreeSet::new(),
@@ -348,8 +378,10 @@ impl ServiceSpec {
             routes: Vec::new(),
             update: UpdateConfig::default(),
             rollback: UpdateConfig::default(),
+            rollout: RolloutPolicy::default(),
             update_deadline_ms: None,
             lost_after_ms: lost_after_default(),
+            rebalance: RebalanceConfig::default(),
             docker_spelling: BTreeMap::new(),
             extra: BTreeMap::new(),
         }
@@ -372,6 +404,10 @@ impl ServiceSpec {
         self.check_networks().map_err(|reason| self.error("networks", reason))?;
         self.check_template().map_err(|(field, reason)| self.error(field, reason))?;
         self.check_routes().map_err(|(field, reason)| self.error(field, reason))?;
+        self.check_schedule().map_err(|(field, reason)| self.error(field, reason))?;
+        let scaling = self.autoscale.iter().try_for_each(|autoscale| autoscale.check(&self));
+        scaling.map_err(|error| self.error(&format!("autoscale.{}", error.key), error))?;
+        self.check_rollout().map_err(|reason| self.error("rollout", reason))?;
         for (field, config) in [("update", &self.update), ("rollback", &self.rollback)] {
             if !(0.0..=1.0).contains(&config.max_failure_ratio) {
                 let reason = format!("max_failure_ratio {} is not between 0 and 1", config.max_failure_ratio);
@@ -452,8 +488,12 @@ impl ServiceSpec {
     }
 
     /// Returns the effective update order, which is `stop-first` if instances must not overlap.
+    /// The strategies `canary` and `blue-green` always use `start-first`.
     #[must_use]
     pub fn order(&self, config: &UpdateConfig) -> UpdateOrder {
+        if !self.rollout.is_rolling() {
+            return UpdateOrder::StartFirst;
+        }
         if self.excludes_overlap() { UpdateOrder::StopFirst } else { config.order }
     }
 
@@ -463,10 +503,16 @@ impl ServiceSpec {
         if self.mode.is_job() {
             return self.job_warning();
         }
-        let overridden = |config: &UpdateConfig| self.order(config) != config.order;
+        let overridden = |config: &UpdateConfig| self.rollout.is_rolling() && self.order(config) != config.order;
         let reason = "the old and the new instance would share a host port, an address or a writable mount";
         (overridden(&self.update) || overridden(&self.rollback))
             .then(|| format!("service {} uses stop-first instead of start-first: {reason}", self.name))
+    }
+
+    /// Returns the stack that the service's label names.
+    #[must_use]
+    pub fn stack(&self) -> Option<&str> {
+        self.labels.get(STACK_LABEL).map(String::as_str)
     }
 
     /// Returns the service's stack and its name within the stack, such as `shop` and `web` for

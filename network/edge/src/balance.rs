@@ -15,14 +15,15 @@ mod tests;
 pub(crate) use member::Outcome;
 pub(crate) use state::Unavailable;
 
-use crate::forwarded;
 use crate::message::Client;
+use crate::{demand, forwarded};
 use http::request::Parts;
 use kernel::sync::locked;
+use routes::demand::ServiceDemand;
 use routes::snapshot::Backend;
 use routes::upstream::{Algorithm, Endpoint, HashKey};
 use routes::{Route, Snapshot};
-use state::{Choice, Demand, State};
+use state::{Choice, Demand, State, WAKE_AGAIN};
 use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
@@ -33,6 +34,8 @@ use tokio::sync::oneshot;
 const QUEUE_LENGTH: u32 = 1_000;
 /// The default wait in the queue. Most clients give up soon after.
 const QUEUE_MS: u64 = 10_000;
+/// The default wait for a sleeping service. It covers the start of a slow program.
+const HOLD_MS: u64 = 30_000;
 
 /// The backends of one route and their state, shared by all workers.
 #[derive(Debug)]
@@ -93,15 +96,25 @@ impl Balancer {
         tried: &[SocketAddr],
     ) -> Result<Lease, Unavailable> {
         let demand = self.demand(client, head);
-        let waiting = {
+        let now = Instant::now();
+        let (waiting, reason) = {
             let mut shared = locked(&self.shared);
-            match shared.state.admit(Instant::now(), demand, tried) {
+            demand::wake(shared.state.due_wakes(now));
+            match shared.state.admit(now, demand, tried) {
                 Ok(choice) => return Ok(self.lease(choice)),
-                Err(Unavailable::QueueFull) => self.enqueue(&mut shared, demand, tried)?,
+                Err(reason @ Unavailable::QueueFull) => (self.enqueue(&mut shared, demand, tried), reason),
+                // The new replica may get the address of one that was tried.
+                Err(reason @ Unavailable::Asleep) => (self.enqueue(&mut shared, demand, &[]), reason),
                 Err(reason) => return Err(reason),
             }
         };
-        Box::pin(self.wait(waiting)).await
+        Box::pin(self.wait(waiting.ok_or(reason)?, reason)).await
+    }
+
+    /// Adds this route's part to the demand for `service`.
+    pub(crate) fn add_demand(&self, service: &str, demand: &mut ServiceDemand) {
+        let shared = locked(&self.shared);
+        shared.state.add_demand(service, shared.queue.len(), demand);
     }
 
     /// Returns the backend that this request would get now, and the reason. It changes no state.
@@ -149,21 +162,31 @@ impl Balancer {
     }
 
     #[cold]
-    fn enqueue(&self, shared: &mut Shared, demand: Demand, tried: &[SocketAddr]) -> Result<Waiting<'_>, Unavailable> {
+    fn enqueue(&self, shared: &mut Shared, demand: Demand, tried: &[SocketAddr]) -> Option<Waiting<'_>> {
         if shared.queue.len() >= self.route.upstream.balancing.queue_length.unwrap_or(QUEUE_LENGTH) as usize {
-            return Err(Unavailable::QueueFull);
+            return None;
         }
         let (sender, receiver) = oneshot::channel();
         shared.ticket += 1;
         shared.queue.push_back(Waiter { ticket: shared.ticket, demand, tried: tried.to_vec(), sender });
-        Ok(Waiting { shared: &self.shared, ticket: shared.ticket, receiver })
+        Some(Waiting { shared: &self.shared, ticket: shared.ticket, receiver })
     }
 
-    async fn wait(&self, mut waiting: Waiting<'_>) -> Result<Lease, Unavailable> {
-        let limit = Duration::from_millis(self.route.upstream.balancing.queue_ms.unwrap_or(QUEUE_MS));
-        match tokio::time::timeout(limit, &mut waiting.receiver).await {
+    /// Waits for a place at a backend. `reason` is the cause of the wait, and the error after it.
+    async fn wait(&self, mut waiting: Waiting<'_>, reason: Unavailable) -> Result<Lease, Unavailable> {
+        let default_ms = if reason == Unavailable::Asleep { HOLD_MS } else { QUEUE_MS };
+        let limit = Duration::from_millis(self.route.upstream.balancing.queue_ms.unwrap_or(default_ms));
+        let answer = async {
+            loop {
+                if let Ok(answer) = tokio::time::timeout(WAKE_AGAIN, &mut waiting.receiver).await {
+                    return answer;
+                }
+                demand::wake(locked(&self.shared).state.due_wakes(Instant::now()));
+            }
+        };
+        match tokio::time::timeout(limit, answer).await {
             Ok(Ok(answer)) => answer.map(|choice| self.lease(choice)),
-            Ok(Err(_)) | Err(_) => Err(Unavailable::QueueFull),
+            Ok(Err(_)) | Err(_) => Err(reason),
         }
     }
 }
@@ -224,7 +247,7 @@ impl Shared {
         let mut position = 0;
         while let Some(waiter) = self.queue.get(position) {
             let answer = self.state.choose(Instant::now(), waiter.demand, &waiter.tried);
-            if matches!(answer, Err(Unavailable::QueueFull)) {
+            if matches!(answer, Err(Unavailable::QueueFull | Unavailable::Asleep)) {
                 if !self.state.has_free_place() {
                     return;
                 }

@@ -11,6 +11,7 @@ mod activity;
 mod balance;
 mod clients;
 mod config;
+mod demand;
 mod forwarded;
 mod http1;
 mod http2;

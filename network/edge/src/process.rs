@@ -12,7 +12,7 @@ mod workers;
 
 use crate::access_log::AccessLog;
 use crate::config::Config;
-use crate::report;
+use crate::{demand, report};
 use control::{Control, Owner};
 use listeners::Listeners;
 use routes::Snapshot;
@@ -146,10 +146,16 @@ impl Process {
         let mut ticks = tokio::time::interval(TICK);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let (sender, mut requests) = mpsc::channel(REQUESTS_MAX);
+        let mut reported = None;
         while !self.is_finished().await {
             tokio::select! {
                 () = self.source.changed() => self.refresh().await,
-                _ = ticks.tick() => self.refresh().await,
+                _ = ticks.tick() => {
+                    self.refresh().await;
+                    if matches!(self.phase, Phase::Retired(_)) {
+                        demand::report_changes(&self.workers.first.config(), &mut reported);
+                    }
+                }
                 _ = terminate.recv() => self.stop().await,
                 mut stream = self.control_client() => {
                     let sender = sender.clone();
@@ -241,6 +247,7 @@ impl Process {
         let line = match request {
             Request::Stats => control::line_of(&Ok(report::stats(&config, &totals, &self.log))),
             Request::Answers => control::line_of(&Ok(report::answers(&config))),
+            Request::Demand(services) => control::line_of(&Ok(demand::read(&config, |name| services.contains(name)))),
             Request::Metrics => control::line_of(&Ok(report::metrics(&config, &totals, &self.log))),
             Request::Explain(question) => control::line_of(&report::explain(&config, &question)),
             Request::Status | Request::Watch => {

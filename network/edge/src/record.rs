@@ -150,6 +150,7 @@ impl Drop for Record {
             route.counters().active.fetch_sub(1, Relaxed);
             for failed in self.attempts.failed.iter().filter_map(|address| route.backend(*address)) {
                 failed.counters.errors.fetch_add(1, Relaxed);
+                failed.counters.retries.fetch_add(1, Relaxed);
             }
         }
         if self.line.is_off() {

@@ -67,7 +67,7 @@ pub(crate) struct Counters {
     sent_bytes: AtomicU64,
     pub(crate) errors: AtomicU64,
     aborted: AtomicU64,
-    retries: AtomicU64,
+    pub(crate) retries: AtomicU64,
     latency: [AtomicU64; LATENCY_BOUNDS_US.len() + 1],
     latency_sum_us: AtomicU64,
 }

@@ -69,6 +69,7 @@ fn unavailable(reason: Unavailable) -> Refusal {
         Unavailable::NoBackend | Unavailable::AllTried => "the route has no backend",
         Unavailable::QueueFull => "all backends are busy",
         Unavailable::CircuitOpen => "the circuit breaker is open",
+        Unavailable::Asleep => "the service has not woken yet",
     };
     (StatusCode::SERVICE_UNAVAILABLE, reason)
 }

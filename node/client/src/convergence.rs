@@ -12,6 +12,11 @@ const STEADY: Duration = Duration::from_secs(2);
 /// A service without a health check counts as started once it has kept running for this long.
 /// Docker uses the same value.
 const STEADY_UNCHECKED: Duration = Duration::from_secs(5);
+/// Waiting includes an automatic promotion that is due within this many milliseconds. Commands wait
+/// twice as long by default.
+const PROMOTION_WAIT_MS_MAX: u64 = 300_000;
+/// Time for which an automatic promotion may be blocked. It covers the detection of a dead node.
+const PROMOTION_BLOCKED: Duration = Duration::from_secs(30);
 
 /// A service that will not converge without the user's help.
 #[derive(Debug, thiserror::Error)]
@@ -27,7 +32,7 @@ pub struct Stuck {
 pub enum Verdict {
     /// The service is on its way.
     Wait,
-    /// The service has converged.
+    /// The service has converged, or its update awaits a promotion that is not due soon.
     Done,
 }
 
@@ -45,6 +50,7 @@ pub struct Progress {
     converged_since: Option<Instant>,
     paused_since: Option<Instant>,
     hopeless_since: Option<Instant>,
+    blocked_since: Option<Instant>,
 }
 
 impl Progress {
@@ -101,6 +107,18 @@ impl Progress {
             });
         }
         self.paused_since = None;
+        let blocked = view.conditions.iter().flatten().find(|condition| condition.kind == Kind::PromotionBlocked);
+        match blocked {
+            Some(blocked) if lasts_for(&mut self.blocked_since, PROMOTION_BLOCKED) => {
+                return Err(Stuck { message: format!("{name}: {}", blocked.cause), hint: blocked.remedy.clone() });
+            }
+            Some(_) => {}
+            None => self.blocked_since = None,
+        }
+        let delay_ms = view.service.spec.rollout.auto_promote_ms;
+        if view.awaits_promotion() && delay_ms.is_none_or(|delay_ms| delay_ms > PROMOTION_WAIT_MS_MAX) {
+            return Ok(Verdict::Done);
+        }
         if state == Some(RolloutState::RollbackCompleted)
             && self.begun
             && let Some(why) = failed_of(view)
@@ -122,7 +140,7 @@ impl Progress {
             Some(_) => {}
             None => self.hopeless_since = None,
         }
-        if matches!(state, Some(RolloutState::Updating | RolloutState::RollbackStarted)) {
+        if state.is_some_and(RolloutState::is_running) {
             (self.converged_since, self.begun) = (None, true);
         } else if !is_done(view) {
             self.converged_since = None;
@@ -141,7 +159,7 @@ fn obstacles(view: &ServiceView) -> Vec<String> {
     let is_normal = |condition: &Condition| {
         let kind = condition.caused_by.as_ref().map_or(condition.kind, |root| root.kind);
         let kinds = [Kind::ReplicaStarting, Kind::ReplicaMissing, Kind::RouteNoBackend];
-        kinds.contains(&kind) || !condition.is_problem()
+        kinds.contains(&kind) || !(condition.is_problem() || kind == Kind::AwaitingPromotion)
     };
     let describe = |condition: &Condition| match condition.subject.of_type {
         SubjectType::Service => format!("{} ({})", condition.cause, condition.remedy),
@@ -175,11 +193,19 @@ pub fn job_progress(job: JobStatus) -> String {
 
 /// Formats the counts of a service, such as `2/3 running` or `3 serving, 1 of 3 updated`.
 pub fn progress(view: &ServiceView) -> String {
+    if let Some(status) = &view.schedule {
+        let next = status.next.first().map(|time| format!("next at {time}"));
+        return format!("{} running, {}", view.running, next.or_else(|| status.waiting.clone()).unwrap_or_default());
+    }
     if let Some(job) = view.job {
         return format!("{}, {} running", job_progress(job), view.running);
     }
     let ServiceView { running, current, wanted, .. } = view;
     let mut line = match running > current && current < wanted {
+        _ if view.service.open_trial().is_some() => {
+            let candidates = view.service.spec.trial_replicas(u32::try_from(*wanted).unwrap_or(u32::MAX));
+            format!("{} old running, {current} of {candidates} new ready", running.saturating_sub(*current))
+        }
         true => format!("{running} serving, {current} of {wanted} updated"),
         false => format!("{running}/{wanted} running"),
     };
@@ -250,6 +276,20 @@ mod tests {
         assert!(verdict.is_ok(), "it may have been pushed a moment ago");
         let error = progress.update(&missing, at(602_200)).1.expect_err("no attempt can help");
         assert!(format!("{error:?}").contains("no such tag"), "{error:?}");
+    }
+
+    #[test]
+    fn waiting_ends_at_a_promotion_unless_that_is_automatic_and_soon() {
+        let mut view = ServiceView { running: 3, ..view(1, Some("awaiting_promotion"), json!([])) };
+        let trial = json!({"stage": "open", "stable": "old", "first_generation": 2});
+        view.service.history.trial = serde_json::from_value(trial).unwrap();
+        view.service.spec.rollout.strategy = service::RolloutStrategy::Canary;
+        assert_eq!(progress(&view), "2 old running, 1 of 1 new ready, awaiting_promotion");
+        for (delay_ms, verdict) in [(None, Verdict::Done), (Some(9_000), Verdict::Wait), (Some(900_000), Verdict::Done)]
+        {
+            view.service.spec.rollout.auto_promote_ms = delay_ms;
+            assert_eq!(Progress::new("web").update(&view, Instant::now()).1.unwrap(), verdict);
+        }
     }
 
     #[test]

@@ -9,16 +9,19 @@
 //! An operation may use several parts of the node, so this module lies above all of them.
 
 mod addresses;
+mod autoscale;
 mod backup;
 mod certificates;
 mod connections;
 mod context;
+pub(crate) mod controllers;
 mod drain;
 mod errors;
 mod features;
 mod feed;
 mod fleet;
 mod homes;
+mod jobs;
 mod kv;
 mod mesh;
 mod mirrors;
@@ -26,9 +29,13 @@ mod network_check;
 mod networks;
 mod nodes;
 mod observe;
+mod one_off;
 mod progress;
+mod quotas;
+mod rebalance;
 mod recovery;
 pub mod relay;
+mod release_drivers;
 mod routes;
 mod secrets;
 mod services;

@@ -100,6 +100,7 @@ impl Process {
             shutdown,
             state: Default::default(),
         });
+        crate::operation::controllers::start(&context, &mut node.tasks);
         Ok(Self { context, writer, folder: node.options.mesh.dir, tasks: node.tasks, ended })
     }
 

@@ -1,5 +1,6 @@
 //! Services: the scheduler's task, and the operations on services and stacks.
 
+mod draining;
 mod driver;
 mod events;
 

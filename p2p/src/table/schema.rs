@@ -108,6 +108,14 @@ tables! {
     NETWORK_MEMBER = 33 "network-member" Owner false;
     /// Floating addresses, keyed by address.
     ADDRESS = 34 "address" Anyone false;
+    /// The quotas of stacks, keyed by stack name.
+    QUOTA = 35 "quota" Anyone false;
+    /// The current replica count of each autoscaled service, keyed by its name.
+    SCALE = 36 "scale" Anyone false;
+    /// The releases of stacks, keyed by stack name. Their definitions are at `STACK/ID/PART`.
+    STACK = 37 "stack" Anyone false;
+    /// The latest request to rebalance the mesh.
+    REBALANCE = 38 "rebalance" Anyone false;
 }
 
 /// The protocol feature level that this build supports. A table may be written only when every
@@ -173,7 +181,11 @@ impl Table {
     /// writes are equivalent, or the next automatic update corrects the result.
     #[must_use]
     pub fn keeps_losers(self) -> bool {
-        !self.is_signed() && !matches!(self, Self::CONFLICT | Self::ROLLOUT | Self::TOKEN)
+        !self.is_signed()
+            && !matches!(
+                self,
+                Self::CONFLICT | Self::ROLLOUT | Self::REBALANCE | Self::STACK | Self::SCALE | Self::TOKEN
+            )
     }
 
     /// Returns `true` if each row may be written only by the node named in its key.

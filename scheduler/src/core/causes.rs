@@ -185,7 +185,7 @@ impl Core {
 
     /// Returns whether any node could run this replica in principle, that is, if the node were
     /// reachable and ran nothing else.
-    fn can_ever_fit(&self, known: &Known, slot: &Slot) -> bool {
+    pub(super) fn can_ever_fit(&self, known: &Known, slot: &Slot) -> bool {
         let unused = Used::default();
         let fits = |node: &Node| {
             // `facts.v` is 0 if the node has not yet published its description, which includes its
@@ -196,7 +196,7 @@ impl Core {
                     && check_resources(&known.service, &known.row.id, node, &unused).is_ok())
         };
         let is_choice = |node: &&Node| match slot {
-            Slot::Number(_) => node.liveness != NodeLiveness::Left,
+            Slot::Number(_) | Slot::Run(_) => node.liveness != NodeLiveness::Left,
             Slot::Node(id) => node.id == *id,
         };
         self.placeable().filter(is_choice).any(fits)

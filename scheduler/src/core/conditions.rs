@@ -7,8 +7,13 @@
 mod findings;
 mod nodes;
 mod paths;
+mod rebalance;
 mod replicas;
+mod runs;
+mod scale;
 mod services;
+mod sharing;
+mod stacks;
 
 use super::Core;
 use crate::condition::report::{FINDINGS_MAX, Finding, Observation, Report};
@@ -165,6 +170,8 @@ impl<'a> Diagnosis<'a> {
         }
         diagnosis.examine_nodes();
         diagnosis.examine_paths();
+        diagnosis.examine_quotas(&services);
+        diagnosis.examine_stacks(&services);
         for name in services {
             diagnosis.examine_service(name);
         }

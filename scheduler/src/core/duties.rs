@@ -72,7 +72,9 @@ impl Core {
         let node = self.nodes.get(&self.me).ok_or_else(|| "the node's capacity is not known yet".to_owned())?;
         let ends_first =
             |row: &InstanceRow| reserve.standby && row.service_id == reserve.service.id && row.slot == reserve.slot;
-        let used = self.used_locally(ends_first);
+        let awaits =
+            if reserve.preempt { self.local_victims(&service, &reserve.service.id, ends_first) } else { Vec::new() };
+        let used = self.used_locally(|row| ends_first(row) || awaits.contains(&row.id));
         admit(&service, &reserve.service.id, node, &used).map_err(|obstacle| obstacle.to_string())?;
         let devices = choose_devices(&service, node, &used.devices).map_err(|obstacle| obstacle.to_string())?;
         let me = self.me.clone();
@@ -88,7 +90,10 @@ impl Core {
         }
         let service = &known.service;
         let here = |row: &&InstanceRow| row.node == me && row.slot == reserve.slot && !row.phase.ended();
-        if self.instances_of(&reserve.service.id).filter(here).any(|row| row.revision == service.revision) {
+        // A service that is woken while it goes to sleep must not wait for its old instance.
+        let is_draining = |row: &InstanceRow| row.phase == Phase::Stopping && service.spec.autoscale.is_some();
+        let is_twin = |row: &InstanceRow| row.revision == service.revision && !is_draining(row);
+        if self.instances_of(&reserve.service.id).filter(here).any(is_twin) {
             return Err("the node already runs an instance of this slot".to_owned());
         }
         // If the service was removed and recreated under the same name, the old service's instance
@@ -119,6 +124,8 @@ impl Core {
             devices,
             phase: Phase::Reserved,
             standby: reserve.standby.then_some(Standby::Preparing),
+            awaits,
+            preempted_by: None,
             health: HealthStatus::None,
             ready: service.spec.template.ready.clone(),
             unready: None,
@@ -129,6 +136,7 @@ impl Core {
             message: String::new(),
             no_image: false,
             rebalancing: false,
+            handover: self.handover_of_new(&known, &reserve.slot, &reserve.id),
             failure: None,
             last_log: None,
             oom: None,
@@ -139,6 +147,7 @@ impl Core {
             changed_ms: self.now,
             extra: BTreeMap::new(),
         };
+        self.stop_victims(&row.awaits, &service.spec);
         self.own
             .insert(row.id.clone(), LocalInstance { reserved_with: Some(Arc::new(known)), ..LocalInstance::default() });
         self.put(row);
@@ -147,7 +156,7 @@ impl Core {
 
     /// Returns the resources of the local instances, apart from those that `ends_first` selects.
     /// Requests do not count, because this node decides which of them become instances.
-    fn used_locally(&self, ends_first: impl Fn(&InstanceRow) -> bool) -> Used {
+    pub(super) fn used_locally(&self, ends_first: impl Fn(&InstanceRow) -> bool) -> Used {
         let mut used = Used::default();
         self.active_local_instances().filter(|row| !ends_first(row)).for_each(|row| used.add(row));
         used
@@ -337,18 +346,14 @@ impl Core {
 
     /// Reconciles the local instances of the services that have changed.
     pub(super) fn do_duties(&mut self) {
-        let mut is_rebalance_due = self.is_rebalance_due();
         for service in std::mem::take(&mut self.own_dirty) {
             let local = self.instances_named(&service).filter(|row| row.node == self.me);
             let mine: Vec<String> = local.map(|row| row.id.clone()).collect();
-            is_rebalance_due |= !mine.is_empty();
+            self.rebalance.has_changed |= !mine.is_empty();
             self.reconcile_local(&mine);
             self.own_wakes.set(&service, self.own_wake.take());
         }
-        if is_rebalance_due {
-            self.rebalance();
-            self.rebalance.wake = self.own_wake.take();
-        }
+        self.rebalance();
     }
 
     /// Starts, stops or prunes the local instances of one service as needed.
@@ -373,6 +378,10 @@ impl Core {
     /// signal if it is stopping and its delay has passed.
     fn drive(&mut self, id: &str) {
         let Some(row) = self.instance(id).cloned() else { return };
+        if self.awaits_victims(&row) {
+            self.sharing.awaiting.insert(row.service);
+            return;
+        }
         let now = self.now;
         let listed = self.ready();
         let unreadable = self.is_unreadable(&row.service);
@@ -380,6 +389,8 @@ impl Core {
             row.phase == Phase::Stopping || (row.phase < Phase::Running && self.is_reserved_during_rollout(&row));
         let known = self.known_for(&row).or_else(|| may_be_former.then(|| self.former(&row))?);
         let own = self.own.entry(id.to_owned()).or_default();
+        let grace_ms = known.as_ref().and_then(|known| known.service.spec.template.container.stop_grace_ms);
+        own.grace_ms = grace_ms.or(own.grace_ms);
         match row.phase {
             Phase::Stopping => {
                 let at = *own.stop_at.get_or_insert(now);
@@ -398,9 +409,7 @@ impl Core {
                     let service = &self.services.get(&row.service).filter(|known| known.row.id == row.service_id)?.row;
                     service.previous.as_deref().unwrap_or(&service.spec).template.container.stop_grace_ms
                 };
-                let grace_ms =
-                    known.and_then(|known| known.service.spec.template.container.stop_grace_ms).or_else(kept);
-                let grace_ms = grace_ms.unwrap_or(STOP_GRACE_MS);
+                let grace_ms = own.grace_ms.or_else(kept).unwrap_or(STOP_GRACE_MS);
                 if own.start_sent || own.seen {
                     self.actions.push_back(Action::Stop { id: id.to_owned(), grace_ms });
                 } else {
@@ -415,6 +424,10 @@ impl Core {
                 if row.standby.is_some() {
                     return self.drive_standby(row, &known);
                 }
+                if !self.may_start_run(&known, &row) {
+                    return;
+                }
+                let own = self.own.entry(id.to_owned()).or_default();
                 (own.start_sent, own.claimed) = (true, true);
                 self.actions.push_back(Action::Start(Box::new(row), Box::new(known.service.clone())));
             }
@@ -448,7 +461,8 @@ impl Core {
         let own = self.own.entry(row.id.clone()).or_default();
         // A request to run an instance can arrive before the update of the service that caused it.
         // Wait for the update, because the older spec would declare the instance unwanted.
-        if own.reserved_with.is_some() && known.row.generation < row.generation {
+        let is_early = known.row.generation < row.generation || super::scale::may_precede_scale(&known, row);
+        if own.reserved_with.is_some() && is_early {
             let until = *own.orphan_since.get_or_insert(now) + ORPHAN_MS;
             if now < until {
                 self.wake_own(until);
@@ -457,13 +471,19 @@ impl Core {
         }
         own.orphan_since = None;
         own.reserved_with = None;
+        if let (Slot::Run(id), Some(_)) = (&row.slot, &known.service.spec.schedule) {
+            // A run keeps its template when the job changes.
+            let others = self.others(row, &known);
+            let reason = self.run_is_over(&known, *id).or_else(|| self.away(&known, row));
+            return reason.or_else(|| self.leaving(row, &known, false)).or_else(|| self.duplicate(row, &others));
+        }
         let wanted = match (&row.slot, known.service.spec.replicas()) {
             (Slot::Number(number), Some(replicas)) => *number < replicas,
             (Slot::Node(node), None) => *node == self.me,
             _ => false,
         };
         if !wanted && !self.covers_for_update(row, &known) {
-            return Some("the service was scaled down".to_owned());
+            return Some(super::SCALED_DOWN.to_owned());
         }
         let is_outdated = row.revision != known.service.revision && row.generation <= known.row.generation;
         if is_outdated && known.service.spec.mode.is_job() {
@@ -475,9 +495,15 @@ impl Core {
             return Some(reason);
         }
         let others = self.others(row, &known);
-        let replaced = self.is_replaced(&known, &others);
+        if let Some(trial) = known.row.open_trial() {
+            return self.superfluous_in_trial(row, &known, trial, others);
+        }
+        if Self::is_aborted(&known, row) && row.revision != known.service.revision {
+            return Some("its update was abandoned".to_owned());
+        }
+        let replaced = self.is_replaced(&known, &others) && !self.is_switching(&known);
         if row.rebalancing && replaced {
-            return Some("moved to a node that started later".to_owned());
+            return Some(super::rebalance::MOVED.to_owned());
         }
         if row.revision != known.service.revision && replaced {
             return Some("replaced by an update".to_owned());
@@ -495,9 +521,18 @@ impl Core {
     /// Returns true if a replacement is ready: one of `others` runs the service's current revision
     /// and has been healthy for long enough.
     fn is_replaced(&mut self, known: &Known, others: &[InstanceRow]) -> bool {
+        self.has_stable_successor(known, others.iter().filter(|other| other.revision == known.service.revision))
+    }
+
+    /// Returns true if one of `successors` has been healthy for long enough.
+    pub(super) fn has_stable_successor<'a>(
+        &mut self,
+        known: &Known,
+        successors: impl Iterator<Item = &'a InstanceRow>,
+    ) -> bool {
         let rollout = self.rollouts.get(&known.row.spec.name).filter(|row| row.service_id == known.row.id);
         let settle_ms = rollout::settle_ms(&known.service, rollout::config(&known.service, rollout));
-        let works = others.iter().filter(|other| other.revision == known.service.revision && other.works());
+        let works = successors.filter(|other| other.works());
         let Some(at) = works.filter_map(|other| self.stable_at(other, settle_ms)).min() else { return false };
         if at > self.now {
             self.wake_own(at);
@@ -518,7 +553,7 @@ impl Core {
             .collect()
     }
 
-    fn duplicate(&mut self, row: &InstanceRow, others: &[InstanceRow]) -> Option<String> {
+    pub(super) fn duplicate(&mut self, row: &InstanceRow, others: &[InstanceRow]) -> Option<String> {
         let now = self.now;
         let beaten = others.iter().any(|other| other.revision == row.revision && other.works() && other.beats(row));
         let own = self.own.entry(row.id.clone()).or_default();
@@ -538,7 +573,7 @@ impl Core {
 
     /// Marks an instance as stopping, which removes it from the routes, and schedules its stop
     /// signal.
-    fn stop(&mut self, id: &str, reason: &str) {
+    pub(super) fn stop(&mut self, id: &str, reason: &str) {
         let Some(mut row) = self.instance(id).cloned() else { return };
         if row.phase.ended() || row.phase == Phase::Stopping {
             return;
@@ -563,6 +598,7 @@ impl Core {
             let known = self.services.get(&row.service).filter(|known| known.row.id == row.service_id);
             let is_obsolete = match (&row.slot, known.map(|known| known.service.spec.replicas())) {
                 (Slot::Number(number), Some(Some(replicas))) => *number >= replicas,
+                (Slot::Run(run), Some(_)) => self.is_run_forgotten(&row.service, *run),
                 (_, None) => !self.is_unreadable(&row.service),
                 _ => false,
             };

@@ -8,10 +8,20 @@ use crate::reconcile::SlotView;
 use service::{InstanceRow, Phase, RolloutState, ServiceRow, ServiceSpec, Slot, UpdateOrder};
 
 impl Core {
-    /// Returns the service with its last healthy spec, if its update is paused.
+    /// Returns the service with its last healthy spec, if its update is paused or not yet promoted.
     pub(super) fn fallback(&self, known: &Known) -> Option<Known> {
-        self.current_rollout(known).filter(|rollout| rollout.state == RolloutState::Paused)?;
-        let spec = ServiceSpec { mode: known.row.spec.mode, ..known.row.rollback_target(None).ok()?.spec };
+        let is_on_trial = known.row.open_trial().is_some();
+        if !is_on_trial {
+            self.current_rollout(known).filter(|rollout| rollout.state == RolloutState::Paused)?;
+        }
+        let mut spec = ServiceSpec { mode: known.row.spec.mode, ..known.row.rollback_target(None).ok()?.spec };
+        // Victims are chosen by the current priority. With another one here, two replicas could
+        // preempt each other forever.
+        spec.priority = known.row.spec.priority;
+        if is_on_trial {
+            // The current constraints decide which nodes the old instances have to leave.
+            spec.placement.clone_from(&known.row.spec.placement);
+        }
         let mut row = ServiceRow { spec, ..known.row.clone() };
         row.set_version();
         let service = row.accept().ok().filter(|service| service.revision != known.service.revision)?;

@@ -189,7 +189,7 @@ impl Core {
     /// Returns the nodes on which a replica may run, given where its volumes are stored.
     pub(super) fn affinity(&self, known: &Known, slot: &Slot) -> Affinity {
         let mounts = kept(known, slot);
-        let (Slot::Number(number), Some(first)) = (slot, mounts.first()) else {
+        let (Some(number), Some(first)) = (&slot.volume_number(), mounts.first()) else {
             return Affinity::Free(BTreeMap::new());
         };
         let nowhere = |volume: &str, cause| Affinity::Nowhere(Box::new(wait(known, slot, volume, cause)));
@@ -353,7 +353,7 @@ impl Core {
     /// Returns the reason why a local instance must stop because of one of its volumes: the volume
     /// belongs to another node, is being moved, is missing, or was abandoned by the operator.
     pub(super) fn away(&self, known: &Known, row: &InstanceRow) -> Option<String> {
-        let Slot::Number(number) = row.slot else { return None };
+        let number = row.slot.volume_number()?;
         let made_from = self.known_for(row).or_else(|| self.former(row));
         let known = made_from.as_deref().unwrap_or(known);
         let mounts = kept(known, &row.slot);
@@ -379,7 +379,7 @@ impl Core {
     /// Returns whether an instance runs on the node that stores its volumes. Volumes without a
     /// recorded location are ignored.
     pub(super) fn is_at_home(&self, known: &Known, row: &InstanceRow) -> bool {
-        let Slot::Number(number) = row.slot else { return true };
+        let Some(number) = row.slot.volume_number() else { return true };
         let homes = kept(known, &row.slot);
         let mut homes = homes.iter().filter_map(|kept| self.home(&kept.volume, number)?.home());
         homes.all(|home| *home == row.node)
@@ -439,7 +439,7 @@ impl Core {
         }
         let Some(known) = self.known_for(row).or_else(|| self.former(row)) else { return };
         self.own.entry(row.id.clone()).or_default().claimed = true;
-        let Slot::Number(number) = row.slot else { return };
+        let Some(number) = row.slot.volume_number() else { return };
         let lacks = |kept: &PersistentMount<'_>| self.home(&kept.volume, number).is_none();
         if kept(&known, &row.slot).iter().any(lacks) {
             self.actions.push_back(Action::Claim(Box::new(row.clone()), Box::new(known.service.clone())));

@@ -73,6 +73,9 @@ impl Core {
     /// Returns the slots that should have an instance now. For a job, these are the first
     /// `max_concurrent` tasks without a result, so that all nodes choose the same ones.
     pub(super) fn open_slots(&self, known: &Known) -> Vec<Slot> {
+        if known.service.spec.schedule.is_some() {
+            return self.active_runs(known);
+        }
         if !known.service.spec.mode.is_job() {
             return wanted(&known.service, self.placeable());
         }
@@ -85,9 +88,18 @@ impl Core {
         self.results(known).completed
     }
 
+    /// Returns the tasks of a job that must not be started again.
+    pub(super) fn ended_tasks(&self, known: &Known) -> BTreeSet<Slot> {
+        let Results { completed, failed, .. } = self.results(known);
+        &completed | &failed
+    }
+
     /// Returns true if `slot` is a task of a job and must not be started again.
     pub(super) fn has_result(&self, known: &Known, slot: &Slot) -> bool {
-        known.service.spec.mode.is_job() && self.results(known).has(slot)
+        match slot {
+            Slot::Run(id) => self.has_run_ended(known, *id),
+            _ => known.service.spec.mode.is_job() && self.results(known).has(slot),
+        }
     }
 
     /// Removes the tasks from `missing` that a job may not start yet.
@@ -134,7 +146,8 @@ impl Core {
             Some(row) => results.completed.is_subset(&row.done) && results.failed.is_subset(&row.failed),
             None => results.completed.is_empty() && results.failed.is_empty(),
         };
-        if is_ahead || is_recorded {
+        // The row of a one-off task could arrive after the task's removal, and would stay forever.
+        if is_ahead || is_recorded || known.row.spec.is_one_off() {
             return;
         }
         if self.now < turn_at {
@@ -152,6 +165,7 @@ impl Core {
             changed_ms: self.now,
             done: results.completed,
             failed: results.failed,
+            runs: None,
         };
         self.rollouts.insert(name.clone(), row.clone());
         self.actions.push_back(Action::PutRollout(name.clone(), row));
@@ -166,7 +180,7 @@ impl Core {
 
     /// If this node learned of a job late, returns the time by which it should have fetched the
     /// job's earlier task results. Returns `None` if it has followed the job from the start.
-    fn caught_up_at(&self, known: &Known) -> Option<Ms> {
+    pub(super) fn caught_up_at(&self, known: &Known) -> Option<Ms> {
         let learned_at = self.watches.get(&known.row.spec.name)?.changed_at;
         let is_late = known.row.updated_ms < self.begun || learned_at > known.row.updated_ms.saturating_add(LATE_MS);
         is_late.then(|| learned_at.max(self.settled_since().unwrap_or(self.now)).saturating_add(CATCH_UP_MS))
@@ -196,6 +210,9 @@ impl Core {
             match row.phase {
                 Phase::Complete => drop(completed.insert(row.slot.clone())),
                 Phase::Failed if after_end(&policy, row) == Next::Never => drop(failed.insert(row.slot.clone())),
+                Phase::Shutdown if row.container.is_some() && known.row.spec.is_one_off() => {
+                    failed.insert(row.slot.clone());
+                }
                 _ => {}
             }
         }

@@ -59,11 +59,14 @@ impl Core {
             return None;
         }
         let mut successors = self.others(row, known);
-        successors.retain(|other| other.revision == known.service.revision);
+        // Until a promotion, the successor of an old instance is an old one too.
+        let trial = known.row.open_trial().filter(|trial| !trial.is_candidate(row));
+        let revision = trial.map_or(&known.service.revision, |trial| &trial.stable);
+        successors.retain(|other| other.revision == *revision);
         if successors.iter().any(|other| self.is_stable(other)) {
             return Some(DrainWait::Starting);
         }
-        let is_outdated = row.revision != known.service.revision;
+        let is_outdated = row.revision != known.service.revision && trial.is_none();
         if let Some(rollout) = self.current_rollout(known).filter(|rollout| is_outdated && rollout.state.is_paused()) {
             return Some(DrainWait::UpdateFailed(rollout.message.clone()));
         }

@@ -7,7 +7,7 @@ use super::stewardship::Wake;
 use super::{Core, Known};
 use crate::reconcile::SlotView;
 use crate::rollout;
-use service::{FailureKind, InstanceRow, Ms, Phase, RolloutFailure, Slot, Standby};
+use service::{FailureKind, InstanceRow, Ms, Phase, RolloutFailure, RolloutState, Slot, Standby};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use text::quantity::show_duration;
@@ -31,6 +31,8 @@ pub(super) struct Progress {
     overdue: BTreeSet<Slot>,
     /// Replicas for whose new instance no node was found, with the time of the last attempt.
     pub(super) unplaced: BTreeMap<Slot, Ms>,
+    /// The time from which the rollout has awaited its promotion.
+    pub(super) awaiting_since: Option<Ms>,
 }
 
 /// The replicas that failed during a rollout.
@@ -50,6 +52,7 @@ impl Core {
         let rollout = self.current_rollout(known).filter(|rollout| rollout.state.is_running());
         let config = rollout::config(&known.service, rollout);
         let generation = rollout.map(|rollout| rollout.generation);
+        let is_awaiting = rollout.is_some_and(|rollout| rollout.state == RolloutState::AwaitingPromotion);
         let watch = self.watches.entry(known.row.spec.name.clone()).or_default();
         watch.progress.take_if(|progress| Some(progress.generation) != generation);
         let Some(generation) = generation else { return };
@@ -57,6 +60,12 @@ impl Core {
         let ready = slots.values().filter(|view| view.is_updated()).count();
         let vacated = slots.values().filter(|view| view.outdated.is_empty() && view.stopping.is_empty()).count();
         let steps = ready + vacated;
+        // The wait for a promotion does not count towards the deadline.
+        if is_awaiting || progress.awaiting_since.is_some() {
+            progress.since = now;
+            progress.steps = steps;
+        }
+        progress.awaiting_since = is_awaiting.then(|| progress.awaiting_since.unwrap_or(now));
         if steps > progress.steps {
             progress.since = now.saturating_add(if ready == 0 { 0 } else { config.delay_ms });
         }

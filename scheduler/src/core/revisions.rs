@@ -45,6 +45,7 @@ impl Core {
             }
         };
         match state {
+            _ if known.row.open_trial().is_some() && !self.is_paused(name) => RevisionOutcome::Unfinished,
             Some(state) if state.is_paused() && !all_serve => RevisionOutcome::Failed,
             _ if known.service.spec.replicas() == Some(0) => RevisionOutcome::Unknown,
             Some(state) if state.is_running() => RevisionOutcome::Unfinished,
@@ -88,9 +89,9 @@ impl Core {
         if serving.is_empty() || !serving.iter().all(is_replaced) {
             return None;
         }
-        let (config, flag) = match state {
-            Some(RolloutState::RollbackStarted) => (&spec.rollback, "--rollback-order"),
-            _ => (&spec.update, "--update-order"),
+        let (config, kind) = match state {
+            Some(RolloutState::RollbackStarted) => (&spec.rollback, "rollback"),
+            _ => (&spec.update, "update"),
         };
         // Replicas that do not serve are replaced first, unless no node can run them.
         let replicas = if self.no_fit(name).is_some() { serving.len() } else { wanted(next, self.placeable()).len() };
@@ -106,7 +107,7 @@ impl Core {
         } else if is_one_batch && spec.excludes_overlap() {
             format!("{stops_first}: they cannot share a host port, an address or a writable mount")
         } else if is_one_batch {
-            format!("{stops_first}; `{flag} start-first` avoids that")
+            format!("{stops_first}; `--{kind}-order start-first` avoids that (compose: `{kind}_config.order`)")
         } else if config.failure_action == FailureAction::Continue || config.max_failure_ratio >= 1.0 {
             "if its new version fails, because the rollout continues after failures".to_owned()
         } else {

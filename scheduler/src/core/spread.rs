@@ -9,6 +9,7 @@ use crate::health::{Next, after_end};
 use crate::place::{Placer, Used};
 use crate::reconcile::NodeEffect;
 use crate::rollout;
+use crate::trial::has_candidate;
 use service::{InstanceRow, Ms, NodeId, Phase, Slot, UpdateOrder};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -111,9 +112,10 @@ impl Core {
         let is_doubling = self.current_rollout(known).is_some_and(|row| {
             row.state.is_running() && rollout::order(&known.service, Some(row)) == UpdateOrder::StartFirst
         });
+        let gets_successor = |slot: &Slot| known.row.open_trial().is_none() || has_candidate(&known.service, slot);
         let fills_slot = |row: &&InstanceRow| match row.phase.ended() {
             true => row.revision == known.service.revision && after_end(&spec.restart_policy(), row) == Next::Never,
-            false if is_doubling && row.revision != known.service.revision => false,
+            false if is_doubling && row.revision != known.service.revision && gets_successor(&row.slot) => false,
             false => self.standing_of(&known.service, row) == NodeEffect::Good,
         };
         let mut filled: BTreeSet<&Slot> =

@@ -189,7 +189,6 @@ impl Core {
         let at = self.startup.all_facts_since.map_or(latest, |since| latest.min(since + SETTLE_MS));
         if alone || self.now >= at {
             self.startup.settled_since = Some(self.now);
-            self.await_late_nodes();
             self.all_dirty();
         } else {
             self.startup.wake = Some(self.startup.wake.map_or(at, |wake| wake.min(at)));

@@ -4,6 +4,7 @@
 //! called the steward, acts immediately. The others are fallbacks and wait in proportion to their
 //! rank.
 
+mod runs;
 mod update;
 
 use super::homes::Affinity;
@@ -19,6 +20,7 @@ use crate::place::{
 use crate::reconcile::{NodeEffect, SlotView, slots, wanted};
 use crate::rollout;
 use crate::steward::{PATIENCE_MS, rank};
+use crate::trial::has_candidate;
 use service::{
     Answer, InstanceRow, Ms, Node, NodeId, NodeLiveness, Phase, Reserve, RolloutRow, RolloutState, Slot, UpdateOrder,
 };
@@ -59,7 +61,7 @@ struct Snapshot<'a> {
     pending: BTreeSet<Slot>,
     rollout: Option<RolloutRow>,
     order: UpdateOrder,
-    /// The revision that replaces lost instances while a rollout is paused.
+    /// The revision that replaces lost instances while a rollout is paused or not yet promoted.
     fallback: Option<Known>,
 }
 
@@ -110,6 +112,9 @@ impl Core {
         if self.retired || self.unreadable.contains(name) {
             return;
         }
+        if let Some(schedule) = &known.service.spec.schedule {
+            return self.steward_runs(known, schedule, forecast);
+        }
         let rows: Vec<_> = self.instances_of(&known.row.id).cloned().collect();
         let Some(snapshot) = self.snapshot(known, &rows) else { return };
         let mut wake = Wake::default();
@@ -128,7 +133,8 @@ impl Core {
         };
         self.track_missing(name, &missing.attempts);
 
-        let mut due = self.due(name, &missing.attempts, &snapshot.slots, snapshot.rank, &mut wake);
+        let rank = self.rank_after_waker(known, snapshot.rank);
+        let mut due = self.due(name, &missing.attempts, &snapshot.slots, rank, &mut wake);
         if let Some(fallback) = &snapshot.fallback {
             let old = due.extract_if(.., |(slot, _)| missing.falling_back.contains(slot)).collect();
             self.place(fallback, old, None, forecast, &mut wake);
@@ -144,8 +150,7 @@ impl Core {
 
     /// Classifies a service's instances. Returns `None` if this node may not schedule.
     fn snapshot<'a>(&self, known: &'a Known, rows: &'a [InstanceRow]) -> Option<Snapshot<'a>> {
-        let alive = self.placeable().filter(|node| node.liveness == NodeLiveness::Alive);
-        let rank = rank(&known.row.id, &self.me, alive.map(|node| &node.id))?;
+        let rank = self.rank_for(&known.row.id)?;
         let wanted = self.open_slots(known);
         let slots = slots(
             &known.row,
@@ -178,7 +183,13 @@ impl Core {
         let mut missing = Missing::default();
         for slot in snapshot.wanted.iter().filter(|slot| !self.is_done(snapshot.known, slot)) {
             let view = &snapshot.slots[slot];
-            let attempt = if let Some(fallback) = &snapshot.fallback
+            let attempt = if let Some(trial) = snapshot.known.row.open_trial() {
+                // The rollout places the candidates.
+                missing.falling_back.insert(slot.clone());
+                snapshot.fallback.as_ref().filter(|_| !snapshot.pending.contains(slot)).and_then(|fallback| {
+                    self.next_attempt(fallback, &self.lacks_old_instance(fallback, trial, slot, view)?, wake)
+                })
+            } else if let Some(fallback) = &snapshot.fallback
                 && let Some(last) = self.lost_fallback(snapshot.known, fallback, slot, view)
             {
                 missing.falling_back.insert(slot.clone());
@@ -239,7 +250,7 @@ impl Core {
             return Some(why);
         }
         if let Some(missing) = wanted.iter().find(|slot| !has_one(slot) && !waits(slot)) {
-            return self.no_fit_for(known, missing, used, None);
+            return self.no_fit_for(known, missing, used, None).or_else(|| self.held_back(known, missing));
         }
         // An update keeps each old instance until a node has taken the new one, so also check the
         // replicas that still have their old instance.
@@ -252,6 +263,8 @@ impl Core {
             let current = |row: &InstanceRow| row.slot == *slot && row.revision == known.service.revision;
             !self.instances_of(&known.row.id).any(|row| current(row) && !row.phase.ended())
         };
+        let outdated =
+            |slot: &Slot| outdated(slot) && (known.row.open_trial().is_none() || has_candidate(&known.service, slot));
         self.no_fit_for_successor(known, wanted.iter().find(|slot| outdated(slot) && !waits(slot))?)
     }
 
@@ -277,7 +290,7 @@ impl Core {
             (Affinity::Free(_), Slot::Node(node)) => {
                 self.fits(known, node, used, &avoid).err().map(|why| why.to_string())
             }
-            (Affinity::Free(mut but), Slot::Number(_)) => {
+            (Affinity::Free(mut but), Slot::Number(_) | Slot::Run(_)) => {
                 but.extend(drained.map(|node| (node.clone(), Obstacle::Draining)));
                 let placer = Placer::new(&known.service, &known.row.id, self.placeable(), used, &avoid);
                 (placer.open(&but) == 0).then(|| placer.why(&but).to_string())
@@ -293,7 +306,7 @@ impl Core {
         (row.service_id == known.row.id && row.revision == known.service.revision).then_some(&row.done)
     }
 
-    fn is_done(&self, known: &Known, slot: &Slot) -> bool {
+    pub(super) fn is_done(&self, known: &Known, slot: &Slot) -> bool {
         self.done(known).is_some_and(|done| done.contains(slot))
     }
 
@@ -321,6 +334,7 @@ impl Core {
                 changed_ms: self.now,
                 done: BTreeSet::new(),
                 failed: BTreeSet::new(),
+                runs: None,
             },
         };
         if ended.is_subset(&row.done) {
@@ -360,6 +374,14 @@ impl Core {
     /// read-only role.
     pub fn placeable(&self) -> impl Iterator<Item = &Node> {
         self.nodes.values().filter(|node| !self.readers.contains(&node.id))
+    }
+
+    /// Returns this node's position among the live nodes that may act on `subject`. The node with
+    /// rank 0 acts first. Returns `None` if this node is a reader or is not alive.
+    #[must_use]
+    pub fn rank_for(&self, subject: &str) -> Option<usize> {
+        let alive = self.placeable().filter(|node| node.liveness == NodeLiveness::Alive);
+        rank(subject, &self.me, alive.map(|node| &node.id))
     }
 
     /// Schedules a wake-up for the time at which the instances of a down or unknown node are lost.
@@ -490,17 +512,24 @@ impl Core {
         // For a standby instance, `used_after` already leaves out the instances that are replaced.
         let outgoing = if standby { Vec::new() } else { self.outgoing(known, &due) };
         let used = used_after.as_ref().unwrap_or(&self.used);
+        let shared = self.used_with_grants(known, used);
+        let used = shared.as_ref().unwrap_or(used);
         let name = &known.row.spec.name;
         let avoid: BTreeSet<NodeId> =
             self.watches.get(name).map(|watch| watch.avoid.keys().cloned().collect()).unwrap_or_default();
         let placer = Placer::new(&known.service, &known.row.id, self.placeable(), used, &avoid)
             .replacing(outgoing.into_iter())
             .without(&self.without_image(known, wake) | &self.without_source(known))
+            .near(self.waker(known).cloned())
             .after_failures(&self.repeated_failures(known))
             .expecting(self.expected_before(known, forecast));
-        let (chosen, why) = self.choose(known, due, placer, used, &avoid);
-        self.report_no_fit(name, why, wake);
-        let placed = chosen.iter().map(|(slot, ..)| slot.clone()).collect();
+        let (mut chosen, why) = self.choose(known, due.clone(), placer, used, &avoid);
+        let preemption = if chosen.is_empty() { self.preemption(known, &due, standby, used, wake) } else { None };
+        let preempt = preemption.is_some();
+        chosen.extend(preemption);
+        let placed: Vec<Slot> = chosen.iter().map(|(slot, ..)| slot.clone()).collect();
+        self.track_claim(known, &placed, why.is_some());
+        self.report_no_fit(name, why.filter(|_| !preempt), wake);
         for (slot, attempt, node) in chosen {
             if standby && !self.supports_standby(&node) {
                 self.release_predecessors(known, &slot, wake);
@@ -518,7 +547,8 @@ impl Core {
             self.add_pending(id.clone(), pending, &known.service);
             let mut service = known.row.clone();
             service.history.omit_past();
-            self.actions.push_back(Action::Reserve(node, Box::new(Reserve { id, slot, attempt, standby, service })));
+            self.actions
+                .push_back(Action::Reserve(node, Box::new(Reserve { id, slot, attempt, standby, preempt, service })));
         }
         placed
     }
@@ -555,12 +585,23 @@ impl Core {
     ) -> (Vec<(Slot, u32, NodeId)>, Option<String>) {
         let mut chosen: Vec<(Slot, u32, NodeId)> = Vec::new();
         let mut why = None;
+        let targets = self.handover_targets(known);
         for (slot, attempt) in due {
+            if let Some(target) = targets.get(&slot) {
+                match self.fits(known, target, used, avoid) {
+                    Ok(node) => {
+                        placer.count(&node);
+                        chosen.push((slot, attempt, node));
+                    }
+                    Err(no_fit) => drop(why.get_or_insert_with(|| no_fit.to_string())),
+                }
+                continue;
+            }
             let affinity = self.affinity(known, &slot);
             // If a replica that no volume or slot ties to particular nodes fits nowhere, the
             // remaining replicas will not fit either, so the loop can stop early.
             let is_unrestricted =
-                matches!((&affinity, &slot), (Affinity::Free(but), Slot::Number(_)) if but.is_empty());
+                matches!((&affinity, &slot), (Affinity::Free(but), Slot::Number(_) | Slot::Run(_)) if but.is_empty());
             let node = match (affinity, &slot) {
                 (Affinity::At(node, volume), _) => {
                     let mut at_home: BTreeMap<_, _> =
@@ -580,7 +621,9 @@ impl Core {
                 (Affinity::Free(_), Slot::Node(node)) => {
                     self.fits(known, node, used, avoid).map_err(|why| why.to_string())
                 }
-                (Affinity::Free(but), Slot::Number(_)) => placer.place_but(&but).map_err(|why| why.to_string()),
+                (Affinity::Free(but), Slot::Number(_) | Slot::Run(_)) => {
+                    placer.place_but(&but).map_err(|why| why.to_string())
+                }
             };
             match node {
                 Ok(node) => chosen.push((slot, attempt, node)),

@@ -4,6 +4,7 @@ use super::*;
 use service::{Availability, FailureAction, Mode, Phase, RolloutState, ServiceSpec, UpdateOrder};
 use std::collections::BTreeSet;
 
+mod autoscale;
 mod conditions;
 mod disks;
 mod ends;
@@ -12,9 +13,12 @@ mod jobs;
 mod options;
 mod partitions;
 mod readiness;
+mod rebalance;
 mod releases;
 mod scale;
+mod sharing;
 mod spread;
+mod trials;
 
 /// Simulated network latency for table replication and for calls between nodes.
 const LINK_MS: Ms = 20;
@@ -132,6 +136,7 @@ impl Sim {
                 changed_ms: self.now,
                 done: BTreeSet::new(),
                 failed: BTreeSet::new(),
+                runs: None,
             };
             self.broadcast(|_| Event::Rollout(spec.name.clone(), rollout.clone()));
         }
@@ -231,6 +236,7 @@ impl Sim {
                 self.spread(n, || Event::InstanceGone { node: self::id(n), id: id.clone() });
             }
             Action::PutRollout(name, row) => self.spread(n, || Event::Rollout(name.clone(), row.clone())),
+            Action::PutRebalance(row) => self.spread(n, || Event::Rebalance(Some(row))),
             Action::PutService(row) => self.spread(n, || Event::Service(row.clone())),
             Action::Settle(_, settlement) => self.broadcast(|_| Event::Service(Box::new(settlement.row.clone()))),
             Action::Reserve(to, reserve) => {
@@ -303,6 +309,7 @@ impl Sim {
             let memory: u64 = core
                 .instances()
                 .filter(|row| row.node == id(n) && !row.phase.ended() && row.standby.is_none())
+                .filter(|row| !core.awaits_victims(row))
                 .map(|row| row.reserved.memory_bytes)
                 .sum();
             assert!(memory <= 4 << 30, "node{n} reserves {memory}");
@@ -566,6 +573,7 @@ fn rollout_row_without_a_service_update_eventually_completes() {
         changed_ms: 0,
         done: BTreeSet::new(),
         failed: BTreeSet::new(),
+        runs: None,
     };
     sim.broadcast(|_| Event::Rollout("web".to_owned(), row.clone()));
     sim.run(60_000);
@@ -926,6 +934,23 @@ fn failed_stop_keeps_the_instance_stopping_and_is_retried() {
 }
 
 #[test]
+fn a_removed_service_keeps_its_grace_period() {
+    let mut sim = Sim::new(1, 1);
+    let mut slow = spec("a:1", 1);
+    slow.template.container.stop_grace_ms = Some(45_000);
+    sim.put_service(slow, 1, None);
+    sim.run(30_000);
+    let core = sim.cores[0].as_mut().unwrap();
+    core.handle(sim.now, Event::ServiceGone("web".to_owned()));
+    let mut all = actions(core);
+    for second in 1..20 {
+        core.handle(sim.now + second * 1_000, Event::Tick);
+        all.extend(actions(core));
+    }
+    assert!(all.iter().any(|action| matches!(action, Action::Stop { grace_ms: 45_000, .. })), "{all:?}");
+}
+
+#[test]
 fn update_removes_an_instance_from_routes_a_second_before_signalling_it() {
     let mut sim = Sim::new(3, 8);
     let old = spec("a:1", 3);
@@ -1063,6 +1088,7 @@ fn early_rollout_row_does_not_start_a_second_rollout() {
         changed_ms: sim.now,
         done: BTreeSet::new(),
         failed: BTreeSet::new(),
+        runs: None,
     };
     sim.broadcast(|_| Event::Rollout("web".to_owned(), rollout.clone()));
     sim.run(500);

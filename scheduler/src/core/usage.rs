@@ -32,6 +32,7 @@ impl Core {
         let old = self.instances.remove(id);
         if let Some(old) = old.as_ref().filter(|old| !is_same && !old.phase.ended()) {
             self.release(&old.node, &old.service_id, old.reserved, !old.host_ports.is_empty());
+            self.sharing.has_freed = true;
         }
         let Some(row) = row else { return old };
         if !is_same && !row.phase.ended() {

@@ -13,6 +13,7 @@
 use crate::discovery::endpoint::Endpoint;
 use crate::discovery::table::RouteTable;
 use crate::discovery::topology::{Container, Topology, prefer_own};
+use crate::trial::is_withheld;
 use container::Protocol;
 use container::overlay::directory::{Client, Directory, Name, NamedPort, Replica, Target, Zone};
 use container::overlay::{Membership, NETWORK};
@@ -133,6 +134,7 @@ fn full_name(spec: &ServiceSpec) -> String {
 fn label(row: &InstanceRow, container: &Container<'_>) -> String {
     match row.slot {
         Slot::Number(number) => (u64::from(number) + 1).to_string(),
+        Slot::Run(run) => run.to_string().to_ascii_lowercase(),
         Slot::Node(_) => container.node.name().to_ascii_lowercase().replace('.', "-"),
     }
 }
@@ -159,13 +161,15 @@ pub fn directory(topology: &Topology<'_>, table: &RouteTable, endpoints: &BTreeM
         container.instance.iter().for_each(|(_, spec)| replicas.entry(&spec.name).or_default().push(container));
     }
     let mut zones: BTreeMap<String, Builder> = BTreeMap::new();
-    for ServiceRow { id, spec, .. } in &topology.sources.services {
+    for row @ ServiceRow { id, spec, .. } in &topology.sources.services {
         let mut networks = topology.memberships[id.as_str()].clone();
         if networks.is_empty() {
             networks.insert(NETWORK.to_owned(), Membership::default());
         }
-        let service =
-            Service { topology, spec, table, replicas: replicas.get(spec.name.as_str()).map_or(&[], Vec::as_slice) };
+        // The resolver falls back to replicas that are not ready, so withheld ones are left out.
+        let mut replicas = replicas.remove(spec.name.as_str()).unwrap_or_default();
+        replicas.retain(|own| !own.instance.is_some_and(|(instance, _)| is_withheld(row, instance)));
+        let service = Service { topology, spec, table, replicas: &replicas };
         for (network, own) in networks {
             let target = service.target(&network, endpoints.get(&spec.name));
             let zone = zones

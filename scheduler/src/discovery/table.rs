@@ -4,6 +4,7 @@
 //! can be compared with the previous one.
 
 use crate::presence::Presence;
+use crate::trial;
 use container::HostPort;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -86,6 +87,7 @@ pub fn standing<'a>(
 
 /// Builds the route table from the healthy instances.
 ///
+/// - A canary or blue-green update can keep instances from traffic; see [`trial`].
 /// - Instances on a ready node (see [`Presence`]) receive traffic.
 /// - An instance on a node whose shoal process was stopped as planned receives traffic until it has
 ///   a replacement.
@@ -108,7 +110,7 @@ pub fn build<'a>(
     let mut silent = BTreeMap::new();
     let mut filled = BTreeSet::new();
     let mut away = Vec::new();
-    for row in instances.filter(|row| row.works()) {
+    for row in trial::with_traffic(instances.filter(|row| row.works()), &ids, nodes) {
         let Some(service) = ids.get(row.service_id.as_str()) else { continue };
         let Some(node) = nodes.get(&row.node) else { continue };
         let backend = Backend {

@@ -3,12 +3,13 @@
 
 use std::process::ExitCode;
 
-use tests::sim::{figures, inject, random, scale, services};
+use tests::sim::{figures, inject, random, scale, schedules, services};
 
 const HELP: &str = "usage: sim --seed S | --seeds N [--from S]   random histories of 3 to 7 machines, or of
            [--nodes K] [--services]        K machines; --services: also run services (default: 7 machines)
            [--verbose]                     print counters after every step to standard error
        sim --inject CLASS|all              inject a bug and print the checker's report
+       sim --schedules DAYS [--seed S]     run 200 scheduled jobs, with about one fault a day
        sim --figures [NODES]               print mesh benchmarks (default: 1,000 machines)
        sim --scale NODES                   print the cost for one node, with ten replicas on each";
 
@@ -18,6 +19,13 @@ fn main() -> ExitCode {
     let value = |flag: &str| text(flag).map(|text| text.and_then(|text| text.parse::<u64>().ok()));
     if let Some(class) = text("--inject") {
         return inject(class.map_or("all", String::as_str));
+    }
+    if let Some(days) = value("--schedules") {
+        let Some(days @ 1..=3_650) = days else { return usage() };
+        let size = schedules::Size { days, jobs: 200, faults: days };
+        let outcome = schedules::history(value("--seed").flatten().unwrap_or(1), size);
+        println!("{}", outcome.as_ref().map_or_else(String::clone, |totals| format!("{days} days: {totals:?}")));
+        return if outcome.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE };
     }
     if let Some(count) = value("--figures") {
         figures::all(usize::try_from(count.unwrap_or(1_000)).unwrap_or(1_000));
@@ -47,6 +55,7 @@ fn main() -> ExitCode {
             let outcome = services::history(seed, nodes.unwrap_or(7), None);
             let outcome = outcome.and_then(|()| services::young(seed, nodes.unwrap_or(3)).map(drop));
             let outcome = outcome.and_then(|()| services::healed(seed, nodes.unwrap_or(5).max(2)));
+            let outcome = outcome.and_then(|()| services::spread_again(seed, nodes.unwrap_or(4).max(2)));
             outcome.map_err(|why| format!("seed {seed}: {why}\n{replay}"))
         } else {
             random::seed_with_progress(seed, nodes, &mut |line| {

@@ -20,8 +20,10 @@ use super::net::Profile;
 use super::world::{Bug, Fault, NodeChange, World};
 
 mod heal;
+mod spread;
 
 pub use heal::healed;
+pub use spread::spread_again;
 
 /// Virtual time between two polls of the schedulers.
 const STEP_MS: u64 = 20;
@@ -379,6 +381,7 @@ impl Services {
                 self.world.put(at, Key::owned(Table::INSTANCE, me, &id), None);
             }
             Action::PutRollout(name, row) => self.put(at, Key::global(Table::ROLLOUT, name), &row),
+            Action::PutRebalance(row) => self.put(at, Key::global(Table::REBALANCE, service::RebalanceRow::KEY), &row),
             Action::PutService(row) => self.put(at, Key::global(Table::SERVICE, row.spec.name.clone()), &*row),
             Action::Settle(stands, settlement) => {
                 let key = Key::global(Table::SERVICE, &stands.spec.name);

@@ -8,6 +8,7 @@ mod cluster;
 mod cost;
 mod power;
 mod swarm;
+pub(super) mod wake;
 
 use super::figure::Figures;
 use crate::shell::{self, Result};

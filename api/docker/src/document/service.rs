@@ -79,11 +79,20 @@ fn update_status(view: &ServiceView) -> Option<ServiceUpdateStatus> {
     if has_ended && (rollout.generation < *generation || previous.is_none()) {
         return None;
     }
+    // Docker's client stops waiting at `paused`, which is right only if a command must follow.
+    let spec = &view.service.spec;
+    let (state, message) = match rollout.state {
+        RolloutState::AwaitingPromotion if view.awaits_promotion() && spec.rollout.auto_promote_ms.is_none() => {
+            (rollout.state, format!("the update awaits `shoal service promote {}`", spec.name))
+        }
+        RolloutState::AwaitingPromotion if rollout.message.is_empty() => (RolloutState::Updating, String::new()),
+        state => (state, rollout.message.clone()),
+    };
     Some(ServiceUpdateStatus {
-        state: Some(state_word(rollout.state)),
+        state: Some(state_word(state)),
         started_at: Some(time(rollout.started_ms)),
         completed_at: has_ended.then(|| time(rollout.changed_ms)),
-        message: Some(rollout.message.clone()),
+        message: Some(message),
     })
 }
 
@@ -91,7 +100,7 @@ fn update_status(view: &ServiceView) -> Option<ServiceUpdateStatus> {
 pub fn state_word(state: RolloutState) -> UpdateState {
     match state {
         RolloutState::Updating => UpdateState::UPDATING,
-        RolloutState::Paused => UpdateState::PAUSED,
+        RolloutState::Paused | RolloutState::AwaitingPromotion => UpdateState::PAUSED,
         RolloutState::Completed => UpdateState::COMPLETED,
         RolloutState::RollbackStarted => UpdateState::ROLLBACK_STARTED,
         RolloutState::RollbackPaused => UpdateState::ROLLBACK_PAUSED,

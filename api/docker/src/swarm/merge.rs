@@ -174,6 +174,17 @@ mod tests {
     }
 
     #[test]
+    fn an_update_keeps_the_rollout_strategy() {
+        let catalog = Catalog::default();
+        let mut stored = ServiceSpec::new("web", "a");
+        stored.rollout.strategy = ::service::RolloutStrategy::Canary;
+        let mut document = service::spec(&stored, &catalog);
+        document["TaskTemplate"]["ContainerSpec"]["Image"] = json!("b");
+        let given = Translator::new(&catalog).service(json::decode(document).unwrap()).unwrap();
+        assert_eq!(updated(&stored, given, &catalog).unwrap().rollout, stored.rollout);
+    }
+
+    #[test]
     fn an_unchanged_spec_changes_nothing_even_if_the_client_sorts_it() {
         assert_eq!(after(|_| {}), stored());
         let sorted = after(|spec| {

@@ -66,7 +66,7 @@ export const deploy = () =>
   );
 
 /** Returns the buttons of a service's view. @param {Api.ServiceView} view */
-export function serviceActions({ service: { spec, generation }, rollback }) {
+export function serviceActions({ service: { spec, generation }, rollback, rollout }) {
   const { name, template, mode } = spec;
   /**
    * Fails if somebody else has changed the service since the dialog was opened.
@@ -76,7 +76,19 @@ export function serviceActions({ service: { spec, generation }, rollback }) {
     request("PUT", url(path(name), { generation, resolve }), { ...spec, ...changes });
   const count = typeof mode === "object" && "replicated" in mode ? mode.replicated.replicas : null;
   return [
+    rollout?.state === "awaiting_promotion" &&
+      action(
+        "Promote",
+        {
+          title: `Promote the update of ${name}`,
+          explanation: `The image ${shortImage(template.image)} takes over all traffic, and the old replicas stop.`,
+          command: () => shoal("service", "promote", name),
+          run: () => request("POST", `${path(name)}/promote`),
+        },
+        "primary",
+      ),
     count !== null &&
+      !spec.autoscale &&
       action("Scale", {
         title: `Scale ${name}`,
         fields: [{ name: "replicas", label: "Replicas", type: "number", value: `${count}`, required: true }],

@@ -18,20 +18,22 @@ export const conditionStatus = ({ kind, severity }) => [
 export const isProblem = ({ severity }) => severity !== "info";
 
 /** @param {Api.ServiceView} view @returns {Status} */
-export function serviceStatus({ conditions, job, rollout, running, wanted }) {
+export function serviceStatus({ conditions, job, schedule, rollout, running, service, wanted }) {
   if (!conditions) return ["warn", "unknown"];
   const problem = conditions.find(isProblem);
   if (problem) return conditionStatus(problem);
+  if (schedule) return schedule.paused ? ["idle", "paused"] : ["good", "scheduled"];
   if (job) return ["good", job.completed === job.total ? "completed" : "running"];
   if (rollout?.state === "updating") return ["warn", "updating"];
+  if (rollout?.state === "awaiting_promotion") return ["warn", "awaiting promotion"];
   if (rollout?.state === "rollback_started") return ["warn", "rolling back"];
   if (running > wanted) return ["warn", "stopping"];
-  return running ? ["good", "running"] : ["idle", "stopped"];
+  return running ? ["good", "running"] : ["idle", service.spec.autoscale ? "asleep" : "stopped"];
 }
 
 /** @param {Api.ServiceView} view */
-export const replicas = ({ job, running, wanted }) =>
-  job ? `${job.completed} / ${job.total} done` : `${running} / ${wanted}`;
+export const replicas = ({ job, schedule, running, wanted }) =>
+  schedule ? `${running}` : job ? `${job.completed} / ${job.total} done` : `${running} / ${wanted}`;
 
 /**
  * @param {{liveness: string, availability: string, conditions?: Api.Condition[] | null}} node

@@ -7,6 +7,7 @@ import { param, url } from "../lib/router.js";
 import { Choice, Filter, Heading, Meter, Pending, table, tags } from "../parts/basics.js";
 import { TaskMap } from "../parts/map.js";
 import { availabilityAction, labelsAction } from "../parts/node-actions.js";
+import { Rebalance } from "../parts/rebalance.js";
 import { badge, nodeStatus } from "../parts/status.js";
 
 /** A disk's trend needs samples over this much time, in ms. */
@@ -24,6 +25,7 @@ export default function Nodes() {
         ["", "Table"],
         ["map", "Map"],
       ]} also=${{ at: "", q: "" }} />
+      <${Rebalance} />
     <//>
     ${
       !data

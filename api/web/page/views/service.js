@@ -9,6 +9,8 @@ import { Conditions } from "../parts/conditions.js";
 import { ContainerGraphs } from "../parts/graphs.js";
 import { LogCard } from "../parts/log.js";
 import { currentRange, RangePicker, sinceCreation } from "../parts/range.js";
+import { Releases } from "../parts/releases.js";
+import { Runs } from "../parts/runs.js";
 import { serviceActions } from "../parts/service-actions.js";
 import { badge, replicas, serviceStatus, taskStatus } from "../parts/status.js";
 import { ports } from "../parts/tables.js";
@@ -30,9 +32,12 @@ function Details({ view }) {
   const range = currentRange(sinceCreation(view.service.created_ms));
   /** @type {Api.Deployment[]} */
   const deployments = useQuery(`/v1/services/${encodeURIComponent(name)}/deployments`, 5000).data ?? [];
+  const stack = view.service.spec.labels?.["com.docker.stack.namespace"];
   const changes = describe(deployments);
   const marks = changes.map(({ at_ms, generation, text }) => ({ at: at_ms, text: `Version ${generation}: ${text}` }));
   return html`<${Conditions} conditions=${view.conditions ?? []} />
+    ${view.schedule && html`<${Runs} name=${name} />`}
+    <${Autoscaling} view=${view} />
     <div class="row spread">
       <small>Dashed vertical lines mark deployments. Drag over a graph to zoom.</small>
       <${RangePicker} range=${range} />
@@ -49,6 +54,7 @@ function Details({ view }) {
         ])}
       <//>
     </div>
+    ${stack && html`<${Releases} stack=${stack} />`}
     <${LogCard} scope=${{ service: name }} range=${range} marks=${marks} />
     <${Specification} view=${view} />`;
 }
@@ -108,6 +114,25 @@ function Replicas({ name }) {
 }
 
 /** @param {{view: Api.ServiceView}} props */
+function Autoscaling({ view: { service, scale, wanted } }) {
+  if (!service.spec.autoscale) return null;
+  const { min, max, cpu_percent, memory_percent, rps, idle_ms = 0 } = service.spec.autoscale;
+  const targets = [
+    cpu_percent && `${cpu_percent} % CPU`,
+    memory_percent && `${memory_percent} % memory`,
+    rps && `${rps} requests a second`,
+  ];
+  return html`<${Card} title="Autoscaling">
+    <${Facts} facts=${[
+      ["Replicas", `${wanted || "Asleep"}, between ${min} and ${max}`],
+      ["Target for a replica", targets.filter(Boolean).join(", ")],
+      ["Sleeps after", min === 0 && `${duration(idle_ms)} without a request`],
+      ["Last step", scale && html`<${Time} ms=${scale.changed_ms} />: ${scale.reason}`],
+    ]} />
+  <//>`;
+}
+
+/** @param {{view: Api.ServiceView}} props */
 function Specification({ view: { service, guarantee, virtual_addresses = [] } }) {
   const { spec, previous } = service;
   const { image, args = [], env = [], mounts = [] } = spec.template;
@@ -121,6 +146,7 @@ function Specification({ view: { service, guarantee, virtual_addresses = [] } })
         ["Addresses", virtual_addresses.join(", ")],
         ["Environment", env.length > 0 && env.map((entry) => html`<span class="tag">${entry.split("=")[0]}</span>`)],
         ["Mounts", mounts.map((mount) => `${mount.source ?? ""}:${mount.target}`).join(", ")],
+        ["Priority", String(spec.priority ?? 50)],
         ["Labels", tags(spec.labels)],
         ["Guarantee", guarantee],
       ]} />

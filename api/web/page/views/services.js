@@ -5,6 +5,8 @@ import { matches } from "../lib/format.js";
 import { html } from "../lib/html.js";
 import { param } from "../lib/router.js";
 import { Empty, Filter, Heading, Pending } from "../parts/basics.js";
+import { Quotas } from "../parts/quotas.js";
+import { LatestReleases } from "../parts/releases.js";
 import { deploy } from "../parts/service-actions.js";
 import { serviceStatus } from "../parts/status.js";
 import { FIRST_SERVICE, serviceTable } from "../parts/tables.js";
@@ -21,5 +23,7 @@ export default function Services() {
       ${!shown && html`<${Pending} error=${error} />`}
       ${data?.length === 0 && html`<${Empty} command=${FIRST_SERVICE}>The mesh has no services.<//>`}
       ${!!data?.length && (shown?.length ? serviceTable(shown, true) : html`<${Empty}>No service matches the filter.<//>`)}
-    </div>`;
+    </div>
+    <${LatestReleases} />
+    <${Quotas} />`;
 }

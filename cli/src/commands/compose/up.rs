@@ -291,7 +291,7 @@ fn foreground_options(session: &Session, graph: &Graph, args: &Up) -> Result<for
 
 /// Calls `on_signal` for each SIGINT and SIGTERM. This uses handlers and not a blocked
 /// signal mask, because the monitors of the containers would inherit the mask.
-fn forward_signals(on_signal: impl Fn() -> bool + Send + 'static) -> Result<(), Error> {
+pub(crate) fn forward_signals(on_signal: impl Fn() -> bool + Send + 'static) -> Result<(), Error> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
     let (mut interrupt, mut terminate) = {
         let _context = runtime.enter();

@@ -151,7 +151,7 @@ pub(super) struct Flags {
     /// Most requests that wait in the queue [default: 1000]
     #[arg(long, value_name = "N", help_heading = "Limits")]
     queue_length: Option<u32>,
-    /// Longest wait in the queue [default: 10s]
+    /// Longest wait in the queue [default: 10s, or 30s for a sleeping service]
     #[arg(long, value_name = "DURATION", help_heading = "Limits")]
     queue_timeout: Option<String>,
 

@@ -28,6 +28,9 @@ pub(crate) struct Update {
     /// New number of replicas
     #[arg(long, value_name = "N")]
     replicas: Option<u32>,
+    /// Stop autoscaling the service, and keep the number of replicas that --replicas gives
+    #[arg(long, requires = "replicas")]
+    no_autoscale: bool,
     /// Maximum number of tasks of a replicated job that run at a time (0 for all)
     #[arg(long, value_name = "N")]
     max_concurrent: Option<u32>,
@@ -182,6 +185,9 @@ pub(crate) fn update(client: &Client, update: Update) -> Result<(), Error> {
 }
 
 fn change(update: &Update, spec: &mut ServiceSpec, catalog: &Catalog) -> Result<(), Error> {
+    if update.no_autoscale {
+        spec.autoscale = None;
+    }
     if let Some(replicas) = update.replicas {
         replicated(spec, replicas)?;
     }

@@ -11,7 +11,8 @@ use crate::commands::container::flags::pair;
 use crate::error::Error;
 use crate::output::listing::{Form, print_document};
 use clap::{Args, ValueEnum};
-use client::request;
+use client::view::ServiceView;
+use client::{Client, request};
 use docker::document::catalog::Catalog;
 use service::{Mode, ServiceSpec};
 use std::path::PathBuf;
@@ -92,16 +93,29 @@ enum ModeName {
     GlobalJob,
 }
 
+impl Create {
+    /// Creates the service that the flags describe, after `adapt` has changed its spec.
+    pub(crate) fn submit(
+        &self,
+        global: &Global,
+        adapt: impl FnOnce(&Client, &mut ServiceSpec) -> Result<(), Error>,
+    ) -> Result<(Client, ServiceView), Error> {
+        let client = self.at.client(global)?;
+        let mut spec = spec(self, &networks::catalog(&client, !self.network.is_empty())?)?;
+        adapt(&client, &mut spec)?;
+        spec.check_creation()?;
+        spec.clone().accept_new()?;
+        super::list::warn_of_missing_sources(&spec, &self.at);
+        let resolve = Some(!self.no_resolve_image);
+        let view = client.call(&request::ServiceCreate { dry_run: self.dry_run, resolve, body: spec })?;
+        warn(&view);
+        Ok((client, view))
+    }
+}
+
 /// Creates the service.
 pub(crate) fn run(global: &Global, create: Create) -> Result<(), Error> {
-    let client = create.at.client(global)?;
-    let spec = spec(&create, &networks::catalog(&client, !create.network.is_empty())?)?;
-    spec.check_creation()?;
-    spec.clone().accept_new()?;
-    super::list::warn_of_missing_sources(&spec, &create.at);
-    let resolve = Some(!create.no_resolve_image);
-    let view = client.call(&request::ServiceCreate { dry_run: create.dry_run, resolve, body: spec })?;
-    warn(&view);
+    let (client, view) = create.submit(global, |_, _| Ok(()))?;
     if create.dry_run {
         print_document(Form::Json, &view.service.spec)?;
         return Ok(());

@@ -17,6 +17,9 @@ pub(crate) struct Explain {
 pub(crate) fn run(client: &Client, explain: &Explain) -> Result<(), Error> {
     let view = client.call(&request::ServiceGet { name: explain.service.clone() })?;
     println!("{}: {}", view.service.spec.name, progress(&view));
+    if let Some(text) = super::autoscale::describe(&view) {
+        println!("     {text}");
+    }
     match view.conditions.as_deref() {
         None => println!("???  {}", conditions::NOT_REPORTED),
         Some([]) => println!("ok   it is served as specified"),

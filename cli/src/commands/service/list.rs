@@ -115,11 +115,14 @@ pub(crate) fn warn(view: &ServiceView) {
 }
 
 fn mode(view: &ServiceView) -> &'static str {
-    view.service.spec.mode.name()
+    view.service.spec.mode_name()
 }
 
 /// Formats the column `REPLICAS` as docker does: `2/3`, or `0/1 (1/1 completed)` for a job.
 fn replicas(view: &ServiceView) -> String {
+    if view.schedule.is_some() {
+        return format!("{} running", view.running);
+    }
     let Some(job) = view.job else { return format!("{}/{}", view.running, view.wanted) };
     let mode = view.service.spec.mode;
     let at_a_time = match mode.max_concurrent().or_else(|| mode.replicas()) {
@@ -230,6 +233,7 @@ pub(crate) fn print_instances(output: &Output, views: &[InstanceView], pending: 
             let error = match (row.phase, row.exit_code) {
                 (Phase::Failed, Some(code)) if row.message.is_empty() => format!("\"task: non-zero exit ({code})\""),
                 (Phase::Failed, _) => format!("\"{}\"", row.message),
+                _ if row.preempted_by.is_some() => format!("\"{}\"", row.message),
                 (Phase::Running, _) => row.unready.as_ref().map(|cause| format!("\"{cause}\"")).unwrap_or_default(),
                 _ => String::new(),
             };

@@ -89,6 +89,11 @@ pub(crate) fn print(client: &Client, services: &[String], which: &LogOptions) ->
     print_selected(client, services.iter().map(|name| (name.clone(), None)).collect(), which)
 }
 
+/// Prints the logs of one slot of a service.
+pub(crate) fn print_slot(client: &Client, service: &str, slot: String, which: &LogOptions) -> Result<ExitCode, Error> {
+    print_selected(client, Selected::from([(service.to_owned(), Some(BTreeSet::from([slot])))]), which)
+}
+
 fn print_selected(client: &Client, selected: Selected, which: &LogOptions) -> Result<ExitCode, Error> {
     let since = which.since.as_ref().map(|since| {
         text::time::parse(since, kernel::time::now()).ok_or_else(|| {

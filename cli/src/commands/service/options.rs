@@ -2,6 +2,7 @@
 //! a service spec.
 
 use super::container_flags::{ContainerFlags, set};
+use super::promote::StrategyFlags;
 use crate::commands::container::flags::{Common, HealthTiming, here, pair};
 use crate::error::Error;
 use crate::remote::caller;
@@ -19,6 +20,8 @@ pub(crate) struct Shared {
     pub(crate) container: Common,
     #[command(flatten)]
     further: ContainerFlags,
+    #[command(flatten)]
+    autoscale: super::autoscale::AutoscaleFlags,
     /// Host name of the service's containers
     #[arg(long)]
     pub(crate) hostname: Option<String>,
@@ -70,6 +73,20 @@ pub(crate) struct Shared {
     /// Maximum number of instances per node (0 for unlimited)
     #[arg(long, value_name = "N")]
     pub(crate) replicas_max_per_node: Option<u32>,
+    /// Priority from 0 to 100; a replica that fits nowhere stops replicas of a lower priority
+    /// [default: 50]
+    #[arg(long, value_name = "N")]
+    priority: Option<service::Priority>,
+    /// Spread the replicas that an outage piled up, once the other nodes are back [default: true]
+    #[arg(long, value_name = "BOOL")]
+    rebalance_auto: Option<bool>,
+    /// Time for which a node must be back before replicas return to it [default: 5m]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration_ms)]
+    rebalance_after: Option<u64>,
+    /// Maximum number of replicas that move to less loaded nodes per minute (0 for none, even with
+    /// `mesh rebalance`) [default: 1]
+    #[arg(long, value_name = "N")]
+    rebalance_max_moves_per_min: Option<u32>,
     /// Shell command that checks an instance's health
     #[arg(long, value_name = "COMMAND", conflicts_with = "no_healthcheck")]
     pub(crate) health_cmd: Option<String>,
@@ -119,6 +136,8 @@ pub(crate) struct Shared {
     /// Fraction of replicas that may fail during a rollback, from 0 to 1
     #[arg(long, value_name = "RATIO")]
     pub(crate) rollback_max_failure_ratio: Option<f32>,
+    #[command(flatten)]
+    strategy: StrategyFlags,
 }
 
 /// Docker's restart conditions.
@@ -194,8 +213,13 @@ impl Shared {
             template.container.ulimits.push(Setting::new(limit.clone()));
         }
         self.further.apply(spec)?;
+        self.autoscale.apply(spec);
         self.apply_health(spec);
         set(&mut spec.placement.max_replicas_per_node, self.replicas_max_per_node);
+        set(&mut spec.priority, self.priority);
+        set(&mut spec.rebalance.auto, self.rebalance_auto);
+        set(&mut spec.rebalance.after_ms, self.rebalance_after);
+        set(&mut spec.rebalance.max_moves_per_min, self.rebalance_max_moves_per_min);
         let endpoint_mode = self.endpoint_mode.map(|mode| match mode {
             Endpoint::Vip => EndpointMode::Vip,
             Endpoint::Dnsrr => EndpointMode::Dnsrr,
@@ -220,6 +244,7 @@ impl Shared {
             ratio: self.rollback_max_failure_ratio,
         };
         rollout.apply(&mut spec.rollback);
+        self.strategy.apply(&mut spec.rollout);
         Ok(())
     }
 

@@ -17,6 +17,8 @@ const PAUSE_PER_SERVICE: Duration = Duration::from_millis(5);
 const POLL_EVERY_MAX: Duration = Duration::from_millis(1_500);
 /// The lines of more services than this are too many to follow, so a total is printed too.
 const TOTAL_ABOVE: usize = 10;
+/// The number of waiting services that the total names.
+const NAMED_MAX: usize = 3;
 
 /// Flags that control waiting after a change to services.
 #[derive(Debug, Clone, Default, Args)]
@@ -87,7 +89,7 @@ pub(crate) fn wait_for(client: &Client, names: &[String], wait: &Wait) -> Result
         }
         left = next;
         if !wait.quiet && names.len() > TOTAL_ABOVE && left.len() < before {
-            eprintln!("{} of {} services have converged", names.len() - left.len(), names.len());
+            eprintln!("{}", total(names.len(), &left));
         }
         let Some(first) = left.first() else { return Ok(()) };
         if Instant::now() > deadline {
@@ -98,5 +100,29 @@ pub(crate) fn wait_for(client: &Client, names: &[String], wait: &Wait) -> Result
         }
         let pause = PAUSE_PER_SERVICE.saturating_mul(u32::try_from(left.len()).unwrap_or(u32::MAX));
         std::thread::sleep(pause.clamp(POLL_EVERY, POLL_EVERY_MAX));
+    }
+}
+
+/// Describes how many of `count` services have converged, and names the first that are `left`.
+fn total(count: usize, left: &[Progress]) -> String {
+    let done = format!("{} of {count} services have converged", count - left.len());
+    let names: Vec<&str> = left.iter().take(NAMED_MAX).map(|progress| progress.name.as_str()).collect();
+    match left.len() - names.len() {
+        _ if names.is_empty() => done,
+        0 => format!("{done}; waiting for {}", names.join(", ")),
+        more => format!("{done}; waiting for {} and {more} more", names.join(", ")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_total_names_the_services_that_are_left() {
+        let left = ["a", "b", "c", "d", "e"].map(Progress::new);
+        assert_eq!(total(30, &left), "25 of 30 services have converged; waiting for a, b, c and 2 more");
+        assert_eq!(total(30, &left[..1]), "29 of 30 services have converged; waiting for a");
+        assert_eq!(total(30, &[]), "30 of 30 services have converged");
     }
 }

@@ -189,6 +189,8 @@ await withBrowser(async (browser) => {
     await tab.visit(`/nodes?view=map&at=${before}`, "Nodes");
     await third.locator(".task").first().waitFor();
     await page.getByRole("button", { name: "Live" }).click();
+    await accepted(await tab.act("Rebalance"), "shoal mesh rebalance");
+    await shell("shoal mesh rebalance --stop");
     await accepted(await tab.act("Activate", {}, third), "shoal node activate n3");
   });
 

@@ -118,17 +118,63 @@ sections! {
         mesh as "x-mesh": Option<MeshOptions> = forms::nullable,
     }
 
+    /// shoal's own settings for a whole stack.
+    pub struct StackOptions {
+        on_failure: Option<OnFailure>,
+        quota: Option<QuotaOptions>,
+    }
+
+    /// The `quota` key, which limits the sum of a stack's services.
+    pub struct QuotaOptions {
+        cpus: Option<Cpus>,
+        memory: Option<Bytes>,
+        replicas: Option<u32>,
+    }
+
     /// shoal's own settings for a service, for which Compose has no keys.
     pub struct MeshOptions {
         /// How long a node may be suspected of having failed before its instances are replaced.
         lost_after: Option<Nanos>,
         /// How long a new replica of an update may take to become ready.
         update_deadline: Option<Nanos>,
+        rollout: Option<Rollout>,
         partition: Option<PartitionClass>,
+        priority: Option<service::Priority>,
+        rebalance: Option<RebalanceOptions>,
         umask: Option<FileMode> = umask,
         routes: Vec<RouteEntry> = forms::one_or_many,
         lb: Option<Balancing>,
         ready: Option<Ready>,
+        job: Option<Job>,
+        autoscale: Option<super::Autoscale>,
+    }
+
+    /// The `rebalance` key, which limits the moves of replicas to less loaded nodes.
+    pub struct RebalanceOptions {
+        auto: Option<bool>,
+        after: Option<Nanos>,
+        max_moves_per_min: Option<u32>,
+    }
+
+    /// The strategy of a service's updates.
+    pub struct Rollout {
+        strategy: Option<Strategy>,
+        canary: Option<u32>,
+        auto_promote: Option<Nanos>,
+        max_error_ratio: Option<f32>,
+        min_requests: Option<u32>,
+    }
+
+    /// The schedule on which a service runs as a job.
+    pub struct Job {
+        cron: Vec<String> = forms::one_or_many,
+        time_zone: String,
+        after: Vec<String> = forms::one_or_many,
+        overlap: String,
+        catch_up: String,
+        deadline: Option<Nanos>,
+        retries: u32,
+        history: Option<u32>,
     }
 
     /// The `extends` key, which names the service whose settings this service inherits.
@@ -250,10 +296,23 @@ keywords! {
         CompletedSuccessfully = "service_completed_successfully",
     }
 
+    /// The reaction to a failed release of a stack.
+    pub enum OnFailure {
+        Stop = "stop",
+        Rollback = "rollback",
+    }
+
     /// The cgroup namespace of a container.
     pub enum CgroupNamespace {
         Private = "private",
         Host = "host",
+    }
+
+    /// The way in which an update introduces a new revision.
+    pub enum Strategy {
+        Rolling = "rolling",
+        Canary = "canary",
+        BlueGreen = "blue-green",
     }
 
     /// The behaviour of a service in a network partition.

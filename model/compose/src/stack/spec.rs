@@ -21,9 +21,20 @@ pub(super) fn spec(project: &Project, name: &str, service: &Service, keys: &mut 
     let Declared { service: _, routes, ready } = project.declared(name, service, keys.report);
     (spec.routes, spec.template.ready) = (routes, ready);
     deploy::apply(service, &mut spec, keys);
+    super::job::apply(project, name, service, &mut spec, keys);
+    super::order::make_job(project, name, service, &mut spec);
+    super::autoscale::apply(service, &mut spec, keys);
     spec.update_deadline_ms = service.mesh.as_ref().and_then(|mesh| Some(mesh.update_deadline?.millis()));
+    spec.rollout = service.mesh.as_ref().and_then(|mesh| mesh.rollout.as_ref()).map(rollout).unwrap_or_default();
+    spec.priority = service.mesh.as_ref().and_then(|mesh| mesh.priority).unwrap_or_default();
     if let Some(lost_after) = service.mesh.as_ref().and_then(|mesh| mesh.lost_after) {
         spec.lost_after_ms = lost_after.millis();
+    }
+    if let Some(options) = service.mesh.as_ref().and_then(|mesh| mesh.rebalance.as_ref()) {
+        let config = &mut spec.rebalance;
+        config.auto = options.auto.unwrap_or(config.auto);
+        config.after_ms = options.after.map_or(config.after_ms, |after| after.millis());
+        config.max_moves_per_min = options.max_moves_per_min.unwrap_or(config.max_moves_per_min);
     }
     // Turn `platform` into placement constraints. Each node pulls the image for its own platform,
     // so the only way to honour the key is to choose matching nodes.
@@ -40,6 +51,26 @@ pub(super) fn spec(project: &Project, name: &str, service: &Service, keys: &mut 
     spec.labels.insert(STACK_LABEL.to_owned(), project.name.clone());
     report_keys_of_one_host(service, keys);
     spec
+}
+
+/// Translates `x-mesh.rollout`. Zero turns `canary` and `auto_promote` off.
+fn rollout(section: &crate::model::Rollout) -> service::RolloutPolicy {
+    use crate::model::Strategy;
+    use service::RolloutStrategy;
+    let canary = section.canary.filter(|count| *count != 0 || section.strategy == Some(Strategy::Canary));
+    let strategy = match section.strategy {
+        Some(Strategy::Canary) => RolloutStrategy::Canary,
+        Some(Strategy::BlueGreen) => RolloutStrategy::BlueGreen,
+        None if canary.is_some() => RolloutStrategy::Canary,
+        Some(Strategy::Rolling) | None => RolloutStrategy::Rolling,
+    };
+    service::RolloutPolicy {
+        strategy,
+        canary,
+        auto_promote_ms: section.auto_promote.map(|delay| delay.millis()).filter(|delay_ms| *delay_ms != 0),
+        max_error_ratio: section.max_error_ratio,
+        min_requests: section.min_requests,
+    }
 }
 
 /// Runs the checks that a node would run on the finished spec.
@@ -63,7 +94,9 @@ fn key_of(field: &str) -> &str {
         "env" => "environment",
         "args" => "command",
         "routes" | "ready" => "x-mesh",
+        "rollout" => "x-mesh",
         "aliases" => "networks",
+        "schedule" => "x-mesh",
         "replicas" | "placement" | "resources" | "generic_resources" | "update" | "rollback" => "deploy",
         key => key,
     }
@@ -140,10 +173,6 @@ fn report_keys_of_one_host(service: &Service, keys: &mut Keys<'_>) {
     ];
     for (key, _, reason) in harmless.into_iter().filter(|(_, is_set, _)| *is_set) {
         keys.warn(key, format!("not needed in a stack: {reason}"));
-    }
-    if keys.origin.has("depends_on") {
-        let effect = "all services start at once, so this one may get traffic before its dependencies are ready";
-        keys.warn("depends_on", format!("ignored in a stack: {effect}; give it a health check that waits for them"));
     }
     let other_node = "the other service may run on another node";
     let is_shared = |mode: &str| mode.starts_with("service:");

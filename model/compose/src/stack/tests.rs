@@ -40,6 +40,48 @@ fn subjects(messages: &[String]) -> Vec<String> {
 }
 
 #[test]
+fn a_rollout_strategy_is_translated_or_refused_with_its_place() {
+    let file = |keys: &str| format!("services:\n  web:\n    image: a\n    x-mesh:\n      rollout: {keys}\n");
+    let policy = |keys: &str| accepted(&file(keys)).0.services.into_iter().next().unwrap().rollout;
+    assert_eq!(policy("{strategy: rolling, canary: 0, auto_promote: 0s}"), service::RolloutPolicy::default());
+    let canary = policy("{canary: 2, auto_promote: 1m, max_error_ratio: 0.5, min_requests: 9}");
+    assert_eq!((canary.canary, canary.auto_promote_ms), (Some(2), Some(60_000)));
+    assert_eq!(canary.error_limit(), Some(service::ErrorLimit { max_ratio: 0.5, min_requests: 9 }));
+    let (_, errors, _) = translate(&file("{strategy: blue-green, canary: 2}"));
+    assert!(errors[0].contains("f:4:") && errors[0].contains("canary needs the strategy canary"), "{errors:?}");
+}
+
+#[test]
+fn a_priority_and_a_quota_are_translated_or_refused_with_their_place() {
+    let file = |priority: &str, quota: &str| {
+        format!("services:\n  web: {{image: a, x-mesh: {{priority: {priority}}}}}\nx-mesh:\n  quota: {quota}\n")
+    };
+    let (stack, _) = accepted(&file("0", "{cpus: 0.5, memory: 1G, replicas: 0}"));
+    assert_eq!(stack.services[0].priority.to_string(), "0");
+    let expected = service::Quota { cpu_nanos: Some(500_000_000), memory_bytes: Some(1 << 30), replicas: Some(0) };
+    assert_eq!(stack.quota, Some(expected));
+    let (_, errors, _) = translate(&file("101", "{}"));
+    assert!(errors[0].contains("f:2:") && errors[0].contains("expected a priority from 0 to 100"), "{errors:?}");
+    assert!(errors[1].contains("f:4:") && errors[1].contains("expected a limit"), "{errors:?}");
+}
+
+#[test]
+fn autoscaling_is_translated_or_refused_with_its_place() {
+    let file = |keys: &str| format!("services:\n  web:\n    image: a\n    x-mesh:\n      autoscale: {{{keys}}}\n");
+    let (stack, _) = accepted(&file("min: 3, max: 20, metrics: [{cpu: 60%}], every: 5s, down_step: 50%"));
+    let limits = service::Autoscale { min: 3, max: 20, cpu_percent: Some(60), ..Default::default() };
+    assert_eq!(
+        stack.services[0].autoscale,
+        Some(service::Autoscale { every_ms: 5_000, down_step_percent: 50, ..limits })
+    );
+    for (keys, reason) in [("min: 3, max: 2", "the minimum 3 is above"), ("min: 0, max: 1", "only a route wakes")] {
+        let (_, errors, _) = translate(&file(keys));
+        let has = |text: &str| errors.len() == 1 && errors[0].contains(text);
+        assert!(has("f:5:19") && has("services.web.x-mesh.autoscale.min") && has(reason), "{errors:?}");
+    }
+}
+
+#[test]
 fn a_swarm_file_becomes_specs() {
     let (stack, warnings) = accepted(
         r#"
@@ -105,12 +147,43 @@ fn keys_without_which_a_service_works_the_same_only_warn() {
         "f:6:5 services.web.container_name",
         "f:7:5 services.web.expose",
         "f:8:5 services.web.links",
-        "f:9:5 services.web.depends_on",
         "f:10:13 services.web.ports",
         "f:11:42 services.web.volumes.volume",
     ];
     assert_eq!(subjects(&warnings), expected);
     assert_eq!(stack.services[0].template.overlays["shop_default"].aliases, ["database", "sql"]);
+}
+
+#[test]
+fn depends_on_orders_the_release_and_makes_jobs() {
+    let (stack, warnings) = accepted(
+        "x-mesh: {on_failure: rollback}
+services:
+  db: {image: db}
+  migrate: {image: web, depends_on: {db: {condition: service_healthy, required: false}}}
+  proxy: {image: proxy, links: [web]}
+  web: {image: web, depends_on: {migrate: {condition: service_completed_successfully, restart: true}}}",
+    );
+    let expected = serde_json::json!({
+        "shop_migrate": {"shop_db": {"condition": "healthy", "optional": true}},
+        "shop_web": {"shop_migrate": {"condition": "completed"}},
+    });
+    assert_eq!(serde_json::json!(stack.depends_on), expected);
+    assert_eq!(stack.on_failure, service::stack::OnFailure::Rollback);
+    let migrate = &stack.services[1];
+    assert!(migrate.mode.is_job());
+    assert_eq!(migrate.template.restart.condition, RestartCondition::None);
+    assert!(warnings[1].contains("services.web.depends_on.migrate.restart: has no effect"), "{warnings:?}");
+}
+
+#[test]
+fn waiting_for_the_end_of_a_scheduled_job_is_refused_with_its_place() {
+    let (_, errors, _) = translate(
+        "services:
+  etl: {image: a, x-mesh: {job: {cron: '@daily'}}}
+  web: {image: a, depends_on: {etl: {condition: service_completed_successfully}}}",
+    );
+    assert!(errors[0].contains("f:3:") && errors[0].contains("depends_on.etl.condition: etl has a"), "{errors:?}");
 }
 
 #[test]
@@ -260,4 +333,14 @@ fn a_ready_command_becomes_the_health_check() {
     let check = template.container.healthcheck.as_ref().unwrap();
     assert_eq!((check.test.join(" "), check.retries), ("CMD /ready".to_owned(), 5));
     assert_eq!(template.ready, Some(routes::declared::Readiness::Healthcheck));
+}
+
+#[test]
+fn rebalance_keys_change_no_revision() {
+    let web =
+        |keys: &str| accepted(&format!("services: {{web: {{image: a, x-mesh: {{{keys}}}}}}}")).0.services.remove(0);
+    let tuned = web("rebalance: {auto: false, after: 1m, max_moves_per_min: 0}");
+    assert_eq!(tuned.rebalance, service::RebalanceConfig { auto: false, after_ms: 60_000, max_moves_per_min: 0 });
+    assert_eq!(tuned.revision(), web("rebalance: {}").revision());
+    assert!(tuned.required_features().contains(&service::Feature::Rebalance));
 }

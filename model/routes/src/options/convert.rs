@@ -27,8 +27,6 @@ const NEEDS: &[(&str, &[&str])] = &[
     ("rate_burst", &["rate_limit"]),
     ("rate_key", &["rate_limit"]),
     ("error_status", &["error_html", "error_service"]),
-    ("queue_length", &["max_requests"]),
-    ("queue_timeout", &["max_requests"]),
     ("check_host", &["check"]),
     ("check_port", &["check"]),
     ("check_interval", &["check"]),

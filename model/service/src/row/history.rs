@@ -4,6 +4,7 @@
 //! conflict brings its own history. Older releases preserve the field but do not add to it.
 
 use super::ServiceRow;
+use super::trial::Trial;
 use crate::spec::{Feature, ServiceSpec};
 use crate::time::Ms;
 use schemars::JsonSchema;
@@ -35,6 +36,9 @@ pub struct History {
     /// The earlier revisions, oldest first. Copies of a row share the list.
     #[serde(default, serialize_with = "write_shared", deserialize_with = "read_shared")]
     past: Arc<Vec<Revision>>,
+    /// The trial of the latest update, if that was a canary or blue-green update.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub trial: Option<Trial>,
 }
 
 /// The change that created a revision.
@@ -117,7 +121,7 @@ impl History {
     /// Returns true if no change was recorded.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.current.is_none() && self.past.is_empty()
+        self.current.is_none() && self.past.is_empty() && self.trial.is_none()
     }
 
     /// Drops the earlier revisions, from a copy of a row that is sent but never stored.
@@ -222,6 +226,7 @@ impl ServiceRow {
             current: Some(RevisionOrigin { number: generation, created_ms: now, restores }),
             template_hash: spec.revision(),
             past: Arc::new(self.all_revisions(outcome)),
+            trial: None,
         };
         let mut next = Self { spec, generation, updated_ms: now, history, ..self.clone() };
         // Older releases roll back to `previous`, so a change that leaves an unfinished rollout
@@ -232,6 +237,7 @@ impl ServiceRow {
             next.previous = Some(Box::new(self.spec.clone()));
             next.rolled_back = restores.is_some();
         }
+        next.history.trial = self.next_trial(&next, restores.is_some());
         next.trim_history();
         next.set_version();
         next
@@ -249,12 +255,15 @@ impl ServiceRow {
             } else {
                 // The row has space for only two specs.
                 self.previous = past.pop().map(|revision| Box::new(revision.spec));
-                self.history = History::default();
+                self.history = History { trial: self.history.trial.take(), ..History::default() };
             }
         }
     }
 
     fn all_revisions(&self, outcome: RevisionOutcome) -> Vec<Revision> {
+        // A revision that was never promoted must not become the target of a rollback.
+        let is_unproven = self.open_trial().is_some() && outcome != RevisionOutcome::Failed;
+        let outcome = if is_unproven { RevisionOutcome::Unfinished } else { outcome };
         let latest = RevisionOrigin { number: self.generation, created_ms: self.updated_ms, restores: None };
         let inferred = if self.previous.is_some() { latest } else { self.creation() };
         let current = Revision::new(self.recorded_origin().unwrap_or(inferred), outcome, &self.spec);

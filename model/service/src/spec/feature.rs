@@ -54,6 +54,18 @@ pub enum Feature {
     KeepSlashes,
     /// Overlay networks that keep services apart.
     Networks,
+    /// Jobs that run on a schedule.
+    Schedules,
+    /// Limits for rebalancing, and moves to a chosen node.
+    Rebalance,
+    /// A replica count that follows the load.
+    Autoscale,
+    /// The update strategies `canary` and `blue-green`.
+    Promotion,
+    /// A priority other than the default.
+    Priority,
+    /// Quotas of stacks. No spec requires this feature.
+    Quotas,
 }
 
 impl Feature {
@@ -67,14 +79,19 @@ impl Feature {
         let container = &spec.template.container;
         match self {
             Self::PortAddress => spec.ports.iter().any(|port| port.host_ip.is_some()),
+            Self::Autoscale => spec.autoscale.is_some(),
             Self::Aliases => !spec.aliases.is_empty(),
+            Self::Rebalance => !spec.rebalance.is_default(),
             Self::Secrets => !spec.template.files.is_empty(),
             Self::Jobs => spec.mode.is_job(),
+            Self::Schedules => spec.schedule.is_some(),
             Self::DeviceRequests => !container.device_requests.is_empty(),
             Self::ServiceRoutes => !spec.routes.is_empty() || spec.template.ready.is_some(),
             Self::KeepSlashes => spec.routes.iter().any(|route| route.upstream.keep_slashes),
+            Self::Promotion => !spec.rollout.is_rolling(),
             Self::Networks => !spec.template.overlays.is_empty(),
-            Self::Standby => false,
+            Self::Standby | Self::Quotas => false,
+            Self::Priority => !spec.priority.is_default(),
             Self::GenericResources => !spec.template.generic_resources.is_empty(),
             Self::TemplatedFiles => spec.template.files.iter().any(|file| file.templated),
             Self::ImageHealthCheck => container.healthcheck.as_ref().is_some_and(|check| check.test.is_empty()),

@@ -37,6 +37,12 @@ impl Mode {
 }
 
 impl ServiceSpec {
+    /// Returns the name of the mode, or `scheduled-job`.
+    #[must_use]
+    pub fn mode_name(&self) -> &'static str {
+        if self.schedule.is_some() { "scheduled-job" } else { self.mode.name() }
+    }
+
     /// Returns the restart policy in effect. A job restarts only failed tasks. Unless its policy
     /// has a window, all failures of a task count towards `max_attempts`, however long it ran.
     #[must_use]
@@ -54,8 +60,8 @@ impl ServiceSpec {
     /// Checks that this spec may replace `before`: a job keeps its mode, and no other service
     /// becomes a job.
     pub fn check_mode_change(&self, before: &Self) -> Result<(), ServiceError> {
-        let old = before.mode.name();
-        let new = self.mode.name();
+        let old = before.mode_name();
+        let new = self.mode_name();
         if old == new || !(before.mode.is_job() || self.mode.is_job()) {
             return Ok(());
         }
@@ -79,7 +85,10 @@ impl ServiceSpec {
     /// Returns a warning if a job has settings for rolling updates, which jobs do not use.
     pub(super) fn job_warning(&self) -> Option<String> {
         let is_set = [self.update, self.rollback] != [UpdateConfig::default(); 2];
-        let reason = "a change stops all its tasks and starts it again";
+        let reason = match self.schedule {
+            Some(_) => "a change applies from its next run",
+            None => "a change stops all its tasks and starts it again",
+        };
         is_set.then(|| format!("job {} ignores its update and rollback settings: {reason}", self.name))
     }
 }

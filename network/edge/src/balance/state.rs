@@ -5,12 +5,17 @@ use super::member::{Member, Outcome};
 use super::sticky::Pin;
 use super::{algorithm, hash};
 use http::HeaderValue;
+use routes::demand::ServiceDemand;
 use routes::snapshot::Backend;
 use routes::upstream::{Algorithm, Balancing, Endpoint, Target};
 use routes::{Route, Snapshot};
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
+
+/// The interval at which the node is told again of a request for a sleeping service. The node
+/// process may have been down, or its write may have lost against another.
+pub(super) const WAKE_AGAIN: Duration = Duration::from_millis(500);
 
 /// The reason why a request gets no backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -20,6 +25,8 @@ pub(crate) enum Unavailable {
     /// The backends are at their request limit, and the queue is full or the wait was too long.
     QueueFull,
     CircuitOpen,
+    /// The service sleeps, and the queue is full or no replica became ready in time.
+    Asleep,
 }
 
 /// The properties of a request that influence the choice.
@@ -52,6 +59,10 @@ pub(super) struct State {
     breaker: Option<Breaker>,
     seed: u64,
     last_id: u64,
+    /// The removed backends that still have open requests.
+    former: Vec<(Endpoint, Member)>,
+    /// The time from which a request wakes the sleeping targets, if there are any.
+    wake_at: Option<Instant>,
 }
 
 /// A target with its backends.
@@ -62,12 +73,17 @@ struct Group {
     token: u64,
     credit: i64,
     members: Vec<Member>,
+    /// True if the target has no backend until a request wakes it.
+    is_asleep: bool,
+    /// The number of requests that the target has got.
+    requests: u64,
 }
 
 impl State {
     /// Returns a state without backends. `seed` is the source of all its random choices.
     pub(super) fn new(seed: u64) -> Self {
-        Self { settings: Balancing::default(), groups: Vec::new(), breaker: None, seed, last_id: 0 }
+        let settings = Balancing::default();
+        Self { settings, groups: Vec::new(), breaker: None, seed, last_id: 0, former: Vec::new(), wake_at: None }
     }
 
     /// Applies a snapshot. Backends that keep their name and address keep their state.
@@ -79,17 +95,21 @@ impl State {
         let mut old = std::mem::take(&mut self.groups);
         for target in &route.targets {
             let known = old.iter().position(|group| group.target.endpoint == target.endpoint);
-            let (credit, members) =
-                known.map(|at| old.swap_remove(at)).map(|old| (old.credit, old.members)).unwrap_or_default();
+            let (credit, requests, members) = known
+                .map(|at| old.swap_remove(at))
+                .map(|old| (old.credit, old.requests, old.members))
+                .unwrap_or_default();
             let token = hash::of(target.endpoint.to_string().as_bytes());
-            let mut members = self.merge(now, members, snapshot.backends(&target.endpoint));
+            let mut members = self.merge(now, &target.endpoint, members, snapshot.backends(&target.endpoint));
             for member in &mut members {
                 let pin = Pin { target: token, backend: member.token };
                 member.cookie = self.settings.sticky.as_ref().and_then(|sticky| pin.set_cookie(&route.name, sticky));
                 member.local = member.backend.node == snapshot.node;
             }
-            self.groups.push(Group { target: target.clone(), token, credit, members });
+            let is_asleep = members.is_empty() && target.weight > 0 && snapshot.wakes(&target.endpoint);
+            self.groups.push(Group { target: target.clone(), token, credit, members, is_asleep, requests });
         }
+        self.wake_at = self.groups.iter().any(|group| group.is_asleep).then_some(now);
         // Credits that were earned under other weights would distort the new shares.
         if self.weights() != weights {
             for group in &mut self.groups {
@@ -122,6 +142,7 @@ impl State {
             None => self.balance(now, demand, tried)?,
         };
         let trial = self.is_circuit_open();
+        self.groups[group].requests += u64::from(tried.is_empty());
         let member = &mut self.groups[group].members[position];
         member.open += 1;
         let cookie = if pinned.is_some() { None } else { member.cookie.clone() };
@@ -153,6 +174,33 @@ impl State {
     pub(super) fn release(&mut self, choice: &Choice) {
         if let Some(member) = self.member(choice) {
             member.open = member.open.saturating_sub(1);
+        } else {
+            self.former.retain_mut(|(_, member)| {
+                member.open -= u32::from(member.id == choice.member);
+                member.open > 0
+            });
+        }
+    }
+
+    /// Returns the sleeping services that a request must wake now.
+    pub(super) fn due_wakes(&mut self, now: Instant) -> Vec<String> {
+        if self.wake_at.is_none_or(|at| at > now) {
+            return Vec::new();
+        }
+        self.wake_at = Some(now + WAKE_AGAIN);
+        self.groups.iter().filter(|group| group.is_asleep).map(|group| group.target.endpoint.service.clone()).collect()
+    }
+
+    /// Adds this route's part to the demand for `service`. `queued` requests wait for a backend.
+    pub(super) fn add_demand(&self, service: &str, queued: usize, demand: &mut ServiceDemand) {
+        for group in self.groups.iter().filter(|group| group.target.endpoint.service == service) {
+            demand.requests += group.requests;
+            demand.open += queued as u64;
+        }
+        let all = self.members().chain(self.former.iter().map(|(endpoint, member)| (endpoint, member)));
+        for (_, member) in all.filter(|(endpoint, _)| endpoint.service == service) {
+            demand.open += u64::from(member.open);
+            demand.addresses.insert(member.backend.address.ip());
         }
     }
 
@@ -169,7 +217,7 @@ impl State {
     }
 
     /// Returns the members for `backends`. The first backends of a target skip slow start.
-    fn merge(&mut self, now: Instant, mut old: Vec<Member>, backends: &[Backend]) -> Vec<Member> {
+    fn merge(&mut self, now: Instant, endpoint: &Endpoint, mut old: Vec<Member>, backends: &[Backend]) -> Vec<Member> {
         let warming_since = (!old.is_empty()).then_some(now);
         let member = |backend: &Backend| {
             let is_same = |old: &Member| old.backend.address == backend.address && old.backend.name == backend.name;
@@ -183,7 +231,9 @@ impl State {
             }
             member
         };
-        backends.iter().map(member).collect()
+        let members = backends.iter().map(member).collect();
+        self.former.extend(old.into_iter().filter(|member| member.open > 0).map(|member| (endpoint.clone(), member)));
+        members
     }
 
     fn weights(&self) -> Vec<(u64, u32, u32)> {
@@ -235,6 +285,9 @@ impl State {
         // Ejected backends are the last resort: a request fails only if all backends refuse it.
         let healthy = self.serving().any(|member| is_untried(member) && !member.is_ejected(now));
         if !healthy && !self.serving().any(is_untried) {
+            if self.wake_at.is_some() && self.serving().next().is_none() {
+                return Err(Unavailable::Asleep);
+            }
             return Err(if tried.is_empty() { Unavailable::NoBackend } else { Unavailable::AllTried });
         }
         let limit = self.limit();

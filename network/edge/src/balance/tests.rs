@@ -22,7 +22,11 @@ fn setup(balancing: &Value, targets: &[(&str, u32, &str)]) -> (Route, Snapshot) 
         };
         letters.as_bytes().chunk_by(|a, b| a == b).map(backend).collect()
     };
-    let pools = targets.iter().map(|(name, _, letters)| Pool { endpoint: endpoint(name), backends: backends(letters) });
+    let pools = targets.iter().map(|(name, _, letters)| Pool {
+        endpoint: endpoint(name),
+        backends: backends(letters),
+        wakes: name.starts_with("sleep"),
+    });
     let snapshot = Snapshot { node: "here".to_owned(), pools: pools.collect(), ..Snapshot::default() };
     let targets: Vec<_> =
         targets.iter().map(|(name, weight, _)| json!({"endpoint": endpoint(name), "weight": weight})).collect();
@@ -358,4 +362,40 @@ fn a_request_of_an_old_route_does_not_reach_a_new_service_with_another_rule() {
     route.tls.client_ca = Some(String::new());
     let _new = Balancer::new(&route, &snapshot, Some(&old));
     assert_eq!(old.preview(&client(), None).unwrap().0.name, "a");
+}
+
+#[tokio::test]
+async fn requests_for_a_sleeping_service_wait_in_a_bounded_queue_until_it_has_a_backend() {
+    let settings = json!({"queue_length": 1});
+    let sleeper = |settings: &Value, letters, previous| {
+        let (route, snapshot) = setup(settings, &[("sleeper", 1, letters)]);
+        Balancer::new(&route, &snapshot, previous)
+    };
+    let asleep = sleeper(&settings, "", None);
+    let client = client();
+    let mut held = Box::pin(asleep.pick(&client, None, &[]));
+    assert!((&mut held).now_or_never().is_none());
+    assert_eq!(asleep.pick(&client, None, &[]).await.unwrap_err(), Unavailable::Asleep);
+    let _still_asleep = sleeper(&settings, "", Some(&asleep));
+    let _awake = sleeper(&settings, "a", Some(&asleep));
+    assert_eq!(held.await.unwrap().backend().name, "a");
+    let never = sleeper(&json!({"queue_ms": 1}), "", None);
+    assert_eq!(never.pick(&client, None, &[]).await.unwrap_err(), Unavailable::Asleep);
+}
+
+#[test]
+fn a_removed_backend_is_in_demand_until_its_last_request_ends() {
+    let mut rig = Rig::with_targets(json!({}), &[("sleeper", 1, "a")]);
+    let demand = |rig: &Rig| {
+        let mut demand = ServiceDemand::default();
+        rig.state.add_demand("sleeper", 0, &mut demand);
+        (demand.requests, demand.open, demand.addresses.len())
+    };
+    let open = rig.open(Demand::default()).unwrap();
+    assert!(rig.state.due_wakes(rig.now).is_empty());
+    rig.update(&[("sleeper", 1, "")]);
+    assert_eq!(demand(&rig), (1, 1, 1));
+    rig.close(&open, OK);
+    assert_eq!(demand(&rig), (1, 0, 0));
+    assert_eq!([rig.state.due_wakes(rig.now).len(), rig.state.due_wakes(rig.now).len()], [1, 0]);
 }

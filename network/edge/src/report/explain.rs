@@ -127,6 +127,7 @@ fn choose_backend(active: &ActiveRoute, client: &Client, head: Option<&Parts>, e
     let (status, reason) = match choice {
         Ok((_, reason)) => (None, reason),
         Err(Unavailable::QueueFull) => (None, "all backends are at their limit, so the request would wait"),
+        Err(Unavailable::Asleep) => (None, "the service sleeps, so the request would wait and wake it"),
         Err(Unavailable::CircuitOpen) => (Some(503), "the circuit breaker is open"),
         Err(Unavailable::NoBackend | Unavailable::AllTried) => (Some(503), "no instance is running and ready"),
     };

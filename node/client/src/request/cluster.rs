@@ -10,6 +10,7 @@ use crate::view::{
 use p2p::mesh::Resolve;
 use scheduler::condition::Condition;
 use scheduler::core::moves::Move;
+use scheduler::core::rebalance::RebalancePlan;
 use serde_json::Value;
 
 endpoints! {
@@ -114,6 +115,15 @@ endpoints! {
         /// Answer 425 if the targets of volumes need longer to fetch images (at most 40 s)
         wait_ms: Option<u64>,
     } where example: r#"{"availability": "drain", "label_add": {"disk": "ssd"}, "label_rm": ["old"]}"#;
+
+    /// Get the progress of the latest rebalance, and the moves that a rebalance would make now
+    RebalanceGet: Reader GET "/v1/rebalance" => RebalancePlan;
+
+    /// Start to move stateless replicas to less loaded nodes, unless a rebalance is running
+    RebalanceStart: Operator POST "/v1/rebalance" => RebalancePlan;
+
+    /// Stop the running rebalance, and the automatic moves that are due
+    RebalanceStop: Operator DELETE "/v1/rebalance" => RebalancePlan;
 
     /// Preview where a drain would move a node's instances
     NodeMoves(node): Reader GET "/v1/nodes/{node}/moves" => Vec<Move>, {

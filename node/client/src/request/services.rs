@@ -4,9 +4,10 @@ use crate::endpoint::{LARGE_BODY_BYTES_MAX, endpoints};
 use crate::payload::{Binary, parse};
 use crate::problem::{Problem, ProblemDocument};
 use crate::view::{
-    Deployment, Done, FileChange, FileCreate, FileUpdate, FileView, InstanceView, LogView, PinView, RoutesView,
-    ServiceView, StackChange, StackDefinition,
+    Deployment, Done, FileChange, FileCreate, FileUpdate, FileView, InstanceView, JobView, LogView, PinView,
+    RoutesView, ServiceView, StackChange, StackDefinition, StackView, TaskCreate,
 };
+use scheduler::core::runs::RunView;
 use service::ServiceSpec;
 use service::history::RevisionSummary;
 
@@ -55,6 +56,12 @@ endpoints! {
         dry_run: bool,
     };
 
+    /// Promote the canary or blue-green update that a service awaits
+    ServicePromote(name): Operator POST "/v1/services/{name}/promote" => ServiceView, {
+        /// Return the result without changing anything
+        dry_run: bool,
+    };
+
     /// List the revisions of a service
     ServiceHistory(name): Reader GET "/v1/services/{name}/history" => Vec<RevisionSummary>;
 
@@ -79,6 +86,36 @@ endpoints! {
 
     /// List the changes of a service in the last 24 hours
     ServiceDeployments(name): Reader GET "/v1/services/{name}/deployments" => Vec<Deployment>;
+
+    /// Start a one-off task with the template of a service
+    ///
+    /// The task is a job of its own. The node removes it 15 seconds after the last `TaskKeep`.
+    TaskStart(name): Operator POST "/v1/services/{name}/tasks" (TaskCreate) => ServiceView where
+        creates: true,
+        example: r#"{"args": ["migrate"]}"#;
+
+    /// Keep a one-off task, and list its instances
+    ///
+    /// The request must go to the node that started the task. `name` is that of the task's job.
+    TaskKeep(name): Operator POST "/v1/services/{name}/keep" => Vec<InstanceView>;
+
+    /// List scheduled jobs, each with its open runs and its latest ended one
+    ///
+    /// A scheduled job is a service with a `schedule`. The endpoints of services create, change and
+    /// remove it.
+    JobList: Reader GET "/v1/jobs" => Vec<JobView>;
+
+    /// Get a scheduled job with its runs
+    JobGet(name): Reader GET "/v1/jobs/{name}" => JobView;
+
+    /// Run a scheduled job now
+    JobRun(name): Operator POST "/v1/jobs/{name}/runs" => RunView where creates: true;
+
+    /// Stop planning runs of a scheduled job
+    JobPause(name): Operator POST "/v1/jobs/{name}/pause" => Done;
+
+    /// Plan the runs of a paused job again, from now on
+    JobResume(name): Operator POST "/v1/jobs/{name}/resume" => Done;
 
     /// Resolve an image tag to its digest
     ImagePin: Operator GET "/v1/images/pin" => PinView, {
@@ -153,6 +190,12 @@ endpoints! {
     /// Get the value of a config, as bytes
     ConfigData(name): Operator GET "/v1/configs/{name}/data" => Binary;
 
+    /// List the stacks that have releases
+    StackList: Reader GET "/v1/stacks" => Vec<StackView> where needs_member: true;
+
+    /// Get the releases of a stack, and the progress of the latest one
+    StackGet(name): Reader GET "/v1/stacks/{name}/releases" => StackView where needs_member: true;
+
     /// List published ports and services with their backends
     Routes: Reader GET "/v1/routes" => RoutesView;
 }
@@ -162,8 +205,9 @@ endpoints! {
 
     /// Create or update the services, networks, secrets and configs of a stack
     ///
-    /// Ports, networks, images, secrets and configs are checked before the first change. If a later
-    /// step fails, the earlier ones stay, and the request can be repeated.
+    /// Ports, networks, images, secrets and configs are checked before the first change. The whole
+    /// release is stored before the first service changes, and continues without the caller. With
+    /// `depends_on`, or with `on_failure` set to `rollback`, the request returns at that point.
     StackDeploy(name): Operator PUT "/v1/stacks/{name}" (StackDefinition) => StackChange, {
         /// Remove the stack's services and networks that the definition lacks
         prune: bool,
@@ -179,6 +223,19 @@ endpoints! {
         body_bytes_max: LARGE_BODY_BYTES_MAX,
         check_body: Some(check_templates),
         example: r#"{"services": [{"name": "shop_web", "template": {"image": "docker.io/library/nginx:1.27"}}]}"#;
+    /// Restore an earlier release of a stack, except its jobs
+    ///
+    /// The request returns once the rollback is stored as a new release.
+    StackRollback(name): Operator POST "/v1/stacks/{name}/rollback" => StackChange, {
+        /// The number of the release; by default the last earlier one that succeeded
+        to: Option<u64>,
+        /// Remove the stack's services and networks that the release lacks
+        prune: bool,
+        /// Return the plan and change nothing
+        dry_run: bool,
+        /// Send server-sent events: `progress` for each step, then `done` or `failed`
+        progress: bool,
+    } where needs_member: true, events: Some(stack_events);
     /// Remove a stack with its services, networks, secrets and configs
     StackRemove(name): Operator DELETE "/v1/stacks/{name}" => StackChange, {
         /// Return the plan and change nothing

@@ -3,6 +3,7 @@
 use scheduler::condition::Condition;
 use scheduler::core::causes::Cause;
 use scheduler::core::jobs::JobStatus;
+use scheduler::core::runs::ScheduleStatus;
 use scheduler::discovery::table::Backend;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -38,6 +39,12 @@ pub struct ServiceView {
     /// The progress of a job. Absent for other services.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub job: Option<JobStatus>,
+    /// The next times of a scheduled job. Its runs are left out.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub schedule: Option<ScheduleStatus>,
+    /// The latest decision of autoscaling. Absent before the first one, and for other services.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub scale: Option<service::ScaleRow>,
     /// The progress of the latest update.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub rollout: Option<RolloutRow>,
@@ -84,10 +91,46 @@ impl ServiceView {
     #[must_use]
     pub fn converged(&self) -> bool {
         match self.job {
+            Some(_) if self.schedule.is_some() => true,
             Some(job) => job.completed == job.total && self.running == 0,
             None => self.current + self.finished == self.wanted && self.running == self.current,
         }
     }
+
+    /// Returns true if the new instances of a canary or blue-green update are ready, and the update
+    /// has not been promoted.
+    #[must_use]
+    pub fn awaits_promotion(&self) -> bool {
+        let rollout = self.rollout.as_ref().filter(|rollout| rollout.revision == self.revision);
+        self.service.open_trial().is_some()
+            && rollout.is_some_and(|rollout| rollout.state == service::RolloutState::AwaitingPromotion)
+    }
+}
+
+/// A scheduled job with its runs.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
+pub struct JobView {
+    /// The id of the job's service.
+    pub id: String,
+    pub name: String,
+    pub image: String,
+    pub schedule: service::Schedule,
+    pub status: ScheduleStatus,
+    /// The health conditions that affect the job.
+    pub conditions: Vec<Condition>,
+}
+
+/// The request for a one-off task.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct TaskCreate {
+    /// The command. Without one, the task runs that of the service.
+    pub args: Vec<String>,
+    /// Replaces the entrypoint.
+    pub entrypoint: Option<Vec<String>>,
+    /// Further environment variables, as `KEY=VALUE`.
+    pub env: Vec<String>,
 }
 
 /// An update of a service that was overwritten by a concurrent update on another node.

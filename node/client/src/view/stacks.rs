@@ -3,6 +3,7 @@
 use container::overlay::Overlay;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use service::stack::{Dependencies, OnFailure, StackRelease};
 use service::{FileKind, ServiceSpec};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -20,6 +21,15 @@ pub struct StackDefinition {
     pub files: Vec<FileDefinition>,
     #[serde(default)]
     pub resolve_image: ResolveImage,
+    /// The stack's new quota. Without it, the stored quota stays.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub quota: Option<service::Quota>,
+    /// For each service, the services of the stack that it waits for.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub depends_on: BTreeMap<String, Dependencies>,
+    /// The reaction to a failure of the release. The default is `stop`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub on_failure: Option<OnFailure>,
 }
 
 /// A secret or config of a stack.
@@ -55,6 +65,9 @@ pub enum ResolveImage {
 pub struct StackChange {
     pub steps: Vec<StackStep>,
     pub warnings: Vec<String>,
+    /// The release that was stored. Absent in a dry run, and if the stack is unchanged.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub release: Option<StackRelease>,
 }
 
 /// The treatment of one service, network, secret or config.
@@ -67,6 +80,9 @@ pub struct StackStep {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_network: bool,
     pub name: String,
+    /// The services that this service waits for.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub after: Dependencies,
 }
 
 /// The action of one step of a plan.
@@ -83,7 +99,26 @@ pub enum StackAction {
     Remove,
 }
 
+/// The releases of a stack, and the progress of the latest one.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
+pub struct StackView {
+    pub name: String,
+    /// The releases, oldest first. The last is the current one.
+    pub releases: Vec<StackRelease>,
+    /// The name of the node that carries out the current release, while that runs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub driver: Option<String>,
+    /// One line about each service of the current release. Empty once that has succeeded.
+    pub progress: BTreeMap<String, String>,
+}
+
 impl StackStep {
+    /// Returns the step of a service that waits for no other.
+    pub fn new(action: StackAction, name: String) -> Self {
+        Self { action, kind: None, is_network: false, name, after: Dependencies::new() }
+    }
+
     /// Returns the name of a service, or the kind and name of another object.
     pub fn subject(&self) -> String {
         match self.kind {
@@ -96,6 +131,9 @@ impl StackStep {
 
 impl fmt::Display for StackStep {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:9} {}", format!("{:?}", self.action).to_lowercase(), self.subject())
+        write!(f, "{:9} {}", format!("{:?}", self.action).to_lowercase(), self.subject())?;
+        let after: Vec<String> =
+            self.after.iter().map(|(name, dependency)| format!("{name} {}", dependency.condition)).collect();
+        if after.is_empty() { Ok(()) } else { write!(f, " (after {})", after.join(", ")) }
     }
 }

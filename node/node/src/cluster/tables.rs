@@ -23,15 +23,19 @@ const MEMBERS_EVERY: Duration = Duration::from_secs(5);
 
 /// The replicated tables that the scheduler reads, in the order in which they are loaded. Volume
 /// locations are loaded before instances, because they restrict where an instance may run.
-pub const TABLES: [Table; 8] = [
+pub const TABLES: [Table; 12] = [
     Table::NODE_FACTS,
     Table::NODE_POLICY,
     Table::VOLUME_HOME,
+    Table::QUOTA,
+    Table::SCALE,
     Table::SERVICE,
     Table::CONFLICT,
     Table::ROLLOUT,
+    Table::REBALANCE,
     Table::INSTANCE,
     Table::NODE_REPORT,
+    Table::STACK,
 ];
 
 /// Forwards changes of the replicated tables and of the mesh membership to the scheduler for as
@@ -148,6 +152,9 @@ async fn read_members(mesh: &Mesh, handle: &Handle, known: &mut BTreeMap<NodeId,
     let mut present = BTreeMap::new();
     let readers = members.iter().filter(|member| member.role == Role::Reader).map(|member| NodeId::new(member.id));
     handle.event(Event::Readers(readers.collect())).await;
+    let live = members.iter().filter(|member| member.connected && member.liveness == p2p::membership::Liveness::Alive);
+    let peers = live.filter_map(|member| member.clock_offset_ms).collect();
+    handle.event(Event::Clocks { unix_ms: kernel::time::now() / 1_000_000, peers }).await;
     for member in members {
         let node = NodeId::new(member.id);
         present.insert(node.clone(), member.epoch);
@@ -296,7 +303,15 @@ pub fn event(table: Table, row: &Row) -> Result<Option<Event>, EventError> {
             Some(version) => Event::Conflict(Box::new(version)),
             None => return Ok(None),
         },
+        Table::SCALE => Event::Scale(row.key.id.clone(), Some(row.body.parse()?)),
+        Table::QUOTA => Event::Quota(row.key.id.clone(), Some(row.body.parse::<service::QuotaRow>()?.quota)),
         Table::ROLLOUT => Event::Rollout(row.key.id.clone(), row.body.parse::<RolloutRow>()?),
+        // The scheduler does not read the parts of definitions.
+        Table::STACK if !row.key.id.contains('/') => {
+            let stack: Box<service::stack::StackRow> = row.body.parse()?;
+            Event::Stack(row.key.id.clone(), stack.is_valid(&row.key.id).then_some(stack))
+        }
+        Table::REBALANCE if row.key.id == service::RebalanceRow::KEY => Event::Rebalance(Some(row.body.parse()?)),
         Table::INSTANCE => {
             let instance: InstanceRow = row.body.parse()?;
             if instance.node != owner() || instance.id != row.key.rest() {
@@ -336,7 +351,11 @@ pub fn gone(table: Table, key: &Key) -> Option<Event> {
         Table::NODE_REPORT => Some(Event::Report(NodeId::new(key.owner()?), None)),
         Table::SERVICE => Some(Event::ServiceGone(key.id.clone())),
         Table::CONFLICT => Some(Event::ConflictGone(key.id.clone())),
+        Table::SCALE => Some(Event::Scale(key.id.clone(), None)),
+        Table::QUOTA => Some(Event::Quota(key.id.clone(), None)),
         Table::ROLLOUT => Some(Event::RolloutGone(key.id.clone())),
+        Table::STACK => Some(Event::Stack(key.id.clone(), None)),
+        Table::REBALANCE if key.id == service::RebalanceRow::KEY => Some(Event::Rebalance(None)),
         Table::VOLUME_HOME => Some(Event::HomeGone(key.id.clone())),
         Table::INSTANCE => Some(Event::InstanceGone { node: NodeId::new(key.owner()?), id: key.rest().to_owned() }),
         _ => None,

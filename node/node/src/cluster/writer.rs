@@ -191,6 +191,10 @@ impl Writer {
         self.put(Key::global(Table::ROLLOUT, name), row).await;
     }
 
+    pub(crate) async fn put_rebalance(&self, row: &service::RebalanceRow) {
+        self.put(Key::global(Table::REBALANCE, service::RebalanceRow::KEY), row).await;
+    }
+
     pub(crate) async fn put_service(&self, row: &ServiceRow) {
         let body = Body::json(row).expect("the value serializes to JSON");
         let key = Key::global(Table::SERVICE, &row.spec.name);

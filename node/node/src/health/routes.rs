@@ -62,7 +62,8 @@ impl Monitor {
             return Some(Symptom::RouteInvalid { route: name(), fault: brief(fault), services: services([route]) });
         }
         let mut targets = route.targets.iter().filter(|target| target.weight > 0);
-        let is_empty = |endpoint| state.served.pool(endpoint).is_none_or(|pool| pool.backends.is_empty());
+        let is_empty =
+            |endpoint| state.served.pool(endpoint).is_none_or(|pool| pool.backends.is_empty() && !pool.wakes);
         if let Some(target) = targets.find(|target| is_empty(&target.endpoint)) {
             return Some(Symptom::RouteNoBackend { route: name(), target: target.endpoint.service.clone() });
         }

@@ -32,6 +32,8 @@ const ATTEMPTS_MAX: usize = 256;
 /// Longest pause after a failed attempt while an instance has never passed. A long interval would
 /// otherwise delay every start.
 const STARTING_INTERVAL: Duration = Duration::from_millis(500);
+/// That pause grows by this much with each attempt, because a request may wait for the instance.
+const STARTING_STEP: Duration = Duration::from_millis(10);
 /// Longest time between two comparisons of the results with the instances' rows.
 const COMPARE_EVERY: Duration = Duration::from_secs(2);
 
@@ -231,7 +233,7 @@ impl Run {
                     self.failure = Some(cause);
                 }
                 if !self.has_passed {
-                    pause = pause.min(STARTING_INTERVAL);
+                    pause = pause.min(STARTING_INTERVAL).min(STARTING_STEP.saturating_mul(self.failures));
                 }
             }
         }

@@ -16,7 +16,7 @@ use p2p::Mesh;
 use scheduler::core::Event;
 use scheduler::home;
 use scheduler::workload::{InstanceConfig, LogPart, LogQuery, Observed};
-use service::{FailureKind, InstanceRow, NodeFacts, NodeId, Service, Slot};
+use service::{FailureKind, InstanceRow, NodeFacts, NodeId, Service};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
@@ -256,7 +256,7 @@ impl Worker {
     /// node owns one of them.
     async fn claim_homes(&self, request: &Arc<InstanceConfig>) -> Result<bool, VolumeError> {
         let InstanceRow { slot, service_id, .. } = &request.instance;
-        let Slot::Number(number) = slot else { return Ok(true) };
+        let Some(number) = &slot.volume_number() else { return Ok(true) };
         // Claim all volumes with the same timestamp. The earliest claim wins, so if two nodes start
         // this replica at once, one node gets all of its volumes.
         let now = kernel::time::now() / 1_000_000;

@@ -362,7 +362,7 @@ impl DataPath {
         Some(())
     }
 
-    /// Admits the waiting containers, and applies the traffic rules. `before` has the former entries
+    /// Admits the waiting containers, and applies the traffic rules. `before` has the old entries
     /// of local containers. Returns false if this must be repeated even though no input changes.
     async fn route(
         &mut self,

@@ -13,7 +13,8 @@ use p2p::table::{Body as RowBody, Row, Table};
 use scheduler::conflict::{LostVersion, settled};
 use scheduler::core::Core;
 use serde::Deserialize;
-use service::ServiceRow;
+use service::stack::{ReleaseState, StackRow};
+use service::{Ms, ServiceRow};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -66,22 +67,28 @@ impl Operation for request::Restore {
         }
         // A service that still exists gets its saved spec as an update. Writing the saved rows
         // would erase its history and lower its generation, so that old failures count against the
-        // rollout.
+        // rollout. A scheduled job would lose the record of its runs since the backup.
         let query = |core: &Core, _| -> BTreeSet<String> {
-            core.services().filter(|(row, _)| !row.spec.mode.is_job()).map(|(row, _)| row.spec.name.clone()).collect()
+            core.services().filter(|(row, _)| !row.spec.runs_once()).map(|(row, _)| row.spec.name.clone()).collect()
         };
         let existing = context.query(query).await?;
         let query = |core: &Core, _| -> Vec<LostVersion> { core.lost_versions().cloned().collect() };
         let lost = context.query(query).await?;
         let mut updates = Vec::new();
         let select = |row: &mut Row| {
+            let is_one_off = |saved: ServiceRow| saved.spec.is_one_off();
+            if row.key.table == Table::SERVICE && row.body.parse().is_ok_and(is_one_off) {
+                return false;
+            }
             let exists = existing.contains(row.key.id.as_str());
             if exists && row.key.table == Table::SERVICE {
                 updates.push(row.clone());
             } else if row.key.table == Table::SERVICE {
                 supersede(&mut row.body, &lost);
+            } else if row.key.table == Table::STACK {
+                end_release(&mut row.body, context.clock.unix_ms());
             }
-            !(exists && [Table::SERVICE, Table::ROLLOUT].contains(&row.key.table))
+            !(exists && [Table::SERVICE, Table::SCALE, Table::ROLLOUT].contains(&row.key.table))
         };
         let mut count = context.mesh.restore(document, call.actor.clone(), select).await?;
         let mut warnings = Vec::new();
@@ -112,6 +119,14 @@ fn supersede(saved: &mut RowBody, lost: &[LostVersion]) {
         row.settled = edits;
         *saved = RowBody::json(&row).expect("the value serializes to JSON");
     }
+}
+
+/// Ends a release that was running when the backup was made. Otherwise it would run its migration,
+/// prune or roll back while the data is still being restored.
+fn end_release(saved: &mut RowBody, now: Ms) {
+    let Some(mut row) = saved.parse::<StackRow>().ok().filter(|row| row.v == 1 && row.is_running()) else { return };
+    row.end(ReleaseState::Failed, "it was restored from a backup that was made before its end".to_owned(), now);
+    *saved = RowBody::json(&row).expect("the value serializes to JSON");
 }
 
 /// Describes the volumes that replicas wait for, once the scheduler has seen the restored rows.

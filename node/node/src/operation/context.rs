@@ -67,6 +67,8 @@ pub struct Call {
     pub(super) role: Role,
     /// Takes the kind and the JSON of each report, if the caller follows the operation's progress.
     pub(super) progress: Option<mpsc::Sender<(&'static str, String)>>,
+    /// True for the steps of a release whose result was checked for its quota and its schedules.
+    pub(super) is_within_quota: bool,
 }
 
 impl Principal {
@@ -84,7 +86,8 @@ impl Principal {
     }
 
     pub(super) fn authorize<R: Request>(&self, _: &R) -> Result<Call, Problem> {
-        self.check(R::ENDPOINT).map(|()| Call { actor: self.actor.clone(), role: self.role, progress: None })
+        self.check(R::ENDPOINT)?;
+        Ok(Call { actor: self.actor.clone(), role: self.role, progress: None, is_within_quota: false })
     }
 }
 
@@ -123,12 +126,18 @@ pub struct Context {
 #[derive(Debug, Default)]
 pub(crate) struct State {
     pub(super) feeds: Feeds,
+    pub(super) releases: super::release_drivers::Drivers,
+    /// The time at which each one-off task is removed, by the name of its job.
+    pub(super) one_offs: Mutex<scheduler::one_off::Leases>,
     /// The actor and the description of the latest volume copies.
     pub(super) copies: Mutex<VecDeque<(String, String)>>,
     /// Prevents two concurrent requests from assigning the same published port, address or subnet,
     /// and a network from being removed while a service joins it. Services are looked up in the
     /// scheduler's state, so a request holds this lock until its service has appeared there.
     pub(super) admission: tokio::sync::Mutex<()>,
+    /// Held from the check of a stack's quota until the service has appeared in the scheduler's
+    /// state. It is taken after `admission`.
+    pub(super) quota: tokio::sync::Mutex<()>,
     /// Read-locked by each remote command that stops this node, until its client has the result.
     pub(crate) stopping_commands: Arc<tokio::sync::RwLock<()>>,
 }

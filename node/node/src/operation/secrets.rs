@@ -171,6 +171,7 @@ pub(super) async fn update(
         // replaced, because another node may have created a service with it that we have not seen
         // yet.
         let mut needed = versions_in_specs(&consumers);
+        needed.extend(context.query(|core, _| versions_in_releases(core)).await?);
         needed.extend([record.version.clone(), before.version.clone()]);
         store(context).prune(kind, &record.name, &needed, edit.now_ms).await;
     }
@@ -246,6 +247,7 @@ async fn update_services(
     let mut updates = Updates::default();
     for Consumer { row: ServiceRow { spec, .. }, .. } in consumers(context).await? {
         if !spec.template.files.iter().any(is_outdated)
+            || spec.is_one_off()
             || (skipped.is_some() && spec.labels.get(STACK_LABEL) == skipped)
         {
             continue;
@@ -299,11 +301,18 @@ fn versions_in_specs(consumers: &[Consumer]) -> BTreeSet<String> {
     files.map(|file| file.version.clone()).collect()
 }
 
+/// Returns the versions that stacks are about to use or can be rolled back to.
+fn versions_in_releases(core: &Core) -> BTreeSet<String> {
+    let releases = core.stacks().flat_map(|stack| stack.releases());
+    releases.flat_map(|release| release.definition.versions.iter().cloned()).collect()
+}
+
 async fn consumers(context: &Context) -> Result<Vec<Consumer>, Problem> {
     let query = |core: &Core, _| -> Vec<Consumer> {
         let consumer = |row: &ServiceRow| {
             let rollout = core.rollout(&row.spec.name).filter(|rollout| rollout.service_id == row.id);
-            let is_updating = rollout.is_some_and(|rollout| rollout.state == RolloutState::Updating);
+            let is_updating =
+                row.open_trial().is_some() || rollout.is_some_and(|rollout| rollout.state == RolloutState::Updating);
             let fallback = row.rollback_target(None).ok().filter(|_| is_updating).map(|target| target.spec);
             Consumer { row: row.clone(), fallback }
         };

@@ -6,6 +6,8 @@
 mod admission;
 mod instances;
 pub(super) mod networks;
+pub(super) mod promotion;
+pub(super) mod schedule;
 pub(super) mod view;
 
 use super::context::{Call, Context, Operation, durability_name};
@@ -53,6 +55,7 @@ impl Operation for request::ServiceCreate {
         networks::check_local(context, &spec, &[]).await?;
         select_versions(context, &mut spec.template.files, &[]).await?;
         let mut warnings = if self.resolve == Some(false) { Vec::new() } else { pinned(context, &mut spec).await };
+        warnings.extend(super::autoscale::check_change(context, &mut spec, None).await?);
         // Hold the admission lock, so that concurrent requests on this node do not choose the same
         // published port or address for different services.
         let _one = one_at_a_time(context, &spec).await;
@@ -62,6 +65,8 @@ impl Operation for request::ServiceCreate {
         warnings.extend(spec.order_warning());
         let service = spec.clone().accept_new().map_err(Problem::refused)?;
         admission::check_constraints(context, &service).await?;
+        let _quota = super::quotas::admit(context, call, &service).await?;
+        warnings.extend(schedule::check(context, call, &spec, None).await?);
         let now = context.clock.unix_ms();
         let rng = Rng::new(now ^ mix(&context.mesh.id().to_string(), &name));
         let id = context.query(move |core: &Core, _| free_id(core, rng, now)).await?;
@@ -163,6 +168,7 @@ impl Operation for request::ServiceUpdate {
         let named = self.resolve == Some(true) || spec.template.container.image != before.spec.template.container.image;
         let mut warnings =
             if named && self.resolve != Some(false) { pinned(context, &mut spec).await } else { Vec::new() };
+        warnings.extend(super::autoscale::check_change(context, &mut spec, Some(&before.spec)).await?);
         networks::check_local(context, &spec, &before.spec.template.container.networks).await?;
         select_versions(context, &mut spec.template.files, &before.spec.template.files).await?;
         let _one = one_at_a_time(context, &spec).await;
@@ -178,7 +184,7 @@ impl Operation for request::ServiceUpdate {
             return written(context, &before.spec.name, "unchanged".to_owned(), warnings).await;
         }
         // Other nodes or other limits may be all that a paused rollout needs.
-        let limits = |spec: &ServiceSpec| (spec.placement.clone(), spec.update, spec.update_deadline_ms);
+        let limits = |spec: &ServiceSpec| (spec.placement.clone(), spec.update, spec.update_deadline_ms, spec.rollout);
         let rolls_out = service.revision != old.revision || (is_paused && limits(&spec) != limits(&before.spec));
         let row = before.updated(spec, outcome, context.clock.unix_ms());
         let change = Change { before: &before, row: &row, service: &service, dry_run: self.dry_run };
@@ -204,6 +210,7 @@ impl Operation for request::ServiceRollback {
             format!("revision {} is not known to be healthy (outcome: {})", target.origin.number, target.outcome.word())
         });
         let mut row = before.restored(target, outcome, context.clock.unix_ms());
+        row.spec.keep_scale(&super::autoscale::current_spec(context, &before.spec).await?);
         select_versions(context, &mut row.spec.template.files, &[]).await?;
         networks::check_local(context, &row.spec, &before.spec.template.container.networks).await?;
         let _one = one_at_a_time(context, &row.spec).await;
@@ -233,7 +240,7 @@ fn no_rollback(name: &str, error: &RollbackError) -> Problem {
 }
 
 /// A function that looks up a row of the replicated table by key.
-type Lookup<'a> = dyn Fn(&Key) -> Option<Row> + 'a;
+pub(super) type Lookup<'a> = dyn Fn(&Key) -> Option<Row> + 'a;
 
 /// Returns the precondition for a conditional write: the service's stored record must still equal
 /// `before`. If `before` is `None`, the service must not exist.
@@ -265,7 +272,10 @@ async fn commit(
     let Change { before, row, service, dry_run } = change;
     warnings.extend(features::check_members(context, row, Some(before)).await?);
     admission::check_constraints(context, service).await?;
+    let _quota = super::quotas::admit(context, call, service).await?;
+    warnings.extend(schedule::check(context, call, &row.spec, Some(before)).await?);
     warnings.extend(features::widened_ports(&before.spec.ports, &row.spec.ports));
+    warnings.extend(promotion::warning(before, row));
     let next = service.clone();
     warnings.extend(context.handle.query(move |core: &Core, _| core.downtime_warning(&next, state)).await.flatten());
     if dry_run {
@@ -291,6 +301,7 @@ async fn commit(
             changed_ms: row.updated_ms,
             done: BTreeSet::new(),
             failed: BTreeSet::new(),
+            runs: None,
         };
         let mesh = context.mesh.clone();
         let key = Key::global(Table::ROLLOUT, &name);

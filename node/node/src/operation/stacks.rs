@@ -1,24 +1,32 @@
 //! Operations that plan, deploy and remove stacks.
 //!
 //! A stack is the set of services, networks, secrets and configs with the same stack label. Each
-//! step is the operation for a single object, with its checks and its audit entry.
+//! step is the operation for a single object, with its checks and its audit entry. A deploy
+//! stores a release first, and [`driver`] then changes the services.
 
+pub(super) mod driver;
 mod files;
 mod networks;
 mod plan;
+mod release;
+mod store;
 
 use super::context::{Call, Context, Operation};
-use super::secrets;
+use super::{quotas, secrets};
 use crate::host::traits::Images;
 use crate::images::pin;
-use client::Problem;
 use client::request::{ServiceCreate, ServiceRemove, ServiceUpdate, StackDeploy, StackRemove};
-use client::view::{FileView, StackAction, StackChange, StackStep};
+use client::view::{FileView, ServiceView, StackAction, StackChange, StackStep};
+use client::{Problem, ProblemKind};
 use networks::Unused;
 use plan::{Image, Step};
-use service::{FileKind, STACK_LABEL, ServiceRow};
+use release::Draft;
+use scheduler::release::Driver;
+use service::stack::{OnFailure, ReleaseState, StackRelease};
+use service::{FileKind, STACK_LABEL, ServiceRow, ServiceSpec};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use store::{Definition, Stored};
 
 impl Operation for StackDeploy {
     async fn run(mut self, context: &Arc<Context>, call: &Call) -> Result<StackChange, Problem> {
@@ -26,17 +34,23 @@ impl Operation for StackDeploy {
         for spec in &mut self.body.services {
             spec.labels.insert(STACK_LABEL.to_owned(), self.name.clone());
         }
+        let stages = service::stack::stages(&self.body.services, &self.body.depends_on).map_err(Problem::refused)?;
+        let stages: BTreeMap<String, usize> = stages.into_iter().map(|(name, at)| (name.to_owned(), at)).collect();
+        let driver = context.state.releases.of(&self.name);
+        let mut driver = driver.lock().await;
         let deployed = services(context, &self.name).await?;
-        check_ports(context, &self).await?;
+        check_ports(context, &self.name, &self.body.services).await?;
         let mut warnings = networks::prepare(context, &mut self, &deployed).await?;
         warnings.extend(pin_images(context, &mut self, &deployed).await?);
+        self.body.services.sort_by_key(|spec| stages.get(&spec.name).copied());
         if !self.dry_run {
-            deploy(context, &call.without_progress(), &self, true, &mut StackChange::default()).await?;
+            Box::pin(deploy(context, &call.without_progress(), &self, None, &mut StackChange::default())).await?;
         }
         let mut change = StackChange::default();
         // This report also fails if the caller has disconnected during the checks.
         record(call, &mut change, None, warnings).await?;
-        let deployed = deploy(context, call, &self, self.dry_run, &mut change).await;
+        let driver = (!self.dry_run).then_some(&mut *driver);
+        let deployed = Box::pin(deploy(context, call, &self, driver, &mut change)).await;
         finish(deployed, change, !self.dry_run && !self.progress)
     }
 }
@@ -49,14 +63,20 @@ impl Operation for StackRemove {
     }
 }
 
-/// Removes the services of a stack, and then its secrets, configs and networks that nothing else
-/// uses.
+/// Removes the releases and the services of a stack, and then its secrets, configs and networks
+/// that nothing else uses.
 async fn remove(
     context: &Arc<Context>,
     call: &Call,
     stack: &StackRemove,
     change: &mut StackChange,
 ) -> Result<(), Problem> {
+    let driver = context.state.releases.of(&stack.name);
+    let _driver = driver.lock().await;
+    let has_releases = store::exists(context, &stack.name).await?;
+    if !stack.dry_run {
+        store::remove(context, call, &stack.name).await?;
+    }
     let deployed = services(context, &stack.name).await?;
     let names: Vec<String> = deployed.into_iter().map(|row| row.spec.name).collect();
     for name in &names {
@@ -76,14 +96,14 @@ async fn remove(
             if !stack.dry_run {
                 secrets::remove(context, call, kind, &name, false).await?;
             }
-            let step = StackStep { action: StackAction::Remove, kind: Some(kind), is_network: false, name };
+            let step = StackStep { kind: Some(kind), ..StackStep::new(StackAction::Remove, name) };
             record(call, change, Some(step), Vec::new()).await?;
         }
     }
     let unused = Unused { stack: &stack.name, wanted: BTreeSet::new(), replaced: &names };
     networks::remove(context, call, unused, stack.dry_run, change).await?;
     // A failed deploy can leave a stack without services.
-    if change.steps.is_empty() && change.warnings.is_empty() {
+    if change.steps.is_empty() && change.warnings.is_empty() && !has_releases {
         return Err(Problem::not_found(format!("no stack {}", stack.name)));
     }
     Ok(())
@@ -96,7 +116,7 @@ async fn record(
     step: Option<StackStep>,
     warnings: Vec<String>,
 ) -> Result<(), Problem> {
-    let part = StackChange { steps: Vec::from_iter(step), warnings };
+    let part = StackChange { steps: Vec::from_iter(step), warnings, release: None };
     call.report(&part).await?;
     change.steps.extend(part.steps);
     change.warnings.extend(part.warnings);
@@ -112,9 +132,9 @@ async fn services(context: &Context, stack: &str) -> Result<Vec<ServiceRow>, Pro
 }
 
 /// Fails if a service outside the stack publishes one of its ports.
-async fn check_ports(context: &Context, stack: &StackDeploy) -> Result<(), Problem> {
-    let name = stack.name.clone();
-    let specs = stack.body.services.clone();
+async fn check_ports(context: &Context, stack: &str, specs: &[ServiceSpec]) -> Result<(), Problem> {
+    let name = stack.to_owned();
+    let specs = specs.to_vec();
     context
         .query(move |core, _| {
             plan::check_ports(&specs, core.services().map(|(row, _)| row).filter(|row| !is_in(row, &name)))
@@ -160,14 +180,16 @@ fn missing_image(tag: &str, cause: &pin::TagError) -> Problem {
     ))
 }
 
-/// Stores the networks, secrets and configs, and then the services with their current versions.
+/// Stores the networks, secrets and configs, and then releases the services with their current
+/// versions. Without a `driver`, this is a dry run.
 async fn deploy(
     context: &Arc<Context>,
     call: &Call,
     stack: &StackDeploy,
-    dry_run: bool,
+    driver: Option<&mut Driver>,
     change: &mut StackChange,
 ) -> Result<(), Problem> {
+    let dry_run = driver.is_none();
     networks::create(context, call, &stack.body.networks, dry_run, change).await?;
     let mut specs = stack.body.services.clone();
     for file in &stack.body.files {
@@ -181,21 +203,94 @@ async fn deploy(
             reference.version.clone_from(&current.version);
             reference.templated = current.templated;
         }
-        let step = StackStep { action, kind: Some(file.kind), is_network: false, name: current.name };
+        let step = StackStep { kind: Some(file.kind), ..StackStep::new(action, current.name) };
         record(call, change, Some(step), Vec::new()).await?;
     }
-    let deployed = services(context, &stack.name).await?;
-    for step in plan::steps(specs, &deployed, stack.prune)? {
-        apply(context, call, step, dry_run, change).await?;
+    let depends_on = stack.body.depends_on.clone();
+    let definition = Definition { v: 1, services: specs, networks: stack.body.networks.clone(), depends_on };
+    release_services(context, call, stack, &definition, driver, change).await
+}
+
+/// Stores the release of `definition`. If it has no stages, also changes its services.
+async fn release_services(
+    context: &Arc<Context>,
+    call: &Call,
+    stack: &StackDeploy,
+    definition: &Definition,
+    driver: Option<&mut Driver>,
+    change: &mut StackChange,
+) -> Result<(), Problem> {
+    let on_failure = stack.body.on_failure.unwrap_or_default();
+    let staged = on_failure == OnFailure::Rollback || definition.depends_on.values().any(|other| !other.is_empty());
+    let first = release::first(context.clock.unix_ms());
+    let current = StackRelease { on_failure, staged, definition: definition.reference(&first.id), ..first };
+    let obsolete = |deployed: &[ServiceRow]| stack.prune.then(|| release::names(deployed));
+    let mut draft = Draft::new(context, &stack.name, current, definition, obsolete).await?;
+    let before = Stored::read(context, &stack.name).await?;
+    draft.follow(context, before.as_ref().map(|before| &before.row)).await?;
+    if let Some(before) = before.as_ref().filter(|_| !stack.dry_run) {
+        draft.check_jobs(context, &before.row).await?;
     }
-    if stack.prune {
-        let joined = stack.body.services.iter().flat_map(|spec| spec.memberships().into_keys());
-        let wanted = joined.chain(stack.body.networks.iter().map(|network| network.name.clone())).collect();
-        let replaced: Vec<String> = deployed.into_iter().map(|row| row.spec.name).collect();
-        let unused = Unused { stack: &stack.name, wanted, replaced: &replaced };
-        networks::remove(context, call, unused, dry_run, change).await?;
+    draft.check_specs(context).await?;
+    draft.check_quota(context, stack.body.quota).await?;
+    let warnings = if staged && driver.is_some() { rehearse(context, call, &draft.steps).await? } else { Vec::new() };
+    set_quota(context, call, stack, driver.is_none(), change).await?;
+    let Some(driver) = driver else { return draft.report(context, call, definition, change).await };
+
+    let current = &draft.row.current;
+    let is_released = |last: &StackRelease| {
+        last.state == ReleaseState::Succeeded && last.definition.digest == current.definition.digest
+    };
+    if current.changes.is_empty() && before.as_ref().is_some_and(|before| is_released(&before.row.current)) {
+        draft.row.prunes = false;
+        draft.report(context, call, definition, change).await?;
+        let unused = Unused { stack: &stack.name, wanted: release::networks_of(definition), replaced: &[] };
+        return if stack.prune { networks::remove(context, call, unused, false, change).await } else { Ok(()) };
     }
-    Ok(())
+    definition.write(context, &stack.name, &current.id).await?;
+    let mut stored = Stored::begin(context, call, draft.row.clone(), before.as_ref()).await?;
+    *driver = Driver::begin(&stored.row);
+    change.release = Some(stored.row.current.clone());
+    if !staged {
+        return driver::advance(context, call, driver, &mut stored, change).await;
+    }
+    draft.report(context, call, definition, change).await?;
+    record(call, change, None, warnings).await
+}
+
+/// Stores the quota of a deploy, if it has one.
+async fn set_quota(
+    context: &Context,
+    call: &Call,
+    stack: &StackDeploy,
+    dry_run: bool,
+    change: &mut StackChange,
+) -> Result<(), Problem> {
+    let Some(quota) = stack.body.quota else { return Ok(()) };
+    let action = match quotas::stored(context, &stack.name).await? {
+        None => StackAction::Create,
+        Some(stored) if stored == quota => StackAction::Unchanged,
+        Some(_) => StackAction::Update,
+    };
+    if !dry_run && action != StackAction::Unchanged {
+        quotas::store(context, call, &stack.name, quota).await?;
+    }
+    record(call, change, Some(StackStep::new(action, format!("quota {}", stack.name))), Vec::new()).await
+}
+
+/// Tries `steps` without changing anything, so that a migration does not run for a release whose
+/// later steps will be refused. Returns their warnings.
+async fn rehearse(context: &Arc<Context>, call: &Call, steps: &[Step]) -> Result<Vec<String>, Problem> {
+    let mut warnings = Vec::new();
+    for step in steps.iter().filter(|step| matches!(step, Step::Create(_) | Step::Update(..))) {
+        match Box::pin(write(context, call, step.clone(), true)).await {
+            Ok(view) => warnings.extend(view.into_iter().flat_map(|view| view.warnings)),
+            // An earlier step may free the port or the address.
+            Err(problem) if problem.kind == ProblemKind::Conflict && matches!(step, Step::Update(..)) => {}
+            Err(problem) => return Err(Problem { detail: format!("{}: {problem}", step.name()), ..problem }),
+        }
+    }
+    Ok(warnings)
 }
 
 /// Carries out the step of one service, unless this is a dry run, and adds it to `change`.
@@ -206,31 +301,28 @@ async fn apply(
     dry_run: bool,
     change: &mut StackChange,
 ) -> Result<(), Problem> {
-    let (action, name) = match &step {
-        Step::Create(spec) => (StackAction::Create, spec.name.clone()),
-        Step::Update(spec, _) => (StackAction::Update, spec.name.clone()),
-        Step::Keep(name) => (StackAction::Unchanged, name.clone()),
-        Step::Remove(name) => (StackAction::Remove, name.clone()),
-    };
-    let warnings = if dry_run { Ok(Vec::new()) } else { Box::pin(write(context, call, step)).await };
-    let warnings = warnings.map_err(|problem| Problem { detail: format!("{name}: {problem}"), ..problem })?;
-    record(call, change, Some(StackStep { action, kind: None, is_network: false, name }), warnings).await
+    let done = StackStep::new(step.action(), step.name().to_owned());
+    if !dry_run {
+        let written = Box::pin(write(context, call, step, false)).await;
+        written.map_err(|problem| Problem { detail: format!("{}: {problem}", done.name), ..problem })?;
+    }
+    record(call, change, Some(done), Vec::new()).await
 }
 
-/// Runs the operation of `step`, and returns its warnings.
-async fn write(context: &Arc<Context>, call: &Call, step: Step) -> Result<Vec<String>, Problem> {
+/// Runs the operation of `step`, and returns the service if it creates or updates one.
+async fn write(context: &Arc<Context>, call: &Call, step: Step, dry_run: bool) -> Result<Option<ServiceView>, Problem> {
+    let call = &call.within_quota();
     let resolve = Some(false);
-    let view = match step {
-        Step::Create(spec) => ServiceCreate { dry_run: false, resolve, body: *spec }.run(context, call).await?,
+    match step {
+        Step::Create(spec) => ServiceCreate { dry_run, resolve, body: *spec }.run(context, call).await.map(Some),
         Step::Update(spec, generation) => {
             let name = spec.name.clone();
-            let request = ServiceUpdate { name, generation: Some(generation), dry_run: false, resolve, body: *spec };
-            request.run(context, call).await?
+            let request = ServiceUpdate { name, generation: Some(generation), dry_run, resolve, body: *spec };
+            request.run(context, call).await.map(Some)
         }
-        Step::Keep(_) => return Ok(Vec::new()),
-        Step::Remove(name) => return ServiceRemove { name }.run(context, call).await.map(|_| Vec::new()),
-    };
-    Ok(view.warnings)
+        Step::Remove(name) if !dry_run => ServiceRemove { name }.run(context, call).await.map(|_| None),
+        Step::Keep(_) | Step::Remove(_) => Ok(None),
+    }
 }
 
 /// Returns the change, or the error. With `name_changes`, the error also names the objects that
@@ -255,9 +347,9 @@ mod tests {
 
     #[test]
     fn a_failed_deploy_reports_its_changes_and_warnings() {
-        let step = |action, name: &str| StackStep { action, kind: None, is_network: false, name: name.to_owned() };
+        let step = |action, name: &str| StackStep::new(action, name.to_owned());
         let steps = vec![step(StackAction::Unchanged, "db"), step(StackAction::Create, "web")];
-        let done = StackChange { steps, warnings: vec!["port 80 is held".to_owned()] };
+        let done = StackChange { steps, warnings: vec!["port 80 is held".to_owned()], release: None };
         let expected = Problem::conflict("app: exists (already changed: web)\nWARNING: port 80 is held");
         assert_eq!(finish(Err(Problem::conflict("app: exists")), done, true).unwrap_err(), expected);
     }

@@ -1,7 +1,9 @@
 //! Tests of operations on a real single-node mesh and scheduler, with a fake engine that runs no
 //! containers.
 
+mod jobs;
 mod networks;
+mod releases;
 
 use super::context::{Context, Operation, Principal};
 use super::stream::Event;

@@ -180,8 +180,13 @@ impl Driver {
         }
         let network = self.network.clone();
         let worker = self.worker.clone();
+        let is_surplus = self.core.instance(&id).and_then(|row| super::draining::limit(&self.core, row)).is_some();
+        let proxies = is_surplus.then(|| (self.mesh.clone(), self.edge.clone(), self.handle.clone()));
         self.handle.tasks.spawn("instance stop", async move {
             network.drained().await;
+            if let Some((mesh, edge, handle)) = proxies {
+                super::draining::wait(&mesh, &edge, &handle, &id).await;
+            }
             span.in_scope(|| worker.stop(id, grace_ms));
         });
     }
@@ -194,6 +199,7 @@ impl Driver {
                 debug!(service = name, revision = row.revision, generation = row.generation, "rollout written");
                 self.writer.put_rollout(&name, &row).await;
             }
+            Action::PutRebalance(row) => self.writer.put_rebalance(&row).await,
             Action::PutService(row) => self.writer.put_service(&row).await,
             Action::Settle(stands, settlement) => {
                 let mesh = self.mesh.clone();

@@ -13,6 +13,7 @@ use crate::place::allowed;
 use crate::place::filter::Obstacle;
 use crate::presence::Presence;
 use crate::reconcile::{NodeEffect, wanted};
+use crate::trial::is_withheld;
 use crate::volume_wait::{VolumeCause, VolumeWait};
 use container::HealthStatus;
 use service::{InstanceRow, Ms, NodeId, NodeLiveness, Phase, Slot, Standby};
@@ -35,6 +36,9 @@ struct Replicas<'a> {
 
 impl Diagnosis<'_> {
     pub(super) fn of_replicas(&self, known: &Known) -> Vec<Condition> {
+        if let Some(schedule) = &known.service.spec.schedule {
+            return self.of_runs(known, schedule);
+        }
         let replicas = self.replicas(known);
         let mut found = self.obstacles(&replicas);
         if known.service.spec.mode.is_job() {
@@ -68,6 +72,7 @@ impl Diagnosis<'_> {
         let mut replicas = Replicas { known, serving: Vec::new(), waiting: Vec::new(), lost: Vec::new(), missing };
         for row in self.core.instances_of(&known.row.id).filter(|row| !row.phase.ended()) {
             match self.core.nodes.get(&row.node).map(Presence::of) {
+                Some(Presence::Ready | Presence::Away) if row.works() && is_withheld(&known.row, row) => {}
                 Some(Presence::Ready | Presence::Away) if row.works() => {
                     replicas.missing.remove(&row.slot);
                     replicas.serving.push(row);
@@ -92,14 +97,16 @@ impl Diagnosis<'_> {
         for cause in self.core.causes(name, self.now) {
             match cause.node {
                 _ if !waits.is_empty() && (cause.node.is_none() || waits.len() >= replicas.missing.len()) => {}
-                None => found.push(self.unschedulable(known, &cause)),
+                None => {
+                    found.push(self.preempted(known, &cause.text).unwrap_or_else(|| self.unschedulable(known, &cause)))
+                }
                 Some(_) => found.push(self.failure(known, &cause)),
             }
         }
         found
     }
 
-    fn volume(&self, wait: &VolumeWait) -> Condition {
+    pub(super) fn volume(&self, wait: &VolumeWait) -> Condition {
         let (kind, since_ms) = match wait.cause {
             VolumeCause::DataMissing { since_ms, .. } => (Kind::VolumeMissing, since_ms),
             VolumeCause::HomeGone { .. } => (Kind::VolumeMissing, self.now),
@@ -278,7 +285,7 @@ impl Diagnosis<'_> {
     /// Reports a serving instance that stays on a node which it should leave.
     fn misplaced(&self, known: &Known, row: &InstanceRow) -> Option<Condition> {
         let node = self.core.nodes.get(&row.node).filter(|node| node.liveness == NodeLiveness::Alive)?;
-        if self.core.standing_of(&known.service, row) != NodeEffect::Leaving {
+        if row.rebalancing || self.core.standing_of(&known.service, row) != NodeEffect::Leaving {
             return None;
         }
         let name = node.name();
@@ -325,6 +332,7 @@ fn waits_for(known: &Known, row: &InstanceRow) -> String {
         (Phase::Preparing, ..) if row.standby == Some(Standby::Prepared) => "waits for the old instance to stop",
         (Phase::Preparing, ..) => return format!("is fetching the image {}", row.image),
         (Phase::Starting, ..) => "is being started",
+        _ if !row.awaits.is_empty() => "waits for the instances that it preempts to stop",
         _ => "waits for its node to start it",
     };
     text.to_owned()

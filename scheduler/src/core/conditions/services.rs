@@ -29,6 +29,24 @@ pub(super) fn read_logs(known: &Known) -> String {
     format!("read its output: shoal service logs {}", known.row.spec.name)
 }
 
+/// Describes an update that awaits its promotion. `obstacle` may say why it cannot be judged.
+fn awaiting(known: &Known, obstacle: &str) -> Condition {
+    let spec = &known.row.spec;
+    let name = &spec.name;
+    let update = format!("the {} update", spec.rollout.strategy);
+    let delay = spec.rollout.auto_promote_ms.map(|delay_ms| show_duration(Duration::from_millis(delay_ms)));
+    let info = |cause: String| about(known, Kind::AwaitingPromotion, &cause).severity(Severity::Info);
+    let condition = match (delay, obstacle) {
+        (None, "") => info(format!("{update} awaits its promotion")),
+        (None, _) => info(format!("{update} awaits its promotion, and has not been judged: {obstacle}")),
+        (Some(delay), "") => info(format!("{update} is promoted once it has waited for {delay}")),
+        (Some(_), _) => {
+            about(known, Kind::PromotionBlocked, &format!("{update} is not promoted automatically: {obstacle}"))
+        }
+    };
+    condition.remedy(&format!("finish it: shoal service promote {name}; or abort it: shoal service rollback {name}"))
+}
+
 impl Diagnosis<'_> {
     pub(super) fn examine_service(&mut self, name: &str) {
         let conditions = match self.core.services.get(name).filter(|_| !self.core.unreadable.contains(name)) {
@@ -58,10 +76,12 @@ impl Diagnosis<'_> {
             found.iter_mut().filter(is_quoted).for_each(|each| each.caused_by = Some(update.key()));
             found.push(update);
         }
-        if !found.iter().any(Condition::is_problem) {
+        if known.service.spec.schedule.is_none() && !found.iter().any(Condition::is_problem) {
             found.extend(self.restarts(known));
         }
+        found.extend(self.scaling(known));
         found.extend(self.out_of_memory(known));
+        found.extend(self.rebalancing(known));
         found.extend(self.single_image(known));
         found.extend(self.core.conflicts(name).map(|version| self.conflict(known, version)));
         found.extend(self.core.lost_ports(&known.row).iter().map(|lost| {
@@ -98,7 +118,8 @@ impl Diagnosis<'_> {
             ))
         };
         let condition = match rollout.state {
-            RolloutState::Updating => running("an update", spec.update.monitor_ms),
+            RolloutState::AwaitingPromotion if known.row.open_trial().is_some() => awaiting(known, message),
+            RolloutState::Updating | RolloutState::AwaitingPromotion => running("an update", spec.update.monitor_ms),
             RolloutState::RollbackStarted => running("a rollback", spec.rollback.monitor_ms),
             RolloutState::Paused => paused("the update"),
             RolloutState::RollbackPaused => paused("the rollback"),

@@ -3,6 +3,7 @@
 use super::{Snapshot, Wake};
 use crate::core::{Action, Core, Known};
 use crate::rollout;
+use crate::trial::{self, Review, meter::Verdict};
 use service::history::RevisionOutcome;
 use service::{InstanceRow, Ms, NodeLiveness, RolloutFailure, RolloutRow, RolloutState, Slot};
 use std::collections::BTreeSet;
@@ -50,6 +51,9 @@ impl Core {
     /// place a new instance.
     fn advance(&mut self, snapshot: &Snapshot<'_>, wake: &mut Wake) -> Vec<Slot> {
         let Snapshot { known, slots, wanted, pending, .. } = snapshot;
+        let open_trial = known.row.open_trial();
+        let is_updated_now = |slot: &&Slot| open_trial.is_none() || trial::has_candidate(&known.service, slot);
+        let wanted: &Vec<Slot> = &wanted.iter().filter(is_updated_now).cloned().collect();
         let rollout = snapshot.rollout.as_ref();
         let now = self.now;
         let config = *rollout::config(&known.service, rollout);
@@ -80,10 +84,12 @@ impl Core {
         let unplaced = progress.map(|progress| progress.unplaced.clone()).unwrap_or_default();
         // Find the replicas whose new instance failed while the old one is still running. The
         // rollout must wait for their restart delay before it tries them again.
-        let rests =
-            |slot: &&Slot| !slots[*slot].outdated.is_empty() && self.next_attempt(known, &slots[*slot], wake).is_none();
+        let rests = |slot: &&Slot| {
+            (open_trial.is_some() || !slots[*slot].outdated.is_empty())
+                && self.next_attempt(known, &slots[*slot], wake).is_none()
+        };
         let resting: BTreeSet<Slot> = wanted.iter().filter(rests).cloned().collect();
-        let step = rollout::step(&rollout::Facts {
+        let facts = rollout::Facts {
             service: &known.service,
             rollout,
             slots,
@@ -100,7 +106,15 @@ impl Core {
             monitored: current.iter().all(Option::is_some) && now >= monitored_at,
             can_roll_back: failures.kind.is_some() && known.row.rollback_target(None).is_ok(),
             rolled_back: known.row.rolled_back,
-        });
+        };
+        let verdict = open_trial.filter(|_| snapshot.rank == 0).map(|trial| self.verdict(known, trial));
+        let review = verdict.as_ref().map(|verdict| Review { verdict, waited_ms: self.waited_ms(known, wake) });
+        let step = match open_trial {
+            Some(_) => trial::step(&known.row, &facts, review.as_ref()),
+            None => rollout::step(&facts),
+        };
+        let is_reverted = matches!(verdict, Some(Verdict::Failing(_)));
+        let failure = if is_reverted { Some(RolloutFailure::ErrorRatio) } else { failures.kind };
         let unseen = rollout.is_none_or(|row| row.revision != known.service.revision);
         if unseen && step.state.is_some() {
             // The service's current revision has no rollout record yet. The node that updated the
@@ -123,7 +137,7 @@ impl Core {
                 wake.at(at);
             }
         }
-        self.apply(known, rollout, step, failures.kind)
+        self.apply(known, rollout, step, failure)
     }
 
     /// Returns true if a rolling update should skip a slot without an instance, either because it
@@ -158,7 +172,15 @@ impl Core {
                 && let Ok(target) = known.row.rollback_target(None)
             {
                 service = known.row.restored(target, RevisionOutcome::Failed, self.now);
+                service.spec.keep_scale(&known.service.spec);
                 self.sign(&mut service);
+            }
+            if step.promote
+                && let Some(promoted) = known.row.promoted(self.now)
+            {
+                service = promoted;
+                self.sign(&mut service);
+                self.note("rollout", &name, "the update was promoted automatically".to_owned());
             }
             let revision = service.spec.clone().accept().map_or_else(|_| String::new(), |accepted| accepted.revision);
             // If the stored record belongs to an earlier rollout, ignore it, so that the new record
@@ -173,19 +195,20 @@ impl Core {
                 state,
                 message: message.clone(),
                 failure: match state {
-                    RolloutState::Updating | RolloutState::Completed => None,
+                    RolloutState::Updating | RolloutState::AwaitingPromotion | RolloutState::Completed => None,
                     RolloutState::RollbackCompleted => rollout.and_then(|row| row.failure),
                     RolloutState::Paused | RolloutState::RollbackStarted | RolloutState::RollbackPaused => failure,
                 },
                 started_ms: rollout.map_or(self.now, |row| row.started_ms),
-                changed_ms: self.now,
+                changed_ms: rollout.filter(|row| row.state == state).map_or(self.now, |row| row.changed_ms),
                 done,
                 failed: BTreeSet::new(),
+                runs: None,
             };
             self.note("rollout", &name, format!("{state:?} {message}").trim_end().to_owned());
             self.rollouts.insert(name.clone(), row.clone());
             self.actions.push_back(Action::PutRollout(name.clone(), row));
-            if step.roll_back {
+            if step.roll_back || step.promote {
                 self.actions.push_back(Action::PutService(Box::new(service.clone())));
                 self.service_changed(service);
             }

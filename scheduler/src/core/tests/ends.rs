@@ -234,7 +234,14 @@ fn a_reservation_that_overtakes_its_service_row_is_started() {
         sim.run(5_000);
         let stored = sim.cores[0].as_ref().unwrap().service("web").unwrap().0.clone();
         let service = ServiceRow { generation: 2, spec: changed, ..stored };
-        let reserve = Reserve { id: "early".to_owned(), slot: Slot::Number(slot), attempt: 0, standby: false, service };
+        let reserve = Reserve {
+            id: "early".to_owned(),
+            slot: Slot::Number(slot),
+            attempt: 0,
+            standby: false,
+            preempt: false,
+            service,
+        };
         sim.broadcast(|_| Event::Reserve(0, Box::new(reserve.clone())));
         sim.run(1_000);
         let early = sim.cores[0].as_ref().unwrap().instances().find(|row| row.id == "early").unwrap().clone();

@@ -124,7 +124,8 @@ fn a_node_refuses_a_task_that_has_completed() {
     sim.put_service(job("job:1", 1, 0), 1, None);
     sim.run(5_000);
     let service = sim.core().service("web").unwrap().0.clone();
-    let reserve = Reserve { id: "late".to_owned(), slot: Slot::Number(0), attempt: 0, standby: false, service };
+    let reserve =
+        Reserve { id: "late".to_owned(), slot: Slot::Number(0), attempt: 0, standby: false, preempt: false, service };
     sim.broadcast(|_| Event::Reserve(0, Box::new(reserve.clone())));
     sim.run(5_000);
     assert_eq!(sim.starts, 1);
@@ -218,4 +219,18 @@ fn replicas_get_distinct_gpus_and_the_rest_wait_with_a_reason() {
         sim.run(10_000);
         assert_eq!(sim.slots(), numbers(4));
     }
+}
+
+#[test]
+fn a_drained_one_off_task_is_not_repeated_and_leaves_no_rollout_row() {
+    let mut sim = Sim::new(3, 1);
+    let task = ServiceSpec { name: "web".to_owned(), ..spec("a:1", 1).one_off(1, &id(0)) };
+    sim.put_service(task, 1, None);
+    sim.run(10_000);
+    let (node, _) = sim.running.keys().next().unwrap().clone();
+    let drain = NodePolicy { v: 1, availability: Availability::Drain, ..NodePolicy::default() };
+    sim.broadcast(|_| Event::Policy(id(node), Some(drain.clone())));
+    sim.run(20_000);
+    assert_eq!((sim.starts, sim.job()), (1, (0, 1, 1)));
+    assert!(sim.core().rollouts.is_empty());
 }

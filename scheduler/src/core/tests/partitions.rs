@@ -21,7 +21,7 @@ fn verdicts(sim: &mut Sim, at: usize, liveness: NodeLiveness, later_ms: Ms) {
 
 /// Partitions the nodes with an index below `at` from the rest, and runs until both sides have
 /// replaced their lost instances.
-fn cut(sim: &mut Sim, at: usize) {
+pub(super) fn cut(sim: &mut Sim, at: usize) {
     sim.reachable = Box::new(move |a, b| (a < at) == (b < at));
     verdicts(sim, at, NodeLiveness::Down, 0);
     sim.run(10_000);
@@ -29,7 +29,7 @@ fn cut(sim: &mut Sim, at: usize) {
 
 /// Heals the partition. Each node receives the other side's instance records before it learns that
 /// the other side is alive.
-fn heal(sim: &mut Sim, at: usize) {
+pub(super) fn heal(sim: &mut Sim, at: usize) {
     sim.reachable = Box::new(|_, _| true);
     let own = |(n, core): (usize, &Option<Core>)| -> Vec<InstanceRow> {
         core.iter().flat_map(|core| core.instances()).filter(|row| row.node == id(n)).cloned().collect()

@@ -102,7 +102,7 @@ fn a_replica_that_keeps_failing_tries_every_node() {
 #[test]
 fn the_first_node_after_a_power_cut_hands_replicas_over_without_a_gap() {
     let mut sim = after_a_power_cut();
-    for _ in 0..1_200 {
+    for _ in 0..6_000 {
         sim.run(100);
         assert!(sim.cores[0].as_ref().unwrap().instances().filter(|row| row.works()).count() >= 6);
     }

@@ -5,7 +5,7 @@ use crate::volumes::VolumeError;
 use scheduler::core::{Core, Event};
 use scheduler::home;
 use scheduler::workload::{InstanceConfig, Observed};
-use service::{InstanceRow, NodeFacts, Service, Slot};
+use service::{InstanceRow, NodeFacts, Service};
 use std::sync::Arc;
 use tracing::{Instrument as _, info};
 
@@ -24,7 +24,7 @@ impl Worker {
 
     /// Returns a volume of the instance that has its home on this node and has lost its data.
     async fn missing_volume(&self, config: &Arc<InstanceConfig>) -> Option<String> {
-        let Slot::Number(slot) = config.instance.slot else { return None };
+        let slot = config.instance.slot.volume_number()?;
         let config = Arc::clone(config);
         let at_home = move |core: &Core, _| -> Vec<String> {
             let row = &config.instance;

@@ -6,6 +6,7 @@ use client::Problem;
 use client::view::{ServiceConflict, ServiceView};
 use scheduler::conflict::LostVersion;
 use scheduler::core::Core;
+use scheduler::core::runs::ScheduleStatus;
 use scheduler::discovery::endpoint::{self, Endpoint};
 use scheduler::discovery::table::{self, RouteTable};
 use scheduler::reconcile::{NodeEffect, wanted};
@@ -20,7 +21,7 @@ const JOB_GUARANTEE: &str = "at least once: a task that is known to have complet
     a task can run twice if its node fails or the network is partitioned";
 
 /// Finds a service by name, id or id prefix.
-pub(super) fn lookup<'a>(core: &'a Core, wanted: &str) -> Result<(&'a ServiceRow, &'a Service), Problem> {
+pub(in crate::operation) fn lookup<'a>(core: &'a Core, wanted: &str) -> Result<(&'a ServiceRow, &'a Service), Problem> {
     if let Some(found) = core.service(wanted) {
         return Ok(found);
     }
@@ -80,6 +81,8 @@ pub(super) fn view(core: &Core, row: &ServiceRow, service: &Service, now: Ms) ->
         current: current.len(),
         finished: core.finished(&row.spec.name).iter().filter(|slot| !current.contains(slot)).count(),
         job,
+        schedule: core.schedule_status(&row.spec.name, now).map(|status| ScheduleStatus { runs: Vec::new(), ..status }),
+        scale: core.scale(&row.spec.name).cloned(),
         rollout: rollout.cloned(),
         rollback: core.rollback_target(row, None).ok().map(|target| target.summary()),
         no_fit: core.no_fit(&row.spec.name),

@@ -199,5 +199,5 @@ pub(super) struct Unused<'a> {
 }
 
 fn step(action: StackAction, name: String) -> StackStep {
-    StackStep { action, kind: None, is_network: true, name }
+    StackStep { is_network: true, ..StackStep::new(action, name) }
 }

@@ -1,13 +1,13 @@
 //! Compares the services of a stack with the deployed ones. This module does no I/O.
 
 use client::Problem;
-use client::view::ResolveImage;
+use client::view::{ResolveImage, StackAction};
 use container::{ContainerConfig, HostPort};
+use service::history::RevisionOutcome;
 use service::{Port, PortMode, ServiceRow, ServiceSpec};
-use std::collections::BTreeMap;
 
 /// The action that a deploy takes for one service.
-#[derive(Debug, PartialEq)]
+#[derive(Debug, Clone, PartialEq)]
 pub(super) enum Step {
     Create(Box<ServiceSpec>),
     /// Replaces the spec of the given generation.
@@ -16,29 +16,60 @@ pub(super) enum Step {
     Remove(String),
 }
 
-/// Returns the steps that lead from the stack's `deployed` services to `specs`.
-pub(super) fn steps(specs: Vec<ServiceSpec>, deployed: &[ServiceRow], prune: bool) -> Result<Vec<Step>, Problem> {
-    let mut remaining: BTreeMap<&String, &ServiceRow> = deployed.iter().map(|row| (&row.spec.name, row)).collect();
-    let mut steps = Vec::new();
-    for mut spec in specs {
-        let Some(row) = remaining.remove(&spec.name) else {
-            spec.check_creation().map_err(Problem::refused)?;
-            steps.push(Step::Create(Box::new(spec)));
-            continue;
-        };
-        inherit(&mut spec, &row.spec);
-        steps.push(if spec == row.spec { Step::Keep(spec.name) } else { Step::Update(Box::new(spec), row.generation) });
+impl Step {
+    pub(super) fn name(&self) -> &str {
+        match self {
+            Self::Create(spec) | Self::Update(spec, _) => &spec.name,
+            Self::Keep(name) | Self::Remove(name) => name,
+        }
     }
-    if prune {
-        steps.extend(remaining.into_keys().cloned().map(Step::Remove));
+
+    pub(super) fn action(&self) -> StackAction {
+        match self {
+            Self::Create(_) => StackAction::Create,
+            Self::Update(..) => StackAction::Update,
+            Self::Keep(_) => StackAction::Unchanged,
+            Self::Remove(_) => StackAction::Remove,
+        }
     }
-    Ok(steps)
+}
+
+/// Returns the step that leads from the `deployed` service to `spec`. The counter of forced updates
+/// becomes at least `force`.
+pub(super) fn step(mut spec: ServiceSpec, deployed: Option<&ServiceRow>, force: Option<u64>) -> Result<Step, Problem> {
+    let Some(row) = deployed else {
+        spec.check_creation().map_err(Problem::refused)?;
+        return Ok(Step::Create(Box::new(spec)));
+    };
+    spec.check_mode_change(&row.spec).map_err(Problem::refused)?;
+    inherit(&mut spec, &row.spec);
+    spec.template.force = spec.template.force.max(force.unwrap_or_default());
+    Ok(if spec == row.spec { Step::Keep(spec.name) } else { Step::Update(Box::new(spec), row.generation) })
+}
+
+/// Returns the number of the latest earlier revision of `row` that has the container of `spec`.
+/// Returns `None` if the service has that container now.
+pub(super) fn revision_of(spec: &ServiceSpec, row: &ServiceRow) -> Option<u64> {
+    let matches = |other: &ServiceSpec| {
+        let mut spec = spec.clone();
+        inherit(&mut spec, other);
+        spec.revision() == other.revision()
+    };
+    if matches(&row.spec) {
+        return None;
+    }
+    let mut numbers = row.revisions(RevisionOutcome::Unknown).into_iter().map(|revision| revision.number);
+    numbers.rfind(|number| row.rollback_target(Some(*number)).is_ok_and(|earlier| matches(&earlier.spec)))
 }
 
 /// Copies the parts that a compose file cannot contain, such as assigned ports and the counter of
 /// forced updates. Without them, an unchanged service would be replaced.
 fn inherit(spec: &mut ServiceSpec, before: &ServiceSpec) {
     spec.template.force = before.template.force;
+    if spec.autoscale.is_some() && matches!(before.mode, service::Mode::Replicated { .. }) {
+        // The file's count is only the first count of an autoscaled service.
+        spec.mode = before.mode;
+    }
     for port in spec.ports.iter_mut().filter(|port| port.published == 0) {
         let same = |old: &&Port| (old.target, old.protocol, old.host_ip) == (port.target, port.protocol, port.host_ip);
         port.published = before.ports.iter().find(same).map_or(0, |old| old.published);
@@ -119,18 +150,21 @@ mod tests {
     }
 
     #[test]
-    fn services_are_created_updated_and_kept_and_only_pruning_removes_them() {
-        let rows = ["same", "changed", "old"].map(|name| deployed(&ServiceSpec::new(name, "a:1")));
-        let specs =
-            [("new", "a:1"), ("changed", "a:2"), ("same", "a:1")].map(|(name, image)| ServiceSpec::new(name, image));
-        let expected = [
-            Step::Create(specs[0].clone().into()),
-            Step::Update(specs[1].clone().into(), 7),
-            Step::Keep("same".to_owned()),
-            Step::Remove("old".to_owned()),
-        ];
-        assert_eq!(steps(specs.to_vec(), &rows, true).unwrap(), expected);
-        assert_eq!(steps(specs.to_vec(), &rows, false).unwrap(), expected[..3]);
+    fn services_are_created_updated_and_kept_and_a_repeated_step_changes_nothing() {
+        let spec = |image| ServiceSpec::new("web", image);
+        let row = deployed(&spec("a:1"));
+        assert_eq!(step(spec("a:1"), None, None).unwrap(), Step::Create(spec("a:1").into()));
+        assert_eq!(step(spec("a:2"), Some(&row), None).unwrap(), Step::Update(spec("a:2").into(), 7));
+        assert_eq!(step(spec("a:1"), Some(&row), None).unwrap(), Step::Keep("web".to_owned()));
+        let Step::Update(forced, _) = step(spec("a:1"), Some(&row), Some(1)).unwrap() else { panic!("an update") };
+        assert_eq!(step(spec("a:1"), Some(&deployed(&forced)), Some(1)).unwrap(), Step::Keep("web".to_owned()));
+    }
+
+    #[test]
+    fn a_rollback_finds_the_revision_with_its_container() {
+        let spec = |image| ServiceSpec::new("web", image);
+        let row = deployed(&spec("a:1")).updated(spec("a:2"), RevisionOutcome::Healthy, 1);
+        assert_eq!(["a:1", "a:2", "a:3"].map(|image| revision_of(&spec(image), &row)), [Some(1), None, None]);
     }
 
     #[test]
@@ -140,7 +174,7 @@ mod tests {
         before.template.container.env = vec!["B=2".into(), "A=1".into()];
         let mut spec = publishing("web", 0);
         spec.template.container.env = vec!["A=1".into(), "B=2".into()];
-        assert_eq!(steps(vec![spec], &[deployed(&before)], false).unwrap(), [Step::Keep("web".to_owned())]);
+        assert_eq!(step(spec, Some(&deployed(&before)), None).unwrap(), Step::Keep("web".to_owned()));
     }
 
     #[test]

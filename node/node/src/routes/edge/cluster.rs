@@ -79,6 +79,8 @@ pub(super) struct Service {
     pub(super) workload: Option<Workload>,
     /// True if it runs Traefik, or is going to.
     is_traefik: bool,
+    /// True if autoscaling may stop all of its replicas.
+    pub(super) may_sleep: bool,
     /// The routes of `x-mesh.routes`.
     pub(super) routes: Vec<Route>,
     /// The instances that get new requests.
@@ -232,6 +234,7 @@ impl Service {
             networks: networks.into_keys().collect(),
             workload: has_labels.then(|| Workload { name: spec.name.clone(), labels, ports }),
             is_traefik: false,
+            may_sleep: spec.autoscale.is_some_and(|autoscale| autoscale.min == 0),
             routes: routes::declared::owned(&spec.name, &spec.routes).collect(),
             instances,
         }

@@ -2,15 +2,21 @@
 
 use super::plan::Plan;
 use super::served::Served;
-use std::collections::BTreeMap;
+use kernel::sync::locked;
+use routes::demand::{Demand, Signal};
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 use tokio::sync::{Notify, watch};
 
 /// The longest wait for a fresh [`State`]. It covers the node's start and that of the proxy.
 const REFRESH_WITHIN: Duration = Duration::from_secs(15);
+/// A signal counts as an open request for this long. A replaced proxy sends one every second.
+const SIGNAL_LASTS: Duration = Duration::from_secs(3);
+/// Maximum number of services whose signals are remembered. Removed services are among them.
+const SIGNALLED_MAX: usize = 10_000;
 
 /// A handle to the task of HTTP routes.
 #[derive(Debug, Clone)]
@@ -25,6 +31,8 @@ struct Shared {
     /// Counts the reasons to read the table and the containers again.
     invalidations: AtomicU64,
     state: watch::Sender<Option<Arc<State>>>,
+    /// The sum of the requests in each service's signals, and the time of the last one.
+    signals: Mutex<BTreeMap<String, (u64, Instant)>>,
 }
 
 /// The result of one round of the task.
@@ -72,6 +80,25 @@ impl Edge {
         self.0.hurry.notify_one();
         let fresh = states.wait_for(|state| state.as_ref().is_some_and(|state| state.invalidations >= wanted));
         tokio::time::timeout(REFRESH_WITHIN, fresh).await.ok()?.ok()?.clone()
+    }
+
+    /// Records a signal of a proxy process, so that the next [`Demand`] includes it.
+    pub(crate) fn signalled(&self, signal: &Signal) {
+        let mut signals = locked(&self.0.signals);
+        let sum = signals.remove(&signal.service).map_or(0, |(sum, _)| sum);
+        if signals.len() >= SIGNALLED_MAX {
+            signals.clear();
+        }
+        signals.insert(signal.service.clone(), (sum.saturating_add(signal.requests), Instant::now()));
+    }
+
+    /// Adds the signals about `services` to the answer of the current proxy process.
+    pub(super) fn add_signals(&self, services: &BTreeSet<String>, demand: &mut Demand) {
+        for (service, (sum, at)) in locked(&self.0.signals).iter().filter(|(name, _)| services.contains(*name)) {
+            let own = demand.services.entry(service.clone()).or_default();
+            own.requests = own.requests.saturating_add(*sum);
+            own.open = own.open.saturating_add((at.elapsed() < SIGNAL_LASTS).into());
+        }
     }
 
     /// Starts a round that reads the table and the containers again. Returns the new count.

@@ -27,6 +27,8 @@ pub(crate) enum Ask {
     Stats,
     /// Answered with the TCP ports that the proxy does not give up for a service.
     KeptPorts,
+    /// Answered with the [`routes::demand::Demand`] for these services.
+    Demand(std::collections::BTreeSet<String>),
     /// Answered with a [`Part`].
     Log { tail: usize, after: Option<String> },
 }
@@ -72,6 +74,15 @@ async fn answer(edge: &Edge, ask: Ask) -> Result<Value, String> {
     match ask {
         Ask::Stats if edge.state().is_some_and(|state| state.plan.routes.is_empty()) => Ok(Value::Null),
         Ask::Stats => proxy::ask(&folder, routes::control::Request::Stats).await.map_err(|error| error.to_string()),
+        Ask::Demand(services) => {
+            let mut demand = routes::demand::Demand::default();
+            if !edge.state().is_some_and(|state| state.plan.routes.is_empty()) {
+                let request = routes::control::Request::Demand(services.clone());
+                demand = proxy::ask(&folder, request).await.map_err(|error| error.to_string())?;
+            }
+            edge.add_signals(&services, &mut demand);
+            Ok(serde_json::to_value(demand).expect("the value serializes to JSON"))
+        }
         Ask::KeptPorts => Ok(edge
             .state()
             .map(|state| entry_points::kept(&state.served.snapshot.entry_points, &state.plan.routes))

@@ -12,7 +12,7 @@ use routes::middleware::{ErrorPage, ForwardAuth, Middleware, Page};
 use routes::route::Source;
 use routes::snapshot::{Backend, EntryPoint, Pool};
 use routes::traefik::{self, Translation, Workload};
-use routes::upstream::Endpoint;
+use routes::upstream::{Endpoint, Target};
 use service::ProxyFacts;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -39,6 +39,14 @@ pub(crate) struct Plan {
     pub(crate) older_nodes: Vec<String>,
     /// The facts that this node announces to the others.
     pub(super) facts: ProxyFacts,
+}
+
+impl Plan {
+    /// Returns the routes that send requests to `service`.
+    pub(crate) fn routes_to<'a>(&'a self, service: &'a str) -> impl Iterator<Item = &'a Route> {
+        let leads_there = move |target: &Target| target.weight > 0 && target.endpoint.service == service;
+        self.routes.iter().filter(move |route| route.targets.iter().any(leads_there))
+    }
 }
 
 /// Combines the `stored` routes with those that services and containers define.
@@ -130,7 +138,8 @@ pub(super) fn pool(endpoint: &Endpoint, names: &Names<'_>, failing: &BTreeSet<St
     };
     let mut backends: Vec<Backend> = of_service.chain(local).map(backend).collect();
     backends.sort_by(|one, other| one.name.cmp(&other.name));
-    Pool { endpoint: endpoint.clone(), backends }
+    let wakes = names.cluster.services.get(&endpoint.service).is_some_and(|own| own.may_sleep);
+    Pool { endpoint: endpoint.clone(), backends, wakes }
 }
 
 /// Returns those `ports` of entry points that services and `containers` publish, each with a

@@ -1,0 +1,4 @@
+//! The `job` commands.
+
+pub(super) mod change;
+pub(super) mod list;

@@ -1,0 +1,167 @@
+//! `shoal stack history` and `shoal stack rollback`, and the wait for a release.
+
+use crate::commands::service::promote::Promotions;
+use crate::commands::service::wait::Wait;
+use crate::error::Error;
+use crate::output::listing::{Entry, Output};
+use crate::output::{ago, warn};
+use clap::Args;
+use client::view::{StackStep, StackView};
+use client::{Client, request};
+use service::stack::{ReleaseState, StackRelease};
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+use text::quantity::show_duration;
+
+/// Interval for polling the state of a release.
+const POLL_EVERY: Duration = Duration::from_millis(250);
+
+/// List the releases of a stack
+#[derive(Debug, Args)]
+pub(crate) struct History {
+    /// Name of the stack
+    stack: String,
+    #[command(flatten)]
+    output: Output,
+}
+
+/// Restore an earlier release of a stack; jobs are neither undone nor run again
+#[derive(Debug, Args)]
+pub(crate) struct Rollback {
+    /// Name of the stack
+    stack: String,
+    /// Number of the release, from `stack history` [default: the last earlier one that succeeded]
+    #[arg(long, value_name = "N")]
+    to: Option<u64>,
+    /// Remove the stack's services and networks that the release lacks
+    #[arg(long)]
+    prune: bool,
+    /// Show what would change without changing anything
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    wait: Wait,
+}
+
+/// Runs `shoal stack history`.
+pub(crate) fn history(client: &Client, history: &History) -> Result<(), Error> {
+    let view = client.call(&request::StackGet { name: history.stack.clone() })?;
+    let entry = |release: &StackRelease| {
+        let number = release.number.to_string();
+        let changes = release.restores.map_or_else(|| release.changes.clone(), |to| format!("rollback to {to}"));
+        let cells =
+            vec![number.clone(), ago(release.created_ms), release.state.to_string(), changes, release.message.clone()];
+        Entry { id: number.clone(), name: number, cells }
+    };
+    history.output.print(&["RELEASE", "CREATED", "STATE", "CHANGES", "MESSAGE"], &view.releases, entry)
+}
+
+/// Runs `shoal stack rollback`.
+pub(crate) fn rollback(client: &Client, rollback: &Rollback) -> Result<(), Error> {
+    let Rollback { ref stack, to, prune, dry_run, ref wait } = *rollback;
+    let request = request::StackRollback { name: stack.clone(), to, prune, dry_run, progress: true };
+    let change = super::change(client, &request, StackStep::to_string)?;
+    change.release.map_or(Ok(()), |release| follow(client, stack, &release, wait))
+}
+
+/// Waits for a release and for the rollback that its failure causes, unless the flags disable
+/// waiting. Fails with exit code 1 if the release does not succeed, and 4 on timeout.
+pub(super) fn follow(client: &Client, stack: &str, release: &StackRelease, wait: &Wait) -> Result<(), Error> {
+    if wait.detach || wait.wait == Some(false) {
+        return Ok(());
+    }
+    let deadline = Instant::now() + Duration::from_millis(wait.wait_timeout);
+    let watch = Watch { client, stack, wait, deadline };
+    let history = format!("shoal stack history {stack}");
+    let (ended, next) = watch.until_end(release)?;
+    let StackRelease { number, message, .. } = &ended;
+    let failure = format!("release {number} of stack {stack} failed: {message}");
+    match (ended.state, next.filter(|next| next.automatic)) {
+        (ReleaseState::Succeeded, _) => {
+            warn(&Vec::from_iter(Some(message.clone()).filter(|remark| !remark.is_empty())));
+            watch.say(&format!("release {number} of stack {stack} has succeeded"));
+            Ok(())
+        }
+        (ReleaseState::Running, _) => {
+            watch.say(&format!("release {number} of stack {stack} continues after the promotion"));
+            Ok(())
+        }
+        (ReleaseState::Replaced, _) => {
+            Err(Error::new(format!("release {number} of stack {stack} was replaced by another one")).hint(history))
+        }
+        (ReleaseState::Failed, None) => {
+            let logs = ended.failed_service.as_ref().map(|service| format!("shoal service logs {service}"));
+            Err(Error::new(failure).hint(format!("for details, run: {}", logs.unwrap_or(history))))
+        }
+        (ReleaseState::Failed, Some(rollback)) => {
+            watch.say(&failure);
+            let (rollback, _) = watch.until_end(&rollback)?;
+            let target = rollback.restores.unwrap_or_default();
+            let outcome = match rollback.state {
+                ReleaseState::Succeeded => format!("rolled back to release {target}; jobs were not undone"),
+                ReleaseState::Failed => format!("the rollback to release {target} failed too: {}", rollback.message),
+                ReleaseState::Running => format!("the rollback to release {target} awaits a promotion"),
+                ReleaseState::Replaced => "another release replaced the rollback".to_owned(),
+            };
+            Err(Error::new(format!("{failure}; {outcome}")).hint(format!("for details, run: {history}")))
+        }
+    }
+}
+
+/// One wait for the releases of a stack.
+struct Watch<'a> {
+    client: &'a Client,
+    stack: &'a str,
+    wait: &'a Wait,
+    deadline: Instant,
+}
+
+impl Watch<'_> {
+    /// Prints the progress of `release`. Returns it once it has ended, with its successor, or once
+    /// it only awaits a promotion.
+    fn until_end(&self, release: &StackRelease) -> Result<(StackRelease, Option<StackRelease>), Error> {
+        let Self { stack, .. } = *self;
+        let number = release.number;
+        let continues = format!("the release continues without this command; see `shoal stack history {stack}`");
+        let purpose = release.restores.map(|target| format!(", a rollback to release {target},")).unwrap_or_default();
+        self.say(&format!("release {number} of stack {stack}{purpose} has begun"));
+        let mut shown = BTreeMap::new();
+        let mut promotions = Promotions::default();
+        loop {
+            let StackView { releases, progress, .. } = match self.client.call(&request::StackGet { name: stack.into() })
+            {
+                Ok(view) => view,
+                Err(error) if error.status() == Some(404) => {
+                    return Err(Error::new(format!("stack {stack} was removed")));
+                }
+                Err(error) => return Err(Error::from(error).hint(continues)),
+            };
+            let mut from_own = releases.into_iter().skip_while(|other| other.id != release.id);
+            // A release that has lost against a concurrent one is not in the history.
+            let own =
+                from_own.next().unwrap_or_else(|| StackRelease { state: ReleaseState::Replaced, ..release.clone() });
+            if own.state != ReleaseState::Running {
+                return Ok((own, from_own.next()));
+            }
+            for (service, line) in progress.iter().filter(|(service, line)| shown.get(*service) != Some(*line)) {
+                self.say(&format!("{service}: {line}"));
+            }
+            shown = progress;
+            if promotions.hold_up(self.client, &shown)? {
+                return Ok((own, None));
+            }
+            if Instant::now() > self.deadline {
+                let patience = show_duration(Duration::from_millis(self.wait.wait_timeout));
+                let text = format!("release {number} of stack {stack} has not ended after {patience}");
+                return Err(Error::new(text).hint(continues).code(4));
+            }
+            std::thread::sleep(POLL_EVERY);
+        }
+    }
+
+    fn say(&self, line: &str) {
+        if !self.wait.quiet {
+            eprintln!("{line}");
+        }
+    }
+}

@@ -1,0 +1,70 @@
+//! The demand for services as a proxy sees it, from which autoscaling decides.
+
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+/// The name of the pipe in the proxy's directory from which the node reads each [`Signal`].
+pub const PIPE: &str = "demand.pipe";
+/// The version of a [`Signal`].
+const VERSION: &str = "1";
+
+/// One proxy's answer to [`crate::control::Request::Demand`].
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Demand {
+    /// The id of the process. The counts of two processes cannot be compared.
+    pub pid: u32,
+    /// Omits the services to which no route leads.
+    pub services: BTreeMap<String, ServiceDemand>,
+}
+
+/// The requests for one service. A connection of a TCP route counts as one request.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ServiceDemand {
+    /// The number of requests that have begun so far.
+    pub requests: u64,
+    /// The number of requests that are in flight or wait for a backend.
+    pub open: u64,
+    /// The addresses of the current backends, and of former ones that still have open requests.
+    pub addresses: BTreeSet<IpAddr>,
+}
+
+/// A line in which a proxy tells its node that a service is in use.
+///
+/// A proxy sends one while it holds a request. A replaced process has no control socket, so it
+/// also reports its requests in this way.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Signal {
+    pub service: String,
+    /// The number of new requests that no [`Demand`] includes.
+    pub requests: u64,
+}
+
+impl Signal {
+    /// Returns the line, with its end.
+    #[must_use]
+    pub fn to_line(&self) -> String {
+        format!("{VERSION} {} {}\n", self.requests, self.service)
+    }
+
+    /// Returns `None` if the line is malformed, incomplete or of another version.
+    #[must_use]
+    pub fn from_line(line: &str) -> Option<Self> {
+        let (requests, service) = line.strip_suffix('\n')?.strip_prefix(VERSION)?.strip_prefix(' ')?.split_once(' ')?;
+        Some(Self { service: service.to_owned(), requests: requests.parse().ok()? })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_whole_line_of_this_version_is_a_signal() {
+        let signal = Signal { service: "shop_web".to_owned(), requests: 3 };
+        assert_eq!(Signal::from_line(&signal.to_line()), Some(signal));
+        assert!(["1 3 shop_w", "2 3 web\n", "1 x web\n", "\n"].iter().all(|line| Signal::from_line(line).is_none()));
+    }
+}

@@ -1,0 +1,337 @@
+//! A row of the table `stack`: the releases of one stack, and the progress of the latest one.
+//!
+//! The row names the services of a release, but lacks their specs. Those are in the release's
+//! definition, which has rows of its own and never changes.
+
+use crate::node_id::NodeId;
+use crate::spec::{ServiceSpec, check_name};
+use crate::time::Ms;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use strum_macros::Display;
+use thiserror::Error;
+
+/// Number of releases that a stack keeps.
+pub const RELEASES_MAX: usize = 10;
+
+/// The releases of one stack.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StackRow {
+    /// Format version, 1. A node does not act on a row of another version.
+    pub v: u32,
+    pub name: String,
+    /// The earlier releases, oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub past: Vec<StackRelease>,
+    pub current: StackRelease,
+    /// The node that carries out the current release.
+    pub driver: NodeId,
+    /// The services of the current release, by name. Empty once it has succeeded.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub steps: BTreeMap<String, ReleaseStep>,
+    /// The services that the current release removes at its end.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub obsolete: BTreeSet<String>,
+    /// True until the current release has removed `obsolete` and the networks that it lacks.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub prunes: bool,
+}
+
+/// One deploy or rollback of a stack.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
+pub struct StackRelease {
+    /// Counts the stack's releases from 1.
+    pub number: u64,
+    /// A random id. It tells concurrent releases with the same number apart.
+    pub id: String,
+    /// The time of the request, in ms since 1970.
+    pub created_ms: Ms,
+    /// The time at which the release ended, in ms since 1970.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ended_ms: Option<Ms>,
+    pub state: ReleaseState,
+    /// The cause of a failure, or a remark on a success.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub message: String,
+    /// The service whose failure ended the release.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failed_service: Option<String>,
+    #[serde(default)]
+    pub on_failure: OnFailure,
+    /// True if the release has dependencies or may be rolled back. It then continues after the
+    /// request has returned, and prunes only after its success.
+    #[serde(default)]
+    pub staged: bool,
+    /// The number of the restored release, if this is a rollback.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restores: Option<u64>,
+    /// True if the failure of the release before caused this rollback.
+    #[serde(default)]
+    pub automatic: bool,
+    /// The number of services in the definition.
+    pub services: usize,
+    /// A summary of the services that the release was to create, update or remove.
+    #[serde(default)]
+    pub changes: String,
+    #[schemars(extend("x-public" = false))]
+    pub definition: DefinitionRef,
+}
+
+/// The place and the identity of a stored definition.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = false))]
+pub struct DefinitionRef {
+    /// The id of the release that stored the definition.
+    pub id: String,
+    /// The BLAKE3 hash of the definition's JSON.
+    pub digest: String,
+    /// The versions of secrets and configs that the definition needs.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub versions: BTreeSet<String>,
+}
+
+/// The state of a release.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Display)]
+#[strum(serialize_all = "lowercase")]
+#[serde(rename_all = "lowercase")]
+pub enum ReleaseState {
+    /// Services are being changed, or are not ready yet.
+    #[default]
+    Running,
+    /// All jobs have completed, and all other services were ready.
+    Succeeded,
+    /// A service failed, and no further one was changed.
+    Failed,
+    /// Another release began before this one ended.
+    Replaced,
+}
+
+/// The reaction to a failed release.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum OnFailure {
+    /// Change no further service.
+    #[default]
+    Stop,
+    /// Restore the last release that succeeded. Jobs are neither undone nor run again.
+    Rollback,
+}
+
+/// The treatment of one service in a release.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReleaseStep {
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub depends_on: Dependencies,
+    /// The service's generation after the step. Absent while the step waits.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub generation: Option<u64>,
+    /// True if the service did not exist before the release.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_new: bool,
+    /// True for a job in a rollback. It stays as it is, and only passes on its dependencies.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_skipped: bool,
+    /// The lowest counter of forced updates after the step. It runs a failed job again, and a step
+    /// that is repeated does not raise it twice.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub force: Option<u64>,
+}
+
+/// The services that one service waits for, by name.
+pub type Dependencies = BTreeMap<String, Dependency>;
+
+/// The terms on which a service waits for another one.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "StackDependency")]
+pub struct Dependency {
+    #[serde(default)]
+    pub condition: Milestone,
+    /// True if the release continues when the other service fails.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub optional: bool,
+}
+
+/// The state that a dependency must reach.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Display)]
+#[strum(serialize_all = "lowercase")]
+#[serde(rename_all = "lowercase")]
+pub enum Milestone {
+    /// All replicas run, and no rolling update is under way.
+    #[default]
+    Started,
+    /// All replicas are ready, and no rolling update is under way.
+    Healthy,
+    /// All tasks of a job have exited with code 0.
+    Completed,
+}
+
+/// The reason why the dependencies of a stack are refused.
+#[derive(Debug, Clone, PartialEq, Eq, Error)]
+pub enum DependencyError {
+    #[error("depends_on.{service}: the stack has no service {missing}")]
+    Unknown { service: String, missing: String },
+    #[error("depends_on.{service}: {other} is not a job that runs once, so it never completes")]
+    NoJob { service: String, other: String },
+    #[error("depends_on.{}: dependency cycle detected: {}", .0[0], .0.join(" -> "))]
+    Cycle(Vec<String>),
+}
+
+impl StackRow {
+    /// Returns all releases, oldest first.
+    pub fn releases(&self) -> impl DoubleEndedIterator<Item = &StackRelease> {
+        self.past.iter().chain([&self.current])
+    }
+
+    /// Returns true if this build may act on the row, which is stored under `key`.
+    #[must_use]
+    pub fn is_valid(&self, key: &str) -> bool {
+        self.v == 1 && self.name == key && check_name(key).is_ok()
+    }
+
+    /// Returns true until the current release has ended.
+    #[must_use]
+    pub fn is_running(&self) -> bool {
+        self.current.state == ReleaseState::Running
+    }
+
+    /// Returns the release that a rollback restores by default: the last earlier one that
+    /// succeeded. After a rollback that succeeded, there is none, so that a repeated command does
+    /// not bring back the version that was just left.
+    #[must_use]
+    pub fn rollback_target(&self) -> Option<&StackRelease> {
+        match (self.current.restores, self.current.state) {
+            (Some(_), ReleaseState::Succeeded) => None,
+            (Some(number), _) => self.past.iter().find(|release| release.number == number),
+            (None, _) => self.past.iter().rfind(|release| release.state == ReleaseState::Succeeded),
+        }
+    }
+
+    /// Ends the current release.
+    pub fn end(&mut self, state: ReleaseState, message: String, now: Ms) {
+        self.current.state = state;
+        self.current.message = message;
+        self.current.ended_ms = Some(now);
+        self.obsolete.clear();
+        self.prunes = false;
+        if state == ReleaseState::Succeeded {
+            self.steps.clear();
+        }
+    }
+
+    /// Makes this row the successor of `before`, whose releases become its history.
+    pub fn follow(&mut self, mut before: Self) {
+        if before.is_running() {
+            before.end(ReleaseState::Replaced, String::new(), self.current.created_ms);
+        }
+        self.current.number = before.current.number.saturating_add(1);
+        self.past = before.past;
+        self.past.push(before.current);
+        while self.past.len() >= RELEASES_MAX && self.drop_oldest() {}
+    }
+
+    /// Drops the oldest release that is not the target of a rollback. Returns false if none is.
+    pub fn drop_oldest(&mut self) -> bool {
+        let target = self.rollback_target().map(|release| release.number);
+        let oldest = self.past.iter().position(|release| Some(release.number) != target);
+        oldest.map(|index| self.past.remove(index)).is_some()
+    }
+}
+
+impl ServiceSpec {
+    /// Returns true for a job without a schedule. A release runs such a job, and waits for it.
+    #[must_use]
+    pub fn runs_once(&self) -> bool {
+        self.mode.is_job() && self.schedule.is_none()
+    }
+}
+
+/// Checks the dependencies between `specs`, and returns the stage of each service: 0 without
+/// dependencies, and otherwise one more than the highest stage among them.
+pub fn stages<'a>(
+    specs: &'a [ServiceSpec],
+    depends_on: &'a BTreeMap<String, Dependencies>,
+) -> Result<BTreeMap<&'a str, usize>, DependencyError> {
+    let by_name: BTreeMap<&str, &ServiceSpec> = specs.iter().map(|spec| (spec.name.as_str(), spec)).collect();
+    for (service, dependencies) in depends_on {
+        let unknown = |name: &str| DependencyError::Unknown { service: service.clone(), missing: name.to_owned() };
+        by_name.get(service.as_str()).ok_or_else(|| unknown(service))?;
+        for (other, dependency) in dependencies {
+            let spec = by_name.get(other.as_str()).ok_or_else(|| unknown(other))?;
+            if dependency.condition == Milestone::Completed && !spec.runs_once() {
+                return Err(DependencyError::NoJob { service: service.clone(), other: other.clone() });
+            }
+        }
+    }
+    let awaited = |name: &str| depends_on.get(name).into_iter().flat_map(BTreeMap::keys).map(String::as_str);
+    let mut stages = BTreeMap::new();
+    let mut left: BTreeSet<&str> = by_name.into_keys().collect();
+    let mut stage = 0;
+    while let Some(&first) = left.first() {
+        let free: Vec<&str> =
+            left.iter().copied().filter(|name| awaited(name).all(|other| !left.contains(other))).collect();
+        if free.is_empty() {
+            return Err(cycle(first, |name| awaited(name).find(|other| left.contains(other))));
+        }
+        for name in free {
+            left.remove(name);
+            stages.insert(name, stage);
+        }
+        stage += 1;
+    }
+    Ok(stages)
+}
+
+/// Follows `next` from `start` until a service repeats.
+fn cycle<'a>(start: &'a str, next: impl Fn(&str) -> Option<&'a str>) -> DependencyError {
+    let mut path = Vec::new();
+    let mut name = start;
+    while !path.contains(&name) {
+        path.push(name);
+        name = next(name).unwrap_or(name);
+    }
+    DependencyError::Cycle(path.into_iter().skip_while(|each| *each != name).chain([name]).map(str::to_owned).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::{Value, from_value, json};
+
+    fn row(state: ReleaseState) -> StackRow {
+        let current = StackRelease { number: 1, state, ..StackRelease::default() };
+        from_value(json!({"v": 1, "name": "shop", "current": current, "driver": "n1"})).unwrap()
+    }
+
+    fn order(depends_on: Value) -> Result<Vec<usize>, String> {
+        let specs = ["a", "b", "c"].map(|name| ServiceSpec::new(name, "x"));
+        let depends_on = from_value(depends_on).unwrap();
+        stages(&specs, &depends_on).map(|stages| stages.into_values().collect()).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn dependencies_give_stages_or_are_refused_with_their_place() {
+        assert_eq!(order(json!({"a": {"b": {}, "c": {}}, "b": {"c": {}}})).unwrap(), [2, 1, 0]);
+        let cycle = order(json!({"a": {"b": {}}, "b": {"c": {}}, "c": {"b": {}}})).unwrap_err();
+        assert_eq!(cycle, "depends_on.b: dependency cycle detected: b -> c -> b");
+        assert_eq!(order(json!({"a": {"d": {}}})).unwrap_err(), "depends_on.a: the stack has no service d");
+        assert!(order(json!({"a": {"b": {"condition": "completed"}}})).unwrap_err().contains("b is not a job"));
+    }
+
+    #[test]
+    fn the_last_good_release_outlives_any_number_of_bad_ones() {
+        let mut stack = row(ReleaseState::Succeeded);
+        for _ in 0..30 {
+            let before = std::mem::replace(&mut stack, row(ReleaseState::Running));
+            stack.follow(before);
+        }
+        assert_eq!(stack.releases().count(), RELEASES_MAX);
+        assert_eq!(stack.current.number, 31);
+        assert_eq!(stack.past.last().unwrap().state, ReleaseState::Replaced);
+        assert_eq!(stack.rollback_target().unwrap().number, 1);
+        stack.current.restores = Some(1);
+        stack.end(ReleaseState::Succeeded, String::new(), 0);
+        assert_eq!(stack.rollback_target(), None);
+    }
+}

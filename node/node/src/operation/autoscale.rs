@@ -1,0 +1,191 @@
+//! Autoscaling: measures the services of which this node is the steward, and writes their counts.
+//!
+//! [`scheduler::autoscale`] makes the decisions. Any node wakes a sleeping service ([`wake`]).
+
+mod admission;
+mod measure;
+mod wake;
+
+pub(super) use admission::{check_change, current_spec};
+
+use super::context::Context;
+use p2p::table::{Body, Key, Row, Table};
+use scheduler::autoscale::{Decision, Facts, Scaler};
+use scheduler::core::{Core, Cursor};
+use service::{Hindrance, Ms, ScaleRow};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The changes of services within this time are read together.
+const SETTLE: Duration = Duration::from_millis(100);
+
+/// An autoscaled service.
+struct Tracked {
+    id: String,
+    every_ms: Ms,
+    /// The time of the next round.
+    due: Ms,
+    scaler: Scaler,
+}
+
+struct Controller {
+    context: Arc<Context>,
+    cursor: Cursor,
+    services: BTreeMap<String, Tracked>,
+}
+
+/// Runs until the node stops.
+pub(super) async fn run(context: Arc<Context>) {
+    if measure::serve(&context).await.is_err() {
+        return;
+    }
+    let mut versions = context.handle.version.subscribe();
+    let mut controller = Controller { context, cursor: Cursor::default(), services: BTreeMap::new() };
+    let mut listener = None;
+    while controller.follow().await.is_some() && controller.round().await.is_some() {
+        let Controller { context, services, .. } = &controller;
+        if !services.is_empty() {
+            listener.get_or_insert_with(|| context.tasks().spawn("wake", wake::listen(Arc::clone(context))));
+        }
+        let due = services.values().map(|tracked| tracked.due).min();
+        let pause = Duration::from_millis(due.unwrap_or(0).saturating_sub(context.clock.now()));
+        tokio::select! {
+            _ = versions.changed() => tokio::time::sleep(SETTLE).await,
+            () = tokio::time::sleep(pause), if due.is_some() => {}
+        }
+    }
+}
+
+impl Controller {
+    /// Updates the set of autoscaled services. Returns `None` if the node is shutting down.
+    async fn follow(&mut self) -> Option<()> {
+        let mut cursor = self.cursor;
+        let query = move |core: &Core, _| {
+            let changed = core.changed_services(&mut cursor);
+            let is_all = changed.is_none();
+            let names = changed.unwrap_or_else(|| core.services().map(|(row, _)| row.spec.name.as_str()).collect());
+            let pace =
+                |name| core.service(name).and_then(|(row, _)| Some((row.id.clone(), row.spec.autoscale?.every_ms)));
+            let paces: BTreeMap<_, _> = names.into_iter().map(|name| (name.to_owned(), pace(name))).collect();
+            (paces, is_all, cursor)
+        };
+        let (paces, is_all, cursor) = self.context.handle.query(query).await?;
+        self.cursor = cursor;
+        let has_ended = |name: &String, _: &mut Tracked| paces.get(name).map_or(is_all, Option::is_none);
+        for (name, Tracked { id, .. }) in self.services.extract_if(.., has_ended) {
+            self.context.tasks().spawn("scale row", forget(Arc::clone(&self.context), name, id));
+        }
+        for (name, (id, every_ms)) in paces.into_iter().filter_map(|(name, pace)| Some((name, pace?))) {
+            if self.services.get(&name).is_none_or(|old| old.id != id || old.every_ms != every_ms) {
+                let due = self.context.clock.now() + every_ms;
+                self.services.insert(name, Tracked { id, every_ms, due, scaler: Scaler::default() });
+            }
+        }
+        Some(())
+    }
+
+    /// Decides for the services that are due. Returns `None` if the node is shutting down.
+    async fn round(&mut self) -> Option<()> {
+        let context = &self.context;
+        let now = context.clock.now();
+        let mut due = Vec::new();
+        for (name, tracked) in self.services.iter_mut().filter(|(_, tracked)| tracked.due <= now) {
+            tracked.due = now + tracked.every_ms;
+            due.push(name.clone());
+        }
+        if due.is_empty() {
+            return Some(());
+        }
+        let measured = own_facts(context, &due).await?;
+        let mut rounds = measure::all(context, &measured).await;
+        // A silent node delays the answers, and the counts may have changed meanwhile.
+        let mut current = own_facts(context, &due).await?;
+        for name in due {
+            let Some(tracked) = self.services.get_mut(&name) else { continue };
+            let Some((facts, round)) = current.remove(&name).zip(rounds.remove(&name)) else {
+                // Another node is the steward, so this history would have a gap.
+                tracked.scaler = Scaler::default();
+                continue;
+            };
+            let decision = tracked.scaler.decide(now, &facts, round);
+            let decision = within_quota(context, &name, &facts, decision).await?;
+            if let Some(row) = facts.row_after(decision, context.clock.unix_ms()) {
+                write(context, &name, &facts, &row);
+            }
+        }
+        Some(())
+    }
+}
+
+/// Returns the facts of those `services` of which this node is the steward.
+async fn own_facts(context: &Context, services: &[String]) -> Option<BTreeMap<String, Facts>> {
+    let Some(edge) = context.edge.state() else { return Some(BTreeMap::new()) };
+    let services: Vec<_> = services.iter().map(|name| (name.clone(), edge.plan.routes_to(name).count() > 0)).collect();
+    let query = move |core: &Core, _| {
+        let own = |(name, is_routed): (String, bool)| {
+            let (row, _) = core.service(&name).filter(|_| core.settled())?;
+            core.rank_for(&row.id).filter(|rank| *rank == 0)?;
+            core.scale_facts(&name, is_routed).map(|facts| (name, facts))
+        };
+        services.into_iter().filter_map(own).collect()
+    };
+    context.handle.query(query).await
+}
+
+/// Lowers a growing count to the highest one that the stack's quota allows.
+async fn within_quota(context: &Context, name: &str, facts: &Facts, decision: Decision) -> Option<Decision> {
+    let current = facts.replicas;
+    // The refusal of a wake stays in the row for as long as the next wake would be refused too.
+    let hindrance = facts.row.as_ref().and_then(|row| row.hindrance.as_ref());
+    let was_refused = current == 0 && matches!(hindrance, Some(Hindrance::Quota { .. }));
+    let wanted = decision.replicas.max(was_refused.into());
+    if wanted <= current {
+        return Some(decision);
+    }
+    let name = name.to_owned();
+    let refused = context.handle.query(move |core, _| core.first_refused_count(&name, wanted)).await?;
+    Some(match refused {
+        Some((count, refusal)) => {
+            Decision { replicas: count - 1, hindrance: Some(Hindrance::Quota { refusal }), ..decision }
+        }
+        None => decision,
+    })
+}
+
+/// Stores `row` unless the count has changed since `facts`. The scheduler acts on the row at once,
+/// so nothing waits for the disk or for peers. The next round repeats a failed write.
+fn write(context: &Context, name: &str, facts: &Facts, row: &ScaleRow) {
+    let mesh = context.mesh.clone();
+    let key = Key::global(Table::SCALE, name);
+    let body = Body::json(row).expect("the value serializes to JSON");
+    let grows = row.replicas > facts.replicas;
+    let is_unchanged = {
+        let key = key.clone();
+        let id = row.service_id.clone();
+        let before = facts.row.clone();
+        move |get: &dyn Fn(&Key) -> Option<Row>| stored(get(&key), &id) == before
+    };
+    context.tasks().spawn("scale row", async move {
+        // Of two concurrent writes, the one that adds replicas wins.
+        let _ = match grows {
+            true => mesh.put_if(None, key, body, is_unchanged).await,
+            false => mesh.yield_if(key, body, is_unchanged).await,
+        };
+    });
+}
+
+/// Deletes the row of a service that was removed or is no longer autoscaled, on its steward.
+async fn forget(context: Arc<Context>, name: String, id: String) {
+    let key = Key::global(Table::SCALE, &name);
+    let subject = id.clone();
+    if context.handle.query(move |core, _| core.rank_for(&subject)).await == Some(Some(0))
+        && context.mesh.get(key.clone()).await.is_ok_and(|row| stored(row, &id).is_some())
+    {
+        let _ = context.mesh.delete(key, None).await;
+    }
+}
+
+fn stored(row: Option<Row>, service_id: &str) -> Option<ScaleRow> {
+    row?.body.parse::<ScaleRow>().ok().filter(|row| row.service_id == service_id)
+}

@@ -1,0 +1,52 @@
+//! Checks the changes that users make to autoscaled services.
+
+use crate::operation::context::Context;
+use client::Problem;
+use routes::route::Source;
+use service::ServiceSpec;
+
+/// Checks `spec`, which replaces `before`, and keeps the first count of a service that stays
+/// autoscaled. Returns a warning if `spec` had another count.
+pub(crate) async fn check_change(
+    context: &Context,
+    spec: &mut ServiceSpec,
+    before: Option<&ServiceSpec>,
+) -> Result<Option<String>, Problem> {
+    let Some(autoscale) = spec.autoscale else { return Ok(None) };
+    let name = spec.name.clone();
+    let is_new =
+        |spec: &ServiceSpec| before.is_none_or(|before| !needs_stored_route(before)) && needs_stored_route(spec);
+    if is_new(spec) && !has_other_route(context, &name).await {
+        let error = autoscale.missing_route();
+        let advice = format!("add one first: shoal route add HOST --service {name}:PORT");
+        return Err(Problem::refused(format!("service {name}: autoscale.{}: {error}; {advice}", error.key)));
+    }
+    let Some(before) = before.filter(|before| before.autoscale.is_some() && before.mode != spec.mode) else {
+        return Ok(None);
+    };
+    spec.mode = before.mode;
+    let text = format!(
+        "service {name} is autoscaled, so its count cannot be set; change its limits with `shoal service update \
+         --autoscale-min N --autoscale-max N {name}`, or use `--no-autoscale --replicas N`"
+    );
+    let is_only_change = ServiceSpec { docker_spelling: before.docker_spelling.clone(), ..spec.clone() } == *before;
+    if is_only_change { Err(Problem::refused(text)) } else { Ok(Some(text)) }
+}
+
+/// Returns `spec` with the count that the service has now.
+pub(crate) async fn current_spec(context: &Context, spec: &ServiceSpec) -> Result<ServiceSpec, Problem> {
+    let name = spec.name.clone();
+    let mode = context.query(move |core, _| core.service(&name).map(|(_, service)| service.spec.mode)).await?;
+    Ok(ServiceSpec { mode: mode.unwrap_or(spec.mode), ..spec.clone() })
+}
+
+fn needs_stored_route(spec: &ServiceSpec) -> bool {
+    spec.autoscale.is_some_and(|autoscale| autoscale.needs_route()) && !spec.declares_route()
+}
+
+/// Returns true if a route that the service does not declare itself leads to it.
+async fn has_other_route(context: &Context, name: &str) -> bool {
+    let is_own = |source: &Source| matches!(source, Source::Compose(owner) | Source::Traefik(owner) if owner == name);
+    let state = context.edge.refresh().await;
+    state.is_some_and(|state| state.plan.routes_to(name).any(|route| !is_own(&route.source)))
+}

@@ -1,0 +1,27 @@
+//! Starts the controllers: the tasks that run operations without a caller.
+//!
+//! Every node runs every controller. A pure state machine in the crate `scheduler` makes the
+//! decisions, and [`Core::rank_for`](scheduler::core::Core::rank_for) tells it which node acts
+//! first.
+
+use super::context::{Call, Context};
+use access::Role;
+use p2p::mesh::Actor;
+use p2p::supervisor::Supervisor;
+use std::sync::Arc;
+
+/// Spawns the controllers. The node exits if one of them ends.
+pub(crate) fn start(context: &Arc<Context>, tasks: &mut Supervisor) {
+    tasks.spawn("one-off tasks", super::one_off::remove_abandoned(Arc::clone(context)));
+    tasks.spawn("releases", super::stacks::driver::run(Arc::clone(context)));
+    tasks.spawn("autoscale", super::autoscale::run(Arc::clone(context)));
+    tasks.spawn("canaries", super::services::promotion::read_proxies(Arc::clone(context)));
+}
+
+impl Call {
+    /// Returns the call of the controller `name`, which the audit log shows as the user.
+    pub(super) fn of_controller(name: &str) -> Self {
+        let actor = Actor { who: name.to_owned(), from: "node".to_owned() };
+        Self { actor, role: Role::Operator, progress: None, is_within_quota: false }
+    }
+}

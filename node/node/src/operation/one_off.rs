@@ -1,0 +1,79 @@
+//! Operations for one-off tasks, and the controller that removes those without a client.
+
+use super::context::{Call, Context, Operation};
+use super::services::view::find;
+use client::view::{InstanceView, ServiceView, TaskCreate};
+use client::{Problem, request};
+use scheduler::core::Core;
+use scheduler::one_off::Leases;
+use scheduler::placeholder::fill_for_slot;
+use service::{NodeId, ONE_OFF_LABEL, Slot};
+use std::sync::{Arc, MutexGuard};
+use std::time::Duration;
+use tracing::warn;
+
+/// Shortest time between two checks of the leases.
+const CHECK_EVERY: Duration = Duration::from_secs(1);
+
+impl Operation for request::TaskStart {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<ServiceView, Problem> {
+        let TaskCreate { args, entrypoint, env } = self.body;
+        let service = find(context, &self.name).await?.service;
+        let mut spec = service.spec.one_off(rand::random(), &NodeId::new(context.id()));
+        let container = &mut spec.template.container;
+        // Variables such as `{{.Service.Name}}` must select the service's volumes, not new ones.
+        for mount in &mut container.mounts {
+            for text in [&mut mount.source, &mut mount.subpath].into_iter().chain(&mut mount.driver_options) {
+                if let Some(filled) = fill_for_slot(text, &service.spec, &service.id, &Slot::Number(0)) {
+                    *text = filled;
+                }
+            }
+        }
+        if !args.is_empty() || entrypoint.is_some() {
+            container.args = args;
+        }
+        container.entrypoint = entrypoint.or_else(|| container.entrypoint.take());
+        for entry in env {
+            container.env.retain(|old| old.split('=').next() != entry.split('=').next());
+            container.env.push(entry);
+        }
+        request::ServiceCreate { dry_run: false, resolve: Some(false), body: spec }.run(context, call).await
+    }
+}
+
+/// Renews the lease. That changes nothing in the mesh, so it has no audit entry.
+impl Operation for request::TaskKeep {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Vec<InstanceView>, Problem> {
+        let spec = find(context, &self.name).await?.service.spec;
+        if spec.labels.get(ONE_OFF_LABEL) != Some(&context.id().to_string()) {
+            return Err(Problem::conflict(format!("{} is not a one-off task that this node has started", spec.name)));
+        }
+        leases(context).renew(&spec.name, context.clock.now());
+        request::Instances { service: Some(spec.name), node: None }.run(context, call).await
+    }
+}
+
+/// Removes the one-off tasks whose client has gone, for as long as the node runs.
+pub(super) async fn remove_abandoned(context: Arc<Context>) {
+    let call = Call::of_controller("one-off tasks");
+    let mut version = context.handle.version.subscribe();
+    loop {
+        let shared = Arc::clone(&context);
+        let query = move |core: &Core, now| leases(&shared).expired(core, &shared.id().to_string(), now);
+        let Ok(expired) = context.query(query).await else { return };
+        for name in expired {
+            if let Err(problem) = (request::ServiceRemove { name: name.clone() }).run(&context, &call).await {
+                warn!("failed to remove the one-off task {name}: {}", problem.detail);
+            }
+        }
+        tokio::time::sleep(CHECK_EVERY).await;
+        let is_idle = leases(&context).is_empty();
+        if is_idle && version.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+fn leases(context: &Context) -> MutexGuard<'_, Leases> {
+    context.state.one_offs.lock().expect("the lock is not poisoned")
+}

@@ -1,0 +1,42 @@
+//! Operations that plan, start and stop a rebalance. The schedulers of all nodes carry it out.
+
+use super::context::{Call, Context, Operation};
+use client::{Problem, request};
+use p2p::table::{Body, Key, Table};
+use scheduler::core::rebalance::RebalancePlan;
+use service::{RebalanceRow, RebalanceState};
+use std::sync::Arc;
+
+impl Operation for request::RebalanceGet {
+    async fn run(self, context: &Arc<Context>, _: &Call) -> Result<RebalancePlan, Problem> {
+        context.query(|core, _| core.rebalance_plan()).await
+    }
+}
+
+impl Operation for request::RebalanceStart {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<RebalancePlan, Problem> {
+        let (latest, now) = context.query(|core, now| (core.rebalance_request(), now)).await?;
+        if latest.is_none_or(|latest| latest.state != RebalanceState::Running) {
+            let row = RebalanceRow { v: 1, state: RebalanceState::Running, started_ms: now, changed_ms: now };
+            write(context, call, row).await?;
+        }
+        request::RebalanceGet.run(context, call).await
+    }
+}
+
+impl Operation for request::RebalanceStop {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<RebalancePlan, Problem> {
+        let (latest, now) = context.query(|core, now| (core.rebalance_request(), now)).await?;
+        let started_ms = latest.map_or(0, |latest| latest.started_ms);
+        write(context, call, RebalanceRow { v: 1, state: RebalanceState::Stopped, started_ms, changed_ms: now })
+            .await?;
+        request::RebalanceGet.run(context, call).await
+    }
+}
+
+async fn write(context: &Context, call: &Call, row: RebalanceRow) -> Result<(), Problem> {
+    let body = Body::json(&row).expect("the value serializes to JSON");
+    context.put_if(call, Key::global(Table::REBALANCE, RebalanceRow::KEY), body, |_| true).await?;
+    context.wait_until(move |core| core.rebalance_request() == Some(row)).await;
+    Ok(())
+}

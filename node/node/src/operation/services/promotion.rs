@@ -1,0 +1,94 @@
+//! Promotes canary and blue-green updates, and reads the counters by which canaries are judged.
+
+use super::view::lookup;
+use super::{Change, commit};
+use crate::operation::context::{Call, Context, Operation};
+use client::view::{NodeStats, ServiceView};
+use client::{Problem, request};
+use scheduler::core::{Core, Cursor, Event};
+use service::{ServiceRow, TrialStage};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The pause between two readings of the proxies, and between two searches for canaries.
+const READ_EVERY: Duration = Duration::from_secs(1);
+
+impl Operation for request::ServicePromote {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<ServiceView, Problem> {
+        let Self { name, dry_run } = self;
+        let now = context.clock.unix_ms();
+        let query = move |core: &Core, _| {
+            let (before, service) = lookup(core, &name)?;
+            let name = &before.spec.name;
+            let refused = |reason: &str| Problem::conflict(format!("failed to promote service {name}: {reason}"));
+            let row = before.promoted(now).ok_or_else(|| refused("no canary or blue-green update is open"))?;
+            if core.is_paused(name) {
+                return Err(refused(&format!("its update has failed; see `shoal service explain {name}`")));
+            }
+            if !core.awaits_promotion(name) {
+                return Err(refused(&format!("its new replicas are not ready; run `shoal service wait {name}` first")));
+            }
+            Ok((before.clone(), row, service.clone()))
+        };
+        let (before, row, service) = context.query(query).await??;
+        commit(context, call, Change { before: &before, row: &row, service: &service, dry_run }, None, Vec::new()).await
+    }
+}
+
+/// Returns a warning if a change replaces the replicas at once, although it asks for a promotion.
+pub(super) fn warning(before: &ServiceRow, row: &ServiceRow) -> Option<String> {
+    let spec = &row.spec;
+    let has_trial = row.history.trial.as_ref().is_some_and(|trial| trial.stage == TrialStage::Open);
+    let lacks_trial = !spec.rollout.is_rolling() && !has_trial && !row.rolled_back && before.open_trial().is_none();
+    (lacks_trial && spec.revision() != before.spec.revision()).then(|| {
+        format!("service {} has no other healthy revision to keep, so this update awaits no promotion", spec.name)
+    })
+}
+
+/// Passes the counters of all proxies to the scheduler, while this node is the steward of a service
+/// with canaries. In a mesh without canaries, it only looks at the services that change.
+pub(crate) async fn read_proxies(context: Arc<Context>) {
+    let call = Call::of_controller("canaries");
+    let mut changes = context.handle.version.subscribe();
+    let mut trials = Trials::default();
+    loop {
+        changes.mark_unchanged();
+        let query = move |core: &Core, _| {
+            let own = trials.update(core);
+            (trials, own)
+        };
+        let Some((updated, own)) = context.handle.query(query).await else { return };
+        trials = updated;
+        if !own.is_empty()
+            && let Ok(all) = (request::ProxyStats { node: None }).run(&context, &call).await
+        {
+            // A node without routes has neither statistics nor an error.
+            let reading = |NodeStats { node, stats, error }| (node, error.is_none().then(|| stats.unwrap_or_default()));
+            context.handle.event(Event::ProxiesRead(own, all.into_iter().map(reading).collect())).await;
+        }
+        tokio::time::sleep(READ_EVERY).await;
+        if trials.services.is_empty() && changes.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// The services whose canaries are judged by their requests.
+#[derive(Debug, Default)]
+struct Trials {
+    cursor: Cursor,
+    services: BTreeSet<String>,
+}
+
+impl Trials {
+    /// Catches up with the scheduler. Returns the services of which this node is the steward.
+    fn update(&mut self, core: &Core) -> Vec<String> {
+        let all = || core.services().map(|(row, _)| row.spec.name.as_str()).collect();
+        let changed = core.changed_services(&mut self.cursor).unwrap_or_else(all);
+        self.services.extend(changed.into_iter().filter(|name| core.has_metered_canaries(name)).map(str::to_owned));
+        self.services.retain(|name| core.has_metered_canaries(name));
+        let is_own = |name: &&String| core.service(name).is_some_and(|(row, _)| core.rank_for(&row.id) == Some(0));
+        self.services.iter().filter(is_own).cloned().collect()
+    }
+}

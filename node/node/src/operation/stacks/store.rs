@@ -1,0 +1,198 @@
+//! Reads and writes the table `stack`.
+//!
+//! The row `STACK` is a [`StackRow`]. The rows `STACK/ID/PART` are the pieces of one [`Definition`]
+//! as deflated JSON. They are written before the row that refers to them, and never change.
+
+use crate::operation::context::{Call, Context};
+use crate::operation::services::Lookup;
+use client::{Problem, ProblemKind};
+use container::overlay::Overlay;
+use flate2::Compression;
+use flate2::read::{DeflateDecoder, DeflateEncoder};
+use p2p::table::row::BODY_MAX;
+use p2p::table::{Body, Key, Row, Table};
+use serde::{Deserialize, Serialize};
+use service::stack::{DefinitionRef, Dependencies, StackRow};
+use service::{Ms, ServiceSpec};
+use std::collections::BTreeMap;
+use std::io::Read as _;
+
+/// The size of one piece of a definition, well within the limit of a row.
+const PART_BYTES: usize = 128 * 1024;
+/// Maximum size of a definition's JSON, so that a peer's rows cannot exhaust the memory.
+const DEFINITION_BYTES_MAX: u64 = 64 << 20;
+/// The space that a stack's row keeps free for each step's generation, and for a message.
+const STEP_RESERVE_BYTES: usize = 40;
+const MESSAGE_RESERVE_BYTES: usize = 8 * 1024;
+/// A definition that no release refers to is kept this long, because its release may be in transit.
+const ORPHAN_MS: Ms = 600_000;
+/// The number of hexadecimal digits at the start of a release's id that hold its time.
+const TIME_DIGITS: usize = 12;
+
+/// The objects of a release, with the digests of images and the versions of secrets and configs.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Definition {
+    /// Format version, 1.
+    pub(super) v: u32,
+    pub(super) services: Vec<ServiceSpec>,
+    pub(super) networks: Vec<Overlay>,
+    pub(super) depends_on: BTreeMap<String, Dependencies>,
+}
+
+/// A stack's row, with the bytes that the next write expects to replace.
+#[derive(Debug)]
+pub(super) struct Stored {
+    pub(super) row: StackRow,
+    body: Body,
+}
+
+impl Stored {
+    /// Returns the row of `stack`, or `None` if the stack has no releases.
+    pub(super) async fn read(context: &Context, stack: &str) -> Result<Option<Self>, Problem> {
+        let Some(Row { body, .. }) = context.mesh.get(key(stack)).await? else { return Ok(None) };
+        let row = body.parse::<StackRow>().ok().filter(|row| row.is_valid(stack));
+        let unreadable =
+            || Problem::refused(format!("failed to read the releases of stack {stack}; upgrade this node"));
+        Ok(Some(Self { row: row.ok_or_else(unreadable)?, body }))
+    }
+
+    /// Writes a new release on behalf of an operator, unless the row differs from `before`.
+    pub(super) async fn begin(
+        context: &Context,
+        call: &Call,
+        row: StackRow,
+        before: Option<&Self>,
+    ) -> Result<Self, Problem> {
+        let body = encode(&row);
+        let check = holds(&row.name, before.map(|before| before.body.clone()));
+        context.put_if(call, key(&row.name), body.clone(), check).await.map_err(|problem| match problem.kind {
+            ProblemKind::Conflict => Problem::conflict(format!(
+                "failed to begin a release of stack {0}: another release changed the stack at the same moment; see \
+                 `shoal stack history {0}`, and try again",
+                row.name
+            )),
+            _ => problem,
+        })?;
+        if let Some(before) = before {
+            collect(context, &before.row, &row).await?;
+        }
+        Ok(Self { row, body })
+    }
+
+    /// Writes the changes that the driver has made to `row`. A concurrent deploy or removal wins.
+    pub(super) async fn save(&mut self, context: &Context) -> Result<(), Problem> {
+        let body = encode(&self.row);
+        let check = holds(&self.row.name, Some(self.body.clone()));
+        let key = key(&self.row.name);
+        let mesh = context.mesh.clone();
+        self.body = body.clone();
+        context.confirm(Box::pin(async move { mesh.yield_if(key, body, check).await })).await.map(drop)
+    }
+
+    /// Returns true unless somebody else has written or removed the row.
+    pub(super) async fn is_current(&self, context: &Context) -> Result<bool, Problem> {
+        Ok(context.mesh.get(key(&self.row.name)).await?.is_some_and(|row| row.body == self.body))
+    }
+}
+
+impl Definition {
+    /// Returns the reference under which the release `id` would store the definition.
+    pub(super) fn reference(&self, id: &str) -> DefinitionRef {
+        let files = self.services.iter().flat_map(|spec| &spec.template.files);
+        DefinitionRef {
+            id: id.to_owned(),
+            digest: blake3::hash(&self.json()).to_hex().to_string(),
+            versions: files.map(|file| file.version.clone()).collect(),
+        }
+    }
+
+    pub(super) async fn write(&self, context: &Context, stack: &str, id: &str) -> Result<(), Problem> {
+        let mut packed = Vec::new();
+        let json = self.json();
+        DeflateEncoder::new(&json[..], Compression::default()).read_to_end(&mut packed).expect("memory is readable");
+        for (index, part) in packed.chunks(PART_BYTES).enumerate() {
+            let key = key(&format!("{stack}/{id}/{index:04}"));
+            let body = Body(part.to_vec());
+            let mesh = context.mesh.clone();
+            context.confirm(Box::pin(async move { mesh.put(key, body).await })).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns a stored definition, or `None` if this node lacks a piece or cannot read it.
+    pub(super) async fn read(context: &Context, stack: &str, place: &DefinitionRef) -> Result<Option<Self>, Problem> {
+        let parts = context.mesh.rows_with(Table::STACK, &format!("{stack}/{}/", place.id), true).await?;
+        let packed: Vec<u8> = parts.into_iter().flat_map(|part| part.body.0).collect();
+        let mut json = Vec::new();
+        let is_whole = DeflateDecoder::new(&packed[..]).take(DEFINITION_BYTES_MAX).read_to_end(&mut json).is_ok()
+            && blake3::hash(&json).to_hex().as_str() == place.digest;
+        let definition = is_whole.then(|| serde_json::from_slice::<Self>(&json).ok()).flatten();
+        Ok(definition.filter(|definition| definition.v == 1))
+    }
+
+    fn json(&self) -> Vec<u8> {
+        serde_json::to_vec(self).expect("the value serializes to JSON")
+    }
+}
+
+/// Generates the id of a release.
+pub(super) fn new_id(now: Ms) -> String {
+    format!("{now:0TIME_DIGITS$x}{}", &kernel::random::new_id()[..8])
+}
+
+/// Drops old releases until the row fits the table. Fails if the current release alone does not.
+pub(super) fn fit(row: &mut StackRow) -> Result<(), Problem> {
+    while encode(row).0.len() + row.steps.len() * STEP_RESERVE_BYTES + MESSAGE_RESERVE_BYTES > BODY_MAX {
+        if !row.drop_oldest() {
+            let text = format!("stack {} has too many services and dependencies for one release; split it", row.name);
+            return Err(Problem::refused(text));
+        }
+    }
+    Ok(())
+}
+
+/// Returns true if `stack` has a row, even an unreadable one.
+pub(super) async fn exists(context: &Context, stack: &str) -> Result<bool, Problem> {
+    Ok(context.mesh.get(key(stack)).await?.is_some())
+}
+
+/// Removes all releases of a stack, which also ends a running one.
+pub(super) async fn remove(context: &Context, call: &Call, stack: &str) -> Result<(), Problem> {
+    if exists(context, stack).await? {
+        context.delete(call, key(stack)).await?;
+    }
+    delete_parts(context, stack, |_| true).await
+}
+
+/// Deletes the definitions that `row` no longer refers to.
+async fn collect(context: &Context, before: &StackRow, row: &StackRow) -> Result<(), Problem> {
+    let refers = |row: &StackRow, id: &str| row.releases().any(|release| release.definition.id == id);
+    let now = context.clock.unix_ms();
+    let is_old = |id: &str| {
+        let created_ms = id.get(..TIME_DIGITS).and_then(|digits| Ms::from_str_radix(digits, 16).ok());
+        created_ms.is_none_or(|created_ms| created_ms + ORPHAN_MS <= now)
+    };
+    delete_parts(context, &row.name, |id| !refers(row, id) && (refers(before, id) || is_old(id))).await
+}
+
+async fn delete_parts(context: &Context, stack: &str, is_obsolete: impl Fn(&str) -> bool) -> Result<(), Problem> {
+    let mut parts = context.mesh.rows_with(Table::STACK, &format!("{stack}/"), true).await?;
+    parts.retain(|part| part.key.id.split('/').nth(1).is_some_and(&is_obsolete));
+    // A piece that is left only takes up space, and the next release deletes it.
+    futures::future::join_all(parts.into_iter().map(|part| context.mesh.delete(part.key, None))).await;
+    Ok(())
+}
+
+fn key(id: &str) -> Key {
+    Key::global(Table::STACK, id)
+}
+
+fn encode(row: &StackRow) -> Body {
+    Body::json(row).expect("the value serializes to JSON")
+}
+
+/// Returns the precondition that the row of `stack` has the body `expected`.
+fn holds(stack: &str, expected: Option<Body>) -> impl FnOnce(&Lookup<'_>) -> bool + Send + use<> {
+    let key = key(stack);
+    move |get| get(&key).map(|row| row.body) == expected
+}

@@ -1,0 +1,59 @@
+//! Tests of one-off tasks and scheduled jobs, where they meet other operations.
+
+use super::*;
+use serde_json::{from_value, json};
+use service::{STACK_LABEL, Schedule};
+
+impl Bench {
+    async fn start_task(&self, service: ServiceSpec) -> ServiceSpec {
+        self.call(create(service)).await.unwrap();
+        let start = request::TaskStart { name: "web".to_owned(), body: client::view::TaskCreate::default() };
+        self.call(start).await.unwrap().service.spec
+    }
+}
+
+#[tokio::test]
+async fn a_task_mounts_the_volume_of_its_service_and_ignores_a_changed_config() {
+    let bench = Bench::start().await;
+    let body = from_value(json!({"name": "key", "data": "YQ=="})).unwrap();
+    bench.call(request::ConfigCreate { dry_run: false, body }).await.unwrap();
+    let mut web = spec("a:1", 0);
+    web.template.files = from_value(json!([{"kind": "config", "source": "key"}])).unwrap();
+    let mounts = json!([{"kind": "volume", "source": "{{.Service.Name}}-{{.Task.Slot}}", "target": "/data"}]);
+    web.template.container.mounts = from_value(mounts).unwrap();
+    assert_eq!(bench.start_task(web).await.template.container.mounts[0].source, "web-1");
+
+    let body = from_value(json!({"data": "Yg=="})).unwrap();
+    let change = request::ConfigUpdate { name: "key".into(), generation: None, dry_run: false, skip_stack: None, body };
+    assert_eq!(bench.call(change).await.unwrap().updated_services, ["web"]);
+}
+
+#[tokio::test]
+async fn a_deploy_does_not_prune_a_task() {
+    let bench = Bench::start().await;
+    let web = ServiceSpec { labels: [(STACK_LABEL.to_owned(), "shop".to_owned())].into(), ..spec("a:1", 0) };
+    let task = bench.start_task(web).await;
+    let body = from_value(json!({"services": [spec("a:2", 0)], "resolve_image": "never"})).unwrap();
+    let name = "shop".to_owned();
+    let deploy =
+        request::StackDeploy { name, prune: true, separate_networks: false, dry_run: true, progress: false, body };
+    let steps = json!(bench.call(deploy).await.unwrap().steps).to_string();
+    assert!(steps.contains("web") && !steps.contains(&task.name), "{steps}");
+}
+
+#[tokio::test]
+async fn a_restore_repeats_no_task_and_keeps_the_log_of_a_job() {
+    let bench = Bench::start().await;
+    let task = bench.start_task(spec("a:1", 0)).await;
+    let schedule = Some(Schedule { cron: vec!["0 0 29 2 *".to_owned()], ..Schedule::default() });
+    bench.call(create(ServiceSpec { mode: Schedule::MODE, schedule, ..ServiceSpec::new("job", "a:1") })).await.unwrap();
+    bench.call(request::JobPause { name: "job".to_owned() }).await.unwrap();
+    let body = bench.call(request::Backup).await.unwrap();
+    bench.call(request::ServiceRemove { name: task.name.clone() }).await.unwrap();
+    bench.call(request::JobResume { name: "job".to_owned() }).await.unwrap();
+    let log = async || bench.context.mesh.get(Key::global(Table::ROLLOUT, "job")).await.unwrap().unwrap().body.0;
+    let before = log().await;
+    bench.call(request::Restore { body }).await.unwrap();
+    assert!(bench.shown(&task.name).await.is_none());
+    assert_eq!(log().await, before);
+}

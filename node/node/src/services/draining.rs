@@ -1,0 +1,58 @@
+//! Delays the stop of a replica that autoscaling removes, until no proxy has a request open at it.
+
+use crate::Handle;
+use crate::routes::edge::{Edge, peers};
+use p2p::Mesh;
+use routes::demand::Demand;
+use scheduler::core::{Core, SCALED_DOWN};
+use service::{InstanceRow, NodeId, NodeLiveness};
+use std::collections::BTreeSet;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The longest wait. A WebSocket must not keep a surplus replica forever.
+const WITHIN: Duration = Duration::from_secs(900);
+/// The longest wait of a replica that keeps another one from starting. It is well below the time
+/// for which the proxy holds a request.
+const EXCLUSIVE_WITHIN: Duration = Duration::from_secs(10);
+/// The pause between two rounds of questions.
+const ASK_EVERY: Duration = Duration::from_millis(500);
+
+/// Returns the longest wait for an instance, or `None` if it may stop now.
+pub(super) fn limit(core: &Core, row: &InstanceRow) -> Option<Duration> {
+    let (_, service) = core.service(&row.service).filter(|(known, _)| known.id == row.service_id)?;
+    let is_surplus = row.message == SCALED_DOWN && !row.phase.ended() && row.revision == service.revision;
+    service.spec.autoscale.filter(|_| is_surplus)?;
+    Some(if service.spec.excludes_overlap() || core.is_capacity_wanted(row) { EXCLUSIVE_WITHIN } else { WITHIN })
+}
+
+/// Returns when the instance `id` may stop.
+pub(super) async fn wait(mesh: &Mesh, edge: &Edge, handle: &Handle, id: &str) -> Option<()> {
+    let began = Instant::now();
+    // A proxy that has let go of a stopping instance never returns to it.
+    let mut finished: BTreeSet<NodeId> = BTreeSet::new();
+    loop {
+        let id = id.to_owned();
+        let query = move |core: &Core, _| {
+            let row = core.instance(&id)?;
+            let alive = core.placeable().filter(|node| node.liveness == NodeLiveness::Alive);
+            Some((limit(core, row)?, row.clone(), alive.map(|node| node.id.clone()).collect::<Vec<_>>()))
+        };
+        let (limit, row, mut nodes) = handle.query(query).await??;
+        nodes.retain(|node| !finished.contains(node));
+        let answers = futures::future::join_all(nodes.iter().map(|node| is_used(mesh, edge, node, &row))).await;
+        if began.elapsed() >= limit || !answers.contains(&true) {
+            return Some(());
+        }
+        finished.extend(nodes.into_iter().zip(answers).filter_map(|(node, is_used)| (!is_used).then_some(node)));
+        tokio::time::sleep(ASK_EVERY).await;
+    }
+}
+
+/// Returns true if the proxy of `node` sends requests to the instance, or does not say so.
+async fn is_used(mesh: &Mesh, edge: &Edge, node: &NodeId, row: &InstanceRow) -> bool {
+    let ask = peers::Ask::Demand([row.service.clone()].into());
+    let Ok(demand) = peers::ask::<Demand>(mesh, edge, node, ask).await else { return edge.folder().is_some() };
+    let has_address = |own: &routes::demand::ServiceDemand| row.addresses.iter().any(|ip| own.addresses.contains(ip));
+    demand.services.get(&row.service).is_some_and(has_address)
+}

@@ -1,0 +1,117 @@
+//! Turns the counters of two rounds into a service's load.
+
+use super::{Facts, count_for};
+use serde::{Deserialize, Serialize};
+use service::{Ms, NodeId};
+use std::collections::{BTreeMap, BTreeSet};
+use text::quantity::show_memory;
+
+/// The answers that one round of questions got about a service. A silent node has no entries.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Round {
+    /// By the id of the instance.
+    pub instances: BTreeMap<String, Counters>,
+    pub proxies: BTreeMap<NodeId, ProxyCounters>,
+}
+
+/// The counters of one container.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Counters {
+    /// The CPU time since its start.
+    pub cpu_ns: u64,
+    /// The memory in use, without the file cache that the kernel can drop.
+    pub memory_bytes: u64,
+}
+
+/// One proxy's counters for one service.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct ProxyCounters {
+    /// The id of the process, with which `requests` began at zero.
+    pub pid: u32,
+    pub requests: u64,
+    /// The requests that are in flight or wait for a backend.
+    pub open: u64,
+}
+
+/// The load of all replicas together. Without all metrics, the numbers are lower bounds.
+#[derive(Debug, Default)]
+pub(super) struct Load {
+    /// CPU time in nanoseconds a second.
+    cpu_nanos: u64,
+    memory_bytes: u64,
+    /// Requests in 1,000 seconds.
+    milli_rps: u64,
+    /// True if a request began or is open.
+    pub(super) is_used: bool,
+    pub(super) is_complete: bool,
+    /// The nodes that owe a part of the latest round.
+    pub(super) silent: BTreeSet<NodeId>,
+}
+
+impl Load {
+    /// `previous` is the round before `round`, and the time between them, which is not zero.
+    pub(super) fn between(previous: Option<(Ms, &Round)>, round: &Round, facts: &Facts) -> Self {
+        let mut load = Self { is_complete: previous.is_some(), ..Self::default() };
+        let none = Round::default();
+        let (elapsed_ms, before) = previous.unwrap_or((1, &none));
+        load.add_instances(elapsed_ms, before, round, facts);
+        if facts.counts_requests() {
+            load.add_proxies(elapsed_ms, before, round, facts);
+        }
+        let lacks_route = facts.settings.rps.is_some() && !facts.is_routed;
+        load.is_complete &= load.silent.is_empty() && facts.is_steady && !lacks_route;
+        load
+    }
+
+    /// Returns the highest count that a target asks for, and describes that load.
+    pub(super) fn needed(&self, facts: &Facts) -> (u32, String) {
+        let Facts { settings, replicas, .. } = *facts;
+        let each = |total: u64| total / u64::from(replicas.max(1));
+        let cpu = facts.cpu_target.zip(settings.cpu_percent).map(|(target, percent)| {
+            let used = each(self.cpu_nanos).saturating_mul(percent.into()) / target.max(1);
+            (count_for(self.cpu_nanos, target, replicas), format!("CPU at {used}%, target {percent}%"))
+        });
+        let memory = facts.memory_target.map(|target| {
+            let used = show_memory(each(self.memory_bytes));
+            let text = format!("memory at {used} a replica, target {}", show_memory(target));
+            (count_for(self.memory_bytes, target, replicas), text)
+        });
+        let requests = settings.rps.map(|target| {
+            let text = format!("{} requests a second a replica, target {target}", each(self.milli_rps) / 1_000);
+            (count_for(self.milli_rps, u64::from(target) * 1_000, replicas), text)
+        });
+        [cpu, memory, requests].into_iter().flatten().max_by_key(|(count, _)| *count).unwrap_or_default()
+    }
+
+    /// An instance counts from its second round as a ready one, so its start adds no load.
+    fn add_instances(&mut self, elapsed_ms: Ms, before: &Round, round: &Round, facts: &Facts) {
+        for (id, node) in facts.measured() {
+            let Some(counters) = round.instances.get(id) else {
+                self.silent.insert(node.clone());
+                continue;
+            };
+            let Some(spent) = before.instances.get(id).and_then(|old| counters.cpu_ns.checked_sub(old.cpu_ns)) else {
+                self.is_complete = false;
+                continue;
+            };
+            self.cpu_nanos = self.cpu_nanos.saturating_add(spent.saturating_mul(1_000) / elapsed_ms);
+            self.memory_bytes = self.memory_bytes.saturating_add(counters.memory_bytes);
+        }
+    }
+
+    fn add_proxies(&mut self, elapsed_ms: Ms, before: &Round, round: &Round, facts: &Facts) {
+        for node in facts.proxies.keys() {
+            let Some(counters) = round.proxies.get(node) else {
+                self.silent.insert(node.clone());
+                continue;
+            };
+            let old = before.proxies.get(node).filter(|old| old.pid == counters.pid);
+            let Some(begun) = old.and_then(|old| counters.requests.checked_sub(old.requests)) else {
+                self.is_complete = false;
+                continue;
+            };
+            self.is_used |= begun > 0 || counters.open > 0;
+            self.milli_rps = self.milli_rps.saturating_add(begun.saturating_mul(1_000_000) / elapsed_ms);
+        }
+    }
+}

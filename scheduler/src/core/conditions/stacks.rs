@@ -1,0 +1,57 @@
+//! The conditions of a stack's latest release.
+
+use super::{Diagnosis, listed};
+use crate::condition::{Condition, Kind, Severity, SubjectType};
+use service::stack::{ReleaseState, StackRelease, StackRow};
+use std::collections::BTreeSet;
+
+impl Diagnosis<'_> {
+    /// Adds the conditions of all stacks, and names those of `services` that they affect.
+    pub(super) fn examine_stacks(&mut self, services: &BTreeSet<&str>) {
+        for row in self.core.stacks() {
+            let is_waiting = |name: &&str| row.steps.get(*name).is_some_and(|step| step.generation.is_none());
+            let failed = row.current.failed_service.as_deref();
+            let Some(mut condition) = of_stack(row) else { continue };
+            let affected = services.iter().copied().filter(|name| is_waiting(name) || failed == Some(*name));
+            condition.affects = affected.map(str::to_owned).collect();
+            self.found.push(condition);
+        }
+    }
+}
+
+/// Returns the condition of a stack. A release without stages has none, unless it left services
+/// unchanged: its services all change at once, and have conditions of their own.
+fn of_stack(row: &StackRow) -> Option<Condition> {
+    let name = &row.name;
+    let StackRelease { number, message, .. } = &row.current;
+    let about = |kind, cause: &str| {
+        Condition::new(kind, SubjectType::Stack.named(name), cause)
+            .since(row.current.ended_ms.unwrap_or(row.current.created_ms))
+            .remedy(&format!("details: shoal stack history {name}"))
+    };
+    let waiting = || row.steps.iter().filter(|(_, step)| step.generation.is_none());
+    let held = || listed(waiting().map(|(name, _)| name.as_str()));
+    match row.current.state {
+        ReleaseState::Running if row.current.staged => {
+            let awaited = waiting().flat_map(|(_, step)| step.depends_on.keys());
+            let awaited = awaited.filter(|name| row.steps.get(*name).is_some_and(|step| step.generation.is_some()));
+            let cause = match listed(awaited.map(String::as_str)) {
+                awaited if awaited.is_empty() => format!("release {number} is in progress"),
+                awaited => format!("release {number} waits for {awaited} before it changes {}", held()),
+            };
+            Some(about(Kind::Releasing, &cause).severity(Severity::Info))
+        }
+        ReleaseState::Failed if waiting().next().is_some() || row.current.staged => {
+            let rest = waiting().next().map(|_| format!(" before it changed {}", held())).unwrap_or_default();
+            let back = row.rollback_target().map(|_| format!("; or go back: shoal stack rollback {name}"));
+            let remedy = format!("correct the cause and deploy again{}", back.unwrap_or_default());
+            Some(about(Kind::ReleaseFailed, &format!("release {number} failed{rest}: {message}")).remedy(&remedy))
+        }
+        ReleaseState::Succeeded if row.current.automatic => {
+            let StackRelease { number, message, .. } = row.past.last()?;
+            let cause = format!("release {number} failed and was rolled back: {message}");
+            Some(about(Kind::RolledBack, &cause).severity(Severity::Info))
+        }
+        ReleaseState::Running | ReleaseState::Failed | ReleaseState::Succeeded | ReleaseState::Replaced => None,
+    }
+}

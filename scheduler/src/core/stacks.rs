@@ -1,0 +1,141 @@
+//! Observes the services of a stack for its release. [`crate::release`] makes the decisions.
+
+use super::{Core, Known};
+use crate::reconcile::{NodeEffect, wanted};
+use crate::release::{Facts, Stage, Standing};
+use service::stack::StackRow;
+use service::{InstanceRow, Ms, NodeLiveness, Phase, RolloutState, Slot};
+use std::collections::{BTreeMap, BTreeSet};
+
+impl Core {
+    /// Returns the rows of all stacks that have releases, ordered by name.
+    pub fn stacks(&self) -> impl Iterator<Item = &StackRow> {
+        self.stacks.values()
+    }
+
+    /// Returns the facts from which this node decides the next step of the release in `row`.
+    #[must_use]
+    pub fn release_facts(&self, row: &StackRow, now: Ms) -> Facts {
+        let driver = self.nodes.get(&row.driver).filter(|node| !node.away && !self.is_reader(&node.id));
+        Facts {
+            me: self.me.clone(),
+            rank: self.rank_for(&row.name).filter(|_| self.settled() && !self.retired),
+            driver_is_alive: driver
+                .is_some_and(|node| matches!(node.liveness, NodeLiveness::Alive | NodeLiveness::Suspect)),
+            services: if row.driver == self.me { self.standings(row, now) } else { BTreeMap::new() },
+        }
+    }
+
+    /// Returns the state of each service whose step of the release in `row` is done.
+    #[must_use]
+    pub fn standings(&self, row: &StackRow, now: Ms) -> BTreeMap<String, Standing> {
+        let mut standings = BTreeMap::new();
+        for (name, step) in &row.steps {
+            let Some(generation) = step.generation else { continue };
+            let standing = match self.services.get(name) {
+                _ if step.is_skipped => standing(Stage::Ready, "skipped: a rollback runs no job".to_owned()),
+                None => standing(Stage::Failed, "the service was removed".to_owned()),
+                Some(known) if known.row.generation < generation => {
+                    unready(known, Stage::Pending, "this node has not received the change".to_owned())
+                }
+                Some(known) if known.service.spec.schedule.is_some() => standing(Stage::Ready, "scheduled".to_owned()),
+                Some(known) if known.service.spec.mode.is_job() => self.job_standing(known, now),
+                Some(known) => self.service_standing(known, generation, now),
+            };
+            standings.insert(name.clone(), standing);
+        }
+        standings
+    }
+
+    pub(super) fn stack_changed(&mut self, name: String, row: Option<Box<StackRow>>) {
+        match row {
+            Some(row) => self.stacks.insert(name, *row),
+            None => self.stacks.remove(&name),
+        };
+    }
+
+    fn job_standing(&self, known: &Known, now: Ms) -> Standing {
+        let name = &known.row.spec.name;
+        let job = self.job_status(name).unwrap_or_default();
+        let progress = format!("{}/{} completed", job.completed, job.total);
+        if job.total == 0 && known.row.spec.mode == service::Mode::GlobalJob {
+            return unready(known, Stage::Pending, "no node meets its constraints".to_owned());
+        }
+        if job.completed == job.total {
+            return standing(Stage::Ready, progress);
+        }
+        let runs = |row: &InstanceRow| row.revision == known.service.revision && row.phase == Phase::Running;
+        let has_started = job.completed > 0 || self.instances_of(&known.row.id).any(runs);
+        let stage = if has_started { Stage::Started } else { Stage::Pending };
+        match self.troubled(known, stage, now) {
+            Some(trouble) if job.failed > 0 => standing(Stage::Failed, trouble.detail),
+            None if job.failed > 0 => standing(Stage::Failed, format!("{progress}, {} failed", job.failed)),
+            Some(trouble) => trouble,
+            // A job may take any time while none of its tasks fails.
+            None => standing(stage, progress),
+        }
+    }
+
+    /// Judges a service that the release left at `generation`.
+    fn service_standing(&self, known: &Known, generation: u64, now: Ms) -> Standing {
+        let spec = &known.service.spec;
+        let rollout = self.current_rollout(known);
+        if known.row.history.current.is_some_and(|origin| origin.restores.is_some() && origin.number > generation) {
+            let cause = rollout.map(|rollout| rollout.message.as_str()).filter(|message| !message.is_empty());
+            return standing(Stage::Failed, format!("its update was rolled back: {}", cause.unwrap_or("on request")));
+        }
+        let slots = wanted(&known.service, self.placeable());
+        let finished = self.finished(&spec.name);
+        let is_live = |row: &&InstanceRow| {
+            row.phase == Phase::Running && self.standing_of(&known.service, row) != NodeEffect::Lost
+        };
+        let live = self.instances_of(&known.row.id).filter(is_live);
+        let current: Vec<&InstanceRow> = live.filter(|row| row.revision == known.service.revision).collect();
+        // Without a check, only time tells a working replica from one that is about to crash. A
+        // rollout has already spent that time.
+        let is_checked = spec.template.container.healthcheck.is_some() || spec.template.ready.is_some();
+        let settle_ms = if is_checked || rollout.is_some() { 0 } else { spec.update.monitor_ms };
+        let is_ready = |row: &&&InstanceRow| self.stable_at(row, settle_ms).is_some_and(|at| at <= now);
+        let count =
+            |have: BTreeSet<&Slot>| slots.iter().filter(|slot| have.contains(slot) || finished.contains(slot)).count();
+        let started = count(current.iter().map(|row| &row.slot).collect());
+        let ready = count(current.iter().filter(is_ready).map(|row| &row.slot).collect());
+        let progress = format!("{ready}/{} ready", slots.len());
+        // A load that exceeds the capacity of the mesh is no fault of the release.
+        let is_saturated = || {
+            spec.autoscale.is_some_and(|autoscale| ready >= autoscale.min.max(1) as usize)
+                && ready == started
+                && self.no_fit(&spec.name).is_some()
+        };
+        match rollout {
+            Some(rollout) if rollout.state == RolloutState::AwaitingPromotion => {
+                standing(Stage::Pending, format!("awaits its promotion: shoal service promote {}", spec.name))
+            }
+            Some(rollout) if rollout.state.is_running() => standing(Stage::Pending, format!("updating, {progress}")),
+            _ if ready == slots.len() => standing(Stage::Ready, progress),
+            Some(rollout) if rollout.state.is_paused() => standing(Stage::Failed, rollout.message.clone()),
+            _ if is_saturated() => standing(Stage::Ready, progress),
+            _ => {
+                let stage = if started == slots.len() { Stage::Started } else { Stage::Pending };
+                self.troubled(known, stage, now).unwrap_or_else(|| unready(known, stage, progress))
+            }
+        }
+    }
+
+    /// Describes a service whose instances fail or find no node.
+    fn troubled(&self, known: &Known, stage: Stage, now: Ms) -> Option<Standing> {
+        let causes = self.causes(&known.row.spec.name, now);
+        match causes.iter().find(|cause| cause.hopeless) {
+            Some(cause) => Some(standing(Stage::Failed, cause.to_string())),
+            None => causes.first().map(|cause| unready(known, stage, cause.to_string())),
+        }
+    }
+}
+
+fn standing(stage: Stage, detail: String) -> Standing {
+    Standing { stage, detail, deadline_ms: None }
+}
+
+fn unready(known: &Known, stage: Stage, detail: String) -> Standing {
+    Standing { stage, detail, deadline_ms: known.service.spec.update_deadline() }
+}

@@ -1,0 +1,128 @@
+//! Decides the steps of a canary or blue-green update until its promotion, and which of its
+//! instances get traffic.
+//!
+//! Both strategies start candidates beside the old instances and stop none of those. After the
+//! promotion, [`rollout`] finishes the update with `start-first`.
+
+pub mod meter;
+
+use crate::presence::Presence;
+use crate::rollout::{self, Facts, Step};
+use meter::Verdict;
+use service::{
+    InstanceRow, Ms, Node, NodeId, Path, RolloutState, RolloutStrategy, Service, ServiceRow, Slot, TrialStage,
+};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Without `auto_promote`, the lack of a verdict is reported after waiting this long.
+const UNJUDGED_MS: Ms = 60_000;
+
+/// The inputs that only the steward has, because only it reads the counters of the proxies.
+#[derive(Debug)]
+pub struct Review<'a> {
+    pub verdict: &'a Verdict,
+    /// The time for which the update has awaited its promotion.
+    pub waited_ms: Ms,
+}
+
+/// Returns the waiting time after which the update is promoted, or the obstacle is reported.
+#[must_use]
+pub fn review_after_ms(row: &ServiceRow) -> Ms {
+    row.spec.rollout.auto_promote_ms.unwrap_or(UNJUDGED_MS)
+}
+
+/// Returns true if the replica gets a candidate before the promotion.
+#[must_use]
+pub fn has_candidate(service: &Service, slot: &Slot) -> bool {
+    let spec = &service.spec;
+    matches!(slot, Slot::Number(number) if *number < spec.trial_replicas(spec.replicas().unwrap_or_default()))
+}
+
+/// Decides the next step of the open trial of `row`. `facts.wanted` lists only the replicas that
+/// get a candidate. Without a `review`, the node only places candidates and reacts to their exits.
+#[must_use]
+pub fn step(row: &ServiceRow, facts: &Facts<'_>, review: Option<&Review<'_>>) -> Step {
+    let enter = |state, message: &str| Step { state: Some((state, message.to_owned())), ..Step::default() };
+    let rollout = facts.rollout.filter(|rollout| rollout.revision == facts.service.revision);
+    let Some(rollout) = rollout.filter(|rollout| rollout.state.is_running() || rollout.state.is_paused()) else {
+        return enter(RolloutState::Updating, "");
+    };
+    if let Some(Review { verdict: Verdict::Failing(figures), .. }) = review
+        && row.rollback_target(None).is_ok()
+    {
+        return Step { roll_back: true, ..enter(RolloutState::RollbackStarted, figures) };
+    }
+    if rollout.state.is_paused() {
+        return Step::default();
+    }
+    if let Some(step) = rollout::failure(facts, rollout.state) {
+        return step;
+    }
+    let is_vacant = |slot: &&Slot| {
+        facts.slots[*slot].current.is_empty() && !facts.pending.contains(slot) && !facts.resting.contains(slot)
+    };
+    let place = Step { replace: facts.wanted.iter().filter(is_vacant).cloned().collect(), ..Step::default() };
+    let Some(review) = review else { return place };
+    let is_ready = facts.wanted.iter().map(|slot| &facts.slots[slot]).all(|view| {
+        view.current.iter().chain(&view.leaving).any(|own| own.revision == facts.service.revision && own.works())
+    });
+    match (rollout.state == RolloutState::AwaitingPromotion, is_ready) {
+        (false, true) if facts.monitored => return enter(RolloutState::AwaitingPromotion, ""),
+        (false, _) => return place,
+        (true, false) => return enter(RolloutState::Updating, ""),
+        (true, true) => {}
+    }
+    let is_due = review.waited_ms >= review_after_ms(row);
+    let obstacle = match review.verdict {
+        _ if !is_due => "",
+        _ if facts.wanted.is_empty() => "the service has no replicas",
+        Verdict::Unknown(reason) => reason,
+        Verdict::Passing | Verdict::Failing(_) => "",
+    };
+    let may_promote = row.spec.rollout.auto_promote_ms.is_some() && *review.verdict == Verdict::Passing;
+    if is_due && may_promote && obstacle.is_empty() && facts.monitored {
+        return Step { promote: true, ..enter(RolloutState::Updating, "") };
+    }
+    if obstacle == rollout.message { place } else { enter(RolloutState::AwaitingPromotion, obstacle) }
+}
+
+/// Returns true if an instance of the service gets no traffic, even if no other instance does.
+#[must_use]
+pub fn is_withheld(service: &ServiceRow, instance: &InstanceRow) -> bool {
+    let is_blue_green = service.spec.rollout.strategy == RolloutStrategy::BlueGreen;
+    // The row of a candidate can arrive before the change of the service that began its trial.
+    if is_blue_green && instance.generation > service.generation && instance.revision != service.spec.revision() {
+        return service.open_trial().is_none_or(|trial| trial.is_candidate(instance));
+    }
+    service.history.trial.as_ref().is_some_and(|trial| match trial.stage {
+        TrialStage::Open => is_blue_green && trial.is_candidate(instance),
+        TrialStage::Promoted => false,
+        TrialStage::Aborted => trial.is_candidate(instance),
+    })
+}
+
+/// Removes the instances that a trial keeps from traffic. `services` are keyed by id.
+///
+/// After a blue-green promotion, an old instance serves only while its replica has no other.
+pub(crate) fn with_traffic<'a>(
+    working: impl Iterator<Item = &'a InstanceRow>,
+    services: &BTreeMap<&str, &ServiceRow>,
+    nodes: &BTreeMap<NodeId, &Node>,
+) -> Vec<&'a InstanceRow> {
+    let service = |row: &InstanceRow| services.get(row.service_id.as_str());
+    let is_promoted = |row: &InstanceRow| {
+        let service = service(row).filter(|service| service.spec.rollout.strategy == RolloutStrategy::BlueGreen)?;
+        let trial = service.history.trial.as_ref().filter(|trial| trial.stage == TrialStage::Promoted)?;
+        Some(trial.is_candidate(row))
+    };
+    let is_reachable =
+        |node: &&Node| Presence::of(node) == Presence::Ready && !matches!(node.path, Path::SmallOnly | Path::Silent);
+    let mut rows: Vec<&InstanceRow> =
+        working.filter(|row| !service(row).is_some_and(|service| is_withheld(service, row))).collect();
+    let switched: BTreeSet<(&String, &Slot)> = (rows.iter().copied())
+        .filter(|row| is_promoted(row) == Some(true) && nodes.get(&row.node).is_some_and(is_reachable))
+        .map(|row| (&row.service_id, &row.slot))
+        .collect();
+    rows.retain(|row| !switched.contains(&(&row.service_id, &row.slot)) || is_promoted(row) != Some(false));
+    rows
+}
