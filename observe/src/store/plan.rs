@@ -173,6 +173,9 @@ pub(super) fn next_job<'a>(blocks: &'a [Block], policy: &Policy, now: Millis) ->
             return Some(Job { inputs: old, source, tier: next, state: State::New });
         }
         let mut inputs: Vec<&Block> = members.iter().map(|(block, _)| *block).collect();
+        // A block expires with its last sample, so it must not gain samples forever.
+        let newest = inputs.iter().map(|block| block.last).max().unwrap_or(0);
+        inputs.retain(|block| newest.saturating_sub(block.first) <= policy.retention[Tier::QuarterHour as usize]);
         inputs.sort_by_key(|block| (block.state, block.first));
         inputs.truncate(MAX_JOB_BLOCKS);
         // The budget deletes whole blocks, so one block must not hold a large share of it.

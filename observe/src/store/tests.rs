@@ -55,6 +55,19 @@ fn block(tier: Tier, first: Millis, last: Millis) -> Block {
 }
 
 #[test]
+fn a_block_that_spans_the_retention_takes_no_more_samples() {
+    const MINUTE: Millis = 60_000;
+    let new = |at| Block { state: super::plan::State::New, ..block(Tier::Raw, at, at + 1) };
+    let mut blocks = vec![block(Tier::Raw, 0, 6 * MINUTE)];
+    blocks.extend((1..=5).map(|number| new(6 * MINUTE + number)));
+    let merged = |retention| {
+        let policy = super::plan::Policy::new(retention, 1 << 30);
+        super::plan::next_job(&blocks, &policy, 7 * MINUTE).unwrap().inputs.len()
+    };
+    assert_eq!([merged(5 * MINUTE), merged(60 * MINUTE)], [5, 6]);
+}
+
+#[test]
 fn no_sample_is_lost_or_doubled_wherever_compaction_is_killed() {
     let store = Store::new();
     let mut expected = Vec::new();
