@@ -143,6 +143,7 @@ impl Facts {
                 return (row.hindrance != hindrance).then(|| ScaleRow { hindrance, ..row.clone() });
             }
             _ if replicas != self.replicas => reason,
+            Some(row) if row.replicas == 0 && self.settings.min == 0 => "an update woke it".to_owned(),
             Some(_) => "its limits were changed".to_owned(),
             None if hindrance.is_some() => "it started with this count".to_owned(),
             None => return None,

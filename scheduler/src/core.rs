@@ -496,10 +496,12 @@ impl Core {
                     self.watches.entry(name.clone()).or_default().changed_at = self.now;
                 }
                 self.touch(&name);
-                self.rollouts.insert(name, row);
+                self.rollouts.insert(name.clone(), row);
+                self.rescale_for_rollout(&name);
             }
             Event::RolloutGone(name) => {
                 self.rollouts.remove(&name);
+                self.rescale_for_rollout(&name);
                 self.touch(&name);
             }
             Event::Stack(name, row) => self.stack_changed(name, row),

@@ -75,6 +75,21 @@ pub fn excess(quota: &Quota, stack: &[Demand<'_>]) -> Option<String> {
     (!parts.is_empty()).then(|| parts.join(", "))
 }
 
+/// Returns a warning for each limited resource for which some of a stack's `services` have neither
+/// a reservation nor a limit. [`check`] refuses more replicas of these services.
+#[must_use]
+pub fn unmeasured_warnings(quota: &Quota, services: &[&ServiceSpec]) -> Vec<String> {
+    let describe = |resource: Resource| {
+        resource.limit(quota)?;
+        let bare = services.iter().filter(|spec| resource.of_replica(spec) == 0);
+        let names = bare.map(|spec| spec.name.as_str()).collect::<Vec<_>>().join(", ");
+        let name = resource.name();
+        (!names.is_empty())
+            .then(|| format!("these services cannot grow until they have a reservation or a limit for {name}: {names}"))
+    };
+    Resource::ALL.into_iter().filter_map(describe).collect()
+}
+
 /// Returns the service whose `measure` grows most, or `None` if it grows for none.
 fn grows_most<'a, 'b>(
     before: &[Demand<'_>],
@@ -177,6 +192,13 @@ mod tests {
                         4, with 3 for this service";
         assert_eq!(refusal(&[(web, 2), (db, 1)], &[(web, 3), (db, 1)]).unwrap(), expected);
         assert!(refusal(&[], &[(web, 11)]).unwrap().starts_with("service web: replicas: "));
+    }
+
+    #[test]
+    fn a_warning_names_the_services_that_a_quota_cannot_measure() {
+        let expected = "these services cannot grow until they have a reservation or a limit for cpus: web";
+        assert_eq!(unmeasured_warnings(&QUOTA, &[&spec("db", 1), &spec("web", 0)]), [expected]);
+        assert!(unmeasured_warnings(&QUOTA, &[&spec("db", 1)]).is_empty());
     }
 
     #[test]

@@ -106,12 +106,30 @@ impl Core {
         }
     }
 
-    /// Returns the accepted spec of `row` with its current count.
+    /// Wakes a sleeping service whose rollout has begun, or ends that wake after the rollout.
+    pub(super) fn rescale_for_rollout(&mut self, name: &str) {
+        let Some(known) = self.services.get(name).filter(|known| known.service.spec.autoscale.is_some()) else {
+            return;
+        };
+        let service = self.scaled(&known.row, known.service.clone());
+        if service.spec.mode != known.service.spec.mode {
+            let row = known.row.clone();
+            self.replace_service(name, Some(Known { row, service }));
+        }
+    }
+
+    /// Returns the accepted spec of `row` with its current count. An unfinished rollout needs one
+    /// replica, because it would otherwise pass without a test of the new revision.
     pub(super) fn scaled(&self, row: &ServiceRow, mut service: Service) -> Service {
         if let Some(autoscale) = service.spec.autoscale {
             let scale = self.scales.get(&row.spec.name).filter(|scale| scale.row.service_id == row.id);
             let count = scale.map(|scale| scale.row.replicas).or_else(|| row.spec.replicas());
-            service.spec.mode = Mode::Replicated { replicas: autoscale.limit(count.unwrap_or(1)) };
+            let is_updating = self.rollouts.get(&row.spec.name).is_some_and(|rollout| {
+                let is_current = rollout.service_id == row.id && rollout.revision == service.revision;
+                is_current && (rollout.state.is_running() || rollout.state.is_paused())
+            });
+            let count = count.unwrap_or(1).max(u32::from(is_updating));
+            service.spec.mode = Mode::Replicated { replicas: autoscale.limit(count) };
         }
         service
     }

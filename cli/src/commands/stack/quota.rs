@@ -56,11 +56,15 @@ pub(crate) fn set(client: &Client, Set { cpus, memory, replicas, stack }: Set) -
         memory_bytes: memory.or(before.memory_bytes),
         replicas: replicas.or(before.replicas),
     };
-    let QuotaView { stack, excess, .. } = client.call(&request::QuotaSet { stack, body })?;
+    let services = client.call(&request::ServiceList)?;
+    let QuotaView { stack, quota, excess, .. } = client.call(&request::QuotaSet { stack, body })?;
     println!("{stack}");
     if let Some(excess) = excess {
         warn(&[format!("stack {stack} exceeds this quota ({excess}); it keeps running, but cannot grow")]);
     }
+    let specs = services.iter().map(|view| &view.service.spec);
+    let specs: Vec<_> = specs.filter(|spec| spec.stack() == Some(stack.as_str()) && !spec.is_one_off()).collect();
+    warn(&scheduler::quota::unmeasured_warnings(&quota, &specs));
     Ok(())
 }
 

@@ -182,7 +182,12 @@ impl Diagnosis<'_> {
         let name = &known.row.spec.name;
         let job = self.core.job_status(name).filter(|job| job.failed > 0)?;
         let cause = format!("{} of its {} tasks failed", job.failed, job.total);
-        let remedy = format!("{}; run it again: shoal service update --force {name}", read_logs(known));
+        // A forced update would run the job of a failed release outside any release.
+        let advice = match known.row.spec.stack().filter(|_| !known.row.spec.is_one_off()) {
+            Some(stack) => format!("deploy the corrected stack: shoal stack deploy -c FILE {stack}"),
+            None => format!("run it again: shoal service update --force {name}"),
+        };
+        let remedy = format!("{}; {advice}", read_logs(known));
         Some(about(known, Kind::JobFailed, &cause).remedy(&remedy))
     }
 

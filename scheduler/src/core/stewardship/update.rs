@@ -212,6 +212,7 @@ impl Core {
                 self.actions.push_back(Action::PutService(Box::new(service.clone())));
                 self.service_changed(service);
             }
+            self.rescale_for_rollout(&name);
             self.touch(&name);
             return Vec::new();
         }

@@ -143,3 +143,28 @@ fn a_failed_update_keeps_the_old_replicas_from_sleeping_and_gives_them_its_prior
     assert!(!core.scale_facts("web", true).unwrap().is_steady);
     assert_eq!(core.fallback(&core.services["web"]).unwrap().service.spec.priority, next.priority);
 }
+
+#[test]
+fn only_a_new_revision_wakes_a_sleeping_service_and_only_until_its_rollout_ends() {
+    for (image, state, replicas) in [("a:2", RolloutState::Completed, 0), ("crash:2", RolloutState::Paused, 1)] {
+        let counts = |sim: &Sim| -> Vec<u32> {
+            sim.cores.iter().flatten().map(|core| core.scale_facts("web", true).unwrap().replicas).collect()
+        };
+        let mut sim = Sim::new(3, 1);
+        sim.put_service(scaled("a:1"), 1, None);
+        sim.run(15_000);
+        sim.broadcast(|_| count(0, None));
+        sim.put_service(scaled("a:1"), 1, None);
+        sim.run(15_000);
+        assert_eq!((counts(&sim), sim.starts), (vec![0; 3], 1));
+        let mut next = scaled(image);
+        next.update.failure_action = FailureAction::Pause;
+        sim.put_service(next, 2, Some(scaled("a:1")));
+        sim.run(1);
+        assert_eq!(counts(&sim), [1; 3]);
+        sim.run(60_000);
+        assert!(sim.starts > 1);
+        assert_eq!(sim.cores[0].as_ref().unwrap().rollout("web").unwrap().state, state);
+        assert_eq!(counts(&sim), [replicas; 3]);
+    }
+}

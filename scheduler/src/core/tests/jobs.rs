@@ -148,6 +148,20 @@ fn failed_tasks_follow_the_restart_policy_and_stay_failed() {
 }
 
 #[test]
+fn the_remedy_for_a_failed_job_of_a_stack_is_a_deploy() {
+    for (stack, advice) in [(None, "service update --force web"), (Some("shop"), "stack deploy -c FILE shop")] {
+        let mut sim = Sim::new(1, 1);
+        let mut failing = job("crash:1", 1, 1);
+        failing.template.restart.condition = RestartCondition::None;
+        failing.labels.extend(stack.map(|stack| (service::STACK_LABEL.to_owned(), stack.to_owned())));
+        sim.put_service(failing, 1, None);
+        sim.run(60_000);
+        let found = sim.core().conditions(sim.now).0;
+        assert!(found.iter().any(|condition| condition.remedy.ends_with(advice)), "{found:?}");
+    }
+}
+
+#[test]
 fn the_task_of_a_dead_node_runs_elsewhere() {
     let mut sim = Sim::new(3, 1);
     sim.put_service(job("slow:1", 3, 0), 1, None);

@@ -169,7 +169,8 @@ async fn settle(context: &Arc<Context>, call: &Call, row: &StackRow, spec: Servi
     let mut attempts = 1;
     loop {
         let deployed = deployed(context, &row.name, &spec.name).await?;
-        let step = plan::step(spec.clone(), deployed.as_ref(), terms.force)?;
+        let wanted = with_rotated_files(context, row, spec.clone()).await?;
+        let step = plan::step(wanted, deployed.as_ref(), terms.force)?;
         let action = step.action();
         match write(context, call, step, false).await {
             Err(problem) if problem.kind == ProblemKind::Conflict && attempts < ATTEMPTS_MAX => attempts += 1,
@@ -187,6 +188,21 @@ async fn settle(context: &Arc<Context>, call: &Call, row: &StackRow, spec: Servi
         }
         tokio::time::sleep(RETRY_AFTER).await;
     }
+}
+
+/// Returns `spec` with the current version of each secret and config that has changed since the
+/// release began. A rollback keeps the versions of its target.
+async fn with_rotated_files(context: &Context, row: &StackRow, mut spec: ServiceSpec) -> Result<ServiceSpec, Problem> {
+    if row.current.restores.is_some() {
+        return Ok(spec);
+    }
+    for file in &mut spec.template.files {
+        let record = context.worker.secrets().get(file.kind, &file.source).await?;
+        if let Some(record) = record.filter(|record| record.updated_ms >= row.current.created_ms) {
+            file.version = record.version;
+        }
+    }
+    Ok(spec)
 }
 
 /// Removes the obsolete services, and the networks that nothing uses. After an error, the next

@@ -85,13 +85,22 @@ impl Draft {
         store::fit(&mut self.row)
     }
 
-    /// Fails if a service of the release is invalid, or has a new schedule that can never fire.
+    /// Fails if a service of the release is invalid, lacks the route that its autoscaling needs, or
+    /// has a new schedule that can never fire.
     pub(super) async fn check_specs(&self, context: &Context) -> Result<(), Problem> {
         let mut specs = Vec::new();
         for step in &self.steps {
             if let Step::Create(spec) | Step::Update(spec, _) = step {
                 spec.as_ref().clone().accept().map_err(Problem::refused)?;
                 specs.push(spec.as_ref().clone());
+            }
+        }
+        // The rollback of a service needs no route: without one, the service keeps a replica.
+        if self.row.current.restores.is_none() {
+            let deployed = services(context, &self.row.name).await?;
+            for spec in &mut specs {
+                let before = deployed.iter().find(|row| row.spec.name == spec.name).map(|row| &row.spec);
+                crate::operation::autoscale::check_change(context, spec, before).await?;
             }
         }
         crate::operation::services::schedule::check_release(context, specs).await

@@ -164,3 +164,40 @@ async fn a_release_may_reverse_the_order_of_two_jobs() {
     bench.call(jobs([json!({"after": ["b"]}), daily()], json!({}))).await.unwrap();
     assert_eq!(bench.shown("a").await.unwrap().spec.schedule.unwrap().after, ["b"]);
 }
+
+#[tokio::test]
+async fn a_sleeping_service_without_a_route_is_refused_before_any_service_changes() {
+    let bench = Bench::start().await;
+    let mut request = deploy(&[("db", "a:1", 0), ("web", "a:1", 1)], json!({}));
+    request.body.services[1].autoscale = Some(service::Autoscale { min: 0, max: 1, ..service::Autoscale::default() });
+    let problem = bench.call(request).await.unwrap_err();
+    assert!(problem.detail.contains("only a route wakes"), "{problem}");
+    assert!(bench.shown("db").await.is_none());
+}
+
+#[tokio::test]
+async fn a_waiting_deploy_uses_a_rotated_secret_and_a_rollback_does_not() {
+    let bench = Bench::start().await;
+    let body = from_value(json!({"name": "key", "data": "YQ=="})).unwrap();
+    let old = bench.call(request::SecretCreate { dry_run: false, body }).await.unwrap().file.version;
+    let mut request = deploy(&[("web", "a:1", 0)], json!({"on_failure": "rollback"}));
+    let file = json!({"kind": service::FileKind::Secret, "source": "key", "version": old});
+    request.body.services[0].template.files = vec![from_value(file).unwrap()];
+    bench.call(request).await.unwrap();
+    let rotate = async |data: &str| {
+        let body = from_value(json!({"data": data})).unwrap();
+        let request =
+            request::SecretUpdate { name: "key".into(), generation: None, dry_run: false, skip_stack: None, body };
+        bench.call(request).await.unwrap().file.version
+    };
+    let new = rotate("Yg==").await;
+    round(&bench.context, "shop").await;
+    assert_eq!(bench.shown("web").await.unwrap().spec.template.files[0].version, new);
+
+    let rollback =
+        request::StackRollback { name: "shop".into(), to: Some(1), prune: false, dry_run: false, progress: false };
+    bench.call(rollback).await.unwrap();
+    rotate("Yw==").await;
+    round(&bench.context, "shop").await;
+    assert_eq!(bench.shown("web").await.unwrap().spec.template.files[0].version, old);
+}
