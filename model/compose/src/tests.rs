@@ -221,6 +221,15 @@ services:
 }
 
 #[test]
+fn a_schedule_causes_a_warning_on_one_host() {
+    let text = "services: {nightly: {image: a, x-mesh: {job: {cron: '0 3 * * *'}}}}";
+    let loaded = project(&options("/srv/shop", &[]), &[("compose.yaml", text)]);
+    let mut report = Report::default();
+    loaded.container("nightly", &loaded.services["nightly"], 1, &mut report);
+    assert!(lines(&report.warnings).contains("services.nightly.x-mesh.job: has no effect on one host"));
+}
+
+#[test]
 fn a_container_carries_its_routes_in_a_label_and_printing_keeps_them() {
     let text = "services: {web: {image: a, x-mesh: {routes: [{host: a.test, port: '${PORT}'}], ready: {http: /up}}}}";
     let options = options("/srv/shop", &[("PORT", "81")]);
