@@ -68,7 +68,7 @@ pub struct Call {
     /// Takes the kind and the JSON of each report, if the caller follows the operation's progress.
     pub(super) progress: Option<mpsc::Sender<(&'static str, String)>>,
     /// True for the steps of a release whose result was checked for its quota and its schedules.
-    pub(super) is_within_quota: bool,
+    pub(super) is_checked_release: bool,
 }
 
 impl Principal {
@@ -87,7 +87,7 @@ impl Principal {
 
     pub(super) fn authorize<R: Request>(&self, _: &R) -> Result<Call, Problem> {
         self.check(R::ENDPOINT)?;
-        Ok(Call { actor: self.actor.clone(), role: self.role, progress: None, is_within_quota: false })
+        Ok(Call { actor: self.actor.clone(), role: self.role, progress: None, is_checked_release: false })
     }
 }
 

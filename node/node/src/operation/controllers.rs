@@ -22,6 +22,6 @@ impl Call {
     /// Returns the call of the controller `name`, which the audit log shows as the user.
     pub(super) fn of_controller(name: &str) -> Self {
         let actor = Actor { who: name.to_owned(), from: "node".to_owned() };
-        Self { actor, role: Role::Operator, progress: None, is_within_quota: false }
+        Self { actor, role: Role::Operator, progress: None, is_checked_release: false }
     }
 }

@@ -66,7 +66,7 @@ impl Call {
 
     /// Returns the same authorization for steps that the caller need not see.
     pub(super) fn without_progress(&self) -> Self {
-        Self { actor: self.actor.clone(), role: self.role, progress: None, is_within_quota: self.is_within_quota }
+        Self { actor: self.actor.clone(), role: self.role, progress: None, is_checked_release: self.is_checked_release }
     }
 }
 

@@ -52,7 +52,7 @@ pub(super) async fn admit<'a>(
     call: &Call,
     service: &Service,
 ) -> Result<Option<MutexGuard<'a, ()>>, Problem> {
-    let Some(stack) = service.spec.stack().filter(|_| !call.is_within_quota) else { return Ok(None) };
+    let Some(stack) = service.spec.stack().filter(|_| !call.is_checked_release) else { return Ok(None) };
     if stored(context, stack).await?.is_none() {
         return Ok(None);
     }
@@ -126,7 +126,7 @@ fn view(core: &Core, stack: &str, quota: Quota) -> QuotaView {
 impl Call {
     /// Returns the same authorization for the steps of a release that [`check_release`] has passed.
     /// They skip the quota, because one service may grow before another shrinks.
-    pub(super) fn within_quota(&self) -> Self {
-        Self { actor: self.actor.clone(), role: self.role, progress: self.progress.clone(), is_within_quota: true }
+    pub(super) fn for_checked_release(&self) -> Self {
+        Self { actor: self.actor.clone(), role: self.role, progress: self.progress.clone(), is_checked_release: true }
     }
 }

@@ -311,7 +311,7 @@ async fn apply(
 
 /// Runs the operation of `step`, and returns the service if it creates or updates one.
 async fn write(context: &Arc<Context>, call: &Call, step: Step, dry_run: bool) -> Result<Option<ServiceView>, Problem> {
-    let call = &call.within_quota();
+    let call = &call.for_checked_release();
     let resolve = Some(false);
     match step {
         Step::Create(spec) => ServiceCreate { dry_run, resolve, body: *spec }.run(context, call).await.map(Some),

@@ -18,7 +18,7 @@ pub(super) async fn check(
     let name = spec.name.clone();
     let created_ms = before.map(|row| row.created_ms);
     // A release was checked as a whole. It passes through a cycle if it reverses two jobs.
-    let is_release = call.is_within_quota;
+    let is_release = call.is_checked_release;
     let query = move |core: &Core, now: Ms| {
         let others = |other: &str| core.service(other).filter(|_| !is_release).map(|(row, _)| &row.spec);
         check_triggers(&name, &schedule, created_ms, core.mesh_time(now), others)?;

@@ -164,7 +164,7 @@ async fn settle(context: &Arc<Context>, call: &Call, row: &StackRow, spec: Servi
         && let Some(number) = plan::revision_of(&spec, &deployed)
     {
         let request = ServiceRollback { name: spec.name.clone(), revision: Some(number), dry_run: false };
-        request.run(context, &call.within_quota()).await?;
+        request.run(context, &call.for_checked_release()).await?;
     }
     let mut attempts = 1;
     loop {
