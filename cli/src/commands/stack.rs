@@ -75,8 +75,8 @@ pub(crate) struct Plan {
     /// When to resolve image tags to digests
     #[arg(long, value_enum, default_value_t = ResolveImage::Always, value_name = "WHEN")]
     resolve_image: ResolveImage,
-    /// What to do if a service of the release fails [default: `x-mesh.on_failure` in the compose
-    /// file, or stop]
+    /// Action to take if a service of the release fails [default: `x-mesh.on_failure` in the
+    /// compose file, or stop]
     #[arg(long, value_enum, value_name = "ACTION")]
     on_failure: Option<Reaction>,
     /// Name of the stack [default: the `name` in the compose file]

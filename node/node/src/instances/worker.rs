@@ -342,6 +342,7 @@ impl Worker {
         let state = Arc::downgrade(&self.state);
         let rescheduled = Arc::clone(&self.rescheduled);
         let changed = move |containers: Option<Vec<String>>| {
+            // This moves `alive` into the closure, which the watcher drops when it ends.
             let _owned = &alive;
             let Some(state) = state.upgrade() else { return false };
             let mut state = state.lock().expect("the lock is not poisoned");
