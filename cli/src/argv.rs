@@ -119,11 +119,16 @@ fn switched(definition: &Command, words: Vec<OsString>) -> Vec<OsString> {
     out
 }
 
-/// Splits a word such as `-C3` into flag and number, if clap would take it for a first positional
-/// argument that may begin with a hyphen.
+/// Splits a word such as `-C3` or `-iC3` into flags and number, if clap would take it for a first
+/// positional argument that may begin with a hyphen.
 fn attached_number<'a>(command: &Command, word: &'a str) -> Option<(&'a str, &'a str)> {
-    let (flag, number) = word.split_at_checked(2).filter(|(_, number)| number.parse::<u64>().is_ok())?;
-    let arg = command.get_arguments().find(|arg| arg.get_short().is_some_and(|short| flag.ends_with(short)))?;
+    let (flag, number) = word.split_at(word.find(|letter: char| letter.is_ascii_digit())?);
+    let find = |letter| command.get_arguments().find(|arg| arg.get_short() == Some(letter));
+    let args: Vec<_> = flag.chars().skip(1).map(find).collect::<Option<_>>()?;
+    let (arg, switches) = args.split_last()?;
+    if number.parse::<u64>().is_err() || switches.iter().any(|switch| switch.get_action().takes_values()) {
+        return None;
+    }
     let is_ambiguous = command.get_positionals().next()?.is_allow_hyphen_values_set();
     (is_ambiguous && arg.get_action().takes_values()).then_some((flag, number))
 }

@@ -6,12 +6,14 @@
 
 pub(crate) mod about;
 mod address;
+mod alert;
 pub(crate) mod build;
 pub(crate) mod compose;
 pub(crate) mod compose_files;
 pub(crate) mod connection;
 pub(crate) mod container;
 pub(crate) mod context;
+mod forward;
 pub(crate) mod grep;
 pub(crate) mod image;
 mod job;
@@ -21,6 +23,7 @@ pub(crate) mod mesh;
 pub(crate) mod migrate;
 pub(crate) mod network;
 mod node;
+pub(crate) mod query;
 pub(crate) mod remote;
 pub(crate) mod route;
 mod secret;
@@ -130,6 +133,7 @@ pub(crate) const GROUPS: &[Group] = &[
                 .about("Show details of containers, images, networks and volumes"),
             command!("top", container::top::run(&container::top::Args)),
             command!("stats", container::stats::run(&container::stats::Args)),
+            command!("query", query::run(&query::Args)),
             command!("port", container::top::port(&container::top::PortArgs)),
             command!("diff", container::copy::diff(&container::copy::DiffArgs)),
             command!("cp", container::copy::cp(&container::copy::CpArgs)),
@@ -188,6 +192,8 @@ pub(crate) const GROUPS: &[Group] = &[
             Command::group("stack", "Manage stacks of services defined in compose files", STACK),
             Command::group("route", "Manage the routes that lead HTTP requests to services", ROUTE),
             Command::group("address", "Manage floating IP addresses, which move to a healthy node", ADDRESS),
+            Command::group("alert", "Manage alerts, the rules that make them and the receivers that get them", ALERT),
+            Command::group("forward", "Manage the systems to which all nodes send their metrics or logs", FORWARD),
             Command::group("secret", "Manage secrets, such as passwords, that services get as files", SECRET),
             Command::group("config", "Manage configuration files that services get from the mesh", CONFIG),
             Command::group("kv", "Manage the key-value store that is replicated to every node", KV),
@@ -531,6 +537,43 @@ const ADDRESS: &[Command] = &[
     command!("rm" | "remove", address::rm(&address::Rm)),
 ];
 
+const ALERT: &[Command] = &[
+    command!("ls" | "list", alert::list::run(&alert::list::Ls)),
+    Command::group("rules", "Manage the rules that make alerts and record metrics", ALERT_RULES),
+    Command::group("receiver", "Manage the mail addresses, webhooks and chats that get alerts", ALERT_RECEIVER),
+    command!("test", alert::receiver::test(alert::receiver::Test)),
+    command!("history", alert::receiver::history(&alert::receiver::History)),
+    command!("silence", alert::silence::add(alert::silence::Add)).with_commands(ALERT_SILENCE),
+    Command::group("inhibit", "Manage the rules by which one alert holds back others", ALERT_INHIBIT),
+];
+
+const ALERT_RULES: &[Command] = &[
+    command!("load", alert::rules::load(&alert::rules::Load)),
+    command!("add", alert::rules::add(alert::rules::Add)),
+    command!("ls" | "list", alert::rules::ls(&Output)).about("List the rules with their evaluators and states"),
+    command!("show", alert::rules::show(&alert::rules::Show)),
+    command!("rm" | "remove", alert::rules::rm(&alert::rules::Rm)),
+    command!("check", alert::rules::check(&alert::rules::Check)),
+];
+
+const ALERT_RECEIVER: &[Command] = &[
+    command!("add", alert::receiver::add(alert::receiver::Add)),
+    command!("ls" | "list", alert::receiver::ls(&alert::receiver::Ls)),
+    command!("rm" | "remove", alert::receiver::rm(&alert::receiver::Rm)),
+];
+
+const ALERT_SILENCE: &[Command] = &[
+    command!("add", alert::silence::add(alert::silence::Add)),
+    command!("ls" | "list", alert::silence::ls(&alert::silence::Ls)),
+    command!("rm" | "expire", alert::silence::rm(&alert::silence::Rm)),
+];
+
+const ALERT_INHIBIT: &[Command] = &[
+    command!("add", alert::silence::inhibit(alert::silence::Inhibit)),
+    command!("ls" | "list", alert::silence::inhibit_ls(&alert::silence::InhibitLs)),
+    command!("rm" | "remove", alert::silence::inhibit_rm(&alert::silence::InhibitRm)),
+];
+
 const SECRET: &[Command] = &[
     command!("create", secret::secret::create(&secret::Create)).about("Create a secret from a file or stdin"),
     command!("ls" | "list", secret::secret::ls(&secret::Ls)).about("List secrets"),
@@ -557,6 +600,12 @@ const CONFIG: &[Command] = &[
     command!("update", secret::config::update(&secret::Update))
         .about("Change a config and update the services that use it"),
     command!("rm" | "remove", secret::config::rm(&secret::Rm)).about("Remove configs that no service uses"),
+];
+
+const FORWARD: &[Command] = &[
+    command!("add", forward::add(forward::Add)),
+    command!("ls" | "list", forward::ls(&forward::Ls)),
+    command!("rm" | "remove", forward::rm(&forward::Rm)),
 ];
 
 const KV: &[Command] = &[

@@ -153,7 +153,7 @@ impl Error {
             ClientError::Connect { source, .. } if source.kind() == std::io::ErrorKind::PermissionDenied => {
                 plain.hint("the socket belongs to another user: run this as that user, or use the node's TLS API")
             }
-            ClientError::Connect { .. } => plain.hint("start one with `shoal mesh up --detach`"),
+            ClientError::Connect { .. } => plain.hint("start one with `shoal mesh up --detach`; one host is enough"),
             ClientError::NotUpgraded => plain.hint("the node runs an older version: upgrade it"),
             ClientError::Unfinished => {
                 plain.hint("the change may be incomplete; check `shoal mesh status` and repeat the command")

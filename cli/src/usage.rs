@@ -30,10 +30,7 @@ const UNSUPPORTED_COMMANDS: [(&str, &str); 14] = [
 ];
 
 /// Commands that shoal does not have yet, with the nearest alternative.
-const MISSING_COMMANDS: [(&str, &str); 2] = [
-    ("shoal cron", "use `shoal job create --schedule EXPRESSION`"),
-    ("shoal alert", "let Prometheus scrape /metrics, or watch the exit code of `shoal mesh doctor`"),
-];
+const MISSING_COMMANDS: [(&str, &str); 1] = [("shoal cron", "use `shoal job create --schedule EXPRESSION`")];
 
 /// Unsupported docker and podman flags, with an explanation or alternative.
 const UNSUPPORTED_FLAGS: [(&str, &str); 18] = [

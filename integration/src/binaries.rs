@@ -57,7 +57,8 @@ pub fn has_client(name: &str) -> bool {
     clients().join("bin").join(name).exists()
 }
 
-pub(crate) fn clients_folder() -> PathBuf {
+/// Returns the folder into which `cargo xtask clients` installs.
+pub fn clients_folder() -> PathBuf {
     let default = || Path::new(env!("CARGO_MANIFEST_DIR")).join("../target");
     std::env::var_os("CARGO_TARGET_DIR").map_or_else(default, PathBuf::from).join("clients")
 }

@@ -140,5 +140,6 @@ documents! {
     gpus: "docs/how-to/gpus-and-devices.md",
     prometheus: "docs/how-to/prometheus.md",
     graphs: "docs/how-to/draw-graphs.md",
+    grafana: "docs/how-to/grafana.md",
     graylog: "docs/how-to/graylog.md",
 }

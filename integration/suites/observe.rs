@@ -3,7 +3,14 @@
 mod dashboards;
 mod faults;
 mod fleet;
+mod generated;
 mod graphs;
+mod intake;
 mod logs;
+mod notifications;
+pub(crate) mod programs;
 mod prometheus;
+mod query;
+mod rules;
 mod sampling;
+mod series;

@@ -6,11 +6,13 @@
 mod cadvisor;
 mod daemon;
 mod disks;
+mod facts;
 mod files;
 mod network;
 mod report;
 mod system;
 
+pub(crate) use facts::Facts;
 pub use report::Report;
 
 use crate::Host;
@@ -76,6 +78,10 @@ impl Host {
         drop(actions);
         report::add_all(self.engine().roots(), &mut page);
         Ok(page)
+    }
+
+    pub(crate) fn facts(&self) -> &Facts {
+        self.facts.get_or_init(|| Facts::read(self.engine().roots()))
     }
 }
 

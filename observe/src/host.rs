@@ -2,8 +2,9 @@
 
 use crate::actions::Actions;
 use crate::logs::Listings;
+use crate::store::Cache;
 use engine::{Engine, EngineError, Roots};
-use std::sync::Mutex;
+use std::sync::{Mutex, OnceLock};
 
 /// The metrics and logs of this host. Every method that reads them blocks.
 ///
@@ -13,6 +14,8 @@ pub struct Host {
     engine: Engine,
     pub(crate) actions: Mutex<Actions>,
     pub(crate) listings: Mutex<Listings>,
+    pub(crate) cache: Cache,
+    pub(crate) facts: OnceLock<crate::exposition::Facts>,
 }
 
 impl Host {
@@ -30,7 +33,13 @@ impl Host {
     }
 
     fn new(engine: Engine) -> Self {
-        Self { engine, actions: Mutex::default(), listings: Mutex::default() }
+        Self {
+            engine,
+            actions: Mutex::default(),
+            listings: Mutex::default(),
+            cache: Cache::default(),
+            facts: OnceLock::new(),
+        }
     }
 
     /// Returns the engine that runs this host's containers.

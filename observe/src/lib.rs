@@ -11,9 +11,9 @@ pub mod logs;
 pub mod metrics;
 pub mod report;
 pub mod scrape;
-pub mod selector;
-pub mod series;
+pub mod select;
 pub mod store;
 mod timeline;
 
 pub use host::Host;
+pub use promql::{selector, series};

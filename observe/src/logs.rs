@@ -11,10 +11,14 @@ mod block;
 mod budget;
 mod catalog;
 mod collect;
+mod context;
+pub mod external;
 mod fields;
 mod file;
 mod follow;
+pub mod gelf;
 mod histogram;
+mod hits;
 mod line;
 mod listings;
 mod need;
@@ -26,19 +30,22 @@ mod search;
 mod segment;
 #[cfg(test)]
 mod tests;
+mod trace;
+mod window;
 mod words;
 
 pub use answer::{ANSWER_BYTES_MAX, Answer, Batch, Field, Truncation};
 pub use archive::Archived;
 pub(crate) use catalog::archive as archive_folder;
 pub use histogram::Histogram;
-pub use line::{InvalidLineId, Line, LineId};
+pub use line::{InvalidLineId, Line, LineId, Neighbour};
 pub(crate) use listings::Listings;
-pub use origin::Origin;
+pub use origin::{Origin, Source};
 pub use query::{Case, Query, QueryError};
 pub use readable::without_sequences;
 pub use request::{
-    BUCKETS_MAX, Cursor, InvalidSearch, LIMIT_DEFAULT, LIMIT_MAX, Search, TIMEOUT_MS_DEFAULT, TIMEOUT_MS_MAX,
+    BUCKETS_MAX, CONTEXT_MAX, Cursor, InvalidSearch, LIMIT_DEFAULT, LIMIT_MAX, Search, TIMEOUT_MS_DEFAULT,
+    TIMEOUT_MS_MAX,
 };
 
 use crate::Host;
@@ -67,7 +74,21 @@ impl Host {
     /// # Errors
     /// [`InvalidSearch`] if [`Search::check`] refuses the search.
     pub fn follow_logs(&self, node: &str, search: &Search, cursor: Option<&Cursor>) -> Result<Batch, InvalidSearch> {
-        Ok(follow::run(self.engine(), &self.listings, node, search, &search.check()?, cursor, now()))
+        Ok(follow::run(self, follow::BACKLOG_BYTES_MAX, node, search, &search.check()?, cursor, now()).0)
+    }
+
+    /// Like [`Self::follow_logs`], but skips no lines, however far behind the cursor is. Also
+    /// returns true if the next call should follow at once.
+    ///
+    /// # Errors
+    /// [`InvalidSearch`] if [`Search::check`] refuses the search.
+    pub fn export_logs(
+        &self,
+        node: &str,
+        search: &Search,
+        cursor: Option<&Cursor>,
+    ) -> Result<(Batch, bool), InvalidSearch> {
+        Ok(follow::run(self, u64::MAX, node, search, &search.check()?, cursor, now()))
     }
 
     /// Compresses the logs of removed containers and rotated files, and deletes archived logs that

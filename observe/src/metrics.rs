@@ -13,6 +13,6 @@ mod tests;
 pub(crate) mod track;
 
 pub use answer::{Group, MetricsAnswer, MetricsPart, Point};
-pub use query::{Aggregate, MetricsQuery, NODE, QueryError, Scope};
-pub(crate) use query::{MAX_POINTS, MAX_SERIES, SUMMARY_OF};
+pub use query::{Aggregate, MESH_WIDE, MetricsQuery, NODE, QueryError, SampleBudget, Scope, default_step};
+pub(crate) use query::{EXPORTED_NODE, MAX_POINTS, MAX_SERIES, SUMMARY_OF};
 pub(crate) use track::END_OF_TIME;

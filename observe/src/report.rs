@@ -75,19 +75,13 @@ impl<'a, E: From<SelectorError>> Collector<'a, E> {
             None => selector,
         };
         let found = self.fetch(MetricsQuery { rate, ..self.query(selector, true) })?;
-        for (name, Series { labels, samples }) in series_names(&found).into_iter().zip(found) {
-            let metrics = Curve::new(samples).map(|curve| (panel::VALUE[0].key, curve)).into_iter().collect();
-            self.report.subjects.push(Subject { name, labels, metrics, ..Subject::default() });
-        }
+        self.report.subjects.extend(subjects(found));
         Ok(())
     }
 
     /// Draws graphs for a single subject, and a table for several.
     pub fn draw(&self, screen: Screen) -> String {
-        match self.report.subjects.as_slice() {
-            [subject] => layout::graphs(&self.report, subject, self.kind.panels, screen),
-            _ => layout::table(&self.report, self.kind.heading, self.kind.panels, screen),
-        }
+        draw(&self.report, self.kind.heading, self.kind.panels, screen)
     }
 
     /// Adds the curve of `panel` to each subject that has samples.
@@ -100,16 +94,19 @@ impl<'a, E: From<SelectorError>> Collector<'a, E> {
             let query = self.query(self.narrowed(selector.parse()?, filter)?, is_one);
             self.fetch(MetricsQuery { rate: panel.rate, aggregate: Some(Aggregate::Sum), by: by.clone(), ..query })
         };
-        let whole = sums(panel.selector)?;
-        let parts = panel.minus.map(&mut sums).transpose()?;
+        let first = sums(panel.selector)?;
+        let second = match panel.second.filter(|_| !first.is_empty()) {
+            Some((selector, combine)) => Some((sums(selector)?, combine)),
+            None => None,
+        };
         for subject in &mut self.report.subjects {
             let is_own = |series: &&Series| {
                 by.is_empty() || series.labels.get(label).is_some_and(|key| subject.keys.contains(key))
             };
             let own = |all: &[Series]| all.iter().find(is_own).map(|series| series.samples.clone()).unwrap_or_default();
-            let samples = match &parts {
-                Some(parts) => data::difference(&own(&whole), &own(parts)),
-                None => own(&whole),
+            let samples = match &second {
+                Some((second, combine)) => data::combined(&own(&first), &own(second), *combine),
+                None => own(&first),
             };
             subject.metrics.extend(Curve::new(samples).map(|curve| (panel.key, curve)));
         }
@@ -133,6 +130,27 @@ impl<'a, E: From<SelectorError>> Collector<'a, E> {
         self.report.warnings.extend(warnings);
         Ok(series)
     }
+}
+
+/// Draws series whose points are `step_ms` apart: a graph for one, and a table for several.
+pub fn draw_series(series: Vec<Series>, period: Period, step_ms: Millis, screen: Screen) -> String {
+    let report = Report { step_ms, subjects: subjects(series).collect(), ..Report::new(period) };
+    draw(&report, "SERIES", panel::VALUE, screen)
+}
+
+fn draw(report: &Report, heading: &str, panels: &[Panel], screen: Screen) -> String {
+    match report.subjects.as_slice() {
+        [subject] => layout::graphs(report, subject, panels, screen),
+        _ => layout::table(report, heading, panels, screen),
+    }
+}
+
+/// Makes each series a subject.
+fn subjects(series: Vec<Series>) -> impl Iterator<Item = Subject> {
+    series_names(&series).into_iter().zip(series).map(|(name, Series { labels, samples })| {
+        let metrics = Curve::new(samples).map(|curve| (panel::VALUE[0].key, curve)).into_iter().collect();
+        Subject { name, labels, metrics, ..Subject::default() }
+    })
 }
 
 /// Returns a regular expression that matches the keys of `subjects`.

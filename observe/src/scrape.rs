@@ -8,6 +8,7 @@ mod fetch;
 mod page;
 mod target;
 
+pub(crate) use page::is_reserved;
 pub use target::Program;
 
 use crate::Host;

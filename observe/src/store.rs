@@ -8,20 +8,27 @@
 //! which readers drop, and the store needs no write-ahead log.
 
 mod block;
+mod cache;
 mod codec;
 mod compact;
+mod filter;
 mod folder;
 mod head;
 mod import;
 mod merge;
+pub(crate) mod pack;
 mod plan;
+mod reader;
 mod rings;
 mod scan;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use cache::Cache;
+pub(crate) use filter::Filter;
 pub use folder::StoreError;
 pub use head::{HeadWriter, MAX_HEAD_SERIES};
+pub(crate) use scan::Limits;
 
 use crate::Host;
 use crate::metrics::evaluate::Evaluation;
@@ -29,14 +36,14 @@ use crate::metrics::track::{Key, Track, Windows, longest_pause};
 use crate::metrics::{END_OF_TIME, MAX_POINTS, MAX_SERIES, SUMMARY_OF};
 use crate::metrics::{MetricsAnswer, MetricsPart, MetricsQuery, QueryError, Scope};
 use crate::selector::Selector;
-use crate::series::{Millis, Series};
-use block::Filter;
+use crate::series::{Millis, NAME, Series};
+use engine::container::record::Status;
 use engine::observe::Settings;
 use folder::{Folder, failed};
 use plan::{Policy, Source, Tier};
-use rings::{Marks, Ring, Selection};
-use scan::{Limits, Scan, Stop, unreadable};
-use std::collections::BTreeMap;
+use rings::{CachedRing, Marks, Ring, Selection};
+use scan::{Scan, Stop, unreadable};
+use std::collections::{BTreeMap, HashSet};
 use std::fs::File;
 use std::io::{self, BufRead};
 use std::time::Instant;
@@ -73,8 +80,14 @@ impl Host {
             return Err(QueryError::Invalid { reason: "the clock offset is out of range".to_owned() });
         }
         let start = || Evaluation::new(query, scope);
-        let wanted = |parts: &[&str]| scope.selects(&query.selector, parts);
-        let (evaluation, warnings) = self.fold(&wanted, start().range(), Limits::QUERY, start, Evaluation::add)?;
+        let wanted = Filter {
+            reads_summaries: scope.summaries,
+            metric: &|name| query.selector.allows(NAME, name),
+            series: &|parts| scope.selects(&query.selector, parts),
+            ..Filter::ALL
+        };
+        let add = |evaluation: &mut Evaluation<'_>, track: &Track, _| evaluation.add(track);
+        let (evaluation, warnings) = self.fold(wanted, start().range(), Limits::QUERY, start, add)?;
         Ok(MetricsPart { warnings, ..evaluation.finish()? })
     }
 
@@ -98,7 +111,7 @@ impl Host {
         until: Millis,
     ) -> Result<Vec<Series>, QueryError> {
         type Found = (BTreeMap<Key, Vec<(Millis, f64)>>, usize);
-        let add = |(series, count): &mut Found, track: &Track| {
+        let add = |(series, count): &mut Found, track: &Track, _| {
             let within = track.samples.iter().filter(|sample| (since..=until).contains(&sample.time));
             let samples: Vec<_> = within.map(|sample| (sample.time, sample.value)).collect();
             *count += samples.len();
@@ -112,9 +125,14 @@ impl Host {
             Ok(())
         };
         let scope = Scope { node: node.map(str::to_owned), clock_offset_ms: 0, summaries: node.is_some() };
-        let wanted = |parts: &[&str]| scope.selects(selector, parts);
+        let wanted = Filter {
+            reads_summaries: scope.summaries,
+            metric: &|name| selector.allows(NAME, name),
+            series: &|parts| scope.selects(selector, parts),
+            ..Filter::ALL
+        };
         let range = (since.clamp(0, END_OF_TIME), until.clamp(0, END_OF_TIME));
-        let ((series, _), _) = self.fold(&wanted, range, Limits::QUERY, Found::default, add)?;
+        let ((series, _), _) = self.fold(wanted, range, Limits::QUERY, Found::default, add)?;
         let labels = |key: Key| key.labels().into_iter().filter(|(name, _)| name != SUMMARY_OF).collect();
         Ok(series.into_iter().map(|(key, samples)| Series { labels: labels(key), samples }).collect())
     }
@@ -130,9 +148,10 @@ impl Host {
         series_max: usize,
     ) -> Vec<Series> {
         let scope = Scope { node: None, clock_offset_ms: 0, summaries: false };
-        let wanted = |parts: &[&str]| selectors.iter().any(|selector| scope.selects(selector, parts));
+        let series = |parts: &[&str]| selectors.iter().any(|selector| scope.selects(selector, parts));
+        let wanted = Filter { series: &series, ..Filter::ALL };
         let marks = Marks::new();
-        let selection = Selection { wanted: &wanted, range: (since, until), marks: &marks, interval: self.interval() };
+        let selection = Selection { wanted, range: (since, until), marks: &marks, interval: self.interval() };
         let series = Ring::by_name(self.engine(), since).flat_map(|ring| {
             let mut windows = Windows::new(Tier::Raw.window());
             ring.read(self.engine(), &selection, &mut windows);
@@ -149,6 +168,11 @@ impl Host {
     /// the writer between calls: it then writes labels only when they change.
     pub fn head_writer(&self, name: &str) -> HeadWriter {
         HeadWriter::new(self.store(), name, self.interval())
+    }
+
+    /// Like [`Self::head_writer`], for the series of rules that are evaluated every `interval`.
+    pub fn rule_writer(&self, name: &str, interval: Millis) -> HeadWriter {
+        HeadWriter::new(self.store(), name, interval)
     }
 
     /// Returns the writer for the series of the program in the container `id`.
@@ -175,7 +199,7 @@ impl Host {
         for series in &mut series {
             series.labels.insert(SUMMARY_OF.to_owned(), node.to_owned());
         }
-        HeadWriter::new(self.store(), "summaries", interval.clamp(1, SUMMARY_RESOLUTION)).append(&series)
+        HeadWriter::new(self.store(), folder::SUMMARIES, interval.clamp(1, SUMMARY_RESOLUTION)).append(&series)
     }
 
     /// Stores the samples of a text in the format of OpenMetrics, and returns their number. Every
@@ -240,7 +264,7 @@ impl Host {
         let metrics = folder.clear(|name| name == rings::MARKS)?;
         let none = Marks::new();
         let mut marks = Marks::new();
-        let selection = Selection { wanted: &|_| true, range: (0, 0), marks: &none, interval: self.interval() };
+        let selection = Selection { wanted: Filter::ALL, range: (0, 0), marks: &none, interval: self.interval() };
         Ring::each(engine, refused, |ring| {
             let last = ring.read(engine, &selection, &mut Windows::new(Tier::Raw.window()));
             marks.rings.extend(last.map(|last| (ring.name().to_owned(), last)));
@@ -259,7 +283,7 @@ impl Host {
         let mut after = Marks::new();
         let mut finished = Vec::new();
         let selection =
-            Selection { wanted: &|_| true, range: (0, END_OF_TIME), marks: &before, interval: self.interval() };
+            Selection { wanted: Filter::ALL, range: (0, END_OF_TIME), marks: &before, interval: self.interval() };
         let mut windows = Windows::new(Tier::Raw.window());
         Ring::each(self.engine(), refused, |ring| {
             let last = ring.read(self.engine(), &selection, &mut windows);
@@ -277,31 +301,32 @@ impl Host {
         finished.iter().try_for_each(|ring| folder::delete(ring))
     }
 
-    /// Passes the wanted tracks in and around `range` to `add`. Returns the state and warnings.
-    fn fold<T>(
+    /// Passes the wanted tracks in and around `range` to `add`, each with whether it may be
+    /// downsampled. Returns the state and warnings.
+    pub(crate) fn fold<T>(
         &self,
         wanted: Filter<'_>,
         (since, until): (Millis, Millis),
         limits: Limits,
         start: impl Fn() -> T,
-        add: impl Fn(&mut T, &Track) -> Result<(), QueryError>,
+        add: impl Fn(&mut T, &Track, bool) -> Result<(), QueryError>,
     ) -> Result<(T, Vec<String>), QueryError> {
         let folder = &self.store();
         let interval = self.interval();
         let started = Instant::now();
+        let cache = &self.cache;
+        cache.expire(started);
         let margin = longest_pause(interval.max(SUMMARY_RESOLUTION));
         let range = (since - margin, until + margin);
         for _ in 0..SCAN_ATTEMPTS {
             let recent = Windows::new(Tier::Raw.window());
-            let mut scan = Scan { folder, wanted, range, limits, started, recent, warnings: Vec::new() };
+            let mut scan = Scan { folder, cache, wanted, range, limits, started, recent, warnings: Vec::new() };
             let selection = Selection { wanted, range, marks: &Marks::load(folder), interval };
             let unlisted = |error| unreadable(&self.engine().roots().data, &error);
-            Ring::each(self.engine(), unlisted, |ring| {
-                ring.read(self.engine(), &selection, &mut scan.recent);
-                scan.check(scan.recent.bytes(), 0)
-            })?;
+            selection.add_all(self.engine(), &cache.containers, limits.memory, &mut scan.recent).map_err(unlisted)?;
+            scan.check(scan.recent.bytes(), 0)?;
             let mut state = start();
-            match scan.run(&mut |track| add(&mut state, track)) {
+            match scan.run(&mut |track, is_downsampled| add(&mut state, track, is_downsampled)) {
                 Ok(warnings) => return Ok((state, warnings)),
                 Err(Stop::Failed(error)) => return Err(error),
                 Err(Stop::Replaced) => {}
@@ -310,12 +335,20 @@ impl Host {
         Err(unreadable(&folder.0, &io::Error::other("compaction keeps replacing the blocks; try again")))
     }
 
+    /// Returns the ids of the containers that have processes.
+    pub(crate) fn running_containers(&self) -> Option<HashSet<String>> {
+        let all = engine::Filter::default();
+        let rows = self.engine().list_cached(&self.cache.containers, false, None, &all, CachedRing::new).ok()?;
+        let running = rows.iter().filter(|row| matches!(row.container.state.status, Status::Running | Status::Paused));
+        Some(running.map(|row| row.container.record.id.clone()).collect())
+    }
+
     fn store(&self) -> Folder {
         Folder(self.engine().observe_folder().join("metrics"))
     }
 
     /// Returns the sampling interval. Invalid settings must not hide the stored samples.
-    fn interval(&self) -> Millis {
+    pub(crate) fn interval(&self) -> Millis {
         let settings: Settings = self.engine().observe_settings().unwrap_or_default();
         settings.interval_ms.cast_signed()
     }

@@ -10,8 +10,16 @@ use crate::table::{Row, Table, codec};
 pub(crate) const BACKUP_FORMAT: u32 = 1;
 /// Tables that are left out of backups. They describe one particular cluster and contain no user
 /// data.
-pub(crate) const NOT_BACKED_UP: [Table; 6] =
-    [Table::REBALANCE, Table::CERTIFICATE, Table::REVOKED, Table::TOKEN, Table::CONFLICT, Table::API_TOKEN];
+pub(crate) const NOT_BACKED_UP: [Table; 8] = [
+    Table::REBALANCE,
+    Table::CERTIFICATE,
+    Table::REVOKED,
+    Table::TOKEN,
+    Table::CONFLICT,
+    Table::API_TOKEN,
+    Table::ALERT,
+    Table::NOTIFICATION,
+];
 #[derive(serde::Serialize, serde::Deserialize)]
 struct Backup {
     format: u32,

@@ -8,8 +8,9 @@ mod load;
 #[cfg(test)]
 mod tests;
 
-pub use load::{Counters, ProxyCounters, Round};
+pub use load::{Counters, ProxyCounters, QueryResult, Round};
 
+use crate::condition::one_line;
 use load::Load;
 use service::{Autoscale, Hindrance, Ms, NodeId, ScaleRow};
 use std::collections::BTreeMap;
@@ -22,6 +23,8 @@ const TOLERANCE_PERCENT: u128 = 10;
 const SILENT_ROUNDS: u32 = 3;
 /// Maximum number of nodes that a hindrance names, which keeps the row small.
 const NAMES_MAX: usize = 8;
+/// Maximum length of a query's error in a hindrance.
+const PROBLEM_CHARS_MAX: usize = 300;
 
 /// The state of one autoscaled service, as one node sees it.
 #[derive(Debug, Clone, PartialEq)]
@@ -70,7 +73,7 @@ pub struct Scaler {
 impl Scaler {
     /// Takes the counters of one round, and decides.
     pub fn decide(&mut self, now: Ms, facts: &Facts, round: Round) -> Decision {
-        let Facts { settings, replicas, .. } = *facts;
+        let Facts { ref settings, replicas, .. } = *facts;
         let previous = self.previous.take().filter(|(at, _)| *at < now);
         let load = Load::between(previous.as_ref().map(|(at, round)| (now - at, round)), &round, facts);
         self.previous = Some((now, round));
@@ -82,13 +85,14 @@ impl Scaler {
         if load.is_used || !load.is_complete || !facts.is_steady || count > 1 {
             self.used_at = now;
         }
-        self.silent_rounds = if load.silent.is_empty() { 0 } else { self.silent_rounds.saturating_add(1) };
+        let is_silent = !load.silent.is_empty() || load.query_problem.is_some();
+        self.silent_rounds = if is_silent { self.silent_rounds.saturating_add(1) } else { 0 };
         let (replicas, reason) = self.step(now, facts, needed, cause);
         Decision { replicas, reason, hindrance: self.hindrance(facts, &load, count) }
     }
 
     fn step(&self, now: Ms, facts: &Facts, needed: u32, cause: String) -> (u32, String) {
-        let Facts { settings, replicas, since, .. } = *facts;
+        let Facts { ref settings, replicas, since, .. } = *facts;
         let has_lasted = |cooldown_ms| facts.row.is_none() || now.saturating_sub(since) >= cooldown_ms;
         if replicas == 0 {
             return (u32::from(!facts.is_routed), "no route can wake it".to_owned());
@@ -112,6 +116,8 @@ impl Scaler {
     fn hindrance(&self, facts: &Facts, load: &Load, count: u32) -> Option<Hindrance> {
         if facts.settings.needs_route() && !facts.is_routed {
             Some(Hindrance::NoRoute)
+        } else if self.silent_rounds >= SILENT_ROUNDS && load.silent.is_empty() {
+            Some(Hindrance::Query { problem: one_line(load.query_problem.as_ref()?, PROBLEM_CHARS_MAX) })
         } else if self.silent_rounds >= SILENT_ROUNDS {
             let name = |node: &NodeId| facts.proxies.get(node).map_or_else(|| node.to_string(), Clone::clone);
             Some(Hindrance::Silent { nodes: load.silent.iter().take(NAMES_MAX).map(name).collect() })

@@ -12,6 +12,9 @@ use std::collections::BTreeSet;
 use std::fmt;
 use strum_macros::Display;
 
+/// The text in a cause after which the output of a program follows.
+pub const LAST_LOG: &str = "; last log line: ";
+
 /// Maximum length of a text in a condition. Texts quote peers and the output of containers.
 pub(crate) const TEXT_CHARS_MAX: usize = 1_000;
 
@@ -84,6 +87,9 @@ pub enum SubjectType {
     Certificate,
     Mirror,
     Address,
+    Forward,
+    Receiver,
+    Rule,
     #[serde(other)]
     Mesh,
 }
@@ -158,6 +164,11 @@ pub enum Kind {
     RouteErrors,
     CertificateFailing,
     MirrorFailing,
+    GelfFailing,
+    AccessLogIncomplete,
+    RuleFailing,
+    ForwardFailing,
+    ReceiverFailing,
     WriteConflict,
     VersionsDiffer,
     /// A kind of a newer release.

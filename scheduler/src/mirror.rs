@@ -118,6 +118,9 @@ pub struct State {
     /// policy.
     #[serde(default)]
     pub changed_ms: Ms,
+    /// Start time of this node's last run that copied all tags.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub succeeded_ms: Ms,
     /// Total bytes that this node has copied for the policy.
     #[serde(default)]
     pub bytes_total: u64,

@@ -1,5 +1,5 @@
-//! `cargo xtask clients`: installs the Docker clients that the `clients` suite runs, and the npm
-//! packages that the `page` suite needs.
+//! `cargo xtask clients`: installs the Docker clients that the `clients` suite runs, the monitoring
+//! programs of the `observe` suite, and the npm packages that the `page` suite needs.
 //!
 //! Everything goes below `target/clients`, with a link to each program in its `bin` folder.
 //! Prometheus, docker-compose 1.29 and tmux are Debian packages, listed in `.ci/packages`.
@@ -23,6 +23,17 @@ pub(crate) const COMPOSE: &str = "docker-compose=2.40.1";
 const TRAEFIK: &str = "traefik=3.7.1";
 const CADDY: &str = "caddy=2.11.2";
 const NODE: &str = "nodejs=22.22.3";
+
+/// Packages of Debian forky. Debian 12 has only Prometheus 2. The last one holds the test data of
+/// PromQL.
+const MONITORING: &[&str] = &[
+    "prometheus",
+    "promtool",
+    "prometheus-alertmanager",
+    "victoria-metrics",
+    "golang-github-prometheus-prometheus-dev",
+];
+const MAIL_SERVER: &str = "aiosmtpd==1.4.6";
 
 /// Testcontainers and the libraries that send its requests.
 const PYTHON_LIBRARIES: &[&str] = &["testcontainers==4.15.0", "docker==7.2.0", "requests==2.34.2", "urllib3==2.8.1"];
@@ -69,6 +80,8 @@ pub(crate) fn install() -> Result<()> {
     }
     pip("python", PYTHON_LIBRARIES)?;
     ansible()?;
+    monitoring()?;
+    mail_server()?;
     if find("micromamba").is_none() {
         println!("clients: docker compose, Traefik and Node.js are not installed, because they need micromamba");
         return Ok(());
@@ -94,6 +107,17 @@ pub(crate) fn proxies() -> Result<[PathBuf; 2]> {
 /// and lacks segmentation offload.
 pub(crate) fn wireguard_go() -> Result<PathBuf> {
     Ok(forky("wireguard-go", &["wireguard-go"])?.join("usr/bin/wireguard-go"))
+}
+
+/// Installs Prometheus 3, Alertmanager, vmalert and their tools, and returns the folder that holds
+/// their `usr`.
+pub(crate) fn monitoring() -> Result<PathBuf> {
+    forky("monitoring", MONITORING)
+}
+
+/// Installs aiosmtpd, and returns the folder for `PYTHONPATH`.
+pub(crate) fn mail_server() -> Result<PathBuf> {
+    pip("mail", &[MAIL_SERVER])
 }
 
 /// Installs the Python packages of `soak django`, and returns their folder.

@@ -132,6 +132,20 @@ pub(crate) const COUNTS: &[Count] = &[
         variable: Some("SHOAL_OBSERVE_ROUNDS"),
     },
     Count {
+        name: "alerts",
+        round: "power cuts of each of three hosts, with the seconds until the mail",
+        ci: 0,
+        soak: 1,
+        variable: None,
+    },
+    Count {
+        name: "promql",
+        round: "generated PromQL queries, whose answers must equal those of Prometheus 3.5 (--seed S)",
+        ci: 300,
+        soak: 5_000,
+        variable: Some("SHOAL_PROMQL_QUERIES"),
+    },
+    Count {
         name: "schedules",
         round: "seconds in which a job runs every 2 s while the node processes are killed in turn",
         ci: 20,

@@ -34,7 +34,7 @@ const HELP: &str = "cargo xtask COMMAND
                         (engine run|ps|data and image pull|mount|unpack|serve run one part;
                         SHOAL_BASELINE=DIR adds an older build to runtime, engine, observe and services)
                         (build --only CASE,… runs some cases)
-                        (observe cpu|memory|disk|search runs one part; --quick shrinks the load)
+                        (observe cpu|memory|disk|search|queries runs one part; --quick shrinks the load)
                         (proxy cpu|latency|memory|restart runs one part)
                         (network throughput|outage|load runs the named parts; --quick shortens them)
                         (services --only deploy,change,rest,power,churn --without baseline,plain,swarm;

@@ -50,6 +50,8 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
         "compose" => compose(number, given("--seed")?, given("--from")?, args),
         "corpus" => corpus(number, args),
         "observe" => case("observe::faults::", "SHOAL_OBSERVE_ROUNDS", number),
+        "alerts" => alerts(number),
+        "promql" => promql(number, given("--seed")?),
         "schedules" => case("a_job_runs_once_for_each_time", "SHOAL_SCHEDULE_SECONDS", number),
         "builds" => builds::run(number, args),
         "dockerfile" => dockerfile(number),
@@ -86,6 +88,23 @@ fn crash(stride: u32) -> Result<()> {
 fn case(name: &str, variable: &str, number: u32) -> Result<()> {
     let mut command = Command::new(suite::binary("suites")?);
     command.args([name, "--nocapture"]).env(variable, number.to_string()).env("SHOAL_BIN_DIR", shell::bin_dir());
+    shell::status(command)
+}
+
+/// Cuts the power of each of three hosts `rounds` times, and prints the time until the mail.
+fn alerts(rounds: u32) -> Result<()> {
+    let mut command = Command::new(suite::binary("suites")?);
+    command.args(["the_power_cut_of_each_host_is_mailed", "--ignored", "--nocapture"]);
+    command.env("SHOAL_ALERT_ROUNDS", rounds.max(1).to_string()).env("SHOAL_BIN_DIR", shell::bin_dir());
+    shell::status(command)
+}
+
+/// Compares shoal's answers to generated queries with those of Prometheus.
+fn promql(queries: u32, seed: Option<u32>) -> Result<()> {
+    crate::clients::monitoring()?;
+    let mut command = Command::new(suite::binary("suites")?);
+    command.args(["observe::generated::", "--nocapture"]).env("SHOAL_BIN_DIR", shell::bin_dir());
+    command.env("SHOAL_PROMQL_QUERIES", queries.to_string()).env("SHOAL_PROMQL_SEED", seed.unwrap_or(1).to_string());
     shell::status(command)
 }
 

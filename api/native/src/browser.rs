@@ -162,6 +162,16 @@ pub(crate) fn is_scrape<B>(request: &Request<B>) -> bool {
     request.method() == Method::GET && scraped.iter().any(|endpoint| endpoint.path == request.uri().path())
 }
 
+/// Returns true for a request to Prometheus's API. No route of that API changes anything.
+pub(crate) fn is_for_prometheus<B>(request: &Request<B>) -> bool {
+    request.uri().path().starts_with("/prometheus/")
+}
+
+/// Returns true if the clients of this path may send their token as a password.
+pub(crate) fn takes_password<B>(request: &Request<B>) -> bool {
+    is_scrape(request) || is_for_prometheus(request) || request.uri().path().starts_with("/alertmanager/")
+}
+
 /// Reads a login request, and returns its headers too.
 pub(crate) async fn read_login(request: Request<Incoming>) -> Result<(HeaderMap, Login), Problem> {
     let (parts, body) = request.into_parts();

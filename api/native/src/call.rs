@@ -31,7 +31,9 @@ impl Call {
         let path = path_parameters(endpoint, parts.uri.path())?;
         principal.check(endpoint)?;
         let query = Parameters::from_query(parts.uri.query().unwrap_or_default())?;
-        check_names(endpoint, &query)?;
+        if !endpoint.is_foreign {
+            check_names(endpoint, &query)?;
+        }
         let body = tokio::time::timeout(BODY_WITHIN, axum::body::to_bytes(body, endpoint.body_bytes_max)).await;
         let body = body.map_err(|_| Problem::bad_request("the body did not arrive in time"))?;
         let body = body.map_err(|error| Problem::bad_request(format!("the body could not be read: {error}")))?;

@@ -38,10 +38,16 @@ pub(crate) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
     routes.extend(client::service_endpoints!(on_node));
     routes.extend(client::progress_endpoints!(with_progress));
     routes.extend(client::network_endpoints!(on_node));
+    routes.extend(client::notification_endpoints!(on_node));
+    routes.extend(client::forwarding_endpoints!(on_node));
+    routes.extend(client::alert_endpoints!(on_node));
     routes.extend(client::quota_endpoints!(on_node));
     routes.extend(client::route_endpoints!(on_node));
     routes.extend(client::storage_endpoints!(on_node));
     routes.extend(client::fleet_endpoints!(on_fleet));
+    routes.extend(client::host_network_endpoints!(on_fleet));
+    routes.extend(client::volume_endpoints!(on_node_or_host));
+    routes.extend(client::panel_endpoints!(on_fleet));
     routes
 });
 
@@ -91,7 +97,7 @@ impl Backend {
         }
     }
 
-    fn node(&self, call: &Call) -> Result<&Arc<Context>, Problem> {
+    pub(crate) fn node(&self, call: &Call) -> Result<&Arc<Context>, Problem> {
         if let Self::Node(context) = self {
             return Ok(context);
         }
@@ -116,6 +122,13 @@ fn with_progress<R: Operation<Response: serde::Serialize>>() -> Route {
 
 fn on_fleet<R: FleetOperation>() -> Route {
     Route::new::<R>(|backend, call| Box::pin(call_fleet::<R>(backend, call)))
+}
+
+fn on_node_or_host<R: Operation + FleetOperation>() -> Route {
+    Route::new::<R>(|backend, call| match backend {
+        Backend::Node(_) => Box::pin(call_node::<R>(backend, call)),
+        Backend::Host { .. } => Box::pin(call_fleet::<R>(backend, call)),
+    })
 }
 
 async fn call_node<R: Operation>(backend: Backend, call: Call) -> Answer {
@@ -228,9 +241,10 @@ mod tests {
     #[test]
     fn every_action_is_recorded() {
         // The paths whose operations write a row with the actor, or an audit entry.
-        let recorded = "addresses api-tokens backup certificate-authority certificates commands configs conflicts \
-            containers down http-routes images instances jobs key-rotation kv leave members mirrors networks nodes \
-            proxy/settings quotas rebalance restore secrets services stacks standbys tokens volume-homes volumes";
+        let recorded = "addresses alert-rules alert-inhibitions alert-receivers alert-routing alert-silences \
+            api-tokens backup certificate-authority certificates commands configs conflicts \
+            containers down forwards http-routes images instances jobs key-rotation kv leave members mirrors networks nodes \
+            panels proxy/settings quotas rebalance restore secrets services stacks standbys tokens volume-homes volumes";
         // The paths that change nothing in the mesh or on a host.
         let harmless = "proxy/explain pushes session";
         for Endpoint { method, path, .. } in endpoints().filter(|endpoint| endpoint.method != "GET") {

@@ -6,6 +6,7 @@
 
 mod browser;
 mod call;
+mod foreign;
 mod handlers;
 mod openapi;
 mod redact;

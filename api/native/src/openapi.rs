@@ -119,10 +119,13 @@ mod tests {
                 assert_eq!(R::from_http(&input).err(), None, "{name}");
             }
         }
+        let _ = client::alert_endpoints!(check);
         let _ = client::cluster_endpoints!(check);
         let _ = client::connection_endpoints!(check);
         let _ = client::fleet_endpoints!(check);
+        let _ = client::forwarding_endpoints!(check);
         let _ = client::network_endpoints!(check);
+        let _ = client::panel_endpoints!(check);
         let _ = client::progress_endpoints!(check);
         let _ = client::quota_endpoints!(check);
         let _ = client::route_endpoints!(check);

@@ -62,7 +62,7 @@ fn content(endpoint: &Endpoint, generator: &mut SchemaGenerator) -> Value {
 
 /// Returns the part of the response of `endpoint` that a caller with `role` may see.
 pub(crate) async fn answer(endpoint: &Endpoint, role: Role, response: Response<Body>) -> Response<Body> {
-    if role == Role::Operator {
+    if role == Role::Operator || endpoint.is_foreign {
         return response;
     }
     let header = response.headers().get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok());

@@ -75,6 +75,6 @@ pub(crate) fn forwarded(body: Incoming) -> Body {
     Body::from_stream(BodyDataStream::new(body).take_while(|data| std::future::ready(data.is_ok())))
 }
 
-fn build(status: u16, kind: &'static str, body: Body) -> Response<Body> {
+pub(crate) fn build(status: u16, kind: &'static str, body: Body) -> Response<Body> {
     Response::builder().status(status).header(CONTENT_TYPE, kind).body(body).expect("the status and headers are valid")
 }

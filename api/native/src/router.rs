@@ -2,8 +2,8 @@
 
 use crate::call::{Call, unknown_path};
 use crate::handlers::{Backend, ROUTES, Route};
-use crate::redact;
 use crate::reply::Answer;
+use crate::{foreign, redact};
 use axum::body::Body;
 use axum::routing::any;
 use axum::{Extension, Router};
@@ -16,12 +16,13 @@ use std::sync::{Arc, LazyLock};
 use tower_service::Service as _;
 
 static ROUTER: LazyLock<Router> = LazyLock::new(|| {
-    let patterns: BTreeSet<&str> = ROUTES.iter().map(|route| route.endpoint.path).collect();
+    let all = || ROUTES.iter().chain(foreign::ROUTES.iter());
+    let patterns: BTreeSet<&str> = all().map(|route| route.endpoint.path).collect();
     let mut router = Router::new();
     for pattern in patterns {
         // axum chooses a pattern before it looks at the method. Without the more general routes,
         // `GET /v1/volumes/{node}/copies` would hide the `DELETE` of a volume called `copies`.
-        let routes: Arc<[_]> = ROUTES.iter().filter(|route| covers(route.endpoint.path, pattern)).collect();
+        let routes: Arc<[_]> = all().filter(|route| covers(route.endpoint.path, pattern)).collect();
         router =
             router.route(
                 pattern,
@@ -48,9 +49,11 @@ struct Caller {
 /// Passes an authenticated request to `server`.
 pub(crate) async fn route(server: Arc<dyn Dispatch>, principal: Principal, mut request: Request<Body>) -> Answer {
     request.extensions_mut().insert(Caller { principal, server });
+    let uri = request.uri().clone();
     let Ok(mut response) = ROUTER.clone().call(request).await;
     // A problem leaves the router as an extension, because only the server knows the request's id.
-    response.extensions_mut().remove().map_or(Ok(response), Err)
+    let Some(problem) = response.extensions_mut().remove() else { return Ok(response) };
+    foreign::error(uri.path(), &problem).ok_or(problem)
 }
 
 /// Runs the handler of a route, and returns the part of its response that the caller may see.

@@ -70,6 +70,7 @@ pub(crate) fn page_user(who: &str) -> String {
 pub(crate) async fn answer(context: Arc<Context>, principal: Principal, request: Request<Incoming>) -> Response<Body> {
     let method = request.method().clone();
     let path = request.uri().path().to_owned();
+    let is_read = method == hyper::Method::GET || browser::is_for_prometheus(&request);
     let who = principal.actor.who.clone();
     let began = std::time::Instant::now();
     let id = context.request_id(request.headers().get("x-request-id").and_then(|value| value.to_str().ok()));
@@ -83,9 +84,9 @@ pub(crate) async fn answer(context: Arc<Context>, principal: Principal, request:
     // Do not log the query or the body, which may contain secrets.
     let status = response.status().as_u16();
     let ms = began.elapsed().as_millis();
-    match method {
-        hyper::Method::GET => debug!(%method, path, status, ms, who, request = id, "answered"),
-        _ => info!(%method, path, status, ms, who, request = id, "answered"),
+    match is_read {
+        true => debug!(%method, path, status, ms, who, request = id, "answered"),
+        false => info!(%method, path, status, ms, who, request = id, "answered"),
     }
     let headers = response.headers_mut();
     for (name, value) in [("x-request-id", id), ("shoal-node", context.id().to_string())] {

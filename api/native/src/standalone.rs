@@ -10,7 +10,7 @@ use crate::call::Call;
 use crate::handlers::{Backend, Route};
 use crate::reply::{self, Answer};
 use crate::router::{self, Dispatch};
-use crate::server::page_user;
+use crate::server::{ROLE_HEADER, page_user};
 use access::Role;
 use axum::body::Body;
 use client::view::{Login, SessionView, TargetGroup, Via};
@@ -34,7 +34,7 @@ use std::time::{Duration, Instant};
 use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use upstream::{Failure, Target, Upstream};
-use web::origin::Site;
+use web::origin::{Foreign, Site};
 use web::session::{Credential, Keys};
 
 /// Maximum number of connections, terminals included. A browser uses up to six for requests.
@@ -91,7 +91,7 @@ impl OneTimeKeys {
 }
 
 /// Serves the page on `listener` until `stop` resolves. The listener must have a loopback address,
-/// because nothing is encrypted and `/metrics` needs no key.
+/// because nothing is encrypted, and `/metrics` and `/prometheus` need no key.
 pub async fn serve(listener: TcpListener, options: Options, keys: OneTimeKeys, stop: impl Future<Output = ()>) {
     let Options { socket, role, host } = options;
     let mut tasks = Supervisor::default();
@@ -171,6 +171,16 @@ impl Server {
             let _permit = if request.uri().path() == "/metrics" { None } else { Some(self.scrape_permit().await?) };
             return self.call(principal, request).await;
         }
+        // Any local user can connect, so Grafana and amtool may only read here. The fleet limits
+        // the queries in progress.
+        let is_foreign = browser::is_for_prometheus(&request) || request.uri().path().starts_with("/alertmanager/");
+        if is_foreign && credential.is_none() {
+            // Another site could open a window on one query after another, and time the answers.
+            if request.headers().get("sec-fetch-site").is_some_and(|site| site != "same-origin" && site != "none") {
+                return Err(self.browsers.refusal(Foreign::Origin));
+            }
+            return self.call(Principal { role: Role::Reader, ..principal }, request).await;
+        }
         match self.browsers.admit(&mut request, credential)? {
             Admission::Answered(response) => Ok(response),
             Admission::Login => self.login(&principal, request).await,
@@ -217,7 +227,8 @@ impl Server {
 
     /// Passes a request to the best node that answers. A change is never sent twice.
     async fn forward(&self, route: &Route, request: Call) -> Answer {
-        let is_read = request.parts.method == Method::GET;
+        let is_read = request.parts.method == Method::GET
+            || (request.endpoint.is_foreign && request.endpoint.role == Role::Reader);
         // `/metrics` describes this host, so no other member may answer it.
         let is_about_this_host = request.parts.uri.path() == "/metrics";
         for _ in 0..ATTEMPTS_MAX {
@@ -299,11 +310,14 @@ impl Server {
 }
 
 /// Builds the request for a node.
-fn forwarded(Call { endpoint, input, parts, principal: _ }: &Call) -> Request<Vec<u8>> {
+fn forwarded(Call { endpoint, input, parts, principal }: &Call) -> Request<Vec<u8>> {
     let mut request = Request::new(input.body.clone());
     *request.method_mut() = parts.method.clone();
     *request.uri_mut() = parts.uri.path_and_query().cloned().map(hyper::Uri::from).unwrap_or_default();
     *request.headers_mut() = only(&parts.headers, &REQUEST_HEADERS);
+    if principal.role == Role::Reader {
+        request.headers_mut().insert(ROLE_HEADER, HeaderValue::from_static("reader"));
+    }
     if endpoint.is::<request::ObserveTargets>() {
         // This server edits the answer, so it must not be compressed.
         request.headers_mut().remove("accept-encoding");

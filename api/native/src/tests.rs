@@ -49,6 +49,7 @@ impl Bench {
             acme: None,
             range: None,
             is_lan_trusted: false,
+            gelf: None,
         };
         let listen = crate::ApiListen {
             address,

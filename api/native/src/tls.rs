@@ -216,7 +216,8 @@ async fn call(
 ) -> Response<Body> {
     let given = request.headers().get("x-request-id").and_then(|value| value.to_str().ok()).map(str::to_owned);
     let credential = Credential::take(&mut request);
-    let is_scrape = browser::is_scrape(&request);
+    // A challenge in an answer to the page would open the browser's password dialog.
+    let takes_password = browser::takes_password(&request) && credential.is_none();
     let needs_no_session = web::files::is_page_path(request.uri().path()) || browser::is_login(&request);
     let is_browser = credential.is_some() || (needs_no_session && bearer(request.headers()).is_none());
     let answered = match is_browser {
@@ -225,7 +226,7 @@ async fn call(
     };
     answered.unwrap_or_else(|problem| {
         let mut response = refused(context, problem, given.as_deref());
-        if is_scrape {
+        if takes_password {
             response.headers_mut().append(WWW_AUTHENTICATE, HeaderValue::from_static("Basic realm=\"shoal\""));
         }
         response
@@ -241,8 +242,8 @@ async fn call_with_token(
     from: SocketAddr,
 ) -> Answer {
     browsers.site.check_origin(request.headers()).map_err(|error| browsers.refusal(error))?;
-    // A browser remembers a password and sends it unasked, so a password only allows scraping.
-    let password = password(request.headers()).filter(|_| browser::is_scrape(&request));
+    // A browser remembers a password and sends it unasked, so only other tools' paths take one.
+    let password = password(request.headers()).filter(|_| browser::takes_password(&request));
     let (who, role) = tokens::authenticate(context, password.as_deref().or_else(|| bearer(request.headers()))).await?;
     let principal = Principal { actor: Actor { who, from: from.to_string() }, role, is_page: false };
     Ok(browser::protect(answer(Arc::clone(context), principal, request).await))

@@ -4,18 +4,32 @@ import { forgetSession, logIn, request, state, update, useUpdates, watchSession 
 import { duration } from "./lib/format.js";
 import { html, render, useEffect, useLayoutEffect, useState } from "./lib/html.js";
 import { decoded, go, useRouter } from "./lib/router.js";
-import { Brand, Empty, Heading, Icon, Notice } from "./parts/basics.js";
+import { Brand, Empty, Heading, Icon, Notice, View } from "./parts/basics.js";
 
-/** The entries of the menu. `g` followed by `key` opens one. */
+/** The entries of the menu. `g` followed by `key` opens one, and `first` begins a group. */
 const MENU = [
   { name: "Overview", path: "/", key: "o", icon: "M4 4h7v9H4zM15 4h5v5h-5zM15 13h5v7h-5zM4 17h7v3H4z" },
-  { name: "Nodes", path: "/nodes", key: "n", icon: "M3 4h18v6H3zM3 14h18v6H3zM7 7h.1M7 17h.1" },
-  { name: "Services", path: "/services", key: "s", icon: "M12 3l9 5-9 5-9-5zM3 12l9 5 9-5M3 16l9 5 9-5" },
-  { name: "Containers", path: "/containers", key: "c", icon: "M12 3l8 4v10l-8 4-8-4V7zM4 7l8 4 8-4M12 11v10" },
-  { name: "Images", path: "/images", key: "i", icon: "M8 8h12v12H8zM16 4H4v12" },
+  { name: "Alerts", path: "/alerts", key: "a", icon: "M4 17h16l-2-3v-4a6 6 0 00-12 0v4zM10 21h4" },
   { name: "Logs", path: "/logs", key: "l", icon: "M4 5h16M4 10h11M4 15h16M4 20h8" },
   { name: "Metrics", path: "/explore", key: "m", icon: "M4 4v16h16M8 15l4-6 3 3 5-7" },
+  { name: "Stacks", path: "/stacks", key: "t", first: true, icon: "M12 3l9 5-9 5-9-5zM3 12l9 5 9-5M3 16l9 5 9-5" },
+  { name: "Services", path: "/services", key: "s", icon: "M8 4h8v7H8zM3 14h7v6H3zM14 14h7v6h-7z" },
+  { name: "Containers", path: "/containers", key: "c", icon: "M12 3l8 4v10l-8 4-8-4V7zM4 7l8 4 8-4M12 11v10" },
+  { name: "Nodes", path: "/nodes", key: "n", icon: "M3 4h18v6H3zM3 14h18v6H3zM7 7h.1M7 17h.1" },
+  {
+    name: "Routes",
+    path: "/routes",
+    key: "r",
+    first: true,
+    icon: "M3 12h7l5-6h6M10 12l5 6h6M18 3l3 3-3 3M18 15l3 3-3 3",
+  },
+  { name: "Certificates", path: "/certificates", key: "e", icon: "M12 3l8 3c0 8-2 12-8 15-6-3-8-7-8-15zM9 12l2 2 4-5" },
+  { name: "Networks", path: "/networks", key: "w", icon: "M9 3h6v5H9zM12 8v4M6 16v-4h12v4M3 16h6v5H3zM15 16h6v5h-6z" },
+  { name: "Images", path: "/images", key: "i", first: true, icon: "M8 8h12v12H8zM16 4H4v12" },
+  { name: "Volumes", path: "/volumes", key: "v", icon: "M4 6c0-4 16-4 16 0S4 10 4 6v12c0 4 16 4 16 0V6" },
+  { name: "Secrets", path: "/secrets", key: "x", icon: "M5 11h14v9H5zM8 11V8a4 4 0 018 0v3" },
 ];
+const SEARCH_ICON = "M11 4a7 7 0 100 14 7 7 0 000-14zM16 16l5 5";
 
 /** @type {{path: RegExp, view: string, menu: string, needsMesh?: boolean}[]} */
 const ROUTES = [
@@ -25,8 +39,18 @@ const ROUTES = [
   { path: /^\/services\/([^/]+)$/, view: "service", menu: "Services", needsMesh: true },
   { path: /^\/containers$/, view: "containers", menu: "Containers" },
   { path: /^\/c\/([^/]+)$/, view: "container", menu: "Containers" },
+  { path: /^\/stacks$/, view: "stacks", menu: "Stacks", needsMesh: true },
+  { path: /^\/stacks\/([^/]+)$/, view: "stack", menu: "Stacks", needsMesh: true },
+  { path: /^\/deploy$/, view: "deploy", menu: "Stacks", needsMesh: true },
+  { path: /^\/routes$/, view: "routes", menu: "Routes", needsMesh: true },
+  { path: /^\/routes\/([^/]+)$/, view: "route", menu: "Routes", needsMesh: true },
+  { path: /^\/certificates$/, view: "certificates", menu: "Certificates", needsMesh: true },
+  { path: /^\/networks$/, view: "networks", menu: "Networks" },
+  { path: /^\/volumes$/, view: "volumes", menu: "Volumes" },
+  { path: /^\/secrets$/, view: "secrets", menu: "Secrets", needsMesh: true },
   { path: /^\/images$/, view: "images", menu: "Images" },
   { path: /^\/logs$/, view: "logs", menu: "Logs" },
+  { path: /^\/alerts$/, view: "alerts", menu: "Alerts", needsMesh: true },
   { path: /^\/explore$/, view: "explore", menu: "Metrics" },
 ];
 
@@ -44,27 +68,10 @@ function App() {
   const route = ROUTES.find((route) => route.path.test(location.pathname));
   return html`<div class="frame">
     <a class="skip" href="#main" onClick=${skipToContent}>Skip to content</a>
-    <nav class="side" aria-label="Main">
-      <div>
-        <${Brand} />
-        <ul>
-          ${MENU.map(
-            ({ name, path, icon }) => html`<li>
-              <a href=${path} aria-current=${route?.menu === name ? "page" : null}><${Icon} path=${icon} />${name}</a>
-            </li>`,
-          )}
-        </ul>
-        <div class="row">
-          <button class="small" onClick=${switchTheme}>Theme</button>
-          <button class="small" onClick=${() => setDialog("keys")}>Keys</button>
-          <button class="small"
-            onClick=${() => request("DELETE", "/v1/session").then(forgetSession, forgetSession)}>Log out</button>
-        </div>
-      </div>
-    </nav>
+    <${Menu} current=${route?.menu} openDialog=${setDialog} />
     <header class="top">
       <button class="find" onClick=${() => setDialog("search")}>
-        <${Icon} path="M11 4a7 7 0 100 14 7 7 0 000-14zM16 16l5 5" />Search everything<kbd>/</kbd>
+        <${Icon} path=${SEARCH_ICON} />Search everything<kbd>/</kbd>
       </button>
       <${Freshness} session=${session} />
     </header>
@@ -77,6 +84,36 @@ function App() {
   </div>`;
 }
 
+/**
+ * The sidebar. On a phone it is a bar with a button that unfolds it.
+ * @param {{current?: string, openDialog: (name: string) => void}} props
+ */
+function Menu({ current, openDialog }) {
+  const [open, setOpen] = useState(false);
+  return html`<nav class="side ${open ? "open" : ""}" aria-label="Main">
+    <div>
+      <${Brand} />
+      <button class="phone" aria-label="Search" onClick=${() => openDialog("search")}><${Icon} path=${SEARCH_ICON} /></button>
+      <button class="phone" aria-expanded=${open} onClick=${() => setOpen(!open)}>
+        <${Icon} path="M4 6h16M4 12h16M4 18h16" />Menu
+      </button>
+      <ul onClick=${() => setOpen(false)}>
+        ${MENU.map(
+          ({ name, path, icon, first }) => html`<li class=${first && "first"}>
+            <a href=${path} aria-current=${current === name ? "page" : null}><${Icon} path=${icon} />${name}</a>
+          </li>`,
+        )}
+      </ul>
+      <div class="row">
+        <button class="small" onClick=${switchTheme}>Theme</button>
+        <button class="small" onClick=${() => openDialog("keys")}>Keys</button>
+        <button class="small"
+          onClick=${() => request("DELETE", "/v1/session").then(forgetSession, forgetSession)}>Log out</button>
+      </div>
+    </div>
+  </nav>`;
+}
+
 /** @param {{route?: (typeof ROUTES)[number], mesh: boolean}} props */
 function Content({ route, mesh }) {
   if (!route) return html`<${Heading} title="Page not found" /><p><a href="/">Open the overview</a></p>`;
@@ -86,18 +123,6 @@ function Content({ route, mesh }) {
         command="shoal mesh up">No node runs on this host. Start one to run services.<//></div>`;
   }
   return html`<${View} view=${route.view} name=${decoded(route.path.exec(location.pathname)?.[1])} mesh=${mesh} />`;
-}
-
-/** Loads a module of `views/`, and draws its default export. @param {{view: string}} props */
-function View({ view, ...props }) {
-  const [module, setModule] = useState(/** @type {{default?: unknown} | null} */ (null));
-  useLayoutEffect(() => void import(`./views/${view}.js`).then(setModule, () => setModule({})), []);
-  if (!module) return null;
-  if (module.default) return html`<${module.default} ...${props} />`;
-  // A browser does not repeat a failed import, and an upgrade changes the addresses of all modules.
-  return html`<${Notice} tone="bad">
-    This part of the page could not be loaded. <button onClick=${() => location.reload()}>Reload</button>
-  <//>`;
 }
 
 /** Draws the calling component again twice a second. */

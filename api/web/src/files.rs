@@ -25,7 +25,7 @@ static FILES: LazyLock<Files> = LazyLock::new(|| {
 /// Returns true if `path` belongs to the page, and false if it belongs to the API.
 #[must_use]
 pub fn is_page_path(path: &str) -> bool {
-    !matches!(path.split('/').nth(1), Some("v1" | "metrics"))
+    !matches!(path.split('/').nth(1), Some("v1" | "metrics" | "prometheus" | "alertmanager"))
 }
 
 /// Answers a `GET` request for a path of the page.

@@ -152,7 +152,7 @@ fn set_cookie(site: &Site, headers: &HeaderMap, value: &str, age: Duration) -> H
     let name = cookie_name(headers);
     let age = age.as_secs();
     let secure = if site.is_tls() { "; Secure" } else { "" };
-    let text = format!("{name}={value}; Path=/v1; Max-Age={age}; HttpOnly; SameSite=Strict{secure}");
+    let text = format!("{name}={value}; Path=/; Max-Age={age}; HttpOnly; SameSite=Strict{secure}");
     text.parse().expect("the cookie is ASCII")
 }
 

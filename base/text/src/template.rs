@@ -1,8 +1,10 @@
-//! A subset of Go's text/template for `--format` and for templated secrets and configs.
+//! A subset of Go's text/template for `--format`, templated secrets and configs, and alert rules.
 //!
-//! Supports fields, pipelines, functions, variables, `if`, `range` and `with`. A template can
-//! access only the JSON value and the functions that it is rendered with.
+//! Supports fields, pipelines, functions, variables, `if`, `range`, `with`, `define` and
+//! `template`. A template can access only the JSON value and the functions that it is rendered
+//! with.
 
+pub mod float;
 mod functions;
 mod parse;
 
@@ -20,6 +22,8 @@ const OUTPUT_BYTES_MAX: usize = 64 << 20;
 const WORK_MAX: usize = 32 << 20;
 /// The work that each step counts for, besides its value.
 const STEP_WORK: usize = 64;
+/// Maximum number of open blocks at a `{{template}}`, which bounds the stack of a recursion.
+const CALL_DEPTH_MAX: usize = 64;
 
 /// Evaluates a function with the given name and arguments.
 type Functions<'a> = &'a dyn Fn(&str, Vec<Value>) -> Result<Value, TemplateError>;
@@ -44,6 +48,8 @@ fn error<T>(text: impl Into<String>) -> Result<T, TemplateError> {
 #[derive(Debug)]
 pub struct Template {
     nodes: Vec<Node>,
+    /// True if a missing key of a string map is an empty string.
+    is_lenient: bool,
 }
 
 #[derive(Debug)]
@@ -52,9 +58,29 @@ enum Node {
     Print(Pipeline),
     Declare(String, Pipeline),
     Set(String, Pipeline),
-    If(Pipeline, Vec<Self>, Vec<Self>),
-    With(Pipeline, Vec<Self>, Vec<Self>),
-    Range { names: Vec<String>, over: Pipeline, body: Vec<Self>, otherwise: Vec<Self> },
+    If(Block),
+    With(Block),
+    Range(Block),
+    Define(String, Vec<Self>),
+    Call(String, Pipeline),
+    Leave(Flow),
+}
+
+#[derive(Debug)]
+struct Block {
+    /// The variables that the opening action declares.
+    names: Vec<String>,
+    subject: Pipeline,
+    body: Vec<Node>,
+    otherwise: Vec<Node>,
+}
+
+/// The way in which a list of nodes has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Flow {
+    Done,
+    Break,
+    Continue,
 }
 
 /// A sequence of commands in which each result becomes the last argument of the next command.
@@ -78,84 +104,132 @@ impl Template {
 
     /// Parses a template that may call `functions` besides those of Go.
     pub fn parse_with(text: &str, functions: &[&str]) -> Result<Self, TemplateError> {
-        parse::nodes(text, functions).map(|nodes| Self { nodes })
+        parse::nodes(text, functions).map(|nodes| Self { nodes, is_lenient: false })
+    }
+
+    /// Makes a missing key of a string map an empty string, like Go's `missingkey=zero`.
+    #[must_use]
+    pub fn with_empty_missing_keys(self) -> Self {
+        Self { is_lenient: true, ..self }
+    }
+
+    /// Fails if the template uses a variable that it has not declared. Rendering finds that only in
+    /// the branches that it takes.
+    pub fn check_variables(&self) -> Result<(), TemplateError> {
+        parse::check_variables(&self.nodes, &mut Vec::new())
     }
 
     /// Renders the template with `root` as its data.
     pub fn render(&self, root: &Value) -> Result<String, TemplateError> {
-        let mut scope = Scope { root, variables: Vec::new(), functions: &call, work: None };
-        let mut out = String::new();
-        scope.run(&self.nodes, root, &mut out).map(|()| out)
+        self.run(root, &call, None)
     }
 
     /// Renders the template with limited time and memory. `functions` evaluates all calls.
     pub fn render_with(&self, root: &Value, functions: Functions<'_>) -> Result<String, TemplateError> {
-        let mut scope = Scope { root, variables: Vec::new(), functions, work: Some(Cell::new(0)) };
+        self.run(root, functions, Some(&Cell::new(0)))
+    }
+
+    fn run(&self, root: &Value, functions: Functions<'_>, work: Option<&Cell<usize>>) -> Result<String, TemplateError> {
+        let mut scope = Scope { template: self, root, variables: Vec::new(), depth: 0, functions, work };
         let mut out = String::new();
-        scope.run(&self.nodes, root, &mut out).map(|()| out)
+        scope.run(&self.nodes, root, &mut out).map(|_| out)
     }
 }
 
 struct Scope<'a> {
+    template: &'a Template,
     root: &'a Value,
     /// The variables of each open block, outermost first.
     variables: Vec<BTreeMap<String, Value>>,
+    /// The number of open blocks in the templates that have called this one.
+    depth: usize,
     functions: Functions<'a>,
     /// The work so far, if it is limited.
-    work: Option<Cell<usize>>,
+    work: Option<&'a Cell<usize>>,
 }
 
 impl Scope<'_> {
-    fn run(&mut self, nodes: &[Node], dot: &Value, out: &mut String) -> Result<(), TemplateError> {
-        let level = self.variables.len();
+    fn run(&mut self, nodes: &[Node], dot: &Value, out: &mut String) -> Result<Flow, TemplateError> {
         self.variables.push(BTreeMap::new());
+        let mut flow = Flow::Done;
         for node in nodes {
             if out.len() > OUTPUT_BYTES_MAX {
                 return error("the output is too long");
             }
-            match node {
-                Node::Text(text) => out.push_str(text),
-                Node::Print(pipeline) => out.push_str(&shown(&self.value(pipeline, dot)?)),
-                Node::Declare(name, pipeline) => {
-                    let value = self.value(pipeline, dot)?;
-                    self.variables[level].insert(name.clone(), value);
-                }
-                Node::Set(name, pipeline) => {
-                    let value = self.value(pipeline, dot)?;
-                    let owner = self.variables.iter().rposition(|block| block.contains_key(name)).unwrap_or(0);
-                    self.variables[owner].insert(name.clone(), value);
-                }
-                Node::If(condition, body, otherwise) => {
-                    let chosen = if truth(&self.value(condition, dot)?) { body } else { otherwise };
-                    self.run(chosen, dot, out)?;
-                }
-                Node::With(value, body, otherwise) => {
-                    let value = self.value(value, dot)?;
-                    if truth(&value) { self.run(body, &value, out)? } else { self.run(otherwise, dot, out)? }
-                }
-                Node::Range { names, over, body, otherwise } => {
-                    let items: Vec<(Value, Value)> = match self.value(over, dot)? {
-                        Value::Array(items) => {
-                            items.into_iter().enumerate().map(|(at, item)| (at.into(), item)).collect()
-                        }
-                        Value::Object(map) => map.into_iter().map(|(key, item)| (key.into(), item)).collect(),
-                        Value::Null => Vec::new(),
-                        // The message omits the value, which may be a secret.
-                        _ => return error("range can't iterate over a plain value"),
-                    };
-                    if items.is_empty() {
-                        self.run(otherwise, dot, out)?;
-                    }
-                    for (key, item) in items {
-                        self.variables.push(names.iter().rev().cloned().zip([item.clone(), key]).collect());
-                        self.run(body, &item, out)?;
-                        self.variables.pop();
-                    }
-                }
+            flow = self.step(node, dot, out)?;
+            if flow != Flow::Done {
+                break;
             }
         }
         self.variables.pop();
-        Ok(())
+        Ok(flow)
+    }
+
+    fn step(&mut self, node: &Node, dot: &Value, out: &mut String) -> Result<Flow, TemplateError> {
+        match node {
+            Node::Text(text) => out.push_str(text),
+            Node::Print(pipeline) => out.push_str(&shown(&self.value(pipeline, dot)?)),
+            Node::Declare(name, pipeline) => {
+                let value = self.value(pipeline, dot)?;
+                self.variables.last_mut().expect("a block is open").insert(name.clone(), value);
+            }
+            Node::Set(name, pipeline) => {
+                let value = self.value(pipeline, dot)?;
+                let owner = self.variables.iter().rposition(|block| block.contains_key(name)).unwrap_or(0);
+                self.variables[owner].insert(name.clone(), value);
+            }
+            Node::If(block) | Node::With(block) => {
+                let value = self.value(&block.subject, dot)?;
+                let chosen = if truth(&value) { &block.body } else { &block.otherwise };
+                let dot = if truth(&value) && matches!(node, Node::With(_)) { &value } else { dot };
+                self.variables.push(block.names.iter().map(|name| (name.clone(), value.clone())).collect());
+                let flow = self.run(chosen, dot, out);
+                self.variables.pop();
+                return flow;
+            }
+            Node::Range(block) => return self.range(block, dot, out),
+            Node::Define(..) => {}
+            Node::Call(name, pipeline) => self.call(name, &self.value(pipeline, dot)?, out)?,
+            Node::Leave(flow) => return Ok(*flow),
+        }
+        Ok(Flow::Done)
+    }
+
+    fn range(&mut self, block: &Block, dot: &Value, out: &mut String) -> Result<Flow, TemplateError> {
+        let items: Vec<(Value, Value)> = match self.value(&block.subject, dot)? {
+            Value::Array(items) => items.into_iter().enumerate().map(|(at, item)| (at.into(), item)).collect(),
+            Value::Object(map) => map.into_iter().map(|(key, item)| (key.into(), item)).collect(),
+            Value::Null => Vec::new(),
+            // The message omits the value, which may be a secret.
+            _ => return error("range can't iterate over a plain value"),
+        };
+        if items.is_empty() {
+            return self.run(&block.otherwise, dot, out);
+        }
+        for (key, item) in items {
+            self.variables.push(block.names.iter().rev().cloned().zip([item.clone(), key]).collect());
+            let flow = self.run(&block.body, &item, out)?;
+            self.variables.pop();
+            if flow == Flow::Break {
+                break;
+            }
+        }
+        Ok(Flow::Done)
+    }
+
+    fn call(&self, name: &str, dot: &Value, out: &mut String) -> Result<(), TemplateError> {
+        let depth = self.depth + self.variables.len();
+        if depth > CALL_DEPTH_MAX {
+            return error("templates call each other too deeply");
+        }
+        for node in &self.template.nodes {
+            if let Node::Define(defined, body) = node
+                && defined == name
+            {
+                return Scope { root: dot, variables: Vec::new(), depth, ..*self }.run(body, dot, out).map(drop);
+            }
+        }
+        error(format!("template {name:?} not defined"))
     }
 
     fn value(&self, pipeline: &Pipeline, dot: &Value) -> Result<Value, TemplateError> {
@@ -193,6 +267,7 @@ impl Scope<'_> {
     }
 
     fn operand(&self, operand: &Operand, dot: &Value) -> Result<Value, TemplateError> {
+        let walk = |value: &Value, names| walk(value, names, self.template.is_lenient);
         let value = match operand {
             Operand::Fields(names) => walk(dot, names),
             Operand::Variable(name, names) if name.is_empty() => walk(self.root, names),
@@ -209,20 +284,22 @@ impl Scope<'_> {
 
     /// Adds an intermediate value to the work, and fails above [`WORK_MAX`].
     fn counted(&self, value: Value) -> Result<Value, TemplateError> {
-        let Some(work) = &self.work else { return Ok(value) };
+        let Some(work) = self.work else { return Ok(value) };
         work.set(work.get() + STEP_WORK + shown(&value).len());
         if work.get() > WORK_MAX { error("rendering takes too much time or memory") } else { Ok(value) }
     }
 }
 
 /// Resolves a field path. A missing key in a nested string map, such as labels, gives null. Any
-/// other missing field is an error, as for a Go struct.
-fn walk(value: &Value, names: &[String]) -> Result<Value, TemplateError> {
+/// other missing field is an error, as for a Go struct. With `is_lenient`, a missing key in any
+/// string map gives an empty string.
+fn walk(value: &Value, names: &[String], is_lenient: bool) -> Result<Value, TemplateError> {
     let mut here = value;
     for (at, name) in names.iter().enumerate() {
         here = match here {
             Value::Object(map) => match map.get(name) {
                 Some(next) => next,
+                None if is_lenient && map.values().all(Value::is_string) => return Ok("".into()),
                 None if at > 0 && map.values().all(Value::is_string) => return Ok(Value::Null),
                 None => return error(format!("can't evaluate field {name}")),
             },
@@ -287,6 +364,22 @@ mod tests {
         assert_eq!(render("{{$a := 1}}{{if true}}{{$a = 2}}{{end}}{{$a}}"), "2");
         assert_eq!(render(r#"{{or "a" (len 3)}}"#), "a");
         assert_eq!(render(r#"{{range $a := split "a" ","}}{{range $a := split "b" ","}}{{end}}{{$a}}{{end}}"#), "a");
+    }
+
+    #[test]
+    fn blocks_declare_variables_leave_loops_and_call_templates() {
+        assert_eq!(render("{{with $pid := .State.Pid}}{{$pid}}{{end}}"), "42");
+        assert_eq!(render("{{range .List}}{{if eq .N 2}}{{break}}{{end}}{{.N}}{{end}}"), "1");
+        assert_eq!(render("{{range .List}}{{if eq .N 1}}{{continue}}{{end}}{{.N}}{{end}}"), "2");
+        assert_eq!(render(r#"{{define "a"}}<{{.}}>{{end}}{{template "a" .Name}}"#), "<web>");
+        assert!(render(r#"{{define "a"}}{{template "a"}}{{end}}{{template "a"}}"#).contains("too deeply"));
+        assert_eq!(
+            render("a {{-\n1e3\n-}} b {{printf \"%+06.1f\" 1.25}} {{urlquery \"a b&\"}}"),
+            "a1000b +001.2 a+b%26"
+        );
+        let check = |text| Template::parse(text).unwrap().check_variables().is_ok();
+        assert!(check("{{$a := 1}}{{range $b := .}}{{$a}}{{$b}}{{$}}{{end}}"));
+        assert!(!check("{{if $a := 1}}{{end}}{{len ($a)}}"));
     }
 
     #[test]

@@ -9,7 +9,6 @@ use crate::commands::container::logs;
 use crate::commands::{Global, log_query};
 use crate::error::Error;
 use clap::ValueEnum;
-use context::Context;
 use observe::logs::{Case, Search, TIMEOUT_MS_MAX};
 use print::{Layout, Printer};
 use source::Source;
@@ -18,8 +17,6 @@ use std::process::ExitCode;
 /// Number of lines to show by default, and when following without `--since`, as `tail -f` does.
 const LIMIT_DEFAULT: usize = 1_000;
 const LIMIT_FOLLOWING: usize = 10;
-/// Number of matches to show by default with their context, which costs searches for each.
-const LIMIT_WITH_CONTEXT: usize = 100;
 /// Maximum number of lines to show. All are held in memory, because the newest are found first.
 pub(crate) const LINES_MAX: usize = 100_000;
 /// Time for which each node searches unless `--timeout` is given.
@@ -27,11 +24,13 @@ pub(crate) const TIMEOUT_MS: u64 = 30_000;
 /// Maximum number of rows of the histogram.
 const BUCKETS: u32 = 40;
 
-/// Search the logs of all containers, including removed ones, on all nodes
+/// Search the logs of all containers, including removed ones, and of routes, on all nodes
 ///
 /// A query has words, "phrases", -excluded words, OR, /regular expressions/, and fields of JSON
 /// lines such as level:error and status:>=500. A term ignores case unless it has an upper-case
-/// letter. Exits with 0 if a line matches, with 1 if none does, and with 2 after an error.
+/// letter. A stack trace counts as one line. source:access selects the requests of routes, and
+/// -shoal-check hides shoal's own checks. Exits with 0 if a line matches, with 1 if none does, and
+/// with 2 after an error.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// The query; '' matches every line. Put -- before a query that looks like options: -- -ssh
@@ -55,12 +54,11 @@ pub(crate) struct Args {
     /// Search only this node
     #[arg(long, value_name = "NAME")]
     node: Option<String>,
-    /// Show at most the newest N matching lines [default: 1000; 100 with -A, -B or -C; 10 with -f
-    /// and no --since]
+    /// Show at most the newest N matching lines [default: 1000; 10 with -f and no --since]
     #[arg(short = 'n', long, value_name = "N", conflicts_with_all = ["count", "histogram"])]
     limit: Option<usize>,
     #[command(flatten)]
-    context: Context,
+    context: context::Flags,
     /// Print the number of matching lines instead of the lines
     #[arg(short, long, conflicts_with = "histogram")]
     count: bool,
@@ -94,26 +92,21 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
 }
 
 fn grep(global: &Global, args: &Args) -> Result<ExitCode, Error> {
-    let search = args.search()?;
+    let mut search = args.search()?;
+    let groups = args.context.apply(&mut search);
     let query = log_query::check(&search)?;
     let source = Source::open(global, &args.at, args.node.clone())?;
     let layout = match args.format {
         Format::Json => Layout::Json,
         Format::Text => Layout::Search { with_node: matches!(source, Source::Mesh { .. }) },
     };
-    let mut printer = Printer::new(layout, query);
+    let mut printer = Printer::new(layout, query).grouping(groups);
     let answer = if search.counts_all() {
         let answer = source.search(&Search { limit: 0, ..search })?;
         printer.summary(&answer)?;
         answer
     } else {
-        let default = if args.follow && args.since.is_none() {
-            LIMIT_FOLLOWING
-        } else if args.context.is_wanted() {
-            LIMIT_WITH_CONTEXT
-        } else {
-            LIMIT_DEFAULT
-        };
+        let default = if args.follow && args.since.is_none() { LIMIT_FOLLOWING } else { LIMIT_DEFAULT };
         let limit = args.limit.unwrap_or(default);
         if limit > LINES_MAX {
             return Err(Error::new(format!("--limit must be at most {LINES_MAX}")).hint("get older lines with --until"));
@@ -121,14 +114,7 @@ fn grep(global: &Global, args: &Args) -> Result<ExitCode, Error> {
         if args.follow {
             return source.follow(&search, limit, &mut printer).map(|()| ExitCode::SUCCESS);
         }
-        let answer = if args.context.is_wanted() {
-            let answer = source.newest(&search, None, limit)?;
-            args.context.print(&source, &answer.lines, &mut printer)?;
-            printer.warn_of(&answer);
-            answer
-        } else {
-            source.show(&search, limit, &mut printer)?
-        };
+        let answer = source.show(&search, limit, &mut printer)?;
         if answer.more && args.limit.is_none() {
             eprintln!("shoal: these are the newest {limit} matching lines; use --limit or --until for older ones");
         }
@@ -139,9 +125,6 @@ fn grep(global: &Global, args: &Args) -> Result<ExitCode, Error> {
         eprintln!("shoal: no container with a log in this time range matches --service or --container");
     }
     let is_found = answer.more || !answer.lines.is_empty();
-    if !is_found && source.has_routes() {
-        eprintln!("shoal: the access logs of routes were not searched; `shoal route logs` prints them");
-    }
     // An incomplete search cannot tell that no line matches.
     Ok(ExitCode::from(if is_found { 0 } else { 1 + u8::from(!is_complete) }))
 }

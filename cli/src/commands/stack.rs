@@ -165,21 +165,18 @@ pub(crate) fn deploy(global: &Global, deploy: &Deploy) -> Result<(), Error> {
 
 /// Asks the node to deploy `stack`, and prints and returns its steps.
 fn send(client: &Client, stack: Stack, plan: &Plan, dry_run: bool) -> Result<StackChange, Error> {
-    let Stack { name, services, networks, depends_on, on_failure, quota, files } = stack;
-    let files = files.into_iter().map(file::definition).collect::<Result<_, _>>()?;
-    let resolve_image = match plan.resolve_image {
+    let name = stack.name.clone();
+    let on_failure = match plan.on_failure {
+        Some(Reaction::Stop) => OnFailure::Stop,
+        Some(Reaction::Rollback) => OnFailure::Rollback,
+        None => stack.on_failure,
+    };
+    let mut body = StackDefinition::of(Stack { on_failure, ..stack }, file::value)?;
+    body.resolve_image = match plan.resolve_image {
         ResolveImage::Always => view::ResolveImage::Always,
         ResolveImage::Changed => view::ResolveImage::Changed,
         ResolveImage::Never => view::ResolveImage::Never,
     };
-    let on_failure = match plan.on_failure {
-        Some(Reaction::Stop) => OnFailure::Stop,
-        Some(Reaction::Rollback) => OnFailure::Rollback,
-        None => on_failure,
-    };
-    // Older nodes refuse the field, so the default is not sent.
-    let on_failure = Some(on_failure).filter(|reaction| *reaction != OnFailure::Stop);
-    let body = StackDefinition { services, networks, depends_on, on_failure, quota, files, resolve_image };
     let Plan { prune, separate_networks, .. } = *plan;
     let request = request::StackDeploy { name, prune, separate_networks, dry_run, progress: true, body };
     change(client, &request, StackStep::to_string)

@@ -39,10 +39,7 @@ impl Selection {
     }
 
     fn no_samples_message(&self) -> &'static str {
-        let selector = self.metric.as_ref().map(Selector::to_string).unwrap_or_default();
-        if ["shoal_route_", "shoal_backend_"].iter().any(|prefix| selector.contains(prefix)) {
-            "the metrics of routes are not stored; `shoal route stats` shows their current values"
-        } else if self.metric.is_some() {
+        if self.metric.is_some() {
             "no series matches --metric in this period; check its name and labels"
         } else {
             "there are no samples in this period; try an earlier --since"

@@ -2,6 +2,7 @@
 
 mod decode;
 mod entry;
+pub mod gelf;
 
 pub(crate) use decode::decoder;
 pub use decode::{Decode, decode};
@@ -23,6 +24,7 @@ const CHARACTER_BYTES_MAX: usize = 4;
 pub fn file(config: &LogConfig, data: &Path) -> Option<PathBuf> {
     match config.driver() {
         "json-file" | "local" => Some(data.join("container-json.log")),
+        "gelf" if config.has_cache() => Some(data.join("container-json.log")),
         "k8s-file" => Some(config.options.get("path").map_or_else(|| data.join("ctr.log"), PathBuf::from)),
         _ => None,
     }
@@ -53,7 +55,7 @@ pub struct Origin {
     pub id: String,
     pub name: String,
     pub image: String,
-    /// The attributes selected by [`LogConfig::attributes`].
+    /// The attributes selected by [`LogConfig::attributes`], or all fields of a GELF message.
     pub attributes: BTreeMap<String, String>,
 }
 

@@ -20,9 +20,9 @@ pub(crate) fn names_of_1860() -> BTreeSet<String> {
     names
 }
 
-/// Returns the queries without a result, each with its dashboard and panel. Prometheus listens on
-/// port 9090 of `host`.
-pub(crate) fn empty_queries(host: &Host) -> Vec<String> {
+/// Returns the queries without a result, each with its dashboard and panel. `url` is the data
+/// source as `host` reaches it.
+pub(crate) fn empty_queries(host: &Host, url: &str) -> Vec<String> {
     let mut places = Vec::new();
     let mut queries = Vec::new();
     let mut edits = Vec::<(String, String)>::new();
@@ -41,24 +41,24 @@ pub(crate) fn empty_queries(host: &Host) -> Vec<String> {
             }
             ("replace", pair) => edits.extend(pair.split_once(' ').map(|(old, new)| (old.into(), new.into()))),
             (name, definition) => {
-                edits.push((name.to_owned(), variable(host, &edit(definition))));
+                edits.push((name.to_owned(), variable(host, url, &edit(definition))));
                 // `$node` must not replace the beginning of `$node_id`.
                 edits.sort_by_key(|(old, _)| Reverse(old.len()));
             }
         }
     }
     assert!(queries.len() > 150, "only {} queries were read", queries.len());
-    let results = ask(host, &queries);
+    let results = ask(host, url, &queries);
     let all = places.iter().zip(&queries).zip(results);
     let empty = all.filter(|(_, result)| result.is_empty() || result.get(1).is_some_and(|scalar| scalar == "NaN"));
     empty.map(|((place, query), _)| format!("{place}: {query}")).collect()
 }
 
 /// Returns the series that each instant query finds. An error counts as no series.
-pub(crate) fn ask(host: &Host, queries: &[impl AsRef<str>]) -> Vec<Vec<Value>> {
+pub(crate) fn ask(host: &Host, url: &str, queries: &[impl AsRef<str>]) -> Vec<Vec<Value>> {
     let request = |query: &str| {
         let query = query.replace('\\', "\\\\").replace('"', "\\\"");
-        format!("url = 127.0.0.1:9090/api/v1/query\ndata-urlencode = \"query={query}\"\nwrite-out = \"\\n\"\n")
+        format!("url = {url}/api/v1/query\ndata-urlencode = \"query={query}\"\nwrite-out = \"\\n\"\n")
     };
     let requests: Vec<String> = queries.iter().map(|query| request(query.as_ref())).collect();
     let answers = host.cmd("curl").args(["-s", "--config", "-"]).input(requests.join("next\n")).run().stdout;
@@ -69,7 +69,7 @@ pub(crate) fn ask(host: &Host, queries: &[impl AsRef<str>]) -> Vec<Vec<Value>> {
 }
 
 /// Returns the value of a variable: `is VALUE`, `first QUERY` or `all QUERY`.
-fn variable(host: &Host, definition: &str) -> String {
+fn variable(host: &Host, url: &str, definition: &str) -> String {
     let (choice, call) = definition.split_once(' ').expect("a variable has a definition");
     let Some((function, arguments)) = call.strip_suffix(')').and_then(|call| call.split_once('(')) else {
         return call.to_owned();
@@ -80,7 +80,7 @@ fn variable(host: &Host, definition: &str) -> String {
         // The only `query_result` of these dashboards asks for a mount point.
         _ => (arguments, "mountpoint"),
     };
-    let series = ask(host, &[query]).remove(0);
+    let series = ask(host, url, &[query]).remove(0);
     let values: BTreeSet<&str> = series.iter().filter_map(|series| series["metric"][label].as_str()).collect();
     values.into_iter().take(if choice == "first" { 1 } else { usize::MAX }).collect::<Vec<_>>().join("|")
 }

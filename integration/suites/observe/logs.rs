@@ -8,16 +8,16 @@ use std::path::PathBuf;
 use std::process::Child;
 
 /// A command that follows logs into a file. It is killed when dropped.
-struct Follower(Child, PathBuf);
+pub(super) struct Follower(Child, PathBuf);
 
 impl Follower {
-    fn start(command: &Cmd, output: PathBuf) -> Self {
+    pub(super) fn start(command: &Cmd, output: PathBuf) -> Self {
         let file = File::create(&output).expect("the scratch folder is writable");
         Self(command.command().stdout(file).spawn().expect("shoal starts"), output)
     }
 
     /// Waits for a line that ends with `last`, and returns the texts of all lines.
-    fn until(&self, last: &str) -> Vec<String> {
+    pub(super) fn until(&self, last: &str) -> Vec<String> {
         eventually(&format!("the follower prints {last}"), PATIENCE, || {
             let output = fs::read_to_string(&self.1).ok()?;
             output.contains(&format!("{last}\n")).then(|| texts(&output))
@@ -33,8 +33,9 @@ impl Drop for Follower {
 }
 
 /// Returns the lines without their time and origin.
-fn texts(output: &str) -> Vec<String> {
-    output.lines().map(|line| line.split_once(" | ").map_or(line, |(_, text)| text).to_owned()).collect()
+pub(super) fn texts(output: &str) -> Vec<String> {
+    let start = |line: &str| [" | ", " - "].iter().filter_map(|mark| line.find(mark)).min().map_or(0, |at| at + 3);
+    output.lines().map(|line| line[start(line)..].to_owned()).collect()
 }
 
 #[test]

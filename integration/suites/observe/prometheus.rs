@@ -2,13 +2,14 @@
 
 use crate::mesh::rig::{IMAGE, Mesh, Node, archive};
 use crate::observe::dashboards;
+use crate::observe::programs::Server;
 use integration::{Cmd, Host, Scratch, binaries, eventually, soon};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
-use std::process::{Child, Stdio};
 use std::time::Duration;
 
 const PATIENCE: Duration = Duration::from_secs(90);
+const PROMETHEUS: &str = "127.0.0.1:9090";
 
 /// A program that serves one sample at `/metrics`, and 12,000 at `/many`.
 const PROGRAM: &str = "echo visits 7 > /tmp/metrics; seq 12000 | sed 's/.*/many{n=\"&\"} 1/' > /tmp/many; \
@@ -35,22 +36,6 @@ scrape_configs:
         authorization: *token
         tls_config: *tls
 ";
-
-/// A process that is killed when the value is dropped.
-struct Server(Child);
-
-impl Server {
-    fn start(command: &Cmd) -> Self {
-        Self(command.command().stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("the program starts"))
-    }
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
 
 fn get(host: &Host, url: &str) -> Option<String> {
     let outcome = host.cmd("curl").args(["-sf", url]).run();
@@ -185,15 +170,15 @@ fn prometheus_finds_a_mesh_and_fills_public_dashboards() {
     let mut empty = Vec::new();
     let found = ["count(rate(node_meta[1m])) == 2", r#"visits{service="shop_web",node="n1"} == 7"#];
     eventually("Prometheus scrapes both nodes and the service", PATIENCE, || {
-        dashboards::ask(&first.host, &found).iter().all(|series| !series.is_empty()).then_some(())
+        dashboards::ask(&first.host, PROMETHEUS, &found).iter().all(|series| !series.is_empty()).then_some(())
     });
     let filled = soon(PATIENCE, || {
-        empty = dashboards::empty_queries(&first.host);
+        empty = dashboards::empty_queries(&first.host, PROMETHEUS);
         empty.is_empty().then_some(())
     });
     assert!(filled.is_some(), "{empty:#?}");
     eventually("health checks are counted", PATIENCE, || {
-        dashboards::ask(&first.host, &["engine_daemon_health_checks_total > 0"]).remove(0).pop()
+        dashboards::ask(&first.host, PROMETHEUS, &["engine_daemon_health_checks_total > 0"]).remove(0).pop()
     });
 
     let _ = first.shoal(["route", "add", "shop.test", "--service", "shop_web:8000", "--tls", "off"]).ok();

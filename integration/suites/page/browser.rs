@@ -6,7 +6,7 @@
 use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE, SERVE, archive};
 use integration::{Cmd, Host, binaries, eventually};
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Child;
 use std::time::Duration;
 
@@ -102,8 +102,7 @@ impl<'a> Page<'a> {
     /// Returns the command that runs a script of `browser/` on the client.
     fn script(&self, name: &str) -> Cmd {
         let top = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-        let clients =
-            std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| top.join("target"), PathBuf::from).join("clients");
+        let clients = integration::binaries::clients_folder();
         let packages = clients.join("page/node_modules");
         assert!(packages.exists(), "the packages for the browser are not installed; run: cargo xtask clients");
         (self.client.cmd(clients.join("bin/node")).arg(top.join("integration/suites/page/browser").join(name)))

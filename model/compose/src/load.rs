@@ -35,7 +35,7 @@ pub fn load(options: &Options, read: ReadFile<'_>, report: &mut Report) -> Optio
     }
     let name = project_name(options, &documents, &folder, &environment, loader.report);
     environment.insert("COMPOSE_PROJECT_NAME".to_owned(), name.clone());
-    let mut project = loader.merge(Project::default(), documents, &folder, &environment);
+    let mut project = loader.merge(Project::default(), 0, documents, &folder, &environment);
     (project.name, project.folder, project.files) = (name, folder, paths);
     (project.env_files, project.environment) = (env_files, environment);
 
@@ -198,9 +198,11 @@ impl Loader<'_> {
     }
 
     /// Merges `documents` into `project` in order, so that later ones override earlier ones.
+    /// `bytes` estimates the size of `project`.
     fn merge(
         &mut self,
         mut project: Project,
+        mut bytes: usize,
         documents: Vec<Document>,
         folder: &Path,
         environment: &Environment,
@@ -210,17 +212,19 @@ impl Loader<'_> {
             self.expand(&mut document, environment);
             let document = Rc::new(document);
             let includes = document.root.get("include").filter(|node| node.value != Value::Null);
-            let includes = includes.map(|node| (node, project.clone()));
+            let includes = includes.filter(|node| self.report.allow_copy(&node.place, bytes));
+            let includes = includes.map(|node| (node, project.clone(), bytes));
+            bytes += document.root.bytes();
             for entry in self.reader(scope, false, &[]).entries(&document.root) {
                 match entry.key {
                     "services" => self.services(&mut project.services, entry.node, &document, scope, index > 0),
                     _ => top_level_key(&mut project, &entry, &mut self.reader(scope, index > 0, &[])),
                 }
             }
-            if let Some((node, earlier)) = includes {
+            if let Some((node, earlier, earlier_bytes)) = includes {
                 self.including.push(document.file.clone());
                 for node in self.reader(scope, false, &["include"]).list(node) {
-                    if let Some(included) = self.include(node, &earlier, scope) {
+                    if let Some(included) = self.include(node, &earlier, earlier_bytes, scope) {
                         import(&mut project, &earlier, included, &node.place, self.report);
                     }
                 }
@@ -316,7 +320,7 @@ impl Loader<'_> {
 
     /// Loads the files of one `include` entry and merges them into a copy of `earlier`. They are
     /// read with their own project directory and their own `.env` file.
-    fn include(&mut self, node: &Node, earlier: &Project, scope: Scope<'_>) -> Option<Project> {
+    fn include(&mut self, node: &Node, earlier: &Project, earlier_bytes: usize, scope: Scope<'_>) -> Option<Project> {
         let mut reader = self.reader(scope, false, &["include"]);
         let Include { path, env_file, project_directory, .. } = match node.text() {
             Some(path) => Include { path: vec![path.to_owned()], ..Include::default() },
@@ -332,6 +336,12 @@ impl Loader<'_> {
             self.report.error(&node.place, format!("include: {} includes itself", self.files.name(&paths[0])));
             return None;
         }
+        // Each level of `include` holds its own copy of the variables and of the earlier files.
+        let variables =
+            scope.environment.iter().map(|(name, value)| size_of::<[String; 2]>() + name.len() + value.len());
+        if !self.report.allow_copy(&node.place, variables.sum::<usize>() + earlier_bytes) {
+            return None;
+        }
         let folder = if project_directory.is_empty() { path::parent(&paths[0]) } else { project_directory.into() };
         if env_files.is_empty() {
             env_files = self.files.default_env_file(&folder);
@@ -340,7 +350,7 @@ impl Loader<'_> {
         self.files.add_variables(&env_files, &mut environment, &node.place, self.report);
         let documents = self.parse_all(&paths, &node.place)?;
         let outer_bases = std::mem::take(&mut self.bases);
-        let project = self.merge(earlier.clone(), documents, &folder, &environment);
+        let project = self.merge(earlier.clone(), earlier_bytes, documents, &folder, &environment);
         self.bases = outer_bases;
         Some(project)
     }

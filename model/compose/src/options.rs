@@ -25,7 +25,7 @@ const OVERRIDE_FILES: [&str; 4] =
 /// The options of `docker compose` that select a project. Paths may be relative.
 #[derive(Debug, Clone, Default)]
 pub struct Options {
-    /// The absolute path of the current directory.
+    /// The absolute path of the current directory. With `.`, the project's paths stay relative.
     pub current_dir: PathBuf,
     /// The environment of the process.
     pub environment: Environment,
@@ -97,6 +97,9 @@ impl Files<'_> {
         let mut variables = Environment::new();
         for file in env_files {
             let text = self.required(file, place, report).unwrap_or_default();
+            if !report.allow_copy(place, text.len()) {
+                break;
+            }
             dotenv::parse(&self.name(file), &text, &|name| environment.get(name).cloned(), &mut variables, report);
         }
         for (name, value) in variables {
@@ -154,7 +157,7 @@ impl Options {
 
     /// Returns the project directory for the compose files `paths`.
     fn folder(&self, paths: &[PathBuf]) -> PathBuf {
-        match (&self.project_dir, paths.iter().find(|file| file.is_absolute())) {
+        match (&self.project_dir, paths.iter().find(|file| *file != Path::new(STDIN))) {
             (Some(folder), _) => path::clean(&self.current_dir.join(folder)),
             (None, Some(file)) => path::parent(file),
             (None, None) => self.current_dir.clone(),

@@ -10,8 +10,10 @@ mod job;
 mod network;
 mod order;
 mod spec;
+mod upload;
 
 pub use files::{StackFile, StackFileSource};
+pub use upload::Upload;
 
 use crate::model::{Origin, Volume};
 use crate::{Place, Project, Report};

@@ -35,7 +35,7 @@ pub use device::{Device, DeviceRate};
 pub use health::{HealthCheck, HealthStatus};
 pub use host_port::HostPort;
 pub use interface::{INTERFACE_NAME_OPTION, InterfaceSettings};
-pub use logging::{LOG_TAG, LogConfig, LogError, LogNames, facility};
+pub use logging::{GelfCompression, GelfOptions, GelfTransport, LOG_TAG, LogConfig, LogError, LogNames, facility};
 pub use mount::{
     Mount, MountKind, SUBMOUNTS_WRITABLE, csv_fields, is_socket, parse_mount, parse_mount_template, parse_tmpfs,
     parse_volume,

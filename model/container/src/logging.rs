@@ -1,5 +1,9 @@
 //! Log driver configuration and its validation.
 
+mod gelf;
+
+pub use gelf::{GelfCompression, GelfOptions, GelfTransport};
+
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use text::boolean;
@@ -10,7 +14,7 @@ use text::quantity::parse_bytes;
 #[serde(default)]
 #[schemars(extend("x-public" = false))]
 pub struct LogConfig {
-    /// `json-file` (also when empty), `local`, `k8s-file`, `syslog`, `journald` or `none`.
+    /// `json-file` (also when empty), `local`, `k8s-file`, `syslog`, `journald`, `gelf` or `none`.
     #[serde(skip_serializing_if = "String::is_empty")]
     #[schemars(extend("x-public" = true))]
     pub driver: String,
@@ -24,7 +28,7 @@ pub struct LogConfig {
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
     /// No such driver.
-    #[error("unknown log driver {driver:?}: use json-file, local, k8s-file, syslog, journald or none")]
+    #[error("unknown log driver {driver:?}: use json-file, local, k8s-file, syslog, journald, gelf or none")]
     Driver { driver: String },
     /// An unknown option or an invalid option value.
     #[error("log driver {driver}: option {option}={value}: {reason}")]
@@ -64,6 +68,7 @@ impl LogConfig {
             "k8s-file" => ("k8s-file", &["max-size", "max-file", "path"]),
             "syslog" => ("syslog", &["syslog-address", "syslog-facility", "tag"]),
             "journald" => ("journald", &["tag", "labels", "env"]),
+            "gelf" => ("gelf", gelf::OPTIONS),
             "none" => ("none", &[]),
             other => return Err(LogError::Driver { driver: other.to_owned() }),
         };
@@ -73,10 +78,10 @@ impl LogConfig {
                 return Err(refuse("this driver has no such option"));
             }
             match option.as_str() {
-                "max-size" if value != "-1" && parse_bytes(value).is_err() => {
+                "max-size" | "cache-max-size" if value != "-1" && parse_bytes(value).is_err() => {
                     return Err(refuse("expected a size such as 10m, or -1"));
                 }
-                "max-file" if value.parse::<u32>().map_or(true, |count| count == 0) => {
+                "max-file" | "cache-max-file" if value.parse::<u32>().map_or(true, |count| count == 0) => {
                     return Err(refuse("expected a number of files, at least 1"));
                 }
                 "tag" if expand(value, &LogNames::default()).is_none() => {
@@ -84,7 +89,9 @@ impl LogConfig {
                         "expected {{.ID}}, {{.FullID}}, {{.Name}}, {{.ImageID}}, {{.ImageFullID}} or {{.ImageName}}",
                     ));
                 }
-                "compress" if boolean(value).is_none() => return Err(refuse("expected true or false")),
+                "compress" | "cache-disabled" if boolean(value).is_none() => {
+                    return Err(refuse("expected true or false"));
+                }
                 "mode" if !matches!(value.as_str(), "" | "blocking" | "non-blocking") => {
                     return Err(refuse("expected blocking or non-blocking"));
                 }
@@ -98,7 +105,7 @@ impl LogConfig {
                 _ => {}
             }
         }
-        Ok(())
+        if driver == "gelf" { self.gelf().map(drop) } else { Ok(()) }
     }
 
     /// Returns a warning for each of docker's options that shoal accepts but does not apply.
@@ -106,6 +113,8 @@ impl LogConfig {
         let warning = |(option, value): (&String, &String)| {
             let reason = match (option.as_str(), value.as_str()) {
                 ("compress", _) if boolean(value) == Some(true) => "rotated log files stay uncompressed",
+                ("mode", "blocking") if self.driver() == "gelf" => "a slow server never blocks the container",
+                _ if self.driver() == "gelf" => return None,
                 ("mode", "non-blocking") | ("max-buffer-size", _) => "log lines are written without a buffer",
                 _ => return None,
             };
@@ -142,18 +151,22 @@ impl LogConfig {
 
     /// Returns the size in bytes at which a log file is rotated; 0 for no limit.
     pub fn max_size(&self) -> u64 {
-        let default = if self.driver() == "local" { LOCAL_BYTES } else { 0 };
-        self.options.get("max-size").map_or(default, |text| parse_bytes(text).unwrap_or(0))
+        let default = if self.driver() == "local" || self.has_cache() { LOCAL_BYTES } else { 0 };
+        self.file_option("max-size").map_or(default, |text| parse_bytes(text).unwrap_or(0))
     }
 
     /// Returns the maximum number of log files.
     pub fn max_file(&self) -> u32 {
-        let default = if self.driver() == "local" { LOCAL_FILES } else { 1 };
-        self.options.get("max-file").and_then(|text| text.parse().ok()).unwrap_or(default)
+        let default = if self.driver() == "local" || self.has_cache() { LOCAL_FILES } else { 1 };
+        self.file_option("max-file").and_then(|text| text.parse().ok()).unwrap_or(default)
+    }
+
+    fn file_option(&self, name: &str) -> Option<&String> {
+        if self.has_cache() { self.options.get(&format!("cache-{name}")) } else { self.options.get(name) }
     }
 }
 
-/// Default file size and count for the `local` driver. Matches docker's 5 files of 20 MB.
+/// Default file size and count for the `local` driver and a cache: docker's 5 files of 20 MB.
 const LOCAL_BYTES: u64 = 20 << 20;
 const LOCAL_FILES: u32 = 5;
 

@@ -35,6 +35,8 @@ pub enum Request {
     TakeOver,
     /// Answers with [`crate::stats::Stats`].
     Stats,
+    /// Answers with [`crate::stats::Stats`] that have only these routes.
+    StatsOf(std::collections::BTreeSet<String>),
     /// Answers with a list of [`Answers`], which omits the routes that have given no answer.
     Answers,
     /// Answers with the [`crate::demand::Demand`] for these services.

@@ -41,6 +41,8 @@ pub enum Hindrance {
     Silent { nodes: Vec<String> },
     /// No route leads to the service, so no proxy counts its requests.
     NoRoute,
+    /// The service's PromQL expression has no single value. `problem` completes "its query".
+    Query { problem: String },
     /// A reason of a newer release.
     #[serde(other)]
     Other,

@@ -245,7 +245,10 @@ impl Process {
         let config = self.workers.first.config();
         let totals = self.workers.first.totals.clone();
         let line = match request {
-            Request::Stats => control::line_of(&Ok(report::stats(&config, &totals, &self.log))),
+            Request::Stats => control::line_of(&Ok(report::stats(&config, &totals, &self.log, |_| true))),
+            Request::StatsOf(routes) => {
+                control::line_of(&Ok(report::stats(&config, &totals, &self.log, |name| routes.contains(name))))
+            }
             Request::Answers => control::line_of(&Ok(report::answers(&config))),
             Request::Demand(services) => control::line_of(&Ok(demand::read(&config, |name| services.contains(name)))),
             Request::Metrics => control::line_of(&Ok(report::metrics(&config, &totals, &self.log))),

@@ -12,9 +12,10 @@ use routes::control::Answers;
 use routes::stats::{BackendCounts, Counts, RouteCounts, Stats};
 use std::sync::atomic::Ordering::Relaxed;
 
-/// Reads all counters.
-pub(crate) fn stats(config: &Config, totals: &Totals, log: &AccessLog) -> Stats {
+/// Reads the counters of the process and of the `wanted` routes.
+pub(crate) fn stats(config: &Config, totals: &Totals, log: &AccessLog, wanted: impl Fn(&str) -> bool) -> Stats {
     let Totals { connections_open, connections_accepted, handshakes_failed, unrouted } = totals;
+    let routes = config.routes.iter().filter(|active| wanted(&active.route.name));
     Stats {
         node: config.snapshot.node.clone(),
         connections_open: connections_open.load(Relaxed),
@@ -22,7 +23,7 @@ pub(crate) fn stats(config: &Config, totals: &Totals, log: &AccessLog) -> Stats 
         handshakes_failed: handshakes_failed.load(Relaxed),
         log_lines_dropped: log.dropped(),
         unrouted: unrouted.read(),
-        routes: config.routes.iter().map(|active| route_counts(active)).collect(),
+        routes: routes.map(|active| route_counts(active)).collect(),
     }
 }
 
@@ -35,7 +36,7 @@ pub(crate) fn answers(config: &Config) -> Vec<Answers> {
 
 /// Returns the counters in Prometheus's text format.
 pub(crate) fn metrics(config: &Config, totals: &Totals, log: &AccessLog) -> String {
-    routes::stats::prometheus(&[stats(config, totals, log)])
+    routes::stats::prometheus(&[stats(config, totals, log, |_| true)])
 }
 
 fn route_counts(active: &ActiveRoute) -> RouteCounts {

@@ -80,10 +80,13 @@ impl Progress {
             Some(job) if job.failed > 0 => {
                 let why = view.causes.iter().find(|cause| cause.hopeless);
                 let why = why.map_or_else(String::new, |cause| format!(" ({cause})"));
-                return Err(Stuck {
-                    message: format!("job {name} failed: {}{why}", job_progress(job)),
-                    hint: format!("to run it again: shoal service update --force {name}"),
-                });
+                let spec = &view.service.spec;
+                // A forced update would run the job of a stack outside any release.
+                let hint = match spec.stack().filter(|_| !spec.is_one_off()) {
+                    Some(stack) => format!("deploy the corrected stack: shoal stack deploy -c FILE {stack}"),
+                    None => format!("to run it again: shoal service update --force {name}"),
+                };
+                return Err(Stuck { message: format!("job {name} failed: {}{why}", job_progress(job)), hint });
             }
             _ => {}
         }
@@ -290,6 +293,16 @@ mod tests {
             view.service.spec.rollout.auto_promote_ms = delay_ms;
             assert_eq!(Progress::new("web").update(&view, Instant::now()).1.unwrap(), verdict);
         }
+    }
+
+    #[test]
+    fn the_failed_job_of_a_stack_is_deployed_again_and_not_forced() {
+        let job = JobStatus { total: 1, failed: 1, ..JobStatus::default() };
+        let mut view = ServiceView { job: Some(job), ..view(0, None, json!([])) };
+        let hint = |view: &ServiceView| Progress::new("web").update(view, Instant::now()).1.unwrap_err().hint;
+        assert!(hint(&view).ends_with("service update --force web"));
+        view.service.spec.labels.insert(service::STACK_LABEL.to_owned(), "shop".to_owned());
+        assert!(hint(&view).ends_with("stack deploy -c FILE shop"));
     }
 
     #[test]

@@ -13,7 +13,7 @@ use serde_json::Value;
 const BODY_BYTES_MAX: usize = 4 << 20;
 /// Maximum body size of restore and key-value requests. Large enough for a backup of 100,000 small
 /// table rows.
-pub(crate) const LARGE_BODY_BYTES_MAX: usize = 64 << 20;
+pub const LARGE_BODY_BYTES_MAX: usize = 64 << 20;
 /// The characters that are escaped in paths and queries.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
 
@@ -81,6 +81,8 @@ pub struct Endpoint {
     /// the endpoints that readers may call, which it passes to a member. It refuses the others: a
     /// backup, for example, would silently lack the services.
     pub needs_member: bool,
+    /// True for a route of another tool's API, which accepts unknown parameters.
+    pub is_foreign: bool,
 }
 
 /// The description of a query parameter.
@@ -120,7 +122,13 @@ impl Endpoint {
             protocol: None,
             for_page: true,
             needs_member: matches!(role, Role::Reader),
+            is_foreign: false,
         }
+    }
+
+    /// Describes a route of another tool's API. It has no request type.
+    pub const fn foreign(role: Role, method: &'static str, path: &'static str, needs_member: bool) -> Self {
+        Self { name: path, needs_member, is_foreign: true, ..Self::new(role, method, path, |_| Value::Null) }
     }
 
     /// Returns true if this is the endpoint of `R`.

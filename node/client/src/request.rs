@@ -4,20 +4,30 @@
 //! the permission check and the OpenAPI document are derived from them. `endpoint.rs` explains the
 //! syntax.
 
+mod alerts;
 mod cluster;
 mod connections;
 mod fleet;
+mod forwarding;
 mod networks;
+mod notifications;
+mod panels;
 mod quotas;
+mod resources;
 mod routes;
 mod services;
 mod storage;
 
+pub use self::alerts::*;
 pub use self::cluster::*;
 pub use self::connections::*;
 pub use self::fleet::*;
+pub use self::forwarding::*;
 pub use self::networks::*;
+pub use self::notifications::*;
+pub use self::panels::*;
 pub use self::quotas::*;
+pub use self::resources::*;
 pub use self::routes::*;
 pub use self::services::*;
 pub use self::storage::*;

@@ -2,12 +2,17 @@
 //!
 //! Readers see only the text that a type marks as public; see [`crate::public`].
 
+mod alerts;
 mod capacity;
 mod certificates;
 mod cluster;
 mod fleet;
+mod forwarding;
 mod networks;
+mod notifications;
+mod panels;
 mod proxy;
+mod query;
 mod quotas;
 mod recovery;
 mod routes;
@@ -16,12 +21,17 @@ mod services;
 mod sessions;
 mod stacks;
 
+pub use self::alerts::*;
 pub use self::capacity::*;
 pub use self::certificates::*;
 pub use self::cluster::*;
 pub use self::fleet::*;
+pub use self::forwarding::*;
 pub use self::networks::*;
+pub use self::notifications::*;
+pub use self::panels::*;
 pub use self::proxy::*;
+pub use self::query::*;
 pub use self::quotas::*;
 pub use self::recovery::*;
 pub use self::routes::*;

@@ -12,7 +12,7 @@ mod listing;
 mod network;
 mod proxy;
 mod tracker;
-mod volumes;
+pub(crate) mod volumes;
 
 use crate::error::{HostError, StartError};
 use crate::host::traits::{self, Containers, ContainersChanged, FileContent, Listing, Running};

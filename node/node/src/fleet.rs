@@ -9,12 +9,16 @@ pub(crate) mod backfill;
 pub(crate) mod containers;
 mod error;
 pub(crate) mod exposition;
+pub(crate) mod forwarding;
 pub(crate) mod history;
 pub(crate) mod images;
 mod link;
 pub(crate) mod logs;
 pub(crate) mod metrics;
+pub(crate) mod networks;
+pub mod promql;
 pub(crate) mod requests;
+pub(crate) mod rules;
 pub(crate) mod summaries;
 pub mod targets;
 
@@ -104,10 +108,16 @@ pub(crate) enum Work {
     Metrics,
     /// Writes of samples. On a stalled disk they must not hold the threads for reads.
     Write,
+    /// PromQL queries of clients, on this node or another. Each takes up to 120 MB.
+    Queries,
+    /// PromQL queries of rules, which must not wait for those of clients.
+    Rules,
+    /// Reads of samples and log lines for forwarding, and writes of its cursors.
+    Forward,
 }
 
 /// The maximum number of threads for each class of [`Work`].
-const THREADS: [usize; 6] = [3, 2, 2, 8, 1, 1];
+const THREADS: [usize; 9] = [3, 2, 2, 8, 1, 1, 2, 2, 2];
 
 /// This host and, if a node runs, the other members of its mesh.
 #[derive(Debug, Clone)]
@@ -119,9 +129,11 @@ struct Shared {
     process: Option<NodeProcess>,
     threads: [Arc<Semaphore>; THREADS.len()],
     graphs: Semaphore,
+    queries: Arc<Semaphore>,
     questions: Semaphore,
     followers: Arc<Semaphore>,
     quota: std::sync::Mutex<summaries::Quota>,
+    evaluations: Mutex<rules::Evaluations>,
 }
 
 /// The parts of a running node that requests use.
@@ -136,12 +148,14 @@ pub(crate) struct NodeProcess {
     known_apis: Mutex<BTreeMap<String, SocketAddr>>,
     pub(crate) api_requests: AtomicU64,
     pub(crate) api_failures: AtomicU64,
+    pub(crate) requests: summaries::Requests,
+    pub(crate) forwarded: forwarding::Forwarded,
 }
 
 impl NodeProcess {
     pub(crate) fn new(mesh: Mesh, handle: Handle, edge: Edge, api: Option<SocketAddr>) -> Self {
-        let (api_requests, api_failures) = Default::default();
-        Self { mesh, handle, edge, api, known_apis: Mutex::default(), api_requests, api_failures }
+        let (api_requests, api_failures, requests, forwarded) = Default::default();
+        Self { mesh, handle, edge, api, known_apis: Mutex::default(), api_requests, api_failures, requests, forwarded }
     }
 }
 
@@ -196,9 +210,11 @@ impl Fleet {
             process,
             threads,
             graphs: Semaphore::new(GRAPHS_MAX),
+            queries: Arc::new(Semaphore::new(promql::CLIENTS_MAX)),
             questions,
             followers,
             quota: std::sync::Mutex::default(),
+            evaluations: Mutex::default(),
         }))
     }
 

@@ -5,6 +5,8 @@
 pub(crate) mod disk;
 mod routes;
 
+use crate::alerts::Alerts;
+use crate::fleet::{Fleet, now_ms};
 use crate::images::mirror;
 use crate::routes::Routes;
 use crate::routes::certificates::Certificates;
@@ -48,6 +50,9 @@ struct Context {
     certificates: Certificates,
     /// The current problems of the task that maintains container networking.
     network: watch::Receiver<Vec<Symptom>>,
+    intake: crate::intake::Problems,
+    fleet: Fleet,
+    alerts: Alerts,
     /// A folder on the file system of the data directory.
     folder: PathBuf,
 }
@@ -57,6 +62,9 @@ pub(crate) async fn start(
     node: &mut Startup,
     routes: &Routes,
     network: watch::Receiver<Vec<Symptom>>,
+    intake: crate::intake::Problems,
+    fleet: Fleet,
+    alerts: &Alerts,
 ) -> Result<(), p2p::mesh::Error> {
     let folder = node.options.mesh.dir.clone();
     let disk = disk::Monitor::new(&node.mesh, &node.handle, node.clock, &folder, node.engine.roots()).await?;
@@ -68,6 +76,9 @@ pub(crate) async fn start(
         edge: routes.edge.clone(),
         certificates: routes.certificates.clone(),
         network,
+        intake,
+        fleet,
+        alerts: alerts.clone(),
         folder,
     };
     node.defer("health", follow(context));
@@ -97,11 +108,15 @@ impl Context {
         let folder = self.folder.clone();
         let mut symptoms = routes.check(&self.edge, self.clock.now()).await;
         symptoms.extend(self.network.borrow().iter().cloned());
+        symptoms.extend(self.intake.symptoms());
+        symptoms.extend(self.fleet.process().into_iter().flat_map(|process| process.forwarded.symptoms(now_ms())));
+        symptoms.extend(self.alerts.symptoms(&self.fleet));
         symptoms.extend(membership(&status, &members, self.clock.unix_ms()));
         symptoms.extend(self.handle.query(move |core, _| paths(core, &me)).await?);
         symptoms.extend(crate::spawn_blocking(move || disk(&folder)).await.ok()?);
         symptoms.extend(self.certificates.loaded().into_iter().filter_map(certificate));
         symptoms.extend(self.shared_rows(&members).await?);
+        symptoms.extend(crate::notifications::failures(&self.mesh).await?);
 
         let findings = onsets.update(symptoms, self.clock.now());
         let published = findings.iter().filter(|finding| finding.symptom.is_published()).cloned().collect();

@@ -8,18 +8,24 @@
 //! restarts.
 
 pub mod adapter;
+mod alerts;
 mod calls;
 pub mod cluster;
 pub mod error;
 pub mod fleet;
+mod forward;
 mod health;
 pub mod host;
 pub mod images;
 pub mod instances;
+mod intake;
 pub mod journal;
 pub mod network;
+mod notifications;
 pub mod operation;
+mod outbound;
 mod process;
+mod recorder;
 pub mod routes;
 #[cfg(test)]
 mod samples;
@@ -29,6 +35,7 @@ mod startup;
 mod streams;
 pub mod volumes;
 
+pub use self::alerts::files::parse as parse_rules;
 pub use process::Process;
 
 use error::HostError;
@@ -61,6 +68,8 @@ pub struct Options {
     pub is_lan_trusted: bool,
     /// The settings for ordering certificates. Without them, this node orders none.
     pub acme: Option<routes::certificates::Acme>,
+    /// The address on which the node accepts GELF messages, over UDP and TCP.
+    pub gelf: Option<std::net::SocketAddr>,
 }
 
 /// An error that prevents a node from starting or forces it to exit.

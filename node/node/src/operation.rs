@@ -9,6 +9,7 @@
 //! An operation may use several parts of the node, so this module lies above all of them.
 
 mod addresses;
+mod alerts;
 mod autoscale;
 mod backup;
 mod certificates;
@@ -20,6 +21,7 @@ mod errors;
 mod features;
 mod feed;
 mod fleet;
+mod forwarding;
 mod homes;
 mod jobs;
 mod kv;
@@ -28,9 +30,12 @@ mod mirrors;
 mod network_check;
 mod networks;
 mod nodes;
+mod notifications;
 mod observe;
 mod one_off;
+mod panels;
 mod progress;
+mod query;
 mod quotas;
 mod rebalance;
 mod recovery;
@@ -39,6 +44,7 @@ mod release_drivers;
 mod routes;
 mod secrets;
 mod services;
+mod silences;
 mod stacks;
 pub mod standby;
 mod stream;

@@ -71,12 +71,16 @@ impl Process {
         let secrets = secrets::start(&mut node).await?;
         let routes = routes::start(&mut node, secrets.clone()).await?;
         let pushes = images::start(&mut node).await?;
-        let worker = instances::start(&mut node, facts.clone(), secrets, &pushes).await?;
+        let worker = instances::start(&mut node, facts.clone(), secrets.clone(), &pushes).await?;
         let volumes = volumes::start(&mut node, worker.fetches()).await?;
         let (address, tls_endpoint) = tls.unzip();
         let fleet = fleet::start(&mut node, observed, routes.edge.clone(), address).await?;
+        crate::recorder::start(&mut node, &fleet, &routes);
+        crate::forward::start(&mut node, &fleet, secrets);
         let (network, symptoms) = network::start(&mut node, facts.clone(), key, routes.edge.clone());
-        health::start(&mut node, &routes, symptoms).await?;
+        let intake = crate::intake::start(&mut node, &fleet, routes.edge.clone());
+        let alerts = crate::alerts::start(&mut node, &fleet).await?;
+        health::start(&mut node, &routes, symptoms, intake, fleet.clone(), &alerts).await?;
         let writer = cluster::start(&mut node);
         services::start(&mut node, inputs, &facts, worker.clone(), routes.edge.clone(), network.clone(), &writer)
             .await?;
@@ -93,6 +97,7 @@ impl Process {
             volumes,
             edge: routes.edge,
             network,
+            alerts,
             fleet,
             clock,
             socket: node.options.socket,
@@ -272,6 +277,7 @@ pub(crate) mod tests {
             acme: None,
             range: None,
             is_lan_trusted: false,
+            gelf: None,
         }
     }
 

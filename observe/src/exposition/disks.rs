@@ -134,6 +134,15 @@ pub(super) fn mounts(files: &Files, roots: &Roots) -> Option<Vec<Mount>> {
     Some(mounts)
 }
 
+/// Returns node_exporter's labels for the file system that holds the data directory.
+pub(super) fn labels_of_data(files: &Files, roots: &Roots) -> Option<BTreeMap<String, String>> {
+    let data = roots.data.canonicalize().ok()?;
+    let mounts = parse_mounts(&files.text("proc/self/mounts")?, roots).into_iter();
+    let mount = mounts.filter(|mount| data.starts_with(&mount.point)).max_by_key(|mount| mount.point.len())?;
+    let labels = [("device", mount.device), ("fstype", mount.kind), ("mountpoint", mount.point)];
+    Some(labels.map(|(name, value)| (name.to_owned(), value)).into())
+}
+
 fn parse_mounts(text: &str, roots: &Roots) -> Vec<Mount> {
     let mount = |line: &str| {
         let mut words = line.split(' ').map(unescape);

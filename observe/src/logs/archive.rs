@@ -6,6 +6,7 @@
 
 use super::budget::{self, Budget, Usage};
 use super::catalog;
+use super::external;
 use super::file::{self, LogFile};
 use super::origin::Origin;
 use super::segment::{self, Segment};
@@ -60,6 +61,11 @@ pub(super) fn run(engine: &Engine, budget: Budget, now: Nanos) -> io::Result<Arc
     }
     archive.enforce();
     let mut failure = None;
+    for kept in engine.rotated_logs() {
+        if let Err(error) = kept.retire_if_idle(now) {
+            failure.get_or_insert_with(|| failed("archive", &kept.folder)(error));
+        }
+    }
     let mut stuck = Vec::new();
     for kept in engine.rotated_logs().iter().chain(removed.iter().rev()) {
         let origin = catalog::origin(kept);
@@ -82,7 +88,8 @@ pub(super) fn run(engine: &Engine, budget: Budget, now: Nanos) -> io::Result<Arc
 pub(super) fn delete_removed(engine: &Engine) {
     let folder = catalog::archive(engine);
     for segment in segment::list(&folder).unwrap_or_default() {
-        if engine.roots().container_data(&segment.container).try_exists().is_ok_and(|exists| !exists) {
+        let is_gone = engine.roots().container_data(&segment.container).try_exists().is_ok_and(|exists| !exists);
+        if is_gone && segment.container.len() != external::ID_DIGITS {
             fs::remove_file(segment.path(&folder)).ok();
         }
     }

@@ -29,7 +29,7 @@ const ATTEMPTS_MAX: usize = 8;
 #[derive(Debug, Clone, Default)]
 pub(super) struct Log {
     pub(super) origin: Origin,
-    /// True if the container has not been removed.
+    /// True if the container has not been removed, or if a route or a sender has an open file.
     pub(super) exists: bool,
     /// True if the container exists and the clock was never set back while it wrote.
     is_sorted: bool,
@@ -144,6 +144,12 @@ impl Listing<'_> {
     }
 
     fn add_kept(&mut self, kept: &Kept) {
+        if let Some(current) = kept.current_file()
+            && let Some(log) = self.log(origin(kept))
+        {
+            (log.exists, log.is_sorted, log.own_files) = (true, true, 1);
+            self.add_plain(&kept.description.id, &current);
+        }
         let paths = kept.log_files();
         let lost_until = kept.description.lost_until;
         if (!paths.is_empty() || lost_until > 0)

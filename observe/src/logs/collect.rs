@@ -1,10 +1,9 @@
 //! Turns matching records into the lines, the count and the histogram of an answer.
 
 use super::answer::{ANSWER_BYTES_MAX, Answer};
-use super::fields;
 use super::histogram::Histogram;
 use super::line::{Line, LineId};
-use super::origin::{Origin, key};
+use super::origin::Origin;
 use super::query::without_ending;
 use super::request::Search;
 use crate::series::Millis;
@@ -17,7 +16,7 @@ const TEXT_BYTES_MAX: usize = 128 << 10;
 
 /// Returns the ID of a line at the start of a container's file. The caller sets time and offset.
 pub(super) fn file_id(origin: &Origin, rank: u64) -> LineId {
-    LineId { time: 0, container: u64::from_str_radix(key(&origin.id), 16).unwrap_or(0), file: rank, offset: 0 }
+    LineId { time: 0, container: origin.number(), file: rank, offset: 0 }
 }
 
 /// Returns a line without its time and fields, which [`completed`] adds.
@@ -29,6 +28,7 @@ pub(super) fn line(id: LineId, origin: &Origin, entry: &Entry) -> Line {
         id,
         time: String::new(),
         node,
+        source: origin.source(),
         container,
         name,
         service,
@@ -37,11 +37,13 @@ pub(super) fn line(id: LineId, origin: &Origin, entry: &Entry) -> Line {
         text: String::from_utf8_lossy(kept).into_owned(),
         cut_bytes: (whole.len() - kept.len()) as u64,
         fields: BTreeMap::new(),
+        before: Vec::new(),
+        after: Vec::new(),
     }
 }
 
 pub(super) fn completed(line: Line) -> Line {
-    Line { time: rfc3339(line.id.time), fields: fields::list(&line.text), ..line }
+    Line { time: rfc3339(line.id.time), ..line }.with_fields()
 }
 
 /// Keeps the newest lines that fit into an answer, and counts all.

@@ -6,7 +6,7 @@
 use super::block::{self, BLOCK_BYTES_MAX};
 use super::need::Need;
 use super::segment::{FileId, Index, Segment};
-use super::words;
+use super::{trace, words};
 use kernel::file::absent;
 use std::fs::File;
 use std::io::{self, Seek};
@@ -21,6 +21,8 @@ const PEEK_BYTES: [usize; 2] = [2 << 10, 256 << 10];
 /// The size of the first block that is read from the end of a file. It is small because most
 /// searches want only the last lines.
 pub(super) const BLOCK_BYTES_MIN: usize = 128 << 10;
+/// The size of the look at the records before a block. It holds [`trace::NEAR`] ordinary ones.
+const GLANCE_BYTES: usize = 16 << 10;
 /// An unfinished long line at the end of a log stays hidden until the log is this old.
 const LINE_WAIT: Duration = Duration::from_secs(1);
 
@@ -142,6 +144,15 @@ impl LogFile {
             self.end = start + block::last_cut(&buffer[bytes]) as u64;
         }
         Ok(())
+    }
+
+    /// Returns true if a short read shows that no trace reaches across the offset `end`.
+    pub(super) fn has_no_anchor_before(&self, end: u64) -> bool {
+        let Place::Plain { path, .. } = &self.place else { return false };
+        let mut buffer = [0; GLANCE_BYTES];
+        let range = end.saturating_sub(GLANCE_BYTES as u64)..end;
+        let Ok(bytes) = self.open(path).and_then(|file| read(&file, range, &mut buffer)) else { return false };
+        block::records(bytes).rev().take_while(|record| !trace::is_anchor_record(record)).nth(trace::NEAR).is_some()
     }
 
     /// Opens the plain file, unless rotation has given its name to another one.

@@ -4,22 +4,24 @@
 //! call. A container that stays too far ahead of the reader has lines skipped, with a warning.
 
 use super::answer::{ANSWER_BYTES_MAX, Batch};
-use super::block;
 use super::catalog::{self, Log, Selection, Warnings};
 use super::collect;
+use super::context::Context;
 use super::file::{self, LogFile};
+use super::hits::{self, Hit};
 use super::line::{Line, LineId};
-use super::listings::Listings;
-use super::origin::key;
+use super::origin::{Source, key};
 use super::query::Query;
 use super::request::{Cursor, Position, Search};
 use super::segment::FileId;
+use super::trace;
+use super::window::{self, Place};
+use crate::Host;
 use engine::Engine;
+use engine::log::Entry;
 use kernel::sync::locked;
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
-use std::ops::ControlFlow;
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 use text::quantity::show_size;
 use text::time::Nanos;
@@ -48,7 +50,7 @@ fn is_recent(log: &Log, horizon: Nanos) -> bool {
 }
 
 fn position(file: &LogFile, offset: u64) -> Position {
-    Position { first: file.id.first, inode: file.id.inode, offset, absences: 0 }
+    Position { first: file.id.first, inode: file.id.inode, offset, absences: 0, unfinished: None }
 }
 
 /// Hides the unfinished line at the end of a log. After a failure, that line arrives in two parts.
@@ -76,17 +78,22 @@ struct Reader {
     /// The index of the file and the offset from which to read.
     file: usize,
     offset: u64,
+    /// See [`Position::unfinished`].
+    unfinished: Option<LineId>,
+    /// True if the next match is left to the next call, such as a stack trace that may still grow.
+    is_waiting: bool,
 }
 
 impl Reader {
     /// Continues at `from`. Also returns false if the file of that position has been deleted.
     fn new(log: Log, from: Position) -> (Self, bool) {
         let id = FileId { first: from.first, inode: from.inode };
+        let unfinished = from.unfinished;
         if let Some(file) = log.files.iter().position(|file| file.id == id) {
-            return (Self { log, file, offset: from.offset }, true);
+            return (Self { log, file, offset: from.offset, unfinished, is_waiting: false }, true);
         }
         let file = log.files.iter().position(|file| file.id.first >= id.first);
-        let mut reader = Self { log, file: file.unwrap_or(0), offset: 0 };
+        let mut reader = Self { log, file: file.unwrap_or(0), offset: 0, unfinished, is_waiting: false };
         if file.is_none() {
             reader.skip_to_end();
         }
@@ -113,17 +120,22 @@ struct Run<'a> {
     bytes: usize,
     warnings: Warnings,
     buffer: Vec<u8>,
+    windows: window::Reader<'a>,
+    context: Context<'a>,
+    now: Nanos,
 }
 
+/// Also returns true if the next call has more to read. Lines are skipped beyond `backlog_max`.
 pub(super) fn run(
-    engine: &Engine,
-    listings: &Mutex<Listings>,
+    host: &Host,
+    backlog_max: u64,
     node: &str,
     search: &Search,
     query: &Query,
     from: Option<&Cursor>,
     now: Nanos,
-) -> Batch {
+) -> (Batch, bool) {
+    let engine = host.engine();
     let oldest = horizon(now).min(from.map_or(Nanos::MAX, |cursor| cursor.horizon));
     let is_known = |id: &str| from.is_some_and(|cursor| cursor.positions.contains_key(key(id)));
     let selection = Selection {
@@ -132,29 +144,32 @@ pub(super) fn run(
         segment: &|segment| segment.file.first >= oldest || is_known(&segment.container),
     };
     let (lines, warnings) = Default::default();
-    let mut run = Run { engine, search, query, lines, bytes: 0, warnings, buffer: file::buffer() };
-    let mut known = locked(listings);
+    let windows = window::Reader::new(engine);
+    let context = Context::new(engine, search, query);
+    let buffer = file::buffer();
+    let mut run = Run { engine, search, query, lines, bytes: 0, warnings, buffer, windows, context, now };
+    let mut known = locked(&host.listings);
     let mut logs = catalog::list_again(engine, &mut known, &selection, &mut run.warnings);
     drop(known);
-    let cursor = match from {
-        Some(from) => run.all(logs, from, horizon(now)),
-        None => cursor_at_end(&mut logs, now),
+    let (cursor, has_more) = match from {
+        Some(from) => run.all(logs, from, horizon(now), backlog_max),
+        None => (cursor_at_end(&mut logs, now), false),
     };
     run.lines.sort_by_key(|line| line.id);
     let lines = run.lines.into_iter().map(collect::completed).collect();
-    Batch { lines, warnings: run.warnings.0, cursors: [(node.to_owned(), cursor)].into() }
+    (Batch { lines, warnings: run.warnings.0, cursors: [(node.to_owned(), cursor)].into() }, has_more)
 }
 
 impl Run<'_> {
-    fn all(&mut self, logs: Vec<Log>, from: &Cursor, horizon: Nanos) -> Cursor {
+    fn all(&mut self, logs: Vec<Log>, from: &Cursor, horizon: Nanos, backlog_max: u64) -> (Cursor, bool) {
         let absent = from.positions.iter().filter(|(_, position)| position.absences < ABSENCES_MAX);
         let absent = absent.map(|(key, old)| (key.clone(), Position { absences: old.absences + 1, ..*old }));
         let mut cursor = Cursor { horizon, positions: absent.collect() };
         let mut readers: Vec<_> = logs.into_iter().filter_map(|log| self.reader(log, from)).collect();
         readers.sort_by_key(Reader::backlog);
-        self.take_turns(&mut readers);
+        let has_more = self.take_turns(&mut readers);
         for mut reader in readers {
-            if reader.backlog() > BACKLOG_BYTES_MAX {
+            if reader.backlog() > backlog_max {
                 let name = &reader.log.origin.name;
                 let size = show_size(reader.backlog());
                 self.warnings.push(format!(
@@ -164,20 +179,29 @@ impl Run<'_> {
             }
             let key = key(&reader.log.origin.id);
             if is_recent(&reader.log, horizon) || reader.backlog() > 0 {
-                cursor.positions.insert(key.to_owned(), position(&reader.log.files[reader.file], reader.offset));
+                let next = position(&reader.log.files[reader.file], reader.offset);
+                cursor.positions.insert(key.to_owned(), Position { unfinished: reader.unfinished, ..next });
             } else {
                 cursor.positions.remove(key);
             }
         }
-        cursor
+        (cursor, has_more)
     }
 
     /// Returns a reader at the position that `from` implies for the log, unless it has no file.
     fn reader(&mut self, mut log: Log, from: &Cursor) -> Option<Reader> {
         let last = log.files.last()?;
-        let start = if is_recent(&log, from.horizon) { Position::default() } else { position(last, last.end) };
+        let end = position(last, last.end);
+        let start = match log.origin.source() {
+            Source::Container if is_recent(&log, from.horizon) => Position::default(),
+            Source::Container => end,
+            // A route or a sender can return after days, and its older files are not new.
+            Source::Access | Source::Gelf => {
+                log.files.iter().find(|file| file.id.first >= from.horizon).map_or(end, |file| position(file, 0))
+            }
+        };
         let start = from.positions.get(key(&log.origin.id)).copied().unwrap_or(start);
-        if start != position(last, last.end) {
+        if (Position { unfinished: None, ..start }) != end {
             settle(&mut log, &mut self.buffer);
         }
         let (reader, is_whole) = Reader::new(log, start);
@@ -195,7 +219,8 @@ impl Run<'_> {
             .push(format!("lines of {} may be missing: a file was deleted before it was read", log.origin.name));
     }
 
-    fn take_turns(&mut self, readers: &mut [Reader]) {
+    /// Returns true if a limit has ended the turns.
+    fn take_turns(&mut self, readers: &mut [Reader]) -> bool {
         let began = Instant::now();
         let mut waiting: VecDeque<_> = readers.iter_mut().filter(|reader| reader.backlog() > 0).collect();
         while let Some(reader) = waiting.pop_front() {
@@ -204,10 +229,11 @@ impl Run<'_> {
                 reader.offset = reader.log.files[reader.file].end;
             }
             if self.bytes >= ANSWER_BYTES_MAX || began.elapsed() >= TURNS_TIME {
-                return;
+                return true;
             }
-            waiting.extend(Some(reader).filter(|reader| reader.backlog() > 0));
+            waiting.extend(Some(reader).filter(|reader| reader.backlog() > 0 && !reader.is_waiting));
         }
+        false
     }
 
     /// Reads the next block of a log that has a backlog.
@@ -215,27 +241,44 @@ impl Run<'_> {
         while reader.offset >= reader.log.files[reader.file].end {
             (reader.file, reader.offset) = (reader.file + 1, 0);
         }
-        let Reader { log, file, offset } = reader;
+        let Reader { log, file, offset, unfinished, is_waiting } = reader;
         let (start, bytes) =
             log.read(self.engine, *file, |file| file.read_from(*offset, BLOCK_BYTES, &mut self.buffer))?;
         if start > *offset {
             self.warn_of_gap(log);
         }
         *offset = start + bytes.len() as u64;
-        let file = collect::file_id(&log.origin, log.rank(*file));
         let began = Instant::now();
-        let flow = block::scan(&self.buffer[bytes], self.query.prefilter(), &mut |offset, entry| {
-            if self.search.includes_time(entry.time) && self.query.matches(&log.origin, entry.stream, &entry.text) {
-                let line = collect::line(
-                    LineId { time: entry.time, offset: start + offset as u64, ..file },
-                    &log.origin,
-                    entry,
-                );
-                self.bytes += line.bytes();
-                self.lines.push(line);
+        let mut matches = Vec::new();
+        let mut found = |hit: Hit<'_>| {
+            if self.search.includes_time(hit.id.time) {
+                let is_growing = hit.open_since.is_some_and(|time| self.now.abs_diff(time) < trace::PAUSE_MAX);
+                matches.push((hit.offset, is_growing, collect::line(hit.id, hit.origin, hit.entry)));
             }
-            if began.elapsed() < BLOCK_TIME { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-        });
+        };
+        let mut is_late = |_: &Entry| began.elapsed() >= BLOCK_TIME;
+        let records = (Place { file: *file, offset: start }, &self.buffer[bytes]);
+        let flow = hits::scan(&mut self.windows, log, records, self.query, &mut is_late, &mut found);
+        matches.sort_by_key(|(offset, ..)| *offset);
+        // A call sees each log at one length, so a match from an earlier turn has nothing new.
+        let earlier = unfinished.take_if(|id| self.lines.iter().all(|line| line.id != *id));
+        if let Some((line, is_unfinished)) = earlier.and_then(|id| self.context.line(log, id)) {
+            *unfinished = is_unfinished.then_some(line.id);
+            self.bytes += line.bytes();
+            self.lines.push(line);
+        }
+        for (at, is_growing, line) in matches {
+            // Context can make the matches of one block larger than a batch.
+            if is_growing || (self.search.has_context() && self.bytes >= ANSWER_BYTES_MAX / 2) {
+                (*offset, *is_waiting) = (at, true);
+                break;
+            }
+            let whole = self.search.has_context().then(|| self.context.line(log, line.id)).flatten();
+            let (line, is_unfinished) = whole.unwrap_or((line, false));
+            *unfinished = is_unfinished.then_some(line.id);
+            self.bytes += line.bytes();
+            self.lines.push(line);
+        }
         if flow.is_break() {
             self.warnings.push(format!("skipped lines of {}: the query is too slow", log.origin.name));
         }

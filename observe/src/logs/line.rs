@@ -1,5 +1,6 @@
 //! A log line as a search returns it.
 
+use super::origin::Source;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -18,6 +19,9 @@ pub struct Line {
     pub time: String,
     /// The name of the node.
     pub node: String,
+    /// The kind of log. For `access` and `gelf`, `container` and `name` are a route or a sender.
+    #[serde(default)]
+    pub source: Source,
     /// The full ID of the container.
     pub container: String,
     /// The name of the container.
@@ -28,12 +32,50 @@ pub struct Line {
     pub slot: String,
     /// `stdout` or `stderr`.
     pub stream: String,
-    /// The line without its line ending.
+    /// The line without its line ending. A stack trace is one entry, with `\n` between its lines.
     pub text: String,
     /// The number of bytes that were cut from the end of a very long `text`.
     pub cut_bytes: u64,
     /// The values of a line that is a JSON object. Dots join nested keys.
     pub fields: BTreeMap<String, String>,
+    /// The preceding lines of the same log, oldest first, if the search has `before_context`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub before: Vec<Neighbour>,
+    /// The following lines of the same log, oldest first, if the search has `after_context`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub after: Vec<Neighbour>,
+}
+
+/// A line or a stack trace near a match. It has the origin of that match.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "LogNeighbour")]
+#[schemars(extend("x-public" = true))]
+pub struct Neighbour {
+    pub id: LineId,
+    /// The time in RFC 3339 format, with nine decimal places.
+    pub time: String,
+    /// `stdout` or `stderr`.
+    pub stream: String,
+    /// The line without its line ending, or the lines of a stack trace.
+    pub text: String,
+    /// The number of bytes that were cut from the end of a very long `text`.
+    pub cut_bytes: u64,
+    /// True if the query matches this line too.
+    pub is_match: bool,
+}
+
+impl Neighbour {
+    /// Returns the approximate size of the line in an answer.
+    pub(super) fn bytes(&self) -> usize {
+        /// The keys, the ID and the time.
+        const FIXED_BYTES: usize = 200;
+        FIXED_BYTES + json_bytes(&self.text)
+    }
+}
+
+/// JSON needs up to six bytes for a control character.
+fn json_bytes(text: &str) -> usize {
+    text.len() + 5 * text.bytes().filter(|byte| *byte < b' ').count()
 }
 
 impl Line {
@@ -42,13 +84,20 @@ impl Line {
         if self.slot.is_empty() { self.name.clone() } else { format!("{}.{}", self.service, self.slot) }
     }
 
+    /// Sets the fields from the text.
+    #[must_use]
+    pub fn with_fields(self) -> Self {
+        Self { fields: super::fields::list(&self.text), ..self }
+    }
+
     /// Returns the approximate size of the line in an answer.
     pub(super) fn bytes(&self) -> usize {
         /// The keys, the IDs and the time.
         const FIXED_BYTES: usize = 350;
-        // JSON needs six bytes for a control character, and the fields repeat the text.
-        let text = self.text.len() + 5 * self.text.bytes().filter(|byte| *byte < b' ').count();
+        // The fields repeat the text.
+        let text = json_bytes(&self.text);
         FIXED_BYTES
+            + self.before.iter().chain(&self.after).map(Neighbour::bytes).sum::<usize>()
             + 2 * self.name.len()
             + text * if self.text.trim_ascii_start().starts_with(['{', '\x1b']) { 2 } else { 1 }
     }
@@ -69,6 +118,13 @@ pub struct LineId {
     pub(super) file: u64,
     /// The offset of the line in its file.
     pub(super) offset: u64,
+}
+
+impl LineId {
+    /// Compares two IDs without their times, which nodes adjust to each other's clocks.
+    pub fn is_same_line(self, other: Self) -> bool {
+        Self { time: other.time, ..self } == other
+    }
 }
 
 impl fmt::Display for LineId {

@@ -1,12 +1,39 @@
 //! The container that wrote a log, and the selection of containers by name.
 
 use crate::metrics::names::container_labels;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use text::wildcard;
 
 /// A shorter text selects no container by its ID, so that `db` is only a name.
 const ID_DIGITS_MIN: usize = 6;
+
+/// The kind of a log.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+#[schemars(rename = "LogSource")]
+#[schemars(extend("x-public" = true))]
+pub enum Source {
+    /// The output of a container.
+    #[default]
+    Container,
+    /// The requests of a route.
+    Access,
+    /// The messages of a GELF sender.
+    Gelf,
+}
+
+impl Source {
+    /// Tells the kind from a log's name. The name of a container has no slash.
+    pub(super) fn of(name: &str) -> Self {
+        match name.split_once('/') {
+            Some(("route", _)) => Self::Access,
+            Some(("gelf", _)) => Self::Gelf,
+            _ => Self::Container,
+        }
+    }
+}
 
 /// The container that wrote a log.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,6 +60,16 @@ impl Origin {
         Self { node: String::new(), id: id.to_owned(), name, service, slot }
     }
 
+    /// Returns the part of a line's ID that names this log.
+    pub(super) fn number(&self) -> u64 {
+        u64::from_str_radix(key(&self.id), 16).unwrap_or(0)
+    }
+
+    /// Returns the kind of the log.
+    pub fn source(&self) -> Source {
+        Source::of(&self.name)
+    }
+
     /// Returns true if `pattern` names the container's service (`web`) or replica (`web.2`).
     pub(super) fn is_service(&self, pattern: &str) -> bool {
         !self.service.is_empty()
@@ -52,6 +89,9 @@ impl Origin {
     /// name.
     pub(super) fn owner(&self, image: Option<&str>) -> u64 {
         let (kind, name) = match image {
+            // A sender chooses its name, and any client can cause requests.
+            _ if self.source() == Source::Gelf => (3, ""),
+            _ if self.source() == Source::Access => (4, ""),
             _ if !self.service.is_empty() => (0, self.service.as_str()),
             Some(image) => (1, image),
             None => (2, self.name.as_str()),

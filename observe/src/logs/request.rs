@@ -12,6 +12,8 @@ use text::time::Nanos;
 pub const LIMIT_DEFAULT: usize = 200;
 /// Maximum number of lines in one answer. [`Search::before`] fetches further pages.
 pub const LIMIT_MAX: usize = 5_000;
+/// Maximum number of lines on each side of a match.
+pub const CONTEXT_MAX: usize = 500;
 /// Maximum number of buckets in a histogram. A screen cannot show more.
 pub const BUCKETS_MAX: u32 = 1_000;
 /// Time for which one host searches by default. It is enough for tens of gigabytes in the cache.
@@ -36,6 +38,13 @@ pub struct Search {
     pub before: Option<LineId>,
     /// Includes only lines after this one, for a client that lost its connection.
     pub after: Option<LineId>,
+    /// Returns only the line with this ID, whether it matches or not, with its context.
+    pub around: Option<LineId>,
+    /// The number of preceding lines to add to each line, at most [`CONTEXT_MAX`].
+    pub before_context: usize,
+    /// The number of following lines to add to each line, at most [`CONTEXT_MAX`]. A follower gets
+    /// a line again whenever more of these have been written.
+    pub after_context: usize,
     /// Services (`web`) or replicas (`web.2`), of which one must match. Empty selects all.
     pub services: Vec<String>,
     /// Container names or ID prefixes, of which one must match. Empty selects all.
@@ -62,6 +71,9 @@ impl Default for Search {
             until: None,
             before: None,
             after: None,
+            around: None,
+            before_context: 0,
+            after_context: 0,
             services: Vec::new(),
             containers: Vec::new(),
             limit: LIMIT_DEFAULT,
@@ -85,6 +97,9 @@ pub enum InvalidSearch {
     /// The time range is empty.
     #[error("since is later than until")]
     EmptyRange,
+    /// `around` is combined with an option that needs a search.
+    #[error("around cannot be combined with follow, count or buckets")]
+    Around,
 }
 
 impl Search {
@@ -95,6 +110,7 @@ impl Search {
     pub fn check(&self) -> Result<Query, InvalidSearch> {
         let limits = [
             ("limit", self.limit as u64, LIMIT_MAX as u64),
+            ("the context", self.before_context.max(self.after_context) as u64, CONTEXT_MAX as u64),
             ("buckets", self.buckets.into(), BUCKETS_MAX.into()),
             ("the timeout in milliseconds", self.timeout_ms, TIMEOUT_MS_MAX),
         ];
@@ -104,6 +120,9 @@ impl Search {
         if self.since.zip(self.until).is_some_and(|(since, until)| since > until) {
             return Err(InvalidSearch::EmptyRange);
         }
+        if self.around.is_some() && (self.follow || self.counts_all()) {
+            return Err(InvalidSearch::Around);
+        }
         Ok(Query::parse(&self.query, self.case)?)
     }
 
@@ -112,8 +131,16 @@ impl Search {
         self.count || self.buckets > 0
     }
 
+    /// Returns true if each line gets its neighbours.
+    pub(super) fn has_context(&self) -> bool {
+        self.before_context + self.after_context > 0
+    }
+
     /// Returns the earliest and the latest time of a line that can match.
     pub(super) fn range(&self) -> (Nanos, Nanos) {
+        if self.around.is_some() {
+            return (0, Nanos::MAX);
+        }
         let since = self.since.max(self.after.map(|id| id.time));
         let until = [self.until, self.before.map(|id| id.time)].into_iter().flatten().min();
         (since.unwrap_or(0), until.unwrap_or(Nanos::MAX))
@@ -121,7 +148,8 @@ impl Search {
 
     /// Returns true if `services` and `containers` select a container.
     pub(super) fn selects(&self, origin: &Origin) -> bool {
-        (self.services.is_empty() || self.services.iter().any(|name| origin.is_service(name)))
+        self.around.is_none_or(|id| id.container == origin.number())
+            && (self.services.is_empty() || self.services.iter().any(|name| origin.is_service(name)))
             && (self.containers.is_empty() || self.containers.iter().any(|name| origin.is_container(name)))
     }
 
@@ -161,4 +189,7 @@ pub(super) struct Position {
     pub(super) offset: u64,
     /// The number of calls in a row that did not find the log.
     pub(super) absences: u8,
+    /// The last match, if the log ended before all lines of its `after_context`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) unfinished: Option<LineId>,
 }

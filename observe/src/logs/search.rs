@@ -3,19 +3,22 @@
 //! This order lets a search stop as soon as it has enough lines. A search that runs out of time
 //! has read all logs back to the same moment.
 
-use super::answer::{Answer, Truncation, frequent_fields};
-use super::block::{self, BLOCK_BYTES_MAX};
+use super::answer::{ANSWER_BYTES_MAX, Answer, Truncation, frequent_fields};
+use super::block::BLOCK_BYTES_MAX;
 use super::catalog::{self, Log, Selection, Warnings};
 use super::collect::{self, Collector};
+use super::context::Context;
 use super::file::{self, BLOCK_BYTES_MIN, Wanted};
-use super::follow;
-use super::line::LineId;
+use super::hits::{self, Hit};
+use super::origin::key;
 use super::query::Query;
-use super::request::Search;
+use super::request::{Cursor, Search};
+use super::window::{Place, Reader};
+use super::{follow, trace};
 use engine::Engine;
+use engine::log::Entry;
 use std::collections::BinaryHeap;
 use std::io;
-use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 use text::quantity::show_size;
 use text::time::{Nanos, rfc3339};
@@ -25,6 +28,8 @@ use text::time::{Nanos, rfc3339};
 const READ_BYTES_MAX: u64 = 32 << 30;
 /// The clock is read after this much text has been tested. A regular expression can be slow.
 const CLOCK_BYTES: usize = 16 << 10;
+/// The time for reading context, in addition to that for the search.
+const CONTEXT_TIME: Duration = Duration::from_secs(10);
 
 /// The part of a file that is still to be searched. The greatest task has the newest lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -47,6 +52,7 @@ struct Run<'a> {
     collector: Collector<'a>,
     bytes_read: u64,
     buffer: Vec<u8>,
+    reader: Reader<'a>,
 }
 
 pub(super) fn run(engine: &Engine, node: &str, search: &Search, query: &Query, now: Nanos) -> Answer {
@@ -68,20 +74,58 @@ pub(super) fn run(engine: &Engine, node: &str, search: &Search, query: &Query, n
             "some lines of {name} before {time} are lost: it wrote faster than they were archived, or the disk was full"
         ));
     }
-    let cursor = search.follow.then(|| (node.to_owned(), follow::cursor_at_end(&mut logs, now)));
-    let wanted = Wanted { since, until, need: query.need() };
+    let mut context = Context::new(engine, search, query);
+    if let Some(id) = search.around {
+        let found = logs.iter_mut().filter_map(|log| context.line(log, id));
+        let lines = found.map(|(line, _)| collect::completed(line)).collect();
+        return Answer { lines, containers: logs.len() as u64, warnings: warnings.0, ..Answer::default() };
+    }
+    let mut cursor = search.follow.then(|| follow::cursor_at_end(&mut logs, now));
+    // A trace that begins in time may have its matching line later.
+    let wanted = Wanted { since, until: until.saturating_add(trace::DURATION_MAX), need: query.need() };
     let collector = Collector::new(search);
-    let mut run = Run { engine, search, query, wanted, deadline, collector, bytes_read: 0, buffer: file::buffer() };
+    let reader = Reader::new(engine);
+    let buffer = file::buffer();
+    let mut run = Run { engine, search, query, wanted, deadline, collector, bytes_read: 0, buffer, reader };
     let truncated = run.all(&mut logs, &mut warnings).map(|newest| run.truncation(node, newest));
-    let answer = run.collector.finish(now);
+    let mut answer = run.collector.finish(now);
+    if search.has_context() {
+        add_context(&mut context, &mut logs, &mut answer, cursor.as_mut());
+    }
     Answer {
         fields: frequent_fields(&answer.lines),
         truncated: truncated.into_iter().collect(),
         bytes_read: run.bytes_read,
         containers: logs.len() as u64,
-        warnings: warnings.0,
-        cursors: cursor.into_iter().collect(),
+        warnings: warnings.0.into_iter().chain(answer.warnings).collect(),
+        cursors: cursor.map(|cursor| (node.to_owned(), cursor)).into_iter().collect(),
         ..answer
+    }
+}
+
+/// Adds context to the lines of an answer. Lines that then do not fit are left to the next page.
+fn add_context(context: &mut Context<'_>, logs: &mut [Log], answer: &mut Answer, mut cursor: Option<&mut Cursor>) {
+    let began = Instant::now();
+    let mut bytes = 0;
+    for (index, line) in answer.lines.iter_mut().enumerate() {
+        if began.elapsed() >= CONTEXT_TIME {
+            answer.warnings.push("the time ran out before all lines had their context; ask for fewer".to_owned());
+            return;
+        }
+        let log = logs.iter_mut().find(|log| log.origin.id == line.container);
+        if let Some((found, is_unfinished)) = log.and_then(|log| context.line(log, line.id)) {
+            (line.before, line.after) = (found.before, found.after);
+            let position = cursor.as_mut().and_then(|cursor| cursor.positions.get_mut(key(&line.container)));
+            if let Some(position) = position.filter(|_| is_unfinished) {
+                position.unfinished.get_or_insert(line.id);
+            }
+        }
+        bytes += line.bytes();
+        if bytes > ANSWER_BYTES_MAX {
+            answer.lines.truncate(index);
+            answer.more = true;
+            return;
+        }
     }
 }
 
@@ -117,18 +161,20 @@ impl Run<'_> {
             file.read_before(end, task.block_bytes, &self.wanted, &mut self.buffer)
         })?;
         self.bytes_read += block.bytes.len() as u64;
-        let file = collect::file_id(&log.origin, log.rank(task.file));
         let mut tested = 0;
-        let flow = block::scan(&self.buffer[block.bytes], self.query.prefilter(), &mut |offset, entry| {
-            let id = LineId { time: entry.time, offset: block.start + offset as u64, ..file };
-            if self.search.includes(id) && self.query.matches(&log.origin, entry.stream, &entry.text) {
-                self.collector.push(id, &log.origin, entry);
-            }
+        let mut is_late = |entry: &Entry| {
             tested += entry.text.len();
             let is_late = tested >= CLOCK_BYTES && Instant::now() >= self.deadline;
             tested %= CLOCK_BYTES;
-            if is_late { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-        });
+            is_late
+        };
+        let mut found = |hit: Hit<'_>| {
+            if self.search.includes(hit.id) {
+                self.collector.push(hit.id, hit.origin, hit.entry);
+            }
+        };
+        let records = (Place { file: task.file, offset: block.start }, &self.buffer[block.bytes]);
+        let flow = hits::scan(&mut self.reader, log, records, self.query, &mut is_late, &mut found);
         let newest = task.newest.min(block.newest_before);
         let block_bytes = BLOCK_BYTES_MAX.min(task.block_bytes * 2);
         // After the deadline, the unchanged task ends the search.
@@ -136,7 +182,7 @@ impl Run<'_> {
     }
 
     fn truncation(&self, node: &str, newest: Nanos) -> Truncation {
-        let complete_after = (newest < self.wanted.until).then(|| rfc3339(newest));
+        let complete_after = (newest < self.search.range().1).then(|| rfc3339(newest));
         let rest = complete_after.as_ref().map_or(String::new(), |time| format!("; lines up to {time} may be missing"));
         let limit = match self.bytes_read >= READ_BYTES_MAX {
             true => "its size limit".to_owned(),

@@ -2,6 +2,7 @@
 
 mod naive;
 mod rig;
+mod surroundings;
 
 use super::*;
 use engine::log::Stream;
@@ -217,6 +218,8 @@ fn following_a_flood_skips_lines_with_a_warning_and_serves_other_containers() {
     fs::write(noisy.path(), records.repeat(usize::try_from(follow::BACKLOG_BYTES_MAX).unwrap() / records.len() + 20))
         .unwrap();
     quiet.say(rig.start, "quiet");
+    let (exported, has_more) = rig.host.export_logs("n1", &Search::default(), Some(&cursor)).unwrap();
+    assert!(has_more && exported.warnings.is_empty(), "an export skips nothing");
     let batch = rig.host.follow_logs("n1", &Search::default(), Some(&cursor)).unwrap();
     assert!(batch.lines.len() < 10_000 && batch.lines.iter().any(|line| line.text == "quiet"));
     assert!(batch.warnings[0].starts_with("noisy writes faster"), "{:?}", batch.warnings);

@@ -1,6 +1,6 @@
 //! One node's part of an answer, and the merge of all parts.
 
-use super::query::{Aggregate, MAX_POINTS, MAX_SERIES, MetricsQuery};
+use super::query::{Aggregate, MAX_POINTS, MAX_SERIES, MESH_WIDE, MetricsQuery};
 use crate::series::{Labels, Millis, Series};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -80,7 +80,8 @@ impl MetricsAnswer {
     /// Combines the parts that nodes returned for `query`.
     ///
     /// An answer that would exceed the limits of series or points is cut, with a warning. Of two
-    /// series with equal labels, the one in the earlier part decides where both have a point.
+    /// series with equal labels, the one in the earlier part decides where both have a point. That
+    /// also holds for aggregates of [`MESH_WIDE`] series, of which several nodes have copies.
     pub fn merge(query: &MetricsQuery, parts: impl IntoIterator<Item = MetricsPart>) -> Self {
         let step_ms = query.step().max(1);
         let mut merged = Merged { step: step_ms, aggregate: query.aggregate, ..Merged::default() };
@@ -138,13 +139,14 @@ impl Merged {
             self.omitted += 1;
             return;
         }
+        let aggregate = self.aggregate.filter(|_| !labels.contains_key(MESH_WIDE));
         let points = self.series.entry(labels).or_default();
         self.points -= points.len();
         points.extend(more);
         points.sort_by_key(|point| point.time(self.step));
         points.dedup_by(|later, kept| {
             let same = later.time(self.step) == kept.time(self.step);
-            if let Some(aggregate) = self.aggregate.filter(|_| same) {
+            if let Some(aggregate) = aggregate.filter(|_| same) {
                 kept.add(*later, aggregate);
             }
             same
@@ -155,7 +157,8 @@ impl Merged {
 
     fn finish(self) -> Vec<Series> {
         let aggregate = self.aggregate.unwrap_or(Aggregate::Avg);
-        let series = self.series.into_iter().map(|(labels, points)| {
+        let series = self.series.into_iter().map(|(mut labels, points)| {
+            labels.remove(MESH_WIDE);
             let samples = points.iter().map(|point| (point.time(self.step), point.result(aggregate)));
             Series { labels, samples: samples.filter(|(_, value)| value.is_finite()).collect() }
         });
@@ -166,6 +169,19 @@ impl Merged {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn two_copies_of_a_series_of_the_mesh_count_once_and_fill_each_other() {
+        let part = |times: &[Millis]| {
+            let points = times.iter().map(|&from| Point { from, to: from + 10, weight: 10.0, value: 3.0 }).collect();
+            let labels = [(MESH_WIDE.to_owned(), "1".to_owned())].into();
+            MetricsPart { groups: vec![Group { labels, points }], ..MetricsPart::default() }
+        };
+        let query = MetricsQuery::new(crate::selector::Selector::metric("replicas"), 0, 30);
+        let query = MetricsQuery { step_ms: Some(10), aggregate: Some(Aggregate::Sum), ..query };
+        let once = Series { labels: Labels::new(), samples: vec![(0, 3.0), (10, 3.0), (20, 3.0)] };
+        assert_eq!(MetricsAnswer::merge(&query, [part(&[0, 10]), part(&[10, 20])]).series, [once]);
+    }
 
     #[test]
     fn repeated_labels_count_towards_the_limit_of_a_part() {

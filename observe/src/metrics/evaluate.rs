@@ -2,7 +2,7 @@
 
 use super::answer::{Group, MetricsPart, Point};
 use super::query::{
-    Aggregate, EXPORTED_NODE, MAX_POINTS, MAX_SERIES, MetricsQuery, NODE, QueryError, SUMMARY_OF, Scope,
+    Aggregate, EXPORTED_NODE, MAX_POINTS, MAX_SERIES, MESH_WIDE, MetricsQuery, NODE, QueryError, SUMMARY_OF, Scope,
 };
 use super::track::{Key, Sample, Track, longest_pause};
 use crate::series::{Labels, Millis, Series};
@@ -175,13 +175,13 @@ impl Output<'_> {
     fn group(&mut self, key: &Key, scope: &Scope) -> Result<usize, QueryError> {
         let mut labels = key.labels();
         labels.remove(SUMMARY_OF);
-        if let Some(node) = &scope.node
+        if let Some(node) = scope.node.as_ref().filter(|_| !labels.contains_key(MESH_WIDE))
             && let Some(own) = labels.insert(NODE.to_owned(), node.clone()).filter(|own| own != node)
         {
             labels.insert(EXPORTED_NODE.to_owned(), own);
         }
         if self.query.aggregate.is_some() {
-            labels.retain(|name, _| self.query.by.contains(name));
+            labels.retain(|name, _| self.query.by.contains(name) || name == MESH_WIDE);
         }
         let index = *self.groups.entry(labels).or_insert(self.points.len());
         self.points.resize_with(self.groups.len(), Vec::new);

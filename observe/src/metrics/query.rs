@@ -9,8 +9,11 @@ use std::str::FromStr;
 
 /// The label with the name of the node from which a series comes.
 pub const NODE: &str = "node";
+/// The label, with the value `1`, of a stored series that describes the whole mesh. PromQL hides
+/// it, adds no labels of the storing node, and merges the parts that several nodes have stored.
+pub const MESH_WIDE: &str = "__mesh__";
 /// The name that a program's own label [`NODE`] gets in a mesh, as in Prometheus.
-pub(super) const EXPORTED_NODE: &str = "exported_node";
+pub(crate) const EXPORTED_NODE: &str = "exported_node";
 /// The stored label that marks the summary of another node, and holds that node's name. No scraped
 /// series can have it, because the text format allows no colon in the name of a label.
 pub(crate) const SUMMARY_OF: &str = "summary:of";
@@ -83,6 +86,33 @@ pub enum QueryError {
     Unreadable { path: String, cause: String },
 }
 
+/// The number of samples that a PromQL query may still load. Each takes 16 bytes.
+#[derive(Debug, Clone, Copy)]
+pub struct SampleBudget {
+    limit: usize,
+    left: usize,
+}
+
+impl SampleBudget {
+    /// Allows `limit` samples.
+    pub fn new(limit: usize) -> Self {
+        Self { limit, left: limit }
+    }
+
+    /// Counts a series, whose labels count by their size.
+    pub(crate) fn take_series(&mut self, label_bytes: usize, samples: usize) -> Result<(), QueryError> {
+        self.take(samples.saturating_add(label_bytes / 16 + 8))
+    }
+
+    pub(crate) fn take(&mut self, samples: usize) -> Result<(), QueryError> {
+        self.left = self.left.checked_sub(samples).ok_or_else(|| QueryError::Limit {
+            exceeded: format!("would load more than {} samples into memory", self.limit),
+            advice: "narrow the selectors or shorten the range",
+        })?;
+        Ok(())
+    }
+}
+
 impl MetricsQuery {
     /// Returns the query for the plain values of `selector`, with the default step.
     pub fn new(selector: Selector, since: Millis, until: Millis) -> Self {
@@ -91,11 +121,7 @@ impl MetricsQuery {
 
     /// Returns the distance between points. It depends on the query alone, so all nodes agree.
     pub fn step(&self) -> Millis {
-        self.step_ms.unwrap_or_else(|| {
-            let least = self.until.saturating_sub(self.since) / DEFAULT_STEPS;
-            let round = ROUND_STEPS.into_iter().map(|seconds| seconds * 1000).find(|&step| step >= least);
-            round.unwrap_or((least / 43_200_000 + 1) * 43_200_000)
-        })
+        self.step_ms.unwrap_or_else(|| default_step(self.until.saturating_sub(self.since)))
     }
 
     /// Checks the query. Call this before sending it to other nodes.
@@ -119,6 +145,13 @@ impl MetricsQuery {
             Ok(())
         }
     }
+}
+
+/// Returns a round distance between the points of a graph that shows `length` milliseconds.
+pub fn default_step(length: Millis) -> Millis {
+    let least = length / DEFAULT_STEPS;
+    let round = ROUND_STEPS.into_iter().map(|seconds| seconds * 1000).find(|&step| step >= least);
+    round.unwrap_or((least / 43_200_000 + 1) * 43_200_000)
 }
 
 impl Scope {

@@ -33,9 +33,25 @@ impl Key {
         Self(parts.join("\0"))
     }
 
+    /// Like [`Self::from_parts`], for values that may contain NUL.
+    pub(crate) fn from_sorted(parts: &[&str]) -> Self {
+        let key = Self::from_parts(parts);
+        if memchr::memchr_iter(0, key.0.as_bytes()).count() < parts.len() {
+            return key;
+        }
+        Self(parts.iter().map(|part| part.replace('\0', "\u{fffd}")).collect::<Vec<_>>().join("\0"))
+    }
+
     /// Returns the metric's name, followed by the name and the value of each other label.
     pub(crate) fn parts(&self) -> Vec<&str> {
-        self.0.split('\0').collect()
+        self.split().collect()
+    }
+
+    /// Iterates over [`Self::parts`].
+    pub(crate) fn split(&self) -> impl Iterator<Item = &str> {
+        let mut start = 0;
+        let ends = memchr::memchr_iter(0, self.0.as_bytes()).chain([self.0.len()]);
+        ends.map(move |end| &self.0[std::mem::replace(&mut start, end + 1)..end])
     }
 
     pub(crate) fn text(&self) -> &str {
@@ -108,6 +124,10 @@ impl Track {
     /// that an interrupted compaction leaves. It also keeps the samples from before and after a
     /// backward jump of the clock apart, which would otherwise look like many counter resets.
     pub(crate) fn join(&mut self, other: Self) {
+        if self.samples.last().zip(other.samples.first()).is_some_and(|(last, next)| last.time < next.time) {
+            self.resolution = self.resolution.max(other.resolution);
+            return self.samples.extend(other.samples);
+        }
         let pause = longest_pause(self.resolution);
         let known = self.samples.len();
         for sample in other.samples {

@@ -1,6 +1,7 @@
 //! The data behind the graphs. `--format json` prints it.
 
 use super::graph::Period;
+use super::panel::Combine;
 use crate::series::{Labels, Millis};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
@@ -74,10 +75,11 @@ impl Curve {
     }
 }
 
-/// Subtracts `part` from `whole` at the times that both have.
-pub(super) fn difference(whole: &[(Millis, f64)], part: &[(Millis, f64)]) -> Vec<(Millis, f64)> {
-    let part: BTreeMap<Millis, f64> = part.iter().copied().collect();
-    whole.iter().filter_map(|(time, value)| Some((*time, value - part.get(time)?))).collect()
+/// Combines two series at the times that both have. A division by zero leaves a gap.
+pub(super) fn combined(first: &[(Millis, f64)], second: &[(Millis, f64)], combine: Combine) -> Vec<(Millis, f64)> {
+    let second: BTreeMap<Millis, f64> = second.iter().copied().collect();
+    let samples = first.iter().filter_map(|(time, value)| Some((*time, combine(*value, *second.get(time)?))));
+    samples.filter(|(_, value)| value.is_finite()).collect()
 }
 
 #[cfg(test)]

@@ -69,6 +69,7 @@ pub(crate) enum Unit {
     /// Bytes, shown in powers of 1024.
     Memory,
     BytesPerSecond,
+    Seconds,
     Number,
 }
 
@@ -179,6 +180,8 @@ impl Unit {
             Self::Percent if value.abs() < 1e3 => format!("{}%", decimal(value * 100.0, 2)),
             Self::Memory if is_size => show_memory(whole(value)),
             Self::BytesPerSecond if is_size => format!("{}/s", show_size(whole(value))),
+            Self::Seconds if (0.0..1.0).contains(&value) => format!("{}ms", decimal(value * 1e3, 2)),
+            Self::Seconds if (1.0..1e5).contains(&value) => format!("{}s", decimal(value, 2)),
             _ => number(value),
         }
     }
@@ -189,6 +192,7 @@ impl Unit {
             Self::Percent => 0.01,
             Self::Memory => 1024.0 * 1024.0,
             Self::BytesPerSecond => 1000.0,
+            Self::Seconds => 0.001,
             Self::Number => 0.0,
         }
     }

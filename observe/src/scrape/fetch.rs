@@ -75,7 +75,7 @@ fn redirected(host: SocketAddr, path: &str, location: &str) -> Option<String> {
 fn get(stream: TcpStream, path: &str, deadline: Instant) -> Result<String, Failure> {
     let request = serve::Request::get(utf8_percent_encode(path, ESCAPED).to_string())
         .header("host", stream.peer_addr().map_err(failure)?.to_string())
-        .header("user-agent", concat!("shoal/", env!("CARGO_PKG_VERSION")))
+        .header("user-agent", "shoal-check (metrics)")
         .header("accept", "text/plain;version=0.0.4,*/*;q=0.1")
         .header("accept-encoding", "identity")
         .header("connection", "close")

@@ -23,7 +23,12 @@ const ALL_LABEL_BYTES_MAX: usize = 6 << 20;
 const RESERVED_LABELS: [&str; 8] = ["id", "name", "image", "service", "slot", "stack", "project", "node"];
 /// The beginnings of the names that shoal stores itself. A program's metric of such a name gets the
 /// prefix `exported_`, so that it cannot falsify the graphs of containers and nodes.
-const RESERVED_METRICS: [&str; 5] = ["container_", "machine_", "node_", "scrape_", "shoal_"];
+const RESERVED_METRICS: [&str; 4] = ["container_", "machine_", "node_", "shoal_"];
+
+/// Returns true if no scrape stores a metric of this name.
+pub(crate) fn is_reserved(metric: &str) -> bool {
+    RESERVED_METRICS.iter().any(|start| metric.starts_with(start))
+}
 
 /// The series that count towards the limit: the hash of each, and the start of its last scrape.
 #[derive(Debug, Default)]
@@ -102,8 +107,8 @@ impl Scrape<'_> {
             }
             labels.insert(free, value);
         }
-        let is_reserved = name == "up" || RESERVED_METRICS.iter().any(|start| name.starts_with(start));
-        let name = format!("{}{name}", if is_reserved { "exported_" } else { "" });
+        let is_taken = name == "up" || name.starts_with("scrape_") || is_reserved(name);
+        let name = format!("{}{name}", if is_taken { "exported_" } else { "" });
         let hash = admitted.0.hasher().hash_one((&name, &labels));
         if admitted.0.len() >= SERIES_MAX && !admitted.0.contains_key(&hash) {
             return Err(Failure::Series(SERIES_MAX));

@@ -85,6 +85,21 @@ impl Decoder<'_> {
         })
     }
 
+    /// Moves past a column of `count` floats, which is much faster than decoding it.
+    pub(super) fn skip_floats(&mut self, count: usize) -> Option<()> {
+        self.tokens.size()?;
+        let Some(deltas) = count.checked_sub(1) else { return Some(()) };
+        self.tokens.signed()?;
+        if self.tokens.signed()? != 0 {
+            self.tokens.signed()?;
+            self.tokens.byte()?;
+            let width = |token: &u8| token.checked_sub(DIRECT_TOKENS).map_or(0, |class| usize::from(class / 2 + 3));
+            let bits: usize = self.tokens.take(deltas)?.iter().map(width).sum();
+            self.low_bits.take(bits.div_ceil(8))?;
+        }
+        Some(())
+    }
+
     pub(super) fn integers(&mut self, count: usize) -> Option<Vec<Millis>> {
         if count == 0 || count > MAX_VALUES {
             return (count == 0).then(Vec::new);
@@ -279,6 +294,9 @@ mod tests {
             for column in &columns {
                 prop_assert_eq!(bits(&decoder.floats(column.len()).unwrap()), bits(column));
             }
+            prop_assert!(decoder.tokens.0.is_empty() && decoder.low_bits.0.is_empty());
+            let mut decoder = Decoder { tokens: Bytes(&encoder.tokens), low_bits: Bytes(&encoder.low_bits) };
+            columns.iter().for_each(|column| decoder.skip_floats(column.len()).unwrap());
             prop_assert!(decoder.tokens.0.is_empty() && decoder.low_bits.0.is_empty());
         }
 

@@ -3,6 +3,7 @@
 //! Every step writes its output before it deletes its input. A process that is killed between the
 //! two leaves copies of samples, which queries and the next merge drop.
 
+use super::filter::Filter;
 use super::folder::{Folder, StoreError, failed};
 use super::head;
 use super::merge::Merge;
@@ -52,8 +53,8 @@ pub(super) fn rewrite(folder: &Folder, policy: &Policy, now: Millis) -> Result<(
 }
 
 fn run(folder: &Folder, job: &Job<'_>) -> Result<(), StoreError> {
-    let mut merge = Merge::new(&|_| true);
-    job.inputs.iter().for_each(|block| merge.add_block(folder.0.join(&block.name)));
+    let mut merge = Merge::new(Filter::ALL);
+    job.inputs.iter().for_each(|block| merge.add_block(folder.0.join(&block.name), None));
     folder.write(
         job.source,
         job.tier,

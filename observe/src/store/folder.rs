@@ -12,6 +12,8 @@ use std::path::{Path, PathBuf};
 
 /// The extension of head files.
 pub(super) const HEAD: &str = "head";
+/// The name of the head file with the summaries of other nodes.
+pub(super) const SUMMARIES: &str = "summaries";
 /// The most attempts to list the directory while files in it are replaced.
 const LIST_ATTEMPTS: usize = 8;
 
@@ -63,20 +65,25 @@ impl Folder {
         Ok(paths.filter(|path| path.extension().is_some_and(|extension| extension == HEAD)).collect())
     }
 
-    /// Returns all blocks. One listing could miss both a merged block and its deleted inputs, so
-    /// the directory is listed until two results agree.
+    /// Returns all blocks with their sizes.
     pub(super) fn blocks(&self) -> io::Result<Vec<Block>> {
-        let list = || io::Result::Ok(self.names()?.iter().filter_map(|name| Block::parse(name, 0)).collect::<Vec<_>>());
-        let mut blocks = list()?;
-        for _ in 1..LIST_ATTEMPTS {
-            if std::mem::replace(&mut blocks, list()?) == blocks {
-                break;
-            }
-        }
+        let mut blocks = self.blocks_without_sizes()?;
         for block in &mut blocks {
             block.bytes = fs::metadata(self.0.join(&block.name)).map_or(0, |metadata| metadata.len());
         }
         Ok(blocks)
+    }
+
+    /// Returns all blocks. One listing could miss both a merged block and its deleted inputs, so
+    /// the directory is listed until two results agree.
+    pub(super) fn blocks_without_sizes(&self) -> io::Result<Vec<Block>> {
+        let mut names = self.names()?;
+        for _ in 1..LIST_ATTEMPTS {
+            if std::mem::replace(&mut names, self.names()?) == names {
+                break;
+            }
+        }
+        Ok(names.iter().filter_map(|name| Block::parse(name, 0)).collect())
     }
 
     /// Writes raw samples as new blocks, and empties `windows`.

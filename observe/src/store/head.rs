@@ -5,15 +5,18 @@
 //! unless they equal those of the previous record, and then the samples. Writers and compaction
 //! lock the file. Readers take no lock and ignore an incomplete last record.
 
-use super::block::{Filter, damaged, read_at};
-use super::codec::{self, Bytes, put_bytes, put_signed, put_size};
+mod content;
+
+pub(super) use content::Content;
+
+use super::codec::{self, put_bytes, put_signed, put_size};
+use super::filter::Filter;
 use super::folder::{Folder, HEAD, StoreError, failed};
 use super::plan::{Source, Tier};
 use crate::metrics::END_OF_TIME;
 use crate::metrics::track::{Key, Sample, Track, Windows};
 use crate::series::{Millis, Series};
 use kernel::file::absent;
-use std::collections::BTreeMap;
 use std::fs::{File, TryLockError};
 use std::hash::{BuildHasher, RandomState};
 use std::io;
@@ -87,7 +90,7 @@ impl HeadWriter {
         let hash = self.hasher.hash_one(&labels);
         for _ in 0..LOCK_ATTEMPTS {
             let Some(file) = lock(&path).map_err(failed("lock", &path))? else { continue };
-            let records = records(&file).map_err(failed("read", &path))?;
+            let records = records(&file, 0).map_err(failed("read", &path))?;
             let end = records.last().map_or(0, |record| record.frame_at + u64::from(record.length));
             let has_labels = self.written.take().is_some_and(|written| {
                 (written.length, written.labels) == (end, hash) && is_linked(&written.file).unwrap_or(false)
@@ -131,83 +134,16 @@ pub(super) fn seal(folder: &Folder, path: &Path) -> Result<(), StoreError> {
 
 fn seal_locked(folder: &Folder, path: &Path, file: &File) -> Result<(), StoreError> {
     let mut windows = Windows::new(Tier::Raw.window());
-    match read(file, &|_| true, (0, END_OF_TIME), usize::MAX, &mut windows) {
+    let mut content = Content::default();
+    match content.update(file) {
         Err(error) if error.kind() == io::ErrorKind::InvalidData => {
             tracing::warn!("dropped the end of {}: {error}", path.display());
         }
         other => other.map_err(failed("read", path))?,
     }
+    content.select(Filter::ALL, (0, END_OF_TIME), &mut windows);
     folder.store(Source::of(path), &mut windows)?;
     std::fs::remove_file(path).map_err(failed("delete", path))
-}
-
-/// Adds the wanted samples within `range` to `windows`. The samples before a damaged record are
-/// added although the result is an error. Fails with `OutOfMemory` beyond `memory` bytes.
-pub(super) fn read(
-    file: &File,
-    wanted: Filter<'_>,
-    range: (Millis, Millis),
-    memory: usize,
-    windows: &mut Windows,
-) -> io::Result<()> {
-    let mut content =
-        Content { wanted, range, numbers: BTreeMap::new(), series: Vec::new(), current: Vec::new(), bytes: 0 };
-    let result = records(file)?.iter().try_for_each(|record| {
-        let frame = read_at(file, record.frame_at, record.length as usize)?;
-        codec::decompress(&frame).and_then(|bytes| content.add(Bytes(&bytes))).ok_or_else(damaged)?;
-        if content.bytes > memory { Err(io::Error::from(io::ErrorKind::OutOfMemory)) } else { Ok(()) }
-    });
-    for (key, number) in content.numbers {
-        let (resolution, samples) = std::mem::take(&mut content.series[number]);
-        windows.add(&key, resolution, &samples);
-    }
-    result
-}
-
-/// The wanted series of the records that were read so far.
-struct Content<'a> {
-    wanted: Filter<'a>,
-    range: (Millis, Millis),
-    numbers: BTreeMap<Key, usize>,
-    /// The resolution and the samples of each series.
-    series: Vec<(Millis, Vec<Sample>)>,
-    /// For each series of the current record, its index in `series` if it is wanted.
-    current: Vec<Option<usize>>,
-    /// The memory that `numbers` and `series` take.
-    bytes: usize,
-}
-
-impl Content<'_> {
-    fn add(&mut self, mut record: Bytes<'_>) -> Option<()> {
-        let mut labels = Bytes(record.bytes()?);
-        if !labels.0.is_empty() {
-            let resolution = labels.signed().filter(|resolution| (1..END_OF_TIME).contains(resolution))?;
-            self.current.clear();
-            while !labels.0.is_empty() {
-                let parts: Vec<&str> = str::from_utf8(labels.bytes()?).ok()?.split('\0').collect();
-                let next = self.series.len();
-                let number =
-                    (self.wanted)(&parts).then(|| *self.numbers.entry(Key::from_parts(&parts)).or_insert(next));
-                if number == Some(next) {
-                    self.series.push((resolution, Vec::new()));
-                    self.bytes += parts.iter().map(|part| part.len() + 1).sum::<usize>() + SERIES_WEIGHT;
-                }
-                self.current.push(number);
-            }
-        }
-        let mut time: Millis = 0;
-        for number in &self.current {
-            for _ in 0..record.size()? {
-                time = time.wrapping_add(record.signed()?);
-                let value = f64::from_le_bytes(record.take(8)?.try_into().ok()?);
-                if let Some(number) = number.filter(|_| (self.range.0..=self.range.1).contains(&time)) {
-                    self.series[number].1.push(Sample::new(time, value));
-                    self.bytes += size_of::<Sample>();
-                }
-            }
-        }
-        record.0.is_empty().then_some(())
-    }
 }
 
 /// Returns the two parts of a record: the labels and the samples.
@@ -243,10 +179,9 @@ fn write_record(file: &File, end: u64, labels: &[u8], samples: &[u8], weight: us
     Ok(end + record.len() as u64)
 }
 
-/// Lists the records up to the first that is incomplete or has another version.
-fn records(file: &File) -> io::Result<Vec<Record>> {
+/// Lists the records from the offset `at` to the first that is incomplete or has another version.
+fn records(file: &File, mut at: u64) -> io::Result<Vec<Record>> {
     let size = file.metadata()?.len();
-    let mut at = 0;
     let mut records = Vec::new();
     while at + HEADER_BYTES <= size && records.len() <= MAX_WEIGHT / RECORD_WEIGHT {
         let mut header = [[0; 4]; 3];

@@ -1,10 +1,15 @@
 //! Reads several sources of tracks side by side, so that each series comes out once.
 
-use super::block::{Filter, Reader};
+use super::cache::{Cache, Stamp};
+use super::filter::Filter;
+use super::reader::{Index, Reader};
 use crate::metrics::track::Track;
+use kernel::sync::locked;
 use std::fs::File;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Instant;
 
 /// The union of blocks and of tracks in memory, in the order of the keys.
 pub(super) struct Merge<'a> {
@@ -27,8 +32,8 @@ impl<'a> Merge<'a> {
         Self { wanted, inputs: Vec::new(), failures: Vec::new(), work: 0 }
     }
 
-    pub(super) fn add_block(&mut self, path: PathBuf) {
-        match File::open(&path).and_then(Reader::open) {
+    pub(super) fn add_block(&mut self, path: PathBuf, cache: Option<&Cache>) {
+        match open(&path, cache) {
             Ok(reader) => self.advance(Source::Block(path, Box::new(reader))),
             Err(error) => self.failures.push((path, error)),
         }
@@ -68,7 +73,13 @@ impl Iterator for Merge<'_> {
     type Item = Track;
 
     fn next(&mut self) -> Option<Track> {
-        let key = self.inputs.iter().map(|(track, _)| &track.key).min()?.clone();
+        let (first, (least, _)) = self.inputs.iter().enumerate().min_by_key(|(_, (track, _))| &track.key)?;
+        if self.inputs[first + 1..].iter().all(|(track, _)| track.key != least.key) {
+            let (track, source) = self.inputs.remove(first);
+            self.advance(source);
+            return Some(track);
+        }
+        let key = least.key.clone();
         let (mut tracks, sources): (Vec<_>, Vec<_>) = self.inputs.extract_if(.., |(track, _)| track.key == key).unzip();
         sources.into_iter().for_each(|source| self.advance(source));
         tracks.sort_by_key(|track| (track.samples.first().map(|sample| sample.time), track.resolution));
@@ -77,4 +88,18 @@ impl Iterator for Merge<'_> {
             joined
         })
     }
+}
+
+fn open(path: &Path, cache: Option<&Cache>) -> io::Result<Reader> {
+    let file = File::open(path)?;
+    let stamp = Stamp::of(&file.metadata()?);
+    let now = Instant::now();
+    if let Some(index) = cache.and_then(|cache| locked(&cache.indexes).get(path, stamp, now).cloned()) {
+        return Ok(Reader::new(file, index));
+    }
+    let index = Arc::new(Index::read(&file)?);
+    if let Some(cache) = cache {
+        locked(&cache.indexes).put(path, stamp, Arc::clone(&index), index.memory, now);
+    }
+    Ok(Reader::new(file, index))
 }

@@ -3,15 +3,17 @@
 //! Readers take no lock. Samples only move from rings and head files to blocks, and a block exists
 //! before its source is deleted. So a scan that lists the blocks last misses nothing.
 
-use super::block::Filter;
-use super::folder::Folder;
-use super::head;
+use super::cache::{Cache, Stamp};
+use super::filter::Filter;
+use super::folder::{Folder, SUMMARIES};
 use super::merge::Merge;
-use super::plan::{Block, Tier};
+use super::plan::{Block, Source, Tier};
 use crate::metrics::QueryError;
-use crate::metrics::track::{Track, Windows, longest_pause, time_range};
+use crate::metrics::track::{Track, Windows, time_range};
 use crate::series::Millis;
-use std::fs::File;
+use kernel::sync::locked;
+use promql::Downsampled;
+use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -21,17 +23,17 @@ const MAX_WARNINGS: usize = 5;
 
 /// The resources that one query may use on one node.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Limits {
+pub(crate) struct Limits {
     /// The bytes of recent samples and of open blocks that are in memory at a time.
-    pub(super) memory: usize,
+    pub(crate) memory: usize,
     /// The number of samples decoded plus the number of bytes read.
-    pub(super) work: usize,
-    pub(super) time: Duration,
+    pub(crate) work: usize,
+    pub(crate) time: Duration,
 }
 
 impl Limits {
     /// One metric of 100 containers over 100 days is a tenth of this work.
-    pub(super) const QUERY: Self = Self { memory: 12 << 20, work: 100_000_000, time: Duration::from_secs(20) };
+    pub(crate) const QUERY: Self = Self { memory: 12 << 20, work: 100_000_000, time: Duration::from_secs(20) };
 }
 
 /// The reason why a scan ended early.
@@ -51,6 +53,7 @@ impl From<QueryError> for Stop {
 /// One pass over the store.
 pub(super) struct Scan<'a> {
     pub(super) folder: &'a Folder,
+    pub(super) cache: &'a Cache,
     pub(super) wanted: Filter<'a>,
     /// The range of the query, widened so that it includes the neighbouring raw samples.
     pub(super) range: (Millis, Millis),
@@ -64,6 +67,9 @@ pub(super) struct Scan<'a> {
 /// The times of the first and the last sample.
 type Span = (Millis, Millis);
 
+/// Takes a track, and whether it may come from a downsampled block.
+pub(super) type Visit<'a> = &'a mut dyn FnMut(&Track, bool) -> Result<(), QueryError>;
+
 enum Piece {
     Block(Block),
     Recent(Vec<Track>),
@@ -71,7 +77,7 @@ enum Piece {
 
 impl Scan<'_> {
     /// Passes the wanted tracks to `visit`, in order of time within a series. Returns warnings.
-    pub(super) fn run(mut self, visit: &mut dyn FnMut(&Track) -> Result<(), QueryError>) -> Result<Vec<String>, Stop> {
+    pub(super) fn run(mut self, visit: Visit<'_>) -> Result<Vec<String>, Stop> {
         self.read_heads()?;
         let recent_memory = self.recent.bytes();
         let mut work = 0;
@@ -79,10 +85,14 @@ impl Scan<'_> {
         while let Some(((_, mut end), piece)) = pieces.next() {
             // Pieces that overlap in time are read side by side.
             let mut merge = Merge::new(self.wanted);
+            let mut is_downsampled = false;
             let mut next = Some(piece);
             while let Some(piece) = next {
                 match piece {
-                    Piece::Block(block) => merge.add_block(self.folder.0.join(block.name)),
+                    Piece::Block(block) => {
+                        is_downsampled |= block.tier != Tier::Raw;
+                        merge.add_block(self.folder.0.join(block.name), Some(self.cache));
+                    }
                     Piece::Recent(tracks) => merge.add_tracks(tracks),
                 }
                 self.check(recent_memory + merge.memory(), work + merge.work)?;
@@ -92,7 +102,7 @@ impl Scan<'_> {
                 });
             }
             while let Some(track) = merge.next() {
-                visit(&track)?;
+                visit(&track, is_downsampled)?;
                 self.check(recent_memory + merge.memory(), work + merge.work)?;
             }
             work += merge.work;
@@ -124,25 +134,47 @@ impl Scan<'_> {
 
     fn read_heads(&mut self) -> Result<(), QueryError> {
         for path in self.folder.heads().map_err(|error| unreadable(&self.folder.0, &error))? {
-            let memory = self.limits.memory.saturating_sub(self.recent.bytes());
-            match File::open(&path)
-                .and_then(|file| head::read(&file, self.wanted, self.range, memory, &mut self.recent))
-            {
-                Err(error) if error.kind() == io::ErrorKind::OutOfMemory => self.check(usize::MAX, 0)?,
-                Err(error) if error.kind() != io::ErrorKind::NotFound => self.warn(&path, &error),
-                _ => self.check(self.recent.bytes(), 0)?,
+            let is_summaries = path.file_stem().is_some_and(|name| name == SUMMARIES);
+            if !self.reads(Source::of(&path)) || (is_summaries && !self.wanted.reads_summaries) {
+                continue;
             }
+            match self.read_head(&path) {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => self.warn(&path, &error),
+                _ => {}
+            }
+            self.check(self.recent.bytes(), 0)?;
         }
         Ok(())
+    }
+
+    /// Adds the wanted samples of a head file. Those before a damaged record are added too.
+    fn read_head(&mut self, path: &Path) -> io::Result<()> {
+        let stamp = Stamp::of(&fs::metadata(path)?);
+        let mut heads = locked(&self.cache.heads);
+        if let Some(content) = heads.get(path, stamp, self.started) {
+            content.select(self.wanted, self.range, &mut self.recent);
+            return Ok(());
+        }
+        let mut content = heads.take(path).unwrap_or_default();
+        // A slow disk must not make other queries wait for the lock.
+        drop(heads);
+        let updated = content.update(&File::open(path)?);
+        content.select(self.wanted, self.range, &mut self.recent);
+        let memory = content.memory;
+        updated.map(|()| locked(&self.cache.heads).put(path, stamp, content, memory, self.started))
+    }
+
+    fn reads(&self, source: Source) -> bool {
+        source != Source::Scraped || self.wanted.reads_scraped
     }
 
     /// Returns the blocks and recent tracks in the range with their times, ordered by their start.
     fn pieces(&mut self) -> Result<Vec<(Span, Piece)>, QueryError> {
         let (since, until) = self.range;
-        let mut blocks = self.folder.blocks().map_err(|error| unreadable(&self.folder.0, &error))?;
+        let mut blocks = self.folder.blocks_without_sizes().map_err(|error| unreadable(&self.folder.0, &error))?;
         blocks.retain(|block| {
-            let margin = if block.tier == Tier::Raw { 0 } else { longest_pause(block.tier.resolution()) };
-            block.last >= since - margin && block.first <= until + margin
+            let margin = if block.tier == Tier::Raw { 0 } else { Downsampled::margin(block.tier.resolution()) };
+            block.last >= since - margin && block.first <= until + margin && self.reads(block.source)
         });
         let blocks = blocks.into_iter().map(|block| ((block.first, block.last), Piece::Block(block)));
         let recent = self.recent.take().map(|tracks| (time_range(&tracks), Piece::Recent(tracks)));

@@ -120,12 +120,40 @@ fn a_ring_is_read_from_its_mark_unless_the_clock_was_set_back() {
         let mut marks = Marks::new();
         let mut windows = Windows::new(HOUR);
         marks.rings.insert("c".into(), mark);
-        let selection = Selection { wanted: &|_| true, range: (0, END_OF_TIME), marks: &marks, interval: 1000 };
+        let selection = Selection { wanted: Filter::ALL, range: (0, END_OF_TIME), marks: &marks, interval: 1000 };
         let points = || [1000, 2000, 3000].map(point).to_vec();
         assert_eq!(selection.add("c", &labels, container_metric, points, &mut windows), Some(3000));
         let tracks: Vec<Track> = windows.take().flatten().collect();
         assert_eq!(tracks.iter().map(|track| track.samples.len()).sum::<usize>(), expected);
         assert!(tracks.iter().all(|track| track.samples[0].value == 1.234 && track.key.labels()["slot"] == "2"));
+    }
+}
+
+#[test]
+fn a_reader_finds_each_series_among_many_chunks_and_follows_the_head() {
+    let store = Store::new();
+    let samples = |number: i32, from: i32| {
+        (from..from + 40).map(|at| (START + Millis::from(at) * 10_000, f64::from(at * at * number))).collect::<Vec<_>>()
+    };
+    let named = |number: i32, samples| {
+        let labels = [(NAME.into(), format!("m{}", number / 150)), ("id".into(), number.to_string())];
+        Series { labels: labels.into(), samples }
+    };
+    let mut writer = store.host.head_writer("test");
+    let check = |count: usize| {
+        for number in [0, 149, 150, 420, 899] {
+            let selector = Selector::metric(&format!("m{}", number / 150)).with("id", &number.to_string());
+            let expected = [samples(number, 0), samples(number, 40)].concat()[..count].to_vec();
+            assert_eq!(store.host.samples(&selector, 0, END_OF_TIME).unwrap(), [named(number, expected)]);
+        }
+    };
+    writer.append(&(0..900).map(|number| named(number, samples(number, 0))).collect::<Vec<_>>()).unwrap();
+    check(40);
+    store.compact(START + HOUR);
+    for at in 0..3 {
+        let one = |number| named(number, vec![samples(number, 40)[at]]);
+        writer.append(&(0..900).rev().map(one).collect::<Vec<_>>()).unwrap();
+        check(41 + at);
     }
 }
 
@@ -229,7 +257,7 @@ fn a_scan_stops_at_each_limit() {
         (Limits { work: 500, ..Limits::QUERY }, "more than 500 samples"),
         (Limits { time: Duration::ZERO, ..Limits::QUERY }, "more than 0 seconds"),
     ] {
-        let error = store.host.fold(&|_| true, (0, END_OF_TIME), limits, || (), |(), _| Ok(())).unwrap_err();
+        let error = store.host.fold(Filter::ALL, (0, END_OF_TIME), limits, || (), |(), _, _| Ok(())).unwrap_err();
         assert!(error.to_string().contains(expected), "{error}");
     }
 }
@@ -299,7 +327,7 @@ fn a_busy_container_takes_less_than_a_byte_for_a_sample() {
     let store = Store::new();
     let mut windows = Windows::new(Tier::Raw.window());
     let selection =
-        Selection { wanted: &|_| true, range: (0, START + 2 * HOUR - 1), marks: &Marks::new(), interval: 10_000 };
+        Selection { wanted: Filter::ALL, range: (0, START + 2 * HOUR - 1), marks: &Marks::new(), interval: 10_000 };
     selection.add(
         "c",
         &container_labels("c", "web", "nginx", &Labels::new()),

@@ -64,8 +64,10 @@ impl Task {
         }
         let has_peer = || self.node.linked().any(|peer| self.node.role(peer) > Role::Reader);
         // The node's own rows describe facts, so they change even if nobody can store them.
+        // So do alerts and their messages, or nobody would hear of this disk.
         if let Some(StoreFault::Failed(cause)) = &self.storage.fault
             && !key.table.is_owned()
+            && !matches!(key.table, Table::ALERT | Table::NOTIFICATION)
             && !has_peer()
         {
             return Err(Error::Disk { step: "store", path: key.to_string(), reason: cause.clone() });

@@ -116,6 +116,16 @@ tables! {
     STACK = 37 "stack" Anyone false;
     /// The latest request to rebalance the mesh.
     REBALANCE = 38 "rebalance" Anyone false;
+    /// The saved panels of the web page, keyed by title.
+    PANEL = 39 "panel" Anyone false;
+    /// The files of alerting and recording rules, keyed by name.
+    ALERT_RULES = 40 "alert-rules" Anyone false;
+    /// Pending and firing alerts, keyed by `FILE/GROUP/RULE/ALERT`.
+    ALERT = 41 "alert" Anyone false;
+    /// Silences and inhibition rules, keyed by `silence/ID` and `inhibition/NAME`.
+    MUTING = 42 "muting" Anyone false;
+    /// The log of notifications, the answers of receivers, and the alerts of other programs.
+    NOTIFICATION = 43 "notification" Anyone false;
 }
 
 /// The protocol feature level that this build supports. A table may be written only when every
@@ -184,7 +194,14 @@ impl Table {
         !self.is_signed()
             && !matches!(
                 self,
-                Self::CONFLICT | Self::ROLLOUT | Self::REBALANCE | Self::STACK | Self::SCALE | Self::TOKEN
+                Self::CONFLICT
+                    | Self::ALERT
+                    | Self::NOTIFICATION
+                    | Self::ROLLOUT
+                    | Self::REBALANCE
+                    | Self::STACK
+                    | Self::SCALE
+                    | Self::TOKEN
             )
     }
 

@@ -7,6 +7,7 @@
 //! A period is a day, so that a disk restored from a recent snapshot brings nothing back either.
 //! The rows of containers are deleted most often, and have periods of five minutes. Only their
 //! owner stores them on disk. When it starts, it checks them against its containers and services.
+//! Alerts have such periods too, because each evaluation checks them.
 
 use super::codec::{Reader, put_varint};
 use super::row::{Body, Table};
@@ -24,7 +25,7 @@ pub const PERIODS_MAX: usize = 512;
 /// Returns the body of a tombstone written to `table` at `time_ms`.
 #[must_use]
 pub fn body(table: Table, time_ms: u64) -> Body {
-    let is_short = matches!(table, Table::INSTANCE | Table::NETWORK_MEMBER);
+    let is_short = matches!(table, Table::INSTANCE | Table::NETWORK_MEMBER | Table::ALERT);
     let mut out = Vec::new();
     put_varint(&mut out, if is_short { u64::from(FIRST_SHORT) + time_ms / SHORT_MS } else { time_ms / DAY_MS });
     Body(out)

@@ -7,11 +7,36 @@ use std::collections::{BTreeMap, BTreeSet};
 use text::quantity::show_memory;
 
 /// The answers that one round of questions got about a service. A silent node has no entries.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub struct Round {
     /// By the id of the instance.
     pub instances: BTreeMap<String, Counters>,
     pub proxies: BTreeMap<NodeId, ProxyCounters>,
+    /// `None` if the service has no query.
+    pub query: Option<QueryResult>,
+}
+
+/// The result of a service's PromQL expression.
+#[derive(Debug, Clone, PartialEq)]
+pub struct QueryResult {
+    /// The value of each series, or the reason why the evaluation failed.
+    pub values: Result<Vec<f64>, String>,
+    /// The names of the nodes whose samples are missing.
+    pub silent: Vec<String>,
+}
+
+impl QueryResult {
+    /// Returns the load, or the end of a sentence that begins with "its query".
+    fn value(&self) -> Result<f64, String> {
+        match self.values.as_deref() {
+            Err(error) => Err(format!("fails: {error}")),
+            Ok([]) => Err("returns no series".to_owned()),
+            Ok([value]) if value.is_finite() && *value >= 0.0 => Ok(*value),
+            Ok([value]) if value.is_finite() => Err("returns a negative number".to_owned()),
+            Ok([value]) => Err(format!("returns {value}")),
+            Ok(_) => Err("returns several series".to_owned()),
+        }
+    }
 }
 
 /// The counters of one container.
@@ -41,6 +66,10 @@ pub(super) struct Load {
     memory_bytes: u64,
     /// Requests in 1,000 seconds.
     milli_rps: u64,
+    /// The value of the query.
+    queried: f64,
+    /// The reason why the query has no value.
+    pub(super) query_problem: Option<String>,
     /// True if a request began or is open.
     pub(super) is_used: bool,
     pub(super) is_complete: bool,
@@ -58,14 +87,17 @@ impl Load {
         if facts.counts_requests() {
             load.add_proxies(elapsed_ms, before, round, facts);
         }
+        if facts.settings.query.is_some() {
+            load.add_query(round.query.as_ref(), facts);
+        }
         let lacks_route = facts.settings.rps.is_some() && !facts.is_routed;
-        load.is_complete &= load.silent.is_empty() && facts.is_steady && !lacks_route;
+        load.is_complete &= load.silent.is_empty() && load.query_problem.is_none() && facts.is_steady && !lacks_route;
         load
     }
 
     /// Returns the highest count that a target asks for, and describes that load.
     pub(super) fn needed(&self, facts: &Facts) -> (u32, String) {
-        let Facts { settings, replicas, .. } = *facts;
+        let Facts { ref settings, replicas, .. } = *facts;
         let each = |total: u64| total / u64::from(replicas.max(1));
         let cpu = facts.cpu_target.zip(settings.cpu_percent).map(|(target, percent)| {
             let used = each(self.cpu_nanos).saturating_mul(percent.into()) / target.max(1);
@@ -80,7 +112,27 @@ impl Load {
             let text = format!("{} requests a second a replica, target {target}", each(self.milli_rps) / 1_000);
             (count_for(self.milli_rps, u64::from(target) * 1_000, replicas), text)
         });
-        [cpu, memory, requests].into_iter().flatten().max_by_key(|(count, _)| *count).unwrap_or_default()
+        let query = settings.query.as_ref().map(|_| {
+            let target = settings.query_target.unwrap_or(1.0);
+            let each = (self.queried / f64::from(replicas.max(1)) * 1e3).round() / 1e3;
+            let count = count_for(millionths(self.queried / target), millionths(1.0), replicas);
+            (count, format!("query at {each} a replica, target {target}"))
+        });
+        [cpu, memory, requests, query].into_iter().flatten().max_by_key(|(count, _)| *count).unwrap_or_default()
+    }
+
+    /// A node that has been down for long no longer counts as silent; see [`Facts::proxies`].
+    fn add_query(&mut self, result: Option<&QueryResult>, facts: &Facts) {
+        let Some(result) = result else {
+            self.is_complete = false;
+            return;
+        };
+        let silent = facts.proxies.iter().filter(|(_, name)| result.silent.contains(name));
+        self.silent.extend(silent.map(|(node, _)| node.clone()));
+        match result.value() {
+            Ok(value) => self.queried = value,
+            Err(problem) => self.query_problem = Some(problem),
+        }
     }
 
     /// An instance counts from its second round as a ready one, so its start adds no load.
@@ -114,4 +166,9 @@ impl Load {
             self.milli_rps = self.milli_rps.saturating_add(begun.saturating_mul(1_000_000) / elapsed_ms);
         }
     }
+}
+
+#[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the cast saturates")]
+fn millionths(value: f64) -> u64 {
+    (value * 1e6).round() as u64
 }

@@ -18,10 +18,10 @@ fn id(node: usize) -> NodeId {
 fn facts(settings: Autoscale, row: Option<ScaleRow>, since: Ms) -> Facts {
     Facts {
         service_id: "sid".to_owned(),
-        settings,
         cpu_target: None,
         memory_target: None,
         replicas: settings.limit(row.as_ref().map_or(1, |row| row.replicas)),
+        settings,
         row,
         since,
         ready: BTreeMap::new(),
@@ -95,7 +95,7 @@ impl Mesh {
         let answering = (0..NODES).filter(|node| self.cut_off != Some(*node));
         let proxies = answering.map(|node| (id(node), self.nodes[node].proxy)).collect();
         let node = &mut self.nodes[self.steward];
-        let facts = facts(self.settings, node.row.clone(), node.since);
+        let facts = facts(self.settings.clone(), node.row.clone(), node.since);
         let decision = node.scaler.decide(self.now, &facts, Round { proxies, ..Round::default() });
         let Some(row) = facts.row_after(decision, self.now) else { return };
         if row.replicas != self.replicas() {
@@ -199,4 +199,35 @@ fn the_highest_target_wins_and_a_new_replica_prevents_shrinking() {
     assert_eq!(decide(4, 1_000, 10).reason, "CPU at 100%, target 50%");
     let cases = [(4, 1_000, 10), (4, 10, 150), (4, 540, 10), (4, 200, 10), (3, 200, 10), (4, u64::MAX, u64::MAX)];
     assert_eq!(cases.map(|(known, cpu, memory)| decide(known, cpu, memory).replicas), [8, 6, 4, 2, 4, 20]);
+}
+
+#[test]
+fn a_query_scales_by_its_single_value_and_never_down_without_one() {
+    let target = Autoscale { rps: None, query: Some("jobs".to_owned()), query_target: Some(0.5), ..settings(1) };
+    let settings = Autoscale { down_cooldown_ms: 0, down_step_percent: 100, ..target };
+    let facts = Facts { replicas: 4, ..facts(settings, None, 0) };
+    let decide = |values: Result<Vec<f64>, String>, silent: &[&str]| {
+        let query = Some(QueryResult { values, silent: silent.iter().map(|name| (*name).to_owned()).collect() });
+        let round = Round { query, ..Round::default() };
+        let mut scaler = Scaler::default();
+        let last = (0..3).map(|second| scaler.decide(second * SECOND, &facts, round.clone())).collect::<Vec<_>>().pop();
+        last.map(|decision| (decision.replicas, decision.hindrance)).unwrap()
+    };
+    for (value, replicas) in [(3.2, 7), (2.1, 4), (1.0, 2), (0.0, 1), (1e300, 20)] {
+        assert_eq!(decide(Ok(vec![value]), &[]), (replicas, None));
+    }
+    for (values, problem) in [
+        (Ok(vec![]), "returns no series"),
+        (Ok(vec![f64::NAN]), "returns NaN"),
+        (Ok(vec![f64::INFINITY]), "returns inf"),
+        (Ok(vec![-1.0]), "returns a negative number"),
+        (Ok(vec![1.0, 1.0]), "returns several series"),
+        (Err("too many samples".to_owned()), "fails: too many samples"),
+    ] {
+        assert_eq!(decide(values, &[]), (4, Some(Hindrance::Query { problem: problem.to_owned() })));
+    }
+    let silent = Some(Hindrance::Silent { nodes: vec!["n2".to_owned()] });
+    assert_eq!(decide(Ok(vec![1.0]), &["n2"]), (4, silent.clone()));
+    assert_eq!(decide(Ok(vec![4.0]), &["n2"]), (8, silent));
+    assert_eq!(decide(Ok(vec![1.0]), &["long-dead"]), (2, None));
 }

@@ -77,6 +77,16 @@ pub enum Symptom {
     Certificate { name: String, error: String, is_usable: bool },
     /// The last run of a mirror failed, or no node can run it.
     Mirror { name: String, error: String },
+    /// This node cannot send its metrics or logs to a target, or has dropped some.
+    Forward { name: String, error: String },
+    /// Several attempts in a row to notify a receiver of alerts have failed.
+    Receiver { name: String, error: String },
+    /// This node cannot evaluate an alerting or recording rule, or cannot read a rule file.
+    Rule { name: String, error: String },
+    /// This node cannot listen for GELF messages, or cannot store them.
+    Gelf { error: String },
+    /// This node does not store all requests of its proxy for searches.
+    AccessLog { error: String, is_overload: bool },
     /// Pings to the containers of a live peer have failed, or have no result.
     Path { peer: NodeId, path: Path },
     /// A peer's clock differs from this node's by more than a second.
@@ -95,6 +105,7 @@ impl Symptom {
             Self::Expelled { .. }
                 | Self::Conflicts { .. }
                 | Self::Mirror { .. }
+                | Self::Receiver { .. }
                 | Self::ClockSkew { .. }
                 | Self::Holders { .. }
                 | Self::Unencrypted { .. }

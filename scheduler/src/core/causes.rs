@@ -4,7 +4,7 @@
 //! longer apply are omitted.
 
 use super::{Core, Known};
-use crate::condition::one_line;
+use crate::condition::{LAST_LOG, one_line};
 use crate::health::{FORGET_AFTER_MS, Next, after_end};
 use crate::place::{Used, allowed, check_resources, eligible, lacks_network};
 use crate::reconcile::wanted;
@@ -48,7 +48,7 @@ impl fmt::Display for Cause {
             None => {}
         }
         f.write_str(&self.text)?;
-        self.last_log.iter().try_for_each(|line| write!(f, "; last log line: {line}"))
+        self.last_log.iter().try_for_each(|line| write!(f, "{LAST_LOG}{line}"))
     }
 }
 
@@ -149,13 +149,19 @@ impl Core {
     /// replacement is a retry after failures, it must have been healthy for at least
     /// [`FORGET_AFTER_MS`].
     fn is_overcome(&self, known: &Known, ended: &InstanceRow, now: Ms) -> bool {
+        // A node that has just started sees old instances for the first time, so it believes their
+        // rows. Otherwise each failure of the past would be a problem again.
+        let began = |row: &InstanceRow, seen: Ms| {
+            let is_early = self.settled_since().is_none_or(|at| seen <= at + FORGET_AFTER_MS);
+            if is_early { seen.min(row.changed_ms) } else { seen }
+        };
         let works = |row: &InstanceRow| {
             row.slot == ended.slot
                 && row.revision == known.service.revision
                 && self
                     .works_since
                     .get(&row.id)
-                    .is_some_and(|since| row.attempt == 0 || now >= since.saturating_add(FORGET_AFTER_MS))
+                    .is_some_and(|seen| row.attempt == 0 || now >= began(row, *seen).saturating_add(FORGET_AFTER_MS))
         };
         self.instances_of(&known.row.id).any(works)
     }

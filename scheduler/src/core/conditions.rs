@@ -52,6 +52,11 @@ struct Active {
 pub struct Conditions(pub(super) Vec<Condition>);
 
 impl Conditions {
+    /// Returns the root causes, and then their consequences.
+    pub fn all(&self) -> impl Iterator<Item = &Condition> {
+        self.0.iter()
+    }
+
     /// Returns the root causes.
     pub fn roots(&self) -> impl Iterator<Item = &Condition> {
         self.0.iter().filter(|condition| condition.caused_by.is_none())
@@ -78,6 +83,15 @@ impl Core {
             self.services.keys().chain(&self.unreadable).map(String::as_str).collect(),
             now,
         ))
+    }
+
+    /// Like [`Self::conditions`], but examines only the services that had a condition in the last
+    /// round or have changed since. It costs little while the mesh is healthy.
+    #[must_use]
+    pub fn recent_conditions(&self, now: Ms) -> Conditions {
+        let due = self.watches.iter().filter(|(_, watch)| watch.examine_at.is_some_and(|at| at <= now));
+        let names = due.map(|(name, _)| name).filter(|name| self.services.contains_key(*name));
+        Conditions(Diagnosis::run(self, names.chain(&self.unreadable).map(String::as_str).collect(), now))
     }
 
     /// Returns the conditions that affect one service, each as severe as it is for that service.

@@ -5,6 +5,7 @@
 use super::causes::reason;
 use super::stewardship::Wake;
 use super::{Core, Known};
+use crate::condition::LAST_LOG;
 use crate::reconcile::SlotView;
 use crate::rollout;
 use service::{FailureKind, InstanceRow, Ms, Phase, RolloutFailure, RolloutState, Slot, Standby};
@@ -136,7 +137,7 @@ impl Core {
             .collect();
         let (kind, cause) = if let Some(row) = failed.first() {
             let cause = format!("{} failed on {}: {}", row.slot.task_name(name), self.name_of(&row.node), reason(row));
-            let log = row.last_log.as_ref().map_or_else(String::new, |line| format!("; last log line: {line}"));
+            let log = row.last_log.as_ref().map_or_else(String::new, |line| format!("{LAST_LOG}{line}"));
             (RolloutFailure::InstanceFailed, cause + &log)
         } else if let Some(slot) = progress.overdue.first() {
             let deadline =

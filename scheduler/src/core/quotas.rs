@@ -62,7 +62,7 @@ impl Core {
 
     /// Returns the number of replicas that may run at once if `service` is the stored spec.
     fn replicas_at_once(&self, service: &Service) -> u64 {
-        if let Some(autoscale) = service.spec.autoscale {
+        if let Some(autoscale) = &service.spec.autoscale {
             // A change of an autoscaled service keeps its count, as far as the new limits allow.
             let stored = self.services.get(&service.spec.name).map_or(service, |known| &known.service);
             return autoscale.limit(stored.spec.replicas().unwrap_or(1)).into();

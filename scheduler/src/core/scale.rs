@@ -36,7 +36,7 @@ impl Core {
     pub fn scale_facts(&self, name: &str, is_routed: bool) -> Option<Facts> {
         let known = self.services.get(name).filter(|_| !self.unreadable.contains(name))?;
         let spec = &known.service.spec;
-        let settings = spec.autoscale?;
+        let settings = spec.autoscale.as_ref()?;
         let replicas = spec.replicas()?;
         let serves = |row: &&InstanceRow| row.works() && self.standing_of(&known.service, row) != NodeEffect::Lost;
         // The memory of blue-green candidates is no load. Each step would add more of it.
@@ -49,7 +49,7 @@ impl Core {
         let is_updating = rollout.is_some_and(|rollout| rollout.state.is_running() || rollout.state.is_paused());
         Some(Facts {
             service_id: known.row.id.clone(),
-            settings,
+            settings: settings.clone(),
             cpu_target: settings.cpu_target(spec),
             memory_target: settings.memory_target(spec),
             replicas,
@@ -121,7 +121,7 @@ impl Core {
     /// Returns the accepted spec of `row` with its current count. An unfinished rollout needs one
     /// replica, because it would otherwise pass without a test of the new revision.
     pub(super) fn scaled(&self, row: &ServiceRow, mut service: Service) -> Service {
-        if let Some(autoscale) = service.spec.autoscale {
+        if let Some(autoscale) = &service.spec.autoscale {
             let scale = self.scales.get(&row.spec.name).filter(|scale| scale.row.service_id == row.id);
             let count = scale.map(|scale| scale.row.replicas).or_else(|| row.spec.replicas());
             let is_updating = self.rollouts.get(&row.spec.name).is_some_and(|rollout| {

@@ -103,7 +103,7 @@ impl Core {
         let progress = format!("{ready}/{} ready", slots.len());
         // A load that exceeds the capacity of the mesh is no fault of the release.
         let is_saturated = || {
-            spec.autoscale.is_some_and(|autoscale| ready >= autoscale.min.max(1) as usize)
+            spec.autoscale.as_ref().is_some_and(|autoscale| ready >= autoscale.min.max(1) as usize)
                 && ready == started
                 && self.no_fit(&spec.name).is_some()
         };

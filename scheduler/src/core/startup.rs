@@ -15,6 +15,8 @@ const SETTLE_MS_MAX: Ms = 3_000;
 /// Extra wait at startup after every live node's `NodeFacts` have arrived, because those nodes'
 /// instance records may still be in transit.
 const SETTLE_MS: Ms = 250;
+/// The time in which a node that has settled fetches the rows that it has missed.
+const CATCH_UP_MS: Ms = 5_000;
 
 /// Grace period before removing a service container that has no instance record. If the record was
 /// lost from the local disk, other nodes can replicate it back in this time. For a running
@@ -41,6 +43,8 @@ pub(super) struct Startup {
     /// Time at which this node finished waiting for the other nodes' state and began to schedule
     /// instances and route traffic.
     settled_since: Option<Ms>,
+    /// Time from which this node's tables count as current.
+    current_from: Option<Ms>,
     /// Time at which to re-check the startup timeouts.
     pub(super) wake: Option<Ms>,
 }
@@ -58,6 +62,13 @@ impl Core {
     #[must_use]
     pub fn settled(&self) -> bool {
         self.startup.settled_since.is_some()
+    }
+
+    /// Returns true once this node has had time to fetch the rows that it missed while it was down.
+    /// [`Self::settled`] does not say so, because the facts on the node's own disk satisfy it.
+    #[must_use]
+    pub fn has_current_rows(&self) -> bool {
+        self.startup.current_from.is_some_and(|at| self.now >= at)
     }
 
     /// Returns the time at which this node finished starting up and began to schedule instances and
@@ -189,6 +200,7 @@ impl Core {
         let at = self.startup.all_facts_since.map_or(latest, |since| latest.min(since + SETTLE_MS));
         if alone || self.now >= at {
             self.startup.settled_since = Some(self.now);
+            self.startup.current_from = Some(if alone { self.now } else { self.now + CATCH_UP_MS });
             self.all_dirty();
         } else {
             self.startup.wake = Some(self.startup.wake.map_or(at, |wake| wake.min(at)));

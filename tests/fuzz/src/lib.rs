@@ -6,6 +6,7 @@ mod bundles;
 mod dns;
 mod documents;
 mod frames;
+mod gelf;
 mod http1;
 mod images;
 mod nodes;
@@ -42,6 +43,7 @@ pub const TARGETS: &[(&str, Target)] = &[
     ("http2", frames::http2),
     ("http3", frames::http3),
     ("dns", dns::query),
+    ("gelf", gelf::messages),
     ("dockerfile", documents::dockerfile),
     ("compose", documents::compose),
     ("docker_json", documents::docker_json),

@@ -7,6 +7,7 @@ mod cpu;
 mod disk;
 mod memory;
 mod programs;
+mod queries;
 pub(super) mod rig;
 mod search;
 
@@ -17,8 +18,13 @@ use rig::Rig;
 
 type Part = fn(&Rig, &mut Figures) -> Result<()>;
 
-const PARTS: [(&str, Part); 4] =
-    [("cpu", cpu::run), ("memory", memory::run), ("disk", disk::run), ("search", search::run)];
+const PARTS: [(&str, Part); 5] = [
+    ("cpu", cpu::run),
+    ("memory", memory::run),
+    ("disk", disk::run),
+    ("search", search::run),
+    ("queries", queries::run),
+];
 
 /// Runs the parts that `args` name, or all. `SHOAL_BIN_DIR` selects binaries that already exist.
 pub(super) fn run(args: &[String]) -> Result<()> {
@@ -26,10 +32,14 @@ pub(super) fn run(args: &[String]) -> Result<()> {
     let is_flag = |arg: &str| ["--quick", "--json"].contains(&arg) || Some(arg) == json;
     let names: Vec<&str> = args.iter().map(String::as_str).filter(|arg| !is_flag(arg)).collect();
     if let Some(name) = names.iter().find(|name| PARTS.iter().all(|(part, _)| part != *name)) {
-        return Err(format!("bench observe has no part {name}; the parts are cpu, memory, disk and search"));
+        return Err(format!("bench observe has no part {name}; the parts are cpu, memory, disk, search and queries"));
     }
     if std::env::var_os("SHOAL_BIN_DIR").is_none() {
         crate::build::all()?;
+    }
+    if names.is_empty() || names.contains(&"queries") {
+        // The namespaces have no way to the package cache.
+        crate::clients::monitoring()?;
     }
     isolate()?;
     let rig = Rig::new(args.iter().any(|arg| arg == "--quick"))?;

@@ -18,6 +18,9 @@ const WORKERS: usize = 6;
 /// The most virtual machines at once, because each keeps a core busy.
 const MACHINES_MAX: usize = 2;
 
+/// The folder of the test data for PromQL in Debian's source package of Prometheus.
+const PROMQL_TESTS: &str = "usr/share/gocode/src/github.com/prometheus/prometheus/promql/promqltest/testdata";
+
 /// Tests that assert a short time limit. Each runs alone.
 const TIMED: &[&str] = &[
     "engine::flags::a_container_has_its_own_stop_timeout",
@@ -60,7 +63,7 @@ fn run_hermetic(suites: &[Suite], results: &Results) -> Result<()> {
 
 fn run_integration(suites: &[Suite], results: &Results) -> Result<()> {
     let runtime = compiled::find(suites, "runtime")?;
-    let mut tests = vec![task("demo", Path::new("./demo"), &[])];
+    let mut tests = vec![task("demo", Path::new("./demo"), &[]), promql_conformance(suites)?];
     for suite in suites.iter().filter(|suite| suite.is_integration() && suite.name != runtime.name) {
         tests.extend(suite.tests(None)?);
     }
@@ -92,6 +95,16 @@ fn run_integration(suites: &[Suite], results: &Results) -> Result<()> {
     run_phase("timed", Vec::new(), alone, 1, results);
     run_phase("integration", machines, tests, workers.unwrap_or(WORKERS).max(1), results);
     Ok(())
+}
+
+/// Returns the unit test that runs Prometheus's test data. The hermetic tests leave it out, because
+/// the data comes with the clients.
+fn promql_conformance(suites: &[Suite]) -> Result<Test> {
+    let suite = suites.iter().find(|suite| suite.name == "promql").ok_or("cargo names no tests of promql")?;
+    let test = suite.tests(None)?.into_iter().find(|test| test.name.starts_with("tests::conformance::"));
+    let mut test = test.ok_or("the crate promql has no test in tests::conformance")?;
+    test.command.arg("--ignored").env("SHOAL_PROMQL_TESTS", crate::clients::monitoring()?.join(PROMQL_TESTS));
+    Ok(Test { is_ignored: false, ..test })
 }
 
 /// Returns a test that runs a program of the repository with the binaries that CI built.

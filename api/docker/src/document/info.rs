@@ -64,7 +64,7 @@ fn settings(engine: &Engine) -> SystemInfo {
             volume: strings(&["local"]),
             network: strings(&["bridge", "host", "macvlan", "null", "overlay"]),
             authorization: None,
-            log: strings(&["journald", "json-file", "k8s-file", "local", "syslog"]),
+            log: strings(&["gelf", "journald", "json-file", "k8s-file", "local", "syslog"]),
         }),
         runtimes: Some([(RUNTIME.into(), Runtime { path: Some(path), ..Runtime::default() })].into()),
         default_runtime: Some(RUNTIME.into()),

@@ -85,6 +85,8 @@ async function send(path, options) {
   if (response.ok) return response;
   if (response.status === 401 && options.method !== "POST" && sent === proof()) forgetSession();
   const problem = await response.json().catch(() => ({}));
+  // Prometheus's API reports a query that took too long with 503. Repeating it soon would not help.
+  if (problem.errorType) throw new ApiError(422, problem.error);
   throw new ApiError(response.status, problem.detail ?? `The server answered with status ${response.status}.`);
 }
 
@@ -151,9 +153,11 @@ export async function watchSession() {
  * open page cannot keep a node busy. A hidden tab sends no requests.
  * @param {string | false | undefined} path No request is sent without a path.
  * @param {number} pause In ms; `Infinity` reads once.
+ * @param {{key: string, text: () => string}} [suffix] A part of the path that each read computes
+ *   anew, such as the present time. Another `key` causes a read at once.
  * @returns {{data?: any, error?: ApiError}}
  */
-export function useQuery(path, pause = 3000) {
+export function useQuery(path, pause = 3000, suffix) {
   const [result, setResult] = useState(/** @type {{data?: any, error?: ApiError}} */ ({}));
   useLayoutEffect(() => {
     if (!path) return setResult({});
@@ -163,7 +167,7 @@ export function useQuery(path, pause = 3000) {
       const round = ++query.round;
       if (document.hidden || !state.connected || readsPaused) return void (query.timer = setTimeout(read, 300));
       const began = Date.now();
-      const reading = request("GET", path).then(
+      const reading = request("GET", path + (suffix?.text() ?? "")).then(
         (data) => ({ data, error: undefined }),
         (error) => ({ data: undefined, error }),
       );
@@ -186,7 +190,7 @@ export function useQuery(path, pause = 3000) {
       signals.removeEventListener("refresh", read);
       state.answers.delete(query);
     };
-  }, [path, pause]);
+  }, [path, pause, suffix?.key]);
   return result;
 }
 

@@ -50,6 +50,10 @@ export function clock(ms) {
 /** Removes the digest and Docker Hub's prefix from an image's name. @param {string} image */
 export const shortImage = (image) => image.replace(/@sha256:\w+$/, "").replace(/^docker\.io\/(library\/)?/, "");
 
+/** Shortens the ids of containers, images and replicas. @param {string} text */
+export const shortIds = (text) =>
+  text.replace(/([0-9a-f]{12})[0-9a-f]{52}/g, "$1").replace(/\.[0-9a-f]{21}([0-9a-f]{4})\b/g, "…$1");
+
 /**
  * Orders by name, with `n2` before `n10`.
  * @param {{name: string}} a

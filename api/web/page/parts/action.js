@@ -10,7 +10,7 @@ import { Command } from "./basics.js";
  * @property {string} label
  * @property {string} [value] The initial value.
  * @property {string} [hint]
- * @property {"number" | "lines"} [type]
+ * @property {"number" | "lines" | "file"} [type] The value of a file is its content as base64.
  * @property {string[][]} [options] The values and texts of a list.
  * @property {boolean} [required]
  */
@@ -20,7 +20,8 @@ import { Command } from "./basics.js";
  * @property {string} title
  * @property {unknown} [explanation]
  * @property {Field[]} [fields]
- * @property {(values: Record<string, string>) => string} command
+ * @property {(values: Record<string, string>) => unknown} [preview] Shows what the action would do.
+ * @property {(values: Record<string, string>) => string} [command] Absent if no command does this.
  * @property {(values: Record<string, string>) => Promise<any>} run
  * @property {boolean} [danger]
  */
@@ -95,8 +96,8 @@ function Form({ label, plan }) {
   return html`<form class="stack" onSubmit=${submit}>
     ${plan.explanation && html`<div class="muted">${plan.explanation}</div>`}
     ${fields.map((field) => html`<${Input} field=${field} value=${values[field.name]} onInput=${edit(field.name)} />`)}
-    <small>This command does the same:</small>
-    <${Command} text=${plan.command(values)} />
+    ${plan.preview?.(values)}
+    ${plan.command && html`<small>This command does the same:</small><${Command} text=${plan.command(values)} />`}
     ${problem && html`<div class="notice bad" role="alert">${problem}</div>`}
     <div class="row end">
       <button type="button" onClick=${closeDialog}>Cancel</button>
@@ -105,17 +106,35 @@ function Form({ label, plan }) {
   </form>`;
 }
 
-/** @param {{field: Field, value: string, onInput: unknown}} props */
+/** @param {{field: Field, value: string, onInput: (event: {target: {value: string}}) => void}} props */
 function Input({ field, value, onInput }) {
   const shared = { value, onInput, required: field.required, placeholder: field.hint, spellcheck: false };
   let control = html`<input autocomplete="off" ...${shared} />`;
   if (field.type === "number") control = html`<input type="number" min="0" ...${shared} />`;
   if (field.type === "lines") control = html`<textarea rows="3" ...${shared}></textarea>`;
+  if (field.type === "file") {
+    /** @param {{target: HTMLInputElement}} event */
+    const read = async ({ target }) => {
+      const file = target.files?.[0];
+      target.setCustomValidity(file && file.size > FILE_BYTES_MAX ? "The file is larger than 2 MiB." : "");
+      onInput({ target: { value: file && target.validity.valid ? await base64(file) : "" } });
+    };
+    control = html`<input type="file" required=${field.required} onChange=${read} />`;
+  }
   if (field.options) {
     const options = field.options.map(([value, text]) => html`<option value=${value}>${text}</option>`);
     control = html`<select ...${shared}>${options}</select>`;
   }
   return html`<label class="stack">${field.label}${control}</label>`;
+}
+
+/** The largest file that the page reads. A request with it stays below the API's limit. */
+export const FILE_BYTES_MAX = 2 << 20;
+
+/** @param {Blob} blob */
+export async function base64(blob) {
+  const bytes = new Uint8Array(await blob.arrayBuffer());
+  return btoa(Array.from(bytes, (byte) => String.fromCharCode(byte)).join(""));
 }
 
 /** Splits the value of a field into its lines that are not blank. @param {string} text */

@@ -2,7 +2,7 @@
 
 import { clock } from "../lib/format.js";
 import { html, useLayoutEffect, useRef, useState } from "../lib/html.js";
-import { changed, go, param } from "../lib/router.js";
+import { changed, param } from "../lib/router.js";
 
 /** @typedef {"good" | "warn" | "bad" | "idle"} Tone */
 /** @typedef {{children?: unknown}} Parent */
@@ -89,24 +89,6 @@ export const Meter = ({ share, children }) =>
     </span>`;
 
 /**
- * Names with their values. Pairs without a value are left out.
- * @param {{facts: [string, unknown][]}} props
- */
-export const Facts = ({ facts }) =>
-  html`<dl class="facts padded">
-    ${facts.map(([name, value]) => (value || value === 0 ? html`<dt>${name}</dt><dd>${value}</dd>` : null))}
-  </dl>`;
-
-/**
- * Returns labels as tags, or null if there are none.
- * @param {Record<string, string | undefined>} [labels]
- */
-export function tags(labels = {}) {
-  const all = Object.entries(labels).map(([key, value]) => html`<span class="tag">${key}=${value}</span>`);
-  return all.length ? all : null;
-}
-
-/**
  * Links that set the parameter `name` of the address, and the parameters in `also`.
  * @param {{label: string, name: string, options: string[][], current?: string, also?: {}}} props
  */
@@ -120,29 +102,6 @@ export const Choice = ({ label, name, options, current = param(name), also }) =>
   </div>`;
 
 /**
- * Returns an event handler that copies a field to the parameter `name` of the address.
- * @param {string} name
- */
-export const setParam = (name) => (/** @type {{target: HTMLInputElement}} */ event) =>
-  go(changed({ [name]: event.target.value }), true);
-
-/** A text field that sets the parameter `q` of the address. @param {{label: string}} props */
-export const Filter = ({ label }) =>
-  html`<input type="search" aria-label=${label} placeholder=${label} value=${param("q")} onInput=${setParam("q")} />`;
-
-/**
- * A list that sets the parameter `name` of the address.
- * @param {{label: string, name: string, values: string[]}} props
- */
-export function Select({ label, name, values }) {
-  const options = [...new Set([...values, param(name)])].filter(Boolean).sort();
-  return html`<select aria-label=${label} value=${param(name)} onChange=${setParam(name)}>
-    <option value="">${label}</option>
-    ${options.map((value) => html`<option value=${value}>${value}</option>`)}
-  </select>`;
-}
-
-/**
  * Returns a table whose first column names the rows.
  * @template Row
  * @param {string} label
@@ -150,15 +109,17 @@ export function Select({ label, name, values }) {
  * @param {(row: Row) => string} key
  * @param {([title: string, cell: (row: Row) => unknown, style?: string] | false)[]} columns
  *   The style "optional" hides a column on narrow screens.
+ * @param {((row: Row) => string) | false} [group] Returns the title of a row's group. The rows of
+ *   a group must be adjacent.
  */
-export const table = (label, rows, key, columns) =>
-  html`<${Table} label=${label} rows=${rows} rowKey=${key} columns=${columns.filter(Boolean)} />`;
+export const table = (label, rows, key, columns, group) =>
+  html`<${Table} label=${label} rows=${rows} rowKey=${key} columns=${columns.filter(Boolean)} group=${group} />`;
 
 /**
  * @param {{label: string, rows: unknown[], rowKey: Function, columns: [string, Function,
- *   string?][]}} props
+ *   string?][], group?: Function}} props
  */
-function Table({ label, rows, rowKey, columns }) {
+function Table({ label, rows, rowKey, columns, group }) {
   const [limit, setLimit] = useState(ROWS_AT_FIRST);
   const [[, first, firstStyle], ...others] = columns;
   const actions = html`<span class="unseen">Actions</span>`;
@@ -168,12 +129,15 @@ function Table({ label, rows, rowKey, columns }) {
         <tr>${columns.map(([title, , style]) => html`<th scope="col" class=${style}>${title || actions}</th>`)}</tr>
       </thead>
       <tbody>
-        ${rows.slice(0, limit).map(
-          (row) => html`<tr key=${rowKey(row)}>
+        ${rows.slice(0, limit).flatMap((row, index) => [
+          group &&
+            (!index || group(rows[index - 1]) !== group(row)) &&
+            html`<tr key="group ${group(row)}" class="group"><th colspan=${columns.length}>${group(row)}</th></tr>`,
+          html`<tr key=${rowKey(row)}>
             <th scope="row" class=${firstStyle}>${first(row)}</th>
-            ${others.map(([, cell, style]) => html`<td class=${style}>${cell(row)}</td>`)}
+            ${others.map(([title, cell, style]) => html`<td class=${style} data-title=${title}>${cell(row)}</td>`)}
           </tr>`,
-        )}
+        ])}
       </tbody>
     </table>
     ${
@@ -183,3 +147,27 @@ function Table({ label, rows, rowKey, columns }) {
     }
   </div>`;
 }
+
+/** Loads a module of `views/`, and draws its default export. @param {{view: string}} props */
+export function View({ view, ...props }) {
+  const [module, setModule] = useState(/** @type {{default?: unknown} | null} */ (null));
+  useLayoutEffect(() => {
+    const loading = Promise.all([import(`../views/${view}.js`), view === "overview" || loadStyles()]);
+    loading.then(([module]) => setModule(module)).catch(() => setModule({}));
+  }, []);
+  if (!module) return null;
+  if (module.default) return html`<${module.default} ...${props} />`;
+  // A browser does not repeat a failed import, and an upgrade changes the addresses of all modules.
+  return html`<${Notice} tone="bad">
+    This part of the page could not be loaded. <button onClick=${() => location.reload()}>Reload</button>
+  <//>`;
+}
+
+/** @type {Promise<unknown> | undefined} */
+let styles;
+/** Loads the styles that the overview does not need. */
+const loadStyles = () =>
+  (styles ??= new Promise((onload, onerror) => {
+    const href = new URL("../views.css", import.meta.url).href;
+    document.head.append(Object.assign(document.createElement("link"), { rel: "stylesheet", href, onload, onerror }));
+  }));

@@ -21,6 +21,6 @@ function notice(condition) {
   return html`<${Notice} tone=${status[0]}>
     <p>${badge(status)} <b>${subject.name}</b>: ${cause}</p>
     <p>Next step: ${remedy}</p>
-    <p>Began ${ago(since_ms)}${affects.map((name, index) => html`${index ? ", " : ". Affects "}<a href=${serviceUrl(name)}>${name}</a>`)}</p>
+    <p><span aria-live="off">Began ${ago(since_ms)}</span>${affects.map((name, index) => html`${index ? ", " : ". Affects "}<a href=${serviceUrl(name)}>${name}</a>`)}</p>
   <//>`;
 }

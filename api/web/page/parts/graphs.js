@@ -1,7 +1,7 @@
-// Graphs of stored metrics, and the queries for the graphs of hosts and containers.
+// Graphs of stored metrics, and the queries for the graphs of hosts.
 
 import { useQuery } from "../lib/api.js";
-import { bytes, bytesPerSecond, percent } from "../lib/format.js";
+import { percent } from "../lib/format.js";
 import { html } from "../lib/html.js";
 import { url } from "../lib/router.js";
 import { Plot } from "./plot.js";
@@ -28,7 +28,7 @@ export function Graph({ query, lines, ...props }) {
  * @param {string[]} names
  * @param {string} filter
  */
-const anyOf = (names, filter = "") => `{__name__=~"${names.join("|")}"${filter && `,${filter}`}}`;
+export const anyOf = (names, filter = "") => `{__name__=~"${names.join("|")}"${filter && `,${filter}`}}`;
 
 /**
  * Returns a function that makes one line for each node: the share of the metric `total` that the
@@ -86,53 +86,4 @@ export function HostGraphs({ range }) {
     <${Graph} title="Memory" ...${used(MEMORY)} ...${shared} />
     <${Graph} title="Disk" ...${used(DISK)} ...${shared} />
   </div>`;
-}
-
-/**
- * The graphs of the containers whose label `label` has `value`: one container, or a service with a
- * line for each value of the label `by`.
- * @param {{label: "id" | "service", value: string, by?: string, range: Range, limits?: Api.Limits,
- *   marks?: unknown}} props
- */
-export function ContainerGraphs({ label, value, by, range, limits, marks }) {
-  const filter = `${label}=${JSON.stringify(value)}`;
-  const shared = { range, marks };
-  /**
-   * @param {string} metric
-   * @param {string} name
-   * @param {boolean} rate
-   */
-  const each = (metric, name, rate) => ({
-    query: { match: `${metric}{${filter}}`, rate, aggregate: "sum", by },
-    lines: (/** @type {Api.Series[]} */ series) =>
-      series.map(({ labels, samples }) => ({
-        name: by ? `${value}.${labels[by]}` : name,
-        samples,
-      })),
-  });
-  /** @param {Record<string, string>} names The name of the line for each metric. */
-  const rates = (names) => ({
-    query: { match: anyOf(Object.keys(names), filter), rate: true, aggregate: "sum", by: "__name__" },
-    lines: (/** @type {Api.Series[]} */ series) =>
-      series.map(({ labels, samples }) => ({ name: names[labels.__name__], samples })),
-    format: bytesPerSecond,
-    binary: true,
-  });
-  const network = { container_network_receive_bytes_total: "received", container_network_transmit_bytes_total: "sent" };
-  const disk = { container_fs_reads_bytes_total: "read", container_fs_writes_bytes_total: "written" };
-  return html`<div class="graphs">
-      <${Graph} title="CPU, of one core" ...${each("container_cpu_usage_seconds_total", "used", true)}
-        format=${percent} limit=${(limits?.cpu_nanos ?? 0) / 1e9} ...${shared} />
-      <${Graph} title="Memory" ...${each("container_memory_working_set_bytes", "working set", false)}
-        format=${bytes} binary limit=${limits?.memory_bytes} ...${shared} />
-      <${Graph} title="Network" ...${rates(network)} ...${shared} />
-    </div>
-    ${
-      label === "id" &&
-      html`<div class="graphs">
-      <${Graph} title="CPU throttling" ...${each("container_cpu_cfs_throttled_seconds_total", "time throttled", true)}
-        format=${percent} ...${shared} />
-      <${Graph} title="Disk" ...${rates(disk)} ...${shared} />
-    </div>`
-    }`;
 }

@@ -63,7 +63,8 @@ function Node({ node, tasks, live, color }) {
   const status = nodeStatus(node);
   return html`<section class="card ${node.liveness === "down" ? "lost" : ""}">
     <div class="row">
-      <h3>${node.name}</h3>${badge(status)}<small class="fill">${plural(tasks.length, "task")}</small>
+      <h3>${node.name}</h3>${badge(status)}
+      <small class="fill">${plural(tasks.length, node.liveness === "down" ? "lost task" : "task")}</small>
         ${live && availabilityAction(live)}
     </div>
     <ul class="tasks padded">

@@ -7,7 +7,7 @@ import uPlot from "../vendor/uplot.js";
 import { bounds, selectRange } from "./range.js";
 
 /** @typedef {{name: string, samples: number[][]}} Line Each sample is a time in ms and a value. */
-/** @typedef {{at: number, text: string}} Mark An event that a vertical line shows. */
+/** @typedef {{at: number, text: string, bad?: boolean}} Mark An event, drawn as a line. */
 
 /**
  * @typedef {object} PlotProps
@@ -17,6 +17,7 @@ import { bounds, selectRange } from "./range.js";
  * @property {import("./range.js").Range} range
  * @property {(value: number) => string} format
  * @property {boolean} [binary] Puts the ticks at powers of two, as suits bytes.
+ * @property {boolean} [whole] Puts the ticks at whole numbers.
  * @property {number} [limit] A value that a horizontal line shows.
  * @property {Mark[]} [marks]
  * @property {boolean} [bars]
@@ -29,6 +30,11 @@ const LINES_MAX = 16;
 const DARK = matchMedia("(prefers-color-scheme: dark)");
 const GRID = { stroke: "#8494a32b", width: 1 };
 const POWERS_OF_TWO = Array.from({ length: 60 }, (_, power) => 2 ** power);
+/** The distances between the labels of the time axis, in ms. */
+const TIME_GAPS = [
+  ...[1000, 60_000].flatMap((unit) => [1, 2, 5, 10, 15, 30].map((count) => count * unit)),
+  ...[1, 2, 3, 6, 12, 24, 48, 168, 336, 720, 2160, 8760].map((hours) => hours * 3_600_000),
+];
 
 /** @param {number} index */
 const color = (index) => COLORS[index % COLORS.length];
@@ -125,14 +131,14 @@ function columns({ lines, step }) {
  * @returns {Omit<uPlot.Options, "width" | "height">}
  */
 function options(latest, frame, onCursor) {
-  const { lines, bars, binary } = latest.current;
+  const { lines, bars, binary, whole } = latest.current;
   const axis = {
     stroke: () => getComputedStyle(frame).color,
     font: "11px Inter, system-ui, sans-serif",
     ticks: { show: false },
   };
   const wholeNumbers = POWERS_OF_TWO.map((_, index) => [1, 2, 5][index % 3] * 10 ** Math.floor(index / 3));
-  const incrs = binary ? { incrs: POWERS_OF_TWO } : bars ? { incrs: wholeNumbers } : {};
+  const incrs = binary ? { incrs: POWERS_OF_TWO } : bars || whole ? { incrs: wholeNumbers } : {};
   return {
     ms: 1,
     padding: [8, 24, 0, 0],
@@ -151,14 +157,16 @@ function options(latest, frame, onCursor) {
         ...axis,
         grid: { show: false },
         size: 22,
-        space: 70,
+        incrs: TIME_GAPS,
+        // Labels with seconds are wider, so they appear only where half a minute has room for one.
+        space: (_plot, _axis, from, to, width) => Math.max(42, Math.min(64, (30_000 * width) / (to - from) + 1)),
         values: (_, times, _axis, _space, gap) => times.map((time) => tick(time, gap)),
       },
       {
         ...axis,
         ...incrs,
         grid: GRID,
-        size: binary ? 64 : 46,
+        size: binary ? 64 : 52,
         space: 26,
         values: (_, values) => values.map(latest.current.format),
       },
@@ -225,7 +233,7 @@ function drawRules(plot, { limit, marks = [] }) {
   if (limit) rule("#e5534b", box.left, plot.valToPos(limit, "y", true), box.width, 0);
   for (const mark of marks) {
     const x = plot.valToPos(mark.at, "x", true);
-    if (x >= box.left && x <= box.left + box.width) rule("#8494a3", x, box.top, 0, box.height);
+    if (x >= box.left && x <= box.left + box.width) rule(mark.bad ? "#e5534b" : "#8494a3", x, box.top, 0, box.height);
   }
   canvas.restore();
 }

@@ -5,12 +5,16 @@ import { bytes, number } from "../lib/format.js";
 import { html } from "../lib/html.js";
 import { Badge, Card, Meter, table } from "./basics.js";
 
-/** Draws nothing in a mesh without quotas. */
-export function Quotas() {
+/**
+ * Shows all quotas, or that of one stack. Draws nothing if there is none.
+ * @param {{stack?: string}} props
+ */
+export function Quotas({ stack }) {
   /** @type {Api.QuotaView[]} */
-  const views = useQuery("/v1/quotas").data ?? [];
+  const all = useQuery("/v1/quotas").data ?? [];
+  const views = all.filter((view) => !stack || view.stack === stack);
   if (views.length === 0) return null;
-  return html`<${Card} title="Quotas">
+  return html`<${Card} title=${stack ? "Quota" : "Quotas"}>
     ${table("Quotas", views, (view) => view.stack, [
       ["Stack", (view) => view.stack],
       ["State", ({ excess }) => html`<${Badge} tone=${excess ? "warn" : "good"}>${excess ? "exceeded" : "ok"}<//>`],

@@ -61,7 +61,7 @@ export function selectRange(from, to) {
 /** @param {{range: Range}} props */
 export function RangePicker({ range }) {
   const [from, to] = bounds(range);
-  const options = ["5m", "15m", "1h", "6h", "24h", "7d"].map((since) => [since, since]);
+  const options = ["5m", "15m", "1h", "6h", "24h", "7d", "30d", "100d"].map((since) => [since, since]);
   return html`<div class="row">
     ${range.until && html`<small>${clock(from)} – ${clock(to)}</small>`}
     <button aria-label="Earlier" title="Earlier" onClick=${() => selectRange(2 * from - to, from)}>‹</button>

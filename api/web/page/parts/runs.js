@@ -4,7 +4,8 @@ import { request, useQuery } from "../lib/api.js";
 import { duration, shoal } from "../lib/format.js";
 import { html } from "../lib/html.js";
 import { action } from "./action.js";
-import { Badge, Card, Empty, Facts, Pending, table } from "./basics.js";
+import { Badge, Card, Empty, Pending, table } from "./basics.js";
+import { Facts } from "./fields.js";
 
 /** @type {Record<string, string>} */
 const TONES = { succeeded: "good", active: "good", queued: "idle", failed: "bad", "timed-out": "bad" };

@@ -102,13 +102,7 @@ export function serviceActions({ service: { spec, generation }, rollback, rollou
       command: () => shoal("service", "restart", name),
       run: () => change({ template: { ...template, force: (template.force ?? 0) + 1 } }),
     }),
-    rollback &&
-      action("Roll back", {
-        title: `Roll back ${name}`,
-        explanation: `The service returns to revision ${rollback.number} (outcome: ${rollback.outcome}), with the image ${shortImage(rollback.image)}.`,
-        command: () => shoal("service", "rollback", "--to", `${rollback.number}`, name),
-        run: () => request("POST", url(`${path(name)}/rollback`, { revision: rollback.number })),
-      }),
+    rollback && action("Roll back", rollbackPlan(name, rollback)),
     action("Remove", {
       title: `Remove ${name}`,
       explanation: "All replicas stop. Their volumes and logs stay.",
@@ -123,6 +117,18 @@ export function serviceActions({ service: { spec, generation }, rollback, rollou
     }),
   ];
 }
+
+/**
+ * @param {string} name
+ * @param {Api.RevisionSummary} revision
+ * @returns {import("./action.js").Plan}
+ */
+export const rollbackPlan = (name, { number, outcome, image }) => ({
+  title: `Roll back ${name}`,
+  explanation: `The service returns to revision ${number} (outcome: ${outcome}), with the image ${shortImage(image)}.`,
+  command: () => shoal("service", "rollback", "--to", `${number}`, name),
+  run: () => request("POST", url(`${path(name)}/rollback`, { revision: number })),
+});
 
 /**
  * @param {Api.ServiceSpec} spec

@@ -1,9 +1,35 @@
 // The states of services, nodes, tasks and containers as words and colours.
 
+import { useQuery } from "../lib/api.js";
 import { html } from "../lib/html.js";
+import { url } from "../lib/router.js";
 import { Badge } from "./basics.js";
 
 /** @typedef {[import("./basics.js").Tone, string]} Status */
+/** @typedef {Api.ServiceView & {failing?: number}} Service */
+
+const FAILING = `sum by (service) (rate(shoal_route_requests_total{code="5xx"}[5m]))
+  / sum by (service) (rate(shoal_route_requests_total[5m])) >= 0.01`;
+
+/**
+ * Returns a function that adds the share of recent requests with status 5xx to a service.
+ * @returns {(view: Api.ServiceView) => Service}
+ */
+export function useFailing(mesh = true) {
+  const share = useInstant(mesh && FAILING, "service");
+  return (view) => ({ ...view, failing: share.get(view.service.spec.name) });
+}
+
+/**
+ * Evaluates PromQL now and then, and returns the results by their value of `label`.
+ * @param {string | false} query
+ * @param {string} label
+ */
+export function useInstant(query, label) {
+  /** @type {{metric: Record<string, string>, value: [number, string]}[]} */
+  const result = useQuery(query && url("/prometheus/api/v1/query", { query }), 10_000).data?.data.result ?? [];
+  return new Map(result.map(({ metric, value }) => [metric[label], Number(value[1])]));
+}
 
 /** @param {Status} status */
 export const badge = ([tone, text]) => html`<${Badge} tone=${tone}>${text}<//>`;
@@ -17,11 +43,12 @@ export const conditionStatus = ({ kind, severity }) => [
 /** @param {Api.Condition} condition */
 export const isProblem = ({ severity }) => severity !== "info";
 
-/** @param {Api.ServiceView} view @returns {Status} */
-export function serviceStatus({ conditions, job, schedule, rollout, running, service, wanted }) {
+/** @param {Service} view @returns {Status} */
+export function serviceStatus({ conditions, failing, job, schedule, rollout, running, service, wanted }) {
   if (!conditions) return ["warn", "unknown"];
   const problem = conditions.find(isProblem);
   if (problem) return conditionStatus(problem);
+  if (failing) return [failing < 0.05 ? "warn" : "bad", `${Math.floor(failing * 100)}% errors`];
   if (schedule) return schedule.paused ? ["idle", "paused"] : ["good", "scheduled"];
   if (job) return ["good", job.completed === job.total ? "completed" : "running"];
   if (rollout?.state === "updating") return ["warn", "updating"];

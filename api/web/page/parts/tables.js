@@ -1,6 +1,6 @@
 // The tables of services and containers, which the overview shares with their own views.
 
-import { ago, shortImage } from "../lib/format.js";
+import { ago, shortIds, shortImage } from "../lib/format.js";
 import { html } from "../lib/html.js";
 import { containerUrl, serviceUrl } from "../lib/router.js";
 import { table } from "./basics.js";
@@ -14,32 +14,43 @@ export const FIRST_CONTAINER = "shoal run -d --name web -p 8080:80 nginx";
 export const ports = (spec) =>
   (spec.ports ?? []).map((port) => `${port.published}:${port.target}/${port.protocol}`).join(", ");
 
+/** @param {Api.ServiceView} view */
+export const stackOf = (view) => view.service.spec.labels?.["com.docker.stack.namespace"] ?? "";
+
 /**
  * @param {Api.ServiceView[]} views
  * @param {boolean} full Adds the less important columns.
+ * @param {((view: Api.ServiceView) => string) | false} [group]
  */
-export const serviceTable = (views, full) =>
-  table("Services", views, (view) => view.service.id, [
-    ["Name", ({ service: { spec } }) => html`<a href=${serviceUrl(spec.name)}>${spec.name}</a>`],
+export const serviceTable = (views, full, group) =>
+  table(
+    "Services",
+    views,
+    (view) => view.service.id,
     [
-      "State",
-      (view) =>
-        html`${badge(serviceStatus(view))}${full && html`<small>${view.conditions?.[0]?.cause}</small>`}`,
+      ["Name", ({ service: { spec } }) => html`<a href=${serviceUrl(spec.name)}>${spec.name}</a>`],
+      [
+        "State",
+        (view) => html`${badge(serviceStatus(view))}${full && html`<small>${view.conditions?.[0]?.cause}</small>`}`,
+      ],
+      ["Replicas", replicas, "number"],
+      ["Image", (view) => shortImage(view.service.spec.template.image), "long optional muted"],
+      full && ["Ports", (view) => ports(view.service.spec), "optional"],
+      full && ["Changed", (view) => ago(view.service.updated_ms), "number optional"],
     ],
-    ["Replicas", replicas, "number"],
-    ["Image", (view) => shortImage(view.service.spec.template.image), "long optional muted"],
-    full && ["Ports", (view) => ports(view.service.spec), "optional"],
-    full && ["Changed", (view) => ago(view.service.updated_ms), "number optional"],
-  ]);
+    group,
+  );
 
 /**
  * @param {Api.ContainerView[]} containers
  * @param {boolean} mesh
+ * @param {[string, (container: Api.ContainerView) => unknown, string][]} usage Further columns.
  */
-export const containerTable = (containers, mesh) =>
+export const containerTable = (containers, mesh, usage = []) =>
   table("Containers", containers, (container) => container.id, [
-    ["Name", ({ id, name, node_id }) => html`<a href=${containerUrl(id, node_id)}>${name}</a>`, "long"],
+    ["Name", ({ id, name, node_id }) => html`<a href=${containerUrl(id, node_id)}>${shortIds(name)}</a>`, "long"],
     ["State", (container) => badge(containerStatus(container))],
+    ...usage,
     mesh && ["Node", (container) => container.node],
     [
       "Service",

@@ -5,8 +5,9 @@ import { ago, bytes, commandLine, percent, shoal, shortImage } from "../lib/form
 import { html, useEffect, useRef, useState } from "../lib/html.js";
 import { param, serviceUrl, url } from "../lib/router.js";
 import { action, operatorsOnly } from "../parts/action.js";
-import { Card, Facts, Heading, Notice, Pending, table, tags, Time } from "../parts/basics.js";
-import { ContainerGraphs } from "../parts/graphs.js";
+import { Card, Heading, Notice, Pending, table, Time } from "../parts/basics.js";
+import { ContainerGraphs } from "../parts/container-graphs.js";
+import { Facts, tags } from "../parts/fields.js";
 import { LogCard } from "../parts/log.js";
 import { currentRange, iso, RangePicker, sinceCreation } from "../parts/range.js";
 import { badge, containerStatus } from "../parts/status.js";

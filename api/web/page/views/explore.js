@@ -1,115 +1,212 @@
-// A graph of any stored metric, including those that are scraped from users' programs.
+// PromQL over all nodes, as a graph or a table. Without an expression it shows the saved panels.
 
-import { useQuery } from "../lib/api.js";
-import { bytes, bytesPerSecond, number } from "../lib/format.js";
-import { html, useEffect, useState } from "../lib/html.js";
+import { refresh, request, useQuery } from "../lib/api.js";
+import { clock, plural, shoal, shortIds } from "../lib/format.js";
+import { html } from "../lib/html.js";
 import { changed, go, param, url } from "../lib/router.js";
-import { Card, Empty, Heading, Pending, table, tags } from "../parts/basics.js";
+import { action } from "../parts/action.js";
+import { Card, Choice, Command, Empty, Heading, Notice, Pending, table } from "../parts/basics.js";
+import { ExpressionForm, useNames } from "../parts/expression.js";
+import { setParam, tags } from "../parts/fields.js";
+import { expressionAlert } from "../parts/new-alert.js";
 import { Plot } from "../parts/plot.js";
+import { expand, PROMETHEUS, PromqlGraph, tellingLabels, toLines, UNITS, usePromql } from "../parts/promql.js";
 import { currentRange, pauseFor, RangePicker } from "../parts/range.js";
 
-const AGGREGATES = [
-  ["", "Each series"],
-  ["sum", "Sum"],
-  ["avg", "Average"],
-  ["max", "Maximum"],
+/** @typedef {import("../parts/range.js").Range} Range */
+/** @typedef {import("../parts/promql.js").Labels} Labels */
+
+const EXAMPLES = [
+  ["CPU by service", "sum by (service) (rate(container_cpu_usage_seconds_total[$__rate_interval]))"],
+  ["Most memory", "topk(5, container_memory_working_set_bytes)"],
+  ["Requests by route", "sum by (route) (rate(shoal_route_requests_total[$__rate_interval]))"],
 ];
-/** Returns one series for each metric that has recent samples. */
-const NAMES = url("/v1/observe/metrics", {
-  match: '{__name__=~".+"}',
-  since: "5m",
-  step: "5m",
-  aggregate: "max",
-  by: "__name__",
-});
+const SCRAPED = "shoal run -d --label prometheus.io/scrape=true --label prometheus.io/port=9090 IMAGE";
+const SHOWS = [
+  ["", "Graph"],
+  ["table", "Table"],
+];
 
-const currentQuery = () => ({ q: param("q"), rate: param("rate"), aggregate: param("aggregate"), by: param("by") });
-
-export default function Explore() {
+/** @param {{mesh: boolean}} props */
+export default function Explore({ mesh }) {
   const range = currentRange();
-  /** @type {{data?: Api.MetricsView, error?: Error}} */
-  const { data, error } = useQuery(NAMES, Infinity);
-  const names = data?.series.map(({ labels }) => labels.__name__) ?? [];
-  const example = "shoal run -d --label prometheus.io/scrape=true --label prometheus.io/port=9090 IMAGE";
+  const query = param("q");
+  const metrics = useNames("label/__name__/values");
+  /** @param {string} q */
+  const submit = (q) => (q === query ? refresh() : go(changed({ q })));
   return html`<${Heading} title="Metrics"><${RangePicker} range=${range} /><//>
-    <${Form} names=${names} />
+    <${ExpressionForm} value=${query} metrics=${metrics ?? []} onSubmit=${submit} />
     ${
-      param("q")
-        ? html`<${Result} range=${range} />`
-        : html`<${Card} title="Stored metrics">
-          ${!data && html`<${Pending} error=${error} />`}
-          <ul class="names padded mono">
-            ${names.map((q) => html`<li><a href=${changed({ q, rate: /_(total|count|sum)$/.test(q) })}>${q}</a></li>`)}
-          </ul>
-          <${Empty} command=${example}>To store a program's own Prometheus metrics, give its container these labels.<//>
-        <//>`
+      query
+        ? html`<${Result} key=${query} query=${query} range=${range} mesh=${mesh} />`
+        : html`<${Panels} range=${range} /><${Metrics} names=${metrics} />`
     }`;
 }
 
-/** @param {{names: string[]}} props */
-function Form({ names }) {
-  const [values, setValues] = useState(currentQuery());
-  useEffect(() => setValues(currentQuery()), [JSON.stringify(currentQuery())]);
-  /** @param {{target: HTMLInputElement}} event */
-  const edit = ({ target }) =>
-    setValues({ ...values, [target.name]: target.type === "checkbox" ? target.checked : target.value });
-  /** @param {Event} event */
-  const submit = (event) => {
-    event.preventDefault();
-    go(changed({ ...values, by: values.aggregate && values.by.replaceAll(" ", "") }));
-  };
-  return html`<form class="row" onSubmit=${submit} onInput=${edit}>
-    <input class="grow mono" name="q" list="names" aria-label="Selector" placeholder='name{label="value"}'
-      autocomplete="off" value=${values.q} />
-    <datalist id="names">${names.map((name) => html`<option value=${name}></option>`)}</datalist>
-    <label class="row"><input type="checkbox" name="rate" checked=${!!values.rate} />Per second</label>
-    <select name="aggregate" aria-label="Combine" value=${values.aggregate}>
-      ${AGGREGATES.map(([value, text]) => html`<option value=${value}>${text}</option>`)}
-    </select>
-    ${
-      values.aggregate &&
-      html`<input name="by" aria-label="Labels to keep" placeholder="by: node,service" value=${values.by} />`
-    }
-    <button class="primary">Show</button>
-  </form>`;
+/** @param {{range: Range}} props */
+function Panels({ range }) {
+  /** @type {{data?: Api.Panel[], error?: Error}} */
+  const { data, error } = useQuery("/v1/panels", 10_000);
+  if (!data) return html`<${Pending} error=${error} />`;
+  if (!data.length) {
+    return html`<${Card} title="Saved panels">
+      <${Empty}>Save a graph as a panel to keep it here. Try${" "}
+        ${EXAMPLES.map(([name, q], index) => html`${index ? ", " : ""}<a href=${changed({ q })}>${name}</a>`)}.<//>
+    <//>`;
+  }
+  return html`<div class="columns">
+    ${data.map(
+      ({
+        title,
+        query,
+        unit,
+      }) => html`<${PromqlGraph} key=${title} title=${title} query=${query} unit=${unit} range=${range}>
+        <div class="row end padded">
+          <a href=${changed({ q: query, unit, title })} aria-label="Edit ${title}">Edit</a>${removePanel(title)}
+        </div>
+      <//>`,
+    )}
+  </div>`;
 }
 
-/** @param {{range: import("../parts/range.js").Range}} props */
-function Result({ range }) {
-  const { q, ...options } = currentQuery();
-  /** @type {{data?: Api.MetricsView, error?: Error}} */
-  const { data, error } = useQuery(url("/v1/observe/metrics", { match: q, ...options, ...range }), pauseFor(range));
-  if (!data) return html`<${Pending} error=${error} />`;
-  const series = data.series.filter(({ samples }) => samples.length);
-  const keys = [...new Set(series.flatMap(({ labels }) => Object.keys(labels)))];
-  // A line is named by the labels in which the series differ. Names make ids and images needless.
-  const differing = keys.filter((key) => series.some(({ labels }) => labels[key] !== series[0].labels[key]));
-  const telling = differing.includes("name")
-    ? differing.filter((key) => !["id", "image", "service", "slot"].includes(key))
-    : differing;
-  const lines = series.map(({ labels, samples }) => ({
-    name:
-      telling
-        .map((key) => labels[key])
-        .join(" ")
-        .trim() || q,
-    samples,
-  }));
-  const binary = /_bytes/.test(q);
-  const format = binary ? (options.rate ? bytesPerSecond : bytes) : number;
-  return html`<div class="card">
-      <${Plot} title=${q} lines=${lines} step=${data.step_ms} range=${range} format=${format} binary=${binary}
-        size="tall" />
+/** @param {{names?: string[]}} props */
+const Metrics = ({ names = [] }) =>
+  html`<${Card} title="Stored metrics">
+    <ul class="names padded mono">
+      ${names.map((name) => html`<li><a href=${changed({ q: firstQuery(name) })}>${name}</a></li>`)}
+    </ul>
+    <${Empty} command=${SCRAPED}>To store a program's own Prometheus metrics, give its container these labels.<//>
+  <//>`;
+
+/** Returns an expression that suits the type of a metric. @param {string} name */
+function firstQuery(name) {
+  const selector = /^[A-Za-z_:][\w:]*$/.test(name) ? name : `{${JSON.stringify(name)}}`;
+  const rate = `rate(${selector}[$__rate_interval])`;
+  if (name.endsWith("_bucket")) return `histogram_quantile(0.95, sum by (le) (${rate}))`;
+  return /_(total|count|sum)$/.test(name) ? rate : selector;
+}
+
+/**
+ * Guesses the unit of an expression from the names of its metrics.
+ * @param {string} query
+ * @returns {Api.PanelUnit}
+ */
+function guessUnit(query) {
+  const code = query.replace(/"(?:[^"\\]|\\.)*"/g, "");
+  if (/[/*]|\b(count|bool|absent|changes)\b|timestamp/.test(code)) return "number";
+  const rate = /rate\s*\(/.test(code) && !code.includes("histogram_quantile");
+  if (code.includes("_bytes")) return rate ? "bytes_per_second" : "bytes";
+  if (/_seconds(?!_count)/.test(code)) return rate ? "percent" : "seconds";
+  return rate ? "per_second" : "number";
+}
+
+/** @param {{query: string, range: Range, mesh: boolean}} props */
+function Result({ query, range, mesh }) {
+  const unit = Object.hasOwn(UNITS, param("unit")) ? /** @type {Api.PanelUnit} */ (param("unit")) : guessUnit(query);
+  const asTable = param("show") === "table";
+  const times = [...(asTable ? [] : ["--since", range.since]), ...(range.until ? ["--until", range.until] : [])];
+  return html`<div class="row spread">
+      <div class="row">
+        <${Choice} label="Show as" name="show" options=${SHOWS} />
+        ${
+          !asTable &&
+          html`<select aria-label="Unit" value=${unit} onChange=${setParam("unit")}>
+            ${Object.keys(UNITS).map((name) => html`<option value=${name}>${name.replaceAll("_", " ")}</option>`)}
+          </select>`
+        }
+      </div>
+      <div class="row">
+        ${savePanel(query, unit)}${mesh && expressionAlert(query.replaceAll("$__rate_interval", "5m"))}
+      </div>
+    </div>
+    <${asTable ? Values : Lines} query=${query} range=${range} unit=${unit} />
+    <${Command} text=${shoal("query", times, query.startsWith("-") ? ["--"] : [], expand(query, range))} />`;
+}
+
+/** @param {{infos?: string[]}} props The page's frame shows the warnings. */
+const Infos = ({ infos = [] }) => infos.map((text) => html`<${Notice} tone="idle">${text}<//>`);
+
+/** @param {Labels} labels @param {string[]} keys */
+const shortTags = (labels, keys) =>
+  tags(Object.fromEntries(keys.filter((key) => labels[key]).map((key) => [key, shortIds(labels[key])])));
+
+/** @param {{query: string, range: Range, unit: Api.PanelUnit}} props */
+function Lines({ query, range, unit }) {
+  const { series: all, step, infos, error } = usePromql(query, range);
+  if (!all) return html`<${Pending} error=${error} />`;
+  const series = all.filter(({ samples }) => samples.length);
+  const { format } = UNITS[unit];
+  const keys = series.length === 1 ? Object.keys(series[0].labels) : tellingLabels(series.map(({ labels }) => labels));
+  const rows = series
+    .map(({ labels, samples }) => ({
+      labels,
+      values: samples.map(([, value]) => value),
+      last: samples[samples.length - 1][1],
+    }))
+    .sort((a, b) => b.last - a.last);
+  return html`<${Infos} infos=${infos} />
+    <div class="card">
+      <${Plot} title=${param("title") || "Result"} lines=${toLines(series, "value")} step=${step} range=${range}
+        ...${UNITS[unit]} size="tall" />
     </div>
     ${
-      series.length > 0 &&
-      html`<${Card} title=${series.length === 1 ? "1 series" : `${series.length} series`}>
-      ${table("Series", series, ({ labels }) => JSON.stringify(labels), [
-        ["Labels", ({ labels }) => tags(labels) ?? "all", "long"],
-        ["Latest", ({ samples }) => format(samples[samples.length - 1][1]), "number"],
-        ["Lowest", ({ samples }) => format(Math.min(...samples.map(([, value]) => value))), "number optional"],
-        ["Highest", ({ samples }) => format(Math.max(...samples.map(([, value]) => value))), "number"],
-      ])}
-    <//>`
+      rows.length > 0 &&
+      html`<${Card} title="${rows.length} series">
+        ${table("Series", rows, ({ labels }) => JSON.stringify(labels), [
+          ["Labels", ({ labels }) => shortTags(labels, keys) ?? "none", "long"],
+          ["Latest", ({ last }) => format(last), "number"],
+          ["Lowest", ({ values }) => format(Math.min(...values)), "number optional"],
+          ["Highest", ({ values }) => format(Math.max(...values)), "number optional"],
+        ])}
+      <//>`
     }`;
 }
+
+/** The exact result at the end of the range. @param {{query: string, range: Range}} props */
+function Values({ query, range }) {
+  const path = url(`${PROMETHEUS}/query`, { query: expand(query, range), time: range.until });
+  const { data, error } = useQuery(path, Math.max(10_000, pauseFor(range)));
+  if (!data) return html`<${Pending} error=${error} />`;
+  const { resultType, result } = data.data;
+  /** @type {{metric: Labels, value?: [number, string], values?: [number, string][]}[]} */
+  const rows = resultType === "vector" || resultType === "matrix" ? result : [{ metric: {}, value: result }];
+  /** @param {[number, string][]} values */
+  const samples = (
+    values,
+  ) => html`${values.slice(-20).map(([time, value]) => html`<div>${clock(time * 1000)} ${value}</div>`)}
+    ${values.length > 20 && html`<small>and ${plural(values.length - 20, "earlier sample")}</small>`}`;
+  return html`<${Infos} infos=${data.infos} />
+    <${Card} title="${rows.length} series"
+      tools=${html`<small>At ${range.until ? clock(Date.parse(range.until)) : "present"}</small>`}>
+      ${
+        rows.length
+          ? table("Values", rows, ({ metric }) => JSON.stringify(metric), [
+              ["Labels", ({ metric }) => shortTags(metric, Object.keys(metric)) ?? "none", "long"],
+              ["Value", ({ value, values = [] }) => value?.[1] ?? samples(values), "number mono"],
+            ])
+          : html`<${Empty}>No series matches at this time.<//>`
+      }
+    <//>`;
+}
+
+/** @param {string} query @param {Api.PanelUnit} unit */
+const savePanel = (query, unit) =>
+  action("Save as panel", {
+    title: "Save as panel",
+    explanation: "All users see the panel under Metrics. It replaces a panel with the same title.",
+    fields: [{ name: "title", label: "Title", value: param("title"), required: true }],
+    async run({ title }) {
+      const answer = await request("PUT", "/v1/panels", { title, query, unit });
+      // The dialog must close before its view does.
+      setTimeout(() => go(changed({ q: "", unit: "", title: "", show: "" })));
+      return answer;
+    },
+  });
+
+/** @param {string} title */
+const removePanel = (title) =>
+  action(
+    "Remove",
+    { title: `Remove the panel ${title}`, danger: true, run: () => request("DELETE", url("/v1/panels", { title })) },
+    "small danger",
+  );

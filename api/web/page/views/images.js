@@ -5,7 +5,10 @@ import { ago, bytes, matches, plural, shoal, shortImage } from "../lib/format.js
 import { html } from "../lib/html.js";
 import { param, url } from "../lib/router.js";
 import { action, lines, repeated } from "../parts/action.js";
-import { Card, Empty, Filter, Heading, Pending, table } from "../parts/basics.js";
+import { Card, Empty, Heading, Pending, table } from "../parts/basics.js";
+import { Filter } from "../parts/fields.js";
+import { PromqlGraph } from "../parts/promql.js";
+import { currentRange, RangePicker } from "../parts/range.js";
 import { badge } from "../parts/status.js";
 
 /** @param {{mesh: boolean}} props */
@@ -34,7 +37,7 @@ export default function Images({ mesh }) {
               )}<small class="mono">${image.digest.slice(0, 19)}</small>`,
             "long",
           ],
-          ["Size", (image) => bytes(image.size_bytes), "number"],
+          ["Size", (image) => bytes(image.size_bytes), "number optional"],
           ["Built", ({ created_ms }) => (created_ms ? ago(created_ms) : "–"), "number optional"],
           [
             "Nodes",
@@ -106,20 +109,29 @@ function Mirrors() {
           "State",
           ({ state }) =>
             html`${badge(mirrorStatus(state))}<small>${state?.error || state?.report?.reasons?.[0]}</small>`,
+          "long",
         ],
-        ["From and to", ({ policy }) => `${policy.from} → ${policy.to}`, "long"],
+        ["From and to", ({ policy }) => `${policy.from} → ${policy.to}`, "long optional"],
         [
           "Last run",
           ({ state, node_name }) =>
             state?.ended_ms
               ? html`${ago(state.ended_ms)}<small>${plural(state.report?.tags ?? 0, "tag")}, on ${node_name}</small>`
               : "–",
-          "number",
+          "number optional",
         ],
         ["", ({ policy: { name } }) => html`<div class="row">${removeMirror(name)}</div>`],
       ])
     }
-  <//>`;
+  <//>
+  ${!!data?.length && html`<${MirrorDelay} />`}`;
+}
+
+function MirrorDelay() {
+  const range = currentRange();
+  return html`<div class="row end"><${RangePicker} range=${range} /></div>
+    <${PromqlGraph} title="Delay of mirrors" query="max by (mirror) (shoal_mirror_delay_seconds)" unit="seconds"
+      legend=${(/** @type {{mirror: string}} */ { mirror }) => mirror} range=${range} />`;
 }
 
 /** @param {Api.MirrorState | null} [state] @returns {import("../parts/status.js").Status} */

@@ -5,8 +5,10 @@ import { bytes, plural, shoal } from "../lib/format.js";
 import { html, useEffect, useState } from "../lib/html.js";
 import { changed, go, param, url } from "../lib/router.js";
 import { repeated } from "../parts/action.js";
-import { Card, Command, Empty, Heading, Notice, Pending, Select } from "../parts/basics.js";
-import { BUCKETS, fieldTerm, Histogram, LogLines, source, Truncation } from "../parts/log.js";
+import { Card, Command, Empty, Heading, Notice, Pending } from "../parts/basics.js";
+import { Select } from "../parts/fields.js";
+import { BUCKETS, fieldTerm, Histogram, LogLines, source, Truncation, WITHOUT_CHECKS } from "../parts/log.js";
+import { searchAlert } from "../parts/new-alert.js";
 import { currentRange, RangePicker } from "../parts/range.js";
 
 /** Number of lines on the screen while following. */
@@ -22,8 +24,9 @@ const DOWNLOAD_MAX = 5000;
 /** @param {{mesh: boolean}} props */
 export default function Logs({ mesh }) {
   const range = currentRange();
+  const checks = !!param("checks") || param("q").includes(WITHOUT_CHECKS.slice(1));
   const search = {
-    q: param("q"),
+    q: withTerms(param("q"), param("source") && `source:${param("source")}`, checks ? "" : WITHOUT_CHECKS),
     service: param("service"),
     container: param("container"),
     node: param("node"),
@@ -35,6 +38,11 @@ export default function Logs({ mesh }) {
     <${Form} mesh=${mesh}>
       <button type="button" aria-pressed=${follow} onClick=${toggle}>Follow</button>
       <button type="button" onClick=${() => download(search)}>Download</button>
+      ${mesh && searchAlert(alertQuery(search))}
+      <label class="row">
+        <input type="checkbox" checked=${checks} onChange=${() => go(changed({ checks: !checks, before: "" }))} />
+        shoal's own checks
+      </label>
     <//>
     ${
       follow
@@ -67,16 +75,24 @@ function Form({ mesh, children }) {
       html`<${Select} label="All services" name="service" values=${services.map((view) => view.service.spec.name)} />`
     }
     ${mesh && html`<${Select} label="All nodes" name="node" values=${nodes.map((node) => node.name)} />`}
+    ${mesh && html`<${Select} label="All sources" name="source" values=${["container", "access", "gelf"]} />`}
     ${param("container") && html`<${Select} label="All containers" name="container" values=${[]} />`}
     ${children}
   </form>`;
 }
 
-/** Returns the address that adds a term to the query. @param {string} term */
-function filterUrl(term) {
-  const q = param("q");
-  return changed({ q: `${q.includes(" OR ") ? `(${q})` : q} ${term}`.trim(), before: "" });
+/** Narrows a query. @param {string} q @param {...string} terms */
+function withTerms(q, ...terms) {
+  const added = terms.filter(Boolean);
+  return [added.length && q.includes(" OR ") ? `(${q})` : q, ...added].join(" ").trim();
 }
+
+/** Returns the address that adds a term to the query. @param {string} term */
+const filterUrl = (term) => changed({ q: withTerms(param("q"), term), before: "" });
+
+/** Returns one query for a search and its filters. @param {Search} search */
+const alertQuery = ({ q, service, container, node }) =>
+  withTerms(q, ...Object.entries({ service, container, node }).map(([name, value]) => value && `${name}:${value}`));
 
 /** @param {{search: Search}} props */
 function Found({ search }) {

@@ -4,7 +4,8 @@ import { useQuery } from "../lib/api.js";
 import { byName, bytes, duration, matches, number, percent, plural } from "../lib/format.js";
 import { html } from "../lib/html.js";
 import { param, url } from "../lib/router.js";
-import { Choice, Filter, Heading, Meter, Pending, table, tags } from "../parts/basics.js";
+import { Choice, Heading, Meter, Pending, table } from "../parts/basics.js";
+import { Filter, tags } from "../parts/fields.js";
 import { TaskMap } from "../parts/map.js";
 import { availabilityAction, labelsAction } from "../parts/node-actions.js";
 import { Rebalance } from "../parts/rebalance.js";
@@ -82,7 +83,8 @@ function NodeTable({ nodes }) {
           html`<a href=${url("/containers", { node: name })}>${name}</a><small class="number">
             ${site} · ${version}</small>`,
       ],
-      ["State", (node) => html`${badge(nodeStatus(node))}<small>${plural(node.instances, "task")}</small>`],
+      ["State", (node) => html`${badge(nodeStatus(node))}
+        <small>${node.liveness === "alive" && plural(node.instances, "task")}</small>`],
       ["Load", (node) => latest(node, "node_load1")?.toFixed(2) ?? "–", "number"],
       ["Memory", (node) => usage(node, "node_memory_MemTotal_bytes", "node_memory_MemAvailable_bytes")],
       [

@@ -1,16 +1,17 @@
-// The overview: totals, graphs of all hosts, services, nodes and the latest events.
+// The overview: alerts, totals, services, nodes, graphs of all hosts and the latest events.
 
 import { useQuery, useStream } from "../lib/api.js";
 import { byName, bytes, plural } from "../lib/format.js";
 import { html, useState } from "../lib/html.js";
 import { url } from "../lib/router.js";
-import { Card, Empty, Heading, Meter, Notice, Pending, table, Time } from "../parts/basics.js";
+import { Card, Empty, Heading, Meter, Notice, Pending, table, Time, View } from "../parts/basics.js";
 import { Conditions } from "../parts/conditions.js";
 import { HostGraphs } from "../parts/graphs.js";
 import { currentRange, RangePicker } from "../parts/range.js";
-import { badge, isProblem, nodeStatus, serviceStatus } from "../parts/status.js";
+import { badge, isProblem, nodeStatus, serviceStatus, useFailing } from "../parts/status.js";
 import { containerTable, FIRST_CONTAINER, FIRST_SERVICE, serviceTable } from "../parts/tables.js";
 
+const ALERTS_SHOWN = 5;
 const EVENTS_SHOWN = 20;
 const ROWS_SHOWN = 10;
 /** Rows with problems come first. */
@@ -20,29 +21,37 @@ const URGENCY = ["bad", "warn", "good", "idle"];
 export default function Overview({ mesh }) {
   const range = currentRange();
   /** @type {{data?: Api.ServiceView[], error?: Error}} */
-  const services = useQuery(mesh && "/v1/services");
+  const listed = useQuery(mesh && "/v1/services");
+  const withFailing = useFailing(mesh);
+  const services = { ...listed, data: listed.data?.map(withFailing) };
   /** @type {Api.NodeView[] | undefined} */
   const nodes = useQuery(mesh && "/v1/nodes").data?.filter(
     (/** @type {Api.NodeView} */ node) => node.liveness !== "left",
   );
   /** @type {{data?: Api.ContainersView, error?: Error}} */
   const { data, error } = useQuery("/v1/containers?removed=0", 10_000);
-  const containers = data?.containers;
+  // The mesh keeps the containers of replaced replicas for their logs.
+  const containers = data?.containers.filter(({ instance, status }) => !instance || status !== "exited");
   /** @type {{data?: Api.Condition[], error?: Error}} */
   const conditions = useQuery(mesh && "/v1/conditions");
-  return html`<${Heading} title="Overview"><${RangePicker} range=${range} /><//>
+  const alerts = news(useQuery(mesh && "/v1/alerts").data, conditions.data);
+  return html`<${Heading} title="Overview" />
     ${conditions.error && html`<${Notice} tone="warn">The health of the mesh is unknown: ${conditions.error.message}<//>`}
-    <${Conditions} conditions=${conditions.data?.filter(isProblem) ?? []} />
+    <div class="notices stack" aria-live="polite" aria-relevant="additions">
+      <${Conditions} conditions=${conditions.data?.filter(isProblem) ?? []} />
+      ${alerts.length > 0 && html`<${View} view="firing" alerts=${alerts} limit=${ALERTS_SHOWN} more="/alerts" />`}
+    </div>
     <div class="tiles">
       ${mesh && tile("Nodes alive", "/nodes", nodes, (node) => node.liveness === "alive")}
       ${mesh && tile("Services as desired", "/services", services.data, (view) => ["good", "idle"].includes(serviceStatus(view)[0]))}
       ${tile("Containers running", "/containers", containers, (container) => container.status === "running")}
     </div>
+    ${mesh && html`<div class="columns"><${Services} ...${services} /><${Nodes} nodes=${nodes} /></div>`}
+    <div class="row end"><${RangePicker} range=${range} /></div>
     <${HostGraphs} range=${range} />
     ${
       mesh
-        ? html`<div class="columns"><${Services} ...${services} /><${Nodes} nodes=${nodes} /></div>
-          <${Events} nodes=${nodes} />`
+        ? html`<${Events} nodes=${nodes} />`
         : html`<${Card} title="Containers" tools=${html`<a href="/containers">All containers</a>`}>
             ${
               !containers
@@ -55,6 +64,18 @@ export default function Overview({ mesh }) {
           <${Notice} tone="idle">No node runs on this host. <code>shoal mesh up</code> adds services and other hosts.<//>`
     }`;
 }
+
+/**
+ * Returns the firing alerts that are not muted. The alert of a health condition is left out too,
+ * and is recognized by its next step.
+ * @param {Api.AlertView[]} alerts
+ * @param {Api.Condition[]} conditions
+ */
+const news = (alerts = [], conditions = []) =>
+  alerts
+    .filter(({ state, labels }) => state === "firing" && labels.severity !== "none")
+    .filter(({ silenced_by, inhibited_by }) => !silenced_by.length && !inhibited_by.length)
+    .filter(({ annotations }) => !conditions.some(({ remedy }) => remedy === annotations.next));
 
 /**
  * Shows how many of `items` are fine.

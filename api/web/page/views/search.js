@@ -1,10 +1,11 @@
-// The dialog that searches services, nodes, containers, images and log lines.
+// The dialog that searches the objects of the mesh by name, and log lines.
 
 import { state, useQuery } from "../lib/api.js";
 import { matches, shortImage } from "../lib/format.js";
 import { html, useEffect, useState } from "../lib/html.js";
 import { containerUrl, go, serviceUrl, url } from "../lib/router.js";
 import { closeDialog, Dialog } from "../parts/action.js";
+import { routeUrl, stackUrl } from "../parts/resource.js";
 
 /** Number of results of each kind. */
 const EACH_MAX = 4;
@@ -41,7 +42,7 @@ export default function Search({ menu, onClose }) {
   };
   return html`<${Dialog} title="Search" onClose=${onClose}>
     <input role="combobox" aria-label="Search everything" aria-expanded="true" aria-controls="results"
-      aria-activedescendant="result-${index}" placeholder="Services, nodes, containers, images, log lines"
+      aria-activedescendant="result-${index}" placeholder="Stacks, services, routes, nodes, log lines, …"
       autocomplete="off" value=${text} onInput=${onInput} onKeyDown=${onKeyDown} />
     <ul class="results" id="results" role="listbox" aria-label="Results">
       ${results.map(
@@ -67,6 +68,7 @@ function useResults(text, menu) {
   const containers = useQuery("/v1/containers?removed=0", Infinity).data?.containers ?? [];
   /** @type {Api.ImageView[]} */
   const images = useQuery("/v1/images", Infinity).data?.images ?? [];
+  const resources = useResources(!!text);
   const [rested, setRested] = useState("");
   useEffect(() => {
     const timer = setTimeout(() => setRested(text), TYPING_REST);
@@ -98,6 +100,7 @@ function useResults(text, menu) {
     images.flatMap(({ tags }) =>
       tags.map((tag) => ({ kind: "Image", name: shortImage(tag), href: url("/images", { q: tag }), id: "" })),
     ),
+    ...resources,
     pages,
   ];
   return [
@@ -113,4 +116,37 @@ function useResults(text, menu) {
         href: url("/logs", { q, container: line.container.slice(0, 12) }),
       })),
   ];
+}
+
+/**
+ * Returns the results of each kind that has only a name.
+ * @param {boolean} wanted False until the user types, because some lists ask every node.
+ */
+function useResources(wanted) {
+  const mesh = wanted && state.session?.mesh;
+  /** @param {string | false | undefined} path */
+  const useList = (path) => useQuery(path, Infinity).data;
+  /** @param {string} path @returns {(name: string) => string} */
+  const filtered = (path) => (q) => url(path, { q });
+  /** @type {Api.RouteDetails[]} */
+  const routes = useList(mesh && "/v1/http-routes")?.routes ?? [];
+  /** @type {Api.NetworkView[]} */
+  const overlays = useList(mesh && "/v1/networks") ?? [];
+  /** @type {Api.AddressView[]} */
+  const addresses = useList(mesh && "/v1/addresses") ?? [];
+  const networks = [...overlays.map((view) => view.network), ...(useList(wanted && "/v1/host-networks")?.networks ?? [])];
+  /** @type {[string, {name: string}[] | undefined, (name: string) => string][]} */
+  const kinds = [
+    ["Stack", useList(mesh && "/v1/stacks"), stackUrl],
+    ["Route", routes.map((details) => details.route), routeUrl],
+    ["Certificate", useList(mesh && "/v1/certificates"), filtered("/certificates")],
+    ["Network", networks, filtered("/networks")],
+    ["Address", addresses.map(({ ip }) => ({ name: ip })), filtered("/networks")],
+    ["Volume", useList(wanted && "/v1/volumes")?.volumes, filtered("/volumes")],
+    ["Secret", useList(mesh && "/v1/secrets"), filtered("/secrets")],
+    ["Config", useList(mesh && "/v1/configs"), filtered("/secrets")],
+  ];
+  return kinds.map(([kind, all = [], href]) =>
+    [...new Set(all.map(({ name }) => name))].map((name) => ({ kind, name, href: href(name), id: "" })),
+  );
 }

@@ -4,21 +4,27 @@ import { useQuery } from "../lib/api.js";
 import { commandLine, duration, plural, shoal, shortImage } from "../lib/format.js";
 import { html } from "../lib/html.js";
 import { containerUrl, param, url } from "../lib/router.js";
-import { Card, Choice, Empty, Facts, Heading, Pending, table, tags, Time } from "../parts/basics.js";
+import { action } from "../parts/action.js";
+import { Card, Choice, Empty, Heading, Pending, table, Time } from "../parts/basics.js";
 import { Conditions } from "../parts/conditions.js";
-import { ContainerGraphs } from "../parts/graphs.js";
+import { ContainerGraphs } from "../parts/container-graphs.js";
+import { Facts, tags } from "../parts/fields.js";
 import { LogCard } from "../parts/log.js";
+import { matcher } from "../parts/promql.js";
 import { currentRange, RangePicker, sinceCreation } from "../parts/range.js";
 import { Releases } from "../parts/releases.js";
 import { Runs } from "../parts/runs.js";
-import { serviceActions } from "../parts/service-actions.js";
-import { badge, replicas, serviceStatus, taskStatus } from "../parts/status.js";
-import { ports } from "../parts/tables.js";
+import { rollbackPlan, serviceActions } from "../parts/service-actions.js";
+import { badge, replicas, serviceStatus, taskStatus, useFailing } from "../parts/status.js";
+import { ports, stackOf } from "../parts/tables.js";
+import { RequestGraphs, StateGraphs, useOomMarks } from "../parts/traffic.js";
 
 /** @param {{name: string}} props */
 export default function Service({ name }) {
   /** @type {{data?: Api.ServiceView, error?: Error}} */
-  const { data: view, error } = useQuery(`/v1/services/${encodeURIComponent(name)}`, 2000);
+  const { data, error } = useQuery(`/v1/services/${encodeURIComponent(name)}`, 2000);
+  const withFailing = useFailing();
+  const view = data && withFailing(data);
   const detail = view && `${replicas(view)} replicas · ${shortImage(view.service.spec.template.image)}`;
   return html`<${Heading} title=${name} badge=${view && badge(serviceStatus(view))} detail=${detail}>
       ${view && serviceActions(view)}
@@ -32,27 +38,27 @@ function Details({ view }) {
   const range = currentRange(sinceCreation(view.service.created_ms));
   /** @type {Api.Deployment[]} */
   const deployments = useQuery(`/v1/services/${encodeURIComponent(name)}/deployments`, 5000).data ?? [];
-  const stack = view.service.spec.labels?.["com.docker.stack.namespace"];
+  const stack = stackOf(view);
   const changes = describe(deployments);
-  const marks = changes.map(({ at_ms, generation, text }) => ({ at: at_ms, text: `Version ${generation}: ${text}` }));
+  const marks = [
+    ...changes.map(({ at_ms, generation, text }) => ({ at: at_ms, text: `Version ${generation}: ${text}` })),
+    ...useOomMarks(name, range),
+  ];
   return html`<${Conditions} conditions=${view.conditions ?? []} />
     ${view.schedule && html`<${Runs} name=${name} />`}
     <${Autoscaling} view=${view} />
     <div class="row spread">
-      <small>Dashed vertical lines mark deployments. Drag over a graph to zoom.</small>
+      <small>Grey vertical lines mark deployments, and red ones a lack of memory. Drag over a graph to zoom.</small>
       <${RangePicker} range=${range} />
     </div>
+    <${RequestGraphs} filter=${matcher("service", name)} range=${range} marks=${marks} />
     <${ContainerGraphs} label="service" value=${name} by=${typeof mode === "string" ? "node" : "slot"}
-      range=${range} marks=${marks} limits=${template.resources?.limits} />
+      range=${range} marks=${marks} limits=${template.resources?.limits}>
+      <${StateGraphs} view=${view} range=${range} marks=${marks} />
+    <//>
     <div class="columns">
       <${Replicas} name=${name} />
-      <${Card} title="Deployments">
-        ${table("Deployments", changes, (change) => `${change.generation} ${change.at_ms}`, [
-          ["Version", (change) => change.generation],
-          ["Time", (change) => html`<${Time} ms=${change.at_ms} />`],
-          ["Change", (change) => change.text, "long"],
-        ])}
-      <//>
+      <${Deployments} name=${name} changes=${changes} />
     </div>
     ${stack && html`<${Releases} stack=${stack} />`}
     <${LogCard} scope=${{ service: name }} range=${range} marks=${marks} />
@@ -80,6 +86,41 @@ function describe(deployments) {
   });
 }
 
+/**
+ * Lists the changes that this node has seen, and the older revisions that the mesh can restore.
+ * @param {{name: string, changes: {generation: number, at_ms: number, text: string}[]}} props
+ */
+function Deployments({ name, changes }) {
+  /** @type {Api.RevisionSummary[]} */
+  const revisions = useQuery(`/v1/services/${encodeURIComponent(name)}/history`, 5000).data ?? [];
+  // A removed service of the same name has used the same numbers.
+  const since = Math.min(...revisions.map(({ created_ms }) => created_ms));
+  const rows = [
+    ...changes,
+    ...revisions
+      .filter(({ number }) => !changes.some(({ generation, at_ms }) => generation === number && at_ms >= since))
+      .map(({ number, created_ms, image }) => ({ generation: number, at_ms: created_ms, text: shortImage(image) })),
+  ]
+    .map((row) => ({
+      ...row,
+      revision: revisions.find(({ number }) => number === row.generation && row.at_ms >= since),
+    }))
+    .sort((a, b) => b.at_ms - a.at_ms);
+  return html`<${Card} title="Deployments">
+    ${table("Deployments", rows, (row) => `${row.generation} ${row.at_ms}`, [
+      ["Version", (row) => html`${row.generation}<small><${Time} ms=${row.at_ms} /></small>`],
+      ["Change", ({ text, revision }) => html`${text}<small>${revision?.outcome}</small>`, "long"],
+      [
+        "",
+        ({ revision }) =>
+          revision &&
+          !revision.current &&
+          html`<div class="row">${action("Restore", rollbackPlan(name, revision))}</div>`,
+      ],
+    ])}
+  <//>`;
+}
+
 /** @param {{name: string}} props */
 function Replicas({ name }) {
   /** @type {{data?: Api.InstanceView[], error?: Error}} */
@@ -103,7 +144,8 @@ function Replicas({ name }) {
         [
           "State",
           ({ instance, node_liveness }) =>
-            html`${badge(taskStatus(instance, node_liveness))}<small>${instance.unready ?? instance.message}</small>`,
+            html`${badge(taskStatus(instance, node_liveness))}<small>${instance.unready ?? instance.message}</small>
+              ${instance.oom && html`<small>${plural(instance.oom.count, "kill")} for lack of memory</small>`}`,
         ],
         ["Node", (view) => view.node_name],
         ["Version", (view) => view.instance.generation, "optional"],

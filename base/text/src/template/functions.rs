@@ -1,12 +1,12 @@
 //! The functions that a template can call.
 
-use super::{OUTPUT_BYTES_MAX, TemplateError, error};
+use super::{OUTPUT_BYTES_MAX, TemplateError, error, float};
 use serde_json::Value;
 
 /// The keywords and functions of Go's templates.
-pub(super) const BUILT_IN: [&str; 21] = [
+pub(super) const BUILT_IN: [&str; 26] = [
     "if", "else", "with", "range", "end", "len", "printf", "print", "println", "index", "slice", "eq", "ne", "lt",
-    "le", "gt", "ge", "and", "or", "not", "html",
+    "le", "gt", "ge", "and", "or", "not", "html", "urlquery", "break", "continue", "define", "template",
 ];
 /// The functions that docker adds for `--format`.
 pub(super) const FORMAT_FUNCTIONS: [&str; 9] =
@@ -119,6 +119,7 @@ pub fn call(name: &str, arguments: Vec<Value>) -> Result<Value, TemplateError> {
             .replace('"', "&#34;")
             .replace('\'', "&#39;")
             .into(),
+        "urlquery" => print(&arguments).bytes().map(query_escaped).collect::<String>().into(),
         "print" => print(&arguments).into(),
         "println" => format!("{}\n", arguments.iter().map(shown).collect::<Vec<_>>().join(" ")).into(),
         "printf" => {
@@ -145,7 +146,7 @@ pub fn call(name: &str, arguments: Vec<Value>) -> Result<Value, TemplateError> {
         }
         "lt" | "le" | "gt" | "ge" => {
             need(2)?;
-            let order = match (arguments[0].as_f64(), arguments[1].as_f64()) {
+            let order = match (float::of(&arguments[0]), float::of(&arguments[1])) {
                 (Some(one), Some(other)) => one.partial_cmp(&other),
                 _ => Some(text(0).cmp(&text(1))),
             };
@@ -159,6 +160,14 @@ pub fn call(name: &str, arguments: Vec<Value>) -> Result<Value, TemplateError> {
         }
         other => return error(format!("function {other:?} not defined")),
     })
+}
+
+fn query_escaped(byte: u8) -> String {
+    match byte {
+        b' ' => "+".to_owned(),
+        _ if byte.is_ascii_alphanumeric() || b"-_.~".contains(&byte) => char::from(byte).to_string(),
+        _ => format!("%{byte:02X}"),
+    }
 }
 
 fn same(one: &Value, other: &Value) -> bool {
@@ -180,8 +189,8 @@ fn print(arguments: &[Value]) -> String {
     out
 }
 
-/// Implements Go's `printf` for `%s %v %d %q %t %x %f %%`, with width, precision and the `-` and
-/// `0` flags.
+/// Implements Go's `printf` for `%s %v %d %q %t %x %e %f %g %%`, with width, precision and the
+/// flags `-`, `+`, `0` and space.
 fn printf(format: &str, arguments: &[Value]) -> String {
     let mut out = String::new();
     let mut arguments = arguments.iter();
@@ -191,8 +200,7 @@ fn printf(format: &str, arguments: &[Value]) -> String {
             out.push(letter);
             continue;
         }
-        let left = letters.next_if_eq(&'-').is_some();
-        let zero = letters.next_if_eq(&'0').is_some();
+        let flags: String = std::iter::from_fn(|| letters.next_if(|flag| "-+0 ".contains(*flag))).collect();
         let mut width = 0usize;
         while let Some(digit) = letters.next_if(char::is_ascii_digit) {
             width = (width * 10 + digit.to_digit(10).unwrap_or(0) as usize).min(4096);
@@ -214,26 +222,30 @@ fn printf(format: &str, arguments: &[Value]) -> String {
             out.push_str("%!(MISSING)");
             continue;
         };
-        let text = match verb {
+        let mut text = match verb {
             Some('q') => format!("{:?}", shown(argument)),
             Some('x') if argument.is_string() => {
                 let digits = shown(argument).into_bytes().into_iter().flat_map(|byte| [byte >> 4, byte & 15]);
                 digits.filter_map(|digit| char::from_digit(u32::from(digit), 16)).collect()
             }
             Some('x') => argument.as_u64().map_or_else(|| shown(argument), |number| format!("{number:x}")),
-            Some('f') => format!("{:.*}", precision.unwrap_or(6).min(64), argument.as_f64().unwrap_or(0.0)),
+            Some(verb @ ('e' | 'f' | 'g')) => float::format(float::of(argument).unwrap_or(0.0), verb, precision),
+            Some('v') if argument.is_f64() => float::format(float::of(argument).unwrap_or(0.0), 'g', precision),
             Some('s') if precision.is_some() => shown(argument).chars().take(precision.unwrap_or(0)).collect(),
             _ => shown(argument),
         };
-        let fill = width.saturating_sub(text.chars().count());
-        let filler = if zero && !left { "0" } else { " " };
-        if left {
-            out.push_str(&text);
-            out.push_str(&" ".repeat(fill));
-        } else {
-            out.push_str(&filler.repeat(fill));
-            out.push_str(&text);
+        if argument.is_number() && !text.starts_with('-') {
+            text.insert_str(0, ["+", " "].into_iter().find(|sign| flags.contains(sign)).unwrap_or_default());
         }
+        let fill = width.saturating_sub(text.chars().count());
+        if flags.contains('-') {
+            text.push_str(&" ".repeat(fill));
+        } else if flags.contains('0') {
+            text.insert_str(usize::from(argument.is_number() && text.starts_with(['-', '+', ' '])), &"0".repeat(fill));
+        } else {
+            text.insert_str(0, &" ".repeat(fill));
+        }
+        out.push_str(&text);
     }
     out
 }
@@ -259,6 +271,7 @@ pub(super) fn shown(value: &Value) -> String {
             let pairs: Vec<String> = map.iter().map(|(key, value)| format!("{key}:{}", shown(value))).collect();
             format!("map[{}]", pairs.join(" "))
         }
+        Value::Number(number) if number.is_f64() => float::format(number.as_f64().unwrap_or(0.0), 'g', None),
         other => other.to_string(),
     }
 }

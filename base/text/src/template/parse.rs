@@ -1,7 +1,7 @@
 //! Parses the text of a template into nodes.
 
 use super::functions::BUILT_IN;
-use super::{Node, Operand, Pipeline, TemplateError, error};
+use super::{Block, Flow, Node, Operand, Pipeline, TemplateError, error};
 use serde_json::Value;
 
 /// Maximum nesting depth of blocks and parentheses; ample for handwritten templates.
@@ -26,6 +26,42 @@ pub(super) fn nodes(text: &str, functions: &[&str]) -> Result<Vec<Node>, Templat
         None => Ok(nodes),
         Some(word) => error(format!("unexpected {{{{{word}}}}}")),
     }
+}
+
+/// Fails if `nodes` use a variable that neither they nor `declared` declare.
+pub(super) fn check_variables<'a>(nodes: &'a [Node], declared: &mut Vec<&'a str>) -> Result<(), TemplateError> {
+    let outer = declared.len();
+    for node in nodes {
+        match node {
+            Node::Text(_) | Node::Leave(_) => {}
+            Node::Print(pipeline) | Node::Set(_, pipeline) | Node::Call(_, pipeline) => check_uses(pipeline, declared)?,
+            Node::Declare(name, pipeline) => {
+                check_uses(pipeline, declared)?;
+                declared.push(name);
+            }
+            Node::If(block) | Node::With(block) | Node::Range(block) => {
+                check_uses(&block.subject, declared)?;
+                let before = declared.len();
+                declared.extend(block.names.iter().map(String::as_str));
+                check_variables(&block.body, declared)?;
+                check_variables(&block.otherwise, declared)?;
+                declared.truncate(before);
+            }
+            Node::Define(_, body) => check_variables(body, &mut Vec::new())?,
+        }
+    }
+    declared.truncate(outer);
+    Ok(())
+}
+
+fn check_uses(pipeline: &Pipeline, declared: &[&str]) -> Result<(), TemplateError> {
+    pipeline.0.iter().flatten().try_for_each(|operand| match operand {
+        Operand::Variable(name, _) if !name.is_empty() && !declared.contains(&name.as_str()) => {
+            error(format!("undefined variable \"${name}\""))
+        }
+        Operand::Nested(inner, _) => check_uses(inner, declared),
+        _ => Ok(()),
+    })
 }
 
 #[derive(Debug)]
@@ -57,7 +93,7 @@ fn parts(text: &str) -> Result<Vec<Part>, TemplateError> {
     while let Some(at) = rest.find("{{") {
         let (before, after) = rest.split_at(at);
         let inner = &after[2..];
-        let trims = inner.starts_with("- ");
+        let trims = inner.strip_prefix('-').is_some_and(|rest| rest.starts_with(char::is_whitespace));
         let mut literal = if trim_next { before.trim_start() } else { before };
         if trims {
             literal = literal.trim_end();
@@ -66,9 +102,10 @@ fn parts(text: &str) -> Result<Vec<Part>, TemplateError> {
             parts.push(Part::Text(literal.to_owned()));
         }
         let Some(end) = closing(inner) else { return error("unclosed action: }} is missing") };
-        let mut action = inner[..end].strip_prefix("- ").unwrap_or(&inner[..end]);
-        trim_next = action.ends_with(" -");
-        action = action.strip_suffix(" -").unwrap_or(action);
+        let action = &inner[usize::from(trims)..end];
+        let trimmed = action.strip_suffix('-').filter(|rest| rest.ends_with(char::is_whitespace));
+        trim_next = trimmed.is_some();
+        let action = trimmed.unwrap_or(action);
         if !action.trim_start().starts_with("/*") {
             parts.push(Part::Action(tokens(action)?));
         }
@@ -84,7 +121,9 @@ fn parts(text: &str) -> Result<Vec<Part>, TemplateError> {
 /// Returns the offset of the first `}}` outside of quotes.
 fn closing(text: &str) -> Option<usize> {
     let bytes = text.as_bytes();
-    let mut at = 0;
+    // A comment may contain quotes and braces.
+    let is_comment = text.strip_prefix('-').unwrap_or(text).trim_start().starts_with("/*");
+    let mut at = if is_comment { text.find("*/").unwrap_or(0) } else { 0 };
     let mut quote = None;
     while at < bytes.len() {
         match (quote, bytes[at]) {
@@ -143,7 +182,7 @@ fn tokens(text: &str) -> Result<Vec<Token>, TemplateError> {
                 tokens.push(Token::Assign);
                 at += 1;
             }
-            '.' => {
+            '.' if !letters.get(at + 1).is_some_and(char::is_ascii_digit) => {
                 let names = fields(&mut at);
                 if names.is_empty() {
                     at += 1;
@@ -171,15 +210,19 @@ fn tokens(text: &str) -> Result<Vec<Token>, TemplateError> {
                 tokens.push(Token::Literal(letters[at + 1..at + 1 + end].iter().collect::<String>().into()));
                 at += end + 2;
             }
-            _ if letter.is_ascii_digit() || letter == '-' => {
+            _ if matches!(letter, '0'..='9' | '-' | '+' | '.') => {
                 let start = at;
                 at += 1;
-                while letters.get(at).is_some_and(|letter| letter.is_ascii_digit() || *letter == '.') {
+                let continues = |at: usize, letter: &char| {
+                    matches!(letter, '0'..='9' | '.' | '_' | 'e' | 'E')
+                        || (matches!(letter, '+' | '-') && matches!(letters[at - 1], 'e' | 'E'))
+                };
+                while letters.get(at).is_some_and(|letter| continues(at, letter)) {
                     at += 1;
                 }
                 let text: String = letters[start..at].iter().collect();
-                let number = serde_json::from_str::<Value>(&text);
-                tokens.push(Token::Literal(number.map_err(|_| TemplateError(format!("bad number {text:?}")))?));
+                let number = number(&text).ok_or_else(|| TemplateError(format!("bad number {text:?}")))?;
+                tokens.push(Token::Literal(number));
             }
             _ if is_name(letter) => {
                 let start = at;
@@ -198,6 +241,13 @@ fn tokens(text: &str) -> Result<Vec<Token>, TemplateError> {
         }
     }
     Ok(tokens)
+}
+
+/// Parses a decimal number. Go also allows `+1`, `1_000`, `.5` and `1.`, which JSON does not.
+fn number(text: &str) -> Option<Value> {
+    let text = text.strip_prefix('+').unwrap_or(text).replace('_', "");
+    let float = || text.parse().ok().filter(|number: &f64| number.is_finite() && text.contains('.'));
+    serde_json::from_str(&text).ok().or_else(|| float().map(Value::from))
 }
 
 fn quoted(letters: &[char], mut at: usize) -> Result<(String, usize), TemplateError> {
@@ -263,6 +313,11 @@ fn block(parts: &mut Parts, depth: usize) -> Result<(Vec<Node>, Option<String>),
             Some(Token::Word(word)) if ["if", "with", "range"].contains(&word.as_str()) => {
                 nodes.push(opened(&tokens, parts, depth + 1)?);
             }
+            Some(Token::Word(word)) if word == "break" => nodes.push(Node::Leave(Flow::Break)),
+            Some(Token::Word(word)) if word == "continue" => nodes.push(Node::Leave(Flow::Continue)),
+            Some(Token::Word(word)) if word == "define" || word == "template" => {
+                nodes.push(named(word, &tokens[1..], parts, depth)?);
+            }
             Some(Token::Variable(name, fields)) if fields.is_empty() && tokens.get(1) == Some(&Token::Assign) => {
                 nodes.push(Node::Set(name.clone(), pipeline(&tokens[2..])?));
             }
@@ -275,24 +330,38 @@ fn block(parts: &mut Parts, depth: usize) -> Result<(Vec<Node>, Option<String>),
     Ok((nodes, None))
 }
 
+/// Parses a `define` block or a `template` action. `tokens` follow the keyword.
+fn named(keyword: &str, tokens: &[Token], parts: &mut Parts, depth: usize) -> Result<Node, TemplateError> {
+    let [Token::Literal(Value::String(name)), rest @ ..] = tokens else {
+        return error(format!("{keyword} needs a name in quotes"));
+    };
+    match (keyword, rest) {
+        ("template", []) => Ok(Node::Call(name.clone(), pipeline(&[Token::Literal(Value::Null)])?)),
+        ("template", _) => Ok(Node::Call(name.clone(), pipeline(rest)?)),
+        (_, []) if depth == 0 => match block(parts, 1)? {
+            (body, Some(end)) if end == "end" => Ok(Node::Define(name.clone(), body)),
+            _ => error("define without end"),
+        },
+        _ => error("define takes only a name, and must be outside of other blocks"),
+    }
+}
+
 /// Parses an `if`, `with` or `range` block whose opening action is `tokens`.
 fn opened(tokens: &[Token], parts: &mut Parts, depth: usize) -> Result<Node, TemplateError> {
     let Some(Token::Word(word)) = tokens.first() else { return error("a block must begin with a keyword") };
     let mut rest = &tokens[1..];
     let mut names = Vec::new();
-    if word == "range"
-        && let Some(at) = rest.iter().position(|token| matches!(token, Token::Declare | Token::Assign))
-    {
+    if let Some(at) = rest.iter().position(|token| matches!(token, Token::Declare | Token::Assign)) {
         for token in &rest[..at] {
             match token {
                 Token::Variable(name, fields) if fields.is_empty() => names.push(name.clone()),
                 Token::Comma => {}
-                _ => return error("range needs variables before :="),
+                _ => return error(format!("{word} needs variables before :=")),
             }
         }
         rest = &rest[at + 1..];
     }
-    let condition = pipeline(rest)?;
+    let subject = pipeline(rest)?;
     let (mut body, end) = block(parts, depth)?;
     let otherwise = match end.as_deref() {
         Some("end") => Vec::new(),
@@ -307,10 +376,11 @@ fn opened(tokens: &[Token], parts: &mut Parts, depth: usize) -> Result<Node, Tem
         }
         _ => return error(format!("{word} without end")),
     };
+    let block = Block { names, subject, body, otherwise };
     Ok(match word.as_str() {
-        "if" => Node::If(condition, body, otherwise),
-        "with" => Node::With(condition, body, otherwise),
-        _ => Node::Range { names, over: condition, body, otherwise },
+        "if" => Node::If(block),
+        "with" => Node::With(block),
+        _ => Node::Range(block),
     })
 }
 

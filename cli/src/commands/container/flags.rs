@@ -40,7 +40,7 @@ pub(crate) struct Common {
     /// Signal that stops the container
     #[arg(long, value_name = "SIGNAL")]
     stop_signal: Option<Setting<Signal>>,
-    /// Log driver: json-file, local, k8s-file, syslog, journald or none
+    /// Log driver: json-file, local, k8s-file, syslog, journald, gelf or none
     #[arg(long, value_name = "DRIVER")]
     log_driver: Option<String>,
     /// Set a log driver option. By default, logs rotate through 5 files of 50 MB; max-size=-1

@@ -1,5 +1,6 @@
 //! Prints the results of a search. On a terminal, a log line cannot send control sequences.
 
+use super::context::{Groups, Row};
 use crate::error::Error;
 use observe::logs::{Answer, Batch, Histogram, Line, Query, without_sequences};
 use std::io::IsTerminal;
@@ -19,7 +20,7 @@ const WARNINGS_MAX: usize = 256;
 /// The form of a printed line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Layout {
-    /// `TIME web.2@NODE | TEXT`
+    /// `TIME web.2@NODE | TEXT`, with `-` instead of `|` for context.
     Search {
         with_node: bool,
     },
@@ -35,6 +36,8 @@ pub(crate) enum Layout {
 pub(crate) struct Printer {
     layout: Layout,
     query: Query,
+    /// Present if matches have context.
+    groups: Option<Groups>,
     is_terminal: bool,
     has_color: bool,
     /// The recent warnings with the times at which they were printed.
@@ -46,23 +49,30 @@ impl Printer {
     pub(crate) fn new(layout: Layout, query: Query) -> Self {
         let is_terminal = std::io::stdout().is_terminal();
         let has_color = is_terminal && std::env::var_os("NO_COLOR").is_none_or(|set| set.is_empty());
-        Self { layout, query, is_terminal, has_color, warned: Vec::new() }
+        Self { layout, query, groups: None, is_terminal, has_color, warned: Vec::new() }
     }
 
-    pub(super) fn lines<'a>(&self, lines: impl Iterator<Item = &'a Line>) -> Result<(), Error> {
-        for line in lines.take_while(|_| !crate::output::closed()) {
-            println!("{}", self.line(line)?);
+    pub(super) fn grouping(self, groups: Option<Groups>) -> Self {
+        Self { groups, ..self }
+    }
+
+    /// Prints matches, which are sorted oldest first. In text, `--` separates groups of context.
+    pub(super) fn lines<'a>(&mut self, lines: impl Iterator<Item = &'a Line>) -> Result<(), Error> {
+        let Some(groups) = &mut self.groups else {
+            return self.rows(lines.map(|line| Row { line: line.clone(), is_context: false }));
+        };
+        for group in groups.arrange(lines) {
+            if group.is_separate && self.layout != Layout::Json {
+                println!("--");
+            }
+            self.rows(group.rows.into_iter())?;
         }
         Ok(())
     }
 
-    /// Prints groups of lines. In text, `--` separates them.
-    pub(super) fn groups(&self, groups: &[Vec<Line>]) -> Result<(), Error> {
-        for (index, group) in groups.iter().enumerate() {
-            if index > 0 && self.layout != Layout::Json {
-                println!("--");
-            }
-            self.lines(group.iter())?;
+    fn rows(&self, rows: impl Iterator<Item = Row>) -> Result<(), Error> {
+        for row in rows.take_while(|_| !crate::output::closed()) {
+            println!("{}", self.row(&row)?);
         }
         Ok(())
     }
@@ -102,9 +112,11 @@ impl Printer {
         }
     }
 
-    fn line(&self, line: &Line) -> Result<String, Error> {
+    /// Formats a row. Each line of a stack trace gets the prefix.
+    fn row(&self, row: &Row) -> Result<String, Error> {
+        let Row { line, is_context } = row;
         let (time, origin) = match self.layout {
-            Layout::Json => return Ok(self.paint(&serde_json::to_string(line)?, None)),
+            Layout::Json => return Ok(self.paint(&serde_json::to_string(row)?, None)),
             Layout::Search { with_node } => {
                 let time = line.time.get(..23).map(|milliseconds| format!("{milliseconds}Z"));
                 (time, Some(if with_node { format!("{}@{}", line.origin(), line.node) } else { line.origin() }))
@@ -113,18 +125,25 @@ impl Printer {
                 (timestamps.then(|| line.time.clone()), (!raw).then(|| format!("{}@{}", line.name, line.node)))
             }
         };
-        let mut out = time.map_or(String::new(), |time| self.paint(&time, Some(TIME_COLOR)) + " ");
-        out.extend(origin.map(|origin| self.paint(&origin, Some(ORIGIN_COLOR)) + " | "));
-        let text = if self.is_terminal { without_sequences(&line.text) } else { line.text.as_str().into() };
+        let mut prefix = time.map_or(String::new(), |time| self.paint(&time, Some(TIME_COLOR)) + " ");
+        let mark = if *is_context { " - " } else { " | " };
+        prefix.extend(origin.map(|origin| self.paint(&origin, Some(ORIGIN_COLOR)) + mark));
+        let parts = line.text.split('\n').map(|part| format!("{prefix}{}", self.highlighted(part)));
+        let mut out = parts.collect::<Vec<_>>().join("\n");
+        out.extend((line.cut_bytes > 0).then(|| format!(" [{} more bytes]", line.cut_bytes)));
+        Ok(out)
+    }
+
+    fn highlighted(&self, text: &str) -> String {
+        let text = if self.is_terminal { without_sequences(text) } else { text.into() };
+        let mut out = String::new();
         let mut at = 0;
         for found in if self.has_color { self.query.highlights(&text) } else { Vec::new() } {
             out += &self.paint(&text[at..found.start], None);
             at = found.end;
             out += &self.paint(&text[found], Some(MATCH_COLOR));
         }
-        out += &self.paint(&text[at..], None);
-        out.extend((line.cut_bytes > 0).then(|| format!(" [{} more bytes]", line.cut_bytes)));
-        Ok(out)
+        out + &self.paint(&text[at..], None)
     }
 
     fn paint(&self, text: &str, color: Option<&str>) -> String {
@@ -176,7 +195,8 @@ mod tests {
         };
         let print = |layout, is_terminal| {
             let query = Query::parse("disk", Case::Smart).unwrap();
-            Printer { layout, query, is_terminal, has_color: is_terminal, warned: Vec::new() }.line(&line).unwrap()
+            let printer = Printer { is_terminal, has_color: is_terminal, ..Printer::new(layout, query) };
+            printer.row(&Row { line: line.clone(), is_context: false }).unwrap()
         };
         assert_eq!(
             print(Layout::Search { with_node: false }, true).replace('\x1b', "^"),

@@ -44,22 +44,10 @@ impl Source {
         Self::Mesh { client: client.with_timeout(ANSWER_TIME), node }
     }
 
-    /// Returns true if the mesh is known to have HTTP routes.
-    pub(super) fn has_routes(&self) -> bool {
-        let Self::Mesh { client, .. } = self else { return false };
-        client.call(&request::HttpRouteList).is_ok_and(|list| !list.routes.is_empty())
-    }
-
     /// Returns one page of lines.
     pub(crate) fn search(&self, search: &Search) -> Result<Answer, Error> {
-        self.page(search, None)
-    }
-
-    fn page(&self, search: &Search, only_node: Option<&str>) -> Result<Answer, Error> {
         match self {
-            Self::Mesh { client, node } => {
-                Ok(client.call(&request::ObserveLogs::new(search, only_node.or(node.as_deref())))?.answer)
-            }
+            Self::Mesh { client, node } => Ok(client.call(&request::ObserveLogs::new(search, node.as_deref()))?.answer),
             Self::Host { host, name } => Ok(host.search_logs(name, search)?),
         }
     }
@@ -70,25 +58,19 @@ impl Source {
         self.show_from(first, search, limit, printer)
     }
 
-    /// Returns the newest `limit` lines, newest first.
-    pub(super) fn newest(&self, search: &Search, only_node: Option<&str>, limit: usize) -> Result<Answer, Error> {
-        let first = self.page(&Search { limit: limit.min(LIMIT_MAX), ..search.clone() }, only_node)?;
-        self.extend(first, search, only_node, limit)
-    }
-
     /// Adds older pages to `first` until it has `limit` lines, and prints them.
     fn show_from(&self, first: Answer, search: &Search, limit: usize, printer: &mut Printer) -> Result<Answer, Error> {
-        let all = self.extend(first, search, None, limit)?;
+        let all = self.extend(first, search, limit)?;
         printer.lines(all.lines.iter().rev())?;
         printer.warn_of(&all);
         Ok(all)
     }
 
     /// Adds older pages to `all` until it has `limit` lines.
-    fn extend(&self, mut all: Answer, search: &Search, only_node: Option<&str>, limit: usize) -> Result<Answer, Error> {
+    fn extend(&self, mut all: Answer, search: &Search, limit: usize) -> Result<Answer, Error> {
         while let Some(oldest) = all.lines.last().filter(|_| all.more && all.lines.len() < limit) {
             let limit = LIMIT_MAX.min(limit - all.lines.len());
-            let mut page = self.page(&Search { before: Some(oldest.id), limit, ..search.clone() }, only_node)?;
+            let mut page = self.search(&Search { before: Some(oldest.id), limit, ..search.clone() })?;
             all.more = page.more && !page.lines.is_empty();
             all.lines.append(&mut page.lines);
             all.warnings.append(&mut page.warnings);

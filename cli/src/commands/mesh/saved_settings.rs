@@ -52,6 +52,10 @@ pub(super) struct SavedSettings {
     /// it off)
     #[arg(long, value_name = "unix://PATH")]
     pub(super) docker_api: Option<String>,
+    /// Accept GELF log messages on this address, over UDP and TCP (`none` turns it off). GELF has
+    /// no authentication: everybody who reaches the address can add log lines
+    #[arg(long, value_name = "IP:PORT")]
+    pub(super) gelf: Option<String>,
     /// Site of this node, such as its datacenter [default: default]
     #[arg(long)]
     pub(super) site: Option<String>,

@@ -181,6 +181,7 @@ fn resumed(global: &Global, mut settings: SavedSettings) -> Result<SavedSettings
         return Err(Error::new("--api-name needs a TLS listener").hint("add --api IP:PORT").code(2));
     }
     settings.docker_api = settings.docker_api.or(kept.docker_api).filter(|address| address != CLEAR_SETTING);
+    settings.gelf = settings.gelf.or(kept.gelf).filter(|address| address != CLEAR_SETTING);
     settings.acme.check_against(&kept.acme)?;
     settings.acme = settings.acme.or(kept.acme);
     settings.api_name.retain(|name| name != CLEAR_SETTING);
@@ -267,6 +268,10 @@ fn options(global: &Global, Up { settings, join, range, .. }: &Up) -> Result<nod
             pids: 0,
         });
     }
+    let gelf = |text: &str| {
+        text.parse()
+            .map_err(|_| Error::new(format!("--gelf {text:?}: expected IP:PORT, such as 10.0.0.1:12201")).code(2))
+    };
     Ok(node::Options {
         mesh: p2p::mesh::Config {
             dir: roots.data.join("mesh"),
@@ -286,6 +291,7 @@ fn options(global: &Global, Up { settings, join, range, .. }: &Up) -> Result<nod
         range: *range,
         is_lan_trusted: settings.encryption == Some(Encryption::CrossSite),
         acme: settings.acme.settings()?,
+        gelf: settings.gelf.as_deref().map(gelf).transpose()?,
     })
 }
 

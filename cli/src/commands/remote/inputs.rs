@@ -19,8 +19,9 @@ use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 
 /// Arguments that name a file of the client, in every command that has them.
-const FILES: [&str; 9] = [
+const FILES: [&str; 12] = [
     "basic_auth_file",
+    "ca_file",
     "chain_file",
     "client_ca",
     "env_file",
@@ -29,11 +30,14 @@ const FILES: [&str; 9] = [
     "key_file",
     "label_file",
     "passphrase_file",
+    "password_file",
+    "url_file",
 ];
 /// Commands whose argument `file` is a file of the client.
 const WITH_FILE: [&str; 5] = ["secret create", "secret update", "config create", "config update", "mesh restore"];
 /// Arguments that stand for stdin if their value is `-`.
-const MAY_BE_STDIN: [&str; 7] = ["file", "input", "join", "passphrase_file", "source", "token", "value"];
+const MAY_BE_STDIN: [&str; 10] =
+    ["ca_file", "file", "input", "join", "passphrase_file", "password_file", "source", "token", "url_file", "value"];
 /// Commands other than `prune` that may ask a question on a terminal.
 const ASKING: [&str; 13] = [
     "compose create",
@@ -64,7 +68,7 @@ pub(super) fn request(parsed: &Parsed<'_>, words: &[OsString]) -> Result<Request
     for name in SETTINGS.into_iter().filter(|name| *name != REGISTRY_CREDENTIALS) {
         request.add_variable(name);
     }
-    if parsed.name.ends_with("stats") {
+    if parsed.name.ends_with("stats") || parsed.name == "query" {
         for name in Screen::LOCALE_VARIABLES.into_iter().chain(["COLUMNS"]) {
             request.add_variable(name);
         }

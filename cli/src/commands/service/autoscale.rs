@@ -27,6 +27,13 @@ pub(crate) struct AutoscaleFlags {
     /// Target for the requests a second that routes send to one replica (0 for none)
     #[arg(long, value_name = "N")]
     autoscale_rps: Option<u32>,
+    /// PromQL expression whose single value is the load of all replicas together, such as
+    /// 'sum(queue_length)' ('' for none)
+    #[arg(long, value_name = "EXPR")]
+    autoscale_query: Option<String>,
+    /// Share of the value of --autoscale-query that one replica should have [default: 1]
+    #[arg(long, value_name = "N")]
+    autoscale_query_target: Option<f64>,
     /// Interval at which autoscaling measures the load [default: 15s]
     #[arg(long, value_name = "DURATION", value_parser = parse_duration_ms)]
     autoscale_every: Option<u64>,
@@ -55,6 +62,8 @@ impl AutoscaleFlags {
             cpu_percent,
             memory_percent,
             rps,
+            query,
+            query_target,
             every_ms,
             up_cooldown_ms,
             down_cooldown_ms,
@@ -67,6 +76,11 @@ impl AutoscaleFlags {
         set(cpu_percent, target(self.autoscale_cpu));
         set(memory_percent, target(self.autoscale_memory));
         set(rps, target(self.autoscale_rps));
+        if let Some(text) = &self.autoscale_query {
+            *query = Some(text.clone()).filter(|text| !text.is_empty());
+            *query_target = query_target.filter(|_| query.is_some());
+        }
+        set(query_target, self.autoscale_query_target.map(Some));
         set(every_ms, self.autoscale_every);
         set(up_cooldown_ms, self.autoscale_up_cooldown);
         set(down_cooldown_ms, self.autoscale_down_cooldown);
@@ -77,7 +91,7 @@ impl AutoscaleFlags {
 
 /// Describes the count of an autoscaled service and its cause.
 pub(super) fn describe(view: &ServiceView) -> Option<String> {
-    let Autoscale { min, max, .. } = view.service.spec.autoscale?;
+    let Autoscale { min, max, .. } = view.service.spec.autoscale.as_ref()?;
     let state = if view.wanted == 0 { "asleep".to_owned() } else { format!("now {}", view.wanted) };
     let reason = view.scale.as_ref().map_or("it started with this count", |scale| &scale.reason);
     Some(format!("autoscaled from {min} to {max} replicas, {state}: {}", reason.escape_debug()))

@@ -139,6 +139,9 @@ fn search(
     let search = Search { query: query.to_owned(), since, services, timeout_ms: TIMEOUT_MS, ..Search::default() };
     let layout = Layout::Service { timestamps: which.timestamps, raw: which.raw };
     let mut printer = Printer::new(layout, log_query::check(&search)?);
+    // The requests of the service's routes are not part of its output.
+    let query = if query.trim().is_empty() { String::new() } else { format!("( {query} )") };
+    let search = Search { query: query + " source:container", ..search };
     let source = Source::mesh(client.clone(), None);
     let limit = tail.unwrap_or(LINES_MAX).min(LINES_MAX);
     if follow {

@@ -10,7 +10,7 @@ use observe::metrics::MetricsQuery;
 use observe::report::{Kind, Subject, panel};
 use std::collections::BTreeMap;
 
-/// Draw the resource usage of services over all nodes, by default for the last hour
+/// Draw the resource usage, requests and replicas of services, by default for the last hour
 #[derive(Debug, Args)]
 pub(crate) struct Services {
     /// Service names or IDs; one service gets large graphs [default: all services]
@@ -37,7 +37,7 @@ struct Flags {
     document: Document,
 }
 
-const SERVICES: Kind = Kind { heading: "SERVICE", label: "service", panels: panel::CONTAINER };
+const SERVICES: Kind = Kind { heading: "SERVICE", label: "service", panels: panel::SERVICE };
 const NODES: Kind = Kind { heading: "NODE", label: "node", panels: panel::NODE };
 
 pub(crate) fn services(client: &Client, args: &Services) -> Result<(), Error> {

@@ -5,13 +5,11 @@ use crate::commands::container::flags::read;
 use crate::commands::secret::check_size;
 use crate::error::Error;
 use crate::remote::caller;
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD as BASE64;
-use client::view::FileDefinition;
 use compose::Options;
-use compose::stack::{Stack, StackFile, StackFileSource};
+use compose::stack::Stack;
 use engine::Engine;
-use std::path::PathBuf;
+use service::FileKind;
+use std::path::{Path, PathBuf};
 
 /// The flags that select the compose files of a stack.
 #[derive(Debug, clap::Args)]
@@ -60,18 +58,10 @@ impl File {
     }
 }
 
-/// Reads the value of a secret or config, unless it is external.
-pub(super) fn definition(
-    StackFile { kind, name, labels, source, templated }: StackFile,
-) -> Result<FileDefinition, Error> {
-    let value = match source {
-        StackFileSource::External => None,
-        StackFileSource::Value(value) => Some(value.into_bytes()),
-        StackFileSource::Path(path) => Some(
-            caller::read(&path, kind.bytes_max() as u64)
-                .map_err(|error| Error::from(error).context(format!("failed to read {kind} {name}")))?,
-        ),
-    };
-    check_size(kind, &name, value.as_deref().unwrap_or_default())?;
-    Ok(FileDefinition { kind, name, labels, data: value.map(|value| BASE64.encode(value)), templated })
+/// Reads the value of a secret or config from a file.
+pub(super) fn value(kind: FileKind, name: &str, path: &Path) -> Result<Vec<u8>, Error> {
+    let value = caller::read(path, kind.bytes_max() as u64)
+        .map_err(|error| Error::from(error).context(format!("failed to read {kind} {name}")))?;
+    check_size(kind, name, &value)?;
+    Ok(value)
 }

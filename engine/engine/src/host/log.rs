@@ -2,6 +2,8 @@
 //! reads the files for `logs`.
 
 mod datagram;
+mod external;
+pub(crate) mod gelf;
 mod journald;
 mod json_file;
 mod k8s_file;
@@ -11,12 +13,14 @@ mod rotate;
 mod syslog;
 mod tailing;
 
+pub use external::ExternalLog;
 pub use rotate::{numbered, was_set_back};
 pub use tailing::skip_before;
 
 use crate::host::observe::kept::RotatedLogs;
 use crate::log::{Origin, Stream, file};
 use container::LogConfig;
+use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use text::time::Nanos;
@@ -32,6 +36,8 @@ pub enum Writer {
     Syslog(syslog::Writer),
     /// Datagrams to the journal.
     Journald(journald::Writer),
+    /// Messages to a GELF server, and JSON lines in a file for `logs`.
+    Gelf(gelf::Writer, Option<json_file::Writer>),
     /// Output is discarded.
     None,
 }
@@ -53,6 +59,11 @@ impl Writer {
             "k8s-file" => Self::K8sFile(open()?),
             "syslog" => Self::Syslog(syslog::Writer::open(config, origin)?),
             "journald" => Self::Journald(journald::Writer::open(origin)?),
+            "gelf" => {
+                let cache = config.has_cache().then(open).transpose()?;
+                let cache = cache.map(|file| json_file::Writer::open(file, &BTreeMap::new()));
+                Self::Gelf(gelf::Writer::open(config, origin)?, cache)
+            }
             _ => Self::None,
         })
     }
@@ -64,6 +75,10 @@ impl Writer {
             Self::K8sFile(file) => k8s_file::write(file, stream, time, text),
             Self::Syslog(writer) => writer.write(stream, text),
             Self::Journald(writer) => writer.write(stream, text),
+            Self::Gelf(writer, cache) => {
+                writer.write(stream, time, text);
+                cache.as_mut().map_or(Ok(()), |cache| cache.write(stream, time, text))
+            }
             Self::None => Ok(()),
         }
     }

@@ -3,7 +3,7 @@
 //! It owns the container's terminal or pipes, writes the log, records the exit, restarts the
 //! container, runs health probes and serves a control socket. It runs one poll loop, whose only
 //! periodic wakeup is for sampling. Extra threads exist only for published ports that the kernel
-//! cannot forward.
+//! cannot forward, and for the `gelf` log driver.
 //!
 //! The monitor reads `monitor.json` from the run directory. It inherits a connection to the
 //! launching command on descriptor 0 and its [`lock`] on descriptor 1. It never reads images,

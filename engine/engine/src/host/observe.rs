@@ -6,6 +6,7 @@
 //! data/containers/ID/metrics.ring     the samples of a stopped container
 //! data/observe/removed/ID/            description, ring and logs of a removed container
 //! data/observe/rotated/ID/            description, and log files that rotation would have deleted
+//! data/observe/rotated/ID/current     the open file of a log that no container writes
 //! data/observe/backlog             the work that waits for the next compaction
 //! ```
 //!

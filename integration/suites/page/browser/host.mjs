@@ -34,6 +34,16 @@ await withBrowser(async (browser) => {
     await tab.useTerminal();
   });
 
+  await tab.step("a saved panel", async () => {
+    await tab.visit("/explore?q=container_memory_working_set_bytes", "Metrics");
+    await tab.sees(MARKUP, "table");
+    await tab.act("Save as panel", { Title: "Working set" });
+    await tab.graph("Working set");
+    await tab.visit("/containers", "Containers");
+    await tab.sees(/\d [KM]iB/, "table");
+    await page.getByRole("link", { name: "solo" }).click();
+  });
+
   await tab.step("an exit and a removal", async () => {
     assert.equal(await tab.act("Stop"), "shoal stop solo");
     await tab.sees("with code 7");
@@ -45,6 +55,15 @@ await withBrowser(async (browser) => {
     await tab.sees("removed", ".badge");
     await tab.sees(MARKUP, ".log");
     await tab.graph("Memory");
+  });
+
+  await tab.step("volumes and networks", async () => {
+    await shell("shoal volume create notes; shoal network create --subnet 10.99.0.0/24 back");
+    await tab.visit("/networks", "Networks");
+    await tab.sees("10.99.0.0/24", "table");
+    await tab.visit("/volumes", "Volumes");
+    assert.equal(await tab.act("Remove"), "shoal volume rm notes");
+    await tab.sees("shoal volume create", ".empty");
   });
 
   await tab.step("images", async () => {

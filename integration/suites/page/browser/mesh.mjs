@@ -2,6 +2,7 @@
 
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
+import { RESOURCE_VIEWS, useResources } from "./resources.mjs";
 import { env, MARKUP, shell, Tab, withBrowser } from "./rig.mjs";
 import { checkTypes } from "./types.mjs";
 
@@ -104,6 +105,8 @@ await withBrowser(async (browser) => {
     await accepted(await tab.act("Roll back"), "shoal service rollback --to 1 shop");
     assert.deepEqual((await spec("shop")).template.env, [`NOTE=${MARKUP}`]);
     await tab.sees("Version 4:", ".log");
+    await tab.graph("Replicas");
+    await accepted(await tab.act("Restore"), "shoal service rollback --to 3 shop");
     await tab.visit("/services/twin", "twin");
     await accepted(await tab.act("Restart"), "shoal service restart twin");
     assert.equal((await spec("twin")).template.force, 1);
@@ -134,6 +137,7 @@ await withBrowser(async (browser) => {
     assert.match(await shell(await page.locator(".command code").textContent()), /"method":"GET"/);
     await page.locator(".log summary").first().press("Enter");
     await tab.sees("stream:stdout", ".log");
+    await tab.sees("level", ".context li:not([aria-current])");
     await tab.audit();
     const [download] = await Promise.all([
       page.waitForEvent("download"),
@@ -149,14 +153,66 @@ await withBrowser(async (browser) => {
   await tab.step("metrics", async () => {
     await tab.visit("/explore", "Metrics");
     await page.getByRole("link", { name: "container_cpu_usage_seconds_total" }).click();
-    await tab.graph("container_cpu");
-    await page.getByLabel("Combine").selectOption("sum");
-    await page.getByLabel("Labels to keep").fill("node");
-    await page.keyboard.press("Enter");
+    await tab.graph("Result");
+    assert.doesNotMatch(await page.locator(".legend").textContent(), /[0-9a-f]{64}/);
+    const field = page.getByLabel("PromQL expression");
+    await field.fill("");
+    for (const [typed, option] of [
+      ["sum by (nod", "node"],
+      [") (node_load", "node_load1"],
+    ]) {
+      await field.pressSequentially(typed);
+      await tab.sees(new RegExp(`${option}$`), "[role=option]:first-child");
+      await field.press("Tab");
+    }
+    await field.pressSequentially(")\n");
+    assert.equal(await field.inputValue(), "sum by (node) (node_load1)");
     await tab.sees("3 series");
     await page.reload();
     await tab.sees("3 series");
     await tab.audit();
+    await shell(await page.locator(".command code").textContent());
+    const query = `label_replace(node_load1, "note", ${JSON.stringify(`${MARKUP}$1`)}, "node", "(.*)")`;
+    await field.fill(query);
+    await field.press("Enter");
+    await tab.sees(MARKUP, ".legend");
+    await page.getByRole("link", { name: "Table" }).click();
+    await tab.sees(MARKUP, "table[aria-label=Values]");
+    await tab.act("Save as panel", { Title: MARKUP });
+    await tab.sees(MARKUP, "figcaption");
+    assert.deepEqual(await get("/v1/panels"), [{ title: MARKUP, query, unit: "number" }]);
+    await tab.act("Remove");
+    await tab.sees("Save a graph as a panel");
+  });
+
+  await tab.step("alerts", async () => {
+    const q = `label_replace(vector(1), "note", ${JSON.stringify(MARKUP)}, "", "")`;
+    await tab.visit(`/explore?${new URLSearchParams({ q })}`, "Metrics");
+    const command = await tab.act("Save as alert", { Name: "Marked", "Fires after": "", Message: MARKUP });
+    await shell(`${command} --help`);
+    await tab.visit("/", "Overview");
+    await tab.sees(`note=${MARKUP}`, "[aria-live] .alert");
+    await tab.visit("/alerts?q=Marked", "Alerts");
+    await tab.sees(MARKUP, ".alert > p:first-of-type");
+    await tab.audit();
+    await shell(`${await tab.act("Silence", { Reason: MARKUP })} --help`);
+    await tab.sees("silenced", ".alert");
+    await page.getByRole("link", { name: "Silences" }).click();
+    await tab.sees(MARKUP, "table small");
+    await shell(`${await tab.act("Expire")} --help`);
+    await tab.sees("expired", "table");
+    await shell("shoal alert receiver add hook http://127.0.0.1:1/");
+    await page.getByRole("link", { name: "Receivers" }).click();
+    await page.getByRole("button", { name: "Test" }).click();
+    await page.locator("dialog").getByRole("button", { name: "Test" }).click();
+    await tab.sees("not delivered", "dialog");
+    await page.keyboard.press("Escape");
+    await tab.sees("failed", "table[aria-label=Messages]");
+    await shell("shoal alert receiver rm hook");
+    await tab.visit("/alerts?tab=rules&q=Marked", "Alerts");
+    await tab.sees("1 firing", "table");
+    await tab.audit();
+    await accepted(await tab.act("Remove"), "shoal alert rules rm Marked");
   });
 
   await tab.step("images and mirrors", async () => {
@@ -194,6 +250,8 @@ await withBrowser(async (browser) => {
     await accepted(await tab.act("Activate", {}, third), "shoal node activate n3");
   });
 
+  await useResources(tab);
+
   const reader = await Tab.open(browser, env.TLS_ADDRESS);
   await reader.step("a reader over TLS", async () => {
     await reader.page.getByLabel("API token").fill(env.READER_TOKEN);
@@ -208,7 +266,20 @@ await withBrowser(async (browser) => {
       assert.equal(await reader.page.locator("[data-action]:enabled").count(), 0);
     }
   });
+  await reader.step("a reader sees resources without buttons", async () => {
+    for (const [path, title, text] of RESOURCE_VIEWS) {
+      await reader.visit(path, title);
+      await reader.sees(text, "table");
+      assert.equal(await reader.page.locator("main [data-action], main a[href^='/deploy']").count(), 0);
+    }
+  });
   await reader.page.context().close();
+
+  await tab.step("remove a stack", async () => {
+    await tab.visit("/stacks/store", "store");
+    await accepted(await tab.act("Remove"), "shoal stack rm store");
+    await tab.sees("The mesh has no stacks", ".empty");
+  });
 
   await tab.step("the serving node dies", async () => {
     await tab.visit("/", "Overview");

@@ -115,7 +115,7 @@ export class Tab {
     await scope.getByRole("button", { name: label, exact: true }).first().click();
     const dialog = this.page.locator("dialog");
     for (const [name, value] of Object.entries(fields)) await dialog.getByLabel(name).fill(value);
-    const command = await dialog.locator(".command code").textContent();
+    const command = await dialog.evaluate((dialog) => dialog.querySelector(".command code")?.textContent);
     await dialog.getByRole("button", { name: label, exact: true }).click();
     await dialog.waitFor({ state: "detached" });
     return command;

@@ -23,6 +23,8 @@ sections! {
         cpu: Option<Percent>,
         memory: Option<Percent>,
         rps: Option<u32>,
+        query: Option<String>,
+        target: Option<f64>,
     }
 }
 

@@ -48,7 +48,8 @@ numbers!(
     u16: "expected a whole number from 0 to 65535",
     u32: "expected a whole number that is not negative",
     i64: "expected a whole number",
-    f32: "expected a number"
+    f32: "expected a number",
+    f64: "expected a number"
 );
 
 impl<T: Merge> Merge for Option<T> {

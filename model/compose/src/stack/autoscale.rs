@@ -41,6 +41,8 @@ fn settings(section: &model::Autoscale) -> Autoscale {
         cpu_percent: last(|metric| Some(metric.cpu?.0)),
         memory_percent: last(|metric| Some(metric.memory?.0)),
         rps: last(|metric| metric.rps),
+        query: metrics.iter().rev().find_map(|metric| metric.query.clone()),
+        query_target: metrics.iter().rev().find_map(|metric| metric.target),
         every_ms: every.map_or(defaults.every_ms, Nanos::millis),
         up_cooldown_ms: up_cooldown.map_or(defaults.up_cooldown_ms, Nanos::millis),
         down_cooldown_ms: down_cooldown.map_or(defaults.down_cooldown_ms, Nanos::millis),

@@ -74,6 +74,9 @@ fn autoscaling_is_translated_or_refused_with_its_place() {
         stack.services[0].autoscale,
         Some(service::Autoscale { every_ms: 5_000, down_step_percent: 50, ..limits })
     );
+    let (stack, _) = accepted(&file("max: 2, metrics: [{query: 'sum(jobs)', target: 0.5}]"));
+    let autoscale = stack.services[0].autoscale.as_ref().unwrap();
+    assert_eq!((autoscale.query.as_deref(), autoscale.query_target), (Some("sum(jobs)"), Some(0.5)));
     for (keys, reason) in [("min: 3, max: 2", "the minimum 3 is above"), ("min: 0, max: 1", "only a route wakes")] {
         let (_, errors, _) = translate(&file(keys));
         let has = |text: &str| errors.len() == 1 && errors[0].contains(text);

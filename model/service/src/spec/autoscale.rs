@@ -10,10 +10,13 @@ use thiserror::Error;
 const EVERY_MS_MIN: u64 = 200;
 /// The longest interval, which also bounds the time until a measurement shows a problem.
 const EVERY_MS_MAX: u64 = 3_600_000;
+/// The longest expression. It is part of the service's row and of each of its revisions.
+const QUERY_BYTES_MAX: usize = 2_048;
 
 /// The limits and targets of autoscaling. The count in the service's mode is only the first count.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
+#[schemars(extend("x-public" = true))]
 pub struct Autoscale {
     /// The fewest replicas. With 0, the service sleeps while it gets no requests.
     pub min: u32,
@@ -29,6 +32,12 @@ pub struct Autoscale {
     /// The target for the requests a second that the proxies send to one replica.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rps: Option<u32>,
+    /// A PromQL expression whose single value is the load of all replicas together.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub query: Option<String>,
+    /// The share of the value of `query` that one replica should have. The default is 1.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub query_target: Option<f64>,
     /// Milliseconds between two measurements.
     pub every_ms: u64,
     /// Milliseconds after a change of the count before it may grow.
@@ -49,6 +58,8 @@ impl Default for Autoscale {
             cpu_percent: None,
             memory_percent: None,
             rps: None,
+            query: None,
+            query_target: None,
             every_ms: 15_000,
             up_cooldown_ms: 30_000,
             down_cooldown_ms: 300_000,
@@ -115,14 +126,27 @@ impl Autoscale {
         require(max == 1 || !is_single, "max", "several replicas cannot share a fixed address")?;
         let reason = "a published port cannot wake a sleeping service; use a route, or a minimum of 1";
         require(min > 0 || spec.ports.is_empty(), "min", reason)?;
-        let has_target = targets.iter().any(Option::is_some);
-        require(has_target || max == min.max(1), "metrics", "a target for cpu, memory or rps is needed")?;
+        let has_target = targets.iter().any(Option::is_some) || self.query.is_some();
+        require(has_target || max == min.max(1), "metrics", "a target for cpu, memory, rps or a query is needed")?;
+        self.check_query()?;
         require(!targets.contains(&Some(0)), "metrics", "a target must be greater than zero")?;
         let has_base = self.memory_percent.is_none() || self.memory_target(spec).is_some();
         require(has_base, "metrics", "a memory target needs a memory reservation or limit")?;
         require((EVERY_MS_MIN..=EVERY_MS_MAX).contains(&every_ms), "every", "the interval must be from 200ms to 1h")?;
         require((1..=100).contains(&self.down_step_percent), "down_step", "the step must be from 1% to 100%")?;
         require(self.idle_ms > 0, "idle", "the idle time must be greater than zero")
+    }
+
+    /// The node checks the syntax of the expression, because this crate has no parser for it.
+    fn check_query(&self) -> Result<(), AutoscaleError> {
+        let Some(query) = &self.query else {
+            return require(self.query_target.is_none(), "metrics", "`target` needs a query");
+        };
+        let reason = format!("the query is longer than {QUERY_BYTES_MAX} bytes");
+        require(query.len() <= QUERY_BYTES_MAX, "metrics", &reason)?;
+        let is_positive = self.query_target.is_none_or(|target| target.is_finite() && target > 0.0);
+        require(is_positive, "metrics", "a target must be greater than zero")?;
+        require(self.min > 0, "min", "a query cannot wake a sleeping service; use a minimum of 1")
     }
 }
 
@@ -178,6 +202,9 @@ mod tests {
             (json!({"max": 2}), "autoscale.metrics"),
             (json!({"max": 2, "rps": 0}), "autoscale.metrics"),
             (json!({"max": 2, "memory_percent": 50}), "autoscale.metrics"),
+            (json!({"max": 2, "rps": 1, "query_target": 5}), "autoscale.metrics"),
+            (json!({"max": 2, "query": "a", "query_target": -1}), "autoscale.metrics"),
+            (json!({"min": 0, "max": 2, "query": "a"}), "autoscale.min"),
             (json!({"max": 1, "every_ms": 1}), "autoscale.every"),
             (json!({"max": 1, "down_step_percent": 0}), "autoscale.down_step"),
         ] {

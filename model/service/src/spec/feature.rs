@@ -66,6 +66,10 @@ pub enum Feature {
     Priority,
     /// Quotas of stacks. No spec requires this feature.
     Quotas,
+    /// Evaluation of alert rules and delivery of notifications. No spec requires this feature.
+    Alerts,
+    /// A PromQL expression as a target of autoscaling.
+    AutoscaleQuery,
 }
 
 impl Feature {
@@ -80,6 +84,7 @@ impl Feature {
         match self {
             Self::PortAddress => spec.ports.iter().any(|port| port.host_ip.is_some()),
             Self::Autoscale => spec.autoscale.is_some(),
+            Self::AutoscaleQuery => spec.autoscale.as_ref().is_some_and(|autoscale| autoscale.query.is_some()),
             Self::Aliases => !spec.aliases.is_empty(),
             Self::Rebalance => !spec.rebalance.is_default(),
             Self::Secrets => !spec.template.files.is_empty(),
@@ -90,7 +95,7 @@ impl Feature {
             Self::KeepSlashes => spec.routes.iter().any(|route| route.upstream.keep_slashes),
             Self::Promotion => !spec.rollout.is_rolling(),
             Self::Networks => !spec.template.overlays.is_empty(),
-            Self::Standby | Self::Quotas => false,
+            Self::Standby | Self::Alerts | Self::Quotas => false,
             Self::Priority => !spec.priority.is_default(),
             Self::GenericResources => !spec.template.generic_resources.is_empty(),
             Self::TemplatedFiles => spec.template.files.iter().any(|file| file.templated),
@@ -199,6 +204,7 @@ mod tests {
         assert_eq!(required(json!({"ports": [{"target": 80, "host_ip": "127.0.0.1"}]})), ["port-address"]);
         assert_eq!(required(json!({"aliases": ["www"]})), ["aliases"]);
         assert_eq!(required(json!({"template": {"files": [{"kind": "config", "source": "a"}]}})), ["secrets"]);
+        assert_eq!(required(json!({"autoscale": {"max": 2, "query": "a"}})), ["autoscale", "autoscale-query"]);
         assert_eq!(required(json!({"mode": "global-job"})), ["jobs"]);
         assert_eq!(required(json!({"template": {"device_requests": [{}]}})), ["device-requests"]);
         let mount = json!({"kind": "volume", "source": "data", "target": "/d", "no_copy": true});

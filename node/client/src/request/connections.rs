@@ -51,7 +51,7 @@ endpoints! {
 
     /// Search or follow the logs of all nodes
     ObserveLogs: Reader GET "/v1/observe/logs" => LogsView, {
-        /// The query, as for `shoal grep`
+        /// The query, as for `shoal grep`; `-shoal-check` hides shoal's own checks and scrapes
         q: Option<String>,
         /// The rule for upper and lower case; the default is `smart`
         case: Option<String>,
@@ -63,6 +63,12 @@ endpoints! {
         before: Option<String>,
         /// Only lines after the line with this `id`
         after: Option<String>,
+        /// Only the line with this `id`, for its context; give its `node` too
+        around: Option<String>,
+        /// Add this many preceding lines of its log to each line, as `before`; at most 500
+        before_context: Option<usize>,
+        /// Add this many following lines of its log to each line, as `after`; at most 500
+        after_context: Option<usize>,
         /// The maximum number of lines
         limit: Option<usize>,
         /// Add a histogram with at most this many buckets

@@ -36,6 +36,21 @@ endpoints! {
         node: Option<String>,
     } where needs_member: false;
 
+    /// Evaluate a PromQL expression over all nodes
+    ///
+    /// With `since` or `step`, it is evaluated at each step of a range. `/prometheus/api/v1` offers
+    /// the same in the format of Prometheus.
+    ObserveQuery: Reader GET "/v1/observe/query" => crate::view::QueryView, {
+        /// The expression
+        query: String,
+        /// The start: a duration before now (`15m`), seconds since 1970, or RFC 3339
+        since: Option<String>,
+        /// The end, or the time of an instant query, in the forms of `since`
+        until: Option<String>,
+        /// The distance between points, such as `30s`
+        step: Option<String>,
+    } where needs_member: false;
+
     /// List nodes and tasks, now or in the past
     ObserveTasks: Reader GET "/v1/observe/tasks" => TasksView, {
         /// The time: a duration before now (`15m`), seconds since 1970, or RFC 3339

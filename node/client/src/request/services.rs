@@ -5,7 +5,7 @@ use crate::payload::{Binary, parse};
 use crate::problem::{Problem, ProblemDocument};
 use crate::view::{
     Deployment, Done, FileChange, FileCreate, FileUpdate, FileView, InstanceView, JobView, LogView, PinView,
-    RoutesView, ServiceView, StackChange, StackDefinition, StackView, TaskCreate,
+    ProjectFiles, RoutesView, ServiceView, StackChange, StackDefinition, StackView, TaskCreate, UploadedStack,
 };
 use scheduler::core::runs::RunView;
 use service::ServiceSpec;
@@ -192,6 +192,19 @@ endpoints! {
 
     /// List the stacks that have releases
     StackList: Reader GET "/v1/stacks" => Vec<StackView> where needs_member: true;
+
+    /// Create or update a stack from the files of a compose project
+    ///
+    /// The node translates the project as `shoal stack deploy` does, and continues as
+    /// `StackDeploy`. It reads only the files in the request, and no file or variable of its host.
+    StackUpload: Operator POST "/v1/stacks" (ProjectFiles) => UploadedStack, {
+        /// Remove the stack's services and networks that the project lacks
+        prune: bool,
+        /// Return the plan and change nothing
+        dry_run: bool,
+    } where
+        needs_member: true,
+        example: r#"{"files": {"compose.yaml": "c2VydmljZXM6IHt3ZWI6IHtpbWFnZTogbmdpbnh9fQo="}, "name": "shop"}"#;
 
     /// Get the releases of a stack, and the progress of the latest one
     StackGet(name): Reader GET "/v1/stacks/{name}/releases" => StackView where needs_member: true;

@@ -2,7 +2,7 @@
 
 use crate::endpoint::{LARGE_BODY_BYTES_MAX, endpoints};
 use crate::payload::Binary;
-use crate::view::{CopyState, Done, KvView, MirrorView, VolumesView};
+use crate::view::{CopyState, Done, KvView, MirrorView};
 use scheduler::mirror::Policy;
 
 endpoints! {
@@ -57,15 +57,6 @@ endpoints! {
         /// The repository that was pushed to
         repository: String,
     };
-
-    /// List the volumes of all nodes or of one
-    VolumeList: Reader GET "/v1/volumes" => VolumesView, {
-        /// Restrict to this node: name, id or id prefix
-        node: Option<String>,
-    };
-
-    /// Remove an unused volume from a node
-    VolumeRemove(node, volume): Operator DELETE "/v1/volumes/{node}/{volume}" => Done;
 
     /// List a node's outgoing volume copies
     VolumeCopies(node): Reader GET "/v1/volumes/{node}/copies" => Vec<CopyState>;

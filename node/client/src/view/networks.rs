@@ -19,6 +19,31 @@ pub struct NetworkView {
     pub warnings: Vec<String>,
 }
 
+/// The networks that exist on one host only.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
+pub struct HostNetworksView {
+    /// Ordered by node.
+    pub networks: Vec<HostNetwork>,
+    /// A message for each node that gave no answer.
+    pub warnings: Vec<String>,
+}
+
+/// A bridge or macvlan network.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
+pub struct HostNetwork {
+    /// The node's name.
+    pub node: String,
+    pub name: String,
+    pub driver: String,
+    pub subnets: Vec<String>,
+    /// True if the network gives its containers no way to the outside.
+    pub internal: bool,
+    /// The names of the running containers on the network.
+    pub containers: Vec<String>,
+}
+
 /// The way in which containers' packets travel from the answering node to a peer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(extend("x-public" = true))]

@@ -1,5 +1,8 @@
 //! The definition of a stack, and the changes that deploy or remove it.
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use compose::stack::{Stack, StackFile, StackFileSource};
 use container::overlay::Overlay;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -7,6 +10,7 @@ use service::stack::{Dependencies, OnFailure, StackRelease};
 use service::{FileKind, ServiceSpec};
 use std::collections::BTreeMap;
 use std::fmt;
+use std::path::Path;
 
 /// The services, networks, secrets and configs that a stack should have.
 #[derive(Serialize, Deserialize, JsonSchema)]
@@ -30,6 +34,27 @@ pub struct StackDefinition {
     /// The reaction to a failure of the release. The default is `stop`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub on_failure: Option<OnFailure>,
+}
+
+/// The files of a compose project.
+#[derive(Serialize, Deserialize, JsonSchema)]
+#[expect(missing_debug_implementations, reason = "the files may hold secrets")]
+pub struct ProjectFiles {
+    /// The name of the stack. The default is the `name` in the compose file.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
+    /// Each file as base64, by its path in the project's folder: `compose.yaml`, `.env` with the
+    /// variables, and every file that they name.
+    pub files: BTreeMap<String, String>,
+    #[serde(default)]
+    pub resolve_image: ResolveImage,
+}
+
+/// The stack that a compose project describes, and the steps of its deploy.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct UploadedStack {
+    pub name: String,
+    pub change: StackChange,
 }
 
 /// A secret or config of a stack.
@@ -111,6 +136,26 @@ pub struct StackView {
     pub driver: Option<String>,
     /// One line about each service of the current release. Empty once that has succeeded.
     pub progress: BTreeMap<String, String>,
+}
+
+impl StackDefinition {
+    /// Converts the stack of a compose project. `read` returns the value of the secret or config
+    /// with the given name from a file.
+    pub fn of<E>(stack: Stack, mut read: impl FnMut(FileKind, &str, &Path) -> Result<Vec<u8>, E>) -> Result<Self, E> {
+        let Stack { name: _, services, networks, depends_on, on_failure, quota, files: sources } = stack;
+        let mut files = Vec::new();
+        for StackFile { kind, name, labels, source, templated } in sources {
+            let data = match source {
+                StackFileSource::External => None,
+                StackFileSource::Value(value) => Some(BASE64.encode(value)),
+                StackFileSource::Path(path) => Some(BASE64.encode(read(kind, &name, &path)?)),
+            };
+            files.push(FileDefinition { kind, name, labels, data, templated });
+        }
+        // Older nodes refuse the field, so the default is not sent.
+        let on_failure = Some(on_failure).filter(|reaction| *reaction != OnFailure::Stop);
+        Ok(Self { services, networks, files, resolve_image: ResolveImage::default(), quota, depends_on, on_failure })
+    }
 }
 
 impl StackStep {

@@ -83,7 +83,7 @@ fn discard_arrival(engine: &Engine, volume: &str, copy: Option<&str>) -> Result<
 }
 
 /// Returns the volumes of this host.
-fn seen(engine: &Engine) -> Result<Vec<VolumeSeen>, EngineError> {
+pub(crate) fn seen(engine: &Engine) -> Result<Vec<VolumeSeen>, EngineError> {
     let volumes = engine.volumes();
     let end = Instant::now() + INSPECT_WITHIN;
     let mut all = Vec::new();

@@ -94,20 +94,37 @@ fn by_callers_clock(lines: &mut [Line], caller: Caller) {
     for line in lines.iter_mut().filter(|_| caller.offset_ms != 0) {
         line.id.time = shifted(line.id.time, caller.offset_ms.saturating_neg());
         line.time = rfc3339(line.id.time);
+        for neighbour in line.before.iter_mut().chain(&mut line.after) {
+            neighbour.id.time = shifted(neighbour.id.time, caller.offset_ms.saturating_neg());
+            neighbour.time = rfc3339(neighbour.id.time);
+        }
     }
 }
 
 /// Searches the logs of all nodes or of the node `on`. The cursors of the answer are by node id.
 pub(crate) async fn search(fleet: &Fleet, search: &Search, on: Option<&str>) -> Result<Answer, FleetError> {
+    Ok(search_naming_silent(fleet, search, on).await?.0)
+}
+
+/// Like [`search`], and also returns the names of the nodes that gave no answer.
+pub(crate) async fn search_naming_silent(
+    fleet: &Fleet,
+    search: &Search,
+    on: Option<&str>,
+) -> Result<(Answer, Vec<String>), FleetError> {
     search.check().map_err(FleetError::invalid)?;
     let find = |node: Node| (node.clone(), Find { search: search.clone(), node: node.name });
     let all = fleet.ask_each(fleet.nodes(on).await?.into_iter().map(find).collect()).await?;
     let warnings = all.warnings();
+    let silent = all.failures.iter().map(|(node, _)| node.name.clone()).collect();
     let before = search.before;
+    let around = search.around;
     let latest = latest_time();
     let attributed = move |(node, mut answer): (Node, Answer)| {
         if node.peer.is_some() {
             answer.lines.retain(|line| before.is_none_or(|before| line.id < before));
+            // An older release ignores `around`.
+            answer.lines.retain(|line| around.is_none_or(|around| line.id.is_same_line(around)));
             drop_future(&mut answer.lines, &mut answer.warnings, latest);
             answer.histogram.take_if(|all| all.buckets().any(|(time, count)| count > 0 && time > millis(latest)));
         }
@@ -120,7 +137,7 @@ pub(crate) async fn search(fleet: &Fleet, search: &Search, on: Option<&str>) -> 
     let merge = move || Answer::merge(&search, all.answers.into_iter().map(attributed));
     let mut answer = fleet.compute(Work::Read, merge).await?;
     answer.warnings.splice(..0, warnings);
-    Ok(answer)
+    Ok((answer, silent))
 }
 
 /// Returns the latest time that a peer's line can have.

@@ -1,7 +1,7 @@
 //! Evaluates a query for a graph on all nodes.
 
 use super::{Caller, ErrorKind, Fleet, FleetError, Node, QUEUE_WITHIN, READ_WITHIN, Request, Work, in_time};
-use observe::metrics::{MetricsAnswer, MetricsPart, MetricsQuery, NODE, QueryError, Scope};
+use observe::metrics::{MESH_WIDE, MetricsAnswer, MetricsPart, MetricsQuery, NODE, QueryError, Scope};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use std::time::Duration;
 /// that keep them, because nodes may have joined since.
 pub(super) const KEEPERS_QUERIED: usize = 4;
 /// Maximum number of silent nodes whose summaries one query reads.
-const SILENT_MAX: usize = 16;
+pub(super) const SILENT_MAX: usize = 16;
 
 /// Asks for one node's part of a query.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -94,10 +94,11 @@ fn points(part: &MetricsPart) -> usize {
 
 /// Sets the label `node`, so that a peer cannot present series as those of another node.
 fn labelled(mut part: MetricsPart, node: &Node) -> MetricsPart {
-    for series in &mut part.series {
+    for series in part.series.iter_mut().filter(|series| !series.labels.contains_key(MESH_WIDE)) {
         series.labels.insert(NODE.to_owned(), node.name.clone());
     }
-    for name in part.groups.iter_mut().filter_map(|group| group.labels.get_mut(NODE)) {
+    let own = part.groups.iter_mut().filter(|group| !group.labels.contains_key(MESH_WIDE));
+    for name in own.filter_map(|group| group.labels.get_mut(NODE)) {
         name.clone_from(&node.name);
     }
     part.warnings = node.warnings(part.warnings);

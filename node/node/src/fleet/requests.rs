@@ -23,14 +23,18 @@ async fn answer(fleet: &Fleet, caller: Caller, kind: &str, body: &[u8]) -> Resul
         containers::Change::KIND => run::<containers::Change>(fleet, caller, body).await,
         images::List::KIND => run::<images::List>(fleet, caller, body).await,
         images::Remove::KIND => run::<images::Remove>(fleet, caller, body).await,
+        super::networks::List::KIND => run::<super::networks::List>(fleet, caller, body).await,
+        super::forwarding::Report::KIND => run::<super::forwarding::Report>(fleet, caller, body).await,
         history::MapAt::KIND => run::<history::MapAt>(fleet, caller, body).await,
         metrics::Evaluate::KIND => run::<metrics::Evaluate>(fleet, caller, body).await,
+        super::promql::Select::KIND => run::<super::promql::Select>(fleet, caller, body).await,
         summaries::Keep::KIND => run::<summaries::Keep>(fleet, caller, body).await,
         super::backfill::Recall::KIND => run::<super::backfill::Recall>(fleet, caller, body).await,
         logs::Find::KIND => run::<logs::Find>(fleet, caller, body).await,
         logs::Continue::KIND => run::<logs::Continue>(fleet, caller, body).await,
         exposition::Expose::KIND => run::<exposition::Expose>(fleet, caller, body).await,
         targets::Discover::KIND => run::<targets::Discover>(fleet, caller, body).await,
+        super::rules::List::KIND => run::<super::rules::List>(fleet, caller, body).await,
         _ => Err(link::unsupported()),
     }
 }

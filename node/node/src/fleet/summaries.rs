@@ -4,26 +4,34 @@
 //! has the names and labels of the original series, and the same query reads both.
 
 use super::{Caller, ErrorKind, Fleet, FleetError, Node, Request, Work, now_ms};
+use kernel::sync::locked;
 use observe::Host;
+use observe::metrics::MESH_WIDE;
 use observe::selector::Selector;
-use observe::series::{Millis, Series};
+use observe::series::{Labels, Millis, NAME, Series};
 use p2p::membership::Liveness;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::LazyLock;
+use std::sync::{LazyLock, Mutex};
 use std::time::Duration;
 use tracing::{debug, warn};
 
 /// Number of peers that keep the summaries of a node.
 const KEEPERS: usize = 2;
-/// The series of a summary: all of the host, and four of each container of a service.
+/// The sampled series of a summary: all of the host, and four of each container of a service.
 static SELECTORS: LazyLock<[Selector; 2]> = LazyLock::new(|| {
     let figures = "cpu_usage_seconds_total|memory_working_set_bytes|network_(receive|transmit)_bytes_total";
     let services = format!(r#"{{__name__=~"container_({figures})",service!=""}}"#);
     [r#"{__name__=~"(node|machine)_.+",id=""}"#, &services].map(|text| text.parse().expect("the selector is valid"))
 });
-/// Maximum number of series in a summary. It is enough for the host and 100 containers.
+/// Maximum number of sampled series in a summary. It is enough for the host and 100 containers.
 const SERIES_MAX: usize = 450;
+/// Number of routes whose requests a summary has too.
+pub(crate) const SUMMARY_ROUTES: usize = 20;
+/// Maximum number of series of these routes.
+const ROUTE_SERIES_MAX: usize = 24 * SUMMARY_ROUTES;
+/// Maximum number of waiting samples of one such series.
+const ROUTE_SAMPLES_MAX: usize = 8;
 /// Maximum size of the labels of one series.
 const LABEL_BYTES_MAX: usize = 1_024;
 /// A peer that is new or was unreachable gets the samples of this many intervals.
@@ -49,6 +57,27 @@ pub(crate) async fn sample(fleet: Fleet) {
     std::future::pending().await
 }
 
+/// The samples of this node's busiest routes that wait for the next summary.
+#[derive(Debug, Default)]
+pub(crate) struct Requests(Mutex<BTreeMap<Labels, Vec<(Millis, f64)>>>);
+
+impl Requests {
+    pub(crate) fn add(&self, series: impl Iterator<Item = Series>) {
+        let mut waiting = locked(&self.0);
+        for Series { labels, samples } in series {
+            if waiting.len() < ROUTE_SERIES_MAX || waiting.contains_key(&labels) {
+                let known = waiting.entry(labels).or_default();
+                known.extend(samples);
+                known.drain(..known.len().saturating_sub(ROUTE_SAMPLES_MAX));
+            }
+        }
+    }
+
+    fn take(&self) -> Vec<Series> {
+        std::mem::take(&mut *locked(&self.0)).into_iter().map(|(labels, samples)| Series { labels, samples }).collect()
+    }
+}
+
 struct Sender {
     fleet: Fleet,
     interval: Millis,
@@ -72,6 +101,7 @@ impl Sender {
     }
 
     async fn send(&mut self, until: Millis) -> Result<(), FleetError> {
+        let routes = self.fleet.process().map(|process| process.requests.take()).unwrap_or_default();
         let keepers = self.keepers().await?;
         // A time in the future is left from before the clock was set back.
         self.sent.retain(|id, sent| *sent < until && keepers.iter().any(|node| node.id == *id));
@@ -81,9 +111,10 @@ impl Sender {
         let own = move |host: &Host| Ok(host.recent_samples(&*SELECTORS, first, until, SERIES_MAX));
         let mut series = self.fleet.blocking(Work::Read, own).await?;
         series.retain(belongs);
-        let requests = keepers
-            .iter()
-            .map(|node| (node.clone(), Keep { interval_ms: self.interval, series: after(&series, since(node)) }));
+        // Routes come last, because an older release takes only the first series.
+        let summary = |node| [after(&series, since(node)), routes.clone()].concat();
+        let requests =
+            keepers.iter().map(|node| (node.clone(), Keep { interval_ms: self.interval, series: summary(node) }));
         let all = self.fleet.ask_each(requests.collect()).await?;
         self.sent.extend(all.answers.into_iter().map(|(node, ())| (node.id, until)));
         for (node, error) in all.failures {
@@ -120,8 +151,10 @@ pub(super) fn read(host: &Host, node: &str, since: Millis, until: Millis) -> Res
 
 /// Returns true if a summary may hold this series.
 fn belongs(series: &Series) -> bool {
+    let is_of_route = series.labels.get(NAME).is_some_and(|name| name.starts_with("shoal_route_"));
     series.labels.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>() <= LABEL_BYTES_MAX
-        && SELECTORS.iter().any(|selector| selector.matches(&series.labels))
+        && !series.labels.contains_key(MESH_WIDE)
+        && (is_of_route || SELECTORS.iter().any(|selector| selector.matches(&series.labels)))
 }
 
 fn after(series: &[Series], since: Millis) -> Vec<Series> {
@@ -178,7 +211,7 @@ pub(super) fn accepted(series: Vec<Series>, offset_ms: Millis, now: Millis) -> V
     };
     series
         .into_iter()
-        .take(SERIES_MAX)
+        .take(SERIES_MAX + ROUTE_SERIES_MAX)
         .filter(belongs)
         .map(checked)
         .filter(|series| !series.samples.is_empty())
@@ -222,6 +255,7 @@ mod tests {
             series(&load, &[now - 5, 0, now - 9, now - 5, Millis::MAX]),
             series(&memory, &[now - 5]),
             series(&memory[..1], &[now - 5]),
+            series(&[load[0], (MESH_WIDE, "1")], &[now - 5]),
             series(&[("__name__", "http_requests_total")], &[now - 5]),
             series(&[load[0], ("note", &"x".repeat(LABEL_BYTES_MAX))], &[now - 5]),
         ];

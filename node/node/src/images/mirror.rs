@@ -249,6 +249,7 @@ async fn run(context: &Context, policy: &Policy, before: State, permits: &Semaph
         began_ms: context.clock.unix_ms(),
         bytes_total: before.bytes_total,
         changed_ms: before.changed_ms,
+        succeeded_ms: before.succeeded_ms,
         extra: before.extra.clone(),
         // Copy the report and error of the previous run into the new status, so that users still
         // see them until this run finishes.
@@ -288,6 +289,9 @@ async fn run(context: &Context, policy: &Policy, before: State, permits: &Semaph
             state.report = report;
         }
         Err(error) => state.error = error.to_string(),
+    }
+    if state.error.is_empty() && state.report.failed == 0 {
+        state.succeeded_ms = state.began_ms;
     }
     state.bytes_total += state.report.bytes;
     if state.report.copied > 0 || state.changed_ms == 0 {

@@ -65,8 +65,10 @@ impl Controller {
             let changed = core.changed_services(&mut cursor);
             let is_all = changed.is_none();
             let names = changed.unwrap_or_else(|| core.services().map(|(row, _)| row.spec.name.as_str()).collect());
-            let pace =
-                |name| core.service(name).and_then(|(row, _)| Some((row.id.clone(), row.spec.autoscale?.every_ms)));
+            let pace = |name| {
+                let (row, _) = core.service(name)?;
+                Some((row.id.clone(), row.spec.autoscale.as_ref()?.every_ms))
+            };
             let paces: BTreeMap<_, _> = names.into_iter().map(|name| (name.to_owned(), pace(name))).collect();
             (paces, is_all, cursor)
         };

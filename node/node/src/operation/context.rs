@@ -111,6 +111,7 @@ pub struct Context {
     pub(crate) volumes: Volumes,
     pub(crate) edge: Edge,
     pub(crate) network: crate::network::Network,
+    pub(crate) alerts: crate::alerts::Alerts,
     /// Runs the operations that also work without a node.
     pub fleet: Fleet,
     pub(crate) clock: Clock,
@@ -138,6 +139,8 @@ pub(crate) struct State {
     /// Held from the check of a stack's quota until the service has appeared in the scheduler's
     /// state. It is taken after `admission`.
     pub(super) quota: tokio::sync::Mutex<()>,
+    /// Held while a compose project is translated, because one can expand to 200 MiB.
+    pub(super) translation: Arc<tokio::sync::Mutex<()>>,
     /// Read-locked by each remote command that stops this node, until its client has the result.
     pub(crate) stopping_commands: Arc<tokio::sync::RwLock<()>>,
 }

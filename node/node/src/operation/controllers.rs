@@ -15,6 +15,8 @@ pub(crate) fn start(context: &Arc<Context>, tasks: &mut Supervisor) {
     tasks.spawn("one-off tasks", super::one_off::remove_abandoned(Arc::clone(context)));
     tasks.spawn("releases", super::stacks::driver::run(Arc::clone(context)));
     tasks.spawn("autoscale", super::autoscale::run(Arc::clone(context)));
+    let notifier = crate::notifications::run(context.notifications(), context.alerts.clone(), context.handle.clone());
+    tasks.spawn("notifications", notifier);
     tasks.spawn("canaries", super::services::promotion::read_proxies(Arc::clone(context)));
 }
 

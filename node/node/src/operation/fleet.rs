@@ -1,10 +1,13 @@
-//! Operations for the containers and images of all nodes.
+//! Operations for the containers, images and local networks of all nodes.
 
 use super::context::{Call, FleetOperation, given};
 use crate::fleet::containers::{self, Change, List, REMOVED, Verb};
 use crate::fleet::images::{self, Remove};
-use crate::fleet::{ErrorKind, Fleet};
-use client::view::{ContainerChange, ContainerDetails, ContainersView, ImageRemoval, ImagesView, SessionView, Via};
+use crate::fleet::{ErrorKind, Fleet, networks};
+use client::view::{
+    ContainerChange, ContainerDetails, ContainersView, HostNetwork, HostNetworksView, ImageRemoval, ImagesView,
+    SessionView, Via,
+};
 use client::{Problem, request};
 
 impl FleetOperation for request::ContainerList {
@@ -89,6 +92,18 @@ impl FleetOperation for request::ImageRemove {
             Some((_, error)) => Err(crate::fleet::FleetError::new(error.kind, warnings.join("; ")).into()),
             None => Err(Problem::not_found(format!("no such image: {image}"))),
         }
+    }
+}
+
+impl FleetOperation for request::HostNetworkList {
+    async fn run(self, fleet: &Fleet, _: &Call) -> Result<HostNetworksView, Problem> {
+        let all = fleet.ask_all(fleet.nodes(None).await?, &networks::List {}).await?;
+        let warnings = all.warnings();
+        let mut networks = Vec::new();
+        for (node, own) in all.answers {
+            networks.extend(own.into_iter().map(|network| HostNetwork { node: node.name.clone(), ..network }));
+        }
+        Ok(HostNetworksView { networks, warnings })
     }
 }
 

@@ -147,6 +147,9 @@ fn search(request: &request::ObserveLogs) -> Result<Search, Problem> {
         until: time("until", given(&request.until))?,
         before: parsed("before", given(&request.before))?,
         after: parsed("after", given(&request.after))?,
+        around: parsed("around", given(&request.around))?,
+        before_context: request.before_context.unwrap_or(0),
+        after_context: request.after_context.unwrap_or(0),
         services: list(given(&request.service)),
         containers: list(given(&request.container)),
         limit: request.limit.unwrap_or(defaults.limit),
@@ -198,7 +201,7 @@ fn list(text: Option<&str>) -> Vec<String> {
     text.unwrap_or_default().split(',').filter(|item| !item.is_empty()).map(str::to_owned).collect()
 }
 
-fn time(name: &str, text: Option<&str>) -> Result<Option<Nanos>, Problem> {
+pub(super) fn time(name: &str, text: Option<&str>) -> Result<Option<Nanos>, Problem> {
     let invalid = || {
         Problem::bad_request(format!(
             "{name}: expected a duration such as 15m, seconds since 1970, or an RFC 3339 time"
@@ -208,7 +211,7 @@ fn time(name: &str, text: Option<&str>) -> Result<Option<Nanos>, Problem> {
 }
 
 /// Parses a duration such as `30s`, or a number of seconds.
-fn duration(name: &str, text: Option<&str>) -> Result<Option<Nanos>, Problem> {
+pub(super) fn duration(name: &str, text: Option<&str>) -> Result<Option<Nanos>, Problem> {
     let parse = |text: &str| {
         let unit = if text.ends_with(|letter: char| letter.is_ascii_digit()) { "s" } else { "" };
         let nanos = text::quantity::parse_duration_nanos(&format!("{text}{unit}"));

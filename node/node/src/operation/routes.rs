@@ -115,7 +115,7 @@ impl Operation for request::ProxyLog {
             let mut positions = positions.split(',').filter_map(|pair| pair.split_once('='));
             let after = positions.find(|(own, _)| *own == id).map(|(_, position)| position.to_owned());
             match peers::ask(&context.mesh, &context.edge, &id, Ask::Log { tail, after: after.clone() }).await {
-                Ok(peers::Part { lines, next }) => NodeLog { id, node, lines, next: Some(next), error: None },
+                Ok(peers::Part { lines, next, .. }) => NodeLog { id, node, lines, next: Some(next), error: None },
                 Err(error) => NodeLog { id, node, lines: Vec::new(), next: after, error: Some(error) },
             }
         };

@@ -10,6 +10,7 @@ mod networks;
 mod plan;
 mod release;
 mod store;
+mod upload;
 
 use super::context::{Call, Context, Operation};
 use super::{quotas, secrets};

@@ -79,6 +79,7 @@ impl Bench {
             }
         });
         let context = Arc::new(Context {
+            alerts: Default::default(),
             mesh,
             handle: Handle { inputs: outer, tasks: tasks.spawner(), version },
             worker,

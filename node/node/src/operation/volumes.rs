@@ -1,7 +1,8 @@
 //! Operations that list, remove and copy the volumes of any node.
 
-use super::context::{Call, Context, Operation};
+use super::context::{Call, Context, FleetOperation, Operation, given};
 use super::{homes, nodes};
+use crate::fleet::{ErrorKind, Fleet, FleetError, Work};
 use crate::host::traits::Content;
 use crate::journal::{self, Subject};
 use crate::volumes::Copy;
@@ -45,6 +46,22 @@ impl Operation for request::VolumeList {
         }
         view.volumes.sort_by(|a, b| (&a.volume.name, &a.node_name).cmp(&(&b.volume.name, &b.node_name)));
         Ok(view)
+    }
+}
+
+/// Lists the volumes of a host on which no node runs.
+impl FleetOperation for request::VolumeList {
+    async fn run(self, fleet: &Fleet, _: &Call) -> Result<VolumesView, Problem> {
+        let node = fleet.nodes(Some(given(&self.node).unwrap_or("self"))).await?.remove(0);
+        let seen = fleet.blocking(Work::Search, |host| Ok(crate::adapter::volumes::seen(host.engine())?)).await?;
+        let view = |volume| VolumeView {
+            node: node.id.clone(),
+            node_name: node.name.clone(),
+            volume,
+            slots: Vec::new(),
+            unneeded: None,
+        };
+        Ok(VolumesView { volumes: seen.into_iter().map(view).collect(), silent: BTreeMap::new() })
     }
 }
 
@@ -116,6 +133,27 @@ impl Operation for request::VolumeRemove {
         journal::note("volume", Subject::Volume(volume), &format!("removed from {} by {}", node.name, call.actor.who));
         Ok(Done { subject: format!("{}:{volume}", node.name), durability: None, count: None })
     }
+}
+
+/// Removes a volume of a host on which no node runs.
+impl FleetOperation for request::VolumeRemove {
+    async fn run(self, fleet: &Fleet, call: &Call) -> Result<Done, Problem> {
+        let Self { node, volume } = self;
+        let node = fleet.nodes(Some(&node)).await?.remove(0);
+        let subject = format!("{}:{volume}", node.name);
+        fleet.audit(&call.actor, format!("remove volume {volume} on {}", node.name)).await?;
+        fleet.blocking(Work::Action, move |host| host.engine().remove_volume(&volume).map_err(refusal)).await?;
+        Ok(Done { subject, durability: None, count: None })
+    }
+}
+
+fn refusal(error: engine::volume::Error) -> FleetError {
+    let kind = match error {
+        engine::volume::Error::NotFound { .. } => ErrorKind::NotFound,
+        engine::volume::Error::InUse { .. } => ErrorKind::Conflict,
+        _ => ErrorKind::Failed,
+    };
+    FleetError::new(kind, error)
 }
 
 impl Operation for request::VolumeCopies {

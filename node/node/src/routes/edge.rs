@@ -5,7 +5,7 @@
 //! [`entry_points`]) and applies it ([`served`], [`proxy`]). Other tasks meet it through an
 //! [`Edge`].
 
-mod access_log;
+pub(crate) mod access_log;
 #[cfg(test)]
 pub(crate) mod churn;
 mod cluster;

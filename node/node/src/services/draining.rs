@@ -22,7 +22,7 @@ const ASK_EVERY: Duration = Duration::from_millis(500);
 pub(super) fn limit(core: &Core, row: &InstanceRow) -> Option<Duration> {
     let (_, service) = core.service(&row.service).filter(|(known, _)| known.id == row.service_id)?;
     let is_surplus = row.message == SCALED_DOWN && !row.phase.ended() && row.revision == service.revision;
-    service.spec.autoscale.filter(|_| is_surplus)?;
+    service.spec.autoscale.as_ref().filter(|_| is_surplus)?;
     Some(if service.spec.excludes_overlap() || core.is_capacity_wanted(row) { EXCLUSIVE_WITHIN } else { WITHIN })
 }
 

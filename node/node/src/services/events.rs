@@ -25,7 +25,7 @@ pub(crate) fn describe(core: &Core, event: &Event, now: Ms) -> Option<Note> {
         }
         Event::Scale(name, Some(row)) if core.settled() => {
             let (_, service) = core.service(name).filter(|(known, _)| known.id == row.service_id)?;
-            let to = service.spec.autoscale?.limit(row.replicas);
+            let to = service.spec.autoscale.as_ref()?.limit(row.replicas);
             let from = service.spec.replicas().filter(|from| *from != to)?;
             (name, "scaled", format!("scaled from {from} to {to} replicas: {}", crate::health::brief(&row.reason)))
         }

@@ -3,6 +3,7 @@
 use super::term::{Term, Test};
 use super::{Case, Expression, QueryError};
 use crate::logs::need::Need;
+use crate::logs::origin::Source;
 use engine::log::Stream;
 use regex::bytes::{Regex, RegexBuilder};
 use std::cmp::Ordering::{self, Equal, Greater, Less};
@@ -174,6 +175,13 @@ impl<'a> Parser<'a> {
             "service" => Term::Service(name()?),
             "container" => Term::Container(name()?),
             "node" => Term::Node(name()?),
+            // Other values refer to a JSON field of this common name.
+            "source" => match name().as_deref() {
+                Ok("container") => Term::Source(Source::Container),
+                Ok("access") => Term::Source(Source::Access),
+                Ok("gelf") => Term::Source(Source::Gelf),
+                _ => return Ok(None),
+            },
             "stream" => match name()?.as_str() {
                 "stdout" => Term::Stream(Stream::Stdout),
                 "stderr" => Term::Stream(Stream::Stderr),

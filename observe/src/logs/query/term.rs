@@ -2,7 +2,7 @@
 
 use crate::logs::fields;
 use crate::logs::need::Need;
-use crate::logs::origin::Origin;
+use crate::logs::origin::{Origin, Source};
 use crate::logs::readable;
 use engine::log::Stream;
 use regex::bytes::Regex;
@@ -46,6 +46,7 @@ pub(super) enum Term {
     Service(String),
     Container(String),
     Node(String),
+    Source(Source),
     Stream(Stream),
 }
 
@@ -67,7 +68,9 @@ impl Term {
                 result.unwrap_or_else(|| line.contains(text))
             }
             Self::Stream(stream) => line.stream == *stream,
-            Self::Service(_) | Self::Container(_) | Self::Node(_) => self.decide(line.origin) == Some(true),
+            Self::Service(_) | Self::Container(_) | Self::Node(_) | Self::Source(_) => {
+                self.decide(line.origin) == Some(true)
+            }
         }
     }
 
@@ -77,6 +80,7 @@ impl Term {
             Self::Service(pattern) => Some(origin.is_service(pattern)),
             Self::Container(pattern) => Some(origin.is_container(pattern)),
             Self::Node(pattern) => Some(text::wildcard::matches(pattern, &origin.node)),
+            Self::Source(source) => Some(origin.source() == *source),
             Self::Text { .. } | Self::Field { .. } | Self::Stream(_) => None,
         }
     }
@@ -85,7 +89,7 @@ impl Term {
         match self {
             Self::Text { need, .. } | Self::Field { need, .. } => need.clone(),
             Self::Stream(stream) => Need::Stream(*stream),
-            Self::Service(_) | Self::Container(_) | Self::Node(_) => Need::NOTHING,
+            Self::Service(_) | Self::Container(_) | Self::Node(_) | Self::Source(_) => Need::NOTHING,
         }
     }
 

@@ -106,6 +106,24 @@ impl Diagnosis<'_> {
                 Condition::new(Kind::MirrorFailing, SubjectType::Mirror.named(name), error)
                     .remedy(&format!("details: shoal image mirror status {name}"))
             }
+            Symptom::Forward { name: target, error } => {
+                Condition::new(Kind::ForwardFailing, SubjectType::Forward.named(target), &format!("{name}: {error}"))
+                    .remedy("repair the target or add it again; details: shoal forward ls")
+            }
+            Symptom::Rule { name, error } => Condition::new(Kind::RuleFailing, SubjectType::Rule.named(name), error)
+                .remedy("correct the rule and load its file again; details: shoal alert rules ls"),
+            Symptom::Receiver { name, error } => {
+                Condition::new(Kind::ReceiverFailing, SubjectType::Receiver.named(name), error)
+                    .remedy(&format!("repair it or add it again, then: shoal alert test {name}"))
+            }
+            Symptom::Gelf { error } => about(node, Kind::GelfFailing, &format!("GELF on {name}: {error}"))
+                .remedy(&format!("correct that, or choose another address on {name}: shoal mesh up --gelf IP:PORT")),
+            Symptom::AccessLog { error, is_overload } => {
+                about(node, Kind::AccessLogIncomplete, &format!("{name}: {error}"))
+                    .severity(if *is_overload { Severity::Info } else { Severity::Warning })
+                    .remedy("the latest requests are still in shoal route logs")
+                    .caused_by(fault)
+            }
             Symptom::ClockSkew { peer } => {
                 let cause = format!("its clock differs from that of {name} by more than a second");
                 about(self.core.nodes.get(peer)?, Kind::ClockSkew, &cause)

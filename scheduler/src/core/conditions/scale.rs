@@ -12,7 +12,8 @@ impl Diagnosis<'_> {
         let name = &spec.name;
         Some(match self.core.scale(name)?.hindrance.as_ref()? {
             Hindrance::Maximum => {
-                let cause = format!("its load needs more than its maximum of {} replicas", spec.autoscale?.max);
+                let max = spec.autoscale.as_ref()?.max;
+                let cause = format!("its load needs more than its maximum of {max} replicas");
                 about(known, Kind::ScalingLimited, &cause)
                     .remedy(&format!("raise it: shoal service update --autoscale-max N {name}"))
             }
@@ -29,6 +30,11 @@ impl Diagnosis<'_> {
             Hindrance::NoRoute => {
                 about(known, Kind::MetricsMissing, "no route leads to it, so no proxy counts its requests or wakes it")
                     .remedy(&format!("add one: shoal route add HOST --service {name}:PORT"))
+            }
+            Hindrance::Query { problem } => {
+                let query = spec.autoscale.as_ref()?.query.as_ref()?.replace('\'', r"'\''");
+                about(known, Kind::MetricsMissing, &format!("it does not scale down, because its query {problem}"))
+                    .remedy(&format!("make it return one number: shoal query '{query}'"))
             }
             Hindrance::Other => return None,
         })

@@ -1,7 +1,7 @@
 //! Describes a scheduled job: its next times, and the reason for the state of each run.
 
 use super::{Core, Job, Known};
-use crate::condition::{TEXT_CHARS_MAX, one_line};
+use crate::condition::{LAST_LOG, TEXT_CHARS_MAX, one_line};
 use crate::core::causes::reason;
 use crate::schedule::{ON_TIME_MS, OPEN_MAX, next_success};
 use schemars::JsonSchema;
@@ -109,7 +109,7 @@ impl Core {
     ) -> String {
         let failure = || match (last.filter(|row| row.phase == Phase::Failed), run.exit_code) {
             (Some(row @ InstanceRow { last_log: Some(line), .. }), _) => {
-                format!("{}; last log line: {line}", reason(row))
+                format!("{}{LAST_LOG}{line}", reason(row))
             }
             (Some(row), _) => reason(row),
             (None, Some(code)) => format!("exit code {code}"),

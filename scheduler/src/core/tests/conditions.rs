@@ -1,6 +1,6 @@
 //! Tests that conditions name the root cause, hide its consequences, and end with the repair.
 
-use super::homes::with_volume;
+use super::homes::{restart, with_volume};
 use super::*;
 use crate::condition::report::{Finding, Symptom};
 use crate::condition::{Condition, Kind};
@@ -118,6 +118,26 @@ fn a_crash_loop_is_never_healthy() {
         sim.run(50);
         assert!(sim.explanation().iter().any(|each| each.kind == Kind::ReplicaFailing), "at {}", sim.now);
     }
+}
+
+#[test]
+fn an_old_crash_is_no_problem_for_a_node_that_starts() {
+    let mut sim = Sim::serving(spec("a:1", 1));
+    let (n, id) = sim.first_instance();
+    let seen = Observed::Ended { code: Some(1), message: String::new() };
+    sim.at(sim.now, Due::Event(n, Box::new(Event::Container { id, seen })));
+    sim.run(120_000);
+    let replacement = sim.cores[0].as_ref().unwrap().instances().find(|row| row.works()).unwrap();
+    let other = (index(&replacement.node) + 1) % 3;
+    restart(&mut sim, other);
+    sim.run(1_000);
+    let core = sim.cores[other].as_ref().unwrap();
+    assert!(core.settled() && !core.has_current_rows());
+    assert!(core.instances().any(|row| row.works() && row.attempt == 1));
+    assert_eq!(core.causes("web", sim.now), []);
+    let core = sim.cores[other].as_mut().unwrap();
+    core.handle(sim.now + 5_000, Event::Tick);
+    assert!(core.has_current_rows());
 }
 
 #[test]

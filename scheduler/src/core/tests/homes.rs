@@ -27,7 +27,7 @@ fn silence(sim: &mut Sim, n: usize, liveness: NodeLiveness) {
     }
 }
 
-fn restart(sim: &mut Sim, n: usize) {
+pub(super) fn restart(sim: &mut Sim, n: usize) {
     let known = sim.cores.iter().flatten().next().unwrap();
     let now = sim.now;
     let mut events: Vec<Event> = Vec::new();

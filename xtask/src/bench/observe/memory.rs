@@ -4,7 +4,7 @@
 //! that its queries read as many samples as an hour has with the default settings.
 
 use super::programs::{Server, ask_node, print_version};
-use super::rig::{Host, IMAGE, Rig, at_least, status, wait_for};
+use super::rig::{Host, IMAGE, Rig, at_least, megabytes, wait_for};
 use crate::bench::figure::Figures;
 use crate::shell::Result;
 use std::time::Duration;
@@ -100,8 +100,4 @@ fn serve(rig: &Rig, host: &Host) -> Result<u32> {
     host.shoal(&[&flags[..], &[IMAGE, "sh", "-c", "seq 1000; exec sleep 1d"]].concat())?;
     LISTS.iter().try_for_each(|path| ask_node(host, path, &[]).map(drop))?;
     Ok(node)
-}
-
-fn megabytes(pid: u32, key: &str) -> Result<f64> {
-    status(pid, key).map(|kilobytes| f64::from(kilobytes) / 1024.0)
 }

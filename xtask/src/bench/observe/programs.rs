@@ -71,10 +71,23 @@ impl Server {
 
     /// Starts Prometheus with its data in the directory `data`.
     pub(super) fn prometheus(rig: &Rig, data: &str, config: &str) -> Result<Self> {
+        Self::prometheus_of(&debian("prometheus", "prometheus")?, rig, data, config)
+    }
+
+    /// Like [`Self::prometheus`], for the version at the path `program`.
+    pub(super) fn prometheus_of(program: &str, rig: &Rig, data: &str, config: &str) -> Result<Self> {
         let config = format!("--config.file={}", rig.write("prometheus.yml", config)?);
-        let program = debian("prometheus", "prometheus")?;
         let data = format!("--storage.tsdb.path={}", rig.path(data));
-        Self::start(&[&program, &config, &data, "--web.listen-address=127.0.0.1:9090"], 9090, "/-/ready")
+        Self::start(&[program, &config, &data, "--web.listen-address=127.0.0.1:9090"], 9090, "/-/ready")
+    }
+
+    pub(super) fn alertmanager(program: &str, rig: &Rig) -> Result<Self> {
+        let config = rig.write("alertmanager/config.yml", "{route: {receiver: none}, receivers: [{name: none}]}")?;
+        let files = [format!("--config.file={config}"), format!("--storage.path={}", rig.path("alertmanager"))];
+        // Debian's build reads its templates from a fixed folder.
+        let script = r#"mount --bind "${0%/bin/*}/share" /usr/share && exec "$0" --cluster.listen-address= "$@""#;
+        let listen = "--web.listen-address=127.0.0.1:9093";
+        Self::start(&["unshare", "-m", "sh", "-c", script, program, &files[0], &files[1], listen], 9093, "/-/ready")
     }
 
     pub(super) fn node_exporter() -> Result<Self> {

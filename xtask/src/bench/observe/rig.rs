@@ -186,6 +186,11 @@ pub(super) fn status(pid: u32, key: &str) -> Result<u32> {
     number.ok_or_else(|| format!("process {pid} has no {key}"))
 }
 
+/// Returns the size after `key` in `/proc/PID/status`.
+pub(super) fn megabytes(pid: u32, key: &str) -> Result<f64> {
+    status(pid, key).map(|kilobytes| f64::from(kilobytes) / 1024.0)
+}
+
 /// Returns the sum of the sizes of all files in and below `paths`. Tests of find(1) may follow.
 pub(crate) fn bytes_in(paths: &[&str]) -> Result<f64> {
     let sizes = shell::output("find", &[paths, &["-type", "f", "-printf", "%s\n"]].concat())?;

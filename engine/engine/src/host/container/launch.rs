@@ -407,7 +407,10 @@ impl Engine {
             stdin: config.interactive,
             stdin_once: config.interactive && !config.detach,
             log: numeric(&config.logging)?,
-            log_attributes: record.log_attributes(),
+            log_attributes: match config.logging.driver() {
+                "gelf" => crate::host::log::gelf::fields(record)?,
+                _ => record.log_attributes(),
+            },
             restart: config.restart_policy,
             health: record.health(),
             shell: record.defaults.shell.clone(),
@@ -536,12 +539,13 @@ fn start_reply(client: &mut Client) -> io::Result<Option<Reply>> {
     }
 }
 
-/// Returns a copy of the logging configuration in which the syslog server's host name is replaced
-/// by its IP address. The monitor process, which writes the log, cannot do DNS lookups.
+/// Returns a copy of the logging configuration in which the server's host name is replaced by its
+/// IP address. The monitor process, which writes the log, cannot do DNS lookups.
 fn numeric(config: &LogConfig) -> Result<LogConfig, EngineError> {
     let mut config = config.clone();
-    let Some(address) = config.options.get_mut("syslog-address") else { return Ok(config) };
-    if let Some(target) = address.strip_prefix("udp://") {
+    for option in ["syslog-address", "gelf-address"] {
+        let Some(address) = config.options.get_mut(option) else { continue };
+        let Some((scheme @ ("udp" | "tcp"), target)) = address.split_once("://") else { continue };
         let port = if target.ends_with(']') || !target.contains(':') { ":514" } else { "" };
         let target = format!("{target}{port}");
         let resolve = |_| {
@@ -549,9 +553,9 @@ fn numeric(config: &LogConfig) -> Result<LogConfig, EngineError> {
             let port = port.parse().map_err(|_| io::Error::other("invalid port"))?;
             crate::host::nss::address(host).map(|ip| std::net::SocketAddr::new(ip, port))
         };
-        let failed = |error| EngineError::Invalid(format!("syslog-address: cannot resolve {target}: {error}"));
+        let failed = |error| EngineError::Invalid(format!("{option}: cannot resolve {target}: {error}"));
         let found = target.parse().or_else(resolve).map_err(failed)?;
-        *address = format!("udp://{found}");
+        *address = format!("{scheme}://{found}");
     }
     Ok(config)
 }

@@ -15,7 +15,6 @@ use kernel::time::now;
 use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use std::process::Child;
 use std::sync::mpsc::{self, RecvTimeoutError, SyncSender};
 use std::time::{Duration, Instant, SystemTime};
 use text::time::Nanos;
@@ -66,6 +65,13 @@ impl Engine {
         folders.iter().find_map(|folder| ring::read(&folder.join(RING))).unwrap_or_default()
     }
 
+    /// Returns the time at which [`Self::container_points`] last changed.
+    pub fn container_points_changed(container: &Container) -> Option<SystemTime> {
+        [&container.run, &container.data]
+            .iter()
+            .find_map(|folder| fs::metadata(folder.join(RING)).ok()?.modified().ok())
+    }
+
     /// Returns the recent samples of the host, with strictly increasing times.
     pub fn host_points(&self) -> Vec<HostPoint> {
         ring::read(&self.roots.run.join(HOST_RING)).unwrap_or_default()
@@ -81,7 +87,7 @@ impl Engine {
                 let mut schedule = Schedule::new(setup.settings.interval_ms, Instant::now());
                 let pause = |schedule: &Schedule| schedule.due.saturating_duration_since(Instant::now());
                 while stopped.recv_timeout(pause(&schedule)) == Err(RecvTimeoutError::Timeout) {
-                    reap(sampler.tick(&setup, schedule.fire(Instant::now(), now_ms())));
+                    compaction::reap(sampler.tick(&setup, schedule.fire(Instant::now(), now_ms())));
                 }
             };
             let thread = std::thread::Builder::new().name("host-sampler".into());
@@ -128,7 +134,8 @@ impl Engine {
         }
         for kept in self.rotated_logs() {
             let Description { id, lost_until, .. } = &kept.description;
-            if *lost_until <= oldest && kept.log_files().is_empty() && !self.roots.container_data(id).exists() {
+            let is_written = kept.current_file().is_some() || self.roots.container_data(id).exists();
+            if *lost_until <= oldest && kept.log_files().is_empty() && !is_written {
                 fs::remove_dir_all(&kept.folder).ok();
             }
         }
@@ -168,7 +175,7 @@ impl Engine {
 
     /// Returns the setup for recording, or `None` if it is turned off. Invalid settings turn it
     /// off too: they must not keep a container from starting, and every command reports them.
-    pub(super) fn observe_setup(&self) -> Option<Setup> {
+    pub fn observe_setup(&self) -> Option<Setup> {
         let settings = self.observe_settings().ok().filter(|settings| settings.enabled)?;
         let data = self.roots.data.clone();
         let run = self.roots.run.clone();
@@ -197,7 +204,7 @@ impl Engine {
         }
         let folder = self.removed_folder().join(container.id());
         let bytes = hand_over(&setup, &folder, description(&container.record, state), &ring, &logs);
-        reap(compaction::start_if_due(&setup, bytes));
+        compaction::reap(compaction::start_if_due(&setup, bytes));
     }
 }
 
@@ -259,13 +266,6 @@ fn load(folder: PathBuf) -> Result<Kept, FileError> {
 
 fn is_damage(error: &FileError) -> bool {
     error.is_missing() || matches!(error, FileError::Malformed { .. })
-}
-
-/// Waits for a background process in a thread, so that a long-lived caller collects no zombies.
-fn reap(child: Option<Child>) {
-    if let Some(mut child) = child {
-        std::thread::Builder::new().spawn(move || child.wait()).ok();
-    }
 }
 
 #[cfg(test)]

@@ -34,15 +34,7 @@ impl Writer {
         self.file.track(stream, text);
         let time = rfc3339(time);
         for piece in pieces(text) {
-            self.buffer.extend_from_slice(b"{\"log\":\"");
-            escape(piece, &mut self.buffer);
-            self.buffer.extend_from_slice(b"\",\"stream\":\"");
-            self.buffer.extend_from_slice(stream.as_str().as_bytes());
-            self.buffer.push(b'"');
-            self.buffer.extend_from_slice(self.attributes.as_bytes());
-            self.buffer.extend_from_slice(b",\"time\":\"");
-            self.buffer.extend_from_slice(time.as_bytes());
-            self.buffer.extend_from_slice(b"\"}\n");
+            encode(piece, stream, &self.attributes, &time, &mut self.buffer);
             if self.buffer.len() >= BATCH_BYTES {
                 self.flush()?;
             }
@@ -55,6 +47,19 @@ impl Writer {
         self.buffer.clear();
         answer
     }
+}
+
+/// Appends one record to `out`.
+pub(super) fn encode(piece: &[u8], stream: Stream, attributes: &str, time: &str, out: &mut Vec<u8>) {
+    out.extend_from_slice(b"{\"log\":\"");
+    escape(piece, out);
+    out.extend_from_slice(b"\",\"stream\":\"");
+    out.extend_from_slice(stream.as_str().as_bytes());
+    out.push(b'"');
+    out.extend_from_slice(attributes.as_bytes());
+    out.extend_from_slice(b",\"time\":\"");
+    out.extend_from_slice(time.as_bytes());
+    out.extend_from_slice(b"\"}\n");
 }
 
 /// Appends `bytes` to `out` with JSON string escaping, without the surrounding quotes. Invalid

@@ -44,6 +44,13 @@ pub(crate) fn start_if_due(setup: &Setup, added: u64) -> Option<Child> {
     Some(child)
 }
 
+/// Waits for a background process in a thread, so that a long-lived caller collects no zombies.
+pub(crate) fn reap(child: Option<Child>) {
+    if let Some(mut child) = child {
+        std::thread::Builder::new().spawn(move || child.wait()).ok();
+    }
+}
+
 /// Returns true, and resets the count, if much was handed over since the compaction in `folder`
 /// (`data/observe`) started.
 pub(crate) fn take_backlog(folder: &std::path::Path, settings: &Settings) -> bool {

@@ -58,11 +58,18 @@ pub(crate) struct RotatedLogs {
     setup: Setup,
     description: Description,
     paused_until: Option<Instant>,
+    /// True if a node writes the log, and no container's monitor.
+    is_external: bool,
 }
 
 impl RotatedLogs {
     pub(crate) fn new(setup: Setup, description: Description) -> Self {
-        Self { setup, description, paused_until: None }
+        Self { setup, description, paused_until: None, is_external: false }
+    }
+
+    /// Takes the files of a log that no container writes.
+    pub(crate) fn external(setup: Setup, description: Description) -> Self {
+        Self { is_external: true, ..Self::new(setup, description) }
     }
 
     /// Moves a log file away. Returns false if it is missing or a limit is reached.
@@ -75,11 +82,13 @@ impl RotatedLogs {
         let waiting = log_files(&folder);
         let total = bytes + waiting.iter().filter_map(|file| Some(fs::metadata(file).ok()?.len())).sum::<u64>();
         let budget = self.setup.settings.logs_budget;
+        // Rotation leaves half to the last lines of removed containers. Requests and GELF messages,
+        // which strangers can cause, leave another quarter to the rotation of containers.
+        let share = if self.is_external { budget / 4 } else { budget / 2 };
         let fits = waiting.len() < ROTATED_FILES_MAX
             && total <= budget
             && (waiting.is_empty() || total <= ROTATED_BYTES_MAX)
-            // Rotation leaves the other half to the last lines of removed containers.
-            && has_space(&self.setup.data, total, budget / 2);
+            && has_space(&self.setup.data, total, share);
         let is_taken = fits
             && ((!waiting.is_empty() && folder.join(DESCRIPTION).exists()) || self.describe(&folder))
             && fs::rename(log, log_name(&folder, next_number(&waiting))).is_ok();
@@ -88,14 +97,15 @@ impl RotatedLogs {
             self.description.lost_until = now().saturating_add(PAUSE_NS);
             self.describe(&folder);
         }
-        // The monitor reaps a compaction process like every child.
         let counted = if is_taken { bytes.max(ROTATED_COUNTED_BYTES_MIN) } else { 0 };
-        drop(compaction::start_if_due(&self.setup, counted));
+        let started = compaction::start_if_due(&self.setup, counted);
+        // A monitor reaps a compaction process like every child, but a node does not.
+        compaction::reap(started.filter(|_| self.is_external));
         is_taken
     }
 
     /// Saves the description, and keeps a gap that an earlier monitor has recorded.
-    fn describe(&mut self, folder: &Path) -> bool {
+    pub(crate) fn describe(&mut self, folder: &Path) -> bool {
         if let Ok(stored) = file::load::<Description>(&folder.join(DESCRIPTION)) {
             self.description.lost_until = self.description.lost_until.max(stored.lost_until);
         }
@@ -141,7 +151,7 @@ pub(crate) fn log_name(folder: &Path, number: u64) -> PathBuf {
 }
 
 /// Returns the current time, or a higher number if the clock was set back.
-fn next_number(waiting: &[PathBuf]) -> u64 {
+pub(crate) fn next_number(waiting: &[PathBuf]) -> u64 {
     let last = waiting.iter().filter_map(|file| file.file_stem()?.to_str()?.parse::<u64>().ok()).max();
     now().max(last.unwrap_or(0).saturating_add(1))
 }

@@ -2,8 +2,9 @@
 
 use crate::operation::context::Context;
 use client::Problem;
+use promql::{Kind, Query};
 use routes::route::Source;
-use service::ServiceSpec;
+use service::{Autoscale, ServiceSpec};
 
 /// Checks `spec`, which replaces `before`, and keeps the first count of a service that stays
 /// autoscaled. Returns a warning if `spec` had another count.
@@ -12,8 +13,12 @@ pub(crate) async fn check_change(
     spec: &mut ServiceSpec,
     before: Option<&ServiceSpec>,
 ) -> Result<Option<String>, Problem> {
-    let Some(autoscale) = spec.autoscale else { return Ok(None) };
+    let Some(autoscale) = &spec.autoscale else { return Ok(None) };
     let name = spec.name.clone();
+    if let Some(text) = autoscale.query.clone() {
+        let parsed = crate::spawn_blocking(move || check_query(&text)).await.map_err(|_| Problem::ending())?;
+        parsed.map_err(|reason| Problem::refused(format!("service {name}: autoscale.metrics.query: {reason}")))?;
+    }
     let is_new =
         |spec: &ServiceSpec| before.is_none_or(|before| !needs_stored_route(before)) && needs_stored_route(spec);
     if is_new(spec) && !has_other_route(context, &name).await {
@@ -40,8 +45,16 @@ pub(crate) async fn current_spec(context: &Context, spec: &ServiceSpec) -> Resul
     Ok(ServiceSpec { mode: mode.unwrap_or(spec.mode), ..spec.clone() })
 }
 
+fn check_query(text: &str) -> Result<(), String> {
+    match text.parse::<Query>().map_err(|error| error.to_string())?.kind() {
+        Kind::Scalar | Kind::Vector => Ok(()),
+        Kind::Matrix => Err("expected a number, but it returns a range; use a function such as rate".to_owned()),
+        Kind::String => Err("expected a number, but it returns a string".to_owned()),
+    }
+}
+
 fn needs_stored_route(spec: &ServiceSpec) -> bool {
-    spec.autoscale.is_some_and(|autoscale| autoscale.needs_route()) && !spec.declares_route()
+    spec.autoscale.as_ref().is_some_and(Autoscale::needs_route) && !spec.declares_route()
 }
 
 /// Returns true if a route that the service does not declare itself leads to it.
@@ -49,4 +62,15 @@ async fn has_other_route(context: &Context, name: &str) -> bool {
     let is_own = |source: &Source| matches!(source, Source::Compose(owner) | Source::Traefik(owner) if owner == name);
     let state = context.edge.refresh().await;
     state.is_some_and(|state| state.plan.routes_to(name).any(|route| !is_own(&route.source)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::check_query;
+
+    #[test]
+    fn a_query_must_parse_and_return_a_number() {
+        let queries = ["sum(jobs) / 2", "3", "sum(jobs", "jobs[5m]", "'a'"];
+        assert_eq!(queries.map(|text| check_query(text).is_ok()), [true, true, false, false, false]);
+    }
 }

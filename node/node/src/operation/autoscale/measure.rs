@@ -1,13 +1,15 @@
-//! Asks the nodes for the counters of their containers and proxies.
+//! Asks the nodes for the counters of their containers and proxies, and evaluates expressions.
 
 use crate::calls;
-use crate::fleet::Work;
+use crate::fleet::{Work, now_ms};
 use crate::operation::context::Context;
 use crate::routes::edge::peers;
-use futures::future::{join, join_all};
+use futures::StreamExt;
+use futures::future::{join_all, join3};
 use p2p::mesh::{Error, Handler, Refusal};
+use promql::{Query, Range, Value};
 use routes::demand::Demand;
-use scheduler::autoscale::{Counters, Facts, ProxyCounters, Round};
+use scheduler::autoscale::{Counters, Facts, ProxyCounters, QueryResult, Round};
 use service::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,6 +19,10 @@ use std::time::Duration;
 const PROTOCOL: &str = "/shoal/counters/1";
 /// The longest wait for a node. A later answer would distort the rates.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+/// The longest wait for a PromQL expression, which delays the decisions about the other services.
+const QUERY_WITHIN: Duration = Duration::from_secs(10);
+/// Maximum number of expressions in progress. Each holds its samples in memory.
+const QUERIES_AT_ONCE: usize = 4;
 
 /// Registers the handler for the questions of other nodes.
 pub(super) async fn serve(context: &Arc<Context>) -> Result<(), Error> {
@@ -49,15 +55,43 @@ pub(super) async fn all(context: &Context, services: &BTreeMap<String, Facts>) -
             peers::ask::<Demand>(&context.mesh, &context.edge, node, peers::Ask::Demand(names)).await.ok()
         })
     });
-    let (containers, proxies) = join(join_all(containers), join_all(proxies)).await;
+    let (containers, proxies, queries) =
+        join3(join_all(containers), join_all(proxies), queries(context, services)).await;
     let containers: BTreeMap<_, _> = containers.into_iter().flatten().collect();
     let round = |(name, facts): (&String, &Facts)| {
         // Only its own node speaks for an instance.
         let instances = facts.measured().filter_map(|(id, node)| Some((id.clone(), *containers.get(node)?.get(id)?)));
         let proxies = proxies.iter().flatten().map(|(node, demand)| (node.clone(), of_service(demand, name)));
-        (name.clone(), Round { instances: instances.collect(), proxies: proxies.collect() })
+        let query = queries.get(name).cloned();
+        (name.clone(), Round { instances: instances.collect(), proxies: proxies.collect(), query })
     };
     services.iter().map(round).collect()
+}
+
+/// Evaluates the expressions of the services that have one.
+async fn queries(context: &Context, services: &BTreeMap<String, Facts>) -> BTreeMap<String, QueryResult> {
+    let mut all = Vec::new();
+    for (name, facts) in services {
+        let Some(text) = facts.settings.query.clone() else { continue };
+        all.push(async move {
+            let result = tokio::time::timeout(QUERY_WITHIN, evaluate(context, text)).await;
+            let result = result.unwrap_or_else(|_| Err(format!("it takes more than {QUERY_WITHIN:?}")));
+            (name.clone(), result.unwrap_or_else(|error| QueryResult { values: Err(error), silent: Vec::new() }))
+        });
+    }
+    futures::stream::iter(all).buffer_unordered(QUERIES_AT_ONCE).collect().await
+}
+
+async fn evaluate(context: &Context, text: String) -> Result<QueryResult, String> {
+    let query = crate::spawn_blocking(move || text.parse::<Query>()).await.map_err(|error| error.to_string())?;
+    let query = query.map_err(|error| error.to_string())?;
+    let outcome = context.fleet.promql(&query, Range::instant(now_ms())).await.map_err(|problem| problem.detail)?;
+    let values = match outcome.answer.value {
+        Value::Scalar(value) => Ok(vec![value]),
+        Value::Vector(series) => Ok(series.into_iter().map(|(_, value)| value).collect()),
+        Value::Matrix(_) | Value::String(_) => Err("its result is not a number".to_owned()),
+    };
+    Ok(QueryResult { values, silent: outcome.silent })
 }
 
 async fn in_time<T>(node: &NodeId, answer: impl Future<Output = Option<T>>) -> Option<(NodeId, T)> {

@@ -15,10 +15,13 @@ pub(crate) struct Part {
     pub(crate) lines: Vec<String>,
     /// The position after the lines, as `INODE.OFFSET`.
     pub(crate) next: String,
+    /// True if rotation has deleted the file of the given position.
+    #[serde(skip)]
+    pub(crate) is_after_gap: bool,
 }
 
 /// Returns the lines after the position `after`, or without a position the last `tail` lines.
-pub(super) fn read(folder: &Path, tail: usize, after: Option<&str>) -> io::Result<Part> {
+pub(crate) fn read(folder: &Path, tail: usize, after: Option<&str>) -> io::Result<Part> {
     let position = after.and_then(|after| {
         let (inode, offset) = after.split_once('.')?;
         Some((inode.parse::<u64>().ok()?, offset.parse::<u64>().ok()?))
@@ -26,25 +29,26 @@ pub(super) fn read(folder: &Path, tail: usize, after: Option<&str>) -> io::Resul
     let path = folder.join(routes::control::ACCESS_LOG);
     let current = match File::open(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            return Ok(Part { lines: Vec::new(), next: after.unwrap_or("0.0").to_owned() });
+            return Ok(Part { next: after.unwrap_or("0.0").to_owned(), ..Part::default() });
         }
         file => file?,
     };
     let Some((inode, offset)) = position else {
         let start = current.metadata()?.len().saturating_sub(BYTES_MAX);
-        let Part { mut lines, next } = from(current, start)?;
+        let Part { mut lines, next, is_after_gap } = from(current, start)?;
         // A read that starts inside the file may start inside a line.
         lines.drain(..lines.len().saturating_sub(tail).max(usize::from(start > 0)).min(lines.len()));
-        return Ok(Part { lines, next });
+        return Ok(Part { lines, next, is_after_gap });
     };
     let is_same = |file: &File| file.metadata().is_ok_and(|file| file.ino() == inode && offset <= file.len());
     if is_same(&current) {
         return from(current, offset);
     }
-    let rotated = File::open(folder.join(routes::control::OLD_ACCESS_LOG)).ok().filter(is_same);
-    match rotated.map(|file| from(file, offset)).transpose()? {
+    let rotated = File::open(folder.join(routes::control::OLD_ACCESS_LOG)).ok();
+    let is_after_gap = inode != 0 && rotated.as_ref().is_some_and(|file| !is_same(file));
+    match rotated.filter(is_same).map(|file| from(file, offset)).transpose()? {
         Some(rest) if !rest.lines.is_empty() => Ok(rest),
-        _ => from(current, 0),
+        _ => Ok(Part { is_after_gap, ..from(current, 0)? }),
     }
 }
 
@@ -56,5 +60,5 @@ fn from(mut file: File, offset: u64) -> io::Result<Part> {
     file.take(BYTES_MAX).read_to_end(&mut bytes)?;
     bytes.truncate(bytes.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1));
     let lines = String::from_utf8_lossy(&bytes).lines().map(str::to_owned).collect();
-    Ok(Part { lines, next: format!("{inode}.{}", offset + bytes.len() as u64) })
+    Ok(Part { lines, next: format!("{inode}.{}", offset + bytes.len() as u64), is_after_gap: false })
 }

@@ -234,7 +234,7 @@ impl Service {
             networks: networks.into_keys().collect(),
             workload: has_labels.then(|| Workload { name: spec.name.clone(), labels, ports }),
             is_traefik: false,
-            may_sleep: spec.autoscale.is_some_and(|autoscale| autoscale.min == 0),
+            may_sleep: spec.autoscale.as_ref().is_some_and(|autoscale| autoscale.min == 0),
             routes: routes::declared::owned(&spec.name, &spec.routes).collect(),
             instances,
         }

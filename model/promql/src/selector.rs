@@ -1,21 +1,21 @@
 //! PromQL's instant vector selector, such as `name{label="value",other=~"a|b"}`.
 
+use crate::pattern::{Pattern, control};
 use crate::series::{Labels, NAME};
-use regex::{Regex, RegexBuilder};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
 
-/// The longest selector. An alternation of 200 container ids fits.
-const MAX_BYTES: usize = 16 * 1024;
-/// The most matchers in a selector. With [`MAX_REGEX_BYTES`], it bounds a selector's memory.
-const MAX_MATCHERS: usize = 16;
-/// The largest compiled regular expression.
-const MAX_REGEX_BYTES: usize = 512 * 1024;
+/// The longest selector, and the longest query. An alternation of 1,000 container ids fits.
+pub(crate) const MAX_BYTES: usize = 64 * 1024;
+/// The most matchers in a selector. It bounds the memory of the regular expressions.
+const MAX_MATCHERS: usize = 32;
+/// The characters that start and end a string.
+pub(crate) const QUOTES: [char; 3] = ['"', '\'', '`'];
 
 /// A set of conditions on the labels of a series. It is serialized as its text.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(try_from = "String", into = "String")]
 #[schemars(with = "String")]
 pub struct Selector {
@@ -46,6 +46,8 @@ pub enum SelectorError {
     Everything,
     #[error("invalid selector: it has more than {MAX_BYTES} bytes or {MAX_MATCHERS} conditions")]
     TooLong,
+    #[error("invalid selector: it names the metric both before and inside the braces")]
+    NamedTwice,
 }
 
 impl Selector {
@@ -59,7 +61,7 @@ impl Selector {
     pub fn with(mut self, label: &str, value: &str) -> Self {
         let label = label.to_owned();
         let value = value.to_owned();
-        self.matchers.push(Matcher { label, operator: Operator::Equal, value, regex: None });
+        self.matchers.push(Matcher { label, operator: Operator::Equal, value, pattern: None });
         self
     }
 
@@ -71,15 +73,20 @@ impl Selector {
         if self.matchers.len() >= MAX_MATCHERS {
             return Err(SelectorError::TooLong);
         }
-        let regex = match operator {
+        let pattern = match operator {
             Operator::Equal | Operator::NotEqual => None,
-            Operator::Matches | Operator::NotMatches => Some(
-                anchored(value)
-                    .map_err(|cause| SelectorError::Regex { label: label.to_owned(), cause: cause.to_string() })?,
-            ),
+            Operator::Matches | Operator::NotMatches => {
+                Some(Pattern::new(value).map_err(|cause| SelectorError::Regex { label: label.to_owned(), cause })?)
+            }
         };
-        self.matchers.push(Matcher { label: label.to_owned(), operator, value: value.to_owned(), regex });
+        self.matchers.push(Matcher { label: label.to_owned(), operator, value: value.to_owned(), pattern });
         Ok(self)
+    }
+
+    /// Returns the name of the metric, if the selector allows only one.
+    pub fn name(&self) -> Option<&str> {
+        let is_name = |matcher: &&Matcher| matcher.label == NAME && matcher.operator == Operator::Equal;
+        self.matchers.iter().find(is_name).map(|matcher| matcher.value.as_str())
     }
 
     /// Returns true if a series with `labels` meets all conditions.
@@ -94,8 +101,31 @@ impl Selector {
     }
 
     /// Tests a series whose labels `value_of` looks up. An absent label has the empty value.
-    pub(crate) fn matches_with<'a>(&self, value_of: impl Fn(&str) -> &'a str) -> bool {
+    pub fn matches_with<'a>(&self, value_of: impl Fn(&str) -> &'a str) -> bool {
         self.matchers.iter().all(|matcher| matcher.accepts(value_of(&matcher.label)))
+    }
+
+    /// Returns the label, the operator and the value of each condition.
+    pub fn conditions(&self) -> impl Iterator<Item = (&str, Operator, &str)> {
+        self.matchers.iter().map(|matcher| (matcher.label.as_str(), matcher.operator, matcher.value.as_str()))
+    }
+
+    /// Returns the number of compiled regular expressions.
+    pub fn regexes(&self) -> usize {
+        self.matchers.iter().filter(|matcher| matches!(matcher.pattern, Some(Pattern::Regex(_)))).count()
+    }
+
+    /// Completes the conditions in braces by the `name` before them.
+    pub(crate) fn named(self, name: Option<&str>) -> Result<Self, SelectorError> {
+        let Some(name) = name else {
+            return if self.matches_with(|_| "") { Err(SelectorError::Everything) } else { Ok(self) };
+        };
+        if self.matchers.iter().any(|matcher| matcher.label == NAME) {
+            return Err(SelectorError::NamedTwice);
+        }
+        let mut selector = Self::metric(name);
+        selector.matchers.extend(self.matchers);
+        Ok(selector)
     }
 }
 
@@ -106,8 +136,7 @@ impl FromStr for Selector {
         if text.len() > MAX_BYTES {
             return Err(SelectorError::TooLong);
         }
-        let selector = Parser { text, rest: text }.selector()?;
-        if selector.matches_with(|_| "") { Err(SelectorError::Everything) } else { Ok(selector) }
+        Parser { text, rest: text }.selector()
     }
 }
 
@@ -132,13 +161,20 @@ impl fmt::Display for Selector {
             && (first.label.as_str(), first.operator) == (NAME, Operator::Equal)
             && !first.value.is_empty()
             && name_length(&first.value, true) == first.value.len()
+            && rest.iter().all(|matcher| matcher.label != NAME)
         {
             out.write_str(&first.value)?;
             matchers = rest;
         }
-        for (index, Matcher { label, operator, value, regex: _ }) in matchers.iter().enumerate() {
-            let value = value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
-            write!(out, "{}{label}{}\"{value}\"", if index == 0 { '{' } else { ',' }, operator.symbol())?;
+        for (index, Matcher { label, operator, value, pattern: _ }) in matchers.iter().enumerate() {
+            out.write_str(if index == 0 { "{" } else { "," })?;
+            if !label.is_empty() && name_length(label, false) == label.len() {
+                out.write_str(label)?;
+            } else {
+                write_quoted(out, label)?;
+            }
+            out.write_str(operator.symbol())?;
+            write_quoted(out, value)?;
         }
         if matchers.is_empty() { Ok(()) } else { out.write_str("}") }
     }
@@ -163,12 +199,12 @@ struct Matcher {
     label: String,
     operator: Operator,
     value: String,
-    regex: Option<Regex>,
+    pattern: Option<Pattern>,
 }
 
 impl Matcher {
     fn accepts(&self, value: &str) -> bool {
-        let found = self.regex.as_ref().map_or_else(|| self.value == value, |regex| regex.is_match(value));
+        let found = self.pattern.as_ref().map_or_else(|| self.value == value, |pattern| pattern.matches(value));
         found == matches!(self.operator, Operator::Equal | Operator::Matches)
     }
 }
@@ -181,14 +217,13 @@ impl PartialEq for Matcher {
 
 impl Eq for Matcher {}
 
-fn anchored(pattern: &str) -> Result<Regex, regex::Error> {
-    let build = |text: &str| {
-        let mut builder = RegexBuilder::new(text);
-        builder.dot_matches_new_line(true).size_limit(MAX_REGEX_BYTES).dfa_size_limit(MAX_REGEX_BYTES).build()
-    };
-    // Unbalanced parentheses could close the group around the pattern, so check it alone first.
-    build(pattern)?;
-    build(&format!("^(?:{pattern})$"))
+pub(crate) fn write_quoted(out: &mut fmt::Formatter<'_>, text: &str) -> fmt::Result {
+    write!(out, "\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n"))
+}
+
+/// Returns the number of the character of `text` at which its end `rest` starts.
+pub(crate) fn position(text: &str, rest: &str) -> usize {
+    text.chars().count() - rest.chars().count() + 1
 }
 
 /// Returns the length of the name at the start of `text`. Only metric names may contain colons.
@@ -199,44 +234,63 @@ fn name_length(text: &str, metric: bool) -> usize {
     text.bytes().take_while(|&byte| byte.is_ascii_alphanumeric() || byte == b'_' || (metric && byte == b':')).count()
 }
 
-struct Parser<'a> {
-    text: &'a str,
-    rest: &'a str,
+/// Reads the parts that selectors and queries have in common.
+pub(crate) struct Parser<'a> {
+    pub(crate) text: &'a str,
+    /// The end of `text` that has not been read yet.
+    pub(crate) rest: &'a str,
 }
 
 impl<'a> Parser<'a> {
     fn selector(mut self) -> Result<Selector, SelectorError> {
         let name = self.name(true);
-        let mut selector = name.map_or_else(|| Selector { matchers: Vec::new() }, Selector::metric);
-        if self.take("{") {
-            while !self.take("}") {
-                let label = self.name(false).ok_or_else(|| self.expected("a label name"))?;
-                let operator = Operator::ALL.into_iter().find(|operator| self.take(operator.symbol()));
-                let operator = operator.ok_or_else(|| self.expected("=, !=, =~ or !~"))?;
-                selector = selector.and(label, operator, &self.string()?)?;
-                if !self.take(",") && !self.rest.starts_with('}') {
-                    return Err(self.expected("a comma or }"));
-                }
-            }
-        } else if name.is_none() {
-            return Err(self.expected("a metric name or {"));
+        let conditions = match name {
+            _ if self.take("{") => self.conditions()?,
+            Some(_) => Selector::default(),
+            None => return Err(self.expected("a metric name or {")),
+        };
+        self.skip_space();
+        if !self.rest.is_empty() {
+            return Err(self.expected("the end (functions, operators and ranges are not supported)"));
         }
+        conditions.named(name)
+    }
+
+    /// Reads the conditions after a `{`, and the `}`.
+    pub(crate) fn conditions(&mut self) -> Result<Selector, SelectorError> {
+        let mut selector = Selector::default();
+        while !self.take("}") {
+            let is_quoted = self.rest.starts_with(QUOTES);
+            let label = if is_quoted { Some(self.string()?) } else { self.name(false).map(str::to_owned) };
+            let label = label.ok_or_else(|| self.expected("a label name"))?;
+            selector = match Operator::ALL.into_iter().find(|operator| self.take(operator.symbol())) {
+                Some(operator) => selector.and(&label, operator, &self.string()?)?,
+                None if is_quoted => selector.and(NAME, Operator::Equal, &label)?,
+                None => return Err(self.expected("=, !=, =~ or !~")),
+            };
+            if !self.take(",") && !self.rest.starts_with('}') {
+                return Err(self.expected("a comma or }"));
+            }
+        }
+        Ok(selector)
+    }
+
+    /// Skips white space and comments.
+    pub(crate) fn skip_space(&mut self) {
         self.rest = self.rest.trim_start();
-        if self.rest.is_empty() {
-            Ok(selector)
-        } else {
-            Err(self.expected("the end (functions, operators and ranges are not supported)"))
+        while self.rest.starts_with('#') {
+            self.rest = self.rest.split_once(['\n', '\r']).map_or("", |(_, rest)| rest.trim_start());
         }
     }
 
-    fn take(&mut self, token: &str) -> bool {
-        self.rest = self.rest.trim_start();
+    pub(crate) fn take(&mut self, token: &str) -> bool {
+        self.skip_space();
         self.rest.strip_prefix(token).map(|rest| self.rest = rest).is_some()
     }
 
-    fn name(&mut self, metric: bool) -> Option<&'a str> {
-        let text = self.rest.trim_start();
-        let (name, rest) = text.split_at(name_length(text, metric));
+    pub(crate) fn name(&mut self, metric: bool) -> Option<&'a str> {
+        self.skip_space();
+        let (name, rest) = self.rest.split_at(name_length(self.rest, metric));
         self.rest = rest;
         Some(name).filter(|name| !name.is_empty())
     }
@@ -248,39 +302,47 @@ impl<'a> Parser<'a> {
         next
     }
 
-    fn string(&mut self) -> Result<String, SelectorError> {
-        let quote = ["\"", "'", "`"].into_iter().find(|quote| self.take(quote));
-        let quote = quote.ok_or_else(|| self.expected("a value in quotes"))?;
-        let mut value = String::new();
+    pub(crate) fn string(&mut self) -> Result<String, SelectorError> {
+        self.skip_space();
+        if !self.rest.starts_with(QUOTES) {
+            return Err(self.expected("a value in quotes"));
+        }
+        let quote = self.next();
+        let mut value = Vec::new();
         loop {
             match self.next().ok_or_else(|| self.expected("a closing quote"))? {
-                end if quote.starts_with(end) => return Ok(value),
-                '\\' if quote != "`" => {
-                    let escaped = self.escape();
-                    value.push(escaped.ok_or_else(|| self.expected("an escape sequence (a backslash is \\\\)"))?);
+                end if Some(end) == quote => return String::from_utf8(value).map_err(|_| self.expected("valid UTF-8")),
+                '\\' if quote != Some('`') => {
+                    let escaped = self.escape(&mut value);
+                    escaped.ok_or_else(|| self.expected("an escape sequence (a backslash is \\\\)"))?;
                 }
-                other => value.push(other),
+                other => value.extend(other.encode_utf8(&mut [0; 4]).bytes()),
             }
         }
     }
 
-    fn escape(&mut self) -> Option<char> {
-        let digits = match self.next()? {
-            'n' => return Some('\n'),
-            'r' => return Some('\r'),
-            't' => return Some('\t'),
-            literal @ ('\\' | '"' | '\'') => return Some(literal),
-            'x' => 2,
-            'u' => 4,
-            'U' => 8,
-            _ => return None,
-        };
-        char::from_u32((0..digits).try_fold(0, |code, _| Some(code * 16 + self.next()?.to_digit(16)?))?)
+    /// Reads one of Go's escape sequences after its backslash.
+    fn escape(&mut self, value: &mut Vec<u8>) -> Option<()> {
+        match self.next()? {
+            literal @ ('\\' | '"' | '\'') => value.push(u8::try_from(literal).ok()?),
+            'b' => value.push(8),
+            'x' => value.push(u8::try_from(self.digits(0, 2, 16)?).ok()?),
+            first @ '0'..='7' => value.push(u8::try_from(self.digits(first.to_digit(8)?, 2, 8)?).ok()?),
+            letter @ ('u' | 'U') => {
+                let code = self.digits(0, if letter == 'u' { 4 } else { 8 }, 16)?;
+                value.extend(char::from_u32(code)?.encode_utf8(&mut [0; 4]).bytes());
+            }
+            letter => value.push(control(letter)?),
+        }
+        Some(())
+    }
+
+    fn digits(&mut self, first: u32, count: usize, radix: u32) -> Option<u32> {
+        (0..count).try_fold(first, |code, _| Some(code * radix + self.next()?.to_digit(radix)?))
     }
 
     fn expected(&self, expected: &'static str) -> SelectorError {
-        let position = self.text.chars().count() - self.rest.chars().count() + 1;
-        SelectorError::Syntax { expected, position }
+        SelectorError::Syntax { expected, position: position(self.text, self.rest) }
     }
 }
 
@@ -302,6 +364,7 @@ mod tests {
             (r#"{job=~"db|web.*"}"#, true),
             (r"up{job!~`web\s\d`}", false),
             (r#"up{absent=""}"#, true),
+            ("{'up', # comment\n 'job'='web\\0121'}", true),
             (r#"{__name__=~"u.",absent!="x"}"#, true),
         ] {
             assert_eq!(text.parse::<Selector>().unwrap().matches(&labels), expected, "{text}");
@@ -318,6 +381,7 @@ mod tests {
             (r#"up{a="\d"}"#, "an escape sequence"),
             (r#"up{a=~"x)|(y"}"#, "regular expression for `a`"),
             (r#"{a=~".*"}"#, "every series"),
+            (r#"up{"up"}"#, "both before and inside"),
         ] {
             let error = text.parse::<Selector>().unwrap_err().to_string();
             assert!(error.contains(expected), "{text}: {error}");
@@ -327,7 +391,7 @@ mod tests {
     proptest! {
         #[test]
         fn the_text_of_a_selector_parses_to_it(name in "[a-z: 1]{1,4}", value in "[a\"\\\\\n'`é{},]{0,8}") {
-            let selector = Selector::metric(&name).with("label", &value);
+            let selector = Selector::metric(&name).with(&name, &value);
             prop_assert_eq!(selector.to_string().parse(), Ok(selector));
         }
 

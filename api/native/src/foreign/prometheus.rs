@@ -1,0 +1,197 @@
+//! Prometheus's HTTP API for queries. `docs/reference/promql.md` lists the differences.
+
+mod json;
+mod parameters;
+
+use super::{Form, respond, success};
+use crate::call::Call;
+use crate::handlers::Backend;
+use crate::reply::Answer;
+use client::{Problem, ProblemKind, Text, request};
+use hyper::body::Bytes;
+use node::fleet::promql::problem;
+use observe::select::Want;
+use observe::series::{Millis, NAME};
+use parameters::{duration, label_name, limit, now, time};
+use promql::{LabelSet, Range, Value};
+use serde_json::{Map, json};
+use std::collections::HashMap;
+use std::time::Duration;
+use text::prometheus::{Line, parse};
+use tokio::sync::{Semaphore, SemaphorePermit};
+
+/// The version of Prometheus whose answers the tests compare with ours. Grafana chooses its
+/// requests by it.
+const VERSION: &str = "3.5.0";
+/// The metadata lists the metrics that had samples this recently.
+const METADATA_RANGE_MS: Millis = 3_600_000;
+/// The most memory for large answers that their clients have not read yet. One may have 80 MB.
+const UNSENT_BYTES_MAX: usize = 192 << 20;
+/// An answer up to this size does not count, so that a stalled client blocks no usual panel.
+const SMALL_BYTES_MAX: usize = 512 << 10;
+
+static UNSENT_BYTES: Semaphore = Semaphore::const_new(UNSENT_BYTES_MAX);
+
+/// An answer that holds its share of [`UNSENT_BYTES`] until the connection has written it.
+struct Unsent {
+    json: Vec<u8>,
+    _share: SemaphorePermit<'static>,
+}
+
+impl AsRef<[u8]> for Unsent {
+    fn as_ref(&self) -> &[u8] {
+        &self.json
+    }
+}
+
+/// Counts a large answer in `budget`, or refuses it.
+fn counted(json: Vec<u8>, budget: &'static Semaphore) -> Result<Bytes, Problem> {
+    if json.len() <= SMALL_BYTES_MAX {
+        return Ok(json.into());
+    }
+    let share = budget.try_acquire_many(u32::try_from(json.len()).unwrap_or(u32::MAX)).map_err(|_| {
+        let detail = "too many bytes of answers wait for their clients; ask for fewer points, or try again";
+        Problem::new(ProblemKind::Unavailable, "busy", detail)
+    })?;
+    Ok(Bytes::from_owner(Unsent { json, _share: share }))
+}
+
+pub(super) async fn query(backend: Backend, call: Call) -> Answer {
+    let form = Form::of_query_and_body(&call)?;
+    let range = Range::instant(time(&form, "time")?.unwrap_or_else(now));
+    evaluate(&backend, &call, &form, range).await
+}
+
+pub(super) async fn query_range(backend: Backend, call: Call) -> Answer {
+    let form = Form::of_query_and_body(&call)?;
+    let start = time(&form, "start")?.ok_or_else(|| missing("start"))?;
+    let end = time(&form, "end")?.ok_or_else(|| missing("end"))?;
+    let step = duration(&form, "step")?.ok_or_else(|| missing("step"))?;
+    evaluate(&backend, &call, &form, Range::new(start, end, step).map_err(problem)?).await
+}
+
+async fn evaluate(backend: &Backend, call: &Call, form: &Form, range: Range) -> Answer {
+    let text = form.get("query").ok_or_else(|| missing("query"))?;
+    let lookback = duration(form, "lookback_delta")?.filter(|lookback| *lookback > 0);
+    let range = lookback.map_or(range, |lookback| range.with_lookback(lookback));
+    let timeout = duration(form, "timeout")?.map(|timeout| Duration::from_millis(timeout.max(0).unsigned_abs()));
+    let limit = limit(form)?;
+    let encode = move |answer| counted(json::answer(answer, range.end(), limit), &UNSENT_BYTES);
+    Ok(respond(200, backend.fleet().query(&call.principal, text, range, timeout, encode).await??))
+}
+
+pub(super) async fn series(backend: Backend, call: Call) -> Answer {
+    let form = Form::of_query_and_body(&call)?;
+    form.get("match[]").ok_or_else(|| missing("match[]"))?;
+    find(&backend, &call, &form, Want::Series).await
+}
+
+pub(super) async fn labels(backend: Backend, call: Call) -> Answer {
+    find(&backend, &call, &Form::of_query_and_body(&call)?, Want::Names).await
+}
+
+pub(super) async fn label_values(backend: Backend, call: Call) -> Answer {
+    let name = label_name(call.input.path.get("name").unwrap_or_default());
+    find(&backend, &call, &Form::of_query(&call)?, Want::Values(name)).await
+}
+
+async fn find(backend: &Backend, call: &Call, form: &Form, want: Want) -> Answer {
+    let selectors = form.all("match[]").map(str::to_owned).collect();
+    let range = (time(form, "start")?.unwrap_or(0), time(form, "end")?.unwrap_or(Millis::MAX));
+    let limit = limit(form)?;
+    let are_words = want != Want::Series;
+    let encode = move |found, warnings| counted(json::list(found, are_words, warnings, limit), &UNSENT_BYTES);
+    Ok(respond(200, backend.fleet().find_series(&call.principal, selectors, range, want, encode).await??))
+}
+
+/// Describes the stored metrics with the types and help texts that `/metrics` has for them.
+pub(super) async fn metadata(backend: Backend, call: Call) -> Answer {
+    let form = Form::of_query(&call)?;
+    let only = form.get("metric").map(str::to_owned);
+    // A negative limit means none.
+    let limit = form.get("limit").and_then(|limit| limit.parse().ok()).unwrap_or(usize::MAX);
+    let Text(page) = backend.fleet().call(&call.principal, request::NodeMetrics).await?;
+    let encode = move |names: Vec<LabelSet>, _| {
+        let names = names.iter().map(LabelSet::name).filter(|name| only.as_ref().is_none_or(|only| only == name));
+        success(&describe(names.take(limit), &page).into())
+    };
+    let range = (now() - METADATA_RANGE_MS, Millis::MAX);
+    backend.fleet().find_series(&call.principal, Vec::new(), range, Want::Values(NAME.to_owned()), encode).await
+}
+
+fn describe<'a>(names: impl Iterator<Item = &'a str>, page: &str) -> Map<String, serde_json::Value> {
+    let mut helps = HashMap::new();
+    let mut kinds = HashMap::new();
+    for line in parse(page).flatten() {
+        match line {
+            Line::Help { name, text } => helps.insert(name, text),
+            Line::Type { name, kind } => kinds.insert(name, kind),
+            Line::Sample(_) => None,
+        };
+    }
+    let entry = |name: &str| {
+        let by_name = ["_total", "_count", "_sum", "_bucket"].iter().any(|end| name.ends_with(end));
+        let kind = kinds.get(name).copied().unwrap_or(if by_name { "counter" } else { "unknown" });
+        let help = helps.get(name).copied().unwrap_or_default();
+        (name.to_owned(), json!([{"type": kind, "help": help, "unit": ""}]))
+    };
+    names.map(entry).collect()
+}
+
+/// Lists each current series `up` as a target: the nodes, and the programs that they scrape.
+pub(super) async fn targets(backend: Backend, call: Call) -> Answer {
+    let is_wanted = Form::of_query(&call)?.get("state") != Some("dropped");
+    let encode = move |answer: promql::Answer| {
+        let all = if let Value::Vector(all) = answer.value { all } else { Vec::new() };
+        let target = |(labels, value): (LabelSet, f64)| {
+            json!({
+                "labels": labels.with(NAME, ""),
+                "discoveredLabels": {},
+                "scrapePool": labels.get("job"),
+                "health": if value == 1.0 { "up" } else { "down" },
+            })
+        };
+        let active: Vec<_> = all.into_iter().filter(|_| is_wanted).map(target).collect();
+        success(&json!({"activeTargets": active, "droppedTargets": []}))
+    };
+    backend.fleet().query(&call.principal, "up", Range::instant(now()), None, encode).await
+}
+
+/// No exemplars are stored.
+pub(super) async fn exemplars(_: Backend, _: Call) -> Answer {
+    Ok(success(&json!([])))
+}
+
+/// Grafana takes a server for Mimir if this answer has `features`.
+pub(super) async fn build_info(_: Backend, _: Call) -> Answer {
+    let revision = concat!("shoal-", env!("CARGO_PKG_VERSION"));
+    let data = json!({
+        "version": VERSION, "revision": revision, "branch": "", "buildUser": "", "buildDate": "", "goVersion": "",
+    });
+    Ok(success(&data))
+}
+
+/// Answers the checks of health, and the request for the page of rules by which Grafana before 8.5
+/// recognises Prometheus.
+pub(super) async fn ready(_: Backend, _: Call) -> Answer {
+    Ok(crate::reply::build(200, "text/plain; charset=utf-8", "shoal is ready.\n".into()))
+}
+
+fn missing(name: &str) -> Problem {
+    Problem::bad_request(format!("invalid parameter \"{name}\": it is missing"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unread_answers_block_only_other_large_ones() {
+        static BUDGET: Semaphore = Semaphore::const_new(SMALL_BYTES_MAX + 1);
+        let answer = |bytes| counted(vec![0; bytes], &BUDGET);
+        let unread = answer(SMALL_BYTES_MAX + 1).unwrap();
+        assert!(answer(SMALL_BYTES_MAX + 1).is_err() && answer(SMALL_BYTES_MAX).is_ok());
+        drop(unread);
+        assert!(answer(SMALL_BYTES_MAX + 1).is_ok());
+    }
+}

@@ -1,0 +1,104 @@
+// The volumes of all hosts, and the data of services that lies on nodes that do not answer.
+
+import { request, useQuery } from "../lib/api.js";
+import { ago, bytes, matches, plural, shoal } from "../lib/format.js";
+import { html } from "../lib/html.js";
+import { param } from "../lib/router.js";
+import { action } from "../parts/action.js";
+import { Card, Heading, Notice, table } from "../parts/basics.js";
+import { Filter, Select } from "../parts/fields.js";
+import { actionColumn, ConditionsOf, listing, serviceLink } from "../parts/resource.js";
+import { badge, nodeStatus } from "../parts/status.js";
+
+/**
+ * A row of the table `volume-home`. Nodes are given by id.
+ * @typedef {{volume: string, slot: number, node: string, moving_to?: string, left?: string[]}} Home
+ */
+
+/** Pause between two lists, in ms. Each list makes every node measure its volumes. */
+const PAUSE = 30_000;
+
+/** @param {{mesh: boolean}} props */
+export default function Volumes({ mesh }) {
+  /** @type {{data?: Api.VolumesView, error?: Error}} */
+  const { data, error } = useQuery("/v1/volumes", PAUSE);
+  /** @type {{body?: Home}[]} */
+  const records = useQuery(mesh && "/v1/rows/volume-home", 5000).data ?? [];
+  const homes = records.flatMap(({ body }) => body ?? []);
+  const rows = data?.volumes.filter(
+    ({ name, service, node_name }) => matches(param("q"), name, service) && [node_name, ""].includes(param("node")),
+  );
+  const silent = Object.entries(data?.silent ?? {}).map(([node, why]) => html`<p>${node} did not answer: ${why}</p>`);
+  const list = { rows, error, empty: "There are no volumes.", command: "shoal volume create data" };
+  return html`<${Heading} title="Volumes">
+      <${Filter} label="Filter volumes" />
+      ${mesh && html`<${Select} label="All nodes" name="node" values=${data?.volumes.map((view) => view.node_name) ?? []} />`}
+    <//>
+    <${ConditionsOf} types=${["volume"]} />
+    ${silent.length > 0 && html`<${Notice} tone="warn">${silent}<//>`}
+    <div class="card">${listing(list, (rows) => volumeTable(rows, homes, mesh))}</div>
+    ${mesh && html`<${Unreachable} homes=${homes} />`}`;
+}
+
+/**
+ * @param {Api.VolumeView[]} views
+ * @param {Home[]} homes
+ * @param {boolean} mesh
+ */
+const volumeTable = (views, homes, mesh) =>
+  table("Volumes", views, ({ node, name }) => `${node} ${name}`, [
+    ["Name", ({ name }) => (/^[0-9a-f]{64}$/.test(name) ? html`<span title=${name}>${name.slice(0, 12)}</span><small>anonymous</small>` : name)],
+    ["State", (view) => html`${badge(volumeStatus(view, homes))}<small>${view.unneeded}</small>`],
+    mesh && ["Node", (view) => view.node_name],
+    ["Used by", (view) => user(view, mesh)],
+    ["Size", ({ bytes: size = 0, whole }) => `${whole ? "" : "over "}${bytes(size)}`, "number"],
+    ["Last used", ({ running, used_ms }) => (running ? "now" : used_ms ? ago(used_ms) : "never"), "number optional"],
+    actionColumn((view) => !view.containers && remove(view, mesh)),
+  ]);
+
+/**
+ * @param {Api.VolumeView} view
+ * @param {Home[]} homes
+ * @returns {import("../parts/status.js").Status}
+ */
+function volumeStatus({ name, node, running, unneeded, slots, containers, service }, homes) {
+  if (homes.some((home) => home.moving_to && home.volume === name && home.node === node)) return ["warn", "moving"];
+  if (running) return ["good", "in use"];
+  if (unneeded) return ["warn", "not needed"];
+  return ["idle", slots?.length || containers || service ? "idle" : "unused"];
+}
+
+/** @param {Api.VolumeView} view @param {boolean} mesh */
+function user({ service, slots = [], containers, unneeded }, mesh) {
+  if (!service) return containers ? plural(containers, "container") : "–";
+  return html`${mesh && !unneeded ? serviceLink(service) : service}
+  ${slots.length > 0 && html`<small>home of replica ${slots.map((slot) => slot + 1).join(", ")}</small>`}`;
+}
+
+/** Shows the volumes whose home node cannot list them. @param {{homes: Home[]}} props */
+function Unreachable({ homes }) {
+  /** @type {Api.NodeView[]} */
+  const nodes = useQuery(homes.length > 0 && "/v1/nodes", 5000).data ?? [];
+  const gone = nodes.filter(({ liveness }) => liveness === "down" || liveness === "left");
+  const rows = gone.flatMap((node) =>
+    homes.filter((home) => home.node === node.id && !home.left?.includes(node.id)).map((home) => ({ home, node })),
+  );
+  if (!rows.length) return null;
+  return html`<${Card} title="Data on nodes that are gone">
+    ${table("Data on nodes that are gone", rows, ({ home }) => `${home.volume} ${home.slot}`, [
+      ["Volume", ({ home }) => home.volume],
+      ["Replica", ({ home }) => home.slot + 1, "number"],
+      ["Home", ({ node }) => html`${node.name} ${badge(nodeStatus(node))}`],
+    ])}
+  <//>`;
+}
+
+/** @param {Api.VolumeView} view @param {boolean} mesh */
+const remove = ({ name, node, node_name, service, unneeded }, mesh) =>
+  action("Remove", {
+    title: `Remove the volume ${name} from ${node_name}`,
+    explanation: `Its data cannot be restored.${service && !unneeded ? ` The service ${service} may still need it.` : ""}`,
+    danger: true,
+    command: () => shoal("volume", "rm", mesh ? `${node_name}:${name}` : name),
+    run: () => request("DELETE", `/v1/volumes/${encodeURIComponent(node)}/${encodeURIComponent(name)}`),
+  });

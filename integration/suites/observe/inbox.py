@@ -1,0 +1,57 @@
+"""A mail server and a webhook that append what they get to FOLDER/inbox, as lines of JSON."""
+
+import email.policy
+import http.server
+import json
+import ssl
+import sys
+import time
+
+from aiosmtpd.controller import Controller
+from aiosmtpd.smtp import AuthResult
+
+folder = sys.argv[1]
+
+
+def record(to, **fields):
+    with open(f"{folder}/inbox", "a") as inbox:
+        inbox.write(json.dumps({"to": to, "at": time.time(), **fields}) + "\n")
+
+
+class Mail:
+    async def handle_DATA(self, server, session, envelope):
+        message = email.message_from_bytes(envelope.content, policy=email.policy.default)
+        record(envelope.rcpt_tos[0], subject=message["subject"], body=message.get_content())
+        return "250 queued"
+
+
+class Hook(http.server.BaseHTTPRequestHandler):
+    blocked = None
+
+    def do_POST(self):
+        body = json.loads(self.rfile.read(int(self.headers["content-length"])))
+        # The first node that tries this path can never deliver to it.
+        if self.path == "/picky":
+            Hook.blocked = Hook.blocked or self.client_address[0]
+            if self.client_address[0] == Hook.blocked:
+                return self.send_error(403)
+        record(self.path, body=body)
+        self.send_response(200)
+        self.end_headers()
+
+
+def log_in(server, session, envelope, mechanism, data):
+    return AuthResult(success=tuple(data) == (b"ann", b"hunter2"), handled=False)
+
+
+tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+tls.load_cert_chain(f"{folder}/server.pem")
+common = {"hostname": "0.0.0.0", "server_hostname": "mail", "ready_timeout": 30}
+Controller(Mail(), port=25, **common).start()
+Controller(Mail(), port=465, ssl_context=tls, **common).start()
+Controller(
+    Mail(), port=587, tls_context=tls, authenticator=log_in, auth_required=True, **common
+).start()
+hook = http.server.HTTPServer(("0.0.0.0", 80), Hook)
+record("ready")
+hook.serve_forever()

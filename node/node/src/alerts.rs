@@ -1,0 +1,164 @@
+//! Turns rules and health conditions into alerts, and gives every node the current alerts.
+//!
+//! The tables `alert-rules` and `alert` hold all state. Rendezvous hashing over the live members
+//! picks one node for each group of rules, and one for the conditions. That node writes the rows of
+//! their alerts, and all nodes read them.
+
+mod conditions;
+mod evaluate;
+pub(crate) mod files;
+mod groups;
+mod members;
+mod problems;
+pub(crate) mod rows;
+
+use crate::Handle;
+use crate::fleet::{self, Fleet};
+use crate::startup::Startup;
+use alerts::{Alert, Fingerprint};
+use files::Files;
+use members::Members;
+use observe::logs::{Line, without_sequences};
+use p2p::Mesh;
+use p2p::mesh::Error;
+use p2p::table::Table;
+use scheduler::condition::one_line;
+use scheduler::condition::report::Symptom;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+
+/// The changes of a table within this time are read together.
+const SETTLE: Duration = Duration::from_millis(20);
+/// The most log lines in an alert, and the most characters of each.
+const LINES_MAX: usize = 10;
+const LINE_CHARS_MAX: usize = 300;
+/// The most failing rules that one node reports. They share its report with other findings.
+const SYMPTOMS_MAX: usize = 10;
+
+/// The pending and firing alerts of the mesh, ordered by fingerprint. No fingerprint occurs twice.
+pub(crate) type Current = Arc<Vec<Alert>>;
+
+/// A handle to the alerts and the rules of the mesh.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Alerts {
+    current: watch::Sender<Current>,
+    files: watch::Sender<Arc<Files>>,
+    members: watch::Sender<Arc<Members>>,
+}
+
+/// The parts of the node that the tasks of this group use.
+#[derive(Clone)]
+struct Context {
+    mesh: Mesh,
+    handle: Handle,
+    fleet: Fleet,
+    alerts: Alerts,
+}
+
+impl Alerts {
+    /// Returns the current alerts. They come from this node's copy of the table, which may be out
+    /// of date until [`has_current_rows`](scheduler::core::Core::has_current_rows).
+    pub(crate) fn current(&self) -> Current {
+        Arc::clone(&self.current.borrow())
+    }
+
+    /// Returns a receiver that wakes when an alert begins, changes or resolves.
+    pub(crate) fn watch(&self) -> watch::Receiver<Current> {
+        self.current.subscribe()
+    }
+
+    pub(crate) fn files(&self) -> Arc<Files> {
+        Arc::clone(&self.files.borrow())
+    }
+
+    /// Returns a receiver that wakes when this node has read a change of the rule files.
+    pub(crate) fn watch_files(&self) -> watch::Receiver<Arc<Files>> {
+        self.files.subscribe()
+    }
+
+    pub(crate) fn members(&self) -> Arc<Members> {
+        Arc::clone(&self.members.borrow())
+    }
+
+    /// Returns the rule files that this node cannot read, and its rules that fail.
+    pub(crate) fn symptoms(&self, fleet: &Fleet) -> Vec<Symptom> {
+        let files = self.files();
+        let unreadable = files.values().filter_map(|file| Some((&file.name, file.groups.as_ref().err()?)));
+        let evaluations = fleet::rules::own(fleet);
+        let failing = evaluations.values().filter_map(|rule| Some((&rule.name, rule.evaluation.error.as_ref()?)));
+        let symptom = |(name, error): (&String, &String)| Symptom::Rule {
+            name: name.clone(),
+            error: one_line(error, LINE_CHARS_MAX),
+        };
+        unreadable.chain(failing).take(SYMPTOMS_MAX).map(symptom).collect()
+    }
+}
+
+/// Reads the stored alerts and rules, and starts to follow and evaluate them.
+pub(crate) async fn start(node: &mut Startup, fleet: &Fleet) -> Result<Alerts, Error> {
+    let alerts = Alerts::default();
+    let context =
+        Context { mesh: node.mesh.clone(), handle: node.handle.clone(), fleet: fleet.clone(), alerts: alerts.clone() };
+    for (name, table) in [("alert rows", Table::ALERT), ("rule files", Table::ALERT_RULES)] {
+        context.read(table).await?;
+        let context = context.clone();
+        node.defer(name, async move { drop(context.follow(table).await) });
+    }
+    node.defer("condition alerts", conditions::follow(context.clone()));
+    node.defer("rule groups", groups::run(context));
+    Ok(alerts)
+}
+
+impl Context {
+    /// Reads `table` after each change, until the node stops.
+    async fn follow(&self, table: Table) -> Result<(), Error> {
+        loop {
+            let mut changes = self.mesh.watch(table).await?;
+            self.read(table).await?;
+            while changes.recv().await.is_some() {
+                tokio::time::sleep(SETTLE).await;
+                while changes.try_recv().is_ok() {}
+                self.read(table).await?;
+            }
+        }
+    }
+
+    async fn read(&self, table: Table) -> Result<(), Error> {
+        if table == Table::ALERT {
+            let current = distinct(rows::read(&self.mesh, "").await?.into_iter().map(|(_, record)| record.alert));
+            if current != *self.alerts.current() {
+                self.alerts.current.send_replace(current.into());
+            }
+        } else {
+            let rows = self.mesh.rows_with(table, "", true).await?;
+            let known = self.alerts.files();
+            let files = crate::spawn_blocking(move || files::read(rows, &known)).await.map_err(|_| Error::Stopped)?;
+            self.alerts.files.send_replace(files.into());
+        }
+        Ok(())
+    }
+}
+
+/// Orders alerts by fingerprint. Of equal alerts from several rules, the first to fire stays.
+fn distinct(alerts: impl Iterator<Item = Alert>) -> Vec<Alert> {
+    let mut alerts: Vec<Alert> = alerts.collect();
+    alerts.sort_by_key(|alert| std::cmp::Reverse(alert.fired_ms.unwrap_or(i64::MAX)));
+    let by_fingerprint: BTreeMap<Fingerprint, Alert> =
+        alerts.into_iter().map(|alert| (alert.fingerprint(), alert)).collect();
+    by_fingerprint.into_values().collect()
+}
+
+/// Returns the end of `lines`, which a search lists newest first, as the text of an annotation.
+fn log_lines(lines: &[Line], show: impl Fn(&Line) -> String) -> String {
+    let mut shown = Vec::new();
+    // A stack trace is one entry with several lines.
+    for entry in lines.iter().take(LINES_MAX).map(show) {
+        shown
+            .extend(entry.lines().rev().take(LINES_MAX).map(|line| one_line(&without_sequences(line), LINE_CHARS_MAX)));
+    }
+    shown.truncate(2 * LINES_MAX);
+    shown.reverse();
+    shown.join("\n")
+}

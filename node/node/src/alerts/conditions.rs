@@ -1,0 +1,162 @@
+//! The task that follows the members and the health conditions, and writes their alerts.
+//!
+//! It reads only the scheduler's state, so the alert for a dead node waits for no query.
+
+use super::members::Members;
+use super::problems::{Culprit, Onsets, Problem};
+use super::{Context, log_lines, rows};
+use crate::fleet::{self, now_ms};
+use alerts::Fingerprint;
+use alerts::alert::annotation;
+use alerts::rule::lifecycle::{Record, Records, Round, plan};
+use futures::future::join_all;
+use observe::logs::Search;
+use promql::series::Millis;
+use scheduler::condition::{Condition, Kind, SubjectType};
+use scheduler::core::Core;
+use service::{InstanceRow, Ms, NodeId, Phase};
+use std::collections::BTreeSet;
+use std::time::Duration;
+use tokio::time::MissedTickBehavior;
+use tracing::warn;
+
+/// The key of the alerts of all conditions. No rule file can have its first part as a name.
+pub(super) const KEY: &str = "-health/";
+/// The interval between two rounds. A change of the members starts one at once.
+const ROUND_EVERY: Duration = Duration::from_secs(2);
+/// The changes of the scheduler's state within this time are read together.
+const SETTLE: Duration = Duration::from_millis(100);
+/// An alert outlasts its condition by this long. That bridges the attempts of a crash loop, and the
+/// first seconds of a node process, in which dead members look alive.
+const KEEP_MS: Millis = 15_000;
+const REFRESH_MS: Millis = 60_000;
+/// The time for fetching the last log lines of new alerts, and the most alerts that get them in one
+/// round. The summary of the others still has the last line.
+const LOGS_WITHIN: Duration = Duration::from_millis(1_500);
+const LOGS_AT_ONCE: usize = 8;
+
+/// Runs until the node stops.
+pub(super) async fn follow(context: Context) {
+    let mut versions = context.handle.version.subscribe();
+    let mut rounds = tokio::time::interval(ROUND_EVERY);
+    rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut onsets = Onsets::default();
+    loop {
+        let is_due = tokio::select! {
+            _ = rounds.tick() => true,
+            _ = versions.changed() => false,
+        };
+        if round(&context, &mut onsets, is_due).await.is_none() {
+            return;
+        }
+        if !is_due {
+            tokio::time::sleep(SETTLE).await;
+        }
+    }
+}
+
+/// Returns `None` if the node is shutting down.
+async fn round(context: &Context, onsets: &mut Onsets, is_due: bool) -> Option<()> {
+    let me = NodeId::new(context.mesh.id());
+    let before = context.alerts.members();
+    let query = move |core: &Core, now| {
+        let members = Members::of(core, me);
+        (is_due || members != *before).then(|| (members, problems(core, now)))
+    };
+    let Some((members, problems)) = context.handle.query(query).await? else { return Some(()) };
+    if members != *context.alerts.members() {
+        context.alerts.members.send_replace(members.clone().into());
+    }
+    let now = now_ms();
+    onsets.update(&problems, now);
+    if !members.is_mine(KEY) {
+        return Some(());
+    }
+    let stored = rows::of_rule(&context.mesh, KEY).await.ok()?;
+    let mut found = onsets.alerts(&problems, &members, &stored, now);
+    for (id, alert) in &mut found {
+        let logs = stored.get(id).and_then(|record| record.alert.annotations.get_key_value(annotation::LOGS));
+        alert.annotations.extend(logs.map(|(name, lines)| (name.clone(), lines.clone())));
+    }
+    let silent: BTreeSet<String> = members.silent.keys().cloned().collect();
+    let round = Round {
+        now,
+        for_ms: 0,
+        keep_firing_for_ms: KEEP_MS,
+        refresh_ms: REFRESH_MS,
+        members: &members.names,
+        silent: &silent,
+        capacity: rows::ALERTS_MAX.saturating_sub(stored.len()),
+    };
+    write(context, &problems, &stored, plan(&stored, found, round).changes).await;
+    Some(())
+}
+
+/// Writes the changes. Those that need log lines follow the others. The next round repeats a write
+/// that fails.
+async fn write(context: &Context, problems: &[Problem], stored: &Records, changes: Vec<(Fingerprint, Option<Record>)>) {
+    let mut plain = Vec::new();
+    let mut fetches = Vec::new();
+    for (id, record) in changes {
+        let is_news = |record: &Record| stored.get(&id).is_none_or(|old| old.alert != record.alert);
+        let wants_logs = fetches.len() < LOGS_AT_ONCE && record.as_ref().is_some_and(is_news);
+        let explained = problems.iter().filter(|problem| wants_logs && problem.culprit.is_some());
+        match (explained.into_iter().find(|problem| problem.id() == id), record) {
+            (Some(Problem { culprit: Some(culprit), .. }), Some(record)) => {
+                fetches.push(async move { (id, Some(with_logs(context, culprit, record).await)) });
+            }
+            (_, record) => plain.push((id, record)),
+        }
+    }
+    let first = rows::write(&context.mesh, KEY, &plain).await;
+    let second = rows::write(&context.mesh, KEY, &join_all(fetches).await).await;
+    if let Err(error) = first.and(second) {
+        warn!("failed to store the alerts of health conditions: {error}");
+    }
+}
+
+async fn with_logs(context: &Context, culprit: &Culprit, mut record: Record) -> Record {
+    let search = Search { containers: vec![culprit.container.clone()], limit: super::LINES_MAX, ..Search::default() };
+    let answer = fleet::logs::search(&context.fleet, &search, Some(&culprit.node));
+    if let Ok(Ok(answer)) = tokio::time::timeout(LOGS_WITHIN, answer).await
+        && !answer.lines.is_empty()
+    {
+        record.annotate(annotation::LOGS, log_lines(&answer.lines, |line| line.text.clone()));
+    }
+    record
+}
+
+fn problems(core: &Core, now: Ms) -> Vec<Problem> {
+    let problem = |condition: &Condition| {
+        let subject = &condition.subject;
+        let service = core.service(&subject.name).filter(|_| subject.of_type == SubjectType::Service);
+        Problem {
+            condition: condition.clone(),
+            stack: service.and_then(|(row, _)| row.spec.stack()).map(str::to_owned),
+            culprit: service.and_then(|(row, _)| culprit(core.instances_of(&row.id), condition.kind)),
+        }
+    };
+    let conditions = core.recent_conditions(now);
+    conditions
+        .all()
+        .filter(|condition| condition.is_problem() || condition.kind == Kind::Updating)
+        .map(problem)
+        .collect()
+}
+
+/// Returns the latest instance that shows a problem of this kind.
+fn culprit<'a>(instances: impl Iterator<Item = &'a InstanceRow>, kind: Kind) -> Option<Culprit> {
+    let shows = |row: &&InstanceRow| match kind {
+        Kind::ReplicaFailing | Kind::JobFailed | Kind::UpdateFailed => row.phase == Phase::Failed,
+        Kind::ReplicaNotReady => row.phase == Phase::Running && !row.works(),
+        Kind::OutOfMemory => row.oom.is_some(),
+        _ => false,
+    };
+    let row = instances.filter(shows).max_by_key(|row| row.changed_ms)?;
+    Some(Culprit {
+        node: row.node.as_str().to_owned(),
+        container: row.container_name(),
+        exit_code: row.exit_code,
+        has_vanished: row.has_vanished(),
+    })
+}

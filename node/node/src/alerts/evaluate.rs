@@ -1,0 +1,258 @@
+//! One evaluation of a group: runs its queries, and stores its alerts and series.
+
+use super::files::File;
+use super::{Context, LINES_MAX, log_lines, rows};
+use crate::fleet::rules::Evaluated;
+use crate::fleet::{self, FleetError, Work, now_ms};
+use alerts::alert::annotation;
+use alerts::rule::lifecycle::{Round, plan};
+use alerts::rule::{self, Group, Kind, Queries, Rule, Sample};
+use alerts::{Alert, Fingerprint};
+use client::Problem;
+use client::view::RuleEvaluation;
+use observe::logs::Search;
+use observe::metrics::MESH_WIDE;
+use promql::series::{Labels, Millis, Series};
+use promql::{LabelSet, Query, Range, STALE, Value};
+use scheduler::condition::one_line;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use text::quantity::show_duration;
+use tracing::debug;
+
+/// The least time between two writes of an alert whose value or annotations have changed.
+const REFRESH_MS: Millis = 300_000;
+/// The most stored alerts of a rule, with those that silent nodes or `keep_firing_for` hold.
+const STORED_MAX: usize = 2 * rule::ALERTS_MAX;
+/// The most series of one query. A head file takes no more at once.
+const SERIES_MAX: usize = 10_000;
+const ERROR_CHARS_MAX: usize = 400;
+/// The time for the templates of one rule, with their queries. The rest of its group waits for it.
+const EXPAND_WITHIN: Duration = Duration::from_secs(30);
+
+/// The series that each rule of a group has stored in its last evaluation, by the id of the rule.
+pub(super) type Recorded = BTreeMap<u64, BTreeSet<LabelSet>>;
+
+/// An evaluation that is due.
+pub(super) struct Evaluation {
+    pub(super) context: Context,
+    pub(super) file: Arc<File>,
+    /// The position of the group in its file.
+    pub(super) index: usize,
+    pub(super) time: Millis,
+    pub(super) recorded: Recorded,
+}
+
+/// The result of a rule's query.
+struct Found {
+    samples: Vec<Sample>,
+    /// The names of the nodes whose data is missing.
+    silent: Vec<String>,
+    /// Annotations for the alerts whose rule does not set them.
+    defaults: Vec<(&'static str, String)>,
+}
+
+impl Evaluation {
+    /// Evaluates the rules in order, so that each sees the series of those before it.
+    pub(super) async fn run(mut self) -> Recorded {
+        let file = Arc::clone(&self.file);
+        let group = &file.groups()[self.index];
+        for rule in &group.rules {
+            let began = now_ms();
+            let error = self.evaluate(rule).await.err().map(|problem| one_line(&problem.detail, ERROR_CHARS_MAX));
+            let evaluation = RuleEvaluation { at_ms: self.time, took_ms: now_ms() - began, error };
+            let evaluated = Evaluated { name: format!("{}/{}", file.name, rule.name), evaluation };
+            fleet::rules::own(&self.context.fleet).insert(file.rule_key(group, rule), evaluated);
+        }
+        let removed = self.recorded.keys().filter(|id| group.rules.iter().all(|rule| rule.id != **id));
+        for id in removed.copied().collect::<Vec<u64>>() {
+            self.store_if_possible(id, Vec::new()).await;
+        }
+        self.recorded
+    }
+
+    fn group(&self) -> &Group {
+        &self.file.groups()[self.index]
+    }
+
+    /// Returns the time that the queries ask for.
+    fn query_time(&self) -> Millis {
+        self.time - self.group().query_offset_ms
+    }
+
+    async fn evaluate(&mut self, rule: &Rule) -> Result<(), Problem> {
+        let found = match &rule.kind {
+            Kind::Alert(query) => self.query(query).await?,
+            Kind::Search { query, above, within_ms } => self.search(query, *above, *within_ms).await?,
+            Kind::Record(query) => {
+                let samples = self.query(query).await?.samples;
+                let samples = rule.records(samples, self.group().limit).map_err(Problem::refused)?;
+                return Ok(self.store(rule.id, samples).await?);
+            }
+        };
+        let Found { samples, silent, defaults } = found;
+        let queries = Queries::default();
+        let cancel = queries.cancel_flag();
+        let Ok(alerts) = tokio::time::timeout(EXPAND_WITHIN, self.expand(rule, samples, queries)).await else {
+            cancel.store(true, Ordering::Relaxed);
+            return Err(Problem::refused(format!("its templates take more than {} s", EXPAND_WITHIN.as_secs())));
+        };
+        let mut alerts = alerts?;
+        for (_, alert) in &mut alerts {
+            for (name, text) in &defaults {
+                alert.annotations.entry((*name).to_owned()).or_insert_with(|| text.clone());
+            }
+        }
+        self.update(rule, alerts, silent).await
+    }
+
+    async fn query(&self, query: &Query) -> Result<Found, Problem> {
+        let outcome = self.context.fleet.promql(query, Range::instant(self.query_time())).await?;
+        let samples = match outcome.answer.value {
+            Value::Scalar(value) => vec![(Labels::new(), value)],
+            Value::Vector(samples) if samples.len() > SERIES_MAX => {
+                return Err(Problem::refused(rule::ResultError::TooMany { count: samples.len(), limit: SERIES_MAX }));
+            }
+            Value::Vector(samples) => samples.iter().map(|(labels, value)| (labels.to_labels(), *value)).collect(),
+            Value::Matrix(_) | Value::String(_) => return Err(Problem::refused("the query is no instant vector")),
+        };
+        Ok(Found { samples, silent: outcome.silent, defaults: Vec::new() })
+    }
+
+    async fn search(&self, query: &str, above: u64, within_ms: Millis) -> Result<Found, Problem> {
+        let nanos = |time: Millis| Some(time.max(0).unsigned_abs().saturating_mul(1_000_000));
+        let search = Search {
+            query: query.to_owned(),
+            since: nanos(self.query_time() - within_ms),
+            until: nanos(self.query_time()),
+            limit: LINES_MAX,
+            count: true,
+            ..Search::default()
+        };
+        let (answer, silent) = fleet::logs::search_naming_silent(&self.context.fleet, &search, None).await?;
+        let count = answer.total.unwrap_or(0);
+        if let Some(cut) = answer.truncated.first().filter(|_| count <= above) {
+            return Err(Problem::refused(format!("{} has not searched all lines: {}", cut.node, cut.reason)));
+        }
+        let within = show_duration(Duration::from_millis(within_ms.unsigned_abs()));
+        let quoted = query.replace('\'', r"'\''");
+        let defaults = vec![
+            (annotation::SUMMARY, format!("log lines within {within} that match `{query}`: {count}")),
+            (
+                annotation::LOGS,
+                log_lines(&answer.lines, |line| format!("{} on {}: {}", line.origin(), line.node, line.text)),
+            ),
+            (annotation::NEXT, format!("read them: shoal grep --since {within} -- '{quoted}'")),
+        ];
+        let samples = Vec::from_iter((count > above).then(|| (Labels::new(), count as f64)));
+        Ok(Found { samples, silent, defaults })
+    }
+
+    /// Expands the templates of a rule, and runs the queries that they ask for.
+    async fn expand(
+        &self,
+        rule: &Rule,
+        samples: Vec<Sample>,
+        mut queries: Queries,
+    ) -> Result<Vec<(Fingerprint, Alert)>, Problem> {
+        if samples.is_empty() {
+            return Ok(Vec::new());
+        }
+        let input = Arc::new((rule.clone(), samples, self.group().limit, self.time));
+        loop {
+            let input = Arc::clone(&input);
+            let expand = move || {
+                let (rule, samples, limit, time) = &*input;
+                (rule.alerts(samples, *limit, *time, &queries), queries)
+            };
+            let alerts;
+            (alerts, queries) = crate::spawn_blocking(expand).await.map_err(Problem::failed)?;
+            let wanted = queries.take_wanted();
+            if wanted.is_empty() {
+                return alerts.map_err(Problem::refused);
+            }
+            for text in wanted {
+                let found = async { self.query(&text.parse().map_err(Problem::refused)?).await }.await;
+                queries.answer(text, found.map(|found| found.samples).map_err(|problem| problem.detail));
+            }
+        }
+    }
+
+    /// Writes the changes of a rule's alerts, and stores its series of the metric `ALERTS`.
+    async fn update(
+        &mut self,
+        rule: &Rule,
+        found: Vec<(Fingerprint, Alert)>,
+        silent: Vec<String>,
+    ) -> Result<(), Problem> {
+        let Context { mesh, alerts, .. } = &self.context;
+        let members = alerts.members();
+        if !members.is_mine(&self.file.group_key(self.group())) {
+            return Ok(());
+        }
+        let key = self.file.rule_key(self.group(), rule);
+        let mut stored = rows::of_rule(mesh, &key).await?;
+        let capacity =
+            STORED_MAX.saturating_sub(stored.len()).min(rows::ALERTS_MAX.saturating_sub(alerts.current().len()));
+        let round = Round {
+            now: self.time,
+            for_ms: rule.for_ms,
+            keep_firing_for_ms: rule.keep_firing_for_ms,
+            refresh_ms: REFRESH_MS,
+            members: &members.names,
+            silent: &silent.into_iter().collect(),
+            capacity,
+        };
+        let plan = plan(&stored, found, round);
+        rows::write(mesh, &key, &plan.changes).await?;
+        for (id, record) in plan.changes {
+            stored.remove(&id);
+            stored.extend(record.map(|record| (id, record)));
+        }
+        let samples = stored.values().map(|record| rule::alerts_sample(&record.alert)).collect();
+        self.store_if_possible(rule.id, samples).await;
+        if plan.dropped > 0 {
+            let limits = format!("a rule has at most {STORED_MAX} alerts, and the mesh {}", rows::ALERTS_MAX);
+            return Err(Problem::refused(format!("some of its alerts are left out, because {limits}")));
+        }
+        Ok(())
+    }
+
+    /// Like [`Self::store`], for series without which the rule still works, as on a full disk.
+    async fn store_if_possible(&mut self, rule: u64, samples: Vec<Sample>) {
+        if let Err(error) = self.store(rule, samples).await {
+            debug!("failed to store the series of a rule of {}: {error}", self.file.name);
+        }
+    }
+
+    /// Stores the samples of a rule on this host, and ends the series that it no longer has.
+    async fn store(&mut self, rule: u64, samples: Vec<Sample>) -> Result<(), FleetError> {
+        let current: BTreeSet<LabelSet> = samples.iter().map(|(labels, _)| labels.into()).collect();
+        let before = self.recorded.remove(&rule).unwrap_or_default();
+        let ended = before.difference(&current).map(|labels| (labels.to_labels(), STALE));
+        let time = self.query_time();
+        let series = |(mut labels, value): Sample| {
+            labels.insert(MESH_WIDE.to_owned(), "1".to_owned());
+            Series { labels, samples: vec![(time, value)] }
+        };
+        let series: Vec<Series> = samples.into_iter().chain(ended).map(series).collect();
+        self.recorded.extend((!current.is_empty()).then_some((rule, current)));
+        if series.is_empty() {
+            return Ok(());
+        }
+        let name = format!("rules-{}", self.file.group_key(self.group()).replace('/', "-"));
+        let interval = self.group().interval_ms;
+        let append = move |host: &observe::Host| {
+            if !host.engine().observe_settings()?.enabled {
+                return Err(FleetError::failed(
+                    "`enabled = false` in the table [observe] of this host forbids storing it",
+                ));
+            }
+            let mut writer = host.rule_writer(&name, interval);
+            series.chunks(SERIES_MAX).try_for_each(|part| writer.append(part)).map_err(FleetError::failed)
+        };
+        self.context.fleet.blocking(Work::Write, append).await
+    }
+}

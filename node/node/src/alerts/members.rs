@@ -1,0 +1,89 @@
+//! The nodes that can evaluate rules, and the choice among them.
+
+use scheduler::core::Core;
+use scheduler::steward::rank;
+use service::{AbsenceKind, Feature, Node, NodeId, NodeLiveness};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The members of the mesh as this node sees them. Readers are left out: they serve nothing, and
+/// must not be able to raise or hold back an alert by going silent.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Members {
+    /// This node, once it has caught up with the others after its start.
+    me: Option<NodeId>,
+    /// The names of the live members that can evaluate rules.
+    evaluators: BTreeMap<NodeId, String>,
+    pub(super) names: BTreeSet<String>,
+    /// The members that do not answer, by name.
+    pub(super) silent: BTreeMap<String, Silence>,
+}
+
+/// The ways in which a member can be silent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Silence {
+    /// It has missed heartbeats, and may only be slow.
+    Suspect,
+    Down,
+    /// It has announced a reboot or the end of its process.
+    Planned,
+}
+
+impl Members {
+    pub(super) fn of(core: &Core, me: NodeId) -> Self {
+        let needed = BTreeSet::from([Feature::Alerts]);
+        let can_evaluate =
+            |node: &&Node| node.liveness == NodeLiveness::Alive && node.missing_feature(&needed).is_none();
+        let members = || core.placeable().filter(|node| node.liveness != NodeLiveness::Left);
+        Self {
+            me: core.has_current_rows().then_some(me),
+            evaluators: core
+                .placeable()
+                .filter(can_evaluate)
+                .map(|node| (node.id.clone(), node.name().into()))
+                .collect(),
+            names: members().map(|node| node.name().to_owned()).collect(),
+            silent: members().filter_map(|node| Some((node.name().to_owned(), silence(node)?))).collect(),
+        }
+    }
+
+    /// Returns true if this node evaluates the group with this key.
+    pub(super) fn is_mine(&self, group: &str) -> bool {
+        self.me.as_ref().is_some_and(|me| self.is_first(group, me))
+    }
+
+    /// Returns the name of the node that evaluates the group with this key.
+    pub(crate) fn evaluator(&self, group: &str) -> Option<&String> {
+        self.evaluators.iter().find(|(id, _)| self.is_first(group, id)).map(|(_, name)| name)
+    }
+
+    /// Returns true if a node answers that was down or stopped `before`.
+    pub(super) fn has_regained(&self, before: &Self) -> bool {
+        before.silent.iter().any(|(name, silence)| *silence != Silence::Suspect && !self.silent.contains_key(name))
+    }
+
+    fn is_first(&self, group: &str, node: &NodeId) -> bool {
+        rank(group, node, self.evaluators.keys()) == Some(0)
+    }
+}
+
+fn silence(node: &Node) -> Option<Silence> {
+    match node.liveness {
+        NodeLiveness::Alive | NodeLiveness::Left => None,
+        _ if node.away || node.announces(AbsenceKind::Reboot) => Some(Silence::Planned),
+        NodeLiveness::Suspect => Some(Silence::Suspect),
+        NodeLiveness::Down => Some(Silence::Down),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_node_that_was_down_counts_as_regained() {
+        let with = |silence| Members { silent: [("n1".to_owned(), silence)].into(), ..Members::default() };
+        assert!(Members::default().has_regained(&with(Silence::Down)));
+        assert!(!Members::default().has_regained(&with(Silence::Suspect)));
+        assert!(!with(Silence::Down).has_regained(&with(Silence::Planned)));
+    }
+}

@@ -1,0 +1,12 @@
+//! Delivers the firing alerts to their receivers.
+//!
+//! One live node runs the [`alerts::notify::Dispatcher`]. All of its state is in the table, so the
+//! next node continues where it stopped.
+
+mod deliver;
+mod store;
+mod task;
+
+pub(crate) use deliver::check;
+pub(crate) use store::{Store, failures, inhibition_key, posted_key, row_body, silence_key};
+pub(crate) use task::run;

@@ -1,0 +1,228 @@
+//! Sends one notification by mail or HTTP, from this node or through another member.
+
+use super::store::Store;
+use crate::calls;
+use crate::outbound::{self, CONNECT_WITHIN, HttpError};
+use alerts::notify::{Delivery, Encryption, Mail, Notification, Request, Target};
+use lettre::message::header::ContentType;
+use lettre::message::{Mailbox, Message, MessageBuilder};
+use lettre::transport::smtp::authentication::{Credentials, DEFAULT_MECHANISMS};
+use lettre::transport::smtp::client::{AsyncSmtpConnection, Certificate, CertificateStore, TlsParameters};
+use lettre::transport::smtp::extension::ClientId;
+use p2p::membership::Role;
+use p2p::mesh::{self, Refusal};
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+use std::time::Duration;
+use text::error::chain;
+
+/// The protocol with which the notifier asks another member to send a [`Notification`].
+const PROTOCOL: &str = "/shoal/notify/1";
+/// Maximum time for one attempt.
+const SEND_WITHIN: Duration = Duration::from_secs(20);
+/// Maximum time for an attempt on behalf of another node, whose call ends after ten seconds.
+const HELP_WITHIN: Duration = Duration::from_secs(9);
+const QUIT_WITHIN: Duration = Duration::from_millis(500);
+/// The longest answer that is stored. It also bounds the answers that other nodes report.
+const ANSWER_CHARS_MAX: usize = 400;
+/// The longest text of a mail. About forty alerts with their log lines fit.
+const MAIL_BYTES_MAX: usize = 64 * 1024;
+
+/// The result of one attempt.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Outcome {
+    delivered: bool,
+    /// The answer of the receiver or the error, without credentials.
+    answer: String,
+}
+
+/// The reason why an attempt failed, or why a receiver is refused.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum SendError {
+    #[error(transparent)]
+    Http(#[from] HttpError),
+    #[error("{}", chain(.0))]
+    Smtp(#[from] lettre::transport::smtp::Error),
+    #[error("failed to compose the mail: {0}")]
+    Compose(#[from] lettre::error::Error),
+    #[error("invalid URL: `to` and `from` must be mail addresses: {0}")]
+    Address(#[from] lettre::address::AddressError),
+    #[error("{0}")]
+    Status(String),
+    #[error("no answer within {} s", .0.as_secs())]
+    Late(Duration),
+    #[error("the node is shutting down")]
+    Ending(#[from] tokio::task::JoinError),
+}
+
+impl Outcome {
+    fn failed(answer: &impl ToString) -> Self {
+        Self { delivered: false, answer: answer.to_string() }
+    }
+
+    /// Describes the attempt that `node` has made to send `notification`.
+    pub(crate) fn of(self, notification: &Notification, node: String, at_ms: u64) -> Delivery {
+        Delivery {
+            receiver: notification.receiver.clone(),
+            at_ms,
+            node,
+            title: notification.title(),
+            delivered: self.delivered,
+            answer: scheduler::condition::one_line(&self.answer, ANSWER_CHARS_MAX),
+            attempts: 1,
+            test: false,
+        }
+    }
+}
+
+/// Checks the addresses and the certificates of a new receiver.
+pub(crate) fn check(target: &Target) -> Result<(), SendError> {
+    target.mail.as_ref().map(envelope).transpose()?;
+    target.ca.as_deref().map(outbound::roots).transpose()?;
+    Ok(())
+}
+
+impl Store {
+    /// Makes one attempt from this node.
+    pub(crate) async fn send(&self, notification: &Notification) -> Outcome {
+        self.send_within(notification, SEND_WITHIN).await
+    }
+
+    /// Asks another member to make one attempt.
+    pub(super) async fn send_through(&self, peer: p2p::NodeId, notification: &Notification) -> Outcome {
+        let answer = calls::call(&self.mesh, peer, PROTOCOL, notification).await;
+        answer.unwrap_or_else(|error| Outcome::failed(&format!("failed to ask another node to send it: {error}")))
+    }
+
+    /// Makes the attempts that other members ask for.
+    pub(super) async fn serve(&self) -> Result<(), mesh::Error> {
+        let store = self.clone();
+        let handler: mesh::Handler = Arc::new(move |peer, bytes| {
+            let store = store.clone();
+            Box::pin(async move {
+                if store.mesh.role(peer).await? < Role::Member {
+                    return Err(Refusal::new(format!("node {peer} is a reader")));
+                }
+                let notification: Notification = calls::read(&bytes)?;
+                Ok(serde_json::to_vec(&store.send_within(&notification, HELP_WITHIN).await)?)
+            })
+        });
+        self.mesh.serve(PROTOCOL, handler).await
+    }
+
+    async fn send_within(&self, notification: &Notification, limit: Duration) -> Outcome {
+        match self.access(&notification.receiver).await.map(|access| access.map(|access| access.target())) {
+            Ok(Some(Ok(target))) => attempt(&target, notification, self.clock.unix_ms(), limit).await,
+            Ok(Some(Err(error))) => Outcome::failed(&error),
+            Ok(None) => Outcome::failed(&"the receiver was removed, or a newer release has written it"),
+            Err(error) => Outcome::failed(&error),
+        }
+    }
+}
+
+async fn attempt(target: &Target, notification: &Notification, now: u64, limit: Duration) -> Outcome {
+    // An error only means that the provider is already installed.
+    let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
+    let sending = async {
+        match &target.mail {
+            Some(mail) => send_mail(target, mail, notification).await,
+            None => post(target, Request::new(target, notification, now)).await,
+        }
+    };
+    let result = tokio::time::timeout(limit, sending).await.unwrap_or(Err(SendError::Late(limit)));
+    let delivered = result.is_ok();
+    Outcome { delivered, answer: outbound::scrub(target, &result.unwrap_or_else(|error| error.to_string())) }
+}
+
+async fn post(target: &Target, Request { url, content_type, body }: Request) -> Result<String, SendError> {
+    let client = outbound::Client::new(target).await?;
+    let (status, text) = client.post(url, &[("content-type", content_type)], body.into()).await?;
+    let answer = format!("{status} {text}");
+    if status.is_success() { Ok(answer) } else { Err(SendError::Status(answer)) }
+}
+
+async fn send_mail(target: &Target, mail: &Mail, notification: &Notification) -> Result<String, SendError> {
+    let message = envelope(mail)?.subject(notification.title()).header(ContentType::TEXT_PLAIN);
+    let message = message.body(notification.body(MAIL_BYTES_MAX))?;
+    let hello = ClientId::default();
+    let implicit = if mail.encryption == Encryption::Implicit { Some(tls(target, mail).await?) } else { None };
+    let server = (mail.host.as_str(), mail.port);
+    let mut connection =
+        AsyncSmtpConnection::connect_tokio1(server, Some(CONNECT_WITHIN), &hello, implicit, None).await?;
+    if mail.encryption == Encryption::Required
+        || (mail.encryption == Encryption::IfOffered && connection.can_starttls())
+    {
+        connection.starttls(tls(target, mail).await?, &hello).await?;
+    }
+    if let Some(password) = &target.password {
+        connection.auth(DEFAULT_MECHANISMS, &Credentials::new(target.user.clone(), password.clone())).await?;
+    }
+    let response = connection.send(message.envelope(), &message.formatted()).await?;
+    drop(tokio::time::timeout(QUIT_WITHIN, connection.quit()).await);
+    Ok(format!("{} {}", response.code(), response.message().collect::<Vec<_>>().join(" ")))
+}
+
+fn envelope(mail: &Mail) -> Result<MessageBuilder, SendError> {
+    let from: Mailbox = mail.from.parse()?;
+    let id = format!("<{:032x}@{}>", rand::random::<u128>(), from.email.domain());
+    let builder = Message::builder().from(from).message_id(Some(id));
+    mail.to.iter().try_fold(builder, |builder, address| Ok(builder.to(address.parse()?)))
+}
+
+async fn tls(target: &Target, mail: &Mail) -> Result<TlsParameters, SendError> {
+    let mut builder = TlsParameters::builder(mail.host.clone());
+    if let Some(pem) = &target.ca {
+        let roots = Certificate::from_pem(pem.as_bytes())?;
+        builder = builder.certificate_store(CertificateStore::None).add_root_certificate(roots);
+    }
+    Ok(crate::spawn_blocking(move || builder.build()).await??)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use alerts::notify::Access;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::TcpListener;
+
+    /// Sends a test message to a server that gives the next of `answers` after each read, and
+    /// returns the outcome and the bytes that the server got. `PORT` in `url` is its port.
+    async fn exchange(url: &str, answers: &[&str]) -> (Outcome, String) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = url.replace("PORT", &listener.local_addr().unwrap().port().to_string());
+        let target = Access { url, password: None, ca: None, allow_plaintext: true }.target().unwrap();
+        let serve = async {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            let mut got = Vec::new();
+            for answer in answers {
+                let _ = stream.write_all(answer.as_bytes()).await;
+                let _ = stream.read_buf(&mut got).await;
+            }
+            String::from_utf8_lossy(&got).into_owned()
+        };
+        let notification = Notification::test("ops", "n1", 1);
+        tokio::join!(attempt(&target, &notification, 1, SEND_WITHIN), serve)
+    }
+
+    #[tokio::test]
+    async fn a_redirect_is_a_failure_and_its_text_has_no_credentials() {
+        let answer =
+            "HTTP/1.1 307 Temporary Redirect\r\nlocation: /b\r\ncontent-length: 21\r\n\r\n/hunter2 dTpzZWNyZXQ=";
+        let (outcome, _) = exchange("http://u:secret@127.0.0.1:PORT/hunter2", &["", answer]).await;
+        assert_eq!((outcome.delivered, outcome.answer.as_str()), (false, "307 Temporary Redirect /… …"));
+    }
+
+    #[tokio::test]
+    async fn an_error_does_not_name_the_url() {
+        let (outcome, _) = exchange("http://127.0.0.1:PORT/abc", &["", "nonsense\r\n\r\n"]).await;
+        assert!(!outcome.delivered && !outcome.answer.contains("abc"), "{outcome:?}");
+    }
+
+    #[tokio::test]
+    async fn a_mail_server_without_starttls_gets_no_password() {
+        let answers = ["220 mail\r\n", "250-mail\r\n250 AUTH PLAIN LOGIN\r\n"];
+        let (outcome, got) = exchange("smtp://u:secret@127.0.0.1:PORT?to=a@b.example", &answers).await;
+        assert!(!outcome.delivered && outcome.answer.contains("STARTTLS"), "{outcome:?}");
+        assert!(!got.contains("AUTH"), "{got}");
+    }
+}

@@ -1,0 +1,147 @@
+//! Operations for silences and inhibition rules.
+
+use super::context::{Call, Context, Operation, durability_name};
+use crate::notifications::{inhibition_key, row_body, silence_key};
+use alerts::notify::{Facts, Inhibition, Silence, SilenceState, all_match};
+use client::view::{Done, InhibitionView, SilenceAsk, SilenceView};
+use client::{Problem, request};
+use p2p::mesh::Written;
+use service::Ms;
+use std::sync::Arc;
+
+/// The most silences that have not expired, and the most expired ones that are kept.
+const SILENCES_MAX: usize = 500;
+/// The time for which an expired silence is listed.
+const KEEP_MS: Ms = 86_400_000;
+/// The most inhibition rules. Each is compared with each alert.
+const INHIBITIONS_MAX: usize = 100;
+
+impl Operation for request::SilenceList {
+    async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<SilenceView>, Problem> {
+        let list = context.with_routing(|facts, _, now| {
+            let recent = facts.silences.iter().filter(|silence| !is_old(silence, now));
+            recent.map(|silence| view(silence.clone(), facts, now)).collect::<Vec<_>>()
+        });
+        let mut views = list.await?;
+        views.sort_by_key(|view| (view.state, view.silence.ends_ms));
+        Ok(views)
+    }
+}
+
+impl Operation for request::SilenceAdd {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<SilenceView, Problem> {
+        let SilenceAsk { id, matchers, starts_ms, ends_ms, duration_ms, created_by, comment } = self.body;
+        let store = context.notifications();
+        let now = context.clock.unix_ms();
+        let mut silences = store.silences().await?;
+        let before = id.map(|id| find(&silences, &id)).transpose()?;
+        let before = before.filter(|before| before.state(now) != SilenceState::Expired);
+        let began = before.map(|before| before.starts_ms).filter(|start| *start <= now);
+        let starts_ms = starts_ms.filter(|start| *start > now).or(began).unwrap_or(now);
+        let ends_ms = match (ends_ms, duration_ms) {
+            (Some(end), None) => end,
+            (None, Some(duration)) => starts_ms.max(now).saturating_add(duration),
+            _ => return Err(Problem::refused("a silence needs either `duration_ms` or `ends_ms`")),
+        };
+        let id = before.map_or_else(new_id, |before| before.id.clone());
+        let created_by = created_by.unwrap_or_else(|| call.actor.who.clone());
+        let silence = Silence { id, matchers, starts_ms, ends_ms, updated_ms: now, created_by, comment };
+        silence.check(now).map_err(Problem::refused)?;
+        if silences.iter().filter(|other| other.ends_ms > now && other.id != silence.id).count() >= SILENCES_MAX {
+            return Err(Problem::refused(format!("the mesh has reached the limit of {SILENCES_MAX} silences")));
+        }
+        context.put_if(call, silence_key(&silence.id), row_body(&silence), |_| true).await?;
+        silences.retain(|other| other.ends_ms <= now);
+        silences.sort_by_key(|other| std::cmp::Reverse(other.ends_ms));
+        for (index, expired) in silences.iter().enumerate() {
+            if index >= SILENCES_MAX || is_old(expired, now) {
+                store.write(silence_key(&expired.id), None).await?;
+            }
+        }
+        context.with_routing(move |facts, _, now| view(silence, facts, now)).await
+    }
+}
+
+impl Operation for request::SilenceExpire {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
+        let now = context.clock.unix_ms();
+        let silence = find(&context.notifications().silences().await?, &self.id)?.clone();
+        if silence.ends_ms <= now {
+            return Ok(Done { subject: silence.id, durability: None, count: None });
+        }
+        let silence = Silence { starts_ms: silence.starts_ms.min(now), ends_ms: now, updated_ms: now, ..silence };
+        let written = context.put_if(call, silence_key(&silence.id), row_body(&silence), |_| true).await?;
+        Ok(done(silence.id, &written))
+    }
+}
+
+impl Operation for request::InhibitionList {
+    async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<InhibitionView>, Problem> {
+        let built_in = Inhibition::built_in();
+        let rules = context.notifications().inhibitions().await?;
+        Ok(rules.into_iter().map(|rule| InhibitionView { built_in: built_in.contains(&rule), rule }).collect())
+    }
+}
+
+impl Operation for request::InhibitionAdd {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
+        let rule = self.body;
+        service::check_name(&rule.name).map_err(Problem::refused)?;
+        refuse_built_in(&rule.name)?;
+        rule.check().map_err(Problem::refused)?;
+        let rules = context.notifications().inhibitions().await?;
+        if rules.iter().filter(|other| other.name != rule.name).count() >= INHIBITIONS_MAX {
+            return Err(Problem::refused(format!("the mesh has reached the limit of {INHIBITIONS_MAX} inhibitions")));
+        }
+        let written = context.put_if(call, inhibition_key(&rule.name), row_body(&rule), |_| true).await?;
+        Ok(done(rule.name, &written))
+    }
+}
+
+impl Operation for request::InhibitionRemove {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
+        let Self { name } = self;
+        refuse_built_in(&name)?;
+        if context.mesh.get(inhibition_key(&name)).await?.is_none() {
+            return Err(Problem::not_found(format!("no inhibition {name}; `shoal alert inhibit ls` lists them")));
+        }
+        let written = context.delete(call, inhibition_key(&name)).await?;
+        Ok(done(name, &written))
+    }
+}
+
+/// Finds a silence by its id or a unique prefix of it.
+fn find<'a>(silences: &'a [Silence], id: &str) -> Result<&'a Silence, Problem> {
+    let mut found = silences.iter().filter(|silence| !id.is_empty() && silence.id.starts_with(id));
+    match (found.next(), found.next()) {
+        (Some(silence), None) => Ok(silence),
+        (Some(_), Some(_)) => Err(Problem::conflict(format!("more than one silence has an id that begins with {id}"))),
+        (None, _) => Err(Problem::not_found(format!("no silence {id}; `shoal alert silence ls` lists them"))),
+    }
+}
+
+/// Returns a random id in the form of a UUID, as the clients of Alertmanager expect.
+fn new_id() -> String {
+    let digits = format!("{:032x}", rand::random::<u128>());
+    [0..8, 8..12, 12..16, 16..20, 20..32].map(|part| &digits[part]).join("-")
+}
+
+fn is_old(silence: &Silence, now: Ms) -> bool {
+    now.saturating_sub(silence.ends_ms) > KEEP_MS
+}
+
+fn view(silence: Silence, facts: &Facts, now: Ms) -> SilenceView {
+    let alerts = facts.firing.values().filter(|alert| all_match(&silence.matchers, &alert.labels)).count();
+    SilenceView { state: silence.state(now), alerts, silence }
+}
+
+fn refuse_built_in(name: &str) -> Result<(), Problem> {
+    if Inhibition::built_in().iter().any(|rule| rule.name == name) {
+        return Err(Problem::refused(format!("the inhibition {name} is built in and cannot be changed")));
+    }
+    Ok(())
+}
+
+fn done(subject: String, written: &Written) -> Done {
+    Done { subject, durability: Some(durability_name(written.durability)), count: None }
+}

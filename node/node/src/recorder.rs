@@ -1,0 +1,176 @@
+//! Stores the series that only a node knows: the requests of its proxy, and the state of the mesh.
+//!
+//! `docs/reference/metrics.md` lists them. Monitors sample the containers and the host.
+
+mod mesh;
+mod requests;
+
+pub(crate) use mesh::sends_copies;
+
+use crate::fleet::summaries::SUMMARY_ROUTES;
+use crate::fleet::{Fleet, FleetError, NodeProcess, Work, now_ms};
+use crate::routes::Routes;
+use crate::routes::certificates::Certificates;
+use crate::routes::edge::proxy::{self, ProxyError};
+use crate::routes::edge::{Edge, State};
+use crate::startup::Startup;
+use kernel::sync::locked;
+use observe::Host;
+use observe::series::{Labels, Millis, NAME, Series};
+use observe::store::HeadWriter;
+use requests::{Ledger, Targets};
+use routes::Route;
+use routes::control::{Answers, Request};
+use routes::stats::{RouteCounts, Stats};
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tracing::debug;
+
+/// The longest wait for the proxy. The next round gets the requests that this one has missed.
+const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+/// With more routes, the list of their names could exceed the size of a request to the proxy.
+const NAMED_ROUTES_MAX: usize = 500;
+/// Number of series in one head file. It bounds the labels that are in memory at a time.
+const HEAD_SERIES: usize = 4_000;
+
+/// Starts recording, unless the host's settings turn sampling off.
+pub(crate) fn start(node: &mut Startup, fleet: &Fleet, routes: &Routes) {
+    node.defer("recorder", run(fleet.clone(), routes.edge.clone(), routes.certificates.clone()));
+}
+
+async fn run(fleet: Fleet, edge: Edge, certificates: Certificates) {
+    let settings = fleet.blocking(Work::Read, |host| Ok(host.engine().observe_settings()?)).await;
+    let (Some(settings), Some(process)) = (settings.ok().filter(|settings| settings.enabled), fleet.process()) else {
+        return std::future::pending().await;
+    };
+    let interval = settings.interval_ms.cast_signed().max(1);
+    let mut recorder = RequestRecorder { edge, ledger: None, heads: Heads::named("requests") };
+    let mesh_heads = Heads::named("mesh");
+    let mut known = mesh::Known::default();
+    recorder.read_proxy().await;
+    let mut previous = now_ms();
+    loop {
+        // Two nodes store the series of the mesh, and their samples should have equal times.
+        let started = now_ms();
+        let now = started - started.rem_euclid(interval) + interval;
+        tokio::time::sleep(Duration::from_millis((now - started).unsigned_abs())).await;
+        recorder.round(&fleet, process, previous.clamp(now - interval, now - 1), now).await;
+        if let Some(gauges) = known.with_ends(mesh::gauges(process, &certificates, now).await) {
+            mesh_heads.append(&fleet, gauges.into_iter().map(move |gauge| gauge.series(now))).await;
+        }
+        previous = now;
+    }
+}
+
+struct RequestRecorder {
+    edge: Edge,
+    /// `None` until it is known which requests the proxy had counted before this node started.
+    ledger: Option<Ledger>,
+    heads: Heads,
+}
+
+impl RequestRecorder {
+    async fn round(&mut self, fleet: &Fleet, process: &NodeProcess, previous: Millis, now: Millis) {
+        self.read_proxy().await;
+        let entries = self.ledger.as_mut().map(|ledger| ledger.take(now)).unwrap_or_default();
+        if !entries.is_empty() {
+            process.requests.add(entries.iter().take(SUMMARY_ROUTES).flat_map(|entry| entry.series(previous, now)));
+            self.heads.append(fleet, entries.into_iter().flat_map(move |entry| entry.series(previous, now))).await;
+        }
+    }
+
+    async fn read_proxy(&mut self) {
+        let Some(folder) = self.edge.folder() else { return };
+        let answer = tokio::time::timeout(ANSWER_WITHIN, changed_routes(folder, self.ledger.as_mut())).await;
+        match (answer, &mut self.ledger) {
+            (Ok(Ok(routes)), Some(ledger)) => {
+                let state = self.edge.state();
+                for counts in &routes {
+                    let targets = state.as_deref().map(|state| targets(state, &counts.name)).unwrap_or_default();
+                    ledger.add(counts, &targets, now_ms());
+                }
+            }
+            (Ok(Ok(routes)), ledger @ None) => *ledger = Some(Ledger::after(&routes)),
+            (Ok(Err(ProxyError::Connect(_))), ledger @ None) => *ledger = Some(Ledger::default()),
+            (Ok(Err(_)) | Err(_), _) => {}
+        }
+    }
+}
+
+/// Returns the counters of at least those routes that have answered since `ledger` last saw them.
+async fn changed_routes(folder: &Path, ledger: Option<&mut Ledger>) -> Result<Vec<RouteCounts>, ProxyError> {
+    let answers: Vec<Answers> = proxy::ask(folder, Request::Answers).await?;
+    let names = match ledger {
+        Some(ledger) => ledger.changed(answers),
+        None => answers.into_iter().map(|answers| answers.route).collect(),
+    };
+    if names.is_empty() {
+        return Ok(Vec::new());
+    }
+    let request = if names.len() > NAMED_ROUTES_MAX { Request::Stats } else { Request::StatsOf(names) };
+    let stats: Stats = match proxy::ask(folder, request).await {
+        // The proxy of an older release serves until the node has replaced it.
+        Err(ProxyError::Refused(_)) => proxy::ask(folder, Request::Stats).await?,
+        answer => answer?,
+    };
+    Ok(stats.routes)
+}
+
+fn targets<'a>(state: &'a State, route: &str) -> Targets<'a> {
+    let Some(Route { targets, .. }) = state.plan.routes.iter().find(|known| known.name == route) else {
+        return Targets::default();
+    };
+    let endpoints = || targets.iter().map(|target| &target.endpoint);
+    let services: BTreeSet<&str> = endpoints().map(|endpoint| endpoint.service.as_str()).collect();
+    if services.len() <= 1 {
+        return Targets::One(services.first().copied().unwrap_or_default());
+    }
+    let pools = endpoints().filter_map(|endpoint| state.served.pool(endpoint));
+    let backends = pools.flat_map(|pool| {
+        pool.backends.iter().map(|backend| (backend.address.to_string(), pool.endpoint.service.as_str()))
+    });
+    Targets::Several(backends.collect())
+}
+
+/// The head files `NAME-0`, `NAME-1` and so on.
+struct Heads {
+    name: &'static str,
+    writers: Arc<Mutex<Vec<HeadWriter>>>,
+}
+
+impl Heads {
+    fn named(name: &'static str) -> Self {
+        Self { name, writers: Arc::default() }
+    }
+
+    /// Stores `series`. A failure is only logged, because a full disk is a condition of its own.
+    async fn append(&self, fleet: &Fleet, mut series: impl Iterator<Item = Series> + Send + 'static) {
+        let name = self.name;
+        let writers = Arc::clone(&self.writers);
+        let write = move |host: &Host| {
+            let mut writers = locked(&writers);
+            for number in 0.. {
+                let part: Vec<Series> = series.by_ref().take(HEAD_SERIES).collect();
+                if part.is_empty() {
+                    break;
+                }
+                if number == writers.len() {
+                    writers.push(host.head_writer(&format!("{name}-{number}")));
+                }
+                writers[number].append(&part).map_err(FleetError::failed)?;
+            }
+            Ok(())
+        };
+        if let Err(error) = fleet.blocking(Work::Write, write).await {
+            debug!("failed to store the series of the {name}: {error}");
+        }
+    }
+}
+
+/// Returns the labels of a series of `metric`. Labels with an empty value are left out.
+fn labels<'a>(metric: &'a str, pairs: impl IntoIterator<Item = (&'a str, &'a str)>) -> Labels {
+    let pairs = pairs.into_iter().chain([(NAME, metric)]).filter(|(_, value)| !value.is_empty());
+    pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
+}

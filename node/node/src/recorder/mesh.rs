@@ -1,0 +1,182 @@
+//! The series that describe the whole mesh: replicas, jobs, mirrors, nodes and certificates.
+//!
+//! Two nodes store them, so they have no gap and keep their history when one dies. Queries join the
+//! copies by the label [`MESH_WIDE`]. All are gauges, because two copies of a counter would differ.
+
+use super::labels;
+use crate::fleet::NodeProcess;
+use crate::images::mirror;
+use crate::routes::certificates::Certificates;
+use observe::metrics::{MESH_WIDE, NODE};
+use observe::series::{Millis, Series};
+use scheduler::condition::Severity;
+use scheduler::core::Core;
+use scheduler::mirror::{Policy, State};
+use scheduler::reconcile::{NodeEffect, wanted};
+use service::{InstanceRow, Ms, NodeLiveness, Run, RunLog, RunState, Service, ServiceRow};
+use std::collections::BTreeSet;
+
+/// The subject by which the nodes are ranked.
+const SUBJECT: &str = "mesh series";
+/// Number of nodes that store the series.
+const WRITERS: usize = 2;
+
+/// The current value of one series.
+#[derive(Debug)]
+pub(super) struct Gauge {
+    metric: &'static str,
+    labels: Vec<(&'static str, String)>,
+    value: f64,
+}
+
+impl Gauge {
+    fn new(metric: &'static str, labels: &[(&'static str, &str)], value: f64) -> Self {
+        Self { metric, labels: labels.iter().map(|(name, value)| (*name, (*value).to_owned())).collect(), value }
+    }
+
+    pub(super) fn series(self, now: Millis) -> Series {
+        let pairs = self.labels.iter().map(|(name, value)| (*name, value.as_str())).chain([(MESH_WIDE, "1")]);
+        Series { labels: labels(self.metric, pairs), samples: vec![(now, self.value)] }
+    }
+}
+
+/// The series of the previous round.
+#[derive(Debug, Default)]
+pub(super) struct Known(BTreeSet<(&'static str, Vec<(&'static str, String)>)>);
+
+impl Known {
+    /// Adds the mark of an end for each series that `gauges` no longer have. Without it, a removed
+    /// service would count for another five minutes. A node that stops storing ends no series.
+    pub(super) fn with_ends(&mut self, gauges: Option<Vec<Gauge>>) -> Option<Vec<Gauge>> {
+        let mut before = std::mem::take(&mut self.0);
+        let mut gauges = gauges?;
+        self.0 = gauges.iter().map(|gauge| (gauge.metric, gauge.labels.clone())).collect();
+        before.retain(|series| !self.0.contains(series));
+        gauges.extend(before.into_iter().map(|(metric, labels)| Gauge { metric, labels, value: promql::STALE }));
+        Some(gauges)
+    }
+}
+
+/// Returns true on the one node that forwards these series to other systems.
+pub(crate) fn sends_copies(core: &Core) -> bool {
+    core.rank_for(SUBJECT) == Some(0)
+}
+
+/// Returns the current values, or `None` if other nodes store them.
+pub(super) async fn gauges(process: &NodeProcess, certificates: &Certificates, now: Millis) -> Option<Vec<Gauge>> {
+    let query = |core: &Core, now| {
+        let is_writer = core.has_current_rows() && core.rank_for(SUBJECT).is_some_and(|rank| rank < WRITERS);
+        is_writer.then(|| of_scheduler(core, now))
+    };
+    let mut gauges = process.handle.query(query).await??;
+    let states = mirror::read_states(&process.mesh).await?;
+    for policy in mirror::policies(&process.mesh).await? {
+        let delay = mirror_delay(&policy, states.iter().map(|(_, state)| state), now.unsigned_abs());
+        gauges.push(Gauge::new("shoal_mirror_delay_seconds", &[("mirror", &policy.name)], seconds(delay)));
+    }
+    let mut ends = certificates.loaded();
+    // Of two certificates with one name and different origins, the later end counts.
+    ends.sort_by(|one, other| (&one.name, other.not_after_ms).cmp(&(&other.name, one.not_after_ms)));
+    ends.dedup_by(|one, other| one.name == other.name);
+    for (name, end) in ends.iter().filter_map(|view| Some((&view.name, view.not_after_ms?))) {
+        gauges.push(Gauge::new("shoal_certificate_expiry_timestamp_seconds", &[("certificate", name)], seconds(end)));
+    }
+    Some(gauges)
+}
+
+fn of_scheduler(core: &Core, now: Ms) -> Vec<Gauge> {
+    let mut gauges: Vec<Gauge> = core.services().flat_map(|(row, service)| of_service(core, row, service)).collect();
+    for node in core.nodes().filter(|node| node.liveness != NodeLiveness::Left) {
+        let is_up = node.liveness != NodeLiveness::Down;
+        gauges.push(Gauge::new("shoal_node_up", &[(NODE, node.name())], is_up.into()));
+    }
+    let conditions = core.recent_conditions(now);
+    for severity in [Severity::Info, Severity::Warning, Severity::Unknown, Severity::Critical] {
+        let count = conditions.roots().filter(|condition| condition.severity == severity).count();
+        gauges.push(Gauge::new("shoal_conditions", &[("severity", &severity.to_string())], count as f64));
+    }
+    gauges
+}
+
+fn of_service(core: &Core, row: &ServiceRow, service: &Service) -> Vec<Gauge> {
+    let name = row.spec.name.as_str();
+    let labels = [("service", name), ("stack", row.spec.stack().unwrap_or_default())];
+    if let Some(log) = core.run_log(name) {
+        return of_runs(log).map(|(metric, value)| Gauge::new(metric, &labels, value)).collect();
+    }
+    if let Some(job) = core.job_status(name) {
+        let open = job.total.saturating_sub(job.completed + job.failed);
+        let tasks =
+            |(state, count)| Gauge::new("shoal_job_tasks", &[labels[0], labels[1], ("state", state)], count as f64);
+        return [("completed", job.completed), ("failed", job.failed), ("open", open)].map(tasks).into();
+    }
+    let is_ready =
+        |instance: &&InstanceRow| instance.works() && core.standing_of(service, instance) != NodeEffect::Lost;
+    vec![
+        Gauge::new("shoal_service_replicas_wanted", &labels, wanted(service, core.placeable()).len() as f64),
+        Gauge::new("shoal_service_replicas_ready", &labels, core.instances_of(&row.id).filter(is_ready).count() as f64),
+    ]
+}
+
+/// Returns the metrics of a scheduled job. A run that never ran, or was replaced, has no result.
+fn of_runs(log: &RunLog) -> impl Iterator<Item = (&'static str, f64)> + use<> {
+    let latest = |states: &[RunState]| {
+        log.runs.values().filter(|run| states.contains(&run.state)).max_by_key(|run| run.ended_ms)
+    };
+    let last = latest(&[RunState::Succeeded, RunState::Failed, RunState::TimedOut]);
+    let end = |run: &Run| run.ended_ms.map(seconds);
+    let duration = |run: &Run| Some(seconds(run.ended_ms?.saturating_sub(run.started_ms?)));
+    let values = [
+        ("shoal_job_last_run_success", last.map(|run| f64::from(run.state == RunState::Succeeded))),
+        ("shoal_job_last_run_duration_seconds", last.and_then(duration)),
+        ("shoal_job_last_run_timestamp_seconds", last.and_then(end)),
+        ("shoal_job_last_success_timestamp_seconds", latest(&[RunState::Succeeded]).and_then(end)),
+    ];
+    values.into_iter().filter_map(|(metric, value)| Some((metric, value?)))
+}
+
+/// Returns the time since the start of the last complete run, or else since the mirror was added.
+fn mirror_delay<'a>(policy: &Policy, states: impl Iterator<Item = &'a State>, now: Ms) -> Ms {
+    let successes = states.filter(|state| state.policy_id == policy.id).map(|state| state.succeeded_ms);
+    now.saturating_sub(successes.fold(policy.created_ms, Ms::max))
+}
+
+fn seconds(time: Ms) -> f64 {
+    time as f64 / 1e3
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use service::RunId;
+
+    #[test]
+    fn a_series_ends_with_its_service_but_not_with_its_writer() {
+        let mut known = Known::default();
+        let mut ends = |services: Option<&[&str]>| {
+            let gauge = |name: &&str| Gauge::new("replicas", &[("service", name)], 1.0);
+            let gauges = known.with_ends(services.map(|names| names.iter().map(gauge).collect()));
+            gauges.into_iter().flatten().filter(|gauge| promql::is_stale(gauge.value)).count()
+        };
+        assert_eq!([ends(Some(&["a", "b"])), ends(Some(&["a"])), ends(Some(&["a"])), ends(None)], [0, 1, 0, 0]);
+    }
+
+    #[test]
+    fn a_job_shows_its_last_result_and_its_last_success() {
+        let run = |state, at: Ms| {
+            (RunId::at(at), Run { state, started_ms: Some(at), ended_ms: Some(at + 1_500), ..Run::default() })
+        };
+        assert_eq!(of_runs(&RunLog::default()).count(), 0);
+        let runs = [run(RunState::Succeeded, 1_000), run(RunState::TimedOut, 5_000), run(RunState::Skipped, 9_000)];
+        let values = of_runs(&RunLog { runs: runs.into(), ..RunLog::default() }).map(|(_, value)| value);
+        assert_eq!(values.collect::<Vec<_>>(), [0.0, 1.5, 6.5, 2.5]);
+    }
+
+    #[test]
+    fn the_delay_of_a_mirror_counts_from_the_last_success_on_any_node() {
+        let policy = Policy { id: "p".to_owned(), created_ms: 100, ..Policy::default() };
+        let state = |id: &str, succeeded_ms| State { policy_id: id.to_owned(), succeeded_ms, ..State::default() };
+        assert_eq!(mirror_delay(&policy, [state("p", 0)].iter(), 1_000), 900);
+        assert_eq!(mirror_delay(&policy, [state("p", 300), state("p", 600), state("q", 900)].iter(), 1_000), 400);
+    }
+}
