@@ -78,7 +78,7 @@ fn errors_and_replicas_are_stored_once_and_forwarded_after_an_outage() {
     let _ = add.arg("--allow-plaintext").ok();
 
     let create = "service create --name shop --constraint node.name==n1 --stop-grace-period 0s --autoscale-max 3 \
-                  --autoscale-every 500ms --autoscale-query-target 50 --autoscale-query";
+                  --autoscale-every 500ms --autoscale-up-cooldown 1s --autoscale-query-target 50 --autoscale-query";
     let create = |query: &str| shoal(first, create).args([query, IMAGE, "sh", "-c", FAILING]).run();
     assert!(create("sum(").expect_failure().stderr.contains("service shop: autoscale.metrics.query: invalid query"));
     let _ = create(ERRORS).expect_success();
@@ -97,7 +97,7 @@ fn errors_and_replicas_are_stored_once_and_forwarded_after_an_outage() {
     await_value(&own_api(first), r#"sum(shoal_route_response_seconds_bucket{le="+Inf"})"#, "82");
     await_value(&own_api(first), WANTED, "2");
     await_value(&own_api(first), r#"shoal_node_up{node="n3"}"#, "1");
-    let metrics = &first.json(&["service", "stats", "shop", "--since", "20s"])["subjects"][0]["metrics"];
+    let metrics = &first.json(&["service", "stats", "shop", "--since", "2m"])["subjects"][0]["metrics"];
     assert!(metrics["errors"]["max"].as_f64() > Some(0.0) && metrics["latency"].is_object(), "{metrics}");
     assert!(metrics["replicas_ready"]["max"].as_f64().is_some_and(|max| max <= 2.0), "{metrics}");
     assert!(shoal(first, "service stats shop --metric shoal_route_requests_total").ok().contains("code=5xx"));
