@@ -49,6 +49,8 @@ pub(crate) fn are_as_described(node: &Node) {
             "/v1/containers/{id}" => format!("/v1/containers/{container}"),
             "/v1/network-check" => format!("{path}?from=web&to=web"),
             "/v1/observe/metrics" => format!("{path}?match=node_load1"),
+            "/v1/observe/query" => format!("{path}?query=node_load1"),
+            "/v1/alert-rules/web" => "/v1/alert-rules/builtin".to_owned(),
             _ => path,
         };
         let body = get(node, &path);
