@@ -78,7 +78,7 @@ fn rules_record_and_alert_and_outlast_their_evaluator() {
     let recorded = prometheus(n2, "query?query=mesh:cores:count")["result"].take();
     assert_eq!(recorded[0]["metric"], json!({"__name__": "mesh:cores:count", "team": "ops"}));
     eventually("ALERTS and the failing rule are seen", PATIENCE, || {
-        let state = prometheus(n1, "query?query=ALERTS{alertname='Slow'}")["result"][0]["metric"]["alertstate"].take();
+        let state = prometheus(n1, "query?query=ALERTS{alertname='Slow'}")["result"][0]["metric"]["alertstate"].clone();
         (state == "pending" && n1.shoal(["mesh", "doctor"]).run().stdout.contains("rule ours/joined")).then_some(())
     });
     let listed = prometheus(n3, "rules?file[]=ours&type=record")["groups"][0]["rules"].take();

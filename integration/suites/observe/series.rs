@@ -106,8 +106,11 @@ fn errors_and_replicas_are_stored_once_and_forwarded_after_an_outage() {
     while lines < 82 {
         let (header, body) = loki.recv_timeout(integration::scaled(PATIENCE)).expect("Loki gets all lines");
         assert!(header.contains("x-scope-orgid: shop") && header.contains("basic b3bzomh1bnrlcji="), "{header}");
-        assert_eq!(body["streams"][0]["stream"]["container"], "shop.1");
-        lines += body["streams"][0]["values"].as_array().unwrap().len();
+        // The second replica may have answered the last requests.
+        for stream in body["streams"].as_array().unwrap() {
+            assert!(matches!(stream["stream"]["container"].as_str(), Some("shop.1" | "shop.2")), "{stream}");
+            lines += stream["values"].as_array().unwrap().len();
+        }
     }
     assert_eq!(lines, 82);
 
@@ -121,7 +124,7 @@ fn errors_and_replicas_are_stored_once_and_forwarded_after_an_outage() {
     await_value(&own_api(third), &format!("max_over_time({ERRORS}[1m:1s])"), "82");
     await_value(&own_api(third), WANTED, "2");
     let scratch = Scratch::new("receiver");
-    let prometheus = mesh.client.cmd(monitoring("prometheus")).folder(scratch.path());
+    let prometheus = mesh.client.cmd(monitoring("prometheus")).arg("--storage.tsdb.path").arg(scratch.path());
     let _prometheus =
         Server::start(&prometheus.args(["--config.file=/dev/null", "--web.enable-remote-write-receiver"]));
     second.up(None);

@@ -18,6 +18,9 @@ const VALUE_BYTES_MAX: usize = 64;
 /// After a node has gone silent, the alerts of other nodes stay this long. Their series may come
 /// from a recording rule whose next evaluator has not stored them yet.
 const HANDOVER_MS: Millis = 15_000;
+/// The data of a silent node still reaches a rule for a while, through its summaries and through
+/// recorded series. This time covers a range of five minutes and PromQL's lookback.
+const LINGER_MS: Millis = 600_000;
 /// The most that the clock of the previous evaluator may have been ahead.
 const SKEW_MS_MAX: Millis = 60_000;
 
@@ -31,9 +34,12 @@ pub struct Record {
     /// The time since which the rule no longer finds the alert.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     absent_ms: Option<Millis>,
-    /// The nodes that were silent when the rule last found the alert. It does not depend on them.
+    /// The silent nodes on which the alert does not depend, because the rule finds it without them.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     silent: BTreeSet<String>,
+    /// The time since which the rule finds the alert while further nodes are silent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    lingering_ms: Option<Millis>,
 }
 
 /// The stored alerts of one rule.
@@ -110,8 +116,20 @@ impl Round<'_> {
             None => (alert, self.now),
         };
         // The alert of one node needs no list, which saves a write when another node dies.
-        let silent = if self.node_of(&alert).is_some() { BTreeSet::new() } else { self.silent.clone() };
-        Record { v: VERSION, alert, written_ms, absent_ms: None, silent }
+        let (silent, lingering_ms) =
+            if self.node_of(&alert).is_some() { Default::default() } else { self.independence(old) };
+        Record { v: VERSION, alert, written_ms, absent_ms: None, silent, lingering_ms }
+    }
+
+    /// Returns [`Record::silent`] and [`Record::lingering_ms`] for an aggregate that was found.
+    fn independence(&self, old: Option<&Record>) -> (BTreeSet<String>, Option<Millis>) {
+        if let Some(old) = old.filter(|old| !self.silent.is_subset(&old.silent)) {
+            let since = old.lingering_ms.map_or(self.now, |since| since.min(self.now));
+            if self.now.saturating_sub(since) < LINGER_MS {
+                return (&old.silent & self.silent, Some(since));
+            }
+        }
+        (self.silent.clone(), None)
     }
 
     fn missed(&self, old: &Record) -> Option<Record> {

@@ -61,14 +61,29 @@ fn a_silent_node_holds_only_the_alerts_that_may_depend_on_it() {
     }
     assert!(stored.keys().eq(BTreeSet::from([&alert(Some(1), 0).0, &alert(None, 0).0])));
     // An aggregate that is true without the node can also become false without it.
-    step(&mut stored, &[None], &[1], 86_410);
-    for second in [86_420, 86_480] {
+    for second in [86_410, 87_010] {
+        step(&mut stored, &[None], &[1], second);
+    }
+    for second in [87_020, 87_080] {
         step(&mut stored, &[], &[1], second);
     }
     assert!(stored.keys().eq([&alert(Some(1), 0).0]));
     // The node is removed.
-    step(&mut stored, &[], &[], 86_490);
+    step(&mut stored, &[], &[], 87_090);
     assert!(stored.is_empty());
+}
+
+#[test]
+fn an_aggregate_stays_when_the_last_data_of_a_silent_node_runs_out() {
+    let mut stored = Records::new();
+    step(&mut stored, &[None], &[], 0);
+    for second in [10, 300] {
+        step(&mut stored, &[None], &[1], second);
+    }
+    for second in [310, 86_400] {
+        step(&mut stored, &[], &[1], second);
+    }
+    assert_eq!(stored.len(), 1);
 }
 
 #[test]
