@@ -236,11 +236,11 @@ fn crashes_back_off_and_failed_updates_pause_or_roll_back() {
     assert_eq!(version(&mesh, 8085), "three");
 
     // Check that a running instance is replaced when its health check starts to fail.
-    let ids = mesh.nodes[0].shoal(["ps", "-q", "--no-trunc"]).ok();
-    let id = ids.split_whitespace().next().expect("an instance runs on every node").to_owned();
-    let _ = mesh.nodes[0].shoal(["exec", &id, "rm", "/bin/probe"]).ok();
-    eventually("it was replaced", SLOW, || {
-        (!mesh.nodes[0].shoal(["ps", "-q", "--no-trunc"]).ok().contains(&id)).then_some(())
-    });
+    // The updates may have left a node without a replica.
+    let ids = |node: usize| mesh.nodes[node].shoal(["ps", "-q", "--no-trunc"]).ok();
+    let node = (0..mesh.nodes.len()).find(|node| !ids(*node).trim().is_empty()).expect("a node runs an instance");
+    let id = ids(node).split_whitespace().next().expect("the instance still runs").to_owned();
+    let _ = mesh.nodes[node].shoal(["exec", &id, "rm", "/bin/probe"]).ok();
+    eventually("it was replaced", SLOW, || (!ids(node).contains(&id)).then_some(()));
     let _ = first.shoal(["service", "wait", "web"]).deadline(SLOW).ok();
 }
