@@ -19,15 +19,6 @@ const ENTRIES_MAX: usize = 32;
 const INTERVAL_MS: Millis = 60_000;
 const INTERVAL_MS_MIN: Millis = 1_000;
 const WITHIN_MS: Millis = 300_000;
-const UNITS: [(&str, Millis); 7] = [
-    ("y", 365 * 86_400_000),
-    ("w", 7 * 86_400_000),
-    ("d", 86_400_000),
-    ("h", 3_600_000),
-    ("m", 60_000),
-    ("s", 1_000),
-    ("ms", 1),
-];
 /// The longest duration, as in Go.
 const DURATION_MS_MAX: Millis = i64::MAX / 1_000_000;
 
@@ -72,24 +63,9 @@ pub fn parse(text: &str, check_search: CheckSearch<'_>) -> Result<Vec<Group>, Er
     Ok(groups)
 }
 
-/// Parses a duration of Prometheus, such as `1h30m` or `2w`.
+/// Parses a duration such as `1h30m` or `2w`. Zero needs no unit.
 pub fn duration(text: &str) -> Option<Millis> {
-    if text == "0" {
-        return Some(0);
-    }
-    let mut units = UNITS.iter();
-    let mut rest = text;
-    let mut total: Millis = 0;
-    loop {
-        let (count, tail) = rest.split_at(rest.find(|letter: char| !letter.is_ascii_digit())?);
-        let (unit, tail) = tail.split_at(tail.find(|letter: char| letter.is_ascii_digit()).unwrap_or(tail.len()));
-        let (_, length) = units.find(|(name, _)| *name == unit)?;
-        total = total.checked_add(count.parse::<Millis>().ok()?.checked_mul(*length)?)?;
-        rest = tail;
-        if rest.is_empty() {
-            return (total <= DURATION_MS_MAX).then_some(total);
-        }
-    }
+    if text == "0" { Some(0) } else { promql::parse_duration(text).filter(|millis| *millis <= DURATION_MS_MAX) }
 }
 
 fn group(node: &Node, check_search: CheckSearch<'_>) -> Result<Group, Error> {
