@@ -111,9 +111,13 @@ fn rule(node: &Node, group: &Node, check_search: CheckSearch<'_>) -> Result<Rule
             (name(alert)?, Kind::Search { query, above: count(node, "above")?, within_ms })
         }
         (None, Some(record), _) => {
-            // Generators write `for: 0m` into every rule, which Prometheus accepts.
-            let unused = if time(node, "for")?.unwrap_or(0) == 0 { &["for"][..] } else { &[] };
-            check_fields(node, &[&["record", "expr", "labels"][..], unused].concat())?;
+            // Generators write an alert's fields into every rule. Prometheus accepts empty ones.
+            let mut known = vec!["record", "expr", "labels"];
+            for key in ["for", "keep_firing_for"] {
+                known.extend((time(node, key)?.unwrap_or(0) == 0).then_some(key));
+            }
+            known.extend(entries(node, "annotations", false)?.is_empty().then_some("annotations"));
+            check_fields(node, &known)?;
             let name = name(record)?;
             if name.contains(['{', '}']) {
                 return Err(fault(record, "`record` is the name of a metric; put labels into `labels`"));
@@ -270,8 +274,18 @@ mod tests {
         assert_ne!(id("alert: A\nexpr: up"), id("alert: A\nexpr: up\nlabels: {a: 1}"));
         let twins = parse("groups: [{name: g, rules: [&a {alert: A, expr: up}, *a]}]", &|_| Ok(())).unwrap();
         assert_ne!(twins[0].rules[0].id, twins[0].rules[1].id);
-        assert_eq!(id("record: a\nexpr: up"), id("record: a\nexpr: up\nfor: 0m"));
         assert_eq!(parse("# nothing\n", &|_| Ok(())), Ok(Vec::new()));
+    }
+
+    #[test]
+    fn a_recording_rule_may_have_the_fields_of_an_alert_only_if_they_are_empty() {
+        let record = |field: &str| read(&format!("record: a\nexpr: up\n{field}"));
+        for empty in ["for: 0m", "keep_firing_for: 0s", "annotations: {}", "annotations:"] {
+            assert_eq!(record(empty), record(""), "{empty}");
+        }
+        for used in ["for: 1m", "keep_firing_for: 1m", "annotations: {a: b}"] {
+            assert!(record(used).is_err(), "{used}");
+        }
     }
 
     #[test]
