@@ -111,7 +111,8 @@ fn entry(view: &ForwardView) -> Entry {
     let state = match nodes.iter().filter(|progress| progress.error.is_some()).count() {
         0 if nodes.is_empty() => "starting".to_owned(),
         0 if nodes.iter().any(|progress| progress.dropped > 0) => "has dropped data".to_owned(),
-        0 => "ok".to_owned(),
+        0 if nodes.iter().any(|progress| progress.has_delivered) => "ok".to_owned(),
+        0 => "nothing sent yet".to_owned(),
         count => format!("retrying on {count} of {} nodes", nodes.len()),
     };
     let cells = vec![
@@ -132,14 +133,21 @@ mod tests {
     use client::view::ForwardProgress;
 
     #[test]
-    fn a_target_that_refuses_data_is_not_ok() {
-        let view = ForwardView {
-            name: "loki".to_owned(),
-            protocol: ForwardProtocol::Loki,
-            origin: "http://loki:3100".to_owned(),
-            filter: None,
-            nodes: vec![ForwardProgress { dropped: 1, ..ForwardProgress::default() }],
-        };
-        assert_eq!(entry(&view).cells.last().unwrap(), "has dropped data");
+    fn a_target_is_ok_only_if_it_has_accepted_data_and_refused_none() {
+        for (has_delivered, dropped, state) in [
+            (false, 0, "nothing sent yet"),
+            (true, 0, "ok"),
+            (false, 1, "has dropped data"),
+            (true, 1, "has dropped data"),
+        ] {
+            let view = ForwardView {
+                name: "loki".to_owned(),
+                protocol: ForwardProtocol::Loki,
+                origin: "http://loki:3100".to_owned(),
+                filter: None,
+                nodes: vec![ForwardProgress { has_delivered, dropped, ..ForwardProgress::default() }],
+            };
+            assert_eq!(entry(&view).cells.last().unwrap(), state);
+        }
     }
 }

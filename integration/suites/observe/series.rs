@@ -135,6 +135,9 @@ fn errors_and_replicas_are_stored_once_and_forwarded_after_an_outage() {
     await_value(&remote, r#"max_over_time(shoal_route_requests_total{code="5xx",node="n2"}[5m])"#, "82");
     await_value(&remote, "count(count_over_time(shoal_service_replicas_wanted[5m]))", "1");
     await_value(&remote, "count(count_over_time(node_load1[5m]))", "3");
+    eventually("both targets have accepted data", PATIENCE, || {
+        (!shoal(first, "forward ls").ok().contains("nothing sent yet")).then_some(())
+    });
     let _ = shoal(first, "forward rm store lines").ok();
     let _ = shoal(first, "service rm shop").ok();
     await_value(&own_api(first), "absent(shoal_service_replicas_wanted)", "1");

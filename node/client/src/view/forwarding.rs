@@ -68,6 +68,8 @@ pub struct ForwardProgress {
     pub node: String,
     /// The age of the oldest data that the node has yet to send.
     pub lag_ms: u64,
+    /// True once the target has accepted a request since the node's start.
+    pub has_delivered: bool,
     /// The reason why the last attempt failed. The node tries again.
     pub error: Option<String>,
     /// The number of batches that were lost since the node's start.

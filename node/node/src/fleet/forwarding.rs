@@ -23,6 +23,8 @@ pub(crate) struct Forwarded(Mutex<BTreeMap<String, Progress>>);
 pub(crate) struct Progress {
     /// The target has all data up to this time.
     pub(crate) sent_until: Option<Millis>,
+    /// True once the target has accepted a request.
+    pub(crate) has_delivered: bool,
     failures: u32,
     failure: Option<Trouble>,
     losses: u64,
@@ -85,6 +87,7 @@ impl Progress {
         ForwardProgress {
             node: String::new(),
             lag_ms: self.sent_until.map_or(0, |until| now.saturating_sub(until).max(0).unsigned_abs()),
+            has_delivered: self.has_delivered,
             error: self.failure.as_ref().map(Trouble::text),
             dropped: self.losses,
             last_drop: self.loss.as_ref().map(|(_, trouble)| trouble.text()),

@@ -225,7 +225,8 @@ impl Sender<'_> {
                         Verdict::Refused if harmless != Some(status.as_u16()) => {
                             return self.report(|progress| progress.lose(trouble, now_ms()));
                         }
-                        Verdict::Accepted | Verdict::Refused => return,
+                        Verdict::Accepted => return self.report(|progress| progress.has_delivered = true),
+                        Verdict::Refused => return,
                     }
                 }
                 Ok(Err(error)) => trouble("the target does not answer", &error.to_string()),
