@@ -31,9 +31,12 @@ pub(crate) mod service;
 pub(crate) mod stack;
 mod stats_history;
 mod system;
+mod table;
 mod target;
 mod ui;
 pub(crate) mod volume;
+
+pub(crate) use table::{Command, Group, Scope, with_commands};
 
 use crate::error::Error;
 use crate::log::Log;
@@ -42,6 +45,7 @@ use crate::remote::selection::Selection;
 use clap::{ArgMatches, Args, FromArgMatches};
 use std::path::PathBuf;
 use std::process::{ExitCode, Termination};
+use table::no_command;
 
 /// Options accepted by every command.
 #[derive(Debug, Clone, Default, Args)]
@@ -628,154 +632,6 @@ const CONTEXT: &[Command] = &[
     command!("import", context::import(&context::Import)),
 ];
 
-/// Commands listed under one heading of the top-level help.
-#[derive(Debug)]
-pub(crate) struct Group {
-    pub(crate) title: &'static str,
-    pub(crate) scope: Scope,
-    pub(crate) commands: &'static [Command],
-}
-
-impl Group {
-    /// Returns the top-level command `name`, if this group has it.
-    pub(crate) fn find(&self, name: &str) -> Option<&'static Command> {
-        self.commands.iter().find(|command| command.name == name)
-    }
-}
-
-/// The kind of state that a group of commands operates on: this host's, the cluster's, or none.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Scope {
-    /// Containers, images and networks of this host. For non-root users, these commands run in a
-    /// user namespace.
-    Host,
-    /// Mesh state, accessed through a node's API socket.
-    Mesh,
-    /// The command needs no stored state and does not read `config.toml`. Examples are `help` and
-    /// `man`.
-    Tool,
-}
-
-type Run = fn(&Global, ArgMatches) -> Result<ExitCode, Error>;
-
-/// An entry in the command table.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Command {
-    pub(crate) name: &'static str,
-    aliases: &'static [&'static str],
-    /// The description shown by `--help`. If `None`, clap uses the doc comment of the command's
-    /// argument struct. Commands that share one argument struct set this to get distinct
-    /// descriptions.
-    about: Option<&'static str>,
-    pub(crate) hidden: bool,
-    /// The exit code to return when shoal itself, rather than the container, fails. `None` selects
-    /// the default.
-    exit_code: Option<u8>,
-    /// `true` if the command initializes logging itself.
-    own_log: bool,
-    /// `true` if [`compose::Flags`] are accepted between this command and its subcommand.
-    compose_flags: bool,
-    /// The handler, or `None` if a subcommand is required.
-    action: Option<Action>,
-    commands: &'static [Self],
-}
-
-/// A command's argument definitions and handler.
-#[derive(Debug, Clone, Copy)]
-struct Action {
-    arguments: fn(clap::Command) -> clap::Command,
-    run: Run,
-}
-
-impl Command {
-    const fn new(
-        name: &'static str,
-        aliases: &'static [&'static str],
-        arguments: fn(clap::Command) -> clap::Command,
-        run: Run,
-    ) -> Self {
-        Self { aliases, about: None, action: Some(Action { arguments, run }), ..Self::group(name, "", &[]) }
-    }
-
-    const fn group(name: &'static str, about: &'static str, commands: &'static [Self]) -> Self {
-        Self {
-            name,
-            aliases: &[],
-            about: Some(about),
-            hidden: false,
-            exit_code: None,
-            own_log: false,
-            compose_flags: false,
-            action: None,
-            commands,
-        }
-    }
-
-    /// Adds optional subcommands to a command that can also run on its own.
-    const fn with_commands(self, commands: &'static [Self]) -> Self {
-        Self { commands, ..self }
-    }
-
-    const fn about(self, about: &'static str) -> Self {
-        Self { about: Some(about), ..self }
-    }
-
-    const fn hidden(self) -> Self {
-        Self { hidden: true, ..self }
-    }
-
-    const fn with_codes_of_the_container(self) -> Self {
-        Self { exit_code: Some(NOT_OF_THE_CONTAINER), ..self }
-    }
-
-    const fn with_log_of_its_own(self) -> Self {
-        Self { own_log: true, ..self }
-    }
-
-    const fn with_compose_flags(self) -> Self {
-        Self { compose_flags: true, ..self }
-    }
-
-    /// Returns the clap definition of this command and its subcommands.
-    pub(crate) fn definition(&self) -> clap::Command {
-        let command = clap::Command::new(self.name);
-        let command = match self.action {
-            Some(action) if self.commands.is_empty() => (action.arguments)(command),
-            Some(action) => (action.arguments)(command)
-                .subcommands(self.commands.iter().map(Self::definition))
-                .subcommand_negates_reqs(true)
-                .args_conflicts_with_subcommands(true),
-            None if self.compose_flags => with_commands(compose::Flags::augment_args(command), self.commands.iter()),
-            None => with_commands(command, self.commands.iter()),
-        };
-        let command = command.visible_aliases(self.aliases.iter().copied()).hide(self.hidden);
-        match self.about {
-            Some(about) => command.about(about).long_about(None),
-            None => command,
-        }
-    }
-
-    fn run(&self, global: &Global, mut matches: ArgMatches) -> Result<ExitCode, Error> {
-        let flags = self.compose_flags.then(|| compose::Flags::from_arg_matches(&matches)).transpose()?;
-        let with_flags = flags.map(|compose| Global { compose, ..global.clone() });
-        let global = with_flags.as_ref().unwrap_or(global);
-        if let Some((name, matches)) = matches.remove_subcommand() {
-            let below = self.commands.iter().find(|command| command.name == name);
-            return below.ok_or_else(no_command)?.run(global, matches);
-        }
-        let action = self.action.ok_or_else(no_command)?;
-        if !self.own_log {
-            global.log.begin()?;
-        }
-        (action.run)(global, matches)
-    }
-}
-
-/// Adds subcommands to `command` and makes choosing one mandatory.
-pub(crate) fn with_commands(command: clap::Command, commands: impl Iterator<Item = &'static Command>) -> clap::Command {
-    command.subcommands(commands.map(Command::definition)).subcommand_required(true).arg_required_else_help(true)
-}
-
 /// Returns all top-level commands.
 pub(crate) fn all() -> impl Iterator<Item = &'static Command> {
     GROUPS.iter().flat_map(|group| group.commands)
@@ -819,9 +675,4 @@ pub(crate) fn run(groups: &[Group], mut matches: ArgMatches, selection: Option<S
         container::enter_rootless(&global)?;
     }
     command.run(&global, matches)
-}
-
-/// Returns the error for a missing subcommand. The parser normally rejects that case first.
-fn no_command() -> Error {
-    Error::new("a command is needed").hint("shoal --help").code(2)
 }
