@@ -18,6 +18,7 @@ pub(crate) mod grep;
 pub(crate) mod image;
 mod job;
 mod kv;
+mod lock;
 mod log_query;
 pub(crate) mod mesh;
 pub(crate) mod migrate;
@@ -33,6 +34,7 @@ mod stats_history;
 mod system;
 mod table;
 mod target;
+mod template;
 mod ui;
 pub(crate) mod volume;
 
@@ -200,7 +202,10 @@ pub(crate) const GROUPS: &[Group] = &[
             Command::group("forward", "Manage the systems to which all nodes send their metrics or logs", FORWARD),
             Command::group("secret", "Manage secrets, such as passwords, that services get as files", SECRET),
             Command::group("config", "Manage configuration files that services get from the mesh", CONFIG),
-            Command::group("kv", "Manage the key-value store that is replicated to every node", KV),
+            Command::group("kv", "Manage the keys that are replicated to every node, or the consistent keys", KV)
+                .with_group_flags(kv::add_flags),
+            command!("template", template::run(&template::Args)),
+            command!("lock", lock::run::run(lock::run::Run)).with_codes_of_the_container().with_commands(LOCK),
         ],
     },
     Group {
@@ -618,6 +623,13 @@ const KV: &[Command] = &[
     command!("ls" | "list", kv::ls(&kv::Ls)),
     command!("rm", kv::rm(&kv::Rm)),
     command!("watch", kv::watch(&kv::Watch)),
+];
+
+const LOCK: &[Command] = &[
+    command!("ls" | "list", lock::ls(&lock::Ls)),
+    command!("break", lock::take_away(lock::Break)),
+    command!("status", lock::group::status(&lock::group::Status)),
+    command!("recover", lock::group::recover(&lock::group::Recover)),
 ];
 
 const CONTEXT: &[Command] = &[

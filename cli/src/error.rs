@@ -96,6 +96,11 @@ impl Error {
         &self.message
     }
 
+    /// Returns the message and its causes on one line.
+    pub(crate) fn summary(&self) -> String {
+        plain(&[std::slice::from_ref(&self.message), &self.causes].concat().join(": "))
+    }
+
     /// Prints the error on stderr and returns its exit code.
     pub(crate) fn report(&self) -> ExitCode {
         eprintln!("shoal: {}", plain(&self.message));

@@ -84,7 +84,9 @@ impl std::str::FromStr for Filter {
 
 impl Filter {
     fn targets(&self, rest: LevelFilter) -> Targets {
-        Targets::new().with_default(self.rest.unwrap_or(rest)).with_targets(self.named.iter().cloned())
+        // openraft logs an error for each message that a missing voter does not answer.
+        let quiet = Targets::new().with_target("openraft", LevelFilter::OFF);
+        quiet.with_default(self.rest.unwrap_or(rest)).with_targets(self.named.iter().cloned())
     }
 }
 

@@ -8,8 +8,8 @@ use clap::error::{ContextKind, ContextValue, ErrorFormatter, ErrorKind};
 use std::error::Error as _;
 use std::ffi::OsString;
 
-/// Unsupported docker and podman commands, with suggested alternatives.
-const UNSUPPORTED_COMMANDS: [(&str, &str); 14] = [
+/// Unsupported commands of other tools, with suggested alternatives.
+const UNSUPPORTED_COMMANDS: [(&str, &str); 15] = [
     (
         "swarm",
         "`shoal mesh up` creates a mesh, `shoal mesh up --join TOKEN` joins one; there are no dedicated managers",
@@ -27,18 +27,20 @@ const UNSUPPORTED_COMMANDS: [(&str, &str); 14] = [
     ("unshare", "not supported: rootless commands enter the user namespace by themselves"),
     ("mount", "not supported: `shoal cp` reads and writes a container's files"),
     ("init", "not supported"),
+    ("consul", "`shoal mesh up --consul 127.0.0.1:8500` serves the API that the `consul` command uses"),
 ];
 
 /// Commands that shoal does not have yet, with the nearest alternative.
 const MISSING_COMMANDS: [(&str, &str); 1] = [("shoal cron", "use `shoal job create --schedule EXPRESSION`")];
 
-/// Unsupported docker and podman flags, with an explanation or alternative.
-const UNSUPPORTED_FLAGS: [(&str, &str); 18] = [
+/// Unsupported or misplaced flags, with an explanation or alternative.
+const UNSUPPORTED_FLAGS: [(&str, &str); 19] = [
     ("-H", "put it before the command: shoal -H ssh://HOST COMMAND"),
     ("--host", "put it before the command: shoal --host ssh://HOST COMMAND"),
     ("--context", "put it before the command: shoal --context NAME COMMAND"),
     ("--link", "not supported: containers on a network from `shoal network create` reach each other by name"),
     ("--compatibility", "not supported: `deploy` limits always apply, and `container_name` sets any name"),
+    ("--consul", "only services and `mesh up` have it; a container takes --annotation shoal.consul=read or write"),
     ("--isolation", "only for Windows"),
     ("--platform-os", "only for Windows"),
     ("--config", "not supported yet: mount a file"),
@@ -89,6 +91,7 @@ fn explained(mut error: clap::Error, words: &[OsString]) -> clap::error::Error<F
         .map(str::to_owned)
         .or_else(|| missing_hint(&error, command))
         .or_else(|| inverting(command, words))
+        .or_else(|| separating(&error, command, words))
         .or_else(|| adding(&error, command));
     if let Some(hint) = hint {
         for kind in SUGGESTIONS {
@@ -127,6 +130,13 @@ fn inverting(command: &clap::Command, words: &[OsString]) -> Option<String> {
     let is_flag = |word: &OsString| matches!(word.to_str(), Some("-v" | "-iv" | "-vi" | "--invert-match"));
     (command.get_name() == "grep" && words.iter().any(is_flag))
         .then(|| "there is no -v; to exclude a word, put - before it: shoal grep -- -WORD".to_owned())
+}
+
+/// Explains the `--` of `shoal lock`, which `flock` and `consul lock` do not need.
+fn separating(error: &clap::Error, command: &clap::Command, words: &[OsString]) -> Option<String> {
+    let is_about_flag = texts(error.get(ContextKind::InvalidArg)).iter().any(|word| word.starts_with('-'));
+    (command.get_name() == "lock" && !is_about_flag && !words.iter().any(|word| word == "--"))
+        .then(|| "put -- before the command to run; the subcommands are ls, break, status and recover".to_owned())
 }
 
 /// Suggests `--NAME-add` for an unknown flag `--NAME`, if the command has such a flag.
@@ -270,6 +280,15 @@ mod tests {
             let group = node.find_subcommand(group).expect("a group");
             visit(group, &["shoal".to_owned(), group.get_name().to_owned()]);
         }
+    }
+
+    #[test]
+    fn habits_from_consul_get_hints() {
+        assert!(error_text(&["shoal", "lock", "backup", "echo"]).contains("put -- before"));
+        assert!(error_text(&["shoal", "lock", "stauts"]).contains("status and recover"));
+        assert!(!error_text(&["shoal", "lock", "--ttl", "5", "backup"]).contains("put -- before"));
+        assert!(error_text(&["shoal", "run", "--consul", "read", "image"]).contains("shoal.consul=read"));
+        assert!(error_text(&["shoal", "consul", "members"]).contains("mesh up --consul"));
     }
 
     #[test]

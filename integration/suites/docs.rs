@@ -89,6 +89,8 @@ fn read(name: &str) {
         .folder(&work)
         .env("BIN", binaries::folder())
         .env("BIN_SCRATCH", &own)
+        .env("TOP", top())
+        .env("CLIENTS", binaries::clients_folder())
         .env("HOSTS", list.trim_end())
         .deadline(PATIENCE)
         .run();
@@ -131,6 +133,7 @@ documents! {
     backup_and_restore: "docs/how-to/backup.md",
     secrets_and_configs: "docs/how-to/secrets.md",
     a_database_kept: "docs/how-to/data-of-services.md",
+    patroni: "docs/how-to/patroni.md",
     a_deploy_followed: "docs/how-to/follow-a-deploy.md",
     dockers_tools: "docs/how-to/use-dockers-tools.md",
     the_api: "docs/how-to/use-the-api.md",
@@ -141,5 +144,6 @@ documents! {
     prometheus: "docs/how-to/prometheus.md",
     graphs: "docs/how-to/draw-graphs.md",
     grafana: "docs/how-to/grafana.md",
+    from_consul: "docs/how-to/migrate-from-consul.md",
     graylog: "docs/how-to/graylog.md",
 }

@@ -9,7 +9,7 @@
 mod clients;
 mod diagnosis;
 mod plan;
-mod postgres;
+pub(crate) mod postgres;
 mod site;
 mod step;
 

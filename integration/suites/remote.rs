@@ -119,6 +119,9 @@ fn https_needs_the_right_key_and_an_operator_token_and_is_audited() {
         let out = command.run().expect_failure();
         assert!(out.stderr.contains(reason), "{}", out.stderr);
     };
+    rig.write("in", r#"{{meshKey "colour"}} {{file "value"}} {{len nodes}}"#);
+    let _ = rig.shoal("template --once in:out").env("SHOAL_TOKEN", rig.token("reader")).ok();
+    assert_eq!(rig.read("out"), "hidden hidden 1");
     refused(rig.shoal("ps").env("SHOAL_TOKEN", rig.token("reader")), "needs an operator");
     refused(rig.shoal("ps").env("SHOAL_TOKEN", "wrong"), "not known");
     refused(rig.shoal("ps").env("SHOAL_TLS_PIN", "sha256//AAAA"), "does not match the pin");

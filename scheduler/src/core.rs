@@ -17,6 +17,7 @@ mod fallback;
 mod homes;
 mod images;
 pub mod jobs;
+mod leases;
 pub mod leaving;
 pub mod moves;
 mod nodes;
@@ -30,6 +31,7 @@ mod revisions;
 pub mod runs;
 mod scale;
 mod sharing;
+mod sides;
 mod sources;
 mod spread;
 mod stacks;
@@ -140,6 +142,10 @@ pub enum Event {
     Scale(String, Option<service::ScaleRow>),
     /// The request to rebalance the mesh was written; `None` if it was removed.
     Rebalance(Option<service::RebalanceRow>),
+    /// The voters of the class `majority` were recorded; `None` if their row was removed.
+    Voters(Option<service::VotersRow>),
+    /// The lease of the local instance with this id has changed.
+    Lease(String, crate::lease::News),
     /// The releases of the named stack changed; `None` if the stack was removed.
     Stack(String, Option<Box<service::stack::StackRow>>),
     /// The counters of all proxies were read, to judge the canaries of the named services.
@@ -226,6 +232,12 @@ pub enum Action {
     PutRollout(String, RolloutRow),
     /// Write the request to rebalance the mesh, because it has completed.
     PutRebalance(service::RebalanceRow),
+    /// Write the voters of the class `majority`.
+    PutVoters(service::VotersRow),
+    /// Obtain a lease and keep renewing it. Its changes come as [`Event::Lease`].
+    HoldLease(Box<crate::lease::Need>),
+    /// Stop renewing the lease of an instance. Release it only if the container `is_dead`.
+    EndLease { id: String, is_dead: bool },
     /// Write a service's definition to the replicated table. Used for automatic rollbacks.
     PutService(Box<ServiceRow>),
     /// Resolve a conflict between concurrent edits of a service, by replacing the current version
@@ -335,6 +347,7 @@ struct LocalInstance {
     seen: bool,
     /// True once this node has tried to register itself as the owner of the instance's volumes.
     claimed: bool,
+    lease: leases::LocalLease,
 }
 
 /// Per-service timers and placement state. Times are by the local clock.
@@ -434,6 +447,7 @@ pub struct Core {
     /// The counts of autoscaled services, by name.
     scales: BTreeMap<String, scale::Scale>,
     brake: brake::Brake,
+    side: sides::Side,
     schedules: runs::Schedules,
     priorities: preemption::Priorities,
     quotas: quotas::Quotas,
@@ -506,6 +520,8 @@ impl Core {
             }
             Event::Stack(name, row) => self.stack_changed(name, row),
             Event::Rebalance(request) => self.rebalance_requested(request),
+            Event::Voters(row) => self.voters_changed(row),
+            Event::Lease(id, news) => self.lease_changed(&id, news),
             Event::Scale(name, row) => self.scale_changed(name, row),
             Event::ProxiesRead(names, readings) => names.iter().for_each(|name| self.proxies_read(name, &readings)),
             Event::Home(row) => self.home_changed(*row),
@@ -638,6 +654,14 @@ impl Core {
             Some(node) if node.away && (row.revision != service.revision || service.spec.mode == Mode::Global) => {
                 NodeEffect::Lost
             }
+            // Its lease ends without its node, so a later class must not keep its place.
+            Some(node)
+                if row.lease.is_some()
+                    && node.liveness == NodeLiveness::Down
+                    && self.now >= node.silent_since_ms.saturating_add(service.spec.lost_after_ms) =>
+            {
+                NodeEffect::Lost
+            }
             Some(node) => match standing(service, node, self.now) {
                 NodeEffect::Good if row.rebalancing && row.revision == service.revision => NodeEffect::Leaving,
                 effect => effect,
@@ -684,6 +708,7 @@ impl Core {
         self.changes.record(name);
         let old = self.services.get(name).map(|known| &known.row.spec);
         let new = known.as_ref().map(|known| &known.row.spec);
+        self.side.is_stale |= new.is_some_and(|spec| !spec.partition.is_default());
         self.priorities.replace_service(old, new);
         self.quotas.replace_service(old, new);
         for port in self.services.remove(name).iter().flat_map(|old| &old.row.spec.ports) {
@@ -757,6 +782,7 @@ impl Core {
         let Some(row) = self.replace_instance(id, None) else { return };
         self.works_since.remove(id);
         self.ended_seen.remove(id);
+        self.end_lease(id, None);
         self.own.remove(id);
         if let Some(ids) = self.by_service.get_mut(&row.service_id) {
             ids.remove(id);
@@ -777,6 +803,7 @@ impl Core {
     }
 
     fn all_dirty(&mut self) {
+        self.side.is_stale = true;
         self.dirty.extend(self.services.keys().cloned());
         self.all_own_dirty();
     }
@@ -808,6 +835,7 @@ impl Core {
         if self.repair.paused_until.is_some() {
             return;
         }
+        self.review_side();
         self.begin_sharing();
         self.do_duties();
         if !self.settled() {

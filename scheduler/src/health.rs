@@ -100,6 +100,7 @@ pub(crate) mod tests {
             no_image: false,
             rebalancing: false,
             handover: None,
+            lease: None,
             failure: None,
             last_log: None,
             oom: None,

@@ -45,6 +45,7 @@ impl InstanceConfig {
             let time = text::time::timestamp(run.time().saturating_mul(1_000_000));
             container.env.extend([format!("SHOAL_JOB_RUN={run}"), format!("SHOAL_JOB_TIME={time:.0}")]);
         }
+        container.env.extend(self.instance.fencing_token().map(|token| format!("SHOAL_FENCING_TOKEN={token}")));
         for mount in &mut container.mounts {
             *mount = self.filled_mount(mount)?;
         }

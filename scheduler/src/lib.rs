@@ -15,6 +15,7 @@ pub mod generic_resource;
 pub mod health;
 pub mod home;
 pub mod instance;
+pub mod lease;
 pub mod mirror;
 pub mod one_off;
 pub mod place;

@@ -20,12 +20,14 @@ pub enum NodeEffect {
 /// Classifies a service's instances on `node` as good, leaving or lost at time `now`.
 #[must_use]
 pub fn standing(service: &Service, node: &Node, now: Ms) -> NodeEffect {
+    // Without its node process, nothing renews the lease of a `single` instance.
+    let runs_on = node.away && !service.spec.is_single();
+    let lost_at = node.silent_since_ms.saturating_add(service.spec.replace_after_ms());
     match node.liveness {
         NodeLiveness::Left => return NodeEffect::Lost,
-        NodeLiveness::Down if !node.away && now >= node.silent_since_ms.saturating_add(service.spec.lost_after_ms) => {
-            return NodeEffect::Lost;
-        }
-        _ if node.has_stale_instances => return NodeEffect::Lost,
+        NodeLiveness::Down if !runs_on && now >= lost_at => return NodeEffect::Lost,
+        // A restarted node reports its containers within seconds, and `hold` waits for that.
+        _ if node.has_stale_instances && service.spec.partition.hold_for().is_none() => return NodeEffect::Lost,
         _ => {}
     }
     let moved = node.policy.availability == Availability::Drain

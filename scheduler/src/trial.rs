@@ -104,7 +104,7 @@ pub fn is_withheld(service: &ServiceRow, instance: &InstanceRow) -> bool {
 /// Removes the instances that a trial keeps from traffic. `services` are keyed by id.
 ///
 /// After a blue-green promotion, an old instance serves only while its replica has no other.
-pub(crate) fn with_traffic<'a>(
+pub fn with_traffic<'a>(
     working: impl Iterator<Item = &'a InstanceRow>,
     services: &BTreeMap<&str, &ServiceRow>,
     nodes: &BTreeMap<NodeId, &Node>,

@@ -44,6 +44,8 @@ pub enum Observed {
     },
     /// This node lacks a host path that the container needs, so no container was created.
     NoSource { path: String },
+    /// The guard of the container's lease has ended the container.
+    Fenced { code: i32, message: String },
     /// The container exited, failed to start or no longer exists.
     Ended {
         /// The exit code, when there is one.

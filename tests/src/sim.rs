@@ -2,6 +2,7 @@
 //! time. It uses no sockets or threads, so a seed always replays identically.
 
 pub mod checks;
+pub mod classes;
 pub mod figures;
 pub mod inject;
 pub mod monitor;

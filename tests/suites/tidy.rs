@@ -238,7 +238,7 @@ const SYSTEM: &[&str] = &[
     "UnixListener::",
     "UnixDatagram::",
     "std::process",
-    "Command::",
+    "Command::new",
     "SystemTime::now",
     "Instant::now",
     "env::args",

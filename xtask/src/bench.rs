@@ -2,6 +2,7 @@
 //! They make no assertions.
 
 pub(crate) mod bundle;
+mod catalog;
 mod engine;
 mod figure;
 mod image;
@@ -33,7 +34,9 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
         Some("network") => network::run(&args[1..]),
         Some("wake") => services::wake::run(&args[1..]),
         Some("services") => services::run(&args[1..]),
-        _ => Err("bench takes one of: runtime image engine compose api build mesh proxy observe network services wake"
+        Some("catalog") => catalog::run(&args[1..]),
+        _ => Err("bench takes one of: runtime image engine compose api build mesh proxy observe network services \
+                  wake catalog"
             .into()),
     }
 }

@@ -22,6 +22,8 @@ const DOCKER_CONDA: &str = "docker-cli=28.3.1";
 pub(crate) const COMPOSE: &str = "docker-compose=2.40.1";
 const TRAEFIK: &str = "traefik=3.7.1";
 const CADDY: &str = "caddy=2.11.2";
+/// Debian builds Prometheus without `consul_sd`.
+const PROMETHEUS_WITH_CONSUL: &str = "prometheus=2.34";
 const NODE: &str = "nodejs=22.22.3";
 
 /// Packages of Debian forky. Debian 12 has only Prometheus 2. The last one holds the test data of
@@ -34,6 +36,7 @@ const MONITORING: &[&str] = &[
     "golang-github-prometheus-prometheus-dev",
 ];
 const MAIL_SERVER: &str = "aiosmtpd==1.4.6";
+const PATRONI: &[&str] = &["patroni[consul,psycopg3]==4.1.5"];
 
 /// Testcontainers and the libraries that send its requests.
 const PYTHON_LIBRARIES: &[&str] = &["testcontainers==4.15.0", "docker==7.2.0", "requests==2.34.2", "urllib3==2.8.1"];
@@ -55,10 +58,11 @@ pub(crate) const PAGE_PACKAGES: &[&str] = &[
     "typescript@5.9.3",
 ];
 
-/// Unpacks packages into the folder `$0`. apt gets its own state, so the machine's is unchanged.
+/// Unpacks packages of the suite `$SUITE` into the folder `$0`. apt gets its own state, so the
+/// machine's is unchanged.
 const UNPACK: &str = r#"
 mkdir -p "$0/apt/lists/partial" "$0/apt/parts" && cd "$0/apt"
-echo 'deb http://deb.debian.org/debian forky main' > sources.list
+echo "deb http://deb.debian.org/debian $SUITE main" > sources.list
 touch status
 cat > config <<END
 Dir::Etc { SourceList "$PWD/sources.list"; SourceParts "$PWD/parts"; };
@@ -82,12 +86,15 @@ pub(crate) fn install() -> Result<()> {
     ansible()?;
     monitoring()?;
     mail_server()?;
+    link("consul", &consul()?)?;
+    pip("patroni", PATRONI)?;
     if find("micromamba").is_none() {
         println!("clients: docker compose, Traefik and Node.js are not installed, because they need micromamba");
         return Ok(());
     }
     link("docker-compose", &docker_compose()?)?;
     link("traefik", &program("traefik", TRAEFIK)?)?;
+    program("prometheus", PROMETHEUS_WITH_CONSUL)?;
     page_packages()?;
     let libraries = npm("javascript", &[&["--before", NODE_LIBRARIES_DATE], NODE_LIBRARIES].concat())?;
     link("devcontainer", &libraries.join(".bin/devcontainer"))
@@ -106,13 +113,18 @@ pub(crate) fn proxies() -> Result<[PathBuf; 2]> {
 /// Installs wireguard-go for `bench network`, and returns its path. Debian 12's build is from 2022,
 /// and lacks segmentation offload.
 pub(crate) fn wireguard_go() -> Result<PathBuf> {
-    Ok(forky("wireguard-go", &["wireguard-go"])?.join("usr/bin/wireguard-go"))
+    Ok(debian("forky", "wireguard-go", &["wireguard-go"])?.join("usr/bin/wireguard-go"))
 }
 
 /// Installs Prometheus 3, Alertmanager, vmalert and their tools, and returns the folder that holds
 /// their `usr`.
 pub(crate) fn monitoring() -> Result<PathBuf> {
-    forky("monitoring", MONITORING)
+    debian("forky", "monitoring", MONITORING)
+}
+
+/// Installs Consul 1.8.7, the last version that Debian built, and returns its path.
+pub(crate) fn consul() -> Result<PathBuf> {
+    Ok(debian("bullseye", "consul", &["consul"])?.join("usr/bin/consul"))
 }
 
 /// Installs aiosmtpd, and returns the folder for `PYTHONPATH`.
@@ -182,11 +194,11 @@ fn conda(name: &str, package: &str) -> Result<PathBuf> {
     })
 }
 
-/// Unpacks packages of Debian forky into the folder `name`, and returns the folder.
-fn forky(name: &str, packages: &[&str]) -> Result<PathBuf> {
+/// Unpacks packages of a suite of Debian into the folder `name`, and returns the folder.
+fn debian(suite: &str, name: &str, packages: &[&str]) -> Result<PathBuf> {
     install_once(name, packages, |place| {
         let mut command = Command::new("sh");
-        command.args(["-ec", UNPACK]).arg(place).args(packages);
+        command.args(["-ec", UNPACK]).arg(place).args(packages).env("SUITE", suite);
         command
     })
 }

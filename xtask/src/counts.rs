@@ -132,6 +132,13 @@ pub(crate) const COUNTS: &[Count] = &[
         variable: Some("SHOAL_OBSERVE_ROUNDS"),
     },
     Count {
+        name: "patroni",
+        round: "kills, freezes, power cuts and partitions of Patroni with three PostgreSQL servers (--seed S)",
+        ci: 0,
+        soak: 50,
+        variable: None,
+    },
+    Count {
         name: "alerts",
         round: "power cuts of each of three hosts, with the seconds until the mail",
         ci: 0,
@@ -144,6 +151,13 @@ pub(crate) const COUNTS: &[Count] = &[
         ci: 300,
         soak: 5_000,
         variable: Some("SHOAL_PROMQL_QUERIES"),
+    },
+    Count {
+        name: "locks",
+        round: "faults under clients of a key and a lock, whose histories are checked for linearizability",
+        ci: 4,
+        soak: 150,
+        variable: Some("SHOAL_LOCK_ROUNDS"),
     },
     Count {
         name: "schedules",
@@ -199,6 +213,13 @@ pub(crate) const COUNTS: &[Count] = &[
         round: "simulator seeds: n with 7 nodes, n/100 with 1,000 nodes, n/10 with services (--only NAME, --fresh)",
         ci: 200,
         soak: 10_000,
+        variable: None,
+    },
+    Count {
+        name: "consul",
+        round: "recordings of the real Consul's answers, with which the suite compares shoal's (always one)",
+        ci: 0,
+        soak: 1,
         variable: None,
     },
 ];

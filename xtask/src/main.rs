@@ -29,7 +29,7 @@ const HELP: &str = "cargo xtask COMMAND
   ci [--quick]          format, lints, build, every test, the demo; --quick: only what needs no root
   demo [--keep]         run the demo
   bench NAME [--json F] runtime | image | engine | compose | api | build | mesh | proxy | observe | network |
-                        services | wake, against other tools
+                        services | wake | catalog, against other tools
                         (runtime: --view v1|v2|vm, --vm adds a virtual machine, --build-youki)
                         (engine run|ps|data and image pull|mount|unpack|serve run one part;
                         SHOAL_BASELINE=DIR adds an older build to runtime, engine, observe and services)
@@ -40,6 +40,7 @@ const HELP: &str = "cargo xtask COMMAND
                         (services --only deploy,change,rest,power,churn --without baseline,plain,swarm;
                         --services N, --minutes N, --rounds N and --settle SECONDS change the sizes)
                         (wake --rounds N changes the number of starts)
+                        (catalog --watchers N, --changes N and --rounds N change the sizes)
   clients               install the programs that the `clients` and `page` suites run, into target/clients
   dockerd               install dockerd 28.5, buildx and compose 5.5 for the soak tests, into target/clients
   corpus [FOLDER]       compare `shoal compose config` with docker compose on every YAML file below FOLDER;

@@ -47,13 +47,16 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
         "kills" => load(0, number),
         "data" => data(number, args),
         "operator" => operator(number, given("--seed")?, given("--from")?),
+        "patroni" => patroni(number, given("--seed")?),
         "compose" => compose(number, given("--seed")?, given("--from")?, args),
         "corpus" => corpus(number, args),
         "observe" => case("observe::faults::", "SHOAL_OBSERVE_ROUNDS", number),
         "alerts" => alerts(number),
         "promql" => promql(number, given("--seed")?),
+        "locks" => case("histories_under_faults", "SHOAL_LOCK_ROUNDS", number),
         "schedules" => case("a_job_runs_once_for_each_time", "SHOAL_SCHEDULE_SECONDS", number),
         "builds" => builds::run(number, args),
+        "consul" => case("consul::answers::", "SHOAL_RECORD_CONSUL", number),
         "dockerfile" => dockerfile(number),
         "api" => api(number),
         "upgrade" => upgrade(number, args),
@@ -137,6 +140,29 @@ fn operator(steps: u32, seed: Option<u32>, first: Option<u32>) -> Result<()> {
     command.env("SHOAL_OPERATOR_SEED", seed.unwrap_or_else(std::process::id).to_string());
     command.env("SHOAL_OPERATOR_FROM", first.unwrap_or(1).to_string());
     shell::status(command)
+}
+
+/// Runs Patroni through `faults` faults. Without a seed, each run takes another sequence.
+///
+/// A stack mostly waits for Patroni's lock to end, so a long run is divided between two stacks.
+fn patroni(faults: u32, seed: Option<u32>) -> Result<()> {
+    const ONE_STACK_MAX: u32 = 25;
+    let suite = suite::binary("suites")?;
+    let seed = seed.unwrap_or_else(std::process::id);
+    let run = |faults: u32, seed: u32| {
+        let mut command = Command::new(&suite);
+        command.args(["locks::patroni::", "--ignored", "--nocapture"]).env("SHOAL_BIN_DIR", shell::bin_dir());
+        command.env("SHOAL_PATRONI_FAULTS", faults.to_string()).env("SHOAL_PATRONI_SEED", seed.to_string());
+        shell::status(command)
+    };
+    if faults <= ONE_STACK_MAX {
+        return run(faults, seed);
+    }
+    std::thread::scope(|scope| {
+        let second = scope.spawn(|| run(faults / 2, seed.wrapping_add(1)));
+        run(faults.div_ceil(2), seed)?;
+        second.join().expect("running a command does not panic")
+    })
 }
 
 /// Compares `shoal compose` with docker compose on `count` generated sequences of commands, from

@@ -41,9 +41,11 @@ pub(crate) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
     routes.extend(client::notification_endpoints!(on_node));
     routes.extend(client::forwarding_endpoints!(on_node));
     routes.extend(client::alert_endpoints!(on_node));
+    routes.extend(client::lock_endpoints!(on_node));
     routes.extend(client::quota_endpoints!(on_node));
     routes.extend(client::route_endpoints!(on_node));
     routes.extend(client::storage_endpoints!(on_node));
+    routes.extend(client::template_endpoints!(on_node));
     routes.extend(client::fleet_endpoints!(on_fleet));
     routes.extend(client::host_network_endpoints!(on_fleet));
     routes.extend(client::volume_endpoints!(on_node_or_host));
@@ -242,11 +244,11 @@ mod tests {
     fn every_action_is_recorded() {
         // The paths whose operations write a row with the actor, or an audit entry.
         let recorded = "addresses alert-rules alert-inhibitions alert-receivers alert-routing alert-silences \
-            api-tokens backup certificate-authority certificates commands configs conflicts \
+            api-tokens backup certificate-authority certificates commands configs conflicts consistent-kv locks lock-group \
             containers down forwards http-routes images instances jobs key-rotation kv leave members mirrors networks nodes \
             panels proxy/settings quotas rebalance restore secrets services stacks standbys tokens volume-homes volumes";
-        // The paths that change nothing in the mesh or on a host.
-        let harmless = "proxy/explain pushes session";
+        // The paths that change nothing in the mesh or on a host, or only the caller's own lock.
+        let harmless = "lock-releases lock-renewals proxy/explain pushes session template-data";
         for Endpoint { method, path, .. } in endpoints().filter(|endpoint| endpoint.method != "GET") {
             let mut known = recorded.split_whitespace().chain(harmless.split_whitespace());
             assert!(known.any(|known| path.starts_with(&format!("/v1/{known}"))), "{method} {path} is not audited");

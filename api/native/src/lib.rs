@@ -19,7 +19,7 @@ mod standby;
 mod terminal;
 mod tls;
 
-pub use tls::{ApiListen, TlsError};
+pub use tls::{ApiListen, TlsError, tls_acceptor};
 
 use node::host::traits::Engine;
 use node::journal::Journal;

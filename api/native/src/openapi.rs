@@ -131,6 +131,7 @@ mod tests {
         let _ = client::route_endpoints!(check);
         let _ = client::service_endpoints!(check);
         let _ = client::storage_endpoints!(check);
+        let _ = client::template_endpoints!(check);
     }
 
     #[test]

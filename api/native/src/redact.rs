@@ -74,7 +74,9 @@ pub(crate) async fn answer(endpoint: &Endpoint, role: Role, response: Response<B
             let frame = move |frame: Frame<Bytes>| frame.map_data(|bytes| event(&bytes, schema));
             response.map(|body| Body::new(body.map_frame(frame)))
         }
-        _ if kind == Text::MEDIA_TYPE || endpoint.is::<request::KvGet>() => response,
+        _ if kind == Text::MEDIA_TYPE || endpoint.is::<request::KvGet>() || endpoint.is::<request::ConsistentGet>() => {
+            response
+        }
         _ => {
             let (parts, body) = response.into_parts();
             let bytes = body.collect().await.map(|body| body.to_bytes()).unwrap_or_default();

@@ -50,6 +50,8 @@ impl Bench {
             range: None,
             is_lan_trusted: false,
             gelf: None,
+            serves_consul: false,
+            consul_dns: None,
         };
         let listen = crate::ApiListen {
             address,

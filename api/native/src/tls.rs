@@ -37,6 +37,8 @@ const CONNECTIONS_MAX: usize = 128;
 const ADDRESS_MAX: usize = 32;
 /// Timeout for the TLS handshake, and for reading a request's headers.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The certificate's file, beside the key.
+const CERTIFICATE: &str = "certificate.pem";
 
 /// Settings of the API's TLS listener.
 #[derive(Debug, Clone)]
@@ -89,17 +91,26 @@ pub(crate) fn open(address: &str, folder: &Path, name: &str, aliases: &[String])
     let socket = TcpListener::bind(wanted).map_err(|error| listen(error.to_string()))?;
     socket.set_nonblocking(true).map_err(|error| listen(error.to_string()))?;
     let bound = socket.local_addr().map_err(|error| listen(error.to_string()))?;
-    let key = key(folder)?;
-    let pin = pin(&rcgen::PublicKeyData::subject_public_key_info(&key));
-    let path = folder.join("certificate.pem");
-    let failed = |what, reason: String| TlsError::Key { what, path: path.clone(), reason };
-    let certificate =
-        certificate(&key, name, aliases, bound.ip()).map_err(|error| failed("generate", error.to_string()))?;
-    let certificate = stored(&path, &certificate).map_err(|error| failed("write", error.to_string()))?;
-    let acceptor = acceptor(&key, certificate).map_err(|error| failed("use", error.to_string()))?;
-    let endpoint = ApiEndpoint { url: format!("https://{bound}"), pin, certificate: path };
+    let pin = pin(&rcgen::PublicKeyData::subject_public_key_info(&key(folder)?));
+    let acceptor = tls_acceptor(folder, name, aliases, bound.ip())?;
+    let endpoint = ApiEndpoint { url: format!("https://{bound}"), pin, certificate: folder.join(CERTIFICATE) };
     let names = [&[name.to_owned(), node::host::name()], aliases].concat();
     Ok(Listener { address: bound, socket, acceptor, names, endpoint })
+}
+
+/// Returns the TLS settings of a server of the node `name` that listens on `address`. The key and
+/// the self-signed certificate are loaded from `folder`, or generated there.
+///
+/// # Errors
+/// [`TlsError::Key`].
+pub fn tls_acceptor(folder: &Path, name: &str, aliases: &[String], address: IpAddr) -> Result<TlsAcceptor, TlsError> {
+    let key = key(folder)?;
+    let path = folder.join(CERTIFICATE);
+    let failed = |what, reason: String| TlsError::Key { what, path: path.clone(), reason };
+    let certificate =
+        certificate(&key, name, aliases, address).map_err(|error| failed("generate", error.to_string()))?;
+    let certificate = stored(&path, &certificate).map_err(|error| failed("write", error.to_string()))?;
+    acceptor(&key, certificate).map_err(|error| failed("use", error.to_string()))
 }
 
 /// Binds a socket with a new key that is never stored.

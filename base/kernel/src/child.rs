@@ -6,6 +6,7 @@
 
 use std::ffi::CString;
 use std::io;
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
@@ -44,6 +45,33 @@ pub fn end_with_thread(command: &mut Command) {
 pub fn no_new_privileges(command: &mut Command) {
     // SAFETY: the closure makes one system call, which takes only integers.
     unsafe { command.pre_exec(|| check(libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0))) };
+}
+
+/// Makes the child lead a new process group, with no signals blocked. The kernel kills that group
+/// when the last write end of `reader`'s pipe is closed, provided that a read end is still open.
+/// The child inherits one. See `F_SETSIG(2const)`.
+///
+/// It also restores the default for SIGCHLD in this process, which can then wait for the child.
+pub fn lead_group_until_closed(command: &mut Command, reader: OwnedFd) {
+    /// The `libc` crate lacks this constant.
+    const F_SETSIG: i32 = 10;
+    let work = move || {
+        let pipe = reader.as_raw_fd();
+        // SAFETY: these calls take only integers.
+        unsafe {
+            check(libc::setpgid(0, 0))?;
+            check(libc::fcntl(pipe, libc::F_SETOWN, -libc::getpid()))?;
+            check(libc::fcntl(pipe, F_SETSIG, libc::SIGKILL))?;
+            check(libc::fcntl(pipe, libc::F_SETFL, libc::O_ASYNC))?;
+            check(libc::fcntl(pipe, libc::F_SETFD, 0))?;
+        }
+        Ok(nix::sys::signal::SigSet::empty().thread_set_mask()?)
+    };
+    // SAFETY: `work` makes only async-signal-safe system calls, and `SIG_DFL` installs no handler.
+    unsafe {
+        libc::signal(libc::SIGCHLD, libc::SIG_DFL);
+        command.pre_exec(work);
+    }
 }
 
 /// Runs the program in another root directory, below a supervising process.

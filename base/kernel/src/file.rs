@@ -78,6 +78,12 @@ impl Draft {
         Ok(Self { file, path, target: target.to_owned(), is_placed: false })
     }
 
+    /// Returns the path of the temporary file.
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
     /// Renames the temporary file to the target path, replacing any existing file.
     ///
     /// # Errors

@@ -6,6 +6,7 @@
 pub mod boot;
 pub mod checksum;
 pub mod child;
+pub mod deadline;
 pub mod descriptor;
 pub mod file;
 pub mod heap;

@@ -22,3 +22,15 @@ pub fn now() -> u64 {
     let since = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
     u64::try_from(since.as_nanos()).unwrap_or(u64::MAX)
 }
+
+/// Returns the time since the host booted, including time in suspension (`CLOCK_BOOTTIME`).
+pub fn since_boot() -> std::time::Duration {
+    // SAFETY: `timespec` holds only integers, so zero is a valid value. The pointer is valid for
+    // the call, which cannot fail for this clock.
+    let time = unsafe {
+        let mut time: libc::timespec = std::mem::zeroed();
+        libc::clock_gettime(libc::CLOCK_BOOTTIME, &raw mut time);
+        time
+    };
+    nix::sys::time::TimeSpec::from(time).into()
+}

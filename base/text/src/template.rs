@@ -1,32 +1,31 @@
 //! A subset of Go's text/template for `--format`, templated secrets and configs, and alert rules.
 //!
-//! Supports fields, pipelines, functions, variables, `if`, `range`, `with`, `define` and
-//! `template`. A template can access only the JSON value and the functions that it is rendered
-//! with.
+//! Supports fields, methods, pipelines, functions, variables, `if`, `range`, `with`, `define`,
+//! `block` and `template`. A template can access only the JSON value and the functions that it is
+//! rendered with.
 
 pub mod float;
 mod functions;
 mod parse;
+mod render;
+mod tokens;
 
-pub use functions::call;
+pub use functions::{call, same, shown, truth};
 
-use functions::{FORMAT_FUNCTIONS, shown, truth};
-use serde_json::Value;
+use functions::FORMAT_FUNCTIONS;
+use serde_json::{Map, Value};
 use std::cell::Cell;
 use std::collections::BTreeMap;
 
 /// Maximum size of the rendered output, in bytes.
 const OUTPUT_BYTES_MAX: usize = 64 << 20;
 
-/// Maximum work for a template that a node renders, counted in bytes of intermediate values.
-const WORK_MAX: usize = 32 << 20;
-/// The work that each step counts for, besides its value.
-const STEP_WORK: usize = 64;
-/// Maximum number of open blocks at a `{{template}}`, which bounds the stack of a recursion.
-const CALL_DEPTH_MAX: usize = 64;
-
 /// Evaluates a function with the given name and arguments.
 type Functions<'a> = &'a dyn Fn(&str, Vec<Value>) -> Result<Value, TemplateError>;
+/// Fails if a template may not call the function with the given name.
+type Check<'a> = &'a dyn Fn(&str) -> Result<(), TemplateError>;
+/// Returns the value of a field that an object lacks, or `None` for an error.
+type Missing = fn(&Map<String, Value>) -> Option<Value>;
 
 /// An error in parsing or rendering a template.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -40,6 +39,15 @@ impl std::fmt::Display for TemplateError {
 
 impl std::error::Error for TemplateError {}
 
+/// An error with the line of the template that has caused it.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{line}: {reason}")]
+pub struct LineError {
+    /// The number of the line, counted from 1.
+    pub line: usize,
+    pub reason: String,
+}
+
 fn error<T>(text: impl Into<String>) -> Result<T, TemplateError> {
     Err(TemplateError(text.into()))
 }
@@ -48,20 +56,23 @@ fn error<T>(text: impl Into<String>) -> Result<T, TemplateError> {
 #[derive(Debug)]
 pub struct Template {
     nodes: Vec<Node>,
-    /// True if a missing key of a string map is an empty string.
-    is_lenient: bool,
+    /// The bodies of `define` and `block`, by name.
+    defined: BTreeMap<String, Vec<Node>>,
+    missing: Missing,
+    methods: &'static [&'static str],
 }
 
 #[derive(Debug)]
 enum Node {
     Text(String),
+    /// The line of the next action.
+    Line(usize),
     Print(Pipeline),
     Declare(String, Pipeline),
     Set(String, Pipeline),
     If(Block),
     With(Block),
     Range(Block),
-    Define(String, Vec<Self>),
     Call(String, Pipeline),
     Leave(Flow),
 }
@@ -104,210 +115,65 @@ impl Template {
 
     /// Parses a template that may call `functions` besides those of Go.
     pub fn parse_with(text: &str, functions: &[&str]) -> Result<Self, TemplateError> {
-        parse::nodes(text, functions).map(|nodes| Self { nodes, is_lenient: false })
+        let check = |name: &str| if functions.contains(&name) { Ok(()) } else { Err(undefined(name)) };
+        parse::template(text, &check, &Cell::new(1))
+    }
+
+    /// Parses a template of several lines, and checks its variables. `check` accepts or refuses the
+    /// name of each function that Go lacks.
+    pub fn parse_file(text: &str, check: Check<'_>) -> Result<Self, LineError> {
+        let line = Cell::new(1);
+        let parsed = parse::template(text, check, &line);
+        let checked = parsed.and_then(|template| parse::check_variables(&template, &line).map(|()| template));
+        checked.map_err(|TemplateError(reason)| LineError { line: line.get(), reason })
     }
 
     /// Makes a missing key of a string map an empty string, like Go's `missingkey=zero`.
     #[must_use]
     pub fn with_empty_missing_keys(self) -> Self {
-        Self { is_lenient: true, ..self }
+        self.with_missing_keys(|map| map.values().all(Value::is_string).then(|| "".into()))
+    }
+
+    /// Sets the function that gives the value of a field that an object lacks.
+    #[must_use]
+    pub fn with_missing_keys(self, missing: Missing) -> Self {
+        Self { missing, ..self }
+    }
+
+    /// Declares methods, such as `Contains` in `.Tags.Contains "a"`. Rendering calls the function
+    /// `.Contains`, with the receiver as the first argument.
+    #[must_use]
+    pub fn with_methods(self, methods: &'static [&'static str]) -> Self {
+        Self { methods, ..self }
     }
 
     /// Fails if the template uses a variable that it has not declared. Rendering finds that only in
     /// the branches that it takes.
     pub fn check_variables(&self) -> Result<(), TemplateError> {
-        parse::check_variables(&self.nodes, &mut Vec::new())
+        parse::check_variables(self, &Cell::new(1))
     }
 
     /// Renders the template with `root` as its data.
     pub fn render(&self, root: &Value) -> Result<String, TemplateError> {
-        self.run(root, &call, None)
+        render::run(self, root, &call, None, &Cell::new(1))
     }
 
     /// Renders the template with limited time and memory. `functions` evaluates all calls.
     pub fn render_with(&self, root: &Value, functions: Functions<'_>) -> Result<String, TemplateError> {
-        self.run(root, functions, Some(&Cell::new(0)))
+        self.render_file(root, functions).map_err(|error| TemplateError(error.reason))
     }
 
-    fn run(&self, root: &Value, functions: Functions<'_>, work: Option<&Cell<usize>>) -> Result<String, TemplateError> {
-        let mut scope = Scope { template: self, root, variables: Vec::new(), depth: 0, functions, work };
-        let mut out = String::new();
-        scope.run(&self.nodes, root, &mut out).map(|_| out)
-    }
-}
-
-struct Scope<'a> {
-    template: &'a Template,
-    root: &'a Value,
-    /// The variables of each open block, outermost first.
-    variables: Vec<BTreeMap<String, Value>>,
-    /// The number of open blocks in the templates that have called this one.
-    depth: usize,
-    functions: Functions<'a>,
-    /// The work so far, if it is limited.
-    work: Option<&'a Cell<usize>>,
-}
-
-impl Scope<'_> {
-    fn run(&mut self, nodes: &[Node], dot: &Value, out: &mut String) -> Result<Flow, TemplateError> {
-        self.variables.push(BTreeMap::new());
-        let mut flow = Flow::Done;
-        for node in nodes {
-            if out.len() > OUTPUT_BYTES_MAX {
-                return error("the output is too long");
-            }
-            flow = self.step(node, dot, out)?;
-            if flow != Flow::Done {
-                break;
-            }
-        }
-        self.variables.pop();
-        Ok(flow)
-    }
-
-    fn step(&mut self, node: &Node, dot: &Value, out: &mut String) -> Result<Flow, TemplateError> {
-        match node {
-            Node::Text(text) => out.push_str(text),
-            Node::Print(pipeline) => out.push_str(&shown(&self.value(pipeline, dot)?)),
-            Node::Declare(name, pipeline) => {
-                let value = self.value(pipeline, dot)?;
-                self.variables.last_mut().expect("a block is open").insert(name.clone(), value);
-            }
-            Node::Set(name, pipeline) => {
-                let value = self.value(pipeline, dot)?;
-                let owner = self.variables.iter().rposition(|block| block.contains_key(name)).unwrap_or(0);
-                self.variables[owner].insert(name.clone(), value);
-            }
-            Node::If(block) | Node::With(block) => {
-                let value = self.value(&block.subject, dot)?;
-                let chosen = if truth(&value) { &block.body } else { &block.otherwise };
-                let dot = if truth(&value) && matches!(node, Node::With(_)) { &value } else { dot };
-                self.variables.push(block.names.iter().map(|name| (name.clone(), value.clone())).collect());
-                let flow = self.run(chosen, dot, out);
-                self.variables.pop();
-                return flow;
-            }
-            Node::Range(block) => return self.range(block, dot, out),
-            Node::Define(..) => {}
-            Node::Call(name, pipeline) => self.call(name, &self.value(pipeline, dot)?, out)?,
-            Node::Leave(flow) => return Ok(*flow),
-        }
-        Ok(Flow::Done)
-    }
-
-    fn range(&mut self, block: &Block, dot: &Value, out: &mut String) -> Result<Flow, TemplateError> {
-        let items: Vec<(Value, Value)> = match self.value(&block.subject, dot)? {
-            Value::Array(items) => items.into_iter().enumerate().map(|(at, item)| (at.into(), item)).collect(),
-            Value::Object(map) => map.into_iter().map(|(key, item)| (key.into(), item)).collect(),
-            Value::Null => Vec::new(),
-            // The message omits the value, which may be a secret.
-            _ => return error("range can't iterate over a plain value"),
-        };
-        if items.is_empty() {
-            return self.run(&block.otherwise, dot, out);
-        }
-        for (key, item) in items {
-            self.variables.push(block.names.iter().rev().cloned().zip([item.clone(), key]).collect());
-            let flow = self.run(&block.body, &item, out)?;
-            self.variables.pop();
-            if flow == Flow::Break {
-                break;
-            }
-        }
-        Ok(Flow::Done)
-    }
-
-    fn call(&self, name: &str, dot: &Value, out: &mut String) -> Result<(), TemplateError> {
-        let depth = self.depth + self.variables.len();
-        if depth > CALL_DEPTH_MAX {
-            return error("templates call each other too deeply");
-        }
-        for node in &self.template.nodes {
-            if let Node::Define(defined, body) = node
-                && defined == name
-            {
-                return Scope { root: dot, variables: Vec::new(), depth, ..*self }.run(body, dot, out).map(drop);
-            }
-        }
-        error(format!("template {name:?} not defined"))
-    }
-
-    fn value(&self, pipeline: &Pipeline, dot: &Value) -> Result<Value, TemplateError> {
-        let mut last: Option<Value> = None;
-        for command in &pipeline.0 {
-            let (first, rest) = command.split_first().expect("commands are not empty");
-            if let Operand::Function(name) = first {
-                let mut arguments = Vec::new();
-                for operand in rest {
-                    let value = self.operand(operand, dot)?;
-                    let decides = matches!((name.as_str(), truth(&value)), ("and", false) | ("or", true));
-                    arguments.push(value);
-                    if decides {
-                        break;
-                    }
-                }
-                arguments.extend(last.take());
-                last = Some(self.counted((self.functions)(name, arguments)?)?);
-            } else if rest.is_empty() && last.is_none() {
-                last = Some(self.operand(first, dot)?);
-            } else {
-                // Treat a method call such as `.Label "key"` as a map lookup. As in docker, a
-                // missing key gives an empty string.
-                let mut arguments =
-                    rest.iter().map(|operand| self.operand(operand, dot)).collect::<Result<Vec<_>, _>>()?;
-                arguments.extend(last.take());
-                last = Some(match (self.operand(first, dot)?, &arguments[..]) {
-                    (Value::Object(map), [Value::String(key)]) => map.get(key).cloned().unwrap_or_else(|| "".into()),
-                    (_, [_]) => return error("a value takes no arguments"),
-                    _ => return error("a method takes one argument"),
-                });
-            }
-        }
-        Ok(last.expect("pipelines are not empty"))
-    }
-
-    fn operand(&self, operand: &Operand, dot: &Value) -> Result<Value, TemplateError> {
-        let walk = |value: &Value, names| walk(value, names, self.template.is_lenient);
-        let value = match operand {
-            Operand::Fields(names) => walk(dot, names),
-            Operand::Variable(name, names) if name.is_empty() => walk(self.root, names),
-            Operand::Variable(name, names) => match self.variables.iter().rev().find_map(|block| block.get(name)) {
-                Some(value) => walk(value, names),
-                None => error(format!("undefined variable \"${name}\"")),
-            },
-            Operand::Literal(value) => Ok(value.clone()),
-            Operand::Nested(pipeline, names) => walk(&self.value(pipeline, dot)?, names),
-            Operand::Function(name) => (self.functions)(name, Vec::new()),
-        };
-        self.counted(value?)
-    }
-
-    /// Adds an intermediate value to the work, and fails above [`WORK_MAX`].
-    fn counted(&self, value: Value) -> Result<Value, TemplateError> {
-        let Some(work) = self.work else { return Ok(value) };
-        work.set(work.get() + STEP_WORK + shown(&value).len());
-        if work.get() > WORK_MAX { error("rendering takes too much time or memory") } else { Ok(value) }
+    /// Like [`Self::render_with`], but an error names its line.
+    pub fn render_file(&self, root: &Value, functions: Functions<'_>) -> Result<String, LineError> {
+        let line = Cell::new(1);
+        let rendered = render::run(self, root, functions, Some(&Cell::new(0)), &line);
+        rendered.map_err(|TemplateError(reason)| LineError { line: line.get(), reason })
     }
 }
 
-/// Resolves a field path. A missing key in a nested string map, such as labels, gives null. Any
-/// other missing field is an error, as for a Go struct. With `is_lenient`, a missing key in any
-/// string map gives an empty string.
-fn walk(value: &Value, names: &[String], is_lenient: bool) -> Result<Value, TemplateError> {
-    let mut here = value;
-    for (at, name) in names.iter().enumerate() {
-        here = match here {
-            Value::Object(map) => match map.get(name) {
-                Some(next) => next,
-                None if is_lenient && map.values().all(Value::is_string) => return Ok("".into()),
-                None if at > 0 && map.values().all(Value::is_string) => return Ok(Value::Null),
-                None => return error(format!("can't evaluate field {name}")),
-            },
-            Value::Null => return error(format!("nil data; no entry for field {name}")),
-            _ => return error(format!("can't evaluate field {name} of a plain value")),
-        };
-    }
-    Ok(here.clone())
+/// Returns the error for an unknown function.
+pub fn undefined(name: &str) -> TemplateError {
+    TemplateError(format!("function {name:?} not defined"))
 }
 
 #[cfg(test)]
@@ -380,6 +246,34 @@ mod tests {
         let check = |text| Template::parse(text).unwrap().check_variables().is_ok();
         assert!(check("{{$a := 1}}{{range $b := .}}{{$a}}{{$b}}{{$}}{{end}}"));
         assert!(!check("{{if $a := 1}}{{end}}{{len ($a)}}"));
+    }
+
+    #[test]
+    fn blocks_counts_and_escapes_follow_go() {
+        assert_eq!(render(r#"{{if true}}{{block "a" .Name}}<{{.}}>{{end}}{{end}}{{template "a" 1}}"#), "<web><1>");
+        assert_eq!(render("{{range $i := 3}}{{$i}}{{end}}"), "012");
+        assert_eq!(render("{{with .Ports}}a{{else with .Name}}{{.}}{{end}}"), "web");
+        assert_eq!(render(r#"{{"\x41\u00e4\101"}}"#), "AäA");
+        assert_eq!(render("\u{a0} {{- 1}}"), "\u{a0}1");
+    }
+
+    #[test]
+    fn errors_name_their_line() {
+        let line = |text| {
+            let template = Template::parse_file(text, &|name| Err(undefined(name)));
+            template.and_then(|template| template.render_file(&Value::Null, &call)).unwrap_err().line
+        };
+        for text in [
+            "a\n{{nope}}\n{{1}}",
+            "{{1 -}}\n{{$x}}\n{{1}}",
+            "\n{{if 1}}\n{{1}}",
+            "{{/*\n*/}}{{len 1}}",
+            "{{if 0}}\n{{else if len 1}}\n{{end}}",
+            "{{1}}\n{{1",
+            "\n{{break}}",
+        ] {
+            assert_eq!(line(text), 2, "{text}");
+        }
     }
 
     #[test]

@@ -5,9 +5,11 @@
 //!
 //! - `resolver FOLDER`: serve DNS for one network ([`network::host`]).
 //! - `--init`: act as the init process inside a container (`run --init`).
+//! - `guard PID`: kill a container when its lease ends.
 //! - `hold-namespaces`: keep a user namespace alive.
 //! - `hold-console`: keep the terminal of an exec open after its client has exited.
 
+use engine::host::monitor::guard;
 use engine::host::process::{MONITOR_OOM_SCORE, protect_from_oom};
 use engine::host::terminal::holder;
 use std::ffi::OsString;
@@ -35,6 +37,9 @@ fn command(arguments: &[OsString]) -> u8 {
     }
     if arguments.first().is_some_and(|first| first == engine::host::userns::VERB) {
         return end(engine::host::userns::main(&arguments[1..]));
+    }
+    if arguments.first().is_some_and(|first| first == guard::VERB) {
+        return end(guard::main(&arguments[1..]));
     }
     protect_from_oom(MONITOR_OOM_SCORE);
     end(engine::host::monitor::main(arguments))

@@ -3,6 +3,7 @@
 mod acme_flags;
 pub(super) mod audit;
 pub(super) mod backup;
+mod consul_flags;
 pub(super) mod doctor;
 pub(crate) mod lost;
 pub(super) mod rebalance;

@@ -23,8 +23,9 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::ExitCode;
 
-/// Commands that always run on the client, because they need nothing but its files.
-const ON_CLIENT: [&str; 10] = [
+/// Commands that always run on the client, because they work on its files.
+const ON_CLIENT: [&str; 11] = [
+    "template",
     "login",
     "logout",
     "compose config",

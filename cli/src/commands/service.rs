@@ -12,6 +12,7 @@ pub(super) mod list;
 pub(super) mod logs;
 mod networks;
 mod options;
+mod partition;
 pub(super) mod promote;
 pub(super) mod run;
 pub(super) mod stats;

@@ -52,6 +52,8 @@ pub(crate) struct Command {
     own_log: bool,
     /// `true` if [`compose::Flags`] are accepted between this command and its subcommand.
     compose_flags: bool,
+    /// Adds global flags to a group, which are accepted before and after its subcommand.
+    group_flags: Option<fn(clap::Command) -> clap::Command>,
     /// The handler, or `None` if a subcommand is required.
     action: Option<Action>,
     pub(super) commands: &'static [Self],
@@ -83,6 +85,7 @@ impl Command {
             exit_code: None,
             own_log: false,
             compose_flags: false,
+            group_flags: None,
             action: None,
             commands,
         }
@@ -113,13 +116,18 @@ impl Command {
         Self { compose_flags: true, ..self }
     }
 
+    pub(super) const fn with_group_flags(self, add: fn(clap::Command) -> clap::Command) -> Self {
+        Self { group_flags: Some(add), ..self }
+    }
+
     /// Returns the clap definition of this command and its subcommands.
     pub(crate) fn definition(&self) -> clap::Command {
-        let command = clap::Command::new(self.name);
+        let command = self.group_flags.unwrap_or(std::convert::identity)(clap::Command::new(self.name));
         let command = match self.action {
             Some(action) if self.commands.is_empty() => (action.arguments)(command),
             Some(action) => (action.arguments)(command)
                 .subcommands(self.commands.iter().map(Self::definition))
+                .subcommand_value_name("SUBCOMMAND")
                 .subcommand_negates_reqs(true)
                 .args_conflicts_with_subcommands(true),
             None if self.compose_flags => with_commands(compose::Flags::augment_args(command), self.commands.iter()),

@@ -38,7 +38,7 @@ pub fn resume(engine: &Engine, containers: &[Container], on_start: OnStart<'_>) 
             errors.extend(engine.cleanup(container.id()).err());
             continue;
         }
-        if wanted && !state.status.is_active() && state.started != 0 {
+        if wanted && !state.status.is_active() && state.started != 0 && !engine.has_lost_lease(container) {
             pending.push(container);
         }
     }

@@ -10,6 +10,7 @@ pub(crate) mod filter;
 pub mod health;
 pub(crate) mod hosts;
 pub(crate) mod image;
+pub mod lease;
 pub(crate) mod limits;
 pub(crate) mod link;
 pub(crate) mod mounts;

@@ -9,6 +9,7 @@ pub(crate) mod copy;
 pub mod events;
 pub mod images;
 pub mod init;
+pub mod lease;
 pub mod log;
 pub mod monitor;
 pub(crate) mod nss;

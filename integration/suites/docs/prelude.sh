@@ -1,7 +1,8 @@
 # Runs before a document's shell blocks. Defines host selection and helpers for setup comments.
 #
 # Expects BIN (the directory of the binaries), BIN_SCRATCH (an empty directory) and HOSTS (lines of
-# "NAME NETNS ROOT"). Each document has its own working directory.
+# "NAME NETNS ROOT"). TOP is the repository, and CLIENTS the folder of `cargo xtask clients`. Each
+# document has its own working directory.
 set -euo pipefail
 PATH=$BIN:$PATH
 on() { # NAME: runs the following commands on this host

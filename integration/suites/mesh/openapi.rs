@@ -44,6 +44,9 @@ pub(crate) fn are_as_described(node: &Node) {
         if calls["get"].is_null() || upgrades || needs_stack || skipped.contains(&pattern.as_str()) {
             continue;
         }
+        if pattern == "/v1/consistent-kv" {
+            let _ = node.shoal(["kv", "--consistent", "put", "color", "blue"]).ok();
+        }
         let path = PARTS.iter().fold(pattern.clone(), |path, (part, name)| path.replace(part, name));
         let path = match path.as_str() {
             "/v1/containers/{id}" => format!("/v1/containers/{container}"),

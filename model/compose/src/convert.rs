@@ -156,13 +156,15 @@ impl Project {
         report_unsupported(keys);
         let (devices, device_requests) = devices::devices(keys);
         let healthcheck = healthcheck.as_ref().map(health_check).filter(|check| *check != HealthCheck::default());
+        let access = mesh.as_ref().and_then(|mesh| mesh.consul).filter(|access| *access != Default::default());
+        let grant = access.map(|access| (container::consul::ANNOTATION.to_owned(), access.to_string()));
         ContainerConfig {
             image: self.image(name, service),
             args: command.clone().unwrap_or_default(),
             entrypoint: entrypoint.clone(),
             env: environment.iter().filter_map(|(name, value)| Some(format!("{name}={}", value.as_ref()?))).collect(),
             labels: labels.clone(),
-            annotations: annotations.clone(),
+            annotations: annotations.clone().into_iter().chain(grant).collect(),
             workdir: working_dir.clone(),
             user: user.clone(),
             umask: mesh.as_ref().and_then(|mesh| mesh.umask).map(|mask| mask.0),

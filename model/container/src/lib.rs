@@ -7,6 +7,7 @@
 mod address;
 mod cdi;
 mod config;
+pub mod consul;
 pub mod conversion;
 mod device;
 mod health;

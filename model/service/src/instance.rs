@@ -1,6 +1,7 @@
 //! A row of the table `instance`: one run of one replica on one node.
 
 use crate::node_id::NodeId;
+use crate::partition::InstanceLease;
 use crate::rebalance::Handover;
 use crate::run::RunId;
 use crate::spec::{Mode, Port, ServiceSpec};
@@ -271,6 +272,9 @@ pub struct InstanceRow {
     /// Present if an outage affected the instance's place, or if it has begun a move.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub handover: Option<Box<Handover>>,
+    /// Present if the instance may run only under a lease.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lease: Option<Box<InstanceLease>>,
     /// The kind of failure, if a retry cannot fix it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure: Option<FailureKind>,
@@ -328,9 +332,15 @@ impl InstanceRow {
         self.phase == Phase::Failed && self.container.is_some() && self.exit_code.is_none()
     }
 
+    /// Returns the fencing token of the instance's lease, once it has been granted.
+    #[must_use]
+    pub fn fencing_token(&self) -> Option<u64> {
+        self.lease.as_ref()?.token
+    }
+
     /// Returns true if this instance should be kept and its duplicate `other` stopped. The instance
     /// that is further along wins, in the order healthy, running, starting, reserved. If both are
-    /// equally far, the older one wins.
+    /// equally far, the older one wins. A later lease overrides all that.
     #[must_use]
     pub fn beats(&self, other: &Self) -> bool {
         let progress = |row: &Self| match row.phase {
@@ -340,7 +350,8 @@ impl InstanceRow {
             Phase::Preparing | Phase::Reserved => 1,
             _ => 0,
         };
-        (progress(self), std::cmp::Reverse(&self.id)) > (progress(other), std::cmp::Reverse(&other.id))
+        let rank = |row: &Self| (row.fencing_token(), progress(row));
+        (rank(self), std::cmp::Reverse(&self.id)) > (rank(other), std::cmp::Reverse(&other.id))
     }
 }
 

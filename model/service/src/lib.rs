@@ -9,6 +9,7 @@ mod instance;
 mod member;
 mod node;
 mod node_id;
+mod partition;
 mod placement;
 mod quota;
 pub mod random;
@@ -34,6 +35,7 @@ pub use node::{
     ProxyFacts, TunnelFacts, VolumeFacts, image_key, short_digest,
 };
 pub use node_id::NodeId;
+pub use partition::{InstanceLease, VotersRow};
 pub use quota::{Quota, QuotaRow};
 pub use rebalance::{Handover, RebalanceConfig, RebalanceRow, RebalanceState};
 pub use request::{Answer, Release, Reserve};
@@ -53,6 +55,8 @@ pub use spec::{
     walk_placeholders,
 };
 pub use spec::{ErrorLimit, RolloutPolicy, RolloutStrategy};
+pub use spec::{OnChange, OnChangeError, RENDERED_FOLDER, Rendering};
+pub use spec::{PartitionClass, PartitionPolicy};
 pub use time::Ms;
 pub use timetable::{Timetable, TimetableError};
 pub use volume::{MoveFailure, ServiceChange, VolumeHome};

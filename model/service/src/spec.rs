@@ -11,9 +11,11 @@ mod job;
 mod name;
 mod networks;
 mod one_off;
+mod partition;
 mod placeholder;
 mod port;
 mod priority;
+mod rendering;
 mod routes;
 mod schedule;
 mod strategy;
@@ -26,9 +28,11 @@ pub use files::{FileError, FileKind, FileRef, is_templated};
 pub use name::{DOMAIN, NameError, STACK_LABEL, check_alias, check_name, check_new_name};
 pub use networks::{EXTERNAL_NETWORKS_LABEL, OVERLAY_NETWORKS_LABEL};
 pub use one_off::ONE_OFF_LABEL;
+pub use partition::{PartitionClass, PartitionPolicy};
 pub use placeholder::{Placeholder, PlaceholderError, walk_placeholders};
 pub use port::{GIVEN_PORTS, Port, PortMode};
 pub use priority::{Priority, PriorityError};
+pub use rendering::{OnChange, OnChangeError, RENDERED_FOLDER, Rendering};
 pub use schedule::{CatchUp, Overlap, Schedule};
 pub use strategy::{ErrorLimit, RolloutPolicy, RolloutStrategy};
 
@@ -123,6 +127,9 @@ pub struct ServiceSpec {
     /// never replaced before the node is declared down.
     #[serde(default = "lost_after_default")]
     pub lost_after_ms: u64,
+    /// The behaviour in a network partition. A change of the lease replaces the instance.
+    #[serde(default, skip_serializing_if = "PartitionPolicy::is_default")]
+    pub partition: PartitionPolicy,
     /// Limits for moves to less loaded nodes.
     #[serde(default, skip_serializing_if = "RebalanceConfig::is_default")]
     pub rebalance: RebalanceConfig,
@@ -381,6 +388,7 @@ impl ServiceSpec {
             rollout: RolloutPolicy::default(),
             update_deadline_ms: None,
             lost_after_ms: lost_after_default(),
+            partition: PartitionPolicy::default(),
             rebalance: RebalanceConfig::default(),
             docker_spelling: BTreeMap::new(),
             extra: BTreeMap::new(),
@@ -405,6 +413,7 @@ impl ServiceSpec {
         self.check_template().map_err(|(field, reason)| self.error(field, reason))?;
         self.check_routes().map_err(|(field, reason)| self.error(field, reason))?;
         self.check_schedule().map_err(|(field, reason)| self.error(field, reason))?;
+        self.check_partition().map_err(|(field, reason)| self.error(field, reason))?;
         let scaling = self.autoscale.iter().try_for_each(|autoscale| autoscale.check(&self));
         scaling.map_err(|error| self.error(&format!("autoscale.{}", error.key), error))?;
         self.check_rollout().map_err(|reason| self.error("rollout", reason))?;
@@ -457,12 +466,12 @@ impl ServiceSpec {
     }
 
     /// Returns whether the old and new instance of a replica must not run at the same time, because
-    /// they would need the same host port or address, write to the same volume or do the same task
-    /// of a job.
+    /// they would need the same host port or address, write to the same volume, share a lease or do
+    /// the same task of a job.
     #[must_use]
     pub fn excludes_overlap(&self) -> bool {
         let host_port = self.ports.iter().any(|port| port.mode == PortMode::Host && port.published != 0);
-        self.mode.is_job() || host_port || self.fixed_addresses().next().is_some() || self.has_exclusive_mount()
+        self.mode.is_job() || host_port || self.fixed_addresses().next().is_some() || self.stops_before_moving()
     }
 
     /// Returns whether two instances of a replica could write to the same data.
@@ -524,7 +533,7 @@ impl ServiceSpec {
         Some((stack.as_str(), inner.unwrap_or(&self.name)))
     }
 
-    /// Hashes the template and the host-mode ports.
+    /// Hashes the template, the host-mode ports and the time of the lease.
     pub fn revision(&self) -> String {
         let host_ports: Vec<&Port> = self.ports.iter().filter(|port| port.mode == PortMode::Host).collect();
         let value = serde_json::to_value((&self.template, host_ports)).expect("the value serializes to JSON");
@@ -532,6 +541,7 @@ impl ServiceSpec {
         canonical(&value, &mut text);
         // `canonical` leaves out the networks that have no settings.
         text.extend(self.template.overlays.keys().map(|name| format!("{name:?}")));
+        text.extend(self.partition.lease().map(|lease_ms| format!("lease{lease_ms}")));
         format!("{:016x}", crate::random::mix("revision", &text))
     }
 

@@ -3,6 +3,8 @@
 //!
 //! Source: RFC 1035 "4. Messages", RFC 2308 (negative answers), RFC 6891 (EDNS).
 
+pub mod records;
+
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 /// Bytes of a message header.
@@ -20,10 +22,16 @@ pub const TTL_SECONDS: u32 = 5;
 pub mod kind {
     /// IPv4 address.
     pub const A: u16 = 1;
+    /// Name server.
+    pub const NS: u16 = 2;
+    /// Alias.
+    pub const CNAME: u16 = 5;
     /// Start of authority.
     pub const SOA: u16 = 6;
     /// Reverse lookup.
     pub const PTR: u16 = 12;
+    /// Text.
+    pub const TXT: u16 = 16;
     /// IPv6 address.
     pub const AAAA: u16 = 28;
     /// The host and port of a service (RFC 2782).

@@ -1,8 +1,9 @@
-//! The client of the endpoint `POST /v1/commands`.
+//! The client of a node's TLS listener: single requests, and the endpoint `POST /v1/commands`.
 
 pub mod protocol;
 
-use crate::endpoint::Request as _;
+use crate::endpoint::Request;
+use crate::payload::Payload as _;
 use crate::request::Command;
 use base64::Engine as _;
 use http_body_util::{BodyExt as _, Full, Limited};
@@ -28,6 +29,10 @@ pub const PIN_PREFIX: &str = "sha256//";
 const CONNECT_WITHIN: Duration = Duration::from_secs(30);
 /// Maximum size of an error response that is read.
 const PROBLEM_BYTES_MAX: usize = 64 << 10;
+/// Time allowed for a whole request, which may wait for a change for 30 s.
+const CALL_WITHIN: Duration = Duration::from_secs(60);
+/// Maximum size of a response that is read.
+const ANSWER_BYTES_MAX: usize = 32 << 20;
 
 type Cause = Box<dyn std::error::Error + Send + Sync>;
 
@@ -91,25 +96,48 @@ pub fn relay(target: &Target, name: &str, local: UnixStream) -> Result<(), Relay
     })
 }
 
+/// Sends one request to a node and returns its response. The token needs only the endpoint's role.
+///
+/// # Errors
+/// See [`RelayError`].
+pub fn call<R: Request>(target: &Target, request: &R) -> Result<R::Response, RelayError> {
+    let exchange = async {
+        let response = send(target, request).await?;
+        if !response.status().is_success() {
+            return refusal(response).await;
+        }
+        let body = Limited::new(response.into_body(), ANSWER_BYTES_MAX).collect().await?.to_bytes();
+        Ok(R::Response::from_response(body.to_vec()).map_err(Cause::from)?)
+    };
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Cause::from)?;
+    let timed = runtime.block_on(async { tokio::time::timeout(CALL_WITHIN, exchange).await });
+    timed.map_err(|_| Cause::from("the node did not answer in time"))?
+}
+
 async fn connect(target: &Target, name: &str) -> Result<Upgraded, RelayError> {
-    let response = request(target, name).await?;
-    let status = response.status().as_u16();
-    if status == 101 {
+    let response = send(target, &Command { command: name.to_owned() }).await?;
+    if response.status().as_u16() == 101 {
         return Ok(hyper::upgrade::on(response).await.map_err(Cause::from)?);
     }
+    refusal(response).await
+}
+
+/// Converts a response with an error status.
+async fn refusal<T>(response: hyper::Response<hyper::body::Incoming>) -> Result<T, RelayError> {
+    let status = response.status().as_u16();
     let body = Limited::new(response.into_body(), PROBLEM_BYTES_MAX).collect().await?.to_bytes();
     let problem: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
     Err(RelayError::Refused { status, detail: problem["detail"].as_str().unwrap_or("no reason given").to_owned() })
 }
 
-async fn request(target: &Target, name: &str) -> Result<hyper::Response<hyper::body::Incoming>, Cause> {
+async fn send(target: &Target, request: &impl Request) -> Result<hyper::Response<hyper::body::Incoming>, Cause> {
     let Target { host, port, trust, token } = target;
     let stream = connect_tls(host, *port, trust).await?;
 
     let mut authorization = HeaderValue::try_from(format!("Bearer {token}"))?;
     authorization.set_sensitive(true);
     let authority = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
-    let mut request = Command { command: name.to_owned() }.to_http()?;
+    let mut request = request.to_http()?;
     request.headers_mut().insert(header::HOST, authority.try_into()?);
     request.headers_mut().insert(header::AUTHORIZATION, authorization);
     Ok(serve::client::send(stream, request.map(Full::from)).await?)

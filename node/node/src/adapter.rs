@@ -11,11 +11,13 @@ mod images;
 mod listing;
 mod network;
 mod proxy;
+mod registrator;
 mod tracker;
 pub(crate) mod volumes;
 
 use crate::error::{HostError, StartError};
 use crate::host::traits::{self, Containers, ContainersChanged, FileContent, Listing, Running};
+use ::engine::host::lease::Leases;
 use ::engine::log::{Entry, Query, Stream};
 use ::engine::{Container, Engine, EngineError, Filter, Roots};
 use ::network::host::{foreign_routes, host_addresses};
@@ -138,6 +140,8 @@ impl Host {
         let mut container = instance.container(network)?;
         self.wait_for_overlays(&instance.service.spec);
         container.mounts.extend(files);
+        let lease = scheduler::lease::guard_of(&instance.instance);
+        container.labels.extend(lease.map(|name| (::engine::container::lease::LABEL.to_owned(), name)));
         for port in self.routed_ports(&instance.service.spec.name) {
             let ports = container.labels.entry(LABEL_LISTEN.to_owned()).or_default();
             ports.push_str(&format!("{}{port}/tcp", if ports.is_empty() { "" } else { "," }));
@@ -208,6 +212,10 @@ impl Containers for Host {
         }
     }
 
+    fn signal(&self, container: &str, signal: i32) -> Result<(), HostError> {
+        self.engine.kill(container, &signal.to_string()).map_err(HostError::of)
+    }
+
     fn remove(&self, container: &str) -> Result<(), HostError> {
         match self.engine.remove(container, true, true) {
             Ok(()) | Err(EngineError::NoSuchContainer { .. }) => self.forget(container),
@@ -250,6 +258,22 @@ impl Containers for Host {
 
     fn terminal(&self, ask: &ExecRequest) -> Result<Running, HostError> {
         exec::terminal(&self.roots, ask).map_err(HostError::of)
+    }
+
+    fn begin_lease(&self, name: &str, term: traits::Term) -> Result<bool, HostError> {
+        Leases::of(&self.roots).begin(name, term).map_err(HostError::of)
+    }
+
+    fn extend_lease(&self, name: &str, until: std::time::Duration) -> Result<bool, HostError> {
+        Leases::of(&self.roots).extend(name, until).map_err(HostError::of)
+    }
+
+    fn end_lease(&self, name: &str) -> Result<(), HostError> {
+        Leases::of(&self.roots).end(name).map_err(HostError::of)
+    }
+
+    fn leases(&self) -> Result<Vec<String>, HostError> {
+        Leases::of(&self.roots).names().map_err(HostError::of)
     }
 }
 

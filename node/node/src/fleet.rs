@@ -150,12 +150,14 @@ pub(crate) struct NodeProcess {
     pub(crate) api_failures: AtomicU64,
     pub(crate) requests: summaries::Requests,
     pub(crate) forwarded: forwarding::Forwarded,
+    /// The error of each listener of Consul's API that has failed.
+    pub(crate) consul_errors: Mutex<BTreeMap<String, String>>,
 }
 
 impl NodeProcess {
     pub(crate) fn new(mesh: Mesh, handle: Handle, edge: Edge, api: Option<SocketAddr>) -> Self {
-        let (api_requests, api_failures, requests, forwarded) = Default::default();
-        Self { mesh, handle, edge, api, known_apis: Mutex::default(), api_requests, api_failures, requests, forwarded }
+        let (known_apis, api_requests, api_failures, requests, forwarded, consul_errors) = Default::default();
+        Self { mesh, handle, edge, api, known_apis, api_requests, api_failures, requests, forwarded, consul_errors }
     }
 }
 

@@ -41,6 +41,9 @@ const CLONE_ALARM_MS: Ms = 180_000;
 /// With less free space a pull is likely to fail. A small disk must keep a tenth free instead.
 const FREE_BYTES_MIN: u64 = 1 << 30;
 
+/// Returns the current symptoms of a part that this module must not import.
+pub(crate) type Symptoms = Box<dyn Fn() -> Vec<Symptom> + Send + Sync>;
+
 /// The node components that [`follow`] checks.
 struct Context {
     mesh: Mesh,
@@ -53,11 +56,17 @@ struct Context {
     intake: crate::intake::Problems,
     fleet: Fleet,
     alerts: Alerts,
+    locks: crate::locks::Locks,
+    templates: crate::templates::Templates,
+    catalog: crate::catalog::Catalogs,
+    registrations: crate::registrations::Registrations,
+    consul_dns: Symptoms,
     /// A folder on the file system of the data directory.
     folder: PathBuf,
 }
 
 /// Starts checking this host, its disk and its routes.
+#[expect(clippy::too_many_arguments, reason = "each group that has findings is one")]
 pub(crate) async fn start(
     node: &mut Startup,
     routes: &Routes,
@@ -65,6 +74,10 @@ pub(crate) async fn start(
     intake: crate::intake::Problems,
     fleet: Fleet,
     alerts: &Alerts,
+    registrations: &crate::registrations::Registrations,
+    consul_dns: Symptoms,
+    locks: &crate::locks::Locks,
+    templates: crate::templates::Templates,
 ) -> Result<(), p2p::mesh::Error> {
     let folder = node.options.mesh.dir.clone();
     let disk = disk::Monitor::new(&node.mesh, &node.handle, node.clock, &folder, node.engine.roots()).await?;
@@ -79,6 +92,11 @@ pub(crate) async fn start(
         intake,
         fleet,
         alerts: alerts.clone(),
+        locks: locks.clone(),
+        templates,
+        catalog: node.catalog.clone(),
+        registrations: registrations.clone(),
+        consul_dns,
         folder,
     };
     node.defer("health", follow(context));
@@ -109,7 +127,13 @@ impl Context {
         let mut symptoms = routes.check(&self.edge, self.clock.now()).await;
         symptoms.extend(self.network.borrow().iter().cloned());
         symptoms.extend(self.intake.symptoms());
+        symptoms.extend(self.templates.symptoms());
+        symptoms.extend(crate::locks::symptoms(&self.locks, &folder).await);
+        symptoms.extend(self.catalog.symptoms());
+        symptoms.extend(self.registrations.symptoms());
+        symptoms.extend((self.consul_dns)());
         symptoms.extend(self.fleet.process().into_iter().flat_map(|process| process.forwarded.symptoms(now_ms())));
+        symptoms.extend(self.fleet.process().and_then(consul_api));
         symptoms.extend(self.alerts.symptoms(&self.fleet));
         symptoms.extend(membership(&status, &members, self.clock.unix_ms()));
         symptoms.extend(self.handle.query(move |core, _| paths(core, &me)).await?);
@@ -155,6 +179,11 @@ impl Context {
 /// Shortens an error for a finding.
 pub(crate) fn brief(text: &str) -> String {
     one_line(text, TEXT_CHARS_MAX)
+}
+
+fn consul_api(process: &crate::fleet::NodeProcess) -> Option<Symptom> {
+    let error = kernel::sync::locked(&process.consul_errors).values().next()?.clone();
+    Some(Symptom::ConsulApi { error })
 }
 
 fn membership(status: &Status, members: &[Member], now: Ms) -> Vec<Symptom> {

@@ -3,6 +3,7 @@
 #[cfg(test)]
 pub(crate) mod idle;
 pub mod listening;
+pub(crate) mod rendered;
 pub mod traits;
 
 use super::Options;

@@ -3,6 +3,7 @@
 pub(crate) mod checks;
 pub mod exec;
 pub(crate) mod image_copies;
+pub(crate) mod leases;
 pub mod requests;
 pub mod worker;
 
@@ -18,10 +19,12 @@ pub(crate) async fn start(
     node: &mut Startup,
     facts: NodeFacts,
     secrets: Secrets,
+    templates: crate::templates::Templates,
     pushes: &Arc<Pushes>,
 ) -> Result<Worker, p2p::mesh::Error> {
     let engine = Arc::clone(&node.engine);
-    let worker = Worker::new(node.me.clone(), facts, engine, node.handle.clone(), node.mesh.clone(), secrets);
+    let worker =
+        Worker::new(node.me.clone(), facts, engine, node.handle.clone(), node.mesh.clone(), secrets, templates);
     requests::serve(&node.mesh, &node.handle, &worker, pushes).await?;
     exec::serve(&node.mesh, exec::Service::instances(&worker), &mut node.tasks).await?;
     exec::serve(&node.mesh, exec::Service::terminals(&worker), &mut node.tasks).await?;

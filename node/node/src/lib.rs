@@ -7,10 +7,16 @@
 //! Containers keep running if the node process crashes. The process resumes managing them when it
 //! restarts.
 
+// The futures of operations nest deeply.
+#![recursion_limit = "256"]
+
 pub mod adapter;
 mod alerts;
 mod calls;
+pub mod catalog;
+mod catalog_tasks;
 pub mod cluster;
+mod consul_dns;
 pub mod error;
 pub mod fleet;
 mod forward;
@@ -20,12 +26,14 @@ pub mod images;
 pub mod instances;
 mod intake;
 pub mod journal;
+pub mod locks;
 pub mod network;
 mod notifications;
 pub mod operation;
 mod outbound;
 mod process;
 mod recorder;
+mod registrations;
 pub mod routes;
 #[cfg(test)]
 mod samples;
@@ -33,6 +41,7 @@ pub mod secrets;
 pub mod services;
 mod startup;
 mod streams;
+mod templates;
 pub mod volumes;
 
 pub use self::alerts::files::parse as parse_rules;
@@ -70,6 +79,10 @@ pub struct Options {
     pub acme: Option<routes::certificates::Acme>,
     /// The address on which the node accepts GELF messages, over UDP and TCP.
     pub gelf: Option<std::net::SocketAddr>,
+    /// True with `--consul`. The node then registers its containers as Registrator would.
+    pub serves_consul: bool,
+    /// The address on which the node answers the queries of hosts for `*.consul`.
+    pub consul_dns: Option<std::net::SocketAddr>,
 }
 
 /// An error that prevents a node from starting or forces it to exit.

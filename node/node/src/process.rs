@@ -71,7 +71,9 @@ impl Process {
         let secrets = secrets::start(&mut node).await?;
         let routes = routes::start(&mut node, secrets.clone()).await?;
         let pushes = images::start(&mut node).await?;
-        let worker = instances::start(&mut node, facts.clone(), secrets.clone(), &pushes).await?;
+        let locks = crate::locks::start(&mut node).await?;
+        let templates = crate::templates::Templates::start(&node, locks.clone()).await;
+        let worker = instances::start(&mut node, facts.clone(), secrets.clone(), templates.clone(), &pushes).await?;
         let volumes = volumes::start(&mut node, worker.fetches()).await?;
         let (address, tls_endpoint) = tls.unzip();
         let fleet = fleet::start(&mut node, observed, routes.edge.clone(), address).await?;
@@ -80,7 +82,22 @@ impl Process {
         let (network, symptoms) = network::start(&mut node, facts.clone(), key, routes.edge.clone());
         let intake = crate::intake::start(&mut node, &fleet, routes.edge.clone());
         let alerts = crate::alerts::start(&mut node, &fleet).await?;
-        health::start(&mut node, &routes, symptoms, intake, fleet.clone(), &alerts).await?;
+        let consul_dns = crate::consul_dns::start(&mut node, &network);
+        let consul_dns: health::Symptoms = Box::new(move || consul_dns.symptoms());
+        let registrations = crate::registrations::start(&mut node).await?;
+        health::start(
+            &mut node,
+            &routes,
+            symptoms,
+            intake,
+            fleet.clone(),
+            &alerts,
+            &registrations,
+            consul_dns,
+            &locks,
+            templates,
+        )
+        .await?;
         let writer = cluster::start(&mut node);
         services::start(&mut node, inputs, &facts, worker.clone(), routes.edge.clone(), network.clone(), &writer)
             .await?;
@@ -98,6 +115,9 @@ impl Process {
             edge: routes.edge,
             network,
             alerts,
+            locks,
+            catalog: node.catalog,
+            registrations,
             fleet,
             clock,
             socket: node.options.socket,
@@ -105,6 +125,7 @@ impl Process {
             shutdown,
             state: Default::default(),
         });
+        crate::catalog_tasks::start(&context, &mut node.tasks, node.options.serves_consul);
         crate::operation::controllers::start(&context, &mut node.tasks);
         Ok(Self { context, writer, folder: node.options.mesh.dir, tasks: node.tasks, ended })
     }
@@ -183,6 +204,7 @@ impl Process {
         let _ = std::fs::remove_file(socket);
         drop(tokio::time::timeout(RESULT_WITHIN, state.stopping_commands.write()).await);
         self.tasks.stop().await;
+        drop(tokio::time::timeout(RESULT_WITHIN, self.context.locks.stop()).await);
         // Ignore the error that occurs if the mesh layer has already stopped, as it has after
         // `mesh leave`.
         let _ = mesh.stop().await;
@@ -193,6 +215,15 @@ impl Process {
         }
         if let Some(folder) = engine.proxy_folder() {
             edge::proxy::stop(&folder).await;
+        }
+        if let Err(error) = crate::registrations::store::forget(&self.folder) {
+            warn!("failed to delete the registrations: {error}");
+        }
+        if let Err(error) = crate::consul_dns::delegate(&*engine, None) {
+            warn!("{error}");
+        }
+        if let Err(error) = crate::locks::forget(&self.folder) {
+            warn!("failed to delete the log of locks: {error}");
         }
         if let Err(error) = secrets::forget_keys(&self.folder) {
             warn!("failed to delete the keys for secrets: {error}");
@@ -278,6 +309,8 @@ pub(crate) mod tests {
             range: None,
             is_lan_trusted: false,
             gelf: None,
+            serves_consul: false,
+            consul_dns: None,
         }
     }
 

@@ -241,7 +241,7 @@ impl Secrets {
             for &(file, text) in &all {
                 let bytes =
                     if file.templated { instance.render(file, text, &all)?.into_bytes() } else { text.to_vec() };
-                contents.push(FileContent { file: file.clone(), bytes });
+                contents.push(FileContent { file: file.clone(), bytes, template: None });
             }
             Ok(contents)
         };
@@ -258,7 +258,7 @@ impl Secrets {
             // The check refuses the names of internal secrets.
             file.kind.check_name(&file.source)?;
             match self.value(file.kind, &file.source, &file.version).await {
-                Ok(bytes) => contents.push(FileContent { file: file.clone(), bytes }),
+                Ok(bytes) => contents.push(FileContent { file: file.clone(), bytes, template: None }),
                 Err(SecretError::NoVersion { .. } | SecretError::NoKey { .. })
                     if tokio::time::Instant::now() + delay < deadline =>
                 {

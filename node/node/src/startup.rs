@@ -22,6 +22,7 @@ pub(crate) struct Startup {
     pub(crate) handle: Handle,
     /// Wakes the task that maintains container networking.
     pub(crate) network_changed: Arc<Notify>,
+    pub(crate) catalog: crate::catalog::Catalogs,
     /// The tasks that run already.
     pub(crate) tasks: Supervisor,
     deferred: Vec<(&'static str, BoxFuture<'static, ()>)>,
@@ -40,7 +41,21 @@ impl Startup {
         let handle = Handle { inputs, tasks: tasks.spawner(), version: Default::default() };
         let me = NodeId::new(mesh.id());
         let network_changed = Arc::default();
-        (Self { options, mesh, me, clock, engine, handle, network_changed, tasks, deferred: Vec::new() }, receiver)
+        (
+            Self {
+                options,
+                mesh,
+                me,
+                clock,
+                engine,
+                handle,
+                network_changed,
+                catalog: Default::default(),
+                tasks,
+                deferred: Vec::new(),
+            },
+            receiver,
+        )
     }
 
     /// Adds a long-lived task that needs the scheduler's state or this node's published facts.

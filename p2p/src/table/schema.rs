@@ -126,6 +126,15 @@ tables! {
     MUTING = 42 "muting" Anyone false;
     /// The log of notifications, the answers of receivers, and the alerts of other programs.
     NOTIFICATION = 43 "notification" Anyone false;
+    /// The identity and the voters of the consensus group, so that every node can find it.
+    CONSENSUS = 44 "consensus" Anyone false;
+    /// The services and checks that are registered at each node through Consul's API or through
+    /// Registrator's variables, keyed by `NODE/service/ID` or `NODE/check/ID`.
+    REGISTRATION = 45 "registration" Owner false;
+    /// The hosts without shoal that clients have added to Consul's catalog, keyed by name.
+    EXTERNAL_NODE = 46 "external-node" Anyone false;
+    /// The nodes that count for the partition class `majority`.
+    VOTERS = 47 "voters" Anyone false;
 }
 
 /// The protocol feature level that this build supports. A table may be written only when every
@@ -196,9 +205,11 @@ impl Table {
                 self,
                 Self::CONFLICT
                     | Self::ALERT
+                    | Self::CONSENSUS
                     | Self::NOTIFICATION
                     | Self::ROLLOUT
                     | Self::REBALANCE
+                    | Self::VOTERS
                     | Self::STACK
                     | Self::SCALE
                     | Self::TOKEN

@@ -63,6 +63,16 @@ pub enum Symptom {
     Holders { ip: IpAddr, cause: String },
     /// The packets to a peer are not encrypted, because its release cannot do that.
     Unencrypted { peer: NodeId },
+    /// Two consensus groups exist.
+    LocksSplit { text: String },
+    /// The consensus group cannot elect a leader.
+    LocksNoMajority { text: String },
+    /// This node cannot read or write its copy of the consensus group's log, which is in `file`.
+    LocksDisk { error: String, file: String },
+    /// The consensus group works without some of its voters.
+    LocksVoterMissing { text: String },
+    /// The consensus group's store is near one of its limits.
+    LocksStoreFull { text: String },
     /// This node cannot parse some rows.
     RowsUnreadable,
     /// Conflicting writes to rows other than services are unresolved.
@@ -75,6 +85,8 @@ pub enum Symptom {
     RouteErrors { route: String, services: BTreeSet<String> },
     /// A certificate was not obtained or renewed.
     Certificate { name: String, error: String, is_usable: bool },
+    /// A templated config of a local replica cannot be rendered or applied.
+    Template { service: String, error: String },
     /// The last run of a mirror failed, or no node can run it.
     Mirror { name: String, error: String },
     /// This node cannot send its metrics or logs to a target, or has dropped some.
@@ -85,6 +97,15 @@ pub enum Symptom {
     Rule { name: String, error: String },
     /// This node cannot listen for GELF messages, or cannot store them.
     Gelf { error: String },
+    /// This node cannot read, store or publish a registration of an outside service.
+    Registration { error: String },
+    /// This node cannot serve the names `*.consul` to hosts or to containers.
+    ConsulDns { error: String },
+    /// This node cannot listen for Consul's API, on its address or in a granted container.
+    ConsulApi { error: String },
+    /// A container's `SERVICE_*` variables or labels cannot be applied. `subject` is the name of
+    /// the container, or of its service.
+    Registrator { subject: String, error: String },
     /// This node does not store all requests of its proxy for searches.
     AccessLog { error: String, is_overload: bool },
     /// Pings to the containers of a live peer have failed, or have no result.

@@ -6,6 +6,7 @@
 
 mod findings;
 mod nodes;
+mod partition;
 mod paths;
 mod rebalance;
 mod replicas;

@@ -137,6 +137,8 @@ impl Core {
             no_image: false,
             rebalancing: false,
             handover: self.handover_of_new(&known, &reserve.slot, &reserve.id),
+            lease: (service.spec.partition.lease())
+                .map(|time_ms| Box::new(service::InstanceLease { time_ms, token: None, waits_for: None })),
             failure: None,
             last_log: None,
             oom: None,
@@ -209,6 +211,13 @@ impl Core {
         // Treat a failed image pull or a missing host path like a container exit, but note the
         // cause in the instance's record.
         let seen = match seen {
+            // The program is not at fault, so the end counts as a shutdown and causes no backoff.
+            Observed::Fenced { code, message } => {
+                row.phase = Phase::Stopping;
+                row.message.clone_from(&message);
+                own.stop_at = None;
+                Observed::Ended { code: Some(code), message }
+            }
             Observed::NoImage { kind, message } => {
                 row.no_image = true;
                 row.failure = kind;
@@ -221,8 +230,9 @@ impl Core {
             }
             seen => seen,
         };
+        own.lease.may_have_container |= matches!(seen, Observed::Starting | Observed::Running { .. });
         match seen {
-            Observed::NoImage { .. } | Observed::NoSource { .. } => {}
+            Observed::NoImage { .. } | Observed::NoSource { .. } | Observed::Fenced { .. } => {}
             Observed::Preparing => advance(&mut row, Phase::Preparing),
             Observed::Starting => advance(&mut row, Phase::Starting),
             Observed::Running {
@@ -266,6 +276,9 @@ impl Core {
                 // so that a replacement instance also starts here. The record can be missing if an
                 // older shoal release started the instance.
                 self.claim_homes(&row);
+                // The container may have exited while no node process ran.
+                self.resume_lease(&row);
+                self.end_lease(id, code);
                 let message = self.without_arguments(&row, message);
                 let is_task = self.is_current_task(&row);
                 let own = self.own.entry(id.to_owned()).or_default();
@@ -364,6 +377,7 @@ impl Core {
                 continue;
             }
             self.claim_homes(&row);
+            self.resume_lease(&row);
             if row.phase != Phase::Stopping
                 && let Some(reason) = self.superfluous(&row)
             {
@@ -424,7 +438,7 @@ impl Core {
                 if row.standby.is_some() {
                     return self.drive_standby(row, &known);
                 }
-                if !self.may_start_run(&known, &row) {
+                if !self.may_start_run(&known, &row) || !self.may_start_in_class(&known, &row) {
                     return;
                 }
                 let own = self.own.entry(id.to_owned()).or_default();
@@ -471,6 +485,9 @@ impl Core {
         }
         own.orphan_since = None;
         own.reserved_with = None;
+        if let Some(reason) = self.outvoted(&known) {
+            return Some(reason);
+        }
         if let (Slot::Run(id), Some(_)) = (&row.slot, &known.service.spec.schedule) {
             // A run keeps its template when the job changes.
             let others = self.others(row, &known);
@@ -484,6 +501,9 @@ impl Core {
         };
         if !wanted && !self.covers_for_update(row, &known) {
             return Some(super::SCALED_DOWN.to_owned());
+        }
+        if self.blocks_new_class(&known, row) {
+            return Some("its partition class has changed".to_owned());
         }
         let is_outdated = row.revision != known.service.revision && row.generation <= known.row.generation;
         if is_outdated && known.service.spec.mode.is_job() {

@@ -18,6 +18,13 @@ impl Core {
         // Victims are chosen by the current priority. With another one here, two replicas could
         // preempt each other forever.
         spec.priority = known.row.spec.priority;
+        // An instance without a lease must never stand in for one with a lease, nor the reverse.
+        if spec.is_single() != known.row.spec.is_single() {
+            return None;
+        }
+        if !spec.is_single() {
+            spec.partition = known.row.spec.partition;
+        }
         if is_on_trial {
             // The current constraints decide which nodes the old instances have to leave.
             spec.placement.clone_from(&known.row.spec.placement);

@@ -115,7 +115,7 @@ impl Core {
 
     /// Returns true if a drain starts the instance's replacement before it stops the instance.
     fn overlaps(&self, known: &Known, row: &InstanceRow) -> bool {
-        !self.stops_unreplaced(known, row, true) && !known.service.spec.has_exclusive_mount()
+        !self.stops_unreplaced(known, row, true) && !known.service.spec.stops_before_moving()
     }
 
     /// Returns true if no replica of the service keeps serving while `drained` is drained.

@@ -100,10 +100,12 @@ impl Core {
         let detail = if serving.iter().all(must_move) {
             let next = Known { row: ServiceRow { spec: spec.clone(), ..known.row.clone() }, service: next.clone() };
             let can_move = serving.iter().all(|row| matches!(self.affinity(&next, &row.slot), Affinity::Free(_)));
-            (spec.mode == Mode::Global || (can_move && spec.has_exclusive_mount()))
+            (spec.mode == Mode::Global || (can_move && spec.stops_before_moving()))
                 .then(|| "while it moves to other nodes".to_owned())?
         } else if spec.order(config) == UpdateOrder::StartFirst {
             return None;
+        } else if spec.is_single() {
+            format!("{stops_first}: the class single runs one instance")
         } else if is_one_batch && spec.excludes_overlap() {
             format!("{stops_first}: they cannot share a host port, an address or a writable mount")
         } else if is_one_batch {

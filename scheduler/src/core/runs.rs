@@ -246,9 +246,9 @@ impl Core {
             return None;
         }
         let until = match self.nodes.get(&row.node) {
-            Some(node) if node.away => Ms::MAX,
+            Some(node) if node.away && row.lease.is_none() => Ms::MAX,
             Some(node) if node.liveness == NodeLiveness::Down => {
-                node.silent_since_ms.saturating_add(known.service.spec.lost_after_ms.max(SILENCE_MS))
+                node.silent_since_ms.saturating_add(known.service.spec.replace_after_ms().max(SILENCE_MS))
             }
             Some(node) if node.liveness != NodeLiveness::Left => Ms::MAX,
             _ if self.standing_of(&known.service, row) == NodeEffect::Lost => 0,

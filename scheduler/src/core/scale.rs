@@ -95,8 +95,12 @@ impl Core {
     pub(super) fn scale_changed(&mut self, name: String, row: Option<ScaleRow>) {
         let before = self.scales.remove(&name);
         if let Some(row) = row {
+            // A first row that only records a hindrance changes no count, so it starts no cooldown.
+            let count = self.services.get(&name).and_then(|known| known.service.spec.replicas());
+            let is_step = before.is_some() || row.hindrance.is_none() || count != Some(row.replicas);
+            let changed_at = if is_step { self.now } else { 0 };
             let same = before.filter(|old| old.row.replicas == row.replicas && old.row.service_id == row.service_id);
-            self.scales.insert(name.clone(), Scale { row, since: same.map_or(self.now, |old| old.since) });
+            self.scales.insert(name.clone(), Scale { row, since: same.map_or(changed_at, |old| old.since) });
         }
         if let Some(known) = self.services.get(&name).filter(|known| known.service.spec.autoscale.is_some()) {
             let Known { row, service } = Known::clone(known);

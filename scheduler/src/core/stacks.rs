@@ -44,6 +44,7 @@ impl Core {
             };
             standings.insert(name.clone(), standing);
         }
+        self.suspend_failures(&mut standings);
         standings
     }
 

@@ -26,8 +26,8 @@ impl Core {
     pub(super) fn predecessors(&self, known: &Known, slot: &Slot) -> Vec<&InstanceRow> {
         let must_end = |row: &&InstanceRow| match self.standing_of(&known.service, row) {
             NodeEffect::Lost => false,
-            NodeEffect::Good => !self.leaves_faulty_disk(row) || known.service.spec.has_exclusive_mount(),
-            NodeEffect::Leaving => row.phase == Phase::Stopping || known.service.spec.has_exclusive_mount(),
+            NodeEffect::Good => !self.leaves_faulty_disk(row) || known.service.spec.stops_before_moving(),
+            NodeEffect::Leaving => row.phase == Phase::Stopping || known.service.spec.stops_before_moving(),
         };
         self.instances_of(&known.row.id)
             .filter(|row| row.slot == *slot && !row.phase.ended())

@@ -209,5 +209,5 @@ impl Core {
 }
 
 fn runs(seen: &Observed) -> bool {
-    !matches!(seen, Observed::Ended { .. } | Observed::NoImage { .. } | Observed::NoSource { .. })
+    matches!(seen, Observed::Preparing | Observed::Starting | Observed::Running { .. })
 }

@@ -69,7 +69,7 @@ impl Snapshot<'_> {
     /// Returns true if the slot's old instance must end before its successor starts.
     fn stops_first(&self, slot: &Slot) -> bool {
         let view = &self.slots[slot];
-        let shares_data = !view.leaving.is_empty() && self.known.service.spec.has_exclusive_mount();
+        let shares_data = !view.leaving.is_empty() && self.known.service.spec.stops_before_moving();
         shares_data || (self.order == UpdateOrder::StopFirst && !view.outdated.is_empty())
     }
 
@@ -112,6 +112,13 @@ impl Core {
         if self.retired || self.unreadable.contains(name) {
             return;
         }
+        if self.must_not_update(known) {
+            // The deadline of an update begins again when the majority is back.
+            self.watches.entry(name.clone()).or_default().progress = None;
+        }
+        if self.must_not_start(known) {
+            return;
+        }
         if let Some(schedule) = &known.service.spec.schedule {
             return self.steward_runs(known, schedule, forecast);
         }
@@ -127,6 +134,8 @@ impl Core {
         let replacements = if known.service.spec.mode.is_job() {
             self.hold_back_tasks(known, &snapshot.slots, &snapshot.pending, &mut missing.attempts, &mut wake);
             self.record_results(known, snapshot.rank, &mut wake);
+            Vec::new()
+        } else if self.must_not_update(known) {
             Vec::new()
         } else {
             self.drive_rollout(&snapshot, conflict_until, &mut wake)
@@ -391,7 +400,7 @@ impl Core {
             wake.at(unknown_at);
         }
         for node in self.nodes.values().filter(|node| node.liveness == NodeLiveness::Down) {
-            let at = node.silent_since_ms.saturating_add(known.service.spec.lost_after_ms);
+            let at = node.silent_since_ms.saturating_add(known.service.spec.replace_after_ms());
             if at > self.now {
                 wake.at(at);
             }

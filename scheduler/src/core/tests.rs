@@ -5,6 +5,7 @@ use service::{Availability, FailureAction, Mode, Phase, RolloutState, ServiceSpe
 use std::collections::BTreeSet;
 
 mod autoscale;
+mod classes;
 mod conditions;
 mod disks;
 mod ends;
@@ -237,6 +238,8 @@ impl Sim {
             }
             Action::PutRollout(name, row) => self.spread(n, || Event::Rollout(name.clone(), row.clone())),
             Action::PutRebalance(row) => self.spread(n, || Event::Rebalance(Some(row))),
+            Action::PutVoters(row) => self.spread(n, || Event::Voters(Some(row.clone()))),
+            Action::HoldLease(_) | Action::EndLease { .. } => {}
             Action::PutService(row) => self.spread(n, || Event::Service(row.clone())),
             Action::Settle(_, settlement) => self.broadcast(|_| Event::Service(Box::new(settlement.row.clone()))),
             Action::Reserve(to, reserve) => {

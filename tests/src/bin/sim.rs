@@ -3,10 +3,11 @@
 
 use std::process::ExitCode;
 
-use tests::sim::{figures, inject, random, scale, schedules, services};
+use tests::sim::{classes, figures, inject, random, scale, schedules, services};
 
 const HELP: &str = "usage: sim --seed S | --seeds N [--from S]   random histories of 3 to 7 machines, or of
            [--nodes K] [--services]        K machines; --services: also run services (default: 7 machines)
+           [--classes]                     run the partition classes on five machines instead
            [--verbose]                     print counters after every step to standard error
        sim --inject CLASS|all              inject a bug and print the checker's report
        sim --schedules DAYS [--seed S]     run 200 scheduled jobs, with about one fault a day
@@ -50,7 +51,9 @@ fn main() -> ExitCode {
     let is_verbose = words.iter().any(|word| word == "--verbose");
     let mut broken = 0;
     for seed in from..from + seeds {
-        let outcome = if with_services {
+        let outcome = if text("--classes").is_some() {
+            classes::history(seed, None)
+        } else if with_services {
             let replay = format!("replay with: cargo xtask sim --services --seed {seed}");
             let outcome = services::history(seed, nodes.unwrap_or(7), None);
             let outcome = outcome.and_then(|()| services::young(seed, nodes.unwrap_or(3)).map(drop));

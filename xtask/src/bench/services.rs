@@ -103,7 +103,7 @@ fn names<'a>(args: &'a [String], option: &str, known: &[&str]) -> Result<Vec<&'a
     }
 }
 
-fn number(args: &[String], option: &str) -> Result<Option<u16>> {
+pub(super) fn number(args: &[String], option: &str) -> Result<Option<u16>> {
     let parse = |text: &str| text.parse().ok().filter(|number| (1..=10_000).contains(number));
     let parse = |text| parse(text).ok_or_else(|| format!("{option} must be a number from 1 to 10000"));
     super::value(args, option).map(parse).transpose()

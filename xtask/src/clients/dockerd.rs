@@ -2,7 +2,7 @@
 //!
 //! The programs are linked into `target/clients/dockerd/bin`. CI does not need them.
 
-use super::{conda, folder, forky, link_into};
+use super::{conda, debian, folder, link_into};
 use crate::shell::{self, Result};
 use std::path::PathBuf;
 
@@ -29,7 +29,7 @@ pub(crate) fn install() -> Result<()> {
 /// Installs all programs but compose, and returns the folder of their links.
 pub(crate) fn engine() -> Result<PathBuf> {
     let bin = folder().join("dockerd/bin");
-    let unpacked = forky("dockerd/debian", PACKAGES)?;
+    let unpacked = debian("forky", "dockerd/debian", PACKAGES)?;
     for (parent, name) in PROGRAMS {
         link_into(&bin, name, &unpacked.join(parent).join(name))?;
     }

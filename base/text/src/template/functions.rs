@@ -1,12 +1,12 @@
 //! The functions that a template can call.
 
-use super::{OUTPUT_BYTES_MAX, TemplateError, error, float};
+use super::{OUTPUT_BYTES_MAX, TemplateError, error, float, undefined};
 use serde_json::Value;
 
 /// The keywords and functions of Go's templates.
-pub(super) const BUILT_IN: [&str; 26] = [
+pub(super) const BUILT_IN: [&str; 27] = [
     "if", "else", "with", "range", "end", "len", "printf", "print", "println", "index", "slice", "eq", "ne", "lt",
-    "le", "gt", "ge", "and", "or", "not", "html", "urlquery", "break", "continue", "define", "template",
+    "le", "gt", "ge", "and", "or", "not", "html", "urlquery", "break", "continue", "define", "template", "block",
 ];
 /// The functions that docker adds for `--format`.
 pub(super) const FORMAT_FUNCTIONS: [&str; 9] =
@@ -23,8 +23,8 @@ pub fn call(name: &str, arguments: Vec<Value>) -> Result<Value, TemplateError> {
             need(1)?;
             arguments[0].to_string().into()
         }
-        "upper" => text(0).to_uppercase().into(),
-        "lower" => text(0).to_lowercase().into(),
+        "upper" | "toUpper" => text(0).to_uppercase().into(),
+        "lower" | "toLower" => text(0).to_lowercase().into(),
         "title" => {
             let mut inside = false;
             let raised = text(0).chars().fold(String::new(), |mut out, letter| {
@@ -52,31 +52,11 @@ pub fn call(name: &str, arguments: Vec<Value>) -> Result<Value, TemplateError> {
         }
         "len" => {
             need(1)?;
-            match &arguments[0] {
-                Value::String(text) => text.len().into(),
-                Value::Array(items) => items.len().into(),
-                Value::Object(map) => map.len().into(),
-                Value::Null => 0.into(),
-                other => return error(format!("len of {other}")),
-            }
+            length(&arguments[0])?
         }
         "index" => {
             need(1)?;
-            let mut here = arguments[0].clone();
-            for key in &arguments[1..] {
-                here = match (&here, key) {
-                    (Value::Array(items), Value::Number(at)) => {
-                        let at = at.as_u64().and_then(|at| usize::try_from(at).ok());
-                        match at.and_then(|at| items.get(at)) {
-                            Some(item) => item.clone(),
-                            None => return error("index out of range"),
-                        }
-                    }
-                    (Value::Object(map), key) => map.get(&shown(key)).cloned().unwrap_or_else(|| "".into()),
-                    _ => return error("index of a plain value"),
-                };
-            }
-            here
+            index(&arguments[0], &arguments[1..])?
         }
         "slice" => {
             need(1)?;
@@ -158,8 +138,34 @@ pub fn call(name: &str, arguments: Vec<Value>) -> Result<Value, TemplateError> {
                 (_, None) => false.into(),
             }
         }
-        other => return error(format!("function {other:?} not defined")),
+        other => return Err(undefined(other)),
     })
+}
+
+pub(super) fn length(value: &Value) -> Result<Value, TemplateError> {
+    Ok(match value {
+        Value::String(text) => text.len().into(),
+        Value::Array(items) => items.len().into(),
+        Value::Object(map) => map.len().into(),
+        Value::Null => 0.into(),
+        other => return error(format!("len of {other}")),
+    })
+}
+
+pub(super) fn index(subject: &Value, keys: &[Value]) -> Result<Value, TemplateError> {
+    let empty = Value::from("");
+    let mut here = subject;
+    for key in keys {
+        here = match (here, key) {
+            (Value::Array(items), Value::Number(at)) => {
+                let at = at.as_u64().and_then(|at| usize::try_from(at).ok());
+                at.and_then(|at| items.get(at)).map_or_else(|| error("index out of range"), Ok)?
+            }
+            (Value::Object(map), key) => map.get(&shown(key)).unwrap_or(&empty),
+            _ => return error("index of a plain value"),
+        };
+    }
+    Ok(here.clone())
 }
 
 fn query_escaped(byte: u8) -> String {
@@ -170,7 +176,8 @@ fn query_escaped(byte: u8) -> String {
     }
 }
 
-fn same(one: &Value, other: &Value) -> bool {
+/// Compares two values as `eq` does.
+pub fn same(one: &Value, other: &Value) -> bool {
     match (one.as_f64(), other.as_f64()) {
         (Some(one), Some(other)) => (one - other).abs() == 0.0,
         _ => one == other,
@@ -189,7 +196,7 @@ fn print(arguments: &[Value]) -> String {
     out
 }
 
-/// Implements Go's `printf` for `%s %v %d %q %t %x %e %f %g %%`, with width, precision and the
+/// Implements Go's `printf` for `%s %v %d %q %t %o %x %e %f %g %%`, with width, precision and the
 /// flags `-`, `+`, `0` and space.
 fn printf(format: &str, arguments: &[Value]) -> String {
     let mut out = String::new();
@@ -228,6 +235,7 @@ fn printf(format: &str, arguments: &[Value]) -> String {
                 let digits = shown(argument).into_bytes().into_iter().flat_map(|byte| [byte >> 4, byte & 15]);
                 digits.filter_map(|digit| char::from_digit(u32::from(digit), 16)).collect()
             }
+            Some('o') => argument.as_u64().map_or_else(|| shown(argument), |number| format!("{number:o}")),
             Some('x') => argument.as_u64().map_or_else(|| shown(argument), |number| format!("{number:x}")),
             Some(verb @ ('e' | 'f' | 'g')) => float::format(float::of(argument).unwrap_or(0.0), verb, precision),
             Some('v') if argument.is_f64() => float::format(float::of(argument).unwrap_or(0.0), 'g', precision),
@@ -250,7 +258,8 @@ fn printf(format: &str, arguments: &[Value]) -> String {
     out
 }
 
-pub(super) fn truth(value: &Value) -> bool {
+/// Returns false for the values that `if` treats as empty.
+pub fn truth(value: &Value) -> bool {
     match value {
         Value::Null => false,
         Value::Bool(value) => *value,
@@ -262,7 +271,7 @@ pub(super) fn truth(value: &Value) -> bool {
 }
 
 /// Formats a value as Go's templates do.
-pub(super) fn shown(value: &Value) -> String {
+pub fn shown(value: &Value) -> String {
     match value {
         Value::Null => "<no value>".to_owned(),
         Value::String(text) => text.clone(),

@@ -40,6 +40,10 @@ pub(crate) fn backup(client: &Client, args: &BackupFile) -> Result<(), Error> {
         Some(passphrase) => client.call(&request::BackupWithKeys { body: BackupAsk { passphrase } })?,
         None => client.call(&request::Backup)?,
     };
+    let document: Map<String, Value> = serde_json::from_slice(&bytes).unwrap_or_default();
+    if let Some(reason) = document.get(client::view::BACKUP_LACKS_CONSISTENT_KEYS).and_then(Value::as_str) {
+        eprintln!("WARNING: the backup lacks the consistent keys: {}", builder::excerpt::printable(reason));
+    }
     if is_stdio(&args.file) {
         std::io::stdout().write_all(&bytes)?;
     } else {

@@ -3,6 +3,7 @@
 //! A restarted node reuses its name, addresses and other settings unless new flags override them.
 
 use super::acme_flags::AcmeFlags;
+use super::consul_flags::ConsulFlags;
 use crate::error::Error;
 use kernel::file::Durable;
 use serde::{Deserialize, Serialize};
@@ -43,8 +44,8 @@ pub(super) struct SavedSettings {
     /// `mesh token create --api`
     #[arg(long, value_name = "IP:PORT")]
     pub(super) api: Option<String>,
-    /// DNS name under which browsers may open the web page on --api, besides the node's name and IP
-    /// addresses (`none` clears the saved names)
+    /// DNS name under which browsers may open the web page on --api, and clients without a token
+    /// may use --consul, besides the node's name and IP addresses (`none` clears the saved names)
     #[arg(long, value_name = "NAME", value_parser = dns_name)]
     #[serde(default)]
     pub(super) api_name: Vec<String>,
@@ -52,6 +53,9 @@ pub(super) struct SavedSettings {
     /// it off)
     #[arg(long, value_name = "unix://PATH")]
     pub(super) docker_api: Option<String>,
+    #[command(flatten)]
+    #[serde(flatten)]
+    pub(super) consul: ConsulFlags,
     /// Accept GELF log messages on this address, over UDP and TCP (`none` turns it off). GELF has
     /// no authentication: everybody who reaches the address can add log lines
     #[arg(long, value_name = "IP:PORT")]

@@ -22,7 +22,7 @@ pub(crate) struct Create {
     /// Role granted by the token [default: member, or reader with --api]
     #[arg(long, value_enum)]
     role: Option<RoleName>,
-    /// Create an access token for the TLS API instead of a join token
+    /// Create an access token for the TLS API and Consul's API instead of a join token
     #[arg(long)]
     api: bool,
     /// Print only the token, not the full join command

@@ -81,6 +81,7 @@ pub(crate) fn join(global: &Global, join: Join) -> Result<(), Error> {
 /// Runs the node, or starts it in the background.
 pub(crate) fn run(global: &Global, up: Up) -> Result<(), Error> {
     let is_docker_api_new = up.settings.docker_api.is_some();
+    let is_consul_new = up.settings.consul.is_on();
     let up = Up { settings: resumed(global, up.settings)?, ..up };
     up.range.map(|range| check_range(global, range, up.join.is_some())).transpose()?;
     let options = options(global, &up)?;
@@ -106,6 +107,7 @@ pub(crate) fn run(global: &Global, up: Up) -> Result<(), Error> {
             }
             task => task?,
         };
+    let consul = up.settings.consul.listen(&roots.data, &options.mesh.name, &up.settings.api_name, is_consul_new)?;
     protect_from_oom(NODE_OOM_SCORE);
     kernel::heap::use_one_arena();
     let journal = Arc::new(Journal::open(Clock::start(), &options.mesh.dir));
@@ -132,7 +134,9 @@ pub(crate) fn run(global: &Global, up: Up) -> Result<(), Error> {
                 eprintln!("{ALREADY_MEMBER}");
             }
         };
-        let process = native::start(options, listen, Arc::new(engine), journal).await?;
+        let mut process = native::start(options, listen, Arc::new(engine), journal).await?;
+        consul::start(&mut process, &roots, consul)
+            .map_err(|error| Error::from(error).context("failed to listen for granted containers"))?;
         process.run(stop, ready).await.map_err(Error::from)
     });
     // Limit the wait for background tasks, because stopping a container or copying an image can
@@ -177,7 +181,8 @@ fn resumed(global: &Global, mut settings: SavedSettings) -> Result<SavedSettings
     settings.api = settings.api.or(kept.api);
     settings.forget_after_ms = settings.forget_after_ms.or(kept.forget_after_ms);
     settings.api = settings.api.filter(|address| address != CLEAR_SETTING);
-    if has_new_api_names && settings.api.is_none() {
+    settings.consul = settings.consul.or(kept.consul)?;
+    if has_new_api_names && settings.api.is_none() && !settings.consul.is_on() {
         return Err(Error::new("--api-name needs a TLS listener").hint("add --api IP:PORT").code(2));
     }
     settings.docker_api = settings.docker_api.or(kept.docker_api).filter(|address| address != CLEAR_SETTING);
@@ -292,6 +297,8 @@ fn options(global: &Global, Up { settings, join, range, .. }: &Up) -> Result<nod
         is_lan_trusted: settings.encryption == Some(Encryption::CrossSite),
         acme: settings.acme.settings()?,
         gelf: settings.gelf.as_deref().map(gelf).transpose()?,
+        serves_consul: settings.consul.is_on(),
+        consul_dns: settings.consul.dns_address()?,
     })
 }
 

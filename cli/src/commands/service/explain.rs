@@ -20,6 +20,9 @@ pub(crate) fn run(client: &Client, explain: &Explain) -> Result<(), Error> {
     if let Some(text) = super::autoscale::describe(&view) {
         println!("     {text}");
     }
+    if !view.service.spec.partition.is_default() {
+        println!("     {}", view.guarantee);
+    }
     match view.conditions.as_deref() {
         None => println!("???  {}", conditions::NOT_REPORTED),
         Some([]) => println!("ok   it is served as specified"),

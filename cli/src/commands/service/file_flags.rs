@@ -2,7 +2,7 @@
 
 use crate::error::Error;
 use clap::Args;
-use service::{FileKind, FileRef};
+use service::{FileKind, FileRef, OnChangeError};
 
 /// The flags of `service create`.
 #[derive(Debug, Args)]
@@ -10,7 +10,8 @@ pub(crate) struct CreateFiles {
     /// Mount a secret under /run/secrets: NAME, or source=NAME,target=…,uid=…,gid=…,mode=…
     #[arg(long, value_name = "SECRET")]
     secret: Vec<String>,
-    /// Mount a config, by default at /NAME: NAME, or source=NAME,target=…,uid=…,gid=…,mode=…
+    /// Mount a config, by default at /NAME: NAME, or source=NAME,target=…,uid=…,gid=…,mode=…;
+    /// on-change=none|restart|SIGNAL, check=COMMAND or keys=PREFIX make it a template
     #[arg(long, value_name = "CONFIG")]
     config: Vec<String>,
 }
@@ -24,7 +25,8 @@ pub(crate) struct UpdateFiles {
     /// Remove a secret by its name
     #[arg(long, value_name = "NAME")]
     secret_rm: Vec<String>,
-    /// Add or replace a config: NAME, or source=NAME,target=…,uid=…,gid=…,mode=…
+    /// Add or replace a config: NAME, or source=NAME,target=…,uid=…,gid=…,mode=…;
+    /// on-change=none|restart|SIGNAL, check=COMMAND or keys=PREFIX make it a template
     #[arg(long, value_name = "CONFIG")]
     config_add: Vec<String>,
     /// Remove a config by its name
@@ -66,7 +68,8 @@ fn parse_all(secrets: &[String], configs: &[String]) -> Result<Vec<FileRef>, Err
     secrets.chain(configs.iter().map(|text| parse(FileKind::Config, text))).collect()
 }
 
-/// Parses `NAME` or `source=NAME,target=PATH,uid=N,gid=N,mode=OCTAL`.
+/// Parses `NAME` or `source=NAME,target=PATH,uid=N,gid=N,mode=OCTAL`. A config may also have
+/// the settings of a template.
 fn parse(kind: FileKind, text: &str) -> Result<FileRef, Error> {
     if !text.contains(['=', ',']) {
         return Ok(FileRef::new(kind, text));
@@ -85,7 +88,19 @@ fn parse(kind: FileKind, text: &str) -> Result<FileRef, Error> {
                 let mode = u32::from_str_radix(value.trim_start_matches("0o"), 8);
                 file.mode = mode.map_err(|_| bad("mode must be an octal number, such as 0400".to_owned()))?;
             }
-            _ => return Err(bad(format!("unknown key {key:?}; expected source, target, uid, gid or mode"))),
+            "on-change" if kind == FileKind::Config => {
+                let on_change = value.parse().map_err(|error: OnChangeError| bad(error.to_string()))?;
+                file.rendering.get_or_insert_default().on_change = on_change;
+            }
+            "check" if kind == FileKind::Config => {
+                let words = shlex::split(value).ok_or_else(|| bad("check has an unclosed quote".to_owned()))?;
+                file.rendering.get_or_insert_default().check = words;
+            }
+            "keys" if kind == FileKind::Config => file.rendering.get_or_insert_default().keys.push(value.to_owned()),
+            _ => {
+                let more = if kind == FileKind::Config { "on-change, check, keys, " } else { "" };
+                return Err(bad(format!("unknown key {key:?}; expected {more}source, target, uid, gid or mode")));
+            }
         }
     }
     if file.source.is_empty() {
@@ -107,6 +122,16 @@ mod tests {
         for bad in ["target=a", "a,b", "source=a,uid=root", "source=a,mode=9", "source=a,owner=1"] {
             assert!(parse(FileKind::Secret, bad).is_err(), "{bad}");
         }
+    }
+
+    #[test]
+    fn a_config_takes_the_settings_of_a_template() {
+        let file = parse(FileKind::Config, "src=a,on-change=SIGHUP,check=sh -c 'a b',keys=x/,keys=y/").unwrap();
+        let rendering = file.rendering.unwrap();
+        assert_eq!(rendering.on_change, service::OnChange::Signal(1));
+        assert_eq!([rendering.check.join("|"), rendering.keys.join("|")], ["sh|-c|a b", "x/|y/"]);
+        assert!(parse(FileKind::Config, "src=a,on-change=reload").is_err());
+        assert!(parse(FileKind::Secret, "src=a,on-change=none").is_err());
     }
 
     #[test]

@@ -302,7 +302,11 @@ fn pretty(view: &ServiceView) {
         println!("Args:         {}", spec.template.container.args.join(" "));
     }
     for file in &spec.template.files {
-        println!("File:         {} ({} {})", file.path(), file.kind, file.source);
+        let template = if file.rendering.is_some() { ", a template" } else { "" };
+        println!("File:         {} ({} {}{template})", file.path(), file.kind, file.source);
+    }
+    if let Some(access) = spec.template.container.annotations.get(container::consul::ANNOTATION) {
+        println!("Consul's API: {access}");
     }
     for constraint in &spec.placement.constraints {
         println!("Constraint:   {constraint}");

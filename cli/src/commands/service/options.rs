@@ -22,6 +22,8 @@ pub(crate) struct Shared {
     further: ContainerFlags,
     #[command(flatten)]
     autoscale: super::autoscale::AutoscaleFlags,
+    #[command(flatten)]
+    partition: super::partition::PartitionFlags,
     /// Host name of the service's containers
     #[arg(long)]
     pub(crate) hostname: Option<String>,
@@ -77,6 +79,9 @@ pub(crate) struct Shared {
     /// [default: 50]
     #[arg(long, value_name = "N")]
     priority: Option<service::Priority>,
+    /// Let the containers use Consul's API at 127.0.0.1:8500 without a token: read, write or none
+    #[arg(long, value_name = "ACCESS")]
+    consul: Option<container::consul::ConsulAccess>,
     /// Spread the replicas that an outage piled up, once the other nodes are back [default: true]
     #[arg(long, value_name = "BOOL")]
     rebalance_auto: Option<bool>,
@@ -214,9 +219,13 @@ impl Shared {
         }
         self.further.apply(spec)?;
         self.autoscale.apply(spec);
+        self.partition.apply(&mut spec.partition);
         self.apply_health(spec);
         set(&mut spec.placement.max_replicas_per_node, self.replicas_max_per_node);
         set(&mut spec.priority, self.priority);
+        if let Some(access) = self.consul {
+            access.apply(&mut spec.template.container);
+        }
         set(&mut spec.rebalance.auto, self.rebalance_auto);
         set(&mut spec.rebalance.after_ms, self.rebalance_after);
         set(&mut spec.rebalance.max_moves_per_min, self.rebalance_max_moves_per_min);

@@ -93,6 +93,7 @@ pub(crate) fn config(
 ) -> Result<Vec<String>, EngineError> {
     let invalid = |text: &str| Err(EngineError::Invalid(text.to_owned()));
     config.logging.check()?;
+    container::consul::ConsulAccess::of(config).map_err(|error| EngineError::Invalid(error.to_string()))?;
     if config.remove && config.restart_policy != container::RestartPolicy::No {
         return invalid("--rm and --restart cannot be used together");
     }

@@ -249,6 +249,11 @@ impl Record {
         self.config.labels.get(key).or_else(|| self.defaults.labels.get(key)).map(String::as_str)
     }
 
+    /// Returns the name of the container's [lease](super::lease), if it has one.
+    pub fn lease(&self) -> Option<&str> {
+        self.config.labels.get(super::lease::LABEL).map(String::as_str)
+    }
+
     /// Returns the container ports that the image or the user exposes or publishes.
     pub fn exposed(&self) -> std::collections::BTreeSet<(u16, container::Protocol)> {
         let published = self.config.publish.iter().filter_map(Setting::value).flat_map(|range| range.container.ports());

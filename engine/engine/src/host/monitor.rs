@@ -13,6 +13,7 @@ mod child;
 pub mod client;
 pub(crate) mod connection;
 mod forward;
+pub mod guard;
 pub mod lock;
 mod oom;
 mod resolvers;

@@ -61,6 +61,8 @@ pub struct Core {
     freezers: Vec<ClientId>,
     /// Clients that are waiting for the result of a health probe.
     probe_clients: Vec<ClientId>,
+    /// True after [`Event::Fenced`].
+    is_fenced: bool,
     actions: VecDeque<Action>,
 }
 
@@ -107,6 +109,7 @@ impl Core {
             state,
             freezers: Vec::new(),
             probe_clients: Vec::new(),
+            is_fenced: false,
             actions: VecDeque::new(),
         }
     }
@@ -148,6 +151,10 @@ impl Core {
             }
             Event::OomKillsCounted(kills) => {
                 self.state.earlier_oom_kills = self.state.earlier_oom_kills.saturating_add(kills)
+            }
+            Event::Fenced { reason } => {
+                self.is_fenced = true;
+                reason.clone_into(&mut self.state.error);
             }
             Event::Policy(policy) => self.config.restart = policy,
             Event::WriteFailed { message } => self.state.error = message,
@@ -278,6 +285,9 @@ impl Core {
 
     /// Returns the restart delay, or `None` if the container is not restarted.
     fn pause_before_restart(&mut self, ran: Duration) -> Option<Duration> {
+        if self.is_fenced {
+            return None;
+        }
         let State { backoff, exit_code, stopped_by_hand, .. } = &mut self.state;
         let ran_ms = u64::try_from(ran.as_millis()).unwrap_or(u64::MAX);
         backoff.after_exit(self.config.restart, *exit_code, ran_ms, *stopped_by_hand).map(Duration::from_millis)

@@ -61,6 +61,8 @@ pub struct Plan {
     pub stop_signal: i32,
     /// Seconds after which the container is killed; 0 means never.
     pub timeout: u64,
+    /// The file of the container's [lease](crate::container::lease), if it has one.
+    pub lease: Option<PathBuf>,
     /// Host ports to reserve so that other programs cannot bind them.
     pub ports: Vec<network::PublishedPort>,
     /// Host ports that the monitor proxies to the container.

@@ -79,8 +79,6 @@ pub(super) fn call(name: &str, arguments: Vec<Value>, queries: &Queries) -> Resu
         "stripDomain" => without_domain(text(0)?).into(),
         "stripPort" => split_port(text(0)?).0.into(),
         "strvalue" => label(any(0)?, "__value__").into(),
-        "toLower" => text(0)?.to_lowercase().into(),
-        "toUpper" => text(0)?.to_uppercase().into(),
         "value" => any(0)?.get("Value").ok_or_else(|| fail("expected a sample"))?.clone(),
         _ => return template::call(name, arguments),
     })

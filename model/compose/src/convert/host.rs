@@ -26,7 +26,7 @@ impl Project {
         let label = self.declared(name, service, report).to_label();
         config.labels.extend(label.map(|value| (routes::declared::LABEL.to_owned(), value)));
         if let Some(mesh) = &service.mesh {
-            let only_on_a_mesh = ["autoscale", "job", "priority", "rebalance", "rollout"];
+            let only_on_a_mesh = ["autoscale", "job", "partition", "priority", "rebalance", "rollout"];
             for key in only_on_a_mesh.into_iter().filter(|key| mesh.origin.has(key)) {
                 let text = format!("services.{name}.x-mesh.{key}: has no effect on one host; use `shoal stack deploy`");
                 report.warn(mesh.origin.of(key), text);
@@ -176,6 +176,9 @@ fn file_mount(
     if source.external || !source.driver.is_empty() || !source.template_driver.is_empty() {
         let reason = "is external or has a driver; on one host, give it a file or a variable";
         keys.fail(kind, format!("{} {reason}", reference.source));
+    }
+    if reference.mesh.as_ref().is_some_and(|mesh| mesh.template.is_some()) {
+        keys.fail(kind, format!("{} is a template, which needs a mesh; use `shoal stack deploy`", reference.source));
     }
     if source.file.is_empty() {
         return None;

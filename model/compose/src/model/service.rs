@@ -139,7 +139,12 @@ sections! {
         update_deadline: Option<Nanos>,
         rollout: Option<Rollout>,
         partition: Option<PartitionClass>,
+        hold_for: Option<Nanos>,
+        stop_after: Option<Nanos>,
+        lease: Option<Nanos>,
         priority: Option<service::Priority>,
+        /// The access of the containers to Consul's API.
+        consul: Option<container::consul::ConsulAccess>,
         rebalance: Option<RebalanceOptions>,
         umask: Option<FileMode> = umask,
         routes: Vec<RouteEntry> = forms::one_or_many,
@@ -228,6 +233,20 @@ sections! {
         uid: String,
         gid: String,
         mode: Option<FileMode>,
+        mesh as "x-mesh": Option<FileOptions>,
+    }
+
+    /// shoal's own settings for an entry of a service's `configs`.
+    pub struct FileOptions {
+        template: Option<TemplateOptions>,
+    }
+
+    /// The settings of a config that is a template in consul-template's syntax.
+    pub struct TemplateOptions {
+        /// `none`, `restart` or a signal.
+        on_change: String,
+        check: Option<Vec<String>> = forms::command,
+        keys: Vec<String>,
     }
 
     /// One entry of `devices`. `source` is a path on the host or the name of a CDI device.
@@ -318,6 +337,9 @@ keywords! {
     /// The behaviour of a service in a network partition.
     pub enum PartitionClass {
         Available = "available",
+        Hold = "hold",
+        Majority = "majority",
+        Single = "single",
     }
 }
 

@@ -22,6 +22,12 @@ impl Merge for service::Priority {
     }
 }
 
+impl Merge for container::consul::ConsulAccess {
+    fn merge(&mut self, node: &Node, reader: &mut Reader<'_>) {
+        *self = reader.parse(node, str::parse).unwrap_or(*self);
+    }
+}
+
 impl Merge for bool {
     fn merge(&mut self, node: &Node, reader: &mut Reader<'_>) {
         let parse = |text: &str| match text.to_ascii_lowercase().as_str() {

@@ -2,8 +2,8 @@
 
 use super::Keys;
 use crate::Report;
-use crate::model::{FileReference, FileSource, Project, Service};
-use service::{FileKind, FileRef, is_templated};
+use crate::model::{FileReference, FileSource, Project, Service, TemplateOptions};
+use service::{FileKind, FileRef, OnChange, Rendering, is_templated};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::PathBuf;
@@ -99,13 +99,25 @@ fn stack_file(project: &Project, kind: FileKind, source: &FileSource, keys: &mut
     StackFile { kind, name: name.clone(), labels: labels.clone(), source, templated }
 }
 
+fn rendering(options: &TemplateOptions, keys: &mut Keys<'_>) -> Rendering {
+    let TemplateOptions { on_change, check, keys: prefixes, extensions: _, origin } = options;
+    let on_change = if on_change.is_empty() { Ok(OnChange::None) } else { on_change.parse() };
+    Rendering {
+        on_change: keys.below("x-mesh.template", origin).check("on_change", on_change).unwrap_or_default(),
+        check: check.clone().unwrap_or_default(),
+        keys: prefixes.clone(),
+    }
+}
+
 /// Returns the secrets and configs that `service` mounts. A deploy fills in their versions.
 pub(super) fn references(project: &Project, service: &Service, keys: &mut Keys<'_>) -> Vec<FileRef> {
     let secrets = service.secrets.iter().map(|reference| (FileKind::Secret, reference));
     let configs = service.configs.iter().map(|reference| (FileKind::Config, reference));
     let translate = |(kind, reference): (FileKind, &FileReference)| {
-        let FileReference { source, uid, gid, mode, target: _, extensions: _, origin } = reference;
+        let FileReference { source, uid, gid, mode, mesh, target: _, extensions: _, origin } = reference;
         let keys = &mut keys.below(&format!("{kind}s"), origin);
+        let template = mesh.as_ref().and_then(|mesh| mesh.template.as_ref());
+        let rendering = template.map(|options| rendering(options, keys));
         let mut id = |key, text: &str| {
             let number = if text.is_empty() { Ok(0) } else { text.parse() };
             keys.check(key, number.map_err(|_| format!("expected a number, found {text:?}")))
@@ -119,6 +131,7 @@ pub(super) fn references(project: &Project, service: &Service, keys: &mut Keys<'
             gid: id("gid", gid)?,
             mode: mode.map_or(DEFAULT_MODE, |mode| mode.0),
             templated: false,
+            rendering,
         })
     };
     secrets.chain(configs).filter_map(translate).collect()

@@ -27,6 +27,7 @@ pub(super) fn spec(project: &Project, name: &str, service: &Service, keys: &mut 
     spec.update_deadline_ms = service.mesh.as_ref().and_then(|mesh| Some(mesh.update_deadline?.millis()));
     spec.rollout = service.mesh.as_ref().and_then(|mesh| mesh.rollout.as_ref()).map(rollout).unwrap_or_default();
     spec.priority = service.mesh.as_ref().and_then(|mesh| mesh.priority).unwrap_or_default();
+    spec.partition = service.mesh.as_ref().map(partition).unwrap_or_default();
     if let Some(lost_after) = service.mesh.as_ref().and_then(|mesh| mesh.lost_after) {
         spec.lost_after_ms = lost_after.millis();
     }
@@ -51,6 +52,22 @@ pub(super) fn spec(project: &Project, name: &str, service: &Service, keys: &mut 
     spec.labels.insert(STACK_LABEL.to_owned(), project.name.clone());
     report_keys_of_one_host(service, keys);
     spec
+}
+
+fn partition(options: &crate::model::MeshOptions) -> service::PartitionPolicy {
+    use crate::model::{Nanos, PartitionClass};
+    let class = match options.partition {
+        Some(PartitionClass::Available) | None => service::PartitionClass::Available,
+        Some(PartitionClass::Hold) => service::PartitionClass::Hold,
+        Some(PartitionClass::Majority) => service::PartitionClass::Majority,
+        Some(PartitionClass::Single) => service::PartitionClass::Single,
+    };
+    service::PartitionPolicy {
+        class,
+        hold_for_ms: options.hold_for.map(Nanos::millis),
+        stop_after_ms: options.stop_after.map(Nanos::millis).filter(|delay_ms| *delay_ms != 0),
+        lease_ms: options.lease.map(Nanos::millis),
+    }
 }
 
 /// Translates `x-mesh.rollout`. Zero turns `canary` and `auto_promote` off.
@@ -94,7 +111,7 @@ fn key_of(field: &str) -> &str {
         "env" => "environment",
         "args" => "command",
         "routes" | "ready" => "x-mesh",
-        "rollout" => "x-mesh",
+        "rollout" | "partition" | "hold_for" | "stop_after" | "lease" => "x-mesh",
         "aliases" => "networks",
         "schedule" => "x-mesh",
         "replicas" | "placement" | "resources" | "generic_resources" | "update" | "rollback" => "deploy",

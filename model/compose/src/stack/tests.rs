@@ -66,6 +66,22 @@ fn a_priority_and_a_quota_are_translated_or_refused_with_their_place() {
 }
 
 #[test]
+fn a_partition_class_is_translated_or_refused_with_its_place() {
+    let file = |keys: &str| format!("services:\n  db:\n    image: a\n    x-mesh: {{{keys}}}\n");
+    for (keys, shown) in [
+        ("partition: hold, hold_for: 1m", "hold (hold for 1m)"),
+        ("partition: majority, stop_after: 30s", "majority (stop after 30s)"),
+        ("partition: single, lease: 20s, job: {cron: '@daily'}", "single (lease 20s)"),
+    ] {
+        assert_eq!(accepted(&file(keys)).0.services[0].partition.to_string(), shown);
+    }
+    for (keys, reason) in [("lease: 20s", "needs the partition class single"), ("partition: single, lease: 1s", "5s")] {
+        let (_, errors, _) = translate(&file(keys));
+        assert!(errors[0].contains("f:4:") && errors[0].contains(reason), "{errors:?}");
+    }
+}
+
+#[test]
 fn autoscaling_is_translated_or_refused_with_its_place() {
     let file = |keys: &str| format!("services:\n  web:\n    image: a\n    x-mesh:\n      autoscale: {{{keys}}}\n");
     let (stack, _) = accepted(&file("min: 3, max: 20, metrics: [{cpu: 60%}], every: 5s, down_step: 50%"));

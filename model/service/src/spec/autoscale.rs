@@ -160,7 +160,8 @@ impl ServiceSpec {
 
     /// Keeps the count of the autoscaled spec `current` if this spec, which replaces it, is fixed.
     pub fn keep_scale(&mut self, current: &Self) {
-        if let Mode::Replicated { replicas } = &mut self.mode
+        if !self.is_single()
+            && let Mode::Replicated { replicas } = &mut self.mode
             && self.autoscale.is_none()
             && current.autoscale.is_some()
         {

@@ -70,6 +70,12 @@ pub enum Feature {
     Alerts,
     /// A PromQL expression as a target of autoscaling.
     AutoscaleQuery,
+    /// Configs that are rendered from the catalog and from keys.
+    RenderedConfigs,
+    /// The partition classes `hold`, `majority` and `single`.
+    PartitionClasses,
+    /// Access of containers to Consul's API.
+    ConsulGrant,
 }
 
 impl Feature {
@@ -85,6 +91,7 @@ impl Feature {
             Self::PortAddress => spec.ports.iter().any(|port| port.host_ip.is_some()),
             Self::Autoscale => spec.autoscale.is_some(),
             Self::AutoscaleQuery => spec.autoscale.as_ref().is_some_and(|autoscale| autoscale.query.is_some()),
+            Self::ConsulGrant => container.annotations.contains_key(container::consul::ANNOTATION),
             Self::Aliases => !spec.aliases.is_empty(),
             Self::Rebalance => !spec.rebalance.is_default(),
             Self::Secrets => !spec.template.files.is_empty(),
@@ -96,9 +103,11 @@ impl Feature {
             Self::Promotion => !spec.rollout.is_rolling(),
             Self::Networks => !spec.template.overlays.is_empty(),
             Self::Standby | Self::Alerts | Self::Quotas => false,
+            Self::PartitionClasses => !spec.partition.is_default(),
             Self::Priority => !spec.priority.is_default(),
             Self::GenericResources => !spec.template.generic_resources.is_empty(),
             Self::TemplatedFiles => spec.template.files.iter().any(|file| file.templated),
+            Self::RenderedConfigs => spec.template.files.iter().any(|file| file.rendering.is_some()),
             Self::ImageHealthCheck => container.healthcheck.as_ref().is_some_and(|check| check.test.is_empty()),
             Self::MountOptions => container.mounts.iter().any(has_mount_options),
             Self::ContainerOptions => has_container_options(container),

@@ -1,5 +1,6 @@
 //! References from a service to the secrets and configs that its containers get as files.
 
+use super::rendering::{RENDERED_FOLDER, Rendering};
 use container::Mount;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -52,6 +53,9 @@ pub struct FileRef {
     /// True if the value is a Go template, which is rendered for each instance. The node sets it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub templated: bool,
+    /// Present if the config is a template in consul-template's syntax.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rendering: Option<Rendering>,
 }
 
 /// An invalid name of a secret or config, or an invalid reference to one.
@@ -73,6 +77,8 @@ pub enum FileError {
     Twice { path: String },
     #[error("unknown template driver {name:?}: the only one is golang")]
     TemplateDriver { name: String },
+    #[error("{name} cannot be rendered: {reason}")]
+    Rendering { name: String, reason: &'static str },
 }
 
 impl FileKind {
@@ -112,6 +118,7 @@ impl FileRef {
             gid: 0,
             mode: readable_by_all(),
             templated: false,
+            rendering: None,
         }
     }
 
@@ -137,8 +144,16 @@ impl FileRef {
     }
 
     fn check(&self) -> Result<(), FileError> {
-        let Self { kind, source, version, target, uid, gid, mode, templated: _ } = self;
+        let Self { kind, source, version, target, uid, gid, mode, templated, rendering } = self;
         kind.check_name(source)?;
+        let fault = rendering.as_ref().and_then(|rendering| match kind {
+            FileKind::Secret => Some("only configs can be such templates"),
+            FileKind::Config if *templated => Some("it has the template driver golang, which has another syntax"),
+            FileKind::Config => rendering.fault(),
+        });
+        if let Some(reason) = fault {
+            return Err(FileError::Rendering { name: source.clone(), reason });
+        }
         if version.len() > VERSION_BYTES_MAX || !version.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
             return Err(FileError::Version { version: version.clone() });
         }
@@ -171,6 +186,15 @@ pub fn is_templated(driver: &str) -> Result<bool, FileError> {
 /// those of `mounts`.
 pub(super) fn check(files: &[FileRef], mounts: &[Mount]) -> Result<(), FileError> {
     let mut taken: BTreeSet<String> = mounts.iter().map(|mount| normalized(&mount.target)).collect();
+    let mut rendered = BTreeSet::new();
+    for file in files.iter().filter(|file| file.rendering.is_some()) {
+        if !rendered.insert(&file.source) {
+            return Err(FileError::Twice { path: format!("{RENDERED_FOLDER}/{}", file.source) });
+        }
+    }
+    if !rendered.is_empty() && !taken.insert(RENDERED_FOLDER.to_owned()) {
+        return Err(FileError::Twice { path: RENDERED_FOLDER.to_owned() });
+    }
     for file in files {
         file.check()?;
         if !taken.insert(file.path()) {
@@ -216,6 +240,7 @@ mod tests {
             FileRef { version: "1/2".to_owned(), ..good.clone() },
             FileRef { mode: 0o4755, ..good.clone() },
             FileRef { gid: u32::MAX, ..good.clone() },
+            FileRef { rendering: Some(Rendering::default()), ..good.clone() },
             at(FileKind::Secret, "../x"),
             at(FileKind::Config, "/"),
         ] {

@@ -32,6 +32,10 @@ impl ServiceSpec {
         task.labels.insert(ONE_OFF_LABEL.to_owned(), keeper.to_string());
         task.placement = Placement { max_replicas_per_node: 0, ..self.placement.clone() };
         task.priority = self.priority;
+        // A lease of its own would outrank the fencing token of the service's replica.
+        if self.partition.class == super::PartitionClass::Majority {
+            task.partition = self.partition;
+        }
         // The client reports the loss of the node, so that the command does not run twice.
         task.lost_after_ms = u32::MAX.into();
         task.template = self.template.clone();

@@ -8,6 +8,7 @@
 //! attached. It opens the sockets and sets up the firewall, and then only waits for a child. The
 //! child reads all queries and replies, without privileges and under a seccomp filter.
 
+pub mod delegation;
 pub mod embedded;
 mod forward;
 pub mod redirect;
@@ -34,7 +35,7 @@ use serde::{Deserialize, Serialize};
 use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io;
-use std::net::{IpAddr, TcpListener, UdpSocket};
+use std::net::{IpAddr, SocketAddr, TcpListener, UdpSocket};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -331,6 +332,8 @@ enum Next {
     /// Forward the query to these DNS servers, or to the host's if the list is empty. The second
     /// field is the reply to send if no server knows the name.
     Forward(Vec<IpAddr>, Option<Vec<u8>>),
+    /// Send this message to the node, which answers for `*.consul`.
+    Delegate(SocketAddr, Vec<u8>),
     /// Ignore the message.
     Drop,
 }
@@ -362,7 +365,9 @@ impl Shared {
             Outcome::Fallback(answer) => Some(reply(&answer)),
             Outcome::Unknown => None,
         };
-        let next = if !self.is_container(client) {
+        let next = if let Some(node) = delegation::server(&query.name) {
+            Next::Delegate(node, delegation::wrap(message, self.is_container(client).then_some(client)))
+        } else if !self.is_container(client) {
             // The query comes from the host itself. Do not forward it to the host's DNS servers,
             // because they might send it back to this resolver in a loop.
             Next::Reply(fallback.unwrap_or_else(|| dns::failure(message, &query, Code::Refused)))
@@ -490,7 +495,11 @@ impl Server {
                     let question = forward::Question { listener: at, client, message, query, fallback };
                     self.forwarder.send(question, &servers, &self.udp);
                 }
-                (Next::Forward(..) | Next::Drop, _) => {}
+                (Next::Delegate(node, message), Some(query)) => {
+                    let question = forward::Question { listener: at, client, message, query, fallback: None };
+                    self.forwarder.send_to(question, vec![node], &self.udp);
+                }
+                (Next::Forward(..) | Next::Delegate(..) | Next::Drop, _) => {}
             }
         }
     }

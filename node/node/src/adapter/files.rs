@@ -4,6 +4,7 @@
 //! into the container. The tmpfs exists until the container is removed, so it outlives the node
 //! process and restarts of the container.
 
+use crate::host::rendered::{self, INSTANCES_FOLDER, RenderedFile};
 use crate::host::traits::FileContent;
 use container::{Mount, MountKind};
 use rustix::io::Errno;
@@ -16,9 +17,6 @@ use std::path::{Path, PathBuf};
 use std::sync::{RwLock, RwLockReadGuard};
 use thiserror::Error;
 use tracing::warn;
-
-/// The subdirectory of the run directory that holds one mount point per instance.
-const FOLDER: &str = "secrets";
 
 /// Failure to provide the files of an instance.
 #[derive(Debug, Error)]
@@ -39,7 +37,7 @@ pub(super) struct Files {
 
 impl Files {
     pub(super) fn new(run: &Path) -> Self {
-        Self { folder: run.join(FOLDER), starting: RwLock::default() }
+        Self { folder: run.join(INSTANCES_FOLDER), starting: RwLock::default() }
     }
 
     /// Returns a guard that keeps [`Self::sweep`] from removing files. Hold it from before
@@ -105,24 +103,34 @@ fn fill(folder: &Path, contents: &[FileContent]) -> io::Result<Vec<Mount>> {
     // Use `noswap` to keep secrets out of swap. Retry without it if the mount fails, because the
     // option needs Linux 6.4 and is not allowed in a user namespace.
     mount_with(c"mode=0711,noswap").or_else(|_| mount_with(c"mode=0711"))?;
-    contents.iter().enumerate().map(|(index, content)| create(&folder.join(index.to_string()), content)).collect()
+    let files = contents.iter().enumerate().map(|(index, content)| create(&folder.join(index.to_string()), content));
+    let has_templates = contents.iter().any(|content| content.template.is_some());
+    let copies = has_templates.then(|| Ok(bind(&rendered::copies(folder), service::RENDERED_FOLDER.to_owned())));
+    files.chain(copies).collect()
 }
 
 /// Creates one file and returns its read-only bind mount.
-fn create(path: &Path, FileContent { file, bytes }: &FileContent) -> io::Result<Mount> {
+fn create(path: &Path, FileContent { file, bytes, template }: &FileContent) -> io::Result<Mount> {
     let mut created = fs::File::create_new(path)?;
     fchown(&created, Some(file.uid), Some(file.gid))?;
     created.set_permissions(fs::Permissions::from_mode(file.mode))?;
     created.write_all(bytes)?;
-    Ok(Mount {
+    if let Some((stored, rendered_ms)) = template {
+        RenderedFile::create(path, stored, bytes, *rendered_ms)?;
+    }
+    Ok(bind(path, file.path()))
+}
+
+fn bind(path: &Path, target: String) -> Mount {
+    Mount {
         kind: MountKind::Bind,
         source: path.to_string_lossy().into_owned(),
-        target: file.path(),
+        target,
         read_only: true,
         // On SELinux hosts, label the file for this container alone.
         options: vec!["Z".to_owned()],
         ..Mount::default()
-    })
+    }
 }
 
 /// Unmounts the tmpfs at `folder`, if there is one. A running container keeps its files.

@@ -4,6 +4,7 @@ use super::Host;
 use crate::error::HostError;
 use crate::host::listening::reachable_ports;
 use crate::host::traits::Listing;
+use ::engine::container::lease;
 use ::engine::container::record::{State, Status};
 use ::engine::{Container, EngineError};
 use container::{HealthStatus, Protocol};
@@ -100,6 +101,9 @@ impl Host {
             Status::Exited if state.error == State::HOST_RESTARTED => {
                 Observed::Ended { code: None, message: state.error.clone() }
             }
+            Status::Exited if [lease::ENDED, lease::UNGUARDED].contains(&state.error.as_str()) => {
+                Observed::Fenced { code: state.exit_code, message: state.error.clone() }
+            }
             Status::Exited => {
                 let memory = if state.oom_killed { "killed by the kernel: out of memory" } else { "" };
                 let message = if state.error.is_empty() { memory.to_owned() } else { state.error.clone() };
@@ -161,7 +165,7 @@ impl Ports {
             Some(open)
         });
         // Both times count from the boot, so setting the clock has no effect. A tick has 10 ms.
-        let now = Duration::try_from(rustix::time::clock_gettime(rustix::time::ClockId::Boottime)).unwrap_or_default();
+        let now = kernel::time::since_boot();
         let age = now.saturating_sub(Duration::from_millis(process.start.saturating_mul(10)));
         Some(Self { tcp, lacks_port, age })
     }

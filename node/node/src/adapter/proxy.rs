@@ -39,7 +39,7 @@ impl traits::Proxy for Host {
     }
 
     fn watch_running(&self, changed: Box<dyn Fn(bool) -> bool + Send>) {
-        self.tracker.set_proxy(changed);
+        self.tracker.add_proxy_watcher(changed);
     }
 
     fn offer_ports(&self, all: &BTreeSet<u16>, releasable: &BTreeSet<u16>) -> Result<(), HostError> {
@@ -64,7 +64,7 @@ impl Host {
     }
 
     /// Returns the containers that matter to the proxy. `all` includes the stopped ones.
-    fn proxy_containers(&self, all: bool) -> Result<Vec<Container>, HostError> {
+    pub(super) fn proxy_containers(&self, all: bool) -> Result<Vec<Container>, HostError> {
         let mut ids = self.engine.ids().map_err(HostError::of)?;
         self.tracker.retain_for_proxy(&mut ids);
         let mut listed = self.engine.list_among(ids, all, None, &Filter::default()).map_err(HostError::of)?;

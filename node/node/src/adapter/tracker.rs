@@ -39,8 +39,8 @@ pub(super) struct Tracker {
     epoll: Epoll,
     pidfds_max: usize,
     containers: Mutex<HashMap<String, Tracked>>,
-    /// The callback of [`crate::host::traits::Proxy::watch_running`].
-    proxy: Mutex<Option<ProxyChanged>>,
+    /// The callbacks of [`crate::host::traits::Proxy::watch_running`].
+    proxy: Mutex<Vec<ProxyChanged>>,
 }
 
 #[derive(Default)]
@@ -188,12 +188,12 @@ impl Tracker {
         ids.retain(|id| containers.get(id).is_none_or(|tracked| tracked.matters_to_proxy));
     }
 
-    pub(super) fn set_proxy(&self, changed: ProxyChanged) {
-        *locked(&self.proxy) = Some(changed);
+    pub(super) fn add_proxy_watcher(&self, changed: ProxyChanged) {
+        locked(&self.proxy).push(changed);
     }
 
     fn tell_proxy(&self, is_container: bool) {
-        locked(&self.proxy).take_if(|changed| !changed(is_container));
+        locked(&self.proxy).retain(|changed| changed(is_container));
     }
 }
 

@@ -23,7 +23,7 @@ const MEMBERS_EVERY: Duration = Duration::from_secs(5);
 
 /// The replicated tables that the scheduler reads, in the order in which they are loaded. Volume
 /// locations are loaded before instances, because they restrict where an instance may run.
-pub const TABLES: [Table; 12] = [
+pub const TABLES: [Table; 13] = [
     Table::NODE_FACTS,
     Table::NODE_POLICY,
     Table::VOLUME_HOME,
@@ -33,6 +33,7 @@ pub const TABLES: [Table; 12] = [
     Table::CONFLICT,
     Table::ROLLOUT,
     Table::REBALANCE,
+    Table::VOTERS,
     Table::INSTANCE,
     Table::NODE_REPORT,
     Table::STACK,
@@ -312,6 +313,7 @@ pub fn event(table: Table, row: &Row) -> Result<Option<Event>, EventError> {
             Event::Stack(row.key.id.clone(), stack.is_valid(&row.key.id).then_some(stack))
         }
         Table::REBALANCE if row.key.id == service::RebalanceRow::KEY => Event::Rebalance(Some(row.body.parse()?)),
+        Table::VOTERS if row.key.id == service::VotersRow::KEY => Event::Voters(Some(row.body.parse()?)),
         Table::INSTANCE => {
             let instance: InstanceRow = row.body.parse()?;
             if instance.node != owner() || instance.id != row.key.rest() {
@@ -356,6 +358,7 @@ pub fn gone(table: Table, key: &Key) -> Option<Event> {
         Table::ROLLOUT => Some(Event::RolloutGone(key.id.clone())),
         Table::STACK => Some(Event::Stack(key.id.clone(), None)),
         Table::REBALANCE if key.id == service::RebalanceRow::KEY => Some(Event::Rebalance(None)),
+        Table::VOTERS if key.id == service::VotersRow::KEY => Some(Event::Voters(None)),
         Table::VOLUME_HOME => Some(Event::HomeGone(key.id.clone())),
         Table::INSTANCE => Some(Event::InstanceGone { node: NodeId::new(key.owner()?), id: key.rest().to_owned() }),
         _ => None,

@@ -195,6 +195,10 @@ impl Writer {
         self.put(Key::global(Table::REBALANCE, service::RebalanceRow::KEY), row).await;
     }
 
+    pub(crate) async fn put_voters(&self, row: &service::VotersRow) {
+        self.put(Key::global(Table::VOTERS, service::VotersRow::KEY), row).await;
+    }
+
     pub(crate) async fn put_service(&self, row: &ServiceRow) {
         let body = Body::json(row).expect("the value serializes to JSON");
         let key = Key::global(Table::SERVICE, &row.spec.name);

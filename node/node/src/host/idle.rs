@@ -2,8 +2,9 @@
 
 use crate::error::{HostError, StartError};
 use crate::host::traits::{
-    Containers, ContainersChanged, Engine, FileContent, Images, Listing, LocalContainer, Member, Network, Proxy,
-    ReadPart, Running, TunnelConfig, TunnelStatus, VolumeStatus, Volumes,
+    Containers, ContainersChanged, Engine, FileContent, Images, Listing, LocalContainer, Member, Network,
+    PlainContainer, Proxy, ReadPart, Registrator, Running, Settings, Term, TunnelConfig, TunnelStatus, VolumeStatus,
+    Volumes,
 };
 use container::{ContainerConfig, Mount};
 use ipnet::{Ipv4Net, Ipv6Net};
@@ -64,6 +65,15 @@ impl Proxy for Idle {
     fn set_routed(&self, _: &BTreeSet<routes::upstream::Endpoint>) {}
 }
 
+impl Registrator for Idle {
+    fn plain_containers(&self) -> Result<Vec<PlainContainer>, HostError> {
+        Ok(Vec::new())
+    }
+    fn image_settings(&self, _: &str) -> Option<Settings> {
+        None
+    }
+}
+
 impl Images for Idle {
     fn has_image(&self, _: &str) -> bool {
         true
@@ -122,6 +132,22 @@ impl Containers for Idle {
     fn logs(&self, _: &str, _: &LogQuery) -> Result<LogPart, HostError> {
         Ok(LogPart::default())
     }
+    fn begin_lease(&self, _: &str, _: Term) -> Result<bool, HostError> {
+        Ok(true)
+    }
+    fn extend_lease(&self, _: &str, _: std::time::Duration) -> Result<bool, HostError> {
+        Ok(true)
+    }
+    fn end_lease(&self, _: &str) -> Result<(), HostError> {
+        Ok(())
+    }
+    fn leases(&self) -> Result<Vec<String>, HostError> {
+        Ok(Vec::new())
+    }
+    fn signal(&self, _: &str, _: i32) -> Result<(), HostError> {
+        cannot()
+    }
+
     fn terminal(&self, _: &ExecRequest) -> Result<Running, HostError> {
         cannot()
     }

@@ -1,12 +1,14 @@
 //! The traits through which the node uses its host: [`Images`], [`Containers`], [`Volumes`],
-//! [`Network`] and [`Proxy`], combined in [`Engine`].
+//! [`Network`], [`Proxy`] and [`Registrator`], combined in [`Engine`].
 //!
 //! `containers/` implements them with the real engine, and `idle.rs` with a fake for tests. Every
 //! method may block, so call them on a blocking thread.
 
 use crate::error::{HostError, StartError};
+pub use catalog::registrator::Settings;
 use container::overlay::Overlay;
 use container::{ContainerConfig, HostPort, Mount};
+pub use engine::container::lease::Term;
 use futures::future::BoxFuture;
 use ipnet::{Ipv4Net, Ipv6Net};
 pub use network::Member;
@@ -34,7 +36,7 @@ pub const PROXY_FOLDER: &str = "edge";
 pub const TUNNEL_FOLDER: &str = "tunnel";
 
 /// All operations that the node needs from this host's container engine.
-pub trait Engine: Images + Containers + Volumes + Network + Proxy {
+pub trait Engine: Images + Containers + Volumes + Network + Proxy + Registrator {
     /// Returns the host's images, networks, volumes and addresses, or `None` on error. Must be
     /// cheap, because it is called every few seconds.
     fn inventory(&self) -> Option<Inventory>;
@@ -80,6 +82,8 @@ pub trait Containers: Send + Sync + 'static {
     /// Sends the container its stop signal, then SIGKILL after `grace_ms`. Also succeeds if the
     /// container is not running.
     fn stop(&self, container: &str, grace_ms: u64) -> Result<(), HostError>;
+    /// Sends a signal to the first process of a running container.
+    fn signal(&self, container: &str, signal: i32) -> Result<(), HostError>;
     /// Removes a stopped container and its log. Also succeeds if the container does not exist.
     fn remove(&self, container: &str) -> Result<(), HostError>;
     /// Reads the containers with these `ids`, or else all. The replicas among them are those whose
@@ -95,6 +99,16 @@ pub trait Containers: Send + Sync + 'static {
     /// Starts a process on a terminal in the container that `ask.instance` names. The process also
     /// ends if this process dies. Its `errors` hold only the reason for a failed start.
     fn terminal(&self, ask: &ExecRequest) -> Result<Running, HostError>;
+    /// Begins a lease, or extends it if it exists. Returns false if it has ended. A container whose
+    /// label [`LABEL`](engine::container::lease::LABEL) is `name` runs only while the lease lasts.
+    /// Each grant needs a new name. Times are those of `kernel::time::since_boot`.
+    fn begin_lease(&self, name: &str, term: Term) -> Result<bool, HostError>;
+    /// Moves the end of a lease to `until`. Returns false if the lease has ended, which is final.
+    fn extend_lease(&self, name: &str, until: Duration) -> Result<bool, HostError>;
+    /// Forgets a lease whose containers have stopped. They can never start again.
+    fn end_lease(&self, name: &str) -> Result<(), HostError>;
+    /// Returns the names of the leases that were begun and not forgotten.
+    fn leases(&self) -> Result<Vec<String>, HostError>;
 }
 
 /// The callback of [`Containers::watch`].
@@ -251,6 +265,28 @@ pub trait Proxy: Send + Sync + 'static {
     fn set_routed(&self, endpoints: &BTreeSet<Endpoint>);
 }
 
+/// The operations that Registrator needs from this host.
+pub trait Registrator: Send + Sync + 'static {
+    /// Returns the running containers that publish a port and are not replicas.
+    /// [`Proxy::watch_running`] reports their changes.
+    fn plain_containers(&self) -> Result<Vec<PlainContainer>, HostError>;
+    /// Returns the settings in the image of a container, unless the container cannot be read.
+    fn image_settings(&self, container: &str) -> Option<Settings>;
+}
+
+/// A container outside services, with the properties that matter to Registrator.
+#[derive(Debug, Clone)]
+pub struct PlainContainer {
+    pub id: String,
+    pub name: String,
+    pub image: String,
+    pub settings: Settings,
+    /// On the host's network, these are the exposed ports.
+    pub ports: Vec<network::PublishedPort>,
+    /// True if it is not paused, and passes its health check if it has one.
+    pub is_ready: bool,
+}
+
 /// A container of this host, with the properties that matter to HTTP routes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LocalContainer {
@@ -297,6 +333,8 @@ pub type ReadPart<'a> = &'a (dyn Fn(Digest, Range<u64>) -> BoxFuture<'a, Result<
 pub struct FileContent {
     pub file: FileRef,
     pub bytes: Vec<u8>,
+    /// The template from which `bytes` were rendered, and the time of that in ms since 1970.
+    pub(crate) template: Option<(super::rendered::Stored, u64)>,
 }
 
 impl fmt::Debug for FileContent {

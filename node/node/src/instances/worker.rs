@@ -9,6 +9,7 @@ use crate::error::{HostError, StartError};
 use crate::host::traits::{Engine, Images, Listing, Volumes};
 use crate::images::blobs::{self, FetchError};
 use crate::secrets::Secrets;
+use crate::templates::Templates;
 use crate::volumes::fetches::{Fetches, ImageState};
 use crate::volumes::{VolumeError, homes};
 use crate::{Handle, blocking};
@@ -73,6 +74,8 @@ pub struct Worker {
     listing: Arc<tokio::sync::Mutex<()>>,
     mesh: Mesh,
     secrets: Secrets,
+    templates: Templates,
+    pub(crate) leases: Arc<super::leases::Leases>,
 }
 
 impl std::fmt::Debug for Worker {
@@ -182,6 +185,7 @@ impl Worker {
         handle: Handle,
         mesh: Mesh,
         secrets: Secrets,
+        templates: Templates,
     ) -> Self {
         let bound = |count| Arc::new(Semaphore::new(count));
         Self {
@@ -196,14 +200,21 @@ impl Worker {
             stops: bound(STOPS_MAX),
             rescheduled: Arc::default(),
             listing: Arc::default(),
+            leases: Arc::default(),
             mesh,
             secrets,
+            templates,
         }
     }
 
     /// Returns the mesh's secrets and configs.
     pub(crate) fn secrets(&self) -> &Secrets {
         &self.secrets
+    }
+
+    /// Returns the rendered configs of this node.
+    pub(crate) fn templates(&self) -> &Templates {
+        &self.templates
     }
 
     /// Returns the engine.
@@ -482,7 +493,13 @@ impl Worker {
             files = self.secrets.rendered(&request) => files,
             operation = operations.recv() => return interrupted(operation, "its secrets and configs"),
         };
-        let files = files.map_err(ended)?;
+        let mut files = files.map_err(ended)?;
+        let has_templates = files.iter().any(|content| content.file.rendering.is_some());
+        tokio::select! {
+            biased;
+            rendered = self.templates.render(&request, &mut files, None) => rendered.map_err(ended)?,
+            operation = operations.recv() => return interrupted(operation, "the data of its templates"),
+        }
         let Ok(permit) = permits.acquire().await else { return Ok(()) };
         self.send(id, Observed::Starting).await;
         let engine = Arc::clone(&self.engine);
@@ -501,6 +518,9 @@ impl Worker {
                 // The volumes exist now. Checking them again records that.
                 let _ = self.claim_homes(&request).await;
                 self.finished(id, container, false).await;
+                if has_templates {
+                    self.templates.follow(id).await;
+                }
             }
             Err(StartError { kind, cause }) => {
                 // Report a missing executable as exit code 127, as `docker run` does.

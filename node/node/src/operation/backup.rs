@@ -1,10 +1,11 @@
 //! Operations for backup and restore.
 //!
 //! A backup is the JSON document of [`p2p::Mesh::backup`]. With a passphrase, it also has the field
-//! [`BACKUP_KEYS`], which holds the encrypted keys for secrets and configs.
+//! [`BACKUP_KEYS`], which holds the encrypted keys for secrets and configs. If the mesh has
+//! consistent keys, they are in the field `consistent_keys`.
 
 use super::context::{Call, Context, Operation};
-use super::services;
+use super::{lock_group, services};
 use crate::journal::{self, Subject};
 use crate::secrets::LockedKeys;
 use client::view::{BACKUP_KEYS, BackupAsk, Done, Restored};
@@ -24,12 +25,14 @@ use std::sync::Arc;
 struct KeyFields {
     secret_keys: Option<LockedKeys>,
     passphrase: Option<String>,
+    #[serde(default)]
+    consistent_keys: Vec<lock_group::SavedKey>,
 }
 
 impl Operation for request::Backup {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Binary, Problem> {
         context.audit(call, "download a backup").await?;
-        Ok(Binary(context.mesh.backup().await?))
+        Ok(Binary(lock_group::add_to_backup(context, context.mesh.backup().await?).await?))
     }
 }
 
@@ -39,7 +42,7 @@ impl Operation for request::BackupWithKeys {
         let BackupAsk { passphrase } = self.body;
         // Back up the tables before exporting the encryption keys. In the opposite order, a secret
         // written in between could be in the backup without its key.
-        let document = context.mesh.backup().await?;
+        let document = lock_group::add_to_backup(context, context.mesh.backup().await?).await?;
         let keys = context.worker.secrets().export_keys(passphrase).await?;
         let add_keys = move || {
             let mut document: serde_json::Value = serde_json::from_slice(&document).expect("a backup is JSON");
@@ -58,8 +61,10 @@ impl Operation for request::Restore {
         let document = self.body.0;
         let read = crate::spawn_blocking(move || (serde_json::from_slice::<KeyFields>(&document), document));
         let (fields, document) = read.await.map_err(|_| Problem::ending())?;
-        let KeyFields { secret_keys, passphrase } =
+        let KeyFields { secret_keys, passphrase, consistent_keys } =
             fields.map_err(|error| Problem::refused(format!("not a backup: {error}")))?;
+        let consistent_keys = crate::spawn_blocking(|| lock_group::restoring(consistent_keys));
+        let consistent_keys = consistent_keys.await.map_err(|_| Problem::ending())??;
         // Import the encryption keys before restoring the tables. A wrong passphrase then fails the
         // request before anything has changed.
         if let Some(keys) = secret_keys {
@@ -93,6 +98,10 @@ impl Operation for request::Restore {
         let mut count = context.mesh.restore(document, call.actor.clone(), select).await?;
         let mut warnings = Vec::new();
         let mut failures = Vec::new();
+        match lock_group::restore(context, consistent_keys).await {
+            Ok(written) => count += written,
+            Err(problem) => failures.push(format!("failed to restore the consistent keys: {}", problem.detail)),
+        }
         for saved in &updates {
             match services::restore(context, call, saved).await {
                 Ok(None) => {}

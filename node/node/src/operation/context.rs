@@ -112,6 +112,11 @@ pub struct Context {
     pub(crate) edge: Edge,
     pub(crate) network: crate::network::Network,
     pub(crate) alerts: crate::alerts::Alerts,
+    /// The nodes and service instances, in Consul's terms.
+    pub catalog: crate::catalog::Catalogs,
+    pub(crate) registrations: crate::registrations::Registrations,
+    /// The consensus group, which holds sessions, locks and compare-and-set keys.
+    pub locks: crate::locks::Locks,
     /// Runs the operations that also work without a node.
     pub fleet: Fleet,
     pub(crate) clock: Clock,
@@ -127,6 +132,7 @@ pub struct Context {
 #[derive(Debug, Default)]
 pub(crate) struct State {
     pub(super) feeds: Feeds,
+    pub(super) routine_audit: super::routine_audit::RoutineAudit,
     pub(super) releases: super::release_drivers::Drivers,
     /// The time at which each one-off task is removed, by the name of its job.
     pub(super) one_offs: Mutex<scheduler::one_off::Leases>,
@@ -188,6 +194,13 @@ impl Context {
     /// Counts a failed request to an API.
     pub fn count_failure(&self) {
         self.process().api_failures.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Sets or clears the error of one listener of Consul's API, which becomes a health condition.
+    pub fn report_consul_listener(&self, listener: &str, error: Option<&str>) {
+        let mut errors = kernel::sync::locked(&self.process().consul_errors);
+        errors.remove(listener);
+        errors.extend(error.map(|error| (listener.to_owned(), crate::health::brief(error))));
     }
 
     pub(super) fn process(&self) -> &NodeProcess {

@@ -13,6 +13,8 @@ use std::sync::Arc;
 /// Spawns the controllers. The node exits if one of them ends.
 pub(crate) fn start(context: &Arc<Context>, tasks: &mut Supervisor) {
     tasks.spawn("one-off tasks", super::one_off::remove_abandoned(Arc::clone(context)));
+    tasks.spawn("leases", super::leases::run(Arc::clone(context)));
+    tasks.spawn("sessions", super::consistent::end_failed_sessions(Arc::clone(context)));
     tasks.spawn("releases", super::stacks::driver::run(Arc::clone(context)));
     tasks.spawn("autoscale", super::autoscale::run(Arc::clone(context)));
     let notifier = crate::notifications::run(context.notifications(), context.alerts.clone(), context.handle.clone());

@@ -147,6 +147,9 @@ async fn leave_now(context: &Context, actor: p2p::mesh::Actor) -> Result<Done, P
         }
         tokio::time::sleep(RETIRE_POLL).await;
     }
+    if !context.locks.resign().await {
+        tracing::warn!("this node leaves as a voter of the group for locks; see `shoal lock status` on another node");
+    }
     if let Err(error) = context.mesh.leave(actor).await {
         // Leaving failed, so the node is still a member. Tell the scheduler to accept service
         // instances again.

@@ -19,6 +19,18 @@ impl Operation for request::TaskStart {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<ServiceView, Problem> {
         let TaskCreate { args, entrypoint, env } = self.body;
         let service = find(context, &self.name).await?.service;
+        let own = &service.spec.template.container;
+        let is_own_command = match entrypoint {
+            None => args.is_empty() || args == own.args,
+            Some(_) => entrypoint == own.entrypoint && args == own.args,
+        };
+        if service.spec.is_single() && is_own_command {
+            let advice = if service.spec.schedule.is_some() { "use `shoal job run`" } else { "name another command" };
+            let name = &service.spec.name;
+            return Err(Problem::refused(format!(
+                "{name} is single, so its command runs only under its lease; {advice}"
+            )));
+        }
         let mut spec = service.spec.one_off(rand::random(), &NodeId::new(context.id()));
         let container = &mut spec.template.container;
         // Variables such as `{{.Service.Name}}` must select the service's volumes, not new ones.

@@ -145,6 +145,9 @@ pub(super) async fn update(
         }
         other => other.as_deref(),
     };
+    if let Some(value) = value {
+        check_templates(context, kind, &before.name, value, skip_stack.as_ref()).await?;
+    }
     let labels = labels.unwrap_or_else(|| before.labels.clone());
     let changed = value.is_some() || labels != before.labels;
     let edit = Edit {
@@ -222,6 +225,23 @@ async fn apply(
     }
     let (record, durability) = store(context).write(edit, &call.actor).await?;
     Ok((record, Some(durability_name(durability))))
+}
+
+/// Fails if a service outside the stack `skipped` would get `value` as a template that is invalid.
+async fn check_templates(
+    context: &Context,
+    kind: FileKind,
+    name: &str,
+    value: &[u8],
+    skipped: Option<&String>,
+) -> Result<(), Problem> {
+    for Consumer { row: ServiceRow { spec, .. }, .. } in consumers(context).await? {
+        let is_skipped = skipped.is_some() && spec.labels.get(STACK_LABEL) == skipped;
+        for file in spec.template.files.iter().filter(|file| !is_skipped && file.refers_to(kind, name)) {
+            super::templates::check(&spec.name, file, value).await?;
+        }
+    }
+    Ok(())
 }
 
 /// The results of [`update_services`], as [`FileChange`] reports them.

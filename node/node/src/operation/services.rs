@@ -54,6 +54,7 @@ impl Operation for request::ServiceCreate {
         check_template(context, &spec)?;
         networks::check_local(context, &spec, &[]).await?;
         select_versions(context, &mut spec.template.files, &[]).await?;
+        super::templates::check_service(context, &spec, &[]).await?;
         let mut warnings = if self.resolve == Some(false) { Vec::new() } else { pinned(context, &mut spec).await };
         warnings.extend(super::autoscale::check_change(context, &mut spec, None).await?);
         // Hold the admission lock, so that concurrent requests on this node do not choose the same
@@ -171,6 +172,9 @@ impl Operation for request::ServiceUpdate {
         warnings.extend(super::autoscale::check_change(context, &mut spec, Some(&before.spec)).await?);
         networks::check_local(context, &spec, &before.spec.template.container.networks).await?;
         select_versions(context, &mut spec.template.files, &before.spec.template.files).await?;
+        if spec.template.files != before.spec.template.files {
+            super::templates::check_service(context, &spec, &[]).await?;
+        }
         let _one = one_at_a_time(context, &spec).await;
         settle_ports(context, &mut spec).await?;
         networks::assign(context, &mut spec).await?;
@@ -271,6 +275,7 @@ async fn commit(
 ) -> Result<ServiceView, Problem> {
     let Change { before, row, service, dry_run } = change;
     warnings.extend(features::check_members(context, row, Some(before)).await?);
+    admission::check_class_change(context, &before.spec, &row.spec).await?;
     admission::check_constraints(context, service).await?;
     let _quota = super::quotas::admit(context, call, service).await?;
     warnings.extend(schedule::check(context, call, &row.spec, Some(before)).await?);

@@ -41,6 +41,9 @@ impl Operation for StackDeploy {
         let mut driver = driver.lock().await;
         let deployed = services(context, &self.name).await?;
         check_ports(context, &self.name, &self.body.services).await?;
+        for spec in &self.body.services {
+            super::templates::check_service(context, spec, &self.body.files).await?;
+        }
         let mut warnings = networks::prepare(context, &mut self, &deployed).await?;
         warnings.extend(pin_images(context, &mut self, &deployed).await?);
         self.body.services.sort_by_key(|spec| stages.get(&spec.name).copied());

@@ -52,7 +52,9 @@ impl Bench {
         let secrets = crate::secrets::start(&mut node).await.unwrap();
         let routes = crate::routes::start(&mut node, secrets.clone()).await.unwrap();
         let pushes = crate::images::start(&mut node).await.unwrap();
-        let worker = crate::instances::start(&mut node, facts.clone(), secrets, &pushes).await.unwrap();
+        let locks = crate::locks::start(&mut node).await.unwrap();
+        let templates = crate::templates::Templates::start(&node, locks.clone()).await;
+        let worker = crate::instances::start(&mut node, facts.clone(), secrets, templates, &pushes).await.unwrap();
         let volumes = crate::volumes::start(&mut node, worker.fetches()).await.unwrap();
         let fleet = crate::fleet::start(&mut node, None, routes.edge.clone(), None).await.unwrap();
         let writer = crate::cluster::start(&mut node);
@@ -80,6 +82,9 @@ impl Bench {
         });
         let context = Arc::new(Context {
             alerts: Default::default(),
+            locks,
+            catalog: Default::default(),
+            registrations: crate::registrations::Registrations::new(Default::default(), crate::Clock::start(), None),
             mesh,
             handle: Handle { inputs: outer, tasks: tasks.spawner(), version },
             worker,

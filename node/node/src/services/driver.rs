@@ -200,6 +200,9 @@ impl Driver {
                 self.writer.put_rollout(&name, &row).await;
             }
             Action::PutRebalance(row) => self.writer.put_rebalance(&row).await,
+            Action::PutVoters(row) => self.writer.put_voters(&row).await,
+            Action::HoldLease(need) => self.worker.leases.hold(*need),
+            Action::EndLease { id, is_dead } => self.worker.leases.end(&id, is_dead),
             Action::PutService(row) => self.writer.put_service(&row).await,
             Action::Settle(stands, settlement) => {
                 let mesh = self.mesh.clone();
@@ -263,6 +266,7 @@ fn log_state(seen: &Observed) {
         },
         Observed::NoImage { message, .. } => warn!("failed to get the image: {message}"),
         Observed::NoSource { path } => warn!("failed to start: {path} does not exist on this host"),
+        Observed::Fenced { code, message } => warn!(code, "ended: {message}"),
         Observed::Ended { code: Some(0), .. } => info!("ended"),
         Observed::Ended { code: Some(code), message } => warn!(code, "ended: {message}"),
         Observed::Ended { code: None, message } => info!("ended: {message}"),

@@ -86,6 +86,19 @@ impl Diagnosis<'_> {
                 let cause = format!("the traffic of containers is not encrypted, because {peer} runs an older release or has no tunnel yet");
                 Condition::new(Kind::PathUnencrypted, SubjectType::Path.named(peer), &cause).remedy(&format!("upgrade {peer}, or run shoal mesh doctor there"))
             }
+            Symptom::LocksSplit { text } => Condition::new(Kind::LocksSplit, mesh, text)
+                .severity(Severity::Critical)
+                .remedy("continue with the more advanced one: shoal lock recover"),
+            Symptom::LocksNoMajority { text } => Condition::new(Kind::LocksNoMajority, mesh, text)
+                .severity(Severity::Critical)
+                .remedy("bring the missing voters back; if they are lost for good: shoal lock recover"),
+            Symptom::LocksDisk { error, file } => about(node, Kind::LocksDiskFailing, &format!("{name}: {error}"))
+                .remedy(&format!("repair the disk; if {file} is damaged and shoal lock status shows a leader, delete it"))
+                .caused_by(fault),
+            Symptom::LocksVoterMissing { text } => Condition::new(Kind::LocksVoterMissing, mesh, text)
+                .remedy("bring them back, or add a node that can replace them; details: shoal lock status"),
+            Symptom::LocksStoreFull { text } => Condition::new(Kind::LocksStoreFull, mesh, text)
+                .remedy("delete what is not needed; shoal kv ls --consistent lists the keys"),
             Symptom::RowsUnreadable => about(node, Kind::RowsUnreadable, "some rows come from a newer version")
                 .remedy(&format!("upgrade {name}; shoal mesh status there names the rows")),
             Symptom::Conflicts { count } => {
@@ -102,6 +115,10 @@ impl Diagnosis<'_> {
                     .severity(if *is_usable { Severity::Warning } else { Severity::Critical })
                     .remedy("details: shoal route cert ls")
             }
+            Symptom::Template { service, error } => {
+                Condition::new(Kind::TemplateFailing, SubjectType::Service.named(service), error)
+                    .remedy("correct the data that it reads, or the template: shoal config update NAME FILE")
+            }
             Symptom::Mirror { name, error } => {
                 Condition::new(Kind::MirrorFailing, SubjectType::Mirror.named(name), error)
                     .remedy(&format!("details: shoal image mirror status {name}"))
@@ -116,8 +133,22 @@ impl Diagnosis<'_> {
                 Condition::new(Kind::ReceiverFailing, SubjectType::Receiver.named(name), error)
                     .remedy(&format!("repair it or add it again, then: shoal alert test {name}"))
             }
+            Symptom::ConsulApi { error } => {
+                about(node, Kind::ConsulApiFailing, &format!("Consul's API on {name}: {error}"))
+                    .remedy("stop the program that has the port, or choose another: shoal mesh up --consul IP:PORT")
+            }
             Symptom::Gelf { error } => about(node, Kind::GelfFailing, &format!("GELF on {name}: {error}"))
                 .remedy(&format!("correct that, or choose another address on {name}: shoal mesh up --gelf IP:PORT")),
+            Symptom::Registrator { subject, error } => {
+                about(node, Kind::RegistratorInvalid, &format!("{subject} on {name}: {error}"))
+                    .remedy(&format!("correct the variable or label of {subject}, or set SERVICE_IGNORE=true"))
+            }
+            Symptom::Registration { error } => about(node, Kind::RegistrationFailing, &format!("{name}: {error}"))
+                .remedy(&format!("correct that on {name}, then register again: consul services register FILE"))
+                .caused_by(fault),
+            Symptom::ConsulDns { error } => about(node, Kind::ConsulDnsFailing, &format!("{name}: {error}")).remedy(
+                &format!("correct that, or choose another address on {name}: shoal mesh up --consul-dns IP:PORT"),
+            ),
             Symptom::AccessLog { error, is_overload } => {
                 about(node, Kind::AccessLogIncomplete, &format!("{name}: {error}"))
                     .severity(if *is_overload { Severity::Info } else { Severity::Warning })

@@ -335,6 +335,7 @@ fn waits_for(known: &Known, row: &InstanceRow) -> String {
         (Phase::Running, None, HealthStatus::Starting) => "does not listen on its ports yet",
         (Phase::Running, ..) => "fails its health check",
         (Phase::Preparing, ..) if row.standby == Some(Standby::Prepared) => "waits for the old instance to stop",
+        _ if row.lease.is_some() && row.fencing_token().is_none() && row.standby.is_none() => "waits for its lease",
         (Phase::Preparing, ..) => return format!("is fetching the image {}", row.image),
         (Phase::Starting, ..) => "is being started",
         _ if !row.awaits.is_empty() => "waits for the instances that it preempts to stop",

@@ -66,6 +66,7 @@ impl Diagnosis<'_> {
     fn of_service(&self, known: &Known) -> Vec<Condition> {
         let name = &known.row.spec.name;
         let mut found = self.of_replicas(known);
+        self.add_partition(known, &mut found);
         if let Some(update) = self.update(known) {
             // A failed update quotes the failure of its replicas.
             let is_quoted = |each: &&mut Condition| {

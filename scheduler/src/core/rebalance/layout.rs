@@ -33,6 +33,8 @@ pub(super) enum Reason {
     Data,
     #[error("clients reach it at a port of its host, or at a fixed address")]
     Address,
+    #[error("it is single, so a move would interrupt it")]
+    Single,
     #[error("its restart policy allows no second start")]
     RunsOnce,
     #[error("its update has not completed")]
@@ -287,6 +289,7 @@ pub(super) fn pinned(spec: &ServiceSpec) -> Option<Reason> {
         (spec.replicas().is_none(), Reason::Global),
         (spec.rebalance.max_moves_per_min == 0, Reason::SwitchedOff),
         (writes, Reason::Data),
+        (spec.is_single(), Reason::Single),
         (is_on_host || spec.excludes_overlap(), Reason::Address),
         (spec.template.restart.condition == RestartCondition::None, Reason::RunsOnce),
     ];

@@ -1,6 +1,7 @@
 //! The effect of the counts that autoscaling chooses on the schedulers of a mesh.
 
 use super::*;
+use crate::autoscale::Decision;
 use service::{Autoscale, Quota, RolloutStrategy, STACK_LABEL, ScaleRow};
 
 pub(super) fn scaled(image: &str) -> ServiceSpec {
@@ -28,6 +29,20 @@ fn the_count_stays_within_the_limits_and_survives_an_update() {
     let core = sim.cores[0].as_ref().unwrap();
     assert_eq!(core.service("web").unwrap().0.spec, scaled("a:2"));
     assert!(core.scale_facts("web", true).unwrap().is_steady);
+}
+
+#[test]
+fn a_row_that_only_records_a_hindrance_starts_no_cooldown() {
+    let mut sim = Sim::new(1, 1);
+    sim.put_service(scaled("a:1"), 1, None);
+    sim.run(15_000);
+    let core = sim.cores[0].as_mut().unwrap();
+    let hindered = Decision { replicas: 1, reason: String::new(), hindrance: Some(service::Hindrance::NoRoute) };
+    let row = core.scale_facts("web", false).unwrap().row_after(hindered, 0);
+    core.handle(15_000, Event::Scale("web".to_owned(), row));
+    assert_eq!(core.scale_facts("web", true).unwrap().since, 0);
+    core.handle(16_000, count(2, None));
+    assert_eq!(core.scale_facts("web", true).unwrap().since, 16_000);
 }
 
 #[test]

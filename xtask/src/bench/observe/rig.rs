@@ -130,7 +130,12 @@ impl Host {
 
     /// Starts a node, and returns its process.
     pub(crate) fn start_node(&self) -> Result<u32> {
-        self.shoal(&["mesh", "up", "--detach", "--name", "n1", "--listen", "127.0.0.1:4700"])?;
+        self.start_node_with(&[])
+    }
+
+    /// Like [`Self::start_node`], with further `flags` of `mesh up`.
+    pub(crate) fn start_node_with(&self, flags: &[&str]) -> Result<u32> {
+        self.shoal(&[&["mesh", "up", "--detach", "--name", "n1", "--listen", "127.0.0.1:4700"], flags].concat())?;
         let listener = shell::output("ss", &["-Hltnp", "sport = 4700"])?;
         let pid = listener.split("pid=").nth(1).and_then(|rest| rest.split(',').next()?.parse().ok());
         pid.ok_or_else(|| "no process listens on the node's port".to_owned())
@@ -187,7 +192,7 @@ pub(super) fn status(pid: u32, key: &str) -> Result<u32> {
 }
 
 /// Returns the size after `key` in `/proc/PID/status`.
-pub(super) fn megabytes(pid: u32, key: &str) -> Result<f64> {
+pub(crate) fn megabytes(pid: u32, key: &str) -> Result<f64> {
     status(pid, key).map(|kilobytes| f64::from(kilobytes) / 1024.0)
 }
 

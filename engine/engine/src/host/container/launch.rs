@@ -3,10 +3,11 @@
 use super::early_attach::WaitingClients;
 use super::prepare::Prepared;
 use super::{Container, Engine, Locked};
-use crate::container::mounts;
 use crate::container::record::{State, Status};
 use crate::container::stop::stop_signal;
+use crate::container::{lease, mounts};
 use crate::error::EngineError;
+use crate::host::lease::{Lease, Leases};
 use crate::host::monitor::client::Client;
 use crate::host::monitor::lock;
 use crate::monitor::protocol::{Reply, Request};
@@ -27,7 +28,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::DirBuilderExt;
 use std::os::unix::net::UnixStream;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// A marker file in a container's run directory. Another container has joined its network
@@ -105,6 +106,9 @@ impl Engine {
         if locked.container.monitored {
             return Err(locked.container.state_error("is being started by another command"));
         }
+        if self.has_lost_lease(&locked.container) {
+            return Err(locked.container.state_error(format!("cannot start: {}", lease::ENDED)));
+        }
         // Release any mounts and network addresses that the previous run left behind, for example
         // after a killed monitor process, a reboot or a failed start.
         let Container { state, data, run, .. } = &locked.container;
@@ -147,6 +151,16 @@ impl Engine {
         }
     }
 
+    fn lease_file(&self, container: &Container) -> Result<Option<PathBuf>, EngineError> {
+        let path = container.record.lease().map(|name| Leases::of(&self.roots).path(name));
+        path.transpose().map_err(EngineError::io("find the lease"))
+    }
+
+    /// Returns true if the container has a lease that no longer lets it start.
+    pub fn has_lost_lease(&self, container: &Container) -> bool {
+        self.lease_file(container).map_or(true, |path| path.is_some_and(|path| !Lease::is_held(&path)))
+    }
+
     /// Sets up the rootfs, network and mounts, and writes `config.json` and `monitor.json`.
     fn prepare(
         &self,
@@ -169,7 +183,8 @@ impl Engine {
         let attachments = self.attachments(container);
         self.update_links_to(container);
         let links = self.links(container, &attachments)?;
-        let env = links.iter().flat_map(|link| link.variables(container.name())).collect();
+        let granted = self.open_grant(container, warnings)?;
+        let env = links.iter().flat_map(|link| link.variables(container.name())).chain(granted).collect();
         let mut mounts = self.generated_files(container, &mode, &attachments, &links)?;
         self.label_own(&labels, &mounts)?;
         mounts.extend(self.mounts(container, &rootfs, &labels)?);
@@ -416,6 +431,7 @@ impl Engine {
             shell: record.defaults.shell.clone(),
             stop_signal: stop_signal(container)?,
             timeout: config.timeout,
+            lease: self.lease_file(container)?,
             ports: Vec::new(),
             forwards: Vec::new(),
             is_ephemeral: record.is_ephemeral(),

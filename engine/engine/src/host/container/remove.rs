@@ -34,6 +34,7 @@ impl Engine {
         self.disconnect_all(container, &mut keep);
         if container.run.exists() {
             Self::save_ring(container);
+            self.close_grant(container);
             keep(netns::unpin(&container.run.join("netns")).map_err(EngineError::io("unmount the network namespace")));
         }
         keep(self.rootfs_release(container));

@@ -27,7 +27,9 @@ impl Engine {
         // the old monitor has then already recorded the exit.
         if state.status != Status::Restarting {
             let container = &locked.container;
-            self.end_process(container, true, None, crate::container::stop::timeout_ms(container, None)?)?;
+            // A container with a lease gets no time to stop, because its guard may be dead too.
+            let grace = container.record.lease().map(|_| 0);
+            self.end_process(container, true, None, crate::container::stop::timeout_ms(container, grace)?)?;
             state.finished = now();
             state.exit_code = LOST_CODE;
             "its monitor was killed: its exit code and the end of its log are lost".clone_into(&mut state.error);
@@ -39,6 +41,11 @@ impl Engine {
             state.status = if again { Status::Restarting } else { Status::Exited };
             state.restart_count += u32::from(again);
             state.save(&container.data, &container.run, Durable::Named)?;
+        }
+        if self.has_lost_lease(&locked.container) {
+            state.status = Status::Exited;
+            crate::container::lease::ENDED.clone_into(&mut state.error);
+            state.save(&locked.container.data, &locked.container.run, Durable::Named)?;
         }
         if state.status == Status::Exited {
             locked.container = self.load(locked.container.id())?;

@@ -70,13 +70,16 @@ pub(super) fn rejoin_namespaces(plan: &Plan) -> Result<(), StartError> {
 
 /// Starts the container with `runtime run --detach` and opens a pidfd for it. The working directory
 /// must be the container's run directory.
+///
+/// A container with a lease is only created. [`run_created`] starts its program.
 pub(super) fn start(plan: &Plan) -> Result<Child, StartError> {
     for stale in [LOG, PID_FILE] {
         fs::remove_file(stale).ok();
     }
     let mut command = runtime(plan);
     command.args(["--log", LOG, "--log-format", "json"]);
-    command.args(["run", "--detach", "--bundle", ".", "--pid-file", PID_FILE]);
+    let verb: &[&str] = if plan.lease.is_some() { &["create"] } else { &["run", "--detach"] };
+    command.args(verb).args(["--bundle", ".", "--pid-file", PID_FILE]);
     // Unset `NOTIFY_SOCKET`, because it makes the runtime wait until the container reports
     // readiness. That could deadlock, since we do not read the container's output until the runtime
     // has exited.
@@ -140,6 +143,13 @@ pub(super) fn start(plan: &Plan) -> Result<Child, StartError> {
         nonblocking(end)?;
     }
     Ok(Child { process, handle, io: ends })
+}
+
+/// Starts the program of a container that [`start`] has only created.
+pub(super) fn run_created(plan: &Plan) -> Result<(), StartError> {
+    let mut command = runtime(plan);
+    command.args(["--log", LOG, "--log-format", "json", "start", &plan.id]).env_remove("NOTIFY_SOCKET");
+    if command.status()?.success() { Ok(()) } else { Err(explain(None)) }
 }
 
 fn pipe() -> io::Result<(OwnedFd, OwnedFd)> {

@@ -6,6 +6,7 @@
 
 mod deliver;
 mod execs;
+mod lease;
 mod probe;
 mod probe_scope;
 mod ready;
@@ -14,10 +15,12 @@ mod streams;
 use super::child::{self, Child, StartError};
 use super::connection::{Connection, Incoming};
 use super::forward::{self, FORWARDS_MAX, ProxyThread};
+use super::guard::Guard;
 use super::oom::Oom;
 use super::resolvers::Resolvers;
 use super::ring::Ring;
 use super::sampler::{self, Sampler};
+use crate::container::lease::ENDED;
 use crate::container::record::{STATE_VERSION, State};
 use crate::host::events;
 use crate::host::log::Writer;
@@ -115,6 +118,7 @@ struct Monitor {
     /// The container's log. `None` until the container is first started.
     log: Option<Writer>,
     child: Option<Child>,
+    guard: Option<Guard>,
     streams: Streams,
     probe: Option<Probe>,
     probe_remains: Option<Leftovers>,
@@ -153,6 +157,7 @@ impl Monitor {
             next_client: 0,
             log: None,
             child: None,
+            guard: None,
             streams: Streams::default(),
             probe: None,
             probe_remains: None,
@@ -201,6 +206,9 @@ impl Monitor {
     /// Runs one loop iteration: polls, then handles ready descriptors and expired timers.
     fn wait(&mut self) {
         let ready = self.poll();
+        if ready.contains(&PollSource::Guard) {
+            self.guard_exited();
+        }
         if ready.contains(&PollSource::Listener) {
             self.accept();
         }
@@ -217,7 +225,7 @@ impl Monitor {
                 PollSource::Answered => self.ring.answered(),
                 PollSource::Exec => self.execs_progress(false),
                 PollSource::Exited => self.exited(),
-                PollSource::Listener | PollSource::Client(_) | PollSource::Children => {}
+                PollSource::Guard | PollSource::Listener | PollSource::Client(_) | PollSource::Children => {}
             }
         }
         self.reap_orphans(ready.contains(&PollSource::Children));
@@ -424,6 +432,11 @@ impl Monitor {
             }
             Err(StartError { code, message }) => {
                 self.streams.is_stdin_closing = false;
+                if self.has_lost_lease() {
+                    // The state machine answers this event with no action.
+                    self.core.handle(Now { clock: Instant::now(), time: now() }, Event::Fenced { reason: ENDED });
+                    return Event::NotStarted { code: 125, message: ENDED.to_owned() };
+                }
                 Event::NotStarted { code, message }
             }
         }
@@ -444,7 +457,8 @@ impl Monitor {
         if self.core.state().started > 0 {
             child::rejoin_namespaces(&self.plan)?;
         }
-        child::start(&self.plan)
+        let child = child::start(&self.plan)?;
+        if self.plan.lease.is_some() { self.start_guarded(child) } else { Ok(child) }
     }
 
     fn open_log(&self) -> Result<Writer, String> {
@@ -512,6 +526,7 @@ impl Monitor {
         self.oom = None;
         self.sampler.exited();
         child::force_delete(&self.plan);
+        self.dismiss_guard();
         self.execs_progress(true);
         self.orphans = !child::reap_orphans(&[]);
         self.dispatch(Event::Exited { code });

@@ -95,6 +95,8 @@ pub enum Event {
     OomKill,
     /// The final number of OOM kills of a run. `Exited` follows.
     OomKillsCounted(u64),
+    /// The container must not run again, because its lease has ended or is no longer enforced.
+    Fenced { reason: &'static str },
     /// The restart policy was changed.
     Policy(RestartPolicy),
     /// The state or the log could not be written. The container keeps running.

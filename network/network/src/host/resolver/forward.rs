@@ -118,6 +118,11 @@ impl Forwarder {
         } else {
             upstreams(servers, &self.own)
         };
+        self.send_to(question, servers, listeners);
+    }
+
+    /// Like [`Self::send`], but for servers on any port.
+    pub(super) fn send_to(&mut self, question: Question, servers: Vec<SocketAddr>, listeners: &[UdpSocket]) {
         if self.pending.len() >= PENDING_MAX || self.floods(question.client.ip()) {
             // Too many queries are pending, so reply with SERVFAIL. Do not send the query's
             // fallback answer (the address of a container with that name). The fallback is allowed

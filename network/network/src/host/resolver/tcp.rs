@@ -82,7 +82,10 @@ fn serve(stream: &Arc<TcpStream>, client: IpAddr, shared: &Shared) -> io::Result
                     (None, None) => dns::failure(&message, &query, Code::ServFail),
                 }
             }
-            (Next::Forward(..) | Next::Drop, _) => return Ok(()),
+            (Next::Delegate(node, wrapped), Some(query)) => {
+                query_upstream(node, &wrapped).unwrap_or_else(|_| dns::failure(&message, &query, Code::ServFail))
+            }
+            (Next::Forward(..) | Next::Delegate(..) | Next::Drop, _) => return Ok(()),
         };
         set_state(stream, State::Idle)?;
         write_message(stream, &reply)?;

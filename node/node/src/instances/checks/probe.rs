@@ -1,5 +1,6 @@
 //! One attempt of an active check, by TCP, HTTP or gRPC. Each attempt has its own connection.
 
+use crate::error::Cause;
 use http_body_util::Full;
 use hyper::body::Bytes;
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
@@ -17,12 +18,10 @@ use tokio_rustls::rustls::pki_types::ServerName;
 const HEADER_BYTES_MAX: u32 = 64 << 10;
 /// Maximum size of a gRPC answer. A real one has 7 bytes.
 const ANSWER_BYTES_MAX: usize = 1_024;
-const USER_AGENT: &str = "shoal-check";
+pub(crate) const USER_AGENT: &str = "shoal-check";
 /// PROXY protocol headers for a connection that the proxy makes on its own behalf.
 const PROXY_V1_UNKNOWN: &[u8] = b"PROXY UNKNOWN\r\n";
 const PROXY_V2_LOCAL: &[u8] = b"\r\n\r\n\0\r\nQUIT\n\x20\0\0\0";
-
-type Cause = Box<dyn std::error::Error + Send + Sync>;
 
 /// A check, together with the way in which the checked port is spoken to.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -99,7 +98,7 @@ where
     }
 }
 
-fn http_request(
+pub(crate) fn http_request(
     method: &str,
     origin: &str,
     path: &str,
@@ -154,7 +153,7 @@ async fn drive<T>(connection: impl Future, exchange: impl Future<Output = T>) ->
 
 /// Calls `grpc.health.v1.Health/Check`
 /// (<https://github.com/grpc/grpc/blob/master/doc/health-checking.md>).
-async fn grpc(
+pub(crate) async fn grpc(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     origin: &str,
     service: &str,

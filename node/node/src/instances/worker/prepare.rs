@@ -1,13 +1,17 @@
 //! Gets what an instance needs while the instance that it replaces still serves.
 
-use super::Worker;
+use super::{Worker, ended};
 use crate::volumes::VolumeError;
 use scheduler::core::{Core, Event};
 use scheduler::home;
 use scheduler::workload::{InstanceConfig, Observed};
 use service::{InstanceRow, NodeFacts, Service};
 use std::sync::Arc;
+use std::time::Duration;
 use tracing::{Instrument as _, info};
+
+/// The time for which the templates of an instance may wait for their data.
+const RENDER_WITHIN: Duration = Duration::from_secs(15);
 
 impl Worker {
     /// Prepares an instance in the background, and reports the result to the scheduler.
@@ -39,7 +43,7 @@ impl Worker {
         crate::spawn_blocking(move || volumes.into_iter().find(|volume| engine.is_data_missing(volume))).await.ok()?
     }
 
-    /// Checks the host paths and volumes, fetches the image, and decrypts the secrets and configs.
+    /// Checks the host paths and volumes, fetches the image, and renders the secrets and configs.
     async fn check_start(&self, config: &Arc<InstanceConfig>) -> Result<(), Observed> {
         let engine = self.engine();
         let shared = Arc::clone(config);
@@ -52,7 +56,7 @@ impl Worker {
         if let Err(error) = self.ensure_image(&config.instance.image).await {
             return Err(Observed::NoImage { kind: error.kind(), message: error.to_string() });
         }
-        let files = self.secrets.rendered(config).await;
-        files.map(drop).map_err(|error| Observed::Ended { code: None, message: error.to_string() })
+        let mut files = self.secrets.rendered(config).await.map_err(ended)?;
+        self.templates.render(config, &mut files, Some(RENDER_WITHIN)).await.map_err(ended)
     }
 }

@@ -36,6 +36,30 @@ pub(super) fn check_template(context: &Context, spec: &ServiceSpec) -> Result<()
     checked.map_err(Problem::refused)
 }
 
+/// Refuses an unsafe change to or from the partition class `single`. A node that misses the change
+/// to `single` would go on starting instances without a lease.
+pub(super) async fn check_class_change(
+    context: &Context,
+    before: &ServiceSpec,
+    spec: &ServiceSpec,
+) -> Result<(), Problem> {
+    spec.check_class_change(before).map_err(Problem::refused)?;
+    if before.is_single() || !spec.is_single() {
+        return Ok(());
+    }
+    let query = |core: &Core, _| {
+        let mut silent =
+            core.placeable().filter(|node| !matches!(node.liveness, NodeLiveness::Alive | NodeLiveness::Left));
+        silent.next().map(|node| node.name().to_owned())
+    };
+    let Some(node) = context.query(query).await? else { return Ok(()) };
+    Err(Problem::conflict(format!(
+        "service {} cannot become single while {node} is unreachable, because it may run there without a lease; \
+         bring the node back, or remove it with `shoal node rm {node}`",
+        spec.name
+    )))
+}
+
 /// Pins a service's image to its digest. Returns any warning from resolving the tag.
 pub(super) async fn pinned(context: &Context, spec: &mut ServiceSpec) -> Vec<String> {
     let pin =

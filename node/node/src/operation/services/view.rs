@@ -10,6 +10,7 @@ use scheduler::core::runs::ScheduleStatus;
 use scheduler::discovery::endpoint::{self, Endpoint};
 use scheduler::discovery::table::{self, RouteTable};
 use scheduler::reconcile::{NodeEffect, wanted};
+use service::PartitionClass;
 use service::random::is_id;
 use service::subnets::Ranges;
 use service::{InstanceRow, Ms, Service, ServiceRow};
@@ -19,6 +20,16 @@ const GUARANTEE: &str = "available: runs the requested replicas, briefly more wh
     during a network partition, each side runs up to that many";
 const JOB_GUARANTEE: &str = "at least once: a task that is known to have completed is not started again; \
     a task can run twice if its node fails or the network is partitioned";
+
+fn guarantee(spec: &service::ServiceSpec) -> String {
+    let promise = match spec.partition.class {
+        PartitionClass::Available => return if spec.mode.is_job() { JOB_GUARANTEE } else { GUARANTEE }.to_owned(),
+        PartitionClass::Hold => "during a network partition, an unreachable instance is replaced only after that time",
+        PartitionClass::Majority => "during a network partition, only a side with a majority starts instances",
+        PartitionClass::Single => "at most one instance runs in the whole mesh, and none without a majority",
+    };
+    format!("{}: {promise}", spec.partition)
+}
 
 /// Finds a service by name, id or id prefix.
 pub(in crate::operation) fn lookup<'a>(core: &'a Core, wanted: &str) -> Result<(&'a ServiceRow, &'a Service), Problem> {
@@ -87,7 +98,7 @@ pub(super) fn view(core: &Core, row: &ServiceRow, service: &Service, now: Ms) ->
         rollback: core.rollback_target(row, None).ok().map(|target| target.summary()),
         no_fit: core.no_fit(&row.spec.name),
         causes: core.causes(&row.spec.name, now),
-        guarantee: if job.is_some() { JOB_GUARANTEE } else { GUARANTEE }.to_owned(),
+        guarantee: guarantee(&row.spec),
         durability: None,
         warnings: Vec::new(),
         lost_ports: core.lost_ports(row),

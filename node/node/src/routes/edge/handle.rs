@@ -72,6 +72,11 @@ impl Edge {
         self.0.state.borrow().clone()
     }
 
+    /// Returns a receiver that wakes after each round.
+    pub(crate) fn states(&self) -> watch::Receiver<Option<Arc<State>>> {
+        self.0.state.subscribe()
+    }
+
     /// Waits for a round that begins after this call, and returns its state. The proxy then serves
     /// all earlier changes, unless the state has an error. Returns `None` if no round ends in time.
     pub(crate) async fn refresh(&self) -> Option<Arc<State>> {

@@ -34,6 +34,7 @@ impl Monitor {
                 }
             }
         }
+        list.extend(self.guard.iter().map(|guard| (guard.handle(), PollFlags::POLLIN, PollSource::Guard)));
         if let Some(oom) = &self.oom {
             list.push((oom.as_fd(), PollFlags::POLLIN, PollSource::Oom));
         }
@@ -65,6 +66,7 @@ impl Monitor {
 /// A source of events. The monitor handles them in this order, so output comes before the exit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum PollSource {
+    Guard,
     Listener,
     Client(usize),
     Stdin,

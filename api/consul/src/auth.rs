@@ -1,0 +1,155 @@
+//! Identifies the caller of a request: by its token, or else by the socket that it came through.
+
+use crate::reply::Error;
+use access::Role;
+use access::token::ApiToken;
+use catalog::registry::Owner;
+use container::consul::ConsulAccess;
+use futures::FutureExt as _;
+use futures::future::{BoxFuture, WeakShared};
+use hyper::header::{AUTHORIZATION, HeaderMap};
+use kernel::sync::locked;
+use node::operation::{Context, Principal, tokens};
+use p2p::mesh::Actor;
+use std::collections::HashMap;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex};
+use web::origin::{Foreign, Site};
+
+/// The rules of one listening socket for callers without a token.
+#[derive(Debug)]
+pub(crate) struct Policy {
+    /// The name of such a caller in the audit log.
+    pub(crate) who: String,
+    pub(crate) access: ConsulAccess,
+    /// The owner of the registrations that arrive at this socket, also with a token.
+    pub(crate) owner: Owner,
+    /// The host names, besides addresses and `localhost`, under which such a caller may ask.
+    pub(crate) names: Site,
+}
+
+/// An authenticated caller. Its role counts only for the routes of this crate.
+#[derive(Debug)]
+pub(crate) struct Caller {
+    pub(crate) principal: Principal,
+    pub(crate) owner: Owner,
+    has_token: bool,
+}
+
+/// The result of the checks that need no table.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Credential {
+    Token(String),
+    Socket(Role),
+}
+
+impl Policy {
+    /// Chooses the credential of a request. `in_query` is the value of `?token`.
+    pub(crate) fn credential(&self, headers: &HeaderMap, in_query: Option<String>) -> Result<Credential, Error> {
+        // No page is served here, so the scheme of the allowed origin does not matter.
+        self.names.check_origin(headers).map_err(Error::denied)?;
+        let header = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
+        let in_header = header("x-consul-token").filter(|token| !token.is_empty());
+        let in_header = in_header.or_else(|| access::authorization::bearer(header(AUTHORIZATION.as_str())?));
+        let token = in_query.as_deref().or(in_header).map(str::trim);
+        let role = match (token, self.access) {
+            (Some(token), _) if ApiToken::parse(token).is_some() => return Ok(Credential::Token(token.to_owned())),
+            (Some(_), ConsulAccess::None) => return Err(Error::unknown_token()),
+            (None, ConsulAccess::None) => {
+                let reason = "send a token of `shoal mesh token create --api` as X-Consul-Token";
+                return Err(Error::denied(reason));
+            }
+            // A client may still have the token of its former Consul in its configuration.
+            (_, ConsulAccess::Read) => Role::Reader,
+            (_, ConsulAccess::Write) => Role::Operator,
+        };
+        // A page can point its own name at this node, but it knows no token.
+        self.names.check_host(headers).map_err(|error: Foreign| {
+            Error::denied(format_args!("{error}; use its address, a token, or `shoal mesh up --api-name NAME`"))
+        })?;
+        Ok(Credential::Socket(role))
+    }
+
+    pub(crate) async fn caller(
+        &self,
+        context: &Context,
+        credential: Credential,
+        from: SocketAddr,
+    ) -> Result<Caller, Error> {
+        let (who, role) = match &credential {
+            Credential::Token(token) => tokens::authenticate(context, Some(token)).await?,
+            Credential::Socket(role) => (self.who.clone(), *role),
+        };
+        let actor = Actor { who, from: format!("Consul's API from {from}") };
+        let has_token = matches!(credential, Credential::Token(_));
+        Ok(Caller { principal: Principal { actor, role, is_page: false }, owner: self.owner.clone(), has_token })
+    }
+}
+
+/// Watches each token that has blocked queries once, however many they are.
+#[derive(Debug, Default)]
+pub(crate) struct Revocations(Mutex<HashMap<String, WeakShared<BoxFuture<'static, ()>>>>);
+
+impl Revocations {
+    /// Waits until the caller's token is revoked or has expired.
+    pub(crate) async fn wait(&self, context: &Arc<Context>, caller: &Caller) {
+        if !caller.has_token {
+            return std::future::pending().await;
+        }
+        let who = &caller.principal.actor.who;
+        let ended = {
+            let mut watches = locked(&self.0);
+            watches.get(who).and_then(WeakShared::upgrade).unwrap_or_else(|| {
+                watches.retain(|_, watch| watch.upgrade().is_some());
+                let context = Arc::clone(context);
+                let holder = who.clone();
+                let ended = async move { tokens::ended(&context, &holder).await }.boxed().shared();
+                watches.extend(ended.downgrade().map(|weak| (who.clone(), weak)));
+                ended
+            })
+        };
+        ended.await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn credential(access: ConsulAccess, lines: &[(&'static str, &str)]) -> Result<Credential, String> {
+        let mut headers = HeaderMap::new();
+        for (name, value) in [("host", "10.0.0.1:8500")].iter().chain(lines) {
+            headers.insert(*name, value.parse().unwrap());
+        }
+        let policy =
+            Policy { who: String::new(), access, owner: Owner::Operator, names: Site::Tls(vec!["n1".to_owned()]) };
+        policy.credential(&headers, None).map_err(|error| error.text.split(':').next().unwrap().to_owned())
+    }
+
+    #[test]
+    fn a_caller_without_a_token_of_shoal_gets_the_access_of_the_socket() {
+        let former = [("x-consul-token", "ec7b03ab-fff0-6784-24a2-71b346365f43")];
+        assert_eq!(credential(ConsulAccess::None, &[]), Err("Permission denied".to_owned()));
+        assert_eq!(credential(ConsulAccess::None, &former), Err("ACL not found".to_owned()));
+        assert_eq!(credential(ConsulAccess::Read, &former), Ok(Credential::Socket(Role::Reader)));
+        assert_eq!(credential(ConsulAccess::Write, &[("host", "N1:8500")]), Ok(Credential::Socket(Role::Operator)));
+    }
+
+    #[test]
+    fn a_token_works_under_any_host_name() {
+        let token = ApiToken::generate().expose();
+        for header in [("x-consul-token", token.as_str()), ("authorization", &format!("Bearer {token}"))] {
+            let found = credential(ConsulAccess::Write, &[header, ("host", "consul.example")]);
+            assert_eq!(found, Ok(Credential::Token(token.clone())));
+        }
+    }
+
+    #[test]
+    fn pages_of_other_sites_are_refused() {
+        for header in
+            [("host", "evil.example:8500"), ("origin", "http://evil.example"), ("sec-fetch-site", "cross-site")]
+        {
+            assert!(credential(ConsulAccess::Write, &[header]).is_err(), "{header:?}");
+        }
+    }
+}

@@ -1,0 +1,8 @@
+//! Locks, leases and partition classes, on real nodes.
+
+mod classes;
+mod command;
+mod group;
+mod guard;
+mod histories;
+mod patroni;

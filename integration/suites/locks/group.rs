@@ -1,0 +1,72 @@
+//! The consensus group on real nodes: its formation, the loss of voters, and its recovery.
+
+use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE};
+use integration::{Scratch, eventually};
+use serde_json::Value;
+
+/// Waits until `count` voters follow a leader, and returns their names.
+fn voters(node: &Node, count: usize) -> Vec<String> {
+    eventually(&format!("the group has {count} voters"), PATIENCE, || {
+        let status: Value = serde_json::from_str(&node.shoal(["lock", "status", "-o", "json"]).run().stdout).ok()?;
+        let voters: Vec<_> = status["voters"].as_array()?.iter().filter(|voter| voter["role"] != "learner").collect();
+        let is_whole = status["leader"].is_string() && voters.iter().all(|voter| voter["lag"] == 0);
+        let names = voters.iter().filter_map(|voter| voter["name"].as_str()).map(str::to_owned);
+        (is_whole && voters.len() == count).then(|| names.collect())
+    })
+}
+
+/// Repeats a command that an election on a busy machine can fail, and returns its output.
+fn succeeds(node: &Node, args: &[&str]) -> String {
+    eventually(&args.join(" "), PATIENCE, || {
+        let output = node.shoal(args).run();
+        output.status.success().then(|| output.stdout.trim().to_owned())
+    })
+}
+
+fn token(node: &Node) -> u64 {
+    succeeds(node, &["lock", "a", "--", "printenv", "SHOAL_FENCING_TOKEN"]).parse().unwrap()
+}
+
+#[test]
+fn the_group_replaces_a_voter_and_recovers_from_the_loss_of_its_majority() {
+    let mesh = Mesh::with(&[&[], &[], &[], &[]]);
+    let [first, second, third, fourth] = &mesh.nodes[..] else { panic!("four nodes") };
+    assert_eq!(fourth.json(&["lock", "status"])["generation"], 0);
+    succeeds(fourth, &["kv", "--consistent", "put", "color", "blue"]);
+    assert_eq!(voters(fourth, 3), [first, second, third].map(|node| node.name.clone()));
+    let before = token(fourth);
+
+    third.kill();
+    let _ = first.shoal(["node", "rm", "--force", "--yes", &third.name]).ok();
+    eventually("the fourth node votes", PATIENCE, || voters(first, 3).contains(&fourth.name).then_some(()));
+    let refusal = first.shoal(["lock", "recover", "--yes"]).run().expect_code(5).stderr;
+    assert!(refusal.contains("needs no recovery"), "{refusal}");
+
+    second.kill();
+    fourth.kill();
+    let error = first.shoal(["kv", "--consistent", "put", "size", "9"]).run().stderr;
+    let missing = format!("missing: {}, {}", second.name, fourth.name);
+    assert!(error.contains(&missing) && error.contains("shoal lock recover"), "{error}");
+    assert_eq!(first.shoal(["kv", "--consistent", "get", "--stale", "color"]).ok().trim(), "blue");
+    let _ = first.shoal(["kv", "put", "plain", "1"]).ok();
+    let _ = first.shoal(["service", "create", "--detach", "--name", "web", "--replicas", "0", IMAGE]).ok();
+    eventually("the condition appears", PATIENCE, || {
+        first.shoal(["mesh", "doctor"]).run().stdout.contains("locks-no-majority").then_some(())
+    });
+    let scratch = Scratch::new("lock-group");
+    let backup = scratch.join("backup");
+    let _ = first.shoal(["mesh", "backup", "--without-keys"]).arg(&backup).ok();
+
+    let _ = first.shoal(["lock", "recover", "--yes", "--wait", "1s"]).ok();
+    assert!(token(first) > before);
+    second.up(None);
+    fourth.up(None);
+    voters(second, 3);
+    assert_eq!(succeeds(second, &["kv", "--consistent", "get", "color"]), "blue");
+
+    succeeds(second, &["kv", "--consistent", "rm", "color"]);
+    let _ = second.shoal(["mesh", "restore"]).arg(&backup).ok();
+    let _ = first.shoal(["mesh", "leave", "--yes"]).ok();
+    voters(second, 1);
+    assert_eq!(succeeds(fourth, &["kv", "--consistent", "get", "color"]), "blue");
+}

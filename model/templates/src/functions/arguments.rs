@@ -1,0 +1,63 @@
+//! The arguments of a call, with their conversions.
+
+use super::Effort;
+use crate::OUTPUT_BYTES_MAX;
+use serde_json::{Map, Value};
+use std::fmt::Display;
+use text::template::TemplateError;
+
+/// A call of the function `name`.
+pub(crate) struct Arguments<'a> {
+    pub(crate) name: &'a str,
+    pub(crate) values: Vec<Value>,
+    pub(crate) effort: &'a Effort,
+}
+
+impl Arguments<'_> {
+    pub(crate) fn fail(&self, reason: impl Display) -> TemplateError {
+        TemplateError(format!("{}: {reason}", self.name))
+    }
+
+    /// Returns the arguments if there are exactly `N`.
+    pub(super) fn exactly<const N: usize>(&self) -> Result<&[Value; N], TemplateError> {
+        let wrong = |_| self.fail(format!("expected {N} arguments, found {}", self.values.len()));
+        self.values.as_slice().try_into().map_err(wrong)
+    }
+
+    /// Returns the arguments if they are exactly `N` texts.
+    pub(crate) fn texts<const N: usize>(&self) -> Result<[&str; N], TemplateError> {
+        let mut texts = [""; N];
+        for (text, value) in texts.iter_mut().zip(self.exactly::<N>()?) {
+            *text = self.text(value)?;
+        }
+        Ok(texts)
+    }
+
+    pub(super) fn text<'v>(&self, value: &'v Value) -> Result<&'v str, TemplateError> {
+        value.as_str().ok_or_else(|| self.fail("expected a text"))
+    }
+
+    /// Converts a list. The results of a missing map key count as empty lists.
+    pub(super) fn list<'v>(&self, value: &'v Value) -> Result<&'v [Value], TemplateError> {
+        match value {
+            Value::Array(items) => Ok(items),
+            _ if value.is_null() || value == "" => Ok(&[]),
+            _ => Err(self.fail("expected a list")),
+        }
+    }
+
+    pub(super) fn map<'v>(&self, value: &'v Value) -> Result<&'v Map<String, Value>, TemplateError> {
+        value.as_object().ok_or_else(|| self.fail("expected a map"))
+    }
+
+    /// Converts a whole number, which may also be a text or the result of `parseJSON`.
+    pub(super) fn integer(&self, value: &Value) -> Result<i64, TemplateError> {
+        let text = value.as_str().map(str::to_owned).or_else(|| Some(value.as_f64()?.to_string()));
+        value.as_i64().or_else(|| text?.parse().ok()).ok_or_else(|| self.fail("expected a whole number"))
+    }
+
+    /// Fails if a result would hold `count` pieces of `bytes` each, and that is too large.
+    pub(super) fn check_size(&self, count: usize, bytes: usize) -> Result<(), TemplateError> {
+        if count.saturating_mul(bytes) > OUTPUT_BYTES_MAX { Err(self.fail("the result is too large")) } else { Ok(()) }
+    }
+}

@@ -1,0 +1,23 @@
+//! The tasks that fill the catalog: one derives it from the scheduler's state and the rows of
+//! registrations, and Registrator registers this host's containers.
+
+mod registrator;
+mod replicas;
+mod sources;
+mod task;
+
+use crate::operation::Context;
+use p2p::supervisor::Supervisor;
+use std::sync::Arc;
+
+/// Spawns the catalog's task, and Registrator if the node serves Consul's API.
+pub(crate) fn start(context: &Arc<Context>, tasks: &mut Supervisor, serves_consul: bool) {
+    tasks.spawn("catalog", task::run(Arc::clone(context)));
+    if serves_consul {
+        tasks.spawn("Registrator", registrator::run(Arc::clone(context)));
+    } else {
+        // An earlier process may have had the flag.
+        let registrations = context.registrations.clone();
+        context.tasks().spawn("Registrator", async move { drop(registrations.set_derived(Vec::new()).await) });
+    }
+}

@@ -1,0 +1,232 @@
+//! Registers this host's containers as Registrator would. It runs only with `--consul`.
+//!
+//! Every node derives the entries of replicas from their specs. The replica's own node registers
+//! it only to add checks, or the settings in its image.
+
+use super::replicas::{self, Source};
+use crate::catalog::IGNORED_META;
+use crate::health::brief;
+use crate::host::traits::PlainContainer;
+use crate::operation::Context;
+use catalog::definition::{CheckDefinition, Definition, Probe};
+use catalog::registration::Service;
+use catalog::registrator::{self, Origin, Port, Settings, Subject};
+use container::Protocol;
+use routes::upstream::Endpoint;
+use scheduler::condition::report::Symptom;
+use scheduler::core::Core;
+use service::{InstanceRow, Node, NodeId, Phase};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+
+/// The shortest time between two rounds.
+const PAUSE: Duration = Duration::from_millis(200);
+/// The pause after the engine has failed to list the containers.
+const RETRY: Duration = Duration::from_secs(2);
+/// The most problems that are reported, because the number of a node's findings is limited.
+const PROBLEMS_MAX: usize = 8;
+/// An image must not get a share of the clients of another service.
+const NAME_TAKEN: &str = "SERVICE_NAME: the image has chosen the name of a service of the mesh; set a name yourself";
+
+/// The registrations of one round.
+#[derive(Debug, Default, PartialEq)]
+struct Wanted {
+    /// Each with the id of its container.
+    definitions: Vec<(String, Definition)>,
+    /// The name under which the user knows each of those containers.
+    subjects: BTreeMap<String, String>,
+    /// The subject and the text of each problem.
+    problems: BTreeSet<(String, String)>,
+    /// The names of the mesh's services, in lower case.
+    services: BTreeSet<String>,
+}
+
+pub(super) async fn run(context: Arc<Context>) {
+    let engine = context.worker.engine();
+    let (sender, mut containers) = watch::channel(());
+    let changed = sender.clone();
+    engine.watch_running(Box::new(move |is_container| !is_container || changed.send(()).is_ok()));
+    containers.mark_changed();
+    let mut versions = context.handle.version.subscribe();
+    let mut routes = context.edge.states();
+    let mut plain = Arc::default();
+    let mut images = BTreeMap::new();
+    let mut applied = None;
+    loop {
+        versions.mark_unchanged();
+        routes.mark_unchanged();
+        if containers.borrow_and_update().has_changed() {
+            let engine = Arc::clone(&engine);
+            match crate::blocking(move || engine.plain_containers()).await {
+                Ok(listed) => plain = Arc::new(listed),
+                Err(error) => {
+                    tracing::warn!("failed to list the containers for Registrator: {error}");
+                    containers.mark_changed();
+                    tokio::time::sleep(RETRY).await;
+                    continue;
+                }
+            }
+        }
+        let Some(wanted) = round(&context, &plain, &mut images).await else { return };
+        if let Some(wanted) = wanted.filter(|wanted| applied.as_ref() != Some(wanted)) {
+            let refused = context.registrations.set_derived(wanted.definitions.clone()).await.into_iter();
+            let refused = refused.filter_map(|(id, error)| Some((wanted.subjects.get(&id)?.clone(), error)));
+            let problems = wanted.problems.iter().cloned().chain(refused).take(PROBLEMS_MAX);
+            let symptom = |(subject, error): (_, String)| Symptom::Registrator { subject, error: brief(&error) };
+            context.catalog.set_symptoms(problems.map(symptom).collect());
+            applied = Some(wanted);
+        }
+        tokio::time::sleep(PAUSE).await;
+        tokio::select! {
+            _ = containers.changed() => containers.mark_changed(),
+            _ = versions.changed() => {}
+            _ = routes.changed() => {}
+        }
+    }
+}
+
+/// Returns `None` if the node is shutting down, and `Some(None)` until it has loaded its state.
+/// `images` keeps the settings in the image of each running replica, by the container's id.
+async fn round(
+    context: &Context,
+    plain: &Arc<Vec<PlainContainer>>,
+    images: &mut BTreeMap<String, Settings>,
+) -> Option<Option<Wanted>> {
+    let me = NodeId::new(context.id());
+    let own = me.clone();
+    let list = move |core: &Core, _| running(core, &own).map(|(id, _)| id.clone()).collect::<BTreeSet<_>>();
+    let mut ids = context.handle.query(list).await?;
+    images.retain(|id, _| ids.remove(id));
+    if !ids.is_empty() {
+        let engine = context.worker.engine();
+        // A container that cannot be read is about to end. The next round tries again.
+        let read = move || ids.into_iter().filter_map(|id| Some((id.clone(), engine.image_settings(&id)?))).collect();
+        images.append(&mut crate::spawn_blocking(read).await.ok()?);
+    }
+    let Some(routes) = context.edge.state() else { return Some(None) };
+    let plain = Arc::clone(plain);
+    let images = images.clone();
+    let describe = move |core: &Core, _| {
+        let node = core.nodes().find(|node| node.id == me).filter(|node| core.ready() && node.facts.v > 0)?;
+        let services = core.services().map(|(row, _)| row.spec.name.to_ascii_lowercase()).collect();
+        let mut wanted = Wanted { services, ..Wanted::default() };
+        plain.iter().for_each(|container| wanted.add_plain(node, container));
+        for (id, row) in running(core, &me) {
+            if let Some(image) = images.get(id) {
+                wanted.add_replica(core, &routes.plan.open_endpoints, node, (id, row), image);
+            }
+        }
+        Some(wanted)
+    };
+    context.handle.query(describe).await
+}
+
+/// Returns the running replicas of a node, each with the id of its container.
+fn running<'a>(core: &'a Core, node: &'a NodeId) -> impl Iterator<Item = (&'a String, &'a InstanceRow)> {
+    let rows = core.instances().filter(move |row| row.phase == Phase::Running && row.node == *node);
+    rows.filter_map(|row| Some((row.container.as_ref()?, row)))
+}
+
+impl Wanted {
+    fn add_plain(&mut self, node: &Node, container: &PlainContainer) {
+        let PlainContainer { id, name, image, settings, ports, is_ready } = container;
+        let port = |port: &network::PublishedPort| {
+            let ip = port.host_ip.filter(|ip| !ip.is_unspecified()).unwrap_or_else(|| replicas::address(node));
+            let is_udp = port.protocol == Protocol::Udp;
+            Port { target: port.container_port, is_udp, address: (ip, port.host_port).into() }
+        };
+        let mut ports: Vec<Port> = ports.iter().filter(|own| own.protocol != Protocol::Sctp).map(port).collect();
+        ports.sort_by_key(|port| (port.target, port.address.ip().is_loopback(), port.address));
+        let subject = Subject { node: node.name(), container: name, origin: Origin::Image(image), ports };
+        let (mut definitions, errors) = registrator::describe(&subject, settings);
+        self.drop_taken(name, &mut definitions, |name| settings.chooses_name(name));
+        for Definition { service, checks } in definitions.iter_mut().filter(|_| !is_ready) {
+            checks.push(CheckDefinition {
+                id: format!("container:{}", service.id),
+                name: "Container health".to_owned(),
+                notes: "The container is starting, paused or unhealthy".to_owned(),
+                ..CheckDefinition::new(Probe::Maintenance)
+            });
+        }
+        self.problems.extend(errors.iter().map(|error| (name.clone(), error.to_string())));
+        self.add(id, name, definitions);
+    }
+
+    fn add_replica(
+        &mut self,
+        core: &Core,
+        routed: &BTreeSet<Endpoint>,
+        node: &Node,
+        (container, row): (&str, &InstanceRow),
+        image: &Settings,
+    ) {
+        let Some((known, service)) = core.service(&row.service).filter(|(known, _)| known.id == row.service_id) else {
+            return;
+        };
+        let source = Source { row: known, revision: &service.revision, routed };
+        let describe = |image| source.describe(row, source.spec_of(row), node, image);
+        let (mut definitions, errors) = describe(image.clone());
+        self.problems.extend(errors.iter().map(|error| (row.service.clone(), error.to_string())));
+        let mut is_derived = true;
+        if *image != Settings::default() {
+            let of_spec = describe(Settings::default()).0;
+            let is_own = |name: &str| name == row.service || of_spec.iter().any(|own| own.service.name == name);
+            if self.drop_taken(&row.service, &mut definitions, is_own) {
+                definitions.clone_from(&of_spec);
+            }
+            is_derived = definitions == of_spec;
+        }
+        if is_derived && definitions.iter().all(|own| own.checks.is_empty()) {
+            return;
+        }
+        if definitions.is_empty() {
+            let meta = replicas::marks(row).into_iter().chain([(IGNORED_META.to_owned(), "true".to_owned())]).collect();
+            let service = Service { id: row.container_name(), name: row.service.clone(), meta, ..Service::default() };
+            definitions.push(Definition { service, checks: Vec::new() });
+        }
+        self.add(container, &row.service, definitions);
+    }
+
+    /// Removes the entries that have the name of a service of the mesh, unless the user has chosen
+    /// that name. Returns true if there were any.
+    fn drop_taken(
+        &mut self,
+        subject: &str,
+        definitions: &mut Vec<Definition>,
+        is_chosen: impl Fn(&str) -> bool,
+    ) -> bool {
+        let count = definitions.len();
+        let is_free = |name: &str| !self.services.contains(&name.to_ascii_lowercase()) || is_chosen(name);
+        definitions.retain(|own| is_free(&own.service.name));
+        let is_dropped = definitions.len() < count;
+        self.problems.extend(is_dropped.then(|| (subject.to_owned(), NAME_TAKEN.to_owned())));
+        is_dropped
+    }
+
+    fn add(&mut self, container: &str, subject: &str, definitions: Vec<Definition>) {
+        self.subjects.insert(container.to_owned(), subject.to_owned());
+        self.definitions.extend(definitions.into_iter().map(|definition| (container.to_owned(), definition)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_user_can_add_a_container_to_a_service_of_the_mesh() {
+        let variables = ["SERVICE_NAME=PG".to_owned()];
+        let image = Settings::of_image(&variables, &BTreeMap::new());
+        for (settings, count) in [(image.clone(), 0), (image.with_variables(&variables), 1)] {
+            let port =
+                network::PublishedPort { host_ip: None, host_port: 1, container_port: 1, protocol: Protocol::Tcp };
+            let [id, name, image] = ["id", "name", "image"].map(str::to_owned);
+            let container = PlainContainer { id, name, image, settings, ports: vec![port], is_ready: true };
+            let mut wanted = Wanted { services: ["pg".to_owned()].into(), ..Wanted::default() };
+            wanted.add_plain(&Node::default(), &container);
+            assert_eq!((wanted.definitions.len(), wanted.problems.len()), (count, 1 - count));
+        }
+    }
+}

@@ -1,0 +1,162 @@
+//! The files of an instance's rendered configs, in the tmpfs that holds its secrets and configs.
+//!
+//! | Path | Content |
+//! |---|---|
+//! | `N` | The config at position N, which is bind-mounted at its target. |
+//! | `N.json` | Its [`Stored`] template. |
+//! | `N.pending` | Exists from before a change until the container has got its signal. |
+//! | `rendered/NAME` | A copy in a folder that is mounted, so that a rename can replace it. |
+//!
+//! A restarted node finds here all that it needs to go on, even for a replica of an old revision.
+
+use kernel::file::{Draft, Durable};
+use rustix::fs::{FallocateFlags, fallocate};
+use serde::{Deserialize, Serialize};
+use service::{FileRef, RENDERED_FOLDER};
+use std::collections::BTreeMap;
+use std::fs::{self, File, Permissions};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{FileExt as _, PermissionsExt as _, fchown};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+/// The subdirectory of the run directory that holds one mount point per instance.
+pub(crate) const INSTANCES_FOLDER: &str = "secrets";
+/// The format version of [`Stored`].
+pub(crate) const FORMAT: u32 = 1;
+
+/// A template with its surroundings. It has no `Debug`, because variables may hold passwords.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct Stored {
+    pub(crate) v: u32,
+    pub(crate) service: String,
+    pub(crate) file: FileRef,
+    pub(crate) text: String,
+    pub(crate) variables: BTreeMap<String, String>,
+}
+
+/// One rendered config of one instance. Its methods block.
+#[derive(Debug, Clone)]
+pub(crate) struct RenderedFile {
+    /// The file that is mounted at the config's target.
+    path: PathBuf,
+}
+
+/// Returns the folder of an instance that its container sees as [`RENDERED_FOLDER`].
+pub(crate) fn copies(instance_folder: &Path) -> PathBuf {
+    instance_folder.join("rendered")
+}
+
+/// Returns the path at which the container sees a draft.
+pub(crate) fn path_in_container(draft: &Draft) -> String {
+    format!("{RENDERED_FOLDER}/{}", draft.path().file_name().unwrap_or_default().to_string_lossy())
+}
+
+impl RenderedFile {
+    /// Adds the template and the copy to the new config at `path`.
+    pub(crate) fn create(path: &Path, stored: &Stored, bytes: &[u8], rendered_ms: u64) -> io::Result<()> {
+        let this = Self { path: path.to_owned() };
+        fs::create_dir_all(this.copies())?;
+        fs::set_permissions(this.copies(), Permissions::from_mode(0o755))?;
+        this.place(this.draft(&stored.file, bytes)?, bytes, rendered_ms)?;
+        kernel::file::replace_private(&path.with_extension("json"), &serde_json::to_vec(stored)?, Durable::No)
+    }
+
+    /// Returns the rendered configs in the folder of an instance.
+    pub(crate) fn all(instance_folder: &Path) -> Vec<(Self, Stored)> {
+        let paths = fs::read_dir(instance_folder).into_iter().flatten().flatten().map(|entry| entry.path());
+        let load = |path: PathBuf| {
+            let stored: Stored = serde_json::from_slice(&fs::read(&path).ok()?).ok()?;
+            (stored.v == FORMAT).then(|| (Self { path: path.with_extension("") }, stored))
+        };
+        paths.filter(|path| path.extension().is_some_and(|ending| ending == "json")).filter_map(load).collect()
+    }
+
+    /// Returns false once the instance's container is removed.
+    pub(crate) fn exists(&self) -> bool {
+        self.path.exists()
+    }
+
+    /// Returns the content, and the time in ms at which it was rendered.
+    pub(crate) fn current(&self) -> io::Result<(Vec<u8>, u64)> {
+        let age = fs::metadata(&self.path)?.modified()?.duration_since(UNIX_EPOCH).unwrap_or_default();
+        Ok((fs::read(&self.path)?, u64::try_from(age.as_millis()).unwrap_or(0)))
+    }
+
+    /// Writes a new content to a temporary file that the container can read.
+    pub(crate) fn draft(&self, file: &FileRef, bytes: &[u8]) -> io::Result<Draft> {
+        let mut draft = Draft::private(&self.copies().join(&file.source))?;
+        draft.file.write_all(bytes)?;
+        fchown(&draft.file, Some(file.uid), Some(file.gid))?;
+        draft.file.set_permissions(Permissions::from_mode(file.mode))?;
+        Ok(draft)
+    }
+
+    /// Replaces the copy with `draft`, and overwrites the mounted file. A rename would not reach
+    /// the container, whose bind mount holds the old inode.
+    pub(crate) fn place(&self, draft: Draft, bytes: &[u8], rendered_ms: u64) -> io::Result<()> {
+        let rendered = UNIX_EPOCH + Duration::from_millis(rendered_ms);
+        let mounted = self.reserve(bytes.len())?;
+        draft.file.set_modified(rendered)?;
+        draft.place(Durable::No)?;
+        overwrite(&mounted, bytes, rendered)
+    }
+
+    /// Overwrites the mounted file with its copy, which is complete even if the node was killed in
+    /// the middle of [`Self::place`].
+    pub(crate) fn repair(&self, file: &FileRef) -> io::Result<()> {
+        let copy = self.copies().join(&file.source);
+        let bytes = fs::read(&copy)?;
+        overwrite(&self.reserve(bytes.len())?, &bytes, fs::metadata(&copy)?.modified()?)
+    }
+
+    /// Opens the mounted file and allocates `bytes` for it, so that a full tmpfs cannot tear it.
+    fn reserve(&self, bytes: usize) -> io::Result<File> {
+        let mounted = File::options().write(true).open(&self.path)?;
+        fallocate(&mounted, FallocateFlags::KEEP_SIZE, 0, bytes.max(1) as u64)?;
+        Ok(mounted)
+    }
+
+    /// Returns true if the container may not know of the last change.
+    pub(crate) fn is_pending(&self) -> bool {
+        self.path.with_extension("pending").exists()
+    }
+
+    pub(crate) fn set_pending(&self, is_pending: bool) -> io::Result<()> {
+        let marker = self.path.with_extension("pending");
+        if is_pending { File::create(marker).map(drop) } else { kernel::file::remove(&marker) }
+    }
+
+    fn copies(&self) -> PathBuf {
+        copies(self.path.parent().unwrap_or(&self.path))
+    }
+}
+
+fn overwrite(mounted: &File, bytes: &[u8], rendered: SystemTime) -> io::Result<()> {
+    mounted.write_all_at(bytes, 0)?;
+    mounted.set_len(bytes.len() as u64)?;
+    mounted.set_modified(rendered)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use service::FileKind;
+    use std::os::unix::fs::MetadataExt as _;
+
+    #[test]
+    fn a_torn_file_is_repaired_from_its_copy() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("0");
+        fs::write(&path, "old and long").unwrap();
+        let owner = fs::metadata(&path).unwrap();
+        let file = FileRef { uid: owner.uid(), gid: owner.gid(), ..FileRef::new(FileKind::Config, "a") };
+        let stored =
+            Stored { v: FORMAT, service: String::new(), file, text: String::new(), variables: BTreeMap::new() };
+        RenderedFile::create(&path, &stored, b"new", 5_000).unwrap();
+        fs::write(&path, "new and long").unwrap();
+        let rendered = RenderedFile { path };
+        rendered.repair(&stored.file).unwrap();
+        assert_eq!(rendered.current().unwrap(), (b"new".to_vec(), 5_000));
+    }
+}

@@ -1,0 +1,177 @@
+//! Operations for consistent keys and Consul's sessions.
+
+mod checks;
+
+pub(super) use checks::end_failed_sessions;
+
+use super::context::{Call, Context, Operation, Principal};
+use crate::locks::{Consistency, problem};
+use ::locks::{Command, Content, KeyOperation, Lease, Outcome, Refusal, Session, SessionId, State, Verb};
+use client::view::{ConsistentKeyView, Done};
+use client::{Binary, Problem, Request as _, request};
+use std::sync::Arc;
+use std::time::Instant;
+use tokio::sync::watch;
+
+pub(super) fn consistency(stale: bool) -> Consistency {
+    if stale { Consistency::Stale } else { Consistency::Linearizable }
+}
+
+impl Context {
+    /// Runs `read` on the keys and sessions. It delays writes, so it must be quick.
+    pub async fn read_store<T>(
+        &self,
+        principal: &Principal,
+        consistency: Consistency,
+        read: impl FnOnce(&State) -> T,
+    ) -> Result<T, Problem> {
+        principal.check(request::ConsistentList::ENDPOINT)?;
+        self.locks.read(consistency, read).await.map_err(problem)
+    }
+
+    /// Returns a receiver that wakes when this node's copy of the store has changed.
+    pub fn store_changes(&self) -> watch::Receiver<u64> {
+        self.locks.watch()
+    }
+
+    /// Commits a command on keys or sessions for a client of Consul's API.
+    pub async fn change_store(&self, principal: &Principal, command: Command) -> Result<Outcome, Problem> {
+        let call = principal.authorize(&request::ConsistentDelete::default())?;
+        if let Err(refusal) = command.validate() {
+            return Ok(Outcome::Refused(refusal));
+        }
+        let operations = match &command {
+            Command::Key(operation) => std::slice::from_ref(operation),
+            Command::Transaction(operations) => operations,
+            Command::CreateSession { .. } => &[],
+            Command::DestroySession(id) => {
+                self.audit_routine(&call, "destroy the session", id);
+                &[]
+            }
+            Command::Acquire { .. } | Command::Release { .. } | Command::Break { .. } | Command::Expire { .. } => {
+                return Err(Problem::forbidden("locks are neither keys nor sessions"));
+            }
+        };
+        for KeyOperation { key, verb } in operations.iter().filter(|operation| operation.verb.writes()) {
+            match verb {
+                Verb::DeleteTree if call.actor.who.starts_with(Principal::CONTAINER) => {
+                    self.audit_routine(&call, "delete the consistent keys below", &key.escape_debug());
+                }
+                Verb::DeleteTree => self.audit(&call, &format!("delete the consistent keys below {key:?}")).await?,
+                _ => self.audit_routine(&call, "change the consistent key", &key.escape_debug()),
+            }
+        }
+        self.locks.apply(command).await.map_err(problem)
+    }
+
+    /// Gives a session its full time again. Returns `None` if it has ended.
+    pub async fn renew_session(&self, principal: &Principal, id: SessionId) -> Result<Option<Session>, Problem> {
+        principal.check(request::LockRenew::ENDPOINT)?;
+        if !self.locks.renew(&Lease::Session(id)).await.map_err(problem)? {
+            return Ok(None);
+        }
+        let find = |state: &State| state.session(id).cloned();
+        match self.locks.read(Consistency::Stale, find).await {
+            Ok(Some(session)) => Ok(Some(session)),
+            // This node's copy may not have the session yet.
+            _ => self.locks.read(Consistency::Linearizable, find).await.map_err(problem),
+        }
+    }
+
+    /// Records an action that programs repeat every few seconds, unless the caller has a recent
+    /// entry for it. It does not wait for the disk, so that no lease depends on this node's disk.
+    pub(super) fn audit_routine(&self, call: &Call, action: &'static str, subject: &dyn std::fmt::Display) {
+        if !self.state.routine_audit.is_due(&call.actor.who, action, Instant::now()) {
+            return;
+        }
+        let entry = format!("{action} {subject} (more of this kind are not recorded for an hour)");
+        let fleet = self.fleet.clone();
+        let actor = call.actor.clone();
+        self.tasks().spawn("audit", async move {
+            if let Err(error) = fleet.audit(&actor, entry).await {
+                tracing::warn!("failed to write an audit entry: {error}");
+            }
+        });
+    }
+
+    /// Commits a command, and converts a refusal to an error.
+    pub(super) async fn commit(&self, command: Command) -> Result<Outcome, Problem> {
+        match self.locks.apply(command).await.map_err(problem)? {
+            Outcome::Refused(refusal) => Err(refused(refusal)),
+            outcome => Ok(outcome),
+        }
+    }
+
+    /// The audit entry comes first, because a write can succeed after its caller has gone.
+    async fn change_key(&self, call: &Call, action: &str, key: String, verb: Verb) -> Result<Done, Problem> {
+        let conflict = if matches!(verb, Verb::Cas(_, 0)) { "already exists" } else { "has another version" };
+        let command = Command::Key(KeyOperation { key: key.clone(), verb });
+        command.validate().map_err(refused)?;
+        self.audit(call, &format!("{action} the consistent key {}", key.escape_debug())).await?;
+        if self.commit(command).await? != Outcome::Done(true) {
+            return Err(Problem::conflict(format!("key {key} {conflict}")));
+        }
+        Ok(Done { subject: key, durability: None, count: None })
+    }
+}
+
+pub(super) fn refused(refusal: Refusal) -> Problem {
+    Problem::refused(refusal)
+}
+
+fn no_key(key: &str) -> Problem {
+    Problem::not_found(format!("there is no consistent key {key}"))
+}
+
+impl Operation for request::ConsistentList {
+    async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<ConsistentKeyView>, Problem> {
+        let prefix = self.prefix.unwrap_or_default();
+        let list = |state: &State| {
+            Vec::from_iter(state.list(&prefix).map(|(key, entry)| ConsistentKeyView {
+                key: key.clone(),
+                value: std::str::from_utf8(&entry.value).ok().map(str::to_owned),
+                bytes: entry.value.len(),
+                version: entry.modify_index,
+                locked: entry.session.is_some(),
+            }))
+        };
+        context.locks.read(consistency(self.stale), list).await.map_err(problem)
+    }
+}
+
+impl Operation for request::ConsistentGet {
+    async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Binary, Problem> {
+        let get = |state: &State| state.get(&self.key).map(|entry| Binary(entry.value.clone()));
+        context.locks.read(consistency(self.stale), get).await.map_err(problem)?.ok_or_else(|| no_key(&self.key))
+    }
+}
+
+impl Operation for request::ConsistentPut {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
+        let content = Content { value: self.body.0, flags: 0 };
+        let verb = match self.over {
+            Some(version) => Verb::Cas(content, version),
+            None => Verb::Set(content),
+        };
+        context.change_key(call, "write", self.key, verb).await
+    }
+}
+
+impl Operation for request::ConsistentDelete {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
+        let exists = |state: &State| state.get(&self.key).is_some();
+        if !context.locks.read(Consistency::Linearizable, exists).await.map_err(problem)? {
+            return Err(no_key(&self.key));
+        }
+        let Some(version) = self.over else { return context.change_key(call, "delete", self.key, Verb::Delete).await };
+        // Consul's `delete-cas` succeeds on a missing key, so two callers could both win with it.
+        let operations =
+            [Verb::CheckIndex(version), Verb::Delete].map(|verb| KeyOperation { key: self.key.clone(), verb });
+        context.audit(call, &format!("delete the consistent key {}", self.key.escape_debug())).await?;
+        match context.commit(Command::Transaction(operations.into())).await? {
+            Outcome::Transaction(Ok(_)) => Ok(Done { subject: self.key, durability: None, count: None }),
+            Outcome::Forgotten => Err(Problem::failed("the result was lost in a change of leader; read the key again")),
+            _ => Err(Problem::conflict(format!("key {} has another version", self.key))),
+        }
+    }
+}

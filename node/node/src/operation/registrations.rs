@@ -1,0 +1,224 @@
+//! Operations for outside services, their checks, and external nodes. Consul's API calls them.
+
+use super::context::{Call, Context, Principal};
+use crate::catalog::{IGNORED_META, SERVICE_META};
+use crate::registrations::probe::resolve;
+use access::Role;
+use catalog::Status;
+use catalog::definition::{CheckDefinition, Definition};
+use catalog::external::Edit;
+use catalog::registration::{ExternalNode, Registration, Service};
+use catalog::registry::Owner;
+use client::Problem;
+use p2p::table::{Body, Key, Table};
+use scheduler::core::Core;
+use std::net::IpAddr;
+use std::path::Path;
+use std::time::Duration;
+
+/// The most external nodes of a mesh. Each is a row that all nodes keep.
+const EXTERNAL_NODES_MAX: usize = 4_096;
+/// The longest wait for a container's resolver, which needs a millisecond for its own names.
+const RESOLVED_WITHIN: Duration = Duration::from_secs(1);
+
+/// A change to the registrations of this node. A `service` of `None` means the node itself.
+#[derive(Debug)]
+pub enum AgentChange {
+    Register {
+        definition: Definition,
+        replaces_checks: bool,
+    },
+    Deregister {
+        service: String,
+    },
+    AddCheck {
+        service: Option<String>,
+        check: CheckDefinition,
+    },
+    RemoveCheck {
+        check: String,
+    },
+    /// Begins maintenance for a reason, or with `None` ends it.
+    Maintenance {
+        service: Option<String>,
+        reason: Option<String>,
+    },
+    /// A report to a TTL check.
+    Report {
+        check: String,
+        status: Status,
+        output: String,
+    },
+}
+
+impl AgentChange {
+    /// Returns the text for the audit log, unless the change is routine.
+    fn action(&self) -> Option<String> {
+        Some(match self {
+            Self::Register { definition, .. } => format!("register the service {}", definition.service.name),
+            Self::Deregister { service } => format!("deregister the service {service}"),
+            Self::AddCheck { check, .. } => format!("register the check {}", check.id),
+            Self::RemoveCheck { check } => format!("deregister the check {check}"),
+            Self::Maintenance { service, reason } => {
+                let verb = if reason.is_some() { "begin" } else { "end" };
+                format!("{verb} the maintenance of {} in the catalog", service.as_deref().unwrap_or("the node"))
+            }
+            Self::Report { .. } => return None,
+        })
+    }
+}
+
+impl Principal {
+    /// The start of a granted container's name in the audit log. Its actions count as routine,
+    /// because it could otherwise push all other entries out of that log.
+    pub const CONTAINER: &str = "container ";
+}
+
+impl Context {
+    /// Returns the services and checks that are registered at this node. Every role may read them.
+    pub fn registered(&self) -> Vec<Registration> {
+        let mut rows = self.registrations.rows();
+        rows.retain(|row| row.service.as_ref().is_none_or(|service| !service.meta.contains_key(IGNORED_META)));
+        rows
+    }
+
+    /// Returns the registered service with this id. Every role may read it.
+    pub fn registered_service(&self, id: &str) -> Option<Service> {
+        self.registrations.service(id).filter(|service| !service.meta.contains_key(IGNORED_META))
+    }
+
+    /// Changes the registrations of this node. `by` is an operator, or the granted container
+    /// through whose socket `principal` has asked.
+    pub async fn change_agent(
+        &self,
+        principal: &Principal,
+        by: &Owner,
+        mut change: AgentChange,
+    ) -> Result<(), Problem> {
+        let call = self.authorize_registration(principal).await?;
+        if let (AgentChange::Register { definition, .. }, Owner::Container { id, netns }) = (&mut change, by) {
+            self.check_service_name(id, &definition.service.name).await?;
+            self.fill_address(id, netns, &mut definition.service).await?;
+            // The container may replace one that has stopped a moment ago.
+            self.registrations.sweep().await;
+        }
+        let action = change.action();
+        let is_changed = self.registrations.change(|registry, now| match change {
+            AgentChange::Register { definition, replaces_checks } => {
+                registry.register(by, definition, replaces_checks, now)
+            }
+            AgentChange::Deregister { service } => registry.deregister(by, &service),
+            AgentChange::AddCheck { service, check } => registry.add_check(by, service.as_deref(), check, now),
+            AgentChange::RemoveCheck { check } => registry.remove_check(by, &check, now),
+            AgentChange::Maintenance { service, reason } => {
+                registry.set_maintenance(by, service.as_deref(), reason.as_deref(), now)
+            }
+            AgentChange::Report { check, status, output } => registry.report(by, &check, status, &output, now),
+        });
+        if is_changed.await? {
+            match action {
+                Some(action) if *by == Owner::Operator => self.audit(&call, &action).await?,
+                Some(action) => self.audit_routine(&call, "change the catalog:", &action),
+                None => {}
+            }
+            // The caller's next query sees the change.
+            drop(self.catalog.fresh().await);
+        }
+        Ok(())
+    }
+
+    /// Changes the external node `name` of `site`, or else of this node's site.
+    pub async fn change_external(
+        &self,
+        principal: &Principal,
+        by: &Owner,
+        (name, site): (&str, Option<&str>),
+        edit: Edit,
+    ) -> Result<(), Problem> {
+        let call = self.authorize_registration(principal).await?;
+        if *by != Owner::Operator {
+            return Err(Problem::forbidden("a container cannot change external nodes; use agent/service/register"));
+        }
+        let catalog = self.catalog.current().await?;
+        let wanted = site.unwrap_or_else(|| catalog.datacenter());
+        let site = catalog.datacenters().into_iter().find(|site| site.eq_ignore_ascii_case(wanted));
+        let site = site.ok_or_else(|| Problem::failed("No path to datacenter"))?;
+        let _only = self.registrations.lock_external().await;
+        let key = Key::global(Table::EXTERNAL_NODE, name.to_ascii_lowercase());
+        let row = self.mesh.get(key.clone()).await?;
+        let is_member = self.mesh.members().await?.iter().any(|member| member.name.eq_ignore_ascii_case(name));
+        if is_member && (row.is_none() || edit != Edit::RemoveNode) {
+            return Err(Problem::refused(format!("{name} is a node of the mesh; use agent/service/register on it")));
+        }
+        let before = row.as_ref().and_then(|row| ExternalNode::parse(&row.body.0));
+        if row.is_some() && before.is_none() && edit != Edit::RemoveNode {
+            return Err(Problem::conflict(format!("this release cannot read the row of {name}; upgrade this node")));
+        }
+        match edit.apply(name, site, before.clone()).map_err(Problem::refused)? {
+            None if row.is_some() => drop(self.delete(&call, key).await?),
+            Some(node) if before.as_ref() != Some(&node) => {
+                if row.is_none() && self.mesh.rows(Table::EXTERNAL_NODE).await?.len() >= EXTERNAL_NODES_MAX {
+                    return Err(Problem::refused(format!("a mesh may have {EXTERNAL_NODES_MAX} external nodes")));
+                }
+                self.put_if(&call, key, Body::json(&node).expect("the value serializes to JSON"), |_| true).await?;
+            }
+            None | Some(_) => return Ok(()),
+        }
+        drop(self.catalog.fresh().await);
+        Ok(())
+    }
+
+    async fn authorize_registration(&self, principal: &Principal) -> Result<Call, Problem> {
+        if principal.role < Role::Operator || principal.is_page {
+            return Err(Problem::forbidden("a registration needs an operator"));
+        }
+        if self.mesh.role(self.id()).await? == p2p::membership::Role::Reader {
+            return Err(Problem::forbidden("this node is a reader; ask a member"));
+        }
+        Ok(Call { actor: principal.actor.clone(), role: principal.role, progress: None, is_checked_release: false })
+    }
+
+    /// Fails if the replicas of another service than the container's own are listed as `name`. The
+    /// container would get a share of their clients.
+    async fn check_service_name(&self, container: &str, name: &str) -> Result<(), Problem> {
+        let container = Some(container.to_owned());
+        let wanted = name.to_owned();
+        let find = move |core: &Core, _| {
+            let own = core.instances().find(|row| row.container == container).map(|row| row.service.clone());
+            // A service keeps its name while none of its replicas runs.
+            let named = core.services().map(|(row, _)| &row.spec.name).find(|name| name.eq_ignore_ascii_case(&wanted));
+            (own, named.cloned())
+        };
+        let (own, named) = self.query(find).await?;
+        let catalog = self.catalog.current().await?;
+        let instances = catalog.entries().map(|entry| entry.instance).filter(|it| it.name.eq_ignore_ascii_case(name));
+        let other = instances
+            .filter_map(|it| it.meta.get(SERVICE_META))
+            .chain(&named)
+            .find(|service| Some(*service) != own.as_ref());
+        other.map_or(Ok(()), |other| Err(Problem::forbidden(format!("the name {name} belongs to the service {other}"))))
+    }
+
+    /// Gives a service its container's address, if it has none or a name of that container. Such a
+    /// name means nothing to the clients outside the container's networks.
+    async fn fill_address(&self, container: &str, netns: &Path, service: &mut Service) -> Result<(), Problem> {
+        if service.address.parse::<IpAddr>().is_ok() {
+            return Ok(());
+        }
+        let engine = self.worker.engine();
+        let only = [container.to_owned()].into();
+        let members = crate::blocking(move || engine.members(Some(&only))).await.map_err(Problem::failed)?;
+        let Some(attachment) = members.first().map(|member| &member.attachment) else { return Ok(()) };
+        let in_subnets = attachment.overlays.values().flat_map(|membership| membership.addresses());
+        let mut own: Vec<IpAddr> = attachment.addresses.iter().map(ipnet::IpNet::addr).chain(in_subnets).collect();
+        if !service.address.is_empty() && !service.address.eq_ignore_ascii_case(&attachment.hostname) {
+            let found = tokio::time::timeout(RESOLVED_WITHIN, resolve(&service.address, Some(netns))).await;
+            let found = found.ok().and_then(Result::ok).unwrap_or_default();
+            own.retain(|address| found.contains(address));
+        }
+        if let Some(address) = own.first() {
+            service.address = address.to_string();
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,63 @@
+//! Answers the queries of `shoal template`, and checks the templates of services.
+
+use super::context::{Call, Context, Operation};
+use base64::Engine as _;
+use client::view::{FileDefinition, TemplateAnswers, TemplateQuery};
+use client::{Problem, request};
+use service::{FileRef, ServiceSpec};
+use std::sync::Arc;
+use std::time::Duration;
+use templates::{READS_MAX, Snapshot};
+
+/// The longest wait, which stays below the timeout of clients.
+const WAIT_MS_MAX: u64 = 30_000;
+
+impl Operation for request::TemplateData {
+    async fn run(self, context: &Arc<Context>, _: &Call) -> Result<TemplateAnswers, Problem> {
+        let TemplateQuery { reads, known, wait_ms } = self.body;
+        if reads.len() > READS_MAX {
+            return Err(Problem::refused(format!("the templates make more than {READS_MAX} queries")));
+        }
+        let wait = Duration::from_millis(wait_ms.min(WAIT_MS_MAX));
+        let snapshot = context.worker.templates().for_clients.changed(&Arc::new(reads), known, wait).await?;
+        let digest = snapshot.as_ref().map(Snapshot::digest).or(known).unwrap_or_default();
+        Ok(TemplateAnswers { digest, snapshot })
+    }
+}
+
+/// Fails if a template of a service is invalid. The values in `given` replace stored ones.
+pub(super) async fn check_service(
+    context: &Context,
+    spec: &ServiceSpec,
+    given: &[FileDefinition],
+) -> Result<(), Problem> {
+    let secrets = context.worker.secrets();
+    for file in spec.template.files.iter().filter(|file| file.rendering.is_some()) {
+        let definition = given.iter().find(|definition| file.refers_to(definition.kind, &definition.name));
+        let value = match definition.and_then(|definition| definition.data.as_ref()) {
+            Some(data) => base64::engine::general_purpose::STANDARD.decode(data).ok(),
+            None if !file.version.is_empty() => secrets.value(file.kind, &file.source, &file.version).await.ok(),
+            None => match secrets.get(file.kind, &file.source).await? {
+                Some(record) => secrets.value(file.kind, &file.source, &record.version).await.ok(),
+                None => None,
+            },
+        };
+        // Other checks report a value that is missing.
+        if let Some(value) = value {
+            check(&spec.name, file, &value).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Fails if `file` is a template, and `value` is not valid for it.
+pub(super) async fn check(service: &str, file: &FileRef, value: &[u8]) -> Result<(), Problem> {
+    let Some(rendering) = file.rendering.clone() else { return Ok(()) };
+    let name = &file.source;
+    let text =
+        String::from_utf8(value.to_vec()).map_err(|_| Problem::refused(format!("config {name} is not UTF-8 text")))?;
+    let owner = service.to_owned();
+    let checked = crate::spawn_blocking(move || templates::check_for_service(&text, &owner, &rendering)).await;
+    let refuse = |error| Problem::refused(format!("config {name}:{error} (as a template of service {service})"));
+    checked.map_err(|_| Problem::ending())?.map_err(refuse)
+}

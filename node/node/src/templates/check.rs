@@ -1,0 +1,65 @@
+//! Runs the check of a new config inside its container.
+
+use crate::error::HostError;
+use crate::host::traits::{Engine, Running};
+use scheduler::exec::ExecRequest;
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::io::AsyncReadExt as _;
+use tokio::net::unix::pipe::Receiver;
+
+/// The time after which a check has failed.
+const CHECK_WITHIN: Duration = Duration::from_secs(30);
+/// The time between SIGTERM and SIGKILL for a check that takes too long.
+const END_WITHIN: Duration = Duration::from_secs(2);
+/// The number of bytes of a check's output that the node's log gets.
+const OUTPUT_BYTES_MAX: u64 = 2_048;
+
+/// A check that has not accepted a file. It omits the output, because readers see conditions.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum CheckError {
+    #[error("failed to start the check: {0}")]
+    Start(#[from] HostError),
+    #[error("the check failed with exit code {0}, so the old file stays; the node's log has its output")]
+    Exit(i32),
+    #[error("the check took more than {} s, so the old file stays", CHECK_WITHIN.as_secs())]
+    Timeout,
+}
+
+/// Runs `args` in a container, with the `path` of the new file in a variable.
+pub(super) async fn run(
+    engine: Arc<dyn Engine>,
+    container: String,
+    args: Vec<String>,
+    path: &str,
+) -> Result<(), CheckError> {
+    let request =
+        ExecRequest { args, env: vec![format!("{}={path}", templates::FILE_VARIABLE)], ..ExecRequest::default() };
+    let Running { output, errors, wait, kill, .. } = crate::blocking(move || engine.exec(&container, &request)).await?;
+    let exit = crate::spawn_blocking(wait);
+    let ended = async { tokio::join!(exit, beginning(output), beginning(errors)) };
+    let Ok((code, output, errors)) = tokio::time::timeout(CHECK_WITHIN, ended).await else {
+        kill();
+        tokio::time::sleep(END_WITHIN).await;
+        kill();
+        return Err(CheckError::Timeout);
+    };
+    match code.map_err(HostError::from)? {
+        0 => Ok(()),
+        code => {
+            let printed = (errors + &output).trim().replace(char::is_control, " ");
+            tracing::warn!("the check of a rendered config printed: {printed}");
+            Err(CheckError::Exit(code))
+        }
+    }
+}
+
+/// Reads a pipe to its end, and returns the beginning.
+async fn beginning(pipe: Option<OwnedFd>) -> String {
+    let Some(mut pipe) = pipe.and_then(|pipe| Receiver::from_owned_fd(pipe).ok()) else { return String::new() };
+    let mut bytes = Vec::new();
+    let _ = (&mut pipe).take(OUTPUT_BYTES_MAX).read_to_end(&mut bytes).await;
+    let _ = tokio::io::copy(&mut pipe, &mut tokio::io::sink()).await;
+    String::from_utf8_lossy(&bytes).into_owned()
+}

@@ -1,0 +1,260 @@
+//! Keeps one rendered config of a running replica up to date.
+
+use super::check::{self, CheckError};
+use super::renderer::{Renderer, Report};
+use crate::error::HostError;
+use crate::host::rendered::{self, RenderedFile};
+use crate::host::traits::Engine;
+use crate::{Clock, Handle, Input};
+use scheduler::core::Core;
+use scheduler::reconcile::{NodeEffect, wanted};
+use service::{InstanceRow, Ms, OnChange, Phase, Release};
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+use templates::{Outcome, Pace, Turn};
+use tokio::sync::oneshot;
+use tracing::info;
+
+/// The interval at which an idle task finds out whether its replica has ended.
+const IDLE_MS: Ms = 20_000;
+/// The interval at which a change looks whether its replica is ready for it.
+const POLL_MS: Ms = 500;
+/// A change is applied after this quiet time, but not later than the maximum. A replica that stops
+/// serves for one more second, and its users should know by then.
+const QUIET_MS: Ms = 100;
+const QUIET_MAX_MS: Ms = 500;
+/// A program needs time to install its signal handlers. It gets the first time once it is ready,
+/// and the second if it does not get ready.
+const READY_AGE_MS: Ms = 1_000;
+const UNREADY_AGE_MS: Ms = 10_000;
+/// A restart that other replicas have blocked for this long is reported.
+const BLOCKED_MS: Ms = 60_000;
+
+#[derive(Debug, thiserror::Error)]
+enum ApplyError {
+    #[error(transparent)]
+    Check(#[from] CheckError),
+    #[error("failed to write the file: {0}")]
+    Write(#[from] io::Error),
+    #[error("failed to signal the container: {0}")]
+    Host(#[from] HostError),
+}
+
+/// A content that the container does not have yet.
+struct Wanted {
+    text: Arc<str>,
+    rendered_ms: u64,
+    is_checked: bool,
+}
+
+/// The state of the task's replica.
+enum Replica {
+    Ended,
+    /// The replica cannot take a change now.
+    Busy,
+    Running {
+        container: String,
+        works: bool,
+    },
+}
+
+pub(super) struct Follower {
+    instance: String,
+    file: RenderedFile,
+    renderer: Renderer,
+    report: Report,
+    engine: Arc<dyn Engine>,
+    handle: Handle,
+    clock: Clock,
+    pace: Pace,
+    wanted: Option<Wanted>,
+    /// True if the file has changed, and the container has not got its signal.
+    is_pending: bool,
+    turn: Turn,
+    /// The time since which other replicas keep this one from restarting.
+    blocked_since: Option<Ms>,
+}
+
+impl Follower {
+    pub(super) fn new(
+        instance: String,
+        file: RenderedFile,
+        renderer: Renderer,
+        report: Report,
+        engine: Arc<dyn Engine>,
+        handle: Handle,
+    ) -> Self {
+        Self {
+            is_pending: file.is_pending(),
+            instance,
+            file,
+            renderer,
+            report,
+            engine,
+            handle,
+            clock: Clock::start(),
+            pace: Pace::new(QUIET_MS, QUIET_MAX_MS),
+            wanted: None,
+            turn: Turn::default(),
+            blocked_since: None,
+        }
+    }
+
+    /// Runs until the replica has ended.
+    pub(super) async fn run(mut self) {
+        if self.is_pending {
+            self.resume().await;
+        }
+        while self.file.exists() {
+            let is_due = self.pace.due_ms().is_some_and(|due| due <= self.clock.now());
+            match self.replica().await {
+                Replica::Ended => return,
+                Replica::Running { container, works } if is_due => {
+                    if let Err(error) = self.apply(container, works).await {
+                        self.report.set(error);
+                        self.pace.failed(self.clock.now());
+                    }
+                }
+                Replica::Running { .. } | Replica::Busy => {}
+            }
+            let now = self.clock.now();
+            let wait = self
+                .pace
+                .due_ms()
+                .map_or(IDLE_MS, |due| if due > now || !is_due { due.saturating_sub(now) } else { POLL_MS });
+            if let Some((outcome, rendered_ms)) =
+                self.renderer.next(Duration::from_millis(wait.min(IDLE_MS)), &self.report).await
+            {
+                self.take(outcome, rendered_ms);
+            }
+        }
+    }
+
+    /// Completes the change of an earlier node process, even if the data is unavailable now.
+    async fn resume(&mut self) {
+        let file = self.file.clone();
+        let reference = self.renderer.subject.stored.file.clone();
+        match on_thread(move || file.repair(&reference)).await {
+            Ok(()) => self.pace.changed(self.clock.now()),
+            Err(error) => self.report.set(ApplyError::Write(error)),
+        }
+    }
+
+    fn take(&mut self, outcome: Outcome, rendered_ms: u64) {
+        match outcome {
+            Outcome::Changed(text) if self.wanted.as_ref().is_some_and(|wanted| *wanted.text == text) => return,
+            Outcome::Changed(text) => self.wanted = Some(Wanted { text: text.into(), rendered_ms, is_checked: false }),
+            _ => self.settle(),
+        }
+        if self.wanted.is_some() || self.is_pending {
+            self.pace.changed(self.clock.now());
+        }
+    }
+
+    fn settle(&mut self) {
+        self.wanted = None;
+        self.turn = Turn::default();
+        self.blocked_since = None;
+        self.pace.settled();
+    }
+
+    async fn replica(&self) -> Replica {
+        let id = self.instance.clone();
+        let query = move |core: &Core, now: Ms| {
+            let Some(row) = core.instance(&id).filter(|_| core.ready()) else { return Replica::Busy };
+            let is_old_enough = now.abs_diff(row.changed_ms) >= if row.works() { READY_AGE_MS } else { UNREADY_AGE_MS };
+            match row.container.clone() {
+                _ if row.phase == Phase::Stopping || row.phase.ended() => Replica::Ended,
+                Some(container) if row.phase == Phase::Running && is_old_enough && !row.paused => {
+                    Replica::Running { container, works: row.works() }
+                }
+                _ => Replica::Busy,
+            }
+        };
+        self.handle.query(query).await.unwrap_or(Replica::Ended)
+    }
+
+    /// Checks the wanted content, and then gives it to the container or asks for its replacement.
+    async fn apply(&mut self, container: String, works: bool) -> Result<(), ApplyError> {
+        let subject = Arc::clone(&self.renderer.subject);
+        let on_change = subject.rendering.on_change;
+        if let Some(wanted) = self.wanted.as_mut().filter(|wanted| !wanted.is_checked) {
+            let file = self.file.clone();
+            let text = Arc::clone(&wanted.text);
+            let reference = subject.stored.file.clone();
+            let draft = on_thread(move || file.draft(&reference, text.as_bytes())).await?;
+            if !subject.rendering.check.is_empty() {
+                let path = rendered::path_in_container(&draft);
+                check::run(Arc::clone(&self.engine), container.clone(), subject.rendering.check.clone(), &path).await?;
+            }
+            self.report.clear();
+            if on_change == OnChange::Restart {
+                wanted.is_checked = true;
+            } else {
+                let file = self.file.clone();
+                let text = Arc::clone(&wanted.text);
+                let rendered_ms = wanted.rendered_ms;
+                on_thread(move || {
+                    file.set_pending(true).and_then(|()| file.place(draft, text.as_bytes(), rendered_ms))
+                })
+                .await?;
+                info!(service = subject.stored.service, config = subject.stored.file.source, "rendered a config again");
+                self.wanted = None;
+                self.is_pending = true;
+            }
+        }
+        match on_change {
+            OnChange::Restart => {
+                self.restart(works).await;
+                return Ok(());
+            }
+            OnChange::Signal(signal) => {
+                let engine = Arc::clone(&self.engine);
+                crate::blocking(move || engine.signal(&container, signal)).await?;
+            }
+            OnChange::None => {}
+        }
+        self.file.set_pending(false)?;
+        self.is_pending = false;
+        self.report.clear();
+        self.settle();
+        Ok(())
+    }
+
+    /// Stops the replica if its turn has come. The scheduler then starts a new one, which renders
+    /// its own file. A replica that does not serve need not wait for the others.
+    async fn restart(&mut self, works: bool) {
+        let id = self.instance.clone();
+        let working = self.handle.query(move |core, _| working_replicas(core, &id)).await.flatten();
+        let now = self.clock.now();
+        self.blocked_since = working.is_none().then(|| self.blocked_since.unwrap_or(now));
+        match self.blocked_since {
+            Some(since) if now > since + BLOCKED_MS => {
+                self.report.set("the restart waits until all replicas are ready")
+            }
+            _ => self.report.clear(),
+        }
+        if self.turn.has_come(&self.instance, working, now) || !works {
+            let message = format!("its config {} has changed", self.renderer.subject.stored.file.source);
+            let (answer, answered) = oneshot::channel();
+            let release = Release { id: self.instance.clone(), message, generation: 0 };
+            let _ = self.handle.inputs.send(Input::Release(release, answer)).await;
+            let _ = answered.await;
+        }
+    }
+}
+
+/// Returns the sorted ids of an instance and its siblings, if none is missing and all work.
+fn working_replicas(core: &Core, instance: &str) -> Option<Vec<String>> {
+    let (row, service) = core.service(&core.instance(instance)?.service)?;
+    let counts = |other: &&InstanceRow| !other.phase.ended() && core.standing_of(service, other) != NodeEffect::Lost;
+    let working = core.instances_of(&row.id).filter(counts).map(|other| other.works().then(|| other.id.clone()));
+    let mut ids: Vec<String> = working.collect::<Option<_>>()?;
+    ids.sort();
+    (service.spec.mode.is_job() || ids.len() >= wanted(service, core.placeable()).len()).then_some(ids)
+}
+
+async fn on_thread<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+    crate::spawn_blocking(work).await?
+}

@@ -1,0 +1,185 @@
+//! Takes snapshots of the catalog and the keys for templates, and waits for their changes.
+
+use crate::Handle;
+use crate::catalog::Catalogs;
+use crate::locks::{Consistency, Locks};
+use catalog::Topic;
+use client::{Problem, ProblemKind};
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use p2p::Mesh;
+use p2p::mesh::Change;
+use p2p::table::{Key, Row, Table};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use templates::{Read, Snapshot, Source, keys_version};
+use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::time::{Instant, sleep, timeout_at};
+
+/// The pause between a change and the next snapshot, which joins a burst of changes.
+const JOIN_FOR: Duration = Duration::from_millis(50);
+/// The time that a starting node gets to receive the rows of the other nodes.
+const ROWS_WITHIN: Duration = Duration::from_secs(10);
+/// Maximum number of snapshots and renderings that are computed at once.
+const COMPUTATIONS_MAX: usize = 2;
+
+/// The places from which templates read.
+#[derive(Clone)]
+pub(crate) struct Sources {
+    catalogs: Catalogs,
+    locks: Locks,
+    mesh: Mesh,
+    handle: Handle,
+    permits: Arc<Semaphore>,
+    /// True once this node has had all rows.
+    has_rows: Arc<AtomicBool>,
+}
+
+/// The versions of the data in a snapshot.
+#[derive(Default)]
+struct Versions {
+    topics: Vec<(Topic, u64)>,
+    keys: u64,
+}
+
+impl Sources {
+    pub(crate) fn new(catalogs: Catalogs, locks: Locks, mesh: Mesh, handle: Handle) -> Self {
+        let permits = Arc::new(Semaphore::new(COMPUTATIONS_MAX));
+        Self { catalogs, locks, mesh, handle, permits, has_rows: Arc::default() }
+    }
+
+    /// Returns the answers to `reads` as soon as their digest is not `known`, or `None` after
+    /// `wait`. Fails if a source is not ready, so that no template sees an empty list instead.
+    pub(crate) async fn changed(
+        &self,
+        reads: &Arc<BTreeSet<Read>>,
+        known: Option<u64>,
+        wait: Duration,
+    ) -> Result<Option<Snapshot>, Problem> {
+        let deadline = Instant::now() + wait;
+        let sources: BTreeSet<Source> = reads.iter().map(Read::source).collect();
+        loop {
+            let keys = sources.contains(&Source::Keys).then(|| self.locks.watch());
+            let rows = if sources.contains(&Source::Table) { Some(self.mesh.watch(Table::KV).await?) } else { None };
+            let (snapshot, versions) = self.snapshot(reads, &sources).await?;
+            if Some(snapshot.digest()) != known {
+                return Ok(Some(snapshot));
+            }
+            // Many may wait, and a snapshot can be large.
+            drop(snapshot);
+            let mut topics: FuturesUnordered<_> =
+                versions.topics.iter().map(|(topic, version)| self.catalogs.changed(topic, *version, wait)).collect();
+            let change = async {
+                tokio::select! {
+                    Some(_) = topics.next() => {}
+                    Some(()) = self.key_changed(keys, reads, versions.keys) => {}
+                    Some(()) = row_changed(rows, reads) => {}
+                    else => std::future::pending().await,
+                }
+            };
+            if timeout_at(deadline, change).await.is_err() || Instant::now() >= deadline {
+                return Ok(None);
+            }
+            sleep(JOIN_FOR).await;
+        }
+    }
+
+    /// Waits until a consistent key in `reads` changes. Other writes, such as those of locks, do
+    /// not cost a snapshot.
+    async fn key_changed(&self, log: Option<watch::Receiver<u64>>, reads: &BTreeSet<Read>, known: u64) -> Option<()> {
+        let mut log = log?;
+        loop {
+            log.changed().await.ok()?;
+            if self.locks.read(Consistency::Stale, |state| keys_version(reads, state)).await.ok() != Some(known) {
+                return Some(());
+            }
+            sleep(JOIN_FOR).await;
+        }
+    }
+
+    /// Runs `work` on a blocking thread, after a wait if too many others run.
+    pub(super) async fn compute<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Problem> {
+        let permit = Arc::clone(&self.permits).acquire_owned().await;
+        crate::spawn_blocking(move || (work(), permit).0).await.map_err(|_| Problem::ending())
+    }
+
+    async fn snapshot(
+        &self,
+        reads: &Arc<BTreeSet<Read>>,
+        sources: &BTreeSet<Source>,
+    ) -> Result<(Snapshot, Versions), Problem> {
+        let mut snapshot = Snapshot::default();
+        let mut versions = Versions::default();
+        if !sources.is_empty() {
+            self.until_rows_are_current().await?;
+        }
+        if sources.contains(&Source::Keys) {
+            let add = |state: &locks::State| snapshot.add_keys(reads, state).map(|()| keys_version(reads, state));
+            let read = self.locks.read(Consistency::Stale, add).await;
+            versions.keys = read.map_err(crate::locks::problem)?.map_err(Problem::refused)?;
+        }
+        if sources.contains(&Source::Table) {
+            self.add_mesh_keys(&mut snapshot, reads).await?;
+        }
+        let topics =
+            sources.iter().filter_map(|source| if let Source::Catalog(topic) = source { Some(topic) } else { None });
+        let topics: Vec<&Topic> = topics.collect();
+        if topics.is_empty() {
+            return Ok((snapshot, versions));
+        }
+        let catalog = self.catalogs.current().await?;
+        versions.topics = topics.into_iter().map(|topic| (topic.clone(), catalog.index(topic).number())).collect();
+        let reads = Arc::clone(reads);
+        let complete = self.compute(move || snapshot.add_catalog(&reads, &catalog).map(|()| snapshot)).await?;
+        Ok((complete.map_err(Problem::refused)?, versions))
+    }
+
+    /// A node that lacks rows would take keys and services for missing.
+    async fn until_rows_are_current(&self) -> Result<(), Problem> {
+        let deadline = Instant::now() + ROWS_WITHIN;
+        while !self.has_rows().await? {
+            if Instant::now() > deadline {
+                let detail = "this node has not compared its table with the other nodes yet; see `shoal mesh doctor`";
+                return Err(Problem::new(ProblemKind::Unavailable, "the data is not ready", detail));
+            }
+            sleep(JOIN_FOR).await;
+        }
+        Ok(())
+    }
+
+    async fn has_rows(&self) -> Result<bool, Problem> {
+        if !self.has_rows.load(Ordering::Relaxed)
+            && self.handle.query(|core, _| core.ready() && core.has_current_rows()).await == Some(true)
+            && !self.mesh.store_status().await?.is_incomplete
+        {
+            self.has_rows.store(true, Ordering::Relaxed);
+        }
+        Ok(self.has_rows.load(Ordering::Relaxed))
+    }
+
+    async fn add_mesh_keys(&self, snapshot: &mut Snapshot, reads: &BTreeSet<Read>) -> Result<(), Problem> {
+        for read in reads {
+            if let Read::MeshKey { path } = read {
+                let row = self.mesh.get(Key::global(Table::KV, path)).await?;
+                snapshot.add_mesh_key(path, row.as_ref().map(|row| &row.body.0[..])).map_err(Problem::refused)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Waits until a key in `reads` changes, or changes may have been lost.
+async fn row_changed(rows: Option<mpsc::Receiver<Change>>, reads: &BTreeSet<Read>) -> Option<()> {
+    let mut rows = rows?;
+    while let Some(Change::Row(Row { key, .. }) | Change::Gone(key)) = rows.recv().await {
+        if reads.contains(&Read::MeshKey { path: key.id }) {
+            break;
+        }
+    }
+    Some(())
+}

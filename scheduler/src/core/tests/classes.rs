@@ -1,0 +1,141 @@
+//! Single decisions of the partition classes. The simulator in `tests` runs whole histories.
+
+use super::partitions::cut;
+use super::*;
+use crate::condition::Kind;
+use crate::lease::{Earlier, News};
+use crate::release::{Stage, Standing};
+use service::{PartitionClass, PartitionPolicy};
+
+fn of_class(class: PartitionClass, replicas: u32) -> ServiceSpec {
+    ServiceSpec { partition: PartitionPolicy::of(class), ..spec("a:1", replicas) }
+}
+
+fn core(sim: &Sim, n: usize) -> &Core {
+    sim.cores[n].as_ref().unwrap()
+}
+
+fn reports(sim: &Sim, n: usize, kind: Kind) -> bool {
+    core(sim, n).service_conditions("web", sim.now).iter().any(|condition| condition.kind == kind)
+}
+
+/// Grants the lease to each instance that waits for one.
+fn grant(sim: &mut Sim, earlier: &Earlier) {
+    let waiting = core(sim, 0).instances().filter(|row| row.lease.is_some() && row.phase < Phase::Running);
+    for row in waiting.cloned().collect::<Vec<_>>() {
+        let news = News::Granted { token: 7, earlier: earlier.clone() };
+        sim.at(sim.now, Due::Event(index(&row.node), Box::new(Event::Lease(row.id, news))));
+    }
+    sim.run(10_000);
+}
+
+#[test]
+fn nodes_that_join_the_smaller_side_give_it_no_majority() {
+    let mut sim = Sim::new(3, 1);
+    sim.put_service(of_class(PartitionClass::Majority, 3), 1, None);
+    sim.run(15_000);
+    cut(&mut sim, 1);
+    let member = |n, liveness| Due::Event(0, Box::new(Event::Member { node: id(n), liveness }));
+    (3..6).for_each(|n| sim.at(sim.now, member(n, NodeLiveness::Alive)));
+    sim.run(60_000);
+    assert_eq!((sim.on_node(0), sim.on_node(1) + sim.on_node(2)), (1, 3));
+    assert!(reports(&sim, 0, Kind::MinoritySide) && !reports(&sim, 1, Kind::MinoritySide));
+    // An eviction is the way out of a majority that is lost for good.
+    (1..6).for_each(|n| sim.at(sim.now, member(n, NodeLiveness::Left)));
+    sim.run(15_000);
+    assert_eq!(sim.on_node(0), 3);
+}
+
+#[test]
+fn a_single_instance_waits_for_an_unreachable_one_without_a_lease() {
+    let mut sim = Sim::new(3, 1);
+    sim.put_service(spec("a:1", 3), 1, None);
+    sim.run(15_000);
+    sim.kill(2);
+    sim.put_service(of_class(PartitionClass::Single, 1), 2, Some(spec("a:1", 3)));
+    sim.run(30_000);
+    grant(&mut sim, &Earlier::default());
+    assert!(sim.running.is_empty() && reports(&sim, 0, Kind::LeaseAwaited));
+    sim.broadcast(|_| Event::Member { node: id(2), liveness: NodeLiveness::Left });
+    sim.run(5_000);
+    assert_eq!(sim.running.len(), 1);
+}
+
+#[test]
+fn hold_does_not_keep_the_place_of_a_lost_instance_with_a_lease() {
+    let mut sim = Sim::new(3, 1);
+    let single = of_class(PartitionClass::Single, 1);
+    sim.put_service(single.clone(), 1, None);
+    sim.run(15_000);
+    grant(&mut sim, &Earlier::default());
+    let holder = (0..3).find(|n| sim.on_node(*n) == 1).unwrap();
+    sim.kill(holder);
+    sim.run(15_000);
+    sim.put_service(of_class(PartitionClass::Hold, 1), 2, Some(single));
+    sim.run(30_000);
+    assert_eq!(sim.running.len(), 1);
+}
+
+#[test]
+fn a_restarted_node_releases_the_lease_of_a_container_that_has_exited_meanwhile() {
+    let mut sim = Sim::new(1, 1);
+    sim.put_service(of_class(PartitionClass::Single, 1), 1, None);
+    sim.run(15_000);
+    grant(&mut sim, &Earlier::default());
+    let disk = Disk::of(core(&sim, 0));
+    let instance = disk.own[0].id.clone();
+    let mut restarted = Core::new(Config { me: id(0), seed: 99 }, sim.now);
+    let seen = Observed::Ended { code: Some(1), message: String::new() };
+    restarted.handle(sim.now, Event::Container { id: instance.clone(), seen });
+    restarted.handle(sim.now, Event::ContainersListed);
+    disk.read(&mut restarted, sim.now);
+    assert!(actions(&mut restarted).contains(&Action::EndLease { id: instance, is_dead: true }));
+}
+
+#[test]
+fn a_task_does_not_start_if_an_unseen_instance_may_have_run_it() {
+    let mut sim = Sim::new(1, 1);
+    let mut job = of_class(PartitionClass::Single, 1);
+    job.mode = Mode::ReplicatedJob { completions: 1, max_concurrent: 0 };
+    job.template.restart.condition = service::RestartCondition::None;
+    sim.put_service(job, 1, None);
+    sim.run(15_000);
+    grant(&mut sim, &Earlier { instances: vec!["unseen".to_owned()], is_incomplete: false });
+    assert_eq!((sim.starts, core(&sim, 0).job_status("web").unwrap().failed), (0, 1));
+}
+
+#[test]
+fn a_single_replica_with_a_volume_waits_for_its_home() {
+    let mut sim = Sim::new(3, 1);
+    let partition = PartitionPolicy::of(PartitionClass::Single);
+    sim.put_service(ServiceSpec { partition, ..super::homes::with_volume("a:1", 1) }, 1, None);
+    sim.run(15_000);
+    grant(&mut sim, &Earlier::default());
+    let home = index(&sim.homes["data/0"].node);
+    sim.kill(home);
+    sim.run(60_000);
+    let other = (home + 1) % 3;
+    assert!(core(&sim, other).instances().count() == 1 && reports(&sim, other, Kind::VolumeUnavailable));
+}
+
+#[test]
+fn a_smaller_side_fails_neither_an_update_nor_a_release() {
+    let mut sim = Sim::new(4, 1);
+    let before = of_class(PartitionClass::Majority, 2);
+    sim.put_service(before.clone(), 1, None);
+    sim.run(15_000);
+    let mut spec = ServiceSpec { update_deadline_ms: Some(20_000), ..before.clone() };
+    spec.template.container.image = "unready:2".to_owned();
+    spec.update.failure_action = FailureAction::Rollback;
+    sim.put_service(spec, 2, Some(before));
+    sim.run(2_000);
+    cut(&mut sim, 2);
+    sim.run(120_000);
+    for n in 0..4 {
+        assert_eq!(core(&sim, n).rollout("web").unwrap().state, RolloutState::Updating);
+        let failed = Standing { stage: Stage::Failed, detail: String::new(), deadline_ms: Some(1) };
+        let mut standings = BTreeMap::from([("web".to_owned(), failed)]);
+        core(&sim, n).suspend_failures(&mut standings);
+        assert_eq!((standings["web"].stage, standings["web"].deadline_ms), (Stage::Pending, None));
+    }
+}
