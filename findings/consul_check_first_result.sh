@@ -9,10 +9,23 @@
 #
 # So a new instance gets clients after one good answer. shoal counts from the first probe.
 #
-# Needs root, curl, and `cargo xtask clients` or CONSUL. Exits with 0 while Consul behaves so.
+# Needs root, curl, and Debian's apt. Exits with 0 while Consul behaves so.
 set -euo pipefail
-[ "${1:-}" = inside ] || exec unshare --net "$0" inside
-consul=${CONSUL:-$(dirname "$0")/../target/clients/bin/consul}
+if [ "${1:-}" != inside ]; then
+    tools=$(mktemp -d)
+    trap 'rm -rf "$tools"' EXIT
+    mkdir -p "$tools/lists/partial" "$tools/parts"
+    touch "$tools/status"
+    echo 'deb http://deb.debian.org/debian bullseye main' >"$tools/sources.list"
+    apt=(apt-get -qq -o "Dir::Etc::SourceList=$tools/sources.list" -o "Dir::Etc::SourceParts=$tools/parts"
+        -o "Dir::State::Lists=$tools/lists" -o "Dir::State::status=$tools/status" -o "Dir::Cache=$tools"
+        -o APT::Sandbox::User=root)
+    "${apt[@]}" update
+    (cd "$tools" && "${apt[@]}" download consul=1.8.7+dfsg1-2+b3 && dpkg -x consul_*.deb .)
+    unshare --net "$0" inside "$tools"
+    exit
+fi
+consul=$2/usr/bin/consul
 api=http://127.0.0.1:8500/v1
 ip link set lo up
 "$consul" version | sed -n 1p

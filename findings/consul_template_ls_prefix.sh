@@ -9,16 +9,33 @@
 # So a template for `service/web` silently takes in the keys of `service/web2`. shoal does the same,
 # because templates may rely on a partial name.
 #
-# Needs root, conda-forge's nomad in PATH or NOMAD, and `cargo xtask clients` or CONSUL.
+# Needs root, micromamba and Debian's apt.
 # Exits with 0 while consul-template behaves so.
 set -euo pipefail
-[ "${1:-}" = inside ] || exec unshare --net --mount "$0" inside
-consul=${CONSUL:-$(dirname "$0")/../target/clients/bin/consul}
-nomad=${NOMAD:-nomad}
+if [ "${1:-}" != inside ]; then
+    tools=$(mktemp -d)
+    trap 'rm -rf "$tools"' EXIT
+    mkdir -p "$tools/lists/partial" "$tools/parts"
+    touch "$tools/status"
+    echo 'deb http://deb.debian.org/debian bullseye main' >"$tools/sources.list"
+    apt=(apt-get -qq -o "Dir::Etc::SourceList=$tools/sources.list" -o "Dir::Etc::SourceParts=$tools/parts"
+        -o "Dir::State::Lists=$tools/lists" -o "Dir::State::status=$tools/status" -o "Dir::Cache=$tools"
+        -o APT::Sandbox::User=root)
+    "${apt[@]}" update
+    (cd "$tools" && "${apt[@]}" download consul=1.8.7+dfsg1-2+b3 && dpkg -x consul_*.deb .)
+    micromamba create --quiet --yes --root-prefix "$tools/mamba" --prefix "$tools/nomad" \
+        -c conda-forge nomad=1.11.3 >/dev/null
+    unshare --net --mount "$0" inside "$tools"
+    exit
+fi
+consul=$2/usr/bin/consul
+nomad=$2/nomad/bin/nomad
 place=$(mktemp -d)
 trap 'kill $(jobs -p); wait; umount -R "$place"; rmdir "$place"' EXIT
 mount -t tmpfs tmpfs "$place"
 ip link set lo up
+"$consul" version | sed -n 1p
+"$nomad" version | sed -n 1p
 cat >"$place/agent.hcl" <<'END'
 disable_update_check = true
 client {
