@@ -23,6 +23,7 @@ const OPTIONS = {
 
 /** Translates a JSON schema into a TypeScript type. */
 function type(schema) {
+  if (typeof schema === "boolean") return schema ? "unknown" : "never";
   if (schema.$ref) return schema.$ref.split("/").pop();
   if ("const" in schema) return JSON.stringify(schema.const);
   if (schema.enum) return schema.enum.map((value) => JSON.stringify(value)).join(" | ");
