@@ -91,7 +91,7 @@ pub fn describe(subject: &Subject<'_>, settings: &Settings) -> (Vec<Definition>,
     let ports: Vec<&Port> = subject.ports.iter().filter(|port| seen.insert((port.target, port.is_udp))).collect();
     let mut errors = BTreeSet::new();
     let mut definitions = Vec::new();
-    for port in ports.iter().filter(|port| settings.get(port.target, "ignore").is_none()) {
+    for port in ports.iter().filter(|port| !settings.ignores(port.target)) {
         let mut reader = Reader { settings, port, errors: &mut errors };
         if definitions.len() == PORTS_MAX {
             reader.refuse("ignore", "only 64 ports of a container are registered; set this for the others");

@@ -95,6 +95,13 @@ impl Settings {
         Some(value.text.as_str()).filter(|text| !text.is_empty())
     }
 
+    /// Returns true if `port` must not be registered. An image's setting for one port cannot undo
+    /// the container's `SERVICE_IGNORE`.
+    pub(super) fn ignores(&self, port: u16) -> bool {
+        let values = [Some(port), None].into_iter().filter_map(|port| self.0.get(&(port, "ignore".to_owned())));
+        values.min_by_key(|value| value.is_of_image).is_some_and(|value| !value.text.is_empty())
+    }
+
     /// Returns true if `key` is set for `port` in particular.
     pub(super) fn is_for_port(&self, port: u16, key: &str) -> bool {
         self.0.contains_key(&(Some(port), key.to_owned()))

@@ -61,6 +61,13 @@ fn labels_override_variables_and_an_image_declares_no_routes() {
 }
 
 #[test]
+fn an_image_cannot_undo_the_ignore_of_its_container() {
+    let image = Settings::of_image(&variables("80_IGNORE="), &BTreeMap::new());
+    assert!(run(IMAGE, &[80], &image.with(settings("IGNORE=1"))).0.is_empty());
+    assert_eq!(run(IMAGE, &[80], &settings("IGNORE=1 80_IGNORE=")).0.len(), 1);
+}
+
+#[test]
 fn credentials_never_become_meta() {
     let meta = |settings: Settings| Vec::from_iter(run(IMAGE, &[80], &settings).0.remove(0).service.meta.into_keys());
     let all = "REGION=us 80_SNI=on 81_OTHER=x PASSWORD=x ACCOUNT_KEY=x 80_TOKEN=x DB=pg://u:p@h CHECK_HTTP=/x";
