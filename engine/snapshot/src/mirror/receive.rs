@@ -1,0 +1,87 @@
+//! The receiving side of a transfer.
+
+use super::listing::{FileId, Incoming, Node, Summary};
+use super::wire::{self, Frame, Wire, Word};
+use super::{Error, Mirror};
+use crate::ENTRIES_MAX;
+use std::collections::{HashMap, HashSet};
+use std::os::unix::net::UnixStream;
+use std::time::Duration;
+
+/// The longest wait for a sender that is alive. It may be comparing or staging very large files.
+const PATIENCE: Duration = Duration::from_secs(6 * 3600);
+
+impl Mirror {
+    /// Serves one call of [`super::send`]. If the transfer succeeds, `then` gets the mirror, and
+    /// the sender waits for its result.
+    pub fn receive(mut self, stream: &UnixStream, then: impl FnOnce(Self) -> Result<(), Error>) -> Result<(), Error> {
+        wire::run(stream, PATIENCE, |wire| {
+            self.load()?;
+            self.files.resume()?;
+            for node in &self.nodes {
+                node.file().map_or(Ok(()), |id| wire.queue(&Word::Has(id, node.entry.stamp)))?;
+            }
+            wire.say(&Word::Ready { has_moment: self.has_moment() })?;
+            self.serve(wire)?;
+            then(self)?;
+            wire.say(&Word::Done)
+        })
+    }
+
+    fn has_moment(&self) -> bool {
+        self.summary.is_kept && self.summary.as_of_ms.is_some()
+    }
+
+    fn serve(&mut self, wire: &mut Wire<'_>) -> Result<(), Error> {
+        let mut listing = Incoming::default();
+        let mut received = HashSet::new();
+        loop {
+            let Frame::Word(word) = wire.hear()? else { return Err(Error::Protocol("expected a message")) };
+            match word {
+                Word::Sums(ids) => {
+                    ids.into_iter().try_for_each(|(id, count)| wire.sums(self.files.sums(id)?, count))?
+                }
+                Word::File { id, size } if received.len() < ENTRIES_MAX => {
+                    self.receive_file(wire, id, size)?;
+                    received.insert(id);
+                }
+                Word::Node(node) => listing.push(*node)?,
+                Word::Commit { as_of_ms, is_kept } if as_of_ms.is_some() || !self.has_moment() => {
+                    let nodes = std::mem::take(&mut listing).finish(self.summary.roots)?;
+                    let bytes = self.expect_content(&nodes, &mut received)?;
+                    let is_kept = is_kept || self.summary.is_kept;
+                    let summary = Summary { as_of_ms, is_kept, bytes, ..self.summary.clone() };
+                    self.commit(summary, nodes, &std::mem::take(&mut received))?;
+                    wire.say(&Word::Done)?;
+                }
+                Word::End => return Ok(()),
+                _ => return Err(Error::Protocol("unexpected message")),
+            }
+        }
+    }
+
+    fn receive_file(&self, wire: &mut Wire<'_>, id: FileId, size: u64) -> Result<(), Error> {
+        let mut draft = self.files.begin(id, size)?;
+        loop {
+            match wire.hear()? {
+                Frame::Block { index, sum, data } => draft.write(index, sum, data)?,
+                Frame::Word(Word::Hole(index)) => draft.clear(index)?,
+                Frame::Word(Word::Done) => return draft.finish(),
+                _ => return Err(Error::Protocol("expected a block")),
+            }
+        }
+    }
+
+    /// Checks that each listed file has content, and returns their size. Removes the files that
+    /// are not listed from `received`.
+    fn expect_content(&self, nodes: &[Node], received: &mut HashSet<FileId>) -> Result<u64, Error> {
+        let sizes: HashMap<_, _> =
+            nodes.iter().filter_map(|node| Some((node.file()?, node.entry.stamp.size))).collect();
+        let stored: HashSet<_> = self.nodes.iter().filter_map(Node::file).collect();
+        if !sizes.keys().all(|id| received.contains(id) || stored.contains(id)) {
+            return Err(Error::Protocol("the listing has a file that was not sent"));
+        }
+        received.retain(|id| sizes.contains_key(id));
+        Ok(sizes.values().fold(0, |sum, size| sum.saturating_add(*size)))
+    }
+}

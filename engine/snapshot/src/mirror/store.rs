@@ -1,0 +1,206 @@
+//! The folder in which a receiver keeps a mirror.
+//!
+//! The file `listing` and the [stored files](super::pending) are the mirror. A commit makes the
+//! pending files durable and writes `next`. It then puts the files in place, and renames `next` to
+//! `listing`. After a crash, these two steps are repeated.
+//!
+//! `trees/` is derived from the listing, so that installing a mirror needs only renames. It is
+//! built anew if the marker `stale` says that an update of it has not ended.
+
+use super::listing::{self, FileId, Node, Summary};
+use super::pending::{self, Files};
+use super::{At, Error, VERSION, build};
+use kernel::file::{absent, sync_folder};
+use std::collections::HashSet;
+use std::fs::{self, DirBuilder, File};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+const LISTING: &str = "listing";
+const NEXT: &str = "next";
+const TREES: &str = "trees";
+const STALE: &str = "stale";
+/// Marks a mirror whose files may belong to volumes already, and so must never change.
+const INSTALLING: &str = "installing";
+/// The extension of a mirror that is being removed.
+const GONE: &str = "gone";
+/// The time in which a transfer that was cancelled releases its mirror.
+const LOCK_WITHIN: Duration = Duration::from_secs(5);
+const LOCK_EVERY: Duration = Duration::from_millis(10);
+
+/// A locked mirror.
+#[derive(Debug)]
+pub struct Mirror {
+    path: PathBuf,
+    _lock: File,
+    pub(super) files: Files,
+    pub(super) summary: Summary,
+    pub(super) nodes: Vec<Node>,
+}
+
+impl Mirror {
+    /// Opens the mirror at `path` for a transfer of `roots` trees, or creates it. The next commit
+    /// stores `about` in the summary.
+    pub fn create(path: &Path, roots: usize, about: serde_json::Value) -> Result<Self, Error> {
+        if path.join(INSTALLING).exists() {
+            Self::discard(path)?;
+        }
+        DirBuilder::new().recursive(true).mode(0o700).create(path).at("create", path)?;
+        let lock = lock(path, LOCK_WITHIN)?.filter(|_| !path.join(INSTALLING).exists()).ok_or(Error::Busy)?;
+        let files = Files::new(path)?;
+        if !path.join(LISTING).exists() {
+            let summary = Summary { v: VERSION, about: about.clone(), roots, as_of_ms: None, is_kept: false, bytes: 0 };
+            listing::save(&path.join(LISTING), &summary, &[])?;
+            path.ancestors().skip(1).take(2).try_for_each(sync_folder).at("sync", path)?;
+        }
+        let summary = Summary { about, roots, ..Self::inspect(path)? };
+        Ok(Self { path: path.to_owned(), _lock: lock, files, summary, nodes: Vec::new() })
+    }
+
+    /// Opens the mirror at `path`, if there is one.
+    pub fn open(path: &Path) -> Result<Option<Self>, Error> {
+        let Some(lock) = lock(path, LOCK_WITHIN)? else { return Ok(None) };
+        let files = Files::new(path)?;
+        let summary = Self::inspect(path)?;
+        Ok(Some(Self { path: path.to_owned(), _lock: lock, files, summary, nodes: Vec::new() }))
+    }
+
+    /// Reads the summary of the mirror at `path`, also during a transfer.
+    pub fn inspect(path: &Path) -> Result<Summary, Error> {
+        let next = absent(listing::load(&path.join(NEXT))).transpose();
+        Ok(next.unwrap_or_else(|| listing::load(&path.join(LISTING))).at("read the mirror", path)?.0)
+    }
+
+    /// Returns the paths and summaries of the readable mirrors in `folder`.
+    pub fn list(folder: &Path) -> Vec<(PathBuf, Summary)> {
+        let paths = fs::read_dir(folder).into_iter().flatten().flatten().map(|found| found.path());
+        let paths = paths.filter(|path| path.extension().is_none());
+        paths.filter_map(|path| Self::inspect(&path).ok().map(|summary| (path, summary))).collect()
+    }
+
+    /// Removes the mirror at `path`, if there is one.
+    pub fn discard(path: &Path) -> Result<(), Error> {
+        lock(path, LOCK_WITHIN)?.map_or(Ok(()), |_lock| remove(path))
+    }
+
+    /// Removes from `folder` the remains of removed mirrors, and the mirrors that are not kept and
+    /// have not changed for `idle`.
+    pub fn sweep(folder: &Path, idle: Duration) -> Result<(), Error> {
+        for path in fs::read_dir(folder).into_iter().flatten().flatten().map(|found| found.path()) {
+            let age = fs::metadata(&path).and_then(|found| found.modified()).ok().and_then(|time| time.elapsed().ok());
+            let is_kept = || Self::inspect(&path).map_or_else(|_| path.join(LISTING).exists(), |found| found.is_kept);
+            let is_abandoned = path.extension().is_some() || (age.is_some_and(|age| age >= idle) && !is_kept());
+            if is_abandoned && let Ok(Some(_lock)) = lock(&path, Duration::ZERO) {
+                remove(&path)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the state after the last commit.
+    pub fn summary(&self) -> &Summary {
+        &self.summary
+    }
+
+    /// Reads the listing, and completes a commit that a crash has interrupted.
+    pub(super) fn load(&mut self) -> Result<(), Error> {
+        let is_interrupted = self.path.join(NEXT).exists();
+        let path = self.path.join(if is_interrupted { NEXT } else { LISTING });
+        self.nodes = listing::load(&path).and_then(|(_, nodes)| nodes.collect()).at("read", &path)?;
+        if is_interrupted { self.apply(&HashSet::new()) } else { Ok(()) }
+    }
+
+    /// Switches to a checked listing. The files in `changed` have pending versions.
+    pub(super) fn commit(
+        &mut self,
+        summary: Summary,
+        nodes: Vec<Node>,
+        changed: &HashSet<FileId>,
+    ) -> Result<(), Error> {
+        let others = |nodes: &[Node]| nodes.iter().filter(|node| node.file().is_none()).count() as u64;
+        self.files.prepare(changed, others(&nodes).saturating_sub(others(&self.nodes)))?;
+        // The trees come first, so that a listing which cannot be built is never committed.
+        let trees = self.path.join(TREES);
+        let is_stale = self.path.join(STALE).exists() || !trees.exists();
+        self.mark(STALE)?;
+        if is_stale {
+            absent(fs::remove_dir_all(&trees)).and_then(|_| fs::create_dir(&trees)).at("empty", &trees)?;
+        }
+        let old = if is_stale { &[] } else { self.nodes.as_slice() };
+        build::update(&trees, (old, &nodes), changed, |id| self.files.upcoming(id))?;
+        listing::save(&self.path.join(NEXT), &summary, &nodes)?;
+        (self.summary, self.nodes) = (summary, nodes);
+        let patched = changed.iter().copied().filter(|id| self.files.upcoming(*id) == self.files.committed(*id));
+        self.apply(&patched.collect())?;
+        kernel::file::remove(&self.path.join(STALE)).at("update", &self.path)
+    }
+
+    /// Puts the committed files in place. Writing changes the attributes of the `patched` files, so
+    /// they are set again.
+    fn apply(&self, patched: &HashSet<FileId>) -> Result<(), Error> {
+        self.files.apply(&self.nodes.iter().filter_map(Node::file).collect())?;
+        let mut touched = Vec::new();
+        for node in self.nodes.iter().filter(|node| node.file().is_some_and(|id| patched.contains(&id))) {
+            let path = self.files.committed(node.id());
+            build::set_attributes(&path, &node.entry).at("set the attributes of", node.entry.relative_path())?;
+            touched.push(path);
+        }
+        pending::sync(&touched)?;
+        let renamed = fs::rename(self.path.join(NEXT), self.path.join(LISTING));
+        renamed.and_then(|()| sync_folder(&self.path)).at("update", &self.path)?;
+        self.files.clear()
+    }
+
+    fn mark(&self, marker: &str) -> Result<(), Error> {
+        File::create(self.path.join(marker)).and_then(|_| sync_folder(&self.path)).at("update", &self.path)
+    }
+
+    /// Hands the trees with the indexes `roots` to `place`, which must rename them, and removes the
+    /// mirror. After a failure or a crash, call it again with the trees that are left.
+    pub fn install(
+        mut self,
+        roots: &[usize],
+        mut place: impl FnMut(usize, &Path) -> Result<(), Box<dyn std::error::Error + Send + Sync>>,
+    ) -> Result<(), Error> {
+        self.summary.as_of_ms.ok_or(Error::Incomplete)?;
+        if self.nodes.is_empty() {
+            self.load()?;
+        }
+        let trees = self.path.join(TREES);
+        let tree = |root: &usize| trees.join(root.to_string());
+        if self.path.join(STALE).exists() || !roots.iter().all(|root| tree(root).exists()) {
+            self.mark(STALE)?;
+            absent(fs::remove_dir_all(&trees)).and_then(|_| fs::create_dir(&trees)).at("empty", &trees)?;
+            self.nodes.retain(|node| roots.contains(&node.root));
+            build::update(&trees, (&[], &self.nodes), &HashSet::new(), |id| self.files.committed(id))?;
+        }
+        self.mark(INSTALLING)?;
+        roots.iter().try_for_each(|root| place(*root, &tree(root)).map_err(Error::Caller))?;
+        remove(&self.path)
+    }
+}
+
+/// Locks the folder of a mirror. Returns `None` if it does not exist.
+fn lock(path: &Path, within: Duration) -> Result<Option<File>, Error> {
+    let began = Instant::now();
+    loop {
+        let Some(folder) = absent(File::open(path)).at("open", path)? else { return Ok(None) };
+        let inode = |found: io::Result<fs::Metadata>| found.map(|found| found.ino()).ok();
+        if folder.try_lock().is_ok() && inode(folder.metadata()) == inode(fs::metadata(path)) {
+            return Ok(Some(folder));
+        }
+        if began.elapsed() >= within {
+            return Err(Error::Busy);
+        }
+        std::thread::sleep(LOCK_EVERY);
+    }
+}
+
+/// Removes a locked mirror. The rename ensures that a crash leaves no mirror with missing files.
+fn remove(path: &Path) -> Result<(), Error> {
+    let gone = path.with_file_name(kernel::random::new_id()).with_extension(GONE);
+    let renamed = fs::rename(path, &gone).and_then(|()| sync_folder(path.parent().unwrap_or(path)));
+    renamed.and_then(|()| fs::remove_dir_all(&gone)).at("remove", path)
+}

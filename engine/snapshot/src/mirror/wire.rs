@@ -1,0 +1,239 @@
+//! The frames between sender and receiver: a kind, a length of four bytes, and the body.
+
+use super::Error;
+use super::blocks::{self, SUM_BYTES, Sum, Sums};
+use super::listing::{FileId, Node};
+use crate::Stamp;
+use serde::{Deserialize, Serialize};
+use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
+use std::os::unix::net::UnixStream;
+use std::sync::{Mutex, mpsc};
+use std::time::{Duration, Instant};
+
+/// The largest frame is an entry with many extended attributes.
+const FRAME_BYTES_MAX: usize = 16 << 20;
+const BUFFER_BYTES: usize = 256 << 10;
+/// Interval between keep-alives.
+const BUSY_EVERY: Duration = Duration::from_secs(2);
+/// A side that sends not even keep-alives for this long is gone.
+const SILENCE_MAX: Duration = Duration::from_secs(60);
+/// After a failure, input is read for this long. Closing a socket with unread data would discard
+/// the report of the failure.
+const REFUSE_MAX: Duration = Duration::from_secs(10);
+const SUMS_PER_FRAME: usize = 4096;
+
+const WORD: u8 = 0;
+const BLOCK: u8 = 1;
+const SUMS: u8 = 2;
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Word {
+    /// Receiver: it has this content.
+    Has(FileId, Stamp),
+    /// Receiver: the list of its files has ended. `has_moment` is true if it must keep its listing
+    /// until another consistent one replaces it.
+    Ready {
+        has_moment: bool,
+    },
+    /// Sender: asks for the checksums of these files, each up to a number of blocks. Those of each
+    /// file end with `Done`.
+    Sums(Vec<(FileId, u64)>),
+    /// Sender: the changed blocks of a file follow, and then `Done`.
+    File {
+        id: FileId,
+        size: u64,
+    },
+    /// Sender: the block with this index has become a hole.
+    Hole(u64),
+    /// Sender: the next entry of the listing.
+    Node(Box<Node>),
+    /// Sender: switch to the listing. The answer is `Done`.
+    Commit {
+        as_of_ms: Option<u64>,
+        is_kept: bool,
+    },
+    /// Sender: nothing follows. The answer is `Done`.
+    End,
+    Done,
+    Busy,
+    Failed(String),
+}
+
+pub(super) enum Frame<'a> {
+    Word(Word),
+    Block { index: u64, sum: Sum, data: &'a [u8] },
+    Sums(Sums),
+}
+
+type Output = Mutex<BufWriter<UnixStream>>;
+
+pub(super) struct Wire<'a> {
+    input: BufReader<&'a UnixStream>,
+    output: &'a Output,
+    body: Vec<u8>,
+    /// The longest wait for a side that sends only keep-alives, as when its disk hangs.
+    patience: Duration,
+}
+
+/// Runs one side of a transfer, sends keep-alives meanwhile, and reports a failure to the other.
+pub(super) fn run<T>(
+    stream: &UnixStream,
+    patience: Duration,
+    work: impl FnOnce(&mut Wire<'_>) -> Result<T, Error>,
+) -> Result<T, Error> {
+    stream.set_read_timeout(Some(SILENCE_MAX)).map_err(Error::Link)?;
+    stream.set_write_timeout(Some(SILENCE_MAX)).map_err(Error::Link)?;
+    let output = &Mutex::new(BufWriter::with_capacity(BUFFER_BYTES, stream.try_clone().map_err(Error::Link)?));
+    let mut wire = Wire { input: BufReader::with_capacity(BUFFER_BYTES, stream), output, body: Vec::new(), patience };
+    let result = std::thread::scope(|scope| {
+        let (_running, ended) = mpsc::channel::<()>();
+        scope.spawn(move || {
+            while ended.recv_timeout(BUSY_EVERY) == Err(mpsc::RecvTimeoutError::Timeout)
+                && say(output, &Word::Busy).is_ok()
+            {}
+        });
+        work(&mut wire)
+    });
+    result.map_err(|error| wire.fail(error))
+}
+
+fn put(output: &Output, kind: u8, parts: &[&[u8]]) -> Result<(), Error> {
+    let length: usize = parts.iter().map(|part| part.len()).sum();
+    let length = u32::try_from(length).ok().filter(|_| length <= FRAME_BYTES_MAX);
+    let length = length.ok_or(Error::Protocol("a frame is too long"))?.to_be_bytes();
+    let mut output = output.lock().expect("the lock is not poisoned");
+    let head: [&[u8]; 2] = [&[kind], &length];
+    head.iter().chain(parts).try_for_each(|part| output.write_all(part)).map_err(Error::Link)
+}
+
+fn queue(output: &Output, word: &Word) -> Result<(), Error> {
+    put(output, WORD, &[&serde_json::to_vec(word).expect("the value serializes to JSON")])
+}
+
+fn say(output: &Output, word: &Word) -> Result<(), Error> {
+    queue(output, word)?;
+    output.lock().expect("the lock is not poisoned").flush().map_err(Error::Link)
+}
+
+impl Wire<'_> {
+    /// Sends a word with the next [`Self::say`] at the latest.
+    pub(super) fn queue(&self, word: &Word) -> Result<(), Error> {
+        queue(self.output, word)
+    }
+
+    pub(super) fn say(&self, word: &Word) -> Result<(), Error> {
+        say(self.output, word)
+    }
+
+    pub(super) fn block(&self, index: u64, sum: &Sum, data: &[u8]) -> Result<(), Error> {
+        put(self.output, BLOCK, &[&index.to_be_bytes(), sum, data])
+    }
+
+    /// Sends the checksums of a file's first `count` blocks.
+    pub(super) fn sums(&self, mut sums: Sums, count: u64) -> Result<(), Error> {
+        sums.split_off(&count);
+        let records = blocks::encode(&sums);
+        records.chunks(SUMS_PER_FRAME * blocks::RECORD_BYTES).try_for_each(|part| put(self.output, SUMS, &[part]))?;
+        self.say(&Word::Done)
+    }
+
+    /// Reads a frame into `body`. Returns its kind, and its word if it is one.
+    fn read(&mut self) -> Result<(u8, Option<Word>), Error> {
+        let mut head = [0; 5];
+        self.input.read_exact(&mut head).map_err(Error::Link)?;
+        let length = u32::from_be_bytes([head[1], head[2], head[3], head[4]]) as usize;
+        if length > FRAME_BYTES_MAX {
+            return Err(Error::Protocol("a frame is too long"));
+        }
+        self.body.resize(length, 0);
+        self.input.read_exact(&mut self.body).map_err(Error::Link)?;
+        if head[0] != WORD {
+            return Ok((head[0], None));
+        }
+        match serde_json::from_slice(&self.body).map_err(|_| Error::Protocol("unknown message"))? {
+            Word::Failed(reason) => Err(Error::Peer(reason)),
+            word => Ok((WORD, Some(word))),
+        }
+    }
+
+    pub(super) fn hear(&mut self) -> Result<Frame<'_>, Error> {
+        let began = Instant::now();
+        loop {
+            return match self.read()? {
+                (_, Some(Word::Busy)) if began.elapsed() < self.patience => continue,
+                (_, Some(Word::Busy)) => Err(Error::Link(io::Error::other("that node makes no progress"))),
+                (_, Some(word)) => Ok(Frame::Word(word)),
+                (SUMS, None) => Ok(Frame::Sums(blocks::decode(&self.body))),
+                (BLOCK, None) => block(&self.body).ok_or(Error::Protocol("a block is too short")),
+                _ => Err(Error::Protocol("unknown kind of frame")),
+            };
+        }
+    }
+
+    /// Reads the checksums of a file's first `count` blocks. Each frame must continue the previous
+    /// one, which bounds both memory and time.
+    pub(super) fn hear_sums(&mut self, count: u64) -> Result<Sums, Error> {
+        let mut sums = Sums::new();
+        loop {
+            let more = match self.hear()? {
+                Frame::Sums(more) => more,
+                Frame::Word(Word::Done) => return Ok(sums),
+                _ => return Err(Error::Protocol("expected checksums")),
+            };
+            if more.keys().next() <= sums.keys().next_back() || more.range(count..).next().is_some() {
+                return Err(Error::Protocol("received checksums that were not asked for"));
+            }
+            sums.extend(more);
+        }
+    }
+
+    pub(super) fn done(&mut self) -> Result<(), Error> {
+        match self.hear()? {
+            Frame::Word(Word::Done) => Ok(()),
+            _ => Err(Error::Protocol("expected a confirmation")),
+        }
+    }
+
+    /// Fails if the other side has reported a failure. Does not wait.
+    pub(super) fn check(&mut self) -> Result<(), Error> {
+        while self.has_input().map_err(Error::Link)? {
+            if !matches!(self.read()?, (_, Some(Word::Busy))) {
+                return Err(Error::Protocol("unexpected message"));
+            }
+        }
+        Ok(())
+    }
+
+    fn has_input(&mut self) -> io::Result<bool> {
+        // The lock keeps the keep-alives off the socket while it does not block.
+        let _output = self.output.lock().expect("the lock is not poisoned");
+        self.input.get_ref().set_nonblocking(true)?;
+        let is_empty = self.input.fill_buf().is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock);
+        self.input.get_ref().set_nonblocking(false)?;
+        Ok(!is_empty)
+    }
+
+    /// Reports a failure to the other side, and returns the error that explains it best.
+    fn fail(&mut self, error: Error) -> Error {
+        match error {
+            Error::Peer(_) => error,
+            Error::Link(_) => self.check().err().filter(|found| matches!(found, Error::Peer(_))).unwrap_or(error),
+            _ => {
+                let began = Instant::now();
+                let _ = self.input.get_ref().set_read_timeout(Some(REFUSE_MAX));
+                let mut is_open = self.say(&Word::Failed(error.to_string())).is_ok();
+                while is_open && began.elapsed() < REFUSE_MAX {
+                    is_open = self.read().is_ok();
+                }
+                error
+            }
+        }
+    }
+}
+
+fn block(body: &[u8]) -> Option<Frame<'_>> {
+    let (index, rest) = body.split_first_chunk::<8>()?;
+    let (sum, data) = rest.split_first_chunk::<SUM_BYTES>()?;
+    Some(Frame::Block { index: u64::from_be_bytes(*index), sum: *sum, data })
+}
