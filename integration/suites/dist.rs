@@ -74,7 +74,9 @@ fn check_tarball(out: &Path, root: &Path) {
     };
     let _ = install(&[]).expect_success();
     let prefix = root.join("opt/shoal");
-    for program in ["shoal", "shoal-full", "shoal-runtime", "shoal-monitor", "shoal-edge", "shoal-tunnel"] {
+    for program in
+        ["shoal", "shoal-full", "shoal-runtime", "shoal-monitor", "shoal-edge", "shoal-tunnel", "shoal-backup"]
+    {
         let mode = fs::metadata(prefix.join("bin").join(program)).expect("installed").permissions().mode();
         assert_eq!(mode & 0o777, 0o755, "{program}");
     }

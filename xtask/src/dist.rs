@@ -11,7 +11,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// The binaries to install.
-const PROGRAMS: [&str; 6] = ["shoal", build::FULL, "shoal-runtime", "shoal-monitor", "shoal-edge", "shoal-tunnel"];
+const PROGRAMS: [&str; 7] =
+    ["shoal", build::FULL, "shoal-runtime", "shoal-monitor", "shoal-edge", "shoal-tunnel", "shoal-backup"];
 /// Completion files, as (program, shell, path under the install prefix).
 const COMPLETIONS: [(&str, &str, &str); 6] = [
     ("shoal", "bash", "share/bash-completion/completions/shoal"),

@@ -27,6 +27,6 @@ size=$(du -skc --apparent-size etc usr | tail -n 1 | cut -f 1)
 # dpkg-shlibdeps requires debian/control to exist. It skips static binaries.
 cd "$work"
 : > debian/control
-libraries=$(dpkg-shlibdeps -O debian/shoal/usr/bin/shoal debian/shoal/usr/bin/shoal-full debian/shoal/usr/bin/shoal-edge debian/shoal/usr/bin/shoal-tunnel)
+libraries=$(dpkg-shlibdeps -O debian/shoal/usr/bin/shoal debian/shoal/usr/bin/shoal-full debian/shoal/usr/bin/shoal-edge debian/shoal/usr/bin/shoal-tunnel debian/shoal/usr/bin/shoal-backup)
 sed -e "s/@VERSION@/$version/" -e "s/@ARCHITECTURE@/$architecture/" -e "s/@SIZE@/$size/" \
   -e "s/@LIBRARIES@/${libraries#shlibs:Depends=}/" "$here/control" > "$root/DEBIAN/control"

@@ -1,0 +1,162 @@
+//! The request that `shoal-backup` reads from its standard input, as one JSON document.
+
+use crate::{Credentials, Key, SnapshotInfo, Target};
+use serde::{Deserialize, Serialize};
+use service::Retention;
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+/// The version of requests and of their messages.
+pub const VERSION: u32 = 1;
+/// The default of [`Request::timeout_ms`].
+const TIMEOUT_MS: u64 = 120_000;
+
+/// One action on one repository.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Request {
+    pub version: u32,
+    pub target: Target,
+    pub key: Key,
+    /// Without credentials, requests to S3 are anonymous.
+    pub credentials: Option<Credentials>,
+    /// The name of this host or node in snapshots.
+    pub host: String,
+    /// The id that the copies of one backup share. A new snapshot gets it as the tag `run=ID`.
+    pub run: Option<String>,
+    /// The request fails if the target moves no byte for this long.
+    pub timeout_ms: u64,
+    pub action: Action,
+}
+
+impl Request {
+    /// Makes a request in the name of this host, without credentials.
+    pub fn new(target: Target, key: Key, action: Action) -> Self {
+        let host = kernel::machine::hostname();
+        Self { version: VERSION, target, key, credentials: None, host, run: None, timeout_ms: TIMEOUT_MS, action }
+    }
+}
+
+/// The work of a request. The two backups create the repository if the target is empty.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub enum Action {
+    /// Stores one moment of the volumes as one snapshot. Ends with `Outcome::Saved`.
+    BackUp {
+        roots: Roots,
+        volumes: Vec<String>,
+        owner: Option<Owner>,
+        /// Runs just before the moment. If it fails, no snapshot is made.
+        before: Option<Hook>,
+        /// Runs just after the moment, and also if `before` or the capture failed.
+        after: Option<Hook>,
+    },
+    /// Stores a folder that does not change meanwhile as `/mesh`. Ends with `Outcome::Saved`.
+    BackUpMesh { folder: PathBuf },
+    /// Adds those of the generated `keys` that do not open the repository yet. Ends with
+    /// `Outcome::KeysAdded`.
+    AddKeys { keys: Vec<Key> },
+    /// Ends with `Outcome::Snapshots`, oldest first.
+    List { filter: Filter },
+    /// Restores `volume` as the local volume `name`. Ends with `Outcome::Restored`.
+    Restore {
+        roots: Roots,
+        /// The start of an id. The default is the newest snapshot that holds the volume.
+        snapshot: Option<String>,
+        volume: String,
+        name: String,
+        /// The labels of a new volume. The default is the saved labels if `name` is `volume`.
+        labels: Option<BTreeMap<String, String>>,
+        /// Allows replacing the content of an existing volume that no running container uses.
+        replace: bool,
+    },
+    /// Restores `/mesh` into a folder that is empty or missing. Ends with `Outcome::Restored`.
+    RestoreMesh { snapshot: Option<String>, folder: PathBuf },
+    /// Removes the matching snapshots that `keep` does not keep. Ends with `Outcome::Forgotten`.
+    ///
+    /// `keep` applies to each group: the mesh, a slot of a service, or a set of volumes on a host.
+    /// The manual snapshots of a slot have a group for each set of volumes. The newest snapshot of
+    /// each volume in a group always stays.
+    Forget {
+        filter: Filter,
+        keep: Retention,
+        /// Also frees the space. This reads all trees, and makes backups wait meanwhile.
+        prune: bool,
+    },
+    /// Checks that all snapshots are complete, and reads part number `round % parts` of the data.
+    /// It repairs the repository so that the next backup is whole. Ends with `Outcome::Verified`,
+    /// or with `ErrorKind::Damaged` if a snapshot lacks data.
+    Verify { round: u64, parts: u32 },
+}
+
+/// The directories of the engine that has the volumes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Roots {
+    data: PathBuf,
+    run: PathBuf,
+    config: PathBuf,
+}
+
+impl From<&engine::roots::Roots> for Roots {
+    fn from(roots: &engine::roots::Roots) -> Self {
+        let engine::roots::Roots { data, run, config } = roots.clone();
+        Self { data, run, config }
+    }
+}
+
+impl From<&Roots> for engine::roots::Roots {
+    fn from(roots: &Roots) -> Self {
+        let Roots { data, run, config } = roots.clone();
+        Self { data, run, config }
+    }
+}
+
+/// The replica whose volumes a snapshot holds.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Owner {
+    pub service: String,
+    /// Without a slot, each host has a group of its own.
+    pub slot: Option<u32>,
+    /// True if a command made the snapshot, so that the retention of a policy leaves it alone.
+    #[serde(default)]
+    pub is_manual: bool,
+}
+
+/// A command that runs in a container.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Hook {
+    /// The id or the name of a running container.
+    pub container: String,
+    pub command: Vec<String>,
+}
+
+/// A selection of snapshots. The default selects all that shoal made.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Filter {
+    /// Selects the snapshots with this service and exactly this `slot`: those of its policy, or
+    /// with `manual` the others.
+    pub service: Option<String>,
+    pub slot: Option<u32>,
+    /// Selects the snapshots that hold this volume.
+    pub volume: Option<String>,
+    pub host: Option<String>,
+    /// Selects only the snapshots of the mesh's state.
+    pub mesh: bool,
+    /// Selects only the snapshots that no policy made.
+    pub manual: bool,
+}
+
+impl Filter {
+    /// Returns true if the snapshot meets every condition that is set.
+    pub fn matches(&self, snapshot: &SnapshotInfo) -> bool {
+        let Self { service, slot, volume, host, mesh, manual } = self;
+        let owner = snapshot.owner.as_ref();
+        let wanted = service.clone().map(|service| Owner { service, slot: *slot, is_manual: *manual });
+        wanted.is_none_or(|wanted| owner == Some(&wanted))
+            && volume.as_ref().is_none_or(|volume| snapshot.volumes.contains_key(volume))
+            && host.as_ref().is_none_or(|host| snapshot.host == *host)
+            && (!mesh || snapshot.mesh)
+            && (!manual || owner.is_none_or(|owner| owner.is_manual))
+    }
+}

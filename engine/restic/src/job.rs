@@ -1,0 +1,85 @@
+//! The state that all threads of a request share: its first failure and its progress.
+
+use backup::{Error, Event, Phase};
+use kernel::sync::locked;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, OnceLock};
+
+/// Further warnings of a request are dropped. There could be one for each file.
+const WARNINGS_MAX: usize = 20;
+
+pub(crate) struct Job {
+    emit: Box<dyn Fn(Event) + Send + Sync>,
+    failure: OnceLock<Error>,
+    /// The current phase with its total of bytes.
+    phase: Mutex<Option<(Phase, u64)>>,
+    bytes: AtomicU64,
+    warnings: AtomicUsize,
+    is_in_hooks: AtomicBool,
+}
+
+impl Job {
+    pub(crate) fn new(emit: impl Fn(Event) + Send + Sync + 'static) -> Arc<Self> {
+        Arc::new(Self {
+            emit: Box::new(emit),
+            failure: OnceLock::new(),
+            phase: Mutex::default(),
+            bytes: AtomicU64::new(0),
+            warnings: AtomicUsize::new(0),
+            is_in_hooks: AtomicBool::new(false),
+        })
+    }
+
+    /// Fails the request, whatever the caller does next. Returns the first failure.
+    pub(crate) fn fail(&self, error: Error) -> Error {
+        self.failure.get_or_init(|| error).clone()
+    }
+
+    pub(crate) fn check(&self) -> Result<(), Error> {
+        self.failure.get().cloned().map_or(Ok(()), Err)
+    }
+
+    pub(crate) fn emit(&self, event: Event) {
+        (self.emit)(event);
+    }
+
+    pub(crate) fn warn(&self, message: String) {
+        if self.warnings.fetch_add(1, Relaxed) < WARNINGS_MAX {
+            self.emit(Event::Warning(message));
+        }
+    }
+
+    pub(crate) fn begin(&self, phase: Phase, total_bytes: u64) {
+        *locked(&self.phase) = Some((phase, total_bytes));
+        self.bytes.store(0, Relaxed);
+        self.report();
+    }
+
+    pub(crate) fn advance(&self, bytes: usize) {
+        self.bytes.fetch_add(bytes as u64, Relaxed);
+    }
+
+    /// Returns the bytes of the current phase so far.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.bytes.load(Relaxed)
+    }
+
+    pub(crate) fn report(&self) {
+        let current = *locked(&self.phase);
+        if let Some((phase, total_bytes)) = current {
+            self.emit(Event::Progress { phase, bytes: self.bytes(), total_bytes });
+        }
+    }
+
+    /// Runs `work`, and keeps the process alive meanwhile, so that the hook `after` always runs.
+    pub(crate) fn in_hooks<T>(&self, work: impl FnOnce() -> T) -> T {
+        self.is_in_hooks.store(true, Relaxed);
+        let result = work();
+        self.is_in_hooks.store(false, Relaxed);
+        result
+    }
+
+    pub(crate) fn is_in_hooks(&self) -> bool {
+        self.is_in_hooks.load(Relaxed)
+    }
+}

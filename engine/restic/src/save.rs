@@ -1,0 +1,243 @@
+//! Makes a snapshot.
+//!
+//! A first pass stores the changed files of the live volumes, under a snapshot that exists only in
+//! memory. The second pass stores the captured moment with that snapshot as its parent.
+
+use crate::lock::{Lock, Mode, PATIENCE};
+use crate::repository::{Indexed, Repository};
+use crate::snapshots::{self, MESH, Snapshot, VOLUMES};
+use crate::source::{Archived, Item, Parent, archive};
+use crate::{twins, verify};
+use backup::store::Kind;
+use backup::{Error, ErrorKind, Filter, Hook, Owner, Phase, Request, Saved, SnapshotInfo, VolumeInfo};
+use engine::EngineError;
+use engine::host::container::{Engine, HeldVolumes};
+use engine::roots::Roots;
+use rustic_core::repofile::SnapshotFile;
+use snapshot::{Captured, Content, Entry, Moment, Opened, Tree};
+use std::collections::{BTreeSet, HashSet};
+use std::fs::File;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Fewer changed bytes than this are staged, which is faster than a first pass.
+const FIRST_PASS_BYTES_MIN: u64 = if cfg!(test) { 1 << 20 } else { 64 << 20 };
+
+#[derive(Clone, Copy)]
+pub(crate) struct Hooks<'a> {
+    pub(crate) before: Option<&'a Hook>,
+    pub(crate) after: Option<&'a Hook>,
+}
+
+fn other(error: impl std::error::Error) -> Error {
+    Error::new(ErrorKind::Other, error.to_string())
+}
+
+pub(crate) fn volumes(
+    repository: &Repository,
+    Request { host, run, .. }: &Request,
+    roots: &Roots,
+    names: &[String],
+    owner: Option<Owner>,
+    hooks: Hooks<'_>,
+) -> Result<Saved, Error> {
+    let names: Vec<_> = BTreeSet::from_iter(names).into_iter().collect();
+    if names.is_empty() {
+        return Err(Error::new(ErrorKind::Invalid, "no volume was named"));
+    }
+    let engine = Engine::open(roots).map_err(other)?;
+    let held = engine.hold_volumes(&names).map_err(crate::restore::engine_error)?;
+    let definition = |volume: &engine::volume::Volume| {
+        (volume.name.clone(), VolumeInfo { labels: volume.labels.clone(), options: volume.options.clone() })
+    };
+    let volumes = held.volumes.iter().map(definition).collect();
+    let info = SnapshotInfo { host: host.clone(), run: run.clone(), owner, volumes, ..SnapshotInfo::default() };
+    let paths = names.iter().map(|name| Path::new("/").join(VOLUMES).join(name)).collect();
+    let mut draft = Draft::begin(repository, info, paths)?;
+    if !held.has_reflinks() {
+        draft.first_pass(&held.trees)?;
+    }
+    repository.job.begin(Phase::Capturing, 0);
+    let (moment, after) = repository.job.in_hooks(|| {
+        if let Err(error) = repository.job.check() {
+            return (Err(error), Ok(()));
+        }
+        let moment = run_hook(&engine, "before", hooks.before).and_then(|()| draft.capture(&held));
+        (moment, run_hook(&engine, "after", hooks.after))
+    });
+    let saved = moment.and_then(|moment| draft.second_pass(moment));
+    if let (Err(_), Err(error)) = (&saved, &after) {
+        repository.job.warn(error.to_string());
+    }
+    let saved = saved?;
+    after.map_err(|error| {
+        Error::new(error.kind, format!("{error}; snapshot {} was saved", saved.snapshot.short_id()))
+    })?;
+    Ok(saved)
+}
+
+fn run_hook(engine: &Engine, name: &str, hook: Option<&Hook>) -> Result<(), Error> {
+    let Some(Hook { container, command }) = hook else { return Ok(()) };
+    let ran = engine.run_hook(container, name, command);
+    ran.map_err(|error: EngineError| Error::new(ErrorKind::Hook, text::error::chain(&error)))
+}
+
+pub(crate) fn mesh(
+    repository: &Repository,
+    Request { host, run, .. }: &Request,
+    folder: &Path,
+) -> Result<Saved, Error> {
+    let time_ms = kernel::time::now() / 1_000_000;
+    let tree = Tree::new(folder).map_err(other)?;
+    let entries = tree.list().map_err(other)?;
+    let info = SnapshotInfo { time_ms, host: host.clone(), run: run.clone(), mesh: true, ..SnapshotInfo::default() };
+    let draft = Draft::begin(repository, info, vec![Path::new("/").join(MESH)])?;
+    let is_file = |entry: &Entry| entry.kind == snapshot::Kind::File;
+    let total = entries.iter().filter(|entry| is_file(entry)).map(|entry| entry.stamp.size).sum();
+    let items = entries.into_iter().map(move |entry| {
+        let vanished = || Error::new(ErrorKind::Other, format!("{} has vanished", entry.relative_path().display()));
+        let file = is_file(&entry).then(|| tree.open_file(&entry).map_err(other)?.ok_or_else(vanished)).transpose()?;
+        Ok((0, entry, file))
+    });
+    draft.finish(total, items, Duration::ZERO)
+}
+
+/// A snapshot in the making.
+struct Draft<'a> {
+    repository: &'a Repository,
+    lock: Lock,
+    indexed: Indexed,
+    info: SnapshotInfo,
+    /// The path of each root in the snapshot.
+    paths: Vec<PathBuf>,
+    parent: Arc<Parent>,
+    /// The id of the previous snapshot in the repository.
+    previous: Option<String>,
+    read_bytes: u64,
+}
+
+impl<'a> Draft<'a> {
+    fn begin(repository: &'a Repository, info: SnapshotInfo, paths: Vec<PathBuf>) -> Result<Self, Error> {
+        let mut lock = Lock::take(repository, Mode::Shared, PATIENCE)?;
+        let bad = verify::survey(repository)?.bad;
+        if !bad.is_empty() {
+            drop(lock);
+            verify::repair(repository, &bad)?;
+            repository.job.warn("the repository was damaged; `shoal volume verify` tells what is lost".to_owned());
+            lock = Lock::take(repository, Mode::Shared, PATIENCE)?;
+        }
+        let earlier = snapshots::list(repository, &Filter { host: Some(info.host.clone()), ..Filter::default() })?;
+        let indexed = repository.indexed()?;
+        let shared =
+            |other: &&Snapshot| info.volumes.keys().filter(|name| other.info.volumes.contains_key(*name)).count();
+        let best = earlier.iter().filter(|other| shared(other) > 0).max_by_key(shared);
+        // Without a whole parent, all files are read.
+        let parent = best.and_then(|best| Parent::load(&indexed, best).ok()).unwrap_or_default();
+        let previous = parent.id.clone();
+        Ok(Self { repository, lock, indexed, info, paths, parent: Arc::new(parent), previous, read_bytes: 0 })
+    }
+
+    /// Stores `items`, and checks that the repository has all of them.
+    fn archive(
+        &mut self,
+        phase: Phase,
+        total: u64,
+        items: impl Iterator<Item = Result<Item, Error>> + Send + 'static,
+    ) -> Result<Archived, Error> {
+        let job = &self.repository.job;
+        job.begin(phase, total);
+        let archived = archive(&self.indexed, job, &self.paths, &self.parent, items)?;
+        self.read_bytes += job.bytes();
+        self.info.added_bytes += archived.file.summary.as_ref().map_or(0, |summary| summary.data_added_packed);
+        loop {
+            self.indexed = self.repository.indexed()?;
+            match verify::check_tree(&self.indexed, archived.file.tree, &mut HashSet::new()) {
+                Err(_) if twins::complete(self.repository, &self.indexed, archived.file.tree)? => {}
+                checked => return checked.map(|()| archived),
+            }
+        }
+    }
+
+    fn first_pass(&mut self, trees: &[Tree]) -> Result<(), Error> {
+        let mut entries = Vec::new();
+        for (root, (tree, path)) in trees.iter().zip(&self.paths).enumerate() {
+            let listed = tree.list().map_err(other)?.into_iter();
+            entries.extend(listed.map(|entry| (root, self.parent.lacks(path, &entry), entry)));
+        }
+        let total = size(entries.iter().filter(|(_, is_new, _)| *is_new).map(|(_, _, entry)| entry));
+        if total < FIRST_PASS_BYTES_MIN {
+            return Ok(());
+        }
+        let trees = trees.to_vec();
+        let items = entries.into_iter().filter_map(move |(root, is_new, entry)| {
+            match if is_new { trees[root].open(&entry) } else { return Some(Ok((root, entry, None))) } {
+                Ok(Some(Opened { file, stamp })) if stamp.is_settled => {
+                    Some(Ok((root, Entry { stamp, ..entry }, Some(file))))
+                }
+                // The file has vanished, or is being written and has to be staged anyway.
+                Ok(_) => None,
+                Err(error) => Some(Err(other(error))),
+            }
+        });
+        let Archived { file, .. } = self.archive(Phase::Copying, total, items)?;
+        self.parent =
+            Arc::new(Parent::load(&self.indexed, &Snapshot { info: snapshots::info(&file), tree: file.tree })?);
+        Ok(())
+    }
+
+    fn capture(&self, held: &HeldVolumes) -> Result<Moment, Error> {
+        let job = &self.repository.job;
+        job.check()?;
+        // After a failure, nothing more is staged.
+        let has = |root: usize, entry: &Entry| job.check().is_err() || !self.parent.lacks(&self.paths[root], entry);
+        held.capture(has).map_err(other).and_then(|moment| job.check().map(|()| moment))
+    }
+
+    fn second_pass(mut self, mut moment: Moment) -> Result<Saved, Error> {
+        self.info.time_ms = moment.began_ms;
+        let roots = std::mem::take(&mut moment.roots);
+        let staged = roots.iter().flatten().filter(|captured| matches!(captured.content, Content::Staged(_)));
+        let total = size(staged.map(|captured| &captured.entry));
+        let items = roots.into_iter().enumerate().flat_map(|(root, entries)| {
+            entries.into_iter().map(move |Captured { entry, content }| match content {
+                Content::None | Content::Known => Ok((root, entry, None)),
+                Content::Staged(path) => match File::open(&path) {
+                    Ok(file) => Ok((root, entry, Some(file))),
+                    Err(error) => Err(Error::failed(format!("open {}", path.display()), &error)),
+                },
+            })
+        });
+        self.finish(total, items, moment.frozen_for)
+    }
+
+    /// Stores `items`, and then writes the snapshot.
+    fn finish(
+        mut self,
+        total: u64,
+        items: impl Iterator<Item = Result<Item, Error>> + Send + 'static,
+        frozen_for: Duration,
+    ) -> Result<Saved, Error> {
+        let Archived { file, is_complete } = self.archive(Phase::Storing, total, items)?;
+        if !is_complete {
+            return Err(Error::new(ErrorKind::Other, "a file has shrunk while it was read"));
+        }
+        let parent = self.previous.and_then(|id| id.parse().ok());
+        let mut file = SnapshotFile { id: SnapshotFile::default().id, parent, parents: Vec::new(), ..file };
+        snapshots::describe(&mut file, &self.info);
+        file.summary.iter_mut().for_each(|summary| summary.data_added_packed = self.info.added_bytes);
+        self.lock.confirm()?;
+        let name = self.repository.backend.add(Kind::Snapshot, self.repository.cipher.seal_json(&file)?)?;
+        // If the write stalled, a prune may have taken the lock and missed the snapshot.
+        self.lock.confirm().inspect_err(|_| self.repository.backend.discard(name))?;
+        Ok(Saved {
+            snapshot: SnapshotInfo { id: name.1.to_string(), ..snapshots::info(&file) },
+            read_bytes: self.read_bytes,
+            frozen_ms: frozen_for.as_millis().try_into().unwrap_or(u64::MAX),
+        })
+    }
+}
+
+fn size<'a>(files: impl Iterator<Item = &'a Entry>) -> u64 {
+    files.fold(0, |sum, file| sum.saturating_add(file.stamp.size))
+}
