@@ -40,7 +40,7 @@ pub(crate) fn document(cluster: ClusterId, rows: &[Vec<u8>]) -> Vec<u8> {
 }
 
 /// Parses and validates all rows of a backup, so that a bad one cannot cause a partial restore.
-pub(crate) fn read(document: &[u8]) -> Result<Vec<Row>, Error> {
+pub fn read(document: &[u8]) -> Result<Vec<Row>, Error> {
     let backup: Backup = serde_json::from_slice(document).map_err(|error| refused(format!("not a backup: {error}")))?;
     if backup.format != BACKUP_FORMAT {
         return Err(refused(format!("format {} is not known; it was written by a newer build", backup.format)));

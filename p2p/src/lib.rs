@@ -6,7 +6,7 @@
 
 pub mod address;
 pub mod admission;
-mod backup;
+pub mod backup;
 pub mod disk;
 pub mod error;
 pub mod id;

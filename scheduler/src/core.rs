@@ -41,6 +41,7 @@ mod stewardship;
 mod timers;
 mod trials;
 mod usage;
+pub mod volume_standby;
 
 pub use brake::MassFailure;
 pub use changes::Cursor;
@@ -155,6 +156,11 @@ pub enum Event {
     /// A volume was removed, so the record of its location was deleted. The payload is the record's
     /// [`VolumeHome::key`].
     HomeGone(String),
+    /// A node's row about a standby copy was written under this key; `None` if it was removed.
+    VolumeStandby(NodeId, String, Option<Box<service::StandbyRow>>),
+    /// No standby copy has replaced the volumes of the local instance with this id, so it may
+    /// start.
+    HomeConfirmed(String),
     /// The quota of the named stack changed; `None` if it was removed.
     Quota(String, Option<service::Quota>),
     /// A request to run an instance on this node. The number is a call id for [`Action::Answer`].
@@ -348,6 +354,7 @@ struct LocalInstance {
     /// True once this node has tried to register itself as the owner of the instance's volumes.
     claimed: bool,
     lease: leases::LocalLease,
+    home_check: volume_standby::HomeCheck,
 }
 
 /// Per-service timers and placement state. Times are by the local clock.
@@ -400,6 +407,7 @@ pub struct Core {
     stacks: BTreeMap<String, service::stack::StackRow>,
     /// Records which node stores each volume, keyed by volume name and replica slot number.
     homes: BTreeMap<(String, u32), VolumeHome>,
+    standbys: volume_standby::Standbys,
     own: BTreeMap<String, LocalInstance>,
     watches: BTreeMap<String, Watch>,
     pending: BTreeMap<String, Pending>,
@@ -526,6 +534,8 @@ impl Core {
             Event::ProxiesRead(names, readings) => names.iter().for_each(|name| self.proxies_read(name, &readings)),
             Event::Home(row) => self.home_changed(*row),
             Event::HomeGone(key) => self.home_gone(&key),
+            Event::VolumeStandby(node, key, row) => self.volume_standby_changed(node, key, row.map(|row| *row)),
+            Event::HomeConfirmed(id) => self.home_confirmed(&id),
             Event::Quota(stack, quota) => self.quota_changed(stack, quota),
             Event::Reserve(call, reserve) => self.handle_reserve(call, *reserve),
             Event::Release(call, release) => self.handle_release(call, &release),
@@ -662,10 +672,12 @@ impl Core {
             {
                 NodeEffect::Lost
             }
-            Some(node) => match standing(service, node, self.now) {
-                NodeEffect::Good if row.rebalancing && row.revision == service.revision => NodeEffect::Leaving,
-                effect => effect,
-            },
+            Some(node) => {
+                match standing(service, &self.host_for(node, service, &row.service_id, &row.slot), self.now) {
+                    NodeEffect::Good if row.rebalancing && row.revision == service.revision => NodeEffect::Leaving,
+                    effect => effect,
+                }
+            }
             None if self.now < self.begun + LISTEN_FIRST_MS => NodeEffect::Good,
             None => NodeEffect::Lost,
         }
@@ -741,6 +753,7 @@ impl Core {
             // not trusted.
             return;
         }
+        let row = self.withhold_if_superseded(row);
         self.index(row.clone());
         self.note_missing_service(&row);
         self.late_row(&row);

@@ -71,19 +71,21 @@ pub fn claim(stands: Option<VolumeHome>, volume: &str, slot: u32, me: &NodeId, n
             slot,
             node: me.clone(),
             moving_to: None,
+            is_copying: false,
             move_failure: None,
             left: BTreeSet::new(),
             given_up: None,
             since_ms: now,
+            promotions: None,
             extra: BTreeMap::new(),
         }));
     };
     match row.home() {
-        _ if row.moving_to.is_some() => Claim::Refused,
+        _ if row.is_handing_over() => Claim::Refused,
         Some(home) if home == me => Claim::Held,
         Some(_) => Claim::Refused,
         None => {
-            let mut row = VolumeHome { node: me.clone(), given_up: None, since_ms: now, ..row };
+            let mut row = VolumeHome { node: me.clone(), given_up: None, since_ms: row.next_since(now), ..row };
             // Remove this node from `left`, the list of nodes that hold an abandoned copy of the
             // volume. Any such copy here is gone, because the scheduler does not place the replica
             // on a node that still has one.
@@ -108,7 +110,8 @@ pub fn give_up(row: &VolumeHome, change: ServiceChange) -> VolumeHome {
 /// Returns a copy of `row` that names `node` as the home. The former home's copy is abandoned.
 #[must_use]
 pub fn adopt(row: &VolumeHome, node: &NodeId, now: Ms) -> VolumeHome {
-    let mut row = VolumeHome { moving_to: None, move_failure: None, given_up: None, since_ms: now, ..row.clone() };
+    let since_ms = row.next_since(now);
+    let mut row = VolumeHome { moving_to: None, move_failure: None, given_up: None, since_ms, ..row.clone() };
     row.left.insert(std::mem::replace(&mut row.node, node.clone()));
     row.left.remove(node);
     row

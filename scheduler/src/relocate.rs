@@ -14,6 +14,8 @@ pub struct SlotWithData<'a> {
     pub service_id: &'a str,
     /// The volumes that the replica mounts.
     pub volumes: BTreeSet<String>,
+    /// The node with a standby copy of the volumes. A move there sends only the changes.
+    pub standby: Option<&'a NodeId>,
 }
 
 /// The error returned when no node can take over a replica and its volumes.
@@ -52,14 +54,15 @@ pub fn plan<'a>(
         let names = names.into_iter().collect::<Vec<_>>().join(", ");
         let mut no_fit = NoFit::new(&names);
         let mut refusals = Vec::new();
-        let mut best: Option<(u64, &Node)> = None;
+        let mut best: Option<((bool, u64), &Node)> = None;
         for node in nodes.clone() {
             no_fit.total += 1;
-            match free_memory_after(&group, node, used.get(&node.id)) {
+            let has_standby = group.iter().any(|slot| slot.standby == Some(&node.id));
+            match free_memory_after(&group, node, used.get(&node.id)).map(|free| (has_standby, free)) {
                 Err(obstacle) => no_fit.count(obstacle),
-                Ok(free) => match volumes.iter().find_map(|volume| refusal(node, volume)) {
+                Ok(merit) => match volumes.iter().find_map(|volume| refusal(node, volume)) {
                     Some(reason) => refusals.push(format!("{}: {reason}", node.name())),
-                    None if best.is_none_or(|(largest, _)| free > largest) => best = Some((free, node)),
+                    None if best.is_none_or(|(largest, _)| merit > largest) => best = Some((merit, node)),
                     None => {}
                 },
             }
@@ -132,6 +135,7 @@ mod tests {
             service,
             service_id,
             volumes: volumes.iter().map(|volume| (*volume).to_owned()).collect(),
+            standby: None,
         };
         let tied = [
             tie(&db, "1", &["data", "log"]),
@@ -144,6 +148,8 @@ mod tests {
         assert!(!moves.contains_key("cache") && !moves.contains_key("/srv/web"));
         let to = |volume: &str| moves[volume].as_str();
         assert_eq!([to("data"), to("log"), to("tapes"), to("assets")], ["b", "b", "b", "a"]);
+        let with_standby = [SlotWithData { standby: Some(&nodes[3].id), ..tied[0].clone() }];
+        assert_eq!(plan(&with_standby, nodes.iter(), &mut BTreeMap::new(), has).unwrap()["data"], "c");
         let none = plan(&tied, nodes[..2].iter(), &mut BTreeMap::new(), has).unwrap_err().to_string();
         assert!(none.contains("cannot move") && none.ends_with("1 draining; a: taken"), "{none}");
     }

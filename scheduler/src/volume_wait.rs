@@ -13,6 +13,8 @@ pub struct VolumeWait {
     /// The volume's name, or the path of a host folder.
     pub volume: String,
     pub cause: VolumeCause,
+    /// The node with a standby copy of the volume.
+    pub standby: Option<NamedNode>,
 }
 
 /// The cause of a [`VolumeWait`].
@@ -130,13 +132,23 @@ impl VolumeWait {
         };
         let restore = |node: &str| match volume.starts_with('/') {
             true => format!("restore a backup beside the folder and rename it (then {})", adopt(node)),
-            false => format!("restore a backup (`shoal volume import {node}:{volume} FILE`)"),
-        };
-        match &self.cause {
-            VolumeCause::HomeDown { home, .. } => format!(
-                "wait until {home} is back, restore a backup on another node (then {}), or {start_empty}",
-                adopt("NODE")
+            false => format!(
+                "restore a backup (`shoal volume restore {node}:{volume}`, or `shoal volume import {node}:{volume} FILE`)"
             ),
+        };
+        let promote = self.standby.as_ref().map_or_else(String::new, |holder| {
+            format!("use the standby on {holder}, which lacks the last writes (`shoal volume promote {volume}`), ")
+        });
+        match &self.cause {
+            VolumeCause::HomeDown { home, .. } => {
+                let command = match volume.starts_with('/') {
+                    true => format!("then {}", adopt("NODE")),
+                    false => format!("`shoal volume restore {volume}`; for another copy, {}", adopt("NODE")),
+                };
+                format!(
+                    "wait until {home} is back, {promote}restore a backup on another node ({command}), or {start_empty}"
+                )
+            }
             VolumeCause::HomeStopped { .. } => "start it there (`shoal mesh up`), or switch the host off".to_owned(),
             VolumeCause::HomeUnfit { home, obstacle } => match obstacle {
                 Obstacle::Leaving => format!("it starts there again when {home} is back"),
@@ -154,9 +166,11 @@ impl VolumeWait {
                      --move-volumes {home}`)"
                 ),
             },
-            VolumeCause::HomeGone { copies } => format!("{}{}, or {start_empty}", use_copy(copies), restore("NODE")),
+            VolumeCause::HomeGone { copies } => {
+                format!("{promote}{}{}, or {start_empty}", use_copy(copies), restore("NODE"))
+            }
             VolumeCause::DataMissing { home, copies, .. } => format!(
-                "mount the disk with the data on {home} (the replica then starts by itself), {}{}, or {start_empty}",
+                "mount the disk with the data on {home} (the replica then starts by itself), {promote}{}{}, or {start_empty}",
                 use_copy(copies),
                 restore(&home.name)
             ),

@@ -129,6 +129,9 @@ pub struct VolumeSeen {
     /// was moved.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moved_to: Option<String>,
+    /// If this is the data of a former home, the node whose standby copy was promoted instead.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub superseded_by: Option<String>,
     /// True while a container runs with the volume.
     #[serde(default)]
     pub running: bool,

@@ -3,12 +3,14 @@
 //! [`Project::template`] translates the keys that mean the same on one host and on a mesh.
 //! [`Project::container`] adds those that one host handles in its own way.
 
+mod backup;
 mod devices;
 mod host;
 mod limits;
 mod mounts;
 mod traffic;
 
+pub(crate) use backup::Runs;
 pub use mounts::API_SOCKET;
 
 use crate::Report;

@@ -5,6 +5,7 @@
 //! `None` mean that the key is not set. Paths on the host are absolute.
 
 mod autoscale;
+mod backup;
 mod build;
 mod deploy;
 mod mount;
@@ -16,6 +17,7 @@ mod traffic;
 
 pub use crate::read::Origin;
 pub use autoscale::*;
+pub use backup::*;
 pub use build::*;
 pub use deploy::*;
 pub use mount::*;

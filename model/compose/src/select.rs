@@ -66,7 +66,10 @@ impl Project {
         self.models.retain(|key, _| services().any(|service| service.models.contains_key(key)));
         self.volumes
             .retain(|key, _| volumes().any(|mount| mount.kind == Some(MountType::Volume) && mount.source == *key));
-        self.secrets.retain(|key, _| secrets().any(|secret| secret.source == *key));
+        let backups = || services().filter_map(|service| service.mesh.as_ref()?.backup.as_ref());
+        self.secrets.retain(|key, _| {
+            secrets().any(|secret| secret.source == *key) || backups().any(|backup| backup.credentials == *key)
+        });
         self.configs
             .retain(|key, _| services().flat_map(|service| &service.configs).any(|config| config.source == *key));
     }

@@ -221,6 +221,38 @@ services:
 }
 
 #[test]
+fn a_backup_policy_travels_with_the_container_and_needs_a_target_on_one_host() {
+    let file = |policy: &str| {
+        let service = format!("{{image: a, volumes: ['data:/data', 'tmp:/tmp'], x-mesh: {{backup: {policy}}}}}");
+        format!("services: {{db: {service}}}\nvolumes: {{data: , tmp: }}\nsecrets: {{aws: {{file: aws.env}}}}")
+    };
+    let options = options("/srv/shop", &[]);
+    let translate = |policy: &str| {
+        let (loaded, mut report) = (project(&options, &[("compose.yaml", &file(policy))]), Report::default());
+        assert_eq!(project(&options, &[("compose.yaml", &loaded.to_yaml().unwrap())]), loaded);
+        let config = loaded.container("db", &loaded.services["db"], 1, &mut report);
+        service::BackupPolicy::of_container(&config).unwrap().ok_or_else(|| lines(&report.errors))
+    };
+    let keys = "schedule: 6h, credentials: aws, before: dump, after: [rm, 1], keep: {daily: 2}, volumes: data";
+    let policy = translate(&format!("{{to: [./backups, 's3:host/bucket'], verify: 0s, {keys}}}")).unwrap();
+    let expected = serde_json::json!({
+        "schedule": "6h", "to": ["/srv/shop/backups", "s3:host/bucket"], "credentials": "/srv/shop/aws.env",
+        "before": ["/bin/sh", "-c", "dump"], "after": ["rm", "1"], "keep": {"daily": 2}, "volumes": ["/data"],
+        "verify_ms": 0,
+    });
+    assert_eq!(policy, serde_json::from_value(expected).unwrap());
+    for (policy, key) in [
+        ("'@daily'", "to"),
+        ("{to: backups}", "to"),
+        ("{to: /b, schedule: often}", "schedule"),
+        ("{to: /b, volumes: other}", "volumes"),
+        ("{to: 's3:h/b', credentials: other}", "credentials"),
+    ] {
+        assert!(translate(policy).unwrap_err().contains(&format!("services.db.x-mesh.backup.{key}: ")), "{policy}");
+    }
+}
+
+#[test]
 fn a_schedule_causes_a_warning_on_one_host() {
     let text = "services: {nightly: {image: a, x-mesh: {job: {cron: '0 3 * * *'}}}}";
     let loaded = project(&options("/srv/shop", &[]), &[("compose.yaml", text)]);

@@ -51,6 +51,10 @@ pub use setting::{Setting, SettingError};
 pub use signal::Signal;
 pub use ulimit::Ulimit;
 
+/// The annotation that holds the backup policy of a container without a mesh, as JSON. It is not a
+/// label, because containers inherit labels from their images.
+pub const BACKUP_ANNOTATION: &str = "shoal.backup";
+
 /// An error parsing a configuration value.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{text:?}: {reason}")]

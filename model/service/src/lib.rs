@@ -21,6 +21,7 @@ mod run;
 mod scale;
 mod spec;
 pub mod stack;
+mod standby;
 pub mod subnets;
 mod time;
 mod timetable;
@@ -45,6 +46,7 @@ pub use row::{Edit, ServiceRow, history};
 pub use run::{Run, RunCursor, RunId, RunIdError, RunLog, RunState};
 pub use scale::{Hindrance, ScaleRow};
 pub use spec::{Autoscale, AutoscaleError, parse_percent};
+pub use spec::{BackupHistory, BackupPolicy, BackupPolicyError, BackupTarget, Retention};
 pub use spec::{CatchUp, ONE_OFF_LABEL, Overlap, Schedule};
 pub use spec::{
     Constraint, DOMAIN, EXTERNAL_NETWORKS_LABEL, EndpointMode, ExpressionError, FailureAction, Feature, Field,
@@ -56,7 +58,8 @@ pub use spec::{
 };
 pub use spec::{ErrorLimit, RolloutPolicy, RolloutStrategy};
 pub use spec::{OnChange, OnChangeError, RENDERED_FOLDER, Rendering};
-pub use spec::{PartitionClass, PartitionPolicy};
+pub use spec::{PartitionClass, PartitionPolicy, StandbyPolicy};
+pub use standby::{Promotions, StandbyCopy, StandbyOrigin, StandbyRow};
 pub use time::Ms;
 pub use timetable::{Timetable, TimetableError};
 pub use volume::{MoveFailure, ServiceChange, VolumeHome};

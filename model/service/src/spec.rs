@@ -4,6 +4,7 @@
 //! checked here. The scheduler trusts the resulting [`Service`].
 
 mod autoscale;
+mod backup;
 mod expression;
 mod feature;
 mod files;
@@ -18,9 +19,11 @@ mod priority;
 mod rendering;
 mod routes;
 mod schedule;
+mod standby;
 mod strategy;
 
 pub use autoscale::{Autoscale, AutoscaleError, parse_percent};
+pub use backup::{BackupHistory, BackupPolicy, BackupPolicyError, BackupTarget, Retention};
 pub(crate) use expression::Test;
 pub use expression::{Constraint, ExpressionError, Field, Preference, oci_architecture};
 pub use feature::Feature;
@@ -34,6 +37,7 @@ pub use port::{GIVEN_PORTS, Port, PortMode};
 pub use priority::{Priority, PriorityError};
 pub use rendering::{OnChange, OnChangeError, RENDERED_FOLDER, Rendering};
 pub use schedule::{CatchUp, Overlap, Schedule};
+pub use standby::StandbyPolicy;
 pub use strategy::{ErrorLimit, RolloutPolicy, RolloutStrategy};
 
 use crate::rebalance::RebalanceConfig;
@@ -82,6 +86,12 @@ pub struct ServiceSpec {
     /// Makes a replicated job with one task run repeatedly. Changing it replaces no instance.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub schedule: Option<Schedule>,
+    /// Backs up the volumes of each replica on a schedule. Changing it replaces no instance.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backup: Option<BackupPolicy>,
+    /// Keeps a copy of each replica's volumes on another node. Changing it replaces no instance.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub standby: Option<StandbyPolicy>,
     /// The template from which instances are created.
     pub template: Template,
     /// Rules for choosing nodes.
@@ -367,6 +377,8 @@ impl ServiceSpec {
             labels: BTreeMap::new(),
             mode: Mode::default(),
             schedule: None,
+            backup: None,
+            standby: None,
             autoscale: None,
             template: Template {
                 container: ContainerConfig {
@@ -416,6 +428,8 @@ impl ServiceSpec {
         self.check_partition().map_err(|(field, reason)| self.error(field, reason))?;
         let scaling = self.autoscale.iter().try_for_each(|autoscale| autoscale.check(&self));
         scaling.map_err(|error| self.error(&format!("autoscale.{}", error.key), error))?;
+        self.check_backup().map_err(|error| self.error(&format!("backup.{}", error.key), error))?;
+        self.check_standby().map_err(|reason| self.error("standby", reason))?;
         self.check_rollout().map_err(|reason| self.error("rollout", reason))?;
         for (field, config) in [("update", &self.update), ("rollback", &self.rollback)] {
             if !(0.0..=1.0).contains(&config.max_failure_ratio) {

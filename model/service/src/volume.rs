@@ -19,9 +19,13 @@ pub struct VolumeHome {
     pub slot: u32,
     /// The node that stores the volume's data.
     pub node: NodeId,
-    /// The node to which the volume is being moved. The replica does not run during the move.
+    /// The node to which the volume is being moved.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moving_to: Option<NodeId>,
+    /// True in the first phase of a move, in which the replica runs while its data is copied. The
+    /// home clears it to stop the replica. It means nothing without `moving_to`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_copying: bool,
     /// The failure of the latest move. The next change of the node's availability clears it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub move_failure: Option<MoveFailure>,
@@ -40,6 +44,9 @@ pub struct VolumeHome {
     /// Time at which `node` became the volume's owner, in Unix milliseconds by the writing node's
     /// clock.
     pub since_ms: Ms,
+    /// Present if a standby copy has ever replaced the home.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub promotions: Option<crate::standby::Promotions>,
     /// Unknown fields written by a newer version, preserved unchanged.
     #[serde(flatten)]
     pub extra: BTreeMap<String, serde_json::Value>,
@@ -54,11 +61,36 @@ impl VolumeHome {
         format!("{volume}/{slot}")
     }
 
+    /// Returns the `since_ms` of the next home. It is later than this one's even if the clock is
+    /// behind, because it orders the standby copies.
+    #[must_use]
+    pub fn next_since(&self, now: Ms) -> Ms {
+        now.max(self.since_ms.saturating_add(1))
+    }
+
+    /// Returns true if a move has reached the phase in which the replica must not run.
+    #[must_use]
+    pub fn is_handing_over(&self) -> bool {
+        self.moving_to.is_some() && !self.is_copying
+    }
+
     /// Returns the node that owns the volume, and on which the replica must therefore run. Returns
     /// `None` if that node's copy was abandoned.
     #[must_use]
     pub fn home(&self) -> Option<&NodeId> {
         Some(&self.node).filter(|node| !self.left.contains(*node))
+    }
+
+    /// Returns true if the present home got the volume by the promotion of its standby copy.
+    #[must_use]
+    pub fn is_promoted(&self) -> bool {
+        self.home().is_some() && self.promotions.as_ref().is_some_and(|all| all.last_ms == self.since_ms)
+    }
+
+    /// Returns the `since_ms` that `node` had as the home when a promotion replaced it.
+    #[must_use]
+    pub fn replaced(&self, node: &NodeId) -> Option<Ms> {
+        self.promotions.as_ref()?.replaced.get(node).copied()
     }
 }
 

@@ -135,6 +135,10 @@ tables! {
     EXTERNAL_NODE = 46 "external-node" Anyone false;
     /// The nodes that count for the partition class `majority`.
     VOTERS = 47 "voters" Anyone false;
+    /// The outcomes of each node's scheduled backups, and of its chores on repositories.
+    BACKUP_STATUS = 48 "backup-status" Owner false;
+    /// The standby copies of volumes, and the state of their renewal.
+    VOLUME_STANDBY = 49 "volume-standby" Owner false;
 }
 
 /// The protocol feature level that this build supports. A table may be written only when every

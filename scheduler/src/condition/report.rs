@@ -3,6 +3,7 @@
 //! Each node publishes its findings as a [`Report`], version 1 of the table `node-report`. Every
 //! node can therefore compute the conditions of the whole mesh without asking another.
 
+use super::{Kind, Subject};
 use serde::{Deserialize, Serialize};
 use service::{Ms, NodeId, Path};
 use std::collections::{BTreeMap, BTreeSet};
@@ -103,6 +104,8 @@ pub enum Symptom {
     ConsulDns { error: String },
     /// This node cannot listen for Consul's API, on its address or in a granted container.
     ConsulApi { error: String },
+    /// An NFS server does not answer. `volumes` lists its volumes that are mounted on this node.
+    VolumeServer { server: std::net::SocketAddr, volumes: String },
     /// A container's `SERVICE_*` variables or labels cannot be applied. `subject` is the name of
     /// the container, or of its service.
     Registrator { subject: String, error: String },
@@ -112,6 +115,8 @@ pub enum Symptom {
     Path { peer: NodeId, path: Path },
     /// A peer's clock differs from this node's by more than a second.
     ClockSkew { peer: NodeId },
+    /// A backup, a repository or the recovery key has a problem. Every node reads it from the rows.
+    Backup { kind: Kind, subject: Subject, cause: String, remedy: String },
     /// A symptom of a newer release.
     #[serde(other)]
     Other,
@@ -126,6 +131,7 @@ impl Symptom {
             Self::Expelled { .. }
                 | Self::Conflicts { .. }
                 | Self::Mirror { .. }
+                | Self::Backup { .. }
                 | Self::Receiver { .. }
                 | Self::ClockSkew { .. }
                 | Self::Holders { .. }

@@ -15,6 +15,7 @@ mod scale;
 mod services;
 mod sharing;
 mod stacks;
+mod standby;
 
 use super::Core;
 use crate::condition::report::{FINDINGS_MAX, Finding, Observation, Report};
@@ -123,7 +124,10 @@ impl Core {
         for (name, watch) in &mut self.watches {
             if examines_all || watch.examine_at.is_some_and(|at| at <= now) || self.dirty.contains(name) {
                 let Some(known) = self.services.get(name) else { continue };
-                watch.examine_at = Some(services::image_copy_due(known)).filter(|at| *at > now);
+                // A standby copy becomes late without any change.
+                let has_standby = known.service.spec.standby.is_some();
+                let image_due = Some(services::image_copy_due(known)).filter(|at| *at > now);
+                watch.examine_at = has_standby.then_some(now).or(image_due);
                 names.insert(name.clone());
             }
         }

@@ -75,7 +75,8 @@ impl Core {
         let awaits =
             if reserve.preempt { self.local_victims(&service, &reserve.service.id, ends_first) } else { Vec::new() };
         let used = self.used_locally(|row| ends_first(row) || awaits.contains(&row.id));
-        admit(&service, &reserve.service.id, node, &used).map_err(|obstacle| obstacle.to_string())?;
+        let host = self.host_for(node, &service, &reserve.service.id, &reserve.slot);
+        admit(&service, &reserve.service.id, &host, &used).map_err(|obstacle| obstacle.to_string())?;
         let devices = choose_devices(&service, node, &used.devices).map_err(|obstacle| obstacle.to_string())?;
         let me = self.me.clone();
         let known = Known { row: reserve.service.clone(), service };
@@ -441,6 +442,9 @@ impl Core {
                 if !self.may_start_run(&known, &row) || !self.may_start_in_class(&known, &row) {
                     return;
                 }
+                if !self.is_home_confirmed(&known, &row) {
+                    return;
+                }
                 let own = self.own.entry(id.to_owned()).or_default();
                 (own.start_sent, own.claimed) = (true, true);
                 self.actions.push_back(Action::Start(Box::new(row), Box::new(known.service.clone())));
@@ -601,7 +605,7 @@ impl Core {
         // Delay the stop signal for a healthy instance, so that other nodes can stop sending it
         // traffic first. This applies even without a published port, because clients can find the
         // instance by DNS.
-        let routed = row.works();
+        let routed = row.works() && !self.hands_over_alone(&row);
         let own = self.own.entry(id.to_owned()).or_default();
         own.stop_at = Some(if routed { self.now + ROUTES_MS } else { self.now });
         row.phase = Phase::Stopping;

@@ -56,7 +56,7 @@ impl Core {
         let cause = |row: &VolumeHome| {
             self.missing_data(row).unwrap_or_else(|| self.cause_at_home(&row.node, &row.volume, Obstacle::Down))
         };
-        self.homes_away(service).map(|row| wait(known, &Slot::Number(row.slot), &row.volume, cause(row))).collect()
+        self.homes_away(service).map(|row| self.wait(known, &Slot::Number(row.slot), &row.volume, cause(row))).collect()
     }
 
     fn homes_of(&self, service: &Service, service_id: &str) -> Vec<&VolumeHome> {
@@ -81,7 +81,7 @@ impl Core {
         self.nodes.get(node).is_none_or(|node| node.liveness == NodeLiveness::Left && !node.away)
     }
 
-    fn missing_data(&self, row: &VolumeHome) -> Option<VolumeCause> {
+    pub(super) fn missing_data(&self, row: &VolumeHome) -> Option<VolumeCause> {
         let home = self.nodes.get(row.home()?).filter(|node| node.liveness == NodeLiveness::Alive)?;
         let since_ms = *home.facts.missing_volumes.get(&row.volume)?;
         Some(VolumeCause::DataMissing { home: self.named(&home.id), since_ms, copies: self.unused_copies(&row.volume) })
@@ -152,11 +152,14 @@ impl Core {
 
     pub(super) fn home_changed(&mut self, row: VolumeHome) {
         let key = (row.volume.clone(), row.slot);
-        if self.homes.get(&key) == Some(&row) {
+        if self.rejects_home(&row) || self.homes.get(&key) == Some(&row) {
             return;
         }
         self.mounts_dirty();
-        self.homes.insert(key, row);
+        let is_promoted = row.promotions.is_some();
+        if self.homes.insert(key, row).is_some_and(|before| before.promotions.is_some()) || is_promoted {
+            self.review_superseded();
+        }
     }
 
     /// Forgets the location of a removed volume. If a local instance still uses the volume, this
@@ -176,6 +179,18 @@ impl Core {
         self.all_own_dirty();
     }
 
+    fn wait(&self, known: &Known, slot: &Slot, volume: &str, cause: VolumeCause) -> VolumeWait {
+        let home = slot.volume_number().and_then(|number| self.home(volume, number));
+        let standby = home.and_then(|home| self.standby_of(home)).map(|(row, _)| self.named(&row.node));
+        VolumeWait {
+            service: known.row.spec.name.clone(),
+            slot: slot.clone(),
+            volume: volume.to_owned(),
+            cause,
+            standby,
+        }
+    }
+
     fn named(&self, node: &NodeId) -> NamedNode {
         NamedNode { id: node.clone(), name: self.name_of(node) }
     }
@@ -192,7 +207,7 @@ impl Core {
         let (Some(number), Some(first)) = (&slot.volume_number(), mounts.first()) else {
             return Affinity::Free(BTreeMap::new());
         };
-        let nowhere = |volume: &str, cause| Affinity::Nowhere(Box::new(wait(known, slot, volume, cause)));
+        let nowhere = |volume: &str, cause| Affinity::Nowhere(Box::new(self.wait(known, slot, volume, cause)));
         let mut at: Option<(&NodeId, &str)> = None;
         let mut but = BTreeMap::new();
         if let Some(row) = mounts.iter().find_map(|kept| self.moving(&kept.volume, *number)) {
@@ -251,12 +266,15 @@ impl Core {
     /// Returns the record of an ongoing move of `volume` between two nodes, if the replica `slot`
     /// must wait for the move to finish.
     ///
-    /// A replica must wait if its data is on the source or the target node. A replica that has no
-    /// data yet must also wait, because it might otherwise create the volume on the target node.
+    /// A replica must wait if its data is on the target node, or on the source once that has ended
+    /// its first copy. A replica without data must also wait, or it might create the volume there.
     fn moving(&self, volume: &str, slot: u32) -> Option<&VolumeHome> {
         let home = self.home(volume, slot).and_then(VolumeHome::home);
         let shares = |row: &VolumeHome, to| row.slot == slot || home.is_none_or(|home| *home == row.node || home == to);
-        self.rows_of(volume).find(|row| row.moving_to.as_ref().is_some_and(|to| shares(row, to)))
+        let runs_on = |row: &VolumeHome| row.is_copying && home == Some(&row.node);
+        self.rows_of(volume)
+            .filter(|row| !runs_on(row))
+            .find(|row| row.moving_to.as_ref().is_some_and(|to| shares(row, to)))
     }
 
     fn cause_of_move(&self, row: &VolumeHome) -> VolumeCause {
@@ -331,7 +349,7 @@ impl Core {
     /// Returns a message that explains why a replica cannot start on the node that stores its
     /// volume, and what the operator can do about it.
     pub(super) fn waits_for(&self, known: &Known, slot: &Slot, node: &NodeId, volume: &str, why: &Obstacle) -> String {
-        wait(known, slot, volume, self.cause_at_home(node, volume, why.clone())).to_string()
+        self.wait(known, slot, volume, self.cause_at_home(node, volume, why.clone())).to_string()
     }
 
     fn cause_at_home(&self, id: &NodeId, volume: &str, obstacle: Obstacle) -> VolumeCause {
@@ -360,7 +378,7 @@ impl Core {
         mounts.iter().filter_map(|kept| self.home(&kept.volume, number)).find_map(|home| {
             let volume = &home.volume;
             match home.home() {
-                _ if home.moving_to.is_some() => Some(format!("its volume {volume} is being moved")),
+                _ if home.is_handing_over() => Some(format!("its volume {volume} is being moved")),
                 Some(node) if *node != self.me => {
                     Some(format!("the data of its volume {volume} is on node {}", self.name_of(node)))
                 }
@@ -408,8 +426,8 @@ impl Core {
             Affinity::Free(_) => None,
             Affinity::Nowhere(wait) => Some(*wait),
             Affinity::At(node, volume) => {
-                let obstacle = self.obstacle_at_home(known, &node, used, avoid)?;
-                Some(wait(known, slot, &volume, self.cause_at_home(&node, &volume, obstacle)))
+                let obstacle = self.obstacle_at_home(known, slot, &node, used, avoid)?;
+                Some(self.wait(known, slot, &volume, self.cause_at_home(&node, &volume, obstacle)))
             }
         }
     }
@@ -419,15 +437,18 @@ impl Core {
     pub(super) fn obstacle_at_home(
         &self,
         known: &Known,
+        slot: &Slot,
         node: &NodeId,
         used: &BTreeMap<NodeId, Used>,
         avoid: &BTreeSet<NodeId>,
     ) -> Option<Obstacle> {
-        let older = self.nodes.get(node).is_some_and(is_older);
-        match self.obstacle(known, node, used, avoid) {
-            None if older => Some(Obstacle::Older),
-            obstacle => obstacle,
-        }
+        let Some(view) = self.nodes.get(node) else { return Some(Obstacle::Down) };
+        let view = self.host_for(view, &known.service, &known.row.id, slot);
+        let nothing = Used::default();
+        crate::place::admit(&known.service, &known.row.id, &view, used.get(node).unwrap_or(&nothing))
+            .err()
+            .or_else(|| avoid.contains(node).then_some(Obstacle::Refused))
+            .or_else(|| is_older(&view).then_some(Obstacle::Older))
     }
 
     /// Records that a local instance's volumes are stored on this node, unless their location is
@@ -478,8 +499,4 @@ fn is_older(node: &Node) -> bool {
 /// reports no such volume.
 fn has<'a>(node: &'a Node, volume: &str) -> Option<&'a VolumeFacts> {
     node.facts.volumes.as_ref()?.get(volume)
-}
-
-fn wait(known: &Known, slot: &Slot, volume: &str, cause: VolumeCause) -> VolumeWait {
-    VolumeWait { service: known.row.spec.name.clone(), slot: slot.clone(), volume: volume.to_owned(), cause }
 }

@@ -8,7 +8,8 @@ use crate::place::Placer;
 use crate::relocate::SlotWithData;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use service::{Availability, InstanceRow, Node, NodeId, NodeLiveness, Phase, Slot};
+use service::{Availability, InstanceRow, Node, NodeId, NodeLiveness, Phase, Service, Slot, VolumeHome};
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The predicted effect of a drain on one instance.
@@ -105,12 +106,47 @@ impl Core {
             for number in 0..service.spec.replicas().unwrap_or(0) {
                 let is_here = |volume: &String| self.home(volume, number).is_some_and(|row| row.home() == Some(node));
                 let mounts = home::kept(&row.spec, &row.id, &Slot::Number(number));
-                let volumes = mounts.into_iter().map(|kept| kept.volume).filter(is_here).collect();
-                slots.push(SlotWithData { service, service_id: &row.id, volumes });
+                let volumes: BTreeSet<String> = mounts.into_iter().map(|kept| kept.volume).filter(is_here).collect();
+                let standby =
+                    volumes.iter().find_map(|volume| Some(&self.standby_of(self.home(volume, number)?)?.0.node));
+                slots.push(SlotWithData { service, service_id: &row.id, volumes, standby });
             }
         }
         slots.retain(|slot| !slot.volumes.is_empty());
         slots
+    }
+
+    /// Returns `node` as a replica sees it. A drain does not apply to a replica while the node
+    /// copies its volumes, so the replica keeps running and is restarted there.
+    pub(super) fn host_for<'a>(
+        &self,
+        node: &'a Node,
+        service: &Service,
+        service_id: &str,
+        slot: &Slot,
+    ) -> Cow<'a, Node> {
+        let is_copied = |row: &VolumeHome| row.node == node.id && row.moving_to.is_some() && row.is_copying;
+        if node.policy.availability != Availability::Drain || !self.has_home(service, service_id, slot, is_copied) {
+            return Cow::Borrowed(node);
+        }
+        let mut active = node.clone();
+        active.policy.availability = Availability::Active;
+        Cow::Owned(active)
+    }
+
+    /// Returns true if an instance stops for a move, and no other one could take its traffic.
+    /// Waiting for the routes to change would only prolong the outage.
+    #[must_use]
+    pub fn hands_over_alone(&self, row: &InstanceRow) -> bool {
+        let moves =
+            |known: &Known| self.has_home(&known.service, &row.service_id, &row.slot, VolumeHome::is_handing_over);
+        self.services.get(&row.service).is_some_and(|known| moves(known))
+            && !self.instances_of(&row.service_id).any(|other| other.id != row.id && other.works())
+    }
+
+    fn has_home(&self, service: &Service, service_id: &str, slot: &Slot, test: impl Fn(&VolumeHome) -> bool) -> bool {
+        let kept = home::kept(&service.spec, service_id, slot);
+        kept.iter().filter_map(|kept| self.home(&kept.volume, slot.volume_number()?)).any(test)
     }
 
     /// Returns true if a drain starts the instance's replacement before it stops the instance.

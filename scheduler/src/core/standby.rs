@@ -79,7 +79,9 @@ impl Core {
     /// Stops the predecessors of all instances that are prepared.
     pub(super) fn hand_over(&mut self, known: &Known, slots: &BTreeMap<Slot, SlotView<'_>>, wake: &mut Wake) {
         for row in slots.values().flat_map(|view| &view.current).filter(|row| row.standby == Some(Standby::Prepared)) {
-            let can_start = self.nodes.get(&row.node).is_some_and(|node| eligible(&known.service, node).is_ok());
+            let host =
+                self.nodes.get(&row.node).map(|node| self.host_for(node, &known.service, &row.service_id, &row.slot));
+            let can_start = host.is_some_and(|node| eligible(&known.service, &node).is_ok());
             if can_start && !self.is_last_survivor(known, &row.slot) {
                 self.release_predecessors(known, &row.slot, wake);
             }

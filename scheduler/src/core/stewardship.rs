@@ -618,7 +618,7 @@ impl Core {
                     for (.., earlier) in chosen.iter().filter(|(.., earlier)| *earlier == node) {
                         self.plan_instance(known, earlier, &mut at_home);
                     }
-                    match self.obstacle_at_home(known, &node, &at_home, avoid) {
+                    match self.obstacle_at_home(known, &slot, &node, &at_home, avoid) {
                         None => {
                             placer.count(&node);
                             Ok(node)

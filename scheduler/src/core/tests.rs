@@ -20,6 +20,7 @@ mod scale;
 mod sharing;
 mod spread;
 mod trials;
+mod volume_standby;
 
 /// Simulated network latency for table replication and for calls between nodes.
 const LINK_MS: Ms = 20;

@@ -26,12 +26,14 @@ impl Project {
         let label = self.declared(name, service, report).to_label();
         config.labels.extend(label.map(|value| (routes::declared::LABEL.to_owned(), value)));
         if let Some(mesh) = &service.mesh {
-            let only_on_a_mesh = ["autoscale", "job", "partition", "priority", "rebalance", "rollout"];
+            let only_on_a_mesh = ["autoscale", "job", "partition", "priority", "rebalance", "rollout", "standby"];
             for key in only_on_a_mesh.into_iter().filter(|key| mesh.origin.has(key)) {
                 let text = format!("services.{name}.x-mesh.{key}: has no effect on one host; use `shoal stack deploy`");
                 report.warn(mesh.origin.of(key), text);
             }
         }
+        let policy = self.backup_policy((name, service), &config.mounts, super::Runs::OnHost, report);
+        config.annotations.extend(policy.map(|policy| policy.annotation()));
         let keys = &mut Keys { name, service, report };
         config.name = self.container_name(name, number);
         config.detach = true;

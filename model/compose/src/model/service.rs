@@ -152,6 +152,14 @@ sections! {
         ready: Option<Ready>,
         job: Option<Job>,
         autoscale: Option<super::Autoscale>,
+        backup: Option<super::Backup>,
+        standby: Option<StandbyOptions>,
+    }
+
+    /// The `standby` key, which keeps a copy of the volumes on another node.
+    pub struct StandbyOptions {
+        every: Option<Nanos>,
+        max_loss: Option<Nanos>,
     }
 
     /// The `rebalance` key, which limits the moves of replicas to less loaded nodes.

@@ -1,6 +1,7 @@
 //! Translates one service of a compose project.
 
 use super::{Keys, deploy, files, network};
+use crate::convert::Runs;
 use crate::model::{Project, Service, VolumeOptions};
 use container::{ContainerConfig, HealthCheck};
 use routes::declared::Declared;
@@ -24,9 +25,11 @@ pub(super) fn spec(project: &Project, name: &str, service: &Service, keys: &mut 
     super::job::apply(project, name, service, &mut spec, keys);
     super::order::make_job(project, name, service, &mut spec);
     super::autoscale::apply(service, &mut spec, keys);
+    spec.backup = project.backup_policy((name, service), &spec.template.container.mounts, Runs::OnMesh, keys.report);
     spec.update_deadline_ms = service.mesh.as_ref().and_then(|mesh| Some(mesh.update_deadline?.millis()));
     spec.rollout = service.mesh.as_ref().and_then(|mesh| mesh.rollout.as_ref()).map(rollout).unwrap_or_default();
     spec.priority = service.mesh.as_ref().and_then(|mesh| mesh.priority).unwrap_or_default();
+    spec.standby = service.mesh.as_ref().and_then(|mesh| standby(mesh.standby.as_ref()?));
     spec.partition = service.mesh.as_ref().map(partition).unwrap_or_default();
     if let Some(lost_after) = service.mesh.as_ref().and_then(|mesh| mesh.lost_after) {
         spec.lost_after_ms = lost_after.millis();
@@ -70,6 +73,13 @@ fn partition(options: &crate::model::MeshOptions) -> service::PartitionPolicy {
     }
 }
 
+/// Translates `x-mesh.standby`. Zero turns a setting off, for example in an override file.
+fn standby(options: &crate::model::StandbyOptions) -> Option<service::StandbyPolicy> {
+    let every_ms = options.every.map(crate::model::Nanos::millis);
+    let max_loss_ms = options.max_loss.map(crate::model::Nanos::millis).filter(|loss_ms| *loss_ms != 0);
+    (every_ms != Some(0)).then(|| service::StandbyPolicy { every_ms: every_ms.unwrap_or(0), max_loss_ms })
+}
+
 /// Translates `x-mesh.rollout`. Zero turns `canary` and `auto_promote` off.
 fn rollout(section: &crate::model::Rollout) -> service::RolloutPolicy {
     use crate::model::Strategy;
@@ -111,9 +121,9 @@ fn key_of(field: &str) -> &str {
         "env" => "environment",
         "args" => "command",
         "routes" | "ready" => "x-mesh",
-        "rollout" | "partition" | "hold_for" | "stop_after" | "lease" => "x-mesh",
+        "rollout" | "partition" | "hold_for" | "stop_after" | "lease" | "standby" => "x-mesh",
         "aliases" => "networks",
-        "schedule" => "x-mesh",
+        "schedule" | "backup" => "x-mesh",
         "replicas" | "placement" | "resources" | "generic_resources" | "update" | "rollback" => "deploy",
         key => key,
     }

@@ -40,6 +40,18 @@ fn subjects(messages: &[String]) -> Vec<String> {
 }
 
 #[test]
+fn a_backup_policy_goes_into_the_spec_and_names_the_secret_of_the_stack() {
+    let file = |policy: &str| {
+        let service = format!("{{image: a, volumes: ['data:/data'], x-mesh: {{backup: {policy}}}}}");
+        format!("services: {{db: {service}}}\nvolumes: {{data: }}\nsecrets: {{aws: {{environment: TOKEN}}}}")
+    };
+    let spec = |policy: &str| accepted(&file(policy)).0.services.into_iter().next().unwrap();
+    assert_eq!(spec("'@hourly'").backup.unwrap().targets(), [service::BackupTarget::Mesh]);
+    assert_eq!(spec("{to: 's3:h/b', credentials: aws}").backup.unwrap().credentials.unwrap(), "shop_aws");
+    assert_eq!(spec("1h").revision(), spec("2h").revision());
+}
+
+#[test]
 fn a_rollout_strategy_is_translated_or_refused_with_its_place() {
     let file = |keys: &str| format!("services:\n  web:\n    image: a\n    x-mesh:\n      rollout: {keys}\n");
     let policy = |keys: &str| accepted(&file(keys)).0.services.into_iter().next().unwrap().rollout;
@@ -63,6 +75,16 @@ fn a_priority_and_a_quota_are_translated_or_refused_with_their_place() {
     let (_, errors, _) = translate(&file("101", "{}"));
     assert!(errors[0].contains("f:2:") && errors[0].contains("expected a priority from 0 to 100"), "{errors:?}");
     assert!(errors[1].contains("f:4:") && errors[1].contains("expected a limit"), "{errors:?}");
+}
+
+#[test]
+fn a_standby_is_translated() {
+    let file =
+        |keys: &str| format!("services:\n  db: {{image: a, volumes: [d:/d], x-mesh: {{{keys}}}}}\nvolumes: {{d: }}\n");
+    let standby =
+        |keys: &str| accepted(&file(keys)).0.services[0].standby.map(|made| (made.every_ms, made.max_loss_ms));
+    assert_eq!(standby("partition: single, standby: {every: 1m, max_loss: 2m}"), Some((60_000, Some(120_000))));
+    assert_eq!(standby("standby: {every: 0s}"), None);
 }
 
 #[test]

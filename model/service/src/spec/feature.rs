@@ -76,6 +76,10 @@ pub enum Feature {
     PartitionClasses,
     /// Access of containers to Consul's API.
     ConsulGrant,
+    /// Standby copies of volumes.
+    VolumeStandby,
+    /// Backups of volumes.
+    Backups,
 }
 
 impl Feature {
@@ -92,6 +96,8 @@ impl Feature {
             Self::Autoscale => spec.autoscale.is_some(),
             Self::AutoscaleQuery => spec.autoscale.as_ref().is_some_and(|autoscale| autoscale.query.is_some()),
             Self::ConsulGrant => container.annotations.contains_key(container::consul::ANNOTATION),
+            Self::Backups => spec.backup.is_some(),
+            Self::VolumeStandby => spec.standby.is_some(),
             Self::Aliases => !spec.aliases.is_empty(),
             Self::Rebalance => !spec.rebalance.is_default(),
             Self::Secrets => !spec.template.files.is_empty(),

@@ -123,6 +123,11 @@ impl Diagnosis<'_> {
                 Condition::new(Kind::MirrorFailing, SubjectType::Mirror.named(name), error)
                     .remedy(&format!("details: shoal image mirror status {name}"))
             }
+            Symptom::Backup { kind, subject, cause, remedy } => {
+                let condition = Condition::new(*kind, subject.of_type.named(&subject.name), cause).remedy(remedy);
+                let service = (subject.of_type == SubjectType::Service).then_some(&subject.name);
+                self.failing(condition, service).severity(Severity::Warning)
+            }
             Symptom::Forward { name: target, error } => {
                 Condition::new(Kind::ForwardFailing, SubjectType::Forward.named(target), &format!("{name}: {error}"))
                     .remedy("repair the target or add it again; details: shoal forward ls")
@@ -136,6 +141,12 @@ impl Diagnosis<'_> {
             Symptom::ConsulApi { error } => {
                 about(node, Kind::ConsulApiFailing, &format!("Consul's API on {name}: {error}"))
                     .remedy("stop the program that has the port, or choose another: shoal mesh up --consul IP:PORT")
+            }
+            Symptom::VolumeServer { server, volumes } => {
+                let cause = format!("the NFS server {server} does not answer {name}, which mounts {volumes} from it");
+                about(node, Kind::VolumeServerAway, &cause)
+                    .severity(Severity::Critical)
+                    .remedy("repair the server or the network; containers that use these volumes continue by themselves")
             }
             Symptom::Gelf { error } => about(node, Kind::GelfFailing, &format!("GELF on {name}: {error}"))
                 .remedy(&format!("correct that, or choose another address on {name}: shoal mesh up --gelf IP:PORT")),

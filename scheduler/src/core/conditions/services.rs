@@ -80,6 +80,7 @@ impl Diagnosis<'_> {
         if known.service.spec.schedule.is_none() && !found.iter().any(Condition::is_problem) {
             found.extend(self.restarts(known));
         }
+        found.extend(self.standbys(known));
         found.extend(self.scaling(known));
         found.extend(self.out_of_memory(known));
         found.extend(self.rebalancing(known));

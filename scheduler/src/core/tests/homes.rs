@@ -208,6 +208,30 @@ fn nothing_runs_while_the_data_is_moved_and_then_it_runs_at_the_new_home() {
 }
 
 #[test]
+fn a_replica_runs_and_restarts_on_its_drained_home_until_the_first_copy_has_ended() {
+    let mut sim = Sim::new(3, 3);
+    let home = settled(&mut sim);
+    let next = (home + 1) % 3;
+    let row = sim.homes["data/0"].clone();
+    let first = format!("{:?}", sim.running);
+    sim.put_home(VolumeHome { moving_to: Some(id(next)), is_copying: true, ..row.clone() });
+    sim.run(100);
+    let drain = NodePolicy { v: 1, availability: Availability::Drain, ..NodePolicy::default() };
+    sim.broadcast(|_| Event::Policy(id(home), Some(drain.clone())));
+    sim.run(60_000);
+    assert_eq!(format!("{:?}", sim.running), first);
+    sim.put_service(with_volume("a:2", 1), 2, Some(with_volume("a:1", 1)));
+    sim.run(60_000);
+    assert!(sim.on_node(home) == 1 && format!("{:?}", sim.running) != first);
+    sim.put_home(VolumeHome { moving_to: Some(id(next)), ..row.clone() });
+    sim.run(900);
+    assert!(sim.running.is_empty(), "the only replica does not wait for the routes");
+    sim.put_home(VolumeHome { node: id(next), ..row });
+    sim.run(10_000);
+    assert_eq!((sim.on_node(next), sim.running.len()), (1, 1));
+}
+
+#[test]
 fn given_up_data_is_not_used_when_its_node_returns() {
     let mut sim = Sim::new(3, 4);
     let home = settled(&mut sim);

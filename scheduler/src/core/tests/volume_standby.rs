@@ -1,0 +1,244 @@
+//! Tests the choice, removal and promotion of standby copies, and the return of a replaced home.
+
+use super::homes::{restart, with_volume};
+use super::*;
+use crate::condition::Kind;
+use crate::core::volume_standby::{PromotionError, Refusals, promoted, supersedes};
+use service::{PartitionClass, PartitionPolicy, StandbyCopy, StandbyOrigin, StandbyPolicy, StandbyRow};
+
+fn with_standby() -> ServiceSpec {
+    ServiceSpec { standby: Some(StandbyPolicy { every_ms: 5_000, max_loss_ms: None }), ..with_volume("a:1", 1) }
+}
+
+/// A mesh whose service runs on `home`, with a copy on `holder`.
+struct Case {
+    sim: Sim,
+    home: usize,
+    holder: usize,
+    row: StandbyRow,
+}
+
+impl Case {
+    fn new() -> Self {
+        let mut sim = Sim::new(4, 1);
+        sim.put_service(with_standby(), 1, None);
+        sim.run(10_000);
+        let home = index(&sim.homes["data/0"].node);
+        let row = sim.cores[home].as_ref().unwrap().renewals().remove(0).row;
+        let mut case = Self { sim, home, holder: 0, row };
+        case.holder = case.target().unwrap();
+        case.row.target = Some(id(case.holder));
+        case.publish(case.row.clone());
+        case.copy_to(case.holder, 3);
+        case
+    }
+
+    fn core(&self, n: usize) -> &Core {
+        self.sim.cores[n].as_ref().unwrap()
+    }
+
+    fn send(&mut self, event: &Event) {
+        self.sim.broadcast(|_| event.clone());
+        self.sim.run(1);
+    }
+
+    fn publish(&mut self, row: StandbyRow) {
+        self.send(&Event::VolumeStandby(row.node.clone(), row.key(), Some(Box::new(row))));
+    }
+
+    fn origin(&self, serial: u64) -> StandbyOrigin {
+        StandbyOrigin { since_ms: self.sim.homes["data/0"].since_ms, serial }
+    }
+
+    fn copy_to(&mut self, n: usize, serial: u64) {
+        let copy =
+            StandbyCopy { origin: self.origin(serial), as_of_ms: self.sim.now, uptime_ms: 1_000, boot: "b".into() };
+        self.publish(StandbyRow { node: id(n), target: None, copy: Some(copy), ..self.row.clone() });
+    }
+
+    fn target(&self) -> Result<usize, crate::core::volume_standby::TargetError> {
+        self.core(self.home).standby_target(&self.row, &Refusals::new(), self.sim.now).map(|node| index(&node))
+    }
+
+    fn set_liveness(&mut self, n: usize, liveness: NodeLiveness) {
+        for other in (0..self.sim.cores.len()).filter(|other| *other != n) {
+            self.sim.at(self.sim.now, Due::Event(other, Box::new(Event::Member { node: id(n), liveness })));
+        }
+        self.sim.run(1);
+    }
+
+    fn third(&self) -> usize {
+        (0..4).find(|n| ![self.home, self.holder].contains(n)).unwrap()
+    }
+
+    fn kinds(&self) -> Vec<Kind> {
+        self.core(self.third()).service_conditions("web", self.sim.now).iter().map(|each| each.kind).collect()
+    }
+
+    /// Promotes the copy, and tells all nodes but the home. Returns the new record.
+    fn promote(&mut self) -> VolumeHome {
+        let plan = self.core(self.holder).promotion("data", None, self.sim.now).unwrap();
+        let after = promoted(&plan.homes[0], &id(self.holder), 0);
+        for n in (0..4).filter(|n| *n != self.home) {
+            self.sim.at(self.sim.now, Due::Event(n, Box::new(Event::Home(Box::new(after.clone())))));
+        }
+        self.sim.run(1);
+        after
+    }
+}
+
+#[test]
+fn the_holder_is_at_another_site_and_stays_until_it_is_drained_or_long_down() {
+    let mut case = Case::new();
+    let holder = case.holder;
+    assert_ne!(case.home % 2, holder % 2);
+    case.set_liveness(holder, NodeLiveness::Down);
+    assert!(case.target().unwrap_err().to_string().contains("does not answer"));
+    case.sim.run(121_000);
+    assert_eq!(case.target(), Ok((holder + 2) % 4));
+    case.set_liveness(holder, NodeLiveness::Alive);
+    assert_eq!(case.target(), Ok(holder));
+    let drain = NodePolicy { availability: Availability::Drain, ..NodePolicy::default() };
+    for n in [holder, (holder + 2) % 4] {
+        case.send(&Event::Policy(id(n), Some(drain.clone())));
+    }
+    assert_eq!(case.target(), Ok((case.home + 2) % 4), "the home's site is better than none");
+}
+
+#[test]
+fn a_copy_is_removed_only_while_the_home_has_the_data() {
+    let mut case = Case::new();
+    let obsolete = |case: &Case| case.core(case.holder).obsolete_standbys().len();
+    assert_eq!(obsolete(&case), 0);
+    case.sim.put_service(ServiceSpec { mode: Mode::Replicated { replicas: 0 }, ..with_standby() }, 2, None);
+    case.sim.run(5_000);
+    assert_eq!(obsolete(&case), 0, "a service that is scaled to zero keeps its copy");
+    case.copy_to(case.third(), 4);
+    assert_eq!((obsolete(&case), case.core(case.third()).obsolete_standbys().len()), (1, 0));
+    case.send(&Event::ServiceGone("web".to_owned()));
+    assert_eq!(case.core(case.third()).obsolete_standbys().len(), 1);
+    case.set_liveness(case.home, NodeLiveness::Down);
+    assert_eq!((obsolete(&case), case.core(case.third()).obsolete_standbys().len()), (0, 0));
+}
+
+#[test]
+fn older_data_and_a_replaced_home_do_not_overwrite_a_copy() {
+    let mut case = Case::new();
+    let check = |case: &Case, serial| case.core(case.holder).check_renewal(&case.row, case.origin(serial));
+    assert_eq!((check(&case, 3), check(&case, 9)), (Ok(()), Ok(())));
+    assert!(check(&case, 2).unwrap_err().to_string().contains("older than its standby"));
+    case.set_liveness(case.home, NodeLiveness::Down);
+    case.promote();
+    assert!(check(&case, 9).unwrap_err().to_string().contains("is not the home"));
+}
+
+#[test]
+fn an_automatic_promotion_needs_a_proven_bound() {
+    let mut case = Case::new();
+    let held = case.core(case.holder).own_standby_rows().next().unwrap().clone();
+    let due = |case: &Case| case.core(case.holder).automatic_promotion(&held, case.sim.now).map(Result::unwrap);
+    let intact = case.core(case.holder).promotion("data", None, 0);
+    assert!(matches!(intact, Err(PromotionError::HomeIntact { .. })) && due(&case).is_none());
+    case.sim.kill(case.home);
+    case.sim.run(1_000);
+    assert!(due(&case).is_none(), "the service sets no bound");
+    assert!(case.core(case.holder).volume_waits("web")[0].remedy().contains("shoal volume promote data"));
+    let standby = Some(StandbyPolicy { every_ms: 5_000, max_loss_ms: Some(30_300) });
+    let partition = PartitionPolicy::of(PartitionClass::Single);
+    case.sim.put_service(ServiceSpec { standby, partition, ..with_standby() }, 2, None);
+    case.sim.run(1_000);
+    assert!(due(&case).unwrap().check_loss("b", 2_000).unwrap_err().to_string().contains("without a lease"));
+    let old = case.core(case.holder).instances().next().unwrap().id.clone();
+    case.send(&Event::InstanceGone { node: id(case.home), id: old });
+    let plan = due(&case).unwrap();
+    assert_eq!(plan.check_loss("b", 31_000), Ok(()));
+    assert!(plan.check_loss("b", 31_001).unwrap_err().to_string().contains("could exceed"), "clocks may drift by 1 %");
+    assert!(plan.check_loss("other", 2_000).unwrap_err().to_string().contains("rebooted"));
+}
+
+#[test]
+fn a_replaced_home_gets_no_traffic_and_keeps_its_data_aside() {
+    let mut case = Case::new();
+    let home = case.home;
+    let holder = case.holder;
+    let before = case.sim.homes["data/0"].clone();
+    let serves = |case: &Case| case.core(case.third()).instances().any(|row| row.node == id(home) && row.works());
+    case.sim.reachable = Box::new(move |from, to| from != home && to != home);
+    case.set_liveness(home, NodeLiveness::Down);
+    let after = case.promote();
+    assert!(supersedes(&after, &before) && after.is_promoted() && after.since_ms > before.since_ms);
+    assert!(!serves(&case) && case.sim.on_node(home) == 1, "it still runs, because the home knows nothing");
+    case.send(&Event::Home(Box::new(before.clone())));
+    assert!(!serves(&case), "a later write of the former home does not undo the promotion");
+    assert_eq!(case.core(holder).outdated_homes(), [(before.clone(), after.clone())]);
+    let moved = VolumeHome { node: id(case.third()), since_ms: before.next_since(case.sim.now), ..before };
+    case.sim.at(case.sim.now, Due::Event(holder, Box::new(Event::Home(Box::new(moved.clone())))));
+    case.sim.run(1);
+    assert_eq!(case.core(holder).outdated_homes(), [(moved, after.clone())], "nor does a move that it has ended");
+
+    case.send(&Event::Home(Box::new(after.clone())));
+    assert_eq!(case.core(holder).outdated_homes(), []);
+    case.sim.homes.insert("data/0".to_owned(), after);
+    case.sim.run(20_000);
+    assert!(case.sim.running.is_empty() && case.core(holder).confirmations().is_empty(), "the copy is no volume yet");
+    let unfinished = case.core(holder).unfinished_promotions().remove(0);
+    case.send(&Event::VolumeStandby(id(holder), unfinished.row.key(), None));
+    case.send(&Event::HomeConfirmed(case.core(holder).confirmations().remove(0).instance));
+    case.sim.run(5_000);
+    assert_eq!((case.sim.on_node(holder), case.sim.running.len()), (1, 1));
+    assert!(matches!(case.core(holder).promotion("data", None, 0), Err(PromotionError::AlreadyPromoted { .. })));
+    assert_eq!(case.core(home).superseded_volumes().len(), 1);
+    case.set_liveness(holder, NodeLiveness::Down);
+    assert!(case.core(home).superseded_volumes().is_empty(), "the old data may be needed again");
+}
+
+#[test]
+fn a_home_that_fails_while_it_moves_to_the_holder_is_replaced() {
+    let mut case = Case::new();
+    let moving = VolumeHome { moving_to: Some(id(case.holder)), is_copying: true, ..case.sim.homes["data/0"].clone() };
+    case.send(&Event::Home(Box::new(moving)));
+    case.set_liveness(case.home, NodeLiveness::Down);
+    assert_eq!(case.promote().moving_to, None);
+}
+
+#[test]
+fn a_later_move_from_a_once_replaced_home_supersedes_nothing() {
+    let mut case = Case::new();
+    let replaced = promoted(&case.sim.homes["data/0"], &id(case.holder), 0);
+    let back = crate::home::adopt(&replaced, &id(case.home), 0);
+    assert!(back.since_ms > replaced.since_ms, "the clock is behind");
+    case.send(&Event::Home(Box::new(VolumeHome { node: id(case.third()), since_ms: back.next_since(0), ..back })));
+    assert_eq!(case.core(case.home).superseded_volumes(), []);
+}
+
+#[test]
+fn a_restarted_home_asks_before_it_starts_the_replica() {
+    let mut case = Case::new();
+    case.sim.kill(case.home);
+    case.sim.run(5_000);
+    restart(&mut case.sim, case.home);
+    case.publish(case.row.clone());
+    case.sim.run(30_000);
+    assert!(case.sim.running.is_empty());
+    let conditions = case.core(case.home).service_conditions("web", case.sim.now);
+    assert!(conditions.iter().any(|each| each.kind == Kind::HomeUnconfirmed), "{conditions:?}");
+    let confirmation = case.core(case.home).confirmations().remove(0);
+    let others: BTreeSet<NodeId> = confirmation.peers[1..].iter().cloned().collect();
+    assert!(confirmation.is_enough(&[id(case.holder)].into()) && confirmation.is_enough(&others));
+    assert!(!confirmation.is_enough(&[id(case.third())].into()), "half of the members are no majority");
+    case.send(&Event::HomeConfirmed(confirmation.instance));
+    case.sim.run(5_000);
+    assert_eq!(case.sim.on_node(case.home), 1);
+}
+
+#[test]
+fn a_late_failing_or_missing_copy_is_a_condition() {
+    let mut case = Case::new();
+    assert_eq!(case.kinds(), []);
+    case.sim.run(71_000);
+    assert_eq!(case.kinds(), [Kind::StandbyLate]);
+    case.publish(StandbyRow { problem: Some("the disk is full".to_owned()), ..case.row.clone() });
+    assert_eq!(case.kinds(), [Kind::StandbyFailing]);
+    case.send(&Event::VolumeStandby(id(case.holder), case.row.key(), None));
+    assert_eq!(case.kinds(), [Kind::StandbyMissing]);
+}
