@@ -19,6 +19,18 @@ pub fn start_writeback(file: BorrowedFd<'_>) {
     unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, libc::SYNC_FILE_RANGE_WRITE) };
 }
 
+/// Writes a file's dirty pages to disk and waits for them. Unlike `fsync`, this does not flush the
+/// disk's cache or the journal, so it costs nothing for a clean file.
+pub fn write_back(file: BorrowedFd<'_>) -> io::Result<()> {
+    let flags = libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WRITE | libc::SYNC_FILE_RANGE_WAIT_AFTER;
+    // SAFETY: the call takes only integers, and the descriptor is borrowed for its duration.
+    if unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, flags) } == 0 {
+        Ok(())
+    } else {
+        Err(io::Error::last_os_error())
+    }
+}
+
 /// Gives the calling thread its own file descriptor table, containing only stdin, stdout, stderr
 /// and `keep`. The limit on open files then applies to this thread separately.
 ///

@@ -6,10 +6,11 @@
 //! - `resolver FOLDER`: serve DNS for one network ([`network::host`]).
 //! - `--init`: act as the init process inside a container (`run --init`).
 //! - `guard PID`: kill a container when its lease ends.
+//! - `freeze CGROUP LIMIT MODE`: keep a container frozen while its volumes are captured.
 //! - `hold-namespaces`: keep a user namespace alive.
 //! - `hold-console`: keep the terminal of an exec open after its client has exited.
 
-use engine::host::monitor::guard;
+use engine::host::monitor::{freeze, guard};
 use engine::host::process::{MONITOR_OOM_SCORE, protect_from_oom};
 use engine::host::terminal::holder;
 use std::ffi::OsString;
@@ -40,6 +41,9 @@ fn command(arguments: &[OsString]) -> u8 {
     }
     if arguments.first().is_some_and(|first| first == guard::VERB) {
         return end(guard::main(&arguments[1..]));
+    }
+    if arguments.first().is_some_and(|first| first == freeze::VERB) {
+        return end(freeze::main(&arguments[1..]));
     }
     protect_from_oom(MONITOR_OOM_SCORE);
     end(engine::host::monitor::main(arguments))

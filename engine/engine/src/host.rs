@@ -1,6 +1,7 @@
 //! All operating system access of this crate: files, processes, sockets and the clock.
 
 pub mod apparmor;
+pub mod backup_timer;
 pub mod cdi;
 pub mod cgroup;
 pub mod clock;

@@ -22,6 +22,9 @@ pub const MOVED: &str = "shoal.moved-to";
 /// The label key set on the old local copy of a volume that has moved to another node. The value is
 /// the time of the move in Unix milliseconds.
 pub const MOVED_AT: &str = "shoal.moved-at";
+/// The label key set on the data of a former home after a standby copy was promoted. The value is
+/// the name of the new home. No `volume prune` removes such a volume.
+pub const SUPERSEDED: &str = "shoal.superseded-by";
 /// The infix used to rename the old local copy of a volume that has moved to another node, as in
 /// `data.moved-2026-12-20`.
 pub const RETIRED: &str = ".moved-";
@@ -58,7 +61,7 @@ impl Volume {
     /// Returns true if `volume prune` must keep the volume, because it belongs to a cluster service
     /// or is the old local copy of a volume that moved to another node.
     pub fn is_kept(&self) -> bool {
-        self.labels.contains_key(SERVICE) || self.labels.contains_key(MOVED)
+        [SERVICE, MOVED, SUPERSEDED].into_iter().any(|key| self.labels.contains_key(key))
     }
 }
 
@@ -90,6 +93,9 @@ pub enum Error {
         /// The destination of the move or copy.
         to: String,
     },
+    /// The server of an NFS volume does not answer.
+    #[error("failed to mount volume {name}: the NFS server {server} does not answer: {source}")]
+    ServerAway { name: String, server: std::net::SocketAddr, source: io::Error },
     /// The request is invalid.
     #[error("{reason}")]
     Invalid { reason: String },

@@ -96,6 +96,10 @@ impl<'a> Template<'a> {
             .as_ref()
             .map(|source| source.project.container_name(self.service, number))
             .unwrap_or_default();
+        // The replicas share their named volumes, so only the first one backs them up.
+        if number != 1 {
+            config.annotations.remove(container::BACKUP_ANNOTATION);
+        }
         config.labels.insert(labels::NUMBER.to_owned(), number.to_string());
         config.labels.insert(labels::ONE_OFF.to_owned(), "False".to_owned());
         config
@@ -109,6 +113,7 @@ impl<'a> Template<'a> {
         config.labels.insert(labels::SLUG.to_owned(), slug);
         config.labels.insert(labels::ONE_OFF.to_owned(), "True".to_owned());
         config.labels.remove(routes::declared::LABEL);
+        config.annotations.remove(container::BACKUP_ANNOTATION);
         config
     }
 

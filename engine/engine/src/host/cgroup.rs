@@ -4,6 +4,7 @@
 //! point.
 
 pub mod counters;
+pub(crate) mod freezer;
 pub mod limits;
 
 use std::fs;

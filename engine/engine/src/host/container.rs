@@ -2,6 +2,7 @@
 //! implemented in `container/`.
 
 mod attach;
+mod capture;
 mod commit;
 mod connect;
 mod copy;
@@ -24,6 +25,7 @@ mod prepare;
 mod prune;
 mod read;
 mod remove;
+mod replace;
 mod sandbox;
 mod security;
 mod slots;
@@ -34,6 +36,7 @@ mod template;
 mod top;
 
 pub use attach::{AttachEnd, AttachOptions, own_streams, proxy, stdin_is_terminal};
+pub use capture::HeldVolumes;
 pub use commit::CommitOptions;
 pub use copy::staged::StagedCopy;
 pub use copy::{CopyOptions, PathStat, UnpackOptions};
@@ -417,7 +420,7 @@ fn lock_file(folder: &Path) -> io::Result<Flock<fs::File>> {
 
 /// Locates a helper program: first by the environment variable, then next to this executable, then
 /// in `PATH`.
-fn helper(program: &'static str, variable: &'static str) -> Result<PathBuf, EngineError> {
+pub fn helper(program: &'static str, variable: &'static str) -> Result<PathBuf, EngineError> {
     if let Some(path) = std::env::var_os(variable).filter(|path| !path.is_empty()) {
         return Ok(PathBuf::from(path));
     }

@@ -4,11 +4,16 @@
 //! `volume.json` and the volume's files in `_data`, unless driver options select other storage.
 
 mod content;
+mod hold;
 pub mod local;
 mod mount;
+mod nfs;
+mod replace;
+mod standby;
 mod unpack;
 
 pub use content::Usage;
+pub(crate) use hold::Hold;
 
 use crate::container::record::Record;
 use crate::host::copy;
@@ -278,6 +283,7 @@ impl Volumes {
     /// Removes what interrupted commands left behind: half-created volumes, half-removed volumes,
     /// and temporary files of volume transfers that are more than a week old.
     pub fn sweep(&self) -> Result<(), Error> {
+        snapshot::sweep(self.staging());
         let Ok(entries) = fs::read_dir(&self.data) else { return Ok(()) };
         for entry in entries.flatten() {
             let name = entry.file_name();

@@ -25,7 +25,7 @@
 //!   Pausing is rejected during that period. A `Stop`, a terminating signal or an expired
 //!   `--timeout` prevents a restart. A `Stop` during a start kills the process as soon as it runs.
 //! - Health probes run at the intervals given by [`crate::container::health`]. A probe's timeout is
-//!   suspended while the container is paused.
+//!   suspended while the container is paused, and from a `Freeze` until its `Resumed`.
 //!
 //! [`State`] is saved on every status change. If the monitor is killed, the monitor of another
 //! container notices and runs `container cleanup`. That command stops the container and, if the
@@ -130,14 +130,14 @@ impl Core {
                 }
                 self.reply(client, Reply::Done);
             }
-            Event::Paused { client } => self.paused(now, client),
+            Event::Paused { client } => self.paused(client),
             Event::Resumed { client } => {
                 self.freezers.retain(|freezer| *freezer != client);
-                self.set_activity(now, Activity::Running);
+                self.set_activity(Activity::Running);
                 self.reply(client, Reply::Done);
             }
             Event::Thawed => {
-                if self.set_activity(now, Activity::Running) == Some(Activity::Paused) {
+                if self.set_activity(Activity::Running) == Some(Activity::Paused) {
                     self.emit("unpause", &[]);
                 }
             }
@@ -160,6 +160,15 @@ impl Core {
             Event::WriteFailed { message } => self.state.error = message,
         }
         self.state.status = self.status();
+        let is_frozen = self.is_frozen();
+        if let RunState::Alive(Run { probing: Some(probing), .. }) = &mut self.life {
+            probing.freeze(now.clock, is_frozen);
+        }
+    }
+
+    /// Returns true if the container is paused, or if a client may have frozen it for a moment.
+    fn is_frozen(&self) -> bool {
+        !self.freezers.is_empty() || matches!(&self.life, RunState::Alive(run) if run.activity == Activity::Paused)
     }
 
     /// Returns the next action to execute.
@@ -173,7 +182,7 @@ impl Core {
             RunState::Created | RunState::Starting | RunState::Ended => None,
             RunState::Restarting { due } => Some(*due),
             RunState::Alive(run) => {
-                let probe = run.probing.as_ref().and_then(|probing| probing.due(run.activity == Activity::Paused));
+                let probe = run.probing.as_ref().and_then(|probing| probing.due(self.is_frozen()));
                 [run.kill_at, run.expires, probe].into_iter().flatten().min()
             }
         }
@@ -354,10 +363,9 @@ impl Core {
     /// and on cgroup v1 cannot even be killed.
     fn send(&mut self, signal: i32) {
         self.actions.push_back(Action::Signal(signal));
-        let is_paused = matches!(&self.life, RunState::Alive(run) if run.activity == Activity::Paused);
         // Resume the container if it is paused, and also if a client has announced that it is about
         // to pause it. That client may have done so already without telling us yet.
-        if is_paused || !self.freezers.is_empty() {
+        if self.is_frozen() {
             self.actions.push_back(Action::Thaw);
         }
     }
@@ -366,23 +374,20 @@ impl Core {
         self.send(SIGKILL);
     }
 
-    fn paused(&mut self, now: Now, client: ClientId) {
+    fn paused(&mut self, client: ClientId) {
         if matches!(&self.life, RunState::Alive(run) if run.kill_at.is_some()) {
             self.actions.push_back(Action::Thaw);
             return self.reply(client, Reply::Refused { message: "is being stopped".into() });
         }
-        self.set_activity(now, Activity::Paused);
+        self.set_activity(Activity::Paused);
         self.reply(client, Reply::Done);
     }
 
     /// Sets whether the container is running or paused, and returns the previous value. Returns
     /// `None` if the container has no process.
-    fn set_activity(&mut self, now: Now, activity: Activity) -> Option<Activity> {
+    fn set_activity(&mut self, activity: Activity) -> Option<Activity> {
         let RunState::Alive(run) = &mut self.life else { return None };
         let before = std::mem::replace(&mut run.activity, activity);
-        if let Some(probing) = &mut run.probing {
-            probing.freeze(now.clock, activity == Activity::Paused);
-        }
         self.save(Durable::No);
         Some(before)
     }

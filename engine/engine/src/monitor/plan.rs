@@ -86,6 +86,8 @@ pub struct Plan {
     pub takes_over: bool,
     /// The command line that releases mounts, addresses and files after the final exit.
     pub cleanup: Vec<String>,
+    /// The command line that makes the backups that are due. Empty without a backup policy.
+    pub backup: Vec<String>,
     /// The setup for sampling and for keeping rotated logs. `None` turns both off.
     pub observe: Option<crate::observe::Setup>,
 }

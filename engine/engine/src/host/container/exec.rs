@@ -3,6 +3,7 @@
 //! A foreground `exec` calls the OCI runtime directly. `exec --detach` asks the container's monitor
 //! process to call it. Docker's API uses exec instances instead; see `exec/instance.rs`.
 
+mod hook;
 mod instance;
 mod pipes;
 mod supervisor;
@@ -141,6 +142,7 @@ impl Engine {
         let mut command = self.runtime_process()?;
         command.arg("--log").arg(folder.join("log")).args(["--log-format", "json"]);
         command.args(["exec", "--process"]).arg(folder.join("process.json"));
+        command.args(crate::host::monitor::freeze::exec_arguments(&container.run));
         command.current_dir(&container.run);
         Ok(command)
     }

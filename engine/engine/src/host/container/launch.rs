@@ -401,8 +401,9 @@ impl Engine {
     ) -> Result<Plan, EngineError> {
         let record = &container.record;
         let config = &record.config;
-        let mut cleanup = self.own_command()?;
-        cleanup.extend(["container".to_owned(), "cleanup".to_owned(), record.id.clone()]);
+        let own = self.own_command()?;
+        let command = |verb: &str| [&own[..], &["container", verb, &record.id].map(str::to_owned)].concat();
+        let has_backups = config.annotations.contains_key(container::BACKUP_ANNOTATION);
         let mut plan = Plan {
             version: PLAN_VERSION,
             id: record.id.clone(),
@@ -440,7 +441,8 @@ impl Engine {
             bridges: self.networks().rootless_netns().unwrap_or_default(),
             joins: self.joins(config)?,
             takes_over: container.state.status == Status::Restarting,
-            cleanup,
+            cleanup: command("cleanup"),
+            backup: if has_backups { command("backup") } else { Vec::new() },
             observe: self.observe_setup(),
         };
         plan.take_ports(attachments);

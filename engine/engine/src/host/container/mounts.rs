@@ -83,7 +83,11 @@ impl Engine {
         for mount in config.mounts.iter().filter(|mount| mount.kind == MountKind::Volume && !mount.no_copy) {
             wanted.push((mount, volumes.find(&mount.source)?));
         }
-        let has_files = |volume| fs::read_dir(volumes.path(volume)).is_ok_and(|mut files| files.next().is_some());
+        // A volume on a file server is read only after `prepare` has found that the server answers.
+        let has_files = |volume| {
+            !volumes.is_elsewhere(volume)
+                && fs::read_dir(volumes.path(volume)).is_ok_and(|mut files| files.next().is_some())
+        };
         if locked.is_active() || (config.workdir.is_empty() && wanted.iter().all(|(_, volume)| has_files(volume))) {
             return Ok(());
         }

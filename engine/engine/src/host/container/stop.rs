@@ -248,7 +248,9 @@ impl Engine {
         timeout_ms: Option<u64>,
     ) -> Result<i32, EngineError> {
         let Some(handle) = container.state.process.open() else { return Ok(libc::SIGKILL) };
-
+        if container.state.status == Status::Running {
+            self.thaw_leftover(container);
+        }
         if is_graceful {
             if container.state.status == Status::Paused {
                 self.runtime_command(container, "resume")?;

@@ -134,6 +134,7 @@ struct Monitor {
     ring: Ring,
     execs: Execs,
     sampler: Sampler,
+    backups: super::backups::Backups,
 }
 
 impl Monitor {
@@ -169,6 +170,7 @@ impl Monitor {
             ring: Ring::default(),
             execs: Execs::default(),
             sampler: Sampler::default(),
+            backups: Default::default(),
         };
         monitor.connect(launcher).map_err(step("connect to the launching command"))?;
         Ok(monitor)
@@ -427,6 +429,7 @@ impl Monitor {
                 self.oom = Oom::watch(&self.plan.cgroup);
                 self.names.refresh(&self.plan);
                 self.sampler.started(&self.plan, self.core.state().earlier_oom_kills);
+                self.backups.started(&self.plan);
                 self.feed();
                 Event::Started(process)
             }
@@ -557,6 +560,9 @@ impl Monitor {
         }
         if is_due(self.sampler.due()) {
             self.sampler.tick(&self.plan, self.child.as_ref().map(|child| child.process.pid));
+        }
+        if is_due(self.backups.due) {
+            self.backups.tick(&self.plan);
         }
         if is_due(self.core.poll_timeout()) {
             self.dispatch(Event::Tick);

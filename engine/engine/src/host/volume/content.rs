@@ -24,7 +24,7 @@ use text::time::{Nanos, rfc3339};
 /// another node. It contains the name of the destination node.
 const LEAVING: &str = "leaving";
 /// Name of the file in a volume's directory that is locked while the volume is being exported.
-const READING: &str = "reading";
+pub(super) const READING: &str = "reading";
 /// Name of the marker file in a volume that was received from another node and has not been used
 /// yet. The file contains the identifier that the sending node gave to the transferred data.
 const ARRIVED: &str = "arrived";
@@ -134,7 +134,7 @@ impl Volumes {
         let mark = File::open(self.data.join(name).join(READING));
         if mark.is_ok_and(|mark| matches!(mark.try_lock(), Err(fs::TryLockError::WouldBlock))) {
             return Some(Error::Invalid {
-                reason: format!("volume {name} is being exported or copied: wait until that ends"),
+                reason: format!("volume {name} is being exported, copied or backed up: wait until that ends"),
             });
         }
         self.is_importing(name).then(|| importing(name))
@@ -146,7 +146,7 @@ impl Volumes {
         mark.is_ok_and(|mark| matches!(mark.try_lock(), Err(fs::TryLockError::WouldBlock)))
     }
 
-    fn unmount_unused(&self, volume: &Volume) -> Result<(), Error> {
+    pub(super) fn unmount_unused(&self, volume: &Volume) -> Result<(), Error> {
         if self.users(&volume.name)?.is_empty() { self.unmount(volume) } else { Ok(()) }
     }
 
@@ -173,6 +173,29 @@ impl Volumes {
             nix::unistd::syncfs(File::open(draft)?).map_err(io::Error::from)
         })?;
         Ok(volume)
+    }
+
+    /// Like [`Self::install`], but takes the content by renaming the durable directory `content`,
+    /// which must be below [`Self::mirrors`].
+    pub fn install_folder(
+        &self,
+        name: &str,
+        labels: &BTreeMap<String, String>,
+        mark: &str,
+        content: &Path,
+    ) -> Result<(), Error> {
+        check_name(name)?;
+        self.write_new(&self.described(name, labels, &BTreeMap::new(), ""), |draft| {
+            fs::write(draft.join(ARRIVED), mark)?;
+            fs::rename(content, draft.join("_data"))?;
+            File::open(draft.join(ARRIVED))?.sync_all()?;
+            kernel::file::sync_folder(draft)
+        })
+    }
+
+    /// Returns the directory for this host's copies of other hosts' volumes.
+    pub fn mirrors(&self) -> std::path::PathBuf {
+        self.data.join(".mirrors")
     }
 
     /// For a volume received from another host, returns the identifier that [`Self::install`]
@@ -227,6 +250,13 @@ impl Volumes {
             .ok()
     }
 
+    /// Returns the time since which a volume has been marked as moving without a break.
+    pub fn leaving_since(&self, name: &str) -> Option<u128> {
+        let marker =
+            fs::metadata(self.data.join(name).join(LEAVING)).or_else(|_| fs::metadata(self.markers.join(name)));
+        Some(marker.ok()?.modified().ok()?.duration_since(std::time::UNIX_EPOCH).ok()?.as_nanos())
+    }
+
     /// Records that a container is about to use a volume. Fails if the volume is being moved.
     pub(super) fn begin_use(&self, name: &str) -> Result<(), Error> {
         self.begin_change(name)?;
@@ -258,17 +288,23 @@ impl Volumes {
             return self.finish_retiring(name, to).map(|()| name.to_owned());
         }
         let lock = self.lock(name)?;
-        let day = rfc3339(kernel::time::now());
-        let first = format!("{name}{RETIRED}{}", day.get(..10).unwrap_or("earlier"));
-        let next = |number: usize| if number == 1 { first.clone() } else { format!("{first}-{number}") };
-        let free = (1..=MOVES_MAX).map(next).find(|new| !self.data.join(new).exists());
-        let new = free.ok_or_else(|| Error::Invalid { reason: format!("too many volumes are called {first}") })?;
-        check_name(&new)?;
+        let new = self.dated_name(name, RETIRED)?;
         fs::rename(self.data.join(name), self.data.join(&new)).step(|| format!("rename volume {name} to {new}"))?;
         // This marker exists only if the data disk could not store it.
         let _ = fs::rename(self.markers.join(name), self.markers.join(&new));
         drop(lock);
         self.finish_retiring(&new, to)?;
+        Ok(new)
+    }
+
+    /// Returns an unused name of the form `NAME` `INFIX` `DATE[-N]`.
+    pub(super) fn dated_name(&self, name: &str, infix: &str) -> Result<String, Error> {
+        let day = rfc3339(kernel::time::now());
+        let first = format!("{name}{infix}{}", day.get(..10).unwrap_or("earlier"));
+        let next = |number: usize| if number == 1 { first.clone() } else { format!("{first}-{number}") };
+        let free = (1..=MOVES_MAX).map(next).find(|new| !self.data.join(new).exists());
+        let new = free.ok_or_else(|| Error::Invalid { reason: format!("too many volumes are called {first}") })?;
+        check_name(&new)?;
         Ok(new)
     }
 

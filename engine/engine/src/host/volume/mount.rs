@@ -1,12 +1,11 @@
 //! Mounts the volumes whose driver options name a file system.
 
-use super::Volumes;
+use super::{Volumes, nfs};
 use crate::volume::options::{self, Source};
 use crate::volume::{Error, Step, Volume};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
-use std::fs;
+use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 use std::io;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 impl Volumes {
@@ -27,12 +26,21 @@ impl Volumes {
                 }
             }
             Source::Mount { kind, device, options } => {
-                let _lock = self.lock(&volume.name)?;
                 let (flags, data) = flags_and_data(&options);
                 // For NFS, resolve the server's host name in the mount options, because the kernel
                 // accepts only an IP address.
                 let data = if kind.starts_with("nfs") { resolve_address(&data) } else { data };
-                if !is_mounted(&path).step(|| format!("stat {}", path.display()))? {
+                let server = nfs::server(&data).filter(|_| kind.starts_with("nfs"));
+                let absence = server.and_then(|server| nfs::ping(server).err().map(|source| (server, source)));
+                let _lock = self.lock(&volume.name)?;
+                let is_mounted = is_mounted(&path).step(|| format!("stat {}", path.display()))?;
+                // NFS 3 can run on a port that only rpcbind knows, so leave refusals to the kernel.
+                if let Some((server, source)) = absence
+                    && (is_mounted || source.kind() != io::ErrorKind::ConnectionRefused)
+                {
+                    return Err(Error::ServerAway { name: volume.name.clone(), server, source });
+                }
+                if !is_mounted {
                     // Leave the options out of the error, because they can hold a password.
                     mount(Some(device.as_str()), &path, Some(kind.as_str()), flags, Some(data.as_str()))
                         .map_err(io::Error::from)
@@ -57,10 +65,13 @@ impl Volumes {
     }
 }
 
-/// Returns true if `path` is on a different device than its parent.
-fn is_mounted(path: &Path) -> io::Result<bool> {
-    let parent = path.parent().unwrap_or(path);
-    Ok(fs::metadata(path)?.dev() != fs::metadata(parent)?.dev())
+/// Returns true if `path` is on a different device than its parent. Does not ask a file server.
+pub(super) fn is_mounted(path: &Path) -> io::Result<bool> {
+    let device = |path| {
+        let found = statx(CWD, path, AtFlags::STATX_DONT_SYNC, StatxFlags::empty());
+        found.map(|found| (found.stx_dev_major, found.stx_dev_minor))
+    };
+    Ok(device(path)? != device(path.parent().unwrap_or(path))?)
 }
 
 /// Splits mount options into the flags and data arguments of mount(2).

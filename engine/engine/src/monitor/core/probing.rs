@@ -1,7 +1,7 @@
 //! Schedules health probes and enforces their timeout. [`crate::container::health`] evaluates the
 //! results.
 
-use super::{Activity, ClientId, Core, Now, RunState};
+use super::{ClientId, Core, Now, RunState};
 use crate::container::health::{Entry, timeout_ns};
 use crate::monitor::core::{Action, Durable};
 use crate::monitor::protocol::Reply;
@@ -53,9 +53,10 @@ impl Probing {
 impl Core {
     /// Starts a probe that is due, or kills one that has taken too long.
     pub(super) fn probe(&mut self, now: Now) {
+        let is_frozen = self.is_frozen();
         let (RunState::Alive(run), Some(check)) = (&mut self.life, &self.config.health) else { return };
         let Some(probing) = &mut run.probing else { return };
-        if probing.due(run.activity == Activity::Paused).is_none_or(|due| due > now.clock) {
+        if probing.due(is_frozen).is_none_or(|due| due > now.clock) {
             return;
         }
         match probing {

@@ -76,6 +76,7 @@ impl Monitor {
         let mut command = super::child::runtime(&self.plan);
         command.arg("--log").arg(folder.join("log")).args(["--log-format", "json"]);
         command.args(["exec", "--detach", "--process"]).arg(folder.join("process.json"));
+        command.args(crate::host::monitor::freeze::exec_arguments(Path::new(".")));
         if tty {
             command.args(["--tty", "--console-socket"]).arg(folder.join("console"));
         }

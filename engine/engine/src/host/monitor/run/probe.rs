@@ -5,10 +5,12 @@
 use super::Monitor;
 use super::probe_scope::ProbeScope;
 use crate::container::health;
+use crate::host::monitor::freeze;
 use crate::monitor::core::Event;
 use kernel::time::now;
 use std::io;
 use std::os::fd::OwnedFd;
+use std::path::Path;
 use std::time::{Duration, Instant};
 use text::time::Nanos;
 
@@ -101,7 +103,7 @@ impl Monitor {
         self.probe_remains = None;
         let inside = ProbeScope::make(&self.plan.id, first);
         let mut command = super::child::runtime(&self.plan);
-        command.arg("exec").stdout(write).stderr(also);
+        command.arg("exec").args(freeze::exec_arguments(Path::new("."))).stdout(write).stderr(also);
         let child = command.args(inside.arguments(&self.plan.id, &argv).map_err(io::Error::other)?).spawn()?;
         let handle = kernel::process::pidfd_open(i32::try_from(child.id()).map_err(io::Error::other)?)?;
         let id = kernel::random::new_id();
