@@ -276,6 +276,7 @@ const CONTAINER: &[Command] = containers![
     command!("prune", container::prune::run(&container::prune::PruneArgs)),
     CLEANUP,
     command!("terminal", container::terminal::run(container::terminal::Args)).hidden(),
+    command!("backup", volume::backup::host::run_due(&volume::backup::host::Due)).hidden(),
     command!("scrape", container::prune::scrape(&container::prune::ScrapeArgs)).hidden(),
     command!("supervise-exec", container::exec::supervise(&container::exec::SuperviseArgs)).hidden(),
 ];
@@ -392,14 +393,21 @@ const VOLUME: &[Command] = &[
     command!("inspect", volume::inspect(&volume::Inspect)),
     command!("rm" | "remove", volume::rm(&volume::Rm)),
     command!("prune", volume::prune(&volume::Prune)),
+    command!("backup", volume::backup::backup(&volume::backup::args::Backup)),
+    command!("snapshots", volume::backup::snapshots(&volume::backup::args::Snapshots)),
+    command!("restore", volume::backup::restore(&volume::backup::args::Restore)),
+    command!("verify", volume::backup::verify(&volume::backup::args::Verify)),
+    command!("recovery-key", volume::backup::recovery_key(&volume::backup::args::RecoveryKey)),
     command!("export", volume::mesh::export(&volume::Export)),
     command!("import", volume::mesh::import(&volume::Import)),
     command!("copy", volume::mesh::copy(&volume::Copy)),
+    command!("promote", volume::promote::run(&volume::promote::Promote)),
     command!("adopt", volume::mesh::adopt(&volume::Adopt)),
 ];
 
 const SYSTEM: &[Command] = &[
     command!("df", system::df::run(&system::df::Args)),
+    command!("doctor", system::doctor::run(&system::doctor::Args)),
     command!("events", system::events::run(&system::events::Args)),
     command!("prune", system::prune(&system::PruneArgs)),
     command!("info", system::info::info(&system::info::Args)),
@@ -433,11 +441,8 @@ const MESH: &[Command] = &[
     ),
     Command::group("conflicts", "Inspect and resolve conflicts between concurrent writes", CONFLICTS),
     command!("audit", mesh::audit::run(&mesh::audit::Audit)),
-    command!("backup", mesh::backup::backup(&mesh::backup::BackupFile)).about(
-        "Back up services, secrets, configs and the key-value store to a file (for volumes, use `shoal volume export`)",
-    ),
-    command!("restore", mesh::backup::restore(&mesh::backup::BackupFile))
-        .about("Restore a backup by applying its entries to the mesh as new writes"),
+    command!("backup", mesh::backup::backup(&mesh::backup::Backup)),
+    command!("restore", mesh::backup::restore(&mesh::backup::Restore)),
     command!("doctor", mesh::doctor::run(&mesh::doctor::Doctor)),
     command!("events", mesh::status::events(&mesh::status::Events))
         .about("Stream events of this node: placements, updates, members, volumes"),

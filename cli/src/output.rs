@@ -26,6 +26,7 @@ macro_rules! eprintln {
     ($($text:tt)*) => { $crate::output::print_stderr(format_args!("{}\n", format_args!($($text)*))) };
 }
 
+pub(crate) mod backups;
 pub(crate) mod conditions;
 pub(crate) mod file;
 pub(crate) mod format;

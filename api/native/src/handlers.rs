@@ -37,6 +37,7 @@ pub(crate) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
     routes.extend(client::cluster_endpoints!(on_node));
     routes.extend(client::service_endpoints!(on_node));
     routes.extend(client::progress_endpoints!(with_progress));
+    routes.extend(client::mesh_backup_endpoints!(with_progress));
     routes.extend(client::network_endpoints!(on_node));
     routes.extend(client::notification_endpoints!(on_node));
     routes.extend(client::forwarding_endpoints!(on_node));
@@ -46,6 +47,7 @@ pub(crate) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
     routes.extend(client::route_endpoints!(on_node));
     routes.extend(client::storage_endpoints!(on_node));
     routes.extend(client::template_endpoints!(on_node));
+    routes.extend(client::volume_backup_endpoints!(on_node));
     routes.extend(client::fleet_endpoints!(on_fleet));
     routes.extend(client::host_network_endpoints!(on_fleet));
     routes.extend(client::volume_endpoints!(on_node_or_host));
@@ -246,7 +248,8 @@ mod tests {
         let recorded = "addresses alert-rules alert-inhibitions alert-receivers alert-routing alert-silences \
             api-tokens backup certificate-authority certificates commands configs conflicts consistent-kv locks lock-group \
             containers down forwards http-routes images instances jobs key-rotation kv leave members mirrors networks nodes \
-            panels proxy/settings quotas rebalance restore secrets services stacks standbys tokens volume-homes volumes";
+            panels proxy/settings quotas rebalance restore secrets services stacks standbys tokens volume-backups volume-homes \
+            volume-standbys volumes";
         // The paths that change nothing in the mesh or on a host, or only the caller's own lock.
         let harmless = "lock-releases lock-renewals proxy/explain pushes session template-data";
         for Endpoint { method, path, .. } in endpoints().filter(|endpoint| endpoint.method != "GET") {

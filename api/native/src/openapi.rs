@@ -127,11 +127,13 @@ mod tests {
         let _ = client::network_endpoints!(check);
         let _ = client::panel_endpoints!(check);
         let _ = client::progress_endpoints!(check);
+        let _ = client::mesh_backup_endpoints!(check);
         let _ = client::quota_endpoints!(check);
         let _ = client::route_endpoints!(check);
         let _ = client::service_endpoints!(check);
         let _ = client::storage_endpoints!(check);
         let _ = client::template_endpoints!(check);
+        let _ = client::volume_backup_endpoints!(check);
     }
 
     #[test]

@@ -40,6 +40,7 @@ impl Schemas {
             "node-facts": generator.subschema_for::<NodeFacts>(),
             "node-policy": generator.subschema_for::<NodePolicy>(),
             "volume-home": generator.subschema_for::<VolumeHome>(),
+            "volume-standby": generator.subschema_for::<service::StandbyRow>(),
             "address": generator.subschema_for::<FloatingAddress>(),
             "audit": public_fields(&["at_ms", "who", "from", "what"]),
             "kv": {MARK: "all"},

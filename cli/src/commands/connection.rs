@@ -6,6 +6,8 @@ use clap::Args;
 use client::{Client, Request};
 use std::time::{Duration, Instant};
 
+/// Name of the file that exists only while the node is a mesh member.
+pub(crate) const MEMBERSHIP: &str = "cluster.json";
 /// Time to wait for the node to come back after it closes an event stream.
 const BACK_WITHIN: Duration = Duration::from_secs(30);
 
@@ -41,6 +43,11 @@ impl HostFlag {
 /// Returns the state directories selected by `--root`.
 pub(crate) fn roots(global: &Global) -> Result<engine::Roots, Error> {
     Ok(engine::Roots::from_option(global.root.as_deref())?)
+}
+
+/// Returns true if this host is a member of a mesh, whether or not its node runs.
+pub(crate) fn has_joined(roots: &engine::Roots) -> bool {
+    roots.data.join("mesh").join(MEMBERSHIP).exists()
 }
 
 /// Returns a client for this host's node.

@@ -8,6 +8,7 @@ pub(super) mod doctor;
 pub(crate) mod lost;
 pub(super) mod rebalance;
 pub(super) mod recovery;
+mod repository;
 mod saved_settings;
 pub(super) mod status;
 pub(crate) mod token;

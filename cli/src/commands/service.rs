@@ -1,6 +1,7 @@
 //! The `service` commands.
 
 mod autoscale;
+mod backup;
 pub(super) mod change;
 mod container_flags;
 pub(super) mod create;
@@ -15,5 +16,6 @@ mod options;
 mod partition;
 pub(super) mod promote;
 pub(super) mod run;
+mod standby;
 pub(super) mod stats;
 pub(super) mod wait;

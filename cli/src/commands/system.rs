@@ -2,6 +2,7 @@
 
 pub(super) mod compact;
 pub(super) mod df;
+pub(super) mod doctor;
 pub(super) mod events;
 pub(super) mod info;
 pub(super) mod service;

@@ -1,6 +1,8 @@
 //! The `shoal volume` commands.
 
+pub(crate) mod backup;
 pub(crate) mod mesh;
+pub(crate) mod promote;
 
 use crate::commands::Global;
 use crate::commands::connection::HostFlag;

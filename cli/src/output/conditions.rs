@@ -1,6 +1,7 @@
 //! Prints health conditions. Every status command uses these functions.
 
 use super::now_ms;
+use client::doctor::Check;
 use scheduler::condition::{Condition, Severity};
 use std::time::Duration;
 use text::quantity::show_duration;
@@ -39,5 +40,15 @@ pub(crate) fn cell(conditions: Option<&[Condition]>) -> String {
         Some([]) => "ok".to_owned(),
         Some([first, ..]) if first.is_problem() => first.kind.to_string(),
         Some([first, ..]) => format!("ok ({})", first.kind),
+    }
+}
+
+/// Prints the checks of a `doctor` command.
+pub(crate) fn print_checks(checks: &[Check]) {
+    for check in checks {
+        println!("{} {}", if check.hint.is_none() { "ok  " } else { "BAD " }, check.what);
+        if let Some(hint) = &check.hint {
+            println!("     hint: {hint}");
+        }
     }
 }

@@ -8,6 +8,11 @@ pub(crate) fn confirmed(question: &str, yes: bool) -> Result<(), Error> {
     if yes || ask(question, "--yes")? { Ok(()) } else { Err(Error::new("nothing was done")) }
 }
 
+/// Fails unless the user confirms `question`, or has passed `--force`.
+pub(crate) fn accepted(question: &str, force: bool) -> Result<(), Error> {
+    if force || ask(question, "--force")? { Ok(()) } else { Err(Error::new("nothing was done")) }
+}
+
 /// Prints `warning` as docker does, and returns true if the user wants to continue.
 pub(crate) fn warned(warning: &str) -> Result<bool, Error> {
     ask(&format!("WARNING! {warning}\nAre you sure you want to continue?"), "-f")

@@ -68,6 +68,11 @@ pub fn diagnose(client: &Client, roots: &Roots) -> Result<Diagnosis, ClientError
     Ok(Diagnosis { checks, conditions })
 }
 
+/// Checks the programs and the disk, which every host needs even without a mesh.
+pub fn one_host(roots: &Roots) -> Vec<Check> {
+    [helpers(), writes(&roots.data)].into_iter().chain(disk_space(&roots.data)).collect()
+}
+
 /// Runs the checks that do not need a running node.
 fn host() -> Vec<Check> {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();

@@ -3,12 +3,14 @@
 //! Readers see only the text that a type marks as public; see [`crate::public`].
 
 mod alerts;
+mod backup_status;
 mod capacity;
 mod certificates;
 mod cluster;
 mod fleet;
 mod forwarding;
 mod locks;
+mod mesh_backups;
 mod networks;
 mod notifications;
 mod panels;
@@ -21,15 +23,19 @@ mod secrets;
 mod services;
 mod sessions;
 mod stacks;
+mod standby;
 mod templates;
+mod volume_backups;
 
 pub use self::alerts::*;
+pub use self::backup_status::*;
 pub use self::capacity::*;
 pub use self::certificates::*;
 pub use self::cluster::*;
 pub use self::fleet::*;
 pub use self::forwarding::*;
 pub use self::locks::*;
+pub use self::mesh_backups::*;
 pub use self::networks::*;
 pub use self::notifications::*;
 pub use self::panels::*;
@@ -42,4 +48,6 @@ pub use self::secrets::*;
 pub use self::services::*;
 pub use self::sessions::*;
 pub use self::stacks::*;
+pub use self::standby::*;
 pub use self::templates::*;
+pub use self::volume_backups::*;

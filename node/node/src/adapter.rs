@@ -12,6 +12,7 @@ mod listing;
 mod network;
 mod proxy;
 mod registrator;
+mod standby;
 mod tracker;
 pub(crate) mod volumes;
 

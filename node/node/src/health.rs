@@ -3,6 +3,7 @@
 //! This module only observes. [`scheduler::condition`] decides what the findings mean.
 
 pub(crate) mod disk;
+mod nfs;
 mod routes;
 
 use crate::alerts::Alerts;
@@ -53,6 +54,7 @@ struct Context {
     certificates: Certificates,
     /// The current problems of the task that maintains container networking.
     network: watch::Receiver<Vec<Symptom>>,
+    nfs: watch::Receiver<Vec<Symptom>>,
     intake: crate::intake::Problems,
     fleet: Fleet,
     alerts: Alerts,
@@ -61,6 +63,7 @@ struct Context {
     catalog: crate::catalog::Catalogs,
     registrations: crate::registrations::Registrations,
     consul_dns: Symptoms,
+    backups: crate::backups::Backups,
     /// A folder on the file system of the data directory.
     folder: PathBuf,
 }
@@ -78,10 +81,14 @@ pub(crate) async fn start(
     consul_dns: Symptoms,
     locks: &crate::locks::Locks,
     templates: crate::templates::Templates,
+    backups: crate::backups::Backups,
 ) -> Result<(), p2p::mesh::Error> {
     let folder = node.options.mesh.dir.clone();
     let disk = disk::Monitor::new(&node.mesh, &node.handle, node.clock, &folder, node.engine.roots()).await?;
     node.defer("disk monitor", disk.run());
+    let (servers, nfs) = watch::channel(Vec::new());
+    let volumes = node.engine.roots().map(|roots| engine::host::volume::Volumes::new(&roots));
+    node.defer("NFS monitor", nfs::follow(volumes, servers));
     let context = Context {
         mesh: node.mesh.clone(),
         handle: node.handle.clone(),
@@ -89,6 +96,7 @@ pub(crate) async fn start(
         edge: routes.edge.clone(),
         certificates: routes.certificates.clone(),
         network,
+        nfs,
         intake,
         fleet,
         alerts: alerts.clone(),
@@ -97,6 +105,7 @@ pub(crate) async fn start(
         catalog: node.catalog.clone(),
         registrations: registrations.clone(),
         consul_dns,
+        backups,
         folder,
     };
     node.defer("health", follow(context));
@@ -126,6 +135,7 @@ impl Context {
         let folder = self.folder.clone();
         let mut symptoms = routes.check(&self.edge, self.clock.now()).await;
         symptoms.extend(self.network.borrow().iter().cloned());
+        symptoms.extend(self.nfs.borrow().iter().cloned());
         symptoms.extend(self.intake.symptoms());
         symptoms.extend(self.templates.symptoms());
         symptoms.extend(crate::locks::symptoms(&self.locks, &folder).await);
@@ -140,6 +150,7 @@ impl Context {
         symptoms.extend(crate::spawn_blocking(move || disk(&folder)).await.ok()?);
         symptoms.extend(self.certificates.loaded().into_iter().filter_map(certificate));
         symptoms.extend(self.shared_rows(&members).await?);
+        symptoms.extend(self.backups.symptoms().await?);
         symptoms.extend(crate::notifications::failures(&self.mesh).await?);
 
         let findings = onsets.update(symptoms, self.clock.now());

@@ -12,6 +12,7 @@
 
 pub mod adapter;
 mod alerts;
+mod backups;
 mod calls;
 pub mod catalog;
 mod catalog_tasks;

@@ -75,6 +75,7 @@ impl Process {
         let templates = crate::templates::Templates::start(&node, locks.clone()).await;
         let worker = instances::start(&mut node, facts.clone(), secrets.clone(), templates.clone(), &pushes).await?;
         let volumes = volumes::start(&mut node, worker.fetches()).await?;
+        let backups = crate::backups::start(&mut node, secrets.clone()).await?;
         let (address, tls_endpoint) = tls.unzip();
         let fleet = fleet::start(&mut node, observed, routes.edge.clone(), address).await?;
         crate::recorder::start(&mut node, &fleet, &routes);
@@ -96,6 +97,7 @@ impl Process {
             consul_dns,
             &locks,
             templates,
+            backups.clone(),
         )
         .await?;
         let writer = cluster::start(&mut node);
@@ -112,6 +114,7 @@ impl Process {
             journal,
             pushes,
             volumes,
+            backups,
             edge: routes.edge,
             network,
             alerts,

@@ -8,7 +8,7 @@ mod internal;
 mod keyring;
 mod rows;
 
-pub(crate) use cipher::LockedKeys;
+pub(crate) use cipher::{LockedKeys, MeshKey};
 pub use error::SecretError;
 pub use keyring::forget_keys;
 pub(crate) use rows::Record;
@@ -367,6 +367,28 @@ impl Secrets {
         }
         let keys = self.keyring.all();
         crate::spawn_blocking(move || LockedKeys::lock(&keys, &passphrase)).await.map_err(|_| mesh::Error::Stopped)?
+    }
+
+    /// Returns the mesh's keys, encrypted once with each recovery key. Adds the secrets and configs
+    /// that they do not decrypt to `gaps`.
+    pub(crate) async fn export_for_recovery(
+        &self,
+        recovery: Vec<backup::Key>,
+        gaps: &mut Vec<String>,
+    ) -> Result<Vec<LockedKeys>, SecretError> {
+        self.keyring.fetch().await?;
+        for kind in FileKind::ALL {
+            let lost = self.records(kind).await?.into_iter().filter(|record| !self.can_decrypt(record));
+            gaps.extend(lost.map(|record| format!("the key of {kind} {}", record.name)));
+        }
+        let keys = self.keyring.all();
+        let lock = move || recovery.iter().map(|key| LockedKeys::lock_for_recovery(&keys, key)).collect();
+        crate::spawn_blocking(lock).await.map_err(|_| mesh::Error::Stopped)?
+    }
+
+    /// Adds decrypted keys of a backup to the mesh.
+    pub(crate) async fn add_keys(&self, keys: Vec<MeshKey>) -> Result<(), SecretError> {
+        self.keyring.import(keys).await
     }
 
     /// Adds the keys of a backup to the mesh. The passphrase may be missing if this node already

@@ -4,7 +4,8 @@
 mod error;
 pub(crate) mod fetches;
 pub(crate) mod homes;
-mod link;
+pub(crate) mod link;
+pub(crate) mod mirrors;
 pub(crate) mod missing;
 pub(crate) mod moves;
 pub mod protocol;
@@ -15,7 +16,7 @@ use super::blocking;
 use super::calls::{self, CallError};
 use super::error::HostError;
 use super::streams::Peer;
-use crate::host::traits::{self, VolumeStatus};
+use crate::host::traits::{self, MirrorId, MirrorJob, MirrorPass, VolumeStatus};
 use crate::startup::Startup;
 use client::view::CopyState;
 use fetches::{Fetches, ImageState};
@@ -35,7 +36,6 @@ use std::os::unix::net::UnixStream;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
-use tokio::task::AbortHandle;
 
 /// Protocol name for volume requests between nodes. Each request is a JSON-encoded [`Ask`], and
 /// each response is JSON too.
@@ -52,7 +52,7 @@ const COPIES_MAX: usize = 64;
 const OUTCOME_KEPT: Duration = Duration::from_secs(600);
 /// Maximum time a node may take to list its volumes.
 const LIST_WITHIN: Duration = Duration::from_secs(6);
-/// Buffer size for a copy between two volumes of one node.
+/// Buffer size of a transfer.
 const BETWEEN_BYTES: usize = 256 * 1024;
 /// Maximum time to wait for buffered data to be sent after a transfer's worker thread has finished.
 const DRAIN_WITHIN: Duration = Duration::from_secs(10);
@@ -83,6 +83,12 @@ enum Ask {
     Status { volume: String, copy: String },
     /// Fetch an image in the background, and return its [`ImageState`].
     Fetch { image: String },
+    /// List the mirrors that the node stores.
+    Mirrors,
+    /// Turn a mirror into volumes.
+    InstallMirror(MirrorId),
+    /// Remove a mirror.
+    DropMirror { id: MirrorId, keep_standby: bool },
 }
 
 /// A request to copy a volume.
@@ -97,10 +103,6 @@ pub(crate) struct Copy {
     pub(crate) to: NodeId,
     /// Name of the volume to create on the destination node.
     pub(crate) new: String,
-    /// True if this copy is part of moving the volume to another node. The move already keeps
-    /// containers from starting with the volume, so the copy does not block them itself.
-    #[serde(default)]
-    pub(crate) moves: bool,
 }
 
 struct Entry {
@@ -109,8 +111,6 @@ struct Entry {
     /// updates from a cancelled copy with the same id are ignored.
     begun: Instant,
     since: Instant,
-    /// The handle that cancels the copy.
-    task: Option<AbortHandle>,
 }
 
 /// Tracks this node's outgoing volume copies.
@@ -145,46 +145,31 @@ impl Copies {
         }
         let state = CopyState { volume: copy.volume.clone(), to: copy.to.clone(), ..CopyState::default() };
         let begun = Instant::now();
-        copies.insert(copy.id.clone(), Entry { state: state.clone(), begun, since: begun, task: None });
+        copies.insert(copy.id.clone(), Entry { state: state.clone(), begun, since: begun });
         drop(copies);
         let copies = Arc::clone(self);
-        let id = copy.id.clone();
-        let mesh = volumes.mesh.clone();
-        let engine = Arc::clone(&volumes.engine);
-        let task = volumes.tasks.spawn("volume copy", async move {
+        let sender = volumes.clone();
+        volumes.tasks.spawn("volume copy", async move {
             let shared = Arc::clone(&copies);
             let id = copy.id.clone();
             let progress =
                 move |done, total| shared.change(&id, begun, |state| (state.done, state.total) = (done, total));
-            let problem = if copy.moves {
-                send(&mesh, engine, &copy, progress).await.err()
-            } else {
-                copies.send_held(&mesh, engine, &copy, progress).await.err()
-            };
-            let problem = problem.map(|error| error.to_string());
+            let problem = copies.send_held(&sender, &copy, progress).await.err().map(|error| error.to_string());
             copies.change(&copy.id, begun, |state| (state.ended, state.problem) = (true, problem));
         });
-        if let Some(entry) = self.entries.lock().expect("the lock is not poisoned").get_mut(&id) {
-            entry.task = Some(task);
-        }
         Ok(state)
     }
 
     /// Sends a volume while preventing containers from starting with it.
     async fn send_held(
         &self,
-        mesh: &Mesh,
-        engine: Arc<dyn traits::Volumes>,
+        volumes: &Volumes,
         copy: &Copy,
-        progress: impl Fn(u64, u64) + Send + 'static,
+        progress: impl Fn(u64, u64) + Send + Sync + 'static,
     ) -> Result<(), VolumeError> {
-        let volume = &copy.volume;
-        let begun = self.begin_reading(&engine, volume, &copy.new).await;
-        let sent = match begun {
-            Ok(()) => send(mesh, Arc::clone(&engine), copy, progress).await,
-            Err(why) => return Err(why),
-        };
-        self.end_reading(&engine, volume).await?;
+        self.begin_reading(&volumes.engine, &copy.volume, &copy.new).await?;
+        let sent = send(volumes, copy, progress).await;
+        self.end_reading(&volumes.engine, &copy.volume).await?;
         sent
     }
 
@@ -238,25 +223,20 @@ impl Copies {
         }
     }
 
-    /// Registers a volume copy that cannot start yet, so that progress listings show what it is
-    /// waiting for.
-    fn waits(&self, id: &str, state: CopyState) {
+    /// Lists the copy of a volume that moves. Returns the time that [`Self::change`] needs.
+    fn list(&self, id: &str, state: CopyState) -> Instant {
         let now = Instant::now();
-        self.entries
-            .lock()
-            .expect("the lock is not poisoned")
-            .insert(id.to_owned(), Entry { state, begun: now, since: now, task: None });
+        let entry = Entry { state, begun: now, since: now };
+        self.entries.lock().expect("the lock is not poisoned").insert(id.to_owned(), entry);
+        now
     }
 
-    /// Stops tracking a copy operation, and cancels it if it is still running.
+    /// Stops tracking a copy operation.
     fn forget(&self, id: &str) {
-        let entry = self.entries.lock().expect("the lock is not poisoned").remove(id);
-        if let Some(task) = entry.and_then(|entry| entry.task) {
-            task.abort();
-        }
+        self.entries.lock().expect("the lock is not poisoned").remove(id);
     }
 
-    /// Cancels the transfers of volume moves that were called off, and returns their ids and last
+    /// Forgets the copies of volume moves that were called off, and returns their ids and last
     /// states. `moving` lists the volumes that should still move.
     fn given_up(&self, moving: &BTreeSet<&String>) -> Vec<(String, CopyState)> {
         let is_over =
@@ -277,25 +257,28 @@ impl Copies {
 /// Sends a volume's content to the node `copy.to`. The caller must keep containers from starting
 /// with the volume meanwhile.
 async fn send(
-    mesh: &Mesh,
-    engine: Arc<dyn traits::Volumes>,
+    volumes: &Volumes,
+    copy: &Copy,
+    progress: impl Fn(u64, u64) + Send + Sync + 'static,
+) -> Result<(), VolumeError> {
+    if !volumes.has_mirrors(&copy.to).await? {
+        return send_archive(volumes, copy, progress).await;
+    }
+    let id = MirrorId { copy_as: Some(copy.new.clone()), ..volumes.mirror_id(&[copy.volume.clone()].into()) };
+    let pass = MirrorPass::Final([(copy.volume.clone(), copy.id.clone())].into());
+    volumes.send_mirror(MirrorJob { id, pass }, &copy.to, None, progress).await.map(drop)
+}
+
+/// Like [`send`], for a node that is too old for mirrors.
+async fn send_archive(
+    volumes: &Volumes,
     copy: &Copy,
     progress: impl Fn(u64, u64) + Send + 'static,
 ) -> Result<(), VolumeError> {
     let sent = copy.clone();
-    let sender = Arc::clone(&engine);
-    let work = move |stream| sender.send_volume(&sent.volume, &sent.new, &sent.id, stream, &progress);
-    if copy.to == NodeId::new(mesh.id()) {
-        let (near, far) = tokio::io::duplex(BETWEEN_BYTES);
-        let (taken, sent) =
-            tokio::join!(take(Arc::clone(&engine), Arc::new(Semaphore::new(1)), far), with_thread(near, work));
-        let () = taken;
-        sent??;
-    } else {
-        let peer = copy.to.parse::<p2p::NodeId>().map_err(CallError::from)?;
-        with_thread(link::open(mesh, peer).await?, work).await??;
-    }
-    Ok(())
+    let engine = Arc::clone(&volumes.engine);
+    let work = move |stream| engine.send_volume(&sent.volume, &sent.new, &sent.id, stream, &progress);
+    volumes.transfer(&copy.to, None, work).await
 }
 
 /// Prefix of the destination text that is stored with a volume while it is locked for a copy:
@@ -313,7 +296,7 @@ async fn hold(engine: &Arc<dyn traits::Volumes>, volume: &str, to: Option<&str>)
 }
 
 /// Runs blocking `work` on a thread, with a socket whose data is copied to and from `stream`.
-async fn with_thread<T: Send + 'static>(
+pub(crate) async fn with_thread<T: Send + 'static>(
     mut stream: impl Stream + 'static,
     work: impl FnOnce(UnixStream) -> T + Send + 'static,
 ) -> Result<T, HostError> {
@@ -326,7 +309,9 @@ async fn with_thread<T: Send + 'static>(
     // Keep the relay task in a `JoinSet`, so that it is aborted if this future is dropped. That
     // closes the socket and makes the blocking thread stop too.
     let mut carried = tokio::task::JoinSet::new();
-    carried.spawn(async move { tokio::io::copy_bidirectional(&mut stream, &mut near).await });
+    carried.spawn(async move {
+        tokio::io::copy_bidirectional_with_sizes(&mut stream, &mut near, BETWEEN_BYTES, BETWEEN_BYTES).await
+    });
     let done = tokio::task::spawn_blocking(move || work(far)).await;
     let _ = tokio::time::timeout(DRAIN_WITHIN, carried.join_next()).await;
     Ok(done?)
@@ -341,7 +326,8 @@ async fn serve(volumes: &Volumes, tasks: &mut Supervisor) -> Result<(), p2p::mes
     tasks.spawn("volume server", async move {
         while let Some((peer, stream)) = streams.recv().await {
             if served.mesh.role(peer).await.is_ok_and(|role| role >= Role::Member) {
-                served.tasks.spawn("volume", take(Arc::clone(&served.engine), Arc::clone(&places), Peer(stream)));
+                let taken = take(Arc::clone(&served.engine), Arc::clone(&places), Peer(stream));
+                served.tasks.spawn("volume", served.clone().until_cut_off(peer, taken));
             }
         }
     });
@@ -364,7 +350,9 @@ async fn answer(
     let answer = match calls::read::<Ask>(&bytes)? {
         Ask::Listen => {
             let engine = Arc::clone(&volumes.engine);
-            serde_json::to_vec(&link::listen(&volumes.tasks, move |stream| take(engine, permits, stream)).await?)
+            let served = volumes.clone();
+            let serve = move |stream| served.until_cut_off(peer, take(engine, permits, stream));
+            serde_json::to_vec(&link::listen(&volumes.tasks, serve).await?)
         }
         ask => volumes.do_here(ask).await?,
     };
@@ -387,6 +375,9 @@ pub(crate) struct Volumes {
     pub(crate) engine: Arc<dyn traits::Volumes>,
     pub(crate) copies: Arc<Copies>,
     pub(crate) fetches: Fetches,
+    turns: Arc<mirrors::Turns>,
+    /// Names the nodes whose incoming transfers must end.
+    cuts: tokio::sync::broadcast::Sender<NodeId>,
     pub(crate) tasks: Spawner,
 }
 
@@ -419,6 +410,11 @@ impl Volumes {
                 serde_json::to_vec(&status.map_err(HostError::from)?)
             }
             Ask::Fetch { image } => serde_json::to_vec(&self.fetches.poll(&self.tasks, image).await),
+            Ask::Mirrors => serde_json::to_vec(&blocking(move || Ok::<_, HostError>(engine.mirrors())).await?),
+            Ask::InstallMirror(id) => serde_json::to_vec(&blocking(move || engine.install_mirror(&id)).await?),
+            Ask::DropMirror { id, keep_standby } => {
+                serde_json::to_vec(&blocking(move || engine.drop_mirror(&id, keep_standby)).await?)
+            }
             Ask::Listen => return Err(VolumeError::Itself),
         })
     }
@@ -510,8 +506,15 @@ impl Volumes {
 /// Starts serving, checking and moving this node's volumes.
 pub(crate) async fn start(node: &mut Startup, fetches: Fetches) -> Result<Volumes, p2p::mesh::Error> {
     let engine = Arc::clone(&node.engine);
-    let volumes =
-        Volumes { mesh: node.mesh.clone(), engine, copies: Arc::default(), fetches, tasks: node.tasks.spawner() };
+    let volumes = Volumes {
+        mesh: node.mesh.clone(),
+        engine,
+        copies: Arc::default(),
+        fetches,
+        turns: Arc::default(),
+        cuts: tokio::sync::broadcast::Sender::new(TALKS_MAX),
+        tasks: node.tasks.spawner(),
+    };
     serve(&volumes, &mut node.tasks).await?;
     let context = moves::Context {
         volumes: volumes.clone(),
@@ -519,6 +522,7 @@ pub(crate) async fn start(node: &mut Startup, fetches: Fetches) -> Result<Volume
         clock: node.clock,
         me: node.me.clone(),
     };
+    node.defer("mirror sweeper", mirrors::sweep(volumes.clone()));
     node.defer("volume checker", missing::follow(context.clone()));
     node.defer("volume mover", moves::follow(context));
     Ok(volumes)

@@ -6,8 +6,9 @@ import { html } from "../lib/html.js";
 import { param } from "../lib/router.js";
 import { action } from "../parts/action.js";
 import { Card, Heading, Notice, table } from "../parts/basics.js";
+import { Conditions } from "../parts/conditions.js";
 import { Filter, Select } from "../parts/fields.js";
-import { actionColumn, ConditionsOf, listing, serviceLink } from "../parts/resource.js";
+import { actionColumn, listing, serviceLink, useConditions } from "../parts/resource.js";
 import { badge, nodeStatus } from "../parts/status.js";
 
 /**
@@ -17,6 +18,8 @@ import { badge, nodeStatus } from "../parts/status.js";
 
 /** Pause between two lists, in ms. Each list makes every node measure its volumes. */
 const PAUSE = 30_000;
+/** Matches the kinds of the conditions about backups. */
+const ABOUT_BACKUPS = /^(backup|recovery-key)-/;
 
 /** @param {{mesh: boolean}} props */
 export default function Volumes({ mesh }) {
@@ -25,6 +28,7 @@ export default function Volumes({ mesh }) {
   /** @type {{body?: Home}[]} */
   const records = useQuery(mesh && "/v1/rows/volume-home", 5000).data ?? [];
   const homes = records.flatMap(({ body }) => body ?? []);
+  const conditions = useConditions();
   const rows = data?.volumes.filter(
     ({ name, service, node_name }) => matches(param("q"), name, service) && [node_name, ""].includes(param("node")),
   );
@@ -34,18 +38,19 @@ export default function Volumes({ mesh }) {
       <${Filter} label="Filter volumes" />
       ${mesh && html`<${Select} label="All nodes" name="node" values=${data?.volumes.map((view) => view.node_name) ?? []} />`}
     <//>
-    <${ConditionsOf} types=${["volume"]} />
+    <${Conditions} conditions=${conditions.filter(({ kind, subject }) => subject.type === "volume" || ABOUT_BACKUPS.test(kind))} />
     ${silent.length > 0 && html`<${Notice} tone="warn">${silent}<//>`}
-    <div class="card">${listing(list, (rows) => volumeTable(rows, homes, mesh))}</div>
-    ${mesh && html`<${Unreachable} homes=${homes} />`}`;
+    <div class="card">${listing(list, (rows) => volumeTable(rows, homes, conditions, mesh))}</div>
+    ${mesh && html`<${Unreachable} homes=${homes} standbys=${data?.standbys ?? []} />`}`;
 }
 
 /**
  * @param {Api.VolumeView[]} views
  * @param {Home[]} homes
+ * @param {Api.Condition[]} conditions
  * @param {boolean} mesh
  */
-const volumeTable = (views, homes, mesh) =>
+const volumeTable = (views, homes, conditions, mesh) =>
   table("Volumes", views, ({ node, name }) => `${node} ${name}`, [
     ["Name", ({ name }) => (/^[0-9a-f]{64}$/.test(name) ? html`<span title=${name}>${name.slice(0, 12)}</span><small>anonymous</small>` : name)],
     ["State", (view) => html`${badge(volumeStatus(view, homes))}<small>${view.unneeded}</small>`],
@@ -53,6 +58,8 @@ const volumeTable = (views, homes, mesh) =>
     ["Used by", (view) => user(view, mesh)],
     ["Size", ({ bytes: size = 0, whole }) => `${whole ? "" : "over "}${bytes(size)}`, "number"],
     ["Last used", ({ running, used_ms }) => (running ? "now" : used_ms ? ago(used_ms) : "never"), "number optional"],
+    views.some((view) => view.backups) && ["Last backup", ({ backups }) => (backups ? lastBackup(backups) : "–")],
+    views.some((view) => view.standby) && ["Standby", ({ standby }) => standbyCopy(standby, conditions)],
     actionColumn((view) => !view.containers && remove(view, mesh)),
   ]);
 
@@ -75,8 +82,27 @@ function user({ service, slots = [], containers, unneeded }, mesh) {
   ${slots.length > 0 && html`<small>home of replica ${slots.map((slot) => slot + 1).join(", ")}</small>`}`;
 }
 
-/** Shows the volumes whose home node cannot list them. @param {{homes: Home[]}} props */
-function Unreachable({ homes }) {
+/** Shows the oldest of the last backups to each target. @param {Api.BackupStatus[]} backups */
+function lastBackup(backups) {
+  const oldest = Math.min(...backups.map(({ last_ms }) => last_ms ?? 0));
+  const problem = backups.some(({ error }) => error) ? "failing" : backups.some(({ is_overdue }) => is_overdue) && "overdue";
+  const targets = new Set(backups.map(({ target }) => target));
+  return html`${oldest ? ago(oldest) : "never"} ${problem && badge(["warn", problem])}<small>to ${[...targets].join(", ")}</small>`;
+}
+
+/**
+ * @param {Api.VolumeStandby | null | undefined} standby
+ * @param {Api.Condition[]} conditions
+ */
+function standbyCopy(standby, conditions = []) {
+  if (!standby) return "–";
+  const own = conditions.filter(({ subject }) => subject.type === "volume" && subject.name === standby.volume);
+  const isLate = own.some(({ kind }) => kind === "standby-late" || kind === "standby-failing");
+  return html`${ago(standby.as_of_ms)} ${isLate && badge(["warn", "late"])}<small>on ${standby.node}</small>`;
+}
+
+/** Shows the volumes whose home node cannot list them. @param {{homes: Home[], standbys: Api.VolumeStandby[]}} props */
+function Unreachable({ homes, standbys }) {
   /** @type {Api.NodeView[]} */
   const nodes = useQuery(homes.length > 0 && "/v1/nodes", 5000).data ?? [];
   const gone = nodes.filter(({ liveness }) => liveness === "down" || liveness === "left");
@@ -89,6 +115,10 @@ function Unreachable({ homes }) {
       ["Volume", ({ home }) => home.volume],
       ["Replica", ({ home }) => home.slot + 1, "number"],
       ["Home", ({ node }) => html`${node.name} ${badge(nodeStatus(node))}`],
+      standbys.length > 0 && [
+        "Standby",
+        ({ home, node }) => standbyCopy(standbys.find((copy) => copy.volume === home.volume && copy.home === node.name)),
+      ],
     ])}
   <//>`;
 }

@@ -132,6 +132,9 @@ pub(crate) fn ps(global: &Global, args: &Ps) -> Result<(), Error> {
             members.iter().map(|member| row(&session.engine, member, args.no_trunc, with_size)).collect();
         let known = [&MORE[..], &ps::COLUMNS, &ps::MORE].concat();
         print!("{}", Format::parse(args.format.as_deref())?.render(&rows, &COLUMNS, &known)?);
+        if args.format.is_none() {
+            super::up::warn_of_backups(&session, &members);
+        }
     }
     Ok(())
 }

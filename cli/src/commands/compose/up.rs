@@ -189,6 +189,7 @@ pub(crate) fn up(global: &Global, args: &Up) -> Result<ExitCode, Error> {
         return Ok(ExitCode::SUCCESS);
     }
     warn_of_unserved_routes(global, &session, &members);
+    warn_of_backups(&session, &members);
     let timeout = args.wait_timeout.filter(|seconds| *seconds > 0);
     session.deadline = timeout.map(|seconds| Instant::now() + Duration::from_secs(seconds.into()));
     if !args.detach && !args.wait && !session.progress.dry_run {
@@ -245,6 +246,16 @@ fn warn_of_unserved_routes(global: &Global, session: &Session, members: &[Member
     if needs_node && local_client(global).is_ok_and(|node| node.connect().is_err()) {
         let hint = "no node runs to serve the project's HTTP routes; start one with `shoal mesh up --detach`";
         warn(&[hint.to_owned()]);
+    }
+}
+
+/// Warns of the problems with this host's backups, if one of `members` has a backup policy.
+pub(super) fn warn_of_backups(session: &Session, members: &[Member]) {
+    if members
+        .iter()
+        .any(|member| member.container.record.config.annotations.contains_key(::container::BACKUP_ANNOTATION))
+    {
+        crate::commands::volume::backup::host::warn_of_problems(&session.engine);
     }
 }
 

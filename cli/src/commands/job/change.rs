@@ -28,8 +28,8 @@ const NOT_FOR_JOBS: [&str; 11] = [
     "quiet",
 ];
 /// The prefixes of further such flags.
-const PREFIXES_NOT_FOR_JOBS: [&str; 8] =
-    ["update-", "rollback-", "rollout", "canary", "auto", "scale-", "rebalance", "depends-"];
+const PREFIXES_NOT_FOR_JOBS: [&str; 9] =
+    ["update-", "rollback-", "rollout", "canary", "auto", "scale-", "rebalance", "depends-", "backup"];
 
 /// Create a job that runs on a schedule or after other jobs
 #[derive(Debug, Args)]

@@ -1,6 +1,8 @@
 //! `shoal mesh backup` and `shoal mesh restore`.
 
+use super::repository::{self, Sources};
 use crate::commands::image::login::ask_hidden;
+use crate::commands::volume::backup::args::target;
 use crate::error::Error;
 use crate::output::file::{FOR_OWNER, write_file};
 use crate::remote::caller;
@@ -8,18 +10,49 @@ use clap::Args;
 use client::view::{BACKUP_KEYS, BackupAsk, FileView, Restored};
 use client::{Binary, Client, ProblemKind, request};
 use serde_json::{Map, Value};
-use service::FileKind;
+use service::{BackupTarget, FileKind};
 use std::io::{IsTerminal, Read, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 /// Maximum size of a passphrase file.
 const PASSPHRASE_BYTES_MAX: u64 = 64 << 10;
-/// Arguments of `backup` and `restore`.
+
+/// Back up the whole mesh to a repository, or only its definitions to a file
+///
+/// A repository gets the definitions, secrets, certificates, the images that are in no registry,
+/// and the volumes of all services. A file gets no images and no volumes. A bucket needs
+/// AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
 #[derive(Debug, Args)]
-pub(crate) struct BackupFile {
-    /// Path of the backup file (`-` for stdin or stdout)
-    file: PathBuf,
+pub(crate) struct Backup {
+    /// Path of the backup file (`-` for stdout)
+    #[arg(required_unless_present = "to")]
+    file: Option<PathBuf>,
+    /// Repository to write: a folder of this host, s3:URL/BUCKET[/PREFIX] or mesh
+    #[arg(long, value_name = "TARGET", value_parser = target, conflicts_with_all = ["file", "passphrase_file", "without_keys"])]
+    to: Option<BackupTarget>,
+    #[command(flatten)]
+    keys: FileKeys,
+}
+
+/// Restore the whole mesh from repositories, or only its definitions from a file
+///
+/// With --from, services start after their volumes are back, and a repeated command continues an
+/// interrupted one. The entries of a file replace those of the mesh.
+#[derive(Debug, Args)]
+pub(crate) struct Restore {
+    /// Path of the backup file (`-` for stdin)
+    #[arg(required_unless_present = "from")]
+    file: Option<PathBuf>,
+    #[command(flatten)]
+    sources: Sources,
+    #[command(flatten)]
+    keys: FileKeys,
+}
+
+/// The flags for the keys in a backup file.
+#[derive(Debug, Args)]
+struct FileKeys {
     /// Read the passphrase that protects secrets and configs from this file (`-` for stdin)
     /// [default: prompt if one is needed]
     #[arg(long, value_name = "FILE")]
@@ -30,7 +63,21 @@ pub(crate) struct BackupFile {
     without_keys: bool,
 }
 
-pub(crate) fn backup(client: &Client, args: &BackupFile) -> Result<(), Error> {
+pub(crate) fn backup(client: &Client, args: &Backup) -> Result<ExitCode, Error> {
+    match &args.file {
+        Some(file) => backup_to_file(client, file, &args.keys).map(|()| ExitCode::SUCCESS),
+        None => repository::backup(client, args.to.as_ref().expect("clap requires a file or a target")),
+    }
+}
+
+pub(crate) fn restore(client: &Client, args: &Restore) -> Result<ExitCode, Error> {
+    match &args.file {
+        Some(file) => restore_from_file(client, file, &args.keys),
+        None => repository::restore(client, &args.sources),
+    }
+}
+
+fn backup_to_file(client: &Client, file: &Path, args: &FileKeys) -> Result<(), Error> {
     let passphrase = match &args.passphrase_file {
         Some(file) => Some(read_passphrase(file)?),
         None if args.without_keys || stored(client)?.is_empty() => None,
@@ -44,20 +91,25 @@ pub(crate) fn backup(client: &Client, args: &BackupFile) -> Result<(), Error> {
     if let Some(reason) = document.get(client::view::BACKUP_LACKS_CONSISTENT_KEYS).and_then(Value::as_str) {
         eprintln!("WARNING: the backup lacks the consistent keys: {}", builder::excerpt::printable(reason));
     }
-    if is_stdio(&args.file) {
+    if is_stdio(file) {
         std::io::stdout().write_all(&bytes)?;
     } else {
-        write_file(&args.file, FOR_OWNER, |out| Ok(Write::write_all(out, &bytes)?))?;
+        write_file(file, FOR_OWNER, |out| Ok(Write::write_all(out, &bytes)?))?;
     }
     Ok(())
 }
 
-pub(crate) fn restore(client: &Client, args: &BackupFile) -> Result<ExitCode, Error> {
-    if is_stdio(&args.file) && args.passphrase_file.as_deref().is_some_and(is_stdio) {
+fn restore_from_file(client: &Client, file: &Path, args: &FileKeys) -> Result<ExitCode, Error> {
+    if is_stdio(file) && args.passphrase_file.as_deref().is_some_and(is_stdio) {
         return Err(Error::new("the backup and the passphrase cannot both come from stdin").code(2));
     }
-    let mut document: Map<String, Value> = serde_json::from_slice(&read(&args.file, u64::MAX)?)
-        .map_err(|error| Error::new(format!("{} is not a backup: {error}", args.file.display())))?;
+    if file.is_dir() {
+        let folder = Path::new(".").join(file.strip_prefix(".").unwrap_or(file));
+        let error = Error::new(format!("{} is a folder, not a backup file", file.display()));
+        return Err(error.hint(format!("for a repository, run `shoal mesh restore --from {}`", folder.display())));
+    }
+    let mut document: Map<String, Value> = serde_json::from_slice(&read(file, u64::MAX)?)
+        .map_err(|error| Error::new(format!("{} is not a backup: {error}", file.display())))?;
     if args.without_keys {
         document.remove(BACKUP_KEYS);
     }

@@ -7,7 +7,12 @@ use crate::output::conditions;
 use crate::output::listing::{Form, print_document};
 use clap::Args;
 use client::doctor::{Check, diagnose};
+use engine::{Engine, Roots};
 use std::process::ExitCode;
+use std::time::Duration;
+
+/// Time limit for reading local files. The node reports a disk that takes longer.
+const DISK_PATIENCE: Duration = Duration::from_secs(3);
 
 /// Check this host and show the health conditions of the whole mesh
 ///
@@ -24,13 +29,15 @@ pub(crate) struct Doctor {
 
 /// Runs all checks. Returns exit code 1 if one fails or the mesh has a problem.
 pub(crate) fn run(global: &Global, doctor: &Doctor) -> Result<ExitCode, Error> {
-    let diagnosis = diagnose(&doctor.at.client(global)?, &roots(global)?)?;
+    let roots = roots(global)?;
+    let mut diagnosis = diagnose(&doctor.at.client(global)?, &roots)?;
+    diagnosis.checks.extend(backups(&roots));
     let failed = diagnosis.checks.iter().filter(|check| !check.ok).map(|check| check.what.clone());
     let problems = diagnosis.conditions.iter().filter(|condition| condition.is_problem()).map(conditions::line);
     let found: Vec<String> = failed.chain(problems).collect();
     match doctor.output {
         Form::Table => {
-            print_checks(&diagnosis.checks);
+            conditions::print_checks(&diagnosis.checks);
             diagnosis.conditions.iter().for_each(|condition| println!("{}", conditions::block(condition)));
         }
         Form::Name => found.iter().for_each(|line| println!("{line}")),
@@ -40,11 +47,10 @@ pub(crate) fn run(global: &Global, doctor: &Doctor) -> Result<ExitCode, Error> {
     Ok(if found.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(1) })
 }
 
-fn print_checks(checks: &[Check]) {
-    for check in checks {
-        println!("{} {}", if check.hint.is_none() { "ok  " } else { "BAD " }, check.what);
-        if let Some(hint) = &check.hint {
-            println!("     hint: {hint}");
-        }
-    }
+/// Checks the backups of containers that belong to no service, unless the data disk stalls.
+fn backups(roots: &Roots) -> Vec<Check> {
+    let (done, checks) = std::sync::mpsc::sync_channel(1);
+    let engine = Engine::open_existing(roots);
+    std::thread::spawn(move || done.send(crate::commands::volume::backup::host::checks(&engine)));
+    checks.recv_timeout(DISK_PATIENCE).unwrap_or_default()
 }

@@ -4,6 +4,7 @@
 
 use super::acme_flags::AcmeFlags;
 use super::consul_flags::ConsulFlags;
+use crate::commands::connection::MEMBERSHIP;
 use crate::error::Error;
 use kernel::file::Durable;
 use serde::{Deserialize, Serialize};
@@ -15,8 +16,6 @@ use text::quantity::parse_duration_ms;
 const VERSION: u32 = 1;
 /// Name of the settings file in the mesh directory.
 const FILE: &str = "settings.json";
-/// Name of the file that exists only while the node is a mesh member.
-const MEMBERSHIP: &str = "cluster.json";
 
 /// Returns `true` if this host's node is already a member of a mesh.
 pub(super) fn is_member(folder: &Path) -> bool {

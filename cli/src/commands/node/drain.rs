@@ -10,7 +10,7 @@ use client::{Client, request};
 use p2p::table::Table;
 use scheduler::core::moves::Move;
 use service::{Availability, MoveFailure, VolumeHome};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{IsTerminal, Write};
 use std::time::{Duration, Instant};
 use text::quantity::{parse_duration_ms, show_duration, show_total};
@@ -43,8 +43,8 @@ pub(crate) struct Drain {
 /// Flags that choose how a drain handles services with volumes on the node.
 #[derive(Debug, Clone, Copy, Args)]
 pub(super) struct Volumes {
-    /// When draining, stop services with volumes, copy the volumes to other nodes and restart the
-    /// services there
+    /// When draining, copy volumes to other nodes while their services run, then stop the services
+    /// briefly and restart them there
     #[arg(long, conflicts_with = "leave_volumes")]
     move_volumes: bool,
     /// When draining, stop services with volumes until the node is activated again
@@ -168,7 +168,7 @@ fn preview(
 
 fn outage(step: &Move, verb: &str) -> Option<String> {
     let period = match &step.to {
-        Some(to) => format!("until it has moved to {to}"),
+        Some(to) => format!("while it switches to {to}"),
         None if step.awaits_replacement => "while it is replaced".to_owned(),
         None => "until the node is active again".to_owned(),
     };
@@ -225,8 +225,8 @@ fn follow_volumes(client: &Client, node: &NodeView, progress: &mut Progress) -> 
             }
             started.extend(moving_to.as_ref().map(|_| volume.clone()));
         }
-        let moving: BTreeSet<&String> =
-            here.iter().filter(|home| home.moving_to.is_some()).map(|home| &home.volume).collect();
+        let moving: BTreeMap<&String, &VolumeHome> =
+            here.iter().filter(|home| home.moving_to.is_some()).map(|home| (&home.volume, home)).collect();
         if moving.is_empty() {
             return moved_services(node, &here, &started);
         }
@@ -235,21 +235,31 @@ fn follow_volumes(client: &Client, node: &NodeView, progress: &mut Progress) -> 
         if std::mem::replace(&mut copied, done) < done && progress.limit.is_none() {
             progress.since = Instant::now();
         }
-        let states: Vec<String> = moving.iter().map(|volume| copy_state(node, volume, copies.as_deref())).collect();
+        let states: Vec<String> = moving.values().map(|home| copy_state(node, home, copies.as_deref())).collect();
         progress.wait(name, &states.join("; "), &hint)?;
     }
 }
 
-fn copy_state(node: &NodeView, volume: &str, copies: Option<&[CopyState]>) -> String {
-    let state =
-        match copies.map(|copies| copies.iter().filter(|copy| copy.volume == volume).min_by_key(|copy| copy.ended)) {
-            None => format!("{} does not answer", node.name),
-            Some(None) => "the copy has not started".to_owned(),
-            Some(Some(CopyState { problem: Some(problem), .. })) => problem.clone(),
-            Some(Some(copy)) => format!("{} of {} copied", show_total(copy.done), show_total(copy.total)),
-        };
+fn copy_state(node: &NodeView, home: &VolumeHome, copies: Option<&[CopyState]>) -> String {
+    let volume = &home.volume;
+    let copy = copies.map(|copies| copies.iter().filter(|copy| copy.volume == *volume).min_by_key(|copy| copy.ended));
+    let state = match copy {
+        None => format!("{} does not answer", node.name),
+        Some(None) => "the copy has not started".to_owned(),
+        Some(Some(CopyState { problem: Some(problem), .. })) => problem.clone(),
+        Some(Some(copy)) => {
+            let pass = if copy.pass == 0 { String::new() } else { format!("pass {}, ", copy.pass) };
+            format!("{pass}{} of {} copied", show_total(copy.done), show_total(copy.total))
+        }
+    };
     let replicas = node.volumes.get(volume).map(|replicas| replicas.join(", ")).unwrap_or_default();
-    format!("{replicas} is down while volume {volume} moves: {state}")
+    // A home of an older release stops the replica at once, and its copy has no passes.
+    let is_archive = copy.flatten().is_some_and(|copy| copy.pass == 0 && (copy.total > 0 || copy.problem.is_some()));
+    if home.is_copying && !is_archive {
+        format!("{replicas} keeps running while volume {volume} is copied: {state}")
+    } else {
+        format!("{replicas} is down while volume {volume} moves: {state}")
+    }
 }
 
 /// Returns the services whose volumes have left the node. Fails if a started move was cancelled.

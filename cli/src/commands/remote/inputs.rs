@@ -35,6 +35,18 @@ const FILES: [&str; 12] = [
 ];
 /// Commands whose argument `file` is a file of the client.
 const WITH_FILE: [&str; 5] = ["secret create", "secret update", "config create", "config update", "mesh restore"];
+/// Commands that open a repository of backups, and the variables that they read.
+const WITH_REPOSITORY: [&str; 6] =
+    ["mesh backup", "mesh restore", "volume backup", "volume restore", "volume snapshots", "volume verify"];
+const REPOSITORY_VARIABLES: [&str; 7] = [
+    "AWS_ACCESS_KEY_ID",
+    "AWS_DEFAULT_REGION",
+    "AWS_REGION",
+    "AWS_SECRET_ACCESS_KEY",
+    "AWS_SESSION_TOKEN",
+    "RESTIC_PASSWORD",
+    "RESTIC_PASSWORD_FILE",
+];
 /// Arguments that stand for stdin if their value is `-`.
 const MAY_BE_STDIN: [&str; 10] =
     ["ca_file", "file", "input", "join", "passphrase_file", "password_file", "source", "token", "url_file", "value"];
@@ -71,6 +83,12 @@ pub(super) fn request(parsed: &Parsed<'_>, words: &[OsString]) -> Result<Request
     if parsed.name.ends_with("stats") || parsed.name == "query" {
         for name in Screen::LOCALE_VARIABLES.into_iter().chain(["COLUMNS"]) {
             request.add_variable(name);
+        }
+    }
+    if WITH_REPOSITORY.contains(&parsed.name.as_str()) {
+        REPOSITORY_VARIABLES.into_iter().for_each(|name| request.add_variable(name));
+        if let Some(file) = std::env::var_os("RESTIC_PASSWORD_FILE") {
+            request.add_file(file.as_ref());
         }
     }
     let mut images = images(parsed);

@@ -31,6 +31,9 @@ pub(crate) struct Update {
     /// Stop autoscaling the service, and keep the number of replicas that --replicas gives
     #[arg(long, requires = "replicas")]
     no_autoscale: bool,
+    /// Stop backing up the volumes of the service; its snapshots stay
+    #[arg(long, conflicts_with = "BackupFlags")]
+    no_backup: bool,
     /// Maximum number of tasks of a replicated job that run at a time (0 for all)
     #[arg(long, value_name = "N")]
     max_concurrent: Option<u32>,
@@ -185,6 +188,9 @@ pub(crate) fn update(client: &Client, update: Update) -> Result<(), Error> {
 }
 
 fn change(update: &Update, spec: &mut ServiceSpec, catalog: &Catalog) -> Result<(), Error> {
+    if update.no_backup {
+        spec.backup = None;
+    }
     if update.no_autoscale {
         spec.autoscale = None;
     }

@@ -308,6 +308,13 @@ fn pretty(view: &ServiceView) {
     if let Some(access) = spec.template.container.annotations.get(container::consul::ANNOTATION) {
         println!("Consul's API: {access}");
     }
+    if let Some(policy) = &spec.backup {
+        let targets: Vec<String> = policy.targets().iter().map(ToString::to_string).collect();
+        println!("Backup:       {} to {}, keeps {}", policy.schedule, targets.join(", "), policy.retention());
+    }
+    for backup in &view.backups {
+        println!("Last backup:  {}", crate::output::backups::line(backup));
+    }
     for constraint in &spec.placement.constraints {
         println!("Constraint:   {constraint}");
     }

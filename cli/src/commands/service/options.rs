@@ -23,7 +23,11 @@ pub(crate) struct Shared {
     #[command(flatten)]
     autoscale: super::autoscale::AutoscaleFlags,
     #[command(flatten)]
+    backup: super::backup::BackupFlags,
+    #[command(flatten)]
     partition: super::partition::PartitionFlags,
+    #[command(flatten)]
+    standby: super::standby::StandbyFlags,
     /// Host name of the service's containers
     #[arg(long)]
     pub(crate) hostname: Option<String>,
@@ -219,7 +223,9 @@ impl Shared {
         }
         self.further.apply(spec)?;
         self.autoscale.apply(spec);
+        self.backup.apply(spec);
         self.partition.apply(&mut spec.partition);
+        self.standby.apply(&mut spec.standby);
         self.apply_health(spec);
         set(&mut spec.placement.max_replicas_per_node, self.replicas_max_per_node);
         set(&mut spec.priority, self.priority);

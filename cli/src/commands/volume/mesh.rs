@@ -66,19 +66,23 @@ pub(super) fn all(global: &Global) -> Option<VolumesView> {
     local_client(global).ok()?.call(&request::VolumeList::default()).ok()
 }
 
-const COLUMNS: [Column; 6] = [
+const COLUMNS: [Column; 8] = [
     ("Driver", "DRIVER"),
     ("Name", "VOLUME NAME"),
     ("Node", "NODE"),
     ("Service", "SERVICE"),
     ("Size", "SIZE"),
     ("LastUsed", "LAST USED"),
+    ("Backup", "LAST BACKUP"),
+    ("Standby", "STANDBY"),
 ];
 
 /// Prints the volumes of all nodes.
 pub(super) fn print(view: &VolumesView) -> Result<(), Error> {
-    let rows: Vec<Value> = view.volumes.iter().map(row).collect();
-    print!("{}", Format::parse(None)?.render(&rows, &COLUMNS, &[])?);
+    let rows: Vec<Value> = view.volumes.iter().map(row).chain(view.standbys.iter().map(unavailable_row)).collect();
+    let is_shown = |(key, _): &Column| !["Backup", "Standby"].contains(key) || rows.iter().any(|row| row[key] != "");
+    let columns: Vec<Column> = COLUMNS.into_iter().filter(is_shown).collect();
+    print!("{}", Format::parse(None)?.render(&rows, &columns, &[])?);
     warn_unreachable(view);
     Ok(())
 }
@@ -98,7 +102,32 @@ fn row(view: &VolumeView) -> Value {
         "Service": volume.service,
         "Size": size(view),
         "LastUsed": if volume.running { "in use".to_owned() } else { ago(volume.used_ms) },
+        "Backup": crate::output::backups::cell(&view.backups),
+        "Standby": match (&view.standby, &volume.superseded_by) {
+            (Some(standby), _) => standby_cell(standby),
+            (None, Some(node)) => format!("promoted on {node}; this is the old data"),
+            (None, None) => String::new(),
+        },
     })
+}
+
+/// Returns the row of a volume whose home is away or has lost it.
+fn unavailable_row(standby: &client::view::VolumeStandby) -> Value {
+    json!({
+        "Driver": "local",
+        "Name": standby.volume,
+        "Node": standby.home,
+        "Service": "",
+        "Size": "",
+        "LastUsed": "unavailable",
+        "Backup": "",
+        "Standby": standby_cell(standby),
+    })
+}
+
+fn standby_cell(standby: &client::view::VolumeStandby) -> String {
+    let age = Duration::from_secs(crate::output::now_ms().saturating_sub(standby.as_of_ms) / 1_000);
+    format!("{}, {} old", standby.node, text::quantity::show_duration(age))
 }
 
 /// Formats a volume's size, prefixed with `>` if the measurement is incomplete.

@@ -37,6 +37,14 @@ endpoints! {
         node: Option<String>,
     };
 
+    /// Start a replica on the standby copy of its volumes; 425 while its old lease lasts
+    VolumePromote(volume): Operator POST "/v1/volume-standbys/{volume}" => crate::view::VolumePromotion, {
+        /// The number of the replica, counted from 1
+        replica: Option<u64>,
+        /// Only return the period of writes that would be given up
+        dry_run: bool,
+    };
+
     /// List mirror policies with their status
     MirrorList: Reader GET "/v1/mirrors" => Vec<MirrorView>;
 

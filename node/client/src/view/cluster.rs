@@ -203,6 +203,10 @@ pub struct VolumesView {
     /// The nodes whose volumes could not be listed, as a map from node name to error message.
     #[serde(skip_serializing_if = "BTreeMap::is_empty", default)]
     pub silent: BTreeMap<String, String>,
+    /// The standby copies of the volumes that are not listed, because their home is away or has
+    /// lost them.
+    #[serde(skip_serializing_if = "Vec::is_empty", default)]
+    pub standbys: Vec<super::VolumeStandby>,
 }
 
 /// A volume of one node.
@@ -222,6 +226,12 @@ pub struct VolumeView {
     /// The reason why the volume can be removed. Absent if the volume may still be needed.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub unneeded: Option<String>,
+    /// The newest standby copy, if this node is the volume's home.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub standby: Option<super::VolumeStandby>,
+    /// The scheduled backups that hold this volume.
+    #[serde(skip_serializing_if = "Vec::is_empty", default)]
+    pub backups: Vec<super::BackupStatus>,
 }
 
 /// The result of a restore.
@@ -371,7 +381,10 @@ pub struct CopyState {
     pub volume: String,
     /// The id of the destination node.
     pub to: service::NodeId,
-    /// Number of bytes sent.
+    /// The number of the pass, from 1, while a move copies with its replicas running. Otherwise 0.
+    #[serde(default)]
+    pub pass: u32,
+    /// Number of bytes that were sent or found unchanged in this pass.
     #[serde(default)]
     pub done: u64,
     /// Estimated total number of bytes.

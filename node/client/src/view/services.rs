@@ -83,6 +83,9 @@ pub struct ServiceView {
     /// has reviewed yet.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub conflicts: Vec<ServiceConflict>,
+    /// The scheduled backups of the replicas. Only the request for one service lists them.
+    #[serde(skip_serializing_if = "Vec::is_empty", default)]
+    pub backups: Vec<super::BackupStatus>,
 }
 
 impl ServiceView {

@@ -40,6 +40,10 @@ impl Contents {
 
     /// Returns true if the volume has lost its data. Otherwise records its current content.
     pub(super) fn is_missing(contents: &Mutex<Self>, engine: &Engine, volume: &str) -> bool {
+        // The row of a home keeps variables such as `{{.Node.ID}}`, so its name finds no folder.
+        if volume.contains("{{") {
+            return false;
+        }
         // Read before locking, so that one hanging disk does not block the volumes on other disks.
         let (content, folder) = inspect(engine, volume);
         let content = if engine.volumes().is_partial(volume) { content.min(Content::Empty) } else { content };
@@ -100,6 +104,7 @@ mod tests {
         let load = || Mutex::new(Contents::load(&engine));
         let contents = load();
         assert!(Contents::is_missing(&contents, &engine, "data"));
+        assert!(!Contents::is_missing(&contents, &engine, "data-{{.Node.ID}}"), "a restored replica would never start");
         contents.lock().unwrap().record(&engine, "data", Content::Absent);
         assert!(!Contents::is_missing(&contents, &engine, "data"), "it is about to be created");
         let volume = engine.volumes().create("data", &BTreeMap::new(), &BTreeMap::new()).unwrap();

@@ -1,19 +1,21 @@
-//! Implements the node's volume operations, including sending and receiving volumes between nodes.
-//! A received volume becomes visible only once it is complete.
+//! Implements the node's volume operations. Volumes travel between nodes as [`mirrors`], or as tar
+//! archives if one node is too old for that. A received volume is visible only once it is complete.
+
+mod mirrors;
 
 use super::Host;
 use super::contents;
 use crate::error::HostError;
-use crate::host::traits::{self, Content, VolumeStatus};
+use crate::host::traits::{self, Content, MirrorId, MirrorJob, MirrorSeen, VolumeStatus};
 use crate::volumes::moves::MOVE;
-use crate::volumes::protocol::{Adder, Control, SILENCE_MAX, Sum, Transfer};
+use crate::volumes::protocol::{Adder, Arrival, Control, SILENCE_MAX, Sum, Transfer};
 use ::engine::host::volume::Volumes;
 use ::engine::volume::{ANONYMOUS, MOVED, MOVED_AT, SERVICE};
 use ::engine::{Engine, EngineError};
 use container::{Mount, MountKind};
 use scheduler::workload::{InstanceConfig, VolumeSeen};
-use serde::{Deserialize, Serialize};
 use service::VolumeFacts;
+use snapshot::mirror::{Sent, receivable_bytes};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, BufWriter, Read, Seek, SeekFrom, Write};
@@ -30,9 +32,6 @@ const BLOCK_BYTES: usize = 256 * 1024;
 /// (`FALLOC_FL_PUNCH_HOLE`) in steps of this many bytes, so that the data does not take up disk
 /// space twice.
 const PUNCH_BYTES: u64 = 64 << 20;
-/// A volume transfer to this host is refused if it would leave less than 1/20 (`1 / FREE_SHARE`) of
-/// the disk free.
-const FREE_SHARE: u64 = 20;
 
 /// An error that aborted a volume transfer. Its message is sent to the other side of the transfer.
 type Failure = Box<dyn std::error::Error + Send + Sync>;
@@ -40,16 +39,6 @@ type Failure = Box<dyn std::error::Error + Send + Sync>;
 /// Placeholder for the node name in the `shoal.moved-to` label. It is used when setting aside a
 /// volume that this host received in a move that was then cancelled.
 const GIVEN_UP: &str = "another node";
-
-/// Records which transfer created a volume that was received from another node. The record is
-/// removed when a container first uses the volume.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Arrival {
-    /// Id of the copy operation that created the volume.
-    copy: String,
-    /// Length and hash of the content.
-    sum: Sum,
-}
 
 fn arrival(volumes: &Volumes, name: &str) -> Option<Arrival> {
     serde_json::from_str(&volumes.arrived(name)?).ok()
@@ -96,6 +85,7 @@ pub(crate) fn seen(engine: &Engine) -> Result<Vec<VolumeSeen>, EngineError> {
         let used = if running { kernel::time::now() } else { ended.unwrap_or(0).max(usage.changed) };
         all.push(VolumeSeen {
             service: volume.labels.get(SERVICE).cloned().unwrap_or_default(),
+            superseded_by: volume.labels.get(::engine::volume::SUPERSEDED).cloned(),
             moved_to: volume.labels.get(MOVED).cloned(),
             name: volume.name,
             running,
@@ -129,14 +119,8 @@ fn send(
 ) -> Result<(), Failure> {
     let volumes = engine.volumes();
     let found = volumes.find(volume)?;
-    if volumes.is_elsewhere(&found) {
-        return Err(
-            format!("the content of volume {volume} is on another file system: mount it on the other node").into()
-        );
-    }
+    let labels = labels_to_send(&volumes, &found)?;
     let bytes = volumes.usage(&found, Instant::now() + INSPECT_WITHIN).bytes;
-    let mut labels = found.labels;
-    labels.retain(|key, _| ![MOVED, MOVED_AT, ANONYMOUS].contains(&key.as_str()));
     let mut talk = talk(stream)?;
     talk.say(&Control::Receive { volume: new.to_owned(), copy: id.to_owned(), labels, bytes })?;
     let Control::Have(have) = talk.word()? else {
@@ -154,6 +138,19 @@ fn send(
             Err(talk.word().err().filter(|refusal| refusal.kind() == io::ErrorKind::Other).map_or(error, Failure::from))
         }
     }
+}
+
+/// Returns the labels for a copy of `volume`, or an error if its content cannot be sent.
+fn labels_to_send(volumes: &Volumes, volume: &::engine::volume::Volume) -> Result<BTreeMap<String, String>, Failure> {
+    if volumes.is_elsewhere(volume) {
+        let name = &volume.name;
+        return Err(
+            format!("the content of volume {name} is on another file system: mount it on the other node").into()
+        );
+    }
+    let mut labels = volume.labels.clone();
+    labels.retain(|key, _| ![MOVED, MOVED_AT, ANONYMOUS, ::engine::volume::SUPERSEDED].contains(&key.as_str()));
+    Ok(labels)
 }
 
 fn talk(stream: UnixStream) -> io::Result<Transfer<UnixStream>> {
@@ -196,7 +193,7 @@ impl<W: Write> Write for Counted<'_, W> {
     }
 }
 
-fn answer(engine: &Engine, talk: &mut Transfer<UnixStream>) -> Result<(), Failure> {
+fn answer(engine: &Engine, talk: &mut Transfer<UnixStream>, stream: &UnixStream) -> Result<(), Failure> {
     let volumes = &engine.volumes();
     match talk.word()? {
         Control::Export { volume } => {
@@ -222,6 +219,7 @@ fn answer(engine: &Engine, talk: &mut Transfer<UnixStream>) -> Result<(), Failur
             Ok(talk.say(&Control::Done)?)
         }
         Control::Receive { volume, copy, labels, bytes } => receive(volumes, talk, &volume, copy, &labels, bytes),
+        Control::Mirror(request) => mirrors::receive(volumes, talk, stream, request),
         word => Err(format!("protocol error: unexpected first message {word:?}").into()),
     }
 }
@@ -299,13 +297,6 @@ fn receive(
     Ok(talk.say(&Control::Done)?)
 }
 
-fn receivable_bytes(space: &rustix::fs::StatVfs) -> u64 {
-    if space.f_flag.contains(rustix::fs::StatVfsMountFlags::RDONLY) {
-        return 0;
-    }
-    space.f_bavail.saturating_sub(space.f_blocks / FREE_SHARE) * space.f_frsize
-}
-
 fn sum_of(part: &mut File, talk: &mut Transfer<UnixStream>) -> io::Result<Sum> {
     part.rewind()?;
     let mut adder = Adder::default();
@@ -367,10 +358,15 @@ impl Read for Unpacked<'_> {
 
 /// Answers one transfer, and reports a failure to the other side.
 fn serve(engine: &Engine, stream: UnixStream) {
-    let Ok(mut talk) = talk(stream) else { return };
-    if let Err(error) = answer(engine, &mut talk) {
+    let Ok(mut talk) = stream.try_clone().and_then(talk) else { return };
+    if let Err(error) = answer(engine, &mut talk, &stream) {
         talk.refuse(error.to_string());
     }
+}
+
+/// Converts an error whose message already includes its causes.
+fn flat(error: Failure) -> HostError {
+    HostError::Engine { cause: error.to_string().into() }
 }
 
 impl traits::Volumes for Host {
@@ -420,6 +416,7 @@ impl traits::Volumes for Host {
             bytes: found.as_ref().map_or(0, |found| volumes.usage(found, Instant::now() + INSPECT_EACH).bytes),
             is_mount: found.is_some_and(|found| volumes.is_elsewhere(&found)),
             is_taken,
+            has_mirrors: true,
             free_bytes: space.map_or(0, |space| receivable_bytes(&space)),
         }
     }
@@ -474,6 +471,26 @@ impl traits::Volumes for Host {
         progress: &dyn Fn(u64, u64),
     ) -> Result<(), HostError> {
         send(&self.engine, volume, (new, id), stream, progress).map_err(|cause| HostError::Engine { cause })
+    }
+
+    fn send_mirror(&self, job: &MirrorJob, stream: UnixStream, progress: &dyn Fn(u64, u64)) -> Result<Sent, HostError> {
+        mirrors::send(&self.engine, job, stream, progress).map_err(flat)
+    }
+
+    fn mirrors(&self) -> Vec<MirrorSeen> {
+        mirrors::list(&self.engine.volumes())
+    }
+
+    fn install_mirror(&self, id: &MirrorId) -> Result<u64, HostError> {
+        mirrors::install_standby(&self.engine.volumes(), id).map_err(flat)
+    }
+
+    fn drop_mirror(&self, id: &MirrorId, keep_standby: bool) -> Result<(), HostError> {
+        mirrors::discard(&self.engine.volumes(), id, keep_standby).map_err(flat)
+    }
+
+    fn sweep_mirrors(&self) -> Result<(), HostError> {
+        mirrors::sweep(&self.engine.volumes()).map_err(flat)
     }
 
     fn serve_volume(&self, stream: UnixStream) {

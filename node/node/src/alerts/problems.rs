@@ -176,6 +176,7 @@ fn delay(problem: &Problem, all: &[Problem], members: &Members, now: Millis) -> 
             return None;
         }
         Kind::JobFailed | Kind::UpdateFailed | Kind::ReleaseFailed | Kind::OutOfMemory => 0,
+        Kind::BackupFailed | Kind::BackupDamaged => 0,
         // The replicas of a host that returns are about to start again.
         Kind::ReplicaFailing if culprit.as_ref().is_some_and(|culprit| culprit.has_vanished) => 2 * MINUTE,
         Kind::ReplicaFailing => 5 * SECOND,
@@ -189,9 +190,10 @@ fn delay(problem: &Problem, all: &[Problem], members: &Members, now: Millis) -> 
         | Kind::ReplicaMissing
         | Kind::ReplicaNotListening
         | Kind::NodeUnknown
+        | Kind::BackupOverdue
         | Kind::RuleFailing => 2 * MINUTE,
         Kind::VolumeMoving | Kind::MetricsMissing | Kind::ScalingLimited => 15 * MINUTE,
-        Kind::VersionsDiffer | Kind::PathUnencrypted => 60 * MINUTE,
+        Kind::VersionsDiffer | Kind::PathUnencrypted | Kind::RecoveryKeyUnsaved => 60 * MINUTE,
         _ => 30 * SECOND,
     })
 }

@@ -23,10 +23,11 @@ const MEMBERS_EVERY: Duration = Duration::from_secs(5);
 
 /// The replicated tables that the scheduler reads, in the order in which they are loaded. Volume
 /// locations are loaded before instances, because they restrict where an instance may run.
-pub const TABLES: [Table; 13] = [
+pub const TABLES: [Table; 14] = [
     Table::NODE_FACTS,
     Table::NODE_POLICY,
     Table::VOLUME_HOME,
+    Table::VOLUME_STANDBY,
     Table::QUOTA,
     Table::SCALE,
     Table::SERVICE,
@@ -300,6 +301,13 @@ pub fn event(table: Table, row: &Row) -> Result<Option<Event>, EventError> {
             }
             Event::Home(Box::new(home))
         }
+        Table::VOLUME_STANDBY => {
+            let standby: Box<service::StandbyRow> = row.body.parse()?;
+            if standby.node != owner() || standby.key() != row.key.rest() {
+                return Err(EventError::Instance { key: row.key.id.clone() });
+            }
+            Event::VolumeStandby(owner(), standby.key(), Some(standby))
+        }
         Table::CONFLICT => match lost_version(row)? {
             Some(version) => Event::Conflict(Box::new(version)),
             None => return Ok(None),
@@ -360,6 +368,7 @@ pub fn gone(table: Table, key: &Key) -> Option<Event> {
         Table::REBALANCE if key.id == service::RebalanceRow::KEY => Some(Event::Rebalance(None)),
         Table::VOTERS if key.id == service::VotersRow::KEY => Some(Event::Voters(None)),
         Table::VOLUME_HOME => Some(Event::HomeGone(key.id.clone())),
+        Table::VOLUME_STANDBY => Some(Event::VolumeStandby(NodeId::new(key.owner()?), key.rest().to_owned(), None)),
         Table::INSTANCE => Some(Event::InstanceGone { node: NodeId::new(key.owner()?), id: key.rest().to_owned() }),
         _ => None,
     }

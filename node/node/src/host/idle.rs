@@ -2,9 +2,9 @@
 
 use crate::error::{HostError, StartError};
 use crate::host::traits::{
-    Containers, ContainersChanged, Engine, FileContent, Images, Listing, LocalContainer, Member, Network,
-    PlainContainer, Proxy, ReadPart, Registrator, Running, Settings, Term, TunnelConfig, TunnelStatus, VolumeStatus,
-    Volumes,
+    Containers, ContainersChanged, Engine, FileContent, Images, Listing, LocalContainer, Member, MirrorId, MirrorJob,
+    MirrorSeen, Network, PlainContainer, Proxy, ReadPart, Registrator, Running, Settings, Term, TunnelConfig,
+    TunnelStatus, VolumeStatus, Volumes,
 };
 use container::{ContainerConfig, Mount};
 use ipnet::{Ipv4Net, Ipv6Net};
@@ -157,6 +157,18 @@ impl Containers for Idle {
     }
 }
 
+impl crate::host::traits::StandbyVolumes for Idle {
+    fn standby_origin(&self, _: &str) -> Result<Option<service::StandbyOrigin>, HostError> {
+        Ok(None)
+    }
+    fn set_standby_origin(&self, _: &str, _: service::StandbyOrigin) -> Result<(), HostError> {
+        Ok(())
+    }
+    fn supersede_volume(&self, _: &str, _: &str) -> Result<Option<String>, HostError> {
+        Ok(None)
+    }
+}
+
 impl Volumes for Idle {
     fn keeps(&self, _: &InstanceConfig, _: &Mount) -> Result<bool, HostError> {
         Ok(true)
@@ -200,6 +212,26 @@ impl Volumes for Idle {
     }
     fn send_volume(&self, _: &str, _: &str, _: &str, _: UnixStream, _: &dyn Fn(u64, u64)) -> Result<(), HostError> {
         cannot()
+    }
+    fn send_mirror(
+        &self,
+        _: &MirrorJob,
+        _: UnixStream,
+        _: &dyn Fn(u64, u64),
+    ) -> Result<snapshot::mirror::Sent, HostError> {
+        cannot()
+    }
+    fn mirrors(&self) -> Vec<MirrorSeen> {
+        Vec::new()
+    }
+    fn install_mirror(&self, _: &MirrorId) -> Result<service::Ms, HostError> {
+        cannot()
+    }
+    fn drop_mirror(&self, _: &MirrorId, _: bool) -> Result<(), HostError> {
+        Ok(())
+    }
+    fn sweep_mirrors(&self) -> Result<(), HostError> {
+        Ok(())
     }
     /// Echoes the stream.
     fn serve_volume(&self, stream: UnixStream) {

@@ -36,7 +36,7 @@ pub const PROXY_FOLDER: &str = "edge";
 pub const TUNNEL_FOLDER: &str = "tunnel";
 
 /// All operations that the node needs from this host's container engine.
-pub trait Engine: Images + Containers + Volumes + Network + Proxy + Registrator {
+pub trait Engine: Images + Containers + Volumes + StandbyVolumes + Network + Proxy + Registrator {
     /// Returns the host's images, networks, volumes and addresses, or `None` on error. Must be
     /// cheap, because it is called every few seconds.
     fn inventory(&self) -> Option<Inventory>;
@@ -166,7 +166,7 @@ pub trait Volumes: Send + Sync + 'static {
     /// If the volume was moved away from this host, returns the name of the destination node and
     /// the time of the move in ms since 1970.
     fn volume_moved_to(&self, volume: &str) -> Result<Option<(String, u64)>, HostError>;
-    /// Sends a volume over `stream` to another node, where it is stored under the name `new`.
+    /// Sends a volume as a tar archive to another node, where it is stored under the name `new`.
     ///
     /// `id` identifies the transfer across retries. The receiver overwrites existing data only if
     /// it came from an earlier attempt with the same id. `progress` is called with the number of
@@ -179,9 +179,86 @@ pub trait Volumes: Send + Sync + 'static {
         stream: UnixStream,
         progress: &dyn Fn(u64, u64),
     ) -> Result<(), HostError>;
+    /// Updates a mirror of this host's volumes on the node at the other end of `stream`.
+    /// `progress` gets the bytes that were compared, and the size of all changed files.
+    fn send_mirror(
+        &self,
+        job: &MirrorJob,
+        stream: UnixStream,
+        progress: &dyn Fn(u64, u64),
+    ) -> Result<snapshot::mirror::Sent, HostError>;
+    /// Returns the mirrors that this host stores.
+    fn mirrors(&self) -> Vec<MirrorSeen>;
+    /// Turns a complete mirror into volumes, and returns its moment.
+    fn install_mirror(&self, id: &MirrorId) -> Result<service::Ms, HostError>;
+    /// Removes a mirror, unless it is a standby and `keep_standby` is set.
+    fn drop_mirror(&self, id: &MirrorId, keep_standby: bool) -> Result<(), HostError>;
+    /// Removes the mirrors of moves and copies that were never finished.
+    fn sweep_mirrors(&self) -> Result<(), HostError>;
     /// Serves one request of the volume protocol on a stream, see
     /// [`protocol`](crate::volumes::protocol).
     fn serve_volume(&self, stream: UnixStream);
+}
+
+/// Identifies a mirror on the node that stores it.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct MirrorId {
+    /// The node that has the volumes.
+    pub source: service::NodeId,
+    pub volumes: BTreeSet<String>,
+    /// For `volume copy`, the name of the new volume.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub copy_as: Option<String>,
+}
+
+impl MirrorId {
+    /// Returns the id of the mirror that standbys and moves of `volumes` share.
+    #[must_use]
+    pub fn new(source: service::NodeId, volumes: BTreeSet<String>) -> Self {
+        Self { source, volumes, copy_as: None }
+    }
+}
+
+/// A mirror that a node stores.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MirrorSeen {
+    pub id: MirrorId,
+    /// The time of the last complete moment, by the source's clock. `None` if there is none yet.
+    pub as_of_ms: Option<service::Ms>,
+    /// False if the mirror only serves a move or a copy.
+    pub is_standby: bool,
+    /// The size of the files.
+    pub bytes: u64,
+}
+
+/// One update of a mirror.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MirrorJob {
+    pub id: MirrorId,
+    pub pass: MirrorPass,
+}
+
+/// The purpose of an update of a mirror.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum MirrorPass {
+    /// Copies most of the data of a move while containers use the volumes.
+    Live,
+    /// Copies one moment of volumes that containers use, and keeps the mirror.
+    Standby,
+    /// Copies held volumes that no container uses, and installs them. Holds the id of each
+    /// volume's transfer.
+    Final(BTreeMap<String, String>),
+}
+
+/// Operations on the local volumes that have a standby copy on another node.
+pub trait StandbyVolumes: Send + Sync + 'static {
+    /// Returns the origin of the last copy that was begun from a volume's present folder.
+    fn standby_origin(&self, volume: &str) -> Result<Option<service::StandbyOrigin>, HostError>;
+    /// Stores the origin of the next copy with a volume.
+    fn set_standby_origin(&self, volume: &str, origin: service::StandbyOrigin) -> Result<(), HostError>;
+    /// Renames a volume whose copy was promoted on the node `by`, and returns the new name. Returns
+    /// `None` while a container runs with it.
+    fn supersede_volume(&self, volume: &str, by: &str) -> Result<Option<String>, HostError>;
 }
 
 /// The state of a volume's folder, ordered by the amount of data.
@@ -206,6 +283,9 @@ pub struct VolumeStatus {
     pub is_taken: bool,
     /// The number of bytes that the host can receive; 0 if its disk cannot be written.
     pub free_bytes: u64,
+    /// False if the host's release sends and receives volumes only as tar archives.
+    #[serde(default)]
+    pub has_mirrors: bool,
 }
 
 /// Operations on this host's part of the overlay network that connects service containers.

@@ -72,7 +72,7 @@ pub(crate) enum TagError {
     Late,
 }
 
-async fn registry(images: &Arc<dyn Images>, reference: &Reference, image: &str) -> Result<Digest, TagError> {
+pub(crate) async fn registry(images: &Arc<dyn Images>, reference: &Reference, image: &str) -> Result<Digest, TagError> {
     if reference.registry() == NO_REGISTRY {
         return Err(TagError::NoRegistry);
     }
@@ -83,7 +83,7 @@ async fn registry(images: &Arc<dyn Images>, reference: &Reference, image: &str) 
 }
 
 /// Returns the image's digest from the local store, or else the digest that most peers have.
-async fn held(mesh: &Mesh, images: &Arc<dyn Images>, image: &str) -> Option<Digest> {
+pub(crate) async fn held(mesh: &Mesh, images: &Arc<dyn Images>, image: &str) -> Option<Digest> {
     let own = Arc::clone(images);
     let name = image.to_owned();
     let here = tokio::task::spawn_blocking(move || own.holds(&name)).await.ok().flatten();

@@ -58,65 +58,73 @@ impl Operation for request::BackupWithKeys {
 
 impl Operation for request::Restore {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Restored, Problem> {
-        let document = self.body.0;
-        let read = crate::spawn_blocking(move || (serde_json::from_slice::<KeyFields>(&document), document));
-        let (fields, document) = read.await.map_err(|_| Problem::ending())?;
-        let KeyFields { secret_keys, passphrase, consistent_keys } =
-            fields.map_err(|error| Problem::refused(format!("not a backup: {error}")))?;
-        let consistent_keys = crate::spawn_blocking(|| lock_group::restoring(consistent_keys));
-        let consistent_keys = consistent_keys.await.map_err(|_| Problem::ending())??;
-        // Import the encryption keys before restoring the tables. A wrong passphrase then fails the
-        // request before anything has changed.
-        if let Some(keys) = secret_keys {
-            context.worker.secrets().import_keys(keys, passphrase).await?;
-        }
-        // A service that still exists gets its saved spec as an update. Writing the saved rows
-        // would erase its history and lower its generation, so that old failures count against the
-        // rollout. A scheduled job would lose the record of its runs since the backup.
-        let query = |core: &Core, _| -> BTreeSet<String> {
-            core.services().filter(|(row, _)| !row.spec.runs_once()).map(|(row, _)| row.spec.name.clone()).collect()
-        };
-        let existing = context.query(query).await?;
-        let query = |core: &Core, _| -> Vec<LostVersion> { core.lost_versions().cloned().collect() };
-        let lost = context.query(query).await?;
-        let mut updates = Vec::new();
-        let select = |row: &mut Row| {
-            let is_one_off = |saved: ServiceRow| saved.spec.is_one_off();
-            if row.key.table == Table::SERVICE && row.body.parse().is_ok_and(is_one_off) {
-                return false;
-            }
-            let exists = existing.contains(row.key.id.as_str());
-            if exists && row.key.table == Table::SERVICE {
-                updates.push(row.clone());
-            } else if row.key.table == Table::SERVICE {
-                supersede(&mut row.body, &lost);
-            } else if row.key.table == Table::STACK {
-                end_release(&mut row.body, context.clock.unix_ms());
-            }
-            !(exists && [Table::SERVICE, Table::SCALE, Table::ROLLOUT].contains(&row.key.table))
-        };
-        let mut count = context.mesh.restore(document, call.actor.clone(), select).await?;
-        let mut warnings = Vec::new();
-        let mut failures = Vec::new();
-        match lock_group::restore(context, consistent_keys).await {
-            Ok(written) => count += written,
-            Err(problem) => failures.push(format!("failed to restore the consistent keys: {}", problem.detail)),
-        }
-        for saved in &updates {
-            match services::restore(context, call, saved).await {
-                Ok(None) => {}
-                Ok(Some(view)) => {
-                    count += 1;
-                    warnings.extend(view.warnings);
-                }
-                Err(problem) => {
-                    failures.push(format!("failed to restore service {}: {}", saved.key.id, problem.detail))
-                }
-            }
-        }
-        let done = Done { subject: "backup".to_owned(), durability: None, count: Some(count) };
-        Ok(Restored { done, warnings, failures, waiting: waiting_volumes(context).await? })
+        let restored = restore_document(context, call, self.body.0, |_| true).await?;
+        Ok(Restored { waiting: waiting_volumes(context).await?, ..restored })
     }
+}
+
+/// Restores the wanted rows of a backup, and its missing consistent keys.
+pub(super) async fn restore_document(
+    context: &Context,
+    call: &Call,
+    document: Vec<u8>,
+    is_wanted: impl Fn(&Row) -> bool + Send + Sync,
+) -> Result<Restored, Problem> {
+    let read = crate::spawn_blocking(move || (serde_json::from_slice::<KeyFields>(&document), document));
+    let (fields, document) = read.await.map_err(|_| Problem::ending())?;
+    let KeyFields { secret_keys, passphrase, consistent_keys } =
+        fields.map_err(|error| Problem::refused(format!("not a backup: {error}")))?;
+    let consistent_keys = crate::spawn_blocking(|| lock_group::restoring(consistent_keys));
+    let consistent_keys = consistent_keys.await.map_err(|_| Problem::ending())??;
+    // Import the encryption keys before restoring the tables. A wrong passphrase then fails the
+    // request before anything has changed.
+    if let Some(keys) = secret_keys {
+        context.worker.secrets().import_keys(keys, passphrase).await?;
+    }
+    // A service that still exists gets its saved spec as an update. Writing the saved rows
+    // would erase its history and lower its generation, so that old failures count against the
+    // rollout. A scheduled job would lose the record of its runs since the backup.
+    let query = |core: &Core, _| -> BTreeSet<String> {
+        core.services().filter(|(row, _)| !row.spec.runs_once()).map(|(row, _)| row.spec.name.clone()).collect()
+    };
+    let existing = context.query(query).await?;
+    let query = |core: &Core, _| -> Vec<LostVersion> { core.lost_versions().cloned().collect() };
+    let lost = context.query(query).await?;
+    let mut updates = Vec::new();
+    let select = |row: &mut Row| {
+        let is_one_off = |saved: ServiceRow| saved.spec.is_one_off();
+        if !is_wanted(row) || (row.key.table == Table::SERVICE && row.body.parse().is_ok_and(is_one_off)) {
+            return false;
+        }
+        let exists = existing.contains(row.key.id.as_str());
+        if exists && row.key.table == Table::SERVICE {
+            updates.push(row.clone());
+        } else if row.key.table == Table::SERVICE {
+            supersede(&mut row.body, &lost);
+        } else if row.key.table == Table::STACK {
+            end_release(&mut row.body, context.clock.unix_ms());
+        }
+        !(exists && [Table::SERVICE, Table::SCALE, Table::ROLLOUT].contains(&row.key.table))
+    };
+    let mut count = context.mesh.restore(document, call.actor.clone(), select).await?;
+    let mut warnings = Vec::new();
+    let mut failures = Vec::new();
+    match lock_group::restore(context, consistent_keys).await {
+        Ok(written) => count += written,
+        Err(problem) => failures.push(format!("failed to restore the consistent keys: {}", problem.detail)),
+    }
+    for saved in &updates {
+        match services::restore(context, call, saved).await {
+            Ok(None) => {}
+            Ok(Some(view)) => {
+                count += 1;
+                warnings.extend(view.warnings);
+            }
+            Err(problem) => failures.push(format!("failed to restore service {}: {}", saved.key.id, problem.detail)),
+        }
+    }
+    let done = Done { subject: "backup".to_owned(), durability: None, count: Some(count) };
+    Ok(Restored { done, warnings, failures, waiting: Vec::new() })
 }
 
 /// Marks the open conflicts of a saved service as settled, as an update does. Otherwise a version

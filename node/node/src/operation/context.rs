@@ -109,6 +109,7 @@ pub struct Context {
     pub(crate) journal: Arc<Journal>,
     pub(crate) pushes: Arc<Pushes>,
     pub(crate) volumes: Volumes,
+    pub(crate) backups: crate::backups::Backups,
     pub(crate) edge: Edge,
     pub(crate) network: crate::network::Network,
     pub(crate) alerts: crate::alerts::Alerts,
@@ -132,6 +133,7 @@ pub struct Context {
 #[derive(Debug, Default)]
 pub(crate) struct State {
     pub(super) feeds: Feeds,
+    pub(super) backup_jobs: super::backup_jobs::Jobs,
     pub(super) routine_audit: super::routine_audit::RoutineAudit,
     pub(super) releases: super::release_drivers::Drivers,
     /// The time at which each one-off task is removed, by the name of its job.
@@ -145,6 +147,10 @@ pub(crate) struct State {
     /// Held from the check of a stack's quota until the service has appeared in the scheduler's
     /// state. It is taken after `admission`.
     pub(super) quota: tokio::sync::Mutex<()>,
+    /// Held while this node changes or promotes the standby copies that it stores.
+    pub(super) standbys: tokio::sync::Mutex<()>,
+    /// Held during a restore from repositories, so that a repeated request finds its work.
+    pub(super) mesh_restore: tokio::sync::Mutex<()>,
     /// Held while a compose project is translated, because one can expand to 200 MiB.
     pub(super) translation: Arc<tokio::sync::Mutex<()>>,
     /// Read-locked by each remote command that stops this node, until its client has the result.

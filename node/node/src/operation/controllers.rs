@@ -5,6 +5,7 @@
 //! first.
 
 use super::context::{Call, Context};
+use crate::backups::{quiet, schedule};
 use access::Role;
 use p2p::mesh::Actor;
 use p2p::supervisor::Supervisor;
@@ -13,13 +14,27 @@ use std::sync::Arc;
 /// Spawns the controllers. The node exits if one of them ends.
 pub(crate) fn start(context: &Arc<Context>, tasks: &mut Supervisor) {
     tasks.spawn("one-off tasks", super::one_off::remove_abandoned(Arc::clone(context)));
+    tasks.spawn("backup jobs", super::volume_backups::jobs::serve(Arc::clone(context)));
+    tasks.spawn("backup schedule", schedule::run(backup_schedule(Arc::clone(context))));
     tasks.spawn("leases", super::leases::run(Arc::clone(context)));
     tasks.spawn("sessions", super::consistent::end_failed_sessions(Arc::clone(context)));
     tasks.spawn("releases", super::stacks::driver::run(Arc::clone(context)));
+    super::volume_standby::start(context, tasks);
     tasks.spawn("autoscale", super::autoscale::run(Arc::clone(context)));
     let notifier = crate::notifications::run(context.notifications(), context.alerts.clone(), context.handle.clone());
     tasks.spawn("notifications", notifier);
     tasks.spawn("canaries", super::services::promotion::read_proxies(Arc::clone(context)));
+}
+
+fn backup_schedule(context: Arc<Context>) -> schedule::Context {
+    schedule::Context {
+        backups: context.backups.clone(),
+        volumes: context.worker.engine(),
+        store_state: Box::new(move |repository| {
+            let context = Arc::clone(&context);
+            Box::pin(async move { context.back_up_state(&repository, &quiet()).await })
+        }),
+    }
 }
 
 impl Call {

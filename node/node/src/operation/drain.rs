@@ -1,10 +1,11 @@
 //! Moves service volumes off a node that is being drained.
 //!
-//! This module chooses a target node for each volume, checks it, and has it fetch the images. Only
-//! then does it write the target into the volume's [`VolumeHome`], which stops the replica.
+//! This module chooses a target node for each volume, checks it, and writes it into the volume's
+//! [`VolumeHome`]. The home then copies the data. A home of an older release stops the replica
+//! first, so its targets must have fetched the images before.
 
 use super::context::{Call, Context};
-use crate::host::traits::Content;
+use crate::host::traits::{Content, VolumeStatus};
 use crate::volumes::VolumeError;
 use crate::volumes::fetches::ImageState;
 use client::{Problem, ProblemKind};
@@ -89,11 +90,13 @@ pub(super) async fn plan(context: &Context, node: &NodeId, deadline: Option<Inst
         let mut incoming: BTreeMap<&NodeId, u64> = BTreeMap::new();
         let mut fetching = None;
         for step in &steps {
-            let size = size_at_source(context, node, &step.volume).await?;
+            let source = status_at_source(context, node, &step.volume).await?;
+            let size = source.bytes;
             let bytes = *incoming.entry(&step.to).and_modify(|sum| *sum = sum.saturating_add(size)).or_insert(size);
             let reason = match check_target(context, node, step, bytes, deadline.is_some()).await {
                 Ok(Readiness::Refused(reason)) => reason,
                 Err(error) if error.is_silence() => error.to_string(),
+                Ok(Readiness::Fetching(_)) if source.has_mirrors => continue,
                 Ok(Readiness::Fetching(image)) => {
                     fetching = Some(format!("{} is fetching the image {image}", step.to_name));
                     continue;
@@ -161,15 +164,15 @@ fn taken(node: &str, volume: &str) -> String {
     format!("it has another volume {volume} (if that is a leftover copy: `shoal volume rm {node}:{volume}`)")
 }
 
-/// Returns the size of a volume, or an error if its home cannot send it.
-async fn size_at_source(context: &Context, source: &NodeId, volume: &str) -> Result<u64, Problem> {
+/// Describes a volume at its home, or returns an error if the home cannot send it.
+async fn status_at_source(context: &Context, source: &NodeId, volume: &str) -> Result<VolumeStatus, Problem> {
     let reason = match context.volumes.status(source, volume, source).await {
         Ok(status) if status.content == Content::Absent => "its data is missing on its node".to_owned(),
         Ok(status) if status.is_mount => "it mounts a file system of its own".to_owned(),
-        Ok(status) => return Ok(status.bytes),
+        Ok(status) => return Ok(status),
         Err(error) if error.is_silence() => format!("its node does not answer: {error}"),
         // Release 0.2.0 rejects the request.
-        Err(_) => return Ok(0),
+        Err(_) => return Ok(VolumeStatus::default()),
     };
     Err(refused(&format!("volume {volume} cannot move: {reason}")))
 }
@@ -186,7 +189,7 @@ async fn check_target(
     if status.is_taken {
         return Ok(Readiness::Refused(taken(&step.to_name, &step.volume)));
     }
-    if bytes >= status.free_bytes {
+    if bytes >= status.free_bytes && bytes - status.free_bytes >= mirrored_bytes(context, source, step).await {
         let free = show_total(status.free_bytes);
         return Ok(Readiness::Refused(format!("its disk has space for {free}, not for {}", show_total(bytes))));
     }
@@ -202,6 +205,13 @@ async fn check_target(
         }
     }
     Ok(Readiness::Ready)
+}
+
+/// Returns the bytes that the target already has of a volume and those that are used with it.
+async fn mirrored_bytes(context: &Context, source: &NodeId, step: &Step) -> u64 {
+    let mirrors = context.volumes.mirrors(&step.to).await.unwrap_or_default().into_iter();
+    let own = mirrors.filter(|seen| seen.id.source == *source && seen.id.copy_as.is_none());
+    own.filter(|seen| seen.id.volumes.contains(&step.volume)).map(|seen| seen.bytes).max().unwrap_or(0)
 }
 
 /// Starts the moves in `plan` by writing each target node into the volume's replicated location
@@ -223,7 +233,8 @@ pub(super) async fn write(
         if home.home() != Some(node) || (home.moving_to == to && home.move_failure.is_none()) {
             continue;
         }
-        let body = Body::json(&VolumeHome { moving_to: to, move_failure: None, ..home })
+        let is_copying = if home.moving_to == to { home.is_copying } else { to.is_some() };
+        let body = Body::json(&VolumeHome { moving_to: to, is_copying, move_failure: None, ..home })
             .expect("the value serializes to JSON");
         let key = row.key.clone();
         let actor = call.actor.clone();

@@ -76,6 +76,12 @@ fn new_volume_warning(core: &Core, service: &str, row: &VolumeHome) -> String {
     parts.extend(
         copies.iter().map(|copy| format!("the copy on {copy} is not used either, so the replica avoids that node")),
     );
+    let standby = core.standby_of(row).map(|(holder, _)| core.name_of(&holder.node));
+    parts.extend(
+        standby.map(|node| {
+            format!("the new volume replaces the standby on {node}, which `shoal volume promote` would use")
+        }),
+    );
     parts.join("; ")
 }
 

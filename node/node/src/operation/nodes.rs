@@ -87,8 +87,9 @@ impl Operation for request::NodePatch {
                 policy.availability = availability;
                 Ok(())
             };
-            durability = Some(write(context, call, policy::availability_key(&node.id), set).await?);
+            // A drained node stops a replica with a volume, unless it knows that the volume moves.
             drain::write(context, call, &node.id, plan.as_ref()).await?;
+            durability = Some(write(context, call, policy::availability_key(&node.id), set).await?);
         }
         let policy = policy::read(&context.mesh, &node.id).await.1.unwrap_or_default();
         let id = node.id.clone();

@@ -64,6 +64,15 @@ impl Call {
         progress.send(event("progress", part)).await.map_err(|_| Problem::failed("the caller has disconnected"))
     }
 
+    /// Runs a long step, and cancels it if the caller who follows the progress disconnects.
+    pub(super) async fn while_connected<T>(&self, step: impl Future<Output = T>) -> Result<T, Problem> {
+        let Some(progress) = &self.progress else { return Ok(step.await) };
+        tokio::select! {
+            result = step => Ok(result),
+            () = progress.closed() => Err(Problem::failed("the caller has disconnected")),
+        }
+    }
+
     /// Returns the same authorization for steps that the caller need not see.
     pub(super) fn without_progress(&self) -> Self {
         Self { actor: self.actor.clone(), role: self.role, progress: None, is_checked_release: self.is_checked_release }

@@ -23,6 +23,15 @@ struct Consumer {
 }
 
 impl Consumer {
+    fn mounts(&self, kind: FileKind, name: &str) -> bool {
+        self.needs().any(|file| file.refers_to(kind, name))
+    }
+
+    fn backs_up_with(&self, kind: FileKind, name: &str) -> bool {
+        let credentials = self.row.spec.backup.as_ref().and_then(|policy| policy.credentials.as_deref());
+        kind == FileKind::Secret && credentials == Some(name)
+    }
+
     /// Returns the references that the service needs now or during its unfinished update.
     fn needs(&self) -> impl Iterator<Item = &FileRef> {
         self.row.spec.template.files.iter().chain(self.fallback.iter().flat_map(|spec| &spec.template.files))
@@ -190,7 +199,15 @@ pub(super) async fn remove(
     dry_run: bool,
 ) -> Result<Done, Problem> {
     let record = store(context).find(kind, name).await?;
-    let FileView { name, services, .. } = view(context, kind, record, &consumers(context).await?);
+    let consumers = consumers(context).await?;
+    let FileView { name, services, .. } = view(context, kind, record, &consumers);
+    if let Some(consumer) = consumers.iter().find(|consumer| consumer.backs_up_with(kind, &name)) {
+        return Err(Problem::conflict(format!(
+            "{kind} {name} holds the credentials for the backups of {0}; run `shoal service update \
+             --backup-credentials OTHER {0}`, or end its backups with `shoal service update --no-backup {0}`",
+            consumer.row.spec.name
+        )));
+    }
     if !services.is_empty() {
         return Err(Problem::conflict(format!(
             "{kind} {name} is in use by these services: {}; remove them, or run `shoal service update --{kind}-rm {name} \
@@ -337,7 +354,8 @@ async fn consumers(context: &Context) -> Result<Vec<Consumer>, Problem> {
             Consumer { row: row.clone(), fallback }
         };
         let rows = core.services().map(|(row, _)| row);
-        rows.filter(|row| row.specs().any(|spec| !spec.template.files.is_empty())).map(consumer).collect()
+        let has_files = |spec: &ServiceSpec| !spec.template.files.is_empty() || spec.backup.is_some();
+        rows.filter(|row| row.specs().any(has_files)).map(consumer).collect()
     };
     context.query(query).await
 }
@@ -346,7 +364,7 @@ fn view(context: &Context, kind: FileKind, record: Record, consumers: &[Consumer
     let has_key = store(context).can_decrypt(&record);
     let Record { v: _, id, name, labels, generation, version, keys: _, templated, created_ms, updated_ms, extra: _ } =
         record;
-    let using = consumers.iter().filter(|consumer| consumer.needs().any(|file| file.refers_to(kind, &name)));
+    let using = consumers.iter().filter(|consumer| consumer.mounts(kind, &name) || consumer.backs_up_with(kind, &name));
     let services = using.map(|consumer| consumer.row.spec.name.clone()).collect();
     FileView { id, name, labels, generation, version, created_ms, updated_ms, services, has_key, templated }
 }

@@ -35,7 +35,12 @@ impl Operation for request::ServiceList {
 
 impl Operation for request::ServiceGet {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<ServiceView, Problem> {
-        find(context, &self.name).await
+        let mut view = find(context, &self.name).await?;
+        if view.service.spec.backup.is_some() {
+            view.backups = context.backups.statuses().await;
+            view.backups.retain(|backup| backup.service == view.service.spec.name);
+        }
+        Ok(view)
     }
 }
 

@@ -54,6 +54,7 @@ impl Bench {
         let pushes = crate::images::start(&mut node).await.unwrap();
         let locks = crate::locks::start(&mut node).await.unwrap();
         let templates = crate::templates::Templates::start(&node, locks.clone()).await;
+        let backups = crate::backups::start(&mut node, secrets.clone()).await.unwrap();
         let worker = crate::instances::start(&mut node, facts.clone(), secrets, templates, &pushes).await.unwrap();
         let volumes = crate::volumes::start(&mut node, worker.fetches()).await.unwrap();
         let fleet = crate::fleet::start(&mut node, None, routes.edge.clone(), None).await.unwrap();
@@ -92,6 +93,7 @@ impl Bench {
             journal: Arc::new(Journal::new(clock)),
             pushes,
             volumes,
+            backups,
             edge: routes.edge,
             network: crate::network::Network::detached(),
             fleet,

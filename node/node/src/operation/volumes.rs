@@ -6,7 +6,7 @@ use crate::fleet::{ErrorKind, Fleet, FleetError, Work};
 use crate::host::traits::Content;
 use crate::journal::{self, Subject};
 use crate::volumes::Copy;
-use client::view::{CopyState, Done, VolumeView, VolumesView};
+use client::view::{BackupStatus, CopyState, Done, VolumeStandby, VolumeView, VolumesView};
 use client::{Problem, request};
 use container::MountKind;
 use p2p::table::Table;
@@ -28,22 +28,29 @@ impl Operation for request::VolumeList {
         let users = users(context).await?;
         let homes = homes(context).await?;
         let name = |node: &NodeId| names.get(node).cloned().unwrap_or_else(|| node.to_string());
+        let mut standbys = context.query(|core, _| standbys(core)).await?;
+        standbys.retain(|(home, _), _| self.node.is_none() || selected.contains(home));
+        let backups = context.backups.statuses().await;
         let mut view = VolumesView::default();
         for (node, answer) in context.volumes.list(selected).await {
             match answer {
                 Err(error) => drop(view.silent.insert(name(&node), error.to_string())),
                 Ok(volumes) => view.volumes.extend(volumes.into_iter().map(|volume| {
                     let is_home = |row: &&VolumeHome| row.home() == Some(&node) && row.volume == volume.name;
+                    let holds = |it: &&BackupStatus| it.node == name(&node) && it.volumes.contains(&volume.name);
                     VolumeView {
+                        backups: backups.iter().filter(holds).cloned().collect(),
                         node_name: name(&node),
                         slots: homes.iter().filter(is_home).map(|row| row.slot).collect(),
                         unneeded: unneeded(&volume, &users, &names),
+                        standby: standbys.remove(&(node.clone(), volume.name.clone())),
                         node: node.to_string(),
                         volume,
                     }
                 })),
             }
         }
+        view.standbys = standbys.into_values().collect();
         view.volumes.sort_by(|a, b| (&a.volume.name, &a.node_name).cmp(&(&b.volume.name, &b.node_name)));
         Ok(view)
     }
@@ -60,9 +67,26 @@ impl FleetOperation for request::VolumeList {
             volume,
             slots: Vec::new(),
             unneeded: None,
+            standby: None,
+            backups: Vec::new(),
         };
-        Ok(VolumesView { volumes: seen.into_iter().map(view).collect(), silent: BTreeMap::new() })
+        Ok(VolumesView { volumes: seen.into_iter().map(view).collect(), silent: BTreeMap::new(), standbys: Vec::new() })
     }
+}
+
+/// Returns the newest standby copy of each volume, by its home and name.
+fn standbys(core: &scheduler::core::Core) -> BTreeMap<(NodeId, String), VolumeStandby> {
+    let of_home = |row: &VolumeHome| {
+        let (holder, copy) = core.standby_of(row)?;
+        let standby = VolumeStandby {
+            volume: row.volume.clone(),
+            home: core.name_of(&row.node),
+            node: core.name_of(&holder.node),
+            as_of_ms: copy.as_of_ms,
+        };
+        Some(((row.node.clone(), row.volume.clone()), standby))
+    };
+    core.homes().filter_map(of_home).collect()
 }
 
 async fn names(context: &Context) -> Result<BTreeMap<NodeId, String>, Problem> {
@@ -93,7 +117,7 @@ async fn users(context: &Context) -> Result<Vec<User>, Problem> {
 
 /// Returns the reason why a volume can be removed, or `None` if the volume may still be needed.
 fn unneeded(volume: &VolumeSeen, users: &[User], names: &BTreeMap<NodeId, String>) -> Option<String> {
-    if volume.running {
+    if volume.running || volume.superseded_by.is_some() {
         return None;
     }
     if let Some(to) = &volume.moved_to {
@@ -178,7 +202,7 @@ impl Operation for request::VolumeCopy {
         }
         let from = nodes::find(context, &node).await?;
         let to = nodes::find(context, &to).await?;
-        let copy = Copy { id: format!("{id}/{}", call.actor.who), volume, to: to.id, new: name, moves: false };
+        let copy = Copy { id: format!("{id}/{}", call.actor.who), volume, to: to.id, new: name };
         let state = context.volumes.copy(&from.id, copy).await;
         state.map_err(|error| error.on(&from.name))
     }
@@ -222,6 +246,7 @@ mod tests {
         assert_eq!(why(&volume("db"), &[user("other", "data-{{.Task.Slot}}")]), None);
         assert_eq!(why(&volume("db"), &[("newer".to_owned(), None)]), None, "a row that is not understood may name it");
         assert_eq!(why(&volume(""), &[]), None, "a volume that no service used is kept");
+        assert_eq!(why(&VolumeSeen { superseded_by: Some("n2".to_owned()), ..volume("db") }, &[]), None);
         let left = VolumeSeen { moved_to: Some("n2".to_owned()), ..volume("db") };
         assert!(why(&left, &[user("db", "data-2")]).unwrap().contains("moved to n2"));
         assert_eq!(why(&VolumeSeen { running: true, ..left }, &[]), None);

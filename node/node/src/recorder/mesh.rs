@@ -7,6 +7,7 @@ use super::labels;
 use crate::fleet::NodeProcess;
 use crate::images::mirror;
 use crate::routes::certificates::Certificates;
+use client::view::BackupStatus;
 use observe::metrics::{MESH_WIDE, NODE};
 use observe::series::{Millis, Series};
 use scheduler::condition::Severity;
@@ -74,6 +75,8 @@ pub(super) async fn gauges(process: &NodeProcess, certificates: &Certificates, n
         let delay = mirror_delay(&policy, states.iter().map(|(_, state)| state), now.unsigned_abs());
         gauges.push(Gauge::new("shoal_mirror_delay_seconds", &[("mirror", &policy.name)], seconds(delay)));
     }
+    let backups = crate::backups::schedule::read(&process.mesh, &process.handle).await?.views();
+    gauges.extend(backups.iter().flat_map(of_backup));
     let mut ends = certificates.loaded();
     // Of two certificates with one name and different origins, the later end counts.
     ends.sort_by(|one, other| (&one.name, other.not_after_ms).cmp(&(&other.name, one.not_after_ms)));
@@ -89,6 +92,11 @@ fn of_scheduler(core: &Core, now: Ms) -> Vec<Gauge> {
     for node in core.nodes().filter(|node| node.liveness != NodeLiveness::Left) {
         let is_up = node.liveness != NodeLiveness::Down;
         gauges.push(Gauge::new("shoal_node_up", &[(NODE, node.name())], is_up.into()));
+    }
+    for (home, (_, copy)) in core.homes().filter_map(|home| Some((home, core.standby_of(home)?))) {
+        let labels = [("volume", home.volume.as_str()), ("slot", &(u64::from(home.slot) + 1).to_string())];
+        let age = seconds(now.saturating_sub(copy.as_of_ms));
+        gauges.push(Gauge::new("shoal_volume_standby_age_seconds", &labels, age));
     }
     let conditions = core.recent_conditions(now);
     for severity in [Severity::Info, Severity::Warning, Severity::Unknown, Severity::Critical] {
@@ -133,6 +141,21 @@ fn of_runs(log: &RunLog) -> impl Iterator<Item = (&'static str, f64)> + use<> {
         ("shoal_job_last_success_timestamp_seconds", latest(&[RunState::Succeeded]).and_then(end)),
     ];
     values.into_iter().filter_map(|(metric, value)| Some((metric, value?)))
+}
+
+fn of_backup(backup: &BackupStatus) -> impl Iterator<Item = Gauge> {
+    let BackupStatus { service, stack, replica, target, .. } = backup;
+    let labels = [("service", &**service), ("stack", stack), ("replica", replica), ("target", target)];
+    let of_last = |value: f64| backup.last_ms.map(|_| value);
+    let values = [
+        ("shoal_backup_last_success_timestamp_seconds", backup.last_ms.map(seconds)),
+        ("shoal_backup_last_duration_seconds", of_last(seconds(backup.duration_ms))),
+        ("shoal_backup_last_frozen_seconds", of_last(seconds(backup.frozen_ms))),
+        ("shoal_backup_last_size_bytes", of_last(backup.bytes as f64)),
+        ("shoal_backup_copies", Some(backup.copies.len() as f64)),
+        ("shoal_backup_failures", Some(backup.failures.into())),
+    ];
+    values.into_iter().filter_map(move |(metric, value)| Some(Gauge::new(metric, &labels, value?)))
 }
 
 /// Returns the time since the start of the last complete run, or else since the mirror was added.

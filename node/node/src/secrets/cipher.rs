@@ -103,20 +103,32 @@ pub(super) fn key_id(encrypted: &[u8]) -> Option<&str> {
 impl LockedKeys {
     /// Encrypts `keys` with a passphrase. This is slow by design.
     pub(super) fn lock(keys: &[MeshKey], passphrase: &str) -> Result<Self, SecretError> {
+        Self::lock_with(keys, passphrase, NonZeroU32::new(ITERATIONS).expect("the constant is not zero"))
+    }
+
+    /// Encrypts `keys` with a recovery key. A generated one is too long to guess at any speed.
+    pub(super) fn lock_for_recovery(keys: &[MeshKey], key: &backup::Key) -> Result<Self, SecretError> {
+        if key.is_generated() {
+            Self::lock_with(keys, key.expose(), NonZeroU32::MIN)
+        } else {
+            Self::lock(keys, key.expose())
+        }
+    }
+
+    fn lock_with(keys: &[MeshKey], passphrase: &str, iterations: NonZeroU32) -> Result<Self, SecretError> {
         if passphrase.is_empty() {
             return Err(SecretError::EmptyPassphrase);
         }
         let salt = hex::encode(rand::random::<[u8; 16]>());
-        let iterations = NonZeroU32::new(ITERATIONS).expect("the constant is not zero");
         let plain = keys.iter().flat_map(|key| key.0).collect();
         let encrypted =
             hex::encode(MeshKey::from_passphrase(passphrase, &salt, iterations).seal(BACKUP_CONTEXT, plain));
         let ids = keys.iter().map(MeshKey::id).collect();
-        Ok(Self { v: LOCKED_FORMAT, ids, iterations: ITERATIONS, salt, encrypted })
+        Ok(Self { v: LOCKED_FORMAT, ids, iterations: iterations.get(), salt, encrypted })
     }
 
     /// Decrypts the keys. This is slow by design.
-    pub(super) fn unlock(&self, passphrase: &str) -> Result<Vec<MeshKey>, SecretError> {
+    pub(crate) fn unlock(&self, passphrase: &str) -> Result<Vec<MeshKey>, SecretError> {
         let is_known = self.v == LOCKED_FORMAT && self.iterations <= ITERATIONS_MAX;
         let iterations = NonZeroU32::new(self.iterations).filter(|_| is_known).ok_or(SecretError::BackupFormat)?;
         let encrypted = hex::decode(&self.encrypted).map_err(|_| SecretError::BackupFormat)?;

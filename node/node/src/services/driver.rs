@@ -175,7 +175,8 @@ impl Driver {
     /// Stops an instance's container once no new connections are sent to it.
     fn stop(&self, id: String, grace_ms: u64) {
         let span = self.span(&id);
-        if self.core.instance(&id).is_none_or(|row| row.phase.ended() || row.addresses.is_empty()) {
+        let has_no_wait = |row: &InstanceRow| row.addresses.is_empty() || self.core.hands_over_alone(row);
+        if self.core.instance(&id).is_none_or(|row| row.phase.ended() || has_no_wait(row)) {
             return span.in_scope(|| self.worker.stop(id, grace_ms));
         }
         let network = self.network.clone();

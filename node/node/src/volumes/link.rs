@@ -42,7 +42,7 @@ const KEY_BYTES: usize = 32;
 
 /// The details for connecting to a node's single-use transfer port. Sent as JSON.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct TransferPort {
+pub(crate) struct TransferPort {
     /// The TCP port.
     port: u16,
     /// The node's certificate for this port, as DER in hexadecimal digits.
@@ -53,7 +53,7 @@ pub(super) struct TransferPort {
 
 /// Listens on a temporary port and returns the details for connecting to it, including a one-time
 /// secret. Calls `serve` with the first connection that presents the secret, and closes the port.
-pub(super) async fn listen<F>(
+pub(crate) async fn listen<F>(
     tasks: &Spawner,
     serve: impl FnOnce(Box<dyn Stream>) -> F + Send + 'static,
 ) -> Result<TransferPort, VolumeError>
@@ -66,6 +66,7 @@ where
         let caller = tokio::time::timeout(OPEN_FOR, async {
             for _ in 0..CALLERS_MAX {
                 let (stream, _) = listener.accept().await.ok()?;
+                stream.set_nodelay(true).ok()?;
                 if let Ok(Some(stream)) = tokio::time::timeout(SHOW_WITHIN, admitted(&acceptor, stream, &key)).await {
                     return Some(stream);
                 }
@@ -124,6 +125,7 @@ async fn connect_to_port(
     for address in addresses {
         let connected = tokio::time::timeout(CONNECT_WITHIN, async {
             let stream = TcpStream::connect((address.ip(), transfer_port.port)).await?;
+            stream.set_nodelay(true)?;
             let name = ServerName::try_from(NAME).expect("a constant name");
             let mut stream = connector.connect(name, stream).await?;
             stream.write_all(&key).await?;
@@ -139,17 +141,21 @@ async fn connect_to_port(
     Err(why.into())
 }
 
+/// Connects to the port that a peer has opened. Returns `None` if the port cannot be reached.
+pub(crate) async fn connect(mesh: &Mesh, peer: p2p::NodeId, port: &TransferPort) -> Option<Box<dyn Stream>> {
+    let member = mesh.members().await.ok()?.into_iter().find(|member| member.id == peer)?;
+    let mut addresses = p2p::mesh::sockets(&member.addresses).await;
+    addresses.dedup_by_key(|address| address.ip());
+    connect_to_port(port, addresses.into_iter()).await.ok()
+}
+
 /// Opens a stream to a peer for a volume transfer. Prefers a dedicated TLS connection and falls
 /// back to the regular mesh connection.
 pub(super) async fn open(mesh: &Mesh, peer: p2p::NodeId) -> Result<Box<dyn Stream>, VolumeError> {
-    if let Ok(transfer_port) = calls::call::<TransferPort>(mesh, peer, CALLS, &Ask::Listen).await {
-        let members = mesh.members().await?;
-        let announced = members.into_iter().find(|member| member.id == peer).map(|member| member.addresses);
-        let mut addresses = p2p::mesh::sockets(&announced.unwrap_or_default()).await;
-        addresses.dedup_by_key(|address| address.ip());
-        if let Ok(stream) = connect_to_port(&transfer_port, addresses.into_iter()).await {
-            return Ok(stream);
-        }
+    if let Ok(transfer_port) = calls::call::<TransferPort>(mesh, peer, CALLS, &Ask::Listen).await
+        && let Some(stream) = connect(mesh, peer, &transfer_port).await
+    {
+        return Ok(stream);
     }
     Ok(Box::new(Peer(mesh.open(peer, PROTOCOL).await?)))
 }

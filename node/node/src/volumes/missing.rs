@@ -24,7 +24,7 @@ pub(crate) async fn follow(context: Context) {
 async fn check(context: &Context) -> Option<()> {
     let me = context.me.clone();
     let query = move |core: &Core, _| {
-        let homes = core.homes().filter(|row| row.home() == Some(&me));
+        let homes = core.homes().filter(|row| row.home() == Some(&me) && !core.is_being_promoted(row));
         let homes: BTreeMap<String, Ms> = homes.map(|row| (row.volume.clone(), row.since_ms)).collect();
         (homes, core.nodes().find(|node| node.id == me).map(|node| node.facts.missing_volumes.clone()))
     };

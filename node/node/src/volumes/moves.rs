@@ -1,20 +1,21 @@
 //! Moves volumes from this node to other nodes.
 //!
 //! A move is requested by setting a target node in the volume's replicated ownership record,
-//! [`VolumeHome`]. This node then copies the data, records the target as the new owner, and finally
-//! renames its old local copy. This order ensures that the recorded owner always has the complete
-//! volume.
+//! [`VolumeHome`]. This node copies the data while the replicas run, and then clears `is_copying`,
+//! which stops them. It sends the last difference, records the target as the new owner, and finally
+//! renames its old local copy. So the recorded owner always has the complete volume.
 //!
 //! Each step is derived from the records and the disk, so a move resumes after a crash. A move that
 //! keeps failing ends the drain, so that the replica runs here again.
 
+mod transfer;
+
 use super::error::VolumeError;
 use super::homes::{gone_to, homes, is_data_missing, is_named};
-use super::{COPIED_TO, Copy, Volumes, hold};
+use super::{COPIED_TO, Volumes, hold};
 use crate::cluster::policy;
 use crate::journal::{self, Subject};
 use crate::{Clock, Handle, blocking};
-use client::view::CopyState;
 use p2p::membership::Liveness;
 use p2p::table::{Body, Key, Row, Table};
 use scheduler::core::Core;
@@ -22,13 +23,16 @@ use scheduler::relocate;
 use service::{Availability, MoveFailure, NodeId, NodePolicy, VolumeHome};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
+use transfer::{Phase, Route, Transfers};
 
-/// Polling interval while volume moves are in progress.
-const POLL_EVERY: Duration = Duration::from_millis(500);
+/// Bounds of the polling interval while volume moves are in progress. It starts short after each
+/// event, because the end of a container must be noticed at once.
+const POLL_MIN: Duration = Duration::from_millis(10);
+const POLL_MAX: Duration = Duration::from_millis(500);
 /// Delay before retrying a failed step of a volume move.
 const AGAIN_AFTER: Duration = Duration::from_secs(5);
-/// Number of failed attempts after which a move is given up. The replica is down meanwhile.
+/// Number of failed attempts after which a move is given up.
 const ATTEMPTS_MAX: u32 = 3;
 /// How long to wait before cancelling a volume move because this node is not marked as draining.
 /// The move request and the drain setting are replicated separately, and the request may arrive
@@ -66,48 +70,116 @@ pub(crate) async fn follow(context: Context) {
     // Start with `true`, so that the first iteration cleans up any volume move that was interrupted
     // when the node process last exited.
     let mut unsettled = true;
-    let mut failures = BTreeMap::new();
+    let mut mover = Mover::default();
+    let mut last_event = Instant::now();
     loop {
         let Ok(rows) = mesh.rows_with(Table::VOLUME_HOME, "", true).await else { return };
         let moving = leaving(rows.clone(), &context.me);
-        let mut pause = POLL_EVERY;
-        for (id, copy) in context.volumes.copies.given_up(&moving.keys().collect()) {
-            if !is_named(rows.clone(), &copy.volume, &copy.to) {
-                let volumes = context.volumes.clone();
-                // Ask the target of the cancelled move to delete its copy. Ignore errors: at worst,
-                // an unused volume remains there.
-                let discard = async move { drop(volumes.discard(&copy.to, copy.volume, id).await) };
-                context.volumes.tasks.spawn("volume discard", discard);
-            }
-        }
-        failures.retain(|volume: &String, _| moving.contains_key(volume));
-        for group in groups(&context, &moving).await {
-            let Err((volume, error)) = advance(&context, &group).await else { continue };
-            journal::fault("volume", Subject::Volume(volume), &format!("failed to move the volume: {error}"));
-            pause = AGAIN_AFTER;
-            let count = failures.entry(volume.to_owned()).or_insert(0);
-            // A failed write may have changed the home of some volumes. The rest must follow.
-            *count += u32::from(!matches!(error, VolumeError::Home { .. }));
-            if *count >= ATTEMPTS_MAX
-                && let Err(error) = give_up(&context, &group, &error).await
-            {
-                journal::fault("volume", Subject::Volume(volume), &format!("failed to cancel the move: {error}"));
-            }
-        }
+        discard_given_up(&context, &rows, &moving.keys().collect());
+        mover.advance_all(&context, &moving).await;
+        let held = moving.iter().filter(|(_, (_, homes))| is_held(homes));
         let is_quiet = !unsettled && moving.is_empty();
-        let is_settled = is_quiet || settle(&context, moving.keys().collect()).await;
-        if !is_settled {
-            pause = AGAIN_AFTER;
-        }
+        let is_settled = is_quiet || settle(&context, held.map(|(volume, _)| volume).collect()).await;
+        let pause = if is_settled { (last_event.elapsed() / 20).clamp(POLL_MIN, POLL_MAX) } else { AGAIN_AFTER };
         unsettled = !moving.is_empty() || !is_settled;
-        let change =
-            if unsettled { tokio::time::timeout(pause, changes.recv()).await.ok() } else { Some(changes.recv().await) };
-        if matches!(change, Some(None)) {
-            // The subscription to table changes was closed because this task fell behind. Subscribe
-            // again.
-            let Ok(again) = mesh.watch(Table::VOLUME_HOME).await else { return };
-            changes = again;
+        tokio::select! {
+            () = tokio::time::sleep(pause), if unsettled => continue,
+            () = mover.transfers.ended.notified() => {}
+            change = changes.recv() => if change.is_none() {
+                // The subscription was closed because this task fell behind.
+                let Ok(again) = mesh.watch(Table::VOLUME_HOME).await else { return };
+                changes = again;
+            }
         }
+        last_event = Instant::now();
+    }
+}
+
+/// Returns true if no container may start with a moving volume.
+fn is_held(homes: &Homes) -> bool {
+    homes.iter().any(|(_, home)| home.is_handing_over())
+}
+
+/// Asks the targets of cancelled moves to delete the volumes that have already arrived.
+fn discard_given_up(context: &Context, rows: &[Row], moving: &BTreeSet<&String>) {
+    for (id, copy) in context.volumes.copies.given_up(moving) {
+        if !is_named(rows.to_vec(), &copy.volume, &copy.to) {
+            let volumes = context.volumes.clone();
+            // Ignore errors: at worst, an unused volume remains there.
+            let discard = async move { drop(volumes.discard(&copy.to, copy.volume, id).await) };
+            context.volumes.tasks.spawn("volume discard", discard);
+        }
+    }
+}
+
+/// The state of the moves that is not in the table.
+#[derive(Default)]
+struct Mover {
+    transfers: Transfers,
+    /// The number of failed attempts of each move, and the time of the last one.
+    failures: BTreeMap<Route, (u32, Instant)>,
+    /// The time since which this node has had moves without being drained.
+    undrained_since: Option<Instant>,
+}
+
+impl Mover {
+    async fn advance_all(&mut self, context: &Context, moving: &BTreeMap<String, (NodeId, Homes)>) {
+        let groups = groups(context, moving).await;
+        self.transfers.keep_only(context, &groups.keys().cloned().collect());
+        self.failures.retain(|route, _| groups.contains_key(route));
+        let is_undrained = !groups.is_empty() && !is_draining(context).await;
+        self.undrained_since = is_undrained.then(|| self.undrained_since.unwrap_or_else(Instant::now));
+        for (route, group) in &groups {
+            if !group.iter().all(|departure| is_held(departure.homes)) {
+                self.transfers.undo_final(route);
+            }
+            if self.failures.get(route).is_some_and(|(_, at)| at.elapsed() < AGAIN_AFTER) {
+                continue;
+            }
+            let Err(error) = self.advance(context, route, group).await else { continue };
+            let subject = || Subject::Volume(group[0].volume);
+            journal::fault("volume", subject(), &format!("failed to move the volume: {error}"));
+            // A failed write may have changed the home of some volumes. The rest must follow.
+            let is_counted = !matches!(error, VolumeError::Home { .. });
+            let count = self.failures.get(route).map_or(0, |(count, _)| *count) + u32::from(is_counted);
+            self.failures.insert(route.clone(), (count, Instant::now()));
+            if count >= ATTEMPTS_MAX
+                && let Err(error) = give_up(context, group, &error).await
+            {
+                journal::fault("volume", subject(), &format!("failed to cancel the move: {error}"));
+            }
+        }
+    }
+
+    /// Advances the move of volumes that are used together. Their homes change only when all have
+    /// arrived, so that a failure does not leave them on two nodes.
+    async fn advance(&mut self, context: &Context, route: &Route, group: &[Departure<'_>]) -> Result<(), VolumeError> {
+        let rows = || group.iter().flat_map(|departure| departure.homes).map(|(_, home)| home);
+        let is_stopping = rows().any(VolumeHome::is_handing_over);
+        for departure in group {
+            if !is_here(context, departure).await? {
+                return Ok(());
+            }
+        }
+        if let Some(since) = self.undrained_since {
+            return if since.elapsed() < ROWS_WITHIN { Ok(()) } else { cancel(context, group).await };
+        }
+        let target = name_of_living(context, &route.to).await?;
+        if rows().any(|home| home.moving_to.is_some() && home.is_copying) {
+            if is_stopping || self.transfers.poll(context, route, Phase::Copy)? {
+                for departure in group {
+                    write(context, departure.homes, |home| VolumeHome { is_copying: false, ..home.clone() }).await?;
+                }
+            }
+            return Ok(());
+        }
+        if let Some(reason) = hold_all(context, route, &target).await? {
+            self.transfers.undo_final(route);
+            drop(transfer::show(context, route, 0, Some(reason)));
+        } else if self.transfers.poll(context, route, Phase::Final)? {
+            hand_over(context, group, &target).await?;
+        }
+        Ok(())
     }
 }
 
@@ -147,9 +219,12 @@ struct Departure<'a> {
 }
 
 /// Groups the moving volumes that replicas use together.
-async fn groups<'a>(context: &Context, moving: &'a BTreeMap<String, (NodeId, Homes)>) -> Vec<Vec<Departure<'a>>> {
+async fn groups<'a>(
+    context: &Context,
+    moving: &'a BTreeMap<String, (NodeId, Homes)>,
+) -> BTreeMap<Route, Vec<Departure<'a>>> {
     if moving.is_empty() {
-        return Vec::new();
+        return BTreeMap::new();
     }
     let me = context.me.clone();
     let query = move |core: &Core, _| -> Vec<BTreeSet<String>> {
@@ -158,88 +233,74 @@ async fn groups<'a>(context: &Context, moving: &'a BTreeMap<String, (NodeId, Hom
         groups.iter().map(|group| group.iter().flat_map(|slot| slot.volumes.clone()).collect()).collect()
     };
     let sets = context.handle.query(query).await.unwrap_or_default();
-    let mut groups: BTreeMap<Option<usize>, Vec<Departure<'a>>> = BTreeMap::new();
+    let mut groups: BTreeMap<_, Vec<Departure<'a>>> = BTreeMap::new();
     for (volume, (to, homes)) in moving {
-        groups.entry(sets.iter().position(|set| set.contains(volume))).or_default().push(Departure {
-            volume,
-            to,
-            homes,
-        });
+        let set = sets.iter().position(|set| set.contains(volume));
+        groups.entry((set, to)).or_default().push(Departure { volume, to, homes });
     }
-    groups.into_values().collect()
+    let with_route = |((_, to), group): ((_, &NodeId), Vec<Departure<'a>>)| {
+        (Route { volumes: group.iter().map(|departure| departure.volume.to_owned()).collect(), to: to.clone() }, group)
+    };
+    groups.into_iter().map(with_route).collect()
 }
 
-/// Advances the moves of volumes that are used together. Their homes change only when all have
-/// been copied, so that a failure does not leave them on two nodes.
-async fn advance<'a>(context: &Context, group: &[Departure<'a>]) -> Result<(), (&'a str, VolumeError)> {
-    let mut are_copied = true;
-    for departure in group {
-        are_copied &= step(context, departure).await.map_err(|error| (departure.volume, error))?;
+/// Returns true if this node has the volume's data. If the data has moved already, corrects the
+/// outdated records instead.
+async fn is_here(context: &Context, departure: &Departure<'_>) -> Result<bool, VolumeError> {
+    let &Departure { volume, homes, .. } = departure;
+    let Volumes { mesh, engine, .. } = &context.volumes;
+    let host = Arc::clone(engine);
+    let name = volume.to_owned();
+    if blocking(move || host.has_volume(&name)).await? && !is_data_missing(engine, volume).await? {
+        return Ok(true);
     }
-    if are_copied {
-        for &Departure { volume, to, homes } in group {
-            let now = context.clock.unix_ms();
-            write(context, homes, |home| arrived(home, Some(to), now)).await.map_err(|error| (volume, error))?;
-            context.volumes.copies.forget(&copy_id(volume, &context.me));
-            // `settle` repeats this and reports a failure.
-            let _ = retire(context, volume, &name_of(context, to).await).await;
-        }
+    let since = homes.iter().map(|(_, home)| home.since_ms).max().unwrap_or(0);
+    let node = gone_to(mesh, engine, volume, since).await?;
+    let node = node.ok_or_else(|| VolumeError::Missing { volume: volume.to_owned() })?;
+    let now = context.clock.unix_ms();
+    write(context, homes, |home| arrived(home, Some(&node), now)).await.map(|()| false)
+}
+
+async fn cancel(context: &Context, group: &[Departure<'_>]) -> Result<(), VolumeError> {
+    for &Departure { volume, homes, .. } in group {
+        journal::note("volume", Subject::Volume(volume), "its data stays on this node");
+        write(context, homes, |home| arrived(home, None, 0)).await?;
     }
     Ok(())
 }
 
-/// Advances the copy of one volume. Returns true if the target has all of it.
-async fn step(context: &Context, departure: &Departure<'_>) -> Result<bool, VolumeError> {
-    let &Departure { volume, to, homes } = departure;
-    let Volumes { mesh, engine, copies, .. } = &context.volumes;
-    let id = copy_id(volume, &context.me);
-    let waits = format!("wait/{volume}");
-    let host = Arc::clone(engine);
-    let name = volume.to_owned();
-    if !blocking(move || host.has_volume(&name)).await? || is_data_missing(engine, volume).await? {
-        let since = homes.iter().map(|(_, home)| home.since_ms).max().unwrap_or(0);
-        let node = gone_to(mesh, engine, volume, since).await?;
-        let node = node.ok_or_else(|| VolumeError::Missing { volume: volume.to_owned() })?;
-        let now = context.clock.unix_ms();
-        return write(context, homes, |home| arrived(home, Some(&node), now)).await.map(|()| false);
-    }
-    if !is_draining(context).await {
-        tokio::time::sleep(ROWS_WITHIN).await;
-        if !is_draining(context).await {
-            copies.forget(&waits);
-            journal::note("volume", Subject::Volume(volume), "its data stays on this node");
-            return write(context, homes, |home| arrived(home, None, 0)).await.map(|()| false);
+async fn name_of_living(context: &Context, node: &NodeId) -> Result<String, VolumeError> {
+    let member = context.volumes.mesh.members().await?.into_iter().find(|member| NodeId::new(member.id) == *node);
+    let member = member.filter(|member| matches!(member.liveness, Liveness::Alive | Liveness::Suspect));
+    Ok(member.ok_or(VolumeError::TargetDown)?.name)
+}
+
+/// Keeps new containers from using the volumes. Returns the reason why their data may still change.
+async fn hold_all(context: &Context, route: &Route, target: &str) -> Result<Option<&'static str>, VolumeError> {
+    let Volumes { engine, copies, .. } = &context.volumes;
+    let mut reason = None;
+    for volume in &route.volumes {
+        if copies.is_read(volume).await {
+            reason = Some("waits until another copy of it has finished");
+        } else if hold(engine, volume, Some(target)).await? {
+            reason = Some("waits until its containers have stopped");
         }
     }
-    let members = mesh.members().await?;
-    let target = members.iter().find(|member| NodeId::new(member.id) == *to);
-    let target = target.filter(|member| matches!(member.liveness, Liveness::Alive | Liveness::Suspect));
-    let target = target.ok_or(VolumeError::TargetDown)?;
-    let waits_for = match copies.is_read(volume).await {
-        true => Some("waits until another copy of it has finished"),
-        false => hold(engine, volume, Some(&target.name)).await?.then_some("waits until its containers have stopped"),
-    };
-    if let Some(why) = waits_for {
-        // Cancel any transfer that has already started, because the data may still change.
-        copies.forget(&id);
-        let problem = Some(why.to_owned());
-        copies.waits(&waits, CopyState { volume: volume.to_owned(), to: to.clone(), problem, ..CopyState::default() });
-        return Ok(false);
+    Ok(reason)
+}
+
+/// Makes the target the home of volumes that have arrived there.
+async fn hand_over(context: &Context, group: &[Departure<'_>], target: &str) -> Result<(), VolumeError> {
+    let now = context.clock.unix_ms();
+    for &Departure { volume, to, homes } in group {
+        write(context, homes, |home| arrived(home, Some(to), now)).await?;
+        context.volumes.copies.forget(&copy_id(volume, &context.me));
     }
-    copies.forget(&waits);
-    let copy = Copy { id: id.clone(), volume: volume.to_owned(), to: to.clone(), new: volume.to_owned(), moves: true };
-    match copies.ask(&context.volumes, copy)? {
-        // This transfer belongs to an earlier move. The next call starts one to the right node.
-        state if state.to != *to => {
-            copies.forget(&id);
-            Ok(false)
-        }
-        CopyState { ended: true, problem: Some(problem), .. } => {
-            copies.forget(&id);
-            Err(VolumeError::Copy { problem })
-        }
-        CopyState { ended, .. } => Ok(ended),
+    for departure in group {
+        // `settle` repeats this and reports a failure.
+        let _ = retire(context, departure.volume, target).await;
     }
+    Ok(())
 }
 
 async fn is_draining(context: &Context) -> bool {
@@ -266,6 +327,7 @@ async fn give_up(context: &Context, group: &[Departure<'_>], cause: &VolumeError
         let failure = MoveFailure { to, message: cause.to_string(), at_ms: context.clock.unix_ms() };
         write(context, homes, |home| VolumeHome {
             moving_to: None,
+            is_copying: false,
             move_failure: Some(failure.clone()),
             ..home.clone()
         })
@@ -312,9 +374,9 @@ async fn write(
 /// Returns the volume's ownership record updated for a completed move to node `to`, or for a
 /// cancelled move if `to` is `None`.
 fn arrived(home: &VolumeHome, to: Option<&NodeId>, now: u64) -> VolumeHome {
-    let mut home = VolumeHome { moving_to: None, ..home.clone() };
+    let mut home = VolumeHome { moving_to: None, is_copying: false, ..home.clone() };
     if let Some(to) = to {
-        (home.node, home.since_ms) = (to.clone(), now);
+        (home.node, home.since_ms) = (to.clone(), home.next_since(now));
         home.left.remove(to);
     }
     home

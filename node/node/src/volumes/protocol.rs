@@ -27,7 +27,9 @@ pub const SILENCE_MAX: Duration = Duration::from_secs(60);
 #[serde(rename_all = "lowercase")]
 pub enum Control {
     /// Asks the other side to send a volume's content as a tar archive.
-    Export { volume: String },
+    Export {
+        volume: String,
+    },
     /// Unpack the content that follows into a volume.
     Import {
         volume: String,
@@ -46,6 +48,10 @@ pub enum Control {
         /// Estimated size of the volume on disk, in bytes.
         bytes: u64,
     },
+    /// Asks the other node to update a mirror. After the answer [`Control::Ready`], the stream
+    /// carries the protocol of [`snapshot::mirror`]. [`Control::Done`] says that it is installed.
+    Mirror(MirrorRequest),
+    Ready,
     /// Sent by the receiver: the length and hash of the data that it already has from an
     /// interrupted attempt.
     Have(Sum),
@@ -60,6 +66,30 @@ pub enum Control {
     Done,
     /// The request has failed, for this reason.
     Failed(String),
+}
+
+/// The start of an update of a mirror.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MirrorRequest {
+    /// The version of the mirror's protocol.
+    pub v: u32,
+    pub id: crate::host::traits::MirrorId,
+    /// The labels of each volume.
+    pub labels: Vec<BTreeMap<String, String>>,
+    /// Estimated size of the volumes on disk, or 0 if it was not measured.
+    pub bytes: u64,
+    /// The mark of each volume, if the mirror is to be installed after the update.
+    pub install: Option<Vec<Arrival>>,
+}
+
+/// Records which transfer created a volume that was received from another node. The record is
+/// removed when a container first uses the volume.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Arrival {
+    /// Id of the copy operation that created the volume.
+    pub copy: String,
+    /// Identifies the content. For an archive, these are its length and hash.
+    pub sum: Sum,
 }
 
 /// The length of some content, and the BLAKE3 hash over it.

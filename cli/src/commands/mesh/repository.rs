@@ -1,0 +1,75 @@
+//! `shoal mesh backup --to` and `shoal mesh restore --from`.
+
+use crate::commands::volume::backup::args::{aws_variables, given_key, target};
+use crate::error::Error;
+use builder::excerpt::printable;
+use clap::Args;
+use client::view::{Confidential, MeshBackupAsk, MeshReport, MeshRestoreAsk, MeshStep};
+use client::{Client, ClientError, request};
+use service::BackupTarget;
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+/// The flags of a restore from repositories.
+#[derive(Debug, Args)]
+pub(crate) struct Sources {
+    /// Restore definitions, secrets, images and volumes from this repository: a folder of this
+    /// host, s3:URL/BUCKET[/PREFIX] or mesh; of several, the newest snapshots are used
+    #[arg(long, value_name = "TARGET", value_parser = target, conflicts_with_all = ["file", "passphrase_file", "without_keys"])]
+    from: Vec<BackupTarget>,
+    /// File with the recovery key [default: RESTIC_PASSWORD_FILE, RESTIC_PASSWORD, or else the key
+    /// of this mesh]
+    #[arg(long, value_name = "FILE", conflicts_with = "file")]
+    key_file: Option<PathBuf>,
+    /// Use these snapshots of the state or of volumes, and the newest ones for everything else
+    #[arg(long, value_name = "ID[,ID...]", conflicts_with = "file")]
+    snapshot: Option<String>,
+    /// Also replace the definitions, labels and volumes that the mesh already has
+    #[arg(long, conflicts_with = "file")]
+    replace: bool,
+    /// Print the steps of a restore from repositories, and change nothing
+    #[arg(long, conflicts_with = "file")]
+    dry_run: bool,
+}
+
+fn credentials() -> Option<Confidential> {
+    let variables = aws_variables();
+    let lines = variables.iter().map(|(name, value)| format!("{name}={value}\n")).collect();
+    variables.contains_key("AWS_ACCESS_KEY_ID").then_some(Confidential(lines))
+}
+
+fn print_steps(report: MeshReport) {
+    for MeshStep { subject, result, snapshot, time_ms } in report.steps {
+        let source = snapshot.zip(time_ms).map(|(id, time_ms)| {
+            format!(" (snapshot {id:.8} of {:.0})", text::time::timestamp(time_ms.saturating_mul(1_000_000)))
+        });
+        println!("{}", printable(&format!("{subject}: {result}{}", source.unwrap_or_default())));
+    }
+}
+
+fn finish(answer: Result<MeshReport, ClientError>) -> Result<ExitCode, Error> {
+    let MeshReport { steps: _, warnings, failures } = answer.map_err(|error| match error {
+        ClientError::Unfinished => Error::from(error).hint("repeat the command once the node runs; it continues"),
+        error => error.into(),
+    })?;
+    warnings.iter().for_each(|line| eprintln!("WARNING: {}", printable(line)));
+    failures.iter().for_each(|line| eprintln!("shoal: {}", printable(line)));
+    Ok(if failures.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+pub(super) fn backup(client: &Client, to: &BackupTarget) -> Result<ExitCode, Error> {
+    let body = MeshBackupAsk { to: to.to_string(), credentials: credentials() };
+    finish(client.call_with_progress(&request::MeshBackup { progress: true, body }, print_steps))
+}
+
+pub(super) fn restore(client: &Client, sources: &Sources) -> Result<ExitCode, Error> {
+    let Sources { from, key_file, snapshot, replace, dry_run } = sources;
+    let body = MeshRestoreAsk {
+        from: from.iter().map(ToString::to_string).collect(),
+        key: given_key(key_file.as_deref())?.map(Confidential),
+        credentials: credentials(),
+        snapshot: snapshot.clone(),
+        replace: *replace,
+    };
+    finish(client.call_with_progress(&request::MeshRestore { dry_run: *dry_run, progress: true, body }, print_steps))
+}

@@ -1,0 +1,42 @@
+//! The endpoints for the backups of volumes.
+
+use crate::endpoint::endpoints;
+use crate::view::{BackupJob, RecoveryKeys, Repositories, SnapshotsAsk, VolumeBackupAsk, VolumeRestoreAsk};
+
+endpoints! {
+    list volume_backup_endpoints;
+
+    /// Start a backup of volumes
+    VolumeBackup: Operator POST "/v1/volume-backups" (VolumeBackupAsk) => BackupJob where
+        for_page: false,
+        needs_member: true,
+        example: r#"{"volumes": ["data"]}"#;
+
+    /// Start to list the snapshots of volumes
+    VolumeSnapshots: Operator POST "/v1/volume-backups/list" (SnapshotsAsk) => BackupJob where
+        for_page: false,
+        needs_member: true,
+        example: r#"{"volume": "data"}"#;
+
+    /// Start to restore a volume; a replica that waits for it then starts
+    VolumeRestore: Operator POST "/v1/volume-backups/restore" (VolumeRestoreAsk) => BackupJob where
+        for_page: false,
+        needs_member: true,
+        example: r#"{"volume": "data", "node": "n2"}"#;
+
+    /// Start to read and check all snapshots of repositories
+    VolumeVerify: Operator POST "/v1/volume-backups/verify" (Repositories) => BackupJob where
+        for_page: false,
+        needs_member: true,
+        example: r#"{"targets": ["mesh"]}"#;
+
+    /// Get the progress or the result of a backup, a listing, a restore or a verification
+    ///
+    /// The job continues without its caller. Its result is kept for ten minutes.
+    BackupJobGet(node, id): Operator GET "/v1/volume-backups/jobs/{node}/{id}" => BackupJob where
+        for_page: false,
+        needs_member: true;
+
+    /// Get the recovery key of the mesh, and create it if there is none
+    RecoveryKeyShow: Operator POST "/v1/volume-backups/key" => RecoveryKeys where for_page: false, needs_member: true;
+}

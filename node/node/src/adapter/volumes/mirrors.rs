@@ -1,0 +1,250 @@
+//! Sends, stores and installs the [mirrors](snapshot::mirror) of volumes.
+
+use super::{Failure, INSPECT_WITHIN, arrival, labels_to_send, talk};
+use crate::host::traits::{MirrorId, MirrorJob, MirrorPass, MirrorSeen};
+use crate::volumes::moves::MOVE;
+use crate::volumes::protocol::{Arrival, Control, MirrorRequest, Sum, Transfer};
+use ::engine::Engine;
+use ::engine::host::volume::Volumes;
+use serde::{Deserialize, Serialize};
+use snapshot::mirror::{self, Mirror, Pass, Sent};
+use std::collections::BTreeMap;
+use std::os::unix::net::UnixStream;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+use text::quantity::show_total;
+
+/// Age at which the mirror of an unfinished move or copy is removed.
+const ABANDONED_AFTER: Duration = Duration::from_secs(7 * 24 * 3600);
+
+/// The description that is stored with a mirror.
+#[derive(Debug, Serialize, Deserialize)]
+struct About {
+    id: MirrorId,
+    /// The labels of each volume.
+    labels: Vec<BTreeMap<String, String>>,
+}
+
+fn path(volumes: &Volumes, id: &MirrorId) -> PathBuf {
+    let hash = blake3::hash(&serde_json::to_vec(id).expect("the value serializes to JSON"));
+    volumes.mirrors().join(&hash.to_hex()[..32])
+}
+
+/// Returns the names that the mirror's volumes get when it is installed.
+fn names(id: &MirrorId) -> Vec<&String> {
+    id.copy_as.as_ref().map_or_else(|| id.volumes.iter().collect(), |name| vec![name])
+}
+
+pub(super) fn send(
+    engine: &Engine,
+    job: &MirrorJob,
+    stream: UnixStream,
+    progress: &dyn Fn(u64, u64),
+) -> Result<Sent, Failure> {
+    let volumes = engine.volumes();
+    let found = job.id.volumes.iter().map(|name| volumes.find(name)).collect::<Result<Vec<_>, _>>()?;
+    let labels = found.iter().map(|volume| labels_to_send(&volumes, volume)).collect::<Result<_, _>>()?;
+    let held = engine.hold_volumes(&Vec::from_iter(&job.id.volumes))?;
+    let (pass, install) = match &job.pass {
+        MirrorPass::Live => (Pass::Live, None),
+        MirrorPass::Standby => (Pass::Moment, None),
+        MirrorPass::Final(ids) => (Pass::Stopped, Some(arrivals(&volumes, ids)?)),
+    };
+    // A move has checked the space before, and must not measure while its replica is stopped.
+    let is_measured = job.id.copy_as.is_some() || pass == Pass::Moment;
+    let deadline = Instant::now() + INSPECT_WITHIN;
+    let bytes = found.iter().filter(|_| is_measured).map(|volume| volumes.usage(volume, deadline).bytes).sum();
+    let mut talk = talk(stream.try_clone()?)?;
+    talk.say(&Control::Mirror(MirrorRequest { v: mirror::VERSION, id: job.id.clone(), labels, bytes, install }))?;
+    match talk.word()? {
+        Control::Ready => {}
+        Control::Done => return Ok(Sent::default()),
+        word => return Err(format!("protocol error: unexpected answer {word:?}").into()),
+    }
+    let capture = &mut |has: &dyn Fn(usize, &snapshot::Entry) -> bool| Ok(held.capture(has)?);
+    let source =
+        mirror::Source { trees: &held.trees, has_reflinks: pass != Pass::Stopped && held.has_reflinks(), capture };
+    Ok(mirror::send(&stream, source, pass, progress)?)
+}
+
+/// Returns the mark for each volume's copy. A mark names the hold on the volume, so an equal one on
+/// the target proves that an earlier attempt has delivered the same content.
+fn arrivals(volumes: &Volumes, ids: &BTreeMap<String, String>) -> Result<Vec<Arrival>, Failure> {
+    let each = ids.iter().map(|(name, id)| {
+        let since = volumes.leaving_since(name).ok_or_else(|| format!("volume {name} was released meanwhile"))?;
+        Ok(Arrival { copy: id.clone(), sum: Sum { bytes: 0, digest: format!("held-{since}") } })
+    });
+    each.collect()
+}
+
+/// Serves a request that arrived on `talk`. The rest of the transfer uses `stream`, which is the
+/// same socket.
+pub(super) fn receive(
+    volumes: &Volumes,
+    talk: &mut Transfer<UnixStream>,
+    stream: &UnixStream,
+    request: MirrorRequest,
+) -> Result<(), Failure> {
+    let MirrorRequest { v, id, labels, bytes, install: marks } = request;
+    let count = names(&id).len();
+    if v != mirror::VERSION {
+        return Err(format!("the target node does not know version {v} of mirrors: upgrade it").into());
+    }
+    if count == 0 || labels.len() != count || marks.as_ref().is_some_and(|marks| marks.len() != count) {
+        return Err("protocol error: the request does not describe each volume".into());
+    }
+    let path = path(volumes, &id);
+    if let Some(marks) = &marks
+        && missing(volumes, &id, marks)?.is_empty()
+    {
+        // An earlier attempt succeeded, but the sender missed the confirmation.
+        Mirror::discard(&path)?;
+        return Ok(talk.say(&Control::Done)?);
+    }
+    let mirror = Mirror::create(&path, count, serde_json::to_value(About { id, labels })?)?;
+    let free = mirror::receivable_bytes(&rustix::fs::statvfs(&path)?);
+    if bytes > free && bytes - free > kernel::file::folder_bytes(&path) {
+        return Err(
+            format!("the target's disk has space for {}, not for {}", show_total(free), show_total(bytes)).into()
+        );
+    }
+    talk.say(&Control::Ready)?;
+    let then = |mirror| marks.map_or(Ok(()), |marks| install(volumes, mirror, &marks).map_err(mirror::Error::Caller));
+    if let Err(error) = mirror.receive(stream, then) {
+        // The sender has got the error, and reports it.
+        tracing::debug!("failed to receive volumes: {error}");
+    }
+    Ok(())
+}
+
+/// Returns the indexes of the volumes that have not arrived with their mark yet. Fails if a volume
+/// that is neither empty nor from an earlier attempt has one of the names.
+fn missing(volumes: &Volumes, id: &MirrorId, marks: &[Arrival]) -> Result<Vec<usize>, Failure> {
+    let mut missing = Vec::new();
+    for (index, (name, mark)) in names(id).into_iter().zip(marks).enumerate() {
+        if arrival(volumes, name).as_ref() != Some(mark) {
+            expect_replaceable(volumes, name, mark)?;
+            missing.push(index);
+        }
+    }
+    Ok(missing)
+}
+
+fn expect_replaceable(volumes: &Volumes, name: &str, mark: &Arrival) -> Result<(), Failure> {
+    let is_replaceable = match (volumes.find(name), arrival(volumes, name)) {
+        (Err(::engine::volume::Error::NotFound { .. }), _) => true,
+        _ if volumes.is_importing(name) => false,
+        (_, Some(earlier)) => earlier.copy == mark.copy,
+        (found, None) => volumes.is_unused(&found?)?,
+    };
+    if is_replaceable {
+        return Ok(());
+    }
+    Err(format!("there is a volume {name} already, with content of its own: choose another name").into())
+}
+
+fn install(volumes: &Volumes, mirror: Mirror, marks: &[Arrival]) -> Result<(), Failure> {
+    let About { id, labels } = serde_json::from_value(mirror.summary().about.clone())?;
+    let names = names(&id);
+    Ok(mirror.install(&missing(volumes, &id, marks)?, |index, tree| {
+        let name = names[index];
+        let mark = &marks[index];
+        // A container may have used the volume while the trees were built.
+        expect_replaceable(volumes, name, mark)?;
+        if volumes.find(name).is_ok() {
+            volumes.remove(name)?;
+        }
+        let labels = labels.get(index).cloned().unwrap_or_default();
+        Ok(volumes.install_folder(name, &labels, &serde_json::to_string(mark)?, tree)?)
+    })?)
+}
+
+/// Installs a standby, and returns its moment.
+pub(super) fn install_standby(volumes: &Volumes, id: &MirrorId) -> Result<u64, Failure> {
+    // Like the copy of a move, the volumes count only once their home names this node.
+    let copy = format!("{MOVE}standby-of/{}", id.source);
+    let Some(mirror) = Mirror::open(&path(volumes, id))? else {
+        let mut moments = names(id).into_iter().map(|name| arrival(volumes, name).filter(|mark| mark.copy == copy));
+        let first = moments.next().flatten().filter(|first| moments.all(|other| other.as_ref() == Some(first)));
+        return Ok(first.ok_or("this node has no copy of the volumes")?.sum.bytes);
+    };
+    let as_of_ms = mirror.summary().as_of_ms.ok_or(mirror::Error::Incomplete)?;
+    let mark = Arrival { copy, sum: Sum { bytes: as_of_ms, digest: "moment".to_owned() } };
+    install(volumes, mirror, &vec![mark; names(id).len()]).map(|()| as_of_ms)
+}
+
+pub(super) fn list(volumes: &Volumes) -> Vec<MirrorSeen> {
+    let seen = |(_, found): (PathBuf, mirror::Summary)| {
+        let About { id, .. } = serde_json::from_value(found.about).ok()?;
+        Some(MirrorSeen { id, as_of_ms: found.as_of_ms, is_standby: found.is_kept, bytes: found.bytes })
+    };
+    Mirror::list(&volumes.mirrors()).into_iter().filter_map(seen).collect()
+}
+
+pub(super) fn discard(volumes: &Volumes, id: &MirrorId, keep_standby: bool) -> Result<(), Failure> {
+    let path = path(volumes, id);
+    if keep_standby && Mirror::inspect(&path).is_ok_and(|found| found.is_kept) {
+        return Ok(());
+    }
+    Ok(Mirror::discard(&path)?)
+}
+
+pub(super) fn sweep(volumes: &Volumes) -> Result<(), Failure> {
+    Ok(Mirror::sweep(&volumes.mirrors(), ABANDONED_AFTER)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ::engine::Roots;
+
+    fn transfer(from: &Engine, to: &Engine, id: &MirrorId, pass: MirrorPass) -> Result<Sent, String> {
+        let (near, far) = UnixStream::pair().unwrap();
+        std::thread::scope(|scope| {
+            scope.spawn(move || super::super::serve(to, far));
+            send(from, &MirrorJob { id: id.clone(), pass }, near, &|_, _| {}).map_err(|error| error.to_string())
+        })
+    }
+
+    #[test]
+    fn a_mirror_becomes_volumes_once_and_never_replaces_one_in_use() {
+        let folder = tempfile::tempdir().unwrap();
+        let [from, to] = ["a", "b"].map(|name| Engine::open(&Roots::below(&folder.path().join(name))).unwrap());
+        let id = MirrorId::new("a".into(), ["data".to_owned(), "logs".to_owned()].into());
+        let file = |engine: &Engine, name: &str| engine.roots().data.join(format!("volumes/{name}/_data/rows"));
+        let read = |name: &str| std::fs::read_to_string(file(&to, name)).unwrap();
+        for name in &id.volumes {
+            from.volumes().create(name, &BTreeMap::new(), &[("own".to_owned(), name.clone())].into()).unwrap();
+            std::fs::write(file(&from, name), name).unwrap();
+        }
+        transfer(&from, &to, &id, MirrorPass::Live).unwrap();
+        assert!(install_standby(&to.volumes(), &id).unwrap_err().to_string().contains("no complete moment"));
+        assert!(to.volumes().list().unwrap().is_empty());
+
+        let last =
+            |copy: &str| MirrorPass::Final(id.volumes.iter().map(|name| (name.clone(), copy.to_owned())).collect());
+        let hold = |to| id.volumes.iter().for_each(|name| from.volumes().set_leaving(name, to).unwrap());
+        assert!(transfer(&from, &to, &id, last("1")).unwrap_err().contains("released"));
+        hold(Some("b"));
+        transfer(&from, &to, &id, last("1")).unwrap();
+        assert_eq!([read("data"), read("logs")], ["data", "logs"]);
+        assert_eq!(to.volumes().find("logs").unwrap().labels["own"], "logs");
+        assert_eq!(list(&to.volumes()), []);
+        assert_eq!(transfer(&from, &to, &id, last("1")).unwrap().read_bytes, 0, "the confirmation was lost");
+        assert!(transfer(&from, &to, &id, last("2")).unwrap_err().contains("content of its own"));
+
+        hold(None);
+        std::fs::write(file(&from, "data"), "new").unwrap();
+        std::thread::sleep(Duration::from_millis(20));
+        hold(Some("b"));
+        transfer(&from, &to, &id, last("1")).unwrap();
+        assert_eq!(read("data"), "new");
+
+        let as_of_ms = transfer(&from, &to, &id, MirrorPass::Standby).unwrap().as_of_ms.unwrap();
+        discard(&to.volumes(), &id, true).unwrap();
+        assert!(install_standby(&to.volumes(), &id).unwrap_err().to_string().contains("content of its own"));
+        id.volumes.iter().for_each(|name| drop(to.volumes().remove(name).unwrap()));
+        assert_eq!([(); 2].map(|()| install_standby(&to.volumes(), &id).unwrap()), [as_of_ms; 2]);
+        assert_eq!(read("data"), "new");
+    }
+}

@@ -1,0 +1,300 @@
+//! Backs up the volumes of this node, and stores the backups of other nodes.
+//!
+//! The program `shoal-backup` does the work. This group gives it the mesh's recovery key, and
+//! turns the target `mesh` into the repositories of other nodes.
+
+mod choice;
+pub(crate) mod delegate;
+mod keys;
+mod loan;
+mod repository;
+pub(crate) mod schedule;
+pub(crate) mod state;
+mod store;
+
+pub(crate) use repository::{Destination, OnEvent, Repository, quiet};
+
+use crate::secrets::Secrets;
+use crate::startup::Startup;
+use crate::{Clock, Handle};
+use backup::{Action, Error, ErrorKind, Filter, Forgotten, Key, Outcome, Retention, Saved, SnapshotInfo, Verified};
+use futures::StreamExt as _;
+use kernel::sync::locked;
+use p2p::Mesh;
+use service::NodeId;
+use std::collections::{BTreeMap, VecDeque};
+use std::fmt::Display;
+use std::sync::atomic::AtomicU32;
+use std::sync::{Arc, Mutex};
+
+/// Number of stores that may fail before a backup gives up. Each attempt may run the hooks.
+const FAILURES_MAX: usize = 4;
+/// Number of repositories that one listing reads at once. Each needs a process.
+const LISTED_AT_ONCE: usize = 4;
+
+/// A handle to the backups of the mesh; clones share it.
+#[derive(Debug, Clone)]
+pub(crate) struct Backups {
+    mesh: Mesh,
+    handle: Handle,
+    clock: Clock,
+    secrets: Secrets,
+    me: NodeId,
+    /// The name of this node, which is the host of its snapshots.
+    pub(crate) name: String,
+    roots: Option<engine::Roots>,
+    shared: Arc<Shared>,
+}
+
+#[derive(Debug, Default)]
+struct Shared {
+    limits: store::Limits,
+    /// The folders that other members may use while a command runs.
+    loans: Mutex<BTreeMap<loan::LoanId, std::path::PathBuf>>,
+    /// Numbers the sockets of relays.
+    relays: AtomicU32,
+    creating_key: tokio::sync::Mutex<()>,
+    /// The repositories that have all keys of the mesh, each with the number of those keys.
+    keyed: Mutex<VecDeque<(String, usize)>>,
+}
+
+/// The result of a backup that made at least one copy.
+#[derive(Debug)]
+pub(crate) struct Copies {
+    pub(crate) saved: Vec<(Repository, Saved)>,
+    /// The number of copies that the target should have.
+    pub(crate) wanted: usize,
+    /// The stores that were skipped or failed, each as `NODE: cause`.
+    pub(crate) failures: Vec<String>,
+}
+
+impl Copies {
+    /// Describes the missing copies, if there are any.
+    pub(crate) fn shortfall(&self) -> Option<String> {
+        let made = self.saved.len();
+        let wanted = self.wanted;
+        (made < wanted).then(|| format!("the backup has only {made} of {wanted} copies: {}", self.failures.join("; ")))
+    }
+}
+
+/// The snapshots of several repositories.
+#[derive(Debug, Default)]
+pub(crate) struct Listing {
+    /// Oldest first.
+    pub(crate) snapshots: Vec<(Repository, SnapshotInfo)>,
+    /// The folders and buckets that hold no repository.
+    pub(crate) absent: Vec<String>,
+    /// One line for each file of a snapshot that was left out.
+    pub(crate) corrupt: Vec<String>,
+    /// The nodes and repositories that could not be read, each with the reason.
+    pub(crate) silent: BTreeMap<String, String>,
+}
+
+/// The results of one action on all repositories of a target.
+#[derive(Debug)]
+pub(crate) struct Each<T> {
+    pub(crate) results: Vec<(Repository, Result<T, Error>)>,
+    /// The members that may have a repository but did not answer, each with the reason.
+    pub(crate) silent: BTreeMap<String, String>,
+}
+
+fn failed(step: impl Display, cause: impl Display) -> Error {
+    Error::new(ErrorKind::Other, format!("failed to {step}: {cause}"))
+}
+
+/// Returns the error for an outcome that does not belong to its action.
+pub(crate) fn unexpected() -> Error {
+    Error::new(ErrorKind::Other, "shoal-backup gave an unexpected answer; install it from the same release as shoal")
+}
+
+/// Returns true if another repository may succeed where one failed with `error`.
+pub(crate) fn blames_repository(error: &Error) -> bool {
+    use ErrorKind as Kind;
+    match error.kind {
+        Kind::WrongKey | Kind::NoRepository | Kind::Full | Kind::Damaged | Kind::Unreachable => true,
+        Kind::Denied | Kind::Busy | Kind::NotFound | Kind::Invalid | Kind::Other => true,
+        Kind::Exists | Kind::InUse | Kind::Hook | Kind::Cancelled => false,
+    }
+}
+
+impl Backups {
+    /// Returns the directories of this node's engine.
+    pub(crate) fn roots(&self) -> Result<&engine::Roots, Error> {
+        self.roots.as_ref().ok_or_else(|| Error::new(ErrorKind::Invalid, "the engine of this node has no volumes"))
+    }
+
+    /// Returns the key of the backups that this host makes without the node.
+    fn host_key(&self) -> Option<Key> {
+        backup::host::Host::new(&engine::Engine::open_existing(self.roots.as_ref()?)).own_key().ok()?
+    }
+
+    /// Runs `Action::BackUp` or `Action::BackUpMesh` on this node, once for each copy. Fails if no
+    /// copy was made.
+    pub(crate) async fn back_up(&self, to: &Destination, action: Action, on_event: &OnEvent) -> Result<Copies, Error> {
+        let run = hex::encode(rand::random::<[u8; 8]>());
+        if let Some(repository) = self.direct(to) {
+            let saved = vec![self.save(repository, action, &run, on_event).await?];
+            return Ok(Copies { saved, wanted: 1, failures: Vec::new() });
+        }
+        let (stores, wanted) = self.stores().await?;
+        let mut copies = Copies { saved: Vec::new(), wanted, failures: Vec::new() };
+        let mut errors = Vec::new();
+        for node in &stores {
+            if let Some(obstacle) = node.obstacle() {
+                copies.failures.push(format!("{}: {obstacle}", node.name));
+                continue;
+            }
+            let copy = async { self.save(self.store_of(node, to).await?.0, action.clone(), &run, on_event).await };
+            match copy.await {
+                Ok(saved) => copies.saved.push(saved),
+                Err(error) if copies.saved.is_empty() && !blames_repository(&error) => return Err(error),
+                Err(error) => {
+                    copies.failures.push(format!("{}: {error}", node.name));
+                    errors.push(error);
+                }
+            }
+            if copies.saved.len() == wanted || errors.len() == FAILURES_MAX || !errors.iter().all(blames_repository) {
+                break;
+            }
+        }
+        if copies.saved.is_empty() {
+            let kind = errors.first().map_or(ErrorKind::Unreachable, |error| error.kind);
+            return Err(Error::new(kind, format!("no node took the backup: {}", copies.failures.join("; "))));
+        }
+        Ok(copies)
+    }
+
+    async fn stores(&self) -> Result<(Vec<choice::Candidate>, usize), Error> {
+        let nodes = self.candidates().await?;
+        let cause = match nodes.len() {
+            0 | 1 => "this mesh has no other member; add one with `shoal mesh token create`".to_owned(),
+            _ => format!("the other members are drained, or excluded by the label {}; change that", choice::LABEL),
+        };
+        match choice::choose(nodes, &self.me) {
+            (_, 0) => {
+                let message = format!("no node can store the backup: {cause}, or back up to a folder or an s3: bucket");
+                Err(Error::new(ErrorKind::Invalid, message))
+            }
+            chosen => Ok(chosen),
+        }
+    }
+
+    async fn save(
+        &self,
+        repository: Repository,
+        action: Action,
+        run: &str,
+        on_event: &OnEvent,
+    ) -> Result<(Repository, Saved), Error> {
+        match self.run_as(&repository, action, Some(run), on_event).await? {
+            Outcome::Saved(saved) => Ok((repository, saved)),
+            _ => Err(unexpected()),
+        }
+    }
+
+    /// Lists the snapshots in all repositories of the targets. A target without a repository has
+    /// none.
+    pub(crate) async fn snapshots(&self, from: &[Destination], filter: &Filter) -> Result<Listing, Error> {
+        let mut listing = Listing::default();
+        let corrupt = Arc::new(Mutex::new(Vec::new()));
+        let shared = Arc::clone(&corrupt);
+        let on_event: OnEvent = Arc::new(move |repository, event| match event {
+            backup::Event::Warning(line) if line.contains("is corrupt") => {
+                locked(&shared).push(format!("{repository}: {line}"));
+            }
+            event => quiet()(repository, event),
+        });
+        let mut lists = Vec::new();
+        for destination in from {
+            let found = self.repositories(destination).await?;
+            listing.silent.extend(found.silent);
+            lists.extend(
+                found.repositories.into_iter().map(|repository| self.list(repository, filter.clone(), &on_event)),
+            );
+        }
+        let lists: Vec<_> = futures::stream::iter(lists).buffered(LISTED_AT_ONCE).collect().await;
+        for (repository, list) in lists {
+            match list {
+                Ok(list) => listing.snapshots.extend(list.into_iter().map(|snapshot| (repository.clone(), snapshot))),
+                Err(error) if error.kind == ErrorKind::NoRepository => listing.absent.push(repository.name),
+                Err(error) => drop(listing.silent.insert(repository.name, error.message)),
+            }
+        }
+        listing.corrupt = std::mem::take(&mut *locked(&corrupt));
+        listing.snapshots.sort_by_key(|(_, snapshot)| snapshot.time_ms);
+        Ok(listing)
+    }
+
+    async fn list(
+        &self,
+        repository: Repository,
+        filter: Filter,
+        on_event: &OnEvent,
+    ) -> (Repository, Result<Vec<SnapshotInfo>, Error>) {
+        let list = match self.run(&repository, Action::List { filter }, on_event).await {
+            Ok(Outcome::Snapshots(list)) => Ok(list),
+            Ok(_) => Err(unexpected()),
+            Err(error) => Err(error),
+        };
+        (repository, list)
+    }
+
+    /// Applies a retention to each repository of a target.
+    pub(crate) async fn forget(
+        &self,
+        to: &Destination,
+        filter: Filter,
+        keep: Retention,
+        prune: bool,
+        on_event: &OnEvent,
+    ) -> Result<Each<Forgotten>, Error> {
+        let pick = |outcome| if let Outcome::Forgotten(result) = outcome { Ok(result) } else { Err(unexpected()) };
+        self.on_each(to, Action::Forget { filter, keep, prune }, pick, on_event).await
+    }
+
+    /// Verifies each repository of a target, and reads part `round % parts` of its data.
+    pub(crate) async fn verify(
+        &self,
+        to: &Destination,
+        round: u64,
+        parts: u32,
+        on_event: &OnEvent,
+    ) -> Result<Each<Verified>, Error> {
+        let pick = |outcome| if let Outcome::Verified(result) = outcome { Ok(result) } else { Err(unexpected()) };
+        self.on_each(to, Action::Verify { round, parts }, pick, on_event).await
+    }
+
+    async fn on_each<T>(
+        &self,
+        destination: &Destination,
+        action: Action,
+        pick: fn(Outcome) -> Result<T, Error>,
+        on_event: &OnEvent,
+    ) -> Result<Each<T>, Error> {
+        let found = self.repositories(destination).await?;
+        let mut results = Vec::new();
+        for repository in found.repositories {
+            let result = self.run(&repository, action.clone(), on_event).await.and_then(pick);
+            results.push((repository, result));
+        }
+        Ok(Each { results, silent: found.silent })
+    }
+}
+
+/// Starts serving this node's repository to the other members.
+pub(crate) async fn start(node: &mut Startup, secrets: Secrets) -> Result<Backups, p2p::mesh::Error> {
+    let backups = Backups {
+        mesh: node.mesh.clone(),
+        handle: node.handle.clone(),
+        clock: node.clock,
+        secrets,
+        me: node.me.clone(),
+        name: node.options.mesh.name.clone(),
+        roots: node.engine.roots(),
+        shared: Arc::default(),
+    };
+    backups.roots.iter().for_each(state::sweep);
+    backups.serve(&mut node.tasks).await?;
+    backups.serve_delegates(&mut node.tasks).await?;
+    Ok(backups)
+}

@@ -1,0 +1,282 @@
+//! Lets other members do their part of a backup or a restore of the whole mesh.
+//!
+//! A stream carries one [`Ask`] and its answer, as lines of JSON. Closing it cancels the work.
+
+use super::{Backups, Destination, OnEvent, Repository, failed, unexpected};
+use crate::streams::Peer;
+use backup::{Action, Error, ErrorKind, Event, Hook, Outcome, Owner, SnapshotInfo};
+use kernel::sync::locked;
+use p2p::supervisor::Supervisor;
+use p2p::table::{Key, Table};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use service::NodeId;
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
+use tokio::sync::Semaphore;
+
+const PROTOCOL: &str = "/shoal/mesh-backup/1";
+/// The label of a restored volume, with the id of its snapshot. A repeated restore recognizes its
+/// own work by it.
+const RESTORED: &str = "shoal.restored-from";
+/// Maximum number of requests that a node serves at once. A command sends a few at a time.
+const SERVED_MAX: usize = 16;
+/// Maximum size of a message, which allows for 100,000 volumes.
+const LINE_BYTES_MAX: u64 = 16 << 20;
+/// Maximum number of warnings of one backup.
+const WARNINGS_MAX: usize = 20;
+/// Maximum time for a request that moves no data.
+const ANSWER_WITHIN: Duration = Duration::from_secs(30);
+const ROW_POLL: Duration = Duration::from_millis(50);
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Ask {
+    /// Returns the [`Found`] of each volume.
+    List,
+    /// Returns once the node has these rows, given by table number and id.
+    Await(Vec<(u16, String)>),
+    /// Returns [`Stored`]. Without a repository, the node chooses the stores.
+    BackUp { to: Destination, repository: Option<Repository>, work: Box<BackupWork> },
+    /// Returns the name of the volume with the replaced data, if there is one.
+    Restore { repository: Repository, work: RestoreWork },
+}
+
+/// The content of an existing volume.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Found {
+    Empty,
+    Data,
+    /// A restore made the volume from the snapshot with this id.
+    Restored(String),
+}
+
+/// The volumes of one replica.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct BackupWork {
+    pub(crate) volumes: Vec<String>,
+    pub(crate) owner: Owner,
+    pub(crate) before: Option<Hook>,
+    pub(crate) after: Option<Hook>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Stored {
+    pub(crate) snapshot: SnapshotInfo,
+    pub(crate) warnings: Vec<String>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct RestoreWork {
+    pub(crate) snapshot: String,
+    /// The name in the snapshot.
+    pub(crate) volume: String,
+    pub(crate) name: String,
+    pub(crate) labels: BTreeMap<String, String>,
+    pub(crate) replace: bool,
+}
+
+async fn send(stream: &mut (impl AsyncWrite + Unpin), message: &impl Serialize) -> io::Result<()> {
+    let mut line = serde_json::to_vec(message)?;
+    line.push(b'\n');
+    stream.write_all(&line).await?;
+    stream.flush().await
+}
+
+async fn receive<T: DeserializeOwned>(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<T> {
+    let mut line = Vec::new();
+    if BufReader::new(stream.take(LINE_BYTES_MAX)).read_until(b'\n', &mut line).await? == 0 {
+        return Err(io::Error::other("it closed the connection"));
+    }
+    Ok(serde_json::from_slice(&line)?)
+}
+
+fn list_volumes(roots: &engine::Roots) -> Result<BTreeMap<String, Found>, engine::EngineError> {
+    let engine = engine::Engine::open(roots)?;
+    let volumes = engine.volumes();
+    let mut all = BTreeMap::new();
+    for volume in volumes.list()? {
+        let is_empty = || std::fs::read_dir(volumes.path(&volume)).is_ok_and(|mut entries| entries.next().is_none());
+        let found = match volume.labels.get(RESTORED) {
+            Some(snapshot) => Found::Restored(snapshot.clone()),
+            None if !volumes.is_elsewhere(&volume) && is_empty() => Found::Empty,
+            None => Found::Data,
+        };
+        all.insert(volume.name, found);
+    }
+    Ok(all)
+}
+
+impl Backups {
+    /// Returns the volumes of a node.
+    pub(crate) async fn volumes_on(&self, node: &NodeId) -> Result<BTreeMap<String, Found>, Error> {
+        self.ask_briefly(node, Ask::List).await
+    }
+
+    /// Waits until a node has some version of each of the rows.
+    pub(crate) async fn await_rows(&self, node: &NodeId, keys: &[Key]) -> Result<(), Error> {
+        self.ask_briefly(node, Ask::Await(keys.iter().map(|key| (key.table.0, key.id.clone())).collect())).await
+    }
+
+    /// Backs up volumes of `node`. A folder is one of this node.
+    pub(crate) async fn back_up_on(&self, node: &NodeId, to: &Destination, work: BackupWork) -> Result<Stored, Error> {
+        let (repository, _loan) = self.direct(to).map(|repository| self.lend(repository, node)).unzip();
+        self.ask(node, Ask::BackUp { to: to.clone(), repository, work: Box::new(work) }).await
+    }
+
+    /// Restores a volume on `node` from a repository that this node has found. Returns the name of
+    /// the volume that holds the replaced data.
+    pub(crate) async fn restore_on(
+        &self,
+        node: &NodeId,
+        repository: &Repository,
+        work: RestoreWork,
+    ) -> Result<Option<String>, Error> {
+        let (repository, _loan) = self.lend(repository.clone(), node);
+        self.ask(node, Ask::Restore { repository, work }).await
+    }
+
+    async fn ask_briefly<T: DeserializeOwned>(&self, node: &NodeId, ask: Ask) -> Result<T, Error> {
+        let late = || Error::new(ErrorKind::Unreachable, "the node did not answer in time");
+        tokio::time::timeout(ANSWER_WITHIN, self.ask(node, ask)).await.map_err(|_| late())?
+    }
+
+    async fn ask<T: DeserializeOwned>(&self, node: &NodeId, ask: Ask) -> Result<T, Error> {
+        let answer = if *node == self.me { self.perform(ask).await? } else { self.ask_peer(node, &ask).await? };
+        serde_json::from_value(answer).map_err(|error| failed("read the node's answer", error))
+    }
+
+    async fn ask_peer(&self, node: &NodeId, ask: &Ask) -> Result<Value, Error> {
+        let unreachable =
+            |cause: String| Error::new(ErrorKind::Unreachable, format!("failed to reach the node: {cause}"));
+        let peer = node.parse().map_err(|error| failed("reach the node", error))?;
+        let opened = self.mesh.open(peer, PROTOCOL).await;
+        let mut stream =
+            Peer(opened.map_err(|error| unreachable(format!("{error}; is its shoal too old for backups?")))?);
+        let talk = async {
+            send(&mut stream, ask).await?;
+            receive(&mut stream).await
+        };
+        tokio::select! {
+            answer = talk => answer.map_err(|error| unreachable(error.to_string()))?,
+            () = self.until_down(peer) => Err(unreachable("it is down".to_owned())),
+        }
+    }
+
+    async fn perform(&self, ask: Ask) -> Result<Value, Error> {
+        let answer = match ask {
+            Ask::List => serde_json::to_value(self.volumes_here().await?),
+            Ask::Await(rows) => {
+                for (table, id) in rows {
+                    while self.mesh.get(Key::global(Table(table), &id)).await.is_ok_and(|row| row.is_none()) {
+                        tokio::time::sleep(ROW_POLL).await;
+                    }
+                }
+                Ok(Value::Null)
+            }
+            Ask::BackUp { to, repository, work } => {
+                serde_json::to_value(self.back_up_here(&to, repository, *work).await?)
+            }
+            Ask::Restore { repository, work } => serde_json::to_value(self.restore_here(&repository, work).await?),
+        };
+        answer.map_err(|error| failed("encode the answer", error))
+    }
+
+    async fn volumes_here(&self) -> Result<BTreeMap<String, Found>, Error> {
+        let roots = self.roots()?.clone();
+        let found = crate::spawn_blocking(move || {
+            list_volumes(&roots).map_err(|error| Error::failed("list the volumes", &error))
+        });
+        found.await.map_err(|error| failed("list the volumes", error))?
+    }
+
+    async fn back_up_here(
+        &self,
+        to: &Destination,
+        repository: Option<Repository>,
+        work: BackupWork,
+    ) -> Result<Stored, Error> {
+        let BackupWork { volumes, owner, before, after } = work;
+        let action = Action::BackUp { roots: self.roots()?.into(), volumes, owner: Some(owner), before, after };
+        let warnings = Arc::new(Mutex::new(Vec::new()));
+        let shared = Arc::clone(&warnings);
+        let on_event: OnEvent = Arc::new(move |_, event| {
+            if let Event::Warning(warning) = event {
+                let mut warnings = locked(&shared);
+                warnings.push(warning);
+                warnings.truncate(WARNINGS_MAX);
+            }
+        });
+        let (_, saved) = match repository {
+            Some(repository) => {
+                self.save(repository, action, &hex::encode(rand::random::<[u8; 8]>()), &on_event).await?
+            }
+            None => {
+                let mut copies = self.back_up(to, action, &on_event).await?;
+                locked(&warnings).extend(copies.shortfall());
+                copies.saved.pop().ok_or_else(unexpected)?
+            }
+        };
+        Ok(Stored { snapshot: saved.snapshot, warnings: std::mem::take(&mut locked(&warnings)) })
+    }
+
+    async fn restore_here(&self, repository: &Repository, work: RestoreWork) -> Result<Option<String>, Error> {
+        let RestoreWork { snapshot, volume, name, mut labels, replace } = work;
+        if self.volumes_here().await?.get(&name) == Some(&Found::Empty) {
+            // Only a new volume gets the label. If this one is in use, the restore says so.
+            let roots = self.roots()?.clone();
+            let name = name.clone();
+            let remove =
+                move || engine::Engine::open(&roots).is_ok_and(|engine| engine.volumes().remove(&name).is_ok());
+            let _ = crate::spawn_blocking(remove).await;
+        }
+        labels.insert(RESTORED.to_owned(), snapshot.clone());
+        let roots = self.roots()?.into();
+        let snapshot = Some(snapshot);
+        let labels = Some(labels);
+        let action = Action::Restore { roots, snapshot, volume, name, labels, replace };
+        match self.run(repository, action, &super::quiet()).await? {
+            Outcome::Restored(restored) => Ok(restored.previous),
+            _ => Err(unexpected()),
+        }
+    }
+
+    async fn serve_request(&self, mut stream: impl serve::Stream) -> io::Result<()> {
+        let ask = tokio::time::timeout(ANSWER_WITHIN, receive(&mut stream)).await??;
+        let answer = tokio::select! {
+            answer = self.perform(ask) => answer,
+            _ = stream.read_u8() => return Ok(()),
+        };
+        send(&mut stream, &answer).await?;
+        stream.shutdown().await
+    }
+
+    /// Starts serving the requests of the members.
+    pub(super) async fn serve_delegates(&self, tasks: &mut Supervisor) -> Result<(), p2p::mesh::Error> {
+        let mut streams = self.mesh.accept(PROTOCOL).await?;
+        let backups = self.clone();
+        let places = Arc::new(Semaphore::new(SERVED_MAX));
+        tasks.spawn("mesh backups", async move {
+            while let Some((peer, stream)) = streams.recv().await {
+                let (Ok(()), Ok(place)) = (backups.admit(peer).await, Arc::clone(&places).try_acquire_owned()) else {
+                    continue;
+                };
+                let served = backups.clone();
+                backups.handle.tasks.spawn("mesh backup", async move {
+                    tokio::select! {
+                        // The member that asked reports a broken stream.
+                        _ = served.serve_request(Peer(stream)) => {}
+                        () = served.until_down(peer) => {}
+                    }
+                    drop(place);
+                });
+            }
+        });
+        Ok(())
+    }
+}

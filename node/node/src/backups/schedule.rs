@@ -1,0 +1,153 @@
+//! Runs the backup policies of services, and the chores of their repositories.
+//!
+//! [`plan`] decides from replicated rows alone, so a restart or a move of a volume loses nothing,
+//! and every node can [`report`] on all backups.
+
+mod plan;
+mod replicas;
+mod report;
+mod status;
+#[cfg(test)]
+mod tests;
+mod work;
+
+use super::Backups;
+use crate::Handle;
+use crate::host::traits::Volumes;
+use futures::future::BoxFuture;
+use p2p::Mesh;
+use p2p::table::{Body, Key, Row, Table};
+use plan::{Plan, Task};
+use replicas::Facts;
+use scheduler::condition::report::Symptom;
+use service::NodeId;
+use status::{Status, Statuses};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::task::AbortHandle;
+use tracing::warn;
+
+/// The pause between two rounds. Schedules have whole seconds.
+const ROUND_EVERY: Duration = Duration::from_secs(1);
+/// Without any policy, a round follows a change of the scheduler's state, or this time.
+const IDLE_MAX: Duration = Duration::from_secs(60);
+/// A task whose outcome could not be stored is still due. It is not repeated within this time.
+const REPEAT_AFTER: Duration = Duration::from_secs(600);
+
+/// Stores the state of the mesh in a repository if it has changed, and then returns true.
+pub(crate) type StoreState =
+    Box<dyn Fn(super::Repository) -> BoxFuture<'static, Result<bool, backup::Error>> + Send + Sync>;
+
+/// The handles that tasks need.
+pub(crate) struct Context {
+    pub(crate) backups: Backups,
+    pub(crate) volumes: Arc<dyn Volumes>,
+    pub(crate) store_state: StoreState,
+}
+
+/// A task that this node has started. Dropping it cancels the task.
+struct Started {
+    task: Task,
+    handle: AbortHandle,
+    before: Option<Status>,
+    ended: Option<Instant>,
+}
+
+impl Started {
+    /// Returns true once the task has ended and `status` shows its outcome.
+    fn is_over(&mut self, status: Option<&Status>) -> bool {
+        self.handle.is_finished()
+            && (status != self.before.as_ref() || self.ended.get_or_insert_with(Instant::now).elapsed() > REPEAT_AFTER)
+    }
+}
+
+impl Drop for Started {
+    fn drop(&mut self) {
+        self.handle.abort();
+    }
+}
+
+/// Reads the plan of the whole mesh. Returns `None` if the node is shutting down.
+pub(crate) async fn read(mesh: &Mesh, handle: &Handle) -> Option<Plan> {
+    let facts = handle.query(|core, _| Facts::of(core)).await?;
+    let parse = |row: Row| {
+        let key = row.key.id.split_once('/')?.1.to_owned();
+        Some((NodeId::new(row.key.owner()?), key, row.body.parse().unwrap_or_default()))
+    };
+    let rows = mesh.rows_with(Table::BACKUP_STATUS, "", true).await.ok()?;
+    let now = kernel::time::now() / 1_000_000;
+    let statuses = Statuses::new(rows.into_iter().filter_map(parse).collect(), &NodeId::new(mesh.id()), now);
+    Some(Plan::new(facts, statuses, now))
+}
+
+/// Runs this node's tasks until the node stops.
+pub(crate) async fn run(context: Context) {
+    let context = Arc::new(context);
+    let Backups { mesh, handle, .. } = &context.backups;
+    let mut versions = handle.version.subscribe();
+    let mut started = BTreeMap::new();
+    while let Some(plan) = read(mesh, handle).await {
+        if plan.facts.is_current {
+            round(&context, &plan, &mut started).await;
+            if plan.is_idle() {
+                let _ = tokio::time::timeout(IDLE_MAX, versions.changed()).await;
+            }
+        }
+        tokio::time::sleep(ROUND_EVERY).await;
+    }
+}
+
+async fn round(context: &Arc<Context>, plan: &Plan, started: &mut BTreeMap<String, Started>) {
+    let backups = &context.backups;
+    let steps = plan.steps(&backups.me);
+    started.retain(|key, started| steps.own.contains(key) && !started.is_over(plan.statuses.get(key)));
+    for task in steps.due {
+        let key = task.key();
+        let running = started.values().filter(|started| started.ended.is_none()).map(|started| &started.task);
+        if !started.contains_key(&key) && task.fits(running) {
+            let before = plan.statuses.get(&key).cloned();
+            let work = work::run(Arc::clone(context), task.clone(), before.clone().unwrap_or_default());
+            let handle = backups.handle.tasks.spawn("backup", work);
+            started.insert(key, Started { task, handle, before, ended: None });
+        }
+    }
+    // The next round repeats a write that fails.
+    let new = Status::new(plan.now);
+    let changes = steps.obsolete.iter().map(|key| (key, None)).chain(steps.new.iter().map(|key| (key, Some(&new))));
+    for (key, status) in changes {
+        let _ = backups.write_status(key, status).await;
+    }
+}
+
+impl Backups {
+    /// Returns the problems of all backups of the mesh, or `None` if the node is shutting down.
+    pub(crate) async fn symptoms(&self) -> Option<Vec<Symptom>> {
+        let mut symptoms = read(&self.mesh, &self.handle).await?.symptoms();
+        symptoms.extend(self.has_unseen_key().await.then(report::unseen_key));
+        Some(symptoms)
+    }
+
+    /// Returns the state of all scheduled backups of the mesh.
+    pub(crate) async fn statuses(&self) -> Vec<client::view::BackupStatus> {
+        read(&self.mesh, &self.handle).await.map(|plan| plan.views()).unwrap_or_default()
+    }
+
+    async fn write_status(&self, key: &str, status: Option<&Status>) -> Result<(), p2p::mesh::Error> {
+        let key = Key::owned(Table::BACKUP_STATUS, self.mesh.id(), key);
+        match status {
+            Some(status) => self.mesh.put(key, Body::json(status).expect("the value serializes to JSON")).await,
+            None => self.mesh.delete(key, None).await,
+        }
+        .map(drop)
+    }
+
+    /// Adds an attempt to the status of a task.
+    async fn record(&self, key: &str, attempt: status::Attempt) {
+        let Some(plan) = read(&self.mesh, &self.handle).await else { return };
+        let before = plan.statuses.get(key).cloned().unwrap_or_else(|| Status::new(plan.now));
+        if let Err(error) = self.write_status(key, Some(&before.after(attempt, plan.now))).await {
+            warn!("failed to store the status of {key}: {error}");
+        }
+    }
+}

@@ -1,0 +1,264 @@
+//! Decides which tasks exist, which node runs each, and when. The module does no I/O.
+
+use super::replicas::{Activity, Facts, Replica};
+use super::status::{Place, Status, Statuses};
+use service::random::mix;
+use service::{BackupTarget, Ms, NodeId};
+use std::collections::{BTreeMap, BTreeSet};
+
+const MINUTE_MS: Ms = 60_000;
+const HOUR_MS: Ms = 60 * MINUTE_MS;
+/// The longest time for which a backup with hooks waits for its replica to become ready.
+const READY_MS_MAX: Ms = 5 * MINUTE_MS;
+/// The interval between two looks at the mesh's state: after a backup of volumes, and without one.
+const STATE_MS: (Ms, Ms) = (5 * MINUTE_MS, HOUR_MS);
+/// The longest interval between two prunes. A prune reads all trees, and makes backups wait.
+const PRUNE_MS: Ms = 24 * HOUR_MS;
+/// The longest delay after a failed chore. The first is a minute, and each failure doubles it.
+const RETRY_MS_MAX: Ms = 6 * HOUR_MS;
+/// The numbers of backups and of chores that a node runs at once. Each needs a process.
+const AT_ONCE: usize = 2;
+
+/// The backup of one replica to one target.
+#[derive(Debug, Clone)]
+pub(super) struct Backup {
+    pub(super) key: String,
+    pub(super) replica: Replica,
+    pub(super) target: BackupTarget,
+}
+
+/// A repository that holds recent backups.
+#[derive(Debug, Clone)]
+pub(super) struct Used {
+    pub(super) place: Place,
+    pub(super) target: BackupTarget,
+    pub(super) credentials: Option<String>,
+    /// The shortest interval of verification in the policies that use the repository.
+    pub(super) verify_ms: Option<Ms>,
+    /// The node that does the chores. It has the repository, or writes to the bucket.
+    pub(super) keeper: Option<NodeId>,
+}
+
+/// The regular work on a repository, in the order of urgency.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Chore {
+    State,
+    Verify,
+    Prune,
+}
+
+#[derive(Debug, Clone)]
+pub(super) enum Task {
+    Backup(Backup),
+    Chore(Chore, Used),
+}
+
+/// The tasks of the whole mesh, with their statuses.
+#[derive(Debug)]
+pub(crate) struct Plan {
+    pub(super) facts: Facts,
+    pub(super) statuses: Statuses,
+    pub(super) backups: Vec<Backup>,
+    pub(super) repositories: BTreeMap<String, Used>,
+    pub(super) now: Ms,
+}
+
+/// The steps of one node.
+#[derive(Debug, Default)]
+pub(super) struct Steps {
+    /// The keys of the tasks that this node may run. It cancels all others.
+    pub(super) own: BTreeSet<String>,
+    /// The keys of its tasks that have no status yet.
+    pub(super) new: Vec<String>,
+    /// The keys of the rows to delete.
+    pub(super) obsolete: Vec<String>,
+    /// The tasks to run, the longest due first.
+    pub(super) due: Vec<Task>,
+}
+
+fn hash(text: &str) -> String {
+    format!("{:016x}", text::hash::fnv64(text.bytes()))
+}
+
+impl Backup {
+    /// The key does not depend on the home. It changes with the set of volumes, because an earlier
+    /// snapshot says nothing about a new volume.
+    fn new(replica: &Replica, target: &BackupTarget) -> Self {
+        let slot = replica.slot.map_or_else(|| replica.home.to_string(), |slot| slot.to_string());
+        let parts: Vec<&str> = replica.volumes.iter().map(String::as_str).collect();
+        let key = format!("backup/{}/{}", replica.service, hash(&format!("{slot}\n{target}\n{}", parts.join("\n"))));
+        Self { key, replica: replica.clone(), target: target.clone() }
+    }
+}
+
+impl Chore {
+    pub(super) const ALL: [Self; 3] = [Self::State, Self::Verify, Self::Prune];
+
+    pub(super) fn key(self, repository: &str) -> String {
+        let word = match self {
+            Self::State => "state",
+            Self::Verify => "verify",
+            Self::Prune => "prune",
+        };
+        format!("{word}/{}", hash(repository))
+    }
+
+    /// Completes "failed to".
+    pub(super) fn step(self) -> &'static str {
+        match self {
+            Self::State => "store the state of the mesh",
+            Self::Verify => "verify the repository",
+            Self::Prune => "free the space of removed snapshots",
+        }
+    }
+
+    fn due_ms(self, used: &Used, status: &Status) -> Option<Ms> {
+        let has_news = status.succeeded_ms().is_none_or(|last| used.place.used_ms > last);
+        let interval = match self {
+            Self::State if has_news => STATE_MS.0,
+            Self::State => STATE_MS.1,
+            Self::Verify => used.verify_ms?,
+            Self::Prune => has_news.then(|| used.verify_ms.unwrap_or(PRUNE_MS).min(PRUNE_MS))?,
+        };
+        Some(match (&status.failure, status.succeeded_ms()) {
+            (Some(failure), _) => {
+                let delay = MINUTE_MS << failure.count.saturating_sub(1).min(10);
+                failure.at_ms.saturating_add(delay.min(RETRY_MS_MAX).min(interval))
+            }
+            (None, Some(last)) => last.saturating_add(interval),
+            (None, None) if self == Self::Prune => status.since_ms.saturating_add(interval),
+            (None, None) => status.since_ms,
+        })
+    }
+}
+
+impl Task {
+    pub(super) fn key(&self) -> String {
+        match self {
+            Self::Backup(backup) => backup.key.clone(),
+            Self::Chore(chore, used) => chore.key(&used.place.name),
+        }
+    }
+
+    /// Returns true if the task may start while `running` run. The hooks of one replica never
+    /// overlap, and neither do the chores of one repository.
+    pub(super) fn fits<'a>(&self, running: impl Iterator<Item = &'a Self>) -> bool {
+        let clashes: Vec<bool> = running
+            .filter_map(|other| match (self, other) {
+                (Self::Backup(one), Self::Backup(other)) => Some(
+                    one.replica.name() == other.replica.name()
+                        || !one.replica.volumes.is_disjoint(&other.replica.volumes),
+                ),
+                (Self::Chore(_, one), Self::Chore(_, other)) => Some(one.place.name == other.place.name),
+                _ => None,
+            })
+            .collect();
+        clashes.len() < AT_ONCE && !clashes.contains(&true)
+    }
+}
+
+impl Plan {
+    pub(super) fn new(facts: Facts, statuses: Statuses, now: Ms) -> Self {
+        let mut backups = Vec::new();
+        for replica in &facts.replicas {
+            backups.extend(replica.policy.targets().iter().map(|target| Backup::new(replica, target)));
+        }
+        let mut repositories: BTreeMap<String, Used> = BTreeMap::new();
+        for backup in &backups {
+            let success = statuses.get(&backup.key).and_then(|status| status.success.as_ref());
+            let places = success.into_iter().flat_map(|success| &success.places);
+            for place in places.filter(|place| exists(&facts, place)) {
+                let used = repositories.entry(place.name.clone()).or_insert_with(|| Used {
+                    place: place.clone(),
+                    target: backup.target.clone(),
+                    credentials: None,
+                    verify_ms: None,
+                    keeper: None,
+                });
+                used.add(place, &backup.replica, &facts);
+            }
+        }
+        Self { facts, statuses, backups, repositories, now }
+    }
+
+    /// Returns true if no service has a policy and this node has no row.
+    pub(super) fn is_idle(&self) -> bool {
+        self.facts.members.is_empty() && self.statuses.obsolete(|_| false).is_empty()
+    }
+
+    /// Returns the status of a backup. Without a row, it counts from its replica's last change.
+    pub(super) fn status(&self, backup: &Backup) -> Status {
+        self.statuses.get(&backup.key).cloned().unwrap_or_else(|| Status::new(backup.replica.changed_ms))
+    }
+
+    /// Returns a repository that got the last snapshot, and has left the mesh with its node.
+    pub(super) fn lost_copy<'a>(&self, status: &'a Status) -> Option<&'a Place> {
+        status.success.as_ref()?.copies().find(|place| !exists(&self.facts, place))
+    }
+
+    /// Returns the time of the next attempt.
+    pub(super) fn due_ms(&self, backup: &Backup, status: &Status) -> Option<Ms> {
+        let policy = &backup.replica.policy;
+        if status.failure.is_none() && self.lost_copy(status).is_some() {
+            return status.succeeded_ms();
+        }
+        let has_hooks = !policy.before.is_empty() || !policy.after.is_empty();
+        let waits = has_hooks && matches!(backup.replica.activity, Activity::Starting(_));
+        Some(policy.next_due(&status.history())?.saturating_add(if waits { READY_MS_MAX } else { 0 }))
+    }
+
+    fn tasks(&self) -> impl Iterator<Item = Task> {
+        let chores =
+            self.repositories.values().flat_map(|used| Chore::ALL.map(|chore| Task::Chore(chore, used.clone())));
+        self.backups.iter().cloned().map(Task::Backup).chain(chores)
+    }
+
+    pub(super) fn steps(&self, me: &NodeId) -> Steps {
+        let mut steps = Steps::default();
+        let mut all = BTreeSet::new();
+        let mut due = Vec::new();
+        for task in self.tasks() {
+            let key = task.key();
+            all.insert(key.clone());
+            let is_own = match &task {
+                Task::Backup(backup) => backup.replica.home == *me && backup.replica.activity != Activity::Moving,
+                Task::Chore(_, used) => used.keeper.as_ref() == Some(me),
+            };
+            if !is_own {
+                continue;
+            }
+            steps.own.insert(key.clone());
+            let Some(status) = self.statuses.get(&key) else {
+                steps.new.push(key);
+                continue;
+            };
+            let due_ms = match &task {
+                Task::Backup(backup) => self.due_ms(backup, status),
+                Task::Chore(chore, used) => chore.due_ms(used, status),
+            };
+            due.extend(due_ms.filter(|due_ms| *due_ms <= self.now).map(|due_ms| (due_ms, task)));
+        }
+        due.sort_by_key(|(due_ms, _)| *due_ms);
+        steps.due = due.into_iter().map(|(_, task)| task).collect();
+        steps.obsolete = self.statuses.obsolete(|key| all.contains(key));
+        steps
+    }
+}
+
+fn exists(facts: &Facts, place: &Place) -> bool {
+    place.node.as_ref().is_none_or(|node| facts.members.contains_key(node))
+}
+
+impl Used {
+    fn add(&mut self, place: &Place, replica: &Replica, facts: &Facts) {
+        self.place.used_ms = self.place.used_ms.max(place.used_ms);
+        let verify_ms = Some(replica.policy.verify_ms).filter(|interval| *interval != 0);
+        self.verify_ms = self.verify_ms.into_iter().chain(verify_ms).min();
+        let node = place.node.as_ref().unwrap_or(&replica.home);
+        let rank = |node: &NodeId| (mix(&place.name, node), node.clone());
+        if facts.is_alive(node) && self.keeper.as_ref().is_none_or(|keeper| rank(node) < rank(keeper)) {
+            self.keeper = Some(node.clone());
+            self.credentials.clone_from(&replica.policy.credentials);
+        }
+    }
+}

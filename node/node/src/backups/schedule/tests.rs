@@ -1,0 +1,233 @@
+//! Tests the plans and the health conditions of scheduled backups in a simulated mesh.
+
+use super::plan::{Chore, Plan, Task};
+use super::replicas::{Activity, Facts, Replica};
+use super::status::{Attempt, FailureKind, Place, Status, Statuses, Success};
+use scheduler::condition::Kind;
+use scheduler::condition::report::Symptom;
+use service::{BackupPolicy, Ms, NodeId};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+const MINUTE: Ms = 60_000;
+const HOUR: Ms = 60 * MINUTE;
+
+/// A mesh of the nodes n1 to n3, with an hourly backup of one replica on n1.
+struct World {
+    replicas: Vec<Replica>,
+    members: BTreeMap<NodeId, bool>,
+    rows: BTreeMap<(NodeId, String), Status>,
+}
+
+impl World {
+    fn new() -> Self {
+        let policy = BackupPolicy { schedule: "1h".to_owned(), ..BackupPolicy::default() };
+        let replica = Replica {
+            service: "db".to_owned(),
+            policy: Arc::new(policy),
+            slot: Some(0),
+            home: "n1".into(),
+            home_name: "n1".to_owned(),
+            volumes: ["data".to_owned()].into(),
+            ..Replica::default()
+        };
+        let members = ["n1", "n2", "n3"].map(|node| (node.into(), true)).into();
+        Self { replicas: vec![replica], members, rows: BTreeMap::new() }
+    }
+
+    fn plan(&self, node: &str, now: Ms) -> Plan {
+        let replicas = self.replicas.clone();
+        let members = self.members.clone();
+        let facts = Facts { replicas, members, is_current: true, ..Facts::default() };
+        let rows = self.rows.iter().map(|((node, key), status)| (node.clone(), key.clone(), status.clone()));
+        Plan::new(facts, Statuses::new(rows.collect(), &node.into(), now), now)
+    }
+
+    /// Writes the rows of one round, and returns the tasks that are due after it.
+    fn due(&mut self, node: &str, now: Ms) -> Vec<Task> {
+        let steps = self.plan(node, now).steps(&node.into());
+        self.rows.retain(|(writer, key), _| writer.as_str() != node || !steps.obsolete.contains(key));
+        self.rows.extend(steps.new.into_iter().map(|key| ((node.into(), key), Status::new(now))));
+        self.plan(node, now).steps(&node.into()).due
+    }
+
+    fn chores(&mut self, node: &str, now: Ms) -> Vec<Chore> {
+        let chore = |task| if let Task::Chore(chore, _) = task { Some(chore) } else { None };
+        self.due(node, now).into_iter().filter_map(chore).collect()
+    }
+
+    fn record(&mut self, node: &str, key: String, attempt: Attempt, now: Ms) {
+        let status = self.plan(node, now).statuses.get(&key).cloned().unwrap_or_default().after(attempt, now);
+        self.rows.insert((node.into(), key), status);
+    }
+
+    fn backed_up(&mut self, attempt: Attempt, now: Ms) {
+        let backup = self.plan("n1", now).backups.remove(0);
+        self.record(backup.replica.home.as_str(), backup.key, attempt, now);
+    }
+
+    fn kinds(&self, now: Ms) -> Vec<Kind> {
+        let kind = |symptom| if let Symptom::Backup { kind, .. } = symptom { Some(kind) } else { None };
+        self.plan("n3", now).symptoms().into_iter().filter_map(kind).collect()
+    }
+}
+
+/// Returns a success with copies on `stores`. The name `s3` stands for a bucket.
+fn success(at_ms: Ms, stores: &[&str]) -> Attempt {
+    let place =
+        |name: &&str| Place { name: (*name).to_owned(), node: (*name != "s3").then(|| (*name).into()), used_ms: at_ms };
+    let success = Success { at_ms, places: stores.iter().map(place).collect(), ..Success::default() };
+    Attempt { success: Some(success), failure: None }
+}
+
+fn failure(kind: FailureKind) -> Attempt {
+    Attempt { success: None, failure: Some((kind, "no space".to_owned())) }
+}
+
+#[test]
+fn the_home_backs_up_on_time_and_once_after_a_downtime() {
+    let mut world = World::new();
+    assert!(world.due("n1", MINUTE).is_empty());
+    world.replicas[0].changed_ms = HOUR - 1;
+    assert!(world.due("n2", HOUR).is_empty());
+    assert_eq!(world.due("n1", HOUR).len(), 1, "an update of the service postpones nothing");
+    world.backed_up(success(HOUR, &[]), HOUR);
+    assert_eq!([2 * HOUR - 1, 9 * HOUR].map(|now| world.due("n1", now).len()), [0, 1]);
+    world.backed_up(success(9 * HOUR, &[]), 9 * HOUR);
+    assert!(world.due("n1", 9 * HOUR + MINUTE).is_empty());
+}
+
+#[test]
+fn a_failure_is_a_condition_on_every_node_until_a_retry_succeeds() {
+    let mut world = World::new();
+    for now in [HOUR, HOUR + MINUTE] {
+        world.backed_up(failure(FailureKind::Other), now);
+    }
+    assert_eq!([2, 3].map(|minutes| world.due("n1", HOUR + minutes * MINUTE).len()), [0, 1]);
+    assert_eq!(world.kinds(5 * HOUR), [Kind::BackupFailed]);
+    world.backed_up(success(5 * HOUR, &[]), 5 * HOUR);
+    assert_eq!(world.kinds(5 * HOUR), []);
+}
+
+#[test]
+fn a_dead_home_makes_its_backup_overdue_unless_the_replica_was_scaled_away() {
+    let mut world = World::new();
+    world.members.insert("n1".into(), false);
+    assert_eq!((world.kinds(2 * HOUR), world.kinds(2 * HOUR + 1)), (vec![], vec![Kind::BackupOverdue]));
+    world.backed_up(failure(FailureKind::Other), HOUR);
+    assert_eq!(world.kinds(3 * HOUR), [Kind::BackupOverdue]);
+    world.replicas[0].is_spare = true;
+    assert_eq!(world.kinds(3 * HOUR), []);
+}
+
+#[test]
+fn the_history_follows_a_volume_and_obsolete_rows_go() {
+    let mut world = World::new();
+    world.backed_up(success(HOUR, &[]), HOUR);
+    world.replicas[0].activity = Activity::Moving;
+    assert!(world.due("n1", 2 * HOUR).is_empty());
+    world.replicas[0] = Replica { home: "n2".into(), activity: Activity::Stopped, ..world.replicas[0].clone() };
+    assert!(world.due("n1", 2 * HOUR).is_empty());
+    assert_eq!([2 * HOUR - 1, 2 * HOUR].map(|now| world.due("n2", now).len()), [0, 1]);
+    world.backed_up(success(2 * HOUR, &[]), 2 * HOUR);
+    let writers = |world: &mut World| {
+        for node in ["n2", "n1"] {
+            world.due(node, 2 * HOUR);
+        }
+        world.rows.keys().map(|(node, _)| node.to_string()).collect::<Vec<_>>()
+    };
+    assert_eq!(writers(&mut world), ["n2"]);
+    world.replicas.clear();
+    assert!(writers(&mut world).is_empty());
+}
+
+#[test]
+fn a_time_from_a_wrong_clock_postpones_nothing() {
+    let mut world = World::new();
+    world.backed_up(success(1_000 * HOUR, &[]), 1_000 * HOUR);
+    assert_eq!([MINUTE, HOUR].map(|now| world.due("n1", now).len()), [0, 1]);
+}
+
+#[test]
+fn hooks_wait_a_while_for_their_replica() {
+    let mut world = World::new();
+    Arc::make_mut(&mut world.replicas[0].policy).before = BackupPolicy::shell("dump");
+    world.replicas[0].activity = Activity::Starting(None);
+    assert_eq!([0, HOUR, HOUR + 5 * MINUTE].map(|now| world.due("n1", now).len()), [0, 0, 1]);
+}
+
+#[test]
+fn missing_and_lost_copies_are_reported_and_made_again() {
+    let mut world = World::new();
+    world.backed_up(Attempt { failure: failure(FailureKind::CopiesMissing).failure, ..success(HOUR, &["n2"]) }, HOUR);
+    assert_eq!((world.kinds(HOUR), world.due("n1", HOUR + MINUTE).len()), (vec![Kind::BackupCopiesMissing], 1));
+    let now = HOUR + MINUTE;
+    world.backed_up(success(now, &["n2", "n3"]), now);
+    assert_eq!((world.kinds(now), world.due("n1", now).len()), (vec![], 0));
+    world.members.remove("n2");
+    assert_eq!((world.kinds(now), world.due("n1", now).len()), (vec![Kind::BackupCopiesMissing], 1));
+    assert_eq!(world.plan("n1", now).views()[0].copies, ["n3"]);
+}
+
+#[test]
+fn a_store_does_its_own_chores_and_seldom() {
+    let mut world = World::new();
+    world.backed_up(success(HOUR, &["n2"]), HOUR);
+    assert_eq!((world.chores("n1", HOUR), world.chores("n3", HOUR)), (vec![], vec![]));
+    assert_eq!(world.chores("n2", HOUR), [Chore::State, Chore::Verify]);
+    for chore in [Chore::State, Chore::Verify] {
+        world.record("n2", chore.key("n2"), success(HOUR, &[]), HOUR);
+    }
+    assert_eq!(world.chores("n2", 2 * HOUR - 1), []);
+    world.backed_up(success(HOUR + MINUTE, &["n2"]), HOUR + MINUTE);
+    assert_eq!([4, 5].map(|minutes| world.chores("n2", HOUR + minutes * MINUTE).len()), [0, 1]);
+    assert_eq!(world.chores("n2", 25 * HOUR), [Chore::State, Chore::Prune]);
+    world.record("n2", Chore::Prune.key("n2"), success(25 * HOUR, &[]), 25 * HOUR);
+    assert_eq!(world.chores("n2", 169 * HOUR), [Chore::State, Chore::Verify]);
+}
+
+#[test]
+fn one_live_writer_keeps_a_bucket() {
+    let mut world = World::new();
+    world.replicas.push(Replica { slot: Some(1), home: "n2".into(), ..world.replicas[0].clone() });
+    for backup in world.plan("n1", HOUR).backups {
+        world.record(backup.replica.home.as_str(), backup.key, success(HOUR, &["s3"]), HOUR);
+    }
+    let keepers = |world: &mut World| -> Vec<&str> {
+        ["n1", "n2", "n3"].into_iter().filter(|node| !world.chores(node, HOUR).is_empty()).collect()
+    };
+    let [first] = keepers(&mut world)[..] else { panic!("one keeper") };
+    world.members.insert(first.into(), false);
+    assert!(matches!(keepers(&mut world)[..], [next] if next != first && next != "n3"));
+}
+
+#[test]
+fn damage_is_reported_until_a_verification_passes() {
+    let mut world = World::new();
+    world.backed_up(success(HOUR, &["n2"]), HOUR);
+    let key = || Chore::Verify.key("n2");
+    for (step, kind) in [(1, FailureKind::Damaged), (2, FailureKind::Other)] {
+        world.record("n2", key(), failure(kind), HOUR + step);
+        world.backed_up(success(HOUR + step, &["n3"]), HOUR + step);
+        assert_eq!(world.kinds(HOUR + step), [Kind::BackupDamaged]);
+    }
+    world.record("n1", key(), success(HOUR + 3, &[]), HOUR + 3);
+    for (step, expected) in [(4, 0), (5, 0), (6, 1)] {
+        world.record("n2", Chore::Prune.key("n2"), failure(FailureKind::Other), HOUR + step);
+        assert_eq!(world.kinds(HOUR + step), vec![Kind::BackupUpkeepFailed; expected]);
+    }
+}
+
+#[test]
+fn two_backups_run_at_once_but_not_of_one_replica() {
+    let mut world = World::new();
+    let first = world.replicas[0].clone();
+    world.replicas.extend(["a", "b"].map(|name| Replica {
+        service: name.to_owned(),
+        volumes: [name.to_owned()].into(),
+        ..first.clone()
+    }));
+    world.due("n1", 0);
+    let tasks = world.due("n1", HOUR);
+    assert!(!tasks[0].fits(tasks[..1].iter()) && tasks[1].fits(tasks[..1].iter()) && !tasks[2].fits(tasks[..2].iter()));
+}

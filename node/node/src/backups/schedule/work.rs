@@ -1,0 +1,207 @@
+//! Carries out one task, and records its outcome.
+
+use super::plan::{Backup, Chore, Task, Used};
+use super::status::{Attempt, ERROR_CHARS_MAX, FailureKind, Place, Status, Success};
+use super::{Context, read};
+use crate::backups::{Backups, Copies, Repository, failed, quiet, unexpected};
+use crate::journal::{self, Subject};
+use backup::{Action, Error, ErrorKind, Filter, Hook, Outcome, Owner, Retention};
+use scheduler::condition::one_line;
+use service::{BackupTarget, Ms};
+use std::sync::Arc;
+use std::time::Instant;
+use text::quantity::show_total;
+
+/// A verification reads one of this many parts of the data, and the next one reads the next part.
+const VERIFIED_PARTS: u32 = 4;
+/// The kind of the events.
+const EVENT: &str = "backup";
+
+pub(super) async fn run(context: Arc<Context>, task: Task, before: Status) {
+    let attempt = match &task {
+        Task::Backup(backup) => back_up(&context, backup).await,
+        Task::Chore(chore, used) => do_chore(&context, *chore, used, &before).await,
+    };
+    context.backups.record(&task.key(), attempt).await;
+}
+
+fn elapsed_ms(began: Instant) -> Ms {
+    u64::try_from(began.elapsed().as_millis()).unwrap_or(Ms::MAX)
+}
+
+fn failure(kind: FailureKind, error: &Error) -> Attempt {
+    Attempt { success: None, failure: Some((kind, error.to_string())) }
+}
+
+async fn back_up(context: &Context, backup: &Backup) -> Attempt {
+    let Backup { replica, target, key: _ } = backup;
+    let subject = || Subject::Service(&replica.service, None);
+    let began = Instant::now();
+    let copies = match save(context, backup).await {
+        Ok(copies) => copies,
+        Err(error) => {
+            journal::fault(EVENT, subject(), &format!("failed to back up {} to {target}: {error}", replica.name()));
+            return failure(FailureKind::Other, &error);
+        }
+    };
+    let mut attempt = context.backups.attempt_of(target, &copies, elapsed_ms(began));
+    for (repository, saved) in &copies.saved {
+        let id = saved.snapshot.short_id();
+        let added = show_total(saved.snapshot.added_bytes);
+        let text = format!("backed up {} to {} as {id}, {added} new", replica.name(), repository.name);
+        journal::note(EVENT, subject(), &text);
+        let error = forget(&context.backups, backup, repository).await.err();
+        if let Some((success, error)) = attempt.success.as_mut().zip(error) {
+            success.retention_error = Some(one_line(&format!("{}: {error}", repository.name), ERROR_CHARS_MAX));
+        }
+    }
+    attempt
+}
+
+async fn save(context: &Context, Backup { replica, target, key: _ }: &Backup) -> Result<Copies, Error> {
+    // Snapshots of a volume that has lost its data would push the good ones out.
+    let engine = Arc::clone(&context.volumes);
+    let volumes = replica.volumes.clone();
+    let has_home = replica.slot.is_some();
+    let missing = move || volumes.into_iter().find(|volume| has_home && engine.is_data_missing(volume));
+    if let Some(volume) = crate::spawn_blocking(missing).await.map_err(|error| failed("check the volumes", error))? {
+        return Err(Error::new(ErrorKind::NotFound, format!("the data of volume {volume} is missing")));
+    }
+    let hook = |command: &Vec<String>| {
+        let container = replica.container().filter(|_| !command.is_empty())?;
+        Some(Hook { container: container.clone(), command: command.clone() })
+    };
+    let backups = &context.backups;
+    let action = Action::BackUp {
+        roots: backups.roots()?.into(),
+        volumes: replica.volumes.iter().cloned().collect(),
+        owner: Some(Owner { service: replica.service.clone(), slot: replica.slot, is_manual: false }),
+        before: hook(&replica.policy.before),
+        after: hook(&replica.policy.after),
+    };
+    let destination = backups.destination(target, replica.policy.credentials.as_deref()).await?;
+    backups.back_up(&destination, action, &quiet()).await
+}
+
+/// Removes the snapshots of the replica that its policy does not keep.
+async fn forget(backups: &Backups, backup: &Backup, repository: &Repository) -> Result<(), Error> {
+    let replica = &backup.replica;
+    let host = replica.slot.is_none().then(|| backups.name.clone());
+    let filter = Filter { service: Some(replica.service.clone()), slot: replica.slot, host, ..Filter::default() };
+    let action = Action::Forget { filter, keep: replica.policy.retention(), prune: false };
+    match backups.run(repository, action, &quiet()).await {
+        // The next backup removes them.
+        Err(error) if error.kind == ErrorKind::Busy => Ok(()),
+        result => result.map(drop),
+    }
+}
+
+async fn do_chore(context: &Context, chore: Chore, used: &Used, before: &Status) -> Attempt {
+    let at_ms = context.backups.clock.unix_ms();
+    let began = Instant::now();
+    let name = &used.place.name;
+    let subject = Subject::Node(context.backups.me.as_str());
+    // A failed round is repeated, so that a clean part does not hide a damaged one.
+    let round = before.success.as_ref().map_or(0, |success| success.count);
+    match chore_outcome(context, chore, used, round).await {
+        Ok(news) => {
+            if let Some(news) = news {
+                journal::note(EVENT, subject, &format!("{name}: {news}"));
+            }
+            let success = Success { at_ms, duration_ms: elapsed_ms(began), ..Success::default() };
+            Attempt { success: Some(success), failure: None }
+        }
+        Err(error) => {
+            journal::fault(EVENT, subject, &format!("{name}: failed to {}: {error}", chore.step()));
+            let is_damaged = chore == Chore::Verify && is_damage(&error);
+            failure(if is_damaged { FailureKind::Damaged } else { FailureKind::Other }, &error)
+        }
+    }
+}
+
+/// Returns true if a verification found that snapshots are lost.
+fn is_damage(error: &Error) -> bool {
+    matches!(error.kind, ErrorKind::Damaged | ErrorKind::NoRepository)
+}
+
+/// Returns the text of an event, if there is news.
+async fn chore_outcome(context: &Context, chore: Chore, used: &Used, round: u64) -> Result<Option<String>, Error> {
+    let backups = &context.backups;
+    let destination = backups.destination(&used.target, used.credentials.as_deref()).await?;
+    let repository = backups.own_repository(&destination).await?;
+    let action = match chore {
+        Chore::State => {
+            let is_new = (context.store_state)(repository).await?;
+            return Ok(is_new.then(|| "stored the state of the mesh".to_owned()));
+        }
+        Chore::Verify => Action::Verify { round, parts: VERIFIED_PARTS },
+        Chore::Prune => {
+            // No service has an empty name, so this forgets nothing.
+            let filter = Filter { service: Some(String::new()), ..Filter::default() };
+            Action::Forget { filter, keep: Retention { last: 1, ..Retention::default() }, prune: true }
+        }
+    };
+    match backups.run(&repository, action, &quiet()).await? {
+        Outcome::Verified(verified) => Ok(Some(format!("verified {} snapshots", verified.snapshots))),
+        Outcome::Forgotten(forgotten) => match forgotten.freed_bytes {
+            Some(bytes) => Ok((bytes > 0).then(|| format!("freed {}", show_total(bytes)))),
+            None => Err(Error::new(ErrorKind::Busy, "the repository was in use")),
+        },
+        _ => Err(unexpected()),
+    }
+}
+
+impl Backups {
+    /// Returns the folder, the bucket, or this node's own store.
+    async fn own_repository(&self, destination: &crate::backups::Destination) -> Result<Repository, Error> {
+        if let Some(repository) = self.direct(destination) {
+            return Ok(repository);
+        }
+        let me = self.candidates().await?.into_iter().find(|node| node.id == self.me);
+        let me = me.ok_or_else(|| Error::new(ErrorKind::Invalid, "this node is no member of the mesh"))?;
+        Ok(self.store_of(&me, destination).await?.0)
+    }
+
+    fn attempt_of(&self, target: &BackupTarget, copies: &Copies, duration_ms: Ms) -> Attempt {
+        let saved = || copies.saved.iter().map(|(_, saved)| saved);
+        let at_ms = saved().map(|saved| saved.snapshot.time_ms).min().unwrap_or(0);
+        let local = matches!(target, BackupTarget::Directory(_)).then(|| self.me.clone());
+        let place = |repository: &Repository| Place {
+            name: repository.name.clone(),
+            node: repository.store.clone().or_else(|| local.clone()),
+            used_ms: at_ms,
+        };
+        let success = Success {
+            at_ms,
+            count: 0,
+            duration_ms,
+            frozen_ms: saved().map(|saved| saved.frozen_ms).max().unwrap_or(0),
+            bytes: saved().map(|saved| saved.snapshot.bytes).max().unwrap_or(0),
+            places: copies.saved.iter().map(|(repository, _)| place(repository)).collect(),
+            retention_error: None,
+        };
+        Attempt { success: Some(success), failure: copies.shortfall().map(|text| (FailureKind::CopiesMissing, text)) }
+    }
+
+    /// Counts a manual backup for each replica on this node whose volumes it holds completely.
+    pub(crate) async fn count_backup(&self, target: &BackupTarget, copies: &Copies, began: Instant) {
+        let Some((plan, (_, saved))) = read(&self.mesh, &self.handle).await.zip(copies.saved.first()) else { return };
+        for Backup { key, replica, .. } in plan.backups.iter().filter(|backup| backup.target == *target) {
+            if replica.home == self.me && replica.volumes.iter().all(|name| saved.snapshot.volumes.contains_key(name)) {
+                self.record(key, self.attempt_of(target, copies, elapsed_ms(began))).await;
+            }
+        }
+    }
+
+    /// Counts a manual verification of all data of a repository.
+    pub(crate) async fn count_verification(&self, repository: &Repository, error: Option<&Error>) {
+        let plan = read(&self.mesh, &self.handle).await;
+        let Some(plan) = plan.filter(|plan| plan.repositories.contains_key(&repository.name)) else { return };
+        let attempt = match error {
+            None => Attempt { success: Some(Success { at_ms: plan.now, ..Success::default() }), failure: None },
+            Some(error) if is_damage(error) => failure(FailureKind::Damaged, error),
+            Some(_) => return,
+        };
+        self.record(&Chore::Verify.key(&repository.name), attempt).await;
+    }
+}

@@ -1,0 +1,258 @@
+//! Stores the state of the mesh in a repository, and reads it back.
+//!
+//! A snapshot has the backup document `tables.json`, the [`Manifest`] `manifest.json`, and the OCI
+//! layout `images`. The keys for secrets are encrypted with the recovery keys before they reach the
+//! staging folder, so a crash leaves none readable.
+
+use super::{Backups, Destination, OnEvent, Repository, failed, unexpected};
+use crate::secrets::{LockedKeys, MeshKey};
+use backup::{Action, Error, ErrorKind, Filter, Key, Outcome, Retention, SnapshotInfo};
+use image::store::Layout;
+use oci::{Descriptor, Digest};
+use serde::{Deserialize, Serialize};
+use service::NodeId;
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+
+/// Format version of [`Manifest`].
+const FORMAT: u32 = 1;
+/// The staging folders, in the data directory.
+const STAGING: &str = "backup-state";
+const TABLES: &str = "tables.json";
+const MANIFEST: &str = "manifest.json";
+const IMAGES: &str = "images";
+/// Maximum size of the two documents of a snapshot.
+const DOCUMENT_BYTES_MAX: u64 = 1 << 30;
+/// Maximum number of encrypted copies of the keys that are tried. A mesh has fewer recovery keys.
+const LOCKS_MAX: usize = 32;
+/// The snapshots of the state that stay in a repository.
+const KEEP: Retention = Retention { last: 10, hourly: 24, daily: 14, weekly: 8, monthly: 12, yearly: 0 };
+
+/// The parts of the state that are not in the backup document.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Manifest {
+    v: u32,
+    pub(crate) nodes: Vec<SavedNode>,
+    /// The images in the layout, by the names that the services use.
+    pub(crate) images: BTreeMap<String, Descriptor>,
+    /// The keys for secrets, once for each recovery key.
+    pub(crate) keys: Vec<LockedKeys>,
+    /// One line for each part that the snapshot lacks.
+    pub(crate) gaps: Vec<String>,
+}
+
+/// A member at the time of a backup.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct SavedNode {
+    pub(crate) id: NodeId,
+    pub(crate) name: String,
+    pub(crate) site: String,
+    #[serde(default)]
+    pub(crate) os: String,
+    #[serde(default)]
+    pub(crate) arch: String,
+    pub(crate) labels: BTreeMap<String, String>,
+}
+
+/// The state of a mesh. It has no `Debug`, because it holds the environments of services.
+#[derive(Clone)]
+pub(crate) struct State {
+    pub(crate) document: Vec<u8>,
+    pub(crate) manifest: Manifest,
+}
+
+/// A private folder that is removed when it is dropped, or else at the next start of the node.
+#[derive(Debug)]
+pub(crate) struct Staging(PathBuf);
+
+impl Drop for Staging {
+    fn drop(&mut self) {
+        let _ = fs::remove_dir_all(&self.0);
+    }
+}
+
+impl Staging {
+    /// Opens a blob of the images.
+    pub(crate) fn blob(&self, digest: &Digest) -> Result<File, image::StoreError> {
+        Layout::open(&self.0.join(IMAGES))?.open_blob(digest)
+    }
+
+    fn write(&self, state: &State, roots: &engine::Roots) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+        fs::write(self.0.join(TABLES), &state.document)?;
+        fs::write(self.0.join(MANIFEST), serde_json::to_vec(&state.manifest)?)?;
+        let layout = Layout::create(&self.0.join(IMAGES))?;
+        let store = engine::Engine::open(roots)?.images()?.leased();
+        let mut entries = Vec::new();
+        for (name, target) in &state.manifest.images {
+            let record = store.record(target, &oci::platform::Platform::host())?;
+            let manifest = store.manifest(&record.manifest.digest, None)?;
+            for blob in [target, &record.manifest].into_iter().chain(manifest.children()) {
+                let path = layout.blob_path(&blob.digest);
+                // A link saves the copy. The layers of a build are no files.
+                if !path.exists() && fs::hard_link(store.layout().blob_path(&blob.digest), &path).is_err() {
+                    io::copy(&mut store.stream_blob(&blob.digest)?.0, &mut File::create(&path)?)?;
+                }
+            }
+            let mut entry = target.clone();
+            entry.annotations = [(oci::descriptor::ANNOTATION_REF_NAME.to_owned(), name.clone())].into();
+            entries.push(entry);
+        }
+        layout.update_index(|index| {
+            index.manifests.clone_from(&entries);
+            Ok(())
+        })
+    }
+
+    fn read(&self) -> io::Result<State> {
+        let manifest = read_document(&self.0.join(MANIFEST))?;
+        if serde_json::from_slice::<serde_json::Value>(&manifest)?["v"] != FORMAT {
+            return Err(io::Error::other("a newer version of shoal wrote it"));
+        }
+        Ok(State { document: read_document(&self.0.join(TABLES))?, manifest: serde_json::from_slice(&manifest)? })
+    }
+}
+
+fn read_document(path: &Path) -> io::Result<Vec<u8>> {
+    let flags = rustix::fs::OFlags::NOFOLLOW | rustix::fs::OFlags::NONBLOCK;
+    let file = File::options().read(true).custom_flags(flags.bits().cast_signed()).open(path)?;
+    if !file.metadata().is_ok_and(|found| found.is_file() && found.len() <= DOCUMENT_BYTES_MAX) {
+        return Err(io::Error::other(format!("{} is no file of a usual size", path.display())));
+    }
+    let mut bytes = Vec::new();
+    file.take(DOCUMENT_BYTES_MAX).read_to_end(&mut bytes).map(|_| bytes)
+}
+
+/// Returns a hash that is equal on all nodes while the state is unchanged.
+fn fingerprint(state: &State) -> String {
+    let mut document: serde_json::Value = serde_json::from_slice(&state.document).unwrap_or_default();
+    if let Some(rows) = document.get_mut("rows").and_then(serde_json::Value::as_array_mut) {
+        rows.sort_by(|a, b| a.as_str().cmp(&b.as_str()));
+    }
+    // The encryption of the keys is random, and a new key changes a row anyway.
+    let Manifest { v, nodes, images, keys: _, gaps } = &state.manifest;
+    let images: Vec<_> = images.iter().map(|(name, target)| (name, target.digest)).collect();
+    let all = serde_json::to_vec(&(document, v, nodes, images, gaps)).expect("the value serializes to JSON");
+    blake3::hash(&all).to_hex()[..16].to_owned()
+}
+
+/// Removes the staging folders that an earlier process left.
+pub(super) fn sweep(roots: &engine::Roots) {
+    let _ = fs::remove_dir_all(roots.data.join(STAGING));
+}
+
+impl Backups {
+    /// Completes a backup document. Call it after the document was made, so that it includes the
+    /// key of every secret there.
+    pub(crate) async fn state(
+        &self,
+        document: Vec<u8>,
+        nodes: Vec<SavedNode>,
+        images: BTreeMap<String, Descriptor>,
+        mut gaps: Vec<String>,
+    ) -> Result<State, Error> {
+        let recovery = self.keys().await?.into_iter().chain(self.host_key()).collect();
+        let locked = self.secrets.export_for_recovery(recovery, &mut gaps).await;
+        let keys = locked.map_err(|error| failed("export the keys for secrets", error))?;
+        Ok(State { document, manifest: Manifest { v: FORMAT, nodes, images, keys, gaps } })
+    }
+
+    /// Decrypts the keys for secrets with the given recovery key, or with one of this mesh.
+    pub(crate) async fn unlock_state(&self, state: &State, given: Option<&Key>) -> Result<Vec<MeshKey>, Error> {
+        let recovery: Vec<Key> = given.cloned().into_iter().chain(self.known_keys().await?).collect();
+        let locked: Vec<LockedKeys> = state.manifest.keys.iter().take(LOCKS_MAX).cloned().collect();
+        let unlock = move || recovery.iter().find_map(|key| locked.iter().find_map(|it| it.unlock(key.expose()).ok()));
+        crate::spawn_blocking(unlock).await.ok().flatten().ok_or_else(|| {
+            let message = "the key opens the repository but not its secrets; use the recovery key of the former mesh";
+            Error::new(ErrorKind::WrongKey, message)
+        })
+    }
+
+    fn staging(&self) -> Result<Staging, Error> {
+        let path = self.roots()?.data.join(STAGING).join(hex::encode(rand::random::<[u8; 8]>()));
+        let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(&path);
+        made.map_err(|error| failed(format!("create {}", path.display()), error)).map(|()| Staging(path))
+    }
+
+    /// Returns the repositories of a target that should hold the state: every store that has
+    /// backups, so that each one alone can restore the definitions.
+    pub(crate) async fn state_repositories(&self, to: &Destination) -> Result<Vec<Repository>, Error> {
+        let mut repositories = self.repositories(to).await?.repositories;
+        if repositories.is_empty() {
+            let (stores, wanted) = self.stores().await?;
+            for node in stores.iter().filter(|node| node.obstacle().is_none()).take(wanted) {
+                repositories.push(self.store_of(node, to).await?.0);
+            }
+        }
+        Ok(repositories)
+    }
+
+    /// Stores the state unless the newest snapshot is equal, and forgets old snapshots of the
+    /// state. Returns the snapshot, and true if it is new.
+    pub(crate) async fn save_state(
+        &self,
+        repository: &Repository,
+        state: State,
+        on_event: &OnEvent,
+    ) -> Result<(SnapshotInfo, bool), Error> {
+        let filter = Filter { mesh: true, ..Filter::default() };
+        let hashed = crate::spawn_blocking(move || (fingerprint(&state), state)).await;
+        let (run, state) = hashed.map_err(|error| failed("hash the state", error))?;
+        let newest =
+            self.list(repository.clone(), filter.clone(), on_event).await.1.ok().and_then(|mut list| list.pop());
+        if let Some(newest) = newest.filter(|newest| newest.run.as_ref() == Some(&run)) {
+            return Ok((newest, false));
+        }
+        let staging = self.staging()?;
+        let roots = self.roots()?.clone();
+        let written = crate::spawn_blocking(move || staging.write(&state, &roots).map(|()| staging)).await;
+        let staging =
+            written.map_err(Into::into).flatten().map_err(|error| Error::failed("stage the state", &*error))?;
+        let action = Action::BackUpMesh { folder: staging.0.clone() };
+        let (_, saved) = self.save(repository.clone(), action, &run, on_event).await?;
+        if let Err(error) = self.run(repository, Action::Forget { filter, keep: KEEP, prune: false }, on_event).await {
+            on_event(&repository.name, backup::Event::Warning(format!("old snapshots of the state remain: {error}")));
+        }
+        Ok((saved.snapshot, true))
+    }
+
+    /// Reads a snapshot of the state. The folder holds its images.
+    pub(crate) async fn load_state(&self, repository: &Repository, snapshot: &str) -> Result<(State, Staging), Error> {
+        let staging = self.staging()?;
+        let action = Action::RestoreMesh { snapshot: Some(snapshot.to_owned()), folder: staging.0.join("mesh") };
+        let Outcome::Restored(_) = self.run(repository, action, &super::quiet()).await? else {
+            return Err(unexpected());
+        };
+        let read = crate::spawn_blocking(move || {
+            // The restored folder has the mode from the repository, and its parent stays private.
+            for name in [TABLES, MANIFEST, IMAGES] {
+                fs::rename(staging.0.join("mesh").join(name), staging.0.join(name))?;
+            }
+            Ok((staging.read()?, staging))
+        });
+        read.await.map_err(io::Error::other).flatten().map_err(|error: io::Error| {
+            Error::new(ErrorKind::Damaged, format!("failed to read the state in {}: {error}", repository.name))
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_fingerprint_ignores_the_order_of_rows_only() {
+        let of = |document: &str, gaps: &[&str]| {
+            let gaps = gaps.iter().map(|gap| (*gap).to_owned()).collect();
+            let manifest = Manifest { v: FORMAT, nodes: Vec::new(), images: BTreeMap::new(), keys: Vec::new(), gaps };
+            fingerprint(&State { document: document.into(), manifest })
+        };
+        let first = of(r#"{"rows": ["a", "b"]}"#, &[]);
+        assert_eq!(first, of(r#"{"rows": ["b", "a"]}"#, &[]));
+        assert_ne!(first, of(r#"{"rows": ["a", "c"]}"#, &[]));
+        assert_ne!(first, of(r#"{"rows": ["a", "b"], "consistent_keys": []}"#, &[]));
+        assert_ne!(first, of(r#"{"rows": ["a", "b"]}"#, &["an image"]));
+    }
+}

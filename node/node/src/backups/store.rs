@@ -1,0 +1,254 @@
+//! Keeps a repository for the other members, and connects `shoal-backup` to theirs.
+//!
+//! The node only carries bytes. [`backup::store`] defines the messages, checks names and hashes,
+//! and keeps the reserve of the disk. A store never gets a key.
+
+use super::loan::{LoanId, NO_LOAN};
+use super::{Backups, failed};
+use crate::calls::{self, CallError};
+use crate::streams::Peer;
+use crate::volumes::link::{self, TransferPort};
+use crate::volumes::with_thread;
+use backup::store::CONNECTIONS_MAX;
+use backup::{Error, ErrorKind};
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use p2p::membership::{Liveness, Member, Role};
+use p2p::mesh::{Handler, Refusal};
+use p2p::supervisor::Supervisor;
+use serde::{Deserialize, Serialize};
+use serve::Stream;
+use service::NodeId;
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{UnixListener, UnixStream};
+use tokio::sync::Semaphore;
+
+/// The protocol of streams to a repository.
+const PROTOCOL: &str = "/shoal/backup/1";
+/// The protocol of [`Ask`].
+const CALLS: &str = "/shoal/backup-store/1";
+/// The repository, in the data directory.
+const FOLDER: &str = "backup-store";
+/// The sockets of running requests, in the run directory.
+const SOCKETS: &str = "stores";
+/// Maximum number of streams that are served at once. Each has a thread and holds one file.
+const SERVED_MAX: usize = 32;
+/// Maximum number of streams that are served or wait, as when all nodes back up at midnight.
+const ADMITTED_MAX: usize = 512;
+/// A silent stream is closed after this time and frees its place. Its client opens a new one.
+const SILENCE_MAX: Duration = Duration::from_secs(30);
+/// Maximum time for a store to describe itself.
+const STATUS_WITHIN: Duration = Duration::from_secs(6);
+/// The size of the buffer for each direction of a stream.
+const BUFFER_BYTES: usize = 128 << 10;
+/// The pause between two looks at the liveness of a store that is in use.
+const CHECK_EVERY: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Ask {
+    /// Returns a [`Status`].
+    Status,
+    /// Opens a port for one stream, and returns its [`TransferPort`].
+    Listen,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Status {
+    pub(super) path: String,
+    pub(super) has_repository: bool,
+}
+
+/// The bounds on the streams of other nodes.
+#[derive(Debug)]
+pub(super) struct Limits {
+    admitted: Arc<Semaphore>,
+    served: Semaphore,
+}
+
+impl Default for Limits {
+    fn default() -> Self {
+        Self { admitted: Arc::new(Semaphore::new(ADMITTED_MAX)), served: Semaphore::new(SERVED_MAX) }
+    }
+}
+
+/// A socket whose connections lead to the store of another node. Dropping it removes the socket.
+pub(super) struct Relay {
+    pub(super) path: PathBuf,
+    task: tokio::task::AbortHandle,
+}
+
+impl Relay {
+    /// Returns true if the relay has ended because its node went down.
+    pub(super) fn has_ended(&self) -> bool {
+        self.task.is_finished()
+    }
+}
+
+impl Drop for Relay {
+    fn drop(&mut self) {
+        self.task.abort();
+        // The next start of the node removes a leftover.
+        let _ = std::fs::remove_file(&self.path);
+    }
+}
+
+impl Backups {
+    /// Returns the path of this node's repository.
+    pub(super) fn folder(&self) -> Result<PathBuf, Error> {
+        Ok(self.roots()?.data.join(FOLDER))
+    }
+
+    /// Starts serving the repository to the members.
+    pub(super) async fn serve(&self, tasks: &mut Supervisor) -> Result<(), p2p::mesh::Error> {
+        if let Ok(roots) = self.roots() {
+            let _ = std::fs::remove_dir_all(roots.run.join(SOCKETS));
+        }
+        let mut streams = self.mesh.accept(PROTOCOL).await?;
+        let backups = self.clone();
+        tasks.spawn("backup store", async move {
+            while let Some((peer, stream)) = streams.recv().await {
+                if backups.admit(peer).await.is_ok()
+                    && let Ok(place) = Arc::clone(&backups.shared.limits.admitted).try_acquire_owned()
+                {
+                    backups.handle.tasks.spawn("backup stream", backups.clone().take(Peer(stream), place));
+                }
+            }
+        });
+        let backups = self.clone();
+        let handler: Handler = Arc::new(move |peer, bytes| Box::pin(backups.clone().answer(peer, bytes)));
+        self.mesh.serve(CALLS, handler).await
+    }
+
+    /// Fails unless `peer` may change the mesh.
+    pub(crate) async fn admit(&self, peer: p2p::NodeId) -> Result<(), Refusal> {
+        if self.mesh.role(peer).await? < Role::Member {
+            return Err(Refusal::new(format!("node {peer} may only read")));
+        }
+        Ok(())
+    }
+
+    async fn answer(self, peer: p2p::NodeId, bytes: Vec<u8>) -> Result<Vec<u8>, Refusal> {
+        self.admit(peer).await?;
+        Ok(match calls::read(&bytes)? {
+            Ask::Status => serde_json::to_vec(&self.own_status().await?)?,
+            Ask::Listen => {
+                let place = Arc::clone(&self.shared.limits.admitted).try_acquire_owned();
+                let place = place.map_err(|_| Refusal::new("the store has too many streams".to_owned()))?;
+                let tasks = self.handle.tasks.clone();
+                serde_json::to_vec(&link::listen(&tasks, move |stream| self.take(stream, place)).await?)?
+            }
+        })
+    }
+
+    async fn take(self, mut stream: impl Stream + 'static, _admitted: tokio::sync::OwnedSemaphorePermit) {
+        let mut loan = NO_LOAN;
+        let Ok(Ok(_)) = tokio::time::timeout(SILENCE_MAX, stream.read_exact(&mut loan)).await else { return };
+        let (Ok(_served), Some(folder)) = (self.shared.limits.served.acquire().await, self.folder_for(loan)) else {
+            return;
+        };
+        let serve = move |stream: std::os::unix::net::UnixStream| {
+            stream.set_read_timeout(Some(SILENCE_MAX))?;
+            stream.set_write_timeout(Some(SILENCE_MAX))?;
+            backup::store::serve(&folder, stream)
+        };
+        if let Ok(Err(error)) = with_thread(stream, serve).await {
+            tracing::debug!("a stream to the backup store ended: {error}");
+        }
+    }
+
+    async fn own_status(&self) -> Result<Status, Error> {
+        let folder = self.folder()?;
+        let path = folder.display().to_string();
+        let found = crate::spawn_blocking(move || folder.join("config").try_exists()).await;
+        let found = found.map_err(io::Error::other).flatten();
+        Ok(Status { has_repository: found.map_err(|error| failed(format!("read {path}"), error))?, path })
+    }
+
+    /// Asks a node about its repository.
+    pub(super) async fn status(&self, node: &NodeId) -> Result<Status, Error> {
+        if *node == self.me {
+            return self.own_status().await;
+        }
+        let reply = async { calls::call(&self.mesh, node.parse()?, CALLS, &Ask::Status).await };
+        tokio::time::timeout(STATUS_WITHIN, reply).await.unwrap_or(Err(CallError::Late)).map_err(|error| {
+            let hint = if error.is_silence() { "; it is unreachable, or its shoal is too old for backups" } else { "" };
+            Error::new(ErrorKind::Unreachable, format!("{error}{hint}"))
+        })
+    }
+
+    /// Opens a socket that leads to the repository of `node`.
+    pub(super) fn relay(&self, node: &NodeId, loan: LoanId) -> Result<Relay, Error> {
+        let peer = node.parse().map_err(|error| failed("reach the store", error))?;
+        let folder = self.roots()?.run.join(SOCKETS);
+        let path = folder.join(self.shared.relays.fetch_add(1, Ordering::Relaxed).to_string());
+        let listener = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&folder);
+        let listener = listener.and_then(|()| UnixListener::bind(&path));
+        let listener = listener.map_err(|error| failed(format!("listen on {}", path.display()), error))?;
+        let backups = self.clone();
+        let task = self.handle.tasks.spawn("backup relay", async move {
+            // A connection over a cut link would stay open for minutes.
+            tokio::select! {
+                () = backups.carry_all(listener, peer, loan) => {}
+                () = backups.until_down(peer) => {}
+            }
+        });
+        Ok(Relay { path, task })
+    }
+
+    async fn carry_all(&self, listener: UnixListener, peer: p2p::NodeId, loan: LoanId) {
+        let is_port_blocked = AtomicBool::new(false);
+        let mut carried = FuturesUnordered::new();
+        loop {
+            tokio::select! {
+                // A connection that was replaced may still be closing.
+                accepted = listener.accept(), if carried.len() < 2 * CONNECTIONS_MAX => {
+                    let Ok((client, _)) = accepted else { return };
+                    carried.push(self.carry(client, peer, loan, &is_port_blocked));
+                }
+                Some(result) = carried.next() => {
+                    if let Err(error) = result {
+                        tracing::debug!(%peer, "a stream to a backup store ended: {error}");
+                    }
+                }
+            }
+        }
+    }
+
+    /// Prefers a connection of its own, because large files would delay the mesh's heartbeats.
+    async fn carry(
+        &self,
+        mut client: UnixStream,
+        peer: p2p::NodeId,
+        loan: LoanId,
+        is_port_blocked: &AtomicBool,
+    ) -> io::Result<()> {
+        let mut stream = None;
+        if !is_port_blocked.load(Ordering::Relaxed) {
+            let port: TransferPort =
+                calls::call(&self.mesh, peer, CALLS, &Ask::Listen).await.map_err(io::Error::other)?;
+            stream = link::connect(&self.mesh, peer, &port).await;
+            is_port_blocked.store(stream.is_none(), Ordering::Relaxed);
+        }
+        let mut stream = match stream {
+            Some(stream) => stream,
+            None => Box::new(Peer(self.mesh.open(peer, PROTOCOL).await.map_err(io::Error::other)?)),
+        };
+        stream.write_all(&loan).await?;
+        tokio::io::copy_bidirectional_with_sizes(&mut client, &mut stream, BUFFER_BYTES, BUFFER_BYTES).await.map(drop)
+    }
+
+    pub(super) async fn until_down(&self, peer: p2p::NodeId) {
+        let is_up =
+            |member: &Member| member.id == peer && matches!(member.liveness, Liveness::Alive | Liveness::Suspect);
+        while self.mesh.members().await.is_ok_and(|members| members.iter().any(is_up)) {
+            tokio::time::sleep(CHECK_EVERY).await;
+        }
+    }
+}

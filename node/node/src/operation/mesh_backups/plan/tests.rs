@@ -1,0 +1,133 @@
+//! Tests of the plan of a restore.
+
+use super::*;
+use backup::Owner;
+use serde_json::json;
+
+impl Facts {
+    /// A mesh of n1, n2 and n3 is restored on nodes with these names.
+    fn on(names: &[&str]) -> Self {
+        let mut facts = Self::default();
+        for name in ["n1", "n2", "n3"] {
+            let id = NodeId::new(format!("old-{name}"));
+            facts.saved_nodes.push(SavedNode { id, name: name.to_owned(), ..SavedNode::default() });
+        }
+        for name in names {
+            let mut node = Node { id: NodeId::new(format!("new-{name}")), ..Node::default() };
+            node.facts.name = (*name).to_owned();
+            facts.found.insert(node.id.clone(), BTreeMap::new());
+            facts.nodes.push(node);
+        }
+        facts
+    }
+
+    /// Adds a service whose replicas were on `homes`, each with one snapshot. None makes it global.
+    fn service(mut self, name: &str, mounts: &[&str], homes: &[&str], constraints: &[&str]) -> Self {
+        let mut spec = service::ServiceSpec::new(name, "a");
+        let replicas = u32::try_from(homes.len()).unwrap();
+        spec.mode = if homes.is_empty() { service::Mode::Global } else { service::Mode::Replicated { replicas } };
+        spec.placement.constraints = constraints.iter().map(|text| (*text).to_owned()).collect();
+        let mount = |(at, source)| container::parse_volume(&format!("{source}:/m{at}"), "/".as_ref()).unwrap();
+        spec.template.container.mounts = mounts.iter().enumerate().map(mount).collect();
+        for (slot, host) in (0..).zip(homes) {
+            for volume in mounts {
+                let Claim::Write(row) = home::claim(None, volume, slot, &NodeId::new(format!("old-{host}")), 0) else {
+                    panic!()
+                };
+                self.saved_homes.insert(((*volume).to_owned(), slot), *row);
+            }
+            self = self.snapshot(name, Some(slot), host, mounts);
+        }
+        let row = json!({"v": 1, "id": name, "generation": 1, "created_ms": 0, "updated_ms": 0, "spec": spec});
+        self.services.push((serde_json::from_value(row).unwrap(), spec.accept().unwrap()));
+        self
+    }
+
+    fn snapshot(mut self, service: &str, slot: Option<u32>, host: &str, volumes: &[&str]) -> Self {
+        self.snapshots.push(SnapshotInfo {
+            id: format!("s{}", self.snapshots.len()),
+            host: host.to_owned(),
+            owner: Some(Owner { service: service.to_owned(), slot, is_manual: false }),
+            volumes: volumes.iter().map(|volume| ((*volume).to_owned(), Default::default())).collect(),
+            ..SnapshotInfo::default()
+        });
+        self
+    }
+
+    fn holding(mut self, node: &str, volume: &str, found: Found) -> Self {
+        self.found.get_mut(format!("new-{node}").as_str()).unwrap().insert(volume.to_owned(), found);
+        self
+    }
+
+    fn steps(&self) -> Vec<String> {
+        let show = |it: &Step| {
+            format!("{}:{} s{}{}", it.node_name, it.name, it.source.0, if it.is_done { " done" } else { "" })
+        };
+        let mut steps: Vec<String> = plan(self).steps.iter().map(show).collect();
+        steps.sort();
+        steps
+    }
+}
+
+#[test]
+fn a_replica_goes_to_its_namesake_with_its_newest_snapshot() {
+    let facts = Facts::on(&["a", "n2"]).service("db", &["data", "log"], &["n1", "n2"], &[]);
+    let facts = facts.snapshot("db", Some(0), "n3", &["data", "log"]);
+    assert_eq!(facts.steps(), ["a:data s2", "a:log s2", "n2:data s1", "n2:log s1"]);
+    assert_eq!(plan(&facts).waits.len(), 4);
+}
+
+#[test]
+fn groups_spread_and_sharers_stay_together() {
+    let facts = Facts::on(&["a", "b"]).service("one", &["x"], &["n1"], &[]).service("two", &["y"], &["n1"], &[]);
+    let facts = facts.service("three", &["y", "z"], &["n1"], &["node.hostname == a"]);
+    assert_eq!(facts.steps(), ["a:y s2", "a:z s2", "b:x s0"]);
+    let shared = Facts::on(&["a", "b"]).service("web", &["files"], &["n1", "n1"], &[]);
+    assert_eq!((shared.steps(), plan(&shared).steps[0].homes.len()), (vec!["a:files s1".to_owned()], 2));
+}
+
+#[test]
+fn each_volume_that_is_not_restored_has_a_cause_and_a_row_that_waits() {
+    let fails = |facts: Facts, cause: &str| {
+        let plan = plan(&facts);
+        assert!(plan.failures.len() == 1 && plan.failures[0].contains(cause), "{:?}", plan.failures);
+        assert_eq!(plan.waits.len(), facts.saved_homes.len());
+    };
+    let database = || Facts::on(&["n1"]).service("db", &["data"], &["n1"], &[]);
+    fails(Facts::on(&["a"]).service("db", &["data"], &["n1"], &["node.hostname == n1"]), "lack node.name == n1");
+    fails(Facts::on(&["a"]).service("db", &["data"], &["n1", "n2"], &[]), "is free to take it");
+    fails(Facts::on(&["a"]).service("db", &["/srv"], &["n1"], &[]), "no host folders");
+    fails(Facts { snapshots: Vec::new(), ..database() }, "has no backup");
+    fails(database().holding("n1", "data", Found::Data), "has other data");
+    assert_eq!(Facts { replace: true, ..database().holding("n1", "data", Found::Data) }.steps(), ["n1:data s0"]);
+    let newer = Facts { saved_homes: Homes::new(), ..database() };
+    assert_eq!((newer.steps().len(), plan(&newer).waits.len()), (1, 1), "the state is older than the replica");
+}
+
+#[test]
+fn an_interrupted_restore_continues_on_the_same_node() {
+    let facts = Facts::on(&["a", "b"]).service("db", &["data", "log"], &["n1"], &[]);
+    let mut facts = facts.holding("b", "data", Found::Restored("s0".to_owned()));
+    assert_eq!(facts.steps(), ["b:data s0 done", "b:log s0"]);
+    let key = ("data".to_owned(), 0);
+    facts.homes.insert(key.clone(), home::adopt(&facts.saved_homes[&key], &"new-b".into(), 1));
+    assert_eq!((facts.steps(), plan(&facts).kept), (vec!["b:log s0".to_owned()], vec!["b:data".to_owned()]));
+}
+
+#[test]
+fn a_global_service_gets_the_volumes_of_the_former_nodes_or_is_withheld() {
+    let facts = Facts::on(&["a", "n2"]).service("agent", &["state"], &[], &[]);
+    assert!(plan(&facts).withheld.contains("agent"));
+    let facts = facts.snapshot("agent", None, "n2", &["state"]).snapshot("agent", None, "n3", &["state"]);
+    assert_eq!(facts.steps(), ["a:state s1", "n2:state s0"]);
+    assert!(plan(&facts).withheld.is_empty());
+}
+
+#[test]
+fn a_name_with_variables_follows_its_node() {
+    let mut facts = Facts::on(&["a"]).service("db", &["data"], &["n1"], &[]).service("agent", &["state"], &[], &[]);
+    facts.services[0].0.spec.template.container.mounts[0].source = "v-{{.Node.ID}}".to_owned();
+    facts.services[1].0.spec.template.container.mounts[0].source = "g-{{.Task.Slot}}".to_owned();
+    let facts = facts.snapshot("db", Some(0), "n1", &["v-old-n1"]).snapshot("agent", None, "n2", &["g-old-n2"]);
+    assert_eq!(facts.steps(), ["a:g-new-a s2", "a:v-new-a s1"]);
+}

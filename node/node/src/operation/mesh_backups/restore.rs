@@ -1,0 +1,376 @@
+//! Restores a mesh from repositories.
+//!
+//! Every step skips the work that is done, so a repeated request continues an interrupted one.
+//! Before any data moves, each volume gets a home on its former node, which makes its replica wait.
+//! The home changes once the volume is complete. The services are written last.
+
+use super::plan::{self, Facts, Plan, Step};
+use super::{
+    COPIED_AT_ONCE, Call, Context, Operation, Reporter, await_rows, destination, images, jobs, list_volumes, members,
+    problem, snapshots, some_of,
+};
+use crate::backups::Repository;
+use crate::backups::delegate::RestoreWork;
+use crate::backups::state::{SavedNode, State};
+use crate::operation::backup::restore_document;
+use backup::{Filter, SnapshotInfo};
+use client::view::{MeshReport, MeshRestoreAsk, NodePatch};
+use client::{Problem, request};
+use futures::StreamExt as _;
+use p2p::table::{Body, Key, Row, Table};
+use scheduler::home;
+use service::{BackupTarget, Node, RolloutRow, ServiceRow, VolumeHome};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// Maximum number of targets of a request.
+const TARGETS_MAX: usize = 64;
+/// The tables that start replicas, or ask for certificates.
+const LAST: [Table; 5] = [Table::SERVICE, Table::SCALE, Table::ROLLOUT, Table::STACK, Table::ROUTE];
+/// The tables whose rows name the former nodes. The restore translates them.
+const TRANSLATED: [Table; 2] = [Table::VOLUME_HOME, Table::NODE_POLICY];
+
+/// Lists the snapshots, oldest first. Fails unless every folder and bucket can be read.
+async fn list(
+    context: &Context,
+    ask: &MeshRestoreAsk,
+    out: &mut Reporter<'_>,
+) -> Result<Vec<(Repository, SnapshotInfo)>, Problem> {
+    let mut all = Vec::new();
+    let mut corrupt = Vec::new();
+    for target in &ask.from {
+        let target: BackupTarget = target.parse().map_err(Problem::bad_request)?;
+        let from = destination(context, &target, ask.credentials.as_ref(), ask.key.as_ref()).await?;
+        let listing = context.backups.snapshots(&[from], &Filter::default()).await.map_err(problem)?;
+        let errors: Vec<_> =
+            listing.silent.iter().map(|(place, cause)| format!("failed to read {place}: {cause}")).collect();
+        if listing.snapshots.is_empty() {
+            return Err(match errors.is_empty() {
+                true => Problem::not_found(format!(
+                    "{target} holds no backups; a folder must be on {}",
+                    context.backups.name
+                )),
+                false => Problem::refused(errors.join("; ")),
+            });
+        }
+        out.report.warnings.extend(errors);
+        corrupt.extend(listing.corrupt);
+        all.extend(listing.snapshots);
+    }
+    all.sort_by_key(|(_, snapshot)| snapshot.time_ms);
+    let state = all.iter().rfind(|(_, snapshot)| snapshot.mesh);
+    if let Some((_, state)) = state.filter(|_| !corrupt.is_empty() && ask.snapshot.is_none()) {
+        let command = snapshots::command(ask, state, "");
+        let cause = some_of(&corrupt);
+        return Err(Problem::refused(format!("{cause}; it may be the newest, so confirm the others: {command}")));
+    }
+    out.report.warnings.extend(corrupt);
+    snapshots::prefer(&mut all, ask)?;
+    Ok(all)
+}
+
+/// Gives the nodes the labels of their namesakes. Returns the changes by node name.
+fn relabel(
+    nodes: &mut [Node],
+    saved: &[SavedNode],
+    replace: bool,
+    warnings: &mut Vec<String>,
+) -> Vec<(String, NodePatch)> {
+    let mut patches = Vec::new();
+    for saved in saved {
+        let Some(node) = nodes.iter_mut().find(|node| node.name() == saved.name) else {
+            let labels: Vec<_> = saved.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
+            let warning = || format!("no node is called {}, so none gets its labels {}", saved.name, labels.join(", "));
+            warnings.extend((!labels.is_empty()).then(warning));
+            continue;
+        };
+        if node.facts.site != saved.site {
+            let SavedNode { name, site, .. } = saved;
+            warnings.push(format!(
+                "node {name} was in site {site}; to change that, start it with `shoal mesh up --site {site}`"
+            ));
+        }
+        let mut label_add = saved.labels.clone();
+        label_add.retain(|key, value| node.label(key).is_none_or(|own| replace && own != value));
+        node.policy.labels.extend(label_add.clone());
+        if !label_add.is_empty() {
+            patches.push((saved.name.clone(), NodePatch { label_add, ..NodePatch::default() }));
+        }
+    }
+    patches
+}
+
+fn parsed<T: serde::de::DeserializeOwned>(rows: &[Row], table: Table) -> impl Iterator<Item = T> {
+    rows.iter().filter(move |row| row.key.table == table).filter_map(|row| row.body.parse().ok())
+}
+
+fn by_key(homes: impl Iterator<Item = VolumeHome>) -> super::Homes {
+    homes.map(|row| ((row.volume.clone(), row.slot), row)).collect()
+}
+
+fn home_key(row: &VolumeHome) -> Key {
+    Key::global(Table::VOLUME_HOME, VolumeHome::key(&row.volume, row.slot))
+}
+
+/// Writes the row of a home if the present row is `before`.
+async fn put_home(context: &Context, call: &Call, before: Option<VolumeHome>, row: &VolumeHome) -> Result<(), Problem> {
+    let key = home_key(row);
+    let is_unchanged =
+        move |get: &dyn Fn(&Key) -> Option<Row>| get(&key).and_then(|row| row.body.parse().ok()) == before;
+    let body = Body::json(row).expect("the value serializes to JSON");
+    context.put_if(call, home_key(row), body, is_unchanged).await.map(drop)
+}
+
+struct Restore<'a> {
+    context: &'a Arc<Context>,
+    out: Reporter<'a>,
+    ask: &'a MeshRestoreAsk,
+    dry_run: bool,
+    facts: Facts,
+    /// The repository of each of [`Facts::snapshots`].
+    repositories: Vec<Repository>,
+}
+
+impl Restore<'_> {
+    fn result(&self) -> &'static str {
+        if self.dry_run { "would be restored" } else { "restored" }
+    }
+
+    /// Restores the volumes, and returns the services that must not start.
+    async fn volumes(&mut self, steps: Vec<Step>) -> Result<BTreeSet<String>, Problem> {
+        let result = self.result();
+        let call = self.out.call;
+        let ask = self.ask;
+        let Self { context, out, dry_run, facts, repositories, .. } = self;
+        let context = &**context;
+        let dry_run = *dry_run;
+        let facts = &*facts;
+        let repositories = &*repositories;
+        let run = |step: Step| async move {
+            let repository = &repositories[step.source.0];
+            (if dry_run { Ok(None) } else { volume(context, call, ask, facts, repository, &step).await }, step)
+        };
+        let mut results = futures::stream::iter(steps).map(run).buffer_unordered(COPIED_AT_ONCE);
+        let mut failed = BTreeSet::new();
+        while let Some((previous, step)) = call.while_connected(results.next()).await? {
+            let Step { node_name, name, source: (at, _), unguarded, .. } = step;
+            let subject = format!("volume {node_name}:{name}");
+            match previous {
+                Ok(previous) => {
+                    let note =
+                        |previous| format!("the former data of {subject} is now in volume {node_name}:{previous}");
+                    out.report.warnings.extend(previous.map(note));
+                    out.step(subject, result, Some(&facts.snapshots[at])).await?;
+                }
+                Err(problem) => {
+                    let effect = match unguarded.first() {
+                        Some(name) => format!("the definition of {name} is not restored either"),
+                        None => "its replica waits".to_owned(),
+                    };
+                    out.report.failures.push(format!("{subject} is not restored, so {effect}: {}", problem.detail));
+                    failed.extend(unguarded);
+                }
+            }
+        }
+        Ok(failed)
+    }
+
+    /// Returns the rows to write. Without `replace`, those are the ones that the mesh lacks.
+    async fn select(&mut self, rows: Vec<Row>, withheld: &BTreeSet<String>) -> Result<BTreeSet<Key>, Problem> {
+        let mut selected = BTreeSet::new();
+        let mut differing = Vec::new();
+        let placed: BTreeSet<Key> = self.facts.saved_homes.values().map(home_key).collect();
+        for Row { key, body, .. } in rows {
+            let is_withheld = key.table == Table::SERVICE && withheld.contains(&key.id);
+            if is_withheld || (TRANSLATED.contains(&key.table) && !placed.contains(&key)) {
+                continue;
+            }
+            match self.context.mesh.get(key.clone()).await? {
+                Some(held) if held.body == body || key.table == Table::VOLUME_HOME => {}
+                // The scheduler changes these rows by itself.
+                Some(_) if !self.facts.replace && [Table::SCALE, Table::ROLLOUT, Table::STACK].contains(&key.table) => {
+                }
+                // The restore has just stored the recovery key anew.
+                Some(_) if key.table == Table::SECRET && key.id.starts_with(super::KEY_ROWS) => {}
+                Some(_) if !self.facts.replace => differing.push(key.to_string()),
+                _ => drop(selected.insert(key)),
+            }
+        }
+        if !differing.is_empty() {
+            let count = differing.len();
+            let named = some_of(&differing);
+            let warning =
+                format!("{count} entries differ from the backup and are kept; --replace resets them: {named}");
+            self.out.report.warnings.push(warning);
+        }
+        Ok(selected)
+    }
+
+    /// Gives each task of the selected jobs without a schedule a result. Returns the keys of these
+    /// rows, which replace the saved ones.
+    async fn hold_jobs(
+        &mut self,
+        mut saved: BTreeMap<Key, RolloutRow>,
+        selected: &BTreeSet<Key>,
+    ) -> Result<Vec<Key>, Problem> {
+        let mut keys = Vec::new();
+        for job in self.facts.services.iter().filter(|(row, _)| row.spec.runs_once()) {
+            let key = Key::global(Table::ROLLOUT, &job.0.spec.name);
+            if !selected.contains(&Key::global(Table::SERVICE, &job.0.spec.name)) {
+                continue;
+            }
+            let (row, warning) = jobs::hold(job, saved.remove(&key), &self.facts.nodes, self.context.clock.unix_ms());
+            self.out.report.warnings.extend(warning);
+            if !self.dry_run {
+                let body = Body::json(&row).expect("the value serializes to JSON");
+                self.context.put_if(self.out.call, key.clone(), body, |_| true).await?;
+            }
+            keys.push(key);
+        }
+        Ok(keys)
+    }
+
+    /// Writes the rows: first those that services need, and then the services.
+    async fn definitions(&mut self, state: State, rows: Vec<Row>, withheld: &BTreeSet<String>) -> Result<(), Problem> {
+        let context = self.context;
+        let call = self.out.call;
+        let rollouts = rows.iter().filter(|row| row.key.table == Table::ROLLOUT);
+        let rollouts = rollouts.filter_map(|row| Some((row.key.clone(), row.body.parse().ok()?))).collect();
+        let mut selected = self.select(rows, withheld).await?;
+        let results = self.hold_jobs(rollouts, &selected).await?;
+        // With `replace`, the saved results of a job that stays would let its tasks run again.
+        let jobs = self.facts.services.iter().filter(|(row, _)| row.spec.runs_once());
+        for (row, _) in jobs {
+            selected.remove(&Key::global(Table::ROLLOUT, &row.spec.name));
+        }
+        let services = selected.iter().filter(|key| key.table == Table::SERVICE).count();
+        if !self.dry_run {
+            let is_early = |row: &Row| selected.contains(&row.key) && !LAST.contains(&row.key.table);
+            restore_document(context, call, state.document.clone(), is_early).await?;
+            // A node that saw a service before the home of its volume would start it on a new one,
+            // and would repeat a job whose results it lacks.
+            let homes = context.mesh.rows_with(Table::VOLUME_HOME, "", true).await?;
+            let needed = selected.iter().filter(|key| [Table::SECRET, Table::NETWORK].contains(&key.table)).cloned();
+            let needed: Vec<Key> = needed.chain(homes.into_iter().map(|row| row.key)).chain(results).collect();
+            await_rows(context, &self.facts.found, &needed).await?;
+            let is_late = |row: &Row| selected.contains(&row.key) && LAST.contains(&row.key.table);
+            let restored = restore_document(context, call, state.document, is_late).await?;
+            self.out.report.warnings.extend(restored.warnings);
+            self.out.report.failures.extend(restored.failures);
+        }
+        let subject = format!("{services} services and {} other entries", selected.len() - services);
+        self.out.step(subject, self.result(), None).await
+    }
+
+    /// Reads the saved services and homes, and the present homes and volumes.
+    async fn learn(&mut self, rows: &[Row]) -> Result<(), Problem> {
+        let Self { context, out, facts, .. } = self;
+        for row in rows.iter().filter(|row| row.key.table == Table::SERVICE) {
+            let service = row.body.parse::<ServiceRow>().ok().and_then(|row| Some((row.accept().ok()?, row)));
+            let (service, row) = service.ok_or_else(|| {
+                Problem::refused(format!(
+                    "this version of shoal cannot read service {} of the backup; upgrade it",
+                    row.key.id
+                ))
+            })?;
+            facts.services.extend((!row.spec.is_one_off()).then_some((row, service)));
+        }
+        facts.saved_homes = by_key(parsed(rows, Table::VOLUME_HOME));
+        facts.homes = by_key(parsed(&context.mesh.rows_with(Table::VOLUME_HOME, "", true).await?, Table::VOLUME_HOME));
+        facts.nodes = context.query(|core, _| members(core)).await?;
+        facts.found = list_volumes(context, &facts.nodes, &mut out.report.warnings).await;
+        Ok(())
+    }
+
+    /// Restores the labels, and makes the replicas wait for their volumes.
+    async fn prepare(&mut self, patches: Vec<(String, NodePatch)>, waits: &[VolumeHome]) -> Result<(), Problem> {
+        for (node, body) in patches {
+            let subject = format!("labels of node {node}");
+            if !self.dry_run {
+                request::NodePatch { node, wait_ms: None, body }.run(self.context, self.out.call).await?;
+            }
+            self.out.step(subject, self.result(), None).await?;
+        }
+        for row in waits.iter().filter(|_| !self.dry_run) {
+            put_home(self.context, self.out.call, None, row).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Restores one volume and gives it to its replicas. Returns the volume with the replaced data.
+async fn volume(
+    context: &Context,
+    call: &Call,
+    ask: &MeshRestoreAsk,
+    facts: &Facts,
+    repository: &Repository,
+    step: &Step,
+) -> Result<Option<String>, Problem> {
+    let snapshot = &facts.snapshots[step.source.0];
+    let volume = step.source.1.clone();
+    let labels: BTreeMap<_, _> = snapshot.volumes.get(&volume).map(|info| info.labels.clone()).unwrap_or_default();
+    let work =
+        RestoreWork { snapshot: snapshot.id.clone(), volume, name: step.name.clone(), labels, replace: facts.replace };
+    let mut previous = None;
+    if !step.is_done {
+        let advise = |error| snapshots::advise(error, &facts.snapshots, (step.source.0, Some(&step.source.1)), ask);
+        previous = context.backups.restore_on(&step.node, repository, work).await.map_err(advise)?;
+    }
+    for before in step.homes.iter().filter(|row| row.node != step.node) {
+        let mut row = home::adopt(before, &step.node, context.clock.unix_ms());
+        row.left.retain(|id| facts.nodes.iter().any(|node| node.id == *id));
+        put_home(context, call, Some(before.clone()), &row).await?;
+    }
+    Ok(previous)
+}
+
+impl Operation for request::MeshRestore {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<MeshReport, Problem> {
+        let Self { dry_run, progress: _, body: ask } = self;
+        if ask.from.is_empty() || ask.from.len() > TARGETS_MAX {
+            return Err(Problem::bad_request(format!("name between 1 and {TARGETS_MAX} repositories")));
+        }
+        let _only = call.while_connected(context.state.mesh_restore.lock()).await?;
+        let mut out = Reporter { call, report: MeshReport::default() };
+        let (repositories, snapshots): (Vec<_>, Vec<_>) = list(context, &ask, &mut out).await?.into_iter().unzip();
+        let Some(at) = snapshots.iter().rposition(|snapshot| snapshot.mesh) else {
+            let hint = "`shoal volume restore` restores single volumes";
+            return Err(Problem::not_found(format!("found no snapshot of the state of a mesh; {hint}")));
+        };
+        let loaded = call.while_connected(context.backups.load_state(&repositories[at], &snapshots[at].id)).await?;
+        let (state, staging) = loaded.map_err(|error| snapshots::advise(error, &snapshots, (at, None), &ask))?;
+        let key = ask.key.as_ref().map(|key| backup::Key::new(&key.0));
+        let keys = context.backups.unlock_state(&state, key.as_ref()).await.map_err(problem)?;
+        let document = state.document.clone();
+        let rows =
+            crate::spawn_blocking(move || p2p::backup::read(&document)).await.map_err(|_| Problem::ending())??;
+        out.step(format!("state in {}", repositories[at].name), "read", Some(&snapshots[at])).await?;
+        out.report.failures.extend(state.manifest.gaps.iter().map(|gap| format!("the backup lacks {gap}")));
+        let facts =
+            Facts { snapshots, saved_nodes: state.manifest.nodes.clone(), replace: ask.replace, ..Facts::default() };
+        let mut restore = Restore { context, out, ask: &ask, dry_run, facts, repositories };
+        restore.learn(&rows).await?;
+        let Restore { facts, out, .. } = &mut restore;
+        let patches = relabel(&mut facts.nodes, &facts.saved_nodes, ask.replace, &mut out.report.warnings);
+        let Plan { steps, waits, kept, mut withheld, warnings, failures } = plan::plan(facts);
+        out.report.warnings.extend(warnings);
+        out.report.failures.extend(failures);
+        if !dry_run {
+            let replacing = if ask.replace { ", replacing its data," } else { "" };
+            context.audit(call, &format!("restore the mesh{replacing} from {}", ask.from.join(", "))).await?;
+            context.worker.secrets().add_keys(keys).await?;
+        }
+        restore.prepare(patches, &waits).await?;
+        images::restore(context, &state.manifest.images, staging, dry_run, &mut restore.out).await?;
+        for place in kept {
+            restore.out.step(format!("volume {place}"), "exists", None).await?;
+        }
+        withheld.extend(restore.volumes(steps).await?);
+        restore.definitions(state, rows, &withheld).await?;
+        if let Some(key) = key.filter(|_| !dry_run) {
+            context.backups.install_key(&key, &call.actor).await.map_err(problem)?;
+        }
+        Ok(restore.out.report)
+    }
+}

@@ -1,0 +1,87 @@
+//! Applies `--snapshot`, and names the command that avoids a damaged snapshot. The module does no
+//! I/O.
+
+use backup::{Error, ErrorKind, SnapshotInfo};
+use client::Problem;
+use client::view::MeshRestoreAsk;
+use std::collections::BTreeSet;
+
+fn chosen(ask: &MeshRestoreAsk) -> impl Iterator<Item = &str> {
+    ask.snapshot.iter().flat_map(|ids| ids.split(','))
+}
+
+/// Moves the chosen snapshots to the end, where they count as the newest.
+pub(super) fn prefer<T>(all: &mut [(T, SnapshotInfo)], ask: &MeshRestoreAsk) -> Result<(), Problem> {
+    for start in chosen(ask) {
+        let ids: BTreeSet<_> = all.iter().map(|(_, it)| &it.id).filter(|id| id.starts_with(start)).collect();
+        if ids.len() != 1 {
+            let count = ids.len();
+            let hint = "`shoal volume snapshots --from TARGET` lists them";
+            return Err(Problem::not_found(format!("the IDs of {count} snapshots begin with {start:?}; {hint}")));
+        }
+    }
+    all.sort_by_key(|(_, snapshot)| chosen(ask).any(|start| snapshot.id.starts_with(start)));
+    Ok(())
+}
+
+/// Returns the command of `ask` with the snapshot `wanted` in the place of `unwanted`.
+pub(super) fn command(ask: &MeshRestoreAsk, wanted: &SnapshotInfo, unwanted: &str) -> String {
+    let ids: Vec<_> = chosen(ask).filter(|start| !unwanted.starts_with(start)).chain([wanted.short_id()]).collect();
+    let key = if ask.key.is_some() { " --key-file FILE" } else { "" };
+    let replace = if ask.replace { " --replace" } else { "" };
+    format!("shoal mesh restore --from {}{key}{replace} --snapshot {}", ask.from.join(" --from "), ids.join(","))
+}
+
+/// Adds the next command to the error of a damaged snapshot. `volume` is `None` for the state.
+pub(super) fn advise(
+    mut error: Error,
+    all: &[SnapshotInfo],
+    (at, volume): (usize, Option<&str>),
+    ask: &MeshRestoreAsk,
+) -> Problem {
+    let damaged = &all[at];
+    let replica = |it: &SnapshotInfo| it.owner.as_ref().and_then(|owner| Some((owner.service.clone(), owner.slot?)));
+    let is_alike = |it: &&SnapshotInfo| {
+        let is_same_data = it.host == damaged.host || (replica(it).is_some() && replica(it) == replica(damaged));
+        volume.map_or(it.mesh, |volume| it.volumes.contains_key(volume) && is_same_data)
+    };
+    if error.kind == ErrorKind::Damaged {
+        let older = all.iter().filter(is_alike).filter(|it| it.time_ms < damaged.time_ms).max_by_key(|it| it.time_ms);
+        let mixed = if damaged.volumes.len() > 1 { " (volumes that are already restored stay newer)" } else { "" };
+        let advice = older.map_or_else(
+            || "has no older one here; add another repository with --from".to_owned(),
+            |older| format!("has an older one{mixed}: {}", command(ask, older, &damaged.id)),
+        );
+        error.message =
+            format!("{}; snapshot {} {advice}", error.message.trim_end_matches([' ', '.']), damaged.short_id());
+    }
+    super::problem(error)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_damaged_snapshot_names_the_command_that_takes_an_older_one() {
+        let snapshot = |id: &str, time_ms, volume: Option<&str>| SnapshotInfo {
+            id: id.repeat(64),
+            time_ms,
+            mesh: volume.is_none(),
+            volumes: volume.map(|volume| (volume.to_owned(), Default::default())).into_iter().collect(),
+            ..SnapshotInfo::default()
+        };
+        let all = [snapshot("a", 1, Some("data")), snapshot("b", 2, None), snapshot("c", 3, Some("data"))];
+        let mut ask =
+            MeshRestoreAsk { from: vec!["/r".to_owned()], snapshot: Some("b".to_owned()), ..Default::default() };
+        let advice = |part| advise(Error::new(ErrorKind::Damaged, "bad"), &all, part, &ask).detail;
+        assert!(advice((2, Some("data"))).ends_with("shoal mesh restore --from /r --snapshot b,aaaaaaaa"));
+        assert!(advice((1, None)).contains("no older one"));
+        let mut listed = all.map(|it| ((), it));
+        ask.snapshot = Some("b,aaaaaaaa".to_owned());
+        prefer(&mut listed, &ask).unwrap();
+        assert_eq!(listed.each_ref().map(|(_, it)| it.time_ms), [3, 1, 2]);
+        ask.snapshot = Some("f".to_owned());
+        assert!(prefer(&mut listed, &ask).is_err());
+    }
+}

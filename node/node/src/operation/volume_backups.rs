@@ -1,0 +1,231 @@
+//! Operations that back up, list, restore and verify volumes.
+//!
+//! The node that is asked writes the audit entry, and starts a job on the node that has the volume.
+
+mod back_up;
+pub(super) mod jobs;
+mod replicas;
+mod restore;
+
+use super::backup_jobs::Job;
+use super::context::{Call, Context, Operation, given};
+use super::nodes;
+use crate::backups::{Destination, Listing, Repository};
+use backup::{Credentials, Error, ErrorKind, Filter, Key, SnapshotInfo};
+use client::view::{BackupJob, Confidential, RecoveryKeys, Repositories, SnapshotView, SnapshotsAsk};
+use client::{Problem, request};
+use jobs::Work;
+use service::{BackupPolicy, BackupTarget, NodeId};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use text::quantity::show_total;
+
+/// Maximum number of volumes or targets in a request.
+const NAMES_MAX: usize = 256;
+
+impl Operation for request::VolumeBackup {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<BackupJob, Problem> {
+        let ask = self.body;
+        let Some(first) = ask.volumes.first().filter(|_| ask.volumes.len() <= NAMES_MAX) else {
+            return Err(Problem::bad_request(format!("name between 1 and {NAMES_MAX} volumes")));
+        };
+        let node = match given(&ask.node) {
+            Some(node) => nodes::find(context, node).await?.id,
+            None => back_up::node_with(context, first).await?,
+        };
+        let hooks = if ask.before.is_some() || ask.after.is_some() { ", with commands" } else { "" };
+        let keep = ask.keep.map(|keep| format!(", keeping {keep}")).unwrap_or_default();
+        let action = format!("back up volume {} to {}{hooks}{keep}", ask.volumes.join(", "), describe(&ask.to)?);
+        start(context, call, &node, &action, Work::BackUp(ask)).await
+    }
+}
+
+impl Operation for request::VolumeSnapshots {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<BackupJob, Problem> {
+        let action = format!("list the snapshots in {}", describe(&self.body.from)?);
+        start(context, call, &NodeId::new(context.id()), &action, Work::List(self.body)).await
+    }
+}
+
+impl Operation for request::VolumeRestore {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<BackupJob, Problem> {
+        let ask = self.body;
+        let name = given(&ask.name).unwrap_or(&ask.volume);
+        if ask.volume.is_empty() || ask.snapshot.as_deref() == Some("") {
+            return Err(Problem::bad_request("`volume` and `snapshot` must not be empty"));
+        }
+        let node = match given(&ask.node) {
+            Some(node) => nodes::find(context, node).await?.id,
+            None => restore::default_node(context, name).await?,
+        };
+        let snapshot = ask.snapshot.as_deref().unwrap_or("the newest snapshot");
+        let replacing = if ask.replace { ", replacing its data," } else { "" };
+        let action =
+            format!("restore volume {} as {name}{replacing} from {snapshot} in {}", ask.volume, describe(&ask.from)?);
+        start(context, call, &node, &action, Work::Restore(ask)).await
+    }
+}
+
+impl Operation for request::VolumeVerify {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<BackupJob, Problem> {
+        let action = format!("verify the backups in {}", describe(&self.body)?);
+        start(context, call, &NodeId::new(context.id()), &action, Work::Verify(self.body)).await
+    }
+}
+
+impl Operation for request::BackupJobGet {
+    async fn run(self, context: &Arc<Context>, _: &Call) -> Result<BackupJob, Problem> {
+        jobs::get(context, &nodes::find(context, &self.node).await?.id, self.id).await
+    }
+}
+
+impl Operation for request::RecoveryKeyShow {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<RecoveryKeys, Problem> {
+        context.audit(call, "show the recovery key").await?;
+        let keys = context.backups.show_keys(&call.actor).await.map_err(Problem::failed)?;
+        Ok(RecoveryKeys { keys: keys.iter().map(|key| Confidential(key.expose().to_owned())).collect() })
+    }
+}
+
+async fn start(
+    context: &Arc<Context>,
+    call: &Call,
+    node: &NodeId,
+    action: &str,
+    work: Work,
+) -> Result<BackupJob, Problem> {
+    let id = node.clone();
+    let name = context.query(move |core, _| core.name_of(&id)).await?;
+    context.audit(call, &format!("{action}, on {name}")).await?;
+    jobs::start(context, node, &call.actor.who, work).await
+}
+
+/// Names the targets for the audit log.
+fn describe(repositories: &Repositories) -> Result<String, Problem> {
+    match repositories.targets.as_slice() {
+        [] => Ok("the default targets".to_owned()),
+        targets if targets.len() > NAMES_MAX => Err(Problem::bad_request(format!("name at most {NAMES_MAX} targets"))),
+        targets => Ok(targets.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")),
+    }
+}
+
+/// Converts the error of another operation.
+fn other(problem: impl ToString) -> Error {
+    Error::new(ErrorKind::Other, problem.to_string())
+}
+
+/// Returns the targets of all policies and `mesh`, each with the secret that has its credentials.
+async fn known_targets(context: &Context) -> Result<BTreeMap<BackupTarget, Option<String>>, Error> {
+    let policies = context.query(|core, _| -> Vec<BackupPolicy> {
+        core.services().filter_map(|(row, _)| row.spec.backup.clone()).collect()
+    });
+    let mut known = BTreeMap::from([(BackupTarget::Mesh, None)]);
+    for policy in policies.await.map_err(other)? {
+        for target in policy.targets() {
+            let secret = known.entry(target.clone()).or_default();
+            *secret = secret.take().or_else(|| policy.credentials.clone());
+        }
+    }
+    Ok(known)
+}
+
+/// Adds the request's key and credentials to a target. `secret` has the default credentials.
+async fn destination(
+    context: &Context,
+    selection: &Repositories,
+    target: &BackupTarget,
+    secret: Option<&str>,
+) -> Result<Destination, Error> {
+    let mut destination =
+        context.backups.destination(target, secret.filter(|_| selection.credentials.is_none())).await?;
+    if let (BackupTarget::S3(_), Some(lines)) = (target, &selection.credentials) {
+        destination.credentials = Some(Credentials::parse(&lines.0)?);
+    }
+    Ok(Destination { key: selection.key.as_ref().map(|key| Key::new(&key.0)), ..destination })
+}
+
+/// Returns the targets that a request reads. A default target that lacks its secret is skipped.
+async fn sources(context: &Context, selection: &Repositories, job: &Job) -> Result<Vec<Destination>, Error> {
+    let known = known_targets(context).await?;
+    let targets =
+        if selection.targets.is_empty() { known.keys().cloned().collect() } else { selection.targets.clone() };
+    let mut sources = Vec::new();
+    for target in &targets {
+        match destination(context, selection, target, known.get(target).and_then(Option::as_deref)).await {
+            Ok(source) => sources.push(source),
+            Err(error) if selection.targets.is_empty() => job.warn(error),
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(sources)
+}
+
+/// Lists snapshots, and warns of the repositories that could not be read.
+async fn snapshots(
+    context: &Context,
+    selection: &Repositories,
+    volume: Option<String>,
+    job: &Job,
+) -> Result<Listing, Error> {
+    let sources = sources(context, selection, job).await?;
+    let listing = context.backups.snapshots(&sources, &Filter { volume, ..Filter::default() }).await?;
+    for (place, cause) in &listing.silent {
+        job.warn(format!("skipped {place}: {cause}"));
+    }
+    // A policy's target has no repository before its first backup.
+    if let Some(name) = listing.absent.first().filter(|_| !selection.targets.is_empty()) {
+        return Err(Error::new(ErrorKind::NoRepository, format!("there is no repository in {name}")));
+    }
+    Ok(listing)
+}
+
+async fn list(context: &Context, ask: SnapshotsAsk, job: &Job) -> Result<(), Error> {
+    let listing = snapshots(context, &ask.from, ask.volume, job).await?;
+    if listing.snapshots.is_empty() && !listing.silent.is_empty() {
+        return Err(other("no snapshot was found, and some repositories could not be read"));
+    }
+    job.change(|state| state.snapshots = listing.snapshots.iter().map(|(at, snapshot)| view(at, snapshot)).collect());
+    Ok(())
+}
+
+async fn verify(context: &Context, selection: Repositories, job: &Job) -> Result<(), Error> {
+    let mut count = 0;
+    for source in sources(context, &selection, job).await? {
+        let each = context.backups.verify(&source, 0, 1, &job.on_event()).await?;
+        each.silent
+            .iter()
+            .for_each(|(node, cause)| job.warn(format!("failed to verify the backups on {node}: {cause}")));
+        for (repository, result) in each.results {
+            context.backups.count_verification(&repository, result.as_ref().err()).await;
+            let name = repository.name;
+            match result {
+                Err(error) if error.kind == ErrorKind::NoRepository && selection.targets.is_empty() => continue,
+                Err(error) => job.fail(format!("failed to verify {name}: {error}")),
+                Ok(found) => {
+                    let read = show_total(found.read_bytes);
+                    job.note(format!("{name}: ok, {} snapshots, {read} read", found.snapshots));
+                    if found.repaired > 0 {
+                        job.warn(format!("{name}: {} damaged files were repaired; check its disk", found.repaired));
+                    }
+                }
+            }
+            count += 1;
+        }
+    }
+    if count == 0 { Err(other("no repository was found; `shoal volume backup` makes one")) } else { Ok(()) }
+}
+
+fn view(repository: &Repository, snapshot: &SnapshotInfo) -> SnapshotView {
+    SnapshotView {
+        id: snapshot.id.clone(),
+        repository: repository.name.clone(),
+        time_ms: snapshot.time_ms,
+        host: snapshot.host.clone(),
+        service: snapshot.owner.as_ref().map(|owner| owner.service.clone()),
+        slot: snapshot.owner.as_ref().and_then(|owner| owner.slot),
+        volumes: snapshot.volumes.keys().cloned().collect(),
+        mesh: snapshot.mesh,
+        bytes: snapshot.bytes,
+        added_bytes: snapshot.added_bytes,
+    }
+}

@@ -1,0 +1,187 @@
+//! Backs up volumes of this node on request.
+
+use super::replicas::{self, Replica};
+use super::{Context, destination, known_targets, other, view};
+use crate::backups::Destination;
+use crate::journal::{self, Subject};
+use crate::operation::backup_jobs::Job;
+use backup::{Action, Error, ErrorKind, Filter, Hook, Owner};
+use client::Problem;
+use client::view::VolumeBackupAsk;
+use container::MountKind;
+use engine::Engine;
+use service::{BackupPolicy, BackupTarget, NodeId};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+/// The containers of this host that use some volumes.
+#[derive(Debug, Default)]
+struct Users {
+    /// The named volumes that they write to.
+    volumes: BTreeSet<String>,
+    /// The id of each running one, and its service.
+    running: Vec<(String, Option<String>)>,
+    /// The policy of a container that belongs to no service.
+    policy: Option<BackupPolicy>,
+}
+
+/// Returns the only home of a volume, or else this node.
+pub(super) async fn node_with(context: &Context, volume: &str) -> Result<NodeId, Problem> {
+    let me = NodeId::new(context.id());
+    let replicas = replicas::with(context, volume).await.map_err(Problem::failed)?;
+    let homes: BTreeSet<&NodeId> = replicas.iter().filter_map(Replica::home).collect();
+    match homes.first() {
+        _ if homes.contains(&me) => Ok(me),
+        Some(&home) if homes.len() == 1 => Ok(home.clone()),
+        Some(_) => Err(Problem::conflict(format!(
+            "several nodes have a volume {volume}; name one as NODE:{volume} (`shoal volume ls` lists them)"
+        ))),
+        None => Ok(me),
+    }
+}
+
+fn users(engine: &Engine, volumes: &[String]) -> Result<Users, Error> {
+    let mut users = Users::default();
+    let mut ids = BTreeSet::new();
+    for volume in volumes {
+        engine.volumes().find(volume).map_err(|error| other(format!("{error}; `shoal volume ls` lists them")))?;
+        ids.extend(engine.volumes().users(volume).map_err(other)?);
+    }
+    // A container may have been removed meanwhile.
+    for container in ids.iter().filter_map(|id| engine.load(id).ok()) {
+        let config = &container.record.config;
+        let mounts = config.mounts.iter().filter(|it| it.kind == MountKind::Volume && !it.anonymous && !it.read_only);
+        users.volumes.extend(mounts.map(|mount| mount.source.clone()).filter(|name| !name.is_empty()));
+        users.policy = users.policy.or_else(|| BackupPolicy::of_container(config).ok().flatten());
+        if container.state.status.is_active() {
+            let service = config.labels.get(scheduler::workload::LABEL_SERVICE).cloned();
+            users.running.push((container.record.id.clone(), service));
+        }
+    }
+    Ok(users)
+}
+
+/// Returns the hook that the request or the policy asks for. A policy's hook needs no container,
+/// because the data of a stopped program is complete.
+fn hook(
+    requested: Option<&[String]>,
+    of_policy: Option<&[String]>,
+    container: Option<&str>,
+) -> Result<Option<Hook>, Error> {
+    match (requested.or(of_policy).filter(|command| !command.is_empty()), container) {
+        (Some(command), Some(container)) => {
+            Ok(Some(Hook { container: container.to_owned(), command: command.to_vec() }))
+        }
+        (Some(_), None) if requested.is_some() => {
+            Err(Error::new(ErrorKind::Hook, "failed to run the command: no running container uses the volume"))
+        }
+        _ => Ok(None),
+    }
+}
+
+/// Returns the action and the policy that applies to the volumes.
+async fn plan(context: &Context, ask: &VolumeBackupAsk) -> Result<(Action, Option<BackupPolicy>), Error> {
+    let roots = context.backups.roots()?;
+    let engine = Engine::open_existing(roots);
+    let named = ask.volumes.clone();
+    let mut users = crate::spawn_blocking(move || users(&engine, &named)).await.map_err(other)??;
+    let me = NodeId::new(context.id());
+    let mut replicas = replicas::with(context, ask.volumes.first().map_or("", String::as_str)).await?;
+    replicas.retain(|replica| replica.home() == Some(&me));
+    let replica = replicas.into_iter().min_by_key(|replica| replica.policy.is_none());
+    let held = replica.iter().flat_map(|replica| &replica.volumes);
+    if let Some(lost) = held.clone().find(|held| held.is_lost && ask.volumes.contains(&held.volume)) {
+        return Err(other(format!("volume {0} has lost its data; run `shoal volume restore {0}`", lost.volume)));
+    }
+    users.volumes.extend(held.filter(|it| !it.is_lost && !it.volume.starts_with('/')).map(|it| it.volume.clone()));
+    let mut volumes: BTreeSet<String> = ask.volumes.iter().cloned().collect();
+    volumes.extend(users.volumes.into_iter().filter(|_| !ask.only));
+    let service = replica.as_ref().map(|replica| replica.service.clone());
+    let container = users.running.iter().min_by_key(|(_, own)| *own != service).map(|(id, _)| id.as_str());
+    let policy = replica.as_ref().and_then(|replica| replica.policy.clone()).or(users.policy);
+    let action = Action::BackUp {
+        roots: roots.into(),
+        volumes: volumes.into_iter().collect(),
+        owner: replica.as_ref().map(Replica::owner),
+        before: hook(ask.before.as_deref(), policy.as_ref().map(|policy| &*policy.before), container)?,
+        after: hook(ask.after.as_deref(), policy.as_ref().map(|policy| &*policy.after), container)?,
+    };
+    Ok((action, policy))
+}
+
+/// Returns the destination of one target. A container's policy names a file of credentials.
+async fn open(
+    context: &Context,
+    ask: &VolumeBackupAsk,
+    target: &BackupTarget,
+    policy: Option<&BackupPolicy>,
+) -> Result<Destination, Error> {
+    let own = policy.filter(|policy| policy.to.contains(target)).and_then(|policy| policy.credentials.clone());
+    let Some(file) = own.as_ref().filter(|path| path.starts_with('/') && ask.to.credentials.is_none()) else {
+        let secret = own.or(known_targets(context).await?.remove(target).flatten());
+        return destination(context, &ask.to, target, secret.as_deref()).await;
+    };
+    let path = file.clone();
+    let lines = crate::spawn_blocking(move || std::fs::read_to_string(path)).await.map_err(other)?;
+    let lines = lines.map_err(|error| other(format!("failed to read {file}: {error}")))?;
+    let credentials = Some(backup::Credentials::parse(&lines)?);
+    Ok(Destination { credentials, ..destination(context, &ask.to, target, None).await? })
+}
+
+pub(super) async fn run(context: &Arc<Context>, who: &str, ask: VolumeBackupAsk, job: &Job) -> Result<(), Error> {
+    let (action, policy) = plan(context, &ask).await?;
+    let default = policy.as_ref().map_or(&[BackupTarget::Mesh][..], BackupPolicy::targets);
+    let names = ask.volumes.join(", ");
+    for target in if ask.to.targets.is_empty() { default } else { &ask.to.targets } {
+        let write = async {
+            let to = open(context, &ask, target, policy.as_ref()).await?;
+            write(context, &to, action.clone(), &ask, job).await
+        };
+        match write.await {
+            Ok(()) => journal::note("volume", Subject::Volume(&names), &format!("backed up to {target} by {who}")),
+            Err(error) => {
+                job.fail(format!("{names} on {} has no new backup in {target}: {error}", context.backups.name))
+            }
+        }
+    }
+    if job.has_snapshots() && context.backups.has_unseen_key().await {
+        job.warn("without the recovery key, nobody can read the backups; keep a copy outside the mesh: shoal volume recovery-key");
+    }
+    Ok(())
+}
+
+async fn write(
+    context: &Context,
+    to: &Destination,
+    action: Action,
+    ask: &VolumeBackupAsk,
+    job: &Job,
+) -> Result<(), Error> {
+    let began = std::time::Instant::now();
+    let copies = context.backups.back_up(to, action, &job.on_event()).await?;
+    context.backups.count_backup(&to.target, &copies, began).await;
+    job.change(|state| state.snapshots.extend(copies.saved.iter().map(|(at, saved)| view(at, &saved.snapshot))));
+    match copies.shortfall() {
+        Some(shortfall) => job.warn(shortfall),
+        None => {
+            copies.failures.iter().for_each(|failure| job.warn(format!("another node took the copy for {failure}")))
+        }
+    }
+    let (Some(keep), Some((_, saved))) = (ask.keep.filter(|keep| !keep.is_unset()), copies.saved.first()) else {
+        return Ok(());
+    };
+    let snapshot = &saved.snapshot;
+    let filter = Filter { volume: ask.volumes.first().cloned(), manual: true, ..Filter::default() };
+    let filter = match snapshot.owner.clone() {
+        Some(Owner { service, slot, is_manual: _ }) => Filter { service: Some(service), slot, ..filter },
+        None => Filter { host: Some(snapshot.host.clone()), ..filter },
+    };
+    for (repository, result) in context.backups.forget(to, filter, keep, true, &job.on_event()).await?.results {
+        let name = repository.name;
+        match result {
+            Ok(done) => job.note(format!("{name}: deleted {} snapshots and kept {}", done.removed.len(), done.kept)),
+            Err(error) => job.fail(format!("failed to delete the old snapshots in {name}: {error}")),
+        }
+    }
+    Ok(())
+}

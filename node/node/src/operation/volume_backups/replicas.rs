@@ -1,0 +1,87 @@
+//! Finds the replicas that a volume belongs to, whether they run or not.
+
+use super::{Context, other};
+use backup::{Error, Owner};
+use scheduler::core::Core;
+use scheduler::home;
+use service::{Availability, BackupPolicy, Node, NodeId, NodeLiveness, Slot};
+
+/// A replica that has, or once had, a home for a volume.
+#[derive(Debug, Clone)]
+pub(super) struct Replica {
+    pub(super) service: String,
+    /// Counted from 0.
+    pub(super) slot: u32,
+    pub(super) policy: Option<BackupPolicy>,
+    /// All of its volumes and host folders that have a record.
+    pub(super) volumes: Vec<Held>,
+    /// The nodes that could run it.
+    pub(super) suitable: Vec<NodeId>,
+}
+
+#[derive(Debug, Clone)]
+pub(super) struct Held {
+    pub(super) volume: String,
+    /// The volume's home, unless that node is dead or the copy was abandoned.
+    pub(super) home: Option<NodeId>,
+    /// True if the volume has no living home, or the home lacks the data.
+    pub(super) is_lost: bool,
+}
+
+impl Replica {
+    pub(super) fn name(&self) -> String {
+        format!("{}.{}", self.service, u64::from(self.slot) + 1)
+    }
+
+    /// Returns the owner of a snapshot that a command makes.
+    pub(super) fn owner(&self) -> Owner {
+        Owner { service: self.service.clone(), slot: Some(self.slot), is_manual: true }
+    }
+
+    pub(super) fn has_lost(&self, volume: &str) -> bool {
+        self.volumes.iter().any(|held| held.volume == volume && held.is_lost)
+    }
+
+    /// Returns the living node that is the home of any of its volumes.
+    pub(super) fn home(&self) -> Option<&NodeId> {
+        self.volumes.iter().find_map(|held| held.home.as_ref())
+    }
+}
+
+pub(super) async fn with(context: &Context, volume: &str) -> Result<Vec<Replica>, Error> {
+    let volume = volume.to_owned();
+    context.query(move |core, _| find(core, &volume)).await.map_err(other)
+}
+
+fn find(core: &Core, volume: &str) -> Vec<Replica> {
+    let mut replicas = Vec::new();
+    for slot in core.homes().filter(|row| row.volume == volume).map(|row| row.slot) {
+        for (row, service) in core.services() {
+            let kept = home::kept(&row.spec, &row.id, &Slot::Number(slot));
+            if !kept.iter().any(|kept| kept.volume == volume) {
+                continue;
+            }
+            let suits = |node: &&Node| {
+                node.liveness == NodeLiveness::Alive
+                    && node.policy.availability == Availability::Active
+                    && !core.is_reader(&node.id)
+                    && service.constraints.iter().all(|constraint| constraint.holds(node))
+            };
+            replicas.push(Replica {
+                service: row.spec.name.clone(),
+                slot,
+                policy: row.spec.backup.clone(),
+                volumes: kept.iter().filter_map(|kept| held(core, &kept.volume, slot)).collect(),
+                suitable: core.nodes().filter(suits).map(|node| node.id.clone()).collect(),
+            });
+        }
+    }
+    replicas
+}
+
+fn held(core: &Core, volume: &str, slot: u32) -> Option<Held> {
+    let row = core.home(volume, slot)?;
+    let is_lost = row.home().is_none() || core.is_data_lost(row);
+    let is_alive = |id: &NodeId| core.nodes().any(|node| node.id == *id && node.liveness == NodeLiveness::Alive);
+    Some(Held { volume: volume.to_owned(), home: row.home().filter(|id| !is_lost || is_alive(id)).cloned(), is_lost })
+}

@@ -1,0 +1,245 @@
+//! The controller of standby copies, and the operation that promotes one.
+//!
+//! [`scheduler::core::volume_standby`] makes the decisions. This node acts in three parts:
+//!
+//! - As a home it renews the copies of its volumes (`renewal`).
+//! - As a holder it records, removes and promotes the copies that it stores (`holder`).
+//! - As a home that may have been replaced, it asks before it starts a replica (`returning`).
+
+mod holder;
+mod ledger;
+mod renewal;
+mod returning;
+
+use super::context::{Call, Context, Operation};
+use crate::calls::{self, CallError};
+use crate::host::traits::MirrorId;
+use client::view::{LostWrites, VolumePromotion};
+use client::{Problem, ProblemKind, request};
+use p2p::membership::Role;
+use p2p::mesh::{Actor, Handler, Refusal};
+use p2p::supervisor::Supervisor;
+use p2p::table::{Body, Key, Row, Table};
+use scheduler::core::Core;
+use scheduler::core::volume_standby::{Promotion, PromotionError};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use service::{NodeId, StandbyCopy, StandbyOrigin, StandbyRow, VolumeHome};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+
+/// Protocol name for requests about standby copies. Each is a JSON [`Ask`], and each response is a
+/// JSON `Result` whose error is a [`Declined`].
+const CALLS: &str = "/shoal/volume-standby/1";
+/// Pause between two rounds of a task that has work, and least pause of one that has none.
+const ROUND: Duration = Duration::from_millis(250);
+/// Maximum time that a request to promote waits for the lease. Clients give up after 60 s.
+const LEASE_WITHIN: Duration = Duration::from_secs(30);
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Ask {
+    /// The home is about to send a copy. The response is the [`StandbyCopy`] that it will be.
+    Begin { row: StandbyRow, origin: StandbyOrigin },
+    /// The copy is complete.
+    Commit { row: StandbyRow, copy: StandbyCopy },
+    /// Promote the node's copy, on behalf of the user `who`.
+    Promote { volume: String, slot: u32, who: String },
+    /// Return the node's versions of the home records with these keys.
+    Homes(Vec<String>),
+}
+
+/// The reason why a step was not done.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[serde(rename_all = "lowercase")]
+enum Declined {
+    /// The node cannot store the copy, but another one may.
+    #[error("{0}")]
+    Unsuitable(String),
+    /// The step succeeds later, without a change by an operator.
+    #[error("{0}")]
+    Early(String),
+    #[error("{0}")]
+    Failed(String),
+}
+
+impl Declined {
+    fn of(error: impl std::fmt::Display) -> Self {
+        Self::Failed(error.to_string())
+    }
+}
+
+/// Spawns the tasks of the controller.
+pub(super) fn start(context: &Arc<Context>, tasks: &mut Supervisor) {
+    tasks.spawn("standby renewals", renewal::run(Arc::clone(context)));
+    tasks.spawn("standby copies", serve_and_hold(Arc::clone(context)));
+    tasks.spawn("standby confirmations", returning::run(Arc::clone(context)));
+}
+
+async fn serve_and_hold(context: Arc<Context>) {
+    // The mesh owns the handler, so a strong reference would be a cycle.
+    let served = Arc::downgrade(&context);
+    let handler: Handler = Arc::new(move |peer, bytes| {
+        let context = served.upgrade();
+        Box::pin(async move {
+            let context = context.ok_or_else(|| Refusal::new("the node is shutting down"))?;
+            if context.mesh.role(peer).await? < Role::Member {
+                return Err(Refusal::new(format!("node {peer} may only read")));
+            }
+            Ok(answer(&context, &NodeId::new(peer), calls::read(&bytes)?).await?)
+        })
+    });
+    if context.mesh.serve(CALLS, handler).await.is_ok() {
+        holder::run(&context).await;
+    }
+}
+
+async fn answer(context: &Arc<Context>, peer: &NodeId, ask: Ask) -> Result<Vec<u8>, serde_json::Error> {
+    match ask {
+        Ask::Begin { row, origin } => serde_json::to_vec(&holder::begin(context, peer, row, origin).await),
+        Ask::Commit { row, copy } => serde_json::to_vec(&holder::commit(context, peer, row, copy).await),
+        Ask::Promote { volume, slot, who } => {
+            let actor = Actor { who, from: format!("node {peer}") };
+            serde_json::to_vec(&holder::promote_by_hand(context, volume, slot, actor).await)
+        }
+        Ask::Homes(keys) => serde_json::to_vec(&returning::homes(context, keys).await),
+    }
+}
+
+async fn ask<T: DeserializeOwned>(context: &Arc<Context>, node: &NodeId, ask: Ask) -> Result<T, Declined> {
+    let answer = match *node == me(context) {
+        true => {
+            answer(context, node, ask).await.and_then(|bytes| serde_json::from_slice(&bytes)).map_err(CallError::Answer)
+        }
+        false => calls::call(&context.mesh, node.parse().map_err(Declined::of)?, CALLS, &ask).await,
+    };
+    answer.unwrap_or_else(|error| Err(Declined::of(error)))
+}
+
+fn me(context: &Context) -> NodeId {
+    NodeId::new(context.id())
+}
+
+async fn query<T: Send + 'static>(
+    context: &Context,
+    query: impl FnOnce(&Core, service::Ms) -> T + Send + 'static,
+) -> Result<T, Declined> {
+    context.handle.query(query).await.ok_or_else(|| Declined::of("the node is shutting down"))
+}
+
+/// Waits for the next round of a task. Without work, that is after the scheduler's next change.
+async fn pause(changes: &mut watch::Receiver<u64>, has_work: bool) {
+    sleep(ROUND).await;
+    if !has_work {
+        let _ = changes.changed().await;
+    }
+    changes.mark_unchanged();
+}
+
+fn mirror_id(row: &StandbyRow) -> MirrorId {
+    MirrorId::new(row.home.clone(), row.volumes.keys().cloned().collect())
+}
+
+fn row_key(context: &Context, row: &StandbyRow) -> Key {
+    Key::owned(Table::VOLUME_STANDBY, context.id(), &row.key())
+}
+
+async fn stored_row(context: &Context, row: &StandbyRow) -> Result<Option<StandbyRow>, Declined> {
+    let stored = context.mesh.get(row_key(context, row)).await.map_err(Declined::of)?;
+    Ok(stored.and_then(|stored| stored.body.parse().ok()))
+}
+
+/// Writes one of this node's rows, unless it is unchanged.
+async fn publish(context: &Context, row: &StandbyRow) -> Result<(), Declined> {
+    if stored_row(context, row).await?.as_ref() != Some(row) {
+        let body = Body::json(row).expect("the value serializes to JSON");
+        context.mesh.put(row_key(context, row), body).await.map_err(Declined::of)?;
+        let row = row.clone();
+        context.wait_until(move |core| core.own_standby_rows().any(|own| *own == row)).await;
+    }
+    Ok(())
+}
+
+/// Replaces the home record `before` with `after`, unless it has changed meanwhile.
+async fn replace_home(
+    context: &Context,
+    actor: &Actor,
+    before: &VolumeHome,
+    after: &VolumeHome,
+) -> Result<(), Declined> {
+    let key = Key::global(Table::VOLUME_HOME, VolumeHome::key(&before.volume, before.slot));
+    let wanted = key.clone();
+    let expected = before.clone();
+    let is_unchanged = move |get: &dyn Fn(&Key) -> Option<Row>| {
+        get(&wanted).and_then(|row| row.body.parse::<VolumeHome>().ok()) == Some(expected)
+    };
+    let body = Body::json(after).expect("the value serializes to JSON");
+    let written = context.mesh.put_if(Some(actor.clone()), key, body, is_unchanged).await;
+    written.map_err(|error| Declined::of(format!("failed to write the home of volume {}: {error}", before.volume)))?;
+    let volume = after.volume.clone();
+    let slot = after.slot;
+    let since_ms = after.since_ms;
+    context.wait_until(move |core| core.home(&volume, slot).is_some_and(|home| home.since_ms == since_ms)).await;
+    Ok(())
+}
+
+/// Has the holder of a volume's standby copy promote it, or only describes that with `dry_run`.
+impl Operation for request::VolumePromote {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<VolumePromotion, Problem> {
+        let Self { volume, replica, dry_run } = self;
+        let slot = replica.map(|replica| replica.checked_sub(1).and_then(|slot| u32::try_from(slot).ok()));
+        let slot = slot.map(|slot| slot.ok_or_else(|| Problem::bad_request("replicas count from 1"))).transpose()?;
+        let wanted = volume.clone();
+        let plan = move |core: &Core, now| core.promotion(&wanted, slot, now).map(|plan| (describe(core, &plan), plan));
+        let (view, plan) = match context.query(plan).await? {
+            Ok(planned) => planned,
+            Err(PromotionError::AlreadyPromoted { home }) => {
+                return Ok(VolumePromotion { volumes: vec![volume], node: home, gives_up: None });
+            }
+            Err(error @ PromotionError::NoCopy { .. }) => return Err(Problem::not_found(error)),
+            Err(error) => return Err(Problem::conflict(error)),
+        };
+        if dry_run {
+            return Ok(view);
+        }
+        context.audit(call, &format!("promote the standby of volume {volume} on {}", view.node)).await?;
+        let slot = plan.holder.volumes.get(&volume).copied().unwrap_or_default();
+        let request = Ask::Promote { volume: volume.clone(), slot, who: call.actor.who.clone() };
+        let deadline = Instant::now() + LEASE_WITHIN;
+        loop {
+            match ask(context, &plan.holder.node, request.clone()).await {
+                Ok(()) => break,
+                Err(Declined::Early(_)) if Instant::now() < deadline => sleep(ROUND).await,
+                Err(Declined::Early(reason)) => return Err(Problem::new(ProblemKind::TooEarly, "try again", reason)),
+                Err(error) => {
+                    let text = format!("failed to promote the standby of volume {volume} on {}: {error}", view.node);
+                    return Err(Problem::refused(text));
+                }
+            }
+        }
+        context
+            .wait_until(move |core| core.home(&volume, slot).is_some_and(|home| home.node == plan.holder.node))
+            .await;
+        Ok(view)
+    }
+}
+
+fn describe(core: &Core, plan: &Promotion) -> VolumePromotion {
+    VolumePromotion {
+        volumes: plan.holder.volumes.keys().cloned().collect(),
+        node: core.name_of(&plan.holder.node),
+        gives_up: Some(LostWrites {
+            home: plan.homes.first().map(|home| core.name_of(&home.node)).unwrap_or_default(),
+            from_ms: plan.copy.as_of_ms,
+            until_ms: plan.last_run_ms,
+            overrun_ms: plan.lease.as_ref().map(|(_, lease_ms)| *lease_ms),
+        }),
+    }
+}
+
+/// Runs a step that waits for other nodes, and gives up after `limit`.
+async fn within<T>(limit: Duration, step: impl Future<Output = Result<T, Declined>>) -> Result<T, Declined> {
+    timeout(limit, step).await.unwrap_or_else(|_| Err(Declined::of(CallError::Late)))
+}

@@ -1,0 +1,255 @@
+//! Records, removes and promotes the standby copies that this node stores.
+//!
+//! A promotion is decided by its first home record, or by the [`Ledger`] for a `single` service.
+//! All later steps follow from the records, so they are repeated after a crash. The holder's row is
+//! deleted last, and the replica does not start before that.
+
+use super::ledger::Ledger;
+use super::{Declined, me, mirror_id, pause, publish, query, replace_home, row_key, stored_row, within};
+use crate::health::brief;
+use crate::journal::{self, Subject};
+use crate::operation::{Call, Context};
+use p2p::mesh::Actor;
+use scheduler::core::Core;
+use scheduler::core::volume_standby::{Promotion, PromotionError, UnfinishedPromotion, promoted};
+use service::{Ms, NodeId, StandbyCopy, StandbyOrigin, StandbyRow, VolumeHome};
+use std::sync::Arc;
+use std::time::Duration;
+use text::time::rfc3339;
+
+/// Maximum time for a read or a write of the consensus group.
+const LEDGER_WITHIN: Duration = Duration::from_secs(5);
+/// Pause after a step has failed, so that it does not fill the journal.
+const RETRY: Duration = Duration::from_secs(5);
+
+fn boot() -> &'static str {
+    kernel::boot::id().unwrap_or_default()
+}
+
+fn uptime_ms() -> Ms {
+    Ms::try_from(kernel::time::since_boot().as_millis()).unwrap_or(Ms::MAX)
+}
+
+/// Returns this node's row for the copy that `peer` sends, if `peer` may replace that copy.
+async fn accepted(
+    context: &Context,
+    peer: &NodeId,
+    sent: StandbyRow,
+    origin: StandbyOrigin,
+) -> Result<StandbyRow, Declined> {
+    let node = me(context);
+    let home = peer.clone();
+    let row = StandbyRow { v: 1, node, home, volumes: sent.volumes, target: None, copy: None, problem: None };
+    if row.volumes.is_empty() || row.is_of_home() {
+        return Err(Declined::of("the request names no volume of another node"));
+    }
+    let checked = row.clone();
+    query(context, move |core, _| core.check_renewal(&checked, origin)).await?.map_err(Declined::of)?;
+    Ok(row)
+}
+
+/// Accepts a renewal, and dates it. The home takes its copy later, so the copy is never older.
+pub(super) async fn begin(
+    context: &Context,
+    peer: &NodeId,
+    sent: StandbyRow,
+    origin: StandbyOrigin,
+) -> Result<StandbyCopy, Declined> {
+    let _turn = context.state.standbys.lock().await;
+    let row = accepted(context, peer, sent, origin).await?;
+    if stored_row(context, &row).await?.is_none() {
+        // The row lets this node find and remove a copy that is never completed.
+        publish(context, &row).await?;
+    }
+    Ok(StandbyCopy { origin, as_of_ms: context.clock.unix_ms(), uptime_ms: uptime_ms(), boot: boot().to_owned() })
+}
+
+/// Publishes a complete copy.
+pub(super) async fn commit(
+    context: &Context,
+    peer: &NodeId,
+    sent: StandbyRow,
+    copy: StandbyCopy,
+) -> Result<(), Declined> {
+    let _turn = context.state.standbys.lock().await;
+    let id = mirror_id(&StandbyRow { home: peer.clone(), ..sent.clone() });
+    let is_known = stored_row(context, &StandbyRow { home: peer.clone(), ..sent.clone() }).await?.is_some();
+    if !is_known {
+        context.volumes.drop_mirror(&me(context), &id).await.map_err(Declined::of)?;
+        return Err(Declined::of("the copy was promoted or removed meanwhile"));
+    }
+    let row = accepted(context, peer, sent, copy.origin).await?;
+    publish(context, &StandbyRow { copy: Some(copy), ..row }).await
+}
+
+/// The work that the scheduler's state asks for.
+struct Work {
+    unfinished: Vec<UnfinishedPromotion>,
+    /// This node's copies, each with the automatic promotion that is due.
+    copies: Vec<(StandbyRow, Option<Result<Promotion, PromotionError>>)>,
+    obsolete: Vec<StandbyRow>,
+    has_rows: bool,
+}
+
+fn work(core: &Core, now: Ms) -> Work {
+    // A node that has just started may not know yet that a home is back, or has lost its data.
+    let is_current = core.has_current_rows();
+    let held = core.own_standby_rows().filter(|row| is_current && !row.is_of_home());
+    Work {
+        unfinished: core.unfinished_promotions(),
+        copies: held.map(|row| (row.clone(), core.automatic_promotion(row, now))).collect(),
+        obsolete: if is_current { core.obsolete_standbys() } else { Vec::new() },
+        has_rows: core.own_standby_rows().next().is_some(),
+    }
+}
+
+/// Looks after this node's copies for as long as the node runs.
+pub(super) async fn run(context: &Arc<Context>) {
+    let mut changes = context.handle.version.subscribe();
+    loop {
+        let turn = context.state.standbys.lock().await;
+        let Some(Work { unfinished, copies, obsolete, has_rows }) = context.handle.query(work).await else { return };
+        let mut results = Vec::new();
+        for (row, due) in copies {
+            results.push(promote_if_due(context, row, due).await);
+        }
+        for promotion in unfinished {
+            results.push(finish(context, promotion).await);
+        }
+        for row in obsolete {
+            results.push(remove(context, &row).await);
+        }
+        drop(turn);
+        if let Some(error) = results.into_iter().find_map(Result::err) {
+            tracing::warn!("failed to update a standby copy: {error}");
+            tokio::time::sleep(RETRY).await;
+        }
+        pause(&mut changes, has_rows).await;
+    }
+}
+
+async fn remove(context: &Context, row: &StandbyRow) -> Result<(), Declined> {
+    if !row.is_of_home() {
+        context.volumes.drop_mirror(&row.node, &mirror_id(row)).await.map_err(Declined::of)?;
+    }
+    context.mesh.delete(row_key(context, row), None).await.map_err(Declined::of)?;
+    let key = row.key();
+    context.wait_until(move |core| core.own_standby_rows().all(|own| own.key() != key)).await;
+    Ok(())
+}
+
+/// Promotes a copy automatically, or publishes the reason why not.
+async fn promote_if_due(
+    context: &Context,
+    row: StandbyRow,
+    due: Option<Result<Promotion, PromotionError>>,
+) -> Result<(), Declined> {
+    let problem = match due {
+        None => None,
+        Some(Err(error)) => Some(error.to_string()),
+        Some(Ok(plan)) => {
+            let decided = decide(context, &plan, &Call::of_controller("standby").actor, true).await;
+            decided.err().map(|error| error.to_string())
+        }
+    };
+    match problem.is_some() || row.problem.is_some() {
+        true => publish(context, &StandbyRow { problem: problem.map(|text| brief(&text)), ..row }).await,
+        false => Ok(()),
+    }
+}
+
+/// Promotes this node's copy of a volume. Succeeds if that has already happened.
+pub(super) async fn promote_by_hand(
+    context: &Context,
+    volume: String,
+    slot: u32,
+    actor: Actor,
+) -> Result<(), Declined> {
+    let _turn = context.state.standbys.lock().await;
+    let node = me(context);
+    let plan = query(context, move |core, now| match core.home(&volume, slot) {
+        Some(home) if home.node == node && home.is_promoted() => Ok(None),
+        _ => core.promotion(&volume, Some(slot), now).map(Some),
+    });
+    if let Some(plan) = plan.await?.map_err(Declined::of)? {
+        decide(context, &plan, &actor, false).await?;
+    }
+    for promotion in query(context, |core, _| core.unfinished_promotions()).await? {
+        finish(context, promotion).await?;
+    }
+    Ok(())
+}
+
+/// Makes this node the home of the volumes in `plan`. With `is_bounded`, only within `max_loss`.
+async fn decide(context: &Context, plan: &Promotion, actor: &Actor, is_bounded: bool) -> Result<(), Declined> {
+    let node = me(context);
+    let mirrors = context.volumes.mirrors(&node).await.map_err(Declined::of)?;
+    let id = mirror_id(&plan.holder);
+    if plan.holder.node != node || !mirrors.iter().any(|mirror| mirror.id == id && mirror.as_of_ms.is_some()) {
+        return Err(Declined::of(
+            "the copy is missing on its node; if a move has made it a volume there: shoal volume adopt; otherwise use \
+             a backup: shoal volume restore",
+        ));
+    }
+    for volume in &id.volumes {
+        if context.volumes.status(&node, volume, &id.source).await.map_err(Declined::of)?.is_taken {
+            return Err(Declined::of(format!("its node has another volume {volume}; remove that: shoal volume rm")));
+        }
+    }
+    let now = context.clock.unix_ms();
+    let mut changes: Vec<_> = plan.homes.iter().map(|home| (home.clone(), promoted(home, &node, now))).collect();
+    match &plan.lease {
+        Some((service, _)) => {
+            changes = within(LEDGER_WITHIN, record(context, service, plan, changes, is_bounded)).await?
+        }
+        None if is_bounded => return Err(Declined::of("the service has no lease")),
+        None => {}
+    }
+    for (before, after) in &changes {
+        replace_home(context, actor, before, after).await?;
+        let since = rfc3339(plan.copy.as_of_ms.saturating_mul(1_000_000));
+        let text = format!("its standby was promoted by {}; the writes since {since} are given up", actor.who);
+        journal::fault("volume", Subject::Volume(&before.volume), &text);
+    }
+    Ok(())
+}
+
+/// Records a promotion in the consensus group once the lease is free. Returns the changes of the
+/// home records, which are those of an earlier attempt if that was recorded.
+async fn record(
+    context: &Context,
+    service: &str,
+    plan: &Promotion,
+    changes: Vec<(VolumeHome, VolumeHome)>,
+    is_bounded: bool,
+) -> Result<Vec<(VolumeHome, VolumeHome)>, Declined> {
+    let ledger = Ledger::read(context, service).await?;
+    let recorded = ledger.replacements(&plan.homes);
+    if !recorded.is_empty() {
+        return Ok(recorded);
+    }
+    // The clock is read after the lease was seen free, so every lost write came before.
+    if is_bounded {
+        plan.check_loss(boot(), uptime_ms()).map_err(Declined::of)?;
+    }
+    if let Some(holder) = &ledger.lease_holder {
+        return Err(Declined::Early(format!("{holder} still has the lease")));
+    }
+    ledger.record_promotion(context, changes.iter().map(|(_, after)| after.clone()).collect()).await?;
+    Ok(changes)
+}
+
+/// Turns a promoted copy into volumes.
+async fn finish(context: &Context, promotion: UnfinishedPromotion) -> Result<(), Declined> {
+    let UnfinishedPromotion { row, older, unchanged } = promotion;
+    let actor = Call::of_controller("standby").actor;
+    for home in &unchanged {
+        replace_home(context, &actor, home, &promoted(home, &row.node, context.clock.unix_ms())).await?;
+    }
+    for row in &older {
+        remove(context, row).await?;
+    }
+    context.volumes.cut_off(&row.home);
+    context.volumes.install_mirror(&row.node, &mirror_id(&row)).await.map_err(Declined::of)?;
+    remove(context, &row).await
+}

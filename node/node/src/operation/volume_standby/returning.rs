@@ -1,0 +1,140 @@
+//! Confirms that this node is still the home before a replica starts, and renames the volumes for
+//! which it no longer is.
+
+use super::ledger::Ledger;
+use super::{Ask, Declined, ask, pause, query, replace_home, within};
+use crate::blocking;
+use crate::error::HostError;
+use crate::journal::{self, Subject};
+use crate::operation::{Call, Context};
+use futures::StreamExt as _;
+use p2p::table::{Key, Table};
+use scheduler::core::volume_standby::{Confirmation, Superseded, supersedes};
+use scheduler::core::{Core, Event};
+use service::{LIST_MAX, NodeId, VolumeHome};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Maximum time that one node, or the consensus group, may take to answer.
+const ANSWER_WITHIN: Duration = Duration::from_secs(3);
+/// Number of nodes that are asked at a time.
+const ASKED_MAX: usize = 16;
+
+/// Does both jobs for as long as the node runs.
+pub(super) async fn run(context: Arc<Context>) {
+    let mut changes = context.handle.version.subscribe();
+    let work = |core: &Core, _| (core.confirmations(), core.superseded_volumes(), core.has_current_rows());
+    let mut done: Vec<Superseded> = Vec::new();
+    while let Some((confirmations, mut superseded, is_current)) = context.handle.query(work).await {
+        done.retain(|volume| superseded.contains(volume));
+        superseded.retain(|volume| !done.contains(volume));
+        let has_restored = restore_promotions(&context).await;
+        let has_work = has_restored || !confirmations.is_empty() || !superseded.is_empty();
+        futures::future::join_all(confirmations.iter().map(|confirmation| confirm(&context, confirmation))).await;
+        for volume in superseded.into_iter().filter(|_| is_current) {
+            match set_aside(&context, volume.clone()).await {
+                Ok(true) => done.push(volume),
+                Ok(false) => {}
+                Err(error) => {
+                    let text = format!("failed to rename the data that a standby has replaced: {error}");
+                    journal::fault("volume", Subject::Volume(&volume.volume), &text);
+                    // The data stays unused under its name. The next node process tries again.
+                    done.push(volume);
+                }
+            }
+        }
+        pause(&mut changes, has_work).await;
+    }
+}
+
+/// Rewrites promotions that an outdated record has overwritten. Returns false if there are none.
+async fn restore_promotions(context: &Context) -> bool {
+    let records = query(context, |core, _| core.outdated_homes()).await.unwrap_or_default();
+    for (outdated, right) in &records {
+        // The next round repeats a failed write.
+        let _ = replace_home(context, &Call::of_controller("standby").actor, outdated, right).await;
+    }
+    !records.is_empty()
+}
+
+/// Returns this node's home records with the given keys.
+pub(super) async fn homes(context: &Context, keys: Vec<String>) -> Result<Vec<VolumeHome>, Declined> {
+    // A promotion that is under way ends first.
+    let _turn = context.state.standbys.lock().await;
+    let mut homes = Vec::new();
+    for key in keys.into_iter().take(LIST_MAX) {
+        let row = context.mesh.get(Key::global(Table::VOLUME_HOME, key)).await.map_err(Declined::of)?;
+        homes.extend(row.and_then(|row| row.body.parse::<VolumeHome>().ok()));
+    }
+    // The scheduler still knows a promotion that the asking node's record has just overwritten.
+    let known: Vec<(String, u32)> = homes.iter().map(|home| (home.volume.clone(), home.slot)).collect();
+    let read = move |core: &Core, _| -> Vec<VolumeHome> {
+        known.iter().filter_map(|(volume, slot)| core.home(volume, *slot).cloned()).collect()
+    };
+    homes.extend(query(context, read).await?);
+    Ok(homes)
+}
+
+/// Lets the instance start if no promotion has replaced this node. Otherwise the instance ends as
+/// soon as the new records arrive.
+async fn confirm(context: &Arc<Context>, confirmation: &Confirmation) {
+    if peers_agree(context, confirmation).await
+        && within(ANSWER_WITHIN, ledger_agrees(context, confirmation)).await == Ok(true)
+    {
+        context.handle.event(Event::HomeConfirmed(confirmation.instance.clone())).await;
+    }
+}
+
+async fn peers_agree(context: &Arc<Context>, confirmation: &Confirmation) -> bool {
+    let keys: Vec<String> = confirmation.homes.iter().map(|home| VolumeHome::key(&home.volume, home.slot)).collect();
+    let question = |peer: NodeId| {
+        let request = Ask::Homes(keys.clone());
+        async move { (within(ANSWER_WITHIN, ask::<Vec<VolumeHome>>(context, &peer, request)).await, peer) }
+    };
+    // The holders come first, so that none of them is passed over for quicker nodes.
+    let mut answers = futures::stream::iter(confirmation.peers.clone()).map(question).buffered(ASKED_MAX);
+    let mut agreed = BTreeSet::new();
+    while let Some((answer, peer)) = answers.next().await {
+        let Ok(theirs) = answer else { continue };
+        if theirs.iter().any(|later| confirmation.homes.iter().any(|mine| supersedes(later, mine))) {
+            return false;
+        }
+        agreed.insert(peer);
+        if !confirmation.holders.is_empty() && confirmation.holders.is_subset(&agreed) {
+            break;
+        }
+    }
+    confirmation.is_enough(&agreed)
+}
+
+async fn ledger_agrees(context: &Context, confirmation: &Confirmation) -> Result<bool, Declined> {
+    let Some(service) = &confirmation.single else { return Ok(true) };
+    let ledger = Ledger::read(context, service).await?;
+    let replacements = ledger.replacements(&confirmation.homes);
+    if replacements.is_empty() {
+        return ledger.record_start(context, &confirmation.instance).await.map(|()| true);
+    }
+    // The holder has failed after it recorded its promotion.
+    for (before, after) in &replacements {
+        replace_home(context, &Call::of_controller("standby").actor, before, after).await?;
+    }
+    Ok(false)
+}
+
+/// Renames a superseded volume. Returns false while a container still runs with it.
+async fn set_aside(context: &Context, superseded: Superseded) -> Result<bool, HostError> {
+    let engine = context.worker.engine();
+    blocking(move || {
+        let Superseded { volume, since_ms, by } = superseded;
+        // A volume without this mark was created later, under the same name.
+        if engine.standby_origin(&volume)?.is_none_or(|origin| origin.since_ms < since_ms) {
+            return Ok(true);
+        }
+        let Some(name) = engine.supersede_volume(&volume, &by)? else { return Ok(false) };
+        let text = format!("its standby was promoted on {by}; the data of this node is kept as {name}");
+        journal::fault("volume", Subject::Volume(&volume), &text);
+        Ok(true)
+    })
+    .await
+}

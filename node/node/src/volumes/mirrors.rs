@@ -1,0 +1,149 @@
+//! Keeps *mirrors*: copies of a set of volumes on another node, which receive only the changes.
+//!
+//! A mirror is stored apart from the node's volumes, and no container can use it. Moves, copies
+//! and standbys all fill a mirror, and then install it as volumes.
+
+use super::{Ask, BETWEEN_BYTES, VolumeError, Volumes, link, take, with_thread};
+use crate::error::HostError;
+use crate::host::traits::{MirrorId, MirrorJob, MirrorPass, MirrorSeen};
+use serve::Stream;
+use service::{Ms, NodeId};
+use snapshot::mirror::Sent;
+use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::net::UnixStream;
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+
+/// Interval between two searches for abandoned mirrors.
+const SWEEP_EVERY: Duration = Duration::from_secs(3600);
+
+type Turn = tokio::sync::Mutex<()>;
+
+/// Lets one update at a time write to a mirror, such as a standby's renewal or a move.
+#[derive(Default)]
+pub(crate) struct Turns(Mutex<BTreeMap<(NodeId, MirrorId), Weak<Turn>>>);
+
+impl Turns {
+    fn of(&self, to: &NodeId, id: &MirrorId) -> Arc<Turn> {
+        let mut turns = self.0.lock().expect("the lock is not poisoned");
+        turns.retain(|_, turn| turn.strong_count() > 0);
+        let entry = turns.entry((to.clone(), id.clone())).or_default();
+        let turn = entry.upgrade().unwrap_or_default();
+        *entry = Arc::downgrade(&turn);
+        turn
+    }
+}
+
+impl Volumes {
+    /// Brings the mirror of this node's `volumes` on the node `to` to one consistent moment, and
+    /// returns that moment by this node's clock. Containers keep running, apart from a short
+    /// freeze. The mirror becomes a standby, which stays until it is installed or dropped.
+    ///
+    /// After a failure, or if the future is dropped, the mirror keeps its previous moment.
+    pub(crate) async fn update_mirror(&self, volumes: &BTreeSet<String>, to: &NodeId) -> Result<Ms, VolumeError> {
+        if !self.has_mirrors(to).await? {
+            return Err(VolumeError::NoMirrors);
+        }
+        let job = MirrorJob { id: self.mirror_id(volumes), pass: MirrorPass::Standby };
+        Ok(self.send_mirror(job, to, None, |_, _| {}).await?.as_of_ms.unwrap_or_default())
+    }
+
+    /// Returns the mirrors that `node` stores.
+    pub(crate) async fn mirrors(&self, node: &NodeId) -> Result<Vec<MirrorSeen>, VolumeError> {
+        self.ask(node, Ask::Mirrors).await
+    }
+
+    /// Turns the last complete moment of a mirror on `node` into volumes there, and returns that
+    /// moment. The mirror is gone afterwards. The call can be repeated until a container has used
+    /// one of the volumes. It fails if `node` has a volume of the same name with content.
+    pub(crate) async fn install_mirror(&self, node: &NodeId, id: &MirrorId) -> Result<Ms, VolumeError> {
+        self.ask(node, Ask::InstallMirror(id.clone())).await
+    }
+
+    /// Ends the transfers that `source` has opened to this node. A transfer from a node that has
+    /// failed would lock its mirror until it times out.
+    pub(crate) fn cut_off(&self, source: &NodeId) {
+        let _ = self.cuts.send(source.clone());
+    }
+
+    /// Runs a transfer that `peer` has opened, unless [`Self::cut_off`] ends it.
+    pub(super) async fn until_cut_off(self, peer: p2p::NodeId, transfer: impl Future<Output = ()>) {
+        let mut cuts = self.cuts.subscribe();
+        let source = NodeId::new(peer);
+        let cut = async { while cuts.recv().await.as_ref() != Ok(&source) {} };
+        tokio::select! {
+            () = transfer => {}
+            () = cut => {}
+        }
+    }
+
+    /// Removes a mirror from `node`. Succeeds if it does not exist.
+    pub(crate) async fn drop_mirror(&self, node: &NodeId, id: &MirrorId) -> Result<(), VolumeError> {
+        self.ask(node, Ask::DropMirror { id: id.clone(), keep_standby: false }).await
+    }
+
+    /// Returns the id that mirrors of this node's `volumes` have.
+    pub(crate) fn mirror_id(&self, volumes: &BTreeSet<String>) -> MirrorId {
+        MirrorId::new(NodeId::new(self.mesh.id()), volumes.clone())
+    }
+
+    /// Returns false if the release of `node` is too old to store mirrors.
+    pub(super) async fn has_mirrors(&self, node: &NodeId) -> Result<bool, VolumeError> {
+        // No volume has this name, so the node measures nothing.
+        match self.status(node, "", node).await {
+            Ok(status) => Ok(status.has_mirrors),
+            Err(error) if error.is_silence() => Err(error),
+            // Release 0.2.0 rejects the request.
+            Err(_) => Ok(false),
+        }
+    }
+
+    /// Runs one update of a mirror on the node `to`, over `link` if that is already open.
+    pub(super) async fn send_mirror(
+        &self,
+        job: MirrorJob,
+        to: &NodeId,
+        link: Option<Box<dyn Stream>>,
+        progress: impl Fn(u64, u64) + Send + Sync + 'static,
+    ) -> Result<Sent, VolumeError> {
+        let turn = self.turns.of(to, &job.id);
+        let _turn = turn.lock().await;
+        let engine = Arc::clone(&self.engine);
+        self.transfer(to, link, move |stream| engine.send_mirror(&job, stream, &progress)).await
+    }
+
+    /// Runs the sending side of a transfer to the node `to`, which may be this node.
+    pub(super) async fn transfer<T: Send + 'static>(
+        &self,
+        to: &NodeId,
+        link: Option<Box<dyn Stream>>,
+        work: impl FnOnce(UnixStream) -> Result<T, HostError> + Send + 'static,
+    ) -> Result<T, VolumeError> {
+        if *to == NodeId::new(self.mesh.id()) {
+            let (near, far) = tokio::io::duplex(BETWEEN_BYTES);
+            let taken = take(Arc::clone(&self.engine), Arc::new(tokio::sync::Semaphore::new(1)), far);
+            return Ok(tokio::join!(taken, with_thread(near, work)).1??);
+        }
+        let link = match link {
+            Some(link) => link,
+            None => self.link(to).await?,
+        };
+        Ok(with_thread(link, work).await??)
+    }
+
+    /// Opens a connection for a transfer to another node.
+    pub(super) async fn link(&self, to: &NodeId) -> Result<Box<dyn Stream>, VolumeError> {
+        link::open(&self.mesh, to.parse::<p2p::NodeId>().map_err(crate::calls::CallError::from)?).await
+    }
+}
+
+/// Removes the mirrors of moves and copies that were never finished, until the node stops.
+pub(super) async fn sweep(volumes: Volumes) {
+    loop {
+        let engine = Arc::clone(&volumes.engine);
+        if let Err(error) = crate::blocking(move || engine.sweep_mirrors()).await {
+            tracing::warn!("failed to remove abandoned mirrors of volumes: {error}");
+        }
+        tokio::time::sleep(SWEEP_EVERY).await;
+    }
+}
