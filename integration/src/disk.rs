@@ -1,4 +1,4 @@
-//! Loop-mounted ext4 disks that a test can fill, freeze, or cut off from power.
+//! Loop-mounted disks that a test can fill, freeze, or cut off from power.
 
 use crate::{Cmd, Scratch};
 use nix::fcntl::{FallocateFlags, fallocate};
@@ -15,21 +15,32 @@ const NO_LOG_FLUSH: u32 = 2;
 /// The block size of the file system, in bytes.
 const BLOCK_LEN: i64 = 4096;
 
-/// An ext4 file system on a loop device. Its image is in memory, so flushes are fast.
+/// A file system on a loop device. Its image is in memory, so flushes are fast.
 #[derive(Debug)]
 pub struct Disk {
     mount_point: PathBuf,
     images: Scratch,
+    options: &'static str,
 }
 
 impl Disk {
-    /// Creates the folder `mount_point` and mounts a new disk of `mebibytes` MiB on it.
+    /// Creates the folder `mount_point` and mounts a new ext4 disk of `mebibytes` MiB on it.
     pub fn new(mount_point: &Path, mebibytes: u64) -> Self {
-        let disk = Self { mount_point: mount_point.to_owned(), images: Scratch::new("disk") };
+        let format = Cmd::new("mkfs.ext4").args(["-q", "-F", "-m", "0", "-b", &BLOCK_LEN.to_string()]);
+        // With a long commit interval, a missing flush loses data every time.
+        Self::formatted(mount_point, mebibytes, format, "loop,commit=600")
+    }
+
+    /// Like [`Self::new`], but with XFS, which has reflinks and needs at least 300 MiB.
+    pub fn xfs(mount_point: &Path, mebibytes: u64) -> Self {
+        Self::formatted(mount_point, mebibytes, Cmd::new("mkfs.xfs").args(["-q", "-m", "reflink=1"]), "loop")
+    }
+
+    fn formatted(mount_point: &Path, mebibytes: u64, format: Cmd, options: &'static str) -> Self {
+        let disk = Self { mount_point: mount_point.to_owned(), images: Scratch::new("disk"), options };
         let _ = Cmd::new("mount").args(["-t", "tmpfs", "tmpfs"]).arg(disk.images.path()).ok();
         File::create(disk.image()).and_then(|file| file.set_len(mebibytes << 20)).expect("the tmpfs is writable");
-        let _ =
-            Cmd::new("mkfs.ext4").args(["-q", "-F", "-m", "0", "-b", &BLOCK_LEN.to_string()]).arg(disk.image()).ok();
+        let _ = format.arg(disk.image()).ok();
         fs::create_dir(mount_point).expect("the mount point is new");
         disk.mount();
         disk
@@ -100,8 +111,7 @@ impl Disk {
     }
 
     fn mount(&self) {
-        // With a long commit interval, a missing flush loses data every time.
-        let _ = Cmd::new("mount").args(["-o", "loop,commit=600"]).arg(self.image()).arg(self.path()).ok();
+        let _ = Cmd::new("mount").args(["-o", self.options]).arg(self.image()).arg(self.path()).ok();
     }
 
     fn image(&self) -> PathBuf {

@@ -4,6 +4,7 @@
 //! To run one suite: `cargo test -p integration --test suites engine::`.
 
 mod api;
+mod backups;
 mod build;
 mod clients;
 mod compose;
@@ -21,6 +22,7 @@ mod locks;
 mod membership;
 mod mesh;
 mod network;
+mod nfs;
 mod observe;
 mod operator;
 mod page;

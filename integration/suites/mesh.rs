@@ -5,7 +5,7 @@
 
 mod corpus;
 mod data;
-mod disks;
+pub(crate) mod disks;
 mod faults;
 mod health;
 mod homes;

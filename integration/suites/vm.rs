@@ -1,5 +1,5 @@
 //! Runs other suites in virtual machines with `xtask vm`: the runtime suite on pure cgroup v2 with
-//! Linux 6.1, the systemd suite, and the AppArmor and SELinux suites.
+//! Linux 6.1, the systemd suite, and the suites for AppArmor, SELinux and NFS.
 //!
 //! The VM's kernel lacks some features. The runtime must report each with a clear error.
 
@@ -94,12 +94,16 @@ fn scopes_and_checkpoints_work_under_a_running_systemd() {
     assert!(outcome.stdout.contains("test result: ok. 8 passed"), "{}", outcome.stdout);
 }
 
-fn labels(module: &str, tests: usize) {
+/// Runs this program's `tests` tests that `filter` selects, in the VM that `flags` describe.
+fn inside(flags: &[&str], filter: &[&str], tests: usize) {
     let _some = CORES.read().unwrap_or_else(PoisonError::into_inner);
     let outcome = Cmd::new(env!("CARGO"))
-        .args(["run", "-q", "-p", "xtask", "--", "vm", "--lsm", module, "--"])
+        .args(["run", "-q", "-p", "xtask", "--", "vm"])
+        .args(flags)
+        .arg("--")
         .arg(std::env::current_exe().expect("/proc is mounted"))
-        .args(["--ignored", "--test-threads", "1", &format!("{module}::")])
+        .args(["--include-ignored", "--test-threads", "1"])
+        .args(filter)
         .folder(Path::new(env!("CARGO_MANIFEST_DIR")))
         .env("SHOAL_BIN_DIR", binaries::folder())
         .deadline(DEADLINE)
@@ -111,29 +115,24 @@ fn labels(module: &str, tests: usize) {
 
 #[test]
 fn containers_are_confined_by_apparmor() {
-    labels("apparmor", 3);
+    inside(&["--lsm", "apparmor"], &["labels::apparmor::"], 3);
 }
 
 #[test]
 fn containers_are_kept_apart_by_selinux() {
-    labels("selinux", 2);
+    inside(&["--lsm", "selinux"], &["labels::selinux::"], 2);
 }
 
 #[test]
 fn oom_protection_and_health_check_cleanup_work_on_pure_cgroup_v2() {
-    let _some = CORES.read().unwrap_or_else(PoisonError::into_inner);
-    // This test does not need AppArmor. It passes `--lsm apparmor` only because the VM selected by
-    // that option supports the file system that containers need for their root directories.
-    let outcome = Cmd::new(env!("CARGO"))
-        .args(["run", "-q", "-p", "xtask", "--", "vm", "--lsm", "apparmor", "--"])
-        .arg(std::env::current_exe().expect("/proc is mounted"))
-        .args(["--include-ignored", "--exact", "engine::limits::monitor_and_node_survive_memory_exhaustion"])
-        .arg("engine::probes::children_of_a_health_check_do_not_outlive_it")
-        .folder(Path::new(env!("CARGO_MANIFEST_DIR")))
-        .env("SHOAL_BIN_DIR", binaries::folder())
-        .deadline(DEADLINE)
-        .run();
-    assert!(!outcome.stdout.contains(testkit::SKIP_MARKER), "{}", outcome.stdout);
-    assert!(outcome.status.success(), "{}\n{}", outcome.stdout, outcome.stderr);
-    assert!(outcome.stdout.contains("test result: ok. 2 passed"), "{}", outcome.stdout);
+    let tests = [
+        "engine::limits::monitor_and_node_survive_memory_exhaustion",
+        "engine::probes::children_of_a_health_check_do_not_outlive_it",
+    ];
+    inside(&["--drivers"], &tests, 2);
+}
+
+#[test]
+fn services_use_volumes_on_an_nfs_server() {
+    inside(&["--drivers"], &["nfs::"], 1);
 }

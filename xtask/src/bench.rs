@@ -14,6 +14,7 @@ mod processor;
 mod proxy;
 mod runtime;
 mod services;
+mod volumes;
 mod youki;
 
 pub(crate) use measured::{MEASURED, measured};
@@ -34,9 +35,10 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
         Some("network") => network::run(&args[1..]),
         Some("wake") => services::wake::run(&args[1..]),
         Some("services") => services::run(&args[1..]),
+        Some("volumes") => volumes::run(&args[1..]),
         Some("catalog") => catalog::run(&args[1..]),
         _ => Err("bench takes one of: runtime image engine compose api build mesh proxy observe network services \
-                  wake catalog"
+                  wake catalog volumes"
             .into()),
     }
 }

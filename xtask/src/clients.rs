@@ -24,6 +24,7 @@ const TRAEFIK: &str = "traefik=3.7.1";
 const CADDY: &str = "caddy=2.11.2";
 /// Debian builds Prometheus without `consul_sd`.
 const PROMETHEUS_WITH_CONSUL: &str = "prometheus=2.34";
+const SEAWEEDFS: &str = "seaweedfs=4.18";
 const NODE: &str = "nodejs=22.22.3";
 
 /// Packages of Debian forky. Debian 12 has only Prometheus 2. The last one holds the test data of
@@ -88,6 +89,7 @@ pub(crate) fn install() -> Result<()> {
     mail_server()?;
     link("consul", &consul()?)?;
     pip("patroni", PATRONI)?;
+    link("restic", &restic()?)?;
     if find("micromamba").is_none() {
         println!("clients: docker compose, Traefik and Node.js are not installed, because they need micromamba");
         return Ok(());
@@ -95,6 +97,7 @@ pub(crate) fn install() -> Result<()> {
     link("docker-compose", &docker_compose()?)?;
     link("traefik", &program("traefik", TRAEFIK)?)?;
     program("prometheus", PROMETHEUS_WITH_CONSUL)?;
+    link("weed", &program("weed", SEAWEEDFS)?)?;
     page_packages()?;
     let libraries = npm("javascript", &[&["--before", NODE_LIBRARIES_DATE], NODE_LIBRARIES].concat())?;
     link("devcontainer", &libraries.join(".bin/devcontainer"))
@@ -125,6 +128,11 @@ pub(crate) fn monitoring() -> Result<PathBuf> {
 /// Installs Consul 1.8.7, the last version that Debian built, and returns its path.
 pub(crate) fn consul() -> Result<PathBuf> {
     Ok(debian("bullseye", "consul", &["consul"])?.join("usr/bin/consul"))
+}
+
+/// Installs restic and returns its path.
+pub(crate) fn restic() -> Result<PathBuf> {
+    Ok(debian("forky", "restic", &["restic"])?.join("usr/bin/restic"))
 }
 
 /// Installs aiosmtpd, and returns the folder for `PYTHONPATH`.

@@ -111,6 +111,13 @@ pub(crate) const COUNTS: &[Count] = &[
         variable: Some("SHOAL_DATA_ROUNDS"),
     },
     Count {
+        name: "snapshots",
+        round: "backups of PostgreSQL under pgbench, on ext4 and on XFS; each must recover with all earlier commits",
+        ci: 1,
+        soak: 30,
+        variable: Some("SHOAL_SNAPSHOTS"),
+    },
+    Count {
         name: "operator",
         round: "pairs of faults and commands on three hosts with PostgreSQL and a web service (--seed S, --from STEP)",
         ci: 2,

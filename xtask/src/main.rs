@@ -11,6 +11,7 @@ mod counts;
 mod dist;
 mod fuzz;
 mod measure;
+mod older;
 mod shell;
 mod soak;
 mod suite;
@@ -29,7 +30,8 @@ const HELP: &str = "cargo xtask COMMAND
   ci [--quick]          format, lints, build, every test, the demo; --quick: only what needs no root
   demo [--keep]         run the demo
   bench NAME [--json F] runtime | image | engine | compose | api | build | mesh | proxy | observe | network |
-                        services | wake | catalog, against other tools
+                        services | wake | catalog | volumes, against other tools
+                        (volumes: --only move|backup, --megabytes N, --rounds N, --older FOLDER)
                         (runtime: --view v1|v2|vm, --vm adds a virtual machine, --build-youki)
                         (engine run|ps|data and image pull|mount|unpack|serve run one part;
                         SHOAL_BASELINE=DIR adds an older build to runtime, engine, observe and services)
@@ -50,7 +52,7 @@ const HELP: &str = "cargo xtask COMMAND
                         a bug and show the checkers' reports; --figures [N]: mesh benchmark results;
                         --scale N: the cost for one of N nodes
   fuzz [NAME --seconds N --seed S]  mutate the seeds in tests/fuzz/corpus/NAME
-  vm [--systemd] -- CMD a command in a small virtual machine with pure cgroup v2 (--lsm apparmor|selinux: enable that security module)
+  vm [--systemd] -- CMD a command in a small virtual machine with pure cgroup v2 (--lsm apparmor|selinux: enable that security module; --drivers: load kernel modules)
   measure               sizes of files and functions, documentation, unsafe blocks
   ui                    renew the libraries of the web page in api/web/page/vendor
   dist [--fast]         build a tarball and a Debian package in dist/ (--fast: minimal compression)

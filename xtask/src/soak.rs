@@ -8,10 +8,10 @@ mod runtime;
 mod sim;
 
 use crate::counts::{self, COUNTS};
+use crate::older::{UPGRADE_FROM, build_commit};
 use crate::shell::{self, Result};
 use crate::suite;
 use crate::view::View;
-use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
@@ -46,6 +46,7 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
         "django" => django(number),
         "kills" => load(0, number),
         "data" => data(number, args),
+        "snapshots" => case("snapshots_under_pgbench", "SHOAL_SNAPSHOTS", number),
         "operator" => operator(number, given("--seed")?, given("--from")?),
         "patroni" => patroni(number, given("--seed")?),
         "compose" => compose(number, given("--seed")?, given("--from")?, args),
@@ -239,15 +240,12 @@ fn wireguard(rounds: u32) -> Result<()> {
     })
 }
 
-/// The version that `soak upgrade` starts from by default.
-const UPGRADE_FROM: &str = "e4b5ce05";
-
 /// Tests meshes that mix the current programs with older ones. `SHOAL_OLDER` may name the folder of
 /// the older programs. Otherwise they are built from `--from COMMIT`.
 fn upgrade(rounds: u32, args: &[String]) -> Result<()> {
     let older = match std::env::var_os("SHOAL_OLDER") {
         Some(folder) => folder.into(),
-        None => build_commit(crate::bench::value(args, "--from").unwrap_or(UPGRADE_FROM))?,
+        None => build_commit(crate::bench::value(args, "--from").unwrap_or(UPGRADE_FROM), false)?,
     };
     for _ in 0..rounds {
         let mut command = Command::new(suite::binary("suites")?);
@@ -256,20 +254,6 @@ fn upgrade(rounds: u32, args: &[String]) -> Result<()> {
         shell::status(command)?;
     }
     Ok(())
-}
-
-/// Builds the programs of `commit` below `target/older`, and returns their folder.
-fn build_commit(commit: &str) -> Result<PathBuf> {
-    const EXPORT: &str = r#"mkdir -p "$0"; git archive --output "$0/source.tar" "$1"; tar -C "$0" -xf "$0/source.tar""#;
-    let folder = shell::target().join("older").join(commit);
-    shell::run("sh", &["-ec", EXPORT, &folder.to_string_lossy(), commit])?;
-    // Versions with the profile `lean` link the runtime and the monitor through their own xtask.
-    let has_lean = std::fs::read_to_string(folder.join("Cargo.toml")).is_ok_and(|text| text.contains("[profile.lean]"));
-    let mut build = shell::cargo_command();
-    build.args(if has_lean { &["xtask", "build", "--debug"][..] } else { &["build"] });
-    build.current_dir(&folder).env_remove("CARGO_TARGET_DIR").env_remove("SHOAL_BIN_DIR");
-    shell::status(build)?;
-    Ok(folder.join("target/debug"))
 }
 
 /// Runs the mesh load test with `requests` requests, then the node failure test with `kills` kills.

@@ -1,7 +1,8 @@
 //! Runs a command in a small cgroup v2 VM that mounts the host's file system read-only.
 //!
 //! The default is user-mode-linux, which boots in seconds and can enable AppArmor or SELinux
-//! (`--lsm`). With `--systemd`, QEMU emulates Debian's cloud kernel with systemd as PID 1.
+//! (`--lsm`) and load kernel modules (`--drivers`, or with `--lsm`).
+//! With `--systemd`, QEMU emulates Debian's cloud kernel with systemd as PID 1.
 
 mod archive;
 mod systemd;
@@ -9,11 +10,13 @@ mod uml;
 
 use crate::shell::Result;
 
-const USAGE: &str = "usage: cargo xtask vm [--systemd | --lsm apparmor|selinux] -- COMMAND…";
+const USAGE: &str = "usage: cargo xtask vm [--systemd | --drivers | --lsm apparmor|selinux] -- COMMAND…";
 
 /// Runs the command after `--` in the VM, and fails if the command fails.
 pub(crate) fn run(args: &[String]) -> Result<()> {
+    let drivers = args.first().is_some_and(|flag| ["--drivers", "--lsm"].contains(&flag.as_str()));
     let (systemd, module, rest) = match args {
+        [flag, rest @ ..] if flag == "--drivers" => (false, None, rest),
         [flag, rest @ ..] if flag == "--systemd" => (true, None, rest),
         [flag, module, rest @ ..] if flag == "--lsm" => (false, Some(uml::Module::parse(module).ok_or(USAGE)?), rest),
         _ => (false, None, args),
@@ -24,7 +27,7 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
     };
     let folder = Folder::make()?;
     let line = line(command);
-    if systemd { systemd::boot(&folder.0, &line) } else { uml::boot(&folder.0, &line, module) }
+    if systemd { systemd::boot(&folder.0, &line) } else { uml::boot(&folder.0, &line, module, drivers) }
 }
 
 /// The temporary directory of one VM run, removed on drop.

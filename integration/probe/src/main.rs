@@ -5,6 +5,7 @@
 
 mod attack;
 mod floor;
+mod mapped;
 mod report;
 mod serve;
 mod store;
@@ -30,11 +31,12 @@ fn main() -> ExitCode {
         Some("open") => attack::open(&rest),
         Some("serve") => serve::run(&rest),
         Some("store") => store::run(&rest),
+        Some("mapped") => mapped::run(&rest),
         Some("floor") => floor::run(&rest),
         Some("notify") => notify(&rest),
         _ => {
             eprintln!(
-                "probe: report [SECTION…] | syscalls FIRST LAST | true | exit N | pause | signals | hog MIB | forks N | write-exe PID | peek [WORD] | swap A B | open PATH… | floor ROOTFS PROGRAM… | serve PORT | store FILE PORT | notify LINE…"
+                "probe: report [SECTION…] | syscalls FIRST LAST | true | exit N | pause | signals | hog MIB | forks N | write-exe PID | peek [WORD] | swap A B | open PATH… | floor ROOTFS PROGRAM… | serve PORT | store FILE PORT | mapped FILE… | notify LINE…"
             );
             ExitCode::from(2)
         }

@@ -66,8 +66,14 @@ impl Host {
     /// Puts the host's `data` folder on its own disk of `mebibytes` MiB. The host's commands then
     /// run in a private mount namespace, with `/` as their working directory.
     #[must_use]
-    pub fn with_disk(mut self, mebibytes: u64) -> Self {
-        let disk = Disk::new(&self.root().join("data"), mebibytes);
+    pub fn with_disk(self, mebibytes: u64) -> Self {
+        self.with_disk_from(|path| Disk::new(path, mebibytes))
+    }
+
+    /// Like [`Self::with_disk`], with the disk that `create` mounts at the given path.
+    #[must_use]
+    pub fn with_disk_from(mut self, create: impl FnOnce(&Path) -> Disk) -> Self {
+        let disk = create(&self.root().join("data"));
         self.machine = Some(Machine { boot: Mutex::new(Boot::new(self.root())), disk });
         self
     }

@@ -36,7 +36,7 @@ impl Place {
         if !user.can_execute(&shoal) {
             // The unprivileged test user cannot execute the binaries in the build directory, so
             // copy them into the test host's directory.
-            for name in ["shoal", "shoal-full", "shoal-monitor", "shoal-runtime"] {
+            for name in ["shoal", "shoal-full", "shoal-monitor", "shoal-runtime", "shoal-backup"] {
                 let _ = std::fs::copy(binaries::built(name), host.root().join(name)).expect("copied");
             }
             shoal = host.root().join("shoal");
@@ -90,6 +90,26 @@ impl Drop for Place {
             let _ = nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::Signal::SIGKILL);
         }
     }
+}
+
+#[test]
+fn a_backup_keeps_the_files_of_subordinate_users() {
+    let place = Place::new("rl-backup");
+    let script = "echo kept >/v/f; chown 77:78 /v/f; chmod 600 /v/f";
+    let _ = place.ok(&["run", "--rm", "--network", "none", "-v", "data:/v", IMAGE, "sh", "-c", script]);
+    let policy = format!(r#"shoal.backup={{"schedule":"1s","to":["{}/repo"]}}"#, place.host.root().display());
+    let run = ["run", "-d", "--name", "db", "--network", "none", "-v", "data:/v", "--annotation", &policy];
+    let _ = place.ok(&[&run[..], &[IMAGE, "sleep", "1000"]].concat());
+    // Without a delegated cgroup, only the volumes of stopped containers can be backed up.
+    let has_outcome = |report: &String| report.contains("last succeeded") || report.contains("freezer");
+    eventually("a backup", PATIENCE, || Some(place.run(&["system", "doctor"]).stdout).filter(has_outcome));
+    let _ = place.ok(&["kill", "db"]);
+    let _ = place.ok(&["wait", "db"]);
+    let _ = place.ok(&["volume", "backup", "data"]);
+    let _ = place.ok(&["volume", "restore", "data", "--as", "copy"]);
+    let read =
+        ["run", "--rm", "--network", "none", "-v", "copy:/v", IMAGE, "sh", "-c", "stat -c %u:%g:%a /v/f; cat /v/f"];
+    assert_eq!(place.ok(&read), "77:78:600\nkept");
 }
 
 #[test]

@@ -41,7 +41,8 @@ pub(crate) fn are_as_described(node: &Node) {
             ["/v1/mirrors/{name}", "/v1/jobs/{name}", "/v1/http-routes/{name}", "/v1/images/pin", "/v1/events"];
         let upgrades = !calls["get"]["responses"]["101"].is_null();
         let needs_stack = pattern == "/v1/stacks/{name}/releases";
-        if calls["get"].is_null() || upgrades || needs_stack || skipped.contains(&pattern.as_str()) {
+        let needs_job = pattern.starts_with("/v1/volume-backups/jobs/");
+        if calls["get"].is_null() || upgrades || needs_stack || needs_job || skipped.contains(&pattern.as_str()) {
             continue;
         }
         if pattern == "/v1/consistent-kv" {

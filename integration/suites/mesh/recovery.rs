@@ -127,19 +127,62 @@ fn a_move_that_cannot_succeed_stops_nothing() {
 }
 
 #[test]
-fn a_failed_move_lets_the_replica_run_at_its_source() {
+fn a_failed_move_never_stops_the_replica() {
     let mesh = Mesh::with(&[&[], &[]]);
     let [home, target] = &mesh.nodes[..] else { panic!("two nodes") };
     create_database(home);
-    // The target cannot open the file that receives the copy.
-    fs::create_dir_all(target.host.root().join("data/volumes/.part-data")).expect("the folder is writable");
+    let running = container(home);
+    // The target cannot create the folder that receives the copy.
+    fs::create_dir_all(target.host.root().join("data/volumes")).expect("the folder is writable");
+    fs::write(target.host.root().join("data/volumes/.mirrors"), "").expect("the folder is writable");
     let late = shoal(home, "node drain --move-volumes --wait-timeout 3s n1").deadline(PATIENCE).run().expect_code(4);
     expect_text(&late.stderr, "service db will be unavailable");
     let failed = shoal(home, "node drain --move-volumes n1").run().expect_code(1);
-    expect_text(&failed.stderr, "db.1 is down");
+    expect_text(&failed.stderr, "db.1 keeps running");
     expect_text(&failed.stderr, "failed to move volume data from n1 to n2");
-    assert_ne!(shoal(target, "images -q").ok().trim(), "", "the image is fetched before the copy");
+    assert_ne!(shoal(target, "images -q").ok().trim(), "", "the image is fetched during the copy");
+    assert_eq!(container(home), running);
     assert_eq!(files(home), ROW);
+}
+
+#[test]
+fn a_replica_runs_while_its_volume_is_copied_and_a_cancelled_drain_cleans_up() {
+    let mesh = Mesh::with(&[&[], &[]]);
+    let [home, target] = &mesh.nodes[..] else { panic!("two nodes") };
+    create_database(home);
+    let running = container(home).expect("the database runs");
+    let mirrors = target.host.root().join("data/volumes/.mirrors");
+    let count = || fs::read_dir(&mirrors).map_or(0, Iterator::count);
+    // The node cannot open a volume while it is locked, so the move stays in its first phase.
+    let folder = home.host.root().join("data/volumes/data");
+    let lock = fs::File::create(folder.join("reading")).expect("the folder is writable");
+    lock.lock().expect("no transfer runs");
+    let waits = shoal(home, "node drain --move-volumes --wait-timeout 1s n1").deadline(PATIENCE).run().expect_code(4);
+    expect_text(&waits.stderr, "db.1 keeps running while volume data is copied");
+    let _ = home.shoal(["exec", &running, "touch", "/data/second"]).ok();
+    // An active node finishes the pass, but does not stop the replica.
+    let _ = shoal(home, "node activate n1").ok();
+    drop(lock);
+    eventually("the copy has arrived", PATIENCE, || (count() == 1).then_some(()));
+    eventually("the copy is removed", PATIENCE, || (count() == 0).then_some(()));
+    assert_eq!(container(home).as_ref(), Some(&running));
+
+    let _ = shoal(home, "node drain --move-volumes --wait n1").deadline(PATIENCE).ok();
+    assert_eq!((files(target), count()), (format!("{ROW}\nsecond"), 0));
+}
+
+#[test]
+#[ignore = "needs the binaries of an older version"]
+fn an_older_node_receives_and_sends_a_volume() {
+    let old = std::env::var_os("SHOAL_OLDER").expect("SHOAL_OLDER is the folder of the older binaries");
+    let mesh = Mesh::of(vec![(Host::new("node"), &[]), (Host::new("node").with_binaries(old.as_ref()), &[])]);
+    let [new, older] = &mesh.nodes[..] else { panic!("two nodes") };
+    create_database(new);
+    for (from, to) in [(new, older), (older, new)] {
+        let _ = shoal(new, "node drain --move-volumes").arg(&from.name).ok();
+        assert_eq!(files(to), ROW);
+        let _ = shoal(new, "node activate").arg(&from.name).ok();
+    }
 }
 
 #[test]

@@ -64,7 +64,7 @@ fn a_volume_is_kept_copied_and_moved_with_its_service() {
     std::thread::scope(|scope| {
         let moving = scope.spawn(|| other.shoal(drain).deadline(Duration::from_secs(60)).run());
         eventually("the data moves", PATIENCE, || {
-            let part = mesh.nodes.iter().any(|node| node.host.root().join("data/volumes/.part-data").exists());
+            let part = mesh.nodes.iter().any(|node| node.host.root().join("data/volumes/.mirrors").exists());
             // On a fast machine, the move can finish before the test sees the partial copy. Stop
             // waiting in that case too; a finished move leaves a `data.moved-*` volume on the
             // source node.

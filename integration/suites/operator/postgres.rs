@@ -25,7 +25,7 @@ home=$(ls -d /usr/lib/postgresql/*/bin/postgres | tail -1); home=${home%/bin/pos
 [ -n "$home" ] || { echo 'PostgreSQL is not installed; run: apt-get install postgresql' >&2; exit 1; }
 programs="$home/bin/postgres $home/bin/initdb $home/bin/pg_isready"
 libraries=$(ldd $programs | grep -o '/[^ ]* (' | tr -d '(' | sort -u)
-cp -rL --parents $programs $libraries $home/lib/plpgsql.so $home/lib/dict_snowball.so \
+cp -rL --parents $programs $libraries $home/lib/plpgsql.so $home/lib/dict_snowball.so $home/lib/amcheck.so \
     /usr/share/postgresql/${home##*/} /usr/share/zoneinfo/UTC "$1"
 mkdir "$1/usr/bin"; ln -s $programs "$1/usr/bin"
 install -d -o 1000 -g 1000 "$1/data"; chmod 755 "$1"

@@ -4,7 +4,7 @@
 //! time of the whole machine.
 
 mod churn;
-mod cluster;
+pub(super) mod cluster;
 mod cost;
 mod power;
 mod swarm;
@@ -95,7 +95,7 @@ impl Options {
 }
 
 /// Returns the comma-separated names after `option`, which must be among `known`.
-fn names<'a>(args: &'a [String], option: &str, known: &[&str]) -> Result<Vec<&'a str>> {
+pub(super) fn names<'a>(args: &'a [String], option: &str, known: &[&str]) -> Result<Vec<&'a str>> {
     let names: Vec<&str> = super::value(args, option).into_iter().flat_map(|list| list.split(',')).collect();
     match names.iter().find(|name| !known.contains(name)) {
         Some(name) => Err(format!("unknown name `{name}`; {option} takes {}", known.join(", "))),

@@ -11,6 +11,12 @@ use std::process::{Command, Stdio};
 /// VM memory, kept small because container tests need little.
 const MEMORY: &str = "mem=1024M";
 
+/// Shell commands that give the kernel a modprobe which finds Debian's modules for it.
+const DRIVERS: &str = r#"mkdir -p /run/uml/lib && ln -s /usr/lib/uml/modules /run/uml/lib/modules
+printf '#!/bin/sh\nexec /sbin/modprobe -C /dev/null -d /run/uml "$@"\n' > /run/uml/modprobe && chmod +x /run/uml/modprobe
+echo /run/uml/modprobe > /proc/sys/kernel/modprobe
+/run/uml/modprobe overlay"#;
+
 /// The Linux security module to enable in the VM.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Module {
@@ -47,9 +53,9 @@ impl Module {
 
 /// Boots the VM and runs the shell command `line`. Fails if the command fails.
 ///
-/// With `module`, enables that security module and loads overlayfs so that containers can use
-/// images.
-pub(super) fn boot(folder: &Path, line: &str, module: Option<Module>) -> Result<()> {
+/// With `module`, enables that security module. With `drivers`, the kernel loads its modules on
+/// demand, so that containers can use images, networks and NFS.
+pub(super) fn boot(folder: &Path, line: &str, module: Option<Module>, drivers: bool) -> Result<()> {
     let kernel = ["/usr/bin/linux.uml", "/usr/bin/linux"]
         .into_iter()
         .find(|path| fs::metadata(path).is_ok())
@@ -73,6 +79,7 @@ for c in $(cat /sys/fs/cgroup/cgroup.controllers); do echo +$c > /sys/fs/cgroup/
 mkdir -p /dev/shm /dev/pts; mount -t tmpfs shm /dev/shm; mount -t devpts -o newinstance,ptmxmode=0666 pts /dev/pts
 ip link set lo up
 {confined}
+{drivers}
 cd {top}
 {line} </dev/null
 echo $? > /mnt/status
@@ -82,10 +89,8 @@ halt -f -p || poweroff -f
         path = std::env::var("PATH").unwrap_or_default(),
         folder = folder.display(),
         top = shell::top().display(),
-        confined = module.map_or_else(String::new, |module| format!(
-            "{}\ninsmod /usr/lib/uml/modules/$(uname -r)/kernel/fs/overlayfs/overlay.ko",
-            module.mounts()
-        )),
+        confined = module.map_or("", Module::mounts),
+        drivers = if drivers { DRIVERS } else { "" },
     );
     fs::write(&init, script).map_err(|error| format!("write {}: {error}", init.display()))?;
     fs::set_permissions(&init, fs::Permissions::from_mode(0o755))

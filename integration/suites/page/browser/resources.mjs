@@ -13,7 +13,7 @@ const COMPOSE = `services:
     deploy: {update_config: {monitor: 100ms}}
     volumes: [data:/data]
     secrets: [password]
-    x-mesh: {routes: [{host: store.localhost, port: 8000}]}
+    x-mesh: {routes: [{host: store.localhost, port: 8000}], backup: "@yearly"}
 volumes: {data: {}}
 secrets: {password: {file: ./private/password.txt}}
 `;
@@ -25,7 +25,7 @@ export const RESOURCE_VIEWS = [
   ["/routes", "Routes", "store_app:8000"],
   ["/certificates", "Certificates", "store.localhost"],
   ["/networks", "Networks", "store_default"],
-  ["/volumes", "Volumes", "store_data"],
+  ["/volumes", "Volumes", /store_data.*never\s*to mesh/s],
   ["/secrets", "Secrets and configs", "store_password"],
 ];
 

@@ -23,7 +23,7 @@ const CONNECT_WITHIN: Duration = Duration::from_millis(250);
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 
 /// A way to run the services, with the path of its command line program.
-pub(super) enum Contender {
+pub(crate) enum Contender {
     Mesh(PathBuf),
     /// `shoal run` on hosts without a node.
     Plain(PathBuf),
@@ -31,17 +31,17 @@ pub(super) enum Contender {
 }
 
 /// The hosts of one contender. Their processes, containers and files are removed on drop.
-pub(super) struct Cluster<'a> {
+pub(crate) struct Cluster<'a> {
     contender: &'a Contender,
     /// The first host is the client.
-    pub(super) rig: Rig,
+    pub(crate) rig: Rig,
     /// The number of hosts that have power, without the client.
     live: usize,
 }
 
 impl<'a> Cluster<'a> {
     /// Starts `contender` on `count` hosts that all have the image.
-    pub(super) fn new(contender: &'a Contender, count: u16) -> Result<Self> {
+    pub(crate) fn new(contender: &'a Contender, count: u16) -> Result<Self> {
         Self::with_config(contender, count, "")
     }
 
@@ -82,7 +82,7 @@ impl<'a> Cluster<'a> {
     }
 
     /// Returns the hosts that have power, without the client.
-    pub(super) fn nodes(&self) -> &[Node] {
+    pub(crate) fn nodes(&self) -> &[Node] {
         &self.rig.nodes[1..=self.live]
     }
 

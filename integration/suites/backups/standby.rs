@@ -1,0 +1,149 @@
+//! Standby copies on three nodes: their promotion, and the return of the former home.
+
+use crate::mesh::disks::api;
+use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE};
+use integration::{eventually, soon};
+use std::time::{SystemTime, UNIX_EPOCH};
+
+fn container(node: &Node) -> Option<String> {
+    let ids = node.shoal(["ps", "-q", "--filter", "label=shoal.service=db"]).run().stdout;
+    ids.split_whitespace().next().map(str::to_owned)
+}
+
+/// Runs a shell command in the node's replica.
+fn inside(node: &Node, script: &str) -> Option<String> {
+    let ran = node.shoal(["exec", &container(node)?, "sh", "-c", script]).run();
+    ran.status.success().then_some(ran.stdout)
+}
+
+fn explained(node: &Node) -> String {
+    node.shoal(["service", "explain", "db"]).run().stdout + &node.shoal(["volume", "ls"]).run().stdout
+}
+
+/// Returns the node with the standby copy of `data`, once the copy has all writes up to now.
+fn renewed<'a>(mesh: &'a Mesh, home: &Node) -> &'a Node {
+    let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).expect("it is after 1970").as_millis();
+    let name = soon(PATIENCE, || {
+        let view = api(home, "volumes");
+        let standby = &view["volumes"]
+            .as_array()?
+            .iter()
+            .find(|volume| volume["name"] == "data" && volume["node_name"] == *home.name)?["standby"];
+        (u128::from(standby["as_of_ms"].as_u64()?) > now_ms).then(|| standby["node"].clone())
+    });
+    let name = name.unwrap_or_else(|| panic!("the standby is not renewed: {}", explained(home)));
+    mesh.nodes.iter().find(|node| name == *node.name).expect("a node of the mesh")
+}
+
+/// Creates a service with two volumes and writes to both. Returns its home and its standby's node.
+fn service<'a>(mesh: &'a Mesh, flags: &str) -> (&'a Node, &'a Node) {
+    let words = format!(
+        "service create --name db --detach --stop-grace-period 100ms --standby-every 1s --mount \
+         type=volume,source=data,target=/data --mount type=volume,source=log,target=/log {flags} {IMAGE} sleep 1000"
+    );
+    let _ = mesh.nodes[0].shoal(words.split_whitespace()).ok();
+    let write = |node: &&Node| inside(node, "echo row > /data/rows; echo line > /log/lines").is_some();
+    let home = eventually("the replica runs", PATIENCE, || mesh.nodes.iter().find(write));
+    let holder = renewed(mesh, home);
+    let has_image = || holder.shoal(["images", "-q"]).ok().lines().next().map(drop);
+    eventually("the standby's node has the image", PATIENCE, has_image);
+    (home, holder)
+}
+
+fn serves_the_copy(node: &Node) {
+    let read = soon(PATIENCE, || inside(node, "cat /data/rows /log/lines"));
+    assert_eq!(read.as_deref(), Some("row\nline\n"), "{}", explained(node));
+}
+
+/// Waits until the former home has renamed `data`, and returns the new name.
+fn kept_aside(home: &Node) -> String {
+    eventually("the former home renames its volume", PATIENCE, || {
+        home.shoal(["volume", "ls", "-q"])
+            .ok()
+            .lines()
+            .find(|name| name.starts_with("data.superseded-"))
+            .map(str::to_owned)
+    })
+}
+
+#[test]
+fn a_promoted_standby_serves_and_the_returning_home_only_keeps_its_data() {
+    let mesh = Mesh::new();
+    let (home, holder) = service(&mesh, "");
+    let listed = holder.shoal(["volume", "ls"]).ok();
+    assert!(listed.contains("STANDBY") && listed.contains(&format!("{}, ", holder.name)), "{listed}");
+    let refused = holder.shoal(["volume", "promote", "--force", "data"]).run().expect_failure();
+    assert!(refused.stderr.contains(&format!("drain --move-volumes {}", home.name)), "{}", refused.stderr);
+
+    mesh.lan.cable(home.plug, false);
+    inside(home, "echo lost >> /data/rows").expect("the replica runs on");
+    home.kill();
+    let third = mesh.nodes.iter().find(|node| node.name != home.name && node.name != holder.name).expect("three nodes");
+    for node in [holder, third] {
+        eventually("the hint appears", PATIENCE, || explained(node).contains("shoal volume promote").then_some(()));
+    }
+    let prompt = eventually("the command asks", PATIENCE, || {
+        Some(third.shoal(["volume", "promote", "log"]).run().expect_failure().stderr)
+            .filter(|text| text.contains("--force"))
+    });
+    assert!(prompt.contains("gives up the writes from") && container(holder).is_none(), "{prompt}");
+    let promoted = eventually("the command promotes", PATIENCE, || {
+        Some(third.shoal(["volume", "promote", "--force", "log"]).run()).filter(|ran| ran.status.success())
+    });
+    assert_eq!(promoted.stdout, format!("{0}:data\n{0}:log\n", holder.name));
+    serves_the_copy(holder);
+    assert!(third.shoal(["volume", "promote", "--force", "log"]).run().stderr.contains("nothing was changed"));
+
+    // The home boots with its old table, and reaches no other node.
+    home.up(None);
+    let waits = soon(PATIENCE, || {
+        assert_eq!(container(home), None, "the former home serves its old data");
+        explained(home).contains("confirms that it has the current data").then_some(())
+    });
+    assert!(waits.is_some(), "{}", explained(home));
+    mesh.lan.cable(home.plug, true);
+    let kept = kept_aside(home);
+    assert_eq!(container(home), None);
+    assert_eq!(renewed(&mesh, holder).name, third.name);
+
+    let _ = holder.shoal(["service", "rm", "db"]).ok();
+    let _ = home.shoal(["volume", "prune", "--services", "--force"]).run();
+    let folder = home.shoal(["volume", "inspect", "--format", "{{.Mountpoint}}", &kept]).ok();
+    assert_eq!(std::fs::read_to_string(format!("{}/rows", folder.trim())).expect("it is kept"), "row\nlost\n");
+    assert!(home.shoal(["volume", "ls"]).ok().contains("this is the old data"));
+}
+
+#[test]
+fn a_standby_takes_over_by_itself_after_the_lease_has_ended() {
+    let mesh = Mesh::new();
+    let (home, holder) = service(&mesh, "--partition single --lease 6s --standby-max-loss 2m");
+    mesh.lan.cable(home.plug, false);
+    serves_the_copy(holder);
+    assert_eq!(container(home), None, "two replicas run");
+    mesh.lan.cable(home.plug, true);
+    kept_aside(home);
+    assert_eq!(container(home), None);
+}
+
+#[test]
+fn a_standby_survives_an_outdated_home_and_follows_a_drain() {
+    let mesh = Mesh::new();
+    let (home, holder) = service(&mesh, "");
+    let mirrors =
+        |node: &Node| std::fs::read_dir(node.host.root().join("data/volumes/.mirrors")).map_or(0, Iterator::count);
+    let _ = holder.shoal(["node", "drain", "--move-volumes", &home.name]).ok();
+    serves_the_copy(holder);
+    let third = renewed(&mesh, holder);
+    assert_ne!(third.name, home.name);
+
+    // Without its mark, the volume looks like one from a disk image that predates the standby.
+    eventually("the renewal is refused", PATIENCE, || {
+        let _ = std::fs::remove_file(holder.host.root().join("data/volumes/data/standby"));
+        explained(holder).contains("older than its standby").then_some(())
+    });
+    assert_eq!(mirrors(third), 1);
+    let replica = container(holder);
+    let _ = holder.shoal(["service", "update", "--detach", "--standby-every", "0s", "db"]).ok();
+    eventually("all copies are removed", PATIENCE, || mesh.nodes.iter().all(|node| mirrors(node) == 0).then_some(()));
+    assert_eq!(container(holder), replica);
+}

@@ -1,0 +1,167 @@
+//! Nodes as stores of backups: their choice, their faults, the mesh's key, and restores.
+
+use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE};
+use integration::{Cmd, Disk, Host, Scratch, eventually};
+use std::fs;
+use std::path::{Path, PathBuf};
+
+fn shoal(node: &Node, line: &str) -> Cmd {
+    node.shoal(line.split(' ')).deadline(3 * PATIENCE)
+}
+
+/// Runs a command, checks its success, and returns its messages.
+fn messages(node: &Node, line: &str, succeeds: bool) -> String {
+    let output = shoal(node, line).run();
+    assert_eq!(output.status.success(), succeeds, "{line}: {}", output.stderr);
+    output.stderr
+}
+
+#[track_caller]
+fn has(text: &str, part: &str) {
+    assert!(text.contains(part), "{part:?} is not in: {text}");
+}
+
+fn restic(repository: &Path, key: &str) -> Cmd {
+    let program = Cmd::new(integration::binaries::clients_folder().join("bin/restic"));
+    program.args(["--no-cache", "-r"]).arg(repository).env("RESTIC_PASSWORD", key).deadline(2 * PATIENCE)
+}
+
+fn store(node: &Node) -> PathBuf {
+    node.host.root().join("data/backup-store")
+}
+
+fn in_replica(node: &Node, script: &str) -> Option<String> {
+    let id = shoal(node, "ps -q --filter label=shoal.service=db").ok();
+    let output = node.shoal(["exec", id.split_whitespace().next()?, "sh", "-c", script]).run();
+    output.status.success().then_some(output.stdout)
+}
+
+/// Changes a byte in the middle of the largest pack.
+fn damage(repository: &Path) {
+    let entries = |folder: PathBuf| fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
+    let packs = entries(repository.join("data")).flat_map(entries);
+    let pack = packs.max_by_key(|pack| pack.metadata().unwrap().len()).unwrap();
+    let mut bytes = fs::read(&pack).unwrap();
+    let middle = bytes.len() / 2;
+    bytes[middle] ^= 1;
+    fs::write(pack, bytes).unwrap();
+}
+
+#[test]
+fn a_replica_continues_from_the_backups_on_its_peers() {
+    let mesh = Mesh::new();
+    let mounts = "--mount type=volume,source=data,target=/data --mount type=volume,source=wal,target=/wal";
+    let create = format!("service create --name db {mounts} --stop-grace-period 0s --wait {IMAGE} sleep 10000");
+    let _ = shoal(&mesh.nodes[0], &create).ok();
+    let fill = "echo row >/data/row; echo log >/wal/log; head -c 300000 /dev/urandom >/data/noise";
+    let home = mesh.nodes.iter().find(|node| in_replica(node, fill).is_some()).unwrap();
+    let peers: Vec<&Node> = mesh.nodes.iter().filter(|node| node.name != home.name).collect();
+    peers.iter().for_each(|peer| peer.load_image());
+
+    has(&messages(peers[0], "volume backup data", true), "shoal volume recovery-key");
+    assert!(!store(home).exists());
+    let key = shoal(peers[1], "volume recovery-key").ok();
+    assert!(!shoal(home, "secret ls").ok().contains("backup"));
+    let listed = shoal(home, "volume snapshots --format {{.Target}}={{.Owner}}={{.Volumes}}").ok();
+    for peer in &peers {
+        has(&listed, &format!("{}:{}=db.1=data,wal", peer.name, store(peer).display()));
+    }
+    let out = Scratch::new("restic");
+    let _ = restic(&store(peers[0]), key.trim()).args(["restore", "latest", "--target"]).arg(out.path()).ok();
+    assert_eq!(fs::read_to_string(out.join("volumes/data/row")).unwrap(), "row\n");
+
+    has(&messages(peers[0], "volume restore data", false), "--replace");
+    has(&messages(peers[0], "volume restore data --replace", false), "shoal service scale db=0");
+
+    // The newest copy gives `wal`, and then fails on `data`.
+    let newest = listed.lines().last().unwrap();
+    damage(&store(peers.iter().find(|peer| newest.starts_with(&peer.name)).unwrap()));
+    home.kill();
+    mesh.lan.cable(home.plug, false);
+    let waits = || shoal(peers[0], "service explain db").run().stdout.contains("--force-new-volume").then_some(());
+    eventually("the replica waits for its home", 2 * PATIENCE, waits);
+    let stderr = messages(peers[0], "volume restore data", true);
+    has(&stderr, "trying another copy");
+    has(&stderr, &format!("{}: the node is down", home.name));
+    let read = eventually("the replica runs", PATIENCE, || in_replica(peers[0], "cat /data/row /wal/log"));
+    assert_eq!(read, "row\nlog\n");
+    assert_eq!(shoal(peers[0], "volume ls -q").ok(), "data\nwal\n");
+    has(&messages(peers[1], "volume verify", false), "damaged");
+}
+
+#[test]
+fn a_backup_goes_on_without_a_store_that_is_full_or_away() {
+    let mesh = Mesh::new();
+    let [home, full, other] = &mesh.nodes[..] else { panic!("three nodes") };
+    let _ = shoal(home, &format!("run --rm -v data:/data {IMAGE} cp /bin/busybox /data")).ok();
+    let disk = Disk::new(&store(full), 16);
+    disk.fill();
+    // A folder with foreign files would be refused for them.
+    let filler = disk.path().join("lost+found/filler");
+    fs::rename(disk.path().join("filler"), &filler).unwrap();
+    let stderr = messages(other, "volume backup n1:data", true);
+    has(&stderr, "only 1 of 2 copies: n2: ");
+    has(&stderr, "No space");
+    let _ = shoal(other, "mesh down").ok();
+    has(&messages(home, "volume backup data", false), "no node took the backup");
+    fs::remove_file(filler).unwrap();
+    disk.flush();
+    has(&messages(home, "volume backup data", true), "only 1 of 2 copies: n3: ");
+    for node in ["n2", "n3"] {
+        let _ = shoal(home, &format!("node update --label-add shoal.backup-store=false {node}")).ok();
+    }
+    let is_refused = || shoal(home, "volume backup data").run().stderr.contains("shoal.backup-store").then_some(());
+    eventually("no node is a store", PATIENCE, is_refused);
+    assert_eq!(shoal(full, "volume restore data").ok(), "n2:data\n");
+}
+
+#[test]
+fn a_policy_keeps_its_credentials_and_leaves_manual_snapshots_alone() {
+    let mesh = Mesh::with(&[&[]]);
+    let node = &mesh.nodes[0];
+    let folder = Scratch::new("repository");
+    let policy = format!("--backup @yearly --backup-keep last=1 --backup-to {}", folder.path().display());
+    let mount = "--mount type=volume,source=data,target=/data --stop-grace-period 0s";
+    let _ = shoal(node, &format!("service create --name db {mount} {policy} --wait {IMAGE} sleep 10000")).ok();
+    let manual = shoal(node, "volume backup data").ok();
+    let _ = shoal(node, "service update --detach --backup 1s db").ok();
+    let mut seen = std::collections::BTreeSet::new();
+    eventually("the retention removes a snapshot", PATIENCE, || {
+        let list = shoal(node, "volume snapshots -q data").run().stdout;
+        seen.extend(list.lines().map(str::to_owned));
+        (!list.is_empty() && seen.len() > list.lines().count()).then_some(())
+    });
+    has(&shoal(node, "volume snapshots -q data").ok(), manual.trim());
+
+    fs::write(node.host.root().join("s3"), "AWS_ACCESS_KEY_ID=a").unwrap();
+    let _ = shoal(node, &format!("secret create s3 {}/s3", node.host.root().display())).ok();
+    let _ = shoal(node, "service update --detach --backup-to s3:http://127.0.0.1:1/b --backup-credentials s3 db").ok();
+    has(&messages(node, "secret rm s3", false), "--backup-credentials");
+}
+
+#[test]
+fn every_key_opens_the_repositories_after_a_partition() {
+    let mut mesh = Mesh::with(&[&[]]);
+    let folder = Scratch::new("repository");
+    let to_folder = format!("volume backup n1:data --to {}", folder.path().display());
+    let _ = shoal(&mesh.nodes[0], "volume create data").ok();
+    has(&messages(&mesh.nodes[0], "volume backup data", false), "no other member");
+    let _ = shoal(&mesh.nodes[0], &format!("volume backup data --local --to {}", folder.path().display())).ok();
+    let host = Host::new("node");
+    let address = mesh.lan.plug(&host);
+    mesh.join(host, address, &[]);
+    mesh.all_alive();
+    let [first, second] = &mesh.nodes[..] else { panic!("two nodes") };
+
+    mesh.lan.cable(first.plug, false);
+    let keys = [second, first].map(|node| shoal(node, "volume recovery-key").ok());
+    assert_ne!(keys[0], keys[1]);
+    let _ = shoal(first, &to_folder).ok();
+    mesh.lan.cable(first.plug, true);
+    let has_both = || (shoal(first, "volume recovery-key").ok() == keys.concat()).then_some(());
+    eventually("the mesh has both keys", 2 * PATIENCE, has_both);
+    let _ = shoal(first, &to_folder).ok();
+    for key in &keys {
+        assert_eq!(restic(folder.path(), key.trim()).args(["list", "snapshots"]).ok().lines().count(), 3);
+    }
+}

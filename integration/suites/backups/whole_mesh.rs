@@ -1,0 +1,211 @@
+//! A whole mesh comes back on new hosts from a repository and its key.
+
+use crate::mesh::rig::{self, Mesh, Node, PATIENCE};
+use crate::operator::postgres;
+use integration::{Cmd, Host, Scratch, eventually};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use std::fs;
+use std::io::{BufRead, BufReader};
+use std::path::Path;
+use std::process::Stdio;
+use std::time::Duration;
+
+const SLOW: Duration = Duration::from_secs(180);
+
+/// Adds the query string as a guest, and lists all guests. It speaks PostgreSQL's protocol.
+const GUESTS: &str = r#"#!/bin/sh
+message() { printf "$1\\0\\0\\0\\$(printf %o $((${#2} + 5)))%s\\0" "$2"; }
+query="select string_agg(name, ',' order by name) from guests"
+[ -z "$QUERY_STRING" ] || query="insert into guests values ('$QUERY_STRING'); $query"
+printf 'Content-Type: text/plain\r\n\r\n'
+{
+    printf '\0\0\0\27\0\3\0\0user\0postgres\0\0'
+    message p "$(cat /run/secrets/password)"; message Q "$query"; printf 'X\0\0\0\4'
+} | nc db 5432 | strings | grep -o 'guest-[a-z,-]*'
+"#;
+
+const STACK: &str = r#"
+services:
+  app:
+    image: localhost/guestbook:1
+    command: [httpd, -f, -p, "8000", -h, /srv]
+    secrets: [password]
+    stop_grace_period: 0s
+    expose: [8000]
+    x-mesh: {routes: [book.localhost]}
+    deploy: {replicas: 2}
+  db:
+    image: localhost/postgres:1
+    user: "1000"
+    secrets: [password]
+    volumes: ["rows:/data"]
+    stop_grace_period: 0s
+    expose: [5432]
+    deploy: {placement: {constraints: [node.labels.disk == ssd]}}
+    environment: {PGDATA: /data/pg}
+    command:
+      - sh
+      - -ec
+      - |
+        if [ ! -e /data/pg ]; then
+          initdb --auth password --pwfile /run/secrets/password -U postgres --no-locale --no-sync --wal-segsize 1
+          echo 'host all all all password' >> /data/pg/pg_hba.conf
+          echo 'create table guests (name text)' | postgres --single postgres
+        fi
+        exec postgres -h '*' -k '' -c shared_buffers=8MB -c max_wal_size=8MB -c jit=off
+secrets:
+  password: {external: true}
+volumes:
+  rows:
+"#;
+
+fn shoal(node: &Node, line: &str) -> Cmd {
+    node.shoal(line.split_whitespace()).deadline(SLOW)
+}
+
+/// Returns a mesh whose hosts each have their own `/mnt`, and can all see `files`.
+fn mesh(files: &Scratch) -> Mesh {
+    Mesh::of((0..3).map(|_| (Host::new("node").with_private_files(&[files.path()]), &[][..])).collect())
+}
+
+/// Backs up to a folder that only `node` has, and copies it and the key to `files`.
+fn back_up(node: &Node, files: &Path) -> String {
+    fs::write(files.join("key"), shoal(node, "volume recovery-key").ok()).unwrap();
+    let output = shoal(node, "mesh backup --to /mnt/repository").ok();
+    let _ = node.host.cmd("cp").args(["-a", "/mnt/repository"]).arg(files).ok();
+    output
+}
+
+/// Gives the repository to `node` alone, and returns the command that restores it.
+fn restore_command(node: &Node, files: &Path) -> Cmd {
+    let _ = node.host.cmd("cp").arg("-a").arg(files.join("repository")).arg("/mnt").ok();
+    shoal(node, "mesh restore --from /mnt/repository --key-file").arg(files.join("key"))
+}
+
+fn guests(mesh: &Mesh, root: &Path, new: &str) -> String {
+    let curl = mesh.client.cmd("curl").args(["-sfm", "10", "--noproxy", "*", "--cacert"]).arg(root);
+    let curl = curl.args(["--connect-to", &format!("::{}:", mesh.nodes[1].address)]);
+    let curl = curl.arg(format!("https://book.localhost/cgi-bin/guests?{new}"));
+    eventually("the guest book answers", SLOW, || Some(curl.run().stdout.trim().to_owned()).filter(|it| !it.is_empty()))
+}
+
+fn open_guest_book(mesh: &Mesh, files: &Scratch) {
+    let first = &mesh.nodes[0];
+    let _ = shoal(&mesh.nodes[2], "load -i").arg(postgres::archive_in(files.path())).ok();
+    let context = files.join("app");
+    fs::create_dir(&context).unwrap();
+    fs::write(context.join("guests"), GUESTS).unwrap();
+    fs::write(context.join("Dockerfile"), format!("FROM {}\nCOPY --chmod=755 guests /srv/cgi-bin/\n", rig::IMAGE))
+        .unwrap();
+    let _ = shoal(first, "build -t localhost/guestbook:1").arg(&context).ok();
+    let _ = shoal(first, "secret create password -").input("sesame").ok();
+    let _ = shoal(first, "node update --label-add disk=ssd n3").ok();
+    let _ = shoal(first, "kv put colour blue").ok();
+    fs::write(files.join("stack.yaml"), STACK).unwrap();
+    let _ = shoal(first, "stack deploy --detach book -c").arg(files.join("stack.yaml")).ok();
+    let root = || Some(shoal(first, "route cert ca").run().stdout).filter(|root| root.contains("CERTIFICATE"));
+    fs::write(files.join("root.pem"), eventually("the mesh has an authority", PATIENCE, root)).unwrap();
+}
+
+#[test]
+fn three_new_hosts_serve_the_guest_book_with_its_rows() {
+    let files = Scratch::new("whole-mesh");
+    let root = files.join("root.pem");
+    let old = mesh(&files);
+    open_guest_book(&old, &files);
+    assert!(guests(&old, &root, "guest-ann").contains("guest-ann"));
+    let rows = guests(&old, &root, "guest-bob");
+    let saved = back_up(&old.nodes[1], files.path());
+    assert!(saved.contains("volume n3:book_rows of book_db.1: backed up"), "{saved}");
+    old.nodes.iter().for_each(Node::kill);
+    drop(old);
+
+    let new = mesh(&files);
+    let first = &new.nodes[0];
+    let restore = restore_command(first, files.path());
+    let key = fs::read_to_string(files.join("key")).unwrap();
+    let wrong = shoal(first, "mesh restore --from /mnt/repository").env("RESTIC_PASSWORD", "wrong").run();
+    assert!(wrong.expect_failure().stderr.contains("key"));
+    let plan = shoal(first, "mesh restore --dry-run --from /mnt/repository").env("RESTIC_PASSWORD", key.trim()).ok();
+    assert!(plan.contains("volume n3:book_rows: would be restored (snapshot "), "{plan}");
+    for line in ["service ls -q", "secret ls -q", "volume ls -q"] {
+        assert_eq!(shoal(first, line).ok(), "", "{line}");
+    }
+    let output = restore.ok();
+    assert!(output.contains("volume n3:book_rows: restored"), "{output}");
+    // The client still trusts only the authority of the old mesh.
+    assert_eq!(guests(&new, &root, ""), rows);
+    assert_eq!(shoal(&new.nodes[2], "kv get colour").ok().trim(), "blue");
+    assert_eq!(shoal(&new.nodes[2], "volume recovery-key").ok(), key);
+}
+
+/// Each replica writes its number once, and logs what it finds.
+const REPLICA: &str =
+    "[ -e /data/id ] || { echo $SLOT > /data/id; echo EMPTY; }; echo found $(cat /data/id); exec sleep 999";
+
+fn await_logs(node: &Node, service: &str, lines: &[&str]) -> String {
+    eventually(&format!("{service} logs {lines:?}"), SLOW, || {
+        Some(shoal(node, "service logs").arg(service).run().stdout)
+            .filter(|log| lines.iter().all(|it| log.contains(it)))
+    })
+}
+
+#[test]
+fn an_interrupted_restore_continues_and_no_replica_starts_empty() {
+    let files = Scratch::new("whole-mesh");
+    let old = Mesh::with(&[&[], &[]]);
+    let first = &old.nodes[0];
+    for flags in ["db --replicas 2", "pinned --constraint node.hostname==n2", "agent --mode global"] {
+        let name = flags.split(' ').next().unwrap();
+        let line = format!("service create -d --stop-grace-period 0s -e SLOT={{{{.Task.Slot}}}} --name {flags}");
+        let volume = if name == "db" { "db-{{.Task.Slot}}" } else { name };
+        let mount = format!("type=volume,source={volume},target=/data");
+        let _ = shoal(first, &line).args(["--mount", &mount, rig::IMAGE, "sh", "-c", REPLICA]).ok();
+    }
+    await_logs(first, "db", &["found 1", "found 2"]);
+    await_logs(first, "pinned", &["found 1"]);
+    eventually("both agents run", SLOW, || {
+        (await_logs(first, "agent", &[]).matches("found").count() == 2).then_some(())
+    });
+    fs::write(files.join("key"), shoal(first, "volume recovery-key").ok()).unwrap();
+    let _ = shoal(first, "mesh backup --to mesh").ok();
+    let again = shoal(first, "mesh backup --to mesh").ok();
+    assert_eq!(again.matches("backup-store: unchanged").count(), 2, "{again}");
+    // The store of each node has the volumes of the other one.
+    for node in &old.nodes {
+        let _ =
+            Cmd::new("cp").arg("-a").arg(node.host.root().join("data/backup-store")).arg(files.join(&node.name)).ok();
+    }
+    old.nodes.iter().for_each(Node::kill);
+    drop(old);
+
+    let mut new = Mesh::with(&[&[]]);
+    let first = &new.nodes[0];
+    let restore = shoal(first, "mesh restore --key-file").arg(files.join("key"));
+    let restore = restore.arg("--from").arg(files.join("n1")).arg("--from").arg(files.join("n2"));
+    let mut child = restore.command().stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
+    let agent = first.agent();
+    let mut lines = BufReader::new(child.stdout.take().unwrap()).lines().map_while(Result::ok);
+    assert!(lines.any(|line| line.starts_with("volume ")));
+    kill(Pid::from_raw(agent), Signal::SIGKILL).unwrap();
+    lines.for_each(drop);
+    child.wait().unwrap();
+    first.up(None);
+    let partial = restore.run().expect_code(1);
+    assert!(partial.stderr.contains("pinned.1 is not restored, so the replica waits: 0/1 nodes fit"), "{partial:?}");
+    assert!(!await_logs(first, "db", &["found 1", "found 2"]).contains("EMPTY"));
+
+    // The missing node arrives. Its replica waits for the repeated command, which keeps newer data.
+    let _ = shoal(first, "service scale -d db=1").ok();
+    let _ = shoal(first, "service rm agent").ok();
+    let host = Host::new("node");
+    let address = new.lan.plug(&host);
+    new.join(host, address, &[]);
+    new.all_alive();
+    let first = &new.nodes[0];
+    let rest = restore.run().expect_success();
+    assert!(rest.stdout.contains("volume n1:db-1: exists") && rest.stderr.contains("are kept"), "{rest:?}");
+    assert!(!await_logs(first, "pinned", &["found 1"]).contains("EMPTY"));
+    assert!(rest.stdout.contains("volume n2:agent: restored") && rest.stdout.contains("1 services"), "{rest:?}");
+}
