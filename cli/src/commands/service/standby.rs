@@ -20,8 +20,9 @@ impl StandbyFlags {
     pub(super) fn apply(&self, policy: &mut Option<StandbyPolicy>) {
         let Self { standby_every, standby_max_loss } = *self;
         let kept = policy.filter(|_| standby_every != Some(0));
-        let every_ms = standby_every.or(kept.map(|kept| kept.every_ms)).unwrap_or(0);
-        let max_loss_ms = standby_max_loss.or(kept.and_then(|kept| kept.max_loss_ms)).filter(|loss_ms| *loss_ms != 0);
+        let every_ms = standby_every.or_else(|| kept.map(|kept| kept.every_ms)).unwrap_or(0);
+        let max_loss_ms =
+            standby_max_loss.or_else(|| kept.and_then(|kept| kept.max_loss_ms)).filter(|loss_ms| *loss_ms != 0);
         // The node refuses a bound without an interval.
         *policy = (every_ms != 0 || max_loss_ms.is_some()).then_some(StandbyPolicy { every_ms, max_loss_ms });
     }
