@@ -5,6 +5,7 @@
 //! linked into the small `shoal`; see [`IN_LAUNCHER`].
 
 pub(crate) mod about;
+mod accounts;
 mod address;
 mod alert;
 pub(crate) mod build;
@@ -25,6 +26,7 @@ pub(crate) mod migrate;
 pub(crate) mod network;
 mod node;
 pub(crate) mod query;
+mod registry;
 pub(crate) mod remote;
 pub(crate) mod route;
 mod secret;
@@ -160,6 +162,7 @@ pub(crate) const GROUPS: &[Group] = &[
             command!("build", build::run(&build::Args)),
             command!("pull", image::pull::run(&image::pull::Args)),
             command!("push", image::push::run(&image::push::Args)),
+            command!("search", image::search::run(&image::search::Args)),
             command!("images", image::list::run(&image::list::Args)),
             command!("rmi", image::rmi::run(&image::rmi::Args)),
             command!("tag", image::tag::run(&image::tag::Args)),
@@ -197,6 +200,7 @@ pub(crate) const GROUPS: &[Group] = &[
             Command::group("job", "Manage jobs that run on a schedule or after other jobs", JOB),
             Command::group("stack", "Manage stacks of services defined in compose files", STACK),
             Command::group("route", "Manage the routes that lead HTTP requests to services", ROUTE),
+            Command::group("registry", "Serve a registry on the mesh, and manage its repositories", REGISTRY),
             Command::group("address", "Manage floating IP addresses, which move to a healthy node", ADDRESS),
             Command::group("alert", "Manage alerts, the rules that make them and the receivers that get them", ALERT),
             Command::group("forward", "Manage the systems to which all nodes send their metrics or logs", FORWARD),
@@ -206,6 +210,17 @@ pub(crate) const GROUPS: &[Group] = &[
                 .with_group_flags(kv::add_flags),
             command!("template", template::run(&template::Args)),
             command!("lock", lock::run::run(lock::run::Run)).with_codes_of_the_container().with_commands(LOCK),
+        ],
+    },
+    Group {
+        title: "Teams",
+        scope: Scope::Mesh,
+        commands: &[
+            Command::group("user", "Manage users, their passwords and their personal tokens", USER),
+            Command::group("project", "Manage projects, which own stacks, secrets and repositories", PROJECT),
+            Command::group("robot", "Manage robot accounts, with which programs use a project", ROBOT),
+            Command::group("oidc", "Manage log-in at an OpenID provider, and the CI jobs that projects trust", OIDC),
+            command!("whoami", accounts::whoami(&accounts::Whoami)),
         ],
     },
     Group {
@@ -460,6 +475,75 @@ const CONFLICTS: &[Command] = &[
     command!("resolve", mesh::status::resolve(&mesh::status::Resolve)),
 ];
 
+const USER: &[Command] = &[
+    command!("create", accounts::user::create(accounts::user::Create)),
+    command!("ls" | "list", accounts::user::ls(&Output)).about("List users"),
+    command!("update", accounts::user::update(accounts::user::Update)),
+    command!("password", accounts::user::set_password(accounts::user::Password)),
+    command!("import", accounts::user::import(&accounts::user::Import)),
+    command!("rm" | "remove", accounts::user::rm(&accounts::user::Rm)),
+    Command::group("token", "Manage personal tokens, which stand in for a password", PERSONAL_TOKEN),
+];
+
+const PERSONAL_TOKEN: &[Command] = &[
+    command!("create", accounts::user::create_token(accounts::user::CreateToken)),
+    command!("ls" | "list", accounts::user::ls_tokens(&Output)).about("List personal tokens"),
+    command!("rm" | "remove", accounts::user::rm_tokens(&accounts::user::RmToken)),
+];
+
+const PROJECT: &[Command] = &[
+    command!("create", accounts::project::create(accounts::project::Create)),
+    command!("ls" | "list", accounts::project::ls(&Output)).about("List projects"),
+    command!("inspect", accounts::project::inspect(accounts::project::Inspect)),
+    command!("update", accounts::project::update(accounts::project::Update)),
+    command!("rm" | "remove", accounts::project::rm(&accounts::project::Rm)),
+    command!("audit", accounts::project::audit(accounts::project::Listing))
+        .about("Show who changed what in a project, oldest first"),
+    Command::group("member", "Manage the members of a project", MEMBER),
+    command!("immutable", accounts::repositories::immutable(accounts::repositories::Immutable)),
+    command!("retention", accounts::repositories::retention(accounts::repositories::RetentionRules)),
+    Command::group("webhook", "Manage the receivers of the events in a project's repositories", WEBHOOK),
+];
+
+const WEBHOOK: &[Command] = &[
+    command!("add", accounts::repositories::add_webhook(accounts::repositories::AddWebhook)),
+    command!("ls" | "list", accounts::repositories::ls_webhooks(&accounts::repositories::LsWebhooks)),
+    command!("rm" | "remove", accounts::repositories::rm_webhook(accounts::repositories::RmWebhook)),
+];
+
+const MEMBER: &[Command] = &[
+    command!("add", accounts::project::add_members(&accounts::project::AddMember)),
+    command!("ls" | "list", accounts::project::ls_members(accounts::project::Listing))
+        .about("List the members of a project"),
+    command!("rm" | "remove", accounts::project::rm_members(&accounts::project::RmMember)),
+];
+
+const OIDC: &[Command] = &[
+    command!("set", accounts::oidc::set(accounts::oidc::Set)),
+    command!("unset", accounts::oidc::unset(&accounts::oidc::Unset)),
+    command!("ls" | "list", accounts::oidc::ls(&accounts::oidc::Ls)),
+    Command::group("issuer", "Manage the issuers of the ID tokens of CI jobs", ISSUER),
+    Command::group("trust", "Manage the rules by which projects trust CI jobs", TRUST),
+    command!("exchange", accounts::oidc::exchange(&accounts::oidc::Exchange)),
+];
+
+const ISSUER: &[Command] = &[
+    command!("add", accounts::oidc::add_issuer(&accounts::oidc::AddIssuer)),
+    command!("rm" | "remove", accounts::oidc::rm_issuers(&accounts::oidc::RmIssuer)),
+];
+
+const TRUST: &[Command] = &[
+    command!("add", accounts::oidc::add_rule(accounts::oidc::AddRule)),
+    command!("ls" | "list", accounts::oidc::ls_rules(&Output)).about("List trust rules"),
+    command!("rm" | "remove", accounts::oidc::rm_rules(&accounts::oidc::RmRule)),
+];
+
+const ROBOT: &[Command] = &[
+    command!("create", accounts::robot::create(&accounts::robot::Create)),
+    command!("ls" | "list", accounts::robot::ls(&Output)).about("List robot accounts"),
+    command!("rm" | "remove", accounts::robot::rm(&accounts::robot::Rm)),
+];
+
 const NODE: &[Command] = &[
     command!("ls" | "list", node::ls(&node::Ls)),
     command!("inspect", node::inspect(&node::Inspect)),
@@ -616,6 +700,17 @@ const CONFIG: &[Command] = &[
     command!("rm" | "remove", secret::config::rm(&secret::Rm)).about("Remove configs that no service uses"),
 ];
 
+const REGISTRY: &[Command] = &[
+    command!("enable", registry::enable(registry::Enable)),
+    command!("disable", registry::disable(&registry::Disable)),
+    command!("status", registry::status(&registry::Status)),
+    command!("ls" | "list", registry::ls(&registry::Ls)),
+    command!("tags", registry::tags(&registry::Tags)),
+    command!("rm" | "remove", registry::rm(&registry::Rm)),
+    command!("retention", registry::retention(&registry::Retention)),
+    command!("gc", registry::gc(&registry::Gc)),
+];
+
 const FORWARD: &[Command] = &[
     command!("add", forward::add(forward::Add)),
     command!("ls" | "list", forward::ls(&forward::Ls)),
@@ -645,6 +740,8 @@ const CONTEXT: &[Command] = &[
     command!("inspect", context::inspect(&context::Inspect)),
     command!("update", context::update(&context::Update)),
     command!("rm" | "remove", context::rm(&context::Rm)),
+    command!("login", context::login(&context::Login)),
+    command!("logout", context::logout(&context::Logout)),
     command!("export", context::export(&context::Export)),
     command!("import", context::import(&context::Import)),
 ];
@@ -688,7 +785,7 @@ pub(crate) fn run(groups: &[Group], mut matches: ArgMatches, selection: Option<S
     let (name, matches) = matches.remove_subcommand().ok_or_else(no_command)?;
     let found = groups.iter().find_map(|group| Some((group.scope, group.find(&name)?)));
     let (scope, command) = found.ok_or_else(no_command)?;
-    if scope == Scope::Host {
+    if scope == Scope::Host && connection::direct_target().is_none() {
         container::enter_rootless(&global)?;
     }
     command.run(&global, matches)

@@ -163,6 +163,7 @@ impl Error {
             ClientError::Unfinished => {
                 plain.hint("the change may be incomplete; check `shoal mesh status` and repeat the command")
             }
+            ClientError::Refused { status: 401, .. } => plain.hint("to log in: shoal context login --user NAME"),
             ClientError::Refused { status: 409, .. } => plain.code(5),
             ClientError::Refused { .. } | ClientError::Io(_) | ClientError::Json(_) => plain,
         }

@@ -9,7 +9,7 @@ use std::error::Error as _;
 use std::ffi::OsString;
 
 /// Unsupported commands of other tools, with suggested alternatives.
-const UNSUPPORTED_COMMANDS: [(&str, &str); 15] = [
+const UNSUPPORTED_COMMANDS: [(&str, &str); 14] = [
     (
         "swarm",
         "`shoal mesh up` creates a mesh, `shoal mesh up --join TOKEN` joins one; there are no dedicated managers",
@@ -17,7 +17,6 @@ const UNSUPPORTED_COMMANDS: [(&str, &str); 15] = [
     ("promote", "not needed: every node is a manager"),
     ("demote", "not supported: every node is a manager; `shoal node drain` keeps services away from one"),
     ("plugin", "there are no plugins"),
-    ("search", "not supported: use the full image name, as in `shoal pull REGISTRY/NAME:TAG`"),
     ("trust", "signatures are verified according to containers-policy.json: see `shoal pull --help`"),
     ("scout", "not supported: scan a `shoal save` archive with the tool of your choice"),
     ("pod", "not supported: `--network container:NAME` and `--pid container:NAME` share a container's namespaces"),

@@ -31,5 +31,6 @@ mod remote;
 mod rootless;
 mod routes;
 mod systemd;
+mod teams;
 mod upgrade;
 mod vm;

@@ -17,6 +17,7 @@ mod load;
 mod logs;
 mod mirrors;
 mod networks;
+mod older;
 mod openapi;
 mod options;
 mod paths;

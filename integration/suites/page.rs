@@ -1,5 +1,5 @@
 //! Tests the web page: its access checks with an HTTP client, and its views in Chromium.
 
 mod access;
-mod browser;
-mod client;
+pub(crate) mod browser;
+pub(crate) mod client;

@@ -115,11 +115,13 @@ fn role_byte(role: Role) -> u8 {
         Role::Reader => 0,
         Role::Member => 1,
         Role::Operator => 2,
+        // Older releases refuse a certificate with this role.
+        Role::Worker => 3,
     }
 }
 
 fn role_of(byte: u8) -> Option<Role> {
-    [Role::Reader, Role::Member, Role::Operator].get(usize::from(byte)).copied()
+    [Role::Reader, Role::Member, Role::Operator, Role::Worker].get(usize::from(byte)).copied()
 }
 
 fn array<const N: usize>(reader: &mut Reader<'_>) -> Option<[u8; N]> {

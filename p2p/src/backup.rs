@@ -10,7 +10,8 @@ use crate::table::{Row, Table, codec};
 pub(crate) const BACKUP_FORMAT: u32 = 1;
 /// Tables that are left out of backups. They describe one particular cluster and contain no user
 /// data.
-pub(crate) const NOT_BACKED_UP: [Table; 10] = [
+pub(crate) const NOT_BACKED_UP: [Table; 11] = [
+    Table::ASSIGNMENT,
     Table::VOTERS,
     Table::CONSENSUS,
     Table::REBALANCE,

@@ -13,6 +13,7 @@ pub mod id;
 pub mod membership;
 pub mod mesh;
 pub mod node;
+mod role;
 pub mod supervisor;
 pub mod suspects;
 pub mod swarm;

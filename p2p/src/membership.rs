@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use strum_macros::Display;
 
 use crate::id::NodeId;
+pub use crate::role::Role;
 
 /// The liveness of a member, as seen by this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema, Display)]
@@ -26,23 +27,6 @@ pub enum Liveness {
     Down,
     /// The member left or was evicted and cannot rejoin with the same key.
     Left,
-}
-
-/// A node's permissions, recorded in its certificate.
-#[derive(
-    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize, JsonSchema, Display,
-)]
-#[strum(serialize_all = "lowercase")]
-#[serde(rename_all = "lowercase")]
-pub enum Role {
-    /// May read the replicated table, but may not change cluster-wide data or admit nodes.
-    Reader,
-    /// May write to the replicated table, schedule service replicas, admit and evict nodes, and
-    /// revoke join tokens.
-    #[default]
-    Member,
-    /// Has all permissions of `Member`, and may also admit new nodes with the operator role.
-    Operator,
 }
 
 /// One member as this node sees it.

@@ -12,6 +12,7 @@ mod persist;
 mod query;
 pub mod rng;
 pub mod rules;
+mod workers;
 pub mod write;
 
 use std::collections::{BTreeMap, VecDeque};

@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 
+use crate::membership::Role;
 use crate::table::codec;
 use crate::table::rows::{Class, Position, Rows, Sum};
 use crate::wire::{BATCH_MAX, Claim, FRAME_MAX, Message, Span};
@@ -42,18 +43,18 @@ pub const ANSWER_MAX: usize = 4 * 1024 * 1024;
 pub struct Extent {
     /// `true` if both nodes are in one site, and so share its site-local rows.
     pub same_site: bool,
-    /// `true` if one of the nodes has the read-only role.
-    pub only_public: bool,
+    /// The lower of the two nodes' roles.
+    pub role: Role,
 }
 
 impl Extent {
     /// The extent of two members of one site.
-    pub const ALL: Self = Self { same_site: true, only_public: false };
+    pub const ALL: Self = Self { same_site: true, role: Role::Member };
 
     /// Returns `true` if the nodes exchange the rows of `class`.
     #[must_use]
     pub fn covers(self, class: Class) -> bool {
-        (self.same_site || !class.sited()) && (!self.only_public || class.table().is_public())
+        (self.same_site || !class.sited()) && class.table().is_synced_with(self.role)
     }
 
     /// Returns the digests of the common cluster-wide rows and of the common site-local rows.

@@ -23,6 +23,18 @@ pub const REPAIR: &str = "/shoal/repair/1";
 /// The protocol for joining a cluster. It is the only one served to non-members.
 pub const ADMIT: &str = "/shoal/admit/2";
 
+/// The only protocols with which a node calls a worker. A request of any other protocol could hand
+/// it a key or foreign data, or its answer would be believed.
+pub const TO_WORKERS: [&str; 7] = [
+    "/shoal/scheduler/1",
+    "/shoal/exec/1",
+    "/shoal/terminal/1",
+    "/shoal/observe/1",
+    "/shoal/counters/1",
+    "/shoal/volume/1",
+    "/shoal/volumes/1",
+];
+
 /// Maximum frame size in bytes. It fits one row of maximum size, or a full batch.
 pub const FRAME_MAX: usize = BODY_MAX + 4096;
 /// Maximum bytes of table rows batched into one message. A row that is larger than this is sent in

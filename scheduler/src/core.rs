@@ -42,11 +42,13 @@ mod timers;
 mod trials;
 mod usage;
 pub mod volume_standby;
+mod workers;
 
 pub use brake::MassFailure;
 pub use changes::Cursor;
 pub use readiness::NOT_CHECKED;
 pub use scale::SCALED_DOWN;
+pub use workers::Handout;
 
 use crate::condition::report::{Observation, Report};
 use crate::conflict::{LostVersion, Settlement};
@@ -163,6 +165,8 @@ pub enum Event {
     HomeConfirmed(String),
     /// The quota of the named stack changed; `None` if it was removed.
     Quota(String, Option<service::Quota>),
+    /// The quotas of all projects that have one.
+    ProjectQuotas(BTreeMap<String, service::Quota>),
     /// A request to run an instance on this node. The number is a call id for [`Action::Answer`].
     Reserve(u64, Box<Reserve>),
     /// A request to stop an instance on this node.
@@ -219,6 +223,10 @@ pub enum Event {
     /// The current set of nodes with the read-only role. Such nodes neither run instances nor make
     /// scheduling decisions.
     Readers(BTreeSet<NodeId>),
+    /// This node has the role `worker`. The event should precede the node's rows.
+    Worker(NodeId),
+    /// The row of the table `assignment` with this key was written; `None` if it was removed.
+    WorkerRow(String, Option<Box<service::WorkerRow>>),
     /// This node is leaving the mesh or was evicted. It stops all its instances, refuses new ones,
     /// and no longer schedules instances on other nodes.
     Retire,
@@ -240,6 +248,8 @@ pub enum Action {
     PutRebalance(service::RebalanceRow),
     /// Write the voters of the class `majority`.
     PutVoters(service::VotersRow),
+    /// Write the row of the table `assignment` with this key, or delete it.
+    PutWorkerRow(String, Option<Box<service::WorkerRow>>),
     /// Obtain a lease and keep renewing it. Its changes come as [`Event::Lease`].
     HoldLease(Box<crate::lease::Need>),
     /// Stop renewing the lease of an instance. Release it only if the container `is_dead`.
@@ -440,6 +450,7 @@ pub struct Core {
     checked: BTreeSet<String>,
     /// Read-only nodes.
     readers: BTreeSet<NodeId>,
+    workers: workers::Workers,
     /// Nodes that published new `NodeFacts` while this node still considered them down. Publishing
     /// shows that a node has checked its containers, so its instance records are trusted as soon as
     /// it is marked alive again.
@@ -482,13 +493,15 @@ impl Core {
             Event::Member { node, liveness } => self.member(node, liveness),
             Event::Restarted(node) => self.restarted(node),
             Event::MemberName { node, name } => {
-                if let Some(known) = self.nodes.get_mut(&node).filter(|known| known.facts.name.is_empty()) {
+                // A worker can change this name at any time, so constraints must not see it.
+                let is_unnamed = |known: &&mut Node| known.facts.name.is_empty() && !known.is_worker;
+                if let Some(known) = self.nodes.get_mut(&node).filter(is_unnamed) {
                     self.version += u64::from(!name.is_empty());
                     known.facts.name = name;
                 }
             }
             Event::MemberGone(node) => self.member_gone(node),
-            Event::Facts(node, facts) => self.facts_arrived(node, facts),
+            Event::Facts(node, facts) => self.facts_claimed(node, facts),
             Event::Path(node, path) => self.path_changed(&node, path),
             Event::Report(node, report) => self.report_changed(node, report),
             Event::Observation(observation) => self.observed(observation),
@@ -501,12 +514,10 @@ impl Core {
             Event::ServiceGone(name) => self.service_gone(&name),
             Event::Conflict(version) => self.conflict_seen(*version),
             Event::ConflictGone(id) => self.conflict_gone(&id),
-            Event::Instance(row) => self.instance_changed(*row),
-            Event::InstanceGone { node, id } => {
-                if self.instances.get(&id).is_some_and(|row| row.node == node) {
-                    self.instance_gone(&id);
-                }
-            }
+            Event::Instance(row) => self.instance_claimed(*row),
+            Event::InstanceGone { node, id } => self.instance_deleted(&node, &id),
+            Event::Worker(node) => self.worker_seen(&node),
+            Event::WorkerRow(key, row) => self.worker_row_changed(&key, row.map(|row| *row)),
             Event::Rollout(name, row) => {
                 if row.runs.is_some() {
                     self.runs_seen(&name, &row);
@@ -537,6 +548,7 @@ impl Core {
             Event::VolumeStandby(node, key, row) => self.volume_standby_changed(node, key, row.map(|row| *row)),
             Event::HomeConfirmed(id) => self.home_confirmed(&id),
             Event::Quota(stack, quota) => self.quota_changed(stack, quota),
+            Event::ProjectQuotas(quotas) => self.project_quotas_changed(quotas),
             Event::Reserve(call, reserve) => self.handle_reserve(call, *reserve),
             Event::Release(call, release) => self.handle_release(call, &release),
             Event::Reserved { id, answer } => self.reserve_answered(&id, answer),
@@ -854,6 +866,7 @@ impl Core {
         if !self.settled() {
             return;
         }
+        self.review_workers();
         let mut dirty = Vec::new();
         for name in std::mem::take(&mut self.dirty) {
             self.update_claim(&name);

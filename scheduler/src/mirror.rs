@@ -1,15 +1,18 @@
-//! Schedules mirror policies, which continuously copy a repository's tags to another repository.
+//! Schedules mirror policies, which continuously copy the tags of repositories to other ones.
 //!
 //! Each node decides for itself when to run a policy, based on the replicated results of earlier
 //! runs and on which nodes are alive. It is safe if two nodes run a policy at once, because
 //! existing blobs are skipped and a tag is written only after its content.
 
+pub mod chain;
+
+use oci::Scope;
 use oci::reference::ReferenceError;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use service::random::mix;
-use service::{Ms, NameError, Node, NodeId, NodeLiveness};
-use std::collections::BTreeMap;
+use service::{Feature, Ms, NameError, Node, NodeId, NodeLiveness};
+use std::collections::{BTreeMap, BTreeSet};
 use thiserror::Error;
 
 /// Minimum polling interval. Each poll costs two requests per tag.
@@ -35,13 +38,13 @@ const GLOBS_MAX: usize = 64;
 /// Maximum number of per-tag error messages in a report.
 pub const FAILED_MAX: usize = 8;
 
-/// A rule that mirrors one repository to another. Stored by name in the replicated table
-/// `mirror-policy`.
+/// A rule that mirrors a repository, a project or a registry. Stored by name in the replicated
+/// table `mirror-policy`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "MirrorPolicy")]
 #[schemars(extend("x-public" = true))]
 pub struct Policy {
-    /// Format version, 1.
+    /// Format version, which the node sets: 1, or 2 if release 0.2 could not run the policy.
     #[serde(default)]
     pub v: u32,
     /// A random id, which changes if the policy is removed and recreated.
@@ -49,9 +52,9 @@ pub struct Policy {
     pub id: String,
     /// The policy's unique name.
     pub name: String,
-    /// The source repository.
+    /// The source: `HOST/NAME`, or `HOST/PREFIX/*` for a project, or `HOST/*` for a registry.
     pub from: String,
-    /// The destination repository.
+    /// The destination. It ends with `/*` if the source does.
     pub to: String,
     /// Glob patterns of the tags to mirror. Empty means all tags.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -62,7 +65,26 @@ pub struct Policy {
     /// Also copy referrers, such as signatures and SBOMs.
     #[serde(default)]
     pub all: bool,
-    /// Bandwidth limit per direction, in bytes per second. Unlimited if absent.
+    /// Delete a tag that this mirror has copied once the other side has deleted it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub delete: bool,
+    /// Also copy the destination's changes to the source. If both changed a tag, the source wins.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub two_way: bool,
+    /// The name of a secret with `USER:PASSWORD` for the source. If absent, the node's login.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub from_secret: Option<String>,
+    /// The name of a secret with `USER:PASSWORD` for the destination. If absent, the node's login.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub to_secret: Option<String>,
+    /// With `two_way`: nodes of this site pull the destination's images from the source.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub from_site: Option<String>,
+    /// Nodes of this site pull the source's images from the destination.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub to_site: Option<String>,
+    /// Bandwidth limit per direction for all repositories together, in bytes per second. Unlimited
+    /// if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bandwidth: Option<u64>,
     /// Allow plain HTTP and untrusted TLS certificates.
@@ -137,6 +159,12 @@ pub struct Report {
     pub tags: u64,
     /// Number of tags copied.
     pub copied: u64,
+    /// Number of tags deleted.
+    #[serde(default)]
+    pub deleted: u64,
+    /// Number of copied tags that both sides had changed.
+    #[serde(default)]
+    pub conflicts: u64,
     /// Number of bytes copied.
     pub bytes: u64,
     /// Number of tags that failed.
@@ -161,6 +189,15 @@ pub enum PolicyError {
     /// The source and destination are the same repository.
     #[error("from and to are the same repository")]
     Same,
+    /// Only one side ends with `/*`.
+    #[error("from and to must both end with /*, or neither")]
+    Mixed,
+    /// One side contains the other, so the mirror would copy its own copies.
+    #[error("from and to overlap, so the mirror would copy its own copies")]
+    Nested,
+    /// `from_site` is set, but nothing is copied to the source.
+    #[error("from_site: needs two_way")]
+    FromSite,
     /// `every_ms` is out of range.
     #[error("every: {ms} ms is not between a second and a day")]
     Every { ms: Ms },
@@ -175,7 +212,40 @@ pub enum PolicyError {
     Bandwidth,
 }
 
+/// Checks that a mirror can copy from `from` to `to`.
+pub fn check_sides(from: &Scope, to: &Scope) -> Result<(), PolicyError> {
+    match from.is_prefix() == to.is_prefix() {
+        false => Err(PolicyError::Mixed),
+        true if from == to => Err(PolicyError::Same),
+        true if from.overlaps(to) => Err(PolicyError::Nested),
+        true => Ok(()),
+    }
+}
+
 impl Policy {
+    /// Parses the source and the destination.
+    pub fn scopes(&self) -> Result<(Scope, Scope), PolicyError> {
+        let parse = |field, text: &String| {
+            text.parse().map_err(|source| PolicyError::Repository { field, text: text.clone(), source })
+        };
+        Ok((parse("from", &self.from)?, parse("to", &self.to)?))
+    }
+
+    /// Returns the lowest format version that can express the policy. Older nodes do not act on a
+    /// row of version 2.
+    #[must_use]
+    pub fn version(&self) -> u32 {
+        let names = [&self.from_secret, &self.to_secret, &self.from_site, &self.to_site];
+        let is_new = self.from.ends_with('*') || self.delete || self.two_way || names.iter().any(|name| name.is_some());
+        1 + u32::from(is_new)
+    }
+
+    /// Returns the features that a node needs to run the policy.
+    #[must_use]
+    pub fn required_features(&self) -> BTreeSet<Feature> {
+        (self.version() > 1).then_some(Feature::RegistryMirrors).into_iter().collect()
+    }
+
     /// Validates a policy submitted by a user.
     ///
     /// # Errors
@@ -185,12 +255,10 @@ impl Policy {
         if let Some(field) = self.extra.keys().next() {
             return Err(PolicyError::Unknown { field: field.clone() });
         }
-        for (field, text) in [("from", &self.from), ("to", &self.to)] {
-            let repository = text.parse::<oci::Reference>();
-            repository.map_err(|source| PolicyError::Repository { field, text: text.clone(), source })?;
-        }
-        if self.from == self.to {
-            return Err(PolicyError::Same);
+        let (from, to) = self.scopes()?;
+        check_sides(&from, &to)?;
+        if self.from_site.is_some() && !self.two_way {
+            return Err(PolicyError::FromSite);
         }
         if !(EVERY_MS_MIN..=EVERY_MS_MAX).contains(&self.every_ms) {
             return Err(PolicyError::Every { ms: self.every_ms });
@@ -217,13 +285,14 @@ pub struct Seen {
 }
 
 impl Policy {
-    /// Returns true if `repository` has the same name as this mirror policy's source repository.
+    /// Returns true if the policy copies from a repository that is named `repository`.
     ///
     /// The registry host is not compared, because one registry can have many addresses. A false
     /// match is harmless: it only causes an extra poll.
     #[must_use]
     pub fn reads(&self, repository: &str) -> bool {
-        self.from.parse::<oci::Reference>().is_ok_and(|from| from.repository() == repository)
+        let has = |scope: &Scope| scope.suffix(repository).is_some();
+        self.scopes().is_ok_and(|(from, to)| has(&from) || (self.two_way && has(&to)))
     }
 }
 
@@ -234,8 +303,11 @@ fn order<'a>(
     nodes: impl Iterator<Item = &'a Node>,
     states: &BTreeMap<NodeId, Seen>,
 ) -> Vec<&'a NodeId> {
+    let needed = policy.required_features();
     let may = |node: &&Node| {
-        node.liveness == NodeLiveness::Alive && policy.site.as_ref().is_none_or(|site| node.facts.site == *site)
+        node.liveness == NodeLiveness::Alive
+            && node.missing_feature(&needed).is_none()
+            && policy.site.as_ref().is_none_or(|site| node.facts.site == *site)
     };
     let mut order: Vec<&NodeId> = nodes.filter(may).map(|node| &node.id).collect();
     order.sort_by_key(|node| {
@@ -415,6 +487,15 @@ mod tests {
     }
 
     #[test]
+    fn older_nodes_neither_read_nor_run_a_policy_with_new_options() {
+        let new = Policy { delete: true, ..policy() };
+        assert_eq!([policy().version(), new.version()], [1, 2]);
+        let mut nodes = nodes();
+        nodes[1].facts.features = Feature::names();
+        assert_eq!(order(&new, nodes.iter(), &BTreeMap::new()), [&nodes[1].id]);
+    }
+
+    #[test]
     fn invalid_policy_error_names_the_field() {
         assert_eq!(policy().check(), Ok(()));
         let wrong = |change: fn(&mut Policy)| {
@@ -425,6 +506,10 @@ mod tests {
         assert!(wrong(|policy| policy.name = "a b".to_owned()).starts_with("name: "));
         assert!(wrong(|policy| policy.from = "UPPER/Case:".to_owned()).starts_with("from: "));
         assert!(wrong(|policy| policy.to = policy.from.clone()).contains("same repository"));
+        assert!(wrong(|policy| policy.to = "b.example/*".to_owned()).contains("both end with"));
+        let nested =
+            |policy: &mut Policy| [policy.from, policy.to] = ["a.example/*", "a.example/b/*"].map(String::from);
+        assert!(wrong(nested).contains("overlap"));
         assert!(wrong(|policy| policy.every_ms = 10).starts_with("every: "));
         assert!(wrong(|policy| policy.bandwidth = Some(0)).starts_with("bandwidth: "));
     }

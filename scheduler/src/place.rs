@@ -401,6 +401,11 @@ pub fn allowed(service: &Service, node: &Node) -> Result<(), Obstacle> {
     if let Some(constraint) = service.constraints.iter().find(|constraint| !constraint.holds(node)) {
         return Err(Obstacle::Constraint(constraint.to_string()));
     }
+    if node.is_worker
+        && let Some(feature) = service.spec.required_features().into_iter().find(|feature| !feature.runs_on_workers())
+    {
+        return Err(Obstacle::Worker(feature));
+    }
     node.missing_feature(&service.features).map_or(Ok(()), |feature| Err(Obstacle::Feature(feature)))
 }
 

@@ -1,4 +1,4 @@
-//! Measures the services of a stack against its quota.
+//! Measures the services of a stack or a project against its quota.
 //!
 //! A quota limits what the specs ask for, not what runs. A replica counts with its reservation, or
 //! with its limit if it reserves nothing. The extra instances of an update do not count.
@@ -34,15 +34,15 @@ impl Usage {
     }
 }
 
-/// Checks a change of a stack's services from `before` to `after`. It passes if each resource stays
-/// within the quota or does not grow. The error names the service that grows most.
-pub fn check(stack: &str, quota: &Quota, before: &[Demand<'_>], after: &[Demand<'_>]) -> Result<(), ServiceError> {
+/// Checks a change of the services of `owner`, such as `stack shop`. It passes if each resource
+/// stays within the quota or does not grow. The error names the service that grows most.
+pub fn check(owner: &str, quota: &Quota, before: &[Demand<'_>], after: &[Demand<'_>]) -> Result<(), ServiceError> {
     for resource in Resource::ALL {
         let Some(limit) = resource.limit(quota) else { continue };
         let name = resource.name();
         let unmeasured = |demand: &Demand<'_>| if resource.of_replica(demand.spec) == 0 { demand.replicas } else { 0 };
         if let Some(demand) = grows_most(before, after, unmeasured) {
-            let reason = format!("stack {stack} has a quota for {name}, so its services need a reservation or a limit");
+            let reason = format!("{owner} has a quota for {name}, so its services need a reservation or a limit");
             return Err(resource.error(demand, reason));
         }
         let total = resource.total(after);
@@ -51,7 +51,7 @@ pub fn check(stack: &str, quota: &Quota, before: &[Demand<'_>], after: &[Demand<
             && let Some(demand) = grows_most(before, after, |demand| resource.of_service(demand))
         {
             let reason = format!(
-                "stack {stack} would exceed its quota for {name}: {} of {}, with {} for this service",
+                "{owner} would exceed its quota for {name}: {} of {}, with {} for this service",
                 resource.show(total),
                 resource.show(limit),
                 resource.show(resource.of_service(demand)),
@@ -180,7 +180,7 @@ mod tests {
         fn demands<'a>(list: &[(&'a ServiceSpec, u64)]) -> Vec<Demand<'a>> {
             list.iter().map(|&(spec, replicas)| Demand { spec, replicas }).collect()
         }
-        check("shop", &QUOTA, &demands(before), &demands(after)).err().map(|error| error.to_string())
+        check("stack shop", &QUOTA, &demands(before), &demands(after)).err().map(|error| error.to_string())
     }
 
     #[test]

@@ -2,7 +2,8 @@
 //! can continue an update if the coordinating node dies.
 
 use crate::reconcile::SlotView;
-use service::{FailureAction, Ms, RolloutRow, RolloutState, Service, Slot, UpdateConfig, UpdateOrder};
+use service::history::Revision;
+use service::{FailureAction, Ms, RolloutRow, RolloutState, Service, ServiceRow, Slot, UpdateConfig, UpdateOrder};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Time that a new instance without a health check must run before a rolling update moves on to the
@@ -59,6 +60,11 @@ pub struct Facts<'a> {
     pub can_roll_back: bool,
     /// True if the service's last change was a rollback.
     pub rolled_back: bool,
+}
+
+/// Returns the revision to which a failed update goes back without a user's request.
+pub(crate) fn automatic_target(row: &ServiceRow) -> Option<Revision> {
+    row.rollback_target(None).ok().filter(|target| confinement::may_return(&row.spec, &target.spec))
 }
 
 /// Returns the rollback settings during a rollback, and the update settings otherwise.

@@ -48,7 +48,7 @@ pub fn step(row: &ServiceRow, facts: &Facts<'_>, review: Option<&Review<'_>>) ->
         return enter(RolloutState::Updating, "");
     };
     if let Some(Review { verdict: Verdict::Failing(figures), .. }) = review
-        && row.rollback_target(None).is_ok()
+        && rollout::automatic_target(row).is_some()
     {
         return Step { roll_back: true, ..enter(RolloutState::RollbackStarted, figures) };
     }

@@ -8,6 +8,7 @@ mod figure;
 mod image;
 mod measured;
 mod mesh;
+mod mirror;
 mod network;
 mod observe;
 mod processor;
@@ -30,6 +31,7 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
         Some("engine") => engine::run(&args[1..]),
         Some("compose" | "api" | "build") => engine::run(args),
         Some("mesh") => mesh::run(&args[1..]),
+        Some("mirror") => mirror::run(&args[1..]),
         Some("proxy") => proxy::run(&args[1..]),
         Some("observe") => observe::run(&args[1..]),
         Some("network") => network::run(&args[1..]),
@@ -38,7 +40,7 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
         Some("volumes") => volumes::run(&args[1..]),
         Some("catalog") => catalog::run(&args[1..]),
         _ => Err("bench takes one of: runtime image engine compose api build mesh proxy observe network services \
-                  wake catalog volumes"
+                  wake catalog volumes mirror"
             .into()),
     }
 }

@@ -25,6 +25,9 @@ const CADDY: &str = "caddy=2.11.2";
 /// Debian builds Prometheus without `consul_sd`.
 const PROMETHEUS_WITH_CONSUL: &str = "prometheus=2.34";
 const SEAWEEDFS: &str = "seaweedfs=4.18";
+const CRANE: &str = "crane=0.21.6";
+const ORAS: &str = "oras=1.2.3";
+const COSIGN: &str = "cosign=3.0.4";
 const NODE: &str = "nodejs=22.22.3";
 
 /// Packages of Debian forky. Debian 12 has only Prometheus 2. The last one holds the test data of
@@ -45,6 +48,7 @@ const ANSIBLE_CORE: &str = "ansible-core==2.19.15";
 /// The release of Ansible's collections from which `community.docker` is taken.
 const ANSIBLE_COLLECTIONS: &str = "ansible==12.3.0";
 const NODE_LIBRARIES: &[&str] = &["testcontainers@11.14.0", "dockerode@5.0.1", "@devcontainers/cli@0.91.0"];
+const OIDC_PROVIDER: &str = "oidc-provider@9.13.3";
 /// npm ignores releases after this day, which pins the indirect dependencies without a lock file.
 const NODE_LIBRARIES_DATE: &str = "2026-12-01";
 /// The libraries of the web page and the tools that test it. None of them has dependencies.
@@ -98,7 +102,11 @@ pub(crate) fn install() -> Result<()> {
     link("traefik", &program("traefik", TRAEFIK)?)?;
     program("prometheus", PROMETHEUS_WITH_CONSUL)?;
     link("weed", &program("weed", SEAWEEDFS)?)?;
+    for (name, package) in [("crane", CRANE), ("oras", ORAS), ("cosign", COSIGN)] {
+        link(name, &program(name, package)?)?;
+    }
     page_packages()?;
+    npm("oidc", &["--before", NODE_LIBRARIES_DATE, OIDC_PROVIDER])?;
     let libraries = npm("javascript", &[&["--before", NODE_LIBRARIES_DATE], NODE_LIBRARIES].concat())?;
     link("devcontainer", &libraries.join(".bin/devcontainer"))
 }

@@ -30,7 +30,7 @@ const HELP: &str = "cargo xtask COMMAND
   ci [--quick]          format, lints, build, every test, the demo; --quick: only what needs no root
   demo [--keep]         run the demo
   bench NAME [--json F] runtime | image | engine | compose | api | build | mesh | proxy | observe | network |
-                        services | wake | catalog | volumes, against other tools
+                        services | wake | catalog | volumes | mirror, against other tools
                         (volumes: --only move|backup, --megabytes N, --rounds N, --older FOLDER)
                         (runtime: --view v1|v2|vm, --vm adds a virtual machine, --build-youki)
                         (engine run|ps|data and image pull|mount|unpack|serve run one part;
@@ -41,6 +41,8 @@ const HELP: &str = "cargo xtask COMMAND
                         (network throughput|outage|load runs the named parts; --quick shortens them)
                         (services --only deploy,change,rest,power,churn --without baseline,plain,swarm;
                         --services N, --minutes N, --rounds N and --settle SECONDS change the sizes)
+                        (mirror --repositories N, --tags N, --kilobytes N, --delay MS and --rounds N change the
+                        sizes; --push delays the link to the destination instead of the source)
                         (wake --rounds N changes the number of starts)
                         (catalog --watchers N, --changes N and --rounds N change the sizes)
   clients               install the programs that the `clients` and `page` suites run, into target/clients

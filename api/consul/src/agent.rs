@@ -132,7 +132,7 @@ struct Local {
 
 impl Local {
     async fn read(request: &Request) -> Result<Self, Error> {
-        Ok(Self::new(Self::node_name(request).await?, request.context()))
+        Ok(Self::new(Self::node_name(request).await?, request.context(), request.rights()))
     }
 
     async fn node_name(request: &Request) -> Result<String, Error> {
@@ -145,12 +145,14 @@ impl Local {
         let context = Arc::clone(request.context());
         let is_pretty = request.query.has("pretty");
         let filter = request.query.get("filter").unwrap_or_default().to_owned();
-        request.shared.answers.render(filter, move |filter| render(&Self::new(node, &context), filter, is_pretty)).await
+        let rights = request.rights().clone();
+        let work = move |filter: &Filter| render(&Self::new(node, &context, &rights), filter, is_pretty);
+        request.shared.answers.render(filter, work).await
     }
 
-    fn new(node: String, context: &Context) -> Self {
+    fn new(node: String, context: &Context, rights: &access::Rights) -> Self {
         let mut local = Self { node, instances: Vec::new(), checks: Vec::new() };
-        for row in context.registered() {
+        for row in context.registered(rights) {
             match row.service {
                 Some(service) => local.instances.push(service.instance(&local.node, row.checks)),
                 None => local.checks.extend(row.checks),
@@ -195,7 +197,7 @@ pub(crate) async fn service(request: Request) -> Answer {
     let id = request.name("service ID")?;
     let wait = request.wait()?;
     loop {
-        let service = request.context().registered_service(id);
+        let service = request.context().registered_service(request.rights(), id);
         let service = service.ok_or_else(|| Error::new(404, format_args!("unknown service ID: {id}")))?;
         let mut document = json!(AgentDocument::from(&service.instance("", Vec::new())));
         let mut hasher = DefaultHasher::new();

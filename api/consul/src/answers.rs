@@ -3,6 +3,7 @@
 
 use crate::filter::Filter;
 use crate::reply::{Answer, Error, Reply};
+use access::rights::owns;
 use bytes::Bytes;
 use catalog::{Catalog, Index, Topic};
 use client::Problem;
@@ -63,6 +64,8 @@ pub(crate) struct Arguments {
     pub(crate) selection: catalog::Filter,
     pub(crate) filter: String,
     pub(crate) is_pretty: bool,
+    /// The projects whose services the caller sees, or `None` for all services.
+    pub(crate) projects: Option<Vec<String>>,
 }
 
 impl Arguments {
@@ -75,7 +78,7 @@ impl Arguments {
         let catalog::Filter { datacenter, tags, passing: _, node_meta, near } = &self.selection;
         let labels = node_meta.iter().flat_map(|(key, value)| [key, value]);
         let texts = [&self.name, &self.filter].into_iter().chain(datacenter).chain(tags).chain(labels).chain(near);
-        texts.map(|text| size_of::<String>() + text.len()).sum()
+        texts.chain(self.projects.iter().flatten()).map(|text| size_of::<String>() + text.len()).sum()
     }
 }
 
@@ -132,7 +135,12 @@ impl Answers {
         }
         let render = view.render;
         let rendered = async move {
-            let reply = self.render(key.1.filter.clone(), move |filter| render(&catalog, &key.1, filter)).await?;
+            let text = key.1.filter.clone();
+            let work = move |filter: &Filter| match &key.1.projects {
+                None => render(&catalog, &key.1, filter),
+                Some(own) => render(&catalog.only(|name| own.iter().any(|it| owns(it, name))), &key.1, filter),
+            };
+            let reply = self.render(text, work).await?;
             locked(&self.cache).bytes += reply.body.len();
             Ok::<_, Error>(reply)
         };

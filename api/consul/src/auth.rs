@@ -2,7 +2,6 @@
 
 use crate::reply::Error;
 use access::Role;
-use access::token::ApiToken;
 use catalog::registry::Owner;
 use container::consul::ConsulAccess;
 use futures::FutureExt as _;
@@ -22,6 +21,8 @@ pub(crate) struct Policy {
     /// The name of such a caller in the audit log.
     pub(crate) who: String,
     pub(crate) access: ConsulAccess,
+    /// The project to which `access` is limited.
+    pub(crate) project: Option<String>,
     /// The owner of the registrations that arrive at this socket, also with a token.
     pub(crate) owner: Owner,
     /// The host names, besides addresses and `localhost`, under which such a caller may ask.
@@ -53,7 +54,7 @@ impl Policy {
         let in_header = in_header.or_else(|| access::authorization::bearer(header(AUTHORIZATION.as_str())?));
         let token = in_query.as_deref().or(in_header).map(str::trim);
         let role = match (token, self.access) {
-            (Some(token), _) if ApiToken::parse(token).is_some() => return Ok(Credential::Token(token.to_owned())),
+            (Some(token), _) if access::token::is_token(token) => return Ok(Credential::Token(token.to_owned())),
             (Some(_), ConsulAccess::None) => return Err(Error::unknown_token()),
             (None, ConsulAccess::None) => {
                 let reason = "send a token of `shoal mesh token create --api` as X-Consul-Token";
@@ -76,13 +77,19 @@ impl Policy {
         credential: Credential,
         from: SocketAddr,
     ) -> Result<Caller, Error> {
-        let (who, role) = match &credential {
-            Credential::Token(token) => tokens::authenticate(context, Some(token)).await?,
-            Credential::Socket(role) => (self.who.clone(), *role),
+        let origin = format!("Consul's API from {from}");
+        let principal = match &credential {
+            Credential::Token(token) => Principal::of(
+                tokens::authenticate(context, tokens::Credentials::Bearer(token), from.ip()).await?,
+                origin,
+            ),
+            Credential::Socket(role) => {
+                let rights = node::catalog::rights_of_container(self.project.as_deref(), *role);
+                Principal::new(Actor { who: self.who.clone(), from: origin }, rights)
+            }
         };
-        let actor = Actor { who, from: format!("Consul's API from {from}") };
         let has_token = matches!(credential, Credential::Token(_));
-        Ok(Caller { principal: Principal { actor, role, is_page: false }, owner: self.owner.clone(), has_token })
+        Ok(Caller { principal, owner: self.owner.clone(), has_token })
     }
 }
 
@@ -96,14 +103,13 @@ impl Revocations {
         if !caller.has_token {
             return std::future::pending().await;
         }
-        let who = &caller.principal.actor.who;
+        // Two sessions of one user end at different times.
+        let who = &serde_json::json!([caller.principal.credential, caller.principal.rights]).to_string();
         let ended = {
             let mut watches = locked(&self.0);
             watches.get(who).and_then(WeakShared::upgrade).unwrap_or_else(|| {
                 watches.retain(|_, watch| watch.upgrade().is_some());
-                let context = Arc::clone(context);
-                let holder = who.clone();
-                let ended = async move { tokens::ended(&context, &holder).await }.boxed().shared();
+                let ended = caller.principal.ended(context).shared();
                 watches.extend(ended.downgrade().map(|weak| (who.clone(), weak)));
                 ended
             })
@@ -115,14 +121,20 @@ impl Revocations {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use access::token::ApiToken;
 
     fn credential(access: ConsulAccess, lines: &[(&'static str, &str)]) -> Result<Credential, String> {
         let mut headers = HeaderMap::new();
         for (name, value) in [("host", "10.0.0.1:8500")].iter().chain(lines) {
             headers.insert(*name, value.parse().unwrap());
         }
-        let policy =
-            Policy { who: String::new(), access, owner: Owner::Operator, names: Site::Tls(vec!["n1".to_owned()]) };
+        let policy = Policy {
+            who: String::new(),
+            access,
+            project: None,
+            owner: Owner::Operator,
+            names: Site::Tls(vec!["n1".to_owned()]),
+        };
         policy.credential(&headers, None).map_err(|error| error.text.split(':').next().unwrap().to_owned())
     }
 

@@ -35,7 +35,7 @@ struct Server {
 enum Found {
     NoGrant,
     Served,
-    Opened { grant: Grant, namespace: u64, socket: std::net::TcpListener },
+    Opened { grant: Grant, project: Option<String>, namespace: u64, socket: std::net::TcpListener },
 }
 
 pub(crate) struct Grants {
@@ -101,11 +101,11 @@ impl Grants {
         match tokio::task::spawn_blocking(move || find(&engine, &container, served)).await?? {
             Found::NoGrant => drop(self.servers.remove(id)),
             Found::Served => {}
-            Found::Opened { grant, namespace, socket } => {
+            Found::Opened { grant, project, namespace, socket } => {
                 let listener = Listener::new(socket, self.budget.get_or_insert_with(Budget::new).clone())?;
                 let who = format!("{}{}", node::operation::Principal::CONTAINER, grant.name);
                 let owner = catalog::registry::Owner::Container { id: id.to_owned(), netns: grant.netns };
-                let policy = Policy { who, access: grant.access, owner, names: Site::Loopback };
+                let policy = Policy { who, access: grant.access, project, owner, names: Site::Loopback };
                 let mut task = JoinSet::new();
                 task.spawn(listener.serve(None, policy, Arc::clone(&self.shared)));
                 self.servers.insert(id.to_owned(), Server { namespace, _task: task });
@@ -123,6 +123,9 @@ fn find(engine: &Engine, id: &str, served: Option<u64>) -> io::Result<Found> {
     if served == Some(namespace) {
         return Ok(Found::Served);
     }
+    // These are the container's own labels, without those of its image.
+    let labels = engine.load(id).map_err(io::Error::other)?.record.config.labels;
+    let project = labels.get(service::PROJECT_LABEL).filter(|name| !name.is_empty()).cloned();
     let socket = kernel::netlink::in_namespace(&grant.netns, || server::bind(ADDRESS.into()))??;
-    Ok(Found::Opened { grant, namespace, socket })
+    Ok(Found::Opened { grant, project, namespace, socket })
 }

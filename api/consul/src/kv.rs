@@ -3,6 +3,8 @@
 use crate::reply::{Answer, Error, Reply};
 use crate::request::{Query, Request};
 use crate::store::parse_session;
+use access::Rights;
+use access::rights::SEPARATORS;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use locks::{Command, Content, Entry, KeyOperation, Outcome, State, Verb};
@@ -47,6 +49,7 @@ pub(crate) async fn get(request: Request) -> Answer {
         return tree(&request).await;
     }
     let key = request.name("key name")?;
+    request.principal().check_keys(&[KeyOperation { key: key.to_owned(), verb: Verb::Get }])?;
     let (index, entry) = request.read_store(|state| state.key_index(key), |state| state.get(key).cloned()).await?;
     let reply = match entry {
         None => Reply::empty(404),
@@ -61,9 +64,10 @@ pub(crate) async fn get(request: Request) -> Answer {
 async fn tree(request: &Request) -> Answer {
     let prefix = request.rest.as_str();
     let copy = |state: &State| -> Vec<Pair> {
-        state.list(prefix).map(|(key, entry)| Pair::new(key.clone(), entry.clone())).collect()
+        let seen = state.list(prefix).filter(|(key, _)| request.rights().sees(key));
+        seen.map(|(key, entry)| Pair::new(key.clone(), entry.clone())).collect()
     };
-    let (index, pairs) = request.read_store(|state| state.prefix_index(prefix), copy).await?;
+    let (index, pairs) = request.read_store(|state| prefix_index(state, request.rights(), prefix), copy).await?;
     if pairs.is_empty() {
         return Ok(Reply::empty(404).with_index(index));
     }
@@ -75,13 +79,28 @@ async fn keys(request: &Request) -> Answer {
     let prefix = request.rest.as_str();
     // Consul also accepts its own former spelling.
     let separator = request.query.get("separator").or_else(|| request.query.get("seperator"));
-    let copy = |state: &State| names(state.list(prefix).map(|(key, _)| key.as_str()), prefix, separator);
-    let (index, names) = request.read_store(|state| state.prefix_index(prefix), copy).await?;
+    let copy = |state: &State| {
+        let keys = state.list(prefix).map(|(key, _)| key.as_str());
+        names(keys.filter(|key| request.rights().sees(key)), prefix, separator)
+    };
+    let (index, names) = request.read_store(|state| prefix_index(state, request.rights(), prefix), copy).await?;
     if names.is_empty() && !prefix.is_empty() {
         return Ok(Reply::empty(404).with_index(index));
     }
     let bytes = names.iter().map(String::len).sum();
     Ok(request.large_json(bytes, names).await?.with_index(index))
+}
+
+/// Returns the index of the keys below `prefix`. Those of other projects do not change it.
+fn prefix_index(state: &State, rights: &Rights, prefix: &str) -> u64 {
+    if rights.mesh.is_some() || rights.projects.keys().any(|project| confinement::owns_prefix(project, prefix)) {
+        return state.prefix_index(prefix);
+    }
+    let of_project = |project: &String| {
+        let below = SEPARATORS.map(|separator| state.prefix_index(&format!("{project}{separator}")));
+        below.into_iter().chain([state.key_index(project)])
+    };
+    rights.projects.keys().flat_map(of_project).max().unwrap_or(0)
 }
 
 /// Cuts each of the sorted `keys` after the first separator that follows `prefix`.

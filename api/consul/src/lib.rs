@@ -85,6 +85,7 @@ async fn serve(Listen { address, mut socket, tls, anonymous, names }: Listen, sh
     report(None);
     tracing::info!("Consul's API is on {address}; the access without a token is {anonymous}");
     let owner = catalog::registry::Owner::Operator;
-    let policy = Policy { who: "anonymous".to_owned(), access: anonymous, owner, names: Site::Tls(names) };
+    let policy =
+        Policy { who: "anonymous".to_owned(), access: anonymous, project: None, owner, names: Site::Tls(names) };
     listener.serve(tls, policy, shared).await;
 }

@@ -3,7 +3,7 @@
 use crate::answers::{Arguments, View};
 use crate::reply::{Answer, Error};
 use crate::request::Request;
-use catalog::Catalog;
+use catalog::{Catalog, Topic};
 use client::Request as _;
 use kernel::sync::locked;
 use std::sync::Arc;
@@ -13,8 +13,12 @@ use std::time::{Duration, Instant};
 const ROLE_KEPT_FOR: Duration = Duration::from_secs(1);
 
 impl Request {
-    /// Returns the current catalog.
+    /// Returns the part of the current catalog that the caller sees.
     pub(crate) async fn catalog(&self) -> Result<Arc<Catalog>, Error> {
+        Ok(node::catalog::seen_by(self.whole_catalog().await?, self.rights()))
+    }
+
+    async fn whole_catalog(&self) -> Result<Arc<Catalog>, Error> {
         let member_at = &self.shared.answers.member_at;
         if locked(member_at).is_none_or(|time| time.elapsed() > ROLE_KEPT_FOR) {
             // A reader lacks the rows, and an empty catalog would make proxies drop their backends.
@@ -27,11 +31,15 @@ impl Request {
     }
 
     /// Answers a blocking query of the catalog.
-    pub(crate) async fn watch_catalog(&self, view: View) -> Answer {
+    pub(crate) async fn watch_catalog(&self, mut view: View) -> Answer {
+        // The index of a foreign service must be that of a missing one.
+        if matches!(&view.topic, Topic::Service(name) if !self.rights().sees(name)) {
+            view.topic = Topic::service("");
+        }
         let wait = self.wait()?;
         let arguments = arguments(self)?;
         self.filter()?;
-        let mut catalog = Box::pin(self.catalog()).await?;
+        let mut catalog = Box::pin(self.whole_catalog()).await?;
         let site = arguments.selection.datacenter.as_deref().filter(|name| !name.is_empty());
         let site = site.unwrap_or_else(|| catalog.datacenter()).to_ascii_lowercase();
         let known = catalog::toggle_site(wait.known, &site);
@@ -61,5 +69,7 @@ fn arguments(request: &Request) -> Result<Arguments, Error> {
         near: query.get("near").map(str::to_owned),
     };
     let filter = query.get("filter").unwrap_or_default().to_owned();
-    Ok(Arguments { name: request.rest.clone(), selection, filter, is_pretty: query.has("pretty") })
+    let rights = request.rights();
+    let projects = rights.mesh.is_none().then(|| rights.projects.keys().cloned().collect());
+    Ok(Arguments { name: request.rest.clone(), selection, filter, is_pretty: query.has("pretty"), projects })
 }

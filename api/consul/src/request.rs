@@ -40,6 +40,10 @@ impl Request {
         &self.caller.principal
     }
 
+    pub(crate) fn rights(&self) -> &access::Rights {
+        &self.caller.principal.rights
+    }
+
     /// Returns [`Self::rest`], which must not be empty. `what` is its name, such as `service name`.
     pub(crate) fn name(&self, what: &str) -> Result<&str, Error> {
         if self.rest.is_empty() { Err(Error::bad_request(format!("Missing {what}"))) } else { Ok(&self.rest) }

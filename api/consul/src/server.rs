@@ -4,7 +4,9 @@ use crate::auth::Policy;
 use crate::reply::{Answer, Error, Reply};
 use crate::request::{Query, Request, Shared};
 use crate::router;
+use access::{ProjectRole, Role};
 use bytes::Bytes;
+use client::permission::{Permission, Target};
 use futures::future::BoxFuture;
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 use hyper::body::Incoming;
@@ -142,8 +144,10 @@ async fn admit(
     let caller = policy.caller(&shared.context, credential, from).await?;
     let path = head.uri.path();
     let (route, rest) = router::find(head.method.as_str(), path)?;
-    if caller.principal.role < route.role {
-        let reason = "needs the token of an operator, or the access `write`";
+    // The handlers limit a member to the names of its projects.
+    let role = if route.role == Role::Reader { ProjectRole::Viewer } else { ProjectRole::Developer };
+    if !Permission::Project(role, Target::Resolved).admits(&caller.principal.rights) {
+        let reason = "needs the token of an operator or a developer, or the access `write`";
         return Err(Error::denied(format_args!("{} {} {reason}", route.method, route.path.trim_end_matches('*'))));
     }
     check_options(&query)?;

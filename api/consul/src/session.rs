@@ -129,7 +129,8 @@ impl From<Session> for Shown {
 
 pub(crate) async fn create(request: Request) -> Answer {
     let config = request.parse_body::<Create>()?.into_config()?;
-    let config = request.context().bind_session(config).await.map_err(|problem| Error::new(500, problem))?;
+    let bound = request.context().bind_session(request.rights(), config).await;
+    let config = bound.map_err(|problem| Error::new(500, problem))?;
     let id = SessionId(rand::random());
     request.change_store(Command::CreateSession { id, config }).await?;
     Ok(request.json(&json!({"ID": id.to_string()})))
@@ -163,7 +164,8 @@ pub(crate) async fn list(request: Request) -> Answer {
 
 async fn select(request: &Request, wanted: impl Fn(&Session) -> bool + Sync) -> Answer {
     let copy = |state: &State| -> Vec<Shown> {
-        state.sessions().filter(|session| wanted(session)).cloned().map(Shown::from).collect()
+        let seen = state.sessions().filter(|session| request.rights().sees(&session.config.name));
+        seen.filter(|session| wanted(session)).cloned().map(Shown::from).collect()
     };
     let (index, sessions) = request.read_store(State::session_index, copy).await?;
     Ok(request.large_json(sessions.len() * size_of::<Shown>(), sessions).await?.with_index(index))

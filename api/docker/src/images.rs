@@ -31,7 +31,7 @@ pub(crate) fn routes() -> Router {
         .route("/images/{name}/history", get(describe::history))
         .route("/images/get", get(archive::save_many))
         .route("/images/{name}/get", get(archive::save_one))
-        .route("/images/search", get(search))
+        .route("/images/search", get(registry::search))
         .route("/images/create", post(create))
         .route("/images/load", post(archive::load))
         .route("/images/prune", post(remove::prune))
@@ -61,8 +61,4 @@ fn tag(context: &Context, request: &mut Request) -> Result<Response, ApiError> {
     let target = names::new_name(request)?.ok_or_else(|| ApiError::bad_request("invalid reference format"))?;
     context.images()?.tag(request.name(), &target)?;
     Ok(Response::empty(StatusCode::CREATED))
-}
-
-fn search(_: &Context, _: &mut Request) -> Result<Response, ApiError> {
-    Err(ApiError::not_implemented("shoal cannot search registries: use the registry's web site"))
 }

@@ -3,7 +3,7 @@
 //! protocol.
 
 use crate::reply;
-use access::Role;
+use access::Caller;
 use axum::body::Body;
 use client::view::{Done, Login, SessionView};
 use client::{Problem, ProblemKind, Request as _, request};
@@ -21,7 +21,7 @@ use web::session::{Credential, LIFETIME, Sessions};
 /// The path of the endpoints that open, describe and close a session.
 pub(crate) const SESSION_PATH: &str = request::Session::ENDPOINT.path;
 /// Maximum size of a login request, which anybody may send. It holds one short secret.
-const LOGIN_BYTES_MAX: usize = 1024;
+const LOGIN_BYTES_MAX: usize = 4096;
 /// Timeout for receiving the body of a login request.
 const LOGIN_WITHIN: Duration = Duration::from_secs(10);
 
@@ -51,7 +51,8 @@ impl Validity {
 pub(crate) struct User {
     /// The name in the audit log.
     pub(crate) who: String,
-    pub(crate) role: Role,
+    /// `None` for the sessions of `shoal ui`, which all have the role of that process.
+    pub(crate) caller: Option<Caller>,
     pub(crate) validity: Validity,
 }
 
@@ -131,9 +132,9 @@ impl Browsers {
     }
 
     /// Opens a session for the user in `view`, whose login request had these headers.
-    pub(crate) fn open(&self, headers: &HeaderMap, view: SessionView) -> Response<Body> {
+    pub(crate) fn open(&self, headers: &HeaderMap, view: SessionView, caller: Option<Caller>) -> Response<Body> {
         let (sender, validity) = Validity::new(LIFETIME);
-        let user = User { who: view.user.clone(), role: view.role, validity };
+        let user = User { who: view.user.clone(), caller, validity };
         let opened = self.sessions().open(&self.site, headers, &view.user, (user, sender), Instant::now());
         let mut response = protect(reply::with_status(201, &SessionView { proof: Some(opened.proof), ..view }));
         response.headers_mut().insert(SET_COOKIE, opened.cookie);
@@ -185,7 +186,9 @@ pub(crate) async fn read_login(request: Request<Incoming>) -> Result<(HeaderMap,
     }
     let body = tokio::time::timeout(LOGIN_WITHIN, Limited::new(body, LOGIN_BYTES_MAX).collect()).await;
     let login = body.ok().and_then(Result::ok).and_then(|body| serde_json::from_slice(&body.to_bytes()).ok());
-    let login = login.ok_or_else(|| Problem::bad_request(r#"expected {"key":"KEY"} or {"token":"TOKEN"}"#))?;
+    let login = login.ok_or_else(|| {
+        Problem::bad_request(r#"expected {"key":…}, {"token":…} or {"password":{"user":…,"password":…}}"#)
+    })?;
     Ok((parts.headers, login))
 }
 

@@ -1,8 +1,9 @@
 //! The APIs of other tools, for their existing clients.
 //!
 //! These routes share authentication, roles and forwarding with the node's own endpoints. They
-//! differ in three ways: they accept unknown parameters, the OpenAPI document omits them, and no
-//! schema redacts their responses. A handler must itself leave out what a reader may not see.
+//! differ in three ways: they accept unknown parameters, the OpenAPI document lists only their
+//! permissions, and no schema redacts their responses. A handler must itself leave out what a
+//! reader may not see.
 //!
 //! To add a route, write a handler that translates to an operation, and add a line to [`ROUTES`].
 
@@ -10,9 +11,8 @@ mod alertmanager;
 mod prometheus;
 mod rules;
 
+use crate::backend::Route;
 use crate::call::Call;
-use crate::handlers::Route;
-use access::Role;
 use axum::body::Body;
 use client::endpoint::Endpoint;
 use client::parameter::decode;
@@ -23,17 +23,21 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
-/// Lists routes as `ROLE PLACE [METHODS] PATH => HANDLER`. The place is `Host` if the route works
-/// without a node, and `Member` if it needs the rows that only members have. A handler is an
-/// `async fn(Backend, Call) -> Answer`.
+/// Lists routes as `PERMISSION PLACE [METHODS] PATH => HANDLER`. The place is `Host` if the route
+/// works without a node, and `Member` if it needs the rows that only members have. A handler is an
+/// `async fn(Backend, Call) -> Answer`. A project role is written `ROLE[?]`, because the operation
+/// that the handler calls does the check.
 macro_rules! routes {
-    ($($role:ident $place:ident [$($method:ident),+] $path:literal => $handler:path;)+) => {
-        vec![$($(Route {
-            endpoint: &const {
-                Endpoint::foreign(Role::$role, stringify!($method), $path, matches!(Place::$place, Place::Member))
-            },
-            handler: |backend, call| Box::pin($handler(backend, call)),
-        }),+),+]
+    ($($role:ident $([$target:tt])? $place:ident [$($method:ident),+] $path:literal => $handler:path;)+) => {
+        Vec::from_iter([$({
+            const PERMISSION: client::permission::Permission = client::permission!($role $([$target])?);
+            vec![$(Route {
+                endpoint: &const {
+                    Endpoint::foreign(PERMISSION, stringify!($method), $path, matches!(Place::$place, Place::Member))
+                },
+                handler: |backend, call| Box::pin($handler(backend, call)),
+            }),+]
+        }),+].into_iter().flatten())
     };
 }
 
@@ -48,20 +52,20 @@ pub(crate) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
         Operator Member [POST] "/alertmanager/api/v2/silences" => alertmanager::post_silence;
         Reader Member [GET] "/alertmanager/api/v2/silence/{id}" => alertmanager::silence;
         Operator Member [DELETE] "/alertmanager/api/v2/silence/{id}" => alertmanager::expire_silence;
-        Reader Host [GET, POST] "/prometheus/api/v1/query" => prometheus::query;
-        Reader Host [GET, POST] "/prometheus/api/v1/query_range" => prometheus::query_range;
-        Reader Host [GET, POST] "/prometheus/api/v1/query_exemplars" => prometheus::exemplars;
-        Reader Host [GET, POST] "/prometheus/api/v1/series" => prometheus::series;
-        Reader Host [GET, POST] "/prometheus/api/v1/labels" => prometheus::labels;
-        Reader Host [GET] "/prometheus/api/v1/label/{name}/values" => prometheus::label_values;
-        Reader Host [GET] "/prometheus/api/v1/metadata" => prometheus::metadata;
-        Reader Host [GET] "/prometheus/api/v1/targets" => prometheus::targets;
-        Reader Member [GET] "/prometheus/api/v1/alerts" => rules::alerts;
+        Viewer[?] Host [GET, POST] "/prometheus/api/v1/query" => prometheus::query;
+        Viewer[?] Host [GET, POST] "/prometheus/api/v1/query_range" => prometheus::query_range;
+        Viewer[?] Host [GET, POST] "/prometheus/api/v1/query_exemplars" => prometheus::exemplars;
+        Viewer[?] Host [GET, POST] "/prometheus/api/v1/series" => prometheus::series;
+        Viewer[?] Host [GET, POST] "/prometheus/api/v1/labels" => prometheus::labels;
+        Viewer[?] Host [GET] "/prometheus/api/v1/label/{name}/values" => prometheus::label_values;
+        Viewer[?] Host [GET] "/prometheus/api/v1/metadata" => prometheus::metadata;
+        Viewer[?] Host [GET] "/prometheus/api/v1/targets" => prometheus::targets;
+        Viewer[?] Member [GET] "/prometheus/api/v1/alerts" => rules::alerts;
         Reader Member [GET] "/prometheus/api/v1/rules" => rules::rules;
-        Reader Host [GET] "/prometheus/api/v1/status/buildinfo" => prometheus::build_info;
-        Reader Host [GET] "/prometheus/-/healthy" => prometheus::ready;
-        Reader Host [GET] "/prometheus/-/ready" => prometheus::ready;
-        Reader Host [GET] "/prometheus/rules" => prometheus::ready;
+        SignedIn Host [GET] "/prometheus/api/v1/status/buildinfo" => prometheus::build_info;
+        SignedIn Host [GET] "/prometheus/-/healthy" => prometheus::ready;
+        SignedIn Host [GET] "/prometheus/-/ready" => prometheus::ready;
+        SignedIn Host [GET] "/prometheus/rules" => prometheus::ready;
     }
 });
 

@@ -2,16 +2,14 @@
 //!
 //! An endpoint that takes and returns a document needs no code here.
 
+use crate::backend::{Backend, Route};
 use crate::call::Call;
 use crate::openapi;
 use crate::reply::{self, Answer};
 use crate::terminal::Handshake;
 use client::endpoint::Endpoint;
-use client::{Problem, ProblemKind, request};
-use futures::future::BoxFuture;
-use node::fleet::Fleet;
-use node::operation::{Context, FleetOperation, Operation};
-use p2p::supervisor::Spawner;
+use client::{Problem, request};
+use node::operation::{FleetOperation, Operation};
 use std::ffi::OsString;
 use std::sync::{Arc, LazyLock};
 
@@ -44,6 +42,8 @@ pub(crate) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
     routes.extend(client::alert_endpoints!(on_node));
     routes.extend(client::lock_endpoints!(on_node));
     routes.extend(client::quota_endpoints!(on_node));
+    routes.extend(client::registry_endpoints!(on_node));
+    routes.extend(client::repository_endpoints!(on_node_or_host));
     routes.extend(client::route_endpoints!(on_node));
     routes.extend(client::storage_endpoints!(on_node));
     routes.extend(client::template_endpoints!(on_node));
@@ -52,63 +52,15 @@ pub(crate) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
     routes.extend(client::host_network_endpoints!(on_fleet));
     routes.extend(client::volume_endpoints!(on_node_or_host));
     routes.extend(client::panel_endpoints!(on_fleet));
+    routes.extend(client::account_endpoints!(on_fleet));
+    routes.extend(client::oidc_endpoints!(on_fleet));
+    routes.extend(client::project_endpoints!(on_node_or_host));
     routes
 });
 
 /// Returns all endpoints.
 pub(crate) fn endpoints() -> impl Iterator<Item = &'static Endpoint> {
     ROUTES.iter().map(|route| route.endpoint)
-}
-
-type Handler = fn(Backend, Call) -> BoxFuture<'static, Answer>;
-
-/// An endpoint and its handler.
-pub(crate) struct Route {
-    pub(crate) endpoint: &'static Endpoint,
-    pub(crate) handler: Handler,
-}
-
-impl Route {
-    fn new<R: client::Request>(handler: Handler) -> Self {
-        Self { endpoint: R::ENDPOINT, handler }
-    }
-}
-
-/// The process that carries out operations.
-#[derive(Clone)]
-pub(crate) enum Backend {
-    Node(Arc<Context>),
-    /// `shoal ui`, while no node answers.
-    Host {
-        fleet: Fleet,
-        roots: engine::Roots,
-        tasks: Spawner,
-    },
-}
-
-impl Backend {
-    pub(crate) fn fleet(&self) -> &Fleet {
-        match self {
-            Self::Node(context) => &context.fleet,
-            Self::Host { fleet, .. } => fleet,
-        }
-    }
-
-    fn tasks(&self) -> &Spawner {
-        match self {
-            Self::Node(context) => context.tasks(),
-            Self::Host { tasks, .. } => tasks,
-        }
-    }
-
-    pub(crate) fn node(&self, call: &Call) -> Result<&Arc<Context>, Problem> {
-        if let Self::Node(context) = self {
-            return Ok(context);
-        }
-        let path = call.parts.uri.path();
-        let detail = format!("{path} needs a mesh, and no node answers; start one with `shoal mesh up --detach`");
-        Err(Problem::new(ProblemKind::Unavailable, "no mesh", detail))
-    }
 }
 
 /// The arguments that make this program serve one remote command. The TLS listener adds them to
@@ -249,9 +201,9 @@ mod tests {
             api-tokens backup certificate-authority certificates commands configs conflicts consistent-kv locks lock-group \
             containers down forwards http-routes images instances jobs key-rotation kv leave members mirrors networks nodes \
             panels proxy/settings quotas rebalance restore secrets services stacks standbys tokens volume-backups volume-homes \
-            volume-standbys volumes";
+            volume-standbys volumes account/password account/tokens oidc projects registry user-imports users";
         // The paths that change nothing in the mesh or on a host, or only the caller's own lock.
-        let harmless = "lock-releases lock-renewals proxy/explain pushes session template-data";
+        let harmless = "account/session lock-releases lock-renewals proxy/explain pushes session template-data";
         for Endpoint { method, path, .. } in endpoints().filter(|endpoint| endpoint.method != "GET") {
             let mut known = recorded.split_whitespace().chain(harmless.split_whitespace());
             assert!(known.any(|known| path.starts_with(&format!("/v1/{known}"))), "{method} {path} is not audited");

@@ -4,6 +4,7 @@
 //! [`node::operation`] carries them out. Each response has a request id, and errors are RFC 9457
 //! problem details.
 
+mod backend;
 mod browser;
 mod call;
 mod foreign;

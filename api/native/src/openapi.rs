@@ -27,6 +27,7 @@ pub(crate) fn document(endpoints: impl Iterator<Item = &'static Endpoint>) -> Va
         "openapi": "3.1.0",
         "info": {"title": "shoal node", "version": env!("CARGO_PKG_VERSION")},
         "paths": paths,
+        "x-foreign-routes": Vec::from_iter(crate::foreign::ROUTES.iter().map(|route| foreign(route.endpoint))),
         "components": {
             "schemas": shapes.take_definitions(true),
             "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
@@ -35,6 +36,11 @@ pub(crate) fn document(endpoints: impl Iterator<Item = &'static Endpoint>) -> Va
         // need no token.
         "security": [{"token": []}, {}],
     })
+}
+
+/// Describes a route of another tool's API, whose own documents have the parameters.
+fn foreign(Endpoint { method, path, permission, .. }: &Endpoint) -> Value {
+    json!({"method": method, "path": path, "x-permission": permission.to_string()})
 }
 
 /// Rewrites unsigned integer formats to `int64`. OpenAPI defines only `int32` and `int64`, and code
@@ -79,7 +85,8 @@ fn operation(endpoint: &Endpoint, shapes: &mut SchemaGenerator) -> Value {
         "summary": summary,
         "operationId": endpoint.name,
         "parameters": parameters,
-        "x-role": endpoint.role,
+        "x-role": endpoint.permission.mesh_role().unwrap_or_default(),
+        "x-permission": endpoint.permission.to_string(),
         "responses": responses,
     });
     if let Some(description) = paragraphs.next() {
@@ -119,16 +126,21 @@ mod tests {
                 assert_eq!(R::from_http(&input).err(), None, "{name}");
             }
         }
+        let _ = client::account_endpoints!(check);
         let _ = client::alert_endpoints!(check);
         let _ = client::cluster_endpoints!(check);
         let _ = client::connection_endpoints!(check);
         let _ = client::fleet_endpoints!(check);
         let _ = client::forwarding_endpoints!(check);
         let _ = client::network_endpoints!(check);
+        let _ = client::oidc_endpoints!(check);
         let _ = client::panel_endpoints!(check);
         let _ = client::progress_endpoints!(check);
         let _ = client::mesh_backup_endpoints!(check);
+        let _ = client::project_endpoints!(check);
         let _ = client::quota_endpoints!(check);
+        let _ = client::registry_endpoints!(check);
+        let _ = client::repository_endpoints!(check);
         let _ = client::route_endpoints!(check);
         let _ = client::service_endpoints!(check);
         let _ = client::storage_endpoints!(check);

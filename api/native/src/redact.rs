@@ -1,12 +1,13 @@
 //! Reduces the responses to readers to the parts that their types mark as public; see
 //! [`client::public`]. All successful responses pass through here, so a new endpoint or field stays
-//! hidden until it is marked.
+//! hidden until it is marked. A project's viewers get what readers get. Its developers see the
+//! objects in full whose type names their owner.
 
 use crate::handlers::endpoints;
-use access::Role;
+use access::{ProjectRole, Rights};
 use axum::body::Body;
 use client::endpoint::Endpoint;
-use client::payload::{EVENTS, JSON, Payload as _};
+use client::payload::{EVENTS, Payload as _};
 use client::public::{MARK, Types, public_fields};
 use client::{Text, request};
 use http_body_util::BodyExt as _;
@@ -30,7 +31,7 @@ struct Schemas {
 impl Schemas {
     fn generate() -> Self {
         let mut generator = SchemaGenerator::default();
-        let public = endpoints().filter(|endpoint| endpoint.role == Role::Reader);
+        let public = endpoints().filter(|endpoint| endpoint.permission.is_for_readers());
         let contents = public.map(|endpoint| (endpoint.name, content(endpoint, &mut generator))).collect();
         let rows = json!({
             "service": generator.subschema_for::<ServiceRow>(),
@@ -55,15 +56,12 @@ fn content(endpoint: &Endpoint, generator: &mut SchemaGenerator) -> Value {
     if let Some(describe) = endpoint.events {
         content[EVENTS]["schema"] = describe(generator);
     }
-    if endpoint.is::<request::OpenApi>() {
-        content[JSON]["schema"] = json!({MARK: "all"});
-    }
     content
 }
 
-/// Returns the part of the response of `endpoint` that a caller with `role` may see.
-pub(crate) async fn answer(endpoint: &Endpoint, role: Role, response: Response<Body>) -> Response<Body> {
-    if role == Role::Operator || endpoint.is_foreign {
+/// Returns the part of the response of `endpoint` that a caller with `rights` may see.
+pub(crate) async fn answer(endpoint: &Endpoint, rights: Rights, response: Response<Body>) -> Response<Body> {
+    if rights.is_operator() || endpoint.is_foreign || !endpoint.permission.is_for_readers() {
         return response;
     }
     let header = response.headers().get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok());
@@ -72,7 +70,7 @@ pub(crate) async fn answer(endpoint: &Endpoint, role: Role, response: Response<B
     let schema = &content[kind]["schema"];
     match kind {
         EVENTS => {
-            let frame = move |frame: Frame<Bytes>| frame.map_data(|bytes| event(&bytes, schema));
+            let frame = move |frame: Frame<Bytes>| frame.map_data(|bytes| event(&bytes, schema, &rights));
             response.map(|body| Body::new(body.map_frame(frame)))
         }
         _ if kind == Text::MEDIA_TYPE || endpoint.is::<request::KvGet>() || endpoint.is::<request::ConsistentGet>() => {
@@ -82,24 +80,24 @@ pub(crate) async fn answer(endpoint: &Endpoint, role: Role, response: Response<B
             let (parts, body) = response.into_parts();
             let bytes = body.collect().await.map(|body| body.to_bytes()).unwrap_or_default();
             // A graph or a search can have megabytes, which would occupy a thread of the runtime.
-            let redacted = tokio::task::spawn_blocking(move || document(&bytes, schema)).await.unwrap_or_default();
-            Response::from_parts(parts, redacted.into())
+            let redacted = tokio::task::spawn_blocking(move || document(&bytes, schema, &rights)).await;
+            Response::from_parts(parts, redacted.unwrap_or_default().into())
         }
     }
 }
 
 /// Redacts a JSON document. Any other content becomes `null`.
-fn document(bytes: &[u8], schema: &Value) -> String {
+fn document(bytes: &[u8], schema: &Value, rights: &Rights) -> String {
     let mut value: Value = serde_json::from_slice(bytes).unwrap_or_default();
-    SCHEMAS.types.reduce(&mut value, schema);
+    SCHEMAS.types.reduce(&mut value, schema, &|owner| rights.allows(ProjectRole::Developer, owner));
     value.to_string()
 }
 
 /// Redacts one server-sent event. Lines that begin with `data: ` contain JSON.
-fn event(bytes: &[u8], schema: &Value) -> Bytes {
+fn event(bytes: &[u8], schema: &Value, rights: &Rights) -> Bytes {
     let text = String::from_utf8_lossy(bytes);
     let lines = text.split('\n').map(|line| match line.strip_prefix("data: ") {
-        Some(data) => format!("data: {}", document(data.as_bytes(), schema)),
+        Some(data) => format!("data: {}", document(data.as_bytes(), schema, rights)),
         None => line.to_owned(),
     });
     lines.collect::<Vec<_>>().join("\n").into()
@@ -112,7 +110,8 @@ mod tests {
     use client::Request as _;
 
     async fn text(endpoint: &Endpoint, response: Response<Body>) -> String {
-        let bytes = answer(endpoint, Role::Reader, response).await.into_body().collect().await.unwrap().to_bytes();
+        let response = answer(endpoint, Rights::of(access::Role::Reader), response).await;
+        let bytes = response.into_body().collect().await.unwrap().to_bytes();
         let text = String::from_utf8(bytes.to_vec()).unwrap();
         assert!(!text.contains("hunter2"), "{text}");
         text

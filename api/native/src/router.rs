@@ -1,12 +1,14 @@
 //! Finds the endpoint of a request, with a router that is built from the declared endpoints.
 
+use crate::backend::{Backend, Route};
 use crate::call::{Call, unknown_path};
-use crate::handlers::{Backend, ROUTES, Route};
+use crate::handlers::ROUTES;
 use crate::reply::Answer;
 use crate::{foreign, redact};
 use axum::body::Body;
 use axum::routing::any;
 use axum::{Extension, Router};
+use client::permission::Permission;
 use client::{Problem, ProblemKind};
 use futures::future::BoxFuture;
 use hyper::{Request, Uri};
@@ -58,8 +60,8 @@ pub(crate) async fn route(server: Arc<dyn Dispatch>, principal: Principal, mut r
 
 /// Runs the handler of a route, and returns the part of its response that the caller may see.
 pub(crate) async fn run(route: &Route, backend: Backend, call: Call) -> Answer {
-    let role = call.principal.role;
-    Ok(redact::answer(route.endpoint, role, (route.handler)(backend, call).await?).await)
+    let rights = call.principal.rights.clone();
+    Ok(redact::answer(route.endpoint, rights, (route.handler)(backend, call).await?).await)
 }
 
 async fn enter(routes: &[&'static Route], caller: Caller, request: Request<Body>) -> Answer {
@@ -69,6 +71,13 @@ async fn enter(routes: &[&'static Route], caller: Caller, request: Request<Body>
         return Err(Problem::new(ProblemKind::WrongMethod, "method not allowed", detail));
     };
     caller.server.dispatch(route, Call::read(route.endpoint, caller.principal, request).await?).await
+}
+
+/// Returns true if a request needs no credentials.
+pub(crate) fn is_for_anyone<B>(request: &Request<B>) -> bool {
+    let mut open =
+        ROUTES.iter().map(|route| route.endpoint).filter(|endpoint| endpoint.permission == Permission::Anyone);
+    open.any(|endpoint| endpoint.method == request.method() && covers(endpoint.path, request.uri().path()))
 }
 
 /// Returns true if `general` matches every path that `specific` matches.
@@ -94,7 +103,7 @@ mod tests {
     }
 
     async fn find(method: &str, target: &str) -> String {
-        let principal = Principal { actor: Default::default(), role: access::Role::Operator, is_page: false };
+        let principal = Principal::new(Default::default(), access::Rights::of(access::Role::Operator));
         let request = Request::builder().method(method).uri(target).body(Body::empty()).unwrap();
         match route(Arc::new(Echo), principal, request).await {
             Ok(response) => {

@@ -1,7 +1,7 @@
 //! Serves the API of a running node on its unix socket and to other nodes.
 
+use crate::backend::{Backend, Route};
 use crate::call::Call;
-use crate::handlers::{Backend, Route};
 use crate::reply::{self, Answer};
 use crate::router::{self, Dispatch};
 use crate::{browser, relay};
@@ -11,7 +11,7 @@ use futures::future::BoxFuture;
 use hyper::body::Incoming;
 use hyper::header::HeaderMap;
 use hyper::{Request, Response};
-use node::operation::{Context, Principal, tokens};
+use node::operation::{Context, Principal};
 use p2p::mesh::Actor;
 use serve::{Limits, WhenFull};
 use std::net::SocketAddr;
@@ -58,7 +58,7 @@ fn local_caller(uid: Option<u32>, headers: &HeaderMap) -> Principal {
     let address = browser.and_then(|text| text.parse::<SocketAddr>().ok());
     let from = address.map_or_else(|| "unix".to_owned(), |address| address.to_string());
     // `shoal ui` restricts its browsers itself, and needs more than they may use.
-    Principal { actor: Actor { who, from }, role, is_page: false }
+    Principal::new(Actor { who, from }, access::Rights::of(role))
 }
 
 /// Returns the name in the audit log for a local user who acts through `shoal ui`.
@@ -100,11 +100,12 @@ pub(crate) async fn answer(context: Arc<Context>, principal: Principal, request:
 impl Dispatch for Context {
     fn dispatch(self: Arc<Self>, route: &'static Route, call: Call) -> BoxFuture<'static, Answer> {
         Box::pin(async move {
-            if route.endpoint.role == Role::Reader && self.needs_member(route.endpoint).await? {
+            // The member answers as to a reader of the whole mesh, which a project's member is not.
+            let is_reader = route.endpoint.permission.is_for_readers() && call.principal.rights.mesh.is_some();
+            if is_reader && self.needs_member(route.endpoint).await? {
                 let response = relay::ask_member(&self, &call).await?;
                 // The member does not know the caller's token, so this node must end the stream.
-                let who = call.principal.actor.who;
-                return Ok(browser::stream_until(response, async move { tokens::ended(&self, &who).await }));
+                return Ok(browser::stream_until(response, call.principal.ended(&self)));
             }
             router::run(route, Backend::Node(self), call).await
         })

@@ -5,13 +5,13 @@
 
 mod upstream;
 
+use crate::backend::{Backend, Route};
 use crate::browser::{self, Admission, Browsers, User, Validity};
 use crate::call::Call;
-use crate::handlers::{Backend, Route};
 use crate::reply::{self, Answer};
 use crate::router::{self, Dispatch};
 use crate::server::{ROLE_HEADER, page_user};
-use access::Role;
+use access::{Rights, Role};
 use axum::body::Body;
 use client::view::{Login, SessionView, TargetGroup, Via};
 use client::{Problem, ProblemKind, request};
@@ -165,7 +165,7 @@ impl Server {
     async fn respond(self: &Arc<Self>, mut request: Request<Incoming>, from: SocketAddr) -> Answer {
         self.browsers.check_site(request.headers())?;
         let actor = Actor { who: self.who.clone(), from: from.to_string() };
-        let principal = Principal { actor, role: self.role, is_page: true };
+        let principal = Principal { is_page: true, ..Principal::new(actor, Rights::of(self.role)) };
         let credential = Credential::take(&mut request);
         if browser::is_scrape(&request) {
             let _permit = if request.uri().path() == "/metrics" { None } else { Some(self.scrape_permit().await?) };
@@ -179,7 +179,7 @@ impl Server {
             if request.headers().get("sec-fetch-site").is_some_and(|site| site != "same-origin" && site != "none") {
                 return Err(self.browsers.refusal(Foreign::Origin));
             }
-            return self.call(Principal { role: Role::Reader, ..principal }, request).await;
+            return self.call(Principal { rights: Rights::of(Role::Reader), ..principal }, request).await;
         }
         match self.browsers.admit(&mut request, credential)? {
             Admission::Answered(response) => Ok(response),
@@ -203,7 +203,7 @@ impl Server {
             let detail = "the key is wrong, was used or has expired; `shoal ui --new-key` prints a new address";
             return Err(Problem::unauthenticated(detail));
         }
-        Ok(self.browsers.open(&headers, self.describe(principal).await?))
+        Ok(self.browsers.open(&headers, self.describe(principal).await?, None))
     }
 
     async fn describe(&self, principal: &Principal) -> Result<SessionView, Problem> {
@@ -214,6 +214,7 @@ impl Server {
         };
         Ok(SessionView {
             role: self.role,
+            rights: Rights::of(self.role),
             user: self.who.clone(),
             standbys: self.upstream.standbys(),
             proof: None,
@@ -228,7 +229,7 @@ impl Server {
     /// Passes a request to the best node that answers. A change is never sent twice.
     async fn forward(&self, route: &Route, request: Call) -> Answer {
         let is_read = request.parts.method == Method::GET
-            || (request.endpoint.is_foreign && request.endpoint.role == Role::Reader);
+            || (request.endpoint.is_foreign && request.endpoint.permission.mesh_role() != Some(Role::Operator));
         // `/metrics` describes this host, so no other member may answer it.
         let is_about_this_host = request.parts.uri.path() == "/metrics";
         for _ in 0..ATTEMPTS_MAX {
@@ -315,7 +316,7 @@ fn forwarded(Call { endpoint, input, parts, principal }: &Call) -> Request<Vec<u
     *request.method_mut() = parts.method.clone();
     *request.uri_mut() = parts.uri.path_and_query().cloned().map(hyper::Uri::from).unwrap_or_default();
     *request.headers_mut() = only(&parts.headers, &REQUEST_HEADERS);
-    if principal.role == Role::Reader {
+    if !principal.rights.is_operator() {
         request.headers_mut().insert(ROLE_HEADER, HeaderValue::from_static("reader"));
     }
     if endpoint.is::<request::ObserveTargets>() {

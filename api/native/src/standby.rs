@@ -90,6 +90,7 @@ impl Grant {
 
         request.extensions_mut().insert(self.validity.clone());
         let actor = Actor { who: self.holder.who.clone(), from: from.to_string() };
-        Ok(answer(Arc::clone(&self.context), Principal { actor, role: self.holder.role, is_page: true }, request).await)
+        let principal = Principal { is_page: true, ..Principal::new(actor, access::Rights::of(self.holder.role)) };
+        Ok(answer(Arc::clone(&self.context), principal, request).await)
     }
 }

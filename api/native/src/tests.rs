@@ -169,8 +169,12 @@ fn a_deploy_reports_each_step_before_a_later_one_fails() {
 fn a_relayed_watch_ends_when_its_token_is_gone() {
     let member = Bench::start();
     let reader = member.add_reader();
-    let actor = p2p::mesh::Actor { who: "api token gone".to_owned(), from: "test".to_owned() };
-    let principal = node::operation::Principal { actor, role: access::Role::Reader, is_page: false };
+    let caller = access::Caller {
+        name: "api token gone".to_owned(),
+        rights: access::Rights::of(access::Role::Reader),
+        credential: access::Credential::of(access::Subject::ApiToken { id: "gone".to_owned() }),
+    };
+    let principal = node::operation::Principal::of(caller, "test".to_owned());
     let watch = async {
         loop {
             let request = hyper::Request::get("/v1/rows/service?watch=1").body(axum::body::Body::empty()).unwrap();

@@ -1,23 +1,24 @@
 //! The optional TLS listener of the API.
 //!
-//! The certificate is self-signed, and clients pin its public key. Every request to the API needs
-//! a token, or a browser's session that was opened with one. The token determines the caller's role
-//! and is checked before the request is handled.
+//! The certificate is self-signed, and clients pin its public key. A request to the API needs
+//! a token, or a browser's session that was opened with a token or a password. The caller's rights
+//! are computed anew for each request.
 
 use crate::browser::{self, Admission, Browsers};
 use crate::handlers::ServerArguments;
 use crate::reply::{self, Answer};
 use crate::server::answer;
+use access::{Caller, Limit};
 use axum::body::Body;
 use client::remote::pin;
 use client::view::{ApiEndpoint, Login};
-use client::{Problem, request};
+use client::{Problem, Request as _, request};
 use hyper::body::Incoming;
 use hyper::header::{AUTHORIZATION, CONNECTION, HeaderMap, HeaderValue, WWW_AUTHENTICATE};
 use hyper::{Request, Response};
 use kernel::file::Durable;
-use node::operation::{Context, Principal, tokens};
-use p2p::mesh::Actor;
+use node::operation::tokens::{self, Credentials};
+use node::operation::{Context, Principal};
 use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair, PKCS_ECDSA_P256_SHA256};
 use serve::{Limits, WhenFull};
 use std::net::{IpAddr, SocketAddr, TcpListener};
@@ -253,10 +254,23 @@ async fn call_with_token(
     from: SocketAddr,
 ) -> Answer {
     browsers.site.check_origin(request.headers()).map_err(|error| browsers.refusal(error))?;
-    // A browser remembers a password and sends it unasked, so only other tools' paths take one.
-    let password = password(request.headers()).filter(|_| browser::takes_password(&request));
-    let (who, role) = tokens::authenticate(context, password.as_deref().or_else(|| bearer(request.headers()))).await?;
-    let principal = Principal { actor: Actor { who, from: from.to_string() }, role, is_page: false };
+    // A browser remembers a password and sends it unasked, so only a few paths take one.
+    let proves_password = [request::SignIn::ENDPOINT.path, request::PasswordChange::ENDPOINT.path];
+    let takes_password = browser::takes_password(&request) || proves_password.contains(&request.uri().path());
+    let basic = basic(request.headers()).filter(|_| takes_password);
+    let credentials = match (&basic, bearer(request.headers())) {
+        (Some((name, password)), _) => Credentials::Basic { name, password },
+        (None, Some(token)) => Credentials::Bearer(token),
+        (None, None) if crate::router::is_for_anyone(&request) => {
+            let response = answer(Arc::clone(context), Principal::anonymous(from.to_string()), request).await;
+            return Ok(closing(browser::protect(response)));
+        }
+        (None, None) => {
+            let detail = "send `Authorization: Bearer TOKEN`; `shoal mesh token create --api` creates one";
+            return Err(Problem::unauthenticated(detail));
+        }
+    };
+    let principal = Principal::of(tokens::authenticate(context, credentials, from.ip()).await?, from.to_string());
     Ok(browser::protect(answer(Arc::clone(context), principal, request).await))
 }
 
@@ -268,23 +282,51 @@ async fn call_from_browser(
     from: SocketAddr,
 ) -> Answer {
     browsers.check_site(request.headers())?;
-    let principal =
-        |who, role| Principal { actor: Actor { who, from: format!("web page at {from}") }, role, is_page: true };
     match browsers.admit(&mut request, credential)? {
         Admission::Answered(response) => Ok(closing(response)),
         Admission::Login => {
-            let (headers, Login::Token(token)) = browser::read_login(request).await? else {
-                return Err(Problem::unauthenticated("over TLS, log in with an API token"));
-            };
-            let (who, role) = tokens::authenticate(context, Some(&token)).await?;
-            Ok(browsers.open(&headers, context.fleet.call(&principal(who, role), request::Session).await?))
+            let (headers, login) = browser::read_login(request).await?;
+            open_session(context, browsers, &headers, log_in(context, login, from).await?, from).await
         }
-        Admission::Call(user) if tokens::is_valid(context, &user.who).await => {
-            let response = browser::protect(answer(Arc::clone(context), principal(user.who, user.role), request).await);
+        Admission::Call(user) => {
+            let caller = context.fleet.identity().recheck(&user.caller.ok_or_else(browser::no_session)?).await;
+            let principal = on_page(caller.map_err(|_| browser::no_session())?, from);
+            let response = browser::protect(answer(Arc::clone(context), principal, request).await);
             Ok(browser::stream_until(response, user.validity.ended()))
         }
-        Admission::Call(_) => Err(browser::no_session()),
     }
+}
+
+/// Identifies the user of a browser. A password becomes a session, so that it ends like any other.
+async fn log_in(context: &Context, login: Login, from: SocketAddr) -> Result<Caller, Problem> {
+    let credentials = match &login {
+        Login::Token(token) => Credentials::Bearer(token),
+        Login::Password { user, password } => Credentials::Basic { name: user, password },
+        Login::Key(_) => return Err(Problem::unauthenticated("over TLS, log in with a password or an API token")),
+    };
+    let caller = tokens::authenticate(context, credentials, from.ip()).await?;
+    if caller.credential.session.is_some() || caller.credential.logged_in_user().is_none() {
+        return Ok(caller);
+    }
+    let issued =
+        context.fleet.identity().issue_session(caller.credential.subject, web::session::LIFETIME, Limit::Login);
+    Ok(issued.await.map_err(Problem::failed)?.caller)
+}
+
+/// Opens a browser's session for an authenticated caller, whose request had these headers.
+pub(crate) async fn open_session(
+    context: &Context,
+    browsers: &Browsers,
+    headers: &HeaderMap,
+    caller: Caller,
+    from: SocketAddr,
+) -> Answer {
+    let view = context.fleet.call(&on_page(caller.clone(), from), request::Session).await?;
+    Ok(browsers.open(headers, view, Some(caller)))
+}
+
+fn on_page(caller: Caller, from: SocketAddr) -> Principal {
+    Principal { is_page: true, ..Principal::of(caller, format!("web page at {from}")) }
 }
 
 /// Builds the response to a request that was not authenticated. `given` is the caller's request id.
@@ -309,9 +351,9 @@ pub(crate) fn bearer(headers: &HeaderMap) -> Option<&str> {
     access::authorization::bearer(headers.get(AUTHORIZATION)?.to_str().ok()?)
 }
 
-/// Returns the password in an `Authorization: Basic` header.
-fn password(headers: &HeaderMap) -> Option<String> {
-    access::authorization::basic(headers.get(AUTHORIZATION)?.to_str().ok()?).map(|(_, password)| password)
+/// Returns the name and password in an `Authorization: Basic` header.
+fn basic(headers: &HeaderMap) -> Option<(String, String)> {
+    access::authorization::basic(headers.get(AUTHORIZATION)?.to_str().ok()?)
 }
 
 #[cfg(test)]

@@ -26,9 +26,13 @@ const MENU = [
   { name: "Certificates", path: "/certificates", key: "e", icon: "M12 3l8 3c0 8-2 12-8 15-6-3-8-7-8-15zM9 12l2 2 4-5" },
   { name: "Networks", path: "/networks", key: "w", icon: "M9 3h6v5H9zM12 8v4M6 16v-4h12v4M3 16h6v5H3zM15 16h6v5h-6z" },
   { name: "Images", path: "/images", key: "i", first: true, icon: "M8 8h12v12H8zM16 4H4v12" },
+  { name: "Registry", path: "/registry", key: "y", icon: "M3 4h18v5H3zM5 9v11h14V9M10 13h4" },
   { name: "Volumes", path: "/volumes", key: "v", icon: "M4 6c0-4 16-4 16 0S4 10 4 6v12c0 4 16 4 16 0V6" },
   { name: "Secrets", path: "/secrets", key: "x", icon: "M5 11h14v9H5zM8 11V8a4 4 0 018 0v3" },
+  { name: "Projects", path: "/projects", key: "p", icon: "M3 5h7l2 3h9v11H3z" },
 ];
+/** Returns the entries that the user may open. Two need a role in the whole mesh. */
+const menu = () => MENU.filter(({ name }) => state.session?.rights.mesh || !["Certificates", "Images"].includes(name));
 const SEARCH_ICON = "M11 4a7 7 0 100 14 7 7 0 000-14zM16 16l5 5";
 
 /** @type {{path: RegExp, view: string, menu: string, needsMesh?: boolean}[]} */
@@ -49,6 +53,8 @@ const ROUTES = [
   { path: /^\/volumes$/, view: "volumes", menu: "Volumes" },
   { path: /^\/secrets$/, view: "secrets", menu: "Secrets", needsMesh: true },
   { path: /^\/images$/, view: "images", menu: "Images" },
+  { path: /^\/registry(?:\/(.+))?$/, view: "registry", menu: "Registry" },
+  { path: /^\/projects(?:\/(.+))?$/, view: "projects", menu: "Projects" },
   { path: /^\/logs$/, view: "logs", menu: "Logs" },
   { path: /^\/alerts$/, view: "alerts", menu: "Alerts", needsMesh: true },
   { path: /^\/explore$/, view: "explore", menu: "Metrics" },
@@ -65,7 +71,7 @@ function App() {
   const { session } = state;
   if (session === null) return html`<${View} key="login" view="login" problem=${loginProblem} />`;
   if (!session) return html`<main><${Connection} /></main>`;
-  const route = ROUTES.find((route) => route.path.test(location.pathname));
+  const route = ROUTES.find((route) => route.path.test(location.pathname) && menu().some(({ name }) => name === route.menu));
   return html`<div class="frame">
     <a class="skip" href="#main" onClick=${skipToContent}>Skip to content</a>
     <${Menu} current=${route?.menu} openDialog=${setDialog} />
@@ -79,7 +85,7 @@ function App() {
       <${Connection} />
       <${Content} key=${location.pathname} route=${route} mesh=${session.mesh} />
       <${Outcome} />
-      ${dialog && html`<${View} key=${dialog} view=${dialog} menu=${MENU} onClose=${() => setDialog("")} />`}
+      ${dialog && html`<${View} key=${dialog} view=${dialog} menu=${menu()} onClose=${() => setDialog("")} />`}
     </main>
   </div>`;
 }
@@ -98,7 +104,7 @@ function Menu({ current, openDialog }) {
         <${Icon} path="M4 6h16M4 12h16M4 18h16" />Menu
       </button>
       <ul onClick=${() => setOpen(false)}>
-        ${MENU.map(
+        ${menu().map(
           ({ name, path, icon, first }) => html`<li class=${first && "first"}>
             <a href=${path} aria-current=${current === name ? "page" : null}><${Icon} path=${icon} />${name}</a>
           </li>`,
@@ -116,6 +122,8 @@ function Menu({ current, openDialog }) {
 
 /** @param {{route?: (typeof ROUTES)[number], mesh: boolean}} props */
 function Content({ route, mesh }) {
+  const { mesh: role, projects = {} } = state.session?.rights ?? {};
+  if (!role && !Object.keys(projects).length) return html`<${View} view="roleless" />`;
   if (!route) return html`<${Heading} title="Page not found" /><p><a href="/">Open the overview</a></p>`;
   if (route.needsMesh && !mesh) {
     return html`<${Heading} title=${route.menu} />
@@ -144,7 +152,7 @@ function Freshness({ session }) {
   return html`<small class="row freshness">
     <span class="dot ${state.connected ? "good" : "bad"}"></span>
     <span>As seen by ${session.node}${times.length > 0 && `, ${duration(Date.now() - Math.min(...times))} ago`}</span>
-    <span class="tag">${session.role}</span>
+    <span class="tag">${session.rights.mesh ?? session.user}</span>
   </small>`;
 }
 
@@ -186,7 +194,7 @@ function useKeys(openDialog) {
       const typing = event.target instanceof Element && event.target.closest("input, textarea, select, dialog");
       if (typing || event.ctrlKey || event.metaKey || event.altKey || !state.session) return;
       if (localStorage.getItem("keys") === "off") return;
-      const entry = previous === "g" && MENU.find((entry) => entry.key === event.key);
+      const entry = previous === "g" && menu().find((entry) => entry.key === event.key);
       previous = event.key;
       if (entry) go(entry.path);
       else if (event.key === "/") openDialog("search");

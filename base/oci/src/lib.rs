@@ -11,6 +11,7 @@ pub mod manifest;
 mod null;
 pub mod platform;
 pub mod reference;
+mod scope;
 pub mod spec;
 
 pub use container_id::ContainerId;
@@ -19,3 +20,4 @@ pub use digest::Digest;
 pub use null::null_is_default;
 pub use platform::Platform;
 pub use reference::Reference;
+pub use scope::Scope;

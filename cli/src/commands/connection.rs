@@ -3,13 +3,28 @@
 use crate::commands::Global;
 use crate::error::Error;
 use clap::Args;
+use client::remote::Target;
 use client::{Client, Request};
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 /// Name of the file that exists only while the node is a mesh member.
 pub(crate) const MEMBERSHIP: &str = "cluster.json";
 /// Time to wait for the node to come back after it closes an event stream.
 const BACK_WITHIN: Duration = Duration::from_secs(30);
+
+/// The node that this process calls over TLS instead of the node of this host.
+static DIRECT: OnceLock<Target> = OnceLock::new();
+
+/// Makes all clients of this process call the API of `target`.
+pub(crate) fn call_directly(target: Target) {
+    DIRECT.get_or_init(|| target);
+}
+
+/// Returns the target of [`call_directly`].
+pub(crate) fn direct_target() -> Option<&'static Target> {
+    DIRECT.get()
+}
 
 /// The `--host` flag, which selects the node to connect to.
 #[derive(Debug, Clone, Default, Args)]
@@ -30,7 +45,7 @@ impl HostFlag {
 
     /// Returns `true` if the default local node is selected.
     pub(crate) fn is_here(&self) -> bool {
-        self.socket_url().is_none()
+        self.socket_url().is_none() && direct_target().is_none()
     }
 
     /// Returns the flag's value unless it names a remote host. Such a value has had its effect
@@ -50,9 +65,12 @@ pub(crate) fn has_joined(roots: &engine::Roots) -> bool {
     roots.data.join("mesh").join(MEMBERSHIP).exists()
 }
 
-/// Returns a client for this host's node.
+/// Returns a client for this host's node, or for the target of [`call_directly`].
 pub(crate) fn local_client(global: &Global) -> Result<Client, Error> {
-    Ok(Client::local(&roots(global)?))
+    match direct_target() {
+        Some(target) => Ok(Client::remote(target.clone())),
+        None => Ok(Client::local(&roots(global)?)),
+    }
 }
 
 /// Calls `each` with the kind and data of every event after `last_id`, until stdout is closed. If

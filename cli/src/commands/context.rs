@@ -1,14 +1,15 @@
 //! `shoal context`: manages named remote hosts.
 
-use super::Global;
+use super::{Global, accounts};
 use crate::error::Error;
 use crate::output::file::{FOR_OWNER, write_file};
 use crate::output::{Column, Format, each};
 use crate::remote::context::{Context, DEFAULT, Store};
-use crate::remote::endpoint;
+use crate::remote::endpoint::{self, Endpoint};
 use crate::remote::selection::Selection;
 use clap::Args;
 use client::remote::Trust;
+use client::{Client, request};
 use serde_json::{Value, json};
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
@@ -36,6 +37,15 @@ struct Settings {
     /// Read the API token for https:// from this file (`-` for stdin)
     #[arg(long, value_name = "FILE")]
     token_file: Option<PathBuf>,
+    /// Log in at https:// as this user, instead of using a token
+    #[arg(long, value_name = "NAME", conflicts_with = "token_file")]
+    user: Option<String>,
+    /// Read the user's password from stdin instead of prompting
+    #[arg(long, requires = "user")]
+    password_stdin: bool,
+    /// Log in at https:// through the mesh's OIDC provider, with a browser
+    #[arg(long, conflicts_with_all = ["token_file", "user"])]
+    oidc: bool,
     /// Accept only a node with this public key, as `shoal mesh status` shows it
     #[arg(long, value_name = "PIN")]
     tls_pin: Option<String>,
@@ -106,6 +116,29 @@ pub(crate) struct Rm {
     /// Names of the contexts
     #[arg(required = true)]
     names: Vec<String>,
+}
+
+/// Log in to the mesh of a context with a password, or through its OIDC provider
+#[derive(Debug, Args)]
+pub(crate) struct Login {
+    /// Name of the user
+    #[arg(short, long, value_name = "NAME", required_unless_present = "oidc")]
+    user: Option<String>,
+    /// Read the password from stdin instead of prompting
+    #[arg(long)]
+    password_stdin: bool,
+    /// Log in through the mesh's OIDC provider, with a browser
+    #[arg(long, conflicts_with_all = ["user", "password_stdin"])]
+    oidc: bool,
+    /// Name of the context [default: the current context]
+    name: Option<String>,
+}
+
+/// End the session of a context on all nodes
+#[derive(Debug, Args)]
+pub(crate) struct Logout {
+    /// Name of the context [default: the current context]
+    name: Option<String>,
 }
 
 /// Write a context to a file, including its token
@@ -201,6 +234,45 @@ pub(crate) fn rm(_global: &Global, args: &Rm) -> Result<(), Error> {
     each(&args.names, |name| remove(&store, name, args.force).map(|()| name.to_owned()).map_err(|error| error.code(1)))
 }
 
+pub(crate) fn login(global: &Global, args: &Login) -> Result<(), Error> {
+    let store = Store::of_user()?;
+    let name = args.name.clone().map_or_else(|| current(global), Ok)?;
+    store.save(&name, &log_in(store.load(&name)?, args.user.as_deref().filter(|_| !args.oidc), args.password_stdin)?)
+}
+
+pub(crate) fn logout(global: &Global, args: &Logout) -> Result<(), Error> {
+    let name = args.name.clone().map_or_else(|| current(global), Ok)?;
+    let Endpoint::Https(target) = Store::of_user()?.load(&name)?.endpoint()? else { return Err(only_for_https()) };
+    match Client::remote(target).call(&request::SignOut) {
+        Err(error) if error.status() != Some(client::ProblemKind::Unauthenticated as u16) => return Err(error.into()),
+        _ => eprintln!("The session of the context {name:?} has ended"),
+    }
+    Ok(())
+}
+
+/// Returns `context` with a new session of `user`, or else of a user of the OIDC provider. No
+/// password is stored.
+fn log_in(mut context: Context, user: Option<&str>, password_stdin: bool) -> Result<Context, Error> {
+    let endpoint = Endpoint::new(&context.host, Some(String::new()), context.trust.clone())?;
+    let Endpoint::Https(target) = endpoint else { return Err(only_for_https()) };
+    let session = match user {
+        Some(user) => {
+            let prompt = format!("Password of {user} at {}: ", context.host);
+            let password = accounts::password(password_stdin, &prompt, false)?;
+            Client::with_password(target, user.to_owned(), password).call(&request::SignIn)?
+        }
+        None => accounts::provider_login::log_in(target)?,
+    };
+    let user = user.unwrap_or("a user of the provider");
+    eprintln!("Logged in as {user}; the session ends {}", accounts::expiry(session.expires_ms));
+    context.token = Some(session.token);
+    Ok(context)
+}
+
+fn only_for_https() -> Error {
+    Error::new("only a context with an https:// host has a log-in").code(2)
+}
+
 pub(crate) fn export(_global: &Global, args: &Export) -> Result<(), Error> {
     let text = serde_json::to_string_pretty(&Store::of_user()?.load(&args.name)?)? + "\n";
     let path = args.file.clone().unwrap_or_else(|| format!("{}.shoalcontext", args.name).into());
@@ -222,7 +294,7 @@ pub(crate) fn import(_global: &Global, args: &Import) -> Result<(), Error> {
 impl Settings {
     /// Returns `context` with the settings that the user gave.
     fn apply(&self, mut context: Context) -> Result<Context, Error> {
-        let Self { description, host, docker, token_file, tls_pin, tls_ca } = self;
+        let Self { description, host, docker, token_file, user, password_stdin, oidc, tls_pin, tls_ca } = self;
         let mut host = host.as_deref();
         let mut ca = tls_ca.as_deref();
         for setting in docker {
@@ -249,7 +321,7 @@ impl Settings {
             let token = io::read_to_string(open(path)?.take(TOKEN_BYTES_MAX))?;
             context.token = Some(token.trim().to_owned()).filter(|token| !token.is_empty());
         }
-        Ok(context)
+        if user.is_some() || *oidc { log_in(context, user.as_deref(), *password_stdin) } else { Ok(context) }
     }
 }
 

@@ -14,6 +14,7 @@ pub(super) mod push;
 pub(crate) mod registry_args;
 pub(super) mod rmi;
 pub(super) mod save;
+pub(super) mod search;
 pub(super) mod serve;
 pub(crate) mod show;
 pub(super) mod tag;

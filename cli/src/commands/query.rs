@@ -75,7 +75,7 @@ fn ask(global: &Global, at: &HostFlag, request: ObserveQuery) -> Result<QueryVie
         warn("the node on this host does not answer, so the result is only about this host");
     }
     let fleet = Fleet::standalone(observe::Host::open(&roots(global)?)?);
-    let principal = Principal { actor: Actor::default(), role: Role::Reader, is_page: false };
+    let principal = Principal::new(Actor::default(), access::Rights::of(Role::Reader));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
     runtime.block_on(fleet.call(&principal, request)).map_err(|problem| Error::new(problem.detail))
 }

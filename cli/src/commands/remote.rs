@@ -11,6 +11,7 @@ use crate::error::Error;
 use crate::output::file::{FOR_ALL, FOR_OWNER, write_file};
 use crate::remote::caller::SESSION_VARIABLE;
 use crate::remote::client::{Connection, Input, Outputs};
+use crate::remote::endpoint::Endpoint;
 use crate::remote::selection::Selection;
 use crate::remote::server;
 use client::remote::protocol::{Request, Terminal};
@@ -24,7 +25,8 @@ use std::path::Path;
 use std::process::ExitCode;
 
 /// Commands that always run on the client, because they work on its files.
-const ON_CLIENT: [&str; 11] = [
+const ON_CLIENT: [&str; 12] = [
+    "oidc exchange",
     "template",
     "login",
     "logout",
@@ -39,6 +41,22 @@ const ON_CLIENT: [&str; 11] = [
 ];
 /// Commands that systemd units start. Only a flag sends them to another host.
 const STARTED_BY_PROGRAMS: [&str; 4] = ["boot", "mesh up", "system service", "image serve"];
+/// Commands outside of [`Scope::Mesh`], or below `mesh`, that need nothing but a node's API.
+const API_ONLY: [&str; 11] = [
+    "grep",
+    "query",
+    "search",
+    "mesh status",
+    "mesh members",
+    "mesh sites",
+    "mesh rtt",
+    "mesh audit",
+    "mesh events",
+    "mesh token ls",
+    "mesh conflicts ls",
+];
+/// Commands that call the API with any token, so that the audit log names the caller.
+const ABOUT_ACCOUNTS: [&str; 5] = ["oidc", "user", "project", "robot", "whoami"];
 
 /// Serve one command of a remote client on stdin and stdout
 #[derive(Debug, clap::Args)]
@@ -95,7 +113,19 @@ pub(crate) fn select(flag: Option<Selection>, matches: &clap::ArgMatches) -> Res
         (None, None) if is_for_programs || parsed.typed("root").is_some() => return Ok(None),
         (None, None) => Selection::implied()?,
     };
-    Ok(Some(selection).filter(|selection| !selection.is_local()))
+    if selection.is_local() {
+        return Ok(None);
+    }
+    // Only operators may run commands on a node, so the commands of users and robots run here.
+    let group = matches.subcommand_name().unwrap_or_default();
+    if (super::scope(group) == Some(Scope::Mesh) && group != "mesh" || API_ONLY.contains(&parsed.name.as_str()))
+        && let (_, Endpoint::Https(target)) = selection.endpoint()?
+        && (ABOUT_ACCOUNTS.contains(&group) || access::token::is_of_account(&target.token))
+    {
+        super::connection::call_directly(target);
+        return Ok(None);
+    }
+    Ok(Some(selection))
 }
 
 /// Runs a command on another host. `words` are its arguments as the user typed them.

@@ -66,7 +66,8 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<(), Error> {
     let files = Files { page: socket.with_extension("html"), socket };
     let keys = OneTimeKeys::default();
     let link = || format!("http://{address}/#{}", keys.issue());
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    // The registry blocks in place, which needs this kind of runtime.
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     let served = runtime.block_on(async {
         let listener = tokio::net::TcpListener::from_std(listener)?;
         let control = tokio::net::UnixListener::from_std(control)?;

@@ -190,9 +190,9 @@ fn ssh_failure(mut child: Child) -> Error {
 
 fn https_failure(thread: JoinHandle<Result<(), RelayError>>) -> Error {
     match thread.join() {
-        Ok(Err(error @ RelayError::Refused { status: 401 | 403, .. })) => {
-            Error::from(error).hint("create a token on that node: shoal mesh token create --api --role operator")
-        }
+        Ok(Err(error @ RelayError::Refused { status: 401 | 403, .. })) => Error::from(error)
+            .hint("to run the command on this machine instead: shoal --context default COMMAND")
+            .hint("to run it there, create a token on that node: shoal mesh token create --api --role operator"),
         Ok(Err(error)) => error.into(),
         Ok(Ok(())) | Err(_) => Error::new("the node closed the connection"),
     }

@@ -47,7 +47,7 @@ impl Endpoint {
         let token = token.ok_or_else(|| {
             Error::new(format!("{url} needs an API token"))
                 .hint("create one on the node: shoal mesh token create --api --role operator")
-                .hint("set SHOAL_TOKEN for --host, or use --token-file for a context")
+                .hint("set SHOAL_TOKEN for --host, or use --token-file or --user for a context")
                 .code(2)
         })?;
         let trust = trust.ok_or_else(|| {

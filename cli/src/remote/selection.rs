@@ -67,17 +67,31 @@ impl Selection {
     /// Returns the URL and the endpoint of a selection that is not local.
     pub(crate) fn endpoint(&self) -> Result<(String, Endpoint), Error> {
         match self {
-            Self::Host(url) => {
-                let ca = variable("SHOAL_TLS_CA");
-                let trust = endpoint::trust(variable("SHOAL_TLS_PIN"), ca.as_deref().map(Path::new))?;
-                Ok((url.clone(), Endpoint::new(url, variable("SHOAL_TOKEN"), trust)?))
-            }
+            Self::Host(url) => Ok((url.clone(), Endpoint::new(url, variable("SHOAL_TOKEN"), trust_of_environment()?)?)),
             Self::Context(name) => {
                 let context = Store::of_user()?.load(name)?;
                 Ok((context.host.clone(), context.endpoint()?))
             }
         }
     }
+
+    /// Returns the selected node's TLS listener, without a token.
+    pub(crate) fn anonymous(&self) -> Result<client::remote::Target, Error> {
+        let missing = || Error::new("this command needs a node's API").hint("set SHOAL_HOST=https://NODE:PORT").code(2);
+        let (url, trust) = match self {
+            _ if self.is_local() => return Err(missing()),
+            Self::Host(url) => (url.clone(), trust_of_environment()?),
+            Self::Context(name) => Store::of_user()?.load(name).map(|context| (context.host, context.trust))?,
+        };
+        match Endpoint::new(&url, Some(String::new()), trust)? {
+            Endpoint::Https(target) => Ok(target),
+            Endpoint::Ssh(_) => Err(missing()),
+        }
+    }
+}
+
+fn trust_of_environment() -> Result<Option<client::remote::Trust>, Error> {
+    endpoint::trust(variable("SHOAL_TLS_PIN"), variable("SHOAL_TLS_CA").as_deref().map(Path::new))
 }
 
 /// Splits `--flag=VALUE`, `-f=VALUE` and `-fVALUE`.

@@ -3,11 +3,13 @@
 //! An image's manifests are never rewritten, so it keeps its digest. Blobs are written first, then
 //! manifests, then the tag. Blobs that the destination already has are skipped.
 
+mod batch;
 mod collection;
 mod related;
 mod sink;
 mod source;
 
+pub(crate) use batch::Batch;
 pub(crate) use collection::Collection;
 pub(crate) use related::subject_tag;
 
@@ -18,13 +20,14 @@ use crate::push::{PushError, PushOptions};
 use crate::remote;
 use crate::store::{Store, StoreError};
 use futures::StreamExt as _;
+use oci::Descriptor;
 use oci::digest::Digest;
 use oci::manifest::{Manifest, media};
 use oci::platform::Platform;
 use oci::reference::{Reference, ReferenceError};
 use sink::Sink;
 use source::Source;
-use std::collections::{HashSet, VecDeque};
+use std::collections::{BTreeSet, HashSet, VecDeque};
 use std::path::PathBuf;
 use std::str::FromStr;
 
@@ -182,6 +185,9 @@ pub enum CopyError {
         path: PathBuf,
         source: std::io::Error,
     },
+    /// The records of a mirror's earlier runs are not accessible.
+    #[error("failed to {step} the mirror's ledger")]
+    Ledger { step: &'static str, source: std::io::Error },
     /// Pulling failed, for example because of the trust policy or a missing platform.
     #[error(transparent)]
     Pull(Box<PullError>),
@@ -238,7 +244,8 @@ pub async fn copy(
         Place::Layout(_, name) => name.as_deref(),
         _ => None,
     };
-    let mut transfer = Transfer::new(store, sides.0.as_ref(), sides.1.as_ref(), options, progress);
+    let batch = Batch::new(options.from.limits.bandwidth);
+    let mut transfer = Transfer::new(store, (sides.0.as_ref(), sides.1.as_ref()), options, &batch, progress);
     let digest = transfer.image(from, to, tag).await?;
     Ok((digest, transfer.copied))
 }
@@ -250,7 +257,12 @@ pub(crate) struct Transfer<'a> {
     from: Option<&'a Collection>,
     to: Option<&'a Collection>,
     options: &'a CopyOptions,
+    batch: &'a Batch,
     progress: &'a dyn Progress,
+    /// The source's tags, if they were listed. This saves the requests for cosign's tags.
+    pub(crate) tags: Option<&'a BTreeSet<String>>,
+    /// If set, the tag is written only while the destination still has this digest under it.
+    pub(crate) replaces: Option<Option<Digest>>,
     /// Only count the missing blobs, and write nothing.
     pub(crate) dry_run: bool,
     pub(crate) copied: Copied,
@@ -261,20 +273,41 @@ pub(crate) struct Transfer<'a> {
 impl<'a> Transfer<'a> {
     pub(crate) fn new(
         store: &Store,
-        from: Option<&'a Collection>,
-        to: Option<&'a Collection>,
+        (from, to): (Option<&'a Collection>, Option<&'a Collection>),
         options: &'a CopyOptions,
+        batch: &'a Batch,
         progress: &'a dyn Progress,
     ) -> Self {
-        let store = store.leased();
-        let copied = Copied::default();
-        Self { store, from, to, options, progress, dry_run: false, copied, followed: Vec::new() }
+        Self {
+            store: batch.store(store).leased(),
+            from,
+            to,
+            options,
+            batch,
+            progress,
+            tags: None,
+            replaces: None,
+            dry_run: false,
+            copied: Copied::default(),
+            followed: Vec::new(),
+        }
+    }
+
+    async fn source(&self, from: &Place) -> Result<Source, CopyError> {
+        Source::open(&self.store, from, self.from.and_then(Collection::repository), self.options).await
+    }
+
+    /// Copies only the artifacts that refer to an image.
+    pub(crate) async fn artifacts(&mut self, from: &Place) -> Result<(), CopyError> {
+        let source = self.source(from).await?;
+        let top = source.top(self.options, self.options.all).await?;
+        self.follow(&source, &gather(&source, top).await?).await
     }
 
     /// Copies an image and returns its digest at the destination. `tag` is the tag of `to`.
     pub(crate) async fn image(&mut self, from: &Place, to: &Place, tag: Option<&str>) -> Result<Digest, CopyError> {
         let relation = tag.filter(|tag| subject_tag(tag).is_some());
-        let source = Source::open(&self.store, from, self.options).await?;
+        let source = self.source(from).await?;
         let top = source.top(self.options, self.options.all || relation.is_some()).await?;
         to.takes(top.digest())?;
         let mut sink = self.sink(to).await?;
@@ -291,6 +324,11 @@ impl<'a> Transfer<'a> {
         if let (Some(tag), Some(to)) = (relation, self.to) {
             top = related::merge(tag, top, to.manifest(tag).await?)?;
         }
+        if let (Some(tag), Some(to), Some(expected), None) = (tag, self.to, self.replaces, relation)
+            && to.digest(tag).await? != expected
+        {
+            return Err(source::place_error(tag, "it was pushed during the copy: the next run decides anew"));
+        }
         self.finish(sink, &top).await?;
         Ok(*top.digest())
     }
@@ -300,7 +338,7 @@ impl<'a> Transfer<'a> {
         match to {
             Place::Dir(_) if self.dry_run => Ok(None),
             Place::Layout(path, _) if self.dry_run && !collection::is_layout(path) => Ok(None),
-            _ => Sink::open(&self.store, to, self.options).await.map(Some),
+            _ => Sink::open(&self.store, to, self.to.and_then(Collection::repository), self.options).await.map(Some),
         }
     }
 
@@ -324,7 +362,7 @@ impl<'a> Transfer<'a> {
                 self.copied.bytes += blob.size;
             }
         } else if let Some(sink) = sink {
-            move_blobs(source, sink, manifests, self.progress, &mut self.copied).await?;
+            move_blobs(source, sink, manifests, self.batch, self.progress, &mut self.copied).await?;
             for manifest in manifests.iter().skip(skipped).rev() {
                 sink.put_manifest(manifest, None).await?;
             }
@@ -378,6 +416,7 @@ async fn move_blobs(
     source: &Source,
     sink: &Sink,
     manifests: &[Manifest],
+    batch: &Batch,
     progress: &dyn Progress,
     copied: &mut Copied,
 ) -> Result<(), CopyError> {
@@ -386,24 +425,10 @@ async fn move_blobs(
         progress.event(Event::Queued { digest: &blob.digest, content: *content, size: blob.size });
     }
     let moves = blobs.iter().map(|(blob, _)| async move {
-        let blob = *blob;
-        if sink.has(blob).await? {
-            progress.event(Event::Exists { digest: &blob.digest });
-            return Ok(0);
-        }
-        if sink.mount(blob).await {
-            progress.event(Event::Exists { digest: &blob.digest });
-            return Ok(0);
-        }
-        let Some(file) = source.blob(blob, progress).await? else {
-            // The source does not store this blob, because it is a foreign layer that is hosted at
-            // an external URL. There is nothing to copy.
-            progress.event(Event::Exists { digest: &blob.digest });
-            return Ok(0);
-        };
-        sink.put_blob(blob, file, progress).await?;
-        progress.event(Event::Done { digest: &blob.digest });
-        Ok::<u64, CopyError>(blob.size)
+        let digest = &blob.digest;
+        let is_sent = move_blob(source, sink, blob, batch, progress).await?;
+        progress.event(if is_sent { Event::Done { digest } } else { Event::Exists { digest } });
+        Ok::<u64, CopyError>(if is_sent { blob.size } else { 0 })
     });
     let mut running = futures::stream::iter(moves).buffer_unordered(fetch::BLOBS_IN_FLIGHT_MAX);
     while let Some(moved) = running.next().await {
@@ -412,6 +437,41 @@ async fn move_blobs(
         copied.blobs += u64::from(bytes > 0);
     }
     Ok(())
+}
+
+/// Brings one blob to the destination. Returns `false` if that needed no transfer.
+async fn move_blob(
+    source: &Source,
+    sink: &Sink,
+    blob: &Descriptor,
+    batch: &Batch,
+    progress: &dyn Progress,
+) -> Result<bool, CopyError> {
+    let repository = sink.reference();
+    if sink.has(blob).await? || sink.mount(blob, None).await {
+        batch.record(repository, blob);
+        return Ok(false);
+    }
+    let mut turn = batch.blobs.lock(&blob.digest).await;
+    if let Some(holder) = batch.holder(repository, blob) {
+        drop(turn);
+        if repository.is_some_and(|own| own.repository() == holder) || sink.mount(blob, Some(&holder)).await {
+            return Ok(false);
+        }
+        turn = batch.blobs.lock(&blob.digest).await;
+    }
+    // Another image may have brought the blob to a local destination in the meantime.
+    if repository.is_none() && sink.has(blob).await? {
+        return Ok(false);
+    }
+    let _permit = batch.permit(blob).await;
+    // The source lacks a foreign layer, which is hosted at an external URL.
+    let Some(file) = source.blob(blob, progress).await? else { return Ok(false) };
+    batch.discard(blob);
+    sink.put_blob(blob, file, progress).await?;
+    batch.record(repository, blob);
+    drop(turn);
+    Ok(true)
 }
 
 /// Returns the platform whose image is copied from a multi-platform index. Defaults to the host's.

@@ -138,6 +138,13 @@ pub fn run(store: &Store, options: Options) -> Result<Report, StoreError> {
     Ok(report)
 }
 
+/// Collects the garbage of the store behind a registry, while its clients keep pushing.
+pub fn run_for(registry: &crate::repositories::Storage, dry_run: bool) -> std::io::Result<Report> {
+    let Some(path) = registry.blobs.release_all() else { return Ok(Report::default()) };
+    let options = Options { dry_run, ..Options::default() };
+    Store::open(path).and_then(|store| run(&store, options)).map_err(std::io::Error::other)
+}
+
 impl Store {
     /// Keeps the data of an image, even after its removal, until a collection with
     /// [`Options::retained`].

@@ -25,6 +25,7 @@ pub mod mirror;
 pub mod peers;
 pub mod platform;
 pub mod policy;
+mod proof;
 pub mod pull;
 pub mod push;
 pub mod remote;

@@ -1,42 +1,45 @@
-//! Mirrors the tags of a repository, OCI layout or directory to another one.
+//! Mirrors the tags of a repository, OCI layout or directory, or of many repositories.
 //!
 //! A tag is skipped if it already has the same digest at the source and the destination. When an
 //! image is copied, its tag is written last. An interrupted run therefore leaves no incomplete
-//! image and can be resumed.
+//! image and can be resumed. All repositories share connections, tokens and the bandwidth limit.
 
-use crate::copy::{Collection, Copied, CopyError, CopyOptions, Place, Transfer, subject_tag};
-use crate::progress::{Event, Progress};
+mod ledger;
+mod repository;
+
+pub use ledger::{Ledger, LedgerFiles, Rules, Side};
+pub use repository::{MirrorOptions, Outcome};
+
+use crate::copy::{Batch, Collection, CopyError, Place};
+use crate::progress::Progress;
+use crate::remote::client::Repository;
+use crate::remote::transport::Transport;
 use crate::store::Store;
-use oci::digest::Digest;
-use oci::reference::is_tag;
-use std::collections::HashSet;
+use futures::StreamExt as _;
+use kernel::sync::locked;
+use ledger::Entries;
+use oci::Scope;
+use repository::{Listed, Pair, Run, TAGS_IN_FLIGHT_MAX};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex};
 use text::error::chain;
+use tokio::sync::Semaphore;
 
-/// Options for mirroring a repository.
-#[derive(Debug, Clone, Default)]
-pub struct MirrorOptions {
-    /// Options for copying each image.
-    pub copy: CopyOptions,
-    /// Mirror only tags that match one of these globs, or all tags if empty.
-    pub include: Vec<String>,
-    /// Skip tags that match any of these globs.
-    pub exclude: Vec<String>,
-    /// Report the transfers without performing them.
-    pub dry_run: bool,
+/// Maximum number of repositories in work.
+const REPOSITORIES_IN_FLIGHT_MAX: usize = 16;
+
+/// The outcome for each `TAG`. Where many repositories are mirrored, the names are `REPOSITORY:TAG`
+/// as at the source, or `REPOSITORY` if it failed as a whole.
+pub type Outcomes = Vec<(String, Outcome)>;
+
+impl<'a> Run<'a> {
+    fn new(store: &'a Store, options: &'a MirrorOptions, progress: &'a dyn Progress) -> Self {
+        let batch = Batch::new(options.copy.from.limits.bandwidth);
+        Self { store, options, progress, batch, tags: Semaphore::new(TAGS_IN_FLIGHT_MAX) }
+    }
 }
 
-/// The result of mirroring one tag.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Outcome {
-    /// The destination tag already has the same digest as the source tag.
-    Equal(Digest),
-    /// The image was copied, or would be in a dry run.
-    Copied(Digest, Copied),
-    /// The copy failed with this message. Other tags are still mirrored.
-    Failed(String),
-}
-
-/// Mirrors the selected tags of `from` to `to` and returns the outcome for each tag.
+/// Mirrors the selected tags of `from` to `to` in one direction, without deletions.
 ///
 /// Each side is a registry repository, an OCI layout whose image names are the tags, or a directory
 /// with one subdirectory per tag.
@@ -46,7 +49,7 @@ pub async fn mirror(
     to: &Place,
     options: &MirrorOptions,
     progress: &dyn Progress,
-) -> Result<Vec<(String, Outcome)>, CopyError> {
+) -> Result<Outcomes, CopyError> {
     let open = |place: &Place, write: bool| {
         let side = Collection::open(store, place, &options.copy, write)?;
         side.filter(|_| !matches!(place, Place::Layout(_, Some(_)))).ok_or_else(|| CopyError::Place {
@@ -55,81 +58,158 @@ pub async fn mirror(
         })
     };
     let source = open(from, false)?;
-    let target = open(to, true)?;
-    let mut outcomes = Vec::new();
-    let mut followed = HashSet::<String>::new();
-    let mut tags = source.tags().await?;
-    // Images come first, because they may bring the tags of their signatures along.
-    tags.sort_by_key(|tag| subject_tag(tag).is_some());
-    for tag in tags {
-        let is_copied = subject_tag(&tag).is_some_and(|subject| followed.contains(subject));
-        if is_copied || !wanted(&tag, &options.include, &options.exclude) {
-            continue;
-        }
-        let outcome = if is_tag(&tag) {
-            let mut transfer = Transfer::new(store, Some(&source), Some(&target), &options.copy, progress);
-            transfer.dry_run = options.dry_run;
-            let done = one(&mut transfer, &tag, (&source, &target), options).await;
-            followed.extend(transfer.followed);
-            done.unwrap_or_else(|error| Outcome::Failed(chain(&error)))
-        } else {
-            // Reject image names that are not valid tags. An OCI layout allows any name, and one
-            // such as `../x` could escape from the destination directory.
-            Outcome::Failed("its name is not a valid tag: use `shoal image copy` for this image".to_owned())
-        };
-        progress.event(Event::Message(&format!("{tag}: {}", describe(&outcome, options.dry_run))));
-        outcomes.push((tag, outcome));
+    let destination = Listed { collection: open(to, true)?, tags: None, is_intact: false };
+    let tags = Some(source.tags().await?.into_iter().collect());
+    let source = Listed { collection: source, tags, is_intact: false };
+    let run = &Run::new(store, options, progress);
+    let entries = Mutex::default();
+    Ok(Pair { run, label: String::new(), source, destination, entries, followed: Mutex::default() }.mirror().await)
+}
+
+/// Mirrors the repositories in `from` to those in `to`. The rules of `options` need `ledger`.
+pub async fn mirror_registry(
+    store: &Store,
+    (from, to): (&Scope, &Scope),
+    options: &MirrorOptions,
+    ledger: &dyn Ledger,
+    progress: &dyn Progress,
+) -> Result<Outcomes, CopyError> {
+    let Rules { two_way, delete } = options.rules;
+    let ledger = (two_way || delete).then_some(ledger);
+    let mut run = Run::new(store, options, progress);
+    if !from.is_prefix() && ledger.is_none() {
+        return mirror(store, &Place::Registry(join(from, "")?), &Place::Registry(join(to, "")?), options, progress)
+            .await;
     }
+    let known = match ledger {
+        Some(ledger) => ledger::load(ledger).await.map_err(|source| CopyError::Ledger { step: "read", source })?,
+        None => BTreeMap::new(),
+    };
+    let mut settings = options.copy.from.settings();
+    // A mirror from `registries.conf` may be behind, which would look like a change or a deletion.
+    settings.config.is_direct |= ledger.is_some();
+    let mut source = Remote::new(from, settings.transport(Some(store.path())), two_way);
+    let mut destination = Remote::new(to, options.copy.to.transport(None), true);
+    let mut names: BTreeSet<String> = known.keys().cloned().collect();
+    if from.is_prefix() {
+        futures::try_join!(source.list(&known), async {
+            if two_way { destination.list(&known).await } else { destination.check().await }
+        })?;
+        names.extend(source.names.iter().chain(&destination.names).cloned());
+        let unusable = |source| CopyError::Store { step: "prepare", place: to.to_string(), source: Box::new(source) };
+        run.batch = run.batch.in_transit(store).map_err(unusable)?;
+    } else {
+        names.insert(String::new());
+    }
+    let sides = Sides { run: &run, source, destination, ledger };
+    let one = |name: String| {
+        let entries = known.get(&name).cloned().unwrap_or_default();
+        sides.repository(name, entries)
+    };
+    let results: Vec<_> =
+        futures::stream::iter(names).map(one).buffer_unordered(REPOSITORIES_IN_FLIGHT_MAX).collect().await;
+    let mut outcomes = results.into_iter().collect::<Result<Vec<_>, _>>()?.concat();
+    outcomes.sort_by(|one, other| one.0.cmp(&other.0));
     Ok(outcomes)
 }
 
-async fn one(
-    transfer: &mut Transfer<'_>,
-    tag: &str,
-    (source, target): (&Collection, &Collection),
-    options: &MirrorOptions,
-) -> Result<Outcome, CopyError> {
-    let theirs = source.digest(tag).await?;
-    let ours = target.digest(tag).await?;
-    if let (Some(theirs), Some(ours)) = (theirs, ours)
-        && theirs == ours
-        && !options.copy.referrers
-    {
-        return Ok(Outcome::Equal(ours));
+fn join(scope: &Scope, name: &str) -> Result<oci::Reference, CopyError> {
+    scope.join(name).map_err(|error| CopyError::Place { place: scope.to_string(), reason: error.to_string() })
+}
+
+/// The registry on one side.
+struct Remote<'a> {
+    scope: &'a Scope,
+    transport: Arc<Transport>,
+    is_written: bool,
+    /// The repositories in the catalog, without the prefix.
+    names: BTreeSet<String>,
+    /// True if the catalog has at least half of the repositories in the ledger.
+    is_intact: bool,
+}
+
+impl<'a> Remote<'a> {
+    fn new(scope: &'a Scope, transport: Arc<Transport>, is_written: bool) -> Self {
+        Self { scope, transport, is_written, names: BTreeSet::new(), is_intact: false }
     }
-    let from = source.place(tag)?;
-    let to = target.place(tag)?;
-    let digest = transfer.image(&from, &to, Some(tag)).await?;
-    let copied = transfer.copied;
-    let equal = ours == Some(digest) && copied.bytes == 0;
-    Ok(if equal { Outcome::Equal(digest) } else { Outcome::Copied(digest, copied) })
-}
 
-fn wanted(tag: &str, include: &[String], exclude: &[String]) -> bool {
-    let matches = |globs: &[String]| globs.iter().any(|glob| text::wildcard::matches(glob, tag));
-    (include.is_empty() || matches(include)) && !matches(exclude)
-}
+    fn failed(&self, step: &'static str) -> impl Fn(crate::remote::Error) -> CopyError {
+        move |source| CopyError::Remote { step, place: self.scope.to_string(), source: Box::new(source) }
+    }
 
-fn describe(outcome: &Outcome, dry_run: bool) -> String {
-    match outcome {
-        Outcome::Equal(_) => "up to date".to_owned(),
-        Outcome::Copied(_, copied) => {
-            let verb = if dry_run { "would copy" } else { "copied" };
-            format!("{verb} {} blobs, {} bytes", copied.blobs, copied.bytes)
+    /// Opens a repository for requests about the whole registry. Its name selects the login.
+    fn any(&self) -> Result<Repository, CopyError> {
+        let name = join(self.scope, "any")?;
+        Repository::open(Arc::clone(&self.transport), name.registry(), name.repository(), true)
+            .map_err(self.failed("open"))
+    }
+
+    async fn list(&mut self, known: &BTreeMap<String, Entries>) -> Result<(), CopyError> {
+        let all = self.any()?.catalog().await.map_err(self.failed("list the repositories of"))?;
+        self.names = all.iter().filter_map(|name| self.scope.suffix(name)).map(str::to_owned).collect();
+        self.is_intact = 2 * known.keys().filter(|name| self.names.contains(*name)).count() >= known.len();
+        Ok(())
+    }
+
+    /// Fails if the registry is unreachable, so that not each tag has to find that out.
+    async fn check(&self) -> Result<(), CopyError> {
+        match self.any()?.ping().await {
+            Err(error) if error.is_outage() => Err(self.failed("reach")(error)),
+            _ => Ok(()),
         }
-        Outcome::Failed(reason) => format!("failed: {reason}"),
+    }
+
+    async fn open(&self, name: &str, lists: bool) -> Result<Listed, CopyError> {
+        let reference = join(self.scope, name)?;
+        let transport = Arc::clone(&self.transport);
+        let repository = Repository::open(transport, reference.registry(), reference.repository(), self.is_written);
+        let repository = repository.map_err(self.failed("open"))?;
+        let tags = match if lists { Some(repository.tags().await) } else { None } {
+            Some(Ok(tags)) => Some(tags.into_iter().collect()),
+            Some(Err(error)) if !error.is_not_found() => return Err(self.failed("list the tags of")(error)),
+            _ => None,
+        };
+        let is_intact = if self.scope.is_prefix() { self.is_intact } else { tags.is_some() };
+        Ok(Listed { collection: Collection::Registry(reference, Box::new(repository)), tags, is_intact })
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+/// Both registries of a run.
+struct Sides<'a> {
+    run: &'a Run<'a>,
+    source: Remote<'a>,
+    destination: Remote<'a>,
+    ledger: Option<&'a dyn Ledger>,
+}
 
-    #[test]
-    fn globs_choose_tags() {
-        assert!(wanted("v1", &["v[0-9]".into()], &[]));
-        assert!(wanted("v1", &[], &[]));
-        assert!(!wanted("v1", &["v2*".into()], &[]));
-        assert!(!wanted("v1", &["v*".into()], &["v1".into()]));
+impl Sides<'_> {
+    /// Mirrors one repository. If there are others, its failure is an outcome.
+    async fn repository(&self, name: String, entries: Entries) -> Result<Outcomes, CopyError> {
+        if !self.source.scope.is_prefix() {
+            return self.tags(&name, String::new(), entries).await;
+        }
+        let shown = self.source.scope.join(&name).map_or_else(|_| name.clone(), |full| full.repository().to_owned());
+        let outcomes = self.tags(&name, format!("{shown}:"), entries).await;
+        Ok(outcomes.unwrap_or_else(|error| vec![(shown, Outcome::Failed(chain(&error)))]))
+    }
+
+    async fn tags(&self, name: &str, label: String, entries: Entries) -> Result<Outcomes, CopyError> {
+        let (source, destination) =
+            futures::try_join!(self.source.open(name, true), self.destination.open(name, self.ledger.is_some()))?;
+        let is_unknown = source.tags.is_none() && !(self.run.options.rules.two_way && destination.tags.is_some());
+        if is_unknown && entries.is_empty() && !self.source.scope.is_prefix() {
+            return Err(CopyError::Place {
+                place: self.source.scope.to_string(),
+                reason: "no such repository".to_owned(),
+            });
+        }
+        let own = Mutex::new(entries.clone());
+        let pair = Pair { run: self.run, label, source, destination, entries: own, followed: Mutex::default() };
+        let outcomes = pair.mirror().await;
+        let after = std::mem::take(&mut *locked(&pair.entries));
+        if let Some(ledger) = self.ledger.filter(|_| after != entries && !self.run.options.dry_run) {
+            ledger::save(ledger, name, after).await.map_err(|source| CopyError::Ledger { step: "write", source })?;
+        }
+        Ok(outcomes)
     }
 }

@@ -6,6 +6,7 @@
 
 use crate::platform;
 use crate::progress::Silent;
+use crate::proof::Claims;
 use crate::pull::{DEPTH_MAX, PullError, obtain};
 use crate::store::{Partial, Store, StoreError};
 use futures::future::BoxFuture;
@@ -44,6 +45,29 @@ pub async fn fetch<E: From<PullError>>(
     target: &Descriptor,
     read: ReadPart<'_, E>,
 ) -> Result<(), E> {
+    fetch_with(store, reference, target, read, true).await
+}
+
+/// Like [`fetch`], but takes no blob from other repositories of the store unless `read` finds it.
+///
+/// # Errors
+/// The error of `read`, or a [`PullError`].
+pub async fn fetch_untrusted<E: From<PullError>>(
+    store: &Store,
+    reference: &Reference,
+    target: &Descriptor,
+    read: ReadPart<'_, E>,
+) -> Result<(), E> {
+    fetch_with(store, reference, target, read, false).await
+}
+
+async fn fetch_with<E: From<PullError>>(
+    store: &Store,
+    reference: &Reference,
+    target: &Descriptor,
+    read: ReadPart<'_, E>,
+    is_trusted: bool,
+) -> Result<(), E> {
     let kept = |source| PullError::Store { reference: reference.to_string(), source };
     let failed = |failure| match failure {
         Failure::Holder(error) => error,
@@ -65,6 +89,13 @@ pub async fn fetch<E: From<PullError>>(
             for blob in std::iter::once(&found.config).chain(&found.layers) {
                 fetch_blob(store, blob, read).await.map_err(failed)?;
             }
+            if !is_trusted {
+                let claims = Claims::of(store, reference, target, &next.digest).map_err(kept)?;
+                for blob in claims.blobs() {
+                    read(blob.digest, 0..1).await?;
+                }
+                claims.check_layers(store).map_err(kept)?;
+            }
             return Ok(store.tag(reference, target).map_err(kept)?);
         }
         let Some(index) = manifest.index() else { break };
@@ -76,6 +107,17 @@ pub async fn fetch<E: From<PullError>>(
         next = chosen.clone();
     }
     Err(unusable("its indexes are nested too deep".to_owned()).into())
+}
+
+/// Fetches one blob, unless the store has it. The caller must protect it from garbage collection.
+///
+/// # Errors
+/// The error of `read`, or a [`PullError`].
+pub async fn fetch_one<E: From<PullError>>(store: &Store, blob: &Descriptor, read: ReadPart<'_, E>) -> Result<(), E> {
+    fetch_blob(&store.leased(), blob, read).await.map_err(|failure| match failure {
+        Failure::Holder(error) => error,
+        Failure::Store(source) => PullError::Store { reference: blob.digest.to_string(), source }.into(),
+    })
 }
 
 async fn fetch_blob<E>(store: &Store, blob: &Descriptor, read: ReadPart<'_, E>) -> Result<(), Failure<E>> {

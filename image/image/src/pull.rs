@@ -6,6 +6,7 @@
 use crate::fetch;
 use crate::policy::{Policy, PolicyError};
 use crate::progress::{Content, Event, Progress, Silent};
+use crate::proof::{Claims, Downloads};
 use crate::remote::Limits;
 use crate::remote::client::Repository;
 use crate::remote::config::{self, Endpoint};
@@ -145,7 +146,26 @@ pub async fn pull(
     options: &PullOptions,
     progress: &dyn Progress,
 ) -> Result<ImageRecord, PullError> {
-    pull_with(store, reference, options, false, progress).await
+    pull_with(store, reference, options, Mode::Plain, progress).await
+}
+
+/// Like [`pull`] for this host's platform, but takes nothing from other repositories of the store
+/// that the registry cannot deliver itself.
+pub async fn pull_untrusted(
+    store: &Store,
+    reference: &Reference,
+    options: &PullOptions,
+) -> Result<ImageRecord, PullError> {
+    let downloads = Downloads::default();
+    pull_with(store, reference, options, Mode::Untrusted(&downloads), &downloads).await
+}
+
+/// The work of a pull besides the download.
+#[derive(Clone, Copy)]
+enum Mode<'a> {
+    Plain,
+    Unpack,
+    Untrusted(&'a Downloads),
 }
 
 /// Downloads one blob from the repository of `reference`. Only the lease of `store` protects it.
@@ -178,14 +198,15 @@ pub async fn pull_ready(
     options: &PullOptions,
     progress: &dyn Progress,
 ) -> Result<ImageRecord, PullError> {
-    pull_with(store, reference, options, !options.all_platforms, progress).await
+    let mode = if options.all_platforms { Mode::Plain } else { Mode::Unpack };
+    pull_with(store, reference, options, mode, progress).await
 }
 
 async fn pull_with(
     store: &Store,
     reference: &Reference,
     options: &PullOptions,
-    unpack: bool,
+    mode: Mode<'_>,
     progress: &dyn Progress,
 ) -> Result<ImageRecord, PullError> {
     // Use a store handle with its own lease, which stops garbage collection from deleting the
@@ -207,7 +228,7 @@ async fn pull_with(
     let wanted = if options.all_platforms { None } else { Some(&platform) };
     let manifests = collect(&repository, top, reference, wanted).await?;
     let mut layers = Layers::default();
-    if unpack {
+    if matches!(mode, Mode::Unpack) {
         layers.learn(store, &repository, &manifests, progress).await.map_err(|failure| failure.of(reference))?;
     }
     // Choose the manifests whose blobs will be downloaded. A multi-platform index can itself refer
@@ -220,6 +241,15 @@ async fn pull_with(
         store.put_as(manifest.media_type(), manifest.raw(), manifest.digest().algorithm()).map_err(kept)?;
     }
     let target = manifests[0].descriptor();
+    if let Mode::Untrusted(downloads) = mode {
+        let claims = Claims::of(store, reference, &target, manifests[manifests.len() - 1].digest()).map_err(kept)?;
+        let forged = claims.find_forged(&repository, downloads).await;
+        if let Some(digest) = forged.map_err(|source| PullError::Remote { reference: reference.to_string(), source })? {
+            let reason = format!("its registry sends other content for {digest}");
+            return Err(PullError::Image { reference: reference.to_string(), reason });
+        }
+        claims.check_layers(store).map_err(kept)?;
+    }
     // Tag the image last, so that its name never refers to incomplete content.
     store.tag(reference, &target).map_err(kept)?;
     info!(image = %reference, digest = %target.digest, ms = began.elapsed().as_millis(), "pulled");

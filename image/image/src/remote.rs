@@ -9,6 +9,7 @@ pub mod client;
 pub mod config;
 pub mod error;
 mod limits;
+pub mod search;
 mod settings;
 mod suffix;
 pub(crate) mod tls;

@@ -13,12 +13,13 @@
 //! repositories/NAME/_blobs/ALG/HEX     empty
 //! repositories/NAME/_referrers/ALG/HEX/ALG-HEX   descriptor of a referrer of ALG/HEX
 //! uploads/ID/{repository,data}         an unfinished upload
-//! locks/KIND-XX                        empty; locked while a tag, manifest or blob link changes
+//! locks/KIND-XX                        empty; locked while a repository or a link changes
 //! ```
 //!
 //! No component of a repository name starts with `_`, so these directories never collide with
 //! nested repositories.
 
+mod inventory;
 pub(crate) mod leftovers;
 
 use crate::source::Blobs;
@@ -53,6 +54,8 @@ const HALF_WRITTEN_AFTER: Duration = Duration::from_secs(3600);
 enum Kind {
     Blob,
     Manifest,
+    Project,
+    Repository,
     Tag,
 }
 
@@ -61,6 +64,8 @@ impl Kind {
         match self {
             Self::Blob => "blob",
             Self::Manifest => "manifest",
+            Self::Project => "project",
+            Self::Repository => "repository",
             Self::Tag => "tag",
         }
     }
@@ -116,17 +121,22 @@ impl Storage {
         // Map each key to its lock file by hashing. Several keys can map to the same file, and
         // locking it twice would deadlock, so collect the names in a set. The set is also sorted,
         // so all processes lock the files in the same order.
-        let stripes: BTreeSet<String> = keys
-            .into_iter()
-            .map(|key| Digest::sha256(format!("{name}\0{key}").as_bytes()).hex()[..LOCK_DIGITS].to_owned())
-            .collect();
+        let stripes: BTreeSet<String> = keys.into_iter().map(|key| Self::stripe(name, &key)).collect();
         let open = |stripe: &String| {
-            let path = self.root.join("locks").join(format!("{}-{stripe}", kind.text()));
-            let file = fs::File::options().create(true).truncate(false).write(true).open(path)?;
+            let file = self.lock_file(kind, stripe)?;
             file.lock()?;
             Ok(file)
         };
         stripes.iter().map(open).collect()
+    }
+
+    fn stripe(name: &str, key: &str) -> String {
+        Digest::sha256(format!("{name}\0{key}").as_bytes()).hex()[..LOCK_DIGITS].to_owned()
+    }
+
+    fn lock_file(&self, kind: Kind, stripe: &str) -> io::Result<fs::File> {
+        let path = self.root.join("locks").join(format!("{}-{stripe}", kind.text()));
+        fs::File::options().create(true).truncate(false).write(true).open(path)
     }
 
     /// Removes temporary files left by killed servers. Ignores errors, since the next sweep
@@ -194,18 +204,6 @@ impl Storage {
     /// Removes a blob from the repository. Returns `false` if it was not there.
     pub fn delete_blob(&self, name: &str, digest: &Digest) -> io::Result<bool> {
         remove(&link(&self.repository(name).join("_blobs"), digest))
-    }
-
-    /// Returns `true` if any repository has the blob. Used for cross-repository mount requests that
-    /// do not name a source repository.
-    pub fn any_holds(&self, digest: &Digest) -> io::Result<bool> {
-        // Check that the blob's data is in the store. A repository may already list a blob whose
-        // data is still missing, because an upload creates the repository's link file first and
-        // moves the data into the store afterwards.
-        if self.blobs.size(digest)?.is_none() {
-            return Ok(false);
-        }
-        Ok(self.repositories()?.iter().any(|name| link(&self.repository(name).join("_blobs"), digest).exists()))
     }
 
     /// Returns a manifest's descriptor, or `None` if the repository does not have it.
@@ -617,7 +615,7 @@ mod tests {
             // blob must be available in the end.
             let uploader = scope.spawn(|| storage.adopt_blob("a/b", &digest, Path::new("/x")));
             has_begun.recv().unwrap();
-            assert!(!storage.any_holds(&digest).unwrap());
+            assert_eq!(storage.blob("a/b", &digest).unwrap(), None);
             let mount = scope.spawn(|| storage.link_blob("a/b", &digest));
             go.send(true).unwrap();
             uploader.join().unwrap().unwrap();

@@ -28,6 +28,11 @@ pub trait Blobs: Debug + Send + Sync {
 
     /// Ends the protection of the blobs that were kept or stored long enough before `now`.
     fn release_expired(&self, _now: std::time::Instant) {}
+
+    /// Ends the protection of all kept and stored blobs. Returns the store's folder, if it has one.
+    fn release_all(&self) -> Option<&Path> {
+        None
+    }
 }
 
 /// Reads a whole blob of at most `max` bytes, `None` when it is not there.

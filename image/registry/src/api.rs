@@ -3,42 +3,57 @@
 //! All client input is validated here: manifest size and syntax, upload order and digest, and
 //! names. Content becomes visible only when it is complete and verified. Tags are written last.
 
+mod auth;
 mod blob;
 mod body;
+mod cached;
+mod changes;
+mod delete;
 mod listing;
+mod manage;
 mod manifest;
+mod quota;
 mod reply;
+mod upkeep;
 mod upload;
 
+pub use delete::Deletion;
+pub use manage::{Expired, RepositoryInfo, TagInfo};
 pub use reply::Answer;
+pub use upkeep::Failure;
 
+use super::accounts::Accounts;
+use super::cluster::Cluster;
+use super::contents::Reader;
 use super::error::{Code, Refusal};
+use super::ledger::Ledger;
 use super::route::{self, Route};
 use super::stats::Stats;
 use super::upload::Uploads;
 use super::users::Users;
+use super::webhooks::Webhooks;
+use auth::{Target, Visitor};
 use bytes::Bytes;
-use http::header::AUTHORIZATION;
-use http::{HeaderMap, HeaderName, Method, Request, Response, StatusCode};
+use http::request::Parts;
+use http::{HeaderName, Method, Request, Response, StatusCode};
 use hyper::body::Body;
 use image::repositories::Storage;
 use oci::digest::Digest;
-use reply::{Reply, accepted, blob_unknown, full, json, refuse, status, text};
+use reply::{Reply, accepted, full, json, refuse};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::io;
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::{Notify, Semaphore, mpsc};
 use tracing::{debug, warn};
-use upload::upload_answer;
 
 /// Maximum number of registry requests that may block at the same time on disk I/O or on the
 /// garbage collector's lock. Each blocked request occupies a thread. The value is far below tokio's
 /// thread limit, so that threads remain for other requests.
 const WAITING_MAX: usize = 64;
-/// Maximum number of concurrent password checks. Each takes tens of milliseconds of CPU time.
-const VERIFYING_MAX: usize = 2;
 
 const DIGEST: HeaderName = HeaderName::from_static("docker-content-digest");
 const SUBJECT: HeaderName = HeaderName::from_static("oci-subject");
@@ -52,20 +67,43 @@ const VERSION: HeaderName = HeaderName::from_static("docker-distribution-api-ver
 pub struct Registry {
     storage: Storage,
     uploads: Uploads,
-    users: Option<Arc<Users>>,
+    accounts: Option<Arc<dyn Accounts>>,
+    /// Set while the registry serves everybody because it has never seen an account.
+    is_open: AtomicBool,
+    cluster: Option<Arc<dyn Cluster>>,
+    cache: Mutex<Option<Arc<crate::cache::Cache>>>,
+    proxies: Proxies,
+    reader: Reader,
+    ledger: Ledger,
+    webhooks: Webhooks,
+    upkeep: Mutex<BTreeMap<String, upkeep::Upkeep>>,
+    /// Wakes the garbage collection.
+    has_garbage: Notify,
     read_only: bool,
     fixed_tags: bool,
     log: Log,
     pushes: Option<mpsc::Sender<Push>>,
     silence_max: Duration,
     waiting: Semaphore,
-    verifying: Semaphore,
     stats: Arc<Stats>,
 }
 
 /// The client's IP address. The server adds it as a request extension, so clients cannot forge it.
 #[derive(Debug, Clone, Copy)]
 pub struct Client(pub IpAddr);
+
+/// The request extension that marks a connection with TLS.
+#[derive(Debug, Clone, Copy)]
+pub struct Encrypted;
+
+/// A function that recognizes the addresses of trusted proxies.
+struct Proxies(Box<dyn Fn(IpAddr) -> bool + Send + Sync>);
+
+impl fmt::Debug for Proxies {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Proxies")
+    }
+}
 
 /// A notification that a client has pushed a manifest. All blobs that the manifest requires are
 /// already in the store.
@@ -101,16 +139,60 @@ impl Registry {
         Self {
             storage,
             uploads,
-            users: users.map(Arc::new),
+            accounts: users.map(|users| Arc::new(users) as Arc<dyn Accounts>),
+            is_open: AtomicBool::new(false),
+            cluster: None,
+            cache: Mutex::default(),
+            proxies: Proxies(Box::new(|_| false)),
+            reader: Reader::default(),
+            ledger: Ledger::default(),
+            webhooks: Webhooks::default(),
+            upkeep: Mutex::default(),
+            has_garbage: Notify::new(),
             read_only,
             fixed_tags: false,
             log: Log::default(),
             pushes: None,
             silence_max: body::SILENCE_MAX,
             waiting: Semaphore::new(WAITING_MAX),
-            verifying: Semaphore::new(VERIFYING_MAX),
             stats: Arc::default(),
         }
+    }
+
+    /// Checks every request against `accounts`, and applies the settings of their projects.
+    #[must_use]
+    pub fn with_accounts(mut self, accounts: Arc<dyn Accounts>) -> Self {
+        self.accounts = Some(accounts);
+        self
+    }
+
+    /// Serves everybody until there is a first account or project. It then stays closed.
+    #[must_use]
+    pub fn open_without_accounts(mut self) -> Self {
+        self.is_open = AtomicBool::new(true);
+        self
+    }
+
+    /// Connects the registry to its host or mesh. Without one, retention deletes nothing.
+    #[must_use]
+    pub fn with_cluster(mut self, cluster: Arc<dyn Cluster>) -> Self {
+        self.cluster = Some(cluster);
+        self
+    }
+
+    /// Takes the client's address from `X-Forwarded-For` if `is_proxy` accepts the peer. Otherwise
+    /// all clients behind a proxy share one limit on wrong passwords.
+    #[must_use]
+    pub fn trusting(mut self, is_proxy: impl Fn(IpAddr) -> bool + Send + Sync + 'static) -> Self {
+        self.proxies = Proxies(Box::new(is_proxy));
+        self
+    }
+
+    /// Lets webhooks reach these loopback, link-local or container addresses.
+    #[must_use]
+    pub fn allowing_webhooks_to(mut self, addresses: Vec<IpAddr>) -> Self {
+        self.webhooks.guard.allowed = addresses;
+        self
     }
 
     /// Makes tags immutable if `fixed` is set. A deleted tag can still be pushed again.
@@ -162,13 +244,13 @@ impl Registry {
         B: Body<Data = Bytes> + Unpin,
         B::Error: std::fmt::Display,
     {
-        let head = request.method() == Method::HEAD;
-        let client = request.extensions().get::<Client>().map_or_else(|| "-".to_owned(), |client| client.0.to_string());
-        let method = request.method().clone();
-        let path = request.uri().path().to_owned();
-        let mut user = None;
+        let (parts, body) = request.into_parts();
+        let head = parts.method == Method::HEAD;
+        let method = parts.method.clone();
+        let path = parts.uri.path();
+        let mut visitor = self.stranger(&parts);
         let began = Instant::now();
-        let mut answer = match self.dispatch(request, &client, &mut user).await {
+        let mut answer = match self.dispatch(&parts, &mut visitor, body).await {
             Ok(answer) => answer,
             Err(refusal) => {
                 if let Some(cause) = &refusal.cause {
@@ -176,10 +258,12 @@ impl Registry {
                     // client only the error kind.
                     warn!(%method, path, cause, "failed to answer");
                 }
-                refuse(&refusal)
+                refuse(&self.challenge(&parts, refusal))
             }
         };
-        self.stats.count(&method, &path, answer.status(), began.elapsed());
+        let client = visitor.address.to_string();
+        let user = visitor.user;
+        self.stats.count(&method, path, answer.status(), began.elapsed());
         let status = answer.status().as_u16();
         debug!(client, user, %method, path, status, "answered");
         if let Some(log) = &self.log.0
@@ -199,89 +283,90 @@ impl Registry {
         answer
     }
 
-    /// Authenticates a request and returns the user name.
-    async fn admit(&self, users: &Arc<Users>, headers: &HeaderMap, client: &str) -> Result<String, Refusal> {
-        let authorization = text(headers, &AUTHORIZATION).map(str::to_owned);
-        if let Some(user) = users.known(authorization.as_deref())? {
-            return Ok(user);
-        }
-        let _turn = self.verifying.acquire().await.map_err(io::Error::other)?;
-        let users = Arc::clone(users);
-        let client = client.to_owned();
-        let judged = tokio::task::spawn_blocking(move || users.check(authorization.as_deref(), &client));
-        judged.await.map_err(|error| Refusal::from(io::Error::other(error)))?
-    }
-
     /// Runs `work`, which may block on disk or garbage collection, without stalling other tasks.
     async fn off<T>(&self, work: impl FnOnce() -> Result<T, Refusal>) -> Result<T, Refusal> {
         let _turn = self.waiting.acquire().await.map_err(io::Error::other)?;
         tokio::task::block_in_place(work)
     }
 
-    async fn dispatch<B>(&self, request: Request<B>, client: &str, user: &mut Option<String>) -> Reply
+    async fn dispatch<B>(&self, parts: &Parts, visitor: &mut Visitor, body: B) -> Reply
     where
         B: Body<Data = Bytes> + Unpin,
         B::Error: std::fmt::Display,
     {
-        let (parts, body) = request.into_parts();
-        if let Some(users) = &self.users {
-            *user = Some(self.admit(users, &parts.headers, client).await?);
-        }
-        // Identify the client for the limit on concurrent uploads: by user name, or by IP address
-        // if authentication is off.
-        let whose = user.clone().unwrap_or_else(|| client.to_owned());
         let route = route::parse(&parts.method, parts.uri.path())?;
-        let write = !matches!(parts.method, Method::GET | Method::HEAD);
-        if write && self.read_only {
+        if route == Route::Token {
+            let form = self.bounded(body, &parts.headers, auth::FORM_BYTES_MAX).await?;
+            return self.token(parts, visitor, &form).await;
+        }
+        self.identify(parts, visitor).await?;
+        let query = route::query(parts.uri.query());
+        if let Some(reply) = self.cached(&route, parts, visitor, &query).await {
+            return reply;
+        }
+        let Some(repository) = route.repository() else { return self.overview(&route, parts, visitor, &query).await };
+        let target = self.authorize(visitor, repository, route.writes(&parts.method))?;
+        if self.read_only && !matches!(parts.method, Method::GET | Method::HEAD) {
             return Err(
                 Refusal::new(Code::Unsupported, "this registry is read-only").header(http::header::ALLOW, "GET, HEAD")
             );
         }
-        let query = route::query(parts.uri.query());
+        let reply = self.act(&route, &target, parts, &query, body).await;
+        if reply.as_ref().is_err_and(|refusal| refusal.is_over_quota) {
+            self.refuse_push(&target).await;
+        }
+        reply
+    }
+
+    /// Answers a request that names no repository.
+    async fn overview(&self, route: &Route, parts: &Parts, visitor: &Visitor, query: &[(String, String)]) -> Reply {
+        // podman searches without credentials first, and sends them only after a refusal. docker
+        // never answers a challenge here, and marks its requests with this header.
+        let is_docker = *route == Route::Search && parts.headers.contains_key("x-docker-token");
+        if *route != Route::Ping && !is_docker {
+            self.require_credentials(parts, visitor)?;
+        }
+        match route {
+            Route::Catalog => self.off(|| self.catalog(visitor, query)).await,
+            Route::Search => self.off(|| self.search(visitor, query)).await,
+            Route::Ping => Ok(json(StatusCode::OK, br#"{"standalone":true}"#.to_vec())),
+            _ => Ok(json(StatusCode::OK, b"{}".to_vec())),
+        }
+    }
+
+    /// Answers a request to a repository, after the check of the client's rights.
+    async fn act<B>(
+        &self,
+        route: &Route,
+        target: &Target<'_>,
+        parts: &Parts,
+        query: &[(String, String)],
+        body: B,
+    ) -> Reply
+    where
+        B: Body<Data = Bytes> + Unpin,
+        B::Error: std::fmt::Display,
+    {
+        let repository = target.repository;
         let headers = &parts.headers;
+        let delete =
+            |deletion: Deletion| async move { self.delete(&target.visitor.name(), repository, &deletion, true).await };
         match (route, &parts.method) {
-            (Route::Base, _) => Ok(json(StatusCode::OK, b"{}".to_vec())),
-            (Route::Catalog, _) => self.off(|| self.catalog(&query)).await,
-            (Route::Tags { repository }, _) => self.off(|| self.tags(&repository, &query)).await,
-            (Route::Referrers { repository, digest }, _) => {
-                self.off(|| self.referrers(&repository, &digest, &query)).await
+            (Route::Tags { .. }, _) => self.off(|| self.tag_list(repository, query)).await,
+            (Route::Referrers { digest, .. }, _) => self.off(|| self.referrers(repository, digest, query)).await,
+            (Route::Blob { digest, .. }, &Method::DELETE) => {
+                delete(Deletion::Blob(*digest)).await.and_then(|()| accepted())
             }
-            (Route::Blob { repository, digest }, &Method::DELETE) => {
-                if self.off(|| Ok(self.storage.delete_blob(&repository, &digest)?)).await? {
-                    accepted()
-                } else {
-                    Err(blob_unknown())
-                }
+            (Route::Blob { digest, .. }, method) => self.blob(target, digest, headers, method == Method::HEAD).await,
+            (Route::Manifest { name, .. }, &Method::PUT) => self.put_manifest(target, name, headers, query, body).await,
+            (Route::Manifest { name, .. }, &Method::DELETE) => {
+                delete(Deletion::Image(name.clone())).await.and_then(|()| accepted())
             }
-            // Handle HEAD of a blob as blocking work. Besides looking the blob up, it protects the
-            // blob from garbage collection, and may have to wait for the collector's lock to do so.
-            (Route::Blob { repository, digest }, &Method::HEAD) => {
-                self.off(|| self.blob(&repository, &digest, headers, true)).await
-            }
-            (Route::Blob { repository, digest }, _) => self.blob(&repository, &digest, headers, false),
-            (Route::Manifest { repository, name }, &Method::PUT) => {
-                self.put_manifest(&repository, name, headers, &query, body).await
-            }
-            (Route::Manifest { repository, name }, &Method::DELETE) => {
-                self.off(|| self.delete_manifest(&repository, &name)).await
-            }
-            (Route::Manifest { repository, name }, _) => self.manifest(&repository, &name, headers),
-            (Route::Uploads { repository }, _) => self.start_upload(&repository, &whose, headers, &query, body).await,
-            (Route::Upload { repository, id }, method) => {
-                let upload = self.uploads.find(&self.storage, &repository, &id)?;
-                let Ok(mut upload) = upload.try_lock_owned() else {
-                    return Err(Refusal::new(Code::TooManyRequests, "another request is busy with this upload"));
-                };
-                match *method {
-                    Method::PATCH => self.patch_upload(&repository, &mut upload, headers, body).await,
-                    Method::PUT => self.finish_upload(&repository, &mut upload, headers, &query, body).await,
-                    Method::DELETE => {
-                        upload.cancel();
-                        self.uploads.forget(&id);
-                        Ok(status(StatusCode::NO_CONTENT))
-                    }
-                    _ => Ok(upload_answer(StatusCode::NO_CONTENT, &repository, &upload)),
-                }
+            (Route::Manifest { name, .. }, _) => self.manifest(repository, name, headers).await,
+            (Route::Uploads { .. }, _) => self.start_upload(target, headers, query, body).await,
+            (Route::Upload { id, .. }, _) => self.continue_upload(target, id, parts, query, body).await,
+            (Route::Base | Route::Catalog | Route::Token | Route::Ping | Route::Search, _) => {
+                Err(Refusal::new(Code::Unsupported, "the endpoint belongs to no repository"))
             }
         }
     }

@@ -72,12 +72,25 @@ pub struct Refusal {
     pub headers: Vec<(http::HeaderName, String)>,
     /// The underlying server error. It is logged but never sent to the client.
     pub cause: Option<String>,
+    /// The request belongs to a push that has exceeded its quota and must be taken back.
+    pub(crate) is_over_quota: bool,
 }
+
+/// Shows the message with its cause. The body of a response has only the message.
+impl std::fmt::Display for Refusal {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.message)?;
+        self.cause.iter().try_for_each(|cause| write!(f, ": {cause}"))
+    }
+}
+
+impl std::error::Error for Refusal {}
 
 impl Refusal {
     /// Creates an error response with the default HTTP status for `code`.
     pub fn new(code: Code, message: impl Into<String>) -> Self {
-        Self { code, status: code.status(), message: message.into(), headers: Vec::new(), cause: None }
+        let message = message.into();
+        Self { code, status: code.status(), message, headers: Vec::new(), cause: None, is_over_quota: false }
     }
 
     /// Replaces the status.

@@ -3,16 +3,25 @@
 //! It serves only verified content and accepts a manifest only once its blobs are stored.
 //! Acknowledged pushes survive a crash.
 
+mod accounts;
 pub mod api;
+pub mod cache;
+mod cluster;
+mod contents;
 pub mod error;
+mod ledger;
+mod retention;
 pub mod route;
 pub mod serve;
 pub mod stats;
 mod upload;
 pub mod users;
 mod wakeups;
+mod webhooks;
 
-pub use api::{Push, Registry};
+pub use accounts::{Account, Accounts, Credentials, Project};
+pub use api::{Deletion, Expired, Failure, Push, Registry, RepositoryInfo, TagInfo};
+pub use cluster::{Change, Cluster, Event, InUse};
 
 #[cfg(test)]
 mod testing {

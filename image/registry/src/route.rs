@@ -28,6 +28,12 @@ pub enum Route {
     Base,
     /// `/v2/_catalog`
     Catalog,
+    /// `/v2/token`, the realm of the bearer challenge
+    Token,
+    /// `/v1/_ping`, which `docker search` requests first
+    Ping,
+    /// `/v1/search`
+    Search,
     /// `/v2/NAME/tags/list`
     Tags { repository: String },
     /// `/v2/NAME/manifests/REFERENCE`
@@ -51,11 +57,31 @@ pub enum Route {
 }
 
 impl Route {
+    /// Returns the repository to which the resource belongs.
+    pub fn repository(&self) -> Option<&str> {
+        match self {
+            Self::Base | Self::Catalog | Self::Token | Self::Ping | Self::Search => None,
+            Self::Tags { repository }
+            | Self::Manifest { repository, .. }
+            | Self::Blob { repository, .. }
+            | Self::Uploads { repository }
+            | Self::Upload { repository, .. }
+            | Self::Referrers { repository, .. } => Some(repository),
+        }
+    }
+
+    /// Returns true if the request needs the right to push. Every request to an upload does.
+    pub fn writes(&self, method: &Method) -> bool {
+        !matches!(*method, Method::GET | Method::HEAD) || matches!(self, Self::Upload { .. })
+    }
+
     /// Returns the HTTP methods allowed on this resource.
     #[must_use]
     pub fn methods(&self) -> &'static [Method] {
         match self {
             Self::Base | Self::Catalog | Self::Tags { .. } | Self::Referrers { .. } => &[Method::GET, Method::HEAD],
+            Self::Ping | Self::Search => &[Method::GET, Method::HEAD],
+            Self::Token => &[Method::GET, Method::POST],
             Self::Manifest { .. } => &[Method::GET, Method::HEAD, Method::PUT, Method::DELETE],
             Self::Blob { .. } => &[Method::GET, Method::HEAD, Method::DELETE],
             Self::Uploads { .. } => &[Method::POST],
@@ -90,13 +116,15 @@ fn resource(path: &str) -> Result<Route, Refusal> {
     }
     let decoded = percent_encoding::percent_decode_str(path).decode_utf8();
     let decoded = decoded.map_err(|_| Refusal::new(Code::NameInvalid, "the path is not UTF-8"))?;
-    if decoded == "/v2" || decoded == "/v2/" {
-        return Ok(Route::Base);
+    match decoded.as_ref() {
+        "/v2" | "/v2/" => return Ok(Route::Base),
+        "/v2/_catalog" => return Ok(Route::Catalog),
+        "/v2/token" => return Ok(Route::Token),
+        "/v1/_ping" => return Ok(Route::Ping),
+        "/v1/search" => return Ok(Route::Search),
+        _ => {}
     }
     let rest = decoded.strip_prefix("/v2/").ok_or_else(nowhere)?;
-    if rest == "_catalog" {
-        return Ok(Route::Catalog);
-    }
     let (front, last) = rest.rsplit_once('/').ok_or_else(nowhere)?;
     let (before, kind) = front.rsplit_once('/').unwrap_or(("", front));
     match kind {
@@ -287,7 +315,7 @@ mod tests {
             ("/v2/a/manifests/md5:00", Code::DigestInvalid),
             ("/v2/a/blobs/latest", Code::DigestInvalid),
             ("/v2/a/frobs/x", Code::Unsupported),
-            ("/v1/_ping", Code::Unsupported),
+            ("/v1/images", Code::Unsupported),
         ] {
             assert_eq!(get(path).unwrap_err().code, code, "{path}");
         }

@@ -2,7 +2,7 @@
 //!
 //! It limits connections, closes slow or idle ones, and shuts down gracefully.
 
-use super::api::{Client, Registry};
+use super::api::{Client, Encrypted, Registry};
 use super::stats::Stats;
 use super::wakeups::{Socket, repolled};
 use futures::FutureExt as _;
@@ -42,8 +42,6 @@ const PING_EVERY: Duration = Duration::from_secs(30);
 const TAKEN_MIN: u64 = 4096;
 /// Time after which a client that does not read its response is disconnected.
 const UNREAD_MAX: Duration = Duration::from_secs(60);
-/// Interval between scans for abandoned uploads and temporary files.
-const SWEEP_EVERY: Duration = Duration::from_secs(3600);
 /// Time allowed for running requests to finish at shutdown.
 const GRACE: Duration = Duration::from_secs(5);
 
@@ -75,18 +73,15 @@ pub async fn serve(
         headers_within: Some(HEADERS_WITHIN),
         ..Limits::new(CONNECTIONS_MAX)
     };
+    // The periodic work blocks on the disk, so it must not share a task with the listener.
+    let mut upkeep = tokio::task::JoinSet::new();
+    let own = Arc::clone(&registry);
+    upkeep.spawn(async move { own.maintain().await });
     tokio::select! {
         () = serve_within(Arc::clone(&registry), listener, tls, stop, limits, IDLE_MAX) => {}
-        () = sweep(&registry) => {}
+        _ = upkeep.join_next() => tracing::error!("fatal: the registry's periodic task exited"),
     }
-}
-
-async fn sweep(registry: &Arc<Registry>) {
-    loop {
-        tokio::time::sleep(SWEEP_EVERY).await;
-        let registry = Arc::clone(registry);
-        tokio::task::spawn_blocking(move || registry.sweep());
-    }
+    registry.flush(GRACE).await;
 }
 
 async fn serve_within(
@@ -103,9 +98,10 @@ async fn serve_within(
         let handshake = serve::handshake(Box::new(Socket::new(stream)), tls.clone(), limits);
         let registry = Arc::clone(&registry);
         let watcher = graceful.watcher();
+        let client = (Client(peer.ip().to_canonical()), tls.is_some().then_some(Encrypted));
         async move {
             if let Some(stream) = handshake.await {
-                connection(registry, stream, Client(peer.ip().to_canonical()), watcher, timeouts).await;
+                connection(registry, stream, client, watcher, timeouts).await;
             }
             drop(slot);
         }
@@ -126,7 +122,7 @@ struct Timeouts {
 fn connection(
     registry: Arc<Registry>,
     stream: Box<dyn Stream>,
-    client: Client,
+    (client, encrypted): (Client, Option<Encrypted>),
     watcher: Watcher,
     timeouts: Timeouts,
 ) -> impl Future<Output = ()> + Send {
@@ -137,6 +133,9 @@ fn connection(
         let registry = Arc::clone(&registry);
         let running = Running::begin(&seen);
         request.extensions_mut().insert(client);
+        if let Some(encrypted) = encrypted {
+            request.extensions_mut().insert(encrypted);
+        }
         async move {
             let (parts, body) = registry.answer(request).await.into_parts();
             // Store the `running` guard in the response body. The request then counts as active,

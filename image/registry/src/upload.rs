@@ -231,6 +231,14 @@ impl Uploads {
         state.kept.remove(id);
     }
 
+    /// Removes an upload, unless a request is using it.
+    pub(crate) fn remove(&self, storage: &Storage, id: &str) {
+        let mut state = self.state();
+        if state.remove(storage, id) {
+            state.kept.remove(id);
+        }
+    }
+
     /// Removes uploads that have been idle for a day, and refreshes the in-memory list of uploads.
     pub(crate) fn sweep_abandoned(&self, storage: &Storage) {
         sweep(&mut self.state(), storage, ABANDONED_AFTER);

@@ -3,14 +3,18 @@
 //! The file is reloaded when it changes. bcrypt takes tens of milliseconds, so accepted credentials
 //! are briefly cached as salted hashes. Passwords are never stored.
 
+use super::accounts::{Account, Accounts, Credentials, Project};
 use super::error::{Code, Refusal};
-use access::authorization::basic;
 use access::password::Hash;
+use access::{Rights, Role};
+use futures::future::BoxFuture;
 use kernel::sync::locked;
 use std::collections::HashMap;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
+use tokio::sync::Semaphore;
 
 /// Maximum size of the `htpasswd` file, in bytes.
 const FILE_MAX: u64 = 1 << 20;
@@ -18,6 +22,8 @@ const FILE_MAX: u64 = 1 << 20;
 const REMEMBERED_FOR: Duration = Duration::from_secs(300);
 /// Maximum number of cached credentials.
 const REMEMBERED_MAX: usize = 1024;
+/// Maximum number of concurrent password checks. Each takes tens of milliseconds of CPU time.
+const VERIFYING_MAX: usize = 2;
 
 /// Number of consecutive wrong passwords allowed before attempts are delayed.
 const FREE_FAILURES: u32 = 5;
@@ -42,12 +48,15 @@ impl Failures {
     }
 }
 
-/// The users of a registry.
+/// The users of an `htpasswd` file. Each may pull and push everything.
 #[derive(Debug)]
 pub struct Users {
     path: PathBuf,
     salt: String,
     state: Mutex<State>,
+    verifying: Semaphore,
+    /// The projects, and the accounts whose names the file does not have.
+    others: Option<Arc<dyn Accounts>>,
 }
 
 #[derive(Debug, Default)]
@@ -65,35 +74,34 @@ impl Users {
     /// Loads users from the `htpasswd` file at `path`.
     pub fn open(path: &Path) -> std::io::Result<Self> {
         let salt = access::token::secret();
-        let users = Self { path: path.to_owned(), salt, state: Mutex::default() };
+        let verifying = Semaphore::new(VERIFYING_MAX);
+        let users = Self { path: path.to_owned(), salt, state: Mutex::default(), verifying, others: None };
         users.reload()?;
         Ok(users)
     }
 
-    /// Looks up an `Authorization` header in the cache of recently accepted credentials. Returns
-    /// the user name, or `None` if the password still has to be verified with bcrypt.
-    pub fn known(&self, authorization: Option<&str>) -> Result<Option<String>, Refusal> {
-        let Some((user, password)) = authorization.and_then(basic) else {
-            return Err(challenge("credentials are needed"));
-        };
-        self.reload()?;
-        let key = self.key(&user, &password);
-        let mut state = self.state();
-        state.accepted.retain(|_, at| at.elapsed() < REMEMBERED_FOR);
-        Ok(state.accepted.contains_key(&key).then_some(user))
+    /// Also accepts the accounts of `others`, and applies the settings of their projects.
+    #[must_use]
+    pub fn beside(mut self, others: Arc<dyn Accounts>) -> Self {
+        self.others = Some(others);
+        self
     }
 
-    /// Verifies an `Authorization` header and returns the user. Repeated failures are rate-limited.
-    ///
-    /// This runs bcrypt, so call it on a blocking thread and limit concurrency.
-    pub fn check(&self, authorization: Option<&str>, client: &str) -> Result<String, Refusal> {
-        if let Some(user) = self.known(authorization)? {
-            return Ok(user);
+    /// Returns true if the credentials were accepted recently, and so need no bcrypt.
+    fn is_known(&self, user: &str, password: &str) -> Result<bool, Refusal> {
+        self.reload()?;
+        let key = self.key(user, password);
+        let mut state = self.state();
+        state.accepted.retain(|_, at| at.elapsed() < REMEMBERED_FOR);
+        Ok(state.accepted.contains_key(&key))
+    }
+
+    /// Verifies a password. Repeated failures are rate-limited. This runs bcrypt, so it blocks.
+    fn check(&self, user: &str, password: &str, client: &str) -> Result<(), Refusal> {
+        if self.is_known(user, password)? {
+            return Ok(());
         }
-        let Some((user, password)) = authorization.and_then(basic) else {
-            return Err(challenge("credentials are needed"));
-        };
-        let guess = (client.to_owned(), user.clone());
+        let guess = (client.to_owned(), user.to_owned());
         let (hash, decoy) = {
             let state = self.state();
             let wait = state.failures.get(&guess).map_or(Duration::ZERO, Failures::wait);
@@ -102,7 +110,7 @@ impl Users {
                 let message = format!("too many wrong passwords: try again in {seconds} s");
                 return Err(Refusal::new(Code::TooManyRequests, message).header(http::header::RETRY_AFTER, seconds));
             }
-            (state.hashes.get(&user).cloned(), state.decoy.clone())
+            (state.hashes.get(user).cloned(), state.decoy.clone())
         };
         // Run bcrypt for unknown users too, so that timing does not reveal which users exist.
         let right = hash.as_ref().or(decoy.as_ref()).is_some_and(|hash| hash.verify(password.as_bytes()));
@@ -120,14 +128,14 @@ impl Users {
             }
             failures.count += 1;
             failures.last = Instant::now();
-            return Err(challenge("user or password is wrong"));
+            return Err(wrong());
         }
         state.failures.remove(&guess);
         if state.accepted.len() < REMEMBERED_MAX {
-            let key = self.key(&user, &password);
+            let key = self.key(user, password);
             state.accepted.insert(key, Instant::now());
         }
-        Ok(user)
+        Ok(())
     }
 
     fn state(&self) -> std::sync::MutexGuard<'_, State> {
@@ -171,15 +179,56 @@ impl Users {
     }
 }
 
-fn challenge(message: &str) -> Refusal {
-    Refusal::new(Code::Unauthorized, message)
-        .header(http::header::WWW_AUTHENTICATE, "Basic realm=\"shoal registry\", charset=\"UTF-8\"")
+impl Accounts for Users {
+    fn is_empty(&self) -> bool {
+        false
+    }
+
+    fn issues_tokens(&self) -> bool {
+        false
+    }
+
+    fn authenticate<'a>(
+        &'a self,
+        credentials: Credentials<'a>,
+        client: IpAddr,
+    ) -> BoxFuture<'a, Result<Account, Refusal>> {
+        Box::pin(async move {
+            self.reload()?;
+            let is_own =
+                matches!(credentials, Credentials::Basic { name, .. } if self.state().hashes.contains_key(name));
+            if let Some(others) = self.others.as_ref().filter(|others| !is_own && !others.is_empty()) {
+                return others.authenticate(credentials, client).await;
+            }
+            let Credentials::Basic { name, password } = credentials else { return Err(wrong()) };
+            if !self.is_known(name, password)? {
+                let _turn = self.verifying.acquire().await.map_err(std::io::Error::other)?;
+                tokio::task::block_in_place(|| self.check(name, password, &client.to_string()))?;
+            }
+            Ok(Account { name: name.to_owned(), rights: Rights::of(Role::Operator) })
+        })
+    }
+
+    fn issue_token<'a>(&'a self, _: Credentials<'a>, _: IpAddr, _: Duration) -> BoxFuture<'a, Result<String, Refusal>> {
+        Box::pin(async { Err(Refusal::new(Code::Unsupported, "this registry takes passwords, not tokens")) })
+    }
+
+    fn project_of(&self, repository: &str) -> Option<Project> {
+        self.others.as_ref()?.project_of(repository)
+    }
+
+    fn projects(&self) -> Vec<Project> {
+        self.others.iter().flat_map(|others| others.projects()).collect()
+    }
+}
+
+fn wrong() -> Refusal {
+    Refusal::new(Code::Unauthorized, "user or password is wrong")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use base64::Engine as _;
 
     #[test]
     fn only_valid_credentials_are_accepted_and_the_file_is_reloaded() {
@@ -188,16 +237,14 @@ mod tests {
         let hash = bcrypt::hash("secret", 4).unwrap();
         std::fs::write(&path, format!("# users\nme:{hash}\n")).unwrap();
         let users = Users::open(&path).unwrap();
-        let header = |pair: &str| format!("Basic {}", base64::engine::general_purpose::STANDARD.encode(pair));
-        assert!(users.check(Some(&header("me:secret")), "c").is_ok());
-        assert!(users.check(Some(&header("me:secret")), "c").is_ok());
-        for bad in [header("me:wrong"), header("you:secret"), header("me"), "Bearer x".into(), String::new()] {
-            assert_eq!(users.check(Some(&bad), "c").unwrap_err().code, Code::Unauthorized, "{bad}");
+        assert!(users.check("me", "secret", "c").is_ok());
+        assert!(users.check("me", "secret", "c").is_ok());
+        for (user, password) in [("me", "wrong"), ("you", "secret"), ("me", ""), ("", "")] {
+            assert_eq!(users.check(user, password, "c").unwrap_err().code, Code::Unauthorized, "{user}");
         }
-        assert_eq!(users.check(None, "c").unwrap_err().status.as_u16(), 401);
         std::fs::write(&path, "").unwrap();
         std::fs::File::options().write(true).open(&path).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
-        assert!(users.check(Some(&header("me:secret")), "c").is_err());
+        assert!(users.check("me", "secret", "c").is_err());
     }
 
     #[test]
@@ -207,8 +254,10 @@ mod tests {
         std::fs::write(&path, format!("me:{}\n", bcrypt::hash("secret", 5).unwrap())).unwrap();
         let users = Users::open(&path).unwrap();
         assert_eq!(users.state().decoy.as_ref().and_then(Hash::bcrypt_cost), Some(5), "the decoy has the file's cost");
-        let header = |pair: &str| format!("Basic {}", base64::engine::general_purpose::STANDARD.encode(pair));
-        let ask = |client: &str, pair: &str| users.check(Some(&header(pair)), client).map_err(|refusal| refusal.code);
+        let ask = |client: &str, pair: &str| {
+            let (user, password) = pair.split_once(':').unwrap();
+            users.check(user, password, client).map(|()| user.to_owned()).map_err(|refusal| refusal.code)
+        };
         for _ in 0..FREE_FAILURES {
             assert_eq!(ask("a", "me:guess"), Err(Code::Unauthorized));
         }

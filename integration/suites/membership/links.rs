@@ -38,6 +38,8 @@ fn an_older_node_and_new_ones_interoperate() {
         let all = mesh.nodes.iter().chain([&joiner]);
         all.map(super::Node::status).all(|status| status["alive"] == 3 && status["connections"] == 2).then_some(())
     });
+    let refused = mesh.nodes[0].shoal(["mesh", "token", "create", "--role", "worker"]).run();
+    assert!(refused.stderr.contains("node old runs a release without workers"), "{}", refused.stderr);
     let _ = old(&["kv", "put", "from", "old"]).ok();
     let _ = mesh.nodes[1].put("to", "old");
     let _ = mesh.nodes[0].shoal(["node", "update", "--label-add", "rack=1", "--availability", "drain", "old"]).ok();

@@ -33,6 +33,7 @@ pub(crate) fn are_as_described(node: &Node) {
     }
     // A full id on this node needs no answer from other nodes, which may be late on a busy machine.
     let container = node.shoal(["create", IMAGE, "true"]).ok().trim().to_owned();
+    let _ = node.shoal(["project", "create", "described"]).ok();
     let mut responses = Vec::new();
     for (pattern, calls) in document["paths"].as_object().expect("calls by path") {
         // Skip the endpoints that need the name of an existing mirror, route or image. Also skip
@@ -41,14 +42,22 @@ pub(crate) fn are_as_described(node: &Node) {
             ["/v1/mirrors/{name}", "/v1/jobs/{name}", "/v1/http-routes/{name}", "/v1/images/pin", "/v1/events"];
         let upgrades = !calls["get"]["responses"]["101"].is_null();
         let needs_stack = pattern == "/v1/stacks/{name}/releases";
+        let needs_push = pattern == "/v1/registry/tags";
         let needs_job = pattern.starts_with("/v1/volume-backups/jobs/");
-        if calls["get"].is_null() || upgrades || needs_stack || needs_job || skipped.contains(&pattern.as_str()) {
+        if calls["get"].is_null()
+            || upgrades
+            || needs_stack
+            || needs_push
+            || needs_job
+            || skipped.contains(&pattern.as_str())
+        {
             continue;
         }
         if pattern == "/v1/consistent-kv" {
             let _ = node.shoal(["kv", "--consistent", "put", "color", "blue"]).ok();
         }
         let path = PARTS.iter().fold(pattern.clone(), |path, (part, name)| path.replace(part, name));
+        let path = path.replace("{project}", "described");
         let path = match path.as_str() {
             "/v1/containers/{id}" => format!("/v1/containers/{container}"),
             "/v1/network-check" => format!("{path}?from=web&to=web"),
@@ -66,6 +75,7 @@ pub(crate) fn are_as_described(node: &Node) {
         responses.push(json!([path, schema, body]));
     }
     let _ = node.shoal(["rm", &container]).ok();
+    let _ = node.shoal(["project", "rm", "described"]).ok();
     assert!(responses.len() >= 15, "{}", responses.len());
     let input = json!([document["components"], responses]).to_string();
     let errors = integration::Cmd::new("/usr/bin/python3").args(["-c", VALIDATE]).input(input).ok();

@@ -101,8 +101,8 @@ impl Node {
         }
     }
 
-    fn token(&self) -> String {
-        let output = self.shoal(["mesh", "token", "create"]).ok();
+    fn token(&self, role: &str) -> String {
+        let output = self.shoal(["mesh", "token", "create", "--role", role]).ok();
         output.split_whitespace().last().expect("a token").to_owned()
     }
 
@@ -215,7 +215,7 @@ impl Mesh {
         let client_address = lan.plug(&client);
         let _ = nodes[0].shoal(["load", "-i"]).arg(archive()).ok();
         nodes[0].up(None);
-        let token = nodes[0].token();
+        let token = nodes[0].token("member");
         for node in &nodes[1..] {
             node.up(Some(&token));
         }
@@ -226,9 +226,14 @@ impl Mesh {
 
     /// Starts a further node on a host that is not on the switch, but can reach the first node.
     pub(crate) fn join(&mut self, host: Host, address: Ipv4Addr, flags: &[&str]) {
+        self.join_as("member", host, address, flags);
+    }
+
+    /// Like [`Self::join`], with a token for `role`.
+    pub(crate) fn join_as(&mut self, role: &str, host: Host, address: Ipv4Addr, flags: &[&str]) {
         let number = u32::try_from(self.nodes.len()).expect("a few nodes") + 1;
         let node = Node::new(host, address, number, flags, self.client_address);
-        node.up(Some(&self.nodes[0].token()));
+        node.up(Some(&self.nodes[0].token(role)));
         self.nodes.push(node);
     }
 

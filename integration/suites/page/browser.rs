@@ -59,7 +59,7 @@ fn the_page_works_on_a_host_without_a_node() {
 }
 
 /// Returns a host that takes a sample every second.
-fn host() -> Host {
+pub(crate) fn host() -> Host {
     let host = Host::new("page");
     fs::write(host.root().join("config.toml"), "version = 1\n[observe]\ninterval = \"1s\"\n")
         .expect("the folder is writable");
@@ -99,21 +99,25 @@ impl<'a> Page<'a> {
         page
     }
 
-    /// Returns the command that runs a script of `browser/` on the client.
     fn script(&self, name: &str) -> Cmd {
-        let top = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-        let clients = integration::binaries::clients_folder();
-        let packages = clients.join("page/node_modules");
-        assert!(packages.exists(), "the packages for the browser are not installed; run: cargo xtask clients");
-        (self.client.cmd(clients.join("bin/node")).arg(top.join("integration/suites/page/browser").join(name)))
-            .env("PACKAGES", packages)
-            .env("IMAGE", IMAGE)
-            .env("BINARIES", binaries::folder())
-            .env("SERVER_ROOT", self.server.root())
-            .env("SERVER_NETNS", self.server.netns_path())
-            .env("SCRATCH", self.client.root())
-            .deadline(SCRIPT_PATIENCE)
+        script(self.server, self.client, name)
     }
+}
+
+/// Returns the command that runs a script of `browser/` on `client`.
+pub(crate) fn script(server: &Host, client: &Host, name: &str) -> Cmd {
+    let top = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let clients = integration::binaries::clients_folder();
+    let packages = clients.join("page/node_modules");
+    assert!(packages.exists(), "the packages for the browser are not installed; run: cargo xtask clients");
+    (client.cmd(clients.join("bin/node")).arg(top.join("integration/suites/page/browser").join(name)))
+        .env("PACKAGES", packages)
+        .env("IMAGE", IMAGE)
+        .env("BINARIES", binaries::folder())
+        .env("SERVER_ROOT", server.root())
+        .env("SERVER_NETNS", server.netns_path())
+        .env("SCRATCH", client.root())
+        .deadline(SCRIPT_PATIENCE)
 }
 
 impl Drop for Page<'_> {

@@ -66,6 +66,7 @@ impl Client {
         let port = self.port;
         let socket = at(&self.netns, move || TcpStream::connect(("127.0.0.1", port))).expect("the server listens");
         socket.set_read_timeout(Some(integration::scaled(PATIENCE))).unwrap();
+        socket.set_nodelay(true).unwrap();
         let mut stream: Box<dyn Stream> = match self.tls.clone() {
             Some(config) => {
                 let connection = rustls::ClientConnection::new(config, "localhost".try_into().unwrap()).unwrap();
@@ -146,6 +147,25 @@ impl Reply {
         }
     }
 
+    /// Reads a stream until it has had `text`, and returns all of it.
+    #[track_caller]
+    pub(crate) fn read_to(&mut self, text: &str) -> String {
+        let deadline = std::time::Instant::now() + PATIENCE;
+        let mut seen = String::new();
+        while !seen.contains(text) {
+            let mut block = [0; 4096];
+            let count = self.stream.read(&mut block).unwrap_or_default();
+            assert!(count > 0 && std::time::Instant::now() < deadline, "expected {text:?} in {seen:?}");
+            seen += &String::from_utf8_lossy(&block[..count]);
+        }
+        seen
+    }
+
+    /// Sends bytes on an upgraded connection.
+    pub(crate) fn write(&mut self, bytes: &[u8]) {
+        self.stream.get_mut().write_all(bytes).unwrap();
+    }
+
     /// Sends a text message.
     pub(crate) fn control(&mut self, message: &Value) {
         self.write_message(1, &message.to_string());
@@ -184,7 +204,7 @@ impl Reply {
         let length = u8::try_from(text.len()).ok().filter(|length| *length < 126).expect("a short message");
         // A mask of zeros leaves the text unchanged.
         let frame = [&[0x80 | opcode, 0x80 | length, 0, 0, 0, 0], text.as_bytes()].concat();
-        self.stream.get_mut().write_all(&frame).unwrap();
+        self.write(&frame);
     }
 
     fn read_message(&mut self) -> (u8, String) {

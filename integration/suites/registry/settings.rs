@@ -57,6 +57,8 @@ fn every_way_to_a_registry_uses_the_same_settings() {
     for way in pulls.iter().chain(&others) {
         assert!(!way.ok().contains("errorDetail"), "{}", way.line());
     }
+    let found = api("GET", &format!("/images/search?term={}/ap", registry.address)).ok();
+    assert!(found.contains(r#""name":"app""#), "{found}");
     let says = |way: &Cmd, text: &str| {
         let outcome = way.run();
         assert!(outcome.stdout.contains(text) || outcome.stderr.contains(text), "{outcome:?}");

@@ -1,4 +1,4 @@
-//! Verifies passwords against the hashes of an htpasswd file.
+//! Hashes passwords, and verifies them against the hashes of an htpasswd file.
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -6,6 +6,34 @@ use md5::{Digest, Md5};
 use subtle::ConstantTimeEq;
 
 const APR1: &str = "$apr1$";
+/// The bcrypt cost of new hashes. A check takes about 60 ms.
+pub const COST: u8 = 10;
+/// The highest bcrypt cost that an account may have. A check takes about a second.
+pub const COST_MAX: u8 = 14;
+/// The permitted lengths of a new password in bytes. bcrypt ignores further bytes.
+const LENGTHS: std::ops::RangeInclusive<usize> = 8..=71;
+
+/// A new password that is too short or too long, or that has the form of a token.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("a password must have 8 to 71 bytes, and must not have the form of a token")]
+pub struct Unsuitable;
+
+/// Returns the bcrypt hash of a new password.
+pub fn hash(password: &str) -> Result<String, Unsuitable> {
+    if !LENGTHS.contains(&password.len()) || crate::token::is_token(password) {
+        return Err(Unsuitable);
+    }
+    Ok(bcrypt::hash_with_salt(password, COST.into(), rand::random()).map_err(|_| Unsuitable)?.to_string())
+}
+
+/// Verifies a password, and takes at least as long as for a hash of [`COST`]. The time thus does
+/// not reveal that an account has no hash.
+pub fn verify_slowly(hash: Option<&Hash>, password: &[u8]) -> bool {
+    if hash.and_then(Hash::bcrypt_cost) < Some(COST) {
+        std::hint::black_box(bcrypt::hash_with_salt(password, COST.into(), [0; 16]).is_ok());
+    }
+    hash.is_some_and(|hash| hash.verify(password))
+}
 
 /// A password hash in one of the formats of htpasswd.
 #[derive(Clone)]

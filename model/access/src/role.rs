@@ -12,5 +12,6 @@ pub enum Role {
     #[default]
     Reader,
     /// May also change services, keys and nodes.
+    #[serde(alias = "administrator")]
     Operator,
 }

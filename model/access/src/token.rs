@@ -76,6 +76,72 @@ impl std::fmt::Debug for ApiToken {
     }
 }
 
+/// The kind of account that holds an [`AccountToken`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Holder {
+    User,
+    Robot,
+}
+
+impl Holder {
+    fn prefix(self) -> &'static str {
+        match self {
+            Self::User => "shoalusr1",
+            Self::Robot => "shoalbot1",
+        }
+    }
+}
+
+/// A personal token or a robot's token. It differs from an [`ApiToken`] only in its prefix.
+#[derive(Debug)]
+pub struct AccountToken(Holder, ApiToken);
+
+impl AccountToken {
+    /// Creates a random token.
+    pub fn generate(holder: Holder) -> Self {
+        Self(holder, ApiToken::generate())
+    }
+
+    /// Parses the text that [`expose`](Self::expose) returns.
+    pub fn parse(text: &str) -> Option<Self> {
+        [Holder::User, Holder::Robot].into_iter().find_map(|holder| {
+            Some(Self(holder, ApiToken::parse(&format!("{PREFIX}{}", text.strip_prefix(holder.prefix())?))?))
+        })
+    }
+
+    /// Returns the public id.
+    pub fn id(&self) -> &str {
+        self.1.id()
+    }
+
+    /// Returns the whole token, including its secret.
+    pub fn expose(&self) -> String {
+        format!("{}{}", self.0.prefix(), self.1.0)
+    }
+
+    pub(crate) fn holder(&self) -> Holder {
+        self.0
+    }
+
+    pub(crate) fn verifier(&self) -> String {
+        self.1.verifier()
+    }
+
+    pub(crate) fn matches(&self, verifier: &str) -> bool {
+        self.1.matches(verifier)
+    }
+}
+
+/// Returns true if `text` has the form of one of shoal's tokens, and so is not a password.
+pub fn is_token(text: &str) -> bool {
+    ApiToken::parse(text).is_some() || is_of_account(text)
+}
+
+/// Returns true if `text` has the form of a session, a personal token or a robot's token.
+pub fn is_of_account(text: &str) -> bool {
+    AccountToken::parse(text).is_some() || crate::session::is_token(text)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,6 +1,6 @@
 //! The catalog at one moment, and the queries on it.
 
-use crate::entry::{Entry, Instance, Node, Status};
+use crate::entry::{Entry, Instance, NODE_CHECK, Node, Status};
 use crate::index::{Index, Topic};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -68,6 +68,20 @@ impl Catalog {
             nodes: self.nodes.values().cloned().collect(),
             instances: self.entries().map(|entry| entry.instance.clone()).collect(),
         }
+    }
+
+    /// Returns the catalog without the services whose name `is_visible` refuses, and without the
+    /// external nodes that have no other service. The indexes of all other topics stay.
+    #[must_use]
+    pub fn only(&self, is_visible: impl Fn(&str) -> bool) -> Self {
+        let mut part = self.clone();
+        part.services.retain(|name, _| is_visible(name));
+        let used: BTreeSet<String> = part.entries().map(|entry| entry.node.name.clone()).collect();
+        let stays = |node: &Node| used.contains(&node.name) || node.checks.iter().any(|check| check.id == NODE_CHECK);
+        if !part.nodes.values().all(stays) {
+            Arc::make_mut(&mut part.nodes).retain(|_, node| stays(node));
+        }
+        part
     }
 
     /// Returns the version of a topic.

@@ -89,7 +89,8 @@ impl Rule {
     }
 
     /// Returns names of which the host must match one, or `None` if other hosts can match too.
-    pub(crate) fn required_hosts(&self) -> Option<Vec<&str>> {
+    #[must_use]
+    pub fn required_hosts(&self) -> Option<Vec<&str>> {
         self.condition.required_hosts()
     }
 

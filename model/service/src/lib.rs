@@ -26,6 +26,7 @@ pub mod subnets;
 mod time;
 mod timetable;
 mod volume;
+mod worker;
 
 pub use address::FloatingAddress;
 pub use disk::{DiskFault, DiskFaultKind, TableDamage, TableRepair};
@@ -47,7 +48,7 @@ pub use run::{Run, RunCursor, RunId, RunIdError, RunLog, RunState};
 pub use scale::{Hindrance, ScaleRow};
 pub use spec::{Autoscale, AutoscaleError, parse_percent};
 pub use spec::{BackupHistory, BackupPolicy, BackupPolicyError, BackupTarget, Retention};
-pub use spec::{CatchUp, ONE_OFF_LABEL, Overlap, Schedule};
+pub use spec::{CatchUp, ONE_OFF_LABEL, Overlap, PROJECT_LABEL, Schedule};
 pub use spec::{
     Constraint, DOMAIN, EXTERNAL_NETWORKS_LABEL, EndpointMode, ExpressionError, FailureAction, Feature, Field,
     FileError, FileKind, FileRef, GIVEN_PORTS, LIST_MAX, Mode, NameError, OVERLAY_NETWORKS_LABEL, Placeholder,
@@ -63,3 +64,4 @@ pub use standby::{Promotions, StandbyCopy, StandbyOrigin, StandbyRow};
 pub use time::Ms;
 pub use timetable::{Timetable, TimetableError};
 pub use volume::{MoveFailure, ServiceChange, VolumeHome};
+pub use worker::{Assignment, Enrolment, WorkerRow};

@@ -334,6 +334,8 @@ pub struct Node {
     /// True while the node's shoal process is stopped as planned and its host still answers pings.
     /// Its containers are then assumed to be running.
     pub away: bool,
+    /// True if the node has the role `worker`.
+    pub is_worker: bool,
 }
 
 impl Node {

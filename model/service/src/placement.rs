@@ -11,7 +11,7 @@ impl Field {
             Self::Id => Some(&node.id),
             Self::Name => Some(node.name()),
             Self::Site => Some(&node.facts.site).filter(|site| !site.is_empty()).map(String::as_str),
-            Self::Role => Some("manager"),
+            Self::Role => Some(if node.is_worker { "worker" } else { "manager" }),
             Self::Os => Some(&node.facts.os),
             Self::Arch => Some(&node.facts.arch),
             Self::Label(key) => node.label(key),
@@ -23,7 +23,8 @@ impl Constraint {
     /// Returns true if the node meets the constraint. A missing value satisfies only `!=` and `!~`.
     #[must_use]
     pub fn holds(&self, node: &Node) -> bool {
-        if self.field == Field::Role {
+        // A member is both a manager and a worker.
+        if self.field == Field::Role && !node.is_worker {
             return true;
         }
         let value = self.field.of(node);

@@ -21,6 +21,7 @@ mod routes;
 mod schedule;
 mod standby;
 mod strategy;
+mod withheld;
 
 pub use autoscale::{Autoscale, AutoscaleError, parse_percent};
 pub use backup::{BackupHistory, BackupPolicy, BackupPolicyError, BackupTarget, Retention};
@@ -28,7 +29,7 @@ pub(crate) use expression::Test;
 pub use expression::{Constraint, ExpressionError, Field, Preference, oci_architecture};
 pub use feature::Feature;
 pub use files::{FileError, FileKind, FileRef, is_templated};
-pub use name::{DOMAIN, NameError, STACK_LABEL, check_alias, check_name, check_new_name};
+pub use name::{DOMAIN, NameError, PROJECT_LABEL, STACK_LABEL, check_alias, check_name, check_new_name};
 pub use networks::{EXTERNAL_NETWORKS_LABEL, OVERLAY_NETWORKS_LABEL};
 pub use one_off::ONE_OFF_LABEL;
 pub use partition::{PartitionClass, PartitionPolicy};
@@ -538,6 +539,19 @@ impl ServiceSpec {
         self.labels.get(STACK_LABEL).map(String::as_str)
     }
 
+    /// Returns the project to which nodes confine the service's templates, routes and catalog.
+    #[must_use]
+    pub fn project(&self) -> Option<&str> {
+        self.template.container.labels.get(PROJECT_LABEL).map(String::as_str).filter(|name| !name.is_empty())
+    }
+
+    /// Keeps the project of `before`, which this spec replaces. An empty label ends it.
+    pub fn keep_project(&mut self, before: &Self) {
+        if let Some(project) = before.project() {
+            self.template.container.labels.entry(PROJECT_LABEL.to_owned()).or_insert_with(|| project.to_owned());
+        }
+    }
+
     /// Returns the service's stack and its name within the stack, such as `shop` and `web` for
     /// `shop_web`. Without the label [`STACK_LABEL`], the name is split at the first `_`.
     #[must_use]
@@ -549,6 +563,9 @@ impl ServiceSpec {
 
     /// Hashes the template, the host-mode ports and the time of the lease.
     pub fn revision(&self) -> String {
+        if let Some(revision) = self.withheld_revision() {
+            return revision.to_owned();
+        }
         let host_ports: Vec<&Port> = self.ports.iter().filter(|port| port.mode == PortMode::Host).collect();
         let value = serde_json::to_value((&self.template, host_ports)).expect("the value serializes to JSON");
         let mut text = String::new();

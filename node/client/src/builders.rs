@@ -46,7 +46,7 @@ impl Members for Node {
     fn list(&self) -> Vec<Member> {
         let mut nodes = self.nodes().unwrap_or_default();
         let site = nodes.iter().find(|node| node.is_self).map(|node| node.site.clone());
-        nodes.retain(|node| !node.is_self && !node.reader && node.liveness == NodeLiveness::Alive);
+        nodes.retain(|node| !node.is_self && !node.reader && !node.worker && node.liveness == NodeLiveness::Alive);
         nodes.sort_by_key(|node| (Some(&node.site) != site.as_ref(), node.instances));
         nodes.into_iter().map(member).collect()
     }

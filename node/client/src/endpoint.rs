@@ -2,8 +2,8 @@
 
 use crate::parameter::Parameters;
 use crate::payload::Payload;
+use crate::permission::{Permission, Rights};
 use crate::problem::Problem;
-use access::Role;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use schemars::SchemaGenerator;
 use serde_json::Value;
@@ -34,6 +34,12 @@ pub trait Request: Sized + Send + Sync + 'static {
 
     /// Parses the parts of an HTTP request.
     fn from_http(input: &Input) -> Result<Self, Problem>;
+
+    /// Returns the names for which the caller needs the endpoint's permission.
+    fn names(&self) -> Vec<Option<&str>>;
+
+    /// Reduces a response to the objects that `rights` cover. Returns false if nothing is left.
+    fn restrict(response: &mut Self::Response, rights: &Rights) -> bool;
 }
 
 /// The decoded parts of an HTTP request.
@@ -52,8 +58,8 @@ pub struct Endpoint {
     pub method: &'static str,
     /// The path pattern. `{name}` matches one segment, and `{*name}` the rest of the path.
     pub path: &'static str,
-    /// The lowest role that may call the endpoint.
-    pub role: Role,
+    /// The callers of the endpoint.
+    pub permission: Permission,
     /// The lines of the doc comment: a summary, and after an empty line a description.
     pub docs: &'static [&'static str],
     pub query: &'static [QueryParameter],
@@ -88,7 +94,8 @@ pub struct Endpoint {
 /// The description of a query parameter.
 #[derive(Debug)]
 pub struct QueryParameter {
-    pub(crate) field: &'static str,
+    /// The name of the request's field.
+    pub field: &'static str,
     pub description: &'static str,
     /// The JSON Schema type.
     pub kind: &'static str,
@@ -103,12 +110,13 @@ impl QueryParameter {
 }
 
 impl Endpoint {
-    pub(crate) const fn new(role: Role, method: &'static str, path: &'static str, response: Describe) -> Self {
+    /// Describes an endpoint with the default options.
+    pub const fn new(permission: Permission, method: &'static str, path: &'static str, response: Describe) -> Self {
         Self {
             name: "",
             method,
             path,
-            role,
+            permission,
             docs: &[],
             query: &[],
             body: None,
@@ -121,14 +129,14 @@ impl Endpoint {
             creates: false,
             protocol: None,
             for_page: true,
-            needs_member: matches!(role, Role::Reader),
+            needs_member: permission.is_for_readers(),
             is_foreign: false,
         }
     }
 
     /// Describes a route of another tool's API. It has no request type.
-    pub const fn foreign(role: Role, method: &'static str, path: &'static str, needs_member: bool) -> Self {
-        Self { name: path, needs_member, is_foreign: true, ..Self::new(role, method, path, |_| Value::Null) }
+    pub const fn foreign(permission: Permission, method: &'static str, path: &'static str, needs_member: bool) -> Self {
+        Self { name: path, needs_member, is_foreign: true, ..Self::new(permission, method, path, |_| Value::Null) }
     }
 
     /// Returns true if this is the endpoint of `R`.
@@ -137,11 +145,7 @@ impl Endpoint {
     }
 
     /// Builds an HTTP request. `query` has the value of each of [`Self::query`].
-    pub(crate) fn http(
-        &self,
-        path: &[(&str, &str)],
-        query: &[Option<String>],
-    ) -> std::io::Result<hyper::Request<Vec<u8>>> {
+    pub fn http(&self, path: &[(&str, &str)], query: &[Option<String>]) -> std::io::Result<hyper::Request<Vec<u8>>> {
         let mut target = self.path.to_owned();
         for (name, value) in path {
             let segment = utf8_percent_encode(value, ESCAPED).to_string();
@@ -160,7 +164,8 @@ impl Endpoint {
         request.uri(target).body(Vec::new()).map_err(std::io::Error::other)
     }
 
-    pub(crate) fn parse_body<T: Payload>(&self, bytes: &[u8]) -> Result<T, Problem> {
+    /// Parses and checks the body of a request.
+    pub fn parse_body<T: Payload>(&self, bytes: &[u8]) -> Result<T, Problem> {
         let body = T::from_request(if bytes.is_empty() && !self.needs_body { T::EMPTY } else { bytes })?;
         self.check_body.map_or(Ok(()), |check| check(bytes)).map(|()| body)
     }
@@ -170,7 +175,7 @@ impl Endpoint {
 ///
 /// ```text
 /// /// The summary
-/// Name(path_parameter): Role METHOD "/path/{path_parameter}" (Body) => Response, {
+/// Name(path_parameter): Permission METHOD "/path/{path_parameter}" (Body) => Response, {
 ///     /// The description
 ///     query_parameter: Option<u64>,
 /// } where field_of_endpoint: value;
@@ -178,10 +183,13 @@ impl Endpoint {
 ///
 /// Each declaration becomes a struct that implements [`Request`], with a field for each parameter
 /// and the field `body`. `list NAME;` exports a macro with which the server visits all of them.
+/// The module [`permission`](mod@crate::permission) lists the permissions.
+#[macro_export]
 macro_rules! endpoints {
     (list $list:ident; $(
         $(#[doc = $doc:literal])+
-        $name:ident $(($($part:ident),+))?: $role:ident $method:ident $path:literal $(($body:ty))? => $response:ty
+        $name:ident $(($($part:ident),+))?: $role:ident $([$($target:tt)+])?
+        $method:ident $path:literal $(($body:ty))? => $response:ty
         $(, { $($(#[doc = $help:literal])+ $field:ident: $kind:ty,)+ })?
         $(where $($option:ident: $value:expr),+)?;
     )+) => {
@@ -191,7 +199,7 @@ macro_rules! endpoints {
             ($function:ident) => { [$($function::<::client::request::$name>()),+] };
         }
         $(
-            endpoints!(@struct [$($doc)+] $name [$($body)?]
+            $crate::endpoints!(@struct [$($doc)+] $name [$($body)?]
                 $($(pub $part: String,)+)? $($($(#[doc = $help])+ pub $field: $kind,)+)?);
 
             impl $crate::endpoint::Request for $name {
@@ -208,7 +216,7 @@ macro_rules! endpoints {
                     $(body: Some(<$body as $crate::payload::Payload>::content),)?
                     $($($option: $value,)+)?
                     ..$crate::endpoint::Endpoint::new(
-                        access::Role::$role,
+                        $crate::permission!($role $([$($target)+])?),
                         stringify!($method),
                         $path,
                         <$response as $crate::payload::Payload>::content,
@@ -222,15 +230,37 @@ macro_rules! endpoints {
                         $(.map(|request| request.map(|_| <$body as $crate::payload::Payload>::to_bytes(&self.body))))?
                 }
 
-                fn from_http(_input: &$crate::endpoint::Input) -> Result<Self, $crate::problem::Problem> {
+                fn from_http(_input: &$crate::endpoint::Input) -> Result<Self, $crate::Problem> {
                     Ok(Self {
                         $($($part: _input.path.parse(stringify!($part))?,)+)?
                         $($($field: _input.query.parse(stringify!($field))?,)+)?
                         $(body: Self::ENDPOINT.parse_body::<$body>(&_input.body)?,)?
                     })
                 }
+
+                $crate::endpoints!(@checks $($($target)+)?);
             }
         )+
+    };
+    (@checks $(?)?) => {
+        fn names(&self) -> Vec<Option<&str>> {
+            Vec::new()
+        }
+
+        fn restrict(_: &mut Self::Response, _: &$crate::permission::Rights) -> bool {
+            true
+        }
+    };
+    (@checks *) => { $crate::endpoints!(@filtered); };
+    (@checks $($fields:tt)+) => { $crate::endpoints!(@filtered $($fields)+); };
+    (@filtered $($($field:ident).+),*) => {
+        fn names(&self) -> Vec<Option<&str>> {
+            std::iter::empty()$(.chain($crate::permission::Names::names(&self.$($field).+)))*.collect()
+        }
+
+        fn restrict(response: &mut Self::Response, rights: &$crate::permission::Rights) -> bool {
+            $crate::permission::Visible::restrict(response, rights)
+        }
     };
     (@struct [$($doc:literal)+] $name:ident []) => {
         $(#[doc = $doc])+
@@ -248,4 +278,4 @@ macro_rules! endpoints {
         pub struct $name { $($fields)* pub body: $body }
     };
 }
-pub(crate) use endpoints;
+pub(crate) use crate::endpoints;

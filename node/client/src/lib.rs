@@ -14,6 +14,7 @@ mod local;
 pub mod logs;
 pub mod parameter;
 pub mod payload;
+pub mod permission;
 mod problem;
 pub mod public;
 mod queries;
@@ -21,6 +22,7 @@ pub mod remote;
 pub mod request;
 pub mod socket;
 pub mod view;
+pub mod visible;
 pub mod watch;
 
 pub use endpoint::Request;

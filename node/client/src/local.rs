@@ -1,7 +1,8 @@
-//! The blocking client for a node's unix socket. Each request uses a new connection.
+//! The blocking client for a node's unix socket or TLS listener. Each request connects anew.
 
 use crate::endpoint::Request;
 use crate::payload::Payload;
+use crate::remote::{self, Target};
 use crate::view::{Done, FileChange, FileCreate, FileView, ServiceView};
 use crate::{request, socket};
 use hyper::{Response, StatusCode};
@@ -68,8 +69,15 @@ pub type UpgradeReader = BufReader<Chain<Cursor<Vec<u8>>, UnixStream>>;
 /// A client for one node's API. It blocks, and must not be called from an async task.
 #[derive(Debug, Clone)]
 pub struct Client {
-    socket: PathBuf,
+    address: Address,
     timeout: Duration,
+}
+
+#[derive(Debug, Clone)]
+enum Address {
+    Socket(PathBuf),
+    /// With a user's name, the target's token is that user's password.
+    Tls(Target, Option<String>),
 }
 
 /// A stream of server-sent events. It ends when the connection closes.
@@ -92,7 +100,18 @@ pub struct Event {
 impl Client {
     /// Creates a client for the node that listens on `socket`.
     pub fn new(socket: PathBuf) -> Self {
-        Self { socket, timeout: TIMEOUT }
+        Self { address: Address::Socket(socket), timeout: TIMEOUT }
+    }
+
+    /// Creates a client for a node's TLS listener.
+    pub fn remote(target: Target) -> Self {
+        Self { address: Address::Tls(target, None), timeout: TIMEOUT }
+    }
+
+    /// Creates a client that sends a user's password instead of the target's token. Only the
+    /// endpoints that begin a session or change the password accept it.
+    pub fn with_password(target: Target, user: String, password: String) -> Self {
+        Self { address: Address::Tls(Target { token: password, ..target }, Some(user)), timeout: TIMEOUT }
     }
 
     /// Creates a client for the node that runs with the given state directories.
@@ -161,7 +180,10 @@ impl Client {
     }
 
     /// Sends a request, and converts an error status to an error.
-    fn send(&self, socket: UnixStream, request: hyper::Request<Vec<u8>>) -> Result<Response<Body>, ClientError> {
+    fn send(&self, socket: UnixStream, mut request: hyper::Request<Vec<u8>>) -> Result<Response<Body>, ClientError> {
+        if let Address::Tls(target, user) = &self.address {
+            target.address(&mut request, user.as_deref()).map_err(std::io::Error::other)?;
+        }
         let response = serve::blocking::send(socket, request, Some(self.timeout))?;
         let status = response.status();
         if status.is_success() || status == StatusCode::SWITCHING_PROTOCOLS {
@@ -244,12 +266,17 @@ impl Client {
 
     /// Returns true if the node's socket exists. A node that was killed leaves it behind.
     pub fn has_socket(&self) -> bool {
-        self.socket.exists()
+        matches!(&self.address, Address::Socket(path) if path.exists())
     }
 
     /// Opens a connection to the node without sending anything.
     pub fn connect(&self) -> Result<UnixStream, ClientError> {
-        socket::connect(&self.socket).map_err(|source| ClientError::Connect { socket: self.socket.clone(), source })
+        match &self.address {
+            Address::Socket(path) => {
+                socket::connect(path).map_err(|source| ClientError::Connect { socket: path.clone(), source })
+            }
+            Address::Tls(target, _) => Ok(remote::tunnel(target)?),
+        }
     }
 }
 

@@ -37,6 +37,8 @@ pub enum ProblemKind {
     TooEarly = 425,
     /// The backup has encrypted keys.
     NeedsPassphrase = 428,
+    /// The caller has made too many attempts, and must wait.
+    TooMany = 429,
     /// This node failed.
     Failed = 500,
     /// Another node or process did not answer.

@@ -14,6 +14,9 @@
 //! | `"all"` | The whole value, even without a type |
 //!
 //! Declared numbers, booleans and names of variants are public. Undeclared fields are removed.
+//!
+//! `"x-owner" = POINTER` on a type is the JSON pointer to the object's name. The developers of the
+//! project that owns this name see the whole value.
 
 use schemars::{JsonSchema, SchemaGenerator};
 use serde::Serialize;
@@ -22,6 +25,8 @@ use serde_json::{Map, Value, json};
 
 /// The schema keyword that holds a mark.
 pub const MARK: &str = "x-public";
+/// The schema keyword that points to the name of an object.
+const OWNER: &str = "x-owner";
 /// The replacement of a text that is not public.
 const HIDDEN: &str = "(hidden)";
 
@@ -30,7 +35,8 @@ pub fn part_of<T: JsonSchema + Serialize + DeserializeOwned>(value: &T) -> serde
     let mut generator = SchemaGenerator::default();
     let schema = generator.subschema_for::<T>();
     let mut value = serde_json::to_value(value)?;
-    Types { definitions: generator.take_definitions(true), rows: Value::Null }.reduce(&mut value, schema.as_value());
+    let types = Types { definitions: generator.take_definitions(true), rows: Value::Null };
+    types.reduce(&mut value, schema.as_value(), &|_| false);
     serde_json::from_value(value)
 }
 
@@ -97,11 +103,20 @@ impl<'a> Shape<'a> {
 }
 
 impl Types {
-    /// Removes everything from `value` that `schema` does not mark as public.
-    pub fn reduce(&self, value: &mut Value, schema: &Value) {
-        self.visit(value, Shape::of(schema));
+    /// Removes everything from `value` that `schema` does not mark as public, except from the
+    /// objects whose name `is_own` accepts.
+    pub fn reduce(&self, value: &mut Value, schema: &Value, is_own: &dyn Fn(&str) -> bool) {
+        Reduction { types: self, is_own }.visit(value, Shape::of(schema));
     }
+}
 
+/// The reduction of one value for one caller.
+struct Reduction<'a> {
+    types: &'a Types,
+    is_own: &'a dyn Fn(&str) -> bool,
+}
+
+impl Reduction<'_> {
     fn visit(&self, value: &mut Value, shape: Shape<'_>) {
         // Graphs consist of numbers, which need no further look-up.
         if shape.mark == "all" || (value.is_number() && shape.schema.get("format").is_some()) {
@@ -110,6 +125,10 @@ impl Types {
         let mut shapes = Vec::new();
         self.expand(value, shape, &mut shapes);
         if shapes.iter().any(|shape| shape.schema["const"] == *value || shape.list("enum").contains(value)) {
+            return;
+        }
+        let owner = shapes.iter().find_map(|shape| value.pointer(shape.schema[OWNER].as_str()?)?.as_str());
+        if owner.is_some_and(self.is_own) {
             return;
         }
         let types: &[&str] = match value {
@@ -133,7 +152,7 @@ impl Types {
     fn expand<'a>(&'a self, value: &Value, shape: Shape<'a>, shapes: &mut Vec<Shape<'a>>) {
         shapes.push(shape);
         if let Some(named) =
-            shape.schema["$ref"].as_str().and_then(|path| self.definitions.get(path.rsplit('/').next()?))
+            shape.schema["$ref"].as_str().and_then(|path| self.types.definitions.get(path.rsplit('/').next()?))
         {
             self.expand(value, Shape::of(named), shapes);
         }
@@ -159,7 +178,7 @@ impl Types {
     }
 
     fn visit_fields(&self, fields: &mut Map<String, Value>, shapes: &[Shape<'_>]) {
-        let row = Shape::of(&self.rows[fields.get("table").and_then(Value::as_str).unwrap_or_default()]);
+        let row = Shape::of(&self.types.rows[fields.get("table").and_then(Value::as_str).unwrap_or_default()]);
         fields.retain(|name, value| {
             let Some(shape) = shapes.iter().find_map(|shape| shape.field(name)) else { return false };
             self.visit(value, if shape.mark == "row" { row } else { shape });

@@ -21,6 +21,8 @@ impl ObserveLogs {
             after_context,
             services,
             containers,
+            // The node derives this from the caller's rights.
+            only_mesh: _,
             limit,
             buckets,
             count,

@@ -53,7 +53,7 @@ pub struct Target {
     pub host: String,
     pub port: u16,
     pub trust: Trust,
-    /// An API token with the role `operator`.
+    /// An API token, a session, or the token of a user or robot. An empty one is not sent.
     pub token: String,
 }
 
@@ -131,16 +131,48 @@ async fn refusal<T>(response: hyper::Response<hyper::body::Incoming>) -> Result<
 }
 
 async fn send(target: &Target, request: &impl Request) -> Result<hyper::Response<hyper::body::Incoming>, Cause> {
-    let Target { host, port, trust, token } = target;
-    let stream = connect_tls(host, *port, trust).await?;
-
-    let mut authorization = HeaderValue::try_from(format!("Bearer {token}"))?;
-    authorization.set_sensitive(true);
-    let authority = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
+    let stream = connect_tls(&target.host, target.port, &target.trust).await?;
     let mut request = request.to_http()?;
-    request.headers_mut().insert(header::HOST, authority.try_into()?);
-    request.headers_mut().insert(header::AUTHORIZATION, authorization);
+    target.address(&mut request, None)?;
     Ok(serve::client::send(stream, request.map(Full::from)).await?)
+}
+
+impl Target {
+    /// Adds the host and the credentials to a request. With `user`, the token is a password.
+    pub(crate) fn address<B>(&self, request: &mut hyper::Request<B>, user: Option<&str>) -> Result<(), Cause> {
+        let Self { host, port, trust: _, token } = self;
+        let mut authorization = HeaderValue::try_from(match user {
+            Some(user) => {
+                format!("Basic {}", base64::engine::general_purpose::STANDARD.encode(format!("{user}:{token}")))
+            }
+            None => format!("Bearer {token}"),
+        })?;
+        authorization.set_sensitive(true);
+        let authority = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
+        request.headers_mut().insert(header::HOST, authority.try_into()?);
+        if user.is_some() || !token.is_empty() {
+            request.headers_mut().insert(header::AUTHORIZATION, authorization);
+        }
+        Ok(())
+    }
+}
+
+/// Connects to a node, and returns a socket whose bytes a thread carries over TLS. The thread ends
+/// when both sides have closed.
+pub(crate) fn tunnel(target: &Target) -> std::io::Result<UnixStream> {
+    let Target { host, port, trust, token: _ } = target;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let connected =
+        runtime.block_on(async { tokio::time::timeout(CONNECT_WITHIN, connect_tls(host, *port, trust)).await });
+    let mut node = connected
+        .unwrap_or_else(|_| Err("the node did not answer in time".into()))
+        .map_err(|error| std::io::Error::other(format!("failed to connect to {host}:{port}: {error}")))?;
+    let (near, far) = UnixStream::pair()?;
+    far.set_nonblocking(true)?;
+    let carry =
+        async move { tokio::io::copy_bidirectional(&mut node, &mut tokio::net::UnixStream::from_std(far)?).await };
+    std::thread::Builder::new().name("tls".to_owned()).spawn(move || runtime.block_on(carry))?;
+    Ok(near)
 }
 
 /// Connects to a node's TLS listener and verifies its certificate.

@@ -4,6 +4,7 @@
 //! the permission check and the OpenAPI document are derived from them. `endpoint.rs` explains the
 //! syntax.
 
+mod accounts;
 mod alerts;
 mod cluster;
 mod connections;
@@ -13,8 +14,10 @@ mod locks;
 mod mesh_backups;
 mod networks;
 mod notifications;
+mod oidc;
 mod panels;
 mod quotas;
+mod registry;
 mod resources;
 mod routes;
 mod services;
@@ -22,6 +25,7 @@ mod storage;
 mod templates;
 mod volume_backups;
 
+pub use self::accounts::*;
 pub use self::alerts::*;
 pub use self::cluster::*;
 pub use self::connections::*;
@@ -31,8 +35,10 @@ pub use self::locks::*;
 pub use self::mesh_backups::*;
 pub use self::networks::*;
 pub use self::notifications::*;
+pub use self::oidc::*;
 pub use self::panels::*;
 pub use self::quotas::*;
+pub use self::registry::*;
 pub use self::resources::*;
 pub use self::routes::*;
 pub use self::services::*;

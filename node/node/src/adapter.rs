@@ -57,6 +57,8 @@ pub struct Host {
     tracker: Arc<Tracker>,
     /// The service ports that HTTP routes use.
     routed: Mutex<BTreeSet<routes::upstream::Endpoint>>,
+    /// This node's site, and the mesh's mirror policies.
+    mirrors: Mutex<(String, Vec<scheduler::mirror::Policy>)>,
 }
 
 /// Returns the failure kind if a start failed permanently because the command cannot be executed
@@ -89,6 +91,7 @@ impl Host {
             files: Files::new(&roots.run),
             tracker: Arc::new(Tracker::new().map_err(HostError::of)?),
             routed: Mutex::default(),
+            mirrors: Mutex::default(),
         };
         // Unreadable settings prevent the node from starting.
         host.pull_options()?;
@@ -139,6 +142,9 @@ impl Host {
     fn create(&self, instance: &InstanceConfig, files: Vec<Mount>) -> Result<String, HostError> {
         let network = self.network_state().network.is_some().then_some(NETWORK);
         let mut container = instance.container(network)?;
+        if instance.service.spec.project().is_some() {
+            container.mounts.iter().try_for_each(|mount| volumes::check_confined(&self.engine, mount))?;
+        }
         self.wait_for_overlays(&instance.service.spec);
         container.mounts.extend(files);
         let lease = scheduler::lease::guard_of(&instance.instance);

@@ -22,6 +22,8 @@ pub(crate) enum CallError {
     /// The call timed out.
     #[error("no answer in time")]
     Late,
+    #[error("no member is reachable")]
+    NoMember,
 }
 
 impl CallError {

@@ -3,6 +3,7 @@
 //! The task in `catalog_tasks` starts to derive it at the first query, and rests again when nobody
 //! has asked for some minutes.
 
+use access::{ProjectRole, Rights, Role};
 use catalog::{Catalog, Topic};
 use client::{Problem, ProblemKind};
 use kernel::sync::locked;
@@ -20,6 +21,23 @@ pub(crate) const SERVICE_META: &str = "shoal-service";
 pub(crate) const IGNORED_META: &str = "shoal-ignored";
 /// The longest wait for the task. It normally needs milliseconds.
 const DERIVED_WITHIN: Duration = Duration::from_secs(10);
+
+/// Returns the part of a catalog that a caller with `rights` sees.
+pub fn seen_by(catalog: Arc<Catalog>, rights: &Rights) -> Arc<Catalog> {
+    if rights.mesh.is_some() { catalog } else { Arc::new(catalog.only(|name| rights.sees(name))) }
+}
+
+/// Returns the rights of a container in `project`, or in none, whose grant has this role.
+pub fn rights_of_container(project: Option<&str>, role: Role) -> Rights {
+    let in_project = match role {
+        Role::Reader => ProjectRole::Viewer,
+        Role::Operator => ProjectRole::Developer,
+    };
+    project.map_or_else(
+        || Rights::of(role),
+        |name| Rights { mesh: None, projects: [(name.to_owned(), in_project)].into() },
+    )
+}
 
 /// The handle through which operations read the catalog. Callers authorize their clients.
 #[derive(Debug, Clone, Default)]

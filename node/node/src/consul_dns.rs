@@ -3,7 +3,8 @@
 
 mod zone;
 
-use crate::catalog::Catalogs;
+use crate::Handle;
+use crate::catalog::{Catalogs, rights_of_container, seen_by};
 use crate::host::traits::Engine;
 use crate::network::Network;
 use crate::startup::Startup;
@@ -15,6 +16,7 @@ use network::host::resolver::delegation;
 use rand::seq::SliceRandom as _;
 use scheduler::condition::one_line;
 use scheduler::condition::report::Symptom;
+use scheduler::core::Core;
 use scheduler::discovery::parts::Parts;
 use serve::{Limits, WhenFull};
 use std::collections::{BTreeMap, BTreeSet};
@@ -64,6 +66,7 @@ struct Server {
     port: Port,
     catalog: Catalogs,
     network: Network,
+    handle: Handle,
     problems: Problems,
 }
 
@@ -71,7 +74,14 @@ struct Server {
 pub(crate) fn start(node: &mut Startup, network: &Network) -> Problems {
     let catalog = node.catalog.clone();
     let problems = Problems::default();
-    let server = |port| Server { port, catalog: catalog.clone(), network: network.clone(), problems: problems.clone() };
+    let handle = node.handle.clone();
+    let server = |port| Server {
+        port,
+        catalog: catalog.clone(),
+        network: network.clone(),
+        handle: handle.clone(),
+        problems: problems.clone(),
+    };
     let engine = Arc::clone(&node.engine);
     if let Some(address) = node.options.consul_dns {
         node.defer("Consul's DNS port", server(Port::Hosts).run(move || bind(address)));
@@ -173,15 +183,33 @@ impl Server {
             None => reply.code = Code::Refused,
             // The source of a datagram can be forged, so this reply is no larger than the query.
             Some(_) if is_udp && !is_private(peer) => reply.is_truncated = true,
-            Some(labels) => match self.catalog.current().await {
-                Ok(catalog) => self.fill(&mut reply, &catalog, &labels, query.kind, container, peer),
-                Err(_) => reply.code = Code::ServFail,
+            Some(labels) => match self.catalog_for(container.unwrap_or(peer)).await {
+                Some(catalog) => self.fill(&mut reply, &catalog, &labels, query.kind, container, peer),
+                None => reply.code = Code::ServFail,
             },
         }
         if is_udp && query.edns.is_none() {
             reply.records.truncate(PLAIN_RECORDS_MAX);
         }
         Some(reply.encode(message, &query, if is_udp { query.udp_bytes() } else { u16::MAX.into() }))
+    }
+
+    /// Returns the catalog. A container on the networks of one project sees only its part.
+    async fn catalog_for(&self, client: IpAddr) -> Option<Arc<catalog::Catalog>> {
+        let catalog = self.catalog.current().await.ok()?;
+        let networks = self.network.traffic().map_or_else(Vec::new, |traffic| {
+            let own = listed(&traffic.parts).filter(|(_, members)| members.contains(&client));
+            own.map(|(name, _)| name.to_owned()).collect()
+        });
+        if networks.is_empty() || networks.iter().any(|name| name == NETWORK) {
+            return Some(catalog);
+        }
+        let query = move |core: &Core, _| {
+            let mut projects = core.services().filter_map(|(row, _)| row.spec.project());
+            let project = projects.find(|project| networks.iter().all(|name| access::rights::owns(project, name)));
+            rights_of_container(project, access::Role::Reader)
+        };
+        Some(seen_by(catalog, &self.handle.query(query).await?))
     }
 
     fn fill(
@@ -268,7 +296,10 @@ mod tests {
     #[tokio::test]
     async fn a_stranger_gets_no_more_bytes_than_it_has_sent() {
         let network = Network::detached();
-        let server = Server { port: Port::Hosts, catalog: Catalogs::default(), network, problems: Problems::default() };
+        let inputs = tokio::sync::mpsc::channel(1).0;
+        let handle = Handle { inputs, tasks: Default::default(), version: Default::default() };
+        let catalog = Catalogs::default();
+        let server = Server { port: Port::Hosts, catalog, network, handle, problems: Problems::default() };
         for (name, flags) in [("web.service.consul", [0x87, 0]), ("example.org", [0x81, 5])] {
             let query = dns::query(7, name, dns::kind::ANY);
             let reply = server.reply(&query, ([203, 0, 113, 1], 53).into(), true).await.unwrap();

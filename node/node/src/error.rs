@@ -2,6 +2,7 @@
 //! full chain of causes, outermost first.
 
 use p2p::mesh;
+use scheduler::condition::one_line;
 use scheduler::instance::InstanceError;
 use service::{FailureKind, PlaceholderError};
 use std::error::Error;
@@ -9,6 +10,14 @@ use std::path::PathBuf;
 use text::error::chain;
 use thiserror::Error;
 use tokio::task::JoinError;
+
+/// Maximum length of an error text in a finding, which keeps the published row small.
+const TEXT_CHARS_MAX: usize = 400;
+
+/// Shortens an error for a finding.
+pub(crate) fn brief(text: &str) -> String {
+    one_line(text, TEXT_CHARS_MAX)
+}
 
 /// A boxed error from another crate.
 pub type Cause = Box<dyn Error + Send + Sync>;
@@ -29,6 +38,9 @@ pub enum HostError {
     /// containers.
     #[error("network {name} exists but does not belong to the mesh; remove it: shoal network rm {name}")]
     ForeignNetwork { name: String },
+    /// The service of a project names a volume that stands for a folder or a device of the host.
+    #[error("volume {name} is a folder or a device of this host, which a project cannot mount; use another name")]
+    HostVolume { name: String },
     /// Every candidate subnet for this node's containers is already in use on this host.
     #[error("no subnet is free")]
     NoSubnet,

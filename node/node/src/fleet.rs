@@ -19,6 +19,7 @@ pub(crate) mod networks;
 pub mod promql;
 pub(crate) mod requests;
 pub(crate) mod rules;
+pub(crate) mod scope;
 pub(crate) mod summaries;
 pub mod targets;
 
@@ -29,6 +30,7 @@ use crate::cluster::naming::is_called;
 use crate::routes::edge::Edge;
 use crate::startup::Startup;
 use futures::StreamExt;
+use identity::Identity;
 use observe::Host;
 use observe::series::Millis;
 use p2p::Mesh;
@@ -127,6 +129,7 @@ pub struct Fleet(Arc<Shared>);
 struct Shared {
     host: Option<Arc<Host>>,
     process: Option<NodeProcess>,
+    identity: Identity,
     threads: [Arc<Semaphore>; THREADS.len()],
     graphs: Semaphore,
     queries: Arc<Semaphore>,
@@ -152,12 +155,26 @@ pub(crate) struct NodeProcess {
     pub(crate) forwarded: forwarding::Forwarded,
     /// The error of each listener of Consul's API that has failed.
     pub(crate) consul_errors: Mutex<BTreeMap<String, String>>,
+    /// The request handler of the mesh's registry, once the mesh has one.
+    pub(crate) registry: tokio::sync::OnceCell<Arc<registry::Registry>>,
 }
 
 impl NodeProcess {
     pub(crate) fn new(mesh: Mesh, handle: Handle, edge: Edge, api: Option<SocketAddr>) -> Self {
-        let (known_apis, api_requests, api_failures, requests, forwarded, consul_errors) = Default::default();
-        Self { mesh, handle, edge, api, known_apis, api_requests, api_failures, requests, forwarded, consul_errors }
+        let (known_apis, api_requests, api_failures, requests, forwarded, consul_errors, registry) = Default::default();
+        Self {
+            mesh,
+            handle,
+            edge,
+            api,
+            known_apis,
+            api_requests,
+            api_failures,
+            requests,
+            forwarded,
+            consul_errors,
+            registry,
+        }
     }
 }
 
@@ -199,17 +216,24 @@ impl Fleet {
     /// Creates a fleet of one host on which no node runs.
     #[must_use]
     pub fn standalone(host: Host) -> Self {
-        Self::new(Some(host), None)
+        let identity = Identity::of_host(&host.engine().roots().data);
+        Self::new(Some(host), None, identity)
+    }
+
+    /// Returns the users and projects of the mesh, or of this host if no node runs.
+    pub fn identity(&self) -> &Identity {
+        &self.0.identity
     }
 
     /// Creates a fleet. `host` is `None` if the node has no container engine, as in tests.
-    pub(crate) fn new(host: Option<Host>, process: Option<NodeProcess>) -> Self {
+    pub(crate) fn new(host: Option<Host>, process: Option<NodeProcess>, identity: Identity) -> Self {
         let threads = THREADS.map(|count| Arc::new(Semaphore::new(count)));
         let questions = Semaphore::new(QUESTIONS_MAX);
         let followers = Arc::new(Semaphore::new(FOLLOWERS_MAX));
         Self(Arc::new(Shared {
             host: host.map(Arc::new),
             process,
+            identity,
             threads,
             graphs: Semaphore::new(GRAPHS_MAX),
             queries: Arc::new(Semaphore::new(promql::CLIENTS_MAX)),
@@ -277,6 +301,7 @@ impl Fleet {
         nodes.retain(
             |node| if wanted == "self" { node.peer.is_none() } else { is_called(&node.id, &node.name, wanted) },
         );
+        crate::cluster::naming::prefer(&mut nodes, |node| node.id == wanted);
         if let Some(process) = self.process().filter(|_| nodes.len() > 1)
             && let Some(id) = crate::cluster::naming::keeper(&process.mesh.members().await?, wanted)
         {
@@ -426,7 +451,8 @@ pub(crate) async fn start(
     edge: Edge,
     api: Option<SocketAddr>,
 ) -> Result<Fleet, p2p::mesh::Error> {
-    let fleet = Fleet::new(host, Some(NodeProcess::new(node.mesh.clone(), node.handle.clone(), edge, api)));
+    let process = NodeProcess::new(node.mesh.clone(), node.handle.clone(), edge, api);
+    let fleet = Fleet::new(host, Some(process), crate::accounts::start(node).await?);
     requests::serve(&fleet, &node.mesh, &mut node.tasks).await?;
     let spawner = node.tasks.spawner();
     let sampled = fleet.clone();

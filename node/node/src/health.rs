@@ -7,6 +7,7 @@ mod nfs;
 mod routes;
 
 use crate::alerts::Alerts;
+use crate::error::brief;
 use crate::fleet::{Fleet, now_ms};
 use crate::images::mirror;
 use crate::routes::Routes;
@@ -19,7 +20,6 @@ use p2p::Mesh;
 use p2p::membership::{Liveness, Member};
 use p2p::mesh::Status;
 use p2p::table::{Body, Key, Table};
-use scheduler::condition::one_line;
 use scheduler::condition::report::{Observation, Onsets, Report, Symptom};
 use scheduler::core::{Core, Event};
 use scheduler::mirror::{Policy, State};
@@ -33,8 +33,6 @@ use tokio::time::MissedTickBehavior;
 
 /// The interval between two rounds of checks.
 const ROUND_EVERY: Duration = Duration::from_secs(2);
-/// Maximum length of an error text in a finding, which keeps the published row small.
-const TEXT_CHARS_MAX: usize = 400;
 /// With a larger difference between clocks, log lines and concurrent edits may be ordered wrongly.
 const CLOCK_SKEW_MS_MAX: u64 = 1_000;
 /// The mesh repeats the alarm about a cloned key every minute while the clone runs.
@@ -63,7 +61,9 @@ struct Context {
     catalog: crate::catalog::Catalogs,
     registrations: crate::registrations::Registrations,
     consul_dns: Symptoms,
+    accounts: crate::accounts::Health,
     backups: crate::backups::Backups,
+    registry: crate::registry::MeshRegistry,
     /// A folder on the file system of the data directory.
     folder: PathBuf,
 }
@@ -82,6 +82,7 @@ pub(crate) async fn start(
     locks: &crate::locks::Locks,
     templates: crate::templates::Templates,
     backups: crate::backups::Backups,
+    registry: crate::registry::MeshRegistry,
 ) -> Result<(), p2p::mesh::Error> {
     let folder = node.options.mesh.dir.clone();
     let disk = disk::Monitor::new(&node.mesh, &node.handle, node.clock, &folder, node.engine.roots()).await?;
@@ -89,6 +90,7 @@ pub(crate) async fn start(
     let (servers, nfs) = watch::channel(Vec::new());
     let volumes = node.engine.roots().map(|roots| engine::host::volume::Volumes::new(&roots));
     node.defer("NFS monitor", nfs::follow(volumes, servers));
+    node.defer("OIDC issuers", fleet.identity().clone().retry_issuers());
     let context = Context {
         mesh: node.mesh.clone(),
         handle: node.handle.clone(),
@@ -103,9 +105,11 @@ pub(crate) async fn start(
         locks: locks.clone(),
         templates,
         catalog: node.catalog.clone(),
+        accounts: node.accounts.clone(),
         registrations: registrations.clone(),
         consul_dns,
         backups,
+        registry,
         folder,
     };
     node.defer("health", follow(context));
@@ -142,8 +146,13 @@ impl Context {
         symptoms.extend(self.catalog.symptoms());
         symptoms.extend(self.registrations.symptoms());
         symptoms.extend((self.consul_dns)());
+        symptoms.extend(kernel::sync::locked(&self.accounts).clone());
+        let issuers = self.fleet.identity().oidc_failures().into_iter();
+        symptoms.extend(issuers.map(|failure| Symptom::Oidc { issuer: failure.issuer, error: brief(&failure.cause) }));
         symptoms.extend(self.fleet.process().into_iter().flat_map(|process| process.forwarded.symptoms(now_ms())));
         symptoms.extend(self.fleet.process().and_then(consul_api));
+        let served = self.fleet.process().and_then(|process| process.registry.get());
+        symptoms.extend(self.registry.symptoms(served.map(|served| &**served)));
         symptoms.extend(self.alerts.symptoms(&self.fleet));
         symptoms.extend(membership(&status, &members, self.clock.unix_ms()));
         symptoms.extend(self.handle.query(move |core, _| paths(core, &me)).await?);
@@ -185,11 +194,6 @@ impl Context {
         }
         Some(())
     }
-}
-
-/// Shortens an error for a finding.
-pub(crate) fn brief(text: &str) -> String {
-    one_line(text, TEXT_CHARS_MAX)
 }
 
 fn consul_api(process: &crate::fleet::NodeProcess) -> Option<Symptom> {

@@ -2,18 +2,21 @@
 
 pub mod blobs;
 pub mod builds;
+mod entitled;
+pub(crate) mod hosted;
 pub(crate) mod mirror;
 pub(crate) mod pin;
 
 use crate::host::traits::{Engine, Images};
+use crate::secrets::Secrets;
 use crate::startup::Startup;
 use mirror::Pushes;
 use std::sync::Arc;
 
 /// Starts serving images and builds, and running mirrors. Returns the handle that wakes mirrors.
-pub(crate) async fn start(node: &mut Startup) -> Result<Arc<Pushes>, p2p::mesh::Error> {
+pub(crate) async fn start(node: &mut Startup, secrets: Secrets) -> Result<Arc<Pushes>, p2p::mesh::Error> {
     let images: Arc<dyn Images> = Arc::<dyn Engine>::clone(&node.engine);
-    blobs::serve(&node.mesh, Arc::clone(&images)).await?;
+    blobs::serve(&node.mesh, node.handle.clone(), Arc::clone(&images)).await?;
     if let Some(roots) = node.engine.roots() {
         builds::serve(&node.mesh, &roots, &mut node.tasks).await?;
     }
@@ -21,6 +24,8 @@ pub(crate) async fn start(node: &mut Startup) -> Result<Arc<Pushes>, p2p::mesh::
     let context = mirror::Context {
         mesh: node.mesh.clone(),
         images,
+        secrets,
+        site: node.options.mesh.site.clone(),
         handle: node.handle.clone(),
         clock: node.clock,
         me: node.me.clone(),
@@ -28,4 +33,14 @@ pub(crate) async fn start(node: &mut Startup) -> Result<Arc<Pushes>, p2p::mesh::
     };
     node.defer("mirror", mirror::follow(context));
     Ok(pushes)
+}
+
+/// Returns true if a service outside all projects has `image`, so that an operator has chosen it.
+pub(crate) async fn is_trusted(handle: &crate::Handle, image: &str) -> bool {
+    let image = image.to_owned();
+    let query = handle.query(move |core, _| {
+        let mut specs = core.services().flat_map(|(row, _)| row.specs());
+        specs.any(|spec| spec.project().is_none() && spec.template.container.image == image)
+    });
+    query.await.unwrap_or(false)
 }

@@ -21,10 +21,19 @@ pub(crate) async fn start(
     secrets: Secrets,
     templates: crate::templates::Templates,
     pushes: &Arc<Pushes>,
+    registry: crate::registry::MeshRegistry,
 ) -> Result<Worker, p2p::mesh::Error> {
     let engine = Arc::clone(&node.engine);
-    let worker =
-        Worker::new(node.me.clone(), facts, engine, node.handle.clone(), node.mesh.clone(), secrets, templates);
+    let worker = Worker::new(
+        node.me.clone(),
+        facts,
+        engine,
+        node.handle.clone(),
+        node.mesh.clone(),
+        secrets,
+        templates,
+        registry,
+    );
     requests::serve(&node.mesh, &node.handle, &worker, pushes).await?;
     exec::serve(&node.mesh, exec::Service::instances(&worker), &mut node.tasks).await?;
     exec::serve(&node.mesh, exec::Service::terminals(&worker), &mut node.tasks).await?;

@@ -171,11 +171,11 @@ impl Journal {
     }
 
     /// Adds an entry.
-    fn push(&self, kind: &str, subject: &str, message: &str) {
+    fn push(&self, Read { kind, subject, of_type, message }: &Read) {
         let mut data = Map::new();
         data.insert("time_ms".to_owned(), self.clock.unix_ms().into());
-        for (name, value) in [("kind", kind), ("subject", subject), ("message", message)] {
-            data.insert(name.to_owned(), value.into());
+        for (name, value) in [("kind", kind), ("subject", subject), ("type", of_type), ("message", message)] {
+            data.insert(name.to_owned(), value.as_str().into());
         }
         let text = Value::Object(data.clone()).to_string();
         let mut state = self.state.lock().expect("the lock is not poisoned");
@@ -285,7 +285,7 @@ impl<S: Subscriber> Layer<S> for Keeper {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let mut read = Read::default();
         event.record(&mut read);
-        self.0.push(&read.kind, &read.subject, &read.message);
+        self.0.push(&read);
     }
 }
 
@@ -294,6 +294,8 @@ impl<S: Subscriber> Layer<S> for Keeper {
 struct Read {
     kind: String,
     subject: String,
+    /// The type of the subject, such as `service`.
+    of_type: String,
     message: String,
 }
 
@@ -302,7 +304,7 @@ impl Visit for Read {
         match field.name() {
             "kind" => value.clone_into(&mut self.kind),
             "revision" => {}
-            _ => value.clone_into(&mut self.subject),
+            name => (self.of_type, self.subject) = (name.to_owned(), value.to_owned()),
         }
     }
 

@@ -10,6 +10,7 @@
 // The futures of operations nest deeply.
 #![recursion_limit = "256"]
 
+mod accounts;
 pub mod adapter;
 mod alerts;
 mod backups;
@@ -35,6 +36,7 @@ mod outbound;
 mod process;
 mod recorder;
 mod registrations;
+mod registry;
 pub mod routes;
 #[cfg(test)]
 mod samples;
@@ -44,6 +46,8 @@ mod startup;
 mod streams;
 mod templates;
 pub mod volumes;
+mod worker_calls;
+mod workers;
 
 pub use self::alerts::files::parse as parse_rules;
 pub use process::Process;
@@ -206,6 +210,17 @@ pub(crate) async fn blocking<T: Send + 'static, E: From<HostError> + Send + 'sta
     work: impl FnOnce() -> Result<T, E> + Send + 'static,
 ) -> Result<T, E> {
     spawn_blocking(work).await.unwrap_or_else(|error| Err(HostError::from(error).into()))
+}
+
+/// Runs a transfer on a runtime of its own. The node's runtime may shut down first, and its timers
+/// would then panic.
+pub(crate) fn block_on<T>(transfer: impl Future<Output = T>) -> Result<T, HostError> {
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
+    let runtime = runtime.map_err(HostError::of)?;
+    let result = runtime.block_on(transfer);
+    // Do not wait for a name lookup that has timed out.
+    runtime.shutdown_background();
+    Ok(result)
 }
 
 /// Returns a node's own labels with the operators' additions and removals applied.

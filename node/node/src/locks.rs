@@ -1,5 +1,6 @@
 //! Connects the consensus group to the mesh: its calls, its row, and its file.
 
+use crate::error::brief;
 use crate::startup::Startup;
 use client::{Problem, ProblemKind};
 use consensus::{Host, Lane, Member, NodeId, Record, Trouble};
@@ -8,7 +9,6 @@ use p2p::Mesh;
 use p2p::membership::{Liveness, Role};
 use p2p::mesh::{Change, Handler, Refusal};
 use p2p::table::{Body, Key, Row, Table};
-use scheduler::condition::one_line;
 use scheduler::condition::report::Symptom;
 use std::path::Path;
 use std::sync::Arc;
@@ -18,13 +18,11 @@ pub use consensus::{Consistency, Error, Group as Locks};
 
 /// The log's file in the mesh's state directory.
 const FILE: &str = "consensus.redb";
-/// The length of a text in a finding, which keeps the published row small.
-const TEXT_CHARS_MAX: usize = 400;
 
 /// Starts this node's part in the group. Without a group, it creates no file and sets no timer.
 pub(crate) async fn start(node: &mut Startup) -> Result<Locks, p2p::mesh::Error> {
     let mesh = node.mesh.clone();
-    let is_reader = mesh.role(mesh.id()).await? == Role::Reader;
+    let is_reader = mesh.role(mesh.id()).await? < Role::Member;
     let host = Arc::new(MeshHost { mesh: mesh.clone(), is_reader });
     let locks = Locks::new(NodeId(mesh.id().0), host, Arc::new(node.options.mesh.dir.join(FILE)));
     if is_reader {
@@ -61,7 +59,6 @@ pub fn problem(error: Error) -> Problem {
 
 /// Returns the problems of the group that this node has to report.
 pub(crate) async fn symptoms(locks: &Locks, folder: &Path) -> Vec<Symptom> {
-    let brief = |text: &str| one_line(text, TEXT_CHARS_MAX);
     let symptom = |trouble| match trouble {
         Trouble::Split(text) => Symptom::LocksSplit { text: brief(&text) },
         Trouble::NoMajority(text) => Symptom::LocksNoMajority { text: brief(&text) },
@@ -88,7 +85,7 @@ fn handler(mesh: Mesh, locks: Locks) -> Handler {
         let mesh = mesh.clone();
         let locks = locks.clone();
         Box::pin(async move {
-            if mesh.role(peer).await? == Role::Reader {
+            if mesh.role(peer).await? < Role::Member {
                 return Err(Refusal::new("a reader has no access to the group for locks"));
             }
             Ok(locks.answer(NodeId(peer.0), &request).await)
@@ -138,7 +135,7 @@ impl Host for MeshHost {
                 return None;
             }
             let mut members = self.mesh.members().await.ok()?;
-            members.retain(|member| member.role != Role::Reader && member.liveness != Liveness::Left);
+            members.retain(|member| member.role >= Role::Member && member.liveness != Liveness::Left);
             members.sort_by_key(|member| (member.joined_ms, member.id));
             let members = members.into_iter().map(|member| Member {
                 id: NodeId(member.id.0),

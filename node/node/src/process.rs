@@ -70,10 +70,14 @@ impl Process {
         let key = network::prepare(&node, &mut facts).await;
         let secrets = secrets::start(&mut node).await?;
         let routes = routes::start(&mut node, secrets.clone()).await?;
-        let pushes = images::start(&mut node).await?;
+        crate::workers::start(&mut node, secrets.clone(), routes.edge.clone()).await?;
+        let pushes = images::start(&mut node, secrets.clone()).await?;
+        let registry = crate::registry::start(&mut node).await?;
         let locks = crate::locks::start(&mut node).await?;
         let templates = crate::templates::Templates::start(&node, locks.clone()).await;
-        let worker = instances::start(&mut node, facts.clone(), secrets.clone(), templates.clone(), &pushes).await?;
+        let worker =
+            instances::start(&mut node, facts.clone(), secrets.clone(), templates.clone(), &pushes, registry.clone())
+                .await?;
         let volumes = volumes::start(&mut node, worker.fetches()).await?;
         let backups = crate::backups::start(&mut node, secrets.clone()).await?;
         let (address, tls_endpoint) = tls.unzip();
@@ -98,6 +102,7 @@ impl Process {
             &locks,
             templates,
             backups.clone(),
+            registry.clone(),
         )
         .await?;
         let writer = cluster::start(&mut node);
@@ -113,6 +118,7 @@ impl Process {
             certificates: routes.certificates,
             journal,
             pushes,
+            registry,
             volumes,
             backups,
             edge: routes.edge,
@@ -227,6 +233,9 @@ impl Process {
         }
         if let Err(error) = crate::locks::forget(&self.folder) {
             warn!("failed to delete the log of locks: {error}");
+        }
+        if let Some(Err(error)) = engine.roots().map(|roots| crate::accounts::forget(&roots.data)) {
+            warn!("failed to delete the passwords of the mesh: {error}");
         }
         if let Err(error) = secrets::forget_keys(&self.folder) {
             warn!("failed to delete the keys for secrets: {error}");

@@ -15,6 +15,7 @@ pub(crate) use rows::Record;
 
 use crate::host::traits::FileContent;
 use crate::startup::Startup;
+use crate::worker_calls;
 use keyring::Keyring;
 use p2p::Mesh;
 use p2p::mesh::{self, Actor, Change, Durability};
@@ -257,9 +258,9 @@ impl Secrets {
         while let Some(file) = files.get(contents.len()) {
             // The check refuses the names of internal secrets.
             file.kind.check_name(&file.source)?;
-            match self.value(file.kind, &file.source, &file.version).await {
+            match self.content(file).await {
                 Ok(bytes) => contents.push(FileContent { file: file.clone(), bytes, template: None }),
-                Err(SecretError::NoVersion { .. } | SecretError::NoKey { .. })
+                Err(SecretError::NoVersion { .. } | SecretError::NoKey { .. } | SecretError::NotHanded { .. })
                     if tokio::time::Instant::now() + delay < deadline =>
                 {
                     tokio::time::sleep(delay).await;
@@ -269,6 +270,19 @@ impl Secrets {
             }
         }
         Ok(contents)
+    }
+
+    /// Returns the value of a file. A worker has neither its rows nor a key, and asks a member.
+    async fn content(&self, file: &FileRef) -> Result<Vec<u8>, SecretError> {
+        if !worker_calls::is_worker(&self.mesh).await? {
+            return self.value(file.kind, &file.source, &file.version).await;
+        }
+        let answer = worker_calls::ask(&self.mesh, &worker_calls::Ask::File(file.clone())).await;
+        answer.map_err(|cause| SecretError::NotHanded {
+            kind: file.kind,
+            name: file.source.clone(),
+            cause: cause.into(),
+        })
     }
 
     /// Writes a change: first the parts of a new version, then the record. Fails if the record has

@@ -5,8 +5,9 @@ use crate::{Clock, Handle, Input, Options};
 use futures::future::BoxFuture;
 use p2p::Mesh;
 use p2p::supervisor::Supervisor;
+use scheduler::condition::report::Symptom;
 use service::NodeId;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use tokio::sync::{Notify, mpsc};
 
 /// Capacity of the scheduler's input channel.
@@ -23,6 +24,8 @@ pub(crate) struct Startup {
     /// Wakes the task that maintains container networking.
     pub(crate) network_changed: Arc<Notify>,
     pub(crate) catalog: crate::catalog::Catalogs,
+    /// The current problem with the host's file of accounts.
+    pub(crate) accounts: Arc<Mutex<Option<Symptom>>>,
     /// The tasks that run already.
     pub(crate) tasks: Supervisor,
     deferred: Vec<(&'static str, BoxFuture<'static, ()>)>,
@@ -51,6 +54,7 @@ impl Startup {
                 handle,
                 network_changed,
                 catalog: Default::default(),
+                accounts: Default::default(),
                 tasks,
                 deferred: Vec::new(),
             },

@@ -498,7 +498,7 @@ impl Volumes {
     pub(crate) async fn nodes(&self) -> Result<Vec<NodeId>, p2p::mesh::Error> {
         let members = self.mesh.members().await?.into_iter();
         let lives = |liveness: Liveness| matches!(liveness, Liveness::Alive | Liveness::Suspect);
-        let has = members.filter(|member| member.role >= Role::Member && (member.is_self || lives(member.liveness)));
+        let has = members.filter(|member| member.role != Role::Reader && (member.is_self || lives(member.liveness)));
         Ok(has.map(|member| NodeId::new(member.id)).collect())
     }
 }

@@ -70,6 +70,12 @@ impl Origin {
         Source::of(&self.name)
     }
 
+    /// Returns true for the log of a route or of a replica, whose name is `SERVICE.SLOT.INSTANCE`.
+    pub(super) fn is_of_mesh(&self) -> bool {
+        self.source() == Source::Access
+            || self.name.strip_prefix(&self.service).is_some_and(|rest| rest.starts_with('.'))
+    }
+
     /// Returns true if `pattern` names the container's service (`web`) or replica (`web.2`).
     pub(super) fn is_service(&self, pattern: &str) -> bool {
         !self.service.is_empty()

@@ -49,6 +49,8 @@ pub struct Search {
     pub services: Vec<String>,
     /// Container names or ID prefixes, of which one must match. Empty selects all.
     pub containers: Vec<String>,
+    /// Selects only the replicas and routes of a mesh, and no container of a host's own.
+    pub only_mesh: bool,
     /// The number of lines to return, at most [`LIMIT_MAX`]. The newest lines are returned.
     pub limit: usize,
     /// The largest number of buckets in the histogram, or 0 for no histogram.
@@ -76,6 +78,7 @@ impl Default for Search {
             after_context: 0,
             services: Vec::new(),
             containers: Vec::new(),
+            only_mesh: false,
             limit: LIMIT_DEFAULT,
             buckets: 0,
             count: false,
@@ -149,6 +152,7 @@ impl Search {
     /// Returns true if `services` and `containers` select a container.
     pub(super) fn selects(&self, origin: &Origin) -> bool {
         self.around.is_none_or(|id| id.container == origin.number())
+            && (!self.only_mesh || origin.is_of_mesh())
             && (self.services.is_empty() || self.services.iter().any(|name| origin.is_service(name)))
             && (self.containers.is_empty() || self.containers.iter().any(|name| origin.is_container(name)))
     }

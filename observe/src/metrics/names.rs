@@ -125,7 +125,8 @@ pub fn container_labels(id: &str, name: &str, image: &str, own: &BTreeMap<String
         ("service", label("shoal.service").or_else(|| label("com.docker.compose.service"))),
         ("slot", slot().or_else(|| label("com.docker.compose.container-number"))),
         ("stack", label("com.docker.stack.namespace")),
-        ("project", label("com.docker.compose.project")),
+        // A replica inherits this label from an image that compose has built.
+        ("project", label("com.docker.compose.project").filter(|_| label("shoal.service").is_none())),
     ];
     let present = labels.into_iter().filter_map(|(name, value)| Some((name, value.filter(|value| !value.is_empty())?)));
     present

@@ -149,10 +149,10 @@ pub struct Peer {
 
 impl Peer {
     /// Returns `true` if the member should be part of the ring topology. Peers that are down are
-    /// left out. So are read-only nodes, because they neither forward broadcasts nor monitor
+    /// left out. So are readers and workers, because they neither forward broadcasts nor monitor
     /// heartbeats.
     fn belongs(&self, is_self: bool) -> bool {
-        (self.liveness < Liveness::Down || is_self) && self.role != Role::Reader
+        (self.liveness < Liveness::Down || is_self) && self.role.is_trusted()
     }
 
     fn valid(&self, vote: &(Verdict, Incarnation)) -> bool {
@@ -314,7 +314,8 @@ impl View {
     /// Returns the highest protocol feature level that all members support.
     #[must_use]
     pub fn level(&self) -> u16 {
-        self.peers.values().map(|peer| peer.facts.level).min().unwrap_or(1)
+        let voices = self.peers.values().filter(|peer| peer.role != Role::Worker);
+        voices.map(|peer| peer.facts.level).min().unwrap_or(1)
     }
 
     /// Adds or updates a member from its published self-description, and returns any change in its
@@ -544,7 +545,7 @@ impl View {
                 continue;
             }
             let observers = self.rings.observers(*node, &peer.facts.site);
-            if peer.role == Role::Reader && peer.liveness < Liveness::Down && observers.first() == Some(&self.me) {
+            if !peer.role.is_trusted() && peer.liveness < Liveness::Down && observers.first() == Some(&self.me) {
                 self.leaves.push(*node);
             }
             if *node != self.me && observers.contains(&self.me) {

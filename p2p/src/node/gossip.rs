@@ -83,8 +83,12 @@ impl Node {
                     }
                 }
             }
-            Message::Root(global, site) => self.root_arrived(now, peer, global, site, extent),
+            Message::Root(global, site) => {
+                self.report_to(peer);
+                self.root_arrived(now, peer, global, site, extent);
+            }
             Message::Sums(sums) => {
+                self.report_to(peer);
                 let answers = sync::on_sums(self.replica.rows(), &sums, extent);
                 self.answer(peer, answers);
                 self.check_repair(now, peer, &sums);
@@ -116,16 +120,17 @@ impl Node {
     fn extent(&self, peer: NodeId) -> Extent {
         Extent {
             same_site: self.links.get(&peer).is_some_and(|link| link.same_site),
-            only_public: self.role(peer).min(self.role(self.setup.id)) == Role::Reader,
+            role: self.role(peer).min(self.role(self.setup.id)),
         }
     }
 
     /// Returns `true` if the role of `node` allows it to have this row.
     pub(super) fn may_hold(&self, node: NodeId, packed: &[u8]) -> bool {
-        self.role(node) > Role::Reader || codec::head(packed).is_ok_and(|head| head.table.is_public())
+        let role = self.role(node);
+        role.is_trusted() || codec::head(packed).is_ok_and(|head| head.table.is_synced_with(role))
     }
 
-    fn answer(&mut self, peer: NodeId, answers: Vec<Message>) {
+    pub(super) fn answer(&mut self, peer: NodeId, answers: Vec<Message>) {
         for answer in answers {
             self.out.push_back(Output::Send(peer, answer));
         }
@@ -191,24 +196,25 @@ impl Node {
         let me = self.setup.id;
         let arc = self.view.rings().arc(&self.setup.facts.site, me, until);
         let mut parts = match self.role(me) {
-            // A node with the read-only role forwards nothing, because its peers would ignore the
-            // forwarded rows.
-            Role::Reader => Vec::new(),
-            _ => ring::split(&arc, until, self.view.rings().fan(), |node| self.is_linked(node)),
+            // An untrusted node forwards nothing, because its peers would ignore these rows.
+            Role::Reader | Role::Worker => Vec::new(),
+            Role::Member | Role::Operator => {
+                ring::split(&arc, until, self.view.rings().fan(), |node| self.is_linked(node))
+            }
         };
         parts.extend(self.leaves(peer));
-        let only_reads = self.roles.get(&peer) == Some(&Role::Reader);
+        let is_untrusted = self.is_untrusted(peer);
         let mut whole = true;
         for packed in rows {
             let taken = self.absorb(now, peer, packed);
             whole &= matches!(taken, Ok(ReceiveOutcome::New | ReceiveOutcome::Known));
-            // Decide whether to forward the row to other peers. If the sender has the read-only
-            // role, forward the row only if this node has just validated and stored it. The other
+            // Decide whether to forward the row to other peers. If the sender is a reader or a
+            // worker, forward the row only if this node has just validated and stored it. The other
             // peers would apply this node's permissions to a forwarded row, so an unchecked row
             // would let the sender bypass the limits of its role.
             let goes_on = match taken {
                 Ok(ReceiveOutcome::New) => true,
-                Ok(ReceiveOutcome::Known | ReceiveOutcome::Early) => !only_reads,
+                Ok(ReceiveOutcome::Known | ReceiveOutcome::Early) => !is_untrusted,
                 Ok(ReceiveOutcome::Ignored) | Err(_) => false,
             };
             if !goes_on {
@@ -231,15 +237,17 @@ impl Node {
 
     /// Returns `true` if `peer` is allowed to send this table row.
     ///
-    /// Only peers with the read-only role are restricted. They may send rows that they own, and
-    /// signed rows (certificates and revocations).
+    /// Members may send any row. Readers may send rows that they own, and signed rows (certificates
+    /// and revocations). For workers, see [`Node::may_worker_send`].
     ///
     /// The version of a signed row is normally derived from its content. A read-only peer may
     /// replace a stored signed row only with that derived version. Otherwise it could force endless
     /// disk writes by resending the row with ever higher version numbers.
     fn may_send(&self, peer: NodeId, packed: &[u8]) -> bool {
-        if self.roles.get(&peer) != Some(&Role::Reader) {
-            return true;
+        match self.roles.get(&peer) {
+            None | Some(Role::Member | Role::Operator) => return true,
+            Some(Role::Worker) => return codec::head(packed).is_ok_and(|head| self.may_worker_send(peer, &head)),
+            Some(Role::Reader) => {}
         }
         codec::head(packed).is_ok_and(|head| match head.version {
             codec::VersionHead::Owned(owner, ..) => {
@@ -304,10 +312,12 @@ impl Node {
         // Number of peers asked to acknowledge the write. Only two acknowledgements are needed, but
         // some peers may be slow or down.
         const ACKS_WANTED: usize = 4;
-        for (at, (child, until)) in parts.iter().enumerate() {
-            self.queue_push(now, *child, *until, packed.to_vec(), if at < ACKS_WANTED { ack } else { 0 });
+        let children = parts.iter().map(|(child, _)| *child).filter(|child| self.role(*child) != Role::Worker);
+        let confirming: Vec<NodeId> = children.take(ACKS_WANTED).collect();
+        for (child, until) in parts {
+            self.queue_push(now, child, until, packed.to_vec(), if confirming.contains(&child) { ack } else { 0 });
         }
-        parts.into_iter().take(ACKS_WANTED).map(|(child, _)| child).collect()
+        confirming
     }
 
     fn queue_push(&mut self, now: Now, child: NodeId, until: NodeId, packed: Vec<u8>, ack: u64) {

@@ -105,6 +105,8 @@ pub struct Link {
     /// Number of times that this node has answered a repeated `Hello` message on this connection;
     /// see [`GREETED_MAX`].
     greeted: u8,
+    /// `true` once this node, a worker, has sent the peer all its rows.
+    pub(super) has_reported: bool,
     bad: u32,
     window_ms: u64,
     window: u32,
@@ -279,6 +281,7 @@ impl Node {
             link.former = Some((link.instance, now.unix_ms));
         }
         link.admitted = true;
+        link.has_reported = false;
         link.instance = hello.instance;
         link.epoch = hello.epoch;
         link.same_site = hello.site == self.setup.facts.site;

@@ -79,7 +79,8 @@ impl Node {
     /// Deletes the rows that an older version has stored although this node may only read.
     pub(super) fn forget_private_rows(&mut self) {
         let private = self.replica.rows().all().filter(|(_, packed)| !self.may_hold(self.setup.id, packed));
-        let keys: Vec<Key> = private.filter_map(|(_, packed)| codec::decode(packed).ok()).map(|row| row.key).collect();
+        let keys = private.filter_map(|(_, packed)| codec::decode(packed).ok()).map(|row| row.key);
+        let keys: Vec<Key> = keys.filter(|key| !self.keeps_as_worker(key.table)).collect();
         let gone = keys.iter().filter_map(|key| self.replica.forget(key)).collect();
         self.forgotten(gone);
     }
@@ -160,14 +161,16 @@ impl Node {
         };
         let public =
             (self.roles.get(&node) == Some(&Role::Reader)).then(|| self.replica.rows().public_tombstones(period));
-        has(all) || public.is_some_and(|public| public.count == 0 || has(public))
+        // A worker cannot bring a deleted row back, because nobody takes others' rows from it.
+        let is_waived = self.role(node) == Role::Worker && self.role(self.setup.id).is_trusted();
+        is_waived || has(all) || public.is_some_and(|public| public.count == 0 || has(public))
     }
 
-    /// Returns `true` if this node may only read and a member has dropped the tombstones of
-    /// `period`. A reader cannot check the digests of members, which also cover the private tables.
+    /// Returns `true` if this node is untrusted and a member has dropped the tombstones of
+    /// `period`. It cannot check the digests of members, which also cover the private tables.
     fn may_follow_members(&self, period: u32) -> bool {
         let of_members = self.published.iter().filter(|(node, _)| self.role(**node) > Role::Reader);
-        self.role(self.setup.id) == Role::Reader
+        !self.role(self.setup.id).is_trusted()
             && of_members.flat_map(|(_, periods)| periods).any(|closed| closed.period == period && closed.dropped)
     }
 

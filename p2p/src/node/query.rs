@@ -86,11 +86,16 @@ impl Node {
         self.certificate(node).map(|certificate| certificate.subject)
     }
 
-    /// Returns a member's role. Falls back to the least privileged role, [`Role::Reader`], if the
-    /// member's certificate has not arrived yet.
+    /// Returns a member's role. Falls back to [`Role::Reader`] if the member's certificate has not
+    /// arrived yet. The role of a connected peer is always known.
     #[must_use]
     pub fn role(&self, node: NodeId) -> Role {
         self.roles.get(&node).copied().unwrap_or(Role::Reader)
+    }
+
+    /// Returns `true` if the node is known to be a reader or a worker.
+    pub(super) fn is_untrusted(&self, node: NodeId) -> bool {
+        self.roles.get(&node).is_some_and(|role| !role.is_trusted())
     }
 
     /// Returns `true` if a user evicted the node. Returns `false` if the node left by itself or is

@@ -181,7 +181,7 @@ impl Node {
                 if let Ok(certificate) = Certificate::from_bytes(&row.body.0) {
                     let node = certificate.node();
                     self.roles.insert(node, certificate.role);
-                    let forbidden = self.replica.mark_reader(node, certificate.role == Role::Reader);
+                    let forbidden = self.replica.set_role(node, certificate.role);
                     self.forgotten(forbidden);
                     self.view.set_role(node, certificate.role);
                     self.certified.push(node);
@@ -195,9 +195,7 @@ impl Node {
             Table::NODE => self.node_row(now, row),
             Table::WATCH => {
                 let Version::Owned { owner, .. } = row.version else { return };
-                if self.roles.get(&owner) == Some(&Role::Reader) {
-                    // Ignore failure reports from nodes with the read-only role, because they are
-                    // untrusted.
+                if self.is_untrusted(owner) {
                     return;
                 }
                 let report = if row.deleted { Some((Verdict::Fine, (0, 0))) } else { read_watch(&row.body.0) };

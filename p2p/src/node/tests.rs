@@ -11,6 +11,8 @@ use crate::table::row::{BODY_MAX, Version};
 use crate::table::{codec, tombstone};
 use crate::wire::{FRAME_MAX, Hello};
 
+mod workers;
+
 const UNIX_MS: u64 = 1_800_000_000_000;
 
 fn key(n: u8) -> ed25519::Keypair {

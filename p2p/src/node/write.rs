@@ -56,7 +56,7 @@ impl Node {
         key: Key,
         body: Option<Body>,
     ) -> Result<(Row, Option<u64>), Refusal> {
-        if self.role(self.setup.id) == Role::Reader && !key.table.is_owned() && key.table != Table::CERTIFICATE {
+        if !self.role(self.setup.id).is_trusted() && !key.table.is_owned() && key.table != Table::CERTIFICATE {
             return Err(Refusal::Writer { key: key.to_string(), writer: self.setup.id });
         }
         let level = self.view.level().max(1);
@@ -83,7 +83,7 @@ impl Node {
         body: Body,
         lost: Option<&str>,
     ) -> Result<(Row, Option<u64>), Refusal> {
-        if self.role(self.setup.id) == Role::Reader {
+        if !self.role(self.setup.id).is_trusted() {
             return Err(Refusal::Writer { key: key.to_string(), writer: self.setup.id });
         }
         let level = self.view.level().max(1);
@@ -159,12 +159,13 @@ impl Node {
         if self.writes.is_empty() {
             return;
         }
-        let members = self.view.peers().len();
+        // Workers store no copies for others.
+        let members = self.view.peers().values().filter(|peer| peer.role != Role::Worker).count();
         // A write counts as replicated once two peers have confirmed it, or one peer in a two-node
         // cluster. Require at least one confirmation, so that a cluster with a single node never
         // reports a write as replicated.
         let need = 2.min(members.saturating_sub(1)).max(1);
-        let reachable = self.linked().count();
+        let reachable = self.linked().filter(|peer| self.role(*peer) != Role::Worker).count();
         let durable = self.durable;
         let mut done = Vec::new();
         for (write, pending) in &mut self.writes {

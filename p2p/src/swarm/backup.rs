@@ -48,7 +48,9 @@ impl Task {
     pub(crate) fn backup(&self) -> Vec<Vec<u8>> {
         let belongs = |packed: &[u8]| {
             codec::head(packed).is_ok_and(|head| {
-                !head.deleted && head.version.owner().is_none() && !NOT_BACKED_UP.contains(&head.table)
+                // The holder of a backup must not be able to sign sessions.
+                let is_key = head.table == Table::ACCOUNT && head.id.starts_with("key/");
+                !head.deleted && !is_key && head.version.owner().is_none() && !NOT_BACKED_UP.contains(&head.table)
             })
         };
         let rows = self.node.replica().rows();

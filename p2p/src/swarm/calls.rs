@@ -133,11 +133,12 @@ pub(crate) fn on_this_runtime(handler: Handler) -> Handler {
     })
 }
 
-/// Starts serving a protocol.
+/// Starts serving a protocol to the nodes that have at least the role `least`.
 pub(crate) fn serve(
     inbound: &Inbound,
     protocol: StreamProtocol,
     serve: Serve,
+    least: Role,
     admitted: Admitted,
     acceptors: &mut Supervisor,
 ) -> Result<(), String> {
@@ -167,9 +168,13 @@ pub(crate) fn serve(
             tokio::spawn(async move {
                 // Acquire the concurrency semaphore only after the peer has authenticated, so that
                 // non-members cannot exhaust it.
-                if let Some(role) = role_of(&admitted, node).await
-                    && let Ok(slot) = if role == Role::Reader { readers } else { slots }.acquire_owned().await
-                {
+                if let Some(role) = role_of(&admitted, node).await.filter(|role| *role >= least) {
+                    let slot = match role {
+                        Role::Member | Role::Operator => slots.acquire_owned().await.ok(),
+                        Role::Reader => readers.acquire_owned().await.ok(),
+                        // Only its own permits limit a worker, so that it cannot block the others.
+                        Role::Worker => None,
+                    };
                     match &*serve {
                         Serve::Calls(handler) => {
                             let span = info_span!("call", peer = %node);

@@ -11,6 +11,7 @@ use crate::admission::{Revocation, Token, TokenRow, token_key};
 use crate::id::NodeId;
 use crate::membership::{Liveness, Role};
 use crate::mesh::{Actor, Conflict, Durability, Error, Resolve, Serve, Status, StoreFault, TokenOptions, Written};
+use crate::table::schema::WORKERS_LEVEL;
 use crate::table::{Body, Key, Row, Table, codec};
 
 /// A request from a `Mesh` handle to the mesh task.
@@ -119,13 +120,16 @@ impl Task {
     }
 
     /// Returns a member's libp2p peer id, and starts dialling the member if it is not connected.
-    fn reach(&mut self, node: NodeId) -> Result<libp2p::PeerId, String> {
+    fn reach(&mut self, node: NodeId, protocol: &str) -> Result<libp2p::PeerId, String> {
         if node == self.node.id() {
             return Err("that is this node itself".into());
         }
         let Some(peer) = self.peer_id(node) else { return Err("no such member".into()) };
         if self.node.replica().is_evicted(node) {
             return Err("it was evicted or has left".into());
+        }
+        if self.node.role(node) == Role::Worker && !crate::wire::TO_WORKERS.contains(&protocol) {
+            return Err("it is a worker".into());
         }
         if !self.node.is_linked(node) {
             let addresses = self.node.facts(node).map(|facts| facts.addresses.clone()).unwrap_or_default();
@@ -137,7 +141,7 @@ impl Task {
     pub(super) fn call(&mut self, peer: NodeId, protocol: String, bytes: Vec<u8>, mut answer: Reply<Vec<u8>>) {
         let failed = move |protocol: &str, reason: String| Error::Call { peer, protocol: protocol.to_owned(), reason };
         let named = StreamProtocol::try_from_owned(protocol.clone()).map_err(|error| error.to_string());
-        match named.and_then(|named| self.reach(peer).map(|id| (named, id))) {
+        match named.and_then(|named| self.reach(peer, &protocol).map(|id| (named, id))) {
             Err(reason) => drop(answer.send(Err(failed(&protocol, reason)))),
             Ok((named, id)) => {
                 let control = self.control.clone();
@@ -166,7 +170,7 @@ impl Task {
     pub(super) fn open(&mut self, peer: NodeId, protocol: String, answer: Reply<libp2p::Stream>) {
         let failed = move |protocol: &str, reason: String| Error::Call { peer, protocol: protocol.to_owned(), reason };
         let named = StreamProtocol::try_from_owned(protocol.clone()).map_err(|error| error.to_string());
-        match named.and_then(|named| self.reach(peer).map(|id| (named, id))) {
+        match named.and_then(|named| self.reach(peer, &protocol).map(|id| (named, id))) {
             Err(reason) => drop(answer.send(Err(failed(&protocol, reason)))),
             Ok((named, id)) => {
                 let mut control = self.control.clone();
@@ -185,10 +189,10 @@ impl Task {
         }
     }
 
-    pub(super) fn serve(&mut self, protocol: String, serve: Serve) -> Result<(), Error> {
+    pub(super) fn serve(&mut self, protocol: String, serve: Serve, least: Role) -> Result<(), Error> {
         let named = StreamProtocol::try_from_owned(protocol).map_err(|error| Error::Start(error.to_string()))?;
-        calls::serve(&self.swarm.behaviour().inbound, named, serve, self.admitted.clone(), &mut self.acceptors)
-            .map_err(Error::Start)
+        let inbound = &self.swarm.behaviour().inbound;
+        calls::serve(inbound, named, serve, least, self.admitted.clone(), &mut self.acceptors).map_err(Error::Start)
     }
 
     pub(super) fn token_create(&mut self, options: &TokenOptions, actor: &Actor) -> Result<String, Error> {
@@ -196,6 +200,9 @@ impl Task {
         let own = self.node.role(self.node.id());
         if own < Role::Member || options.role > own {
             return Err(failed(format!("this node is a {own:?} and may not admit a {:?}", options.role)));
+        }
+        if options.role == Role::Worker {
+            self.check_knows_workers().map_err(failed)?;
         }
         let root_hash = hex::decode(&self.cluster.root_hash).ok().and_then(|bytes| bytes.try_into().ok());
         let root_hash: [u8; 32] = root_hash.ok_or_else(|| failed("cluster.json holds no root hash".into()))?;
@@ -239,6 +246,14 @@ impl Task {
         Ok(token.to_text())
     }
 
+    /// Fails if a node runs a release that would refuse a worker's certificate.
+    pub(super) fn check_knows_workers(&self) -> Result<(), String> {
+        let mut older = self.node.members();
+        older.retain(|member| member.role != Role::Worker && member.feature_level < WORKERS_LEVEL);
+        let Some(first) = older.first() else { return Ok(()) };
+        Err(format!("node {} runs a release without workers; upgrade or evict it first", first.name))
+    }
+
     pub(super) fn token_revoke(&mut self, id: &str, actor: &Actor) -> Result<(), Error> {
         let key = Key::global(Table::TOKEN, id);
         let unknown = || Error::Token { reason: format!("no token {id}; see `shoal mesh token ls`") };
@@ -262,7 +277,7 @@ impl Task {
             return Err(failed("a node cannot evict itself; use `shoal mesh leave`"));
         }
         if self.node.role(self.node.id()) < Role::Member {
-            return Err(failed("this node may only read"));
+            return Err(failed(&format!("this node is a {}; ask a member", self.node.role(self.node.id()))));
         }
         if self.node.public_key(node).is_none() {
             return Err(failed("no such member"));

@@ -230,7 +230,7 @@ impl Mesh {
         self.query(|task| task.remotes()).await
     }
 
-    /// Returns a node's role. Falls back to the least privileged role, [`Role::Reader`], if the
+    /// Returns a node's role. Falls back to [`Role::Reader`] if the
     /// node's certificate has not arrived yet.
     pub async fn role(&self, node: NodeId) -> Result<Role, Error> {
         self.query(move |task| task.node.role(node)).await
@@ -258,7 +258,35 @@ impl Mesh {
     pub async fn serve(&self, protocol: &str, handler: Handler) -> Result<(), Error> {
         let protocol = protocol.to_owned();
         let handler = super::calls::on_this_runtime(handler);
-        self.query(move |task| task.serve(protocol, Serve::Calls(handler))).await?
+        self.query(move |task| task.serve(protocol, Serve::Calls(handler), Role::Reader)).await?
+    }
+
+    /// Like [`Mesh::serve`], but also for workers, which no other protocol answers. The handler
+    /// must give a worker only what its work needs.
+    ///
+    /// # Errors
+    /// Fails if the protocol is served already.
+    pub async fn serve_workers_too(&self, protocol: &str, handler: Handler) -> Result<(), Error> {
+        let protocol = protocol.to_owned();
+        let handler = super::calls::on_this_runtime(handler);
+        self.query(move |task| task.serve(protocol, Serve::Calls(handler), Role::Worker)).await?
+    }
+
+    /// Stores or removes the copies of rows that a member has handed to this worker.
+    ///
+    /// # Errors
+    /// [`Error::Stopped`].
+    pub async fn store_copies(&self, copies: Vec<(Key, Option<Body>)>) -> Result<(), Error> {
+        self.query(|task| copies.into_iter().for_each(|(key, body)| task.node.store_copy(task.clock.now(), key, body)))
+            .await
+    }
+
+    /// Sends rows of this worker again, because a member has other versions.
+    ///
+    /// # Errors
+    /// [`Error::Stopped`].
+    pub async fn resend(&self, keys: Vec<Key>) -> Result<(), Error> {
+        self.query(|task| keys.into_iter().for_each(|key| task.node.resend(task.clock.now(), key))).await
     }
 
     /// Opens a raw stream of `protocol` to `peer`, for bulk transfers.
@@ -277,7 +305,7 @@ impl Mesh {
     pub async fn accept(&self, protocol: &str) -> Result<mpsc::Receiver<(NodeId, libp2p::Stream)>, Error> {
         let protocol = protocol.to_owned();
         let (sender, receiver) = mpsc::channel(64);
-        self.query(move |task| task.serve(protocol, Serve::Streams(sender))).await??;
+        self.query(move |task| task.serve(protocol, Serve::Streams(sender), Role::Reader)).await??;
         Ok(receiver)
     }
 

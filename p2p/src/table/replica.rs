@@ -8,6 +8,7 @@ use super::row::{ANCESTORS_MAX, Body, KEY_ID_MAX, Key, Row, SITE_MAX, Scope, Tab
 use super::rows::{Merged, Position, Rows, position};
 use super::tombstone;
 use crate::id::NodeId;
+use crate::role::Role;
 
 /// Maximum number of unparsable rows listed in `mesh status`.
 pub const QUARANTINE_MAX: usize = 256;
@@ -28,7 +29,7 @@ pub enum Refusal {
     /// The row is meant only for the nodes of another site (such as another datacenter).
     #[error("write {key}: it belongs to another site")]
     WrongSite { key: String },
-    /// The node that wrote the row has been evicted or has the read-only role.
+    /// The node that wrote the row has been evicted, or its role forbids the write.
     #[error("write {key}: node {writer} may not write")]
     Writer { key: String, writer: NodeId },
     /// The key, site or body has an invalid length.
@@ -65,7 +66,8 @@ pub struct Replica {
     seq: u64,
     rows: Rows,
     evicted: BTreeSet<NodeId>,
-    readers: BTreeSet<NodeId>,
+    /// The roles of readers and workers.
+    untrusted: BTreeMap<NodeId, Role>,
     quarantine: BTreeMap<Position, (Key, String)>,
 }
 
@@ -274,8 +276,8 @@ impl Replica {
         // could, for example, announce a service instance and receive that service's traffic.
         // Signed rows are exempt from this rule, because the node must be able to leave the cluster
         // by publishing a signed revocation.
-        let is_forbidden =
-            self.readers.contains(&writer) && !head.table.is_signed() && !(owned && head.table.is_of_readers());
+        let may_write = |role: &Role| head.table.is_signed() || (owned && head.table.takes_own_rows_of(*role));
+        let is_forbidden = !self.untrusted.get(&writer).is_none_or(may_write);
         // Reject a row that is owned by an evicted node. Keep that node's audit log rows, because
         // operators may still need them. Shared rows have no owner, so they stay valid even if an
         // evicted node wrote them.
@@ -365,17 +367,22 @@ impl Replica {
         &self.evicted
     }
 
-    /// Records whether a node has the read-only role. If it does, removes the node's rows from the
-    /// tables that this role may not write, and returns their keys.
-    pub fn mark_reader(&mut self, node: NodeId, only_reads: bool) -> Vec<Key> {
-        if !only_reads {
-            self.readers.remove(&node);
+    /// Records the role of a node. Removes the node's rows from the tables that this role may not
+    /// write, and returns their keys.
+    pub fn set_role(&mut self, node: NodeId, role: Role) -> Vec<Key> {
+        if role.is_trusted() {
+            self.untrusted.remove(&node);
             return Vec::new();
         }
-        if !self.readers.insert(node) {
+        if self.untrusted.insert(node, role) == Some(role) {
             return Vec::new();
         }
-        self.remove_owned(node, |table| !table.is_of_readers())
+        self.remove_owned(node, |table| !table.takes_own_rows_of(role))
+    }
+
+    /// Returns a tombstone for a row of this node, without storing it.
+    pub fn own_tombstone(&mut self, key: Key, unix_ms: u64) -> Row {
+        Row { version: self.next_owned(), deleted: true, body: tombstone::body(key.table, unix_ms), key }
     }
 
     /// Removes a node's owned rows from the selected tables, without leaving tombstones.

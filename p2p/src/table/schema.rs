@@ -5,6 +5,7 @@
 use std::fmt;
 
 use super::row::Table;
+use crate::role::Role;
 
 /// The nodes that may write a table's rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -139,11 +140,41 @@ tables! {
     BACKUP_STATUS = 48 "backup-status" Owner false;
     /// The standby copies of volumes, and the state of their renewal.
     VOLUME_STANDBY = 49 "volume-standby" Owner false;
+    /// Users, projects and their credentials.
+    ACCOUNT = 50 "account" Anyone false;
+    /// The claims of each worker that members have accepted, keyed by `NODE`, and the instances
+    /// that it was given, keyed by `NODE/INSTANCE`.
+    ASSIGNMENT = 51 "assignment" Anyone false;
+    /// The digests on which both sides of a mirror last agreed, keyed by `POLICY/REPOSITORY-HASH`.
+    MIRROR_LEDGER = 52 "mirror-ledger" Anyone false;
+    /// The settings of the mesh's registry, and its tags and manifests, keyed by `REPOSITORY:TAG`
+    /// and `REPOSITORY:@DIGEST`.
+    REGISTRY = 53 "registry" Anyone false;
 }
+
+/// The tables of which a member hands filtered copies to a worker.
+pub const HANDED: [Table; 11] = [
+    Table::MIRROR_POLICY,
+    Table::NODE_POLICY,
+    Table::NETWORK,
+    Table::VOLUME_HOME,
+    Table::SCALE,
+    Table::SERVICE,
+    Table::ROLLOUT,
+    Table::ROUTE,
+    Table::ASSIGNMENT,
+    Table::INSTANCE,
+    Table::NETWORK_MEMBER,
+];
+/// The tables in which a worker writes rows, although it does not sync them.
+pub const REPORTED: [Table; 3] = [Table::INSTANCE, Table::NETWORK_MEMBER, Table::NODE_REPORT];
+
+/// The feature level from which nodes know the role `worker`.
+pub const WORKERS_LEVEL: u16 = 2;
 
 /// The protocol feature level that this build supports. A table may be written only when every
 /// member supports at least the level in [`Schema::since_level`].
-pub const FEATURE_LEVEL: u16 = 1;
+pub const FEATURE_LEVEL: u16 = 2;
 
 impl Table {
     /// Returns the table's schema, or `None` if this build does not know the table.
@@ -190,6 +221,32 @@ impl Table {
         self.schema().is_some() && (self.is_signed() || self.is_of_readers() || listed.contains(&self))
     }
 
+    /// Returns `true` if nodes with `role` sync this table.
+    #[must_use]
+    pub fn is_synced_with(self, role: Role) -> bool {
+        match role {
+            Role::Member | Role::Operator => true,
+            Role::Reader => self.is_public(),
+            Role::Worker => {
+                self.is_signed()
+                    || matches!(self, Self::NODE | Self::NODE_FACTS | Self::WATCH | Self::TOMBSTONES | Self::CAPACITY)
+            }
+        }
+    }
+
+    /// Returns `true` if a node with `role` may write rows about itself to this table.
+    #[must_use]
+    pub fn takes_own_rows_of(self, role: Role) -> bool {
+        match role {
+            Role::Member | Role::Operator => true,
+            Role::Reader => self.is_of_readers(),
+            Role::Worker => {
+                REPORTED.contains(&self)
+                    || matches!(self, Self::NODE | Self::NODE_FACTS | Self::TOMBSTONES | Self::CAPACITY)
+            }
+        }
+    }
+
     /// Returns `true` if this table's rows carry a signature. Such a row is accepted based on its
     /// signature, regardless of which node wrote it to the table.
     #[must_use]
@@ -208,11 +265,15 @@ impl Table {
             && !matches!(
                 self,
                 Self::CONFLICT
+                    | Self::ACCOUNT
                     | Self::ALERT
+                    | Self::ASSIGNMENT
                     | Self::CONSENSUS
+                    | Self::MIRROR_LEDGER
                     | Self::NOTIFICATION
                     | Self::ROLLOUT
                     | Self::REBALANCE
+                    | Self::REGISTRY
                     | Self::VOTERS
                     | Self::STACK
                     | Self::SCALE

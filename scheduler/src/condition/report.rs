@@ -88,6 +88,12 @@ pub enum Symptom {
     Certificate { name: String, error: String, is_usable: bool },
     /// A templated config of a local replica cannot be rendered or applied.
     Template { service: String, error: String },
+    /// Blobs of the registry are on one live member only, or with `is_unavailable` on none.
+    RegistryCopies { is_unavailable: bool },
+    /// This node cannot serve or store its part of the registry.
+    Registry { error: String },
+    /// A webhook or the scheduled retention of a project fails on this node.
+    RegistryProject { project: String, error: String },
     /// The last run of a mirror failed, or no node can run it.
     Mirror { name: String, error: String },
     /// This node cannot send its metrics or logs to a target, or has dropped some.
@@ -104,6 +110,11 @@ pub enum Symptom {
     ConsulDns { error: String },
     /// This node cannot listen for Consul's API, on its address or in a granted container.
     ConsulApi { error: String },
+    /// This node failed in its latest use of the OIDC provider, or of an issuer of CI tokens.
+    Oidc { issuer: String, error: String },
+    /// This node cannot adopt or write its host's file of accounts. Without `error`, the host has
+    /// accounts of its own, which the mesh does not know.
+    Accounts { error: Option<String> },
     /// An NFS server does not answer. `volumes` lists its volumes that are mounted on this node.
     VolumeServer { server: std::net::SocketAddr, volumes: String },
     /// A container's `SERVICE_*` variables or labels cannot be applied. `subject` is the name of

@@ -75,8 +75,7 @@ impl Core {
     pub fn sign(&self, row: &mut ServiceRow) {
         row.set_version();
         let alive = self.nodes.values().filter(|node| node.liveness == NodeLiveness::Alive || node.id == self.me);
-        row.seen_alive =
-            u32::try_from(alive.filter(|node| !self.readers.contains(&node.id)).count()).unwrap_or(u32::MAX);
+        row.seen_alive = u32::try_from(alive.filter(|node| self.is_trusted(&node.id)).count()).unwrap_or(u32::MAX);
         row.signed = Some(row.edit());
         row.settled = settled(self.conflicts.lost.values().filter(|version| version.service == row.spec.name));
     }
@@ -92,7 +91,7 @@ impl Core {
         let name = known.row.spec.name.clone();
         let now = self.now;
         let lost = self.conflicts.lost.values().filter(|version| version.service == name);
-        let members = self.placeable().filter(|node| node.liveness != NodeLiveness::Left).count();
+        let members = self.trusted().filter(|node| node.liveness != NodeLiveness::Left).count();
         let Some(settlement) = settle(&known.row, lost, members) else {
             self.conflicts.open.remove(&name);
             return None;

@@ -12,7 +12,7 @@ impl Core {
     #[must_use]
     pub fn image_holders(&self, image: &str) -> Vec<&Node> {
         let key = image_key(image);
-        let live = self.placeable().filter(|node| matches!(node.liveness, NodeLiveness::Alive | NodeLiveness::Suspect));
+        let live = self.trusted().filter(|node| matches!(node.liveness, NodeLiveness::Alive | NodeLiveness::Suspect));
         live.filter(|node| node.facts.images.contains(&key)).collect()
     }
 
@@ -29,7 +29,7 @@ impl Core {
             }
             let [holder] = self.image_holders(image)[..] else { continue };
             let mut others: Vec<&Node> =
-                self.placeable().filter(|node| node.id != holder.id && node.liveness == NodeLiveness::Alive).collect();
+                self.trusted().filter(|node| node.id != holder.id && node.liveness == NodeLiveness::Alive).collect();
             others.sort_by_cached_key(|node| {
                 (node.facts.arch != holder.facts.arch, eligible(&known.service, node).is_err(), mix(image, &node.id))
             });

@@ -168,6 +168,7 @@ impl Core {
     fn node_mut(&mut self, id: &NodeId) -> &mut Node {
         let now = self.now;
         let me = &self.me;
+        let is_worker = self.is_worker(id);
         let unnamed = &mut self.unnamed;
         self.nodes.entry(id.clone()).or_insert_with(|| Node {
             id: id.clone(),
@@ -178,6 +179,7 @@ impl Core {
             liveness: if id == me { NodeLiveness::Alive } else { NodeLiveness::Suspect },
             since_ms: now,
             silent_since_ms: now,
+            is_worker,
             ..Node::default()
         })
     }

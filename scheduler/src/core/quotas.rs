@@ -1,14 +1,16 @@
-//! Keeps the quotas of stacks, and counts the replicas that their services ask for.
+//! Keeps the quotas of stacks and projects, and counts the replicas that their services ask for.
 
 use super::{Core, Known};
 use crate::quota::{self, Demand};
 use crate::reconcile::wanted;
+use access::rights::owns;
 use service::{Quota, Service, ServiceError, ServiceSpec};
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Debug, Default)]
 pub(super) struct Quotas {
     by_stack: BTreeMap<String, Quota>,
+    pub(super) by_project: BTreeMap<String, Quota>,
     /// The stack and the name of each service that is in a stack.
     members: BTreeSet<(String, String)>,
 }
@@ -34,9 +36,41 @@ impl Core {
     /// that should run it, and a job with its unfinished tasks that may run at once.
     #[must_use]
     pub fn demands(&self, stack: &str) -> Vec<Demand<'_>> {
-        self.members_of(stack)
-            .map(|known| Demand { spec: &known.service.spec, replicas: self.replicas_at_once(&known.service) })
-            .collect()
+        self.members_of(stack).map(|known| self.demand(&known.service)).collect()
+    }
+
+    /// Returns the project that owns `name` with its quota, if it has one.
+    pub(super) fn project_quota(&self, name: &str) -> Option<(&String, &Quota)> {
+        self.quotas.by_project.iter().find(|(project, _)| owns(project, name))
+    }
+
+    /// Returns what the services and jobs of a project ask for.
+    pub(super) fn project_demands(&self, project: &str) -> Vec<Demand<'_>> {
+        let services = self.services().filter(|(row, _)| owns(project, &row.spec.name));
+        services.map(|(_, service)| self.demand(service)).collect()
+    }
+
+    /// Checks that a project may store the services `changed` and lose those named in `removed`.
+    pub fn check_project_quota(
+        &self,
+        (project, limits): (&str, &Quota),
+        changed: &[Service],
+        removed: &[String],
+    ) -> Result<(), ServiceError> {
+        let before = self.project_demands(project);
+        let after = self.demands_after(&before, changed, removed);
+        quota::check(&format!("project {project}"), limits, &before, &after)
+    }
+
+    fn demand<'a>(&self, service: &'a Service) -> Demand<'a> {
+        Demand { spec: &service.spec, replicas: self.replicas_at_once(service) }
+    }
+
+    fn demands_after<'a>(&self, before: &[Demand<'a>], changed: &'a [Service], removed: &[String]) -> Vec<Demand<'a>> {
+        let stays = |demand: &&Demand<'_>| {
+            !removed.contains(&demand.spec.name) && changed.iter().all(|new| new.spec.name != demand.spec.name)
+        };
+        before.iter().filter(stays).copied().chain(changed.iter().map(|service| self.demand(service))).collect()
     }
 
     /// Checks that a stack may store the services `changed` and lose those named in `removed`. A
@@ -51,13 +85,8 @@ impl Core {
         let stored = self.quotas().get(stack).copied();
         let Some(limits) = new_quota.or(stored) else { return Ok(()) };
         let before = self.demands(stack);
-        let stays = |demand: &&Demand<'_>| {
-            !removed.contains(&demand.spec.name) && changed.iter().all(|new| new.spec.name != demand.spec.name)
-        };
-        let new =
-            changed.iter().map(|service| Demand { spec: &service.spec, replicas: self.replicas_at_once(service) });
-        let after: Vec<Demand<'_>> = before.iter().filter(stays).copied().chain(new).collect();
-        quota::check(stack, &limits, if Some(limits) == stored { &before } else { &[] }, &after)
+        let after = self.demands_after(&before, changed, removed);
+        quota::check(&format!("stack {stack}"), &limits, if Some(limits) == stored { &before } else { &[] }, &after)
     }
 
     /// Returns the number of replicas that may run at once if `service` is the stored spec.
@@ -82,6 +111,13 @@ impl Core {
         names.iter().for_each(|name| self.touch(name));
         self.quotas.by_stack.remove(&stack);
         self.quotas.by_stack.extend(quota.map(|quota| (stack, quota)));
+    }
+
+    pub(super) fn project_quotas_changed(&mut self, quotas: BTreeMap<String, Quota>) {
+        let before = std::mem::replace(&mut self.quotas.by_project, quotas);
+        let is_limited = |name: &&String| before.keys().chain(self.quotas.by_project.keys()).any(|own| owns(own, name));
+        let names: Vec<String> = self.services().map(|(row, _)| &row.spec.name).filter(is_limited).cloned().collect();
+        names.iter().for_each(|name| self.touch(name));
     }
 
     fn members_of(&self, stack: &str) -> impl Iterator<Item = &Known> + use<'_> {

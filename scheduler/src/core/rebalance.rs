@@ -120,7 +120,7 @@ impl Core {
     /// Takes this node's next step, if one is due.
     pub(super) fn rebalance(&mut self) {
         let is_due = self.rebalance.has_changed || self.rebalance.wake.is_some_and(|at| at <= self.now);
-        if !is_due || !self.settled() {
+        if !is_due || !self.settled() || self.is_worker(&self.me) {
             return;
         }
         self.rebalance.has_changed = false;

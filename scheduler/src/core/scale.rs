@@ -66,7 +66,7 @@ impl Core {
     /// Returns the names of the nodes whose proxies may get requests. A proxy outlives its node
     /// process, and a node that seems down to a minority may only be cut off.
     fn proxy_nodes(&self) -> BTreeMap<NodeId, String> {
-        let members = || self.placeable().filter(|node| node.liveness != NodeLiveness::Left);
+        let members = || self.trusted().filter(|node| node.liveness != NodeLiveness::Left);
         let is_minority = 2 * members().filter(|node| node.liveness != NodeLiveness::Down).count() < members().count();
         let may_serve = |node: &&Node| {
             let is_recent = self.now.saturating_sub(node.silent_since_ms) < FORGET_PROXY_MS;
@@ -76,16 +76,20 @@ impl Core {
     }
 
     /// Returns the lowest count above the service's current one, up to `wanted`, that the quota of
-    /// its stack refuses, and the reason.
+    /// its stack or its project refuses, and the reason.
     #[must_use]
     pub fn first_refused_count(&self, name: &str, wanted: u32) -> Option<(u32, String)> {
         let known = self.services.get(name)?;
-        let stack = known.service.spec.stack()?;
+        let stack = known.service.spec.stack();
+        let project = self.project_quota(name).map(|(project, quota)| (project.as_str(), quota));
         let refusal = |replicas| {
             let mut service = known.service.clone();
             service.spec.autoscale = None;
             service.spec.mode = Mode::Replicated { replicas };
-            self.check_quota(stack, &[service], &[], None).err().map(|error| (replicas, error.reason))
+            let changed = [service];
+            let of_stack = stack.and_then(|stack| self.check_quota(stack, &changed, &[], None).err());
+            let error = of_stack.or_else(|| self.check_project_quota(project?, &changed, &[]).err())?;
+            Some((replicas, error.reason))
         };
         refusal(wanted)?;
         let counts: Vec<u32> = (known.service.spec.replicas()? + 1..=wanted).collect();
@@ -142,7 +146,7 @@ impl Core {
     /// node places the replica itself, so that the request waits for no other node.
     pub(super) fn waker(&self, known: &Known) -> Option<&NodeId> {
         let node = self.scale(&known.row.spec.name)?.woken_by.as_ref()?;
-        let is_alive = self.placeable().any(|other| other.id == *node && other.liveness == NodeLiveness::Alive);
+        let is_alive = self.trusted().any(|other| other.id == *node && other.liveness == NodeLiveness::Alive);
         let is_gone = |row: &InstanceRow| matches!(row.phase, Phase::Stopping | Phase::Shutdown);
         (is_alive && self.instances_of(&known.row.id).all(is_gone)).then_some(node)
     }

@@ -41,7 +41,7 @@ impl Core {
         if !std::mem::take(&mut self.side.is_stale) {
             return;
         }
-        let members = || self.placeable().filter(|node| node.liveness != NodeLiveness::Left);
+        let members = || self.trusted().filter(|node| node.liveness != NodeLiveness::Left);
         let is_recorded = |node: &&Node| self.side.recorded.as_ref().is_some_and(|ids| ids.contains(&node.id));
         let recorded: Vec<&Node> = members().filter(is_recorded).collect();
         let is_first_record = recorded.is_empty();

@@ -16,7 +16,7 @@ impl Core {
     /// Returns the facts from which this node decides the next step of the release in `row`.
     #[must_use]
     pub fn release_facts(&self, row: &StackRow, now: Ms) -> Facts {
-        let driver = self.nodes.get(&row.driver).filter(|node| !node.away && !self.is_reader(&node.id));
+        let driver = self.nodes.get(&row.driver).filter(|node| !node.away && self.is_trusted(&node.id));
         Facts {
             me: self.me.clone(),
             rank: self.rank_for(&row.name).filter(|_| self.settled() && !self.retired),

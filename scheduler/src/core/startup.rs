@@ -130,7 +130,8 @@ impl Core {
         let is_reachable_peer =
             |node: &Node| node.id != self.me && node.liveness == NodeLiveness::Alive && node.facts.v != 0;
         // After a repair, no record can still arrive, even if the node is alone.
-        let has_source = self.repair.paused_until.is_some() || self.nodes.values().any(is_reachable_peer);
+        let mut sources = self.nodes.values().filter(|node| !node.is_worker);
+        let has_source = self.repair.paused_until.is_some() || sources.any(is_reachable_peer);
         if self.repair.is_pending || !has_source {
             self.startup.peer_reachable_since = None;
         } else if self.startup.peer_reachable_since.is_none() {

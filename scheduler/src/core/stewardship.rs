@@ -19,7 +19,7 @@ use crate::place::{
 };
 use crate::reconcile::{NodeEffect, SlotView, slots, wanted};
 use crate::rollout;
-use crate::steward::{PATIENCE_MS, rank};
+use crate::steward::PATIENCE_MS;
 use crate::trial::has_candidate;
 use service::{
     Answer, InstanceRow, Ms, Node, NodeId, NodeLiveness, Phase, Reserve, RolloutRow, RolloutState, Slot, UpdateOrder,
@@ -380,17 +380,9 @@ impl Core {
     }
 
     /// Returns the nodes on which instances may be scheduled: all nodes except those with the
-    /// read-only role.
+    /// read-only role. They include workers, so use [`Self::trusted`] for any other duty.
     pub fn placeable(&self) -> impl Iterator<Item = &Node> {
         self.nodes.values().filter(|node| !self.readers.contains(&node.id))
-    }
-
-    /// Returns this node's position among the live nodes that may act on `subject`. The node with
-    /// rank 0 acts first. Returns `None` if this node is a reader or is not alive.
-    #[must_use]
-    pub fn rank_for(&self, subject: &str) -> Option<usize> {
-        let alive = self.placeable().filter(|node| node.liveness == NodeLiveness::Alive);
-        rank(subject, &self.me, alive.map(|node| &node.id))
     }
 
     /// Schedules a wake-up for the time at which the instances of a down or unknown node are lost.
@@ -556,8 +548,9 @@ impl Core {
             self.add_pending(id.clone(), pending, &known.service);
             let mut service = known.row.clone();
             service.history.omit_past();
-            self.actions
-                .push_back(Action::Reserve(node, Box::new(Reserve { id, slot, attempt, standby, preempt, service })));
+            let mut reserve = Box::new(Reserve { id, slot, attempt, standby, preempt, service });
+            self.assign(&node, known, &mut reserve);
+            self.actions.push_back(Action::Reserve(node, reserve));
         }
         placed
     }

@@ -21,6 +21,7 @@ mod sharing;
 mod spread;
 mod trials;
 mod volume_standby;
+mod workers;
 
 /// Simulated network latency for table replication and for calls between nodes.
 const LINK_MS: Ms = 20;
@@ -240,6 +241,7 @@ impl Sim {
             Action::PutRollout(name, row) => self.spread(n, || Event::Rollout(name.clone(), row.clone())),
             Action::PutRebalance(row) => self.spread(n, || Event::Rebalance(Some(row))),
             Action::PutVoters(row) => self.spread(n, || Event::Voters(Some(row.clone()))),
+            Action::PutWorkerRow(key, row) => self.spread(n, || Event::WorkerRow(key.clone(), row.clone())),
             Action::HoldLease(_) | Action::EndLease { .. } => {}
             Action::PutService(row) => self.spread(n, || Event::Service(row.clone())),
             Action::Settle(_, settlement) => self.broadcast(|_| Event::Service(Box::new(settlement.row.clone()))),

@@ -110,7 +110,7 @@ impl Builder {
         } else {
             self.name(&container.name, Kind::Host, Some(home));
         }
-        for name in [container.hostname.as_str(), container.id.get(..12).unwrap_or_default()] {
+        for name in [container.hostname.as_str(), short_id(container.id, container.node.is_worker)] {
             self.chosen_name(name, Kind::Host, &domain, home);
         }
     }
@@ -119,6 +119,11 @@ impl Builder {
         let unique = self.names.into_iter().filter(|(_, (kind, name))| *kind != Kind::Inner || name.targets.len() == 1);
         Zone { targets: self.targets, names: unique.map(|(text, (_, name))| (text, name)).collect() }
     }
+}
+
+/// Returns the name that a container has from its id. A worker could give any name as an id.
+fn short_id(id: &str, is_on_worker: bool) -> &str {
+    id.get(..12).filter(|id| !is_on_worker || id.bytes().all(|byte| byte.is_ascii_hexdigit())).unwrap_or_default()
 }
 
 fn inner_name(spec: &ServiceSpec) -> Option<&str> {
@@ -288,6 +293,11 @@ mod tests {
         for name in ["db", "sql", "db.example.com", "api.stripe.com", "mail.example.com"] {
             assert_eq!(find(&world, NETWORK, name), None, "{name}");
         }
+    }
+
+    #[test]
+    fn a_worker_cannot_choose_a_name_through_an_id() {
+        assert_eq!(["bank.example", "0123456789abcdef"].map(|id| short_id(id, true)), ["", "0123456789ab"]);
     }
 
     #[test]

@@ -132,17 +132,20 @@ pub struct Topology<'a> {
 
 impl<'a> Topology<'a> {
     /// Lists the containers. If two claim an address in a network's subnet, the older keeps it.
+    /// A container on a worker counts as younger than all others.
     pub fn new(sources: Sources<'a>) -> Self {
         let memberships = sources.memberships();
         let mut containers = sources.containers(&memberships);
-        containers.sort_by_key(|container| (container.since_ms, container.id));
+        containers.sort_by_key(|container| (container.node.is_worker, container.since_ms, container.id));
         let mut taken = BTreeSet::new();
         let mut displaced = Vec::new();
         for container in &mut containers {
             for (network, own) in &mut container.networks {
                 let mut may_keep = |address: IpAddr| {
                     let is_offered = sources.offers(network, address);
-                    let is_first = is_offered && taken.insert(address);
+                    let is_virtual =
+                        || sources.services.iter().any(|row| row.spec.virtual_addresses.contains(&address));
+                    let is_first = is_offered && !(container.node.is_worker && is_virtual()) && taken.insert(address);
                     if is_offered && !is_first && container.node.id == *sources.me {
                         displaced.push((container.name.clone(), address));
                     }
@@ -282,7 +285,8 @@ impl<'a> Sources<'a> {
         for Member { node: id, container, row, link } in
             self.members.iter().copied().filter(|own| own.row.instance.is_none()).chain(orphans)
         {
-            let Some(node) = node(id) else { continue };
+            // A worker may give only its replicas a name and a place on a network.
+            let Some(node) = node(id).filter(|node| !node.is_worker || id == self.me) else { continue };
             containers.push(Container {
                 id: container,
                 node,
@@ -319,13 +323,14 @@ fn replica<'a>(
     let name = row.container_name();
     let values = Values { instance: row, spec, node: &node.facts, task_name: &name };
     let hostname = member
+        .filter(|_| !node.is_worker)
         .map_or_else(|| values.fill(&spec.template.container.hostname).unwrap_or_default(), |own| own.hostname.clone());
     for (network, own) in &mut networks {
         (own.ip, own.ip6) =
             member.and_then(|own| own.networks.get(network)).map_or((None, None), |own| (own.ip, own.ip6));
     }
     let addresses = member.map_or(&row.addresses, |own| &own.addresses).clone();
-    let since_ms = member.map_or(0, |own| own.since_ms);
+    let since_ms = if node.is_worker { row.created_ms } else { member.map_or(0, |own| own.since_ms) };
     Some(Container { id, node, name, hostname, addresses, networks, instance: Some((row, spec)), link, since_ms })
 }
 

@@ -56,6 +56,8 @@ pub enum Obstacle {
     Older,
     /// The node runs a shoal release that lacks a feature which the service needs.
     Feature(Feature),
+    /// The node is a worker, and the service needs a feature that only members have.
+    Worker(Feature),
     /// The node holds an abandoned copy of this volume.
     GivenUp(String),
 }
@@ -92,6 +94,7 @@ impl fmt::Display for Obstacle {
             Self::Refused => f.write_str("refused a moment ago"),
             Self::Older => f.write_str("too old a version of shoal for services with volumes"),
             Self::Feature(feature) => write!(f, "run a version of shoal without the feature {feature} (upgrade them)"),
+            Self::Worker(feature) => write!(f, "are workers, which lack the feature {feature}"),
             Self::GivenUp(volume) => {
                 write!(
                     f,

@@ -231,7 +231,7 @@ pub(crate) fn request(bytes: &[u8]) -> String {
                     "{canonical} does not round-trip"
                 );
             }
-            let repository = repository(&route);
+            let repository = route.repository();
             let good = |part: &str| !part.is_empty() && !part.starts_with(['.', '_', '-']);
             assert!(
                 repository.is_none_or(|name| name.len() <= 255 && name.split('/').all(good)),
@@ -243,24 +243,15 @@ pub(crate) fn request(bytes: &[u8]) -> String {
     }
 }
 
-fn repository(route: &Route) -> Option<&str> {
-    match route {
-        Route::Base | Route::Catalog => None,
-        Route::Tags { repository }
-        | Route::Manifest { repository, .. }
-        | Route::Blob { repository, .. }
-        | Route::Uploads { repository }
-        | Route::Upload { repository, .. }
-        | Route::Referrers { repository, .. } => Some(repository),
-    }
-}
-
 /// Rebuilds the URL path of a route for the round-trip check. Returns `None` for an upload route,
 /// because the parser does not validate upload ids and they may not round-trip.
 fn canonical(route: &Route) -> Option<String> {
     Some(match route {
         Route::Base => "/v2/".to_owned(),
         Route::Catalog => "/v2/_catalog".to_owned(),
+        Route::Token => "/v2/token".to_owned(),
+        Route::Ping => "/v1/_ping".to_owned(),
+        Route::Search => "/v1/search".to_owned(),
         Route::Tags { repository } => format!("/v2/{repository}/tags/list"),
         Route::Manifest { repository, name: Name::Tag(tag) } => format!("/v2/{repository}/manifests/{tag}"),
         Route::Manifest { repository, name: Name::Digest(digest) } => format!("/v2/{repository}/manifests/{digest}"),

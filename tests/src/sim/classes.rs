@@ -259,6 +259,7 @@ impl Sim {
                 self.write(host, format!("instance/{id}"), Event::InstanceGone { node: node_id(host), id });
             }
             Action::PutRollout(name, row) => self.write(host, format!("rollout/{name}"), Event::Rollout(name, row)),
+            Action::PutWorkerRow(..) => unreachable!("this simulation has no workers"),
             Action::PutVoters(row) => self.write(host, "voters".to_owned(), Event::Voters(Some(row))),
             Action::PutService(row) => self.write_service(host, *row),
             Action::Reserve(to, reserve) => {

@@ -423,6 +423,7 @@ impl Services {
             Action::Remove(id) => {
                 self.workers[at].containers.remove(&id);
             }
+            Action::PutWorkerRow(..) => unreachable!("this simulation has no workers"),
             Action::PutVoters(row) => self.put(at, Key::global(Table::VOTERS, service::VotersRow::KEY), &row),
             // The simulation in `classes` has the leases.
             Action::Note(_) | Action::HoldLease(_) | Action::EndLease { .. } => {}

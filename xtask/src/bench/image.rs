@@ -1,7 +1,7 @@
 //! Benchmarks shoal's image operations against podman, containerd, umoci and docker-registry. The
 //! tools take turns and all use the same journaled ext4 file system.
 
-mod fixture;
+pub(super) mod fixture;
 mod serving;
 
 use super::figure::Figures;

@@ -6,7 +6,7 @@
 //! prints a result or the reason why there is none. Results for 1,000 nodes come from the
 //! simulator.
 
-mod far;
+pub(super) mod far;
 pub(super) mod rig;
 mod serf;
 mod trouble;

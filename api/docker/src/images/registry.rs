@@ -22,6 +22,11 @@ use oci::manifest::{Manifest, media};
 use oci::{Platform, Reference};
 use serde::Deserialize;
 
+/// Default number of the results of a search, as in docker.
+const RESULTS_DEFAULT: usize = 25;
+/// Maximum number of the results of a search, as in docker.
+const RESULTS_MAX: usize = 100;
+
 /// The body of `POST /auth`, and the content of the header `X-Registry-Auth`.
 #[derive(Default, Deserialize)]
 #[serde(default)]
@@ -109,6 +114,31 @@ pub(super) fn login(_: &Context, request: &mut Request) -> Result<Response, ApiE
         )),
         Err(error) => Err(ApiError::internal(&error)),
     }
+}
+
+/// Handles `GET /images/search`. The results have only a name and a description.
+pub(super) fn search(_: &Context, request: &mut Request) -> Result<Response, ApiError> {
+    if !request.filters()?.is_empty() {
+        return Err(ApiError::not_implemented("shoal cannot filter the results of a search"));
+    }
+    let limit = request.number::<usize>("limit")?.filter(|limit| *limit > 0).unwrap_or(RESULTS_DEFAULT);
+    if limit > RESULTS_MAX {
+        return Err(ApiError::bad_request(format!("limit {limit} is outside the range of [1, {RESULTS_MAX}]")));
+    }
+    let text = request.query("term").unwrap_or_default();
+    let named = text.split_once('/').filter(|_| oci::reference::names_registry(text));
+    let (registry, term) = named.unwrap_or((oci::reference::DEFAULT_REGISTRY, text));
+    if !oci::reference::is_registry(registry) {
+        return Err(ApiError::bad_request(format!("invalid registry address {registry:?}")));
+    }
+    let found = block_on(remote::search::search(&settings(identity(request))?, registry, term, limit))?;
+    let row = |found: remote::search::Found| {
+        // docker names its results without the registry.
+        let name = found.name.split_once('/').map_or("", |(_, name)| name);
+        serde_json::json!({"name": name, "description": found.description})
+    };
+    let rows: Vec<_> = found.map_err(|error| ApiError::internal(&error))?.into_iter().map(row).collect();
+    Ok(Response::json(&rows))
 }
 
 /// Handles `GET /distribution/{name}/json`: asks the registry for an image's digest and platforms.

@@ -1,10 +1,9 @@
 //! Version 2 of Alertmanager's API, for amtool and for programs that post alerts.
 
 use super::{Form, respond};
+use crate::backend::Backend;
 use crate::call::Call;
-use crate::handlers::Backend;
 use crate::reply::Answer;
-use access::Role;
 use alerts::notify::{Matcher, Ms, Notice, Operator, all_match, rfc3339};
 use client::payload::JSON;
 use client::view::{FiringView, SilenceAsk, SilenceView};
@@ -151,9 +150,9 @@ where
         ProblemKind::Refused => Problem::bad_request(problem),
         _ => problem,
     })?;
-    match call.principal.role {
-        Role::Operator => Ok(response),
-        Role::Reader => client::public::part_of(&response).map_err(Problem::failed),
+    match call.principal.rights.is_operator() {
+        true => Ok(response),
+        false => client::public::part_of(&response).map_err(Problem::failed),
     }
 }
 

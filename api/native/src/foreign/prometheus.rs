@@ -4,10 +4,10 @@ mod json;
 mod parameters;
 
 use super::{Form, respond, success};
+use crate::backend::Backend;
 use crate::call::Call;
-use crate::handlers::Backend;
 use crate::reply::Answer;
-use client::{Problem, ProblemKind, Text, request};
+use client::{Problem, ProblemKind, request};
 use hyper::body::Bytes;
 use node::fleet::promql::problem;
 use observe::select::Want;
@@ -110,7 +110,11 @@ pub(super) async fn metadata(backend: Backend, call: Call) -> Answer {
     let only = form.get("metric").map(str::to_owned);
     // A negative limit means none.
     let limit = form.get("limit").and_then(|limit| limit.parse().ok()).unwrap_or(usize::MAX);
-    let Text(page) = backend.fleet().call(&call.principal, request::NodeMetrics).await?;
+    // A project member may not read the host's page, and gets the names without help texts.
+    let page = match call.principal.rights.mesh {
+        Some(_) => backend.fleet().call(&call.principal, request::NodeMetrics).await?.0,
+        None => String::new(),
+    };
     let encode = move |names: Vec<LabelSet>, _| {
         let names = names.iter().map(LabelSet::name).filter(|name| only.as_ref().is_none_or(|only| only == name));
         success(&describe(names.take(limit), &page).into())

@@ -1,8 +1,8 @@
 //! Prometheus's lists of rules and alerts. Readers may see all of their content.
 
 use super::{Form, success};
+use crate::backend::Backend;
 use crate::call::Call;
-use crate::handlers::Backend;
 use crate::reply::Answer;
 use alerts::Alert;
 use client::view::{RuleGroupView, RuleKind, RuleView};

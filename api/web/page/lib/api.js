@@ -10,14 +10,7 @@ const READ_TIMEOUT = 40_000;
 /** Pause before a failed read or an ended stream is tried again, in ms. */
 const RETRY_PAUSE = 2000;
 
-/**
- * @typedef {object} Session
- * @property {"reader" | "operator"} role
- * @property {boolean} mesh
- * @property {string} node
- * @property {string} via
- * @property {string} version
- */
+/** @typedef {Api.SessionView & {rights: Api.Rights}} Session */
 
 export const state = {
   /**
@@ -77,11 +70,10 @@ export class ApiError extends Error {
  */
 async function send(path, options) {
   const sent = proof();
-  const response = await fetch(path, { ...options, headers: { "Shoal-Session": sent, ...options.headers } }).catch(
-    () => {
-      throw new ApiError(0, "The server did not answer.");
-    },
-  );
+  const headers = { ...(sent && { "Shoal-Session": sent }), ...options.headers };
+  const response = await fetch(path, { ...options, headers }).catch(() => {
+    throw new ApiError(0, "The server did not answer.");
+  });
   if (response.ok) return response;
   if (response.status === 401 && options.method !== "POST" && sent === proof()) forgetSession();
   const problem = await response.json().catch(() => ({}));
@@ -127,7 +119,7 @@ export async function withoutQueries(work) {
   }
 }
 
-/** Opens a session. @param {{key: string} | {token: string}} credential */
+/** Opens a session. @param {Api.Login} credential */
 export async function logIn(credential) {
   const { proof, ...session } = await request("POST", "/v1/session", credential);
   localStorage.setItem("proof", proof);

@@ -1,4 +1,4 @@
-// Turns numbers, times, names and commands into text.
+// Turns numbers, times and names into text.
 
 /** Rounds to three significant digits. @param {number} value */
 const rounded = (value) => `${Math.abs(value) >= 100 ? Math.round(value) : Number(value.toPrecision(3))}`;
@@ -69,10 +69,3 @@ export const COLORS = ["#1098ad", "#8b6cf0", "#e8790c", "#37a24d", "#e0559a", "#
  * @param {...(string | null | undefined)} values
  */
 export const matches = (text, ...values) => values.some((value) => value?.toLowerCase().includes(text.toLowerCase()));
-
-/** Joins words to a command line, quoted for a POSIX shell. @param {string[]} words */
-export const commandLine = (words) =>
-  words.map((word) => (/^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`)).join(" ");
-
-/** Builds a command line of shoal. @param {...(string | string[])} words */
-export const shoal = (...words) => commandLine(["shoal", ...words.flat()]);

@@ -1,7 +1,8 @@
 // Dialogs, and the buttons that change something. Each action shows its command before it runs.
 
-import { refresh, state, update } from "../lib/api.js";
+import { refresh, update } from "../lib/api.js";
 import { html, useLayoutEffect, useRef, useState } from "../lib/html.js";
+import { isOperator, may } from "../lib/rights.js";
 import { Command } from "./basics.js";
 
 /**
@@ -24,6 +25,9 @@ import { Command } from "./basics.js";
  * @property {(values: Record<string, string>) => string} [command] Absent if no command does this.
  * @property {(values: Record<string, string>) => Promise<any>} run
  * @property {boolean} [danger]
+ * @property {string} [owner] The name by which a project owns the object, or "" for any project.
+ *   Without it, the action is for operators.
+ * @property {Api.ProjectRole} [role] The role that it needs in that project, if not developer.
  */
 
 /**
@@ -41,9 +45,14 @@ export function Dialog({ title, onClose, children }) {
 /** Closes the dialog in which an event happened. @param {Event} event */
 export const closeDialog = (event) => /** @type {Element} */ (event.target).closest("dialog")?.close();
 
-/** Returns the attributes that disable a button for readers. */
-export const operatorsOnly = () =>
-  state.session?.role === "operator" ? {} : { disabled: true, title: "This needs the role operator." };
+/**
+ * Returns the attributes that disable a button for a user who lacks the role.
+ * @param {Pick<Plan, "owner" | "role">} plan
+ */
+export function restricted({ owner, role = "developer" }) {
+  if (owner === undefined ? isOperator() : may(role, owner)) return {};
+  return { disabled: true, title: `This needs the role ${owner === undefined ? "operator" : role}.` };
+}
 
 /**
  * Returns a button that opens the dialog of an action.
@@ -57,7 +66,7 @@ export const action = (label, plan, variant) => html`<${Action} label=${label} p
 function Action({ label, plan, variant = plan.danger ? "danger" : "" }) {
   // The dialog keeps the plan from when it was opened, so that it changes what the user has seen.
   const [opened, setOpened] = useState(/** @type {{label: string, plan: Plan} | null} */ (null));
-  return html`<button class=${variant} data-action ...${operatorsOnly()} onClick=${() => setOpened({ label, plan })}>
+  return html`<button class=${variant} data-action ...${restricted(plan)} onClick=${() => setOpened({ label, plan })}>
       ${label}
     </button>
     ${

@@ -1,7 +1,7 @@
 // The actions that save a PromQL expression or a log search as an alerting rule.
 
 import { request } from "../lib/api.js";
-import { shoal } from "../lib/format.js";
+import { shoal } from "../lib/command.js";
 import { action, repeated } from "./action.js";
 
 /** @type {import("./action.js").Field} */

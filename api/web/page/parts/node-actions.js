@@ -1,7 +1,7 @@
 // The actions that change a node.
 
 import { request, useQuery } from "../lib/api.js";
-import { shoal } from "../lib/format.js";
+import { shoal } from "../lib/command.js";
 import { html } from "../lib/html.js";
 import { action, difference, lines, pair, repeated } from "./action.js";
 

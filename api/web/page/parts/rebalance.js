@@ -1,8 +1,9 @@
 // The buttons that start and stop a rebalance, and its progress.
 
 import { request, useQuery } from "../lib/api.js";
-import { shoal } from "../lib/format.js";
+import { shoal } from "../lib/command.js";
 import { html } from "../lib/html.js";
+import { seesMesh } from "../lib/rights.js";
 import { action } from "./action.js";
 
 const PATH = "/v1/rebalance";
@@ -10,7 +11,7 @@ const PATH = "/v1/rebalance";
 /** Shows the move that is under way, and the button that fits the state. */
 export function Rebalance() {
   /** @type {Api.RebalancePlan | undefined} */
-  const plan = useQuery(PATH, 5000).data;
+  const plan = useQuery(seesMesh() && PATH, 5000).data;
   if (!plan) return null;
   const moving = plan.moves.find((move) => move.state === "moving");
   if (!moving && plan.request?.state !== "running") {

@@ -38,7 +38,7 @@ export const releaseTable = ({ name, releases }, canRollBack) =>
     ["State", (release) => html`${releaseBadge(release)}<small>${release.message}</small>`],
     ["Changes", releaseChanges, "long optional muted"],
     ["Created", (release) => ago(release.created_ms), "number"],
-    canRollBack && actionColumn((release) => release !== releases.at(-1) && rollBack(name, release.number)),
+    canRollBack && actionColumn((release) => release !== releases.at(-1) && rollBack(name, release.number), name),
   ]);
 
 /**

@@ -2,14 +2,13 @@
 
 import { state, useQuery } from "../lib/api.js";
 import { html } from "../lib/html.js";
+import { isOperator, may } from "../lib/rights.js";
 import { param, serviceUrl } from "../lib/router.js";
 import { Empty, Pending } from "./basics.js";
 import { Conditions } from "./conditions.js";
 
 /** Number of names that a cell lists. */
 const NAMES_MAX = 12;
-
-export const isOperator = () => state.session?.role === "operator";
 
 /** @param {string} name */
 export const stackUrl = (name) => `/stacks/${encodeURIComponent(name)}`;
@@ -32,10 +31,12 @@ export const several = (items) =>
  * Returns the last column of a table with the buttons of each row. Readers get none.
  * @template Row
  * @param {(row: Row) => unknown} buttons
+ * @param {string} [owner] As in the plan of an action.
+ * @param {Api.ProjectRole} role
  * @returns {[string, (row: Row) => unknown, string] | false}
  */
-export const actionColumn = (buttons) =>
-  isOperator() && ["", (row) => html`<div class="row">${buttons(row)}</div>`, "buttons"];
+export const actionColumn = (buttons, owner, role = "developer") =>
+  (owner === undefined ? isOperator() : may(role, owner)) && ["", (row) => html`<div class="row">${buttons(row)}</div>`, "buttons"];
 
 /**
  * Returns the table of a list, or else the reason why there is nothing to show.

@@ -1,7 +1,8 @@
 // The rule files, with the state, the last hour and the error of each rule.
 
 import { request, useQuery } from "../lib/api.js";
-import { duration, matches, shoal } from "../lib/format.js";
+import { shoal } from "../lib/command.js";
+import { duration, matches } from "../lib/format.js";
 import { html } from "../lib/html.js";
 import { param, url } from "../lib/router.js";
 import { action } from "./action.js";

@@ -1,7 +1,8 @@
 // The schedule and the runs of a scheduled job.
 
 import { request, useQuery } from "../lib/api.js";
-import { duration, shoal } from "../lib/format.js";
+import { shoal } from "../lib/command.js";
+import { duration } from "../lib/format.js";
 import { html } from "../lib/html.js";
 import { action } from "./action.js";
 import { Badge, Card, Empty, Pending, table } from "./basics.js";
@@ -21,6 +22,7 @@ export function Runs({ name }) {
   const button = (label, verb, endpoint) =>
     action(label, {
       title: `${label}: ${name}`,
+      owner: name,
       command: () => shoal("job", verb, name),
       run: () => request("POST", `${path}/${endpoint}`),
     });

@@ -1,7 +1,8 @@
 // The actions that create and change services.
 
 import { request, withoutQueries } from "../lib/api.js";
-import { shoal, shortImage } from "../lib/format.js";
+import { shoal } from "../lib/command.js";
+import { shortImage } from "../lib/format.js";
 import { go, serviceUrl, url } from "../lib/router.js";
 import { action, difference, lines, repeated } from "./action.js";
 
@@ -30,6 +31,7 @@ export const deploy = () =>
     "Deploy",
     {
       title: "Deploy a service",
+      owner: "",
       fields: [
         { name: "name", label: "Name", hint: "web", required: true },
         { name: "image", label: "Image", hint: "nginx:1.27", required: true },
@@ -81,6 +83,7 @@ export function serviceActions({ service: { spec, generation }, rollback, rollou
         "Promote",
         {
           title: `Promote the update of ${name}`,
+          owner: name,
           explanation: `The image ${shortImage(template.image)} takes over all traffic, and the old replicas stop.`,
           command: () => shoal("service", "promote", name),
           run: () => request("POST", `${path(name)}/promote`),
@@ -91,6 +94,7 @@ export function serviceActions({ service: { spec, generation }, rollback, rollou
       !spec.autoscale &&
       action("Scale", {
         title: `Scale ${name}`,
+        owner: name,
         fields: [{ name: "replicas", label: "Replicas", type: "number", value: `${count}`, required: true }],
         command: ({ replicas }) => shoal("service", "scale", `${name}=${replicas}`),
         run: ({ replicas }) => change({ mode: { replicated: { replicas: Number(replicas) } } }),
@@ -98,6 +102,7 @@ export function serviceActions({ service: { spec, generation }, rollback, rollou
     action("Update", updatePlan(spec, change)),
     action("Restart", {
       title: `Restart ${name}`,
+      owner: name,
       explanation: "A rolling update replaces every replica.",
       command: () => shoal("service", "restart", name),
       run: () => change({ template: { ...template, force: (template.force ?? 0) + 1 } }),
@@ -105,6 +110,7 @@ export function serviceActions({ service: { spec, generation }, rollback, rollou
     rollback && action("Roll back", rollbackPlan(name, rollback)),
     action("Remove", {
       title: `Remove ${name}`,
+      owner: name,
       explanation: "All replicas stop. Their volumes and logs stay.",
       danger: true,
       command: () => shoal("service", "rm", name),
@@ -125,6 +131,7 @@ export function serviceActions({ service: { spec, generation }, rollback, rollou
  */
 export const rollbackPlan = (name, { number, outcome, image }) => ({
   title: `Roll back ${name}`,
+  owner: name,
   explanation: `The service returns to revision ${number} (outcome: ${outcome}), with the image ${shortImage(image)}.`,
   command: () => shoal("service", "rollback", "--to", `${number}`, name),
   run: () => request("POST", url(`${path(name)}/rollback`, { revision: number })),
@@ -141,6 +148,7 @@ function updatePlan({ name, template }, change) {
   const editable = (template.env ?? []).filter((entry) => !fixed.includes(entry));
   return {
     title: `Update ${name}`,
+    owner: name,
     explanation: "A rolling update replaces the replicas. Remove the digest to get the newest image of a tag.",
     fields: [
       { name: "image", label: "Image", value: template.image, required: true },

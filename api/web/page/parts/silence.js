@@ -1,7 +1,7 @@
 // The action that creates a silence.
 
 import { request } from "../lib/api.js";
-import { shoal } from "../lib/format.js";
+import { shoal } from "../lib/command.js";
 import { action, lines } from "./action.js";
 
 const HOURS = [1, 2, 8, 24, 168];

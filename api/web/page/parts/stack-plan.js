@@ -1,7 +1,7 @@
 // The plan of a change to a stack, and the actions that show their plan before they run.
 
 import { request, withoutQueries } from "../lib/api.js";
-import { shoal } from "../lib/format.js";
+import { shoal } from "../lib/command.js";
 import { html, useEffect, useState } from "../lib/html.js";
 import { go, url } from "../lib/router.js";
 import { action } from "./action.js";
@@ -49,6 +49,7 @@ const dryRun = (method, address) => html`<${DryRun} key=${address} method=${meth
 export const rollBack = (name, to) =>
   action("Roll back", {
     title: `Roll ${name} back to release ${to}`,
+    owner: name,
     explanation: "Jobs are neither undone nor run again.",
     fields: [
       {
@@ -69,6 +70,7 @@ export const rollBack = (name, to) =>
 export const removeStack = (name) =>
   action("Remove", {
     title: `Remove the stack ${name}`,
+    owner: name,
     explanation: "Its volumes stay.",
     danger: true,
     preview: () => dryRun("DELETE", url(path(name), { dry_run: true })),

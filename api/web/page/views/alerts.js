@@ -1,8 +1,10 @@
 // Current alerts, silences, and receivers with their latest messages.
 
 import { request, useQuery } from "../lib/api.js";
-import { ago, duration, matches, plural, shoal } from "../lib/format.js";
+import { shoal } from "../lib/command.js";
+import { ago, duration, matches, plural } from "../lib/format.js";
 import { html } from "../lib/html.js";
+import { seesMesh } from "../lib/rights.js";
 import { changed, param } from "../lib/router.js";
 import { action } from "../parts/action.js";
 import { Card, Choice, Empty, Heading, Notice, Pending, table, Time } from "../parts/basics.js";
@@ -23,11 +25,11 @@ const ALERTS_AT_FIRST = 50;
 const FIRST_RECEIVER = "shoal alert receiver add ops 'smtp://mail.example.org?to=ops@example.org'";
 
 export default function Alerts() {
-  const tab = param("tab");
+  const tab = seesMesh() && param("tab");
   const content = tab === "rules" ? Rules : tab === "silences" ? Silences : tab === "receivers" ? Receivers : Current;
   return html`<${Heading} title="Alerts">
       ${(content === Current || content === Rules) && html`<${Filter} label=${tab ? "Filter rules" : "Filter alerts"} />`}
-      <${Choice} label="Section" name="tab" options=${TABS} also=${{ q: "", all: "" }} />
+      ${seesMesh() && html`<${Choice} label="Section" name="tab" options=${TABS} also=${{ q: "", all: "" }} />`}
     <//>
     <${content} />`;
 }
@@ -36,9 +38,9 @@ function Current() {
   /** @type {{data?: Api.AlertView[], error?: Error}} */
   const { data, error } = useQuery("/v1/alerts");
   /** @type {Api.FiringView[]} */
-  const routed = useQuery("/v1/alert-routing", 10_000).data ?? [];
+  const routed = useQuery(seesMesh() && "/v1/alert-routing", 10_000).data ?? [];
   /** @type {Api.ReceiverView[] | undefined} */
-  const receivers = useQuery("/v1/alert-receivers", 10_000).data;
+  const receivers = useQuery(seesMesh() && "/v1/alert-receivers", 10_000).data;
   if (!data) return html`<${Pending} error=${error} />`;
   const posted = routed
     .filter(({ posted, fingerprint }) => posted && !data.some((own) => own.fingerprint === fingerprint))

@@ -1,13 +1,15 @@
 // The TLS certificates of routes, and the names that still lack one.
 
 import { request, useQuery } from "../lib/api.js";
-import { ago, duration, matches, shoal } from "../lib/format.js";
+import { shoal } from "../lib/command.js";
+import { ago, duration, matches } from "../lib/format.js";
 import { html } from "../lib/html.js";
+import { isOperator } from "../lib/rights.js";
 import { param } from "../lib/router.js";
 import { action } from "../parts/action.js";
 import { Heading, table } from "../parts/basics.js";
 import { Filter } from "../parts/fields.js";
-import { actionColumn, isOperator, listing } from "../parts/resource.js";
+import { actionColumn, listing } from "../parts/resource.js";
 import { badge } from "../parts/status.js";
 
 /** @type {Record<Api.CertificateState, import("../parts/basics.js").Tone>} */

@@ -1,10 +1,11 @@
 // One container: graphs, log, processes, exits and a terminal. It also shows removed containers.
 
 import { request, useQuery } from "../lib/api.js";
-import { ago, bytes, commandLine, percent, shoal, shortImage } from "../lib/format.js";
+import { commandLine, shoal } from "../lib/command.js";
+import { ago, bytes, percent, shortImage } from "../lib/format.js";
 import { html, useEffect, useRef, useState } from "../lib/html.js";
 import { param, serviceUrl, url } from "../lib/router.js";
-import { action, operatorsOnly } from "../parts/action.js";
+import { action, restricted } from "../parts/action.js";
 import { Card, Heading, Notice, Pending, table, Time } from "../parts/basics.js";
 import { ContainerGraphs } from "../parts/container-graphs.js";
 import { Facts, tags } from "../parts/fields.js";
@@ -32,7 +33,7 @@ export default function Container({ name, mesh }) {
     detail=${detail}>
       ${
         (running || terminal) &&
-        html`<button ref=${button} data-action aria-pressed=${terminal} ...${operatorsOnly()}
+        html`<button ref=${button} data-action aria-pressed=${terminal} ...${restricted({ owner: container && ownerOf(container) })}
         onClick=${() => setTerminal(!terminal)}>Terminal</button>`
       }
       ${container && container.status !== "removed" && actions(container, mesh)}
@@ -42,16 +43,21 @@ export default function Container({ name, mesh }) {
     ${container ? html`<${Details} container=${container} />` : html`<${Pending} error=${error} />`}`;
 }
 
+/** Only the replicas of a service belong to a project. @param {Api.ContainerDetails} container */
+const ownerOf = ({ service, instance }) => (instance && service) || undefined;
+
 /**
  * @param {Api.ContainerDetails} container
  * @param {boolean} mesh
  */
-function actions({ id, name, node, node_id, status, instance }, mesh) {
+function actions(container, mesh) {
+  const { id, name, node, node_id, status, instance } = container;
   const explanation = [mesh && `The command must run on ${node}.`, instance && "The service may replace this replica."];
   /** @param {string} label */
   const button = (label, verb = label.toLowerCase()) =>
     action(label, {
       title: `${label} ${name}`,
+      owner: ownerOf(container),
       explanation: explanation.filter(Boolean).join(" "),
       danger: verb === "stop",
       command: () => shoal(verb, name),

@@ -2,12 +2,13 @@
 // sent, because they may hold secrets.
 
 import { request, update } from "../lib/api.js";
-import { shoal } from "../lib/format.js";
+import { shoal } from "../lib/command.js";
 import { html, useLayoutEffect, useRef, useState } from "../lib/html.js";
+import { may } from "../lib/rights.js";
 import { go, param, url } from "../lib/router.js";
 import { base64, FILE_BYTES_MAX } from "../parts/action.js";
 import { Card, Command, Empty, Heading } from "../parts/basics.js";
-import { isOperator, stackUrl } from "../parts/resource.js";
+import { stackUrl } from "../parts/resource.js";
 import { Steps } from "../parts/stack-plan.js";
 
 /**
@@ -28,10 +29,10 @@ const RESOLVE = { always: "On every deploy", changed: "If the tag in the file ha
 export default function Deploy() {
   return html`<${Heading} title="Deploy a stack" />
     ${
-      isOperator()
+      may("developer")
         ? html`<${Form} />`
         : html`<div class="card"><${Empty} command="shoal stack deploy -c compose.yaml shop">
-            This needs the role operator.<//></div>`
+            This needs the role developer in a project.<//></div>`
     }`;
 }
 

@@ -1,8 +1,10 @@
 // PromQL over all nodes, as a graph or a table. Without an expression it shows the saved panels.
 
 import { refresh, request, useQuery } from "../lib/api.js";
-import { clock, plural, shoal, shortIds } from "../lib/format.js";
+import { shoal } from "../lib/command.js";
+import { clock, plural, shortIds } from "../lib/format.js";
 import { html } from "../lib/html.js";
+import { seesMesh } from "../lib/rights.js";
 import { changed, go, param, url } from "../lib/router.js";
 import { action } from "../parts/action.js";
 import { Card, Choice, Command, Empty, Heading, Notice, Pending, table } from "../parts/basics.js";
@@ -39,7 +41,7 @@ export default function Explore({ mesh }) {
     ${
       query
         ? html`<${Result} key=${query} query=${query} range=${range} mesh=${mesh} />`
-        : html`<${Panels} range=${range} /><${Metrics} names=${metrics} />`
+        : html`${seesMesh() && html`<${Panels} range=${range} />`}<${Metrics} names=${metrics} />`
     }`;
 }
 

@@ -1,7 +1,8 @@
 // The images of all nodes, and the mirrors that the mesh keeps in sync.
 
 import { request, useQuery } from "../lib/api.js";
-import { ago, bytes, matches, plural, shoal, shortImage } from "../lib/format.js";
+import { shoal } from "../lib/command.js";
+import { ago, bytes, matches, plural, shortImage } from "../lib/format.js";
 import { html } from "../lib/html.js";
 import { param, url } from "../lib/router.js";
 import { action, lines, repeated } from "../parts/action.js";
@@ -111,7 +112,12 @@ function Mirrors() {
             html`${badge(mirrorStatus(state))}<small>${state?.error || state?.report?.reasons?.[0]}</small>`,
           "long",
         ],
-        ["From and to", ({ policy }) => `${policy.from} → ${policy.to}`, "long optional"],
+        [
+          "From and to",
+          ({ policy }) =>
+            html`${policy.from} ${policy.two_way ? "↔" : "→"} ${policy.to}${policy.delete && html`<small>with deletions</small>`}`,
+          "long optional",
+        ],
         [
           "Last run",
           ({ state, node_name }) =>
@@ -141,28 +147,46 @@ function mirrorStatus(state) {
   return state.running ? ["warn", "copying"] : ["good", "in sync"];
 }
 
+/** @param {string} name @param {string} label @param {string} off @param {string} on */
+const choice = (name, label, off, on) => ({ name, label, options: [["", off], ["1", on]] });
+
 const addMirror = () =>
   action("Add mirror", {
     title: "Add a mirror",
+    explanation: "End both sides with /* to mirror a whole project or registry.",
     fields: [
       { name: "name", label: "Name", hint: "base", required: true },
       { name: "from", label: "Source repository", hint: "docker.io/library/alpine", required: true },
       { name: "to", label: "Destination repository", hint: "registry.example/alpine", required: true },
       { name: "include", label: "Patterns of the tags to copy, one a line", type: "lines", hint: "All tags" },
+      choice("all", "Signatures and other artifacts", "Leave them out", "Copy them"),
+      choice("two_way", "Direction", "One way", "Both ways"),
+      choice("deletes", "Deleted tags", "Keep their copies", "Delete their copies"),
+      { name: "mebibytes", label: "Bandwidth limit in MiB/s", type: "number", hint: "None" },
+      { name: "from_secret", label: "Secret with USER:PASSWORD for reading", hint: "The login of each node" },
+      { name: "to_secret", label: "Secret with USER:PASSWORD for writing", hint: "The login of each node" },
     ],
-    command: ({ name, from, to, include }) =>
+    command: ({ name, from, to, include, all, two_way, deletes, mebibytes, from_secret, to_secret }) =>
       shoal(
         "image",
         "mirror",
         "add",
         repeated("--include", lines(include)),
+        [all && "--all", two_way && "--two-way", deletes && "--delete"].filter(Boolean),
+        Number(mebibytes) ? ["--bandwidth", `${Number(mebibytes) * 2 ** 20}`] : [],
+        repeated("--src-secret", lines(from_secret)),
+        repeated("--dest-secret", lines(to_secret)),
         name || "NAME",
         from || "SOURCE",
         to || "DESTINATION",
       ),
-    // The pauses between two checks of the source are the command's defaults.
-    run: ({ include, ...policy }) =>
-      request("POST", "/v1/mirrors", { ...policy, include: lines(include), every_ms: 15_000, every_ms_max: 300_000 }),
+    run: ({ name, from, to, include, all, two_way, deletes, mebibytes, from_secret, to_secret }) =>
+      request("POST", "/v1/mirrors", {
+        ...{ name, from, to, include: lines(include), all: !!all, two_way: !!two_way, delete: !!deletes },
+        ...{ bandwidth: Number(mebibytes) * 2 ** 20 || null, from_secret: from_secret || null, to_secret: to_secret || null },
+        // The pauses between two checks of the source are the command's defaults.
+        ...{ every_ms: 15_000, every_ms_max: 300_000 },
+      }),
   });
 
 /** @param {string} name */

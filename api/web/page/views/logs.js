@@ -1,7 +1,8 @@
 // Log search over all nodes, with a histogram and the fields of JSON lines as filters.
 
 import { refresh, request, update, useQuery, useStream } from "../lib/api.js";
-import { bytes, plural, shoal } from "../lib/format.js";
+import { shoal } from "../lib/command.js";
+import { bytes, plural } from "../lib/format.js";
 import { html, useEffect, useState } from "../lib/html.js";
 import { changed, go, param, url } from "../lib/router.js";
 import { repeated } from "../parts/action.js";

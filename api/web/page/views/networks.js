@@ -1,13 +1,15 @@
 // The overlay networks of the mesh, its tunnels and floating addresses, and the networks of hosts.
 
 import { request, useQuery } from "../lib/api.js";
-import { byName, matches, shoal } from "../lib/format.js";
+import { shoal } from "../lib/command.js";
+import { byName, matches } from "../lib/format.js";
 import { html } from "../lib/html.js";
+import { isOperator, may, seesMesh } from "../lib/rights.js";
 import { param } from "../lib/router.js";
 import { action } from "../parts/action.js";
 import { Card, Heading, table } from "../parts/basics.js";
 import { Filter } from "../parts/fields.js";
-import { actionColumn, ConditionsOf, isOperator, listing, serviceLink, several } from "../parts/resource.js";
+import { actionColumn, ConditionsOf, listing, serviceLink, several } from "../parts/resource.js";
 import { badge } from "../parts/status.js";
 
 /** @param {{mesh: boolean}} props */
@@ -17,9 +19,9 @@ export default function Networks({ mesh }) {
       mesh &&
       html`<${ConditionsOf} types=${["address", "path"]} />
         <${Overlays} />
-        <div class="columns"><${Addresses} /><${Tunnels} /></div>`
+        ${seesMesh() && html`<div class="columns"><${Addresses} /><${Tunnels} /></div>`}`
     }
-    <${HostNetworks} mesh=${mesh} />`;
+    ${seesMesh() && html`<${HostNetworks} mesh=${mesh} />`}`;
 }
 
 /** @param {Record<string, unknown>} flags */
@@ -29,7 +31,7 @@ function Overlays() {
   /** @type {{data?: Api.NetworkView[], error?: Error}} */
   const { data, error } = useQuery("/v1/networks", 5000);
   const rows = data?.filter((view) => matches(param("q"), view.network.name, ...view.services, ...view.containers));
-  return html`<${Card} title="Overlay networks" tools=${isOperator() && createNetwork()}>
+  return html`<${Card} title="Overlay networks" tools=${may("developer") && createNetwork()}>
     ${listing({ rows, error, empty: "The mesh has no networks." }, (rows) =>
       table("Overlay networks", rows, ({ network }) => `${network.name}`, [
         [
@@ -46,6 +48,7 @@ function Overlays() {
         actionColumn(
           ({ network: { name = "" }, services, containers }) =>
             name !== "mesh" && !services.length && !containers.length && removeNetwork(name),
+          "",
         ),
       ]),
     )}
@@ -107,6 +110,7 @@ function HostNetworks({ mesh }) {
 const createNetwork = () =>
   action("Create network", {
     title: "Create an overlay network",
+    owner: "",
     fields: [
       { name: "name", label: "Name", hint: "backend", required: true },
       {
@@ -127,6 +131,7 @@ const createNetwork = () =>
 const removeNetwork = (name) =>
   action("Remove", {
     title: `Remove the network ${name}`,
+    owner: name,
     danger: true,
     command: () => shoal("network", "rm", name),
     run: () => request("DELETE", `/v1/networks/${encodeURIComponent(name)}`),

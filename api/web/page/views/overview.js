@@ -1,6 +1,6 @@
 // The overview: alerts, totals, services, nodes, graphs of all hosts and the latest events.
 
-import { useQuery, useStream } from "../lib/api.js";
+import { state, useQuery, useStream } from "../lib/api.js";
 import { byName, bytes, plural } from "../lib/format.js";
 import { html, useState } from "../lib/html.js";
 import { url } from "../lib/router.js";
@@ -47,8 +47,7 @@ export default function Overview({ mesh }) {
       ${tile("Containers running", "/containers", containers, (container) => container.status === "running")}
     </div>
     ${mesh && html`<div class="columns"><${Services} ...${services} /><${Nodes} nodes=${nodes} /></div>`}
-    <div class="row end"><${RangePicker} range=${range} /></div>
-    <${HostGraphs} range=${range} />
+    ${state.session?.rights.mesh && html`<div class="row end"><${RangePicker} range=${range} /></div><${HostGraphs} range=${range} />`}
     ${
       mesh
         ? html`<${Events} nodes=${nodes} />`

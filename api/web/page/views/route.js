@@ -1,8 +1,10 @@
 // One HTTP route: its requests over time, its backends and its settings.
 
 import { request, useQuery, withoutQueries } from "../lib/api.js";
-import { number, shoal } from "../lib/format.js";
+import { shoal } from "../lib/command.js";
+import { number } from "../lib/format.js";
 import { html } from "../lib/html.js";
+import { may } from "../lib/rights.js";
 import { go, url } from "../lib/router.js";
 import { action } from "../parts/action.js";
 import { Card, Empty, Heading, Notice, Pending, table } from "../parts/basics.js";
@@ -10,7 +12,7 @@ import { Conditions } from "../parts/conditions.js";
 import { Facts } from "../parts/fields.js";
 import { matcher, seconds } from "../parts/promql.js";
 import { currentRange, RangePicker } from "../parts/range.js";
-import { isOperator, serviceLink, several, useConditions } from "../parts/resource.js";
+import { serviceLink, several, useConditions } from "../parts/resource.js";
 import { badge } from "../parts/status.js";
 import { RequestGraphs } from "../parts/traffic.js";
 import { routeStatus, targets } from "./routes.js";
@@ -28,7 +30,7 @@ export default function Route({ name }) {
   return html`<${Heading} title=${name} badge=${data && badge(routeStatus(data, conditions))}
       detail=${data && html`<code>${data.route.rule}</code>`}>
       <a class="button" href=${log}>Access log</a>
-      ${data?.route.source === "command" && isOperator() && remove(name)}
+      ${data?.route.source === "command" && may("developer", name) && remove(name)}
     <//>
     <${Conditions} conditions=${conditions} />
     ${
@@ -108,6 +110,7 @@ function Settings({ route }) {
 const remove = (name) =>
   action("Remove", {
     title: `Remove the route ${name}`,
+    owner: name,
     danger: true,
     command: () => shoal("route", "rm", name),
     run: () =>

@@ -3,6 +3,7 @@
 import { state, useQuery } from "../lib/api.js";
 import { matches, shortImage } from "../lib/format.js";
 import { html, useEffect, useState } from "../lib/html.js";
+import { seesMesh } from "../lib/rights.js";
 import { containerUrl, go, serviceUrl, url } from "../lib/router.js";
 import { closeDialog, Dialog } from "../parts/action.js";
 import { routeUrl, stackUrl } from "../parts/resource.js";
@@ -67,7 +68,7 @@ function useResults(text, menu) {
   /** @type {Api.ContainerView[]} */
   const containers = useQuery("/v1/containers?removed=0", Infinity).data?.containers ?? [];
   /** @type {Api.ImageView[]} */
-  const images = useQuery("/v1/images", Infinity).data?.images ?? [];
+  const images = useQuery(seesMesh() && "/v1/images", Infinity).data?.images ?? [];
   const resources = useResources(!!text);
   const [rested, setRested] = useState("");
   useEffect(() => {
@@ -133,17 +134,19 @@ function useResources(wanted) {
   /** @type {Api.NetworkView[]} */
   const overlays = useList(mesh && "/v1/networks") ?? [];
   /** @type {Api.AddressView[]} */
-  const addresses = useList(mesh && "/v1/addresses") ?? [];
-  const networks = [...overlays.map((view) => view.network), ...(useList(wanted && "/v1/host-networks")?.networks ?? [])];
+  const addresses = useList(mesh && seesMesh() && "/v1/addresses") ?? [];
+  const networks = [...overlays.map((view) => view.network), ...(useList(wanted && seesMesh() && "/v1/host-networks")?.networks ?? [])];
   /** @type {[string, {name: string}[] | undefined, (name: string) => string][]} */
   const kinds = [
     ["Stack", useList(mesh && "/v1/stacks"), stackUrl],
     ["Route", routes.map((details) => details.route), routeUrl],
-    ["Certificate", useList(mesh && "/v1/certificates"), filtered("/certificates")],
+    ["Certificate", useList(mesh && seesMesh() && "/v1/certificates"), filtered("/certificates")],
     ["Network", networks, filtered("/networks")],
     ["Address", addresses.map(({ ip }) => ({ name: ip })), filtered("/networks")],
     ["Volume", useList(wanted && "/v1/volumes")?.volumes, filtered("/volumes")],
     ["Secret", useList(mesh && "/v1/secrets"), filtered("/secrets")],
+    ["Repository", useList(wanted && "/v1/registry/repositories"), (name) => `/registry/${name}`],
+    ["Project", useList(wanted && "/v1/projects"), (name) => `/projects/${name}`],
     ["Config", useList(mesh && "/v1/configs"), filtered("/secrets")],
   ];
   return kinds.map(([kind, all = [], href]) =>

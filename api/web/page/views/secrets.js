@@ -1,13 +1,15 @@
 // The secrets and configs of the mesh. The page sends values, but never asks for one.
 
 import { request, useQuery } from "../lib/api.js";
-import { ago, matches, shoal } from "../lib/format.js";
+import { shoal } from "../lib/command.js";
+import { ago, matches } from "../lib/format.js";
 import { html } from "../lib/html.js";
+import { may } from "../lib/rights.js";
 import { param, url } from "../lib/router.js";
 import { action, base64 } from "../parts/action.js";
 import { Card, Heading, table } from "../parts/basics.js";
 import { Filter } from "../parts/fields.js";
-import { actionColumn, isOperator, listing, serviceLink, several } from "../parts/resource.js";
+import { actionColumn, listing, serviceLink, several } from "../parts/resource.js";
 import { badge } from "../parts/status.js";
 
 /** @typedef {"secret" | "config"} Kind */
@@ -32,7 +34,7 @@ function Files({ kind, title, command }) {
   /** @type {{data?: Api.FileView[], error?: Error}} */
   const { data, error } = useQuery(`/v1/${kind}s`, 5000);
   const rows = data?.filter(({ name, services }) => matches(param("q"), name, ...services));
-  return html`<${Card} title=${title} tools=${isOperator() && create(kind)}>
+  return html`<${Card} title=${title} tools=${may("developer") && create(kind)}>
     ${listing({ rows, error, empty: `The mesh has no ${kind}s.`, command }, (rows) =>
       table(title, rows, (view) => view.id, [
         [
@@ -43,7 +45,7 @@ function Files({ kind, title, command }) {
         ["Version", ({ generation, version }) => html`${generation}<small class="mono">${version.slice(0, 12)}</small>`, "number"],
         ["Changed", (view) => ago(view.updated_ms), "number"],
         ["Used by", (view) => several(view.services.map(serviceLink))],
-        actionColumn((view) => html`${rotate(kind, view)}${!view.services.length && remove(kind, view.name)}`),
+        actionColumn((view) => html`${rotate(kind, view)}${!view.services.length && remove(kind, view.name)}`, ""),
       ]),
     )}
   <//>`;
@@ -59,6 +61,7 @@ async function value({ text, file }) {
 const create = (kind) =>
   action(`Create ${kind}`, {
     title: `Create a ${kind}`,
+    owner: "",
     fields: [{ name: "name", label: "Name", required: true }, ...VALUE],
     command: ({ name }) => shoal(kind, "create", name || "NAME", "FILE"),
     run: async (values) => request("POST", `/v1/${kind}s`, { name: values.name, data: await value(values) }),
@@ -68,6 +71,7 @@ const create = (kind) =>
 const rotate = (kind, { name, generation, services }) =>
   action(kind === "secret" ? "Rotate" : "Update", {
     title: `Give the ${kind} ${name} a new value`,
+    owner: name,
     explanation: services.length > 0 && `These services replace their replicas: ${services.join(", ")}.`,
     fields: VALUE,
     command: () => shoal(kind, "update", name, "FILE"),
@@ -83,6 +87,7 @@ const rotate = (kind, { name, generation, services }) =>
 const remove = (kind, name) =>
   action("Remove", {
     title: `Remove the ${kind} ${name}`,
+    owner: name,
     explanation: "A stack can no longer return to a release that used it.",
     danger: true,
     command: () => shoal(kind, "rm", name),

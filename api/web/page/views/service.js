@@ -1,7 +1,8 @@
 // One service: its replicas, and its graphs, log and deployments on one time axis.
 
 import { useQuery } from "../lib/api.js";
-import { commandLine, duration, plural, shoal, shortImage } from "../lib/format.js";
+import { commandLine, shoal } from "../lib/command.js";
+import { duration, plural, shortImage } from "../lib/format.js";
 import { html } from "../lib/html.js";
 import { containerUrl, param, url } from "../lib/router.js";
 import { action } from "../parts/action.js";

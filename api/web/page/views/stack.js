@@ -2,12 +2,12 @@
 
 import { plural } from "../lib/format.js";
 import { html } from "../lib/html.js";
+import { may } from "../lib/rights.js";
 import { url } from "../lib/router.js";
 import { Card, Empty, Heading, Pending } from "../parts/basics.js";
 import { Conditions } from "../parts/conditions.js";
 import { Quotas } from "../parts/quotas.js";
 import { progressTable, releaseTable } from "../parts/releases.js";
-import { isOperator } from "../parts/resource.js";
 import { removeStack } from "../parts/stack-plan.js";
 import { badge } from "../parts/status.js";
 import { serviceTable } from "../parts/tables.js";
@@ -22,7 +22,7 @@ export default function Stack({ name }) {
   return html`<${Heading} title=${name} badge=${stack && badge(stackStatus(stack))} detail=${detail}>
       ${
         stack &&
-        isOperator() &&
+        may("developer", name) &&
         html`<a class="button" href=${url("/deploy", { stack: name })}>Deploy again</a>${removeStack(name)}`
       }
     <//>

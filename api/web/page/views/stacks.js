@@ -3,12 +3,13 @@
 import { useQuery } from "../lib/api.js";
 import { ago, byName, matches } from "../lib/format.js";
 import { html } from "../lib/html.js";
+import { may } from "../lib/rights.js";
 import { param } from "../lib/router.js";
 import { Heading, table } from "../parts/basics.js";
 import { Filter } from "../parts/fields.js";
 import { Quotas } from "../parts/quotas.js";
 import { releaseBadge, releaseChanges } from "../parts/releases.js";
-import { isOperator, listing, stackUrl, useConditions } from "../parts/resource.js";
+import { listing, stackUrl, useConditions } from "../parts/resource.js";
 import { badge, conditionStatus, isProblem, serviceStatus, useFailing } from "../parts/status.js";
 import { stackOf } from "../parts/tables.js";
 
@@ -26,7 +27,7 @@ export default function Stacks() {
   const list = { rows, error, empty: "The mesh has no stacks.", command: "shoal stack deploy -c compose.yaml shop" };
   return html`<${Heading} title="Stacks">
       <${Filter} label="Filter stacks" />
-      ${isOperator() && html`<a class="button primary" href="/deploy">Deploy a stack</a>`}
+      ${may("developer") && html`<a class="button primary" href="/deploy">Deploy a stack</a>`}
     <//>
     <div class="card">${listing(list, stackTable)}</div>
     <${Quotas} />`;

@@ -1,7 +1,8 @@
 // The volumes of all hosts, and the data of services that lies on nodes that do not answer.
 
 import { request, useQuery } from "../lib/api.js";
-import { ago, bytes, matches, plural, shoal } from "../lib/format.js";
+import { shoal } from "../lib/command.js";
+import { ago, bytes, matches, plural } from "../lib/format.js";
 import { html } from "../lib/html.js";
 import { param } from "../lib/router.js";
 import { action } from "../parts/action.js";
@@ -60,7 +61,7 @@ const volumeTable = (views, homes, conditions, mesh) =>
     ["Last used", ({ running, used_ms }) => (running ? "now" : used_ms ? ago(used_ms) : "never"), "number optional"],
     views.some((view) => view.backups) && ["Last backup", ({ backups }) => (backups ? lastBackup(backups) : "–")],
     views.some((view) => view.standby) && ["Standby", ({ standby }) => standbyCopy(standby, conditions)],
-    actionColumn((view) => !view.containers && remove(view, mesh)),
+    actionColumn((view) => !view.containers && remove(view, mesh), ""),
   ]);
 
 /**
@@ -127,6 +128,7 @@ function Unreachable({ homes, standbys }) {
 const remove = ({ name, node, node_name, service, unneeded }, mesh) =>
   action("Remove", {
     title: `Remove the volume ${name} from ${node_name}`,
+    owner: name,
     explanation: `Its data cannot be restored.${service && !unneeded ? ` The service ${service} may still need it.` : ""}`,
     danger: true,
     command: () => shoal("volume", "rm", mesh ? `${node_name}:${name}` : name),

@@ -1,5 +1,5 @@
-//! `shoal image mirror`: keeps two image repositories in sync, either once or as a continuous job
-//! that the cluster's nodes run.
+//! `shoal image mirror`: keeps repositories, projects or registries in sync, either once or as a
+//! continuous job that the cluster's nodes run.
 
 pub(in crate::commands) mod continuous;
 
@@ -9,23 +9,37 @@ use crate::commands::Global;
 use crate::error::Error;
 use crate::progress::Reporter;
 use image::copy::{CopyOptions, Place};
-use image::mirror::{MirrorOptions, Outcome, mirror};
+use image::mirror::{LedgerFiles, MirrorOptions, Outcome, Outcomes, Rules, Side, mirror, mirror_registry};
 use image::pull::PullOptions;
-use oci::{Platform, Reference};
+use oci::{Platform, Scope};
 use text::quantity::parse_bytes;
 
-/// Synchronize a repository to another location once, or continuously with `mirror add`
+/// Synchronize a repository, project or registry once, or continuously with `mirror add`
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Source repository, oci:DIRECTORY, or dir:DIRECTORY (one subdirectory per tag)
+    /// Source: HOST/NAME, HOST[/PROJECT]/*, oci:DIRECTORY, or dir:DIRECTORY (a folder per tag)
     #[arg(value_name = "SOURCE")]
     source: String,
-    /// Destination repository, oci:DIRECTORY, or dir:DIRECTORY (one subdirectory per tag)
+    /// Destination: HOST/NAME, HOST[/PROJECT]/*, oci:DIRECTORY, or dir:DIRECTORY
     #[arg(value_name = "DESTINATION")]
     destination: String,
     /// Copy only this platform of multi-platform images [default: all platforms]
-    #[arg(long)]
+    #[arg(long, conflicts_with_all = ["delete", "two_way"])]
     only_platform: Option<Platform>,
+    #[command(flatten)]
+    selection: Selection,
+    /// Show what would be copied without copying it
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    registries: Registries,
+    #[command(flatten)]
+    progress: ProgressArgs,
+}
+
+/// The flags that a single run and a continuous mirror share.
+#[derive(Debug, clap::Args)]
+struct Selection {
     /// Also copy signatures, SBOMs and other artifacts that refer to the images
     #[arg(short, long)]
     all: bool,
@@ -38,22 +52,26 @@ pub(crate) struct Args {
     /// Bandwidth limit per direction in bytes per second, such as 10M
     #[arg(long, value_name = "BYTES", value_parser = bandwidth)]
     bandwidth: Option<u64>,
-    /// Show what would be copied without copying it
+    /// Delete a tag that this mirror has copied once the other side has deleted it
     #[arg(long)]
-    dry_run: bool,
-    #[command(flatten)]
-    registries: Registries,
-    #[command(flatten)]
-    progress: ProgressArgs,
+    delete: bool,
+    /// Also copy the destination's changes to the source; if both changed a tag, the source wins
+    #[arg(long)]
+    two_way: bool,
 }
 
 pub(crate) fn run(global: &Global, args: &Args) -> Result<(), Error> {
-    let from = side(&args.source)?;
-    let to = side(&args.destination)?;
+    let Selection { all, include, exclude, bandwidth, delete, two_way } = &args.selection;
+    let is_wide = [&args.source, &args.destination].iter().any(|text| text.ends_with("/*"));
+    let scopes = (is_wide || *delete || *two_way).then(|| scopes(&args.source, &args.destination)).transpose()?;
+    let (from, to) = match &scopes {
+        Some((from, to)) => (Place::Registry(from.join("any")?), Place::Registry(to.join("any")?)),
+        None => (side(&args.source)?, side(&args.destination)?),
+    };
     let store = super::open_store(global)?;
     let (mut source, mut destination) = args.registries.settings(&from, &to)?;
-    source.limits.bandwidth = args.bandwidth;
-    destination.limits.bandwidth = args.bandwidth;
+    source.limits.bandwidth = *bandwidth;
+    destination.limits.bandwidth = *bandwidth;
     let options = MirrorOptions {
         copy: CopyOptions {
             from: PullOptions {
@@ -63,23 +81,42 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<(), Error> {
             },
             to: destination,
             all: args.only_platform.is_none(),
-            referrers: args.all,
+            referrers: *all,
         },
-        include: args.include.clone(),
-        exclude: args.exclude.clone(),
+        include: include.clone(),
+        exclude: exclude.clone(),
         dry_run: args.dry_run,
+        rules: Rules { two_way: *two_way, delete: *delete },
     };
     let reporter = Reporter::new(args.progress.progress, args.progress.quiet, "Copied");
-    let outcomes = block_on(mirror(&store, &from, &to, &options, &reporter))?
-        .map_err(|error| Error::of(&error).maybe_hint(error.hint()))?;
+    let outcomes = match &scopes {
+        Some((from, to)) => {
+            let ledger = LedgerFiles::new(&store, &from.to_string(), &to.to_string());
+            block_on(mirror_registry(&store, (from, to), &options, &ledger, &reporter))?
+        }
+        None => block_on(mirror(&store, &from, &to, &options, &reporter))?,
+    };
+    print(&outcomes.map_err(|error| Error::of(&error).maybe_hint(error.hint()))?, args.dry_run)
+}
+
+fn print(outcomes: &Outcomes, dry_run: bool) -> Result<(), Error> {
     let mut failed = 0;
     let mut bytes = 0;
-    for (tag, outcome) in &outcomes {
+    let back = |side: &Side| if *side == Side::Source { " at the source" } else { "" };
+    let verb = if dry_run { "missing" } else { "copied" };
+    for (tag, outcome) in outcomes {
         match outcome {
             Outcome::Equal(digest) => println!("{tag} {digest} equal"),
-            Outcome::Copied(digest, copied) => {
+            Outcome::Copied(side, digest, copied) => {
                 bytes += copied.bytes;
-                println!("{tag} {digest} {} {}", if args.dry_run { "missing" } else { "copied" }, copied.bytes);
+                println!("{tag} {digest} {verb} {}{}", copied.bytes, back(side));
+            }
+            Outcome::Conflict { digest, replaced, copied } => {
+                bytes += copied.bytes;
+                println!("{tag} {digest} {verb} {} in conflict with {replaced}", copied.bytes);
+            }
+            Outcome::Deleted(side, digest) => {
+                println!("{tag} {digest} {}{}", if dry_run { "obsolete" } else { "deleted" }, back(side));
             }
             Outcome::Failed(reason) => {
                 failed += 1;
@@ -88,7 +125,7 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<(), Error> {
         }
     }
     let tags = if outcomes.len() == 1 { "tag" } else { "tags" };
-    eprintln!("{} {tags}, {bytes} bytes{}", outcomes.len(), if args.dry_run { " to copy" } else { "" });
+    eprintln!("{} {tags}, {bytes} bytes{}", outcomes.len(), if dry_run { " to copy" } else { "" });
     if failed > 0 {
         let all = failed == outcomes.len();
         return Err(Error::new(format!("{failed} of {} {tags} failed", outcomes.len())).code(if all { 1 } else { 3 }));
@@ -96,11 +133,22 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<(), Error> {
     Ok(())
 }
 
-/// Parses a source or destination that must be a repository in a registry.
-fn repository(text: &str) -> Result<Reference, Error> {
+/// Parses a source and a destination that must be in registries.
+fn scopes(source: &str, destination: &str) -> Result<(Scope, Scope), Error> {
+    let from = scope(source)?;
+    let to = scope(destination)?;
+    scheduler::mirror::check_sides(&from, &to).map_err(|error| Error::of(&error).code(2))?;
+    Ok((from, to))
+}
+
+fn scope(text: &str) -> Result<Scope, Error> {
+    if text.ends_with("/*") {
+        let parsed = text.strip_prefix("docker://").unwrap_or(text).parse::<Scope>();
+        return parsed.map_err(|error| Error::of(&error).code(2));
+    }
     match side(text)? {
-        Place::Registry(reference) => Ok(reference),
-        _ => Err(Error::new(format!("{text} is local to this host, but a continuous mirror can run on any node"))
+        Place::Registry(reference) => Ok(Scope::from(&reference)),
+        _ => Err(Error::new(format!("{text} is local to this host, but this mirror needs a registry on both sides"))
             .hint("name a repository, as HOST/NAME")
             .code(2)),
     }

@@ -1,5 +1,6 @@
 //! `shoal image serve`.
 
+mod cache;
 mod metrics;
 
 use super::registry_args::block_on;
@@ -7,16 +8,19 @@ use crate::commands::Global;
 use crate::commands::connection::local_client;
 use crate::error::Error;
 use client::{Client, request};
+use identity::Identity;
 use image::repositories::Storage;
 use registry::users::Users;
-use registry::{Push, Registry, serve};
+use registry::{Accounts as _, Push, Registry, serve};
 use std::io::Write as _;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio::sync::mpsc;
 
 /// Run an OCI registry (distribution spec 1.1) backed by the local image store
+///
+/// It serves everybody until this host has a first user or project, and then checks their rights.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// Address to listen on; port 0 selects a free port and prints it
@@ -34,7 +38,7 @@ pub(crate) struct Args {
     /// Private key of the TLS certificate (PEM)
     #[arg(long, value_name = "FILE", requires = "tls_cert")]
     tls_key: Option<PathBuf>,
-    /// Require authentication against this file, created with `htpasswd -B`
+    /// Require authentication, and let the users of this file (`htpasswd -B`) do everything
     #[arg(long, value_name = "FILE")]
     htpasswd: Option<PathBuf>,
     /// Reject pushes that would change an existing tag
@@ -46,6 +50,14 @@ pub(crate) struct Args {
     /// Reject pushes and deletions
     #[arg(long)]
     read_only: bool,
+    /// Take the client's address from X-Forwarded-For if a request comes from this address
+    #[arg(long, value_name = "ADDRESS")]
+    trusted_proxy: Vec<IpAddr>,
+    /// Let webhooks reach this loopback or link-local address
+    #[arg(long, value_name = "ADDRESS")]
+    webhook_allow: Vec<IpAddr>,
+    #[command(flatten)]
+    cache: cache::CacheArgs,
 }
 
 pub(crate) fn run(global: &Global, args: &Args) -> Result<(), Error> {
@@ -54,10 +66,13 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<(), Error> {
     let folder = store.path().join("registry");
     let storage = Storage::open(&folder, Arc::new(store))
         .map_err(|error| Error::new(format!("failed to open the registry at {}: {error}", folder.display())))?;
+    let roots = engine::Roots::from_option(global.root.as_deref())?;
+    let identity = Arc::new(Identity::of_host(&roots.data));
     let users = match &args.htpasswd {
         Some(path) => Some(
             Users::open(path)
-                .map_err(|error| Error::new(format!("failed to read the users of {}: {error}", path.display())))?,
+                .map_err(|error| Error::new(format!("failed to read the users of {}: {error}", path.display())))?
+                .beside(identity.clone()),
         ),
         None => None,
     };
@@ -65,11 +80,21 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<(), Error> {
         (Some(certificate), Some(key)) => Some(serve::tls(certificate, key)?),
         _ => None,
     };
-    if users.is_some() && tls.is_none() && !args.listen.ip().is_loopback() {
+    if (users.is_some() || !identity.is_empty()) && tls.is_none() && !args.listen.ip().is_loopback() {
         eprintln!("shoal: passwords are sent unencrypted: add --tls-cert and --tls-key");
     }
     let scheme = if tls.is_some() { "https" } else { "http" };
-    let mut registry = Registry::new(storage, users, args.read_only).fixed_tags(args.immutable_tags);
+    let registry = match users {
+        Some(users) => Registry::new(storage, Some(users), args.read_only),
+        None => Registry::new(storage, None, args.read_only).with_accounts(identity).open_without_accounts(),
+    };
+    let proxies = args.trusted_proxy.clone();
+    let mut registry = registry
+        .fixed_tags(args.immutable_tags)
+        .trusting(move |peer| proxies.contains(&peer))
+        .allowing_webhooks_to(args.webhook_allow.clone())
+        .with_cluster(node::operation::host_cluster(roots.clone()));
+    registry.set_cache(args.cache.open(&folder.with_file_name("cache"))?);
     if let Some(path) = &args.access_log {
         registry = registry.logging(access_log(path)?);
     }
@@ -77,12 +102,11 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<(), Error> {
     let (sender, pushes) = mpsc::channel(PUSHES_MAX);
     std::thread::spawn(move || report_pushes(&client, pushes));
     let registry = Arc::new(registry.announcing(sender));
-    let roots = engine::Roots::from_option(global.root.as_deref())?;
     block_on(async {
         let listener = tokio::net::TcpListener::bind(args.listen)
             .await
             .map_err(|error| Error::new(format!("failed to listen on {}: {error}", args.listen)))?;
-        let _reporter = metrics::Reporter::start(&roots, listener.local_addr()?, registry.stats());
+        let _reporter = metrics::Reporter::start(&roots, listener.local_addr()?, Arc::clone(&registry));
         println!("listening on {scheme}://{}/v2/", listener.local_addr()?);
         serve::serve(registry, listener, tls, stopped()).await;
         Ok(())

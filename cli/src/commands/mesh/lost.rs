@@ -22,7 +22,7 @@ pub(crate) fn volumes(client: &Client, node: &str) -> Result<Vec<String>, Error>
     Ok(names.into_iter().collect())
 }
 
-/// Prints the secrets and configs that `node` could read: all of them, unless it is a reader.
+/// Prints the secrets and configs that `node` could read: all of them, if it is a member.
 /// `node` is a name, an id or an id prefix.
 pub(crate) fn warn_of_secrets(client: &Client, node: &str) {
     let members = client.call(&request::Members).unwrap_or_default();
@@ -30,6 +30,10 @@ pub(crate) fn warn_of_secrets(client: &Client, node: &str) {
     let Some(member) = members.find(|member| member.name == node || member.id.to_string().starts_with(node)) else {
         return;
     };
+    if member.role == Role::Worker {
+        eprintln!("{} is a worker. It could read the secrets of the services that it was given.", member.name);
+        return;
+    }
     let Ok(all) = stored(client) else {
         eprintln!("WARNING: failed to list the secrets and configs; {} could read all of them", member.name);
         return;

@@ -27,10 +27,15 @@ pub(super) fn evict(client: &Client, args: &Evict) -> Result<(), Error> {
             eprintln!("{warning}");
         }
     }
-    confirmed("All join tokens and API tokens will be revoked, and the keys replaced. Continue?", args.confirm.yes)?;
+    confirmed("All tokens and passwords will be revoked, and the keys replaced. Continue?", args.confirm.yes)?;
     let done = client.call(&request::EvictCompromised { node: plan.node.id.to_string(), dry_run: false, body })?;
     print!("{}", list("Evicted", evicted(&done).map(describe)));
     println!("Revoked join tokens: {}. Revoked API tokens: {}.", done.join_tokens, done.api_tokens);
+    if done.credentials > 0 {
+        println!(
+            "All passwords, personal tokens and robot accounts are revoked. Set passwords: shoal user password NAME"
+        );
+    }
     print!("{}", list("Check that the remaining nodes are yours", done.remaining.iter().map(describe)));
     report(done.rotation.unwrap_or_default())
 }

@@ -3,7 +3,7 @@
 use crate::error::Error;
 use crate::output::format::cell;
 use crate::output::listing::{Entry, Output};
-use crate::output::{each, now_ms};
+use crate::output::{each, now_ms, warn};
 use clap::{Args, ValueEnum};
 use client::view::{ApiTokenAsk, TokenAsk};
 use client::{Client, request};
@@ -34,6 +34,8 @@ pub(crate) struct Create {
 enum RoleName {
     /// Read-only access
     Reader,
+    /// Runs the replicas that it is given, and can change nothing else
+    Worker,
     /// Can run services, and admit and evict nodes
     Member,
     /// Full access, including admitting other operators
@@ -99,6 +101,7 @@ pub(crate) fn create(client: &Client, create: &Create) -> Result<(), Error> {
     }
     let role = match create.role {
         Some(RoleName::Reader) => Role::Reader,
+        Some(RoleName::Worker) => Role::Worker,
         None | Some(RoleName::Member) => Role::Member,
         Some(RoleName::Operator) => Role::Operator,
     };
@@ -108,6 +111,11 @@ pub(crate) fn create(client: &Client, create: &Create) -> Result<(), Error> {
         role,
     };
     let made = client.call(&request::TokenCreate { body })?;
+    if role == Role::Worker {
+        let warning = "a service without constraints can run on the worker, which then gets its secrets; keep a \
+                       service off workers with `shoal service update --constraint-add node.role==manager SERVICE`";
+        warn(&[warning.to_owned()]);
+    }
     if create.quiet {
         println!("{}", made.token);
     } else {
@@ -120,6 +128,11 @@ fn create_for_api(client: &Client, create: &Create) -> Result<(), Error> {
     let role = match create.role {
         None | Some(RoleName::Reader) => access::Role::Reader,
         Some(RoleName::Operator) => access::Role::Operator,
+        Some(RoleName::Worker) => {
+            return Err(
+                Error::new("--role worker applies only to join tokens; with --api, use reader or operator").code(2)
+            );
+        }
         Some(RoleName::Member) => {
             return Err(
                 Error::new("--role member applies only to join tokens; with --api, use reader or operator").code(2)

@@ -19,11 +19,12 @@ use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 
 /// Arguments that name a file of the client, in every command that has them.
-const FILES: [&str; 12] = [
+const FILES: [&str; 13] = [
     "basic_auth_file",
     "ca_file",
     "chain_file",
     "client_ca",
+    "client_secret_file",
     "env_file",
     "env_from_file",
     "error_html",
@@ -34,7 +35,8 @@ const FILES: [&str; 12] = [
     "url_file",
 ];
 /// Commands whose argument `file` is a file of the client.
-const WITH_FILE: [&str; 5] = ["secret create", "secret update", "config create", "config update", "mesh restore"];
+const WITH_FILE: [&str; 6] =
+    ["secret create", "secret update", "config create", "config update", "mesh restore", "user import"];
 /// Commands that open a repository of backups, and the variables that they read.
 const WITH_REPOSITORY: [&str; 6] =
     ["mesh backup", "mesh restore", "volume backup", "volume restore", "volume snapshots", "volume verify"];
@@ -48,8 +50,19 @@ const REPOSITORY_VARIABLES: [&str; 7] = [
     "RESTIC_PASSWORD_FILE",
 ];
 /// Arguments that stand for stdin if their value is `-`.
-const MAY_BE_STDIN: [&str; 10] =
-    ["ca_file", "file", "input", "join", "passphrase_file", "password_file", "source", "token", "url_file", "value"];
+const MAY_BE_STDIN: [&str; 11] = [
+    "ca_file",
+    "client_secret_file",
+    "file",
+    "input",
+    "join",
+    "passphrase_file",
+    "password_file",
+    "source",
+    "token",
+    "url_file",
+    "value",
+];
 /// Commands other than `prune` that may ask a question on a terminal.
 const ASKING: [&str; 13] = [
     "compose create",
@@ -145,8 +158,10 @@ fn add_logins(parsed: &Parsed<'_>, images: &[String], request: &mut Request) {
         request.add_variable(REGISTRY_CREDENTIALS);
     }
     let files = auth::default_files(parsed.path("authfile"), environment);
-    for image in images.iter().filter_map(|name| name.parse::<oci::Reference>().ok()) {
-        let login = match auth::find(&files, image.registry(), image.repository()) {
+    for scope in images.iter().filter_map(|name| name.parse::<oci::Scope>().ok()) {
+        let name = scope.to_string();
+        let name = name.trim_end_matches("/*");
+        let login = match auth::find(&files, scope.registry(), name.split_once('/').map_or("", |(_, path)| path)) {
             Ok(Credentials::Anonymous) => continue,
             Ok(Credentials::Basic { user, password }) => json!({"username": user, "password": password}),
             Ok(Credentials::IdentityToken(token)) => json!({"identitytoken": token}),
@@ -157,7 +172,7 @@ fn add_logins(parsed: &Parsed<'_>, images: &[String], request: &mut Request) {
                 continue;
             }
         };
-        request.logins.insert(format!("{}/{}", image.registry(), image.repository()), login);
+        request.logins.insert(name.to_owned(), login);
     }
 }
 
@@ -194,7 +209,7 @@ fn reads_stdin(parsed: &Parsed<'_>) -> bool {
     match name {
         "create" => false,
         "attach" => !parsed.flag("no_stdin"),
-        "load" => true,
+        "load" | "user create" | "user password" => true,
         _ if parsed.flag("interactive") && !parsed.flag("detach") => true,
         // The file of `mesh backup -` is stdout.
         _ if MAY_BE_STDIN.iter().any(|id| (name, *id) != ("mesh backup", "file") && parsed.texts(id).eq(["-"])) => true,
@@ -236,7 +251,7 @@ mod tests {
     /// the server.
     #[test]
     fn every_path_argument_belongs_to_the_client_or_to_the_server() {
-        const OF_CLIENT: [&str; 11] = [
+        const OF_CLIENT: [&str; 12] = [
             "authfile",
             "cidfile",
             "digestfile",
@@ -248,6 +263,7 @@ mod tests {
             "output",
             "project_directory",
             "source",
+            "token_file",
         ];
         const OF_SERVER: [&str; 10] = [
             "access_log",

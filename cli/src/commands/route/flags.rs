@@ -20,7 +20,8 @@ pub(super) struct Flags {
     /// Service or container to send requests to, with its own port; repeat it to split traffic
     #[arg(short, long, value_name = "NAME:PORT[=WEIGHT]")]
     service: Vec<String>,
-    /// Name of the route [default: derived from the address]
+    /// Name of the route; in a project it begins with the project's name [default: derived from
+    /// the address]
     #[arg(long)]
     name: Option<String>,
     /// Redirect to this URL instead; {path} stands for the request's path and query

@@ -35,7 +35,7 @@ pub(crate) struct Period {
 /// Keys accepted by `--filter`.
 const KEYS: [&str; 7] = ["container", "event", "image", "label", "network", "type", "volume"];
 /// Object types that emit events.
-const KINDS: [&str; 4] = ["container", "image", "network", "volume"];
+const KINDS: [&str; 5] = ["container", "image", "network", "volume", "audit"];
 
 pub(crate) fn run(engine: &Engine, args: &Args) -> Result<(), Error> {
     let filters: Vec<(&str, &str)> = args

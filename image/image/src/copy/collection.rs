@@ -66,6 +66,22 @@ impl Collection {
         }
     }
 
+    /// Returns the client, if this is a registry's repository.
+    pub(super) fn repository(&self) -> Option<&Repository> {
+        match self {
+            Self::Registry(_, repository) => Some(repository),
+            Self::Layout(_) | Self::Folders(_) => None,
+        }
+    }
+
+    /// Deletes a tag in a registry.
+    pub(crate) async fn delete(&self, tag: &str) -> Result<(), CopyError> {
+        let Self::Registry(reference, repository) = self else {
+            return Err(place_error(tag, "tags are deleted only in registries"));
+        };
+        repository.delete_tag(tag).await.map_err(failed("delete a tag in", reference))
+    }
+
     /// Returns the manifest of `tag`, or `None` if there is no such tag.
     pub(super) async fn manifest(&self, tag: &str) -> Result<Option<Manifest>, CopyError> {
         match self {

@@ -26,6 +26,10 @@ impl Transfer<'_> {
     pub(super) async fn follow(&mut self, source: &Source, manifests: &[Manifest]) -> Result<(), CopyError> {
         let Some(from) = self.from else { return Ok(()) };
         let mut todo: Vec<Digest> = manifests.iter().map(|manifest| *manifest.digest()).collect();
+        let Some(top) = manifests.first() else { return Ok(()) };
+        // Another tag of the same image would merge the same lists.
+        let batch = self.batch;
+        let _turn = batch.subjects.lock(top.digest()).await;
         let mut seen: HashSet<Digest> = todo.iter().copied().collect();
         while let Some(subject) = todo.pop() {
             let mut referrers = from.referrers(&subject).await?;
@@ -39,7 +43,9 @@ impl Transfer<'_> {
             }
             for suffix in COSIGN_SUFFIXES {
                 let tag = fallback_tag(&subject) + suffix;
-                if let Some(manifest) = from.manifest(&tag).await? {
+                if self.tags.is_none_or(|tags| tags.contains(&tag))
+                    && let Some(manifest) = from.manifest(&tag).await?
+                {
                     self.copy_cosign_tag(source, &tag, manifest).await?;
                 }
             }
@@ -96,7 +102,7 @@ impl Transfer<'_> {
     /// Opens the source of `tag` if it does not share its blobs with the other tags.
     async fn own_source(&self, tag: &str) -> Result<Option<Source>, CopyError> {
         let Some(Collection::Folders(path)) = self.from else { return Ok(None) };
-        Source::open(&self.store, &Place::Dir(path.join(tag)), self.options).await.map(Some)
+        Source::open(&self.store, &Place::Dir(path.join(tag)), None, self.options).await.map(Some)
     }
 }
 

@@ -50,11 +50,18 @@ enum Name {
 }
 
 impl Sink {
-    pub(super) async fn open(store: &Store, place: &Place, options: &CopyOptions) -> Result<Self, CopyError> {
+    /// Opens `place`. For a registry, `opened` is a client to reuse.
+    pub(super) async fn open(
+        store: &Store,
+        place: &Place,
+        opened: Option<&Repository>,
+        options: &CopyOptions,
+    ) -> Result<Self, CopyError> {
         let (kind, text) = match place {
             Place::Registry(reference) => {
                 let text = format!("docker://{reference}");
-                let repository = options.to.writer(reference).map_err(|source| CopyError::Remote {
+                let repository = opened.cloned().map_or_else(|| options.to.writer(reference), Ok);
+                let repository = repository.map_err(|source| CopyError::Remote {
                     step: "write",
                     place: text.clone(),
                     source: Box::new(source),
@@ -105,10 +112,18 @@ impl Sink {
         }
     }
 
-    /// Asks the destination registry to reuse a blob from the source repository (a cross-repository
-    /// mount). Returns `false` if the blob must be uploaded instead.
-    pub(super) async fn mount(&self, blob: &Descriptor) -> bool {
-        match (&self.kind, &self.mount_from) {
+    /// Returns the repository, if the destination is a registry.
+    pub(super) fn reference(&self) -> Option<&Reference> {
+        match &self.kind {
+            Kind::Registry { reference, .. } => Some(reference),
+            _ => None,
+        }
+    }
+
+    /// Asks the destination registry to reuse a blob from its repository `holder`, or else from the
+    /// source repository (a cross-repository mount). Returns `false` if the blob must be uploaded.
+    pub(super) async fn mount(&self, blob: &Descriptor, holder: Option<&str>) -> bool {
+        match (&self.kind, holder.or(self.mount_from.as_deref())) {
             // If the cross-repository mount fails, return `false` so that the caller uploads the
             // blob. A failure is harmless: the push credentials may simply not allow reading the
             // source repository.

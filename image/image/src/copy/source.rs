@@ -59,13 +59,22 @@ impl fmt::Display for Source {
 }
 
 impl Source {
-    pub(super) async fn open(store: &Store, place: &Place, options: &CopyOptions) -> Result<Self, CopyError> {
+    /// Opens `place`. For a registry, `opened` is a client to reuse.
+    pub(super) async fn open(
+        store: &Store,
+        place: &Place,
+        opened: Option<&Repository>,
+        options: &CopyOptions,
+    ) -> Result<Self, CopyError> {
         let mut staging = None;
         let (kind, text) = match place {
             Place::Registry(reference) => {
                 let text = format!("docker://{reference}");
-                let repository = options.from.settings().reader(reference, Some(store.path())).map_err(|source| {
-                    CopyError::Remote { step: "read", place: text.clone(), source: Box::new(source) }
+                let open = || options.from.settings().reader(reference, Some(store.path()));
+                let repository = opened.cloned().map_or_else(open, Ok).map_err(|source| CopyError::Remote {
+                    step: "read",
+                    place: text.clone(),
+                    source: Box::new(source),
                 })?;
                 (Kind::Registry { repository, reference: reference.clone() }, text)
             }

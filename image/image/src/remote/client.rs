@@ -25,8 +25,11 @@ use std::sync::Arc;
 const LIST_BYTES_MAX: u64 = 16 << 20;
 /// Maximum number of pages followed in a listing, far more than real repositories need.
 const PAGES_MAX: usize = 1000;
-/// Maximum number of tags per repository. The largest public ones have tens of thousands.
-const TAGS_MAX: usize = 500_000;
+/// Maximum number of names in a listing. The largest public repositories have tens of thousands of
+/// tags.
+const NAMES_MAX: usize = 500_000;
+/// Maximum length of a name in a listing. No valid tag or repository is longer.
+const NAME_BYTES_MAX: usize = 255;
 /// Maximum number of referrers, such as signatures and SBOMs, per manifest.
 const REFERRERS_MAX: usize = 10_000;
 /// Maximum total size of a referrers listing, whose annotations can be large.
@@ -268,14 +271,37 @@ impl Repository {
     }
 
     async fn tags_at(&self, target: &Endpoint) -> Result<Vec<String>> {
-        let mut tags = Vec::new();
-        let mut next = Some(format!("/{}/tags/list?n=1000", target.repository));
+        let path = format!("/{}/tags/list?n=1000", target.repository);
+        let mut tags = self.names(target, path, self.scopes(target), "tags").await?;
+        // Skip syntactically invalid tags, because they cannot be pulled anyway.
+        tags.retain(|tag| oci::reference::is_tag(tag));
+        Ok(tags)
+    }
+
+    /// Lists the repositories of the whole registry that the credentials may see.
+    pub async fn catalog(&self) -> Result<Vec<String>> {
+        let scopes = vec!["registry:catalog:*".to_owned()];
+        let mut names = self.names(&self.target, "/_catalog?n=1000".to_owned(), scopes, "repositories").await?;
+        names.retain(|name| oci::reference::is_repository(name));
+        Ok(names)
+    }
+
+    /// Collects the array `field` from all pages of a listing.
+    async fn names(&self, target: &Endpoint, path: String, scopes: Vec<String>, field: &str) -> Result<Vec<String>> {
+        let mut all = Vec::new();
+        let mut next = Some(path);
         for page in 0.. {
             let Some(path) = next.take() else { break };
-            let request = Request::new(Method::GET, path.clone(), self.scopes(target));
+            let request = Request::new(Method::GET, path.clone(), scopes.clone());
             let response = self.transport.send(target, &request).await?;
             if response.status() != StatusCode::OK {
-                return Err(transport::refused(&Method::GET, response).await);
+                return Err(match transport::refused(&Method::GET, response).await {
+                    // Callers take 404 to mean that the repository does not exist.
+                    error if page > 0 && error.is_not_found() => {
+                        Error::Protocol { host: target.registry.clone(), what: "ended a listing early".to_owned() }
+                    }
+                    error => error,
+                });
             }
             let url = response.url().clone();
             let html = transport::is_html(response.headers());
@@ -284,19 +310,33 @@ impl Repository {
             if transport::is_web_page(html, &body) {
                 return Err(Error::web_page(&url));
             }
-            let document: serde_json::Value =
-                serde_json::from_slice(&body).map_err(|_| Error::protocol(&url, "sent a tag list that is not JSON"))?;
-            let names = document.get("tags").and_then(serde_json::Value::as_array);
+            let document: serde_json::Value = serde_json::from_slice(&body)
+                .map_err(|_| Error::protocol(&url, &format!("sent a list of {field} that is not JSON")))?;
+            let names = document.get(field).and_then(serde_json::Value::as_array);
             let names = names.into_iter().flatten().filter_map(serde_json::Value::as_str);
-            // Skip syntactically invalid tags, because they cannot be pulled anyway.
-            tags.extend(names.filter(|tag| oci::reference::is_tag(tag)).map(str::to_owned));
-            // Fail if the tag list exceeds the limits. Returning a truncated list would be wrong,
+            all.extend(names.filter(|name| name.len() <= NAME_BYTES_MAX).map(str::to_owned));
+            // Fail if the list exceeds the limits. Returning a truncated list would be wrong,
             // because callers assume that it is complete.
-            if tags.len() > TAGS_MAX || page >= PAGES_MAX {
-                return Err(Error::protocol(&url, &format!("lists more than {TAGS_MAX} tags or {PAGES_MAX} pages")));
+            if all.len() > NAMES_MAX || page >= PAGES_MAX {
+                return Err(Error::protocol(
+                    &url,
+                    &format!("lists more than {NAMES_MAX} {field} or {PAGES_MAX} pages"),
+                ));
             }
         }
-        Ok(tags)
+        Ok(all)
+    }
+
+    /// Deletes a tag, but not its manifest. Succeeds if the tag does not exist.
+    pub async fn delete_tag(&self, tag: &str) -> Result<()> {
+        let name = &self.target.repository;
+        let scopes = vec![format!("repository:{name}:pull,push,delete")];
+        let request = Request::new(Method::DELETE, format!("/{name}/manifests/{tag}"), scopes);
+        let response = self.transport.send(&self.target, &request).await?;
+        match response.status() {
+            status if status.is_success() || status == StatusCode::NOT_FOUND => Ok(()),
+            _ => Err(transport::refused(&Method::DELETE, response).await),
+        }
     }
 
     /// Lists the OCI referrers (such as signatures) of the manifest `subject`. If the registry has

@@ -69,6 +69,20 @@ pub struct Config {
     certs_folders: Vec<PathBuf>,
     /// Treats all registries as insecure (`--tls-verify=false`).
     pub insecure: bool,
+    /// Ignores all mirrors.
+    pub is_direct: bool,
+    /// Copies of the one repository that is read. They come before the configured mirrors.
+    pub replicas: Vec<Replica>,
+}
+
+/// A repository nearby to which a mirror copies another one.
+#[derive(Debug, Clone)]
+pub struct Replica {
+    pub repository: oci::Reference,
+    /// Allows plain HTTP and untrusted certificates.
+    pub insecure: bool,
+    /// Allows resolving tags, although the copy may be behind.
+    pub resolves_tags: bool,
 }
 
 #[derive(Debug, Clone, Deserialize, Default)]
@@ -178,6 +192,11 @@ impl Config {
         self.search.iter().map(|registry| format!("{registry}/{name}")).collect()
     }
 
+    /// Returns the registries of short image names, which is Docker Hub unless others are set.
+    pub fn search_registries(&self) -> Vec<String> {
+        if self.search.is_empty() { vec!["docker.io".to_owned()] } else { self.search.clone() }
+    }
+
     /// Returns the references to try for an image name. A name without a registry is expanded as by
     /// [`Config::search`].
     pub fn qualify(&self, text: &str) -> Result<Vec<oci::Reference>, oci::reference::ReferenceError> {
@@ -192,6 +211,21 @@ impl Config {
 
     /// Returns the endpoints for `registry/repository`, mirrors first. `write` excludes mirrors.
     pub fn endpoints(&self, registry: &str, repository: &str, write: bool) -> Result<Vec<Endpoint>, ConfigError> {
+        let mut endpoints = Vec::new();
+        for Replica { repository, insecure, resolves_tags } in self.replicas.iter().filter(|_| !write) {
+            let own = self.configured(repository.registry(), repository.repository(), true);
+            let Some(mut endpoint) = own.ok().and_then(|own| own.into_iter().next()) else { continue };
+            if *insecure {
+                endpoint = self.endpoint(repository.registry(), repository.repository(), true)?;
+            }
+            endpoints.push(Endpoint { mirror: true, resolves_tags: *resolves_tags, ..endpoint });
+        }
+        endpoints.extend(self.configured(registry, repository, write)?);
+        endpoints.retain(|endpoint| !(self.is_direct && endpoint.mirror));
+        Ok(endpoints)
+    }
+
+    fn configured(&self, registry: &str, repository: &str, write: bool) -> Result<Vec<Endpoint>, ConfigError> {
         let full = format!("{registry}/{repository}");
         let found = self.registries.iter().filter_map(|(r, path)| Some((prefix_length(&r.prefix, &full)?, r, path)));
         let found = found.max_by_key(|(length, ..)| *length);

@@ -136,7 +136,7 @@ impl Error {
     }
 
     /// Returns `true` if the server cannot be reached or is busy, so that another one may help.
-    pub(crate) fn is_outage(&self) -> bool {
+    pub fn is_outage(&self) -> bool {
         match self {
             Self::Connect { .. }
             | Self::Broken { .. }

@@ -44,7 +44,8 @@ impl Settings {
         Repository::open(self.transport(None), registry, "", true)?.ping().await
     }
 
-    fn transport(&self, store: Option<&Path>) -> Arc<Transport> {
+    /// Creates a transport. Repositories that share it share connections, tokens and bandwidth.
+    pub fn transport(&self, store: Option<&Path>) -> Arc<Transport> {
         let transport = Transport::new(self.config.clone(), self.identity.clone(), self.limits);
         Arc::new(match store {
             Some(store) => transport.with_store(store),

@@ -16,8 +16,8 @@ use std::time::Duration;
 
 /// Maximum size of a PEM file, in bytes.
 const PEM_MAX: u64 = 4 << 20;
-/// Maximum number of idle connections per host, about as many as one pull uses.
-const IDLE_MAX: usize = 16;
+/// Maximum number of idle connections per host, about as many as a mirror run uses.
+const IDLE_MAX: usize = 64;
 
 /// Builds a client for downloads from web servers. Unlike a registry client, it follows redirects.
 pub fn web_client(limits: Limits) -> reqwest::Result<reqwest::Client> {

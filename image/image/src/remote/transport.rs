@@ -8,7 +8,7 @@ mod mirrors;
 mod pace;
 mod token;
 
-pub(crate) use pace::next_chunk;
+pub use pace::next_chunk;
 
 use super::auth::Credentials;
 use super::challenge::{self, Challenge};

@@ -54,6 +54,13 @@ impl Blobs for Store {
         }
     }
 
+    fn release_all(&self) -> Option<&Path> {
+        // The leases only cover a collection that overlaps with the writing of a link. Every later
+        // one sees the link, so they may end at any time.
+        *locked(&self.inner.recent) = Recent::default();
+        Some(self.path())
+    }
+
     fn put(&self, digest: &Digest, bytes: &[u8]) -> io::Result<()> {
         self.hold_recent(digest).map_err(into_io)?;
         self.leased().put_as("application/octet-stream", bytes, digest.algorithm()).map(drop).map_err(into_io)

@@ -85,6 +85,11 @@ pub(crate) struct Use {
     pub(crate) is_persistent: bool,
 }
 
+/// Returns the manifests of the images of all containers, even of images that have lost their name.
+pub fn used_manifests(store: &Store) -> Result<Vec<Digest>, StoreError> {
+    Ok(uses(store, false)?.into_iter().map(|(_, used)| used.manifest).collect())
+}
+
 /// Records that a container uses `image`, so that garbage collection keeps its layers. Nothing is
 /// mounted. Used for containers that are created but not yet started.
 pub fn claim(store: &Store, image: &ImageRecord, request: &RootfsRequest) -> Result<(), StoreError> {

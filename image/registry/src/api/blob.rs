@@ -1,5 +1,6 @@
 //! Handles `GET` and `HEAD` requests for blobs, including range requests.
 
+use super::auth::Target;
 use super::reply::{Reply, blob_unknown, set, status, text};
 use super::{DIGEST, Registry};
 use crate::error::{Code, Refusal};
@@ -22,16 +23,16 @@ use std::sync::Arc;
 const READ_BYTES: usize = 256 << 10;
 
 impl Registry {
-    pub(super) fn blob(&self, repository: &str, digest: &Digest, headers: &HeaderMap, head: bool) -> Reply {
+    pub(super) async fn blob(&self, target: &Target<'_>, digest: &Digest, headers: &HeaderMap, head: bool) -> Reply {
         // A pushing client checks for a blob with HEAD and skips the upload if it exists. Mark the
         // blob as recently pushed in that case. Otherwise garbage collection could delete it before
         // the client sends the manifest that refers to it.
-        let size = if head && !self.read_only {
-            self.storage.renew_blob(repository, digest)?
-        } else {
-            self.storage.blob(repository, digest)?
-        };
-        let Some(size) = size else { return Err(blob_unknown()) };
+        let may_push = target.visitor.rights.allows(access::ProjectRole::Developer, target.repository);
+        let renews = head && may_push && !self.read_only;
+        let size = self.blob_size(target.repository, digest, renews).await?.ok_or_else(blob_unknown)?;
+        if renews {
+            self.share_blob(target, digest, size)?;
+        }
         let mut answer = status(StatusCode::OK);
         let etag = format!("\"{digest}\"");
         let own = answer.headers_mut();
@@ -61,6 +62,7 @@ impl Registry {
         };
         set(answer.headers_mut(), CONTENT_LENGTH, &length.to_string());
         if !head {
+            self.fetch(target.repository, digest).await?;
             let Some(file) = self.storage.blobs.open(digest)? else { return Err(blob_unknown()) };
             *answer.body_mut() = file_body(file, first, length);
         }

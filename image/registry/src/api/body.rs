@@ -8,7 +8,6 @@ use http::header::CONTENT_LENGTH;
 use http::{HeaderMap, StatusCode};
 use http_body_util::BodyExt as _;
 use hyper::body::{Body, Frame};
-use oci::manifest::MANIFEST_BYTES_MAX;
 use std::time::Duration;
 
 /// Default idle timeout for a request body. An upload that times out can be resumed.
@@ -56,18 +55,18 @@ impl Registry {
         Ok(frame)
     }
 
-    /// Reads a manifest body, enforcing the manifest size limit.
-    pub(super) async fn bounded<B>(&self, mut body: B, headers: &HeaderMap) -> Result<Vec<u8>, Refusal>
+    /// Reads a body of at most `limit` bytes.
+    pub(super) async fn bounded<B>(&self, mut body: B, headers: &HeaderMap, limit: u64) -> Result<Vec<u8>, Refusal>
     where
         B: Body<Data = Bytes> + Unpin,
         B::Error: std::fmt::Display,
     {
         let too_large = || {
-            Refusal::new(Code::ManifestInvalid, format!("a manifest may have at most {MANIFEST_BYTES_MAX} bytes"))
+            Refusal::new(Code::ManifestInvalid, format!("the body may have at most {limit} bytes"))
                 .status(StatusCode::PAYLOAD_TOO_LARGE)
         };
         let length = text(headers, &CONTENT_LENGTH).and_then(|text| text.parse::<u64>().ok());
-        if length.is_some_and(|length| length > MANIFEST_BYTES_MAX) {
+        if length.is_some_and(|length| length > limit) {
             return Err(too_large());
         }
         let mut raw = Vec::new();
@@ -76,7 +75,7 @@ impl Registry {
             let frame = frame
                 .map_err(|error| Refusal::new(Code::ManifestInvalid, format!("failed to read the body: {error}")))?;
             let Ok(bytes) = frame.into_data() else { continue };
-            if (raw.len() + bytes.len()) as u64 > MANIFEST_BYTES_MAX {
+            if (raw.len() + bytes.len()) as u64 > limit {
                 return Err(too_large());
             }
             raw.extend_from_slice(&bytes);

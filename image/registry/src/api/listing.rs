@@ -1,5 +1,6 @@
 //! Paginated listings of repositories, tags and referrers.
 
+use super::auth::Visitor;
 use super::reply::{Reply, document, json, set, value, with_link};
 use super::{FILTERS, Registry};
 use crate::error::{Code, Refusal};
@@ -15,14 +16,34 @@ const PAGE_MAX: usize = 1000;
 const REFERRERS_BYTES_MAX: usize = 4 << 20;
 
 impl Registry {
-    pub(super) fn catalog(&self, query: &[(String, String)]) -> Reply {
-        let (page, next) = page(self.storage.repositories()?, query, "/v2/_catalog")?;
+    /// Returns the repositories from which a client may pull.
+    fn visible(&self, visitor: &Visitor) -> Result<Vec<String>, Refusal> {
+        let mut names = self.storage.repositories()?;
+        names.retain(|name| self.may_pull(visitor, name) && !self.storage.is_empty(name));
+        Ok(names)
+    }
+
+    /// Answers `docker search`, with the repositories whose name contains the parameter `q`.
+    pub(super) fn search(&self, visitor: &Visitor, query: &[(String, String)]) -> Reply {
+        let term = value(query, "q").unwrap_or_default();
+        let needle = term.to_lowercase();
+        let mut names = self.visible(visitor)?;
+        names.retain(|name| name.contains(&needle));
+        let count = names.len();
+        let (names, _) = page(names, query, "")?;
+        let results: Vec<_> = names.iter().map(|name| serde_json::json!({"name": name, "description": ""})).collect();
+        let list = serde_json::json!({"query": term, "num_results": count, "results": results});
+        Ok(json(StatusCode::OK, document(&list)))
+    }
+
+    pub(super) fn catalog(&self, visitor: &Visitor, query: &[(String, String)]) -> Reply {
+        let (page, next) = page(self.visible(visitor)?, query, "/v2/_catalog")?;
         let list = RepositoryListBuilder::default().repositories(page).build().expect("every field is set");
         Ok(with_link(json(StatusCode::OK, document(&list)), next))
     }
 
-    pub(super) fn tags(&self, repository: &str, query: &[(String, String)]) -> Reply {
-        if !self.storage.exists(repository) {
+    pub(super) fn tag_list(&self, repository: &str, query: &[(String, String)]) -> Reply {
+        if self.storage.is_empty(repository) {
             return Err(Refusal::new(Code::NameUnknown, "no such repository"));
         }
         let (page, next) = page(self.storage.tags(repository)?, query, &format!("/v2/{repository}/tags/list"))?;

@@ -1,9 +1,15 @@
-//! Handles requests to read, push and delete manifests.
+//! Handles requests to read and push manifests.
 
-use super::reply::{Reply, accepted, created, full, set, status, text, value};
+use super::auth::Target;
+use super::changes::Origin;
+use super::delete::conflict;
+use super::quota::Quota;
+use super::reply::{Reply, created, full, set, status, text, value};
 use super::{DIGEST, Push, Registry, SUBJECT, TAG};
+use crate::cluster::Change;
 use crate::error::{Code, Refusal};
 use crate::route::{self, Name};
+use access::registry::EventKind;
 use bytes::Bytes;
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE, ETAG, IF_NONE_MATCH};
 use http::{HeaderMap, StatusCode};
@@ -30,8 +36,15 @@ impl Registry {
         })
     }
 
-    pub(super) fn manifest(&self, repository: &str, name: &Name, headers: &HeaderMap) -> Reply {
-        let descriptor = self.find(repository, name)?;
+    pub(super) async fn manifest(&self, repository: &str, name: &Name, headers: &HeaderMap) -> Reply {
+        let descriptor = match self.find(repository, name) {
+            Err(refusal) if refusal.status == StatusCode::NOT_FOUND => {
+                self.refresh(repository).await?;
+                self.find(repository, name)?
+            }
+            found => found?,
+        };
+        self.fetch(repository, &descriptor.digest).await?;
         let raw = image::source::read(&*self.storage.blobs, &descriptor.digest, MANIFEST_BYTES_MAX)?
             .ok_or_else(|| Refusal::new(Code::ManifestUnknown, "no such manifest in this repository"))?;
         let etag = format!("\"{}\"", descriptor.digest);
@@ -50,8 +63,8 @@ impl Registry {
 
     pub(super) async fn put_manifest<B>(
         &self,
-        repository: &str,
-        name: Name,
+        target: &Target<'_>,
+        name: &Name,
         headers: &HeaderMap,
         query: &[(String, String)],
         body: B,
@@ -60,11 +73,12 @@ impl Registry {
         B: Body<Data = Bytes> + Unpin,
         B::Error: std::fmt::Display,
     {
-        let raw = self.bounded(body, headers).await?;
+        let repository = target.repository;
+        let raw = self.bounded(body, headers, MANIFEST_BYTES_MAX).await?;
         // Take the hash algorithm from the digest in the path or in `?digest=`. Default to sha256.
         let (expected, mut tags) = match name {
-            Name::Digest(digest) => (Some(digest), Vec::new()),
-            Name::Tag(tag) => (value(query, "digest").map(route::digest).transpose()?, vec![tag]),
+            Name::Digest(digest) => (Some(*digest), Vec::new()),
+            Name::Tag(tag) => (value(query, "digest").map(route::digest).transpose()?, vec![tag.clone()]),
         };
         for (count, tag) in query.iter().filter(|(name, _)| name == "tag").enumerate() {
             if count == TAGS_A_PUSH_MAX {
@@ -83,7 +97,7 @@ impl Registry {
             return Err(Refusal::new(Code::DigestInvalid, message));
         }
         let subject = manifest.subject().map(|subject| subject.digest);
-        let descriptor = self.off(|| self.store_manifest(repository, &manifest, subject.as_ref(), &tags)).await?;
+        let descriptor = self.accept_manifest(target, &manifest, &tags).await?;
         let mut answer = created(&format!("/v2/{repository}/manifests/{}", descriptor.digest), &descriptor.digest);
         if let Some(subject) = subject {
             set(answer.headers_mut(), SUBJECT, &subject.to_string());
@@ -99,72 +113,104 @@ impl Registry {
         Ok(answer)
     }
 
-    /// Stores a pushed manifest and its tags, after checking that the repository has the blobs and
-    /// manifests it refers to.
-    pub(super) fn store_manifest(
+    /// Checks, stores, replicates and reports a pushed manifest.
+    async fn accept_manifest(
         &self,
-        repository: &str,
+        target: &Target<'_>,
         manifest: &Manifest,
-        subject: Option<&Digest>,
         tags: &[String],
     ) -> Result<Descriptor, Refusal> {
-        self.check_children(repository, manifest)?;
+        let repository = target.repository;
+        self.refresh(repository).await?;
+        self.check_children(target, manifest).await?;
+        if let Some(quota) = Quota::of(target) {
+            // This fetches the manifests that other nodes have added to the project.
+            self.usage(&quota.pusher.project).await?;
+        }
+        let descriptor = self.off(|| self.store_manifest(target, manifest, tags)).await?;
+        let change = Change::Manifest {
+            repository: repository.to_owned(),
+            descriptor: Box::new(descriptor.clone()),
+            subject: manifest.subject().map(|subject| subject.digest),
+            tags: tags.to_vec(),
+            pushed: kernel::time::now(),
+        };
+        self.commit(&change).await?;
+        let origin = Origin { user: &target.visitor.name(), repository, project: target.project.as_ref() };
+        self.emit(EventKind::Push, origin, tags.to_vec(), Some(descriptor.digest));
+        Ok(descriptor)
+    }
+
+    /// Stores a manifest and its tags, if it fits into the quota and moves no immutable tag.
+    fn store_manifest(&self, target: &Target<'_>, manifest: &Manifest, tags: &[String]) -> Result<Descriptor, Refusal> {
+        let repository = target.repository;
         let mut descriptor = manifest.descriptor();
         descriptor.platform = None;
         descriptor.artifact_type = manifest.artifact_type().map(str::to_owned);
         descriptor.annotations = manifest.annotations().clone();
-        let stays =
-            self.storage.put_tagged(repository, &descriptor, manifest.raw(), subject, tags, !self.fixed_tags)?;
-        match stays {
-            None => Ok(descriptor),
-            Some(tag) => {
-                let message = format!("tag {tag} points to another manifest, and tags in this registry are immutable");
-                Err(Refusal::new(Code::Denied, message).status(StatusCode::CONFLICT))
+        let parts: Vec<_> = manifest.children().chain([&descriptor]).map(|part| (part.digest, part.size)).collect();
+        let quota = Quota::of(target);
+        let _quota = quota.as_ref().map(|quota| self.admit_manifest(quota, &parts)).transpose()?;
+        let is_immutable = |tag: &&String| {
+            self.fixed_tags || target.project.as_ref().is_some_and(|own| own.settings.is_immutable(tag))
+        };
+        let immutable: Vec<&String> = tags.iter().filter(is_immutable).collect();
+        let _turn = self.storage.lock_repository(repository, immutable.is_empty())?;
+        for tag in immutable {
+            if self.storage.tag(repository, tag)?.is_some_and(|old| old.digest != descriptor.digest) {
+                return Err(conflict(format!("tag {tag} points to another manifest, and is immutable")));
             }
         }
+        // A deletion may have come between the check of the children and the lock.
+        for child in needed(target, manifest) {
+            if !self.storage.lists_blob(repository, &child.digest)
+                && self.storage.manifest(repository, &child.digest)?.is_none()
+            {
+                return Err(missing(&child.digest));
+            }
+        }
+        let subject = manifest.subject().map(|subject| &subject.digest);
+        self.storage.put_tagged(repository, &descriptor, manifest.raw(), subject, tags, true)?;
+        if let Some(quota) = quota {
+            self.ledger.finish(&quota.pusher, &parts.iter().map(|(digest, _)| *digest).collect::<Vec<_>>());
+        }
+        Ok(descriptor)
     }
 
     /// Checks that the repository has every blob and manifest that `manifest` refers to. The OCI
     /// `subject` field is exempt, because a signature may be pushed before the image it signs.
-    fn check_children(&self, repository: &str, manifest: &Manifest) -> Result<(), Refusal> {
-        for child in manifest.children() {
-            // Layers with external URLs do not have to be uploaded.
-            if media::is_foreign_layer(&child.media_type) || (!child.urls.is_empty() && manifest.image().is_some()) {
-                continue;
-            }
-            let there = if manifest.index().is_some() {
-                self.storage.manifest(repository, &child.digest)?.is_some()
-                    || self.storage.renew_blob(repository, &child.digest)?.is_some()
-            } else {
-                match self.storage.renew_blob(repository, &child.digest)? {
-                    Some(size) if size != child.size => {
-                        let message = format!("{} has {size} bytes, the manifest says {}", child.digest, child.size);
-                        return Err(Refusal::new(Code::ManifestInvalid, message));
-                    }
-                    found => found.is_some(),
-                }
+    async fn check_children(&self, target: &Target<'_>, manifest: &Manifest) -> Result<(), Refusal> {
+        for child in needed(target, manifest) {
+            let listed = match manifest.index() {
+                Some(_) => self.storage.manifest(target.repository, &child.digest)?,
+                None => None,
             };
-            if !there {
-                let message = format!("{} is not in this repository: push it first", child.digest);
-                return Err(Refusal::new(Code::ManifestBlobUnknown, message));
+            let size = match listed {
+                Some(listed) => listed.size,
+                None => self
+                    .blob_size(target.repository, &child.digest, true)
+                    .await?
+                    .ok_or_else(|| missing(&child.digest))?,
+            };
+            if size != child.size {
+                let message = format!("{} has {size} bytes, the manifest says {}", child.digest, child.size);
+                return Err(Refusal::new(Code::ManifestInvalid, message));
             }
         }
         Ok(())
     }
+}
 
-    pub(super) fn delete_manifest(&self, repository: &str, name: &Name) -> Reply {
-        let descriptor = self.find(repository, name)?;
-        match name {
-            Name::Tag(tag) => {
-                self.storage.delete_tag(repository, tag)?;
-            }
-            Name::Digest(digest) => {
-                let raw = image::source::read(&*self.storage.blobs, digest, MANIFEST_BYTES_MAX)?.unwrap_or_default();
-                let parsed = Manifest::parse_with(raw, Some(&descriptor.media_type), digest.algorithm()).ok();
-                let subject = parsed.as_ref().and_then(|manifest| manifest.subject()).map(|subject| subject.digest);
-                self.storage.delete_manifest(repository, digest, subject.as_ref())?;
-            }
-        }
-        accepted()
-    }
+/// Returns the children that the repository must have. Only an operator may leave out layers with
+/// external URLs: such a layer could name the digest of another project's blob, which a host that
+/// runs the image would take from its store.
+fn needed<'a>(target: &Target<'_>, manifest: &'a Manifest) -> Vec<&'a Descriptor> {
+    let is_external = |child: &Descriptor| {
+        media::is_foreign_layer(&child.media_type) || (!child.urls.is_empty() && manifest.image().is_some())
+    };
+    manifest.children().filter(|child| !(target.visitor.rights.is_operator() && is_external(child))).collect()
+}
+
+fn missing(digest: &Digest) -> Refusal {
+    Refusal::new(Code::ManifestBlobUnknown, format!("{digest} is not in this repository: push it first"))
 }

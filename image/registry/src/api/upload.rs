@@ -1,22 +1,25 @@
 //! Handles blob uploads and cross-repository mounts.
 
+use super::auth::Target;
 use super::body::Pace;
-use super::reply::{Answer, Reply, created, set, status, text, value};
+use super::quota::Quota;
+use super::reply::{Answer, Reply, blob_unknown, created, set, status, text, value};
 use super::{Registry, UPLOAD_ID};
+use crate::cluster::Change;
 use crate::error::{Code, Refusal};
 use crate::route;
 use crate::upload::{self, Upload};
 use bytes::Bytes;
 use http::header::{CONTENT_LENGTH, CONTENT_RANGE, LOCATION, RANGE};
-use http::{HeaderMap, StatusCode};
+use http::request::Parts;
+use http::{HeaderMap, Method, StatusCode};
 use hyper::body::Body;
 use oci::digest::Digest;
 
 impl Registry {
     pub(super) async fn start_upload<B>(
         &self,
-        repository: &str,
-        whose: &str,
+        target: &Target<'_>,
         headers: &HeaderMap,
         query: &[(String, String)],
         body: B,
@@ -25,99 +28,162 @@ impl Registry {
         B: Body<Data = Bytes> + Unpin,
         B::Error: std::fmt::Display,
     {
-        if let Some(digest) = value(query, "mount").and_then(|text| text.parse::<Digest>().ok()) {
-            let mount = || {
-                let there = match value(query, "from") {
-                    Some(from) => route::name(from).is_ok() && self.storage.blob(from, &digest)?.is_some(),
-                    // The client asked to mount a blob but named no source repository, so accept it
-                    // from any repository that has it. This leaks nothing, because every user may
-                    // read every repository.
-                    None => self.storage.any_holds(&digest)?,
-                };
-                Ok(there && self.storage.link_blob(repository, &digest)?)
-            };
-            if self.off(mount).await? {
-                return Ok(created(&format!("/v2/{repository}/blobs/{digest}"), &digest));
-            }
+        let repository = target.repository;
+        if let Some(digest) = value(query, "mount").and_then(|text| text.parse::<Digest>().ok())
+            && let Some(size) = self.mountable(target, value(query, "from"), &digest).await?
+        {
+            return self.add_blob(target, digest, size, || Ok(self.storage.link_blob(repository, &digest)?)).await;
         }
         let digest = value(query, "digest").map(route::digest).transpose()?;
-        let upload = self.off(|| self.uploads.start(&self.storage, repository, whose)).await?;
+        let upload = self.off(|| self.uploads.start(&self.storage, repository, &target.visitor.name())).await?;
         let mut upload = upload.lock_owned().await;
-        match digest {
-            Some(digest) => {
-                let outcome = self.receive(&mut upload, headers, body).await;
-                if outcome.is_err() {
-                    // Discard a failed single-request upload. The client cannot resume it, because
-                    // it never received the upload id.
-                    upload.cancel();
-                    self.uploads.forget(&upload.id);
-                }
-                outcome?;
-                self.complete(repository, &mut upload, &digest).await
+        let Some(digest) = digest else { return Ok(upload_answer(StatusCode::ACCEPTED, repository, &upload)) };
+        if let Err(refusal) = self.receive(target, &mut upload, headers, body).await {
+            // Discard a failed single-request upload. The client cannot resume it, because it never
+            // received the upload id.
+            self.end(&mut upload);
+            return Err(refusal);
+        }
+        self.complete(target, &mut upload, digest).await
+    }
+
+    /// Returns the size of a blob that the client may pull from `from`, or without it from any
+    /// repository. A refusal looks like a missing blob: the client is asked to upload it.
+    async fn mountable(
+        &self,
+        target: &Target<'_>,
+        from: Option<&str>,
+        digest: &Digest,
+    ) -> Result<Option<u64>, Refusal> {
+        let sources = match from {
+            Some(from) => route::name(from).into_iter().collect(),
+            None => {
+                let mut names = self.off(|| Ok(self.storage.repositories()?)).await?;
+                names.retain(|name| self.storage.lists_blob(name, digest));
+                names
             }
+        };
+        for source in &sources {
+            if self.may_pull(target.visitor, source)
+                && let Some(size) = self.blob_size(source, digest, true).await?
+                && self.fetch(source, digest).await.is_ok()
+            {
+                return Ok(Some(size));
+            }
+        }
+        Ok(None)
+    }
+
+    pub(super) async fn continue_upload<B>(
+        &self,
+        target: &Target<'_>,
+        id: &str,
+        parts: &Parts,
+        query: &[(String, String)],
+        body: B,
+    ) -> Reply
+    where
+        B: Body<Data = Bytes> + Unpin,
+        B::Error: std::fmt::Display,
+    {
+        let repository = target.repository;
+        let Ok(mut upload) = self.uploads.find(&self.storage, repository, id)?.try_lock_owned() else {
+            return Err(Refusal::new(Code::TooManyRequests, "another request is busy with this upload"));
+        };
+        let digest = match parts.method {
+            Method::PATCH => None,
+            Method::PUT => {
+                let missing = || Refusal::new(Code::DigestInvalid, "the last request of an upload needs ?digest=");
+                Some(route::digest(value(query, "digest").ok_or_else(missing)?)?)
+            }
+            Method::DELETE => {
+                self.end(&mut upload);
+                return Ok(status(StatusCode::NO_CONTENT));
+            }
+            _ => return Ok(upload_answer(StatusCode::NO_CONTENT, repository, &upload)),
+        };
+        check_order(repository, &upload, &parts.headers)?;
+        self.receive(target, &mut upload, &parts.headers, body).await?;
+        match digest {
+            Some(digest) => self.complete(target, &mut upload, digest).await,
             None => Ok(upload_answer(StatusCode::ACCEPTED, repository, &upload)),
         }
     }
 
-    pub(super) async fn patch_upload<B>(
-        &self,
-        repository: &str,
-        upload: &mut Upload,
-        headers: &HeaderMap,
-        body: B,
-    ) -> Reply
-    where
-        B: Body<Data = Bytes> + Unpin,
-        B::Error: std::fmt::Display,
-    {
-        check_order(repository, upload, headers)?;
-        self.receive(upload, headers, body).await?;
-        Ok(upload_answer(StatusCode::ACCEPTED, repository, upload))
-    }
-
-    pub(super) async fn finish_upload<B>(
-        &self,
-        repository: &str,
-        upload: &mut Upload,
-        headers: &HeaderMap,
-        query: &[(String, String)],
-        body: B,
-    ) -> Reply
-    where
-        B: Body<Data = Bytes> + Unpin,
-        B::Error: std::fmt::Display,
-    {
-        let digest = value(query, "digest")
-            .ok_or_else(|| Refusal::new(Code::DigestInvalid, "the last request of an upload needs ?digest="))?;
-        let digest = route::digest(digest)?;
-        check_order(repository, upload, headers)?;
-        self.receive(upload, headers, body).await?;
-        self.complete(repository, upload, &digest).await
-    }
-
-    pub(super) async fn complete(&self, repository: &str, upload: &mut Upload, digest: &Digest) -> Reply {
-        let outcome = self.off(|| upload.finish(&self.storage, repository, digest)).await;
+    /// Deletes an upload's data, if it still has any.
+    fn end(&self, upload: &mut Upload) {
+        upload.cancel();
         self.uploads.forget(&upload.id);
-        outcome?;
-        Ok(created(&format!("/v2/{repository}/blobs/{digest}"), digest))
+        self.ledger.end_upload(&upload.id);
+    }
+
+    async fn complete(&self, target: &Target<'_>, upload: &mut Upload, digest: Digest) -> Reply {
+        let size = upload.offset();
+        self.ledger.end_upload(&upload.id);
+        let store = || upload.finish(&self.storage, target.repository, &digest).map(|()| true);
+        let reply = self.add_blob(target, digest, size, store).await;
+        self.end(upload);
+        reply
+    }
+
+    /// Adds a blob to the repository within its quota. `store` returns `false` if it has vanished.
+    async fn add_blob(
+        &self,
+        target: &Target<'_>,
+        digest: Digest,
+        size: u64,
+        store: impl FnOnce() -> Result<bool, Refusal>,
+    ) -> Reply {
+        let repository = target.repository;
+        let add = || {
+            let Some(quota) = Quota::of(target) else { return store() };
+            self.admit_blob(&quota, digest, size)?;
+            let stored = store();
+            match stored {
+                // The push may have been taken back meanwhile, without this blob.
+                Ok(true) => self.ledger.reserve(&quota.pusher, digest, size)?,
+                _ => self.ledger.release(&quota.pusher, &digest),
+            }
+            stored
+        };
+        if !self.off(add).await? {
+            return Err(blob_unknown());
+        }
+        self.commit(&Change::Blob { repository: repository.to_owned(), digest, size }).await?;
+        Ok(created(&format!("/v2/{repository}/blobs/{digest}"), &digest))
     }
 
     /// Appends a body to an upload. If the connection breaks, the client can resume after the bytes
     /// already received.
-    pub(super) async fn receive<B>(&self, upload: &mut Upload, headers: &HeaderMap, mut body: B) -> Result<(), Refusal>
+    async fn receive<B>(
+        &self,
+        target: &Target<'_>,
+        upload: &mut Upload,
+        headers: &HeaderMap,
+        mut body: B,
+    ) -> Result<(), Refusal>
     where
         B: Body<Data = Bytes> + Unpin,
         B::Error: std::fmt::Display,
     {
         let before = upload.offset();
         let declared = text(headers, &CONTENT_RANGE).and_then(route::chunk_range).map(|(first, last)| last - first + 1);
+        let quota = Quota::of(target);
         let mut pace = Pace::default();
         while let Some(frame) = self.next_frame(&mut body, &mut pace).await? {
             let frame = frame
                 .map_err(|error| Refusal::new(Code::BlobUploadInvalid, format!("failed to read the body: {error}")))?;
             let Ok(bytes) = frame.into_data() else { continue };
-            if declared.is_some_and(|length| upload.offset() - before + bytes.len() as u64 > length) {
+            let length = upload.offset() + bytes.len() as u64;
+            if declared.is_some_and(|declared| length - before > declared) {
                 return Err(Refusal::new(Code::SizeInvalid, "the body is longer than its Content-Range"));
+            }
+            if let Some(Err(refusal)) = quota.as_ref().map(|quota| self.admit_bytes(quota, &upload.id, length)) {
+                self.end(upload);
+                // A client whose connection closes while it sends never reads the answer, and
+                // tries again. So discard the rest of the body first.
+                while matches!(self.next_frame(&mut body, &mut pace).await, Ok(Some(Ok(_)))) {}
+                return Err(refusal);
             }
             upload.append(&bytes)?;
         }
@@ -153,7 +219,7 @@ fn check_order(repository: &str, upload: &Upload, headers: &HeaderMap) -> Result
 }
 
 /// Builds a response with an upload's location, id and received range.
-pub(super) fn upload_answer(code: StatusCode, repository: &str, upload: &Upload) -> Answer {
+fn upload_answer(code: StatusCode, repository: &str, upload: &Upload) -> Answer {
     let mut answer = status(code);
     set(answer.headers_mut(), LOCATION, &upload::location(repository, &upload.id));
     set(answer.headers_mut(), RANGE, &upload::range(upload.offset()));

@@ -66,6 +66,13 @@ await withBrowser(async (browser) => {
     await tab.sees("shoal volume create", ".empty");
   });
 
+  await tab.step("the registry and projects", async () => {
+    await tab.visit("/registry", "Registry");
+    await tab.sees("shoal image serve", ".empty");
+    await tab.visit("/projects", "Projects");
+    await tab.sees("shoal project create", ".empty");
+  });
+
   await tab.step("images", async () => {
     await tab.visit("/images", "Images");
     assert.equal(await tab.act("Delete"), `shoal rmi ${env.IMAGE}`);

@@ -223,6 +223,11 @@ await withBrowser(async (browser) => {
     await tab.sees("127.0.0.1:1/b", "table");
     await tab.audit();
     await accepted(await tab.act("Remove"), "shoal image mirror rm base");
+    await tab.sees("A mirror keeps a copy", ".empty");
+    const whole = { Name: "all", Source: "127.0.0.1:1/a/*", Destination: "127.0.0.1:1/b/*", Bandwidth: "2" };
+    await shell(`${await tab.act("Add mirror", whole)} --help`);
+    assert.equal((await get("/v1/mirrors"))[0].policy.bandwidth, 2 << 20);
+    await tab.act("Remove");
   });
 
   await tab.step("nodes and the map", async () => {

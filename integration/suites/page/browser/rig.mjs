@@ -5,6 +5,7 @@ import assert from "node:assert/strict";
 import { execFile } from "node:child_process";
 import { readFileSync } from "node:fs";
 import { createRequire } from "node:module";
+import { setTimeout } from "node:timers/promises";
 import { promisify } from "node:util";
 
 export const { env } = process;
@@ -26,6 +27,15 @@ export async function shell(command, ...args) {
   return stdout.trim();
 }
 
+/** Repeats `check` until it returns a true value, and returns that. An error counts as false. */
+export async function eventually(what, check) {
+  for (const deadline = Date.now() + PATIENCE; ; await setTimeout(200)) {
+    const { value, cause } = await check().then((value) => ({ value }), (cause) => ({ cause }));
+    if (value) return value;
+    if (Date.now() > deadline) throw new Error(`timed out waiting until ${what}`, { cause });
+  }
+}
+
 /** Runs `scenario` with a browser, and closes the browser afterwards. */
 export async function withBrowser(scenario) {
   const browser = await chromium.launch({
@@ -45,6 +55,8 @@ export class Tab {
   faults = [];
   /** While this is true, the browser's own messages about lost connections are expected. */
   reconnecting = false;
+  /** Further hosts to which the tab may go, such as an OIDC provider. */
+  otherHosts = [];
 
   /** Opens `address`. The default is a new address of `shoal ui`. */
   static async open(browser, address) {
@@ -55,7 +67,7 @@ export class Tab {
     const page = (tab.page = await context.newPage());
     const { host } = new URL(address);
     const checkOrigin = (url) =>
-      new URL(url.replace(/^blob:/, "")).host === host || tab.faults.push(`foreign request: ${url}`);
+      [host, ...tab.otherHosts].includes(new URL(url.replace(/^blob:/, "")).host) || tab.faults.push(`foreign request: ${url}`);
     page.on("request", (request) => checkOrigin(request.url()));
     page.on("websocket", (socket) => checkOrigin(socket.url()));
     page.on(

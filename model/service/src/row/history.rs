@@ -166,6 +166,18 @@ impl ServiceRow {
         std::iter::once(&self.spec).chain(self.previous.as_deref()).chain(past)
     }
 
+    /// Replaces each spec whose revision is not `is_given` with a [`ServiceSpec::withheld`] one.
+    pub fn withhold(&mut self, is_given: impl Fn(&str) -> bool) {
+        let past = Arc::make_mut(&mut self.history.past).iter_mut().map(|revision| &mut revision.spec);
+        for spec in std::iter::once(&mut self.spec).chain(self.previous.as_deref_mut()).chain(past) {
+            if !is_given(&spec.revision()) {
+                *spec = spec.withheld();
+            }
+        }
+        self.extra.clear();
+        self.set_version();
+    }
+
     /// Lists the revisions, oldest first. The last is the current one, which has `outcome`.
     #[must_use]
     pub fn revisions(&self, outcome: RevisionOutcome) -> Vec<RevisionSummary> {

@@ -19,7 +19,7 @@ pub enum Field {
     Name,
     /// `node.site`
     Site,
-    /// `node.role`. Every node is both manager and worker, so a role constraint always holds.
+    /// `node.role`. A member is both manager and worker, so a role constraint always holds for it.
     Role,
     /// `node.platform.os`
     Os,
@@ -139,7 +139,7 @@ impl FromStr for Constraint {
         }
         if field == Field::Role && !(matches!(operator, "==" | "!=") && matches!(value.as_str(), "manager" | "worker"))
         {
-            return Err(fail("node.role is compared with manager or worker, by == or !=; every node is both"));
+            return Err(fail("node.role is compared with manager or worker, by == or !=; a member is both"));
         }
         let arch = oci_architecture(&value).filter(|_| field == Field::Arch && matches!(operator, "==" | "!="));
         let is_respelled = is_respelled || arch.is_some();

@@ -80,6 +80,10 @@ pub enum Feature {
     VolumeStandby,
     /// Backups of volumes.
     Backups,
+    /// Mirror policies of version 2. No spec requires this feature.
+    RegistryMirrors,
+    /// Services that are confined to a project.
+    Confinement,
 }
 
 impl Feature {
@@ -96,6 +100,7 @@ impl Feature {
             Self::Autoscale => spec.autoscale.is_some(),
             Self::AutoscaleQuery => spec.autoscale.as_ref().is_some_and(|autoscale| autoscale.query.is_some()),
             Self::ConsulGrant => container.annotations.contains_key(container::consul::ANNOTATION),
+            Self::Confinement => spec.project().is_some(),
             Self::Backups => spec.backup.is_some(),
             Self::VolumeStandby => spec.standby.is_some(),
             Self::Aliases => !spec.aliases.is_empty(),
@@ -108,7 +113,7 @@ impl Feature {
             Self::KeepSlashes => spec.routes.iter().any(|route| route.upstream.keep_slashes),
             Self::Promotion => !spec.rollout.is_rolling(),
             Self::Networks => !spec.template.overlays.is_empty(),
-            Self::Standby | Self::Alerts | Self::Quotas => false,
+            Self::RegistryMirrors | Self::Standby | Self::Alerts | Self::Quotas => false,
             Self::PartitionClasses => !spec.partition.is_default(),
             Self::Priority => !spec.priority.is_default(),
             Self::GenericResources => !spec.template.generic_resources.is_empty(),

@@ -7,7 +7,7 @@ endpoints! {
     list alert_endpoints;
 
     /// List the pending and firing alerts
-    AlertList: Reader GET "/v1/alerts" => Vec<AlertView>;
+    AlertList: Viewer[*] GET "/v1/alerts" => Vec<AlertView>;
 
     /// List the rule files with their rules
     RuleFileList: Reader GET "/v1/alert-rules" => Vec<RuleFileView>;

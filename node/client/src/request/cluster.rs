@@ -17,19 +17,19 @@ endpoints! {
     list cluster_endpoints;
 
     /// Get the status of this node and the mesh
-    Status: Reader GET "/v1/status" => StatusView where needs_member: false;
+    Status: Viewer[*] GET "/v1/status" => StatusView where needs_member: false;
 
     /// Check that this node is healthy
-    Health: Reader GET "/v1/health" => HealthView where needs_member: false;
+    Health: SignedIn GET "/v1/health" => HealthView where needs_member: false;
 
     /// Get the metrics of the mesh and the proxy for Prometheus
     Metrics: Reader GET "/v1/metrics" => Text where needs_member: false;
 
     /// List the root causes of all problems in the mesh
-    Conditions: Reader GET "/v1/conditions" => Vec<Condition>;
+    Conditions: Viewer[*] GET "/v1/conditions" => Vec<Condition>;
 
     /// List members with liveness and latency
-    Members: Reader GET "/v1/members" => Vec<MemberView> where needs_member: false;
+    Members: Viewer[*] GET "/v1/members" => Vec<MemberView> where needs_member: false;
 
     /// List sites with latency and free resources
     Sites: Reader GET "/v1/sites" => Vec<SiteView> where needs_member: false;
@@ -105,10 +105,10 @@ endpoints! {
         body_bytes_max: LARGE_BODY_BYTES_MAX;
 
     /// List nodes with labels, resources and availability
-    NodeList: Reader GET "/v1/nodes" => Vec<NodeView>;
+    NodeList: Viewer[*] GET "/v1/nodes" => Vec<NodeView>;
 
     /// Get a node by id, id prefix or name
-    NodeGet(node): Reader GET "/v1/nodes/{node}" => NodeView;
+    NodeGet(node): Viewer[*] GET "/v1/nodes/{node}" => NodeView;
 
     /// Change availability and labels of a node
     NodePatch(node): Operator PATCH "/v1/nodes/{node}" (crate::view::NodePatch) => Done, {

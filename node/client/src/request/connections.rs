@@ -23,7 +23,7 @@ endpoints! {
     /// With `watch=1`, sends server-sent events: `row` for each existing row, `synced`, then `row`
     /// and `gone` for changes. `Last-Event-ID` resumes the stream. After `reset`, discard all rows
     /// that are not sent again before `synced`.
-    Rows(table): Reader GET "/v1/rows/{table}" => Vec<RowView>, {
+    Rows(table): Viewer[*] GET "/v1/rows/{table}" => Vec<RowView>, {
         /// Only keys with this prefix
         prefix: Option<String>,
         /// Keep the connection open and stream changes
@@ -35,7 +35,7 @@ endpoints! {
     /// With `watch=1`, sends server-sent events: `row` for each existing row, `synced`, then `row`
     /// and `gone` for changes. `Last-Event-ID` resumes the stream. After `reset`, discard all rows
     /// that are not sent again before `synced`.
-    KvList: Reader GET "/v1/kv" => Vec<KvView>, {
+    KvList: Viewer[*] GET "/v1/kv" => Vec<KvView>, {
         /// Only keys with this prefix
         prefix: Option<String>,
         /// Keep the connection open and stream changes
@@ -50,7 +50,7 @@ endpoints! {
         for_page: false;
 
     /// Search or follow the logs of all nodes
-    ObserveLogs: Reader GET "/v1/observe/logs" => LogsView, {
+    ObserveLogs: Viewer[?] GET "/v1/observe/logs" => LogsView, {
         /// The query, as for `shoal grep`; `-shoal-check` hides shoal's own checks and scrapes
         q: Option<String>,
         /// The rule for upper and lower case; the default is `smart`
@@ -93,7 +93,7 @@ endpoints! {
     /// first sends kind 0, as JSON: instance, args, env, workdir, user, tty, interactive,
     /// privileged, size. Then kind 1 is stdin (empty at end of input), 2 the terminal's rows and
     /// columns, 3 stdout, 4 stderr, 5 the exit code, 6 the error if the process failed to start.
-    Exec(id): Operator POST "/v1/instances/{id}/exec" => Stream where
+    Exec(id): Developer[?] POST "/v1/instances/{id}/exec" => Stream where
         protocol: Some(scheduler::exec::UPGRADE),
         for_page: false;
 
@@ -121,29 +121,29 @@ endpoints! {
     ///
     /// Server-sent events, each named by its kind. `Last-Event-ID` resumes the stream; `reset`
     /// means that events were lost.
-    Events: Reader GET "/v1/events" => Stream, {
+    Events: Viewer[?] GET "/v1/events" => Stream, {
         /// Begin with the stored events
         past: bool,
     } where needs_member: false, events: Some(journal_events);
 
     /// Get the caller's role and the node that answers
-    Session: Reader GET "/v1/session" => SessionView where needs_member: false;
+    Session: SignedIn GET "/v1/session" => SessionView where needs_member: false;
 
     /// Log a browser in with a one-time key or an API token
-    Login: Reader POST "/v1/session" (crate::view::Login) => SessionView where
+    Login: Anyone POST "/v1/session" (crate::view::Login) => SessionView where
         creates: true,
         needs_member: false,
         example: r#"{"token": "the API token"}"#;
 
     /// Log a browser out
-    Logout: Reader DELETE "/v1/session" => Done where needs_member: false;
+    Logout: SignedIn DELETE "/v1/session" => Done where needs_member: false;
 
     /// Open a terminal in a container, as a WebSocket
     ///
     /// Switches to a WebSocket. Binary messages carry input and output. The client may send the
     /// text `{"type":"resize","rows":R,"columns":C}`. The last message is the text
     /// `{"type":"exit","code":N}` or `{"type":"error","message":TEXT}`.
-    Terminal(id): Operator GET "/v1/containers/{id}/terminal" => Stream, {
+    Terminal(id): Developer[?] GET "/v1/containers/{id}/terminal" => Stream, {
         /// Restrict to this node: name, id or id prefix
         node: Option<String>,
         /// The height of the terminal (default: 24)
@@ -160,7 +160,7 @@ endpoints! {
     StandbyCreate(node): Reader POST "/v1/standbys/{node}" => Standby where for_page: false, needs_member: false;
 
     /// Get this OpenAPI document
-    OpenApi: Reader GET "/v1/openapi.json" => Map<String, Value> where needs_member: false;
+    OpenApi: SignedIn GET "/v1/openapi.json" => Map<String, Value> where needs_member: false;
 }
 
 fn table_events<Row: JsonSchema>(generator: &mut SchemaGenerator) -> Value {
@@ -172,5 +172,5 @@ fn log_events(generator: &mut SchemaGenerator) -> Value {
 }
 
 fn journal_events(_: &mut SchemaGenerator) -> Value {
-    public_fields(&["time_ms", "kind", "subject", "message"])
+    public_fields(&["time_ms", "kind", "subject", "message", "type"])
 }

@@ -17,7 +17,7 @@ endpoints! {
     ClusterMetrics: Reader GET "/metrics/cluster" => Text where needs_member: false;
 
     /// Query the stored metrics of all nodes
-    ObserveMetrics: Reader GET "/v1/observe/metrics" => MetricsView, {
+    ObserveMetrics: Viewer[?] GET "/v1/observe/metrics" => MetricsView, {
         /// A selector as in PromQL, such as `node_load1{node="n1"}`
         r#match: String,
         /// The start: a duration before now (`15m`), seconds since 1970, or RFC 3339
@@ -40,7 +40,7 @@ endpoints! {
     ///
     /// With `since` or `step`, it is evaluated at each step of a range. `/prometheus/api/v1` offers
     /// the same in the format of Prometheus.
-    ObserveQuery: Reader GET "/v1/observe/query" => crate::view::QueryView, {
+    ObserveQuery: Viewer[?] GET "/v1/observe/query" => crate::view::QueryView, {
         /// The expression
         query: String,
         /// The start: a duration before now (`15m`), seconds since 1970, or RFC 3339
@@ -52,13 +52,13 @@ endpoints! {
     } where needs_member: false;
 
     /// List nodes and tasks, now or in the past
-    ObserveTasks: Reader GET "/v1/observe/tasks" => TasksView, {
+    ObserveTasks: Viewer[*] GET "/v1/observe/tasks" => TasksView, {
         /// The time: a duration before now (`15m`), seconds since 1970, or RFC 3339
         at: Option<String>,
     };
 
     /// List the containers of all nodes
-    ContainerList: Reader GET "/v1/containers" => ContainersView, {
+    ContainerList: Viewer[?] GET "/v1/containers" => ContainersView, {
         /// Restrict to this node: name, id or id prefix
         node: Option<String>,
         /// Only instances of this service
@@ -68,25 +68,25 @@ endpoints! {
     } where needs_member: false;
 
     /// Get a container with its processes
-    ContainerGet(id): Reader GET "/v1/containers/{id}" => ContainerDetails, {
+    ContainerGet(id): Viewer[?] GET "/v1/containers/{id}" => ContainerDetails, {
         /// Restrict to this node: name, id or id prefix
         node: Option<String>,
     } where needs_member: false;
 
     /// Start a container
-    ContainerStart(id): Operator POST "/v1/containers/{id}/start" => ContainerChange, {
+    ContainerStart(id): Developer[?] POST "/v1/containers/{id}/start" => ContainerChange, {
         /// Restrict to this node: name, id or id prefix
         node: Option<String>,
     };
 
     /// Stop a container
-    ContainerStop(id): Operator POST "/v1/containers/{id}/stop" => ContainerChange, {
+    ContainerStop(id): Developer[?] POST "/v1/containers/{id}/stop" => ContainerChange, {
         /// Restrict to this node: name, id or id prefix
         node: Option<String>,
     };
 
     /// Restart a container
-    ContainerRestart(id): Operator POST "/v1/containers/{id}/restart" => ContainerChange, {
+    ContainerRestart(id): Developer[?] POST "/v1/containers/{id}/restart" => ContainerChange, {
         /// Restrict to this node: name, id or id prefix
         node: Option<String>,
     };

@@ -9,7 +9,7 @@ endpoints! {
     list lock_endpoints;
 
     /// List the locks that are held, with the leases of services
-    LockList: Reader GET "/v1/locks" => Vec<LockView>, {
+    LockList: Viewer[*] GET "/v1/locks" => Vec<LockView>, {
         /// Answer without a majority, from a copy that may be old
         stale: bool,
     };
@@ -18,23 +18,23 @@ endpoints! {
     ///
     /// Renew the lock before you rely on it, and count its TTL from when you sent the renewal.
     /// Repeating the request with one `id` is safe.
-    LockAcquire(name): Operator POST "/v1/locks/{*name}" (LockClaim) => LockAttempt, {
+    LockAcquire(name): Developer[name] POST "/v1/locks/{*name}" (LockClaim) => LockAttempt, {
         /// Wait this long for a lock that is held, at most 30,000
         wait_ms: Option<u64>,
     } where example: r#"{"holder": "backup", "id": "8f14e45f-ceea-467f-a0e6-1c2d3b4a5f60", "ttl_ms": 15000}"#;
 
     /// Renew a lock; fails with 409 if it is lost
-    LockRenew(name): Operator POST "/v1/lock-renewals/{*name}" (LockHolder) => Done where
+    LockRenew(name): Developer[name] POST "/v1/lock-renewals/{*name}" (LockHolder) => Done where
         example: r#"{"id": "8f14e45f-ceea-467f-a0e6-1c2d3b4a5f60"}"#;
 
     /// Release a lock; fails with 409 if it is lost
-    LockRelease(name): Operator POST "/v1/lock-releases/{*name}" (LockHolder) => Done where
+    LockRelease(name): Developer[name] POST "/v1/lock-releases/{*name}" (LockHolder) => Done where
         example: r#"{"id": "8f14e45f-ceea-467f-a0e6-1c2d3b4a5f60"}"#;
 
     /// Take a lock away from its holder
     ///
     /// The holder cannot renew the lock, which is free when it is released or its TTL is over.
-    LockBreak(name): Operator DELETE "/v1/locks/{*name}" => LockView, {
+    LockBreak(name): Developer[name] DELETE "/v1/locks/{*name}" => LockView, {
         /// Fail with 409 unless the lock has this fencing token
         token: Option<u64>,
         /// Free the lock at once, although its holder may still be running
@@ -55,7 +55,7 @@ endpoints! {
     };
 
     /// List consistent keys
-    ConsistentList: Reader GET "/v1/consistent-kv" => Vec<ConsistentKeyView>, {
+    ConsistentList: Viewer[*] GET "/v1/consistent-kv" => Vec<ConsistentKeyView>, {
         /// Only keys with this prefix
         prefix: Option<String>,
         /// Answer without a majority, from a copy that may be old
@@ -63,19 +63,19 @@ endpoints! {
     };
 
     /// Get the value of a consistent key, as bytes
-    ConsistentGet(key): Reader GET "/v1/consistent-kv/{*key}" => Binary, {
+    ConsistentGet(key): Viewer[key] GET "/v1/consistent-kv/{*key}" => Binary, {
         /// Answer without a majority, from a copy that may be old
         stale: bool,
     };
 
     /// Write the body as the value of a consistent key
-    ConsistentPut(key): Operator PUT "/v1/consistent-kv/{*key}" (Binary) => Done, {
+    ConsistentPut(key): Developer[key] PUT "/v1/consistent-kv/{*key}" (Binary) => Done, {
         /// Fail with 409 unless the key has this `version`; 0 requires a new key
         over: Option<u64>,
     } where needs_body: false;
 
     /// Delete a consistent key
-    ConsistentDelete(key): Operator DELETE "/v1/consistent-kv/{*key}" => Done, {
+    ConsistentDelete(key): Developer[key] DELETE "/v1/consistent-kv/{*key}" => Done, {
         /// Fail with 409 unless the key has this `version`
         over: Option<u64>,
     };

@@ -9,15 +9,15 @@ endpoints! {
     list network_endpoints;
 
     /// List the overlay networks with their members
-    NetworkList: Reader GET "/v1/networks" => Vec<NetworkView>;
+    NetworkList: Viewer[*] GET "/v1/networks" => Vec<NetworkView>;
 
     /// Create an overlay network
-    NetworkCreate: Operator POST "/v1/networks" (Overlay) => NetworkView where
+    NetworkCreate: Developer[body] POST "/v1/networks" (Overlay) => NetworkView where
         creates: true,
         example: r#"{"attachable": true, "name": "backend"}"#;
 
     /// Remove an overlay network that nothing uses
-    NetworkRemove(name): Operator DELETE "/v1/networks/{name}" => Done;
+    NetworkRemove(name): Developer[name] DELETE "/v1/networks/{name}" => Done;
 
     /// Try the path from one service or container to another
     NetworkCheck: Reader GET "/v1/network-check" => PathCheck, {

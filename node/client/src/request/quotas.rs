@@ -8,15 +8,15 @@ endpoints! {
     list quota_endpoints;
 
     /// List the quotas of stacks with their usage
-    QuotaList: Reader GET "/v1/quotas" => Vec<QuotaView>;
+    QuotaList: Viewer[*] GET "/v1/quotas" => Vec<QuotaView>;
 
     /// Set the quota of a stack
     ///
     /// The stack need not exist. If it already exceeds the quota, it keeps running but cannot grow.
-    QuotaSet(stack): Operator PUT "/v1/quotas/{stack}" (Quota) => QuotaView where
+    QuotaSet(stack): Administrator[stack] PUT "/v1/quotas/{stack}" (Quota) => QuotaView where
         needs_member: true,
         example: r#"{"cpu_nanos": 4000000000, "memory_bytes": 8589934592, "replicas": 20}"#;
 
     /// Remove the quota of a stack
-    QuotaRemove(stack): Operator DELETE "/v1/quotas/{stack}" => Done where needs_member: true;
+    QuotaRemove(stack): Administrator[stack] DELETE "/v1/quotas/{stack}" => Done where needs_member: true;
 }

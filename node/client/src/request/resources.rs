@@ -7,13 +7,13 @@ endpoints! {
     list volume_endpoints;
 
     /// List the volumes of all nodes or of one
-    VolumeList: Reader GET "/v1/volumes" => VolumesView, {
+    VolumeList: Viewer[*] GET "/v1/volumes" => VolumesView, {
         /// Restrict to this node: name, id or id prefix
         node: Option<String>,
     };
 
     /// Remove an unused volume from a node
-    VolumeRemove(node, volume): Operator DELETE "/v1/volumes/{node}/{volume}" => Done;
+    VolumeRemove(node, volume): Developer[volume] DELETE "/v1/volumes/{node}/{volume}" => Done;
 }
 
 endpoints! {

@@ -24,19 +24,19 @@ endpoints! {
     CertificateRetry(name): Operator POST "/v1/certificates/{name}/retry" => Done;
 
     /// Get the roots of the internal authority
-    AuthorityGet: Reader GET "/v1/certificate-authority" => AuthorityView;
+    AuthorityGet: Viewer[*] GET "/v1/certificate-authority" => AuthorityView;
 
     /// Create the internal authority unless it exists
     AuthorityCreate: Operator POST "/v1/certificate-authority" => AuthorityView;
 
     /// List the HTTP routes of this node
-    HttpRouteList: Reader GET "/v1/http-routes" => RouteList;
+    HttpRouteList: Viewer[*] GET "/v1/http-routes" => RouteList;
 
     /// Get an HTTP route with its backends
-    HttpRouteGet(name): Reader GET "/v1/http-routes/{name}" => RouteDetails;
+    HttpRouteGet(name): Viewer[?] GET "/v1/http-routes/{name}" => RouteDetails;
 
     /// Create or replace an HTTP route
-    HttpRoutePut(name): Operator PUT "/v1/http-routes/{name}" (Route) => RouteChange, {
+    HttpRoutePut(name): Developer[name, body.name] PUT "/v1/http-routes/{name}" (Route) => RouteChange, {
         /// Fail with 409 if the route exists
         create: bool,
         /// Return the result without changing anything
@@ -46,14 +46,14 @@ endpoints! {
             "targets": [{"endpoint": {"port": 8080, "service": "shop_web"}, "weight": 1}]}"#;
 
     /// Remove an HTTP route
-    HttpRouteRemove(name): Operator DELETE "/v1/http-routes/{name}" => Done;
+    HttpRouteRemove(name): Developer[name] DELETE "/v1/http-routes/{name}" => Done;
 
     /// Tell which route would take a request, and why
     ProxyExplain: Reader POST "/v1/proxy/explain" (Question) => Explanation where
         example: r#"{"client": "192.0.2.1", "method": "GET", "url": "https://shop.example.com/cart"}"#;
 
     /// Get the statistics of the proxies of all nodes or of one
-    ProxyStats: Reader GET "/v1/proxy/stats" => Vec<NodeStats>, {
+    ProxyStats: Viewer[*] GET "/v1/proxy/stats" => Vec<NodeStats>, {
         /// Restrict to this node: name, id or id prefix
         node: Option<String>,
     };
@@ -70,7 +70,7 @@ endpoints! {
     };
 
     /// Get the settings of the proxies
-    ProxySettingsGet: Reader GET "/v1/proxy/settings" => ProxySettings;
+    ProxySettingsGet: Viewer[*] GET "/v1/proxy/settings" => ProxySettings;
 
     /// Replace the settings of the proxies
     ProxySettingsPut: Operator PUT "/v1/proxy/settings" (ProxySettings) => Done where

@@ -15,10 +15,10 @@ endpoints! {
     list service_endpoints;
 
     /// List services with their status
-    ServiceList: Reader GET "/v1/services" => Vec<ServiceView>;
+    ServiceList: Viewer[*] GET "/v1/services" => Vec<ServiceView>;
 
     /// Create a service
-    ServiceCreate: Operator POST "/v1/services" (ServiceSpec) => ServiceView, {
+    ServiceCreate: Developer[body] POST "/v1/services" (ServiceSpec) => ServiceView, {
         /// Return the result without changing anything
         dry_run: bool,
         /// Pin the image's tag to its current digest (default: true)
@@ -30,10 +30,10 @@ endpoints! {
             "template": {"image": "docker.io/library/nginx:1.27"}}"#;
 
     /// Get a service
-    ServiceGet(name): Reader GET "/v1/services/{name}" => ServiceView;
+    ServiceGet(name): Viewer[name] GET "/v1/services/{name}" => ServiceView;
 
     /// Update a service
-    ServiceUpdate(name): Operator PUT "/v1/services/{name}" (ServiceSpec) => ServiceView, {
+    ServiceUpdate(name): Developer[name, body] PUT "/v1/services/{name}" (ServiceSpec) => ServiceView, {
         /// Fail with 409 unless the service, secret or config has this generation
         generation: Option<u64>,
         /// Return the result without changing anything
@@ -46,10 +46,10 @@ endpoints! {
             "template": {"image": "docker.io/library/nginx:1.27"}}"#;
 
     /// Remove a service and its instances
-    ServiceRemove(name): Operator DELETE "/v1/services/{name}" => Done;
+    ServiceRemove(name): Developer[name] DELETE "/v1/services/{name}" => Done;
 
     /// Roll a service back to its last healthy revision
-    ServiceRollback(name): Operator POST "/v1/services/{name}/rollback" => ServiceView, {
+    ServiceRollback(name): Developer[name] POST "/v1/services/{name}/rollback" => ServiceView, {
         /// The revision to restore instead of the last healthy one
         revision: Option<u64>,
         /// Return the result without changing anything
@@ -57,22 +57,22 @@ endpoints! {
     };
 
     /// Promote the canary or blue-green update that a service awaits
-    ServicePromote(name): Operator POST "/v1/services/{name}/promote" => ServiceView, {
+    ServicePromote(name): Developer[name] POST "/v1/services/{name}/promote" => ServiceView, {
         /// Return the result without changing anything
         dry_run: bool,
     };
 
     /// List the revisions of a service
-    ServiceHistory(name): Reader GET "/v1/services/{name}/history" => Vec<RevisionSummary>;
+    ServiceHistory(name): Viewer[name] GET "/v1/services/{name}/history" => Vec<RevisionSummary>;
 
     /// Abandon a service's lost volumes, and start with new ones
-    ServiceNewVolumes(name): Operator POST "/v1/services/{name}/new-volumes" => ServiceView, {
+    ServiceNewVolumes(name): Developer[name] POST "/v1/services/{name}/new-volumes" => ServiceView, {
         /// Return the result without changing anything
         dry_run: bool,
     };
 
     /// Get the logs of a service's instances
-    ServiceLogs(name): Reader GET "/v1/services/{name}/logs" => Vec<LogView>, {
+    ServiceLogs(name): Viewer[name] GET "/v1/services/{name}/logs" => Vec<LogView>, {
         /// Number of lines from the end of each instance's or node's log
         tail: Option<usize>,
         /// Only lines written after this time, in nanoseconds since 1970
@@ -85,37 +85,37 @@ endpoints! {
     };
 
     /// List the changes of a service in the last 24 hours
-    ServiceDeployments(name): Reader GET "/v1/services/{name}/deployments" => Vec<Deployment>;
+    ServiceDeployments(name): Viewer[name] GET "/v1/services/{name}/deployments" => Vec<Deployment>;
 
     /// Start a one-off task with the template of a service
     ///
     /// The task is a job of its own. The node removes it 15 seconds after the last `TaskKeep`.
-    TaskStart(name): Operator POST "/v1/services/{name}/tasks" (TaskCreate) => ServiceView where
+    TaskStart(name): Developer[name] POST "/v1/services/{name}/tasks" (TaskCreate) => ServiceView where
         creates: true,
         example: r#"{"args": ["migrate"]}"#;
 
     /// Keep a one-off task, and list its instances
     ///
     /// The request must go to the node that started the task. `name` is that of the task's job.
-    TaskKeep(name): Operator POST "/v1/services/{name}/keep" => Vec<InstanceView>;
+    TaskKeep(name): Developer[name] POST "/v1/services/{name}/keep" => Vec<InstanceView>;
 
     /// List scheduled jobs, each with its open runs and its latest ended one
     ///
     /// A scheduled job is a service with a `schedule`. The endpoints of services create, change and
     /// remove it.
-    JobList: Reader GET "/v1/jobs" => Vec<JobView>;
+    JobList: Viewer[*] GET "/v1/jobs" => Vec<JobView>;
 
     /// Get a scheduled job with its runs
-    JobGet(name): Reader GET "/v1/jobs/{name}" => JobView;
+    JobGet(name): Viewer[name] GET "/v1/jobs/{name}" => JobView;
 
     /// Run a scheduled job now
-    JobRun(name): Operator POST "/v1/jobs/{name}/runs" => RunView where creates: true;
+    JobRun(name): Developer[name] POST "/v1/jobs/{name}/runs" => RunView where creates: true;
 
     /// Stop planning runs of a scheduled job
-    JobPause(name): Operator POST "/v1/jobs/{name}/pause" => Done;
+    JobPause(name): Developer[name] POST "/v1/jobs/{name}/pause" => Done;
 
     /// Plan the runs of a paused job again, from now on
-    JobResume(name): Operator POST "/v1/jobs/{name}/resume" => Done;
+    JobResume(name): Developer[name] POST "/v1/jobs/{name}/resume" => Done;
 
     /// Resolve an image tag to its digest
     ImagePin: Operator GET "/v1/images/pin" => PinView, {
@@ -124,7 +124,7 @@ endpoints! {
     };
 
     /// List instances
-    Instances: Reader GET "/v1/instances" => Vec<InstanceView>, {
+    Instances: Viewer[*] GET "/v1/instances" => Vec<InstanceView>, {
         /// Only instances of this service
         service: Option<String>,
         /// Restrict to this node: name, id or id prefix
@@ -132,19 +132,19 @@ endpoints! {
     };
 
     /// List secrets, without their values
-    SecretList: Reader GET "/v1/secrets" => Vec<FileView>;
+    SecretList: Viewer[*] GET "/v1/secrets" => Vec<FileView>;
 
     /// Create a secret
-    SecretCreate: Operator POST "/v1/secrets" (FileCreate) => FileChange, {
+    SecretCreate: Developer[body] POST "/v1/secrets" (FileCreate) => FileChange, {
         /// Return the result without changing anything
         dry_run: bool,
     } where creates: true, example: r#"{"data": "aGVsbG8=", "labels": {"team": "web"}, "name": "greeting"}"#;
 
     /// Get a secret, without its value
-    SecretGet(name): Reader GET "/v1/secrets/{name}" => FileView;
+    SecretGet(name): Viewer[name] GET "/v1/secrets/{name}" => FileView;
 
     /// Change a secret and update the services that use it
-    SecretUpdate(name): Operator PATCH "/v1/secrets/{name}" (FileUpdate) => FileChange, {
+    SecretUpdate(name): Developer[name, body] PATCH "/v1/secrets/{name}" (FileUpdate) => FileChange, {
         /// Fail with 409 unless the service, secret or config has this generation
         generation: Option<u64>,
         /// Return the result without changing anything
@@ -154,25 +154,25 @@ endpoints! {
     } where example: r#"{"data": "aGVsbG8="}"#;
 
     /// Remove an unused secret
-    SecretRemove(name): Operator DELETE "/v1/secrets/{name}" => Done, {
+    SecretRemove(name): Developer[name] DELETE "/v1/secrets/{name}" => Done, {
         /// Return the result without changing anything
         dry_run: bool,
     };
 
     /// List configs, without their values
-    ConfigList: Reader GET "/v1/configs" => Vec<FileView>;
+    ConfigList: Viewer[*] GET "/v1/configs" => Vec<FileView>;
 
     /// Create a config
-    ConfigCreate: Operator POST "/v1/configs" (FileCreate) => FileChange, {
+    ConfigCreate: Developer[body] POST "/v1/configs" (FileCreate) => FileChange, {
         /// Return the result without changing anything
         dry_run: bool,
     } where creates: true, example: r#"{"data": "aGVsbG8=", "labels": {"team": "web"}, "name": "greeting"}"#;
 
     /// Get a config, without its value
-    ConfigGet(name): Reader GET "/v1/configs/{name}" => FileView;
+    ConfigGet(name): Viewer[name] GET "/v1/configs/{name}" => FileView;
 
     /// Change a config and update the services that use it
-    ConfigUpdate(name): Operator PATCH "/v1/configs/{name}" (FileUpdate) => FileChange, {
+    ConfigUpdate(name): Developer[name, body] PATCH "/v1/configs/{name}" (FileUpdate) => FileChange, {
         /// Fail with 409 unless the service, secret or config has this generation
         generation: Option<u64>,
         /// Return the result without changing anything
@@ -182,22 +182,22 @@ endpoints! {
     } where example: r#"{"data": "aGVsbG8="}"#;
 
     /// Remove an unused config
-    ConfigRemove(name): Operator DELETE "/v1/configs/{name}" => Done, {
+    ConfigRemove(name): Developer[name] DELETE "/v1/configs/{name}" => Done, {
         /// Return the result without changing anything
         dry_run: bool,
     };
 
     /// Get the value of a config, as bytes
-    ConfigData(name): Operator GET "/v1/configs/{name}/data" => Binary;
+    ConfigData(name): Developer[name] GET "/v1/configs/{name}/data" => Binary;
 
     /// List the stacks that have releases
-    StackList: Reader GET "/v1/stacks" => Vec<StackView> where needs_member: true;
+    StackList: Viewer[*] GET "/v1/stacks" => Vec<StackView> where needs_member: true;
 
     /// Create or update a stack from the files of a compose project
     ///
     /// The node translates the project as `shoal stack deploy` does, and continues as
     /// `StackDeploy`. It reads only the files in the request, and no file or variable of its host.
-    StackUpload: Operator POST "/v1/stacks" (ProjectFiles) => UploadedStack, {
+    StackUpload: Developer[?] POST "/v1/stacks" (ProjectFiles) => UploadedStack, {
         /// Remove the stack's services and networks that the project lacks
         prune: bool,
         /// Return the plan and change nothing
@@ -207,10 +207,10 @@ endpoints! {
         example: r#"{"files": {"compose.yaml": "c2VydmljZXM6IHt3ZWI6IHtpbWFnZTogbmdpbnh9fQo="}, "name": "shop"}"#;
 
     /// Get the releases of a stack, and the progress of the latest one
-    StackGet(name): Reader GET "/v1/stacks/{name}/releases" => StackView where needs_member: true;
+    StackGet(name): Viewer[name] GET "/v1/stacks/{name}/releases" => StackView where needs_member: true;
 
     /// List published ports and services with their backends
-    Routes: Reader GET "/v1/routes" => RoutesView;
+    Routes: Viewer[*] GET "/v1/routes" => RoutesView;
 }
 
 endpoints! {
@@ -221,7 +221,7 @@ endpoints! {
     /// Ports, networks, images, secrets and configs are checked before the first change. The whole
     /// release is stored before the first service changes, and continues without the caller. With
     /// `depends_on`, or with `on_failure` set to `rollback`, the request returns at that point.
-    StackDeploy(name): Operator PUT "/v1/stacks/{name}" (StackDefinition) => StackChange, {
+    StackDeploy(name): Developer[name, body] PUT "/v1/stacks/{name}" (StackDefinition) => StackChange, {
         /// Remove the stack's services and networks that the definition lacks
         prune: bool,
         /// Move a stack that is on the network `mesh` to its own networks
@@ -239,7 +239,7 @@ endpoints! {
     /// Restore an earlier release of a stack, except its jobs
     ///
     /// The request returns once the rollback is stored as a new release.
-    StackRollback(name): Operator POST "/v1/stacks/{name}/rollback" => StackChange, {
+    StackRollback(name): Developer[name] POST "/v1/stacks/{name}/rollback" => StackChange, {
         /// The number of the release; by default the last earlier one that succeeded
         to: Option<u64>,
         /// Remove the stack's services and networks that the release lacks
@@ -250,7 +250,7 @@ endpoints! {
         progress: bool,
     } where needs_member: true, events: Some(stack_events);
     /// Remove a stack with its services, networks, secrets and configs
-    StackRemove(name): Operator DELETE "/v1/stacks/{name}" => StackChange, {
+    StackRemove(name): Developer[name] DELETE "/v1/stacks/{name}" => StackChange, {
         /// Return the plan and change nothing
         dry_run: bool,
         /// Send server-sent events: `progress` for each step, then `done` or `failed`

@@ -9,20 +9,20 @@ endpoints! {
     list storage_endpoints;
 
     /// Get the value of a key, as bytes
-    KvGet(key): Reader GET "/v1/kv/{*key}" => Binary where needs_member: false;
+    KvGet(key): Viewer[key] GET "/v1/kv/{*key}" => Binary where needs_member: false;
 
     /// Write the body as the value of a key
-    KvPut(key): Operator PUT "/v1/kv/{*key}" (Binary) => KvView, {
+    KvPut(key): Developer[key] PUT "/v1/kv/{*key}" (Binary) => KvView, {
         /// Fail with 409 unless the key has this `version` on this node; `none` requires a new key
         over: Option<String>,
     } where body_bytes_max: LARGE_BODY_BYTES_MAX, needs_body: false;
 
     /// Delete a key
-    KvDelete(key): Operator DELETE "/v1/kv/{*key}" => Done;
+    KvDelete(key): Developer[key] DELETE "/v1/kv/{*key}" => Done;
 
     /// Use a node's copy of a volume whose home is gone; with `force`, also if it is down or lacks
     /// the data
-    HomeAdopt(volume): Operator POST "/v1/volume-homes/{*volume}" => Done, {
+    HomeAdopt(volume): Developer[volume] POST "/v1/volume-homes/{*volume}" => Done, {
         /// Restrict to this node: name, id or id prefix
         node: Option<String>,
         /// The number of the replica, counted from 1
@@ -32,13 +32,13 @@ endpoints! {
     };
 
     /// Record that a volume was removed from a node
-    HomeForget(volume): Operator DELETE "/v1/volume-homes/{*volume}" => Done, {
+    HomeForget(volume): Developer[volume] DELETE "/v1/volume-homes/{*volume}" => Done, {
         /// Restrict to this node: name, id or id prefix
         node: Option<String>,
     };
 
     /// Start a replica on the standby copy of its volumes; 425 while its old lease lasts
-    VolumePromote(volume): Operator POST "/v1/volume-standbys/{volume}" => crate::view::VolumePromotion, {
+    VolumePromote(volume): Developer[volume] POST "/v1/volume-standbys/{volume}" => crate::view::VolumePromotion, {
         /// The number of the replica, counted from 1
         replica: Option<u64>,
         /// Only return the period of writes that would be given up
@@ -67,10 +67,10 @@ endpoints! {
     };
 
     /// List a node's outgoing volume copies
-    VolumeCopies(node): Reader GET "/v1/volumes/{node}/copies" => Vec<CopyState>;
+    VolumeCopies(node): Viewer[*] GET "/v1/volumes/{node}/copies" => Vec<CopyState>;
 
     /// Copy a volume to another node; repeat with the same id to get the progress
-    VolumeCopy(node, volume): Operator POST "/v1/volumes/{node}/{volume}/copy" => CopyState, {
+    VolumeCopy(node, volume): Developer[volume, name] POST "/v1/volumes/{node}/{volume}/copy" => CopyState, {
         /// A unique id for this request, chosen by the caller
         id: String,
         /// The destination node: name, id or id prefix

@@ -9,6 +9,6 @@ endpoints! {
     /// Answer the queries of templates from one snapshot, or wait until the answers change
     ///
     /// This changes nothing. It fails with 503 while the node lacks the current services or keys.
-    TemplateData: Reader POST "/v1/template-data" (TemplateQuery) => TemplateAnswers where
+    TemplateData: Viewer[?] POST "/v1/template-data" (TemplateQuery) => TemplateAnswers where
         example: r#"{"reads": [{"path": "app/name", "type": "key"}, {"type": "datacenters"}]}"#;
 }

@@ -1,5 +1,7 @@
 //! Current alerts, and the rules that make them.
 
+use crate::permission::{Rights, Visible};
+use alerts::alert::{ALERTNAME, NODE, SEVERITY, annotation};
 use alerts::{Alert, State};
 use promql::series::{Labels, Millis};
 use schemars::JsonSchema;
@@ -19,6 +21,20 @@ pub struct AlertView {
     pub silenced_by: Vec<String>,
     /// The fingerprints of the alerts that inhibit the alert.
     pub inhibited_by: Vec<String>,
+}
+
+/// A member sees the alerts whose label `service` is of the project. An operator's rule can put any
+/// data into labels and annotations, so only those remain that cannot name another project.
+impl Visible for AlertView {
+    fn restrict(&mut self, rights: &Rights) -> bool {
+        let Alert { labels, annotations, active_ms: _, fired_ms: _, value } = &mut self.alert;
+        let Some(service) = labels.get("service").filter(|name| rights.sees(name)).cloned() else { return false };
+        labels.retain(|name, _| [ALERTNAME, SEVERITY, NODE, "service"].contains(&name.as_str()));
+        annotations.retain(|name, _| name == annotation::EXIT_CODE);
+        annotations.insert(annotation::NEXT.to_owned(), format!("shoal service ps {service}"));
+        value.clear();
+        true
+    }
 }
 
 /// A loaded rule file.

@@ -58,6 +58,9 @@ pub struct NodeView {
     /// True if the node is a read-only member.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub reader: bool,
+    /// True if the node only runs the replicas that it is given.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub worker: bool,
     /// The CPU architecture, such as `amd64`.
     pub arch: String,
     /// The resources that services may reserve on the node.

@@ -84,7 +84,7 @@ pub struct ContainerView {
 
 /// A container with its configuration and processes.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
-#[schemars(extend("x-public" = true))]
+#[schemars(extend("x-public" = true, "x-owner" = "/service"))]
 pub struct ContainerDetails {
     #[serde(flatten)]
     pub container: ContainerView,
@@ -222,6 +222,16 @@ pub struct TasksView {
     pub answered_by: String,
     /// The reasons why the answer may be incomplete.
     pub warnings: Vec<String>,
+}
+
+impl crate::permission::Visible for TasksView {
+    fn restrict(&mut self, rights: &access::Rights) -> bool {
+        let Self { at_ms: _, oldest_ms: _, nodes: _, tasks, answered_by: _, warnings: _ } = self;
+        tasks.retain(|task| rights.sees(&task.service));
+        // The message may name the service that took the task's place.
+        tasks.iter_mut().for_each(|task| task.message.clear());
+        true
+    }
 }
 
 /// The state of a node at one time.

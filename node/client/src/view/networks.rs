@@ -7,7 +7,7 @@ use service::FloatingAddress;
 
 /// An overlay network with its members.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(extend("x-public" = true))]
+#[schemars(extend("x-public" = true, "x-owner" = "/network/name"))]
 pub struct NetworkView {
     pub network: Overlay,
     /// The names of the services on the network.

@@ -26,6 +26,9 @@ pub struct Recovery {
     pub join_tokens: usize,
     /// The number of API tokens that were revoked.
     pub api_tokens: usize,
+    /// The number of deleted passwords, personal tokens, robot accounts and session keys.
+    #[serde(default)]
+    pub credentials: usize,
     /// Absent in a dry run.
     pub rotation: Option<KeyRotation>,
 }

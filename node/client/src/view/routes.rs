@@ -21,7 +21,7 @@ pub struct RouteList {
 
 /// A route with its backends.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
-#[schemars(extend("x-public" = true))]
+#[schemars(extend("x-public" = true, "x-owner" = "/route/name"))]
 pub struct RouteDetails {
     pub route: Route,
     /// The ready backends of the route's targets and middlewares.

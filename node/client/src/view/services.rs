@@ -19,7 +19,7 @@ pub const BY_TIME: &str = "t.";
 
 /// A service and its current status.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
-#[schemars(extend("x-public" = true))]
+#[schemars(extend("x-public" = true, "x-owner" = "/service/spec/name"))]
 pub struct ServiceView {
     /// The service's desired state.
     pub service: ServiceRow,
@@ -112,7 +112,7 @@ impl ServiceView {
 
 /// A scheduled job with its runs.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
-#[schemars(extend("x-public" = true))]
+#[schemars(extend("x-public" = true, "x-owner" = "/name"))]
 pub struct JobView {
     /// The id of the job's service.
     pub id: String,
@@ -156,7 +156,7 @@ pub struct ServiceConflict {
 
 /// An instance with its display name and the state of its node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
-#[schemars(extend("x-public" = true))]
+#[schemars(extend("x-public" = true, "x-owner" = "/instance/service"))]
 pub struct InstanceView {
     /// The instance as reported by its node.
     pub instance: InstanceRow,

@@ -1,6 +1,6 @@
 //! The sessions of the web page.
 
-use access::Role;
+use access::{Rights, Role};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
@@ -12,8 +12,10 @@ use std::net::SocketAddr;
 pub enum Login {
     /// A one-time key from `shoal ui`.
     Key(String),
-    /// An API token, for a node's TLS listener.
+    /// A token of any kind, for a node's TLS listener.
     Token(String),
+    /// A user's name and password, for a node's TLS listener.
+    Password { user: String, password: String },
 }
 
 /// The process that answers the requests of a session.
@@ -32,7 +34,14 @@ pub enum Via {
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(extend("x-public" = true))]
 pub struct SessionView {
+    /// The role in the whole mesh. It is `reader` for a caller who has only roles in projects.
     pub role: Role,
+    /// All rights. A node of an earlier release leaves them out.
+    #[serde(default)]
+    pub rights: Rights,
+    /// The end of the caller's session, if it holds one.
+    #[serde(default)]
+    pub expires_ms: Option<u64>,
     /// The caller's name in the audit log.
     pub user: String,
     /// False if no node answers.

@@ -126,7 +126,7 @@ pub enum StackAction {
 
 /// The releases of a stack, and the progress of the latest one.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[schemars(extend("x-public" = true))]
+#[schemars(extend("x-public" = true, "x-owner" = "/name"))]
 pub struct StackView {
     pub name: String,
     /// The releases, oldest first. The last is the current one.

@@ -2,16 +2,20 @@
 //! mirroring.
 
 use super::Host;
+use crate::block_on;
 use crate::error::{HostError, StartError};
-use crate::host::traits::{Images, ReadPart};
+use crate::host::traits::{Images, MirrorRun, ReadPart};
+use crate::journal::{self, Subject};
 use container::ContainerConfig;
 use image::Store;
-use image::copy::{CopyOptions, Place};
-use image::mirror::{MirrorOptions, Outcome};
+use image::copy::CopyOptions;
+use image::mirror::{MirrorOptions, Outcome, Outcomes, Rules};
 use image::pull::{PullError, PullOptions};
 use image::remote::Limits;
+use image::remote::config::Replica;
+use kernel::sync::locked;
 use oci::{Descriptor, Digest};
-use scheduler::mirror::{FAILED_MAX, Policy, Report};
+use scheduler::mirror::{FAILED_MAX, Policy, Report, chain};
 use service::FailureKind;
 use std::collections::BTreeSet;
 use std::os::unix::fs::FileExt;
@@ -53,15 +57,62 @@ fn tag_too(store: &Store, reference: &oci::Reference, target: &Descriptor) -> Re
     }
 }
 
-/// Runs a transfer on a runtime of its own. The node's runtime may shut down first, and its timers
-/// would then panic.
-fn block_on<T>(transfer: impl Future<Output = T>) -> Result<T, HostError> {
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
-    let runtime = runtime.map_err(HostError::of)?;
-    let result = runtime.block_on(transfer);
-    // Do not wait for a name lookup that has timed out.
-    runtime.shutdown_background();
-    Ok(result)
+/// Counts the outcomes of a run, and records each deletion and conflict in the journal.
+fn report(mirror: &str, outcomes: Outcomes) -> Report {
+    let mut report = Report::default();
+    for (tag, outcome) in outcomes {
+        report.tags += 1;
+        if matches!(outcome, Outcome::Conflict { .. } | Outcome::Deleted(..)) {
+            journal::note("mirror", Subject::Mirror(mirror), &format!("{tag}: {outcome}"));
+        }
+        report.conflicts += u64::from(matches!(outcome, Outcome::Conflict { .. }));
+        match outcome {
+            Outcome::Equal(_) => {}
+            Outcome::Copied(_, _, copied) | Outcome::Conflict { copied, .. } => {
+                report.copied += 1;
+                report.bytes += copied.bytes;
+            }
+            Outcome::Deleted(..) => report.deleted += 1,
+            Outcome::Failed(reason) => {
+                report.failed += 1;
+                if report.reasons.len() < FAILED_MAX {
+                    report.reasons.push(format!("{tag}: {reason}"));
+                }
+            }
+        }
+    }
+    report
+}
+
+impl Host {
+    /// Returns the copies of an image's repository at this node's site.
+    fn replicas(&self, image: &oci::Reference) -> Vec<Replica> {
+        let (site, policies) = &*locked(&self.mirrors);
+        let copies = chain::copies_at(policies, site, image).into_iter();
+        copies
+            .map(|(repository, policy)| Replica { repository, insecure: policy.insecure, resolves_tags: false })
+            .collect()
+    }
+
+    /// Runs `request` with the copies at this site as the first sources. A copy may be behind, so
+    /// it resolves a tag only in a second attempt, after the image's own registry was unreachable.
+    fn nearby_first<T>(
+        &self,
+        image: &oci::Reference,
+        mut options: PullOptions,
+        request: impl AsyncFn(&PullOptions) -> Result<T, PullError>,
+    ) -> Result<Result<T, PullError>, HostError> {
+        options.config.replicas = self.replicas(image);
+        block_on(async {
+            match request(&options).await {
+                Err(PullError::Remote { source, .. }) if source.is_outage() && !options.config.replicas.is_empty() => {
+                    options.config.replicas.iter_mut().for_each(|replica| replica.resolves_tags = true);
+                    request(&options).await
+                }
+                outcome => outcome,
+            }
+        })
+    }
 }
 
 impl Images for Host {
@@ -75,15 +126,30 @@ impl Images for Host {
         let mut options = self.pull_options()?;
         options.limits = Limits { connect: RESOLVE_WITHIN, stall: RESOLVE_WITHIN, attempts: 1, ..options.limits };
         let store = self.engine.images().map_err(HostError::of)?;
-        block_on(image::pull::resolve(&store, &reference, &options))?.map_err(HostError::of)
+        let resolve = async |options: &PullOptions| image::pull::resolve(&store, &reference, options).await;
+        self.nearby_first(&reference, options, resolve)?.map_err(HostError::of)
     }
 
-    fn pull(&self, image: &str) -> Result<(), StartError> {
+    fn check_public(&self, image: &str) -> Result<(), HostError> {
+        let reference: oci::Reference = image.parse().map_err(HostError::of)?;
+        let mut options = PullOptions { identity: Default::default(), ..self.pull_options()? };
+        options.limits = Limits { connect: RESOLVE_WITHIN, stall: RESOLVE_WITHIN, attempts: 1, ..options.limits };
+        // Without the store's path, no token of an earlier pull is used.
+        let fetch = async { options.settings().reader(&reference, None)?.manifest(&reference.identifier()).await };
+        let in_time = block_on(async { tokio::time::timeout(4 * RESOLVE_WITHIN, fetch).await })?;
+        in_time.map_err(HostError::of)?.map(drop).map_err(HostError::of)
+    }
+
+    fn pull(&self, image: &str, is_trusted: bool) -> Result<(), StartError> {
         let reference: oci::Reference = image.parse().map_err(HostError::of)?;
         let store = self.engine.images().map_err(HostError::of)?;
         let options = self.pull_options()?;
-        let pulled = image::pull::pull(&store, &reference, &options, &image::progress::Silent);
-        let record = block_on(pulled)?
+        let pull = async |options: &PullOptions| match is_trusted {
+            true => image::pull::pull(&store, &reference, options, &image::progress::Silent).await,
+            false => image::pull::pull_untrusted(&store, &reference, options).await,
+        };
+        let record = self
+            .nearby_first(&reference, options, pull)?
             .map_err(|error| StartError { kind: kind_of_pull(&error), cause: HostError::of(error) })?;
         Ok(tag_too(&store, &reference, &record.target)?)
     }
@@ -108,7 +174,7 @@ impl Images for Host {
         Ok(part)
     }
 
-    fn fetch(&self, image: &str, target: &str, read: ReadPart<'_>) -> Result<(), HostError> {
+    fn fetch(&self, image: &str, target: &str, read: ReadPart<'_>, is_trusted: bool) -> Result<(), HostError> {
         let reference: oci::Reference = image.parse().map_err(HostError::of)?;
         let target: Descriptor = serde_json::from_str(target).map_err(HostError::of)?;
         if let Some(policy) = self.pull_options()?.policy
@@ -119,27 +185,38 @@ impl Images for Host {
             return Err(HostError::Unsigned { image: image.to_owned() });
         }
         let store = self.engine.images().map_err(HostError::of)?;
-        block_on(image::peers::fetch(&store, &reference, &target, read))??;
+        match is_trusted {
+            true => block_on(image::peers::fetch(&store, &reference, &target, read))??,
+            false => block_on(image::peers::fetch_untrusted(&store, &reference, &target, read))??,
+        }
         tag_too(&store, &reference, &target)
     }
 
-    fn mirror(&self, policy: &Policy, unwanted: &(dyn Fn() -> bool + Sync)) -> Result<Report, HostError> {
+    fn use_mirrors(&self, site: &str, policies: &[Policy]) {
+        *locked(&self.mirrors) = (site.to_owned(), policies.to_vec());
+    }
+
+    fn is_mirrored_nearby(&self, image: &str) -> bool {
+        image.parse().is_ok_and(|image| !self.replicas(&image).is_empty())
+    }
+
+    fn mirror(&self, run: &MirrorRun<'_>, unwanted: &(dyn Fn() -> bool + Sync)) -> Result<Report, HostError> {
+        let MirrorRun { policy, logins, ledger } = run;
         let mut pull = PullOptions { all_platforms: true, ..self.pull_options()? };
         pull.config.insecure |= policy.insecure;
         pull.limits.bandwidth = policy.bandwidth;
-        let repository = |text: &str| text.parse::<oci::Reference>().map_err(HostError::of);
-        let from = repository(&policy.from)?;
-        let to = repository(&policy.to)?;
+        let mut push = pull.settings();
+        [pull.identity.explicit, push.identity.explicit] = logins.clone();
+        let (from, to) = policy.scopes().map_err(HostError::of)?;
         let options = MirrorOptions {
-            copy: CopyOptions { to: pull.settings(), from: pull, all: true, referrers: policy.all },
+            copy: CopyOptions { to: push, from: pull, all: true, referrers: policy.all },
             include: policy.include.clone(),
             exclude: policy.exclude.clone(),
             dry_run: false,
+            rules: Rules { two_way: policy.two_way, delete: policy.delete },
         };
         let store = self.engine.images().map_err(HostError::of)?;
-        let from = Place::Registry(from);
-        let to = Place::Registry(to);
-        let run = image::mirror::mirror(&store, &from, &to, &options, &image::progress::Silent);
+        let run = image::mirror::mirror_registry(&store, (&from, &to), &options, *ledger, &image::progress::Silent);
         let ended = async {
             while !unwanted() {
                 tokio::time::sleep(UNWANTED_POLL).await;
@@ -151,24 +228,7 @@ impl Images for Host {
                 () = ended => Err(HostError::Unwanted),
             }
         })?;
-        let mut report = Report::default();
-        for (tag, outcome) in done? {
-            report.tags += 1;
-            match outcome {
-                Outcome::Equal(_) => {}
-                Outcome::Copied(_, copied) => {
-                    report.copied += 1;
-                    report.bytes += copied.bytes;
-                }
-                Outcome::Failed(reason) => {
-                    report.failed += 1;
-                    if report.reasons.len() < FAILED_MAX {
-                        report.reasons.push(format!("{tag}: {reason}"));
-                    }
-                }
-            }
-        }
-        Ok(report)
+        Ok(report(&policy.name, done?))
     }
 }
 
@@ -210,7 +270,7 @@ mod tests {
             let read = |_: Digest, _: Range<u64>| -> BoxFuture<'_, Result<Vec<u8>, HostError>> {
                 Box::pin(async { Err(HostError::Unwanted) })
             };
-            tokio::task::block_in_place(|| host.fetch("r.example/a:1", &target, &read)).unwrap_err()
+            tokio::task::block_in_place(|| host.fetch("r.example/a:1", &target, &read, true)).unwrap_err()
         };
         let host = open(r#"{"default":[{"type":"reject"}]}"#).unwrap();
         assert!(matches!(fetch(host), HostError::Unsigned { .. }));

@@ -44,6 +44,24 @@ fn arrival(volumes: &Volumes, name: &str) -> Option<Arrival> {
     serde_json::from_str(&volumes.arrived(name)?).ok()
 }
 
+/// Fails if `mount` names a volume of this host that stands for one of its folders or devices. The
+/// spec of a project's service does not show that.
+pub(super) fn check_confined(engine: &Engine, mount: &Mount) -> Result<(), HostError> {
+    if mount.kind != MountKind::Volume || mount.source.is_empty() || !mount.driver_options.is_empty() {
+        return Ok(());
+    }
+    let options = match engine.volumes().find(&mount.source) {
+        Err(::engine::volume::Error::NotFound { .. }) => return Ok(()),
+        found => found.map_err(HostError::of)?.options,
+    };
+    let is_remote = options.get("type").is_some_and(|kind| ["nfs", "nfs4", "cifs", "tmpfs"].contains(&kind.as_str()));
+    let binds = options.get("o").is_some_and(|list| list.contains("bind"));
+    if options.is_empty() || (is_remote && !binds) {
+        return Ok(());
+    }
+    Err(HostError::HostVolume { name: mount.source.clone() })
+}
+
 /// Lists the volumes that have data on this host.
 ///
 /// A volume that was moved here is omitted until a container uses it, because the move may still be

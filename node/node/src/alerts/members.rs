@@ -36,11 +36,7 @@ impl Members {
         let members = || core.placeable().filter(|node| node.liveness != NodeLiveness::Left);
         Self {
             me: core.has_current_rows().then_some(me),
-            evaluators: core
-                .placeable()
-                .filter(can_evaluate)
-                .map(|node| (node.id.clone(), node.name().into()))
-                .collect(),
+            evaluators: core.trusted().filter(can_evaluate).map(|node| (node.id.clone(), node.name().into())).collect(),
             names: members().map(|node| node.name().to_owned()).collect(),
             silent: members().filter_map(|node| Some((node.name().to_owned(), silence(node)?))).collect(),
         }

@@ -72,7 +72,7 @@ impl Backups {
     pub(super) async fn candidates(&self) -> Result<Vec<Candidate>, Error> {
         let nodes = self
             .handle
-            .query(|core, _| core.nodes().filter(|node| !core.is_reader(&node.id)).filter_map(Candidate::of).collect());
+            .query(|core, _| core.nodes().filter(|node| core.is_trusted(&node.id)).filter_map(Candidate::of).collect());
         nodes.await.ok_or_else(|| Error::new(ErrorKind::Cancelled, "the node is shutting down"))
     }
 

@@ -5,7 +5,7 @@
 
 use super::replicas::{self, Source};
 use crate::catalog::IGNORED_META;
-use crate::health::brief;
+use crate::error::brief;
 use crate::host::traits::PlainContainer;
 use crate::operation::Context;
 use catalog::definition::{CheckDefinition, Definition, Probe};

@@ -113,6 +113,10 @@ impl Source<'_> {
         let (mut definitions, errors) = registrator::describe(&subject, &settings);
         for Definition { service, checks } in &mut definitions {
             service.meta.extend(marks(row));
+            if let Some(project) = spec.project() {
+                service.name = confinement::own_name(project, &service.name);
+                service.tags.retain(|tag| !confinement::steers_proxy(tag));
+            }
             // A replica that the mesh keeps stays listed, as critical.
             checks.iter_mut().for_each(|check| check.deregister_after_ms = None);
         }

@@ -4,7 +4,7 @@
 use super::facts::announce_again;
 use crate::journal::{self, Subject};
 use p2p::Mesh;
-use p2p::membership::{Liveness, Member};
+use p2p::membership::{Liveness, Member, Role};
 use p2p::mesh::Change;
 use p2p::table::Table;
 
@@ -18,7 +18,12 @@ const KEPT: usize = 58;
 pub(crate) fn name_owner(members: &[Member]) -> Option<&Member> {
     let me = members.iter().find(|member| member.is_self)?;
     members.iter().find(|other| {
-        other.name == me.name && other.liveness == Liveness::Alive && other.joined_ms > 0 && claim(other) < claim(me)
+        // No node gives way to a worker, which can say what it likes about its name.
+        other.role != Role::Worker
+            && other.name == me.name
+            && other.liveness == Liveness::Alive
+            && other.joined_ms > 0
+            && claim(other) < claim(me)
     })
 }
 
@@ -27,12 +32,15 @@ pub(crate) fn name_owner(members: &[Member]) -> Option<&Member> {
 pub(crate) fn keeper(members: &[Member], name: &str) -> Option<String> {
     let named = || members.iter().filter(|member| member.name == name && member.liveness != Liveness::Left);
     let first = named().min_by_key(|member| claim(member)).filter(|member| member.liveness == Liveness::Alive)?;
+    if first.role == Role::Worker && named().count() > 1 {
+        return None;
+    }
     named().all(|member| member.liveness == Liveness::Alive || member.name_is_new).then(|| first.id.to_string())
 }
 
 /// Orders the members that have one name. The first keeps it.
-fn claim(member: &Member) -> (bool, u64, p2p::NodeId) {
-    (member.name_is_new, member.joined_ms, member.id)
+fn claim(member: &Member) -> (bool, bool, u64, p2p::NodeId) {
+    (member.role == Role::Worker, member.name_is_new, member.joined_ms, member.id)
 }
 
 /// Returns this node's name with the first four digits of its id appended.
@@ -81,9 +89,26 @@ pub(crate) fn is_called(id: &str, name: &str, wanted: &str) -> bool {
     name == wanted || (wanted.len() >= 4 && id.starts_with(wanted))
 }
 
+/// Keeps only the node that `is_meant` for certain, if there is one. A worker can take another
+/// node's id as its name, and must not make that id ambiguous.
+pub(crate) fn prefer<T>(found: &mut Vec<T>, is_meant: impl Fn(&T) -> bool) {
+    if found.iter().any(&is_meant) {
+        found.retain(is_meant);
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_whole_id_outranks_a_name() {
+        let mut found = vec![("1111", "2222"), ("2222", "n2")];
+        prefer(&mut found, |(id, _)| *id == "3333");
+        assert_eq!(found.len(), 2);
+        prefer(&mut found, |(id, _)| *id == "2222");
+        assert_eq!(found, [("2222", "n2")]);
+    }
 
     fn member(id: u64, name: &str, joined_ms: u64, is_self: bool) -> Member {
         serde_json::from_value(serde_json::json!({

@@ -23,7 +23,8 @@ const MEMBERS_EVERY: Duration = Duration::from_secs(5);
 
 /// The replicated tables that the scheduler reads, in the order in which they are loaded. Volume
 /// locations are loaded before instances, because they restrict where an instance may run.
-pub const TABLES: [Table; 14] = [
+pub const TABLES: [Table; 15] = [
+    Table::ASSIGNMENT,
     Table::NODE_FACTS,
     Table::NODE_POLICY,
     Table::VOLUME_HOME,
@@ -154,8 +155,11 @@ async fn read_members(mesh: &Mesh, handle: &Handle, known: &mut BTreeMap<NodeId,
     let mut present = BTreeMap::new();
     let readers = members.iter().filter(|member| member.role == Role::Reader).map(|member| NodeId::new(member.id));
     handle.event(Event::Readers(readers.collect())).await;
+    for worker in members.iter().filter(|member| member.role == Role::Worker) {
+        handle.event(Event::Worker(NodeId::new(worker.id))).await;
+    }
     let live = members.iter().filter(|member| member.connected && member.liveness == p2p::membership::Liveness::Alive);
-    let peers = live.filter_map(|member| member.clock_offset_ms).collect();
+    let peers = live.filter(|member| member.role != Role::Worker).filter_map(|member| member.clock_offset_ms).collect();
     handle.event(Event::Clocks { unix_ms: kernel::time::now() / 1_000_000, peers }).await;
     for member in members {
         let node = NodeId::new(member.id);
@@ -237,6 +241,12 @@ async fn deliver(mesh: &Mesh, handle: &Handle, table: Table, row: Row) {
         // changes, `forget` re-reads both and sends the combined result to the scheduler.
         return forget(mesh, handle, table, &row.key).await;
     }
+    // A worker could publish its facts before it appears in the member list.
+    if let Some(owner) = row.key.owner().filter(|_| table == Table::NODE_FACTS)
+        && mesh.role(owner).await.is_ok_and(|role| role == Role::Worker)
+    {
+        handle.event(Event::Worker(NodeId::new(owner))).await;
+    }
     match event(table, &row) {
         Ok(Some(event)) => handle.event(event).await,
         Ok(None) => {}
@@ -312,6 +322,7 @@ pub fn event(table: Table, row: &Row) -> Result<Option<Event>, EventError> {
             Some(version) => Event::Conflict(Box::new(version)),
             None => return Ok(None),
         },
+        Table::ASSIGNMENT => Event::WorkerRow(row.key.id.clone(), Some(row.body.parse()?)),
         Table::SCALE => Event::Scale(row.key.id.clone(), Some(row.body.parse()?)),
         Table::QUOTA => Event::Quota(row.key.id.clone(), Some(row.body.parse::<service::QuotaRow>()?.quota)),
         Table::ROLLOUT => Event::Rollout(row.key.id.clone(), row.body.parse::<RolloutRow>()?),
@@ -361,6 +372,7 @@ pub fn gone(table: Table, key: &Key) -> Option<Event> {
         Table::NODE_REPORT => Some(Event::Report(NodeId::new(key.owner()?), None)),
         Table::SERVICE => Some(Event::ServiceGone(key.id.clone())),
         Table::CONFLICT => Some(Event::ConflictGone(key.id.clone())),
+        Table::ASSIGNMENT => Some(Event::WorkerRow(key.id.clone(), None)),
         Table::SCALE => Some(Event::Scale(key.id.clone(), None)),
         Table::QUOTA => Some(Event::Quota(key.id.clone(), None)),
         Table::ROLLOUT => Some(Event::RolloutGone(key.id.clone())),

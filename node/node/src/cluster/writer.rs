@@ -199,6 +199,14 @@ impl Writer {
         self.put(Key::global(Table::VOTERS, service::VotersRow::KEY), row).await;
     }
 
+    pub(crate) async fn put_worker_row(&self, id: &str, row: Option<&service::WorkerRow>) {
+        let key = Key::global(Table::ASSIGNMENT, id);
+        match row {
+            Some(row) => self.put(key, row).await,
+            None => drop(self.writes.send(Write::Delete(key)).await),
+        }
+    }
+
     pub(crate) async fn put_service(&self, row: &ServiceRow) {
         let body = Body::json(row).expect("the value serializes to JSON");
         let key = Key::global(Table::SERVICE, &row.spec.name);

@@ -93,18 +93,28 @@ pub(crate) async fn list(fleet: &Fleet, nodes: Vec<Node>, request: &List) -> Res
 }
 
 /// Finds the container with the name or id prefix `wanted`, on all nodes or on the node `on`. A
-/// removed container is found only if no existing one matches.
-pub(crate) async fn locate(fleet: &Fleet, wanted: &str, on: Option<&str>) -> Result<(Node, ContainerView), FleetError> {
+/// removed container is found only if no existing one matches. Containers that `shows` rejects are
+/// ignored.
+pub(crate) async fn locate(
+    fleet: &Fleet,
+    wanted: &str,
+    on: Option<&str>,
+    shows: &(dyn Fn(&ContainerView) -> bool + Sync),
+) -> Result<(Node, ContainerView), FleetError> {
     let request = List { service: None, container: Some(wanted.to_owned()), removed: true };
     let nodes = fleet.nodes(on).await?;
     // A full id on this host is unambiguous, so no peer needs to be asked.
     if let Some(me) = nodes.iter().find(|node| node.peer.is_none() && wanted.len() == ID_DIGITS) {
         let mine = fleet.ask(me, &request).await?.containers.into_iter().find(|view| view.id == wanted);
-        if let Some(view) = mine {
-            return Ok((me.clone(), placed(view, me)));
+        if let Some(view) = mine.map(|view| placed(view, me)).filter(shows) {
+            return Ok((me.clone(), view));
         }
     }
-    choose(wanted, fleet.ask_all(nodes, &request).await?)
+    let mut all = fleet.ask_all(nodes, &request).await?;
+    for (node, listed) in &mut all.answers {
+        listed.containers.retain(|view| shows(&placed(view.clone(), node)));
+    }
+    choose(wanted, all)
 }
 
 fn choose(wanted: &str, all: Answers<Listed>) -> Result<(Node, ContainerView), FleetError> {

@@ -99,6 +99,9 @@ pub(crate) async fn of_mesh(process: &NodeProcess) -> Result<Exposition, FleetEr
     let conditions = process.handle.query(Core::conditions).await.ok_or(p2p::mesh::Error::Stopped)?;
     add_conditions(&conditions, &mut page);
     process.mesh.members().await?.iter().for_each(|member| add_member(member, &mut page));
+    if let Some(registry) = process.registry.get() {
+        registry.report(&mut page, ("listen", "mesh"));
+    }
     let own = process.mesh.id().to_string();
     if let Ok(Some(stats)) = peers::ask(&process.mesh, &process.edge, &own, Ask::Stats).await {
         page.merge(&routes::stats::prometheus(&[stats]), &[]).map_err(FleetError::failed)?;

@@ -12,6 +12,7 @@ mod peers;
 
 pub(crate) use peers::Select;
 
+use super::scope::Scope;
 use super::{ErrorKind, Fleet, FleetError, Work, now_ms};
 use client::{Problem, ProblemKind};
 use observe::metrics::{QueryError, SampleBudget};
@@ -71,8 +72,13 @@ struct Data<'a> {
 impl Fleet {
     /// Evaluates a query of the node itself, such as a rule. It never waits for clients' queries.
     pub async fn promql(&self, query: &Query, range: Range) -> Result<Outcome, Problem> {
-        let job =
-            Job { selections: query.selections(range), want: Want::Samples, is_for_rule: true, timeout: RULE_WITHIN };
+        self.promql_within(&Scope::ALL, query, range).await
+    }
+
+    /// Like [`Self::promql`], over the series in `scope`.
+    pub(crate) async fn promql_within(&self, scope: &Scope, query: &Query, range: Range) -> Result<Outcome, Problem> {
+        let selections = scope.selections(query.selections(range))?;
+        let job = Job { selections, want: Want::Samples, is_for_rule: true, timeout: RULE_WITHIN };
         let query = query.clone();
         self.with_series(job, move |data| evaluate(&query, range, data)).await
     }
@@ -81,6 +87,7 @@ impl Fleet {
     /// many megabytes.
     pub(crate) async fn promql_for_client<T: Send + 'static>(
         &self,
+        scope: &Scope,
         text: String,
         range: Range,
         timeout: Option<Duration>,
@@ -88,13 +95,15 @@ impl Fleet {
     ) -> Result<T, Problem> {
         let timeout = timeout.unwrap_or(CLIENT_WITHIN).min(CLIENT_WITHIN);
         let (query, timeout, _permit) = self.admit(timeout, move || text.parse::<Query>().map_err(problem)).await?;
-        let job = Job { selections: query.selections(range), want: Want::Samples, is_for_rule: false, timeout };
+        let selections = scope.selections(query.selections(range))?;
+        let job = Job { selections, want: Want::Samples, is_for_rule: false, timeout };
         self.with_series(job, move |data| Ok(encode(evaluate(&query, range, data)?.answer))).await
     }
 
     /// Passes the sorted labels of the selected series, and the warnings, to `encode`.
     pub(crate) async fn labels_for_client<T: Send + 'static>(
         &self,
+        scope: &Scope,
         selectors: Vec<(String, Millis, Millis)>,
         want: Want,
         encode: impl FnOnce(Vec<LabelSet>, Vec<String>) -> T + Send + 'static,
@@ -107,6 +116,7 @@ impl Fleet {
         };
         let parse = move || selections(&selectors).map_err(Problem::bad_request);
         let (selections, timeout, _permit) = self.admit(CLIENT_WITHIN, parse).await?;
+        let selections = scope.selections(selections)?;
         self.with_series(Job { selections, want, is_for_rule: false, timeout }, finish).await
     }
 
@@ -217,21 +227,23 @@ mod tests {
 
     #[tokio::test]
     async fn clients_that_take_all_their_threads_time_out_and_delay_no_rule() {
-        let fleet = Fleet::new(None, None);
+        let fleet = Fleet::new(None, None, identity::Identity::of_host("/nonexistent".as_ref()));
         let threads = &fleet.0.threads[Work::Queries as usize];
         let _taken = threads.try_acquire_many(threads.available_permits().try_into().unwrap()).unwrap();
         let query: Query = "1+1".parse().unwrap();
         let range = Range::instant(0);
         assert_eq!(fleet.promql(&query, range).await.unwrap().answer.value, promql::Value::Scalar(2.0));
-        let late = fleet.promql_for_client("1+1".into(), range, Some(Duration::from_millis(1)), drop).await;
+        let late =
+            fleet.promql_for_client(&Scope::ALL, "1+1".into(), range, Some(Duration::from_millis(1)), drop).await;
         assert_eq!(late.unwrap_err().title, TIMEOUT);
     }
 
     #[tokio::test]
     async fn a_waiting_query_is_not_parsed() {
-        let fleet = Fleet::new(None, None);
+        let fleet = Fleet::new(None, None, identity::Identity::of_host("/nonexistent".as_ref()));
         let _taken = fleet.0.queries.try_acquire_many(CLIENTS_MAX.try_into().unwrap()).unwrap();
-        let late = fleet.promql_for_client("sum(".into(), Range::instant(0), Some(Duration::ZERO), drop).await;
+        let late =
+            fleet.promql_for_client(&Scope::ALL, "sum(".into(), Range::instant(0), Some(Duration::ZERO), drop).await;
         assert_eq!(late.unwrap_err().title, TIMEOUT);
     }
 

@@ -89,7 +89,7 @@ mod tests {
 
     #[tokio::test]
     async fn read_only_members_change_nothing_and_unknown_requests_are_named() {
-        let fleet = Fleet::new(None, None);
+        let fleet = Fleet::new(None, None, identity::Identity::of_host("/nonexistent".as_ref()));
         let caller = Caller { is_reader: true, ..Caller::default() };
         for kind in [containers::Change::KIND, images::Remove::KIND] {
             assert_eq!(answer(&fleet, caller, kind, b"{}").await.unwrap_err().kind, ErrorKind::Forbidden);

@@ -11,7 +11,7 @@ use ipnet::{Ipv4Net, Ipv6Net};
 use oci::Digest;
 use scheduler::discovery::traffic::Traffic;
 use scheduler::exec::ExecRequest;
-use scheduler::mirror::{Policy, Report};
+use scheduler::mirror::Report;
 use scheduler::workload::{InstanceConfig, Inventory, LogPart, LogQuery, VolumeSeen};
 use service::VolumeFacts;
 use std::collections::{BTreeMap, BTreeSet};
@@ -81,7 +81,10 @@ impl Images for Idle {
     fn resolve(&self, _: &str) -> Result<Digest, HostError> {
         cannot()
     }
-    fn pull(&self, _: &str) -> Result<(), StartError> {
+    fn check_public(&self, _: &str) -> Result<(), HostError> {
+        cannot()
+    }
+    fn pull(&self, _: &str, _: bool) -> Result<(), StartError> {
         Ok(())
     }
     fn holds(&self, _: &str) -> Option<String> {
@@ -93,11 +96,15 @@ impl Images for Idle {
     fn blob(&self, _: &str, _: u64, _: u64) -> Result<Vec<u8>, HostError> {
         cannot()
     }
-    fn fetch(&self, _: &str, _: &str, _: ReadPart<'_>) -> Result<(), HostError> {
+    fn fetch(&self, _: &str, _: &str, _: ReadPart<'_>, _: bool) -> Result<(), HostError> {
         cannot()
     }
     /// Simulates a mirror job that never finishes: blocks until the job is cancelled.
-    fn mirror(&self, _: &Policy, unwanted: &(dyn Fn() -> bool + Sync)) -> Result<Report, HostError> {
+    fn mirror(
+        &self,
+        _: &crate::host::traits::MirrorRun<'_>,
+        unwanted: &(dyn Fn() -> bool + Sync),
+    ) -> Result<Report, HostError> {
         self.copying.fetch_add(1, Ordering::SeqCst);
         while !unwanted() {
             std::thread::yield_now();

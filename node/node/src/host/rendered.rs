@@ -30,6 +30,9 @@ pub(crate) const FORMAT: u32 = 1;
 pub(crate) struct Stored {
     pub(crate) v: u32,
     pub(crate) service: String,
+    /// The project whose services the template sees, unless it sees all.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) project: Option<String>,
     pub(crate) file: FileRef,
     pub(crate) text: String,
     pub(crate) variables: BTreeMap<String, String>,
@@ -151,8 +154,14 @@ mod tests {
         fs::write(&path, "old and long").unwrap();
         let owner = fs::metadata(&path).unwrap();
         let file = FileRef { uid: owner.uid(), gid: owner.gid(), ..FileRef::new(FileKind::Config, "a") };
-        let stored =
-            Stored { v: FORMAT, service: String::new(), file, text: String::new(), variables: BTreeMap::new() };
+        let stored = Stored {
+            v: FORMAT,
+            service: String::new(),
+            project: None,
+            file,
+            text: String::new(),
+            variables: BTreeMap::new(),
+        };
         RenderedFile::create(&path, &stored, b"new", 5_000).unwrap();
         fs::write(&path, "new and long").unwrap();
         let rendered = RenderedFile { path };

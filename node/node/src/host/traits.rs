@@ -44,14 +44,31 @@ pub trait Engine: Images + Containers + Volumes + StandbyVolumes + Network + Pro
     fn roots(&self) -> Option<engine::Roots>;
 }
 
+/// One run of a mirror policy.
+pub struct MirrorRun<'a> {
+    pub policy: &'a Policy,
+    /// The credentials for the source and the destination. `None` stands for the host's login.
+    pub logins: [Option<image::remote::auth::Credentials>; 2],
+    pub ledger: &'a dyn image::mirror::Ledger,
+}
+
+impl std::fmt::Debug for MirrorRun<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("MirrorRun").field(&self.policy.name).finish()
+    }
+}
+
 /// Operations on this host's image store.
 pub trait Images: Send + Sync + 'static {
     /// Returns true if the image is in the host's store.
     fn has_image(&self, image: &str) -> bool;
     /// Asks the registry for the current digest of an image tag, without downloading any layers.
     fn resolve(&self, image: &str) -> Result<Digest, HostError>;
-    /// Fetches an image from its registry.
-    fn pull(&self, image: &str) -> Result<(), StartError>;
+    /// Fails unless the registry serves the image's manifest without credentials.
+    fn check_public(&self, image: &str) -> Result<(), HostError>;
+    /// Fetches an image from its registry. Unless it `is_trusted`, it must not get the content of
+    /// other images by naming their digests.
+    fn pull(&self, image: &str, is_trusted: bool) -> Result<(), StartError>;
     /// Returns the OCI descriptor of a locally stored image as JSON, or `None` if this host does
     /// not have the image.
     fn holds(&self, image: &str) -> Option<String>;
@@ -61,12 +78,18 @@ pub trait Images: Send + Sync + 'static {
     fn blob(&self, digest: &str, offset: u64, bytes: u64) -> Result<Vec<u8>, HostError>;
     /// Downloads an image from peers, verifies it and stores it under the name `image`. `target` is
     /// the image's OCI descriptor as JSON, and `read` fetches blob data. Data received before a
-    /// failure is kept for the next attempt.
-    fn fetch(&self, image: &str, target: &str, read: ReadPart<'_>) -> Result<(), HostError>;
+    /// failure is kept for the next attempt. `is_trusted` is as in [`Self::pull`].
+    fn fetch(&self, image: &str, target: &str, read: ReadPart<'_>, is_trusted: bool) -> Result<(), HostError>;
     /// Copies the images that a mirror policy selects from one repository to another. `unwanted` is
     /// polled during the copy and cancels it by returning true. Blobs copied by an earlier attempt
     /// are not sent again.
-    fn mirror(&self, policy: &Policy, unwanted: &(dyn Fn() -> bool + Sync)) -> Result<Report, HostError>;
+    fn mirror(&self, run: &MirrorRun<'_>, unwanted: &(dyn Fn() -> bool + Sync)) -> Result<Report, HostError>;
+    /// Sets this node's site and the mesh's policies, so that pulls use the copies at that site.
+    fn use_mirrors(&self, _site: &str, _policies: &[Policy]) {}
+    /// Returns true if a policy copies the image's repository to this node's site.
+    fn is_mirrored_nearby(&self, _image: &str) -> bool {
+        false
+    }
 }
 
 /// Operations on this host's containers.

@@ -6,14 +6,14 @@
 
 use crate::error::{HolderError, HostError};
 use crate::host::traits::Images;
-use crate::{blocking, calls};
+use crate::{Handle, blocking, calls};
 use futures::future::BoxFuture;
 use oci::Digest;
 use p2p::Mesh;
 use p2p::membership::{Liveness, Member, Role};
 use p2p::mesh::{Error, Refusal};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -33,7 +33,7 @@ const FIND_ROUNDS: usize = 4;
 const FIND_AGAIN: Duration = Duration::from_millis(500);
 /// Maximum number of blob bytes fetched in one request. This is well below the message size limit
 /// for requests between nodes.
-const PART_BYTES: u64 = 1 << 20;
+pub(crate) const PART_BYTES: u64 = 1 << 20;
 /// Timeout for downloading one chunk of a blob when other peers also have the image. A peer that
 /// exceeds it is not used for the rest of the download.
 const OTHERS_WITHIN: Duration = Duration::from_secs(3);
@@ -61,18 +61,25 @@ pub enum Want {
 }
 
 /// Registers the handler that serves this host's images to peers.
-pub(crate) async fn serve(mesh: &Mesh, images: Arc<dyn Images>) -> Result<(), Error> {
+pub(crate) async fn serve(mesh: &Mesh, handle: Handle, images: Arc<dyn Images>) -> Result<(), Error> {
     let served = mesh.clone();
-    mesh.serve(
+    mesh.serve_workers_too(
         PROTOCOL,
         Arc::new(move |peer, bytes| {
             let images = Arc::clone(&images);
             let mesh = served.clone();
+            let handle = handle.clone();
             Box::pin(async move {
-                if mesh.role(peer).await? < Role::Member {
-                    return Err(Refusal::new(format!("node {peer} may only read and cannot fetch images")));
+                let want: Want = calls::read(&bytes)?;
+                match mesh.role(peer).await? {
+                    Role::Member | Role::Operator => {}
+                    Role::Worker if is_assigned(&handle, Arc::clone(&images), peer, want.clone()).await => {}
+                    Role::Worker => return Err(Refusal::new(format!("node {peer} was given no such image"))),
+                    Role::Reader => {
+                        return Err(Refusal::new(format!("node {peer} may only read and cannot fetch images")));
+                    }
                 }
-                let answer: Result<Vec<u8>, HostError> = match calls::read::<Want>(&bytes)? {
+                let answer: Result<Vec<u8>, HostError> = match want {
                     Want::Image { image } => {
                         blocking(move || Ok(images.holds(&image).unwrap_or_default().into_bytes())).await
                     }
@@ -87,26 +94,45 @@ pub(crate) async fn serve(mesh: &Mesh, images: Arc<dyn Images>) -> Result<(), Er
     .await
 }
 
+/// Returns true if `want` belongs to the image of an instance that the worker `peer` was given.
+async fn is_assigned(handle: &Handle, images: Arc<dyn Images>, peer: p2p::NodeId, want: Want) -> bool {
+    let node = service::NodeId::new(peer);
+    let names = handle.query(move |core, _| core.open_assignments(&node).map(|own| own.image.clone()).collect());
+    let names: BTreeSet<String> = names.await.unwrap_or_default();
+    match want {
+        Want::Image { image } => names.contains(&image),
+        Want::Part { digest, .. } => {
+            crate::spawn_blocking(move || super::entitled::has_blob(&*images, &names, &digest)).await.unwrap_or(false)
+        }
+    }
+}
+
 /// The peers that have a given image. Download requests go to them in round-robin order.
-struct Holders {
+pub(crate) struct Holders {
     mesh: Mesh,
+    protocol: &'static str,
     peers: Mutex<Vec<p2p::NodeId>>,
     turn: AtomicUsize,
 }
 
 impl Holders {
+    /// Uses `peers`, which answer [`Want::Part`] on `protocol`.
+    pub(crate) fn new(mesh: &Mesh, protocol: &'static str, peers: Vec<p2p::NodeId>) -> Self {
+        Self { mesh: mesh.clone(), protocol, peers: Mutex::new(peers), turn: AtomicUsize::new(0) }
+    }
+
     /// Requests one chunk of a blob from `peer`. Uses the short timeout [`OTHERS_WITHIN`] if the
     /// peer is down, or if other peers could supply the chunk instead (`others`). Otherwise uses
     /// the normal request timeout.
     async fn part(&self, peer: p2p::NodeId, others: bool, want: Vec<u8>) -> Result<Vec<u8>, Error> {
-        let mut call = std::pin::pin!(self.mesh.call(peer, PROTOCOL, want));
+        let mut call = std::pin::pin!(self.mesh.call(peer, self.protocol, want));
         loop {
             if let Ok(answer) = tokio::time::timeout(OTHERS_WITHIN, &mut call).await {
                 return answer;
             }
             if others || self.is_down(peer).await {
                 let reason = format!("no part within {} s", OTHERS_WITHIN.as_secs());
-                return Err(Error::Call { peer, protocol: PROTOCOL.to_owned(), reason });
+                return Err(Error::Call { peer, protocol: self.protocol.to_owned(), reason });
             }
         }
     }
@@ -118,7 +144,7 @@ impl Holders {
 
     /// Downloads up to [`PART_BYTES`] of a blob from the start of `range`. If a peer fails, removes
     /// it from the list and tries the next one.
-    async fn read(&self, digest: Digest, range: Range<u64>) -> Result<Vec<u8>, HolderError> {
+    pub(crate) async fn read(&self, digest: Digest, range: Range<u64>) -> Result<Vec<u8>, HolderError> {
         let requested = (range.end - range.start).min(PART_BYTES);
         let want = Want::Part { digest: digest.to_string(), offset: range.start, bytes: requested };
         let want = serde_json::to_vec(&want).expect("the value serializes to JSON");
@@ -166,11 +192,21 @@ pub(crate) enum FetchError {
     Host(#[from] HostError),
 }
 
-/// Asks all live peers to resolve an image name. Returns the peers grouped by descriptor, and the
+/// The peers that are asked for an image.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Reach {
+    /// Those at this node's site.
+    Site,
+    Mesh,
+}
+
+/// Asks the live peers to resolve an image name. Returns the peers grouped by descriptor, and the
 /// number that did not answer.
-async fn find(mesh: &Mesh, image: &str) -> Result<(BTreeMap<String, Vec<p2p::NodeId>>, usize), Error> {
+async fn find(mesh: &Mesh, image: &str, reach: Reach) -> Result<(BTreeMap<String, Vec<p2p::NodeId>>, usize), Error> {
     let ask = serde_json::to_vec(&Want::Image { image: image.to_owned() }).expect("the value serializes to JSON");
-    let members = mesh.members().await?;
+    let mut members = mesh.members().await?;
+    let site = members.iter().find(|member| member.is_self).map(|member| member.site.clone());
+    members.retain(|member| reach == Reach::Mesh || Some(&member.site) == site.as_ref());
     // Ask only peers that are not known to be down and that have at least the `Member` role.
     // Read-only nodes are not trusted as a source of images.
     let lives =
@@ -197,26 +233,31 @@ async fn find(mesh: &Mesh, image: &str) -> Result<(BTreeMap<String, Vec<p2p::Nod
 /// Asks all live peers to resolve an image name, and returns the most common OCI descriptor as
 /// JSON. Returns `None` if no peer has the image.
 pub(crate) async fn held(mesh: &Mesh, image: &str) -> Option<String> {
-    let (found, _) = find(mesh, image).await.ok()?;
+    let (found, _) = find(mesh, image, Reach::Mesh).await.ok()?;
     found.into_iter().max_by_key(|(_, peers)| peers.len()).map(|(target, _)| target)
 }
 
+/// Returns true if the mesh has a member at another site than this node.
+pub(crate) async fn has_other_sites(mesh: &Mesh) -> bool {
+    mesh.members().await.is_ok_and(|members| members.windows(2).any(|pair| pair[0].site != pair[1].site))
+}
+
 /// Fetches an image from the peers that hold it.
-pub(crate) async fn fetch(mesh: &Mesh, images: &Arc<dyn Images>, image: &str) -> Result<(), FetchError> {
-    let (mut found, mut silent) = find(mesh, image).await?;
+pub(crate) async fn fetch(mesh: &Mesh, images: &Arc<dyn Images>, image: &str, reach: Reach) -> Result<(), FetchError> {
+    let (mut found, mut silent) = find(mesh, image, reach).await?;
     for _ in 1..FIND_ROUNDS {
         if !found.is_empty() || silent == 0 {
             break;
         }
         tokio::time::sleep(FIND_AGAIN).await;
-        (found, silent) = find(mesh, image).await?;
+        (found, silent) = find(mesh, image, reach).await?;
     }
     // Peers may have different images under this name. Download the one that the most peers have.
     let Some((target, peers)) = found.into_iter().max_by_key(|(_, peers)| peers.len()) else {
         return Err(if silent > 0 { FetchError::Silent { count: silent } } else { FetchError::NotHeld });
     };
     debug!(image, holders = peers.len(), "fetching the image from other nodes");
-    let holders = Holders { mesh: mesh.clone(), peers: Mutex::new(peers), turn: AtomicUsize::new(0) };
+    let holders = Holders::new(mesh, PROTOCOL, peers);
     let images = Arc::clone(images);
     let image = image.to_owned();
     let fetched = blocking(move || {
@@ -224,7 +265,8 @@ pub(crate) async fn fetch(mesh: &Mesh, images: &Arc<dyn Images>, image: &str) ->
             let part = holders.read(digest, range);
             Box::pin(async move { Ok(part.await?) })
         };
-        images.fetch(&image, &target, &read)
+        // The peers have checked the image before they gave it this name.
+        images.fetch(&image, &target, &read, true)
     });
     Ok(fetched.await?)
 }

@@ -56,7 +56,7 @@ pub(crate) async fn serve(mesh: &Mesh, roots: &engine::Roots, tasks: &mut Superv
 
 /// Returns when `peer` has been down for [`LOST_AFTER`]. A connection over a cut link stays open
 /// for many minutes.
-async fn lost(mesh: &Mesh, peer: p2p::NodeId) {
+pub(crate) async fn lost(mesh: &Mesh, peer: p2p::NodeId) {
     let is_up = |member: &Member| member.id == peer && matches!(member.liveness, Liveness::Alive | Liveness::Suspect);
     let mut seen = Instant::now();
     while seen.elapsed() < LOST_AFTER {

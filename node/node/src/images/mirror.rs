@@ -3,13 +3,18 @@
 //!
 //! [`scheduler::mirror`] decides when this node should run a policy. The engine copies the images.
 
-use crate::host::traits::Images;
+mod ledger;
+pub(crate) mod logins;
+
+use crate::error::HostError;
+use crate::host::traits::{Images, MirrorRun};
 use crate::journal::{self, Subject};
+use crate::secrets::Secrets;
 use crate::{Clock, Handle, blocking};
 use p2p::Mesh;
 use p2p::table::{Body, Key, Table};
 use scheduler::core::Core;
-use scheduler::mirror::{Policy, REPORT_INTERVAL_MS, Seen, State, pause, runs_on_push, turn};
+use scheduler::mirror::{Policy, REPORT_INTERVAL_MS, Report, Seen, State, pause, runs_on_push, turn};
 use service::{Ms, Node, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -64,6 +69,8 @@ type Running = BTreeMap<String, Arc<AtomicBool>>;
 pub(crate) struct Context {
     pub(crate) mesh: Mesh,
     pub(crate) images: Arc<dyn Images>,
+    pub(crate) secrets: Secrets,
+    pub(crate) site: String,
     pub(crate) handle: Handle,
     pub(crate) clock: Clock,
     pub(crate) me: NodeId,
@@ -85,6 +92,7 @@ pub(crate) async fn follow(context: Context) {
         pushed.mark_unchanged();
         let repositories = context.pushes.take();
         let Some(policies) = policies(&context.mesh).await else { return };
+        context.images.use_mirrors(&context.site, &policies);
         let now = context.clock.now();
         since.retain(|id, _| policies.iter().any(|policy| policy.id == *id));
         let Some(states) = read_states(&context.mesh).await else { return };
@@ -106,12 +114,12 @@ pub(crate) async fn follow(context: Context) {
             let is_triggered = triggered.contains(&policy.id);
             let own = of_policy.get(&context.me).map(|seen| seen.state.clone());
             let query = move |core: &Core, _| {
-                of_policy.retain(|node, _| !core.is_reader(node));
+                of_policy.retain(|node, _| core.is_trusted(node));
                 // Compute when this node should run the mirror job. It runs at once if an image was
                 // just pushed and this node is responsible for the job. Otherwise it follows the
                 // schedule. A node that has just started (`core.settled()` is false) runs nothing,
                 // because it does not know yet whether another node is running the job.
-                let places = |node: &&Node| !core.is_reader(&node.id);
+                let places = |node: &&Node| core.is_trusted(&node.id);
                 if is_triggered && core.settled() && runs_on_push(&of, &me, core.nodes().filter(places), &of_policy) {
                     return Some(0);
                 }
@@ -169,7 +177,7 @@ pub(crate) async fn policies(mesh: &Mesh) -> Option<Vec<Policy>> {
     let mut policies = Vec::new();
     for row in mesh.rows_with(Table::MIRROR_POLICY, "", true).await.ok()?.into_iter().filter(|row| !row.deleted) {
         match row.body.parse::<Policy>() {
-            Ok(policy) if policy.v == 1 && policy.name == row.key.id => policies.push(policy),
+            Ok(policy) if policy.v == policy.version() && policy.name == row.key.id => policies.push(policy),
             Ok(policy) => {
                 let reason = format!("the row of {} names {} and has version {}", row.key.id, policy.name, policy.v);
                 let _ = mesh.quarantine(row.key, reason).await;
@@ -213,7 +221,7 @@ fn end_unwanted(policies: &[Policy], running: &Mutex<Running>) {
     }
 }
 
-/// Deletes the status records that this node published for mirror policies that no longer exist.
+/// Deletes this node's status records of policies that no longer exist, and their ledgers.
 async fn forget(
     context: &Context,
     policies: &[Policy],
@@ -229,8 +237,22 @@ async fn forget(
     for id in gone {
         let key = Key::owned(Table::MIRROR_STATE, context.me.parse().expect("the mesh's own id"), &id);
         let mesh = context.mesh.clone();
-        context.handle.tasks.spawn("mirror state", async move { drop(mesh.delete(key, None).await) });
+        context.handle.tasks.spawn("mirror state", async move {
+            let ledger = ledger::Rows::new(&mesh, &id);
+            let _ = futures::join!(mesh.delete(key, None), ledger.clear());
+        });
     }
+}
+
+/// Copies the images of a policy, until `unwanted` is set.
+async fn copy(context: &Context, policy: Policy, unwanted: Arc<AtomicBool>) -> Result<Report, HostError> {
+    let logins = logins::read(&context.secrets, &policy).await.map_err(HostError::of)?;
+    let ledger = ledger::Rows::new(&context.mesh, &policy.id);
+    let images = Arc::clone(&context.images);
+    blocking(move || {
+        images.mirror(&MirrorRun { policy: &policy, logins, ledger: &ledger }, &|| unwanted.load(Ordering::Relaxed))
+    })
+    .await
 }
 
 /// Runs a policy once and publishes the result.
@@ -257,10 +279,7 @@ async fn run(context: &Context, policy: &Policy, before: State, permits: &Semaph
         error: before.error.clone(),
         ..State::default()
     };
-    let images = Arc::clone(&context.images);
-    let job = policy.clone();
-    let flag = Arc::clone(unwanted);
-    let mut work = std::pin::pin!(blocking(move || images.mirror(&job, &|| flag.load(Ordering::Relaxed))));
+    let mut work = std::pin::pin!(copy(context, policy.clone(), Arc::clone(unwanted)));
     let done = tokio::select! {
         done = &mut work => done,
         () = tokio::time::sleep(PUBLISH_AFTER) => {
@@ -294,10 +313,11 @@ async fn run(context: &Context, policy: &Policy, before: State, permits: &Semaph
         state.succeeded_ms = state.began_ms;
     }
     state.bytes_total += state.report.bytes;
-    if state.report.copied > 0 || state.changed_ms == 0 {
+    let has_changed = state.report.copied + state.report.deleted > 0;
+    if has_changed || state.changed_ms == 0 {
         state.changed_ms = state.ended_ms;
     }
-    let news = state.report.copied > 0 || state.error != before.error || state.report.reasons != before.report.reasons;
+    let news = has_changed || state.error != before.error || state.report.reasons != before.report.reasons;
     if state.report.copied > 0 {
         let Policy { from, to, .. } = policy;
         let tags = if state.report.copied == 1 { "tag" } else { "tags" };
@@ -382,7 +402,10 @@ mod tests {
         let idle = Arc::new(Idle::default());
         let images: Arc<dyn Images> = Arc::<Idle>::clone(&idle);
         let handle = Handle { inputs, tasks: Spawner::default(), version: Default::default() };
-        tokio::spawn(follow(Context { mesh: mesh.clone(), images, handle, clock, me, pushes: Pushes::new() }));
+        let secrets = Secrets::start(&mesh, folder.path()).await.unwrap();
+        let site = String::new();
+        let pushes = Pushes::new();
+        tokio::spawn(follow(Context { mesh: mesh.clone(), images, secrets, site, handle, clock, me, pushes }));
         let policy = Policy { v: 1, id: "p".to_owned(), name: "web".to_owned(), every_ms: 1_000, ..Policy::default() };
         let key = Key::global(Table::MIRROR_POLICY, "web");
         mesh.put(key.clone(), Body::json(&policy).unwrap()).await.unwrap();

@@ -3,7 +3,7 @@
 //! Asks the registry first, then the local store, then the peers. If all fail, the name is returned
 //! unchanged with a warning. No layers are fetched.
 
-use super::blobs;
+use super::{blobs, hosted};
 use crate::blocking;
 use crate::error::HostError;
 use crate::host::traits::Images;
@@ -34,7 +34,11 @@ pub(crate) async fn resolve(mesh: &Mesh, images: &Arc<dyn Images>, image: &str) 
     let Some(reference) = image.parse::<Reference>().ok().filter(|reference| reference.digest().is_none()) else {
         return Ok(image.to_owned());
     };
-    let digest = match registry(images, &reference, image).await {
+    let found = match hosted::find(mesh, image).await.ok().flatten() {
+        Some(hosted) => hosted.target.map(|target| target.digest).ok_or(TagError::NotPushed),
+        None => registry(images, &reference, image).await,
+    };
+    let digest = match found {
         Ok(digest) => digest,
         Err(why) => held(mesh, images, image).await.ok_or(why)?,
     };
@@ -64,6 +68,9 @@ pub(crate) enum TagError {
     /// The image name starts with `localhost/`, so there is no registry to ask.
     #[error("{registry}/ names no registry", registry = NO_REGISTRY)]
     NoRegistry,
+    /// The image belongs to the mesh's own registry, which lacks the tag.
+    #[error("the mesh's registry has no such tag")]
+    NotPushed,
     /// The registry refused, or could not be reached.
     #[error(transparent)]
     Host(#[from] HostError),

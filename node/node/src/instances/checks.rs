@@ -8,6 +8,7 @@
 pub(crate) mod probe;
 
 use crate::Handle;
+use container::NetworkRef;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use hyper::header::{HeaderMap, HeaderName, HeaderValue};
@@ -341,8 +342,17 @@ fn running(core: &Core, me: &NodeId, state: &State) -> Vec<(Subject, Option<Stri
     let rows = core.instances().filter(|row| row.node == *me && row.phase == Phase::Running);
     let is_routed = |service| state.of_routes.as_ref().is_some_and(|plans| plans.contains_key(service));
     let rows = rows.filter(|row| row.ready.is_some() || row.unready.is_some() || is_routed(&row.service));
+    // The check of a replica without a network must not go to the programs of its host.
+    let is_cut_off = |name: &str| {
+        core.service(name).is_some_and(|(row, _)| {
+            let networks = &row.spec.template.container.networks;
+            networks.contains(&NetworkRef::None)
+                || (row.spec.project().is_some() && !networks.contains(&NetworkRef::Host))
+        })
+    };
+    let rows = rows.filter(|row| !row.addresses.is_empty() || !is_cut_off(&row.service));
     rows.map(|row| {
-        // An instance without an address uses the host's network.
+        // Any other instance without an address uses the host's network.
         let address = row.addresses.iter().copied().min().unwrap_or_else(|| Ipv4Addr::LOCALHOST.into());
         let ready = row.ready.as_ref().and_then(Readiness::check).cloned();
         (Subject { id: row.id.clone(), names: vec![row.service.clone()], address, ready }, row.unready.clone())

@@ -26,6 +26,9 @@ pub const PROTOCOL: &str = "/shoal/scheduler/1";
 /// the result is only a warning.
 const HELD_WITHIN: Duration = Duration::from_secs(3);
 
+/// The time for which a worker waits for the rows of a reservation.
+const HANDED_WITHIN: Duration = Duration::from_millis(RESERVE_MS_MAX - 1_000);
+
 /// A request from one node's scheduler to another's.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -83,6 +86,7 @@ pub(crate) async fn serve(
     worker: &Worker,
     pushes: &Arc<crate::images::mirror::Pushes>,
 ) -> Result<(), Error> {
+    let is_worker = crate::worker_calls::is_worker(mesh).await?;
     let shared = (handle.clone(), worker.clone(), mesh.clone(), Arc::clone(pushes));
     mesh.serve(
         PROTOCOL,
@@ -94,6 +98,9 @@ pub(crate) async fn serve(
                     return Err(Refusal::new(format!("node {peer} may only read")));
                 }
                 let answer = match ask {
+                    Ask::Reserve(reserve) if is_worker && !has_rows(&handle, &reserve).await => {
+                        serde_json::to_vec(&Answer::Refused("the worker has not got the service's rows".to_owned()))
+                    }
                     Ask::Reserve(reserve) => serde_json::to_vec(&reserve_here(&handle, reserve).await),
                     Ask::Release(release) => serde_json::to_vec(&release_here(&handle, release).await),
                     Ask::Pushed { repository } => {
@@ -116,6 +123,23 @@ pub(crate) async fn serve(
         }),
     )
     .await
+}
+
+/// Waits until a worker has been handed the rows of a reservation. Returns false if that takes so
+/// long that the steward is about to give up.
+async fn has_rows(handle: &Handle, reserve: &Reserve) -> bool {
+    let reserve = Arc::new(reserve.clone());
+    let mut versions = handle.version.subscribe();
+    let arrived = async {
+        loop {
+            let reserve = Arc::clone(&reserve);
+            if handle.query(move |core, _| core.has_rows_for(&reserve)).await != Some(false) {
+                return;
+            }
+            let _ = versions.changed().await;
+        }
+    };
+    tokio::time::timeout(HANDED_WITHIN, arrived).await.is_ok()
 }
 
 async fn reserve_here(handle: &Handle, reserve: Box<Reserve>) -> Answer {

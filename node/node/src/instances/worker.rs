@@ -8,6 +8,7 @@ mod prepare;
 use crate::error::{HostError, StartError};
 use crate::host::traits::{Engine, Images, Listing, Volumes};
 use crate::images::blobs::{self, FetchError};
+use crate::registry::MeshRegistry;
 use crate::secrets::Secrets;
 use crate::templates::Templates;
 use crate::volumes::fetches::{Fetches, ImageState};
@@ -66,6 +67,7 @@ pub struct Worker {
     /// The permits for replacing lost replicas, which must not queue behind a deploy.
     failovers: Arc<Semaphore>,
     pulls: Arc<Semaphore>,
+    registry: MeshRegistry,
     stops: Arc<Semaphore>,
     /// Wakes [`Self::watch`] when a read has become due earlier.
     rescheduled: Arc<Notify>,
@@ -178,6 +180,7 @@ enum Operation {
 }
 
 impl Worker {
+    #[expect(clippy::too_many_arguments, reason = "each group that an instance needs is one")]
     pub(crate) fn new(
         me: NodeId,
         facts: NodeFacts,
@@ -186,6 +189,7 @@ impl Worker {
         mesh: Mesh,
         secrets: Secrets,
         templates: Templates,
+        registry: MeshRegistry,
     ) -> Self {
         let bound = |count| Arc::new(Semaphore::new(count));
         Self {
@@ -193,6 +197,7 @@ impl Worker {
             facts: Arc::new(facts),
             engine,
             handle,
+            registry,
             state: Arc::default(),
             permits: bound(OPERATIONS_MAX),
             failovers: bound(OPERATIONS_MAX),
@@ -443,6 +448,9 @@ impl Worker {
             *next = operation;
             Err(ended(format!("stopped while waiting for {awaited}")))
         };
+        if request.service.spec.withheld_revision().is_some() {
+            return Err(ended("the members have withdrawn it from this worker"));
+        }
         let request = Arc::new(request);
         // Fail early if the source directory of a bind mount is missing on this host. This must
         // happen before the replica's volumes are claimed below, because a claim would tie the
@@ -583,10 +591,37 @@ impl Worker {
         part.lines.into_iter().rfind(|line| !line.trim().is_empty())
     }
 
-    /// Gets an image from the peers that hold it, else from its registry.
+    /// Gets an image from the first that has it: the peers at this site, this site's copy of its
+    /// registry (which falls back to the registry), all peers, its registry.
     async fn obtain(&self, image: &str) -> Result<(), ImageError> {
         let images: Arc<dyn Images> = self.engine();
-        let Err(peers) = blobs::fetch(&self.mesh, &images, image).await else {
+        let is_trusted = crate::images::is_trusted(&self.handle, image).await;
+        // Under a policy that requires signatures, the image takes the route like any other.
+        match self.registry.pull(&images, image, is_trusted).await {
+            None | Some(Err(HostError::Unsigned { .. })) => {}
+            Some(Ok(())) => return Ok(()),
+            Some(Err(cause)) => {
+                let fetched = blobs::fetch(&self.mesh, &images, image, blobs::Reach::Mesh).await;
+                return fetched.map_err(|peers| ImageError::Pull { cause: cause.into(), peers });
+            }
+        }
+        let pull = || {
+            let images = Arc::clone(&images);
+            let name = image.to_owned();
+            blocking(move || images.pull(&name, is_trusted))
+        };
+        let is_mirrored = images.is_mirrored_nearby(image);
+        if (is_mirrored || blobs::has_other_sites(&self.mesh).await)
+            && blobs::fetch(&self.mesh, &images, image, blobs::Reach::Site).await.is_ok()
+        {
+            info!(image, "the image came from another node");
+            return Ok(());
+        }
+        let pulled = if is_mirrored { Some(pull().await) } else { None };
+        if matches!(pulled, Some(Ok(()))) {
+            return Ok(());
+        }
+        let Err(peers) = blobs::fetch(&self.mesh, &images, image, blobs::Reach::Mesh).await else {
             info!(image, "the image came from another node");
             return Ok(());
         };
@@ -596,8 +631,11 @@ impl Worker {
             let is_missing = matches!(peers, FetchError::NotHeld) && self.all_are_here().await;
             return Err(ImageError::NoRegistry { peers, is_missing });
         }
-        let name = image.to_owned();
-        blocking(move || images.pull(&name)).await.map_err(|cause| ImageError::Pull { cause, peers })
+        let pulled = match pulled {
+            Some(pulled) => pulled,
+            None => pull().await,
+        };
+        pulled.map_err(|cause| ImageError::Pull { cause, peers })
     }
 
     /// Returns whether every member of the mesh is alive.

@@ -1,7 +1,7 @@
 //! Chooses the candidates for each floating address, and tells the keeper this node's part.
 
 use super::tunnels::dotted;
-use crate::health::brief;
+use crate::error::brief;
 use floating::{Address, Fitness, State};
 use scheduler::condition::report::Symptom;
 use scheduler::core::Core;
@@ -33,7 +33,7 @@ fn fitness(core: &Core, address: &FloatingAddress, node: &Node) -> Fitness {
 /// list, because their silence tells a node that it may be cut off.
 pub(crate) fn candidates<'a>(core: &'a Core, address: &FloatingAddress) -> Vec<&'a Node> {
     let mut nodes: Vec<&Node> =
-        core.placeable().filter(|node| node.liveness != NodeLiveness::Left && address.allows(node)).collect();
+        core.trusted().filter(|node| node.liveness != NodeLiveness::Left && address.allows(node)).collect();
     let order = |node: &&Node| (node.liveness != NodeLiveness::Down, fitness(core, address, node), rank(address, node));
     nodes.sort_by_cached_key(|node| std::cmp::Reverse(order(node)));
     nodes.truncate(CANDIDATES_MAX);
@@ -43,7 +43,7 @@ pub(crate) fn candidates<'a>(core: &'a Core, address: &FloatingAddress) -> Vec<&
 /// Returns the running nodes that say that they hold an address.
 pub(crate) fn holders(core: &Core, ip: IpAddr) -> impl Iterator<Item = &Node> {
     let runs = |node: &&Node| node.liveness == NodeLiveness::Alive && node.facts.absence.is_none();
-    core.placeable().filter(runs).filter(move |node| node.facts.floating.contains(&ip))
+    core.trusted().filter(runs).filter(move |node| node.facts.floating.contains(&ip))
 }
 
 /// Returns the address to which a node's heartbeats for `ip` are sent.
@@ -58,7 +58,7 @@ fn hosts(node: &Node) -> impl Iterator<Item = Ipv4Addr> {
 
 /// Returns this node's part in the election of each address that it may hold.
 pub(super) fn plan(core: &Core, me: &NodeId, addresses: &[FloatingAddress]) -> Vec<Address> {
-    let Some(own) = core.placeable().find(|node| node.id == *me) else { return Vec::new() };
+    let Some(own) = core.trusted().find(|node| node.id == *me) else { return Vec::new() };
     let part = |address: &FloatingAddress| {
         let mut nodes = candidates(core, address);
         let is_candidate = nodes.iter().any(|node| node.id == *me);
@@ -71,7 +71,7 @@ pub(super) fn plan(core: &Core, me: &NodeId, addresses: &[FloatingAddress]) -> V
             fitness: fitness(core, address, own),
             is_candidate,
             peers: std::collections::BTreeSet::from_iter(peers).into_iter().collect(),
-            senders: core.placeable().filter(|node| address.allows(node)).flat_map(hosts).collect(),
+            senders: core.trusted().filter(|node| address.allows(node)).flat_map(hosts).collect(),
             hook: address.hook.as_ref().map(Into::into),
         })
     };

@@ -123,6 +123,7 @@ impl Carriers {
         let to = slot(peer.subnet);
         let can_relay = |(id, relay): &(&NodeId, &Seen)| {
             let is_reached = relay.is_alive
+                && !relay.is_worker
                 && relay.path != Path::Silent
                 && self.endpoint(relay).is_some_and(|at| relay_of(at).is_none());
             *id != node && is_reached && !relay.indirect.contains(&to) && !peer.indirect.contains(&slot(relay.subnet))

@@ -7,13 +7,15 @@ use p2p::table::{Body, Key, Row, Table};
 use scheduler::discovery::topology::Member;
 use serde::{Deserialize, Serialize};
 use service::{FloatingAddress, MemberRow, NodeId, check_name};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::Notify;
 
 /// The prefix of the keys under which the previous release kept networks in the key-value store.
 pub(crate) const LEGACY_PREFIX: &str = "docker/networks/";
+/// The length of a network's id, as in Docker Swarm.
+pub(crate) const ID_CHARS: usize = 25;
 /// The key of a [`Rotation`] in the table `network`. No network can have this name.
 const ROTATION: &str = "/rotation";
 
@@ -48,7 +50,7 @@ pub(crate) async fn overlays(mesh: &Mesh) -> Result<Vec<Overlay>, Error> {
     Ok(overlays.into_values().collect())
 }
 
-/// Returns the published containers of all nodes.
+/// Returns the published containers of all nodes, apart from those started by hand on workers.
 pub(crate) async fn members(mesh: &Mesh) -> Result<Vec<Member>, Error> {
     let parse = |row: Row| {
         let body = row.body.parse::<MemberRow>().ok().filter(|body| body.v == 1)?;
@@ -59,7 +61,11 @@ pub(crate) async fn members(mesh: &Mesh) -> Result<Vec<Member>, Error> {
             link: None,
         })
     };
-    Ok(mesh.rows_with(Table::NETWORK_MEMBER, "", true).await?.into_iter().filter_map(parse).collect())
+    let mut workers = mesh.members().await?;
+    workers.retain(|node| node.role == p2p::membership::Role::Worker && !node.is_self);
+    let workers: BTreeSet<NodeId> = workers.into_iter().map(|node| NodeId::new(node.id)).collect();
+    let all = mesh.rows_with(Table::NETWORK_MEMBER, "", true).await?.into_iter().filter_map(parse);
+    Ok(all.filter(|member| member.row.instance.is_some() || !workers.contains(&member.node)).collect())
 }
 
 /// Returns the floating addresses.

@@ -11,7 +11,7 @@ use p2p::membership::Role;
 use p2p::table::Table;
 use scheduler::workload::Inventory;
 use service::subnets::{candidates, check_range, range, subnet6};
-use service::{NodeFacts, NodeId, OverlayFacts, image_key, short_digest};
+use service::{NodeFacts, NodeId, OverlayFacts, WorkerRow, image_key, short_digest};
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
@@ -69,6 +69,19 @@ async fn other_claims(mesh: &Mesh) -> Vec<OverlayFacts> {
     }
 }
 
+/// Returns the subnets that the members have accepted for other workers than `me`.
+async fn subnets_of_workers(mesh: &Mesh, me: &NodeId) -> Vec<Ipv4Net> {
+    let rows = mesh.rows_with(Table::ASSIGNMENT, "", true).await.unwrap_or_default();
+    let subnet = |row: p2p::table::Row| match row.body.parse().ok()? {
+        WorkerRow::Enrolment(enrolment) => Some(enrolment.subnet?.0),
+        WorkerRow::Assignment(_) => None,
+    };
+    let mut members = mesh.members().await.unwrap_or_default();
+    members.retain(|member| member.liveness != p2p::membership::Liveness::Left);
+    let ids: BTreeSet<String> = members.iter().map(|member| member.id.to_string()).collect();
+    rows.into_iter().filter(|row| row.key.id != me.as_str() && ids.contains(&row.key.id)).filter_map(subnet).collect()
+}
+
 /// Allocates an overlay subnet for this node's containers and records it in `facts`. A failure is
 /// only logged. Containers then use the host's default network instead.
 pub(super) async fn claim(
@@ -81,7 +94,8 @@ pub(super) async fn claim(
     let mut others = other_claims(mesh).await;
     others.retain(|claim| check_range(range(claim.subnet)).is_ok());
     let of_mesh = others.iter().min_by_key(|claim| claim.since_ms).map(|claim| range(claim.subnet));
-    let taken = others.iter().map(|claim| claim.subnet).collect();
+    let of_workers = subnets_of_workers(mesh, me).await;
+    let taken = others.iter().map(|claim| claim.subnet).chain(of_workers).collect();
     let cluster = mesh.cluster().to_string();
     let candidates = candidates(of_mesh.or(options.range).unwrap_or(DEFAULT_RANGE), me, &taken);
     let candidates: Vec<_> = candidates.into_iter().map(|subnet| (subnet, subnet6(&cluster, subnet))).collect();

@@ -15,7 +15,7 @@ use super::wanted::{Inputs, Memory, vni};
 pub(crate) use super::wanted::{endpoints, subnets};
 use crate::cluster::facts;
 use crate::error::HostError;
-use crate::health::brief;
+use crate::error::brief;
 use crate::host::listening::{self, Held};
 use crate::host::traits::Engine;
 use crate::journal::{self, Subject};
@@ -579,7 +579,7 @@ fn plan(
 /// Returns the floating addresses, and the symptoms that the mesh's state shows.
 fn review_mesh(core: &Core, inputs: &Inputs, own: OverlayFacts) -> (Vec<floating::Address>, Vec<Symptom>) {
     let Inputs { me, rows, range, .. } = inputs;
-    let alive = core.placeable().filter(|node| node.liveness == NodeLiveness::Alive);
+    let alive = core.trusted().filter(|node| node.liveness == NodeLiveness::Alive);
     let mut outside =
         alive.filter_map(|node| Some((node, node.facts.overlay.filter(|claim| !range.contains(&claim.subnet))?)));
     let error = outside.find(|(_, claim)| claim.since_ms < own.since_ms).map(|(node, claim)| {
@@ -672,7 +672,9 @@ async fn resolve_subnet_conflict(context: &mut Context, own: OverlayFacts) -> bo
         core.nodes()
             .filter(|node| node.id != me && !core.is_reader(&node.id))
             .filter_map(|node| Some((&node.id, node.facts.overlay.as_ref()?)))
-            .any(|(id, other)| other.subnet == own.subnet && (other.since_ms, id) < (own.since_ms, &me))
+            .filter(|(_, other)| other.subnet == own.subnet)
+            // The members never accept a worker's claim to a subnet that is taken.
+            .any(|(id, other)| core.is_worker(&me) || (other.since_ms, id) < (own.since_ms, &me))
     };
     if context.handle.query(query).await != Some(true) {
         return false;

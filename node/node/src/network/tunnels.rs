@@ -41,6 +41,8 @@ pub(super) struct Seen {
     pub(super) key: Option<PublicKey>,
     /// True if its packets need no encryption, or cannot have it.
     pub(super) is_plain: bool,
+    /// True if it is a worker, through which no traffic of other nodes is sent.
+    pub(super) is_worker: bool,
     /// The nodes to which it has no direct path.
     pub(super) indirect: BTreeSet<Slot>,
 }
@@ -77,12 +79,13 @@ pub(super) fn is_host(address: Ipv4Addr, range: Ipv4Net) -> bool {
 }
 
 /// Returns the peers that hold a subnet. If several nodes claim a subnet or a key, the oldest claim
-/// wins, and then the lowest node id. `may_be_plain` is true if this node trusts its LAN.
+/// wins, and then the lowest node id. Workers come last. `may_be_plain` is true if this node trusts
+/// its LAN.
 pub(super) fn seen(core: &Core, me: &NodeId, own: OverlayFacts, may_be_plain: bool) -> BTreeMap<NodeId, Seen> {
     let site = core.nodes().find(|node| node.id == *me).map(|node| &node.facts.site);
     let others = core.nodes().filter(|node| node.id != *me && node.liveness != NodeLiveness::Left);
     let others = others.filter(|node| !core.is_reader(&node.id) && !core.is_reader(me));
-    holders(others, own, |node| may_be_plain && Some(&node.facts.site) == site)
+    holders(others, own, |node| may_be_plain && !core.is_worker(me) && Some(&node.facts.site) == site)
 }
 
 fn holders<'a>(
@@ -93,7 +96,7 @@ fn holders<'a>(
     let range = range(own.subnet);
     let mut claims: Vec<_> =
         nodes.filter_map(|node| Some((node, node.facts.overlay.filter(|claim| is_sound(claim, range))?))).collect();
-    claims.sort_by_key(|(node, claim)| (claim.since_ms, &node.id));
+    claims.sort_by_key(|(node, claim)| (node.is_worker, claim.since_ms, &node.id));
     let mut subnets = BTreeSet::from([own.subnet]);
     let mut keys = BTreeSet::new();
     let peers = claims.into_iter().filter(|(_, claim)| subnets.insert(claim.subnet)).filter_map(|(node, claim)| {
@@ -109,6 +112,7 @@ fn holders<'a>(
             is_unattended: node.liveness != NodeLiveness::Alive && node.answers(),
             key: tunnel.and_then(|tunnel| PublicKey::parse(&tunnel.key)).filter(|key| keys.insert(key.0)),
             is_plain: tunnel.is_none_or(|tunnel| tunnel.is_lan_trusted && is_trusted(node)),
+            is_worker: node.is_worker,
             indirect: tunnel.map(|tunnel| tunnel.indirect.clone()).unwrap_or_default(),
         };
         (seen.is_plain || seen.key.is_some()).then(|| (node.id.clone(), seen))
@@ -256,6 +260,8 @@ mod tests {
         nodes.extend(
             [("a", 2), ("c", 1), ("b", 1)].map(|(id, since_ms)| node(id, "10.208.7.0/24", "192.0.2.1", since_ms)),
         );
+        assert_eq!(Vec::from_iter(holders(nodes.iter(), own(), |_| false).into_keys()), ["b"]);
+        nodes.push(Node { is_worker: true, ..node("w", "10.208.7.0/24", "192.0.2.1", 0) });
         assert_eq!(Vec::from_iter(holders(nodes.iter(), own(), |_| false).into_keys()), ["b"]);
     }
 

@@ -115,10 +115,15 @@ impl Inputs {
             (way.subnet, PeerRoute { subnet6: subnet6(cluster, way.subnet), plain, mtu: way.view.mtu })
         });
         let facts = |id| Some(&nodes.get(id)?.facts);
-        let hosts =
-            ways.peers.iter().filter_map(|(id, way)| Some((way.subnet, facts(id)?.overlay?.underlay, facts(id)?)));
+        // A worker could announce the address of any host, so only that of its tunnel counts.
+        let trusted = ways.peers.iter().filter(|(id, _)| !core.is_worker(id));
+        let hosts = trusted.filter_map(|(id, way)| Some((way.subnet, facts(id)?.overlay?.underlay, facts(id)?)));
         let mut hosts = self::members(hosts, *range);
-        hosts.extend(ways.peers.values().filter_map(|way| Some((IpAddr::V4(way.hosts?.0), way.subnet))));
+        for (id, way) in &ways.peers {
+            let remote = way.hosts.map(|hosts| IpAddr::V4(hosts.0));
+            let remote = remote.filter(|remote| !core.is_worker(id) || !hosts.contains_key(remote));
+            hosts.extend(remote.map(|remote| (remote, way.subnet)));
+        }
         let older =
             nodes.values().filter(|node| node.id != *me && !node.facts.features.contains(Feature::Networks.name()));
         let isolation = memory.planner.is_separated().then(|| Isolation {

@@ -75,7 +75,7 @@ async fn senders(store: &Store, handle: &Handle) -> Option<Senders> {
     let query = move |core: &Core, _| {
         let can_send =
             |node: &&Node| node.liveness == NodeLiveness::Alive && node.facts.features.contains(Feature::Alerts.name());
-        let nodes = || core.placeable().filter(can_send);
+        let nodes = || core.trusted().filter(can_send);
         // After a restart, this node's table may lack the latest alerts and messages.
         if !core.settled() || scheduler::steward::rank(SUBJECT, &me, nodes().map(|node| &node.id)) != Some(0) {
             return None;

@@ -23,6 +23,7 @@ use std::sync::Arc;
 /// backup's document.
 #[derive(Deserialize)]
 struct KeyFields {
+    cluster: Option<p2p::ClusterId>,
     secret_keys: Option<LockedKeys>,
     passphrase: Option<String>,
     #[serde(default)]
@@ -72,7 +73,7 @@ pub(super) async fn restore_document(
 ) -> Result<Restored, Problem> {
     let read = crate::spawn_blocking(move || (serde_json::from_slice::<KeyFields>(&document), document));
     let (fields, document) = read.await.map_err(|_| Problem::ending())?;
-    let KeyFields { secret_keys, passphrase, consistent_keys } =
+    let KeyFields { cluster, secret_keys, passphrase, consistent_keys } =
         fields.map_err(|error| Problem::refused(format!("not a backup: {error}")))?;
     let consistent_keys = crate::spawn_blocking(|| lock_group::restoring(consistent_keys));
     let consistent_keys = consistent_keys.await.map_err(|_| Problem::ending())??;
@@ -90,11 +91,28 @@ pub(super) async fn restore_document(
     let existing = context.query(query).await?;
     let query = |core: &Core, _| -> Vec<LostVersion> { core.lost_versions().cloned().collect() };
     let lost = context.query(query).await?;
+    let accounts = super::users::current(&context.fleet).await?;
+    let older = crate::accounts::older_member(&context.mesh).await?;
+    // The accounts of the same mesh are newer, and the backup would undo their revocations.
+    let is_newer = cluster == Some(context.mesh.cluster()) && !accounts.is_empty();
+    let mut warnings = Vec::new();
     let mut updates = Vec::new();
     let select = |row: &mut Row| {
         let is_one_off = |saved: ServiceRow| saved.spec.is_one_off();
         if !is_wanted(row) || (row.key.table == Table::SERVICE && row.body.parse().is_ok_and(is_one_off)) {
             return false;
+        }
+        let is_account = row.key.table == Table::ACCOUNT;
+        let cause = older.as_deref().filter(|_| is_account || row.key.table == Table::REGISTRY);
+        if let Some(cause) = cause.or_else(|| (is_account && is_newer).then_some("those of this mesh are newer")) {
+            let warning = format!("the rows of the table {} were not restored: {cause}", row.key.table);
+            if !warnings.contains(&warning) {
+                warnings.push(warning);
+            }
+            return false;
+        }
+        if is_account {
+            return crate::accounts::is_restored(&accounts, &row.key.id);
         }
         let exists = existing.contains(row.key.id.as_str());
         if exists && row.key.table == Table::SERVICE {
@@ -107,7 +125,6 @@ pub(super) async fn restore_document(
         !(exists && [Table::SERVICE, Table::SCALE, Table::ROLLOUT].contains(&row.key.table))
     };
     let mut count = context.mesh.restore(document, call.actor.clone(), select).await?;
-    let mut warnings = Vec::new();
     let mut failures = Vec::new();
     match lock_group::restore(context, consistent_keys).await {
         Ok(written) => count += written,

@@ -1,20 +1,22 @@
 //! Operations that connect the caller to a process or a protocol on some node.
 
 use super::context::{Call, Context, Principal, given};
+use super::ownership::{Replicas, first_frame};
 use super::{nodes, tokens};
 use crate::error::HostError;
 use crate::fleet::Fleet;
 use crate::images::builds;
 use crate::instances::exec;
 use crate::journal::{self, Subject};
+use access::ProjectRole;
 use client::{Problem, ProblemKind, request};
 use futures::future::BoxFuture;
 use scheduler::core::Core;
-use scheduler::exec::ExecRequest;
+use scheduler::exec::{ExecRequest, Frame};
 use service::NodeId;
 use std::ffi::OsString;
 use std::sync::Arc;
-use tokio::io::DuplexStream;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
 
 /// Size of the buffer between the caller and the process, per direction.
 const BUFFER_BYTES: usize = 64 * 1024;
@@ -45,7 +47,7 @@ impl Connection {
     fn while_valid(self, context: &Arc<Context>, call: Call) -> Self {
         let context = Arc::clone(context);
         let revoked = Box::pin(async move {
-            tokens::ended(&context, &call.actor.who).await;
+            call.ended(&context).await;
             // After `mesh leave`, no token can be checked. The node's exit ends the stream.
             if context.mesh.has_stopped() {
                 std::future::pending::<()>().await;
@@ -60,31 +62,57 @@ impl Context {
     pub async fn exec(self: &Arc<Self>, principal: &Principal, request: request::Exec) -> Result<Connection, Problem> {
         let call = principal.authorize(&request)?;
         let id = request.id.clone();
-        self.audit(&call, &format!("exec in instance {id}")).await?;
-        let query = move |core: &Core, _| core.instances().find(|row| row.id == id).map(|row| row.node.clone());
-        let Some(node) = self.query(query).await? else {
+        let query = move |core: &Core, _| core.instance(&id).map(|row| (row.node.clone(), row.service.clone()));
+        let found = self.query(query).await?.filter(|(_, service)| call.rights.sees(service));
+        found.iter().try_for_each(|(_, service)| call.require(ProjectRole::Developer, service))?;
+        // Only an operator's attempt is recorded, so that members cannot write any text there.
+        if found.is_some() || call.rights.is_operator() {
+            let of = found.as_ref().map(|(_, service)| format!(" of service {service}")).unwrap_or_default();
+            self.audit(&call, &format!("exec in instance {}{of}", request.id)).await?;
+        }
+        let Some((node, _)) = found else {
             return Err(Problem::not_found("there is no such instance; `shoal service ps` lists them"));
         };
+        super::confine::check_exec(self, &call, &request.id).await?;
         journal::note("exec", Subject::Instance(&request.id), &format!("asked for by {}", call.actor.who));
-        Ok(self.connect_exec(call, exec::Service::instances(&self.worker), node))
+        Ok(self.connect_exec(call, exec::Service::instances(&self.worker), node, request.id))
     }
 
     /// Connects to the node of any container. Also returns the first frame to send.
     pub async fn terminal(
         self: &Arc<Self>,
         principal: &Principal,
-        request: request::Terminal,
+        mut request: request::Terminal,
     ) -> Result<(Connection, ExecRequest), Problem> {
         let call = principal.authorize(&request)?;
+        if !call.rights.is_operator() {
+            let replicas = Replicas::read(&self.fleet, &call).await?;
+            let wanted = (request.id.as_str(), given(&request.node));
+            let (node, found) = replicas.locate(&self.fleet, &call, ProjectRole::Developer, wanted).await?;
+            super::confine::check_exec(self, &call, &found.id).await?;
+            (request.id, request.node) = (found.id, Some(node.id));
+        }
         let (process, action) = terminal_process(&request)?;
         let node = nodes::find(self, given(&request.node).unwrap_or("self")).await?;
         self.mesh.audit(call.actor.clone(), format!("{action} on {}", node.name)).await?;
-        Ok((self.connect_exec(call, exec::Service::terminals(&self.worker), node.id), process))
+        Ok((self.connect_exec(call, exec::Service::terminals(&self.worker), node.id, request.id), process))
     }
 
-    fn connect_exec(self: &Arc<Self>, call: Call, service: exec::Service, node: NodeId) -> Connection {
+    /// Connects to `node`. A project member can reach only `target` there, and without privileges.
+    fn connect_exec(self: &Arc<Self>, call: Call, service: exec::Service, node: NodeId, target: String) -> Connection {
         let mesh = self.mesh.clone();
-        Connection::new(|far| async move { exec::pass(far, &mesh, &service, &node).await }).while_valid(self, call)
+        let is_operator = call.rights.is_operator();
+        let serve = move |far: DuplexStream| async move {
+            let (mut input, mut output) = tokio::io::split(far);
+            match if is_operator { Ok(Vec::new()) } else { first_frame(&mut input, &target).await } {
+                Ok(first) => {
+                    let stream = tokio::io::join(std::io::Cursor::new(first).chain(input), output);
+                    exec::pass(stream, &mesh, &service, &node).await;
+                }
+                Err(problem) => drop(output.write_all(&Frame::Failed(problem.detail).encode()).await),
+            }
+        };
+        Connection::new(serve).while_valid(self, call)
     }
 
     /// Connects to the builder of another member.
@@ -95,7 +123,7 @@ impl Context {
     ) -> Result<Connection, Problem> {
         let call = principal.authorize(&request)?;
         let node = nodes::find(self, &request.node).await?;
-        let peer = node.id.parse().ok().filter(|_| !node.reader && !node.is_self);
+        let peer = node.id.parse().ok().filter(|_| !node.reader && !node.worker && !node.is_self);
         let peer = peer.ok_or_else(|| Problem::bad_request(format!("{} is this node, or may only read", node.name)))?;
         let mesh = self.mesh.clone();
         Ok(Connection::new(|far| async move { builds::pass(far, &mesh, peer).await }).while_valid(self, call))
@@ -130,7 +158,7 @@ impl Context {
         }
         // The command acts with this node's role, so a token from a node with a lower role would
         // gain permissions through it.
-        if tokens::admits(self, &call.actor.who).await? < self.mesh.role(self.mesh.id()).await? {
+        if tokens::admits(self, &call).await? < self.mesh.role(self.mesh.id()).await? {
             let detail = "the token was created on a node with a lower role than this one; create one on this node";
             return Err(Problem::forbidden(detail));
         }
@@ -158,6 +186,9 @@ impl Fleet {
         roots: engine::Roots,
     ) -> Result<(Connection, ExecRequest), Problem> {
         let call = principal.authorize(&request)?;
+        if !call.rights.is_operator() {
+            return Err(Problem::forbidden("a terminal on a host without a node needs an operator"));
+        }
         let (process, action) = terminal_process(&request)?;
         // Refuses the name of any other node.
         self.nodes(given(&request.node)).await?;

@@ -7,6 +7,7 @@ pub(super) use checks::end_failed_sessions;
 use super::context::{Call, Context, Operation, Principal};
 use crate::locks::{Consistency, problem};
 use ::locks::{Command, Content, KeyOperation, Lease, Outcome, Refusal, Session, SessionId, State, Verb};
+use access::ProjectRole;
 use client::view::{ConsistentKeyView, Done};
 use client::{Binary, Problem, Request as _, request};
 use std::sync::Arc;
@@ -17,8 +18,27 @@ pub(super) fn consistency(stale: bool) -> Consistency {
     if stale { Consistency::Stale } else { Consistency::Linearizable }
 }
 
+impl Principal {
+    /// Fails unless the caller may do `operations` with every key that they can affect.
+    pub fn check_keys(&self, operations: &[KeyOperation]) -> Result<(), Problem> {
+        operations.iter().try_for_each(|KeyOperation { key, verb }| {
+            let role = if verb.writes() { ProjectRole::Developer } else { ProjectRole::Viewer };
+            client::permission::require(&self.rights, role, key)?;
+            // No project owns the empty name.
+            let is_too_short = matches!(verb, Verb::DeleteTree | Verb::GetTree)
+                && !self.rights.allows(role, "")
+                && !self.rights.project_of(key).is_some_and(|project| confinement::owns_prefix(project, key));
+            if is_too_short {
+                return Err(Problem::forbidden(format!("{key:?} also begins the keys of other projects; use {key}/")));
+            }
+            Ok(())
+        })
+    }
+}
+
 impl Context {
-    /// Runs `read` on the keys and sessions. It delays writes, so it must be quick.
+    /// Runs `read` on the keys and sessions. It delays writes, so it must be quick. It gets those
+    /// of all projects, and must return only the ones that `principal` sees.
     pub async fn read_store<T>(
         &self,
         principal: &Principal,
@@ -36,14 +56,20 @@ impl Context {
 
     /// Commits a command on keys or sessions for a client of Consul's API.
     pub async fn change_store(&self, principal: &Principal, command: Command) -> Result<Outcome, Problem> {
-        let call = principal.authorize(&request::ConsistentDelete::default())?;
+        let call = principal.admit(request::ConsistentDelete::ENDPOINT)?;
         if let Err(refusal) = command.validate() {
             return Ok(Outcome::Refused(refusal));
         }
         let operations = match &command {
             Command::Key(operation) => std::slice::from_ref(operation),
             Command::Transaction(operations) => operations,
-            Command::CreateSession { .. } => &[],
+            Command::CreateSession { id: _, config } => {
+                call.require(ProjectRole::Developer, &config.name)?;
+                &[]
+            }
+            Command::DestroySession(id) if !self.may_change_session(&call, *id).await? => {
+                return Ok(Outcome::Done(true));
+            }
             Command::DestroySession(id) => {
                 self.audit_routine(&call, "destroy the session", id);
                 &[]
@@ -52,6 +78,7 @@ impl Context {
                 return Err(Problem::forbidden("locks are neither keys nor sessions"));
             }
         };
+        principal.check_keys(operations)?;
         for KeyOperation { key, verb } in operations.iter().filter(|operation| operation.verb.writes()) {
             match verb {
                 Verb::DeleteTree if call.actor.who.starts_with(Principal::CONTAINER) => {
@@ -66,8 +93,10 @@ impl Context {
 
     /// Gives a session its full time again. Returns `None` if it has ended.
     pub async fn renew_session(&self, principal: &Principal, id: SessionId) -> Result<Option<Session>, Problem> {
-        principal.check(request::LockRenew::ENDPOINT)?;
-        if !self.locks.renew(&Lease::Session(id)).await.map_err(problem)? {
+        let call = principal.admit(request::ConsistentDelete::ENDPOINT)?;
+        if !self.may_change_session(&call, id).await?
+            || !self.locks.renew(&Lease::Session(id)).await.map_err(problem)?
+        {
             return Ok(None);
         }
         let find = |state: &State| state.session(id).cloned();
@@ -76,6 +105,16 @@ impl Context {
             // This node's copy may not have the session yet.
             _ => self.locks.read(Consistency::Linearizable, find).await.map_err(problem),
         }
+    }
+
+    /// A session belongs to the project that owns its name.
+    async fn may_change_session(&self, call: &Call, id: SessionId) -> Result<bool, Problem> {
+        let is_own = |session: &Session| call.rights.allows(ProjectRole::Developer, &session.config.name);
+        let find = |state: &State| state.session(id).is_some_and(is_own);
+        // This node's copy may not have the session yet.
+        Ok(call.rights.is_operator()
+            || self.locks.read(Consistency::Stale, find).await.unwrap_or(false)
+            || self.locks.read(Consistency::Linearizable, find).await.map_err(problem)?)
     }
 
     /// Records an action that programs repeat every few seconds, unless the caller has a recent

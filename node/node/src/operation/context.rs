@@ -9,8 +9,9 @@ use crate::routes::certificates::Certificates;
 use crate::routes::edge::Edge;
 use crate::volumes::Volumes;
 use crate::{Clock, End, Handle};
-use access::Role;
+use access::{Caller, Credential, ProjectRole, Rights};
 use client::endpoint::Endpoint;
+use client::permission::{self, Permission};
 use client::view::ApiEndpoint;
 use client::{Problem, ProblemKind, Request};
 use futures::future::BoxFuture;
@@ -50,21 +51,24 @@ pub trait FleetOperation: Request {
     fn run(self, fleet: &Fleet, call: &Call) -> impl Future<Output = Result<Self::Response, Problem>> + Send;
 }
 
-/// An authenticated caller.
+/// The caller of an operation.
 #[derive(Debug, Clone)]
 pub struct Principal {
     /// The name and the address for the audit log.
     pub actor: Actor,
-    pub role: Role,
+    pub rights: Rights,
+    /// `None` for a caller whose connection is the proof, as on the unix socket.
+    pub credential: Option<Credential>,
     /// True if the caller holds a session of the web page, or a standby grant.
     pub is_page: bool,
 }
 
 /// The proof that a caller was authorized. An operation cannot run without one.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Call {
     pub(super) actor: Actor,
-    pub(super) role: Role,
+    pub(super) rights: Rights,
+    pub(super) credential: Option<Credential>,
     /// Takes the kind and the JSON of each report, if the caller follows the operation's progress.
     pub(super) progress: Option<mpsc::Sender<(&'static str, String)>>,
     /// True for the steps of a release whose result was checked for its quota and its schedules.
@@ -72,22 +76,91 @@ pub struct Call {
 }
 
 impl Principal {
+    /// The name of a caller without credentials. No user can have it.
+    const ANONYMOUS: &str = "(anonymous)";
+
+    /// Returns an authenticated caller that is not a web page.
+    pub fn new(actor: Actor, rights: Rights) -> Self {
+        Self { actor, rights, credential: None, is_page: false }
+    }
+
+    /// Returns a caller who has presented a password or a token at the address `from`.
+    pub fn of(Caller { name, rights, credential }: Caller, from: String) -> Self {
+        Self { credential: Some(credential), ..Self::new(Actor { who: name, from }, rights) }
+    }
+
+    /// Returns a caller without credentials, who may use only the endpoints for `Anyone`.
+    pub fn anonymous(from: String) -> Self {
+        Self::new(Actor { who: Self::ANONYMOUS.to_owned(), from }, Rights::default())
+    }
+
     /// Fails if the caller may not use `endpoint`. Operations check this themselves, but a server
     /// can use it to refuse a request before it reads the body.
     pub fn check(&self, endpoint: &Endpoint) -> Result<(), Problem> {
-        let Endpoint { method, path, .. } = endpoint;
+        let Endpoint { method, path, permission, .. } = endpoint;
+        if self.actor.who == Self::ANONYMOUS && *permission != Permission::Anyone {
+            return Err(Problem::unauthenticated(format!(
+                "{method} {path} needs credentials; use `shoal context login`"
+            )));
+        }
         if self.is_page && !endpoint.for_page {
             return Err(Problem::forbidden(format!("the web page may not use {method} {path}; use the command line")));
         }
-        if self.role < endpoint.role {
-            return Err(Problem::forbidden(format!("{method} {path} needs an operator")));
-        }
-        Ok(())
+        let needed = match permission {
+            _ if permission.admits(&self.rights) => return Ok(()),
+            Permission::Project(role, _) if self.rights.mesh.is_none() || !self.rights.projects.is_empty() => {
+                format!("the role {} in a project", permission::role_name(*role))
+            }
+            _ if permission.is_for_readers() => "a reader or an operator of the whole mesh".to_owned(),
+            _ => "an operator".to_owned(),
+        };
+        Err(Problem::forbidden(format!("{method} {path} needs {needed}")))
     }
 
-    pub(super) fn authorize<R: Request>(&self, _: &R) -> Result<Call, Problem> {
-        self.check(R::ENDPOINT)?;
-        Ok(Call { actor: self.actor.clone(), role: self.role, progress: None, is_checked_release: false })
+    pub(super) fn authorize<R: Request>(&self, request: &R) -> Result<Call, Problem> {
+        let call = self.admit(R::ENDPOINT)?;
+        R::ENDPOINT.permission.check_names(&self.rights, &request.names())?;
+        Ok(call)
+    }
+
+    /// Does the first half of [`Self::authorize`]. The caller must check the request's names.
+    pub(super) fn admit(&self, endpoint: &Endpoint) -> Result<Call, Problem> {
+        self.check(endpoint)?;
+        let Self { actor, rights, credential, is_page: _ } = self.clone();
+        Ok(Call { actor, rights, credential, progress: None, is_checked_release: false })
+    }
+}
+
+impl Call {
+    /// Fails unless the caller has `role` for the object `name`.
+    pub(super) fn require(&self, role: ProjectRole, name: &str) -> Result<(), Problem> {
+        permission::require(&self.rights, role, name)
+    }
+
+    /// Returns `name` for a message, or other words if the caller must not learn of the object.
+    pub(super) fn shown<'a>(&self, name: &'a str) -> &'a str {
+        if self.rights.sees(name) { name } else { "(of another project)" }
+    }
+
+    /// Replaces the names of the objects of other projects in a message for the caller.
+    pub(super) fn hide_foreign(&self, text: &mut String) {
+        if self.rights.mesh.is_none() {
+            client::visible::hide_foreign(text, &self.rights);
+        }
+    }
+
+    /// Reduces the result of an operation to the objects that the caller may see.
+    pub(super) fn restrict<R: Request>(&self, result: Result<R::Response, Problem>) -> Result<R::Response, Problem> {
+        let mut response = result.map_err(|mut problem| {
+            self.hide_foreign(&mut problem.detail);
+            problem
+        })?;
+        match R::ENDPOINT.permission.filter(&self.rights) {
+            Some(rights) if !R::restrict(&mut response, &rights) => {
+                Err(Problem::not_found("there is no such object in your projects"))
+            }
+            _ => Ok(response),
+        }
     }
 }
 
@@ -95,7 +168,7 @@ impl Fleet {
     /// Runs an operation on behalf of `principal`.
     pub async fn call<R: FleetOperation>(&self, principal: &Principal, request: R) -> Result<R::Response, Problem> {
         let call = principal.authorize(&request)?;
-        request.run(self, &call).await
+        call.restrict::<R>(request.run(self, &call).await)
     }
 }
 
@@ -108,6 +181,7 @@ pub struct Context {
     pub(crate) certificates: Certificates,
     pub(crate) journal: Arc<Journal>,
     pub(crate) pushes: Arc<Pushes>,
+    pub(crate) registry: crate::registry::MeshRegistry,
     pub(crate) volumes: Volumes,
     pub(crate) backups: crate::backups::Backups,
     pub(crate) edge: Edge,
@@ -136,6 +210,8 @@ pub(crate) struct State {
     pub(super) backup_jobs: super::backup_jobs::Jobs,
     pub(super) routine_audit: super::routine_audit::RoutineAudit,
     pub(super) releases: super::release_drivers::Drivers,
+    /// True while this node runs the scheduled retention of the registry.
+    pub(super) runs_retention: std::sync::atomic::AtomicBool,
     /// The time at which each one-off task is removed, by the name of its job.
     pub(super) one_offs: Mutex<scheduler::one_off::Leases>,
     /// The actor and the description of the latest volume copies.
@@ -164,21 +240,24 @@ impl Context {
         principal: &Principal,
         request: R,
     ) -> Result<R::Response, Problem> {
-        let call = principal.authorize(&request)?;
+        let call = self.authorize(principal, &request).await?;
         self.check_member(R::ENDPOINT).await?;
-        request.run(self, &call).await
+        call.restrict::<R>(request.run(self, &call).await)
     }
 
     pub(super) async fn check_member(&self, endpoint: &Endpoint) -> Result<(), Problem> {
         if self.needs_member(endpoint).await? {
-            return Err(Problem::forbidden("this node is a reader; ask a member"));
+            return Err(Problem::forbidden(format!(
+                "this node is a {}; ask a member",
+                self.mesh.role(self.id()).await?
+            )));
         }
         Ok(())
     }
 
-    /// Returns true if this node is a reader, and lacks the rows that `endpoint` needs.
+    /// Returns true if this node is a reader or a worker, and lacks the rows that `endpoint` needs.
     pub async fn needs_member(&self, endpoint: &Endpoint) -> Result<bool, Problem> {
-        Ok(endpoint.needs_member && self.mesh.role(self.id()).await? == p2p::membership::Role::Reader)
+        Ok(endpoint.needs_member && self.mesh.role(self.id()).await? < p2p::membership::Role::Member)
     }
 
     /// Returns the id of this node.
@@ -206,7 +285,7 @@ impl Context {
     pub fn report_consul_listener(&self, listener: &str, error: Option<&str>) {
         let mut errors = kernel::sync::locked(&self.process().consul_errors);
         errors.remove(listener);
-        errors.extend(error.map(|error| (listener.to_owned(), crate::health::brief(error))));
+        errors.extend(error.map(|error| (listener.to_owned(), crate::error::brief(error))));
     }
 
     pub(super) fn process(&self) -> &NodeProcess {

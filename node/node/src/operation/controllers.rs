@@ -6,7 +6,7 @@
 
 use super::context::{Call, Context};
 use crate::backups::{quiet, schedule};
-use access::Role;
+use access::{Rights, Role};
 use p2p::mesh::Actor;
 use p2p::supervisor::Supervisor;
 use std::sync::Arc;
@@ -16,10 +16,12 @@ pub(crate) fn start(context: &Arc<Context>, tasks: &mut Supervisor) {
     tasks.spawn("one-off tasks", super::one_off::remove_abandoned(Arc::clone(context)));
     tasks.spawn("backup jobs", super::volume_backups::jobs::serve(Arc::clone(context)));
     tasks.spawn("backup schedule", schedule::run(backup_schedule(Arc::clone(context))));
+    tasks.spawn("project quotas", super::quotas::follow_projects(Arc::clone(context)));
     tasks.spawn("leases", super::leases::run(Arc::clone(context)));
     tasks.spawn("sessions", super::consistent::end_failed_sessions(Arc::clone(context)));
     tasks.spawn("releases", super::stacks::driver::run(Arc::clone(context)));
     super::volume_standby::start(context, tasks);
+    super::registry::start(context, tasks);
     tasks.spawn("autoscale", super::autoscale::run(Arc::clone(context)));
     let notifier = crate::notifications::run(context.notifications(), context.alerts.clone(), context.handle.clone());
     tasks.spawn("notifications", notifier);
@@ -41,6 +43,6 @@ impl Call {
     /// Returns the call of the controller `name`, which the audit log shows as the user.
     pub(super) fn of_controller(name: &str) -> Self {
         let actor = Actor { who: name.to_owned(), from: "node".to_owned() };
-        Self { actor, role: Role::Operator, progress: None, is_checked_release: false }
+        Self { actor, rights: Rights::of(Role::Operator), credential: None, progress: None, is_checked_release: false }
     }
 }

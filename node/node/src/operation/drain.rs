@@ -143,6 +143,7 @@ fn choose(core: &Core, source: &NodeId, refusals: &Refusals) -> Result<Vec<Step>
     let refusal = |node: &Node, volume: &str| {
         let names = |home: &VolumeHome| home.node == node.id || home.moving_to.as_ref() == Some(&node.id);
         match &node.facts.volumes {
+            _ if node.is_worker || core.is_worker(source) => Some("volumes do not move to or from workers".to_owned()),
             None => Some("its version of shoal is too old".to_owned()),
             Some(_) if core.homes().any(|home| home.volume == volume && names(home)) => {
                 Some(format!("another replica has its volume {volume} there"))

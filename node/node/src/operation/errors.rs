@@ -36,6 +36,7 @@ impl From<SecretError> for Problem {
             | SecretError::TooLarge { .. }
             | SecretError::NoVersion { .. }
             | SecretError::NoKey { .. }
+            | SecretError::NotHanded { .. }
             | SecretError::Damaged { .. }
             | SecretError::TooManyKeys { .. }
             | SecretError::EmptyPassphrase

@@ -69,6 +69,8 @@ fn older_members<'a>(nodes: impl Iterator<Item = &'a Node>, needed: &BTreeSet<Fe
     // Skip nodes that have left, and nodes whose feature list we have not received yet (`facts.v`
     // is 0).
     let members = nodes.filter(|node| node.facts.v != 0 && node.liveness != NodeLiveness::Left);
+    // A worker must not be able to block a change. Placement still skips it.
+    let members = members.filter(|node| !node.is_worker);
     members.filter_map(|node| Some((node, node.missing_feature(needed)?))).collect()
 }
 

@@ -1,9 +1,11 @@
 //! Operations for the containers, images and local networks of all nodes.
 
 use super::context::{Call, FleetOperation, given};
+use super::ownership::Replicas;
 use crate::fleet::containers::{self, Change, List, REMOVED, Verb};
 use crate::fleet::images::{self, Remove};
 use crate::fleet::{ErrorKind, Fleet, networks};
+use access::ProjectRole;
 use client::view::{
     ContainerChange, ContainerDetails, ContainersView, HostNetwork, HostNetworksView, ImageRemoval, ImagesView,
     SessionView, Via,
@@ -11,17 +13,29 @@ use client::view::{
 use client::{Problem, request};
 
 impl FleetOperation for request::ContainerList {
-    async fn run(self, fleet: &Fleet, _: &Call) -> Result<ContainersView, Problem> {
+    async fn run(self, fleet: &Fleet, call: &Call) -> Result<ContainersView, Problem> {
         let service = given(&self.service).map(str::to_owned);
         let request = List { service, container: None, removed: self.removed != Some(false) };
-        Ok(containers::list(fleet, fleet.nodes(given(&self.node)).await?, &request).await?)
+        let mut view = containers::list(fleet, fleet.nodes(given(&self.node)).await?, &request).await?;
+        let replicas = Replicas::read(fleet, call).await?;
+        view.containers.retain(|container| replicas.shows(call, container));
+        // A warning may name a container whose record is damaged.
+        if call.rights.mesh.is_none() && !view.warnings.is_empty() {
+            view.warnings = vec!["the list may be incomplete; `shoal node ls` shows the nodes".to_owned()];
+        }
+        Ok(view)
     }
 }
 
 impl FleetOperation for request::ContainerGet {
-    async fn run(self, fleet: &Fleet, _: &Call) -> Result<ContainerDetails, Problem> {
-        let (node, found) = containers::locate(fleet, &self.id, given(&self.node)).await?;
+    async fn run(self, fleet: &Fleet, call: &Call) -> Result<ContainerDetails, Problem> {
+        let replicas = Replicas::read(fleet, call).await?;
+        let (node, found) = replicas.locate(fleet, call, ProjectRole::Viewer, (&self.id, given(&self.node))).await?;
         let mut details = containers::inspect(fleet, &node, &found.id).await.map_err(|error| error.on(&node.name))?;
+        // The developers of this service get the answer without redaction, so no label may name it.
+        if !call.rights.projects.is_empty() && !call.rights.is_operator() {
+            details.container.service = replicas.service(&found).map(str::to_owned);
+        }
         details.answered_by = fleet.me().await?.name;
         Ok(details)
     }
@@ -52,7 +66,8 @@ async fn change(
     node: Option<&str>,
     verb: Verb,
 ) -> Result<ContainerChange, Problem> {
-    let (node, found) = containers::locate(fleet, id, node).await?;
+    let replicas = Replicas::read(fleet, call).await?;
+    let (node, found) = replicas.locate(fleet, call, ProjectRole::Developer, (id, node)).await?;
     if found.status == REMOVED {
         return Err(Problem::conflict(format!("the container {} has been removed", found.name)));
     }
@@ -111,7 +126,9 @@ impl FleetOperation for request::Session {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<SessionView, Problem> {
         let mesh = fleet.process().map(|process| &process.mesh);
         Ok(SessionView {
-            role: call.role,
+            role: call.rights.mesh.unwrap_or_default(),
+            rights: call.rights.clone(),
+            expires_ms: call.credential.as_ref().and_then(|it| Some(it.session.as_ref()?.expires_ms)),
             user: call.actor.who.clone(),
             mesh: mesh.is_some(),
             node: fleet.me().await?.name,

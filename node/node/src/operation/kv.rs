@@ -30,6 +30,8 @@ pub(super) fn shown(row: &Row) -> RowView {
     if row.key.table == Table::API_TOKEN {
         body = body.and_then(without_secrets);
     }
+    // Accounts hold password hashes and keys. Their own endpoints show the other fields.
+    let body = body.filter(|_| row.key.table != Table::ACCOUNT);
     RowView {
         table: row.key.table.to_string(),
         id: row.key.id.clone(),

@@ -84,7 +84,8 @@ impl Operation for request::Evict {
         let wanted = self.node;
         let members = context.mesh.members().await?;
 
-        let found: Vec<_> = members.iter().filter(|it| is_called(&it.id.to_string(), &it.name, &wanted)).collect();
+        let mut found: Vec<_> = members.iter().filter(|it| is_called(&it.id.to_string(), &it.name, &wanted)).collect();
+        crate::cluster::naming::prefer(&mut found, |it| it.id.to_string() == wanted);
         let node = match found.as_slice() {
             [one] => one.id,
             [] => return Err(Problem::not_found(format!("no node {wanted}; `shoal mesh members` lists them"))),
@@ -105,12 +106,19 @@ pub(super) async fn remove_member(
         Error::Node { .. } => Problem::refused(error),
         other => other.into(),
     };
+    let had_keys = context.mesh.role(node).await? >= p2p::membership::Role::Member;
     context.mesh.evict(node, actor.clone()).await.map_err(refused)?;
     // Also delete the evicted node's availability and label settings from the replicated table.
     // Ignore errors, because the node may have no such settings.
     let id = node.to_string();
     for key in [policy::availability_key(&id), policy::labels_key(&id)] {
         let _ = context.mesh.delete(key, None).await;
+    }
+    if had_keys {
+        // The keys on its disk could sign a session of any user.
+        let failed =
+            |error| Problem::failed(format!("failed to end the sessions: {error}; run `shoal mesh rotate-keys`"));
+        crate::accounts::end_sessions(context.fleet.identity()).await.map_err(failed)?;
     }
     Ok(())
 }
@@ -179,7 +187,8 @@ impl Operation for request::TokenCreate {
         if options.uses == Some(0) || options.ttl_ms == Some(0) {
             return Err(Problem::bad_request("`uses` and `ttl_ms` must be greater than zero"));
         }
-        let highest = tokens::admits(context, &call.actor.who).await?;
+        call.check_may_issue()?;
+        let highest = tokens::admits(context, call).await?;
         if options.role > highest {
             let text = format!("this API token was created on a node that cannot issue role {}", options.role);
             return Err(Problem::forbidden(text));

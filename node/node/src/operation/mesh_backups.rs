@@ -60,7 +60,7 @@ fn problem(error: Error) -> Problem {
 
 /// Returns the members that are no readers.
 fn members(core: &Core) -> Vec<Node> {
-    core.nodes().filter(|node| !core.is_gone(&node.id) && !core.is_reader(&node.id)).cloned().collect()
+    core.nodes().filter(|node| !core.is_gone(&node.id) && core.is_trusted(&node.id)).cloned().collect()
 }
 
 /// Returns a target with the caller's credentials, or else with those of a policy that names it.

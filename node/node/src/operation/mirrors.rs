@@ -4,13 +4,13 @@
 //! in a second table.
 
 use super::context::{Call, Context, Operation, durability_name};
-use crate::images::mirror::{policies, read_states};
+use crate::images::mirror::{logins, policies, read_states};
 use crate::instances::requests;
 use client::view::{Done, MirrorView};
 use client::{Problem, request};
 use p2p::table::{Body as RowBody, Key, Row, Table};
 use scheduler::core::Core;
-use scheduler::mirror::Policy;
+use scheduler::mirror::{Policy, chain};
 use service::random::{Rng, mix};
 use service::{NodeId, NodeLiveness};
 use std::collections::BTreeMap;
@@ -31,13 +31,14 @@ impl Operation for request::MirrorGet {
 impl Operation for request::MirrorAdd {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<MirrorView, Problem> {
         let mut policy = self.body;
-        policy.v = 1;
+        policy.v = policy.version();
         policy.check().map_err(|reason| Problem::refused(format!("mirror {}: {reason}", policy.name)))?;
         let name = policy.name.clone();
         let key = Key::global(Table::MIRROR_POLICY, &policy.name);
         if context.mesh.get(key.clone()).await?.is_some() {
             return Err(Problem::conflict(format!("mirror {name} exists; `shoal image mirror rm {name}` removes it")));
         }
+        admit(context, &policy).await?;
         let now = context.clock.unix_ms();
         policy.id = Rng::new(now ^ mix(&context.mesh.id().to_string(), &name)).id(now);
         policy.created_ms = now;
@@ -79,6 +80,24 @@ impl Operation for request::Pushed {
             context.handle.tasks.spawn("push notice", notice);
         }
         Ok(Done { subject: repository.clone(), durability: None, count: None })
+    }
+}
+
+/// Checks a new policy against the members, the secrets and the other policies.
+async fn admit(context: &Context, policy: &Policy) -> Result<(), Problem> {
+    let refused = |reason: String| Problem::refused(format!("mirror {}: {reason}", policy.name));
+    let needed = policy.required_features();
+    if let Some(lack) = context.query(move |core: &Core, _| super::features::lack(core.nodes(), &needed)).await? {
+        return Err(refused(format!("it {lack}; upgrade these nodes first")));
+    }
+    logins::read(context.worker.secrets(), policy).await.map_err(|error| refused(error.to_string()))?;
+    let others = policies(&context.mesh).await.ok_or_else(Problem::ending)?;
+    match chain::closes_loop(&others, policy) {
+        Some(other) => Err(refused(format!(
+            "the mirror {other} would copy its images back, and undo pushes and deletions; \
+             remove that one and add a single mirror with --two-way"
+        ))),
+        None => Ok(()),
     }
 }
 

@@ -2,7 +2,7 @@
 
 use super::context::{Call, Context, Operation, durability_name};
 use super::features;
-use crate::network::rows::{self, LEGACY_PREFIX};
+use crate::network::rows::{self, ID_CHARS, LEGACY_PREFIX};
 use client::view::{Done, NetworkView};
 use client::{Problem, request};
 use container::overlay::{NETWORK, Overlay, overlap};
@@ -16,8 +16,6 @@ use service::{Feature, NodeLiveness};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// The length of a network's id, as in Docker Swarm.
-const ID_CHARS: usize = 25;
 /// The shortest prefix that selects a network by its id. A name such as `db` must not.
 const ID_PREFIX_MIN: usize = 4;
 /// The most networks of a mesh, and the largest one as JSON. Every start of a container reads all.
@@ -95,6 +93,7 @@ impl Operation for request::NetworkCreate {
         let network = Overlay { v: 1, id, created_ms: context.clock.unix_ms(), ..self.body };
         let inventory = inventory(context).await;
         let admission = context.state.admission.lock().await;
+        super::confine::check_network(context, call, &network).await?;
         let warnings = check_new(context, &network, &overlays(context).await?, &inventory).await?;
         let key = Key::global(Table::NETWORK, &network.name);
         let body = RowBody::json(&network).expect("the value serializes to JSON");
@@ -125,7 +124,7 @@ pub(super) async fn check_new(
     let wanted = name.clone();
     let me = service::NodeId::new(context.id());
     let query = move |core: &Core, _| {
-        let mut others = core.placeable().filter(|node| node.id != me && node.liveness != NodeLiveness::Left);
+        let mut others = core.trusted().filter(|node| node.id != me && node.liveness != NodeLiveness::Left);
         Some(others.find(|node| node.facts.networks.iter().any(|own| own.contains(&wanted)))?.name().to_owned())
     };
     if let Some(node) = context.query(query).await? {

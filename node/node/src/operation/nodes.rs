@@ -138,6 +138,7 @@ pub(super) async fn find(context: &Context, wanted: &str) -> Result<NodeView, Pr
     let views = views(context).await?;
     let fits = |view: &&NodeView| naming::is_called(&view.id, &view.name, wanted) || (wanted == "self" && view.is_self);
     let mut found: Vec<&NodeView> = views.iter().filter(fits).collect();
+    naming::prefer(&mut found, |view| view.id.as_str() == wanted || (wanted == "self" && view.is_self));
     if found.len() > 1
         && let Some(id) = naming::keeper(&context.mesh.members().await?, wanted)
     {
@@ -193,6 +194,7 @@ fn view(core: &Core, node: &Node, me: &str, addresses: Vec<String>) -> NodeView 
         availability: node.policy.availability,
         labels: merged_labels(&node.facts, &node.policy),
         reader: core.is_reader(&node.id),
+        worker: node.is_worker,
         arch: node.facts.arch.clone(),
         capacity: node.facts.capacity,
         devices: node.facts.devices.clone(),

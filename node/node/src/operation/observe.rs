@@ -4,6 +4,7 @@ use super::context::{Call, Context, FleetOperation, Principal, given};
 use super::stream::{Event, Events, KEEP_ALIVE};
 use super::tokens;
 use crate::fleet::logs::Follower;
+use crate::fleet::scope::Scope;
 use crate::fleet::targets::{self, PATH_LABEL};
 use crate::fleet::{self, Fleet, exposition, millis};
 use client::parameter::Parameters;
@@ -25,13 +26,13 @@ use text::time::Nanos;
 const RANGE_DEFAULT_MS: Millis = 3_600_000;
 
 impl FleetOperation for request::ObserveMetrics {
-    async fn run(self, fleet: &Fleet, _: &Call) -> Result<MetricsView, Problem> {
+    async fn run(self, fleet: &Fleet, call: &Call) -> Result<MetricsView, Problem> {
         let missing = || Problem::bad_request("match= is missing; give a selector such as `node_load1`");
         let selector =
             parsed("match", Some(self.r#match.as_str()).filter(|text| !text.is_empty()))?.ok_or_else(missing)?;
         let until = time("until", given(&self.until))?.map_or_else(fleet::now_ms, millis);
         let query = MetricsQuery {
-            selector,
+            selector: Scope::of(&call.rights)?.selector(selector)?,
             since: time("since", given(&self.since))?.map_or_else(|| (until - RANGE_DEFAULT_MS).max(0), millis),
             until,
             step_ms: duration("step", given(&self.step))?.map(millis),
@@ -51,8 +52,8 @@ impl FleetOperation for request::ObserveTasks {
 }
 
 impl FleetOperation for request::ObserveLogs {
-    async fn run(self, fleet: &Fleet, _: &Call) -> Result<LogsView, Problem> {
-        let answer = fleet::logs::search(fleet, &search(&self)?, given(&self.node)).await?;
+    async fn run(self, fleet: &Fleet, call: &Call) -> Result<LogsView, Problem> {
+        let answer = fleet::logs::search(fleet, &search(&self, call)?, given(&self.node)).await?;
         Ok(LogsView { answer, answered_by: fleet.me().await?.name })
     }
 }
@@ -78,7 +79,7 @@ impl Context {
         last_id: Option<&str>,
     ) -> Result<Events, Problem> {
         let events = self.fleet.follow_logs(principal, request, last_id).await?;
-        Ok(tokens::while_valid(self, principal.actor.clone(), events))
+        Ok(tokens::while_valid(principal.ended(self), events))
     }
 }
 
@@ -105,8 +106,7 @@ impl Fleet {
         request: &request::ObserveLogs,
         last_id: Option<&str>,
     ) -> Result<Events, Problem> {
-        principal.authorize(request)?;
-        let mut search = search(request)?;
+        let mut search = search(request, &principal.authorize(request)?)?;
         let answered_by = self.me().await?.name;
         if search.until.is_some() || search.before.is_some() {
             return Err(Problem::bad_request("follow=1 cannot be combined with `until` or `before`"));
@@ -134,10 +134,10 @@ fn present() -> LineId {
     id
 }
 
-fn search(request: &request::ObserveLogs) -> Result<Search, Problem> {
+fn search(request: &request::ObserveLogs, call: &Call) -> Result<Search, Problem> {
     let defaults = Search::default();
     let case = given(&request.case).map(|text| serde_json::from_value::<Case>(text.into()));
-    Ok(Search {
+    Scope::of(&call.rights)?.search(Search {
         query: given(&request.q).unwrap_or_default().to_owned(),
         case: case
             .transpose()
@@ -152,6 +152,7 @@ fn search(request: &request::ObserveLogs) -> Result<Search, Problem> {
         after_context: request.after_context.unwrap_or(0),
         services: list(given(&request.service)),
         containers: list(given(&request.container)),
+        only_mesh: false,
         limit: request.limit.unwrap_or(defaults.limit),
         buckets: request.buckets.unwrap_or(defaults.buckets),
         count: request.count,

@@ -161,7 +161,7 @@ mod tests {
         let host = Host::open_existing(&engine::Roots::below(folder.path()));
         let path = host.engine().observe_folder().join(FILE);
         let fleet = Fleet::standalone(host);
-        let user = Principal { actor: Default::default(), role: access::Role::Operator, is_page: true };
+        let user = Principal::new(Default::default(), access::Rights::of(access::Role::Operator));
         let save =
             async |title: &str, query: &str| fleet.call(&user, request::PanelSave { body: panel(title, query) }).await;
         let remove = async |title: &str| fleet.call(&user, request::PanelRemove { title: title.to_owned() }).await;

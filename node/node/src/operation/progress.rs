@@ -20,11 +20,11 @@ impl Context {
         request: R,
     ) -> Result<Events, Problem> {
         let (sender, receiver) = mpsc::channel(1);
-        let call = Call { progress: Some(sender.clone()), ..principal.authorize(&request)? };
+        let call = Call { progress: Some(sender.clone()), ..self.authorize(principal, &request).await? };
         self.check_member(R::ENDPOINT).await?;
         let context = Arc::clone(self);
         self.tasks().spawn("API operation", async move {
-            let last = match request.run(&context, &call).await {
+            let last = match call.restrict::<R>(request.run(&context, &call).await) {
                 Ok(response) => event("done", &response),
                 Err(problem) => {
                     context.count_failure();
@@ -43,7 +43,7 @@ impl Context {
             };
             Some((event, (context, receiver)))
         });
-        Ok(tokens::while_valid(self, principal.actor.clone(), events.boxed()))
+        Ok(tokens::while_valid(principal.ended(self), events.boxed()))
     }
 
     /// Waits for the interval of keep-alives, and then for an answer of the scheduler and the mesh.
@@ -75,7 +75,7 @@ impl Call {
 
     /// Returns the same authorization for steps that the caller need not see.
     pub(super) fn without_progress(&self) -> Self {
-        Self { actor: self.actor.clone(), role: self.role, progress: None, is_checked_release: self.is_checked_release }
+        Self { progress: None, ..self.clone() }
     }
 }
 

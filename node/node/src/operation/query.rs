@@ -3,6 +3,7 @@
 use super::context::{Call, FleetOperation, Principal, given};
 use super::observe::{duration, time};
 use crate::fleet::promql::problem;
+use crate::fleet::scope::Scope;
 use crate::fleet::{self, Fleet, millis};
 use client::view::{QueryKind, QuerySeries, QueryView};
 use client::{Problem, Request as _, request};
@@ -23,7 +24,7 @@ const POINTS_MAX: usize = 200_000;
 const LABEL_BYTES_PER_POINT: usize = 32;
 
 impl FleetOperation for request::ObserveQuery {
-    async fn run(self, fleet: &Fleet, _: &Call) -> Result<QueryView, Problem> {
+    async fn run(self, fleet: &Fleet, call: &Call) -> Result<QueryView, Problem> {
         let until = time("until", given(&self.until))?.map_or_else(fleet::now_ms, millis);
         let since = time("since", given(&self.since))?.map(millis);
         let step = duration("step", given(&self.step))?.map(millis);
@@ -36,7 +37,7 @@ impl FleetOperation for request::ObserveQuery {
             Range::new(since + (until - since).max(0) % step.max(1), until, step).map_err(problem)?
         };
         let encode = move |answer: Answer| check_size(&answer.value).map(|()| view(answer, range));
-        fleet.promql_for_client(self.query, range, None, encode).await?
+        fleet.promql_for_client(&Scope::of(&call.rights)?, self.query, range, None, encode).await?
     }
 }
 
@@ -51,7 +52,7 @@ impl Fleet {
         encode: impl FnOnce(Answer) -> T + Send + 'static,
     ) -> Result<T, Problem> {
         principal.check(request::ObserveQuery::ENDPOINT)?;
-        self.promql_for_client(text.to_owned(), range, timeout, encode).await
+        self.promql_for_client(&Scope::of(&principal.rights)?, text.to_owned(), range, timeout, encode).await
     }
 
     /// Finds the series that match one of `selectors` between two times, or all series if there is
@@ -69,7 +70,8 @@ impl Fleet {
             return Err(Problem::bad_request(format!("the request has more than {MATCHES_MAX} selectors")));
         }
         selectors.extend(selectors.is_empty().then(|| r#"{__name__!=""}"#.to_owned()));
-        self.labels_for_client(selectors.into_iter().map(|text| (text, since, until)).collect(), want, encode).await
+        let selectors = selectors.into_iter().map(|text| (text, since, until)).collect();
+        self.labels_for_client(&Scope::of(&principal.rights)?, selectors, want, encode).await
     }
 }
 

@@ -1,17 +1,19 @@
-//! Operations for the quotas of stacks, and the check that every write of a service passes.
+//! Operations for the quotas of stacks, and the check that every write of a service passes. It
+//! covers the quotas of projects too.
 //!
 //! Each node checks against its own copy of the rows. Concurrent writes on different nodes can
 //! therefore exceed a quota together. Both stay, and a health condition reports the excess.
 
 use super::context::{Call, Context, Operation, durability_name};
 use super::features;
+use access::directory::Project;
 use client::view::{Done, QuotaView};
 use client::{Problem, request};
 use p2p::table::{Body, Key, Table};
-use scheduler::core::Core;
+use scheduler::core::{Core, Event};
 use scheduler::quota::{Usage, excess};
 use service::{Feature, Quota, QuotaRow, Service, ServiceError, ServiceSpec};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tokio::sync::MutexGuard;
 
@@ -45,19 +47,27 @@ impl Operation for request::QuotaRemove {
     }
 }
 
-/// Fails if `service` would take its stack beyond its quota. The caller holds the returned lock
-/// until the service is stored, so that concurrent requests on this node count each other.
+/// Fails if `service` would take its stack or its project beyond its quota. The caller holds the
+/// returned lock until the service is stored, so that requests on this node count each other.
 pub(super) async fn admit<'a>(
     context: &'a Context,
     call: &Call,
     service: &Service,
 ) -> Result<Option<MutexGuard<'a, ()>>, Problem> {
-    let Some(stack) = service.spec.stack().filter(|_| !call.is_checked_release) else { return Ok(None) };
-    if stored(context, stack).await?.is_none() {
+    let stack = match service.spec.stack() {
+        _ if call.is_checked_release => return Ok(None),
+        Some(stack) if stored(context, stack).await?.is_some() => Some(stack),
+        Some(_) | None => None,
+    };
+    let project = of_project(context, &service.spec.name);
+    if stack.is_none() && project.is_none() {
         return Ok(None);
     }
     let lock = context.state.quota.lock().await;
-    check(context, stack, vec![service.clone()], Vec::new(), None).await?;
+    check_project(context, project, vec![service.clone()], Vec::new()).await?;
+    if let Some(stack) = stack {
+        check(context, stack, vec![service.clone()], Vec::new(), None).await?;
+    }
     Ok(Some(lock))
 }
 
@@ -70,13 +80,58 @@ pub(super) async fn check_release(
     removed: Vec<String>,
     new_quota: Option<Quota>,
 ) -> Result<(), Problem> {
+    let project = of_project(context, stack);
     match new_quota {
         Some(quota) => check_limits(context, quota).await?,
-        None if stored(context, stack).await?.is_none() => return Ok(()),
+        None if project.is_none() && stored(context, stack).await?.is_none() => return Ok(()),
         None => {}
     }
-    let services = specs.into_iter().map(ServiceSpec::accept).collect::<Result<_, _>>();
-    check(context, stack, services.map_err(Problem::refused)?, removed, new_quota).await
+    let services: Result<Vec<Service>, _> = specs.into_iter().map(ServiceSpec::accept).collect();
+    let services = services.map_err(Problem::refused)?;
+    check_project(context, project, services.clone(), removed.clone()).await?;
+    check(context, stack, services, removed, new_quota).await
+}
+
+/// Returns the project that owns `name` with its quota, if that limits its services.
+fn of_project(context: &Context, name: &str) -> Option<(String, Quota)> {
+    let directory = context.fleet.identity().directory();
+    let (project, settings) = directory.owner(name)?;
+    Some((project.to_owned(), limits(settings)?))
+}
+
+fn limits(project: &Project) -> Option<Quota> {
+    let access::directory::Quota { cpu_nanos, memory_bytes, replicas, storage_bytes: _ } = project.quota;
+    Some(Quota { cpu_nanos, memory_bytes, replicas }).filter(|quota| *quota != Quota::default())
+}
+
+async fn check_project(
+    context: &Context,
+    project: Option<(String, Quota)>,
+    services: Vec<Service>,
+    removed: Vec<String>,
+) -> Result<(), Problem> {
+    let Some((project, quota)) = project else { return Ok(()) };
+    let advice = format!("nothing was changed; see `shoal project inspect {project}`");
+    let query = move |core: &Core, _| core.check_project_quota((&project, &quota), &services, &removed);
+    context.query(query).await?.map_err(|error| Problem::refused(format!("{error}; {advice}")))
+}
+
+/// Tells the scheduler the quotas of projects, for autoscaling and for health conditions.
+pub(super) async fn follow_projects(context: Arc<Context>) {
+    let mut directories = context.fleet.identity().watch();
+    let mut known = BTreeMap::new();
+    loop {
+        let directory = Arc::clone(&directories.borrow_and_update());
+        let quotas = directory.projects.iter().filter_map(|(name, project)| Some((name.clone(), limits(project)?)));
+        let quotas: BTreeMap<String, Quota> = quotas.collect();
+        if quotas != known {
+            known.clone_from(&quotas);
+            context.handle.event(Event::ProjectQuotas(quotas)).await;
+        }
+        if directories.changed().await.is_err() {
+            return;
+        }
+    }
 }
 
 /// Returns the quota of a stack.
@@ -127,6 +182,6 @@ impl Call {
     /// Returns the same authorization for the steps of a release that [`check_release`] has passed.
     /// They skip the quota, because one service may grow before another shrinks.
     pub(super) fn for_checked_release(&self) -> Self {
-        Self { actor: self.actor.clone(), role: self.role, progress: self.progress.clone(), is_checked_release: true }
+        Self { is_checked_release: true, ..self.clone() }
     }
 }

@@ -1,6 +1,7 @@
 //! Operations for the recovery from a stolen or compromised node. Each can be repeated safely.
 
 use super::context::{Call, Context, Operation};
+use super::users::store_problem;
 use super::{mesh, relay};
 use crate::cluster::naming::is_called;
 use crate::routes::edge::rows::ROUTE_PREFIX;
@@ -90,13 +91,20 @@ async fn recover(
     Ok(plan)
 }
 
-/// Revokes all tokens. A member can write a token under the name of any node, and it sees the API
-/// tokens that clients send to it.
+/// Revokes all tokens. A member can write a token under the name of any node, and it sees the
+/// tokens and passwords that clients send to it.
 async fn revoke_tokens(context: &Context, recovery: &mut Recovery, actor: &Actor) -> Result<(), Problem> {
     for row in context.mesh.rows(Table::API_TOKEN).await? {
         context.mesh.delete(row.key, Some(actor.clone())).await?;
         recovery.api_tokens += 1;
     }
+    let accounts = context.fleet.identity().edit().await.map_err(store_problem)?;
+    let writes = accounts.directory.revoke_all();
+    if !writes.is_empty() {
+        context.mesh.audit(actor.clone(), "revoke all passwords, personal tokens and robots".to_owned()).await?;
+    }
+    recovery.credentials += writes.len();
+    accounts.commit(writes).await.map_err(store_problem)?;
     let rows = context.mesh.rows(Table::TOKEN).await?;
     let revoked: BTreeSet<&str> = rows.iter().filter_map(|row| row.key.id.strip_suffix(REVOKED_SUFFIX)).collect();
     for row in &rows {
@@ -161,6 +169,9 @@ async fn rotate(context: &Context, failures: Vec<String>, actor: &Actor) -> Resu
         let rows = context.mesh.rows_with(table, prefix, true).await?;
         rotation.definitions.extend(rows.iter().map(|row| format!("{table} {}", &row.key.id[prefix.len()..])));
     }
+    let directory = crate::accounts::end_sessions(context.fleet.identity()).await.map_err(store_problem)?;
+    let accounts = directory.rows().keys().filter(|key| !key.starts_with("ended/"));
+    rotation.definitions.extend(accounts.map(|key| format!("{} {key}", Table::ACCOUNT)));
     Ok(rotation)
 }
 
@@ -216,6 +227,6 @@ impl Roster {
         let ids = p2p::suspects::of(node.id, &self.certificates, &self.token_issuers, trusted);
         let others = self.nodes.iter().filter(|other| other.id != node.id && !self.revoked.contains(&other.id));
         let (suspects, remaining) = others.cloned().partition(|other| ids.contains(&other.id));
-        Recovery { node, suspects, remaining, join_tokens: 0, api_tokens: 0, rotation: None }
+        Recovery { node, suspects, remaining, join_tokens: 0, api_tokens: 0, credentials: 0, rotation: None }
     }
 }

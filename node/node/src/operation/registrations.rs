@@ -1,15 +1,17 @@
 //! Operations for outside services, their checks, and external nodes. Consul's API calls them.
 
+mod members;
+
 use super::context::{Call, Context, Principal};
 use crate::catalog::{IGNORED_META, SERVICE_META};
 use crate::registrations::probe::resolve;
-use access::Role;
+use access::Rights;
 use catalog::Status;
 use catalog::definition::{CheckDefinition, Definition};
 use catalog::external::Edit;
 use catalog::registration::{ExternalNode, Registration, Service};
 use catalog::registry::Owner;
-use client::Problem;
+use client::{Problem, Request as _, request};
 use p2p::table::{Body, Key, Table};
 use scheduler::core::Core;
 use std::net::IpAddr;
@@ -75,16 +77,18 @@ impl Principal {
 }
 
 impl Context {
-    /// Returns the services and checks that are registered at this node. Every role may read them.
-    pub fn registered(&self) -> Vec<Registration> {
+    /// Returns the services and checks of this node that `rights` see.
+    pub fn registered(&self, rights: &Rights) -> Vec<Registration> {
         let mut rows = self.registrations.rows();
+        rows.retain(|row| members::sees(rights, row));
         rows.retain(|row| row.service.as_ref().is_none_or(|service| !service.meta.contains_key(IGNORED_META)));
         rows
     }
 
-    /// Returns the registered service with this id. Every role may read it.
-    pub fn registered_service(&self, id: &str) -> Option<Service> {
-        self.registrations.service(id).filter(|service| !service.meta.contains_key(IGNORED_META))
+    /// Returns the registered service with this id, if `rights` see it.
+    pub fn registered_service(&self, rights: &Rights, id: &str) -> Option<Service> {
+        let is_shown = |service: &Service| rights.sees(&service.name) && !service.meta.contains_key(IGNORED_META);
+        self.registrations.service(id).filter(is_shown)
     }
 
     /// Changes the registrations of this node. `by` is an operator, or the granted container
@@ -96,6 +100,9 @@ impl Context {
         mut change: AgentChange,
     ) -> Result<(), Problem> {
         let call = self.authorize_registration(principal).await?;
+        if !call.rights.is_operator() {
+            members::check(&call.rights, by, &change, &self.registrations.rows())?;
+        }
         if let (AgentChange::Register { definition, .. }, Owner::Container { id, netns }) = (&mut change, by) {
             self.check_service_name(id, &definition.service.name).await?;
             self.fill_address(id, netns, &mut definition.service).await?;
@@ -136,6 +143,9 @@ impl Context {
         edit: Edit,
     ) -> Result<(), Problem> {
         let call = self.authorize_registration(principal).await?;
+        if !call.rights.is_operator() {
+            return Err(Problem::forbidden("external nodes need an operator; use agent/service/register"));
+        }
         if *by != Owner::Operator {
             return Err(Problem::forbidden("a container cannot change external nodes; use agent/service/register"));
         }
@@ -169,13 +179,15 @@ impl Context {
     }
 
     async fn authorize_registration(&self, principal: &Principal) -> Result<Call, Problem> {
-        if principal.role < Role::Operator || principal.is_page {
-            return Err(Problem::forbidden("a registration needs an operator"));
+        // Every developer of a project passes this, and the caller checks the names.
+        let call = principal.admit(request::ConsistentDelete::ENDPOINT)?;
+        if principal.is_page {
+            return Err(Problem::forbidden("the web page cannot register services"));
         }
-        if self.mesh.role(self.id()).await? == p2p::membership::Role::Reader {
+        if self.mesh.role(self.id()).await? < p2p::membership::Role::Member {
             return Err(Problem::forbidden("this node is a reader; ask a member"));
         }
-        Ok(Call { actor: principal.actor.clone(), role: principal.role, progress: None, is_checked_release: false })
+        Ok(call)
     }
 
     /// Fails if the replicas of another service than the container's own are listed as `name`. The

@@ -3,7 +3,7 @@
 use super::context::{Context, Principal};
 use crate::error::Cause;
 use crate::streams::Peer;
-use access::Role;
+use access::{Rights, Role};
 use client::Problem;
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::body::Incoming;
@@ -32,7 +32,7 @@ where
         // The channel closes with the mesh, whose end stops the node.
         let Some((node, stream)) = self.0.recv().await else { return std::future::pending().await };
         let actor = Actor { who: format!("node {node}"), from: "the mesh".to_owned() };
-        Ok((Peer(stream), Principal { actor, role: Role::Reader, is_page: false }))
+        Ok((Peer(stream), Principal::new(actor, Rights::of(Role::Reader))))
     }
 }
 
@@ -43,6 +43,9 @@ pub async fn listen(context: &Context) -> Result<impl serve::Listener<Peer = Pri
 
 /// Returns the members that can answer in place of a reader, the nearest first.
 pub async fn members(context: &Context) -> Result<Vec<Member>, Problem> {
+    if crate::worker_calls::is_worker(&context.mesh).await? {
+        return Err(Problem::forbidden("this node is a worker; ask a member"));
+    }
     let mut members = context.mesh.members().await?;
     members.retain(|member| member.role >= MeshRole::Member && member.liveness == Liveness::Alive);
     members.sort_by_key(|member| (!member.connected, member.rtt_us));

@@ -6,6 +6,7 @@ use super::context::{Call, Context, Operation, durability_name};
 use super::{features, nodes};
 use crate::routes::edge::peers::{self, Ask};
 use crate::routes::edge::{State, proxy, rows};
+use client::permission::Visible as _;
 use client::view::{Done, NodeLog, NodeStats, ProxySettings, RouteChange, RouteDetails, RouteList};
 use client::{Problem, ProblemKind, request};
 use p2p::table::{Key, Row};
@@ -29,16 +30,20 @@ impl Operation for request::HttpRouteList {
 }
 
 impl Operation for request::HttpRouteGet {
-    async fn run(self, context: &Arc<Context>, _: &Call) -> Result<RouteDetails, Problem> {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<RouteDetails, Problem> {
         let state = fresh(context).await?;
         let name = &self.name;
-        Ok(view::details(find(&state, name)?, &state))
+        let mut details = view::details(find(&state, name)?, &state);
+        // A route from labels has any name, and belongs to the project of its service.
+        let is_visible = call.rights.mesh.is_some() || details.restrict(&call.rights);
+        if is_visible { Ok(details) } else { Err(not_found(name)) }
     }
 }
 
 impl Operation for request::HttpRoutePut {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<RouteChange, Problem> {
-        let route = self.body;
+        let mut route = self.body;
+        super::confine::admit_route(context, call, &mut route).await?;
         let key = rows::route_key(&route.name);
         let created = context.mesh.get(key.clone()).await?.is_none();
         check(context, &route, &self.name, created).await?;
@@ -208,7 +213,7 @@ async fn proxy_nodes(context: &Context, node: Option<&str>) -> Result<Vec<(NodeI
     }
     let query = |core: &Core, _| {
         let live = core.nodes().filter(|node| matches!(node.liveness, NodeLiveness::Alive | NodeLiveness::Suspect));
-        let serving = live.filter(|node| node.facts.proxy.is_some() && !core.is_reader(&node.id));
+        let serving = live.filter(|node| node.facts.proxy.is_some() && core.is_trusted(&node.id));
         serving.map(|node| (node.id.clone(), node.name().to_owned())).collect::<Vec<_>>()
     };
     let mut nodes = context.query(query).await?;

@@ -155,6 +155,7 @@ pub(super) async fn update(
         other => other.as_deref(),
     };
     if let Some(value) = value {
+        super::confine::check_file_users(context, call, kind, &before.name).await?;
         check_templates(context, kind, &before.name, value, skip_stack.as_ref()).await?;
     }
     let labels = labels.unwrap_or_else(|| before.labels.clone());
@@ -296,7 +297,8 @@ async fn update_services(
                 updates.warnings.extend(warnings);
             }
             Err(problem) => {
-                updates.failures.push(format!("failed to update service {}: {}", spec.name, problem.detail))
+                let detail = if call.rights.sees(&spec.name) { &problem.detail } else { "ask an operator" };
+                updates.failures.push(format!("failed to update service {}: {detail}", call.shown(&spec.name)));
             }
         }
     }

@@ -11,7 +11,7 @@ pub(super) mod schedule;
 pub(super) mod view;
 
 use super::context::{Call, Context, Operation, durability_name};
-use super::features;
+use super::{confine, features};
 use crate::host::traits::Images;
 use crate::images::pin::pin as pin_image;
 use admission::{check_template, free_id, held_ports, one_at_a_time, pinned, select_versions, settle_ports};
@@ -48,6 +48,7 @@ impl Operation for request::ServiceCreate {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<ServiceView, Problem> {
         let mut spec = self.body;
         networks::classify(context, &mut spec, None).await?;
+        confine::admit_service(context, call, &mut spec, None).await?;
         let checked = spec.check_creation().and_then(|()| spec.clone().accept_new());
         checked.map_err(Problem::refused)?;
         let name = spec.name.clone();
@@ -148,6 +149,7 @@ impl Operation for request::ServiceUpdate {
             return Err(Problem::conflict(text));
         }
         networks::classify(context, &mut spec, Some(&before.spec)).await?;
+        confine::admit_service(context, call, &mut spec, Some(&before.spec)).await?;
         // Reject fields that this version does not know, unless the stored spec has the same field
         // with the same value. In that case a node with a newer shoal version wrote the field, and
         // the client has only sent it back.
@@ -219,6 +221,8 @@ impl Operation for request::ServiceRollback {
             format!("revision {} is not known to be healthy (outcome: {})", target.origin.number, target.outcome.word())
         });
         let mut row = before.restored(target, outcome, context.clock.unix_ms());
+        let earlier = (before.spec.name.as_str(), std::slice::from_ref(&row.spec));
+        confine::check_rollback(context, call, earlier, std::slice::from_ref(&before)).await?;
         row.spec.keep_scale(&super::autoscale::current_spec(context, &before.spec).await?);
         select_versions(context, &mut row.spec.template.files, &[]).await?;
         networks::check_local(context, &row.spec, &before.spec.template.container.networks).await?;
@@ -411,6 +415,7 @@ async fn write(
     row: &ServiceRow,
     before: Option<&ServiceRow>,
 ) -> Result<String, Problem> {
+    confine::create_project_network(context, call, &row.spec).await?;
     let mut signed = row.clone();
     let sign = move |core: &Core, _| {
         core.sign(&mut signed);

@@ -13,9 +13,10 @@ mod store;
 mod upload;
 
 use super::context::{Call, Context, Operation};
-use super::{quotas, secrets};
+use super::{confine, quotas, secrets};
 use crate::host::traits::Images;
 use crate::images::pin;
+use access::ProjectRole;
 use client::request::{ServiceCreate, ServiceRemove, ServiceUpdate, StackDeploy, StackRemove};
 use client::view::{FileView, ServiceView, StackAction, StackChange, StackStep};
 use client::{Problem, ProblemKind};
@@ -40,11 +41,14 @@ impl Operation for StackDeploy {
         let driver = context.state.releases.of(&self.name);
         let mut driver = driver.lock().await;
         let deployed = services(context, &self.name).await?;
+        check_owner(call, &self.name, deployed.iter().map(|row| row.spec.name.as_str()))?;
+        confine::admit_stack(context, call, (&self.name, &mut self.body), &deployed).await?;
         check_ports(context, &self.name, &self.body.services).await?;
         for spec in &self.body.services {
             super::templates::check_service(context, spec, &self.body.files).await?;
         }
         let mut warnings = networks::prepare(context, &mut self, &deployed).await?;
+        confine::recheck_stack(call, &self.name, &self.body.services)?;
         warnings.extend(pin_images(context, &mut self, &deployed).await?);
         self.body.services.sort_by_key(|spec| stages.get(&spec.name).copied());
         if !self.dry_run {
@@ -78,6 +82,7 @@ async fn remove(
     let driver = context.state.releases.of(&stack.name);
     let _driver = driver.lock().await;
     let has_releases = store::exists(context, &stack.name).await?;
+    check_owner(call, &stack.name, services(context, &stack.name).await?.iter().map(|row| row.spec.name.as_str()))?;
     if !stack.dry_run {
         store::remove(context, call, &stack.name).await?;
     }
@@ -88,7 +93,7 @@ async fn remove(
     }
     for kind in FileKind::ALL {
         for FileView { name, labels, services: mut users, .. } in secrets::list(context, kind).await? {
-            if labels.get(STACK_LABEL) != Some(&stack.name) {
+            if labels.get(STACK_LABEL) != Some(&stack.name) || !call.rights.allows(ProjectRole::Developer, &name) {
                 continue;
             }
             users.retain(|user| !names.contains(user));
@@ -113,13 +118,22 @@ async fn remove(
     Ok(())
 }
 
+/// Fails if an operator has put a service into `stack` that the caller may not change.
+fn check_owner<'a>(call: &Call, stack: &str, mut services: impl Iterator<Item = &'a str>) -> Result<(), Problem> {
+    if services.all(|name| call.rights.allows(ProjectRole::Developer, name)) {
+        return Ok(());
+    }
+    Err(Problem::forbidden(format!("stack {stack} has a service outside your projects; ask an operator")))
+}
+
 /// Adds a finished step and its warnings to `change`, and reports them to the caller.
 async fn record(
     call: &Call,
     change: &mut StackChange,
     step: Option<StackStep>,
-    warnings: Vec<String>,
+    mut warnings: Vec<String>,
 ) -> Result<(), Problem> {
+    warnings.iter_mut().for_each(|warning| call.hide_foreign(warning));
     let part = StackChange { steps: Vec::from_iter(step), warnings, release: None };
     call.report(&part).await?;
     change.steps.extend(part.steps);
@@ -276,6 +290,9 @@ async fn set_quota(
         Some(stored) if stored == quota => StackAction::Unchanged,
         Some(_) => StackAction::Update,
     };
+    if action != StackAction::Unchanged && !call.rights.allows(ProjectRole::Administrator, &stack.name) {
+        return Err(Problem::forbidden(format!("the quota of stack {} needs an administrator", stack.name)));
+    }
     if !dry_run && action != StackAction::Unchanged {
         quotas::store(context, call, &stack.name, quota).await?;
     }
@@ -343,6 +360,20 @@ fn finish(result: Result<(), Problem>, done: StackChange, name_changes: bool) ->
     }
     problem.detail.extend(done.warnings.iter().map(|warning| format!("\nWARNING: {warning}")));
     Err(problem)
+}
+
+/// Returns the images of all stored releases, or `None` if this node cannot read one of them.
+pub(super) async fn released_images(context: &Context) -> Option<Vec<String>> {
+    let mut images = Vec::new();
+    let rows = context.mesh.rows_with(p2p::table::Table::STACK, "", true).await.ok()?;
+    for stack in rows.iter().map(|row| &row.key.id).filter(|id| !id.contains('/')) {
+        let Some(stored) = Stored::read(context, stack).await.ok()? else { continue };
+        for release in stored.row.releases() {
+            let definition = Definition::read(context, stack, &release.definition).await.ok()??;
+            images.extend(definition.services.into_iter().map(|spec| spec.template.container.image));
+        }
+    }
+    Some(images)
 }
 
 #[cfg(test)]

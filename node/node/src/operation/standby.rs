@@ -71,7 +71,8 @@ impl Operation for request::StandbyCreate {
         let connected = context.mesh.remotes().await?.remove(&peer.id);
         let addresses =
             connected.into_iter().chain(sockets(&peer.addresses).await.iter().map(SocketAddr::ip)).collect();
-        let request = GrantRequest { who: call.actor.who.clone(), role: call.role, addresses };
+        let role = call.rights.mesh.ok_or_else(|| Problem::forbidden("a grant needs a role in the whole mesh"))?;
+        let request = GrantRequest { who: call.actor.who.clone(), role, addresses };
         let answer = calls::call(&context.mesh, peer.id, PROTOCOL, &request).await;
         answer.map_err(|error| Problem::unreachable(format!("{}: {error}", node.name)))
     }

@@ -8,7 +8,9 @@ use super::feed::Feed;
 use super::tokens;
 use crate::cluster::tables::KnownKeys;
 use crate::journal::Journal;
-use client::{Problem, request};
+use access::Rights;
+use client::visible::{hide_foreign, sees_row};
+use client::{Problem, Request as _, request};
 use futures::StreamExt as _;
 use futures::stream::{self, BoxStream};
 use p2p::Mesh;
@@ -62,23 +64,37 @@ impl Context {
             None => (journal.next(), None),
         };
         let first = std::iter::once(Event::Listening(journal.id(next - 1))).chain(reset);
-        let batches = stream::unfold(next, move |next| read_journal(Arc::clone(&journal), next));
-        Ok(tokens::while_valid(self, call.actor, stream::iter(first).chain(batches.flat_map(stream::iter)).boxed()))
+        let rights = request::Events::ENDPOINT.permission.filter(&call.rights);
+        let batches = stream::unfold(next, move |next| read_journal(Arc::clone(&journal), next, rights.clone()));
+        Ok(tokens::while_valid(call.ended(self), stream::iter(first).chain(batches.flat_map(stream::iter)).boxed()))
     }
 }
 
 /// Waits for the entries from the number `next` on. Returns their events and the following number.
-async fn read_journal(journal: Arc<Journal>, mut next: u64) -> Option<(Vec<Event>, u64)> {
+async fn read_journal(journal: Arc<Journal>, mut next: u64, rights: Option<Rights>) -> Option<(Vec<Event>, u64)> {
     let Ok(entries) = tokio::time::timeout(KEEP_ALIVE, journal.read(next)).await else {
         return Some((vec![Event::KeepAlive], next));
     };
     let mut events = Vec::from_iter(entries.first().is_some_and(|entry| entry.serial > next).then(Event::reset));
     for entry in &entries {
         let id = Some(journal.id(entry.serial));
-        events.push(Event::Data { id, kind: entry.kind.to_string(), json: entry.data.to_string() });
+        let json = rights.as_ref().map_or_else(|| Some(entry.data.clone()), |rights| own_entry(&entry.data, rights));
+        events.extend(json.map(|json| Event::Data { id, kind: entry.kind.to_string(), json }));
         next = entry.serial + 1;
     }
+    // The entries of other projects must not keep the stream from showing that it is alive.
+    events.extend(events.is_empty().then_some(Event::KeepAlive));
     Some((events, next))
+}
+
+/// Returns a journal entry for a project member, if it is about one of its services or volumes.
+fn own_entry(json: &str, rights: &Rights) -> Option<String> {
+    let mut entry: Value = serde_json::from_str(json).ok()?;
+    let is_named = entry["type"] == "service" || entry["type"] == "volume";
+    let is_own = entry["subject"].as_str()?.split(',').all(|name| rights.sees(name.trim()));
+    let Value::String(message) = entry.get_mut("message").filter(|_| is_named && is_own)? else { return None };
+    hide_foreign(message, rights);
+    Some(entry.to_string())
 }
 
 /// Streams a replicated table as events. Sends a `row` event for each existing row and
@@ -98,13 +114,14 @@ pub(super) async fn table(
     let feed = context.state.feeds.of(&context.mesh, &context.handle.tasks, context.clock.base_ms, table).await?;
     let (sender, mut receiver) = tokio::sync::mpsc::channel(64);
     let prefix = prefix.unwrap_or_default();
-    let watch =
-        TableWatch { feed, mesh: context.mesh.clone(), table, prefix, show, sent: KnownKeys::default(), sender };
+    let mesh = context.mesh.clone();
+    let rights = call.rights.clone();
+    let watch = TableWatch { feed, mesh, table, prefix, rights, show, sent: KnownKeys::default(), sender };
 
     context.handle.tasks.spawn("table watcher", async move {
         let _ = watch.run(last_id).await;
     });
-    Ok(tokens::while_valid(context, call.actor, stream::poll_fn(move |task| receiver.poll_recv(task)).boxed()))
+    Ok(tokens::while_valid(call.ended(context), stream::poll_fn(move |task| receiver.poll_recv(task)).boxed()))
 }
 
 /// The state of one client's table watch.
@@ -113,6 +130,7 @@ struct TableWatch {
     mesh: Mesh,
     table: Table,
     prefix: String,
+    rights: Rights,
     show: fn(&Row) -> Value,
 
     sent: KnownKeys,
@@ -151,6 +169,14 @@ impl TableWatch {
         }
     }
 
+    fn sees(&self, key: &Key) -> bool {
+        self.rights.mesh.is_some() || sees_row(&self.rights, &self.table.to_string(), &key.id)
+    }
+
+    fn selects(&self, key: &Key) -> bool {
+        key.id.starts_with(&self.prefix) && self.sees(key)
+    }
+
     async fn send(&self, kind: &str, id: Option<&str>, data: Value) -> Option<()> {
         self.sender
             .send(Event::Data { id: id.map(str::to_owned), kind: kind.to_owned(), json: data.to_string() })
@@ -159,7 +185,7 @@ impl TableWatch {
     }
 
     async fn row(&mut self, row: &Row, id: Option<&str>) -> Option<()> {
-        if !row.key.id.starts_with(&self.prefix) {
+        if !self.selects(&row.key) {
             return Some(());
         }
         self.sent.saw(row);
@@ -167,7 +193,7 @@ impl TableWatch {
     }
 
     async fn gone(&mut self, key: &Key, id: Option<&str>) -> Option<()> {
-        if !key.id.starts_with(&self.prefix) {
+        if !self.selects(key) {
             return Some(());
         }
         self.sent.gone(key);
@@ -176,7 +202,7 @@ impl TableWatch {
 
     /// Sends the current state of each changed key, followed by `synced`.
     async fn catch_up(&mut self, keys: BTreeSet<Key>, id: &str) -> Option<()> {
-        let count = keys.len();
+        let count = keys.iter().filter(|key| self.sees(key)).count();
         for key in keys {
             match self.mesh.get(key.clone()).await.ok()? {
                 Some(row) => self.row(&row, None).await?,
@@ -192,7 +218,8 @@ impl TableWatch {
         if reset {
             self.sender.send(Event::reset()).await.ok()?;
         }
-        let rows = self.mesh.rows_with(self.table, &self.prefix, true).await.ok()?;
+        let mut rows = self.mesh.rows_with(self.table, &self.prefix, true).await.ok()?;
+        rows.retain(|row| self.sees(&row.key));
         for key in self.sent.missing(self.table, &rows) {
             self.gone(&key, None).await?;
         }

@@ -1,27 +1,42 @@
 //! Answers the queries of `shoal template`, and checks the templates of services.
 
 use super::context::{Call, Context, Operation};
+use access::ProjectRole;
 use base64::Engine as _;
 use client::view::{FileDefinition, TemplateAnswers, TemplateQuery};
 use client::{Problem, request};
 use service::{FileRef, ServiceSpec};
 use std::sync::Arc;
 use std::time::Duration;
-use templates::{READS_MAX, Snapshot};
+use templates::{READS_MAX, Read, Snapshot};
 
 /// The longest wait, which stays below the timeout of clients.
 const WAIT_MS_MAX: u64 = 30_000;
 
 impl Operation for request::TemplateData {
-    async fn run(self, context: &Arc<Context>, _: &Call) -> Result<TemplateAnswers, Problem> {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<TemplateAnswers, Problem> {
         let TemplateQuery { reads, known, wait_ms } = self.body;
         if reads.len() > READS_MAX {
             return Err(Problem::refused(format!("the templates make more than {READS_MAX} queries")));
         }
+        reads.iter().try_for_each(|read| check_read(call, read))?;
         let wait = Duration::from_millis(wait_ms.min(WAIT_MS_MAX));
-        let snapshot = context.worker.templates().for_clients.changed(&Arc::new(reads), known, wait).await?;
+        let sources = &context.worker.templates().for_clients;
+        let snapshot = sources.changed(&Arc::new(reads), &call.rights, known, wait).await?;
         let digest = snapshot.as_ref().map(Snapshot::digest).or(known).unwrap_or_default();
         Ok(TemplateAnswers { digest, snapshot })
+    }
+}
+
+/// Fails if a query can return a key that the caller does not see.
+fn check_read(call: &Call, read: &Read) -> Result<(), Problem> {
+    match read {
+        Read::Key { path } | Read::MeshKey { path } => call.require(ProjectRole::Viewer, path),
+        // Only the owner of this name owns all that begin with the prefix.
+        Read::Keys { prefix } => call.require(ProjectRole::Viewer, &format!("{prefix}*")),
+        Read::Service { .. } | Read::Services { .. } | Read::Nodes { .. } | Read::Node { .. } | Read::Datacenters => {
+            Ok(())
+        }
     }
 }
 

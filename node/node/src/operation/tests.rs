@@ -51,11 +51,13 @@ impl Bench {
             NodeFacts { v: 1, name: "n1".to_owned(), features: service::Feature::names(), ..NodeFacts::default() };
         let secrets = crate::secrets::start(&mut node).await.unwrap();
         let routes = crate::routes::start(&mut node, secrets.clone()).await.unwrap();
-        let pushes = crate::images::start(&mut node).await.unwrap();
+        let pushes = crate::images::start(&mut node, secrets.clone()).await.unwrap();
         let locks = crate::locks::start(&mut node).await.unwrap();
         let templates = crate::templates::Templates::start(&node, locks.clone()).await;
         let backups = crate::backups::start(&mut node, secrets.clone()).await.unwrap();
-        let worker = crate::instances::start(&mut node, facts.clone(), secrets, templates, &pushes).await.unwrap();
+        let registry = crate::registry::start(&mut node).await.unwrap();
+        let worker = crate::instances::start(&mut node, facts.clone(), secrets, templates, &pushes, registry.clone());
+        let worker = worker.await.unwrap();
         let volumes = crate::volumes::start(&mut node, worker.fetches()).await.unwrap();
         let fleet = crate::fleet::start(&mut node, None, routes.edge.clone(), None).await.unwrap();
         let writer = crate::cluster::start(&mut node);
@@ -92,6 +94,7 @@ impl Bench {
             certificates: routes.certificates,
             journal: Arc::new(Journal::new(clock)),
             pushes,
+            registry,
             volumes,
             backups,
             edge: routes.edge,
@@ -126,7 +129,7 @@ impl Bench {
 }
 
 fn operator(who: &str) -> Principal {
-    Principal { actor: Actor { who: who.to_owned(), from: "here".to_owned() }, role: Role::Operator, is_page: false }
+    Principal::new(Actor { who: who.to_owned(), from: "here".to_owned() }, access::Rights::of(Role::Operator))
 }
 
 fn create(body: ServiceSpec) -> request::ServiceCreate {
@@ -244,26 +247,28 @@ async fn tokens_expire_by_the_system_clock_and_revocation_ends_watches() {
     let late = Clock { base_ms: Clock::start().base_ms - 7_200_000, ..Clock::start() };
     let bench = Bench::start_at(late).await;
     let TokenMade { token, id } = bench.call(api_token(Some(3_600_000))).await.unwrap();
-    assert_eq!(tokens::authenticate(&bench.context, Some(&token)).await, Ok((tokens::actor(&id), Role::Operator)));
-    let events = bench.context.events(&operator(&tokens::actor(&id)), &Default::default(), None).unwrap();
+    let authenticate =
+        || tokens::authenticate(&bench.context, tokens::Credentials::Bearer(&token), [10, 0, 0, 1].into());
+    let caller = Principal::of(authenticate().await.unwrap(), "here".to_owned());
+    assert!(caller.actor.who == format!("api token {id}") && caller.rights.is_operator());
+    let events = bench.context.events(&caller, &Default::default(), None).unwrap();
     let row = bench.context.mesh.get(Key::global(Table::API_TOKEN, &id)).await.unwrap().unwrap();
     let row: serde_json::Value = row.body.parse().unwrap();
     assert!(row["expires_ms"].as_u64().unwrap() > Clock::start().unix_ms() + 3_000_000, "an hour from now, everywhere");
-    assert!(tokens::is_valid(&bench.context, &tokens::actor(&id)).await);
-    assert!(tokens::is_valid(&bench.context, "uid 0").await);
     bench.call(request::ApiTokenRevoke { id: id.clone() }).await.unwrap();
     tokio::time::timeout(Duration::from_secs(20), events.count()).await.expect("the stream ends");
-    assert!(!tokens::is_valid(&bench.context, &tokens::actor(&id)).await);
+    assert!(authenticate().await.is_err());
 }
 
 #[tokio::test]
 async fn api_token_cannot_grant_a_higher_role_than_its_node() {
     let bench = Bench::start().await;
-    let ask = async |role: &str, who: &str| {
+    let ask = async |role: &str, id: Option<&str>| {
+        let credential = id.map(|id| access::Credential::of(access::Subject::ApiToken { id: id.to_owned() }));
         let body = serde_json::from_value(serde_json::json!({"role": role})).unwrap();
         bench
             .context
-            .call(&operator(who), request::TokenCreate { body })
+            .call(&Principal { credential, ..operator("me") }, request::TokenCreate { body })
             .await
             .map(drop)
             .map_err(|problem| problem.kind)
@@ -276,10 +281,10 @@ async fn api_token_cannot_grant_a_higher_role_than_its_node() {
     });
     bench.context.mesh.put(Key::global(Table::API_TOKEN, "of-a-member"), RowBody::json(&row).unwrap()).await.unwrap();
     let own = bench.call(api_token(None)).await.unwrap().id;
-    assert_eq!(ask("operator", &tokens::actor("of-a-member")).await, Err(ProblemKind::Forbidden));
-    assert_eq!(ask("member", &tokens::actor("of-a-member")).await, Ok(()));
-    assert_eq!(ask("operator", &tokens::actor(&own)).await, Ok(()));
-    assert_eq!(ask("operator", "uid 0").await, Ok(()));
+    assert_eq!(ask("operator", Some("of-a-member")).await, Err(ProblemKind::Forbidden));
+    assert_eq!(ask("member", Some("of-a-member")).await, Ok(()));
+    assert_eq!(ask("operator", Some(&own)).await, Ok(()));
+    assert_eq!(ask("operator", None).await, Ok(()));
 }
 
 #[tokio::test]
@@ -353,7 +358,7 @@ async fn exec_reports_an_unreachable_node() {
 #[tokio::test]
 async fn operations_authorize_their_callers() {
     let bench = Bench::start().await;
-    let reader = Principal { role: Role::Reader, ..operator("me") };
+    let reader = Principal { rights: access::Rights::of(Role::Reader), ..operator("me") };
     assert_eq!(bench.context.call(&reader, create(spec("a:1", 1))).await.unwrap_err().kind, ProblemKind::Forbidden);
     assert_eq!(bench.context.call(&reader, request::ServiceList).await, Ok(Vec::new()));
     let page = Principal { is_page: true, ..operator("me") };

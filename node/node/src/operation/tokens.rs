@@ -1,82 +1,37 @@
-//! Bearer tokens for the API over TLS.
+//! Authenticates the callers of the API over TLS, and manages API tokens.
 //!
-//! Each token grants a role. Tokens are stored in the replicated table, so they work on every node.
-//! Only a hash of the secret is stored, and the token itself is shown once, when it is created.
+//! An API token grants a role in the whole mesh. Tokens are stored in the replicated table, so they
+//! work on every node. Only a hash of the secret is stored, and the token itself is shown once.
 
-use super::context::{Call, Context, Operation, durability_name};
-use access::Role;
+use super::context::{Call, Context, Operation, Principal, durability_name};
+use crate::accounts::{ApiTokenRow, NO_ACCOUNTS, has_accounts};
 use access::token::ApiToken;
+use access::{Caller, Credential, Rights, Subject};
 use client::view::{Done, TokenMade};
-use client::{Problem, request};
+use client::{Problem, ProblemKind, request};
 use futures::StreamExt as _;
+use futures::future::BoxFuture;
 use futures::stream::BoxStream;
-use p2p::admission::Revocation;
+use identity::AuthError;
+pub use identity::Credentials;
 use p2p::membership::Role as MeshRole;
-use p2p::mesh::Actor;
 use p2p::table::{Body as RowBody, Key, Table};
-use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use std::net::IpAddr;
 use std::sync::Arc;
 
-/// An API token as stored in the replicated `api-token` table (format version 1).
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct KeyRow {
-    /// Format version.
-    v: u32,
-    role: Role,
-    /// Expiry time in ms since 1970, or 0 for no expiry.
-    expires_ms: u64,
-    /// Hash of the secret, as hex.
-    verifier: String,
-    created_ms: u64,
-    /// The caller that created the token.
-    issuer: String,
-    /// The node that issued this API token. If that node is evicted, the token becomes invalid.
-    /// That node's role is also the highest role that the token's holder may grant to new nodes.
-    #[serde(default)]
-    node: String,
-    /// Unknown fields written by a newer version, preserved unchanged.
-    #[serde(flatten)]
-    other: serde_json::Map<String, serde_json::Value>,
-}
-
-impl KeyRow {
-    /// Returns true if the token has not expired and the node that issued it has not been evicted.
-    async fn is_good(&self, context: &Context) -> bool {
-        let expired = self.expires_ms != 0 && context.clock.unix_ms() >= self.expires_ms;
-        if self.v != 1 || expired {
-            return false;
+/// Identifies the client at `address` by its password or token.
+pub async fn authenticate(context: &Context, credentials: Credentials<'_>, address: IpAddr) -> Result<Caller, Problem> {
+    let (Credentials::Bearer(secret) | Credentials::Basic { password: secret, .. }) = credentials;
+    let is_api_token = ApiToken::parse(secret.trim()).is_some();
+    match context.fleet.identity().authenticate(credentials, address).await {
+        Ok(caller) => Ok(caller),
+        Err(_) if !is_api_token && !has_accounts(&context.mesh).await => {
+            Err(Problem::unauthenticated(format!("{}; {NO_ACCOUNTS}", AuthError::Invalid)))
         }
-        let Ok(revoked) = context.mesh.get(Key::global(Table::REVOKED, self.node.clone())).await else { return false };
-        let revocation = revoked.and_then(|row| Revocation::from_bytes(&row.body.0).ok());
-        revocation.is_none_or(|revocation| revocation.left)
+        Err(error @ AuthError::Invalid) => Err(Problem::unauthenticated(error)),
+        Err(error @ AuthError::Throttled { .. }) => Err(Problem::new(ProblemKind::TooMany, "too many attempts", error)),
     }
-}
-
-/// Authenticates a token and returns its holder's name and role.
-pub async fn authenticate(context: &Context, token: Option<&str>) -> Result<(String, Role), Problem> {
-    let refused = |detail: &str| Problem::unauthenticated(detail);
-    let text = token
-        .ok_or_else(|| refused("send `Authorization: Bearer TOKEN`; `shoal mesh token create --api` creates one"))?;
-    // Return the same error for every invalid token, so that callers cannot probe for valid ids.
-    let wrong = || refused("the token is not known, was revoked or has expired");
-    let token = ApiToken::parse(text.trim()).ok_or_else(wrong)?;
-    let row = context.mesh.get(Key::global(Table::API_TOKEN, token.id())).await?.ok_or_else(wrong)?;
-    let row: KeyRow = row.body.parse().map_err(|_| wrong())?;
-    if token.matches(&row.verifier) && row.is_good(context).await {
-        Ok((actor(token.id()), row.role))
-    } else {
-        Err(wrong())
-    }
-}
-
-/// Prefix of the name that identifies a token-authenticated caller in logs. The token id follows
-/// it.
-const ACTOR: &str = "api token ";
-
-/// Returns the name that identifies the holder of token `id` in logs and audit entries.
-pub(super) fn actor(id: &str) -> String {
-    format!("{ACTOR}{id}")
 }
 
 /// Returns true if `who` names a user of the unix socket.
@@ -84,24 +39,14 @@ pub(super) fn is_local(who: &str) -> bool {
     who.starts_with("uid ")
 }
 
-/// Returns true if the caller's token is still valid. Always true for callers on the unix socket,
-/// who have no token.
-pub async fn is_valid(context: &Context, who: &str) -> bool {
-    let Some(id) = who.strip_prefix(ACTOR) else { return true };
-    let Ok(Some(row)) = context.mesh.get(Key::global(Table::API_TOKEN, id)).await else { return false };
-    match row.body.parse::<KeyRow>() {
-        Ok(row) => row.is_good(context).await,
-        Err(_) => false,
-    }
-}
-
 /// Returns the highest role that the caller may put in a join token. For a caller with an API
-/// token, this is the role of the node that issued the API token. Callers on the unix socket are
-/// not restricted here.
-pub(super) async fn admits(context: &Context, who: &str) -> Result<MeshRole, Problem> {
-    let Some(id) = who.strip_prefix(ACTOR) else { return Ok(MeshRole::Operator) };
-    let row = context.mesh.get(Key::global(Table::API_TOKEN, id)).await?;
-    let node = row.and_then(|row| row.body.parse::<KeyRow>().ok()).map(|row| row.node).unwrap_or_default();
+/// token, this is the role of the node that issued the API token. Other callers are not restricted
+/// here.
+pub(super) async fn admits(context: &Context, call: &Call) -> Result<MeshRole, Problem> {
+    let Some(Subject::ApiToken { id }) = call.credential.as_ref().map(|it| &it.subject) else {
+        return Ok(MeshRole::Operator);
+    };
+    let node = ApiTokenRow::find(&context.mesh, id).await.map(|row| row.node).unwrap_or_default();
     let members = context.mesh.members().await?;
     // Use the mesh role of the node that issued the API token. If that node is unknown or no longer
     // a member, use the `Member` role.
@@ -109,25 +54,38 @@ pub(super) async fn admits(context: &Context, who: &str) -> Result<MeshRole, Pro
     Ok(role.unwrap_or(MeshRole::Member))
 }
 
-/// Interval at which a long-lived request rechecks that its token is still valid.
-const CHECK_EVERY: std::time::Duration = std::time::Duration::from_secs(15);
-
-/// Waits until the caller's token is no longer valid.
-pub async fn ended(context: &Context, who: &str) {
-    if !who.starts_with(ACTOR) {
-        return std::future::pending().await;
+fn ended(context: &Context, credential: Option<Credential>, rights: Rights) -> BoxFuture<'static, ()> {
+    let identity = context.fleet.identity().clone();
+    match credential {
+        Some(credential) => Box::pin(async move { identity.ended(&credential, &rights).await }),
+        None => Box::pin(std::future::pending()),
     }
-    let feed =
-        context.state.feeds.of(&context.mesh, &context.handle.tasks, context.clock.base_ms, Table::API_TOKEN).await;
-    let Some(mut tokens) = feed.ok().and_then(|feed| feed.join(None)) else { return };
-    while is_valid(context, who).await {
-        // A revocation shows at once. The timer notices an expiry and the eviction of the issuer.
-        let _ = tokio::time::timeout(CHECK_EVERY, tokens.changes.recv()).await;
+}
+
+impl Principal {
+    /// Waits until the caller's credential is no longer valid, or has lost a right.
+    pub fn ended(&self, context: &Context) -> BoxFuture<'static, ()> {
+        ended(context, self.credential.clone(), self.rights.clone())
+    }
+}
+
+impl Call {
+    /// Like [`Principal::ended`].
+    pub(super) fn ended(&self, context: &Context) -> BoxFuture<'static, ()> {
+        ended(context, self.credential.clone(), self.rights.clone())
+    }
+
+    /// Fails unless the caller may create a credential that can outlast its own.
+    pub(super) fn check_may_issue(&self) -> Result<(), Problem> {
+        let may_issue = |it: &Credential| it.api_token().is_some() || it.logged_in_user().is_some();
+        let detail = "a personal token or a program cannot create credentials; log in with `shoal context login`";
+        self.credential.iter().all(may_issue).then_some(()).ok_or_else(|| Problem::forbidden(detail))
     }
 }
 
 impl Operation for request::ApiTokenCreate {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<TokenMade, Problem> {
+        call.check_may_issue()?;
         let options = self.body;
         if options.ttl_ms == Some(0) {
             return Err(Problem::bad_request("`ttl_ms` must be greater than zero"));
@@ -135,7 +93,7 @@ impl Operation for request::ApiTokenCreate {
         let token = ApiToken::generate();
         let id = token.id().to_owned();
         let now = context.clock.unix_ms();
-        let row = KeyRow {
+        let row = ApiTokenRow {
             v: 1,
             role: options.role,
             expires_ms: options.ttl_ms.map_or(0, |ttl| now.saturating_add(ttl)),
@@ -184,26 +142,10 @@ pub(super) fn without_secrets(mut row: Value) -> Option<Value> {
     Some(row)
 }
 
-/// Ends a stream when the token of `caller` is no longer valid.
+/// Ends a stream when `ended` resolves; see [`Principal::ended`].
 pub(super) fn while_valid<T: 'static>(
-    context: &Arc<Context>,
-    caller: Actor,
+    ended: BoxFuture<'static, ()>,
     stream: BoxStream<'static, T>,
 ) -> BoxStream<'static, T> {
-    let context = Arc::clone(context);
-    stream.take_until(async move { ended(&context, &caller.who).await }).boxed()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_row_of_a_newer_build_keeps_its_fields() {
-        let text =
-            r#"{"v":1,"role":"operator","expires_ms":5,"verifier":"00","created_ms":1,"issuer":"uid 0","new":[1]}"#;
-        let row: KeyRow = serde_json::from_str(text).unwrap();
-        assert_eq!((row.role, row.expires_ms), (Role::Operator, 5));
-        assert!(serde_json::to_string(&row).unwrap().contains(r#""new":[1]"#));
-    }
+    stream.take_until(ended).boxed()
 }

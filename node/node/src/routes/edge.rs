@@ -22,4 +22,6 @@ pub(crate) mod task;
 mod tests;
 
 pub(crate) use handle::{Edge, State};
+pub(crate) use names::REGISTRY;
+pub(crate) use plan::host_and_port;
 pub use proxy::stop as stop_proxy;

@@ -32,7 +32,11 @@ pub enum SecretError {
     NoKey { kind: FileKind, name: String },
     #[error("failed to decrypt {kind} {name}: its rows are damaged, or a newer version of shoal wrote them")]
     Damaged { kind: FileKind, name: String },
-    #[error("this node is a reader, so it has no access to the values of secrets and configs; use another node")]
+    #[error("failed to get {kind} {name} from a member: {cause}")]
+    NotHanded { kind: FileKind, name: String, cause: crate::error::Cause },
+    #[error(
+        "this node is a reader or a worker, so it has no access to the values of secrets and configs; use a member"
+    )]
     Reader,
     #[error("the mesh has reached the limit of {limit} keys for secrets")]
     TooManyKeys { limit: usize },

@@ -18,11 +18,12 @@ const EXCLUSIVE_WITHIN: Duration = Duration::from_secs(10);
 /// The pause between two rounds of questions.
 const ASK_EVERY: Duration = Duration::from_millis(500);
 
-/// Returns the longest wait for an instance, or `None` if it may stop now.
+/// Returns the longest wait for an instance, or `None` if it may stop now. Proxies do not answer
+/// a worker.
 pub(super) fn limit(core: &Core, row: &InstanceRow) -> Option<Duration> {
     let (_, service) = core.service(&row.service).filter(|(known, _)| known.id == row.service_id)?;
     let is_surplus = row.message == SCALED_DOWN && !row.phase.ended() && row.revision == service.revision;
-    service.spec.autoscale.as_ref().filter(|_| is_surplus)?;
+    service.spec.autoscale.as_ref().filter(|_| is_surplus && !core.is_worker(&row.node))?;
     Some(if service.spec.excludes_overlap() || core.is_capacity_wanted(row) { EXCLUSIVE_WITHIN } else { WITHIN })
 }
 
@@ -35,7 +36,7 @@ pub(super) async fn wait(mesh: &Mesh, edge: &Edge, handle: &Handle, id: &str) ->
         let id = id.to_owned();
         let query = move |core: &Core, _| {
             let row = core.instance(&id)?;
-            let alive = core.placeable().filter(|node| node.liveness == NodeLiveness::Alive);
+            let alive = core.trusted().filter(|node| node.liveness == NodeLiveness::Alive);
             Some((limit(core, row)?, row.clone(), alive.map(|node| node.id.clone()).collect::<Vec<_>>()))
         };
         let (limit, row, mut nodes) = handle.query(query).await??;

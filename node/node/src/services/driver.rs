@@ -202,6 +202,7 @@ impl Driver {
             }
             Action::PutRebalance(row) => self.writer.put_rebalance(&row).await,
             Action::PutVoters(row) => self.writer.put_voters(&row).await,
+            Action::PutWorkerRow(key, row) => self.writer.put_worker_row(&key, row.as_deref()).await,
             Action::HoldLease(need) => self.worker.leases.hold(*need),
             Action::EndLease { id, is_dead } => self.worker.leases.end(&id, is_dead),
             Action::PutService(row) => self.writer.put_service(&row).await,

@@ -132,7 +132,9 @@ impl Renderer {
     }
 
     async fn render(&mut self, wait: Duration) -> Result<Option<(Outcome, u64)>, Problem> {
-        let Some(mut snapshot) = self.sources.changed(&self.reads, self.known, wait).await? else { return Ok(None) };
+        let rights = &crate::catalog::rights_of_container(self.subject.stored.project.as_deref(), access::Role::Reader);
+        let first = self.sources.changed(&self.reads, rights, self.known, wait).await?;
+        let Some(mut snapshot) = first else { return Ok(None) };
         for _ in 0..PASSES_MAX {
             self.known = Some(snapshot.digest());
             let now_ms = kernel::time::now() / 1_000_000;
@@ -142,7 +144,7 @@ impl Renderer {
             if outcome != Outcome::Incomplete {
                 return Ok(Some((outcome, now_ms)));
             }
-            snapshot = self.sources.changed(&self.reads, None, Duration::ZERO).await?.unwrap_or_default();
+            snapshot = self.sources.changed(&self.reads, rights, None, Duration::ZERO).await?.unwrap_or_default();
         }
         self.known = Some(snapshot.digest());
         Ok(Some((Outcome::Incomplete, 0)))

@@ -3,6 +3,7 @@
 use crate::Handle;
 use crate::catalog::Catalogs;
 use crate::locks::{Consistency, Locks};
+use access::Rights;
 use catalog::Topic;
 use client::{Problem, ProblemKind};
 use futures::StreamExt as _;
@@ -52,9 +53,11 @@ impl Sources {
 
     /// Returns the answers to `reads` as soon as their digest is not `known`, or `None` after
     /// `wait`. Fails if a source is not ready, so that no template sees an empty list instead.
+    /// `rights` limit the services in the answers. The caller checks the keys.
     pub(crate) async fn changed(
         &self,
         reads: &Arc<BTreeSet<Read>>,
+        rights: &Rights,
         known: Option<u64>,
         wait: Duration,
     ) -> Result<Option<Snapshot>, Problem> {
@@ -63,7 +66,7 @@ impl Sources {
         loop {
             let keys = sources.contains(&Source::Keys).then(|| self.locks.watch());
             let rows = if sources.contains(&Source::Table) { Some(self.mesh.watch(Table::KV).await?) } else { None };
-            let (snapshot, versions) = self.snapshot(reads, &sources).await?;
+            let (snapshot, versions) = self.snapshot(reads, rights, &sources).await?;
             if Some(snapshot.digest()) != known {
                 return Ok(Some(snapshot));
             }
@@ -111,6 +114,7 @@ impl Sources {
     async fn snapshot(
         &self,
         reads: &Arc<BTreeSet<Read>>,
+        rights: &Rights,
         sources: &BTreeSet<Source>,
     ) -> Result<(Snapshot, Versions), Problem> {
         let mut snapshot = Snapshot::default();
@@ -135,6 +139,7 @@ impl Sources {
         let catalog = self.catalogs.current().await?;
         versions.topics = topics.into_iter().map(|topic| (topic.clone(), catalog.index(topic).number())).collect();
         let reads = Arc::clone(reads);
+        let catalog = crate::catalog::seen_by(catalog, rights);
         let complete = self.compute(move || snapshot.add_catalog(&reads, &catalog).map(|()| snapshot)).await?;
         Ok((complete.map_err(Problem::refused)?, versions))
     }

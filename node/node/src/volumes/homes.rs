@@ -2,8 +2,8 @@
 //! each service volume.
 
 use super::VolumeError;
-use crate::blocking;
 use crate::host::traits::{self, Content};
+use crate::{blocking, worker_calls};
 use p2p::Mesh;
 use p2p::mesh::Error;
 use p2p::table::{Body, Key, Row, Table};
@@ -58,6 +58,11 @@ pub(crate) async fn claim(
         let is_abandoned =
             |row: &VolumeHome| row.left.contains(&me) || (row.given_up.is_some() && !volume.starts_with('/'));
         prepare_new(Arc::clone(engine), volume.to_owned(), before.as_ref().is_some_and(is_abandoned)).await?;
+    }
+    if worker_calls::is_worker(mesh).await? {
+        // A member writes the row. The caller tries again, and then finds its copy.
+        worker_calls::ask(mesh, &worker_calls::Ask::Home { volume: volume.to_owned(), slot }).await?;
+        return Ok(false);
     }
     let body = Body::json(&row).expect("the value serializes to JSON");
     let wanted = key.clone();

@@ -263,7 +263,7 @@ fn a_row_of_another_site_or_of_a_reader_is_refused() {
     let mut b = Replica::new(NodeId(2), "eu".into(), 1);
     let row = b.write(Key::site("eu", Table::KV, "x"), Some(Body::default()), UNIX_MS, 1, 1).unwrap();
     assert!(matches!(a.merge(&codec::encode(&row[0])), Err(Refusal::WrongSite { .. })));
-    a.mark_reader(NodeId(2), true);
+    a.set_role(NodeId(2), crate::role::Role::Reader);
     let row = b.write(kv("x"), Some(Body::default()), UNIX_MS, 2, 1).unwrap();
     assert!(matches!(a.merge(&codec::encode(&row[0])), Err(Refusal::Writer { .. })));
 }

@@ -119,6 +119,21 @@ impl Diagnosis<'_> {
                 Condition::new(Kind::TemplateFailing, SubjectType::Service.named(service), error)
                     .remedy("correct the data that it reads, or the template: shoal config update NAME FILE")
             }
+            Symptom::RegistryCopies { is_unavailable } => {
+                let (severity, cause) = match is_unavailable {
+                    true => (Severity::Critical, "some blobs of the registry are on no live member"),
+                    false => (Severity::Warning, "some blobs of the registry are on one live member only"),
+                };
+                Condition::new(Kind::RegistryCopiesMissing, SubjectType::Mesh.named("registry"), cause)
+                    .severity(severity)
+                    .remedy("start the members that are down, or push the images again; see: shoal registry status")
+            }
+            Symptom::Registry { error } => about(node, Kind::RegistryFailing, &format!("the registry on {name}: {error}"))
+                .remedy("repair the node's disk or its connections; the node keeps trying: shoal registry status"),
+            Symptom::RegistryProject { project, error } => {
+                Condition::new(Kind::RegistryProjectFailing, SubjectType::Mesh.named(project), &format!("{name}: {error}"))
+                    .remedy(&format!("correct the cause or the settings; see: shoal project inspect {project}"))
+            }
             Symptom::Mirror { name, error } => {
                 Condition::new(Kind::MirrorFailing, SubjectType::Mirror.named(name), error)
                     .remedy(&format!("details: shoal image mirror status {name}"))
@@ -141,6 +156,17 @@ impl Diagnosis<'_> {
             Symptom::ConsulApi { error } => {
                 about(node, Kind::ConsulApiFailing, &format!("Consul's API on {name}: {error}"))
                     .remedy("stop the program that has the port, or choose another: shoal mesh up --consul IP:PORT")
+            }
+            Symptom::Accounts { error: Some(error) } => about(node, Kind::AccountsFailing, &format!("{name}: {error}"))
+                .remedy("repair or remove that file, then restart the node: shoal mesh down; shoal mesh up --detach"),
+            Symptom::Accounts { error: None } => {
+                about(node, Kind::AccountsFailing, &format!("`image serve` on {name} uses accounts of its own"))
+                    .severity(Severity::Info)
+                    .remedy("to use those of the mesh, remove the folder data/accounts there, and restart the node")
+            }
+            Symptom::Oidc { issuer, error } => {
+                Condition::new(Kind::OidcFailing, SubjectType::Mesh.named(issuer), &format!("{name}: {error}"))
+                    .remedy("repair the issuer or correct its settings, then log in again; details: shoal oidc ls")
             }
             Symptom::VolumeServer { server, volumes } => {
                 let cause = format!("the NFS server {server} does not answer {name}, which mounts {volumes} from it");

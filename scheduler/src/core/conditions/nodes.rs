@@ -9,14 +9,16 @@ impl Diagnosis<'_> {
     pub(super) fn examine_nodes(&mut self) {
         let members: Vec<&Node> = self.core.nodes().filter(|node| node.liveness != NodeLiveness::Left).collect();
         let is_alone = !members.iter().any(|node| node.id != self.core.me && node.liveness == NodeLiveness::Alive);
+        let gets_reports = !self.core.is_worker(&self.core.me);
         for node in &members {
             if let Some(fault) = silence(node, is_alone).or_else(|| disk_fault(node)) {
                 self.node_faults.insert(&node.id, fault.clone());
                 self.found.push(fault);
-            } else if self.findings_of(node).is_none() && !self.core.is_reader(&node.id) {
+            } else if self.findings_of(node).is_none() && !self.core.is_reader(&node.id) && gets_reports {
                 self.found.push(unreported(node));
             }
             self.found.extend(table_repair(node));
+            self.found.extend(self.core.refused_claim(node).map(|claim| refused_claim(node, &claim)));
         }
         self.found.extend(shared_names(&members));
         self.found.extend(versions(&members));
@@ -78,6 +80,12 @@ fn table_repair(node: &Node) -> Option<Condition> {
             .severity(Severity::Unknown)
             .remedy("start another member, or restore a backup: shoal mesh restore FILE"),
     })
+}
+
+fn refused_claim(node: &Node, claim: &str) -> Condition {
+    let name = node.name();
+    about(node, Kind::WorkerRefused, &format!("the worker {name} claims {claim}, which the members do not accept"))
+        .remedy(&format!("let it leave and join again; if you did not change it: shoal mesh evict {}", node.id))
 }
 
 fn unreported(node: &Node) -> Condition {

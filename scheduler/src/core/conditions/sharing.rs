@@ -1,4 +1,4 @@
-//! The conditions of stacks that exceed their quota, and of replicas that were preempted.
+//! The conditions of stacks and projects that exceed their quota, and of preempted replicas.
 
 use super::services::about;
 use super::{Diagnosis, listed};
@@ -12,6 +12,7 @@ impl Diagnosis<'_> {
     /// Reports the stacks of `services` that ask for more than their quota.
     pub(super) fn examine_quotas(&mut self, services: &BTreeSet<&str>) {
         let core = self.core;
+        self.examine_project_quotas(services);
         if core.quotas().is_empty() {
             return;
         }
@@ -23,6 +24,22 @@ impl Diagnosis<'_> {
             let remedy = format!("scale a service down, or raise the quota: shoal stack quota set … {stack}");
             let condition =
                 Condition::new(Kind::QuotaExceeded, SubjectType::Stack.named(stack), &cause).remedy(&remedy);
+            let affects = demands.iter().map(|demand| demand.spec.name.clone()).collect();
+            self.found.push(Condition { affects, ..condition });
+        }
+    }
+
+    /// The subject is the stack with the project's name, which every member of the project sees.
+    fn examine_project_quotas(&mut self, services: &BTreeSet<&str>) {
+        let core = self.core;
+        let projects: BTreeMap<_, _> = services.iter().filter_map(|name| core.project_quota(name)).collect();
+        for (project, quota) in projects {
+            let demands = core.project_demands(project);
+            let Some(excess) = excess(quota, &demands) else { continue };
+            let cause = format!("project {project} exceeds its quota ({excess}), so it cannot grow");
+            let remedy = format!("scale a service down, or raise the quota: shoal project update … {project}");
+            let condition =
+                Condition::new(Kind::QuotaExceeded, SubjectType::Stack.named(project), &cause).remedy(&remedy);
             let affects = demands.iter().map(|demand| demand.spec.name.clone()).collect();
             self.found.push(Condition { affects, ..condition });
         }

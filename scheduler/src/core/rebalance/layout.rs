@@ -169,7 +169,8 @@ impl<'a> Layout<'a> {
         let known = replicas.known;
         let loads = self.loads(replicas);
         let may_give = |load: &&Load<'_>| {
-            let knows_moves = load.node.facts.features.contains(Feature::Rebalance.name());
+            // A worker could send its replica to any node, so it begins no moves.
+            let knows_moves = load.node.facts.features.contains(Feature::Rebalance.name()) && !load.node.is_worker;
             load.replicas > 0 && knows_moves && load.node.policy.availability == Availability::Active
         };
         let mut sources: Vec<&Load<'a>> = loads.iter().filter(may_give).collect();

@@ -104,7 +104,7 @@ impl Core {
             resting: &resting,
             delay_over: now >= delay_at,
             monitored: current.iter().all(Option::is_some) && now >= monitored_at,
-            can_roll_back: failures.kind.is_some() && known.row.rollback_target(None).is_ok(),
+            can_roll_back: failures.kind.is_some() && rollout::automatic_target(&known.row).is_some(),
             rolled_back: known.row.rolled_back,
         };
         let verdict = open_trial.filter(|_| snapshot.rank == 0).map(|trial| self.verdict(known, trial));
@@ -169,7 +169,7 @@ impl Core {
         if let Some((state, message)) = step.state {
             let mut service = known.row.clone();
             if step.roll_back
-                && let Ok(target) = known.row.rollback_target(None)
+                && let Some(target) = rollout::automatic_target(&known.row)
             {
                 service = known.row.restored(target, RevisionOutcome::Failed, self.now);
                 service.spec.keep_scale(&known.service.spec);

@@ -112,7 +112,7 @@ impl Core {
         let site = self.nodes.get(&self.me).map(|node| &node.facts.site);
         let choose = |is_elsewhere: bool| {
             let fits = |node: &&Node| node.id != self.me && (!is_elsewhere || Some(&node.facts.site) != site);
-            let nodes: Vec<&Node> = self.placeable().filter(fits).collect();
+            let nodes: Vec<&Node> = self.trusted().filter(fits).collect();
             relocate::plan(&slots, nodes.iter().copied(), &mut self.used.clone(), |node, _| refusal(node))
         };
         match choose(true).or_else(|_| choose(false)) {

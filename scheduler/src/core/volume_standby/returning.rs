@@ -116,7 +116,7 @@ impl Core {
             let copies = homes.iter().flat_map(|home| self.copies_of(home)).map(|(holder, _)| &holder.node);
             // An evicted holder counts, because it may have been the home in between.
             let holders: BTreeSet<NodeId> = targets.chain(copies).filter(|node| **node != self.me).cloned().collect();
-            let members: Vec<&NodeId> = self.placeable().map(|node| &node.id).filter(|id| !self.is_gone(id)).collect();
+            let members: Vec<&NodeId> = self.trusted().map(|node| &node.id).filter(|id| !self.is_gone(id)).collect();
             let is_peer = |id: &&NodeId| **id != self.me && self.is_alive(id);
             let mut peers: Vec<NodeId> = members.iter().copied().filter(is_peer).cloned().collect();
             peers.sort_by_key(|id| !holders.contains(id));

@@ -68,6 +68,11 @@ pub(super) fn apart(rig: &Rig) -> Result<()> {
 fn lead(from: TcpStream, node: SocketAddr, number: usize) {
     let Ok(SocketAddr::V4(peer)) = from.peer_addr() else { return };
     let delay = one_way(usize::from(peer.ip().octets()[3]).saturating_sub(1), number);
+    relay(from, node, delay);
+}
+
+/// Proxies a connection to `node`, adding `delay` in each direction.
+pub(crate) fn relay(from: TcpStream, node: SocketAddr, delay: Duration) {
     // Wait for one round trip before connecting, to simulate the TCP handshake over the slow link.
     std::thread::sleep(delay * 2);
     let Ok(to) = TcpStream::connect(node) else { return };

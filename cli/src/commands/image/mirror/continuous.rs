@@ -1,6 +1,6 @@
 //! `shoal image mirror add|ls|status|rm`: manages continuous mirrors that run on the mesh.
 
-use super::bandwidth;
+use super::Selection;
 use crate::error::Error;
 use crate::output::ago;
 use crate::output::listing::{Entry, Output};
@@ -19,24 +19,26 @@ const EVERY_MS_MAX: u64 = 300_000;
 pub(crate) struct Add {
     /// Name of the mirror
     name: String,
-    /// Repository to copy from
+    /// Repository to copy from, or HOST/PROJECT/* or HOST/* for many
     #[arg(value_name = "SOURCE")]
     source: String,
-    /// Repository to copy to
+    /// Repository to copy to, or HOST/PROJECT/* or HOST/* for many
     #[arg(value_name = "DESTINATION")]
     destination: String,
-    /// Also copy signatures, SBOMs and other artifacts that refer to the images
-    #[arg(short, long)]
-    all: bool,
-    /// Copy only tags that match this glob (can be repeated)
-    #[arg(long, value_name = "GLOB", value_parser = super::glob)]
-    include: Vec<String>,
-    /// Skip tags that match this glob (can be repeated)
-    #[arg(long, value_name = "GLOB", value_parser = super::glob)]
-    exclude: Vec<String>,
-    /// Bandwidth limit per direction in bytes per second, such as 10M
-    #[arg(long, value_name = "BYTES", value_parser = bandwidth)]
-    bandwidth: Option<u64>,
+    #[command(flatten)]
+    selection: Selection,
+    /// Secret that holds USER:PASSWORD for the source [default: the login of each node]
+    #[arg(long, value_name = "SECRET")]
+    src_secret: Option<String>,
+    /// Secret that holds USER:PASSWORD for the destination [default: the login of each node]
+    #[arg(long, value_name = "SECRET")]
+    dest_secret: Option<String>,
+    /// Make the nodes of this site pull the destination's images from the source
+    #[arg(long, value_name = "SITE", requires = "two_way")]
+    src_site: Option<String>,
+    /// Make the nodes of this site pull the source's images from the destination
+    #[arg(long, value_name = "SITE")]
+    dest_site: Option<String>,
     /// Verify TLS certificates and require HTTPS (loopback registries may use HTTP)
     #[arg(long, value_name = "BOOL", default_value_t = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", action = ArgAction::Set)]
     tls_verify: bool,
@@ -70,15 +72,23 @@ pub(crate) fn add(client: &Client, add: Add) -> Result<(), Error> {
         Some(every) => (every, 0),
         None => (EVERY_MS, EVERY_MS_MAX),
     };
+    let (from, to) = super::scopes(&add.source, &add.destination)?;
+    let Selection { all, include, exclude, bandwidth, delete, two_way } = add.selection;
     let policy = Policy {
         v: 1,
         name: add.name,
-        from: super::repository(&add.source)?.name(),
-        to: super::repository(&add.destination)?.name(),
-        include: add.include,
-        exclude: add.exclude,
-        all: add.all,
-        bandwidth: add.bandwidth,
+        from: from.to_string(),
+        to: to.to_string(),
+        include,
+        exclude,
+        all,
+        delete,
+        two_way,
+        from_secret: add.src_secret,
+        to_secret: add.dest_secret,
+        from_site: add.src_site,
+        to_site: add.dest_site,
+        bandwidth,
         insecure: !add.tls_verify,
         every_ms,
         every_ms_max,

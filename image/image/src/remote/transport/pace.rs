@@ -39,7 +39,7 @@ impl Pace {
 }
 
 /// Reads the next part of a body, or `None` at its end. Fails if the server is silent or too slow.
-pub(crate) async fn next_chunk(response: &mut Response) -> Result<Option<Bytes>> {
+pub async fn next_chunk(response: &mut Response) -> Result<Option<Bytes>> {
     let began = Instant::now();
     let chunk = response.chunk().await;
     let Some(chunk) = chunk.map_err(|error| Error::exchange(response.url(), error))? else { return Ok(None) };

@@ -1,15 +1,19 @@
 //! Asks the nodes for the counters of their containers and proxies, and evaluates expressions.
 
 use crate::calls;
+use crate::catalog::rights_of_container;
+use crate::fleet::scope::Scope;
 use crate::fleet::{Work, now_ms};
 use crate::operation::context::Context;
 use crate::routes::edge::peers;
+use access::Role;
 use futures::StreamExt;
 use futures::future::{join_all, join3};
 use p2p::mesh::{Error, Handler, Refusal};
 use promql::{Query, Range, Value};
 use routes::demand::Demand;
 use scheduler::autoscale::{Counters, Facts, ProxyCounters, QueryResult, Round};
+use scheduler::core::Core;
 use service::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -74,7 +78,7 @@ async fn queries(context: &Context, services: &BTreeMap<String, Facts>) -> BTree
     for (name, facts) in services {
         let Some(text) = facts.settings.query.clone() else { continue };
         all.push(async move {
-            let result = tokio::time::timeout(QUERY_WITHIN, evaluate(context, text)).await;
+            let result = tokio::time::timeout(QUERY_WITHIN, evaluate(context, name, text)).await;
             let result = result.unwrap_or_else(|_| Err(format!("it takes more than {QUERY_WITHIN:?}")));
             (name.clone(), result.unwrap_or_else(|error| QueryResult { values: Err(error), silent: Vec::new() }))
         });
@@ -82,10 +86,16 @@ async fn queries(context: &Context, services: &BTreeMap<String, Facts>) -> BTree
     futures::stream::iter(all).buffer_unordered(QUERIES_AT_ONCE).collect().await
 }
 
-async fn evaluate(context: &Context, text: String) -> Result<QueryResult, String> {
+async fn evaluate(context: &Context, service: &str, text: String) -> Result<QueryResult, String> {
+    let service = service.to_owned();
+    let rights =
+        move |core: &Core, _| Some(rights_of_container(core.service(&service)?.0.spec.project(), Role::Reader));
+    let rights = context.handle.query(rights).await.flatten().unwrap_or_default();
+    let scope = Scope::of(&rights).map_err(|problem| problem.detail)?;
     let query = crate::spawn_blocking(move || text.parse::<Query>()).await.map_err(|error| error.to_string())?;
     let query = query.map_err(|error| error.to_string())?;
-    let outcome = context.fleet.promql(&query, Range::instant(now_ms())).await.map_err(|problem| problem.detail)?;
+    let outcome = context.fleet.promql_within(&scope, &query, Range::instant(now_ms())).await;
+    let outcome = outcome.map_err(|problem| problem.detail)?;
     let values = match outcome.answer.value {
         Value::Scalar(value) => Ok(vec![value]),
         Value::Vector(series) => Ok(series.into_iter().map(|(_, value)| value).collect()),

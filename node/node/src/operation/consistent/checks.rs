@@ -4,6 +4,7 @@ use crate::locks::Consistency;
 use crate::operation::Context;
 use ::catalog::{Catalog, Status};
 use ::locks::{Command, SessionConfig, SessionId, State};
+use access::{ProjectRole, Rights};
 use client::Problem;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -28,14 +29,20 @@ fn failure(catalog: &Catalog, node: &str, id: &str) -> Option<String> {
 
 impl Context {
     /// Puts a new session on this node unless it names one, and fails if one of its checks does.
-    pub async fn bind_session(&self, mut config: SessionConfig) -> Result<SessionConfig, Problem> {
+    /// The session of a project's member gets a name that the project owns.
+    pub async fn bind_session(&self, rights: &Rights, mut config: SessionConfig) -> Result<SessionConfig, Problem> {
+        let project = rights.projects.iter().find(|(_, role)| **role >= ProjectRole::Developer);
+        if let Some((project, _)) = project.filter(|_| !rights.allows(ProjectRole::Developer, &config.name)) {
+            config.name = confinement::own_name(project, &config.name);
+            config.name.truncate(config.name.floor_char_boundary(::locks::limits::MAX_NAME));
+        }
         if config.node.is_empty() {
             config.node = self.fleet.me().await?.name;
             if config.checks().next().is_none() {
                 return Ok(config);
             }
         }
-        let catalog = self.catalog.fresh().await?;
+        let catalog = crate::catalog::seen_by(self.catalog.fresh().await?, rights);
         catalog.node(&config.node).ok_or_else(|| Problem::refused("Missing node registration"))?;
         let reason = config.checks().find_map(|check| failure(&catalog, &config.node, check));
         reason.map_or(Ok(config), |reason| Err(Problem::refused(reason)))

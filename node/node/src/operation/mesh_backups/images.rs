@@ -55,7 +55,7 @@ async fn select(context: &Context, nodes: &[Node], image: &str) -> Result<Option
         }
     }
     if held(&images, image).await.is_none() {
-        blobs::fetch(&context.mesh, &images, image)
+        blobs::fetch(&context.mesh, &images, image, blobs::Reach::Mesh)
             .await
             .map_err(|error| format!("no registry has it, and {error}"))?;
     }
@@ -95,7 +95,7 @@ fn load(images: &dyn Images, staging: &Staging, image: &str, target: &Descriptor
     let read = |digest, range| -> BoxFuture<'_, Result<Vec<u8>, HostError>> {
         Box::pin(std::future::ready(part(digest, range)))
     };
-    images.fetch(image, &serde_json::to_string(target).map_err(HostError::of)?, &read)
+    images.fetch(image, &serde_json::to_string(target).map_err(HostError::of)?, &read, true)
 }
 
 /// Loads the images that this node lacks. The other nodes fetch them from here.

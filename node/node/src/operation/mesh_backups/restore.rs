@@ -246,7 +246,8 @@ impl Restore<'_> {
         let services = selected.iter().filter(|key| key.table == Table::SERVICE).count();
         if !self.dry_run {
             let is_early = |row: &Row| selected.contains(&row.key) && !LAST.contains(&row.key.table);
-            restore_document(context, call, state.document.clone(), is_early).await?;
+            let early = restore_document(context, call, state.document.clone(), is_early).await?;
+            self.out.report.warnings.extend(early.warnings);
             // A node that saw a service before the home of its volume would start it on a new one,
             // and would repeat a job whose results it lacks.
             let homes = context.mesh.rows_with(Table::VOLUME_HOME, "", true).await?;

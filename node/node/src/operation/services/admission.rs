@@ -11,6 +11,7 @@ use scheduler::core::Core;
 use scheduler::discovery::endpoint;
 use service::random::{Rng, mix};
 use service::{FileRef, GIVEN_PORTS, Ms, Node, NodeId, NodeLiveness, Port, PortMode, Service, ServiceSpec};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
@@ -86,25 +87,36 @@ pub(super) async fn settle_ports(context: &Context, spec: &mut ServiceSpec) -> R
     if spec.ports.iter().any(|port| port.mode == PortMode::Ingress) {
         let name = spec.name.clone();
         let ports = spec.ports.clone();
-        spec.ports = context.query(move |core, _| settled_ports(core, &name, ports)).await??;
+        let ranges = spec.project().map(|project| crate::operation::confine::ports_of(context, project));
+        let ranges = ranges.filter(|ranges| !ranges.is_empty()).unwrap_or_else(|| vec![GIVEN_PORTS]);
+        spec.ports = context.query(move |core, _| settled_ports(core, &name, ports, &ranges)).await??;
     }
     Ok(())
 }
 
-fn settled_ports(core: &Core, name: &str, mut ports: Vec<Port>) -> Result<Vec<Port>, Problem> {
+fn settled_ports(
+    core: &Core,
+    name: &str,
+    mut ports: Vec<Port>,
+    ranges: &[RangeInclusive<u16>],
+) -> Result<Vec<Port>, Problem> {
     let others = core.services().filter(|(row, _)| row.spec.name != name);
     let mut taken: Vec<(HostPort, &str)> = others
         .flat_map(|(row, _)| row.spec.ports.iter().map(|port| (port, row.spec.name.as_str())))
         .filter(|(port, _)| port.mode == PortMode::Ingress && port.published != 0)
         .map(|(port, name)| (port.on_host(), name))
         .collect();
-    let begin = usize::try_from(mix(name, "ports")).unwrap_or(0) % GIVEN_PORTS.len();
+    let count: usize = ranges.iter().map(ExactSizeIterator::len).sum();
+    let begin = usize::try_from(mix(name, "ports")).unwrap_or(0) % count.max(1);
     for port in ports.iter_mut().filter(|port| port.mode == PortMode::Ingress) {
         let holder = |port: Port| taken.iter().find(|(other, _)| other.overlaps(&port.on_host()));
         if port.published == 0 {
-            let mut from_begin = GIVEN_PORTS.cycle().skip(begin).take(GIVEN_PORTS.len());
+            let mut from_begin = ranges.iter().cloned().flatten().cycle().skip(begin).take(count);
             let free = from_begin.find(|number| holder(Port { published: *number, ..*port }).is_none());
-            port.published = free.ok_or_else(|| Problem::conflict("every port from 30000 to 32767 is taken"))?;
+            port.published = free.ok_or_else(|| {
+                let ranges = ranges.iter().map(|range| format!("from {} to {}", range.start(), range.end()));
+                Problem::conflict(format!("every port {} is taken", Vec::from_iter(ranges).join(" and ")))
+            })?;
         } else if let Some((port, other)) = holder(*port) {
             return Err(Problem::conflict(format!("port {port} is published by service {other}")));
         }
@@ -123,7 +135,8 @@ pub(super) async fn held_ports(context: &Context, spec: &ServiceSpec, before: &[
         return Ok(Vec::new());
     }
     let query = |core: &Core, _| -> Vec<(NodeId, String)> {
-        let alive = core.placeable().filter(|node| node.liveness == NodeLiveness::Alive);
+        // A worker could claim every port, and so block every service.
+        let alive = core.trusted().filter(|node| node.liveness == NodeLiveness::Alive);
         alive.map(|node| (node.id.clone(), node.name().to_owned())).collect()
     };
     let nodes = context.query(query).await?;

@@ -17,7 +17,10 @@ use std::sync::Arc;
 const TAIL_MAX: usize = 10_000;
 
 impl Operation for request::Instances {
-    async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<InstanceView>, Problem> {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Vec<InstanceView>, Problem> {
+        if let Some(service) = &self.service {
+            context.check_sees_service(call, service).await?;
+        }
         let service = match self.service.as_ref() {
             Some(name) => Some(find_id(context, name).await?),
             None => None,

@@ -1,6 +1,7 @@
 //! Checks the networks of a service spec, and assigns its virtual addresses in their subnets.
 
 use crate::network::rows;
+use crate::operation::confine;
 use crate::operation::context::Context;
 use crate::operation::networks::{find, inventory, overlays, standalone_name};
 use client::Problem;
@@ -127,8 +128,9 @@ pub(super) async fn assign(context: &Context, spec: &mut ServiceSpec) -> Result<
 pub(in crate::operation) async fn assign_all(
     context: &Context,
     specs: Vec<ServiceSpec>,
-    overlays: Vec<Overlay>,
+    mut overlays: Vec<Overlay>,
 ) -> Result<Vec<ServiceSpec>, Problem> {
+    confine::add_project_networks(&specs, &mut overlays);
     let members = if specs.iter().any(|spec| has_subnet(spec, &overlays)) {
         rows::members(&context.mesh).await?
     } else {

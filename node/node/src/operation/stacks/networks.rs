@@ -46,6 +46,7 @@ pub(super) async fn prepare(
         }
     }
     let mut specs = take(&mut stack.body.services);
+    crate::operation::confine::add_project_networks(&specs, &mut known);
     let names: BTreeSet<&String> = specs.iter().flat_map(|spec| spec.template.overlays.keys()).collect();
     let unknown = names.into_iter().filter(|name| known.iter().all(|overlay| overlay.name != **name));
     if let Some(name) = missing_on_hosts(context, unknown.map(NetworkRef::from).collect()).await? {
@@ -84,6 +85,7 @@ async fn reason_to_share(
     let is_used = |overlay: &&Overlay| specs.iter().any(|spec| spec.template.overlays.contains_key(&overlay.name));
     let is_strict = |overlay: &Overlay| overlay.internal || overlay.demands_encryption();
     let must_separate = stack.separate_networks
+        || specs.iter().any(|spec| spec.project().is_some())
         || stack.body.networks.iter().chain(known).filter(is_used).any(is_strict)
         || specs.iter().any(|spec| spec.fixed_addresses().next().is_some());
     let option = "`shoal stack deploy --separate-networks`";
@@ -176,6 +178,9 @@ pub(super) async fn remove(
     for mut view in list(context).await? {
         let name = view.network.name.clone();
         if view.network.labels.get(STACK_LABEL).is_none_or(|owner| owner != stack) || wanted.contains(&name) {
+            continue;
+        }
+        if !call.rights.allows(access::ProjectRole::Developer, &name) {
             continue;
         }
         view.services.retain(|service| !replaced.contains(service));

@@ -66,6 +66,7 @@ pub(super) fn revision_of(spec: &ServiceSpec, row: &ServiceRow) -> Option<u64> {
 /// forced updates. Without them, an unchanged service would be replaced.
 fn inherit(spec: &mut ServiceSpec, before: &ServiceSpec) {
     spec.template.force = before.template.force;
+    spec.keep_project(before);
     if spec.autoscale.is_some() && matches!(before.mode, service::Mode::Replicated { .. }) {
         // The file's count is only the first count of an autoscaled service.
         spec.mode = before.mode;

@@ -3,7 +3,7 @@
 use super::networks::{self, Unused};
 use super::plan::{self, Step};
 use super::store::{self, Definition, Stored};
-use super::{check_ports, record, services};
+use super::{check_owner, check_ports, record, services};
 use crate::operation::context::{Call, Context, Operation};
 use client::Problem;
 use client::request::{StackGet, StackList, StackRollback};
@@ -180,6 +180,9 @@ impl Operation for StackRollback {
         let target = target.ok_or_else(|| no_target(&before.row, to))?;
         let obsolete = |deployed: &[ServiceRow]| prune.then(|| names(deployed));
         let (mut draft, definition) = restore(context, &name, target, obsolete).await?;
+        check_owner(call, &name, draft.steps.iter().map(Step::name))?;
+        let deployed = services(context, &name).await?;
+        crate::operation::confine::check_rollback(context, call, (&name, &definition.services), &deployed).await?;
         draft.check_specs(context).await?;
         draft.check_quota(context, None).await?;
         draft.follow(context, Some(&before.row)).await?;
@@ -213,6 +216,11 @@ pub(super) async fn revert(context: &Arc<Context>, call: &Call, row: &StackRow) 
     let obsolete =
         |deployed: &[ServiceRow]| Some(names(deployed.iter().filter(is_created))).filter(|it| !it.is_empty());
     let (mut draft, definition) = restore(context, &row.name, target, obsolete).await?;
+    let failed = Definition::read(context, &row.name, &row.current.definition).await?;
+    let failed = failed.ok_or_else(|| lost(row.current.number))?.services;
+    if !definition.services.iter().all(|earlier| failed.iter().any(|spec| confinement::may_return(spec, earlier))) {
+        return Err(Problem::forbidden(format!("release {} is not confined; ask an operator", target.number)));
+    }
     draft.row.current.automatic = true;
     draft.follow(context, Some(row)).await?;
     networks::create(context, call, &definition.networks, false, &mut StackChange::default()).await?;

@@ -4,9 +4,9 @@ use crate::host::traits::Containers;
 use crate::operation::context::{Call, Context, Operation};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use client::Problem;
 use client::request::{StackDeploy, StackUpload};
 use client::view::{ProjectFiles, StackDefinition, UploadedStack};
+use client::{Problem, Request as _};
 use compose::Report;
 use compose::stack::Upload;
 use std::path::Path;
@@ -31,7 +31,8 @@ impl Operation for StackUpload {
             progress: false,
             body: definition,
         };
-        let mut change = Box::pin(deploy.run(context, call)).await?;
+        StackDeploy::ENDPOINT.permission.check_names(&call.rights, &deploy.names())?;
+        let mut change = call.restrict::<StackDeploy>(Box::pin(deploy.run(context, call)).await)?;
         warnings.append(&mut change.warnings);
         change.warnings = warnings;
         Ok(UploadedStack { name, change })

@@ -64,7 +64,7 @@ fn find(core: &Core, volume: &str) -> Vec<Replica> {
             let suits = |node: &&Node| {
                 node.liveness == NodeLiveness::Alive
                     && node.policy.availability == Availability::Active
-                    && !core.is_reader(&node.id)
+                    && core.is_trusted(&node.id)
                     && service.constraints.iter().all(|constraint| constraint.holds(node))
             };
             replicas.push(Replica {

@@ -6,7 +6,7 @@
 
 use super::ledger::Ledger;
 use super::{Declined, me, mirror_id, pause, publish, query, replace_home, row_key, stored_row, within};
-use crate::health::brief;
+use crate::error::brief;
 use crate::journal::{self, Subject};
 use crate::operation::{Call, Context};
 use p2p::mesh::Actor;

@@ -2,7 +2,7 @@
 
 use super::{Ask, Declined, ask, pause, publish, query};
 use crate::blocking;
-use crate::health::brief;
+use crate::error::brief;
 use crate::operation::Context;
 use crate::volumes::VolumeError;
 use crate::volumes::fetches::ImageState;

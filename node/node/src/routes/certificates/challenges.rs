@@ -102,7 +102,7 @@ impl Confirmed {
     /// all renewals, so after a while this node's own proxy is enough.
     pub(super) async fn everywhere(&self, mesh: &Mesh, key_authorization: &str) -> Result<(), CertificateError> {
         let mut members = mesh.members().await?;
-        members.retain(|member| !member.is_self && member.liveness == Liveness::Alive);
+        members.retain(|member| !member.is_self && member.role.is_trusted() && member.liveness == Liveness::Alive);
         let peers = members.into_iter().map(|member| async move {
             let ask = async {
                 while !calls::call::<bool>(mesh, member.id, PROTOCOL, &key_authorization).await.unwrap_or(false) {

@@ -27,6 +27,8 @@ pub(super) struct Members {
     pub(super) node: String,
     /// True if this node may only read. It then serves no routes.
     pub(super) is_reader: bool,
+    /// True if this node is a worker. It then only lets the proxies of members reach its replicas.
+    pub(super) is_worker: bool,
     /// A Traefik that runs as a container on another node, described for the user.
     traefik: Option<String>,
     /// The service ports that the containers of other nodes have routes to.
@@ -71,6 +73,10 @@ pub(super) struct Changes {
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct Service {
     pub(super) stack: Option<String>,
+    /// The project to which its routes are confined.
+    pub(super) project: Option<String>,
+    /// True if it is on the network of its host.
+    pub(super) is_on_host: bool,
     /// Its name within the stack, and its DNS aliases.
     pub(super) aliases: Vec<String>,
     /// The networks through which other stacks know its aliases.
@@ -151,7 +157,7 @@ impl Follower {
             let instances = rows.filter_map(|row| instance(spec, row, nodes.get(&row.node)?, me)).collect();
             let is_wanted = spec.replicas() != Some(0) || core.instances_of(id).any(|row| !row.phase.ended());
             Service {
-                is_traefik: is_wanted && is_traefik(&spec.template.container.image),
+                is_traefik: is_wanted && spec.project().is_none() && is_traefik(&spec.template.container.image),
                 ..Service::new(spec, instances)
             }
         };
@@ -190,7 +196,7 @@ impl Host {
 
 impl Members {
     fn of(core: &Core, me: &NodeId) -> Self {
-        let members = || core.nodes().filter(|node| node.liveness != NodeLiveness::Left && !core.is_reader(&node.id));
+        let members = || core.nodes().filter(|node| node.liveness != NodeLiveness::Left && core.is_trusted(&node.id));
         let runs = |node: &&Node| node.liveness != NodeLiveness::Down || node.away || node.answers();
         let others = || members().filter(|node| node.id != *me).filter(runs);
         let announced = || others().filter_map(|node| Some((node.name(), node.facts.proxy.as_ref()?)));
@@ -198,6 +204,7 @@ impl Members {
         Self {
             node: core.nodes().find(|node| node.id == *me).map_or(me.as_str(), Node::name).to_owned(),
             is_reader: core.is_reader(me),
+            is_worker: core.is_worker(me),
             traefik: announced()
                 .find_map(|(node, facts)| Some(format!("container {} on {node}", facts.traefik.as_ref()?))),
             foreign_endpoints: announced()
@@ -230,6 +237,8 @@ impl Service {
         let (stack, inner) = spec.stack_and_name().unzip();
         Self {
             stack: stack.map(str::to_owned),
+            project: spec.project().map(str::to_owned),
+            is_on_host: container.networks.contains(&NetworkRef::Host),
             aliases: inner.map(str::to_owned).into_iter().chain(aliases).collect(),
             networks: networks.into_keys().collect(),
             workload: has_labels.then(|| Workload { name: spec.name.clone(), labels, ports }),
@@ -241,11 +250,20 @@ impl Service {
     }
 }
 
+/// Returns the address of another node's host. A worker must not lead the proxy to this host's
+/// loopback, to a cloud's metadata service or to a container.
+fn host_address(node: &Node) -> Option<Ipv4Addr> {
+    let OverlayFacts { subnet, underlay, .. } = node.facts.overlay?;
+    let is_special = underlay.is_loopback() || underlay.is_link_local() || underlay.is_unspecified();
+    let is_forbidden = node.is_worker && (is_special || service::subnets::range(subnet).contains(&underlay));
+    (!is_forbidden).then_some(underlay)
+}
+
 /// Returns an instance with the address at which this node reaches it, if there is one.
 fn instance(spec: &ServiceSpec, row: &InstanceRow, node: &Node, me: &NodeId) -> Option<Instance> {
     let is_local = node.id == *me;
     let address = if spec.template.container.networks.contains(&NetworkRef::Host) {
-        if is_local { Ipv4Addr::LOCALHOST } else { node.facts.overlay?.underlay }.into()
+        if is_local { Ipv4Addr::LOCALHOST } else { host_address(node)? }.into()
     } else if is_local {
         row.addresses.iter().copied().min()?
     } else {
@@ -260,4 +278,21 @@ fn instance(spec: &ServiceSpec, row: &InstanceRow, node: &Node, me: &NodeId) -> 
         row.addresses.iter().copied().find(is_on_overlay)?
     };
     Some(Instance { name: row.slot.task_name(&row.service), address, node: node.name().to_owned() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_worker_cannot_lead_the_proxy_to_local_addresses() {
+        let is_used = |address: &str| {
+            let mut node = Node { is_worker: true, ..Node::default() };
+            let subnet = "10.208.1.0/24".parse().unwrap();
+            node.facts.overlay = Some(OverlayFacts { subnet, underlay: address.parse().unwrap(), since_ms: 0 });
+            host_address(&node).is_some()
+        };
+        assert!(is_used("192.0.2.1"));
+        assert!(!["127.0.0.1", "0.0.0.0", "169.254.169.254", "10.208.2.5"].into_iter().any(is_used));
+    }
 }

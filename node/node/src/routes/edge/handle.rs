@@ -31,6 +31,7 @@ struct Shared {
     /// Counts the reasons to read the table and the containers again.
     invalidations: AtomicU64,
     state: watch::Sender<Option<Arc<State>>>,
+    registry_port: std::sync::OnceLock<u16>,
     /// The sum of the requests in each service's signals, and the time of the last one.
     signals: Mutex<BTreeMap<String, (u64, Instant)>>,
 }
@@ -60,6 +61,16 @@ impl Edge {
     /// Returns the proxy's directory.
     pub(crate) fn folder(&self) -> Option<&Path> {
         self.0.folder.as_deref()
+    }
+
+    /// Gives the route of the mesh's registry its backend: this loopback port.
+    pub(crate) fn set_registry_port(&self, port: u16) {
+        let _ = self.0.registry_port.set(port);
+        self.invalidate();
+    }
+
+    pub(super) fn registry_port(&self) -> Option<u16> {
+        self.0.registry_port.get().copied()
     }
 
     /// Starts a round soon.

@@ -8,6 +8,9 @@ use service::DOMAIN;
 /// Marks the name of local containers if a service of the mesh has the same name.
 const LOCAL: &str = ".local";
 
+/// The target of the route to the mesh's registry. No service or container can have this name.
+pub(crate) const REGISTRY: &str = "registry@shoal";
+
 /// Returns the containers that are no instances of services.
 pub(super) fn standalone(containers: &[LocalContainer]) -> impl Iterator<Item = &LocalContainer> {
     containers.iter().filter(|own| !own.labels.contains_key(scheduler::workload::LABEL_INSTANCE))
@@ -19,11 +22,13 @@ pub(super) struct Names<'a> {
     pub(super) cluster: &'a Cluster,
     /// Newest first.
     pub(super) containers: Vec<&'a LocalContainer>,
+    /// The loopback port on which this node serves the mesh's registry.
+    pub(super) registry_port: Option<u16>,
 }
 
 impl<'a> Names<'a> {
     pub(super) fn new(cluster: &'a Cluster, containers: &'a [LocalContainer]) -> Self {
-        Self { cluster, containers: standalone(containers).collect() }
+        Self { cluster, containers: standalone(containers).collect(), registry_port: None }
     }
 
     /// Returns the name by which the routes of `container` lead to it and its replicas.
@@ -55,7 +60,7 @@ impl<'a> Names<'a> {
 
     /// Returns true if `name` means a service or a running container.
     pub(super) fn exists(&self, name: &str) -> bool {
-        self.cluster.services.contains_key(name) || self.containers(name).next().is_some()
+        name == REGISTRY || self.cluster.services.contains_key(name) || self.containers(name).next().is_some()
     }
 
     /// Returns the service or container that the host of a URL means in a route from `source`. As

@@ -1,7 +1,7 @@
 //! Derives a node's routes and their backends. This module does no I/O.
 
 use super::cluster::{Cluster, Instance};
-use super::names::Names;
+use super::names::{Names, REGISTRY};
 use super::rows;
 use crate::host::traits::{LocalContainer, is_one_off};
 use crate::instances::checks::Subject;
@@ -47,6 +47,28 @@ impl Plan {
         let leads_there = move |target: &Target| target.weight > 0 && target.endpoint.service == service;
         self.routes.iter().filter(move |route| route.targets.iter().any(leads_there))
     }
+
+    /// Returns stand-ins for the routes to `services`, from which a worker opens their ports to the
+    /// proxies and runs their checks. They have no credentials of the proxy and no other targets.
+    pub(crate) fn for_worker(&self, services: &BTreeSet<String>) -> Vec<Route> {
+        let is_given = |endpoint: &Endpoint| services.contains(&endpoint.service);
+        let is_checked = |route: &&Route| route.fault.is_none() && route.upstream.check.is_some();
+        let checked = self.routes.iter().filter(is_checked).map(|route| {
+            let mut own = Route::new(format!("check-{}", route.name), route.rule.clone());
+            own.targets.extend(route.targets.iter().filter(|target| is_given(&target.endpoint)).cloned());
+            own.upstream = route.upstream.clone();
+            own.tls.mode = route.tls.mode;
+            // The replica gets these headers with every request anyway.
+            let headers = route.middlewares.iter().filter(|step| matches!(step, Middleware::Headers(_)));
+            own.middlewares.extend(headers.cloned());
+            own
+        });
+        let ports = Route::from_address("ports.invalid").map(|route| {
+            let open = self.open_endpoints.iter().filter(|endpoint| is_given(endpoint));
+            Route { targets: open.map(|endpoint| Target { endpoint: endpoint.clone(), weight: 1 }).collect(), ..route }
+        });
+        checked.chain(ports).filter(|route| !route.targets.is_empty()).collect()
+    }
 }
 
 /// Combines the `stored` routes with those that services and containers define.
@@ -55,6 +77,10 @@ pub(super) fn derive(stored: &[Route], names: &Names<'_>, entry_points: &[EntryP
     if cluster.members.is_reader {
         let notes = vec!["this node may only read, so it serves no routes; ask another node".to_owned()];
         return Plan { node: cluster.members.node.clone(), notes, ..Plan::default() };
+    }
+    if cluster.members.is_worker {
+        let open_endpoints = stored.iter().flat_map(|route| &route.targets).map(|own| own.endpoint.clone()).collect();
+        return Plan { node: cluster.members.node.clone(), open_endpoints, ..Plan::default() };
     }
     let own_traefik = names.containers.iter().find(|own| traefik::is_traefik(&own.image)).map(|own| own.name.clone());
     let traefik = own_traefik.as_ref().map(|name| format!("container {name} on {}", cluster.members.node));
@@ -137,6 +163,10 @@ pub(super) fn pool(endpoint: &Endpoint, names: &Names<'_>, failing: &BTreeSet<St
         weight: 1,
     };
     let mut backends: Vec<Backend> = of_service.chain(local).map(backend).collect();
+    if let Some(port) = names.registry_port.filter(|_| endpoint.service == REGISTRY) {
+        let address = (std::net::Ipv4Addr::LOCALHOST, port).into();
+        backends.push(Backend { name: "registry".to_owned(), address, node: node.clone(), weight: 1 });
+    }
     backends.sort_by(|one, other| one.name.cmp(&other.name));
     let wakes = names.cluster.services.get(&endpoint.service).is_some_and(|own| own.may_sleep);
     Pool { endpoint: endpoint.clone(), backends, wakes }
@@ -179,8 +209,43 @@ fn label_routes(cluster: &Cluster, owners: &[(String, &LocalContainer)], entry_p
         labels: own.labels.clone(),
         ports: own.exposed.iter().copied().collect(),
     });
-    let workloads = cluster.services.values().filter_map(|service| service.workload.clone()).chain(of_containers);
-    traefik::translate(&workloads.collect::<Vec<_>>(), entry_points)
+    // Labels can use and contradict those of other workloads, so each project is translated alone.
+    let mut groups = BTreeMap::from([(None, Vec::new())]);
+    for service in cluster.services.values() {
+        groups.entry(service.project.as_deref()).or_default().extend(service.workload.clone());
+    }
+    groups.entry(None).or_default().extend(of_containers);
+    let mut all = Translation::default();
+    for (project, workloads) in groups {
+        let Translation { mut routes, notes } = traefik::translate(&workloads, entry_points);
+        if let Some(project) = project {
+            for route in &mut routes {
+                route.name = confinement::own_name(project, &route.name);
+                // A router that uses the labels of another service was admitted without these.
+                let hosts = route.rule.hosts();
+                route.tls.domains.retain(|domain| hosts.contains(domain));
+            }
+        }
+        all.routes.extend(routes);
+        all.notes.extend(notes);
+    }
+    all
+}
+
+/// Makes the route of a project's service answer 503 if it leads out of the project.
+fn confine(route: &mut Route, cluster: &Cluster) {
+    let (Source::Compose(owner) | Source::Traefik(owner)) = &route.source else { return };
+    let Some(project) = cluster.services.get(owner).and_then(|service| service.project.as_deref()) else { return };
+    let is_on_host = |endpoint: &&Endpoint| cluster.services.get(&endpoint.service).is_some_and(|own| own.is_on_host);
+    let on_host = confinement::backends(route).flatten().find(is_on_host);
+    let on_host = on_host.map(|endpoint| format!("{} is on the network of its host", endpoint.service));
+    let outside = confinement::check_backends(project, route).err();
+    let outside = outside.map(|refusal| format!("{} names a server that is not one of its services", refusal.field));
+    if let Some(cause) = outside.or(on_host) {
+        route.fault = Some(format!("the route would leave project {project}: {cause}"));
+        route.targets.clear();
+        route.middlewares.clear();
+    }
 }
 
 /// Makes the routes' names unique and resolves their hosts. Returns the endpoints of each route.
@@ -204,6 +269,7 @@ fn resolve(routes: &mut [Route], names: &Names<'_>) -> BTreeMap<String, BTreeSet
                 _ => {}
             }
         }
+        confine(route, names.cluster);
         (route.name.clone(), endpoints_mut(route).map(|endpoint| endpoint.clone()).collect())
     };
     routes.iter_mut().map(each).collect()
@@ -226,7 +292,8 @@ fn endpoints_mut(route: &mut Route) -> impl Iterator<Item = &mut Endpoint> {
     route.targets.iter_mut().map(|target| &mut target.endpoint).chain(of_middlewares)
 }
 
-fn host_and_port(url: &str) -> Option<(String, u16)> {
+/// Returns the host of a URL, and its port or that of its scheme.
+pub(crate) fn host_and_port(url: &str) -> Option<(String, u16)> {
     let url: hyper::Uri = url.parse().ok()?;
     let default = if url.scheme_str() == Some("https") { 443 } else { 80 };
     Some((url.host()?.to_owned(), url.port_u16().unwrap_or(default)))

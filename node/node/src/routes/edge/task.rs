@@ -245,14 +245,16 @@ impl Task {
     }
 
     fn names(&self) -> Names<'_> {
-        Names::new(&self.follower.cluster, self.containers.as_deref().unwrap_or_default())
+        let names = Names::new(&self.follower.cluster, self.containers.as_deref().unwrap_or_default());
+        Names { registry_port: self.context.edge.registry_port(), ..names }
     }
 
     /// Derives the routes, and gives them to the checks.
     fn derive(&mut self, all: &[EntryPoint]) -> Arc<Plan> {
         let names = self.names();
         let plan = plan::derive(&self.stored.routes, &names, all);
-        self.failing = self.context.checks.update(&plan.routes, &plan::checked_containers(&plan, &names));
+        let routes = if self.follower.cluster.members.is_worker { &self.stored.routes } else { &plan.routes };
+        self.failing = self.context.checks.update(routes, &plan::checked_containers(&plan, &names));
         self.is_outdated = false;
         self.pause =
             u32::try_from(plan.routes.len()).ok().filter(|count| *count > 0).map(|count| PAUSE_PER_ROUTE * count);

@@ -1,0 +1,67 @@
+//! `shoal robot`: the accounts of programs, each with a role in one project.
+
+use super::{Accounts, MemberRole, expiry};
+use crate::error::Error;
+use crate::output::listing::{Entry, Output};
+use crate::output::{ago, each};
+use clap::Args;
+use client::permission::role_name;
+use client::request;
+use client::view::NewRobot;
+use text::quantity::parse_duration_ms;
+
+/// Create a robot account and print its token; it cannot be shown again
+///
+/// Use the token as the password of `docker login`, or as SHOAL_TOKEN.
+///
+/// Example: shoal robot create shop/ci --role developer --ttl 30d
+#[derive(Debug, Args)]
+pub(crate) struct Create {
+    /// Role in the project; a robot cannot be an administrator
+    #[arg(long, value_enum, default_value_t = MemberRole::Viewer)]
+    role: MemberRole,
+    /// Time until the account expires [default: 90d]
+    #[arg(long, value_parser = parse_duration_ms)]
+    ttl: Option<u64>,
+    /// Project and name of the robot account
+    #[arg(value_name = "PROJECT/NAME")]
+    name: String,
+}
+
+/// Remove robot accounts
+#[derive(Debug, Args)]
+pub(crate) struct Rm {
+    /// Projects and names of the robot accounts
+    #[arg(required = true, value_name = "PROJECT/NAME")]
+    names: Vec<String>,
+}
+
+pub(super) fn split(name: &str) -> Result<(String, String), Error> {
+    let parts = name.split_once('/').filter(|(project, robot)| !project.is_empty() && !robot.is_empty());
+    let (project, robot) = parts.ok_or_else(|| Error::new(format!("{name:?} is not PROJECT/NAME")).code(2))?;
+    Ok((project.to_owned(), robot.to_owned()))
+}
+
+pub(crate) fn create(accounts: &Accounts, args: &Create) -> Result<(), Error> {
+    let (project, name) = split(&args.name)?;
+    let body = NewRobot { name, role: args.role.into(), ttl_ms: args.ttl };
+    let issued = accounts.call(request::RobotCreate { project, body })?;
+    println!("{}", issued.token);
+    eprintln!("The robot account {} expires {}.", args.name, expiry(issued.expires_ms));
+    Ok(())
+}
+
+pub(crate) fn ls(accounts: &Accounts, output: &Output) -> Result<(), Error> {
+    output.print(&["NAME", "ROLE", "CREATED", "EXPIRES"], &accounts.call(request::RobotList)?, |robot| {
+        let name = format!("{}/{}", robot.project, robot.name);
+        let cells = vec![name.clone(), role_name(robot.role).into(), ago(robot.created_ms), expiry(robot.expires_ms)];
+        Entry { id: name.clone(), name, cells }
+    })
+}
+
+pub(crate) fn rm(accounts: &Accounts, args: &Rm) -> Result<(), Error> {
+    each(&args.names, |name| {
+        let (project, robot) = split(name)?;
+        Ok(accounts.call(request::RobotRemove { project, robot })?.subject)
+    })
+}

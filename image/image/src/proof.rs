@@ -1,0 +1,176 @@
+//! Checks an image whose author must not read the other images of the store.
+//!
+//! The store shares blobs by their digest, and unpacked layers by their `diff_id`. An image could
+//! name either without having the content. So before such an image gets its name, its source must
+//! show each blob, and each blob must unpack to its `diff_id`.
+
+use crate::layer::LayerError;
+use crate::progress::{Event, Progress, Silent};
+use crate::remote;
+use crate::remote::client::Repository;
+use crate::remote::config::Endpoint;
+use crate::remote::transport::next_chunk;
+use crate::store::{ImageRecord, Store, StoreError};
+use kernel::sync::locked;
+use oci::digest::Hasher;
+use oci::{Descriptor, Digest, Platform, Reference};
+use std::collections::HashSet;
+use std::io;
+use std::sync::Mutex;
+
+/// The blobs that one pull has downloaded itself.
+#[derive(Debug, Default)]
+pub(crate) struct Downloads(Mutex<HashSet<Digest>>);
+
+impl Progress for Downloads {
+    fn event(&self, event: Event<'_>) {
+        if let Event::Done { digest } = event {
+            locked(&self.0).insert(*digest);
+        }
+    }
+}
+
+/// The parts of an image that no stored image of the same repository has.
+pub(crate) struct Claims {
+    config: Descriptor,
+    /// Each layer with its `diff_id`.
+    layers: Vec<(Descriptor, Digest)>,
+}
+
+impl Claims {
+    /// Reads the claims of `target`. `fetched` is the manifest that its source has delivered.
+    pub(crate) fn of(
+        store: &Store,
+        reference: &Reference,
+        target: &Descriptor,
+        fetched: &Digest,
+    ) -> Result<Self, StoreError> {
+        let record = store.record(target, &Platform::host())?;
+        if record.manifest.digest != *fetched {
+            let reason = "its index leads to a manifest that its source has not delivered".to_owned();
+            return Err(StoreError::Invalid { name: reference.to_string(), reason });
+        }
+        let is_sibling = |other: &&ImageRecord| other.digests.iter().any(|name| name.name() == reference.name());
+        let mut known = HashSet::new();
+        for sibling in store.images()?.iter().filter(is_sibling) {
+            let diff_ids = store.diff_ids(sibling).unwrap_or_default();
+            known.extend(sibling.layers.iter().map(|layer| layer.digest).zip(diff_ids));
+        }
+        let diff_ids = store.diff_ids(&record)?;
+        let layers = record.layers.into_iter().zip(diff_ids).filter(|(blob, id)| known.insert((blob.digest, *id)));
+        Ok(Self { layers: layers.collect(), config: record.config })
+    }
+
+    pub(crate) fn blobs(&self) -> impl Iterator<Item = &Descriptor> {
+        std::iter::once(&self.config).chain(self.layers.iter().map(|(blob, _)| blob))
+    }
+
+    /// Fails unless each layer unpacks to its `diff_id`.
+    pub(crate) fn check_layers(&self, store: &Store) -> Result<(), StoreError> {
+        let failed = |source| LayerError::Io { step: "read it", source };
+        tokio::task::block_in_place(|| {
+            self.layers.iter().try_for_each(|(blob, diff_id)| {
+                let read = store
+                    .read_layer(blob, diff_id, &Silent, |tar| io::copy(tar, &mut io::sink()).map(drop).map_err(failed));
+                read.map(drop)
+            })
+        })
+    }
+
+    /// Downloads and discards each blob that the pull has found in the store. Returns the first one
+    /// for which the registry sends other content.
+    pub(crate) async fn find_forged(
+        &self,
+        repository: &Repository,
+        downloads: &Downloads,
+    ) -> remote::Result<Option<Digest>> {
+        let reused = Vec::from_iter(self.blobs().filter(|blob| !locked(&downloads.0).contains(&blob.digest)));
+        for blob in reused {
+            let mut outcome = Ok(false);
+            for endpoint in &repository.sources {
+                if !matches!(outcome, Ok(true)) {
+                    outcome = delivers(repository, endpoint, blob).await;
+                }
+            }
+            if !outcome? {
+                return Ok(Some(blob.digest));
+            }
+        }
+        Ok(None)
+    }
+}
+
+async fn delivers(repository: &Repository, endpoint: &Endpoint, blob: &Descriptor) -> remote::Result<bool> {
+    let (mut response, _) = repository.blob(endpoint, blob, None).await?;
+    let mut hasher = Hasher::new(blob.digest.algorithm());
+    let mut left = blob.size;
+    while let Some(chunk) = next_chunk(&mut response).await? {
+        let Some(rest) = left.checked_sub(chunk.len() as u64) else { return Ok(false) };
+        left = rest;
+        hasher.update(&chunk);
+    }
+    Ok(hasher.finish() == blob.digest)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::pull::{PullError, PullOptions, pull_untrusted};
+    use crate::store::testing::{image, scratch};
+    use futures::future::BoxFuture;
+    use oci::manifest::{ImageManifest, media};
+    use std::io::{Read as _, Write as _};
+    use std::ops::Range;
+
+    /// Serves `target` under each tag, and all blobs but `withheld`.
+    fn serve(store: &Store, target: &Descriptor, withheld: Option<Digest>) -> Reference {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let name = format!("{}/a:1", listener.local_addr().unwrap());
+        let store = store.clone();
+        let top = target.digest;
+        std::thread::spawn(move || {
+            for mut stream in listener.incoming().flatten() {
+                let mut head = [0; 4096];
+                let _ = stream.read(&mut head);
+                let head = String::from_utf8_lossy(&head);
+                let last = head.split(' ').nth(1).and_then(|path| path.rsplit('/').next());
+                let digest = last.and_then(|text| text.parse().ok()).unwrap_or(top);
+                let is_withheld = Some(digest) == withheld;
+                let body = if is_withheld { Vec::new() } else { store.read_blob(&digest, 1 << 20).unwrap() };
+                let status = if is_withheld { "404 Not Found" } else { "200 OK" };
+                let fields = format!("content-type: {}\r\ncontent-length: {}", media::OCI_MANIFEST, body.len());
+                let _ = write!(stream, "HTTP/1.1 {status}\r\n{fields}\r\nconnection: close\r\n\r\n");
+                let _ = stream.write_all(&body);
+            }
+        });
+        name.parse().unwrap()
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn an_image_gets_no_content_by_a_digest_or_a_diff_id() {
+        let (_dir, store) = scratch();
+        let private = image(&store, b"private");
+        store.tag(&"localhost/prod/api:1".parse().unwrap(), &private).unwrap();
+        let record = store.record(&private, &Platform::host()).unwrap();
+        let other = store.record(&image(&store, b"other"), &Platform::host()).unwrap();
+        let forged = serde_json::to_vec(&ImageManifest::new(record.config.clone(), other.layers)).unwrap();
+        let forged = store.put(media::OCI_MANIFEST, &forged).unwrap();
+        let mut options = PullOptions::default();
+        options.config.insecure = true;
+        let layer = Some(record.layers[0].digest);
+        for (target, withheld, is_honest) in [(&private, layer, false), (&forged, None, false), (&private, None, true)]
+        {
+            let name = serve(&store, target, withheld);
+            let pulled = pull_untrusted(&store, &name, &options).await;
+            assert_eq!((pulled.is_ok(), store.image(&name).unwrap().is_some()), (is_honest, is_honest), "{pulled:?}");
+
+            let read = |digest: Digest, _: Range<u64>| -> BoxFuture<'_, Result<Vec<u8>, PullError>> {
+                let lacks = PullError::Image { reference: digest.to_string(), reason: "it is not here".to_owned() };
+                Box::pin(async move { if Some(digest) == withheld { Err(lacks) } else { Ok(vec![0]) } })
+            };
+            let name: Reference = "r.test/test/a:1".parse().unwrap();
+            let fetched = crate::peers::fetch_untrusted(&store, &name, target, &read).await;
+            assert_eq!((fetched.is_ok(), store.image(&name).unwrap().is_some()), (is_honest, is_honest), "{fetched:?}");
+        }
+    }
+}

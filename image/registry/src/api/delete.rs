@@ -1,0 +1,156 @@
+//! Deletes tags, manifests, blobs and repositories, but nothing that an immutable tag needs.
+
+use super::Registry;
+use super::changes::{Origin, unavailable};
+use super::reply::blob_unknown;
+use crate::cluster::{Change, InUse};
+use crate::contents::{Contents, Tag};
+use crate::error::{Code, Refusal};
+use crate::route::{self, Name};
+use access::registry::EventKind;
+use http::StatusCode;
+use oci::Digest;
+use std::collections::HashMap;
+use std::io;
+
+/// The object of a deletion.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Deletion {
+    /// A tag alone, or a manifest with its tags.
+    Image(Name),
+    Blob(Digest),
+    /// The whole repository.
+    Repository,
+}
+
+impl Deletion {
+    /// Returns true if the deletion removes `tag`, or something that its image needs.
+    fn breaks(&self, contents: &Contents, tag: &Tag) -> bool {
+        match self {
+            Self::Image(Name::Tag(name)) => tag.name == *name,
+            _ => self.breaks_image(contents, tag.digest),
+        }
+    }
+
+    fn breaks_image(&self, contents: &Contents, image: Digest) -> bool {
+        match self {
+            Self::Image(Name::Tag(_)) => false,
+            Self::Image(Name::Digest(digest)) | Self::Blob(digest) => {
+                contents.closure([image], &HashMap::new()).contains(digest)
+            }
+            Self::Repository => true,
+        }
+    }
+
+    fn breaks_used(&self, repository: &str, contents: &Contents, in_use: &InUse) -> bool {
+        let mut tags =
+            contents.tags.iter().filter(|tag| in_use.tags.contains(&(repository.to_owned(), tag.name.clone())));
+        let mut images = contents.manifests.keys().filter(|digest| in_use.digests.contains(digest));
+        tags.any(|tag| self.breaks(contents, tag)) || images.any(|image| self.breaks_image(contents, *image))
+    }
+}
+
+pub(super) fn conflict(message: String) -> Refusal {
+    Refusal::new(Code::Denied, message).status(StatusCode::CONFLICT)
+}
+
+impl Registry {
+    /// Deletes from a repository in the name of `user`, whose rights the caller has checked.
+    /// Without `force`, an image that is in use stays. An immutable one always does.
+    pub async fn delete(&self, user: &str, repository: &str, deletion: &Deletion, force: bool) -> Result<(), Refusal> {
+        route::name(repository)?;
+        self.refresh(repository).await?;
+        let project = self.project_of(repository);
+        let settings = project.as_ref().map(|project| &project.settings).filter(|own| !own.immutable_tags.is_empty());
+        let in_use = if force { None } else { Some(self.in_use().await?) };
+        let is_checked = settings.is_some() || in_use.is_some();
+        if is_checked {
+            self.contents(repository).await?;
+        }
+        let delete = || {
+            let _turn = self.storage.lock_repository(repository, false)?;
+            if is_checked {
+                let contents = self.reader.read(&self.storage, repository)?;
+                let is_missing =
+                    matches!(deletion, Deletion::Image(Name::Digest(digest)) if contents.missing.contains(digest));
+                let needs_all =
+                    !is_missing && !matches!(deletion, Deletion::Image(Name::Tag(_)) | Deletion::Repository);
+                let contents = if needs_all { self.whole_contents(repository)? } else { contents };
+                let mut immutable =
+                    contents.tags.iter().filter(|tag| settings.is_some_and(|own| own.is_immutable(&tag.name)));
+                if let Some(tag) = immutable.find(|tag| deletion.breaks(&contents, tag)) {
+                    return Err(conflict(format!("the tag {repository}:{} is immutable", tag.name)));
+                }
+                if in_use.as_ref().is_some_and(|in_use| deletion.breaks_used(repository, &contents, in_use)) {
+                    let cause = "a service or container uses the image, or can roll back to it";
+                    return Err(conflict(format!("failed to delete from {repository}: {cause}; --force deletes it")));
+                }
+            }
+            self.remove(repository, deletion)
+        };
+        let changes = self.off(delete).await?;
+        let origin = Origin { user, repository, project: project.as_ref() };
+        if let Deletion::Blob(digest) = deletion {
+            self.emit(EventKind::Delete, origin, Vec::new(), Some(*digest));
+        }
+        self.commit_deletions(origin, &changes).await
+    }
+
+    pub(super) async fn in_use(&self) -> Result<InUse, Refusal> {
+        let in_use = match &self.cluster {
+            Some(cluster) => cluster.in_use().await,
+            None => Err(io::Error::other("the registry knows no host or mesh")),
+        };
+        in_use.map_err(unavailable("list the images in use"))
+    }
+
+    /// Removes links without any check. The caller holds the repository's lock.
+    fn remove(&self, repository: &str, deletion: &Deletion) -> Result<Vec<Change>, Refusal> {
+        let blob_removed = |digest: Digest| Change::BlobRemoved { repository: repository.to_owned(), digest };
+        match deletion {
+            Deletion::Image(name) => {
+                let descriptor = self.find(repository, name)?;
+                match name {
+                    Name::Tag(tag) => Ok(vec![self.remove_tag(repository, tag)?]),
+                    Name::Digest(_) => {
+                        let contents = self.reader.read(&self.storage, repository)?;
+                        Ok(vec![self.remove_manifest(repository, &contents, descriptor.digest)?])
+                    }
+                }
+            }
+            Deletion::Blob(digest) if self.storage.delete_blob(repository, digest)? => Ok(vec![blob_removed(*digest)]),
+            Deletion::Blob(_) => Err(blob_unknown()),
+            Deletion::Repository if self.storage.is_empty(repository) => {
+                Err(Refusal::new(Code::NameUnknown, "no such repository"))
+            }
+            Deletion::Repository => {
+                let contents = self.reader.read(&self.storage, repository)?;
+                let mut changes = Vec::new();
+                for digest in contents.manifests.keys() {
+                    changes.push(self.remove_manifest(repository, &contents, *digest)?);
+                }
+                for digest in self.storage.listed_blobs(repository)? {
+                    self.storage.delete_blob(repository, &digest)?;
+                    changes.push(blob_removed(digest));
+                }
+                Ok(changes)
+            }
+        }
+    }
+
+    pub(super) fn remove_tag(&self, repository: &str, tag: &str) -> Result<Change, Refusal> {
+        self.storage.delete_tag(repository, &route::tag(tag)?)?;
+        Ok(Change::TagRemoved { repository: repository.to_owned(), tag: tag.to_owned() })
+    }
+
+    pub(super) fn remove_manifest(&self, repository: &str, contents: &Contents, digest: Digest) -> io::Result<Change> {
+        let subject = contents.manifests.get(&digest).and_then(|stored| stored.references.subject);
+        self.storage.delete_manifest(repository, &digest, subject.as_ref())?;
+        Ok(Change::ManifestRemoved {
+            repository: repository.to_owned(),
+            digest,
+            subject,
+            tags: contents.tags_of(&digest),
+        })
+    }
+}

@@ -1,0 +1,183 @@
+//! The functions with which the node's API and the command line manage a registry.
+//!
+//! Their callers check the rights. They need a multi-threaded runtime.
+
+use super::Registry;
+use super::changes::Origin;
+use crate::accounts::Project;
+use crate::cluster::{Change, InUse};
+use crate::contents::{Contents, Sizes};
+use crate::error::{Code, Refusal};
+use crate::retention::{self, Facts};
+use crate::route;
+use access::registry::Retention;
+use oci::Digest;
+use std::collections::HashMap;
+use text::time::Nanos;
+
+/// A repository that has at least one manifest.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RepositoryInfo {
+    pub name: String,
+    pub project: Option<String>,
+    pub is_public: bool,
+    /// The number of tags, without those of signatures.
+    pub tags: usize,
+    /// The size of all manifests and their blobs.
+    pub bytes: u64,
+    /// The time of the last push.
+    pub pushed: Nanos,
+}
+
+/// A tag of an image.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TagInfo {
+    pub name: String,
+    pub digest: Digest,
+    pub media_type: String,
+    /// The size of the image with all its platforms.
+    pub bytes: u64,
+    pub pushed: Nanos,
+    pub is_immutable: bool,
+    /// The number of signatures and other artifacts that refer to the image.
+    pub attachments: usize,
+}
+
+/// A tag or a manifest that retention has deleted, or would delete.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Expired {
+    pub repository: String,
+    /// The tag, or `None` for the manifest itself.
+    pub tag: Option<String>,
+    pub digest: Digest,
+}
+
+impl Registry {
+    /// Lists the repositories whose name `is_wanted` accepts, in order.
+    pub async fn repositories(&self, is_wanted: impl Fn(&str) -> bool) -> Result<Vec<RepositoryInfo>, Refusal> {
+        let mut found = Vec::new();
+        for name in self.off(|| Ok(self.storage.repositories()?)).await? {
+            if !is_wanted(&name) {
+                continue;
+            }
+            let contents = self.contents(&name).await?;
+            let Some(pushed) = contents.manifests.values().map(|stored| stored.pushed).max() else { continue };
+            let project = self.project_of(&name);
+            found.push(RepositoryInfo {
+                name,
+                is_public: project.as_ref().is_some_and(|project| project.is_public),
+                project: project.map(|project| project.name),
+                tags: contents.tags.iter().filter(|tag| tag.subject().is_none()).count(),
+                bytes: contents.sizes().total(),
+                pushed,
+            });
+        }
+        Ok(found)
+    }
+
+    /// Lists the tags of a repository without those of signatures, the newest first.
+    pub async fn tags(&self, repository: &str) -> Result<Vec<TagInfo>, Refusal> {
+        self.refresh(&route::name(repository)?).await?;
+        let contents = self.contents(repository).await?;
+        if contents.manifests.is_empty() {
+            return Err(Refusal::new(Code::NameUnknown, "no such repository"));
+        }
+        let settings = self.project_of(repository).unwrap_or_default().settings;
+        let attached = contents.attachments();
+        let tags = contents.tags.iter().filter(|tag| tag.subject().is_none()).filter_map(|tag| {
+            Some(TagInfo {
+                name: tag.name.clone(),
+                digest: tag.digest,
+                media_type: contents.manifests.get(&tag.digest)?.descriptor.media_type.clone(),
+                bytes: image_bytes(&contents, tag.digest),
+                pushed: tag.pushed,
+                is_immutable: settings.is_immutable(&tag.name),
+                attachments: attached.get(&tag.digest).map_or(0, Vec::len),
+            })
+        });
+        let mut tags: Vec<TagInfo> = tags.collect();
+        tags.sort_by_key(|tag| std::cmp::Reverse(tag.pushed));
+        Ok(tags)
+    }
+
+    /// Returns the bytes that count against a project's quota.
+    pub async fn usage(&self, project: &str) -> Result<u64, Refusal> {
+        let mut sizes = Sizes::default();
+        for repository in self.off(|| self.repositories_of(project)).await? {
+            sizes.add(self.contents(&repository).await?.sizes().0);
+        }
+        Ok(sizes.total())
+    }
+
+    /// Applies a project's retention rules in the name of `user`. A dry run only lists the
+    /// deletions. It deletes nothing from a repository unless it knows all the images in use.
+    pub async fn retain(&self, user: &str, project: &str, is_dry_run: bool) -> Result<Vec<Expired>, Refusal> {
+        let found = self.project_of(project).filter(|found| found.name == project);
+        let found = found.ok_or_else(|| Refusal::new(Code::NameUnknown, format!("no such project: {project}")))?;
+        let Some(rules) = &found.settings.retention else {
+            let message = format!("project {project} has no retention rules: run `shoal project retention {project}`");
+            return Err(Refusal::new(Code::Unsupported, message).status(http::StatusCode::BAD_REQUEST));
+        };
+        let mut expired = Vec::new();
+        for repository in self.off(|| self.repositories_of(project)).await? {
+            self.refresh(&repository).await?;
+            self.contents(&repository).await?;
+            // Ask for each repository, so that the answer is fresh when the deletions begin.
+            let in_use = self.in_use().await?;
+            let origin = Origin { user, repository: &repository, project: Some(&found) };
+            let mut changes = Vec::new();
+            let planned = self
+                .off(|| self.expire(&repository, &found, rules, &in_use, (!is_dry_run).then_some(&mut changes)))
+                .await;
+            self.commit_deletions(origin, &changes).await?;
+            expired.extend(planned?);
+        }
+        if !is_dry_run {
+            self.has_garbage.notify_one();
+        }
+        Ok(expired)
+    }
+
+    /// Plans the deletions in one repository. With `changes`, it makes them and notes them there.
+    fn expire(
+        &self,
+        repository: &str,
+        project: &Project,
+        rules: &Retention,
+        in_use: &InUse,
+        changes: Option<&mut Vec<Change>>,
+    ) -> Result<Vec<Expired>, Refusal> {
+        let _turn = self.storage.lock_repository(repository, changes.is_none())?;
+        let contents = self.whole_contents(repository)?;
+        let now = kernel::time::now();
+        let facts = Facts { repository, contents: &contents, settings: &project.settings, in_use, now };
+        let plan = retention::plan(facts, rules);
+        if let Some(changes) = changes {
+            for (tag, _) in plan.tags.iter().filter(|(_, digest)| !plan.manifests.contains(digest)) {
+                changes.push(self.remove_tag(repository, tag)?);
+            }
+            for digest in &plan.manifests {
+                changes.push(self.remove_manifest(repository, &contents, *digest)?);
+            }
+        }
+        let tags = plan.tags.into_iter().map(|(tag, digest)| (Some(tag), digest));
+        let all = tags.chain(plan.manifests.into_iter().map(|digest| (None, digest)));
+        Ok(all.map(|(tag, digest)| Expired { repository: repository.to_owned(), tag, digest }).collect())
+    }
+
+    /// Frees the content that nothing in the image store needs, while clients keep pushing. A blob
+    /// that a client has sent or checked within six hours stays.
+    pub async fn collect(&self, is_dry_run: bool) -> Result<image::gc::Report, Refusal> {
+        let storage = self.storage.clone();
+        let run = move || image::gc::run_for(&storage, is_dry_run);
+        Ok(tokio::task::spawn_blocking(run).await.map_err(std::io::Error::other)??)
+    }
+}
+
+fn image_bytes(contents: &Contents, image: Digest) -> u64 {
+    let mut sizes = Sizes::default();
+    for digest in contents.closure([image], &HashMap::new()) {
+        sizes.add(contents.manifests.get(&digest).into_iter().flat_map(|stored| stored.parts()));
+    }
+    sizes.total()
+}

@@ -1,0 +1,174 @@
+//! Enforces the storage quotas of projects.
+//!
+//! A project uses the bytes of its manifests and of their blobs, each counted once. The check of a
+//! manifest decides, under the project's lock. The earlier checks of blobs also count the
+//! unfinished pushes, and only keep a client from filling the disk without a manifest.
+
+use super::Registry;
+use super::auth::Target;
+use super::changes::Origin;
+use crate::cluster::Change;
+use crate::contents::Sizes;
+use crate::error::{Code, Refusal};
+use crate::ledger::Pusher;
+use access::registry::EventKind;
+use oci::Digest;
+use std::fs::File;
+use text::quantity::show_memory;
+
+/// Unfinished pushes may take this many times the quota. Until an upload ends, it is unknown
+/// whether the project already has its blob, or whether it repeats an interrupted one.
+const UNFINISHED_FACTOR: u64 = 2;
+/// The blobs that no manifest needs may take this many times the quota. They stay for hours, or for
+/// as long as a client checks them, so pushing and deleting would otherwise fill the disk.
+const GARBAGE_FACTOR: u64 = 10;
+
+/// A push to a project that has a quota.
+#[derive(Debug)]
+pub(super) struct Quota {
+    pub(super) pusher: Pusher,
+    limit: u64,
+}
+
+impl Quota {
+    pub(super) fn of(target: &Target<'_>) -> Option<Self> {
+        let project = target.project.as_ref()?;
+        let limit = project.quota_bytes?;
+        let pusher = Pusher {
+            project: project.name.clone(),
+            repository: target.repository.to_owned(),
+            user: target.visitor.name(),
+            address: target.visitor.address,
+        };
+        Some(Self { pusher, limit })
+    }
+
+    fn exceeded(&self) -> Refusal {
+        let message = format!(
+            "the push exceeds the storage quota of project {} ({}): delete images, or have an operator raise the quota",
+            self.pusher.project,
+            show_memory(self.limit)
+        );
+        Refusal { is_over_quota: true, ..Refusal::new(Code::Denied, message) }
+    }
+}
+
+impl Registry {
+    /// Returns the repositories that a project owns.
+    pub(super) fn repositories_of(&self, project: &str) -> Result<Vec<String>, Refusal> {
+        let mut names = self.storage.repositories()?;
+        names.retain(|name| access::rights::owns(project, name));
+        Ok(names)
+    }
+
+    /// Returns the manifests of a project and their blobs. It blocks on the disk.
+    pub(super) fn project_sizes(&self, project: &str) -> Result<Sizes, Refusal> {
+        let mut sizes = Sizes::default();
+        for repository in self.repositories_of(project)? {
+            sizes.add(self.reader.read(&self.storage, &repository)?.sizes().0);
+        }
+        Ok(sizes)
+    }
+
+    /// Refuses new blobs while a project lists too many besides the `needed` ones.
+    fn check_garbage(&self, quota: &Quota, needed: &Sizes) -> Result<(), Refusal> {
+        let project = &quota.pusher.project;
+        let mut garbage = Sizes::default();
+        for repository in self.repositories_of(project)? {
+            for digest in self.storage.listed_blobs(&repository)? {
+                if !needed.0.contains_key(&digest) {
+                    garbage.add(self.storage.blobs.size(&digest)?.map(|size| (digest, size)));
+                }
+            }
+        }
+        if garbage.total() <= quota.limit.saturating_mul(GARBAGE_FACTOR) {
+            return Ok(());
+        }
+        self.has_garbage.notify_one();
+        let message = format!(
+            "the deleted images and abandoned pushes of project {project} take {GARBAGE_FACTOR} times its storage \
+             quota: wait up to six hours, or have an operator raise the quota"
+        );
+        Err(Refusal { is_over_quota: true, ..Refusal::new(Code::Denied, message) })
+    }
+
+    /// Checks the length that an upload is about to reach.
+    pub(super) fn admit_bytes(&self, quota: &Quota, upload: &str, length: u64) -> Result<(), Refusal> {
+        let unfinished = self.ledger.receive(&quota.pusher, upload, length)?;
+        if unfinished > quota.limit.saturating_mul(UNFINISHED_FACTOR) { Err(quota.exceeded()) } else { Ok(()) }
+    }
+
+    /// Reserves the space of a blob. It blocks on the disk.
+    pub(super) fn admit_blob(&self, quota: &Quota, digest: Digest, size: u64) -> Result<(), Refusal> {
+        let _turn = self.storage.lock_project(&quota.pusher.project)?;
+        let mut sizes = self.project_sizes(&quota.pusher.project)?;
+        let is_new = !sizes.0.contains_key(&digest);
+        if is_new {
+            self.check_garbage(quota, &sizes)?;
+        }
+        sizes.add(self.ledger.reserved(&quota.pusher.project).into_iter().chain([(digest, size)]));
+        if is_new && sizes.total() > quota.limit {
+            return Err(quota.exceeded());
+        }
+        self.ledger.reserve(&quota.pusher, digest, size)
+    }
+
+    /// Checks that a manifest and its children fit. Store it before the returned lock is dropped.
+    pub(super) fn admit_manifest(&self, quota: &Quota, parts: &[(Digest, u64)]) -> Result<File, Refusal> {
+        let turn = self.storage.lock_project(&quota.pusher.project)?;
+        let mut sizes = self.project_sizes(&quota.pusher.project)?;
+        let before = sizes.total();
+        sizes.add(parts.iter().copied());
+        // A project that is above a lowered quota may still tag the images that it has.
+        if sizes.total() > quota.limit.max(before) { Err(quota.exceeded()) } else { Ok(turn) }
+    }
+
+    /// Notes that a client has found a blob of another unfinished push, and will not upload it.
+    pub(super) fn share_blob(&self, target: &Target<'_>, digest: &Digest, size: u64) -> Result<(), Refusal> {
+        match Quota::of(target).filter(|_| self.ledger.is_reserved(target.repository, digest)) {
+            Some(quota) => self.ledger.reserve(&quota.pusher, *digest, size),
+            None => Ok(()),
+        }
+    }
+
+    /// Reports a push that has exceeded its quota, and removes what it has stored.
+    pub(super) async fn refuse_push(&self, target: &Target<'_>) {
+        let Some(Quota { pusher, .. }) = Quota::of(target) else { return };
+        if self.ledger.refuse(&pusher) {
+            let origin = Origin { user: &pusher.user, repository: target.repository, project: target.project.as_ref() };
+            self.emit(EventKind::Quota, origin, Vec::new(), None);
+        }
+        self.take_back(&pusher).await;
+    }
+
+    /// Removes a push's uploads, and those of its blobs that no manifest and no other push needs.
+    pub(super) async fn take_back(&self, pusher: &Pusher) {
+        let repository = pusher.repository.as_str();
+        let (blobs, uploads) = self.ledger.take(pusher);
+        let remove = || {
+            uploads.iter().for_each(|id| self.uploads.remove(&self.storage, id));
+            let _turn = self.storage.lock_repository(repository, false)?;
+            let needed = self.whole_contents(repository)?.sizes().0;
+            let mut changes = Vec::new();
+            for digest in blobs.into_iter().filter(|digest| !needed.contains_key(digest)) {
+                if !self.ledger.is_reserved(repository, &digest) && self.storage.delete_blob(repository, &digest)? {
+                    changes.push(Change::BlobRemoved { repository: repository.to_owned(), digest });
+                }
+            }
+            Ok(changes)
+        };
+        let outcome = async {
+            self.refresh(repository).await?;
+            self.contents(repository).await?;
+            let changes = self.off(remove).await?;
+            if !changes.is_empty() {
+                self.has_garbage.notify_one();
+            }
+            self.commit_deletions(Origin { user: &pusher.user, repository, project: None }, &changes).await
+        };
+        if let Err(refusal) = outcome.await {
+            // No manifest names the blobs, so garbage collection removes them later.
+            tracing::warn!(repository, "failed to take back a refused push: {refusal}");
+        }
+    }
+}

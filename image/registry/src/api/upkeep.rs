@@ -1,0 +1,168 @@
+//! The registry's periodic work, and the report on its state.
+
+use super::Registry;
+use crate::accounts::Project;
+use crate::webhooks::WebhookStatus;
+use kernel::sync::locked;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use text::prometheus::Exposition;
+
+/// Interval at which refused pushes, the settings of webhooks and due retention are looked at.
+const TICK: Duration = Duration::from_secs(1);
+/// Interval between scans for abandoned uploads and temporary files.
+const SWEEP_EVERY: Duration = Duration::from_secs(3600);
+/// Minimum pause between two garbage collections, each of which reads the whole store.
+const COLLECT_PAUSE: Duration = Duration::from_secs(10);
+/// Pause after which a failed retention is tried again.
+const RETRY_AFTER: Duration = Duration::from_secs(60);
+/// Interval at which the usage of a project is measured for the metrics.
+const MEASURE_EVERY: Duration = Duration::from_secs(60);
+
+/// The results of the periodic work for one project.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Upkeep {
+    /// The time and the result of the last measurement.
+    usage: Option<(Instant, u64)>,
+    quota_bytes: Option<u64>,
+    retained: Option<Instant>,
+    retention_failure: Option<String>,
+}
+
+/// Work for a project that keeps failing.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Failure {
+    Webhook { project: String, name: String, cause: String },
+    Retention { project: String, cause: String },
+}
+
+impl Registry {
+    /// Does the periodic work, and never returns. [`serve`](crate::serve::serve) runs it.
+    pub async fn maintain(self: &Arc<Self>) {
+        let sweep = async {
+            loop {
+                tokio::time::sleep(SWEEP_EVERY).await;
+                let registry = Arc::clone(self);
+                tokio::task::spawn_blocking(move || registry.sweep());
+            }
+        };
+        tokio::join!(sweep, self.follow_pushes(), self.follow_projects(), self.collect_garbage());
+    }
+
+    async fn follow_pushes(&self) {
+        loop {
+            tokio::time::sleep(TICK).await;
+            for pusher in self.ledger.expire(Instant::now()) {
+                self.take_back(&pusher).await;
+            }
+            self.webhooks.update(|project, name| self.project_of(project)?.settings.webhooks.remove(name));
+        }
+    }
+
+    async fn collect_garbage(&self) {
+        loop {
+            self.has_garbage.notified().await;
+            if let Err(refusal) = self.collect(false).await {
+                tracing::warn!("failed to collect the registry's garbage: {refusal}");
+            }
+            tokio::time::sleep(COLLECT_PAUSE).await;
+        }
+    }
+
+    async fn follow_projects(&self) {
+        let Some(accounts) = &self.accounts else { return };
+        loop {
+            let mut all = BTreeMap::new();
+            for project in accounts.projects() {
+                let before = locked(&self.upkeep).get(&project.name).cloned().unwrap_or_default();
+                all.insert(project.name.clone(), self.keep_up(&project, before).await);
+            }
+            *locked(&self.upkeep) = all;
+            tokio::time::sleep(TICK).await;
+        }
+    }
+
+    async fn keep_up(&self, project: &Project, mut upkeep: Upkeep) -> Upkeep {
+        let name = project.name.as_str();
+        let is_own = !self.read_only && self.cluster.as_ref().is_some_and(|cluster| cluster.runs_retention(name));
+        let every = project.settings.retention.as_ref().and_then(|rules| rules.every_ms).filter(|_| is_own);
+        let pause =
+            every.map(|ms| if upkeep.retention_failure.is_some() { RETRY_AFTER } else { Duration::from_millis(ms) });
+        match pause {
+            Some(pause) if upkeep.retained.is_some_and(|at| at.elapsed() < pause) => {}
+            Some(_) => {
+                let failure = self.retain("retention", name, false).await.err().map(|refusal| refusal.to_string());
+                if let Some(cause) = &failure {
+                    tracing::warn!(project = name, "failed to apply the retention rules: {cause}");
+                }
+                upkeep = Upkeep { retained: Some(Instant::now()), retention_failure: failure, ..Upkeep::default() };
+            }
+            None => upkeep = Upkeep { usage: upkeep.usage, ..Upkeep::default() },
+        }
+        if upkeep.usage.is_none_or(|(at, _)| at.elapsed() >= MEASURE_EVERY) {
+            // A failed measurement leaves the last one in place.
+            let bytes = self.usage(name).await.ok().or_else(|| upkeep.usage.map(|(_, bytes)| bytes));
+            upkeep.usage = bytes.map(|bytes| (Instant::now(), bytes));
+        }
+        Upkeep { quota_bytes: project.quota_bytes, ..upkeep }
+    }
+
+    /// Waits until no webhook that works has a waiting event, but at most for `timeout`. The queues
+    /// are in memory, so call it before the process ends.
+    pub async fn flush(&self, timeout: Duration) {
+        let began = Instant::now();
+        let is_busy = |status: &WebhookStatus| status.queued > 0 && status.failure.is_none();
+        while began.elapsed() < timeout && self.webhooks.status().iter().any(is_busy) {
+            tokio::time::sleep(TICK / 50).await;
+        }
+    }
+
+    /// Returns the webhooks and the scheduled retentions whose last attempt has failed.
+    pub fn failures(&self) -> Vec<Failure> {
+        let webhooks = self.webhooks.status().into_iter().filter_map(|status| {
+            Some(Failure::Webhook { cause: status.failure?, project: status.project, name: status.name })
+        });
+        let retentions = locked(&self.upkeep)
+            .clone()
+            .into_iter()
+            .filter_map(|(project, upkeep)| Some(Failure::Retention { project, cause: upkeep.retention_failure? }));
+        webhooks.chain(retentions).collect()
+    }
+
+    /// Adds the registry's metrics to `page`. `label` distinguishes the registries of one host.
+    pub fn report(&self, page: &mut Exposition, label: (&str, &str)) {
+        self.stats.report(page, label);
+        for (project, upkeep) in locked(&self.upkeep).iter() {
+            let labels = [label, ("project", project)];
+            if let Some((_, bytes)) = upkeep.usage {
+                page.add("shoal_registry_project_bytes", "Size of the project's images.", &labels, bytes as f64);
+            }
+            if let Some(bytes) = upkeep.quota_bytes {
+                page.add("shoal_registry_project_quota_bytes", "The project's storage quota.", &labels, bytes as f64);
+            }
+            if upkeep.retained.is_some() {
+                let failing = f64::from(upkeep.retention_failure.is_some());
+                page.add(
+                    "shoal_registry_retention_failing",
+                    "1 if the last scheduled retention failed.",
+                    &labels,
+                    failing,
+                );
+            }
+        }
+        for WebhookStatus { project, name, queued, delivered, dropped, failure } in self.webhooks.status() {
+            let labels = [label, ("project", &project), ("webhook", &name)];
+            page.add("shoal_registry_webhook_queued", "Events that wait for delivery.", &labels, queued as f64);
+            page.add(
+                "shoal_registry_webhook_delivered_total",
+                "Events that were delivered.",
+                &labels,
+                delivered as f64,
+            );
+            page.add("shoal_registry_webhook_dropped_total", "Events that were given up.", &labels, dropped as f64);
+            let failing = f64::from(failure.is_some());
+            page.add("shoal_registry_webhook_failing", "1 if the last attempt failed.", &labels, failing);
+        }
+    }
+}

@@ -1,0 +1,143 @@
+//! The trait through which the registry reaches the host or mesh around it.
+
+use access::registry::EventKind;
+use futures::future::BoxFuture;
+use oci::{Descriptor, Digest, Reference};
+use serde::Serialize;
+use std::collections::HashSet;
+use std::fmt::Debug;
+use std::io;
+use text::time::Nanos;
+
+/// The surroundings of a registry. The defaults suit a registry that has all its content itself.
+pub trait Cluster: Debug + Send + Sync {
+    /// Returns the images that run or can be rolled back to. It must fail unless the list is
+    /// complete, because retention deletes the others.
+    fn in_use(&self) -> BoxFuture<'_, io::Result<InUse>>;
+
+    /// Writes an event to the audit log. It must not block for long.
+    fn audit(&self, event: &Event);
+
+    /// Applies the changes that other nodes have made to a repository. The registry calls it before
+    /// it changes a manifest or tag, and before it answers that one is missing.
+    fn refresh<'a>(&'a self, _repository: &'a str) -> BoxFuture<'a, io::Result<()>> {
+        Box::pin(async { Ok(()) })
+    }
+
+    /// Returns the size of a blob that this host lacks, but only if it was pushed or mounted to
+    /// `repository` through another node. The registry then lists it in the repository.
+    fn find_blob<'a>(&'a self, _repository: &'a str, _digest: Digest) -> BoxFuture<'a, io::Result<Option<u64>>> {
+        Box::pin(async { Ok(None) })
+    }
+
+    /// Copies a blob or manifest that `repository` lists into this host's store.
+    fn fetch<'a>(&'a self, _repository: &'a str, _digest: Digest) -> BoxFuture<'a, io::Result<()>> {
+        Box::pin(async { Ok(()) })
+    }
+
+    /// Replicates a change that this host has stored. The client's answer waits for it, and has the
+    /// status 503 if it fails.
+    fn commit<'a>(&'a self, _change: &'a Change) -> BoxFuture<'a, io::Result<()>> {
+        Box::pin(async { Ok(()) })
+    }
+
+    /// Replicates several changes of one repository. This host has made all of them, so one failure
+    /// must not hold back the others.
+    fn commit_all<'a>(&'a self, changes: &'a [Change]) -> BoxFuture<'a, io::Result<()>> {
+        Box::pin(async move {
+            let mut outcome = Ok(());
+            for change in changes {
+                outcome = outcome.and(self.commit(change).await);
+            }
+            outcome
+        })
+    }
+
+    /// Returns true if this host runs the scheduled retention of `project`.
+    fn runs_retention(&self, _project: &str) -> bool {
+        true
+    }
+}
+
+/// A change of a repository.
+#[derive(Debug, Clone, PartialEq)]
+pub enum Change {
+    /// A blob was uploaded or mounted.
+    Blob { repository: String, digest: Digest, size: u64 },
+    /// A blob was deleted, or taken back after a refused push.
+    BlobRemoved { repository: String, digest: Digest },
+    /// A manifest was pushed, and `tags` point to it now.
+    Manifest {
+        repository: String,
+        descriptor: Box<Descriptor>,
+        subject: Option<Digest>,
+        tags: Vec<String>,
+        pushed: Nanos,
+    },
+    /// A tag was deleted. Its manifest stays.
+    TagRemoved { repository: String, tag: String },
+    /// A manifest was deleted, and with it the `tags` that pointed to it.
+    ManifestRemoved { repository: String, digest: Digest, subject: Option<Digest>, tags: Vec<String> },
+}
+
+impl Change {
+    /// Returns the repository that has changed.
+    pub fn repository(&self) -> &str {
+        match self {
+            Self::Blob { repository, .. }
+            | Self::BlobRemoved { repository, .. }
+            | Self::Manifest { repository, .. }
+            | Self::TagRemoved { repository, .. }
+            | Self::ManifestRemoved { repository, .. } => repository,
+        }
+    }
+}
+
+/// Something that a client or retention has done. Its JSON is the body of a webhook's request.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct Event {
+    /// The version of this format, 1.
+    pub version: u32,
+    /// A random text that stays the same when a delivery is repeated.
+    pub id: String,
+    pub kind: EventKind,
+    /// The time, in the form of RFC 3339.
+    pub time: String,
+    pub user: String,
+    pub project: Option<String>,
+    pub repository: String,
+    pub tags: Vec<String>,
+    pub digest: Option<Digest>,
+}
+
+impl Event {
+    /// Returns the image that the event is about, such as `shop/api:1.0@sha256:…`.
+    pub fn image(&self) -> String {
+        let tags = if self.tags.is_empty() { String::new() } else { format!(":{}", self.tags.join(",")) };
+        let digest = self.digest.map(|digest| format!("@{digest}")).unwrap_or_default();
+        format!("{}{tags}{digest}", self.repository)
+    }
+}
+
+/// The images that retention must keep. The registry's host name plays no part, because one
+/// registry can have many.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct InUse {
+    /// Digests of manifests and indexes, in any repository.
+    pub digests: HashSet<Digest>,
+    /// Pairs of a repository and a tag.
+    pub tags: HashSet<(String, String)>,
+}
+
+impl InUse {
+    /// Adds the tag and the digest of an image's name, or an image's id.
+    pub fn add(&mut self, image: &str) {
+        if let Ok(digest) = image.parse() {
+            self.digests.insert(digest);
+        } else if let Ok(reference) = image.parse::<Reference>() {
+            self.digests.extend(reference.digest());
+            let tag = reference.tag().or_else(|| reference.digest().is_none().then_some("latest"));
+            self.tags.extend(tag.map(|tag| (reference.repository().to_owned(), tag.to_owned())));
+        }
+    }
+}

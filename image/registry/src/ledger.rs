@@ -1,0 +1,182 @@
+//! Tracks the unfinished pushes to projects that have a quota.
+//!
+//! The protocol has no notion of a push: a client sends blobs, and then a manifest. All requests of
+//! one user from one address to one repository therefore count as one push.
+
+use crate::error::{Code, Refusal};
+use kernel::sync::locked;
+use oci::Digest;
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+
+/// Maximum number of unfinished pushes to one project.
+const PUSHES_MAX: usize = 1024;
+/// Maximum number of blobs and uploads in one push. An image has at most 127 layers.
+const PARTS_MAX: usize = 4096;
+/// Idle time after which a push loses its uploads and its space. Garbage collection removes its
+/// blobs.
+const ABANDONED_AFTER: Duration = Duration::from_secs(600);
+/// Idle time after which a refused push is taken back again. A client sends several layers at once,
+/// so some arrive after the refusal.
+const REFUSED_AFTER: Duration = Duration::from_secs(10);
+
+/// The identity of a push.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(crate) struct Pusher {
+    pub(crate) project: String,
+    pub(crate) repository: String,
+    pub(crate) user: String,
+    pub(crate) address: IpAddr,
+}
+
+#[derive(Debug)]
+struct Push {
+    /// The sizes of the blobs that no manifest has claimed yet.
+    blobs: HashMap<Digest, u64>,
+    /// The received bytes of each unfinished upload.
+    uploads: HashMap<String, u64>,
+    active: Instant,
+    is_refused: bool,
+}
+
+/// The unfinished pushes.
+#[derive(Debug, Default)]
+pub(crate) struct Ledger(Mutex<HashMap<Pusher, Push>>);
+
+impl Ledger {
+    fn update(&self, pusher: &Pusher, change: impl FnOnce(&mut Push)) -> Result<(), Refusal> {
+        let mut pushes = locked(&self.0);
+        let is_full = match pushes.get(pusher) {
+            Some(push) => push.blobs.len() + push.uploads.len() >= PARTS_MAX,
+            None => pushes.keys().filter(|other| other.project == pusher.project).count() >= PUSHES_MAX,
+        };
+        if is_full {
+            return Err(Refusal::new(Code::TooManyRequests, "the project has too many unfinished pushes"));
+        }
+        let active = Instant::now();
+        let new = || Push { blobs: HashMap::new(), uploads: HashMap::new(), active, is_refused: false };
+        let push = pushes.entry(pusher.clone()).or_insert_with(new);
+        push.active = active;
+        change(push);
+        Ok(())
+    }
+
+    /// Notes the length of an upload. Returns the bytes of all unfinished pushes to the project.
+    pub(crate) fn receive(&self, pusher: &Pusher, upload: &str, length: u64) -> Result<u64, Refusal> {
+        self.update(pusher, |push| {
+            push.uploads.insert(upload.to_owned(), length);
+        })?;
+        let pushes = locked(&self.0);
+        let own = pushes.iter().filter(|(other, _)| other.project == pusher.project);
+        Ok(own.flat_map(|(_, push)| push.uploads.values().chain(push.blobs.values())).sum())
+    }
+
+    /// Forgets an upload that has ended.
+    pub(crate) fn end_upload(&self, upload: &str) {
+        for push in locked(&self.0).values_mut() {
+            push.uploads.remove(upload);
+        }
+    }
+
+    /// Adds a blob to a push.
+    pub(crate) fn reserve(&self, pusher: &Pusher, digest: Digest, size: u64) -> Result<(), Refusal> {
+        self.update(pusher, |push| {
+            push.blobs.insert(digest, size);
+        })
+    }
+
+    /// Removes a blob that could not be stored.
+    pub(crate) fn release(&self, pusher: &Pusher, digest: &Digest) {
+        if let Some(push) = locked(&self.0).get_mut(pusher) {
+            push.blobs.remove(digest);
+        }
+    }
+
+    /// Returns the blobs of the project's unfinished pushes.
+    pub(crate) fn reserved(&self, project: &str) -> Vec<(Digest, u64)> {
+        let pushes = locked(&self.0);
+        let own = pushes.iter().filter(|(pusher, _)| pusher.project == project);
+        own.flat_map(|(_, push)| push.blobs.clone()).collect()
+    }
+
+    /// Returns true if a push to `repository` relies on the blob.
+    pub(crate) fn is_reserved(&self, repository: &str, digest: &Digest) -> bool {
+        locked(&self.0).iter().any(|(pusher, push)| pusher.repository == repository && push.blobs.contains_key(digest))
+    }
+
+    /// Forgets the blobs that a stored manifest has claimed.
+    pub(crate) fn finish(&self, pusher: &Pusher, claimed: &[Digest]) {
+        locked(&self.0).retain(|other, push| {
+            if other.repository == pusher.repository {
+                for digest in claimed {
+                    push.blobs.remove(digest);
+                }
+            }
+            push.is_refused &= other != pusher;
+            push.is_refused || !push.blobs.is_empty() || !push.uploads.is_empty()
+        });
+    }
+
+    /// Marks a push as refused. Returns `false` if it already was.
+    pub(crate) fn refuse(&self, pusher: &Pusher) -> bool {
+        let mut is_first = true;
+        // A push that the ledger cannot take has nothing in it to take back.
+        let _ = self.update(pusher, |push| is_first = !std::mem::replace(&mut push.is_refused, true));
+        is_first
+    }
+
+    /// Empties a push, and returns its blobs and the ids of its uploads.
+    pub(crate) fn take(&self, pusher: &Pusher) -> (Vec<Digest>, Vec<String>) {
+        let mut pushes = locked(&self.0);
+        let Some(push) = pushes.get_mut(pusher) else { return (Vec::new(), Vec::new()) };
+        (push.blobs.drain().map(|(digest, _)| digest).collect(), push.uploads.drain().map(|(id, _)| id).collect())
+    }
+
+    /// Forgets the pushes that have ended. Returns those that have left something to take back.
+    pub(crate) fn expire(&self, now: Instant) -> Vec<Pusher> {
+        let mut refused = Vec::new();
+        locked(&self.0).retain(|pusher, push| {
+            let is_empty = push.blobs.is_empty() && push.uploads.is_empty();
+            let idle = now.saturating_duration_since(push.active);
+            if push.is_refused && idle >= REFUSED_AFTER && !is_empty {
+                refused.push(pusher.clone());
+                return true;
+            }
+            if idle >= ABANDONED_AFTER && !push.uploads.is_empty() {
+                // The uploads would stay for a day, and count for nothing.
+                push.blobs.clear();
+                refused.push(pusher.clone());
+                return true;
+            }
+            idle < if is_empty { REFUSED_AFTER } else { ABANDONED_AFTER }
+        });
+        refused
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_late_layers_of_a_refused_push_are_taken_back() {
+        let ledger = Ledger::default();
+        let address = IpAddr::from([10, 0, 0, 1]);
+        let [refused, slow] =
+            ["a", "b"].map(|user| Pusher { project: "p".into(), repository: "p/r".into(), user: user.into(), address });
+        assert!(ledger.refuse(&refused) && !ledger.refuse(&refused));
+        ledger.reserve(&refused, Digest::sha256(b"late"), 4).unwrap();
+        ledger.reserve(&slow, Digest::sha256(b"slow"), 4).unwrap();
+        assert_eq!(ledger.expire(Instant::now()), []);
+        assert_eq!(ledger.expire(Instant::now() + REFUSED_AFTER), std::slice::from_ref(&refused));
+        assert_eq!(ledger.take(&refused).0, [Digest::sha256(b"late")]);
+        assert_eq!(ledger.reserved("p").len(), 1);
+        ledger.receive(&slow, "upload", 1).unwrap();
+        assert_eq!(ledger.expire(Instant::now() + ABANDONED_AFTER), std::slice::from_ref(&slow));
+        assert_eq!(ledger.take(&slow), (Vec::new(), vec!["upload".to_owned()]));
+        assert_eq!(ledger.expire(Instant::now() + ABANDONED_AFTER), []);
+        assert!(locked(&ledger.0).is_empty());
+    }
+}

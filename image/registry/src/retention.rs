@@ -1,0 +1,202 @@
+//! Decides which tags and manifests of a repository retention deletes. It does no I/O.
+
+use crate::cluster::InUse;
+use crate::contents::{Contents, Tag};
+use access::registry::{Retention, Settings};
+use oci::Digest;
+use std::collections::BTreeSet;
+use text::time::Nanos;
+
+/// Minimum age of an untagged manifest that is deleted. A client pushes the manifests of its
+/// platforms without a tag, and their index last.
+const UNTAGGED_MS_MIN: u64 = 3_600_000;
+
+/// The deletions in one repository.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Plan {
+    pub(crate) tags: Vec<(String, Digest)>,
+    /// An index comes before its children, so that an interruption leaves no broken image.
+    pub(crate) manifests: Vec<Digest>,
+}
+
+/// The facts that decide about one repository.
+#[derive(Clone, Copy)]
+pub(crate) struct Facts<'a> {
+    pub(crate) repository: &'a str,
+    pub(crate) contents: &'a Contents,
+    pub(crate) settings: &'a Settings,
+    pub(crate) in_use: &'a InUse,
+    pub(crate) now: Nanos,
+}
+
+pub(crate) fn plan(facts: Facts<'_>, rules: &Retention) -> Plan {
+    let contents = facts.contents;
+    let attached = contents.attachments();
+    let kept_tags = facts.kept_tags(rules);
+    let tagged = contents.tags.iter().filter(|tag| kept_tags.contains(tag.name.as_str())).map(|tag| tag.digest);
+    let roots = tagged.chain(facts.used()).chain(facts.kept_untagged(rules));
+    let kept = contents.closure(roots, &attached);
+    let is_kept = |tag: &Tag| {
+        kept_tags.contains(tag.name.as_str()) || tag.subject().is_some_and(|subject| kept.contains(&subject))
+    };
+    let tags = contents.tags.iter().filter(|tag| !is_kept(tag)).map(|tag| (tag.name.clone(), tag.digest)).collect();
+    let mut manifests: Vec<Digest> =
+        contents.manifests.keys().filter(|digest| !kept.contains(digest)).copied().collect();
+    // An image includes everything that its children and attachments include, and so has more.
+    manifests.sort_by_cached_key(|digest| std::cmp::Reverse(contents.closure([*digest], &attached).len()));
+    Plan { tags, manifests }
+}
+
+impl<'a> Facts<'a> {
+    fn age_ms(&self, pushed: Nanos) -> u64 {
+        self.now.saturating_sub(pushed) / 1_000_000
+    }
+
+    /// Returns the manifests in use, and the indexes that list them. A host may know only the
+    /// manifest of its platform, but the signatures belong to the index.
+    fn used(&self) -> Vec<Digest> {
+        let used = &self.in_use.digests;
+        let listing =
+            self.contents.manifests.iter().filter(|(_, own)| own.parts().any(|(part, _)| used.contains(&part)));
+        used.iter().chain(listing.map(|(digest, _)| digest)).copied().collect()
+    }
+
+    /// Returns the tags that stay for their own sake. The tags of signatures do not count as
+    /// images. They stay if their image is elsewhere, since nothing is known about it.
+    fn kept_tags(&self, rules: &Retention) -> BTreeSet<&'a str> {
+        let (signatures, mut images): (Vec<&Tag>, Vec<&Tag>) =
+            self.contents.tags.iter().partition(|tag| tag.subject().is_some());
+        images.sort_by_key(|tag| std::cmp::Reverse((tag.pushed, &tag.name)));
+        let selected =
+            images.iter().enumerate().filter(|(newer, tag)| rules.keeps(&tag.name, *newer, self.age_ms(tag.pushed)));
+        let is_foreign = |tag: &&Tag| tag.subject().is_some_and(|image| !self.contents.manifests.contains_key(&image));
+        let is_protected = |tag: &&Tag| {
+            self.settings.is_immutable(&tag.name)
+                || self.in_use.digests.contains(&tag.digest)
+                || self.in_use.tags.contains(&(self.repository.to_owned(), tag.name.clone()))
+        };
+        let all = selected.map(|(_, tag)| *tag).chain(signatures.into_iter().filter(is_foreign));
+        all.chain(self.contents.tags.iter().filter(is_protected)).map(|tag| tag.name.as_str()).collect()
+    }
+
+    /// Returns the manifests that have no tag, belong to no other manifest, and are not too old.
+    fn kept_untagged(&self, rules: &Retention) -> Vec<Digest> {
+        let manifests = &self.contents.manifests;
+        // A platform that was just pushed again belongs to an index that is still to come.
+        let is_awaited = |child: &Digest, index: Nanos| {
+            manifests.get(child).is_some_and(|own| own.pushed > index && self.age_ms(own.pushed) < UNTAGGED_MS_MIN)
+        };
+        let children = manifests.values().flat_map(|stored| {
+            let children = stored.references.children.iter().map(|(child, _)| *child);
+            children.filter(move |child| !is_awaited(child, stored.pushed))
+        });
+        let named: BTreeSet<Digest> = children.chain(self.contents.tags.iter().map(|tag| tag.digest)).collect();
+        let age_max = rules.untagged_after_ms.map_or(u64::MAX, |after| after.max(UNTAGGED_MS_MIN));
+        let kept = manifests.iter().filter(|(digest, stored)| {
+            let is_attached = stored.references.subject.is_some_and(|subject| manifests.contains_key(&subject));
+            !named.contains(digest) && !is_attached && self.age_ms(stored.pushed) < age_max
+        });
+        kept.map(|(digest, _)| *digest).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::contents::{References, Stored};
+    use oci::Descriptor;
+    use std::sync::Arc;
+
+    const DAY: u64 = 24 * 3_600_000_000_000;
+
+    fn digest(name: &str) -> Digest {
+        Digest::sha256(name.as_bytes())
+    }
+
+    fn push(
+        contents: &mut Contents,
+        name: &str,
+        tag: Option<&str>,
+        day: u64,
+        children: &[&str],
+        subject: Option<&str>,
+    ) {
+        let children = children.iter().map(|child| (digest(child), 1)).collect();
+        let references = Arc::new(References { children, subject: subject.map(digest) });
+        let descriptor = Descriptor::new("", digest(name), 1);
+        contents.manifests.insert(digest(name), Stored { descriptor, pushed: day * DAY, references });
+        contents.tags.extend(tag.map(|tag| Tag { name: tag.to_owned(), digest: digest(name), pushed: day * DAY }));
+    }
+
+    /// Returns the images `1` to `3`. Each has an own and a shared platform, and three attachments.
+    fn repository() -> Contents {
+        let mut contents = Contents::default();
+        push(&mut contents, "shared", None, 0, &[], None);
+        for (day, name) in (1..).zip(["1", "2", "3"]) {
+            let [platform, referrer, nested, signature] = ["p", "r", "n", "s"].map(|kind| format!("{kind}{name}"));
+            push(&mut contents, &platform, None, day, &[], None);
+            push(&mut contents, name, Some(&format!("t{name}")), day, &[&platform, "shared"], None);
+            push(&mut contents, &referrer, None, day, &[], Some(name));
+            push(&mut contents, &nested, None, day, &[], Some(&referrer));
+            push(&mut contents, &signature, Some(&format!("sha256-{}.sig", digest(name).hex())), 9, &[], None);
+        }
+        push(&mut contents, "old", None, 1, &[], None);
+        push(&mut contents, "new", None, 10, &[], None);
+        contents
+    }
+
+    /// Returns the names of the deleted manifests, and the number of deleted tags.
+    fn deleted(settings: serde_json::Value, used: &[&str]) -> (String, usize) {
+        let settings: Settings = serde_json::from_value(settings).unwrap();
+        let mut in_use = InUse::default();
+        used.iter().for_each(|image| in_use.add(image));
+        let facts =
+            Facts { repository: "a/b", contents: &repository(), settings: &settings, in_use: &in_use, now: 10 * DAY };
+        let plan = plan(facts, settings.retention.as_ref().unwrap());
+        let names = "1 p1 r1 n1 s1 2 p2 r2 n2 s2 3 p3 r3 n3 s3 shared old new".split(' ');
+        let place = |name: &str| plan.manifests.iter().position(|found| *found == digest(name));
+        assert!(place("1") <= place("p1"), "an index goes before its children");
+        (names.filter(|name| place(name).is_some()).collect::<Vec<_>>().join(" "), plan.tags.len())
+    }
+
+    #[test]
+    fn an_image_goes_with_its_platforms_and_signatures_and_others_keep_theirs() {
+        let first = ("1 p1 r1 n1 s1".to_owned(), 2);
+        for rules in [
+            serde_json::json!({"keep_last": 2}),
+            serde_json::json!({"keep_within_ms": 9 * DAY / 1_000_000}),
+            serde_json::json!({"keep_last": 1, "keep_tags": ["*2"]}),
+        ] {
+            assert_eq!(deleted(serde_json::json!({"retention": rules}), &[]), first, "{rules}");
+        }
+    }
+
+    #[test]
+    fn used_and_immutable_images_stay() {
+        let last = serde_json::json!({"retention": {"keep_last": 1}});
+        let pinned = format!("elsewhere.example/c@{}", digest("1"));
+        assert_eq!(deleted(last.clone(), &[&pinned, "r.example:5000/a/b:t2"]), (String::new(), 0));
+        assert_eq!(deleted(last, &[&pinned, "r.example/a/other:t2"]).0, "2 p2 r2 n2 s2");
+        let immutable = serde_json::json!({"immutable_tags": ["t*"], "retention": {"keep_last": 1}});
+        assert_eq!(deleted(immutable, &[]), (String::new(), 0));
+    }
+
+    #[test]
+    fn a_platform_that_was_just_pushed_again_outlasts_its_old_index() {
+        let mut contents = repository();
+        push(&mut contents, "p1", None, 10, &[], None);
+        let settings = Settings::default();
+        let in_use = InUse::default();
+        let facts =
+            Facts { repository: "a/b", contents: &contents, settings: &settings, in_use: &in_use, now: 10 * DAY };
+        let gone = plan(facts, &Retention { keep_last: Some(2), ..Retention::default() }).manifests;
+        assert!(gone.contains(&digest("1")) && !gone.contains(&digest("p1")));
+    }
+
+    #[test]
+    fn untagged_images_go_only_if_they_are_old_and_belong_to_nothing() {
+        let rules = serde_json::json!({"retention": {"untagged_after_ms": 0}});
+        assert_eq!(deleted(rules.clone(), &[]), ("old".to_owned(), 0));
+        assert_eq!(deleted(rules, &[&digest("old").to_string()]), (String::new(), 0));
+    }
+}

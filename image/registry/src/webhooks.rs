@@ -1,0 +1,322 @@
+//! Delivers events to the webhooks of projects.
+//!
+//! Each webhook has a queue in memory and receives its events in order. A task exists only while a
+//! queue has events. The administrator of a project chooses the URL, so the addresses through which
+//! a host trusts its own processes are refused, and so are the containers that only a host reaches.
+
+use crate::cluster::Event;
+use access::registry::Webhook;
+use kernel::netlink::{Family, Socket, link, route};
+use kernel::sync::locked;
+use reqwest::dns::{Addrs, Name, Resolve, Resolving};
+use std::collections::{BTreeMap, VecDeque};
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use url::{Host, Url};
+
+/// Maximum number of waiting events of one webhook. Further ones are dropped.
+const QUEUED_MAX: usize = 1024;
+/// Number of attempts to deliver an event. The pauses double, so they span two minutes.
+const ATTEMPTS: u32 = 8;
+/// The pause after the first failed attempt.
+const FIRST_PAUSE: Duration = Duration::from_secs(1);
+/// Timeout of one attempt.
+const ANSWER_WITHIN: Duration = Duration::from_secs(10);
+/// The start of the names of shoal's bridges and tunnels.
+const DEVICE_PREFIX: &str = "sh-";
+/// The metadata services of clouds that lie outside of the link-local networks.
+const METADATA: [IpAddr; 5] = [
+    IpAddr::V4(Ipv4Addr::new(100, 100, 100, 200)),
+    IpAddr::V4(Ipv4Addr::new(168, 63, 129, 16)),
+    IpAddr::V4(Ipv4Addr::new(192, 0, 0, 192)),
+    IpAddr::V6(Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254)),
+    IpAddr::V6(Ipv6Addr::new(0xfd20, 0xce, 0, 0, 0, 0, 0, 0x254)),
+];
+
+/// The deliveries to one webhook since the registry's start.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct WebhookStatus {
+    pub(crate) project: String,
+    pub(crate) name: String,
+    pub(crate) queued: usize,
+    pub(crate) delivered: u64,
+    /// The events that were given up, or that found the queue full.
+    pub(crate) dropped: u64,
+    /// The reason why the last attempt failed. It never contains the URL, which may be a secret.
+    pub(crate) failure: Option<String>,
+}
+
+/// The names of a project and of one of its webhooks.
+type Key = (String, String);
+
+#[derive(Debug)]
+struct Queue {
+    webhook: Webhook,
+    events: VecDeque<Arc<Event>>,
+    status: WebhookStatus,
+    task: Option<tokio::task::AbortHandle>,
+}
+
+impl Drop for Queue {
+    fn drop(&mut self) {
+        self.task.iter().for_each(tokio::task::AbortHandle::abort);
+    }
+}
+
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Webhooks {
+    queues: Arc<Mutex<BTreeMap<Key, Queue>>>,
+    pub(crate) guard: Guard,
+}
+
+impl Webhooks {
+    pub(crate) fn send(&self, project: &str, webhooks: &BTreeMap<String, Webhook>, event: &Arc<Event>) {
+        let mut queues = locked(&self.queues);
+        for (name, webhook) in webhooks {
+            if !webhook.events.is_empty() && !webhook.events.contains(&event.kind) {
+                continue;
+            }
+            let key = (project.to_owned(), name.clone());
+            let queue = queues.entry(key.clone()).or_insert_with(|| {
+                let status = WebhookStatus { project: key.0.clone(), name: name.clone(), ..WebhookStatus::default() };
+                Queue { webhook: webhook.clone(), events: VecDeque::new(), status, task: None }
+            });
+            queue.webhook.clone_from(webhook);
+            if queue.events.len() >= QUEUED_MAX {
+                queue.status.dropped += 1;
+                continue;
+            }
+            queue.events.push_back(Arc::clone(event));
+            queue.task.get_or_insert_with(|| tokio::spawn(self.clone().drain(key)).abort_handle());
+        }
+    }
+
+    /// Follows the settings: `current` returns a project's webhook, or `None` if it was removed.
+    pub(crate) fn update(&self, current: impl Fn(&str, &str) -> Option<Webhook>) {
+        locked(&self.queues)
+            .retain(|(project, name), queue| current(project, name).map(|webhook| queue.webhook = webhook).is_some());
+    }
+
+    pub(crate) fn status(&self) -> Vec<WebhookStatus> {
+        let queues = locked(&self.queues);
+        queues.values().map(|queue| WebhookStatus { queued: queue.events.len(), ..queue.status.clone() }).collect()
+    }
+
+    async fn drain(self, key: Key) {
+        let mut failures = 0;
+        while let Some((webhook, event)) = self.next(&key) {
+            let failure = deliver(&self.guard, &webhook, &event).await.err();
+            failures = if failure.is_some() { (failures + 1) % ATTEMPTS } else { 0 };
+            self.note(&key, failure, failures == 0);
+            if failures > 0 {
+                tokio::time::sleep(FIRST_PAUSE * (1 << (failures - 1))).await;
+            }
+        }
+    }
+
+    /// Returns the first event of a queue. If there is none, the caller's task must end.
+    fn next(&self, key: &Key) -> Option<(Webhook, Arc<Event>)> {
+        let mut queues = locked(&self.queues);
+        let queue = queues.get_mut(key)?;
+        if queue.events.is_empty() {
+            queue.task = None;
+        }
+        Some((queue.webhook.clone(), Arc::clone(queue.events.front()?)))
+    }
+
+    fn note(&self, key: &Key, failure: Option<DeliveryError>, is_last: bool) {
+        let mut queues = locked(&self.queues);
+        let Some(Queue { events, status, .. }) = queues.get_mut(key) else { return };
+        let failure = failure.map(|error| text::error::chain(&error));
+        if let Some(cause) = failure.as_ref().filter(|_| is_last || status.failure.is_none()) {
+            tracing::warn!(project = key.0, webhook = key.1, "failed to deliver an event to a webhook: {cause}");
+        }
+        if is_last {
+            events.pop_front();
+            *if failure.is_some() { &mut status.dropped } else { &mut status.delivered } += 1;
+        }
+        status.failure = failure;
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+enum DeliveryError {
+    #[error("the URL is invalid")]
+    Url(#[from] url::ParseError),
+    #[error("{0} is a loopback, link-local or metadata address")]
+    Forbidden(IpAddr),
+    #[error("{0} is in a network of containers: use a route or a published port")]
+    Container(IpAddr),
+    #[error("failed to list the networks of containers")]
+    Routes(#[from] io::Error),
+    #[error("the receiver answered with status {0}")]
+    Status(u16),
+    #[error(transparent)]
+    Request(reqwest::Error),
+    #[error(transparent)]
+    Task(#[from] tokio::task::JoinError),
+}
+
+async fn deliver(guard: &Guard, webhook: &Webhook, event: &Event) -> Result<(), DeliveryError> {
+    let url = Url::parse(&webhook.url)?;
+    let guard = Guard { containers: tokio::task::spawn_blocking(container_routes).await??, ..guard.clone() };
+    match url.host() {
+        Some(Host::Ipv4(address)) => guard.check(address.into())?,
+        Some(Host::Ipv6(address)) => guard.check(address.into())?,
+        Some(Host::Domain(_)) | None => {}
+    }
+    let failed = |error: reqwest::Error| DeliveryError::Request(error.without_url());
+    // An error only means that the provider is already installed.
+    let _ = rustls::crypto::ring::default_provider().install_default();
+    // A proxy or a redirect would choose an address that the guard has not seen.
+    let builder = reqwest::Client::builder().no_proxy().redirect(reqwest::redirect::Policy::none());
+    let builder = builder.dns_resolver(Arc::new(guard)).timeout(ANSWER_WITHIN);
+    let builder = builder.user_agent(concat!("shoal/", env!("CARGO_PKG_VERSION")));
+    let builder = if url.scheme() == "http" { builder.tls_certs_only([]) } else { builder };
+    // This reads the certificates of the system.
+    let client = tokio::task::spawn_blocking(move || builder.build()).await?.map_err(failed)?;
+    let body = serde_json::to_vec(event).expect("an event has only string keys");
+    let request = client
+        .post(url)
+        .header(http::header::CONTENT_TYPE, "application/json")
+        .header("x-shoal-event", event.kind.name())
+        .header("x-shoal-signature", signature(&webhook.secret, &body));
+    let status = request.body(body).send().await.map_err(failed)?.status();
+    if status.is_success() { Ok(()) } else { Err(DeliveryError::Status(status.as_u16())) }
+}
+
+fn signature(secret: &str, body: &[u8]) -> String {
+    let tag = ring::hmac::sign(&ring::hmac::Key::new(ring::hmac::HMAC_SHA256, secret.as_bytes()), body);
+    tag.as_ref().iter().fold("sha256=".to_owned(), |text, byte| format!("{text}{byte:02x}"))
+}
+
+/// Checks addresses. As the resolver of the client, it sees exactly those that are connected to.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Guard {
+    /// The exceptions that the operator has made.
+    pub(crate) allowed: Vec<IpAddr>,
+    /// The routes to containers. The host may reach those of every project.
+    containers: Vec<route::Listed>,
+}
+
+fn container_routes() -> io::Result<Vec<route::Listed>> {
+    let mut socket = Socket::open(Family::Route)?;
+    let mut links = link::list(&mut socket)?;
+    links.retain(|link| link.name.starts_with(DEVICE_PREFIX));
+    let mut routes = route::list(&mut socket)?;
+    // The default routes among them carry only the answers to other nodes.
+    routes.retain(|own| own.destination.prefix_len() > 0 && links.iter().any(|link| link.index == own.interface));
+    Ok(routes)
+}
+
+impl Guard {
+    fn check(&self, address: IpAddr) -> Result<(), DeliveryError> {
+        let address = address.to_canonical();
+        if self.allowed.contains(&address) {
+            Ok(())
+        } else if is_internal(address) {
+            Err(DeliveryError::Forbidden(address))
+        } else if self.containers.iter().any(|route| route.destination.contains(&address)) {
+            Err(DeliveryError::Container(address))
+        } else {
+            Ok(())
+        }
+    }
+}
+
+fn is_internal(address: IpAddr) -> bool {
+    let is_local = match address {
+        IpAddr::V4(address) => address.octets()[0] == 0 || address.is_link_local() || address.is_broadcast(),
+        IpAddr::V6(address) => match address.octets() {
+            // NAT64 and the compatible form carry an IPv4 address in their last bytes.
+            [0, 0x64, 0xff, 0x9b, .., a, b, c, d] | [0, 0, 0, 0, .., a, b, c, d] => is_internal([a, b, c, d].into()),
+            _ => address.is_unicast_link_local(),
+        },
+    };
+    is_local || address.is_loopback() || address.is_multicast() || METADATA.contains(&address)
+}
+
+impl Resolve for Guard {
+    fn resolve(&self, name: Name) -> Resolving {
+        let guard = self.clone();
+        Box::pin(async move {
+            let mut found: Vec<_> = tokio::net::lookup_host((name.as_str(), 0)).await?.collect();
+            let refusal = found.iter().find_map(|address| guard.check(address.ip()).err());
+            found.retain(|address| guard.check(address.ip()).is_ok());
+            match refusal.filter(|_| found.is_empty()) {
+                Some(refusal) => Err(refusal.into()),
+                None => Ok(Box::new(found.into_iter()) as Addrs),
+            }
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use access::registry::EventKind;
+
+    fn event() -> Arc<Event> {
+        Arc::new(Event {
+            version: 1,
+            id: "1".into(),
+            kind: EventKind::Push,
+            time: String::new(),
+            user: "me".into(),
+            project: None,
+            repository: "a".into(),
+            tags: Vec::new(),
+            digest: None,
+        })
+    }
+
+    fn webhook(host: &str) -> Webhook {
+        Webhook { url: format!("http://{host}/secret-path"), secret: "key".into(), events: [].into() }
+    }
+
+    #[tokio::test]
+    async fn the_host_itself_and_metadata_services_are_refused_in_every_spelling() {
+        let hosts = "127.0.0.1 localhost 2130706433 0x7f.1 0.0.0.0 [::] [::1] [::ffff:127.0.0.1] 169.254.169.254 \
+                     [fe80::1] [fd00:ec2::254] [64:ff9b::a9fe:a9fe] 100.100.100.200 a@127.0.0.2:80";
+        for host in hosts.split(' ') {
+            let error = text::error::chain(&deliver(&Guard::default(), &webhook(host), &event()).await.unwrap_err());
+            assert!(error.contains("link-local or metadata") && !error.contains("secret-path"), "{host}: {error}");
+        }
+        for address in ["10.1.2.3", "192.168.0.9", "2001:db8::1"] {
+            assert!(Guard::default().check(address.parse().unwrap()).is_ok(), "{address}");
+        }
+    }
+
+    #[test]
+    fn the_addresses_of_containers_are_refused() {
+        let destination = "10.208.1.0/24".parse().unwrap();
+        let containers = vec![route::Listed { table: 254, destination, interface: 2, gateway: None }];
+        let guard = Guard { allowed: vec![[10, 208, 1, 9].into()], containers };
+        let addresses = ["10.208.1.2", "::ffff:10.208.1.2", "10.208.1.9", "10.209.1.2"];
+        assert_eq!(addresses.map(|text| guard.check(text.parse().unwrap()).is_ok()), [false, false, true, true]);
+    }
+
+    #[tokio::test]
+    async fn a_queue_is_bounded_and_ends_with_its_webhook() {
+        let webhooks = Webhooks::default();
+        let settings = BTreeMap::from([("ci".to_owned(), webhook("127.0.0.1"))]);
+        for _ in 0..QUEUED_MAX + 3 {
+            webhooks.send("a", &settings, &event());
+        }
+        while webhooks.status()[0].failure.is_none() {
+            tokio::task::yield_now().await;
+        }
+        let status = &webhooks.status()[0];
+        assert_eq!((status.queued, status.dropped), (QUEUED_MAX, 3));
+        webhooks.update(|_, _| None);
+        assert_eq!(webhooks.status(), []);
+    }
+
+    #[test]
+    fn the_signature_is_the_hmac_of_rfc_4231() {
+        let expected = "sha256=5bdcc146bf60754e6a042426089575c75a003f089d2739839dec58b964ec3843";
+        assert_eq!(signature("Jefe", b"what do ya want for nothing?"), expected);
+    }
+}

@@ -1,0 +1,331 @@
+//! Tests of rights, quotas, immutable tags and retention. They call the handler without a socket.
+
+use access::registry::{Retention, Settings};
+use access::{ProjectRole, Rights};
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use http::Request;
+use http_body_util::{BodyExt as _, Full};
+use image::Store;
+use image::repositories::Storage;
+use oci::Digest;
+use oci::manifest::media;
+use registry::error::{Code, Refusal};
+use registry::route::Name;
+use registry::{Account, Accounts, Cluster, Credentials, Deletion, Event, InUse, Project, Registry};
+use serde_json::{Value, json};
+use std::io;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+/// The accounts and the host. The token `PROJECT-ANY` belongs to a developer of `PROJECT`.
+#[derive(Debug, Default)]
+struct World {
+    projects: Mutex<Vec<Project>>,
+    in_use: Mutex<Option<InUse>>,
+    events: Mutex<Vec<String>>,
+}
+
+impl Accounts for World {
+    fn is_empty(&self) -> bool {
+        self.projects().is_empty()
+    }
+
+    fn issues_tokens(&self) -> bool {
+        true
+    }
+
+    fn authenticate<'a>(&'a self, credentials: Credentials<'a>, _: IpAddr) -> BoxFuture<'a, Result<Account, Refusal>> {
+        let (Credentials::Bearer(name) | Credentials::Basic { password: name, .. }) = credentials;
+        let account = self.project_of(name).map(|project| Account {
+            name: name.to_owned(),
+            rights: Rights { mesh: None, projects: [(project.name, ProjectRole::Developer)].into() },
+        });
+        Box::pin(async { account.ok_or_else(|| Refusal::new(Code::Unauthorized, "wrong")) })
+    }
+
+    fn issue_token<'a>(
+        &'a self,
+        own: Credentials<'a>,
+        at: IpAddr,
+        _: Duration,
+    ) -> BoxFuture<'a, Result<String, Refusal>> {
+        Box::pin(async move { Ok(self.authenticate(own, at).await?.name) })
+    }
+
+    fn project_of(&self, repository: &str) -> Option<Project> {
+        self.projects().into_iter().find(|project| access::rights::owns(&project.name, repository))
+    }
+
+    fn projects(&self) -> Vec<Project> {
+        self.projects.lock().unwrap().clone()
+    }
+}
+
+impl Cluster for World {
+    fn in_use(&self) -> BoxFuture<'_, io::Result<InUse>> {
+        Box::pin(async { self.in_use.lock().unwrap().clone().ok_or_else(|| io::Error::other("a node is away")) })
+    }
+
+    fn audit(&self, event: &Event) {
+        self.events.lock().unwrap().push(format!("{} {} {}", event.user, event.kind.name(), event.image()));
+    }
+}
+
+struct Fixture {
+    folder: tempfile::TempDir,
+    store: Store,
+    world: Arc<World>,
+    registry: Registry,
+}
+
+impl Fixture {
+    /// Creates the private projects `test` and `prod`, and the public one `open`.
+    fn new(quota_bytes: Option<u64>, settings: Settings) -> Arc<Self> {
+        let folder = tempfile::tempdir().unwrap();
+        let store = Store::open(folder.path()).unwrap();
+        let storage = Storage::open(&folder.path().join("registry"), Arc::new(store.clone())).unwrap();
+        let project = |name: &str| Project {
+            name: name.into(),
+            is_public: name == "open",
+            quota_bytes,
+            settings: settings.clone(),
+        };
+        let world =
+            Arc::new(World { projects: Mutex::new(["test", "prod", "open"].map(project).into()), ..World::default() });
+        let registry = Registry::new(storage, None, false).with_accounts(world.clone()).with_cluster(world.clone());
+        Arc::new(Self { folder, store, world, registry: registry.open_without_accounts() })
+    }
+
+    /// Sends `METHOD PATH` with a token, and returns the status and the challenge or else the body.
+    async fn ask(&self, token: &str, line: &str, body: impl Into<Bytes>) -> (u16, String) {
+        let (method, path) = line.split_once(' ').unwrap();
+        let mut request = Request::builder().method(method).uri(path).header("host", "inner:80");
+        request = request.header("x-forwarded-host", "r.example").header("x-forwarded-proto", "https");
+        if !token.is_empty() {
+            request = request.header("authorization", format!("Bearer {token}"));
+        }
+        let (parts, body) = self.registry.answer(request.body(Full::new(body.into())).unwrap()).await.into_parts();
+        let body = body.collect().await.unwrap().to_bytes();
+        let text = parts.headers.get("www-authenticate").map_or(&body[..], |value| value.as_bytes());
+        (parts.status.as_u16(), String::from_utf8_lossy(text).into_owned())
+    }
+
+    async fn status(&self, token: &str, line: &str) -> u16 {
+        self.ask(token, line, "").await.0
+    }
+
+    /// Pushes an image whose first blob is its configuration. Returns its digest, or the refusal.
+    async fn push(&self, token: &str, image: &str, blobs: &[&str]) -> Result<Digest, u16> {
+        let (repository, tag) = image.split_once(':').unwrap();
+        for blob in blobs {
+            let line = format!("POST /v2/{repository}/blobs/uploads/?digest={}", digest(blob));
+            match self.ask(token, &line, blob.to_string()).await {
+                (201, _) => {}
+                (status, _) => return Err(status),
+            }
+        }
+        self.put(token, repository, tag, manifest(blobs)).await
+    }
+
+    async fn put(&self, token: &str, repository: &str, tag: &str, manifest: Value) -> Result<Digest, u16> {
+        let raw = manifest.to_string();
+        match self.ask(token, &format!("PUT /v2/{repository}/manifests/{tag}"), raw.clone()).await {
+            (201, _) => Ok(digest(&raw)),
+            (status, _) => Err(status),
+        }
+    }
+}
+
+fn digest(text: &str) -> Digest {
+    Digest::sha256(text.as_bytes())
+}
+
+fn descriptor(kind: &str, text: &str) -> Value {
+    json!({"mediaType": kind, "digest": digest(text), "size": text.len()})
+}
+
+fn manifest(blobs: &[&str]) -> Value {
+    let layers: Vec<Value> = blobs[1..].iter().map(|blob| descriptor(media::OCI_LAYER, blob)).collect();
+    let config = descriptor(media::OCI_CONFIG, blobs[0]);
+    json!({"schemaVersion": 2, "mediaType": media::OCI_MANIFEST, "config": config, "layers": layers})
+}
+
+fn index(blobs: &[&str]) -> Value {
+    let child = descriptor(media::OCI_MANIFEST, &manifest(blobs).to_string());
+    json!({"schemaVersion": 2, "mediaType": media::OCI_INDEX, "manifests": [child]})
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_challenge_names_the_outer_address_and_both_forms_give_a_token() {
+    let fixture = Fixture::new(None, Settings::default());
+    let challenge = r#"Bearer realm="https://r.example/v2/token",service="shoal""#;
+    assert_eq!(fixture.ask("", "GET /v2/", "").await, (401, challenge.to_owned()));
+    let scoped = format!("{challenge},scope=\"repository:open/a:pull,push\"");
+    assert_eq!(fixture.ask("anonymous", "POST /v2/open/a/blobs/uploads/", "").await, (401, scoped));
+    let form = "grant_type=password&username=u&password=test-1";
+    assert!(fixture.ask("", "POST /v2/token", form).await.1.contains(r#""access_token":"test-1""#));
+    assert!(fixture.ask("", "GET /v2/token", "").await.1.contains(r#""token":"anonymous""#));
+    assert_eq!(fixture.ask("", "POST /v2/token", "grant_type=password&username=u&password=x").await.0, 401);
+    assert_eq!(fixture.status("", "POST /v2/token").await, 400);
+    fixture.world.projects.lock().unwrap().clear();
+    assert_eq!(fixture.status("", "GET /v2/").await, 401, "a registry that had accounts stays closed");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_foreign_project_reveals_nothing_not_even_by_digest() {
+    let fixture = Fixture::new(None, Settings::default());
+    let image = fixture.push("prod-1", "prod/a:1", &["{}", "secret"]).await.unwrap();
+    fixture.push("open-1", "open/a:1", &["{}", "shared"]).await.unwrap();
+    fixture.push("test-1", "test/a:1", &["{}", "own"]).await.unwrap();
+    let secret = digest("secret");
+    let paths = format!("blobs/{secret} manifests/1 manifests/{image} tags/list referrers/{image} blobs/uploads/1");
+    for (path, method) in paths.split(' ').flat_map(|path| ["GET", "HEAD"].map(|method| (path, method))) {
+        for repository in ["prod/a", "prod/none", "nobody"] {
+            let line = format!("{method} /v2/{repository}/{path}");
+            assert_eq!((fixture.status("test-1", &line).await, fixture.status("", &line).await), (403, 401), "{line}");
+        }
+    }
+    for line in ["DELETE /v2/open/a/manifests/1", "PUT /v2/open/a/manifests/2", "POST /v2/open/a/blobs/uploads/"] {
+        assert_eq!(fixture.status("test-1", line).await, 403, "{line}");
+    }
+    for path in [format!("blobs/{secret}"), format!("manifests/{image}")] {
+        assert_eq!(fixture.status("test-1", &format!("GET /v2/test/a/{path}")).await, 404);
+    }
+    for (blob, from, status) in [("secret", "&from=prod/a", 202), ("secret", "", 202), ("shared", "&from=open/a", 201)]
+    {
+        let line = format!("POST /v2/test/a/blobs/uploads/?mount={}{from}", digest(blob));
+        assert_eq!(fixture.status("test-1", &line).await, status, "{line}");
+    }
+    let mut external = manifest(&["{}", "secret"]);
+    external["layers"][0]["urls"] = json!(["https://example.com/layer"]);
+    for foreign in [manifest(&["{}", "secret"]), index(&["{}", "secret"]), external] {
+        assert_eq!(fixture.put("test-1", "test/a", "2", foreign).await, Err(404));
+    }
+    assert_eq!(fixture.ask("test-1", "GET /v2/_catalog", "").await.1, r#"{"repositories":["open/a","test/a"]}"#);
+    let found = fixture.ask("anonymous", "GET /v1/search?q=a", "").await.1;
+    assert!(found.contains("open/a") && found.contains(r#""num_results":1"#), "{found}");
+    assert_eq!(fixture.status("", "GET /v2/open/a/manifests/1").await, 200);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_push_over_the_quota_leaves_nothing_but_the_layers_of_others() {
+    let fixture = Fixture::new(Some(10_000), Settings::default());
+    let [kept, early, shared, large] = ["k", "e", "s", "l"].map(|letter| letter.repeat(3000));
+    fixture.push("test-1", "test/a:1", &["{}", &kept]).await.unwrap();
+    let used = fixture.registry.usage("test").await.unwrap();
+    assert_eq!(used, 3002 + manifest(&["{}", &kept]).to_string().len() as u64);
+    // The first refusal comes at the end of a blob, the second within one, the third at a manifest.
+    for last in [large.repeat(2), large.repeat(9), "m".repeat(3400)] {
+        assert_eq!(fixture.push("test-2", "test/b:1", &["{}", &kept, &early, &last]).await, Err(403));
+        assert_eq!(fixture.ask("test-2", "GET /v2/_catalog", "").await.1, r#"{"repositories":["test/a"]}"#);
+        fixture.registry.collect(false).await.unwrap();
+        assert!(!fixture.store.has(&digest(&early)).unwrap() && fixture.store.has(&digest(&kept)).unwrap());
+        assert_eq!(std::fs::read_dir(fixture.folder.path().join("registry/uploads")).unwrap().count(), 0);
+    }
+    let upload = format!("POST /v2/test/a/blobs/uploads/?digest={}", digest(&shared));
+    assert_eq!(fixture.ask("test-3", &upload, shared.clone()).await.0, 201);
+    assert_eq!(fixture.status("test-4", &format!("HEAD /v2/test/a/blobs/{}", digest(&shared))).await, 200);
+    assert_eq!(fixture.push("test-3", "test/a:2", &["{}", &large.repeat(2)]).await, Err(403));
+    fixture.put("test-4", "test/a", "3", manifest(&["{}", &shared])).await.unwrap();
+    let events = fixture.world.events.lock().unwrap().clone();
+    assert_eq!(events.iter().filter(|event| event.contains(" quota ")).count(), 2, "{events:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pushing_and_deleting_does_not_fill_the_disk() {
+    let fixture = Fixture::new(Some(10_000), Settings::default());
+    for number in 0..12 {
+        let image = fixture.push("test-1", "test/a:1", &["{}", &format!("{number:09000}")]).await.unwrap();
+        assert_eq!(fixture.status("test-1", &format!("DELETE /v2/test/a/manifests/{image}")).await, 202);
+    }
+    assert_eq!(fixture.push("test-1", "test/b:1", &["{}", "more"]).await, Err(403));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_a_pusher_keeps_a_blob_from_the_garbage_collection() {
+    let fixture = Fixture::new(None, Settings::default());
+    let image = fixture.push("open-1", "open/a:1", &["{}", "leaked"]).await.unwrap();
+    assert_eq!(fixture.status("open-1", &format!("DELETE /v2/open/a/manifests/{image}")).await, 202);
+    for (token, blob, is_kept) in [("", digest("leaked"), false), ("open-1", digest("{}"), true)] {
+        let link = fixture.folder.path().join("registry/repositories/open/a/_blobs/sha256").join(blob.hex());
+        std::fs::File::open(link).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+        assert_eq!(fixture.status(token, &format!("HEAD /v2/open/a/blobs/{blob}")).await, 200);
+        fixture.registry.collect(false).await.unwrap();
+        assert_eq!(fixture.store.has(&blob).unwrap(), is_kept);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn concurrent_pushes_never_exceed_the_quota() {
+    let fixture = Fixture::new(Some(10_000), Settings::default());
+    let pushes = (0..12).map(|number| {
+        let fixture = Arc::clone(&fixture);
+        let layer = format!("{number:02000}");
+        tokio::spawn(async move {
+            fixture.push(&format!("test-{number}"), &format!("test/r{number}:1"), &["{}", &layer]).await
+        })
+    });
+    let outcomes = futures::future::try_join_all(pushes).await.unwrap();
+    assert_eq!(outcomes.iter().filter(|outcome| outcome.is_ok()).count(), 4, "{outcomes:?}");
+    assert!(fixture.registry.usage("test").await.unwrap() <= 10_000);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_immutable_tag_keeps_its_manifest_platforms_and_layers() {
+    let fixture = Fixture::new(None, Settings { immutable_tags: vec!["v*".into()], ..Settings::default() });
+    let platform = fixture.push("test-1", "test/a:p", &["{}", "one"]).await.unwrap();
+    let top = fixture.put("test-1", "test/a", "v1", index(&["{}", "one"])).await.unwrap();
+    assert_eq!(fixture.put("test-1", "test/a", "v1", index(&["{}", "one"])).await, Ok(top));
+    assert_eq!(fixture.push("test-1", "test/a:v1", &["{}", "two"]).await, Err(409));
+    for path in format!("manifests/v1 manifests/{top} manifests/{platform} blobs/{}", digest("one")).split(' ') {
+        assert_eq!(fixture.status("test-1", &format!("DELETE /v2/test/a/{path}")).await, 409, "{path}");
+    }
+    assert!(fixture.registry.delete("root", "test/a", &Deletion::Repository, true).await.is_err());
+    assert_eq!(fixture.status("test-1", "DELETE /v2/test/a/manifests/p").await, 202);
+    assert_eq!(fixture.world.events.lock().unwrap().last().unwrap(), "test-1 delete test/a:p");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn retention_deletes_only_with_a_complete_list_of_the_images_in_use() {
+    let retention = Some(Retention { keep_tags: vec!["3".into()], ..Retention::default() });
+    let fixture = Fixture::new(None, Settings { retention, ..Settings::default() });
+    let mut images = Vec::new();
+    for tag in ["1", "2", "3"] {
+        images.push(fixture.push("test-1", &format!("test/a:{tag}"), &["{}", tag]).await.unwrap());
+    }
+    let count = async || fixture.registry.tags("test/a").await.unwrap().len();
+    assert!(fixture.registry.retain("root", "test", false).await.is_err());
+    *fixture.world.in_use.lock().unwrap() = Some(InUse { digests: [images[0]].into(), ..InUse::default() });
+    let planned = fixture.registry.retain("root", "test", true).await.unwrap();
+    assert!(planned.len() == 2 && planned.iter().all(|expired| expired.digest == images[1]), "{planned:?}");
+    assert_eq!(count().await, 3);
+    assert_eq!(fixture.registry.retain("root", "test", false).await.unwrap(), planned);
+    assert_eq!(count().await, 2);
+    let used = Deletion::Image(Name::Digest(images[0]));
+    assert_eq!(fixture.registry.delete("root", "test/a", &used, false).await.unwrap_err().status, 409);
+    fixture.registry.delete("root", "test/a", &used, true).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn retention_and_collection_break_no_concurrent_push() {
+    let retention = Some(Retention { keep_last: Some(1), ..Retention::default() });
+    let fixture = Fixture::new(Some(1 << 20), Settings { retention, ..Settings::default() });
+    *fixture.world.in_use.lock().unwrap() = Some(InUse::default());
+    let own = Arc::clone(&fixture);
+    let pushes = tokio::spawn(async move {
+        for number in 0..20 {
+            let layer = number.to_string();
+            own.push("test-1", &format!("test/a:t{number:02}"), &["{}", "base", &layer]).await.unwrap();
+            for path in [format!("manifests/t{number:02}"), format!("blobs/{}", digest(&layer))] {
+                assert_eq!(own.status("test-1", &format!("GET /v2/test/a/{path}")).await, 200, "{path}");
+            }
+        }
+    });
+    while !pushes.is_finished() {
+        fixture.registry.retain("root", "test", false).await.unwrap();
+        fixture.registry.collect(false).await.unwrap();
+    }
+    pushes.await.unwrap();
+}

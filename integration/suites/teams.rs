@@ -1,0 +1,9 @@
+//! Users, projects, worker nodes, and the registry with accounts.
+mod accounts;
+mod accounts_registry;
+mod confinement;
+mod mesh_registry;
+mod mirrors;
+mod oidc;
+mod permissions;
+mod workers;

@@ -1,0 +1,157 @@
+//! The records of the directory. Each is one row, and only one kind of caller edits a row, so a
+//! user's concurrent change cannot undo an operator's.
+
+use crate::{ProjectRole, Role};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The start of a member's name that stands for a group of the OIDC provider.
+pub const GROUP_PREFIX: &str = "group:";
+
+/// A user, in the row `user/NAME`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct User {
+    /// A random id. The user's other rows name it, so a later user of this name inherits nothing.
+    pub id: String,
+    /// The role in the whole mesh that an operator has granted.
+    pub role: Option<Role>,
+    pub is_disabled: bool,
+    /// Increases when the user is disabled, which ends the sessions for good.
+    pub epoch: u64,
+    pub created_ms: u64,
+    /// The user's origin, unless the user has a password.
+    pub provider: Option<Origin>,
+}
+
+/// The identity of a user at an OIDC provider.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Origin {
+    /// The key of the row with the provider's settings. The user has no rights without that row.
+    pub document: String,
+    /// The issuer and the provider's id of the user.
+    pub subject: String,
+}
+
+/// A password or the result of the latest log-in at a provider, in the row `login/NAME`.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Login {
+    pub(super) user_id: String,
+    pub(super) hash: Option<String>,
+    pub(super) groups: BTreeSet<String>,
+}
+
+/// A project, assembled from the rows `project/NAME`, `settings/NAME` and `member/NAME/MEMBER`.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct Project {
+    /// A random id. The project's other rows name it.
+    pub id: String,
+    pub created_ms: u64,
+    /// The roles of users, and of groups as `group:NAME`.
+    pub members: BTreeMap<String, ProjectRole>,
+    /// True if anybody may pull the project's images.
+    pub is_public: bool,
+    /// The host names that the project's routes may use: `NAME` or `*.NAME`.
+    pub hosts: Vec<String>,
+    /// The ports that the project's services may publish.
+    pub ports: Vec<PortRange>,
+    pub quota: Quota,
+    pub registry: crate::registry::Settings,
+}
+
+/// A range of ports that includes both ends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct PortRange {
+    pub first: u16,
+    pub last: u16,
+}
+
+/// Limits for the sum of everything that a project owns. An absent field means no limit.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+#[schemars(rename = "ProjectQuota")]
+pub struct Quota {
+    /// CPU in billionths of a core.
+    pub cpu_nanos: Option<u64>,
+    pub memory_bytes: Option<u64>,
+    pub replicas: Option<u64>,
+    /// The size of the project's repositories.
+    pub storage_bytes: Option<u64>,
+}
+
+/// The row `project/NAME`, which operators edit.
+#[derive(Serialize, Deserialize)]
+pub(super) struct ProjectRow {
+    pub(super) id: String,
+    pub(super) created_ms: u64,
+    pub(super) hosts: Vec<String>,
+    pub(super) ports: Vec<PortRange>,
+    pub(super) quota: Quota,
+}
+
+/// The row `settings/NAME`, which the project's administrators edit.
+#[derive(Serialize, Deserialize)]
+pub(super) struct SettingsRow {
+    pub(super) project_id: String,
+    pub(super) is_public: bool,
+    pub(super) registry: crate::registry::Settings,
+}
+
+/// The row `member/PROJECT/MEMBER`.
+#[derive(Serialize, Deserialize)]
+pub(super) struct MemberRow {
+    pub(super) project_id: String,
+    /// `None` for a group.
+    pub(super) user_id: Option<String>,
+    pub(super) role: ProjectRole,
+}
+
+/// A robot account, in the row `robot/ID`. `ID` is the public part of its token.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Robot {
+    pub project: String,
+    pub(super) project_id: String,
+    pub name: String,
+    pub role: ProjectRole,
+    pub(super) verifier: String,
+    pub created_ms: u64,
+    pub expires_ms: u64,
+}
+
+/// A user's personal token, in the row `token/ID`. `ID` is the public part of the token.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PersonalToken {
+    pub user: String,
+    pub(super) user_id: String,
+    pub name: String,
+    pub(super) verifier: String,
+    pub created_ms: u64,
+    pub expires_ms: u64,
+}
+
+/// A session that its user has ended early, in the row `ended/ID`.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(super) struct Ended {
+    pub(super) user: String,
+    pub(super) expires_ms: u64,
+}
+
+/// Returns true if every name that `host` matches also matches `pattern`.
+pub(super) fn covers_host(pattern: &str, host: &str) -> bool {
+    pattern == host || pattern.strip_prefix('*').is_some_and(|suffix| host.ends_with(suffix))
+}
+
+impl std::fmt::Display for PortRange {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        if self.first == self.last { write!(f, "{}", self.first) } else { write!(f, "{}-{}", self.first, self.last) }
+    }
+}
+
+impl std::str::FromStr for PortRange {
+    type Err = std::num::ParseIntError;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let (first, last) = text.split_once('-').unwrap_or((text, text));
+        Ok(Self { first: first.parse()?, last: last.parse()? })
+    }
+}

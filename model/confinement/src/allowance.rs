@@ -1,0 +1,143 @@
+//! The rules for the shared things that a project takes: ports, host names and capacity.
+
+use crate::{Verdict, forbid, require, require_own};
+use routes::Route;
+use routes::route::Tls;
+use routes::snapshot::EntryPoint;
+use routes::traefik::{self, Workload};
+use service::{BackupPolicy, BackupTarget, Port, PortMode, Priority, ServiceSpec};
+use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
+
+/// The entry points that all projects share.
+const WEB_ENTRY_POINTS: [&str; 4] = ["web", "http", "websecure", "https"];
+
+/// The host names and ports that an operator has given to a project.
+#[derive(Debug, Clone, Default)]
+pub struct Allowance {
+    pub project: String,
+    /// Host names. `*.example.com` stands for every name below `example.com`.
+    pub hosts: Vec<String>,
+    pub ports: Vec<RangeInclusive<u16>>,
+    /// The host names and patterns that only other projects have. The more specific one wins.
+    pub foreign_hosts: Vec<String>,
+    /// The host names of the routes outside the project.
+    pub taken_hosts: BTreeSet<String>,
+    pub entry_points: Vec<EntryPoint>,
+}
+
+impl Allowance {
+    /// Checks `spec`, which replaces `before`. Settings that stay as they are pass, because an
+    /// operator may have made them.
+    pub fn check_service(&self, spec: &ServiceSpec, before: Option<&ServiceSpec>) -> Verdict {
+        let blank = ServiceSpec::new(&spec.name, "");
+        let before = before.unwrap_or(&blank);
+        forbid(&[
+            ("priority", spec.priority > before.priority.max(Priority::default())),
+            ("backup.to", outside_targets(spec).is_some() && outside_targets(spec) != outside_targets(before)),
+        ])?;
+        spec.ports.iter().filter(|port| !before.ports.contains(port)).try_for_each(|port| self.check_port(port))?;
+        let kept = self.routes_of(before);
+        self.routes_of(spec).iter().filter(|route| !kept.contains(route)).try_for_each(|route| self.check_route(route))
+    }
+
+    /// Returns the routes that a service declares, or describes in Traefik's labels.
+    fn routes_of(&self, spec: &ServiceSpec) -> Vec<Route> {
+        let mut labels = spec.template.container.labels.clone();
+        labels.extend(spec.labels.clone());
+        let workload = Workload { name: spec.name.clone(), labels, ports: vec![80] };
+        spec.declared_routes().chain(traefik::translate(&[workload], &self.entry_points).routes).collect()
+    }
+
+    /// Checks that a route takes only the project's requests, and has only its services as targets.
+    pub fn check_route(&self, route: &Route) -> Verdict {
+        let Route {
+            rule,
+            entry_points,
+            tls: Tls { domains, mode: _, own_certificate: _, client_ca: _ },
+            targets,
+            // The hosts belong to the project, so the route can outrank only the project's own.
+            priority: _,
+            kind: _,
+            // `check_backends` judges these once their names are resolved.
+            middlewares: _,
+            // These concern only the route's own targets and requests.
+            upstream: _,
+            limits: _,
+            // The node checks or sets these.
+            name: _,
+            source: _,
+            fault: _,
+        } = route;
+        let hosts = rule.required_hosts().unwrap_or_default();
+        let reason = format_args!("the rule {rule} matches hosts of other projects; begin it with Host(`NAME`) &&");
+        require(!hosts.is_empty(), "routes.rule", reason)?;
+        hosts.into_iter().chain(domains.iter().map(String::as_str)).try_for_each(|host| self.check_host(host))?;
+        entry_points.iter().try_for_each(|name| self.check_entry_point(name))?;
+        targets.iter().try_for_each(|target| require_own(&self.project, "routes.service", &target.endpoint.service))
+    }
+
+    fn check_host(&self, host: &str) -> Verdict {
+        let Self { project, hosts, foreign_hosts, taken_hosts, ports: _, entry_points: _ } = self;
+        let host = host.to_ascii_lowercase();
+        let is_closer =
+            |other: &String, own: &str| covers(own, other) && (covers(other, &host) || covers(&host, other));
+        let gives = |own: &String| covers(own, &host) && !foreign_hosts.iter().any(|other| is_closer(other, own));
+        let is_given = hosts.iter().any(gives);
+        let reason = format_args!(
+            "{host} is not a host name of project {project}; `shoal project inspect {project}` lists them, and an \
+             operator can add one"
+        );
+        require(is_given, "routes.host", reason)?;
+        let is_taken = taken_hosts.iter().any(|taken| covers(&host, taken));
+        require(!is_taken, "routes.host", format_args!("{host} is in use outside project {project}; choose another"))
+    }
+
+    fn check_entry_point(&self, name: &str) -> Verdict {
+        let is_named = |entry: &&EntryPoint| entry.names.iter().any(|own| own.eq_ignore_ascii_case(name));
+        let is_own = self.entry_points.iter().filter(is_named).any(|entry| self.has_port(entry.port));
+        let is_shared = WEB_ENTRY_POINTS.iter().any(|shared| shared.eq_ignore_ascii_case(name));
+        let reason = format_args!("{name} is not on a port of project {}; use web or websecure", self.project);
+        require(is_own || is_shared, "routes.entry_points", reason)
+    }
+
+    fn check_port(&self, port: &Port) -> Verdict {
+        let Port { published, mode, target: _, protocol: _, host_ip: _ } = port;
+        // The node chooses a missing number of an ingress port among those of the project.
+        let is_chosen = *published == 0 && *mode == PortMode::Ingress && !self.ports.is_empty();
+        let project = &self.project;
+        let reason = format_args!(
+            "{} is not on a port of project {project}; `shoal project inspect {project}` lists them; use a route, or \
+             ask an operator for the port",
+            port.mapping()
+        );
+        require(is_chosen || (*published != 0 && self.has_port(*published)), "ports", reason)
+    }
+
+    fn has_port(&self, port: u16) -> bool {
+        self.ports.iter().any(|range| range.contains(&port))
+    }
+}
+
+/// Returns true if `pattern` is `host`, or a wildcard above it.
+fn covers(pattern: &str, host: &str) -> bool {
+    pattern == host || pattern.strip_prefix('*').is_some_and(|end| end.starts_with('.') && host.ends_with(end))
+}
+
+/// Returns the targets and the credentials of backups that a node writes to a path or a URL.
+fn outside_targets(spec: &ServiceSpec) -> Option<(&Vec<BackupTarget>, &Option<String>)> {
+    let BackupPolicy {
+        to,
+        credentials,
+        // These run in the container.
+        before: _,
+        after: _,
+        // These concern only the service's own volumes and snapshots.
+        volumes: _,
+        schedule: _,
+        time_zone: _,
+        keep: _,
+        verify_ms: _,
+    } = spec.backup.as_ref()?;
+    (credentials.is_some() || to.iter().any(|target| *target != BackupTarget::Mesh)).then_some((to, credentials))
+}

@@ -1,0 +1,50 @@
+//! The rules for everything that a member of a project submits. No I/O.
+//!
+//! A member must not become root on a host, nor reach another project. The rules are an allow-list:
+//! they destructure each type without `..`, so a new field does not compile until it is judged.
+//!
+//! [`check_service`] judges what a replica can reach. [`Allowance`] judges what a service or a
+//! route takes from the mesh, such as ports and host names.
+
+mod allowance;
+mod containers;
+mod names;
+mod networks;
+mod route;
+mod services;
+#[cfg(test)]
+mod tests;
+
+pub use allowance::Allowance;
+pub use names::{own_name, owns_check, owns_prefix, steers_proxy};
+pub use networks::{check_network, default_network};
+pub use route::{backends, check_backends};
+pub use services::{adopt, check_replica, check_service, may_return};
+
+/// A field that a member of a project may not set in this way.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{field}: {reason}")]
+pub struct Refusal {
+    /// The path of the field, such as `mounts.source`.
+    pub field: &'static str,
+    /// The cause, and what to do instead.
+    pub reason: String,
+}
+
+type Verdict = Result<(), Refusal>;
+
+fn require(holds: bool, field: &'static str, reason: impl ToString) -> Verdict {
+    if holds { Ok(()) } else { Err(Refusal { field, reason: reason.to_string() }) }
+}
+
+/// Refuses the first of `fields` that is set.
+fn forbid(fields: &[(&'static str, bool)]) -> Verdict {
+    let reason = "only an operator may set this; remove it, or ask an operator to deploy it";
+    fields.iter().try_for_each(|(field, is_set)| require(!is_set, field, reason))
+}
+
+/// Refuses a name of another project, whether or not such an object exists.
+fn require_own(project: &str, field: &'static str, name: &str) -> Verdict {
+    let reason = format_args!("{name:?} is not a name of project {project}; use one that begins with {project}_");
+    require(access::rights::owns(project, name), field, reason)
+}

@@ -1,0 +1,144 @@
+//! The rules that keep the replicas of a service inside their project.
+
+use crate::names::owns_prefix;
+use crate::networks::default_network;
+use crate::{Verdict, containers, forbid, require, require_own};
+use container::overlay::{Membership, NETWORK};
+use container::{MountKind, NetworkRef};
+use service::{FileRef, ONE_OFF_LABEL, PROJECT_LABEL, Rendering, STACK_LABEL, ServiceSpec, Template};
+use std::collections::BTreeMap;
+
+/// The beginnings of the labels that shoal sets or interprets.
+const RESERVED_LABELS: [&str; 3] = ["shoal.", "com.docker.compose.", "com.docker.swarm."];
+/// The beginning of the labels that name the service's own ports in DNS.
+const SRV_LABEL: &str = "shoal.srv.";
+
+/// Marks a member's spec with its project, and puts it on the project's network if it names none.
+pub fn adopt(project: &str, spec: &mut ServiceSpec) {
+    let Template { container, overlays, .. } = &mut spec.template;
+    container.labels.insert(PROJECT_LABEL.to_owned(), project.to_owned());
+    if overlays.is_empty() && container.networks.iter().all(|network| *network == NetworkRef::Default) {
+        container.networks.clear();
+        overlays.insert(default_network(project), Membership::default());
+    }
+}
+
+/// Checks that a member may have control of a replica of `spec`, which an operator may have
+/// deployed. Nodes enforce some rules only for a spec that [`adopt`] has marked.
+pub fn check_replica(project: &str, spec: &ServiceSpec) -> Verdict {
+    check_service(project, spec)?;
+    let template = &spec.template;
+    let relies_on_mark = template.container.annotations.contains_key(container::consul::ANNOTATION)
+        || spec.autoscale.as_ref().is_some_and(|autoscale| autoscale.query.is_some())
+        || template.files.iter().any(|file| file.rendering.is_some())
+        || template.container.mounts.iter().any(|mount| mount.kind == MountKind::Volume && !mount.source.is_empty());
+    let reason = format_args!(
+        "without the label {PROJECT_LABEL}={project}, its volumes, templates, queries and access to Consul's API are not \
+         confined; deploy it again as a member of the project"
+    );
+    require(!relies_on_mark || spec.project() == Some(project), "labels", reason)
+}
+
+/// Returns true if shoal may go back from `failed` to `earlier` by itself. A member can make a
+/// confined spec fail at will, which must not bring back one that is not confined.
+pub fn may_return(failed: &ServiceSpec, earlier: &ServiceSpec) -> bool {
+    let project = failed.project().filter(|project| check_service(project, failed).is_ok());
+    project.is_none_or(|project| check_service(project, earlier).is_ok())
+}
+
+/// Checks that the replicas of `spec` reach neither their host nor another project.
+pub fn check_service(project: &str, spec: &ServiceSpec) -> Verdict {
+    let ServiceSpec {
+        name,
+        labels,
+        template,
+        extra,
+        // `Allowance` judges these.
+        ports: _,
+        routes: _,
+        priority: _,
+        backup: _,
+        // The quota limits the number of replicas, and a query reads only the project's metrics.
+        autoscale: _,
+        mode: _,
+        schedule: _,
+        // Only the containers on the service's own networks resolve its names.
+        aliases: _,
+        endpoint_mode: _,
+        // The node overwrites these.
+        virtual_addresses: _,
+        // These only choose where and when the service's own replicas and volumes are.
+        placement: _,
+        standby: _,
+        update: _,
+        rollback: _,
+        rollout: _,
+        update_deadline_ms: _,
+        lost_after_ms: _,
+        partition: _,
+        rebalance: _,
+        // Docker's API shows these in place of the real fields, and only an operator can use it.
+        docker_spelling: _,
+    } = spec;
+    let Template {
+        container,
+        overlays,
+        files,
+        generic_resources,
+        extra: unknown,
+        // The node probes only the replica's own address, and follows no redirect.
+        ready: _,
+        restart: _,
+        force: _,
+    } = template;
+    require_own(project, "name", name)?;
+    require(extra.is_empty() && unknown.is_empty(), "spec", "this node does not know one of its fields")?;
+    forbid(&[("generic_resources", !generic_resources.is_empty())])?;
+    [labels, &container.labels].into_iter().try_for_each(|labels| check_labels(project, labels))?;
+    containers::check(project, spec, container)?;
+    check_networks(project, &container.networks, overlays)?;
+    files.iter().try_for_each(|file| check_file(project, file))
+}
+
+fn check_labels(project: &str, labels: &BTreeMap<String, String>) -> Verdict {
+    labels.iter().try_for_each(|(key, value)| match key.as_str() {
+        STACK_LABEL => require_own(project, "labels", value),
+        PROJECT_LABEL => require(value == project || value.is_empty(), "labels", format_args!("remove {key}")),
+        ONE_OFF_LABEL => Ok(()),
+        _ => {
+            let is_reserved = RESERVED_LABELS.iter().any(|start| key.starts_with(start)) && !key.starts_with(SRV_LABEL);
+            require(!is_reserved, "labels", format_args!("{key:?} is reserved; remove it"))
+        }
+    })
+}
+
+/// A network of one host can be its LAN, so only overlay networks and `none` pass.
+fn check_networks(project: &str, local: &[NetworkRef], overlays: &BTreeMap<String, Membership>) -> Verdict {
+    let check = |is_own: bool, name: &dyn std::fmt::Display| {
+        let advice = format_args!("create one with `shoal network create -d overlay {project}_NAME`");
+        require(is_own, "networks", format_args!("{name} is not an overlay network of project {project}; {advice}"))
+    };
+    local.iter().try_for_each(|network| check(*network == NetworkRef::None, network))?;
+    check(!overlays.is_empty() || !local.is_empty(), &NETWORK)?;
+    // Fixed addresses exist only in the subnets that an operator has given to the project.
+    overlays.iter().try_for_each(|(name, Membership { aliases: _, ip: _, ip6: _ })| {
+        check(name != NETWORK && access::rights::owns(project, name), name)
+    })
+}
+
+fn check_file(project: &str, file: &FileRef) -> Verdict {
+    // A version is looked up below its source. A Go template sees only the service's other files.
+    let FileRef { kind, source, rendering, version: _, templated: _, target, uid: _, gid: _, mode: _ } = file;
+    let field = match kind {
+        service::FileKind::Secret => "secrets",
+        service::FileKind::Config => "configs",
+    };
+    require_own(project, field, source)?;
+    require(containers::is_plain_target(&file.path()), field, format_args!("choose another target than {target:?}"))?;
+    // The check runs in the container, and the node shows the template only the project's services.
+    let Some(Rendering { keys, check: _, on_change: _ }) = rendering else { return Ok(()) };
+    keys.iter().try_for_each(|prefix| {
+        let reason = format_args!("{prefix:?} covers keys of other projects; use a prefix that begins with {project}/");
+        require(owns_prefix(project, prefix.trim_start_matches('/')), "configs.keys", reason)
+    })
+}

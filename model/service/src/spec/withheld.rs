@@ -1,0 +1,41 @@
+//! The stand-in that a worker gets for a spec that it does not run.
+
+use super::{EXTERNAL_NETWORKS_LABEL, OVERLAY_NETWORKS_LABEL, STACK_LABEL, ServiceSpec};
+
+/// The unknown field of a template that holds the revision of the real spec. The API refuses it.
+const REVISION: &str = "withheld_revision";
+
+impl ServiceSpec {
+    /// Returns only the parts that a node needs to resolve the service's names, to balance its
+    /// traffic, and to know when an instance of another revision must stop.
+    #[must_use]
+    pub fn withheld(&self) -> Self {
+        let mut spec = Self::new(&self.name, "withheld");
+        let labels = [STACK_LABEL, EXTERNAL_NETWORKS_LABEL, OVERLAY_NETWORKS_LABEL].into_iter();
+        spec.labels.extend(labels.filter_map(|key| Some((key.to_owned(), self.labels.get(key)?.clone()))));
+        spec.mode = self.mode;
+        spec.schedule.clone_from(&self.schedule);
+        spec.placement.clone_from(&self.placement);
+        spec.priority = self.priority;
+        spec.endpoint_mode = self.endpoint_mode;
+        spec.aliases.clone_from(&self.aliases);
+        spec.virtual_addresses.clone_from(&self.virtual_addresses);
+        spec.ports.clone_from(&self.ports);
+        spec.update = self.update;
+        spec.rollback = self.rollback;
+        spec.rollout.clone_from(&self.rollout);
+        spec.lost_after_ms = self.lost_after_ms;
+        spec.template.overlays.clone_from(&self.template.overlays);
+        spec.template.restart = self.template.restart;
+        spec.template.container.hostname.clone_from(&self.template.container.hostname);
+        spec.template.container.networks.clone_from(&self.template.container.networks);
+        spec.template.extra.insert(REVISION.to_owned(), self.revision().into());
+        spec
+    }
+
+    /// Returns the revision of the real spec if this is the result of [`Self::withheld`].
+    #[must_use]
+    pub fn withheld_revision(&self) -> Option<&str> {
+        self.template.extra.get(REVISION)?.as_str()
+    }
+}

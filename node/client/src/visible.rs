@@ -1,0 +1,413 @@
+//! The parts of each answer that a project member sees; see [`Visible`].
+//!
+//! The large views are destructured without `..`, so a new field needs a decision here.
+
+use crate::permission::{Names, Rights, Visible};
+use crate::view;
+use routes::route::{Route, Source};
+use scheduler::condition::{Condition, LAST_LOG, SubjectType};
+use service::STACK_LABEL;
+use std::collections::BTreeMap;
+
+/// The words that stand for an object of which the caller must not learn.
+const FOREIGN: &str = "something outside your projects";
+/// The phrases after which a message about one object names others.
+const LEADS: [&str; 11] = [
+    "published by ",
+    "taken by ",
+    "held by ",
+    "in use by ",
+    "preempted by ",
+    "had to stop for ",
+    "is kept, because ",
+    "the subnet of ",
+    "for the backups of ",
+    "x-mesh.routes of ",
+    "the labels of ",
+];
+/// The texts that end the names after one of [`LEADS`].
+const ENDS: [&str; 6] = [";", "\n", " (", ", which", " on ", " uses it"];
+
+/// Replaces the names of foreign objects in a message, such as the service that holds a port. The
+/// result does not depend on which objects exist. The output of a container stays as it is.
+pub fn hide_foreign(text: &mut String, rights: &Rights) {
+    let (mut rest, log) = text.split_at(text.find(LAST_LOG).unwrap_or(text.len()));
+    let mut hidden = String::new();
+    while let Some(start) = LEADS.iter().filter_map(|lead| Some(rest.find(lead)? + lead.len())).min() {
+        let (before, after) = rest.split_at(start);
+        let (list, after) = after.split_at(ENDS.iter().filter_map(|end| after.find(end)).min().unwrap_or(after.len()));
+        let is_own = |item: &&str| item.rsplit(' ').next().is_some_and(|name| rights.sees(name));
+        let (mut own, foreign): (Vec<_>, Vec<_>) =
+            list.split(", ").flat_map(|part| part.split(" and ")).partition(is_own);
+        own.push(FOREIGN);
+        hidden += before;
+        hidden += &if foreign.is_empty() { list.to_owned() } else { own.join(", ") };
+        rest = after;
+    }
+    *text = [&hidden, rest, log].concat();
+}
+
+fn hide_all<'a>(texts: impl IntoIterator<Item = &'a mut String>, rights: &Rights) {
+    texts.into_iter().for_each(|text| hide_foreign(text, rights));
+}
+
+/// Returns the name of an object, and the stack of which its labels make it a part.
+fn with_stack<'a>(name: &'a str, labels: &'a BTreeMap<String, String>) -> Vec<Option<&'a str>> {
+    std::iter::once(name).chain(labels.get(STACK_LABEL).map(String::as_str)).map(Some).collect()
+}
+
+impl Names for service::ServiceSpec {
+    fn names(&self) -> Vec<Option<&str>> {
+        with_stack(&self.name, &self.labels)
+    }
+}
+
+impl Names for container::overlay::Overlay {
+    fn names(&self) -> Vec<Option<&str>> {
+        with_stack(&self.name, &self.labels)
+    }
+}
+
+impl Names for view::FileCreate {
+    fn names(&self) -> Vec<Option<&str>> {
+        with_stack(&self.name, &self.labels)
+    }
+}
+
+impl Names for view::FileUpdate {
+    fn names(&self) -> Vec<Option<&str>> {
+        self.labels.iter().filter_map(|labels| labels.get(STACK_LABEL)).map(|stack| Some(stack.as_str())).collect()
+    }
+}
+
+impl Names for view::StackDefinition {
+    fn names(&self) -> Vec<Option<&str>> {
+        let services = self.services.iter().map(|spec| &spec.name);
+        let networks = self.networks.iter().map(|network| &network.name);
+        let files = self.files.iter().map(|file| &file.name);
+        services.chain(networks).chain(files).map(|name| Some(name.as_str())).collect()
+    }
+}
+
+crate::visible! {
+    crate::Binary,
+    service::history::RevisionSummary,
+    view::AuthorityView,
+    view::ProjectView: name,
+    view::RobotView: project,
+    view::ProjectSettings,
+    view::IssuedToken,
+    view::AuditEntry,
+    // The node limits these three queries before it evaluates them.
+    view::MetricsView,
+    view::LogsView,
+    view::QueryView,
+    view::TrustRuleView: project,
+    view::RegistryUsage: project,
+    view::RepositoryView: name,
+    view::RetentionEntry: repository,
+    view::TagView,
+    view::ConsistentKeyView: key,
+    view::CopyState: volume,
+    view::Deployment,
+    view::Done,
+    view::KvView: key,
+    view::LockAttempt: lock.name,
+    view::LockView: name,
+    view::LogView: task,
+    view::ProxySettings,
+    view::QuotaView: stack,
+    view::RouteView: ingress.service,
+    view::VolumeStandby: volume,
+}
+
+impl Visible for Condition {
+    /// A problem of a node or of another object is only named, and only if it affects the caller.
+    fn restrict(&mut self, rights: &Rights) -> bool {
+        let is_own = |subject: &scheduler::condition::Subject| {
+            use SubjectType::{Route, Service, Stack, Volume};
+            matches!(subject.of_type, Service | Stack | Volume | Route) && rights.sees(&subject.name)
+        };
+        let is_node = |of_type| matches!(of_type, SubjectType::Node | SubjectType::Path);
+        let Self { kind, severity: _, subject, cause, since_ms: _, remedy, affects, caused_by } = self;
+        affects.retain(|service| rights.sees(service));
+        let root = caused_by.as_mut().map(|root| &mut root.subject);
+        for subject in root.into_iter().chain([&mut *subject]).filter(|it| !is_own(it) && !is_node(it.of_type)) {
+            *subject = SubjectType::Mesh.named(FOREIGN);
+        }
+        if is_own(subject) {
+            hide_all([cause, remedy], rights);
+            return true;
+        }
+        *cause = format!("it has the problem {kind}");
+        "ask an operator of the mesh to run `shoal doctor`".clone_into(remedy);
+        !affects.is_empty()
+    }
+}
+
+impl Visible for view::ServiceView {
+    fn restrict(&mut self, rights: &Rights) -> bool {
+        let Self {
+            service,
+            revision: _,
+            running: _,
+            wanted: _,
+            current: _,
+            finished: _,
+            job: _,
+            schedule,
+            scale: _,
+            rollout,
+            rollback: _,
+            no_fit,
+            causes,
+            conditions,
+            guarantee: _,
+            durability: _,
+            warnings,
+            virtual_addresses: _,
+            lost_ports,
+            conflicts: _,
+            backups: _,
+        } = self;
+        conditions.restrict(rights);
+        schedule.restrict(rights);
+        hide_all(no_fit.iter_mut().chain(warnings).chain(lost_ports), rights);
+        hide_all(causes.iter_mut().map(|cause| &mut cause.text), rights);
+        hide_all(rollout.iter_mut().map(|rollout| &mut rollout.message), rights);
+        rights.sees(&service.spec.name)
+    }
+}
+
+impl Visible for scheduler::core::runs::ScheduleStatus {
+    fn restrict(&mut self, rights: &Rights) -> bool {
+        hide_all(&mut self.waiting, rights);
+        self.runs.restrict(rights)
+    }
+}
+
+impl Visible for scheduler::core::runs::RunView {
+    fn restrict(&mut self, rights: &Rights) -> bool {
+        hide_foreign(&mut self.reason, rights);
+        true
+    }
+}
+
+impl Visible for view::JobView {
+    fn restrict(&mut self, rights: &Rights) -> bool {
+        self.status.restrict(rights) && self.conditions.restrict(rights) && rights.sees(&self.name)
+    }
+}
+
+impl Visible for view::InstanceView {
+    fn restrict(&mut self, rights: &Rights) -> bool {
+        let row = &mut self.instance;
+        hide_foreign(&mut row.message, rights);
+        // These are the ids of the instances that it preempts.
+        row.awaits.iter_mut().for_each(String::clear);
+        row.preempted_by.iter_mut().filter(|name| !rights.sees(name)).for_each(|name| FOREIGN.clone_into(name));
+        rights.sees(&row.service)
+    }
+}
+
+impl Visible for view::RoutesView {
+    fn restrict(&mut self, rights: &Rights) -> bool {
+        let Self { ports, services } = self;
+        services.retain(|name, _| rights.sees(name));
+        ports.restrict(rights)
+    }
+}
+
+impl Visible for view::FileView {
+    fn restrict(&mut self, rights: &Rights) -> bool {
+        self.services.retain(|name| rights.sees(name));
+        rights.sees(&self.name)
+    }
+}
+
+impl Visible for view::FileChange {
+    fn restrict(&mut self, rights: &Rights) -> bool {
+        let Self { file, changed: _, updated_services, failures, warnings, durability: _ } = self;
+        updated_services.retain(|name| rights.sees(name));
+        hide_all(failures.iter_mut().chain(warnings), rights);
+        file.restrict(rights)
+    }
+}
+
+impl Visible for view::StackChange {
+    fn restrict(&mut self, rights: &Rights) -> bool {
+        let Self { steps: _, warnings, release } = self;
+        hide_all(warnings.iter_mut().chain(release.iter_mut().map(|release| &mut release.message)), rights);
+        true
+    }
+}
+
+impl Visible for view::StackView {
+    fn restrict(&mut self, rights: &Rights) -> bool {
+        let Self { name, releases, driver: _, progress } = self;
+        progress.retain(|service, _| rights.sees(service));
+        hide_all(progress.values_mut().chain(releases.iter_mut().map(|release| &mut release.message)), rights);
+        rights.sees(name)
+    }
+}
+
+impl Visible for view::NetworkView {
+    fn restrict(&mut self, rights: &Rights) -> bool {
+        let Self { network, services, containers, warnings: _ } = self;
+        services.retain(|name| rights.sees(name));
+        containers.clear();
+        rights.sees(&network.name)
+    }
+}
+
+/// A route from labels or from a compose file belongs to the project of its service.
+fn sees_route(route: &Route, rights: &Rights) -> bool {
+    match &route.source {
+        Source::Command => rights.sees(&route.name),
+        Source::Compose(owner) | Source::Traefik(owner) => rights.sees(owner),
+    }
+}
+
+impl Visible for view::RouteDetails {
+    fn restrict(&mut self, rights: &Rights) -> bool {
+        let Self { route, pools, warnings } = self;
+        pools.retain(|pool| rights.sees(&pool.endpoint.service));
+        hide_all(warnings.iter_mut().chain(&mut route.fault), rights);
+        sees_route(route, rights)
+    }
+}
+
+impl Visible for view::RouteList {
+    fn restrict(&mut self, rights: &Rights) -> bool {
+        let Self { routes, proxy, traefik, warnings } = self;
+        hide_all(proxy.ports.iter_mut().flat_map(|port| &mut port.error), rights);
+        traefik.iter_mut().for_each(|name| FOREIGN.clone_into(name));
+        warnings.clear();
+        routes.restrict(rights)
+    }
+}
+
+impl Visible for view::RouteChange {
+    fn restrict(&mut self, rights: &Rights) -> bool {
+        hide_all(&mut self.warnings, rights);
+        sees_route(&self.route, rights)
+    }
+}
+
+impl Visible for view::NodeStats {
+    fn restrict(&mut self, rights: &Rights) -> bool {
+        self.stats.iter_mut().for_each(|stats| stats.routes.retain(|route| rights.sees(&route.name)));
+        true
+    }
+}
+
+impl Visible for view::VolumesView {
+    fn restrict(&mut self, rights: &Rights) -> bool {
+        let Self { volumes, silent: _, standbys } = self;
+        volumes.restrict(rights) && standbys.restrict(rights)
+    }
+}
+
+impl Visible for view::VolumeView {
+    fn restrict(&mut self, rights: &Rights) -> bool {
+        let Self { node: _, node_name: _, volume, slots: _, unneeded, standby: _, backups } = self;
+        backups.retain(|backup| rights.sees(&backup.service));
+        if !volume.service.is_empty() && !rights.sees(&volume.service) {
+            volume.service.clear();
+            *unneeded = None;
+        }
+        rights.sees(&volume.name)
+    }
+}
+
+impl Visible for view::VolumePromotion {
+    fn restrict(&mut self, rights: &Rights) -> bool {
+        self.volumes.retain(|name| rights.sees(name));
+        true
+    }
+}
+
+/// Returns true if the row `id` of `table` is about an object that `rights` cover. Only these
+/// tables have rows that are named after their object and mention no other.
+pub fn sees_row(rights: &Rights, table: &str, id: &str) -> bool {
+    matches!(table, "kv" | "volume-home") && rights.sees(id)
+}
+
+impl Visible for view::RowView {
+    fn restrict(&mut self, rights: &Rights) -> bool {
+        sees_row(rights, &self.table, &self.id)
+    }
+}
+
+impl Visible for view::NodeView {
+    fn restrict(&mut self, rights: &Rights) -> bool {
+        self.means = None;
+        self.volumes.retain(|name, _| rights.sees(name));
+        self.volumes.values_mut().for_each(|tasks| tasks.retain(|task| rights.sees(task)));
+        self.conditions.restrict(rights)
+    }
+}
+
+impl Visible for view::MemberView {
+    fn restrict(&mut self, _: &Rights) -> bool {
+        self.means = None;
+        true
+    }
+}
+
+impl Visible for view::StatusView {
+    fn restrict(&mut self, _: &Rights) -> bool {
+        self.status.quarantined.clear();
+        self.status.alarms.clear();
+        self.status.counters.clear();
+        true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use access::ProjectRole;
+
+    fn member() -> Rights {
+        let mut rights = Rights::default();
+        rights.projects.insert("test".to_owned(), ProjectRole::Viewer);
+        rights
+    }
+
+    #[test]
+    fn messages_name_only_own_objects() {
+        for message in [
+            "port 80/tcp is published by service prod_web (already changed: test_db)",
+            "port 80/tcp is taken by service prod_web, which is older",
+            "test_db.1 is preempted by prod_web (priority 5)",
+            "test_db.1 had to stop for prod_a and test_b, which has a higher priority; no node has the memory",
+            "secret test_key is in use by these services: prod_a, test_b, prod_c; remove them",
+            "network test_net is kept, because container prod_tool on n1 uses it",
+            "subnet 10.0.0.0/24 overlaps 10.0.0.0/16, the subnet of network prod_net; choose another subnet",
+        ] {
+            let mut text = message.to_owned();
+            hide_foreign(&mut text, &member());
+            assert!(!text.contains("prod") && text.contains(FOREIGN), "{text}");
+            assert_eq!(text.matches("test_").count(), message.matches("test_").count(), "{text}");
+            let mut own = message.replace("prod", "test");
+            hide_foreign(&mut own, &member());
+            assert_eq!(own, message.replace("prod", "test"));
+        }
+    }
+
+    #[test]
+    fn a_problem_of_a_node_is_only_named_and_only_if_it_affects_the_caller() {
+        let condition = |affects: &[&str]| -> Condition {
+            let subject = serde_json::json!({"type": "node", "name": "test-1"});
+            let value = serde_json::json!({
+                "kind": "drain-blocked", "severity": "warning", "subject": subject, "cause": "prod_db has a volume",
+                "since_ms": 1, "remedy": "shoal service rm prod_db", "affects": affects,
+            });
+            serde_json::from_value(value).unwrap()
+        };
+        let mut all = vec![condition(&["prod_db"]), condition(&["prod_db", "test_db"])];
+        all.restrict(&member());
+        assert!(all.len() == 1 && !format!("{all:?}").contains("prod"), "{all:?}");
+    }
+}

@@ -1,0 +1,248 @@
+//! Keeps the users and projects of a mesh in the table `account`, and finds API tokens.
+//!
+//! Only members get that table. A node that is alone in its mesh adopts the accounts of its host,
+//! and every member keeps a copy of the rows for the host's other processes.
+
+use crate::startup::Startup;
+use access::Role;
+use access::directory::{Directory, KEY_PREFIX, Refusal, Rows, Write};
+use futures::future::BoxFuture;
+use identity::file::{Contents, FileStore};
+use identity::{ApiGrant, Identity, Store, StoreError};
+use p2p::Mesh;
+use p2p::admission::Revocation;
+use p2p::membership::Role as MeshRole;
+use p2p::table::schema::WORKERS_LEVEL;
+use p2p::table::{Body, Key, Table};
+use scheduler::condition::report::Symptom;
+use serde::{Deserialize, Serialize};
+use std::path::Path;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tracing::{info, warn};
+
+/// The pause before the node tries again to write its copy of the accounts.
+const COPY_AGAIN: Duration = Duration::from_secs(5);
+
+/// The current problem with the host's file of accounts.
+pub(crate) type Health = Arc<Mutex<Option<Symptom>>>;
+
+/// An API token as stored in the replicated `api-token` table (format version 1).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ApiTokenRow {
+    /// Format version.
+    pub(crate) v: u32,
+    pub(crate) role: Role,
+    /// Expiry time in ms since 1970, or 0 for no expiry.
+    pub(crate) expires_ms: u64,
+    /// Hash of the secret, as hex.
+    pub(crate) verifier: String,
+    pub(crate) created_ms: u64,
+    /// The caller that created the token.
+    pub(crate) issuer: String,
+    /// The node that issued this API token. If that node is evicted, the token becomes invalid.
+    /// That node's role is also the highest role that the token's holder may grant to new nodes.
+    #[serde(default)]
+    pub(crate) node: String,
+    /// Unknown fields written by a newer version, preserved unchanged.
+    #[serde(flatten)]
+    pub(crate) other: serde_json::Map<String, serde_json::Value>,
+}
+
+impl ApiTokenRow {
+    /// Returns the token `id`, unless it has expired or the node that issued it was evicted.
+    pub(crate) async fn find(mesh: &Mesh, id: &str) -> Option<Self> {
+        let row: Self = mesh.get(Key::global(Table::API_TOKEN, id)).await.ok()??.body.parse().ok()?;
+        let is_expired = row.expires_ms != 0 && identity::now_ms() >= row.expires_ms;
+        let revoked = mesh.get(Key::global(Table::REVOKED, row.node.clone())).await.ok()?;
+        let revocation = revoked.and_then(|row| Revocation::from_bytes(&row.body.0).ok());
+        (row.v == 1 && !is_expired && revocation.is_none_or(|revocation| revocation.left)).then_some(row)
+    }
+}
+
+#[derive(Debug)]
+struct MeshStore(Mesh);
+
+fn failed(error: p2p::mesh::Error) -> StoreError {
+    StoreError::Failed(format!("failed to use the accounts of the mesh: {error}"))
+}
+
+impl Store for MeshStore {
+    fn load(&self) -> BoxFuture<'_, Result<Rows, StoreError>> {
+        Box::pin(async {
+            let rows = self.0.rows_with(Table::ACCOUNT, "", true).await.map_err(failed)?;
+            Ok(rows.into_iter().map(|row| (row.key.id, row.body.parse().unwrap_or_default())).collect())
+        })
+    }
+
+    fn write(&self, writes: Vec<Write>) -> BoxFuture<'_, Result<(), StoreError>> {
+        Box::pin(async {
+            let mut pending = Vec::new();
+            for Write { key, value } in writes {
+                let body = value.map(|value| Body(value.to_string().into_bytes()));
+                pending.push(self.0.begin(Key::global(Table::ACCOUNT, key), body).await.map_err(failed)?);
+            }
+            futures::future::try_join_all(pending).await.map(drop).map_err(failed)
+        })
+    }
+
+    fn lock(&self) -> BoxFuture<'_, Result<Box<dyn Send + Sync>, StoreError>> {
+        Box::pin(async {
+            if !has_accounts(&self.0).await {
+                return Err(Refusal::Conflict(NO_ACCOUNTS.to_owned()).into());
+            }
+            Ok(Box::new(()) as Box<dyn Send + Sync>)
+        })
+    }
+
+    fn api_token<'a>(&'a self, id: &'a str) -> BoxFuture<'a, Option<ApiGrant>> {
+        Box::pin(async move {
+            ApiTokenRow::find(&self.0, id).await.map(|row| ApiGrant { role: row.role, verifier: row.verifier })
+        })
+    }
+}
+
+/// The message of a node for which [`has_accounts`] is false.
+pub(crate) const NO_ACCOUNTS: &str = "this node is a reader or a worker, and knows no accounts; ask a member";
+
+/// Returns true if this node's role lets it have the table `account`.
+pub(crate) async fn has_accounts(mesh: &Mesh) -> bool {
+    mesh.role(mesh.id()).await.is_ok_and(|role| role >= MeshRole::Member)
+}
+
+/// Returns the reason why the tables of accounts and of the registry must stay empty for now. A
+/// member of an older release does not confine projects, and shows lost writes to readers.
+pub(crate) async fn older_member(mesh: &Mesh) -> Result<Option<String>, p2p::mesh::Error> {
+    let mut members = mesh.members().await?.into_iter();
+    // These tables came with the same release as workers.
+    let older = members.find(|member| member.role >= MeshRole::Member && member.feature_level < WORKERS_LEVEL);
+    Ok(older.map(|it| format!("node {} runs a release without accounts; upgrade or evict it first", it.name)))
+}
+
+/// Deletes the keys that sign sessions, which ends all sessions.
+pub(crate) async fn end_sessions(identity: &Identity) -> Result<Arc<Directory>, StoreError> {
+    let delete = |id: &String| Write::delete(format!("{KEY_PREFIX}{id}"));
+    identity.change(|directory| Ok(directory.session_keys().keys().map(delete).collect())).await
+}
+
+/// Returns true if a restore may write the row `key`. Like API tokens, other tokens do not return.
+pub(crate) fn is_restored(directory: &Directory, key: &str) -> bool {
+    let is_token = [KEY_PREFIX, "token/", "robot/", "ended/"].iter().any(|prefix| key.starts_with(prefix));
+    !is_token && !directory.rows().contains_key(key)
+}
+
+/// Loads the accounts, and starts following their changes.
+pub(crate) async fn start(node: &mut Startup) -> Result<Identity, p2p::mesh::Error> {
+    let mesh = node.mesh.clone();
+    let identity = Identity::new(MeshStore(mesh.clone()));
+    let mut accounts = mesh.watch(Table::ACCOUNT).await?;
+    let mut api_tokens = mesh.watch(Table::API_TOKEN).await?;
+    let _ = identity.refresh().await;
+    if let Some(file) = node.engine.roots().map(|roots| FileStore::new(&roots.data)) {
+        let failure = adopt(&mesh, &identity, &file).await.err();
+        failure.iter().for_each(|error| warn!("the mesh does not know the accounts of this host: {error}"));
+        node.tasks.spawn("copy of the accounts", keep_copy(identity.clone(), file, failure, node.accounts.clone()));
+    }
+    let follower = identity.clone();
+    // A change of an API token also refreshes, because that makes open streams check their caller.
+    node.tasks.spawn("accounts", async move {
+        loop {
+            for key in &follower.refresh().await.unwrap_or_default().unreadable {
+                let key = Key::global(Table::ACCOUNT, key);
+                let _ = mesh.quarantine(key, "not an account that this version can read").await;
+            }
+            if tokio::select! { change = accounts.recv() => change, change = api_tokens.recv() => change }.is_none() {
+                return;
+            }
+            while accounts.try_recv().is_ok() {}
+        }
+    });
+    Ok(identity)
+}
+
+fn is_own(contents: &Contents) -> bool {
+    !contents.is_copy && !contents.rows.is_empty()
+}
+
+/// Moves the host's own accounts into the table. A host that has joined others keeps them apart,
+/// because its administrators would otherwise become root on every node.
+async fn adopt(mesh: &Mesh, identity: &Identity, file: &FileStore) -> Result<(), StoreError> {
+    if !is_own(&file.blocking(FileStore::read).await?) {
+        return Ok(());
+    }
+    if mesh.joined() || mesh.members().await.map_err(failed)?.len() > 1 {
+        return Ok(());
+    }
+    let _lock = file.blocking(FileStore::lock_file).await?;
+    let rows = file.blocking(FileStore::read).await?.rows;
+    let missing = |directory: &Directory| {
+        let rows = rows.into_iter().filter(|(key, _)| !directory.rows().contains_key(key));
+        Ok(rows.map(|(key, value)| Write { key, value: Some(value) }).collect())
+    };
+    let rows = identity.change(missing).await?.rows().clone();
+    info!("the mesh has adopted the users and projects of this host");
+    file.blocking(|file| file.replace(&Contents { is_copy: true, rows })).await
+}
+
+/// Writes each state of the directory to the host's file, unless that holds accounts of its own.
+/// The copy has no session keys. `unadopted` is the error of the adoption.
+async fn keep_copy(identity: Identity, file: FileStore, unadopted: Option<StoreError>, health: Health) {
+    let symptom = |error: Option<&StoreError>| Symptom::Accounts {
+        error: error.map(|error| crate::error::brief(&error.to_string())),
+    };
+    let mut changes = identity.watch();
+    loop {
+        let mut rows = changes.borrow_and_update().rows().clone();
+        rows.retain(|key, _| !key.starts_with(KEY_PREFIX));
+        let copy = move |file: &FileStore| {
+            let old = file.read()?;
+            if is_own(&old) || old.rows == rows {
+                return Ok(is_own(&old));
+            }
+            let _lock = file.lock_file()?;
+            if is_own(&file.read()?) {
+                return Ok(true);
+            }
+            file.replace(&Contents { is_copy: true, rows }).map(|()| false)
+        };
+        match file.blocking(copy).await {
+            Ok(is_apart) => {
+                *kernel::sync::locked(&health) = is_apart.then(|| symptom(unadopted.as_ref()));
+                // The handle that this task holds keeps the channel open.
+                let _ = changes.changed().await;
+            }
+            Err(error) => {
+                warn!("{error}");
+                *kernel::sync::locked(&health) = Some(symptom(Some(&error)));
+                tokio::time::sleep(COPY_AGAIN).await;
+            }
+        }
+    }
+}
+
+/// Turns the copy of a host that has left its mesh into accounts of its own, without credentials.
+/// The users and projects stay, so that a registry on the host does not become open to all.
+pub(crate) fn forget(data: &Path) -> Result<(), StoreError> {
+    let file = FileStore::new(data);
+    if !file.read()?.is_copy {
+        return Ok(());
+    }
+    let _lock = file.lock_file()?;
+    let mut rows = file.read()?.rows;
+    rows.retain(|key, _| ["user/", "project/", "member/"].iter().any(|kept| key.starts_with(kept)));
+    file.replace(&Contents { is_copy: false, rows })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_row_of_a_newer_build_keeps_its_fields() {
+        let text =
+            r#"{"v":1,"role":"operator","expires_ms":5,"verifier":"00","created_ms":1,"issuer":"uid 0","new":[1]}"#;
+        let row: ApiTokenRow = serde_json::from_str(text).unwrap();
+        assert_eq!((row.role, row.expires_ms), (Role::Operator, 5));
+        assert!(serde_json::to_string(&row).unwrap().contains(r#""new":[1]"#));
+    }
+}

@@ -1,0 +1,122 @@
+//! The rows of the table `registry`, which name the images that the mesh's own registry hosts.
+//!
+//! The row `settings` is a [`Settings`]. The rows `REPOSITORY:TAG` and `REPOSITORY:@DIGEST` are
+//! each an [`Entry`]. Blobs have no rows, because the members that hold them are asked instead.
+
+use oci::{Descriptor, Digest, Reference};
+use p2p::Mesh;
+use p2p::mesh::Error;
+use p2p::table::{Key, Table};
+use serde::{Deserialize, Serialize};
+use text::time::Nanos;
+
+/// The version of all rows of the table.
+pub(crate) const VERSION: u32 = 1;
+
+/// The settings of the registry. They outlast `registry disable`, because its images do.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Settings {
+    pub(crate) v: u32,
+    pub(crate) host: String,
+    pub(crate) is_enabled: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) cache: Option<CacheSettings>,
+}
+
+/// The settings of each member's pull-through cache.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct CacheSettings {
+    pub(crate) origins: Vec<String>,
+    pub(crate) bytes: u64,
+}
+
+impl Settings {
+    pub(crate) fn key() -> Key {
+        Key::global(Table::REGISTRY, "settings")
+    }
+
+    /// Returns the settings, or `None` if the registry was never enabled.
+    pub(crate) async fn read(mesh: &Mesh) -> Result<Option<Self>, Error> {
+        let row = mesh.get(Self::key()).await?;
+        Ok(row.and_then(|row| row.body.parse::<Self>().ok()).filter(|settings| settings.v == VERSION))
+    }
+
+    /// Returns the repository of an image that has the registry's host name.
+    pub(crate) fn repository_of(&self, image: &Reference) -> Option<String> {
+        let registry = image.registry().to_ascii_lowercase();
+        let is_own = registry.strip_prefix(&self.host).is_some_and(|port| matches!(port, "" | ":80" | ":443"));
+        is_own.then(|| image.repository().to_owned())
+    }
+}
+
+/// A manifest of a repository. The row of a tag lists its manifest too, so that a tag survives a
+/// concurrent deletion of the manifest's own row.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Entry {
+    pub(crate) v: u32,
+    pub(crate) digest: Digest,
+    pub(crate) media_type: String,
+    pub(crate) size: u64,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) subject: Option<Digest>,
+    pub(crate) pushed: Nanos,
+}
+
+impl Entry {
+    pub(crate) fn descriptor(&self) -> Descriptor {
+        Descriptor::new(self.media_type.clone(), self.digest, self.size)
+    }
+}
+
+pub(crate) fn tag_key(repository: &str, tag: &str) -> Key {
+    Key::global(Table::REGISTRY, format!("{repository}:{tag}"))
+}
+
+pub(crate) fn manifest_key(repository: &str, digest: &Digest) -> Key {
+    tag_key(repository, &format!("@{digest}"))
+}
+
+/// Returns the repository that a row belongs to.
+pub(crate) fn repository_in(key: &Key) -> Option<&str> {
+    key.id.split_once(':').map(|(repository, _)| repository)
+}
+
+/// The place of an image whose name has the registry's host name.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Hosted {
+    pub(crate) repository: String,
+    /// The manifest, unless the repository lacks the tag or digest.
+    pub(crate) target: Option<Descriptor>,
+}
+
+/// Looks an image up in this node's rows. Returns `None` if it belongs to another registry.
+pub(crate) async fn find(mesh: &Mesh, image: &str) -> Result<Option<Hosted>, Error> {
+    let Ok(image) = image.parse::<Reference>() else { return Ok(None) };
+    let repository = Settings::read(mesh).await?.and_then(|settings| settings.repository_of(&image));
+    let Some(repository) = repository else { return Ok(None) };
+    let by_digest = image.digest().map(|digest| manifest_key(&repository, digest));
+    let mut target = None;
+    for key in by_digest.into_iter().chain([tag_key(&repository, image.tag().unwrap_or("latest"))]) {
+        let entry = mesh.get(key).await?.and_then(|row| row.body.parse::<Entry>().ok());
+        let is_wanted = |entry: &Entry| entry.v == VERSION && image.digest().is_none_or(|own| *own == entry.digest);
+        target = target.or_else(|| entry.filter(is_wanted).map(|entry| entry.descriptor()));
+    }
+    Ok(Some(Hosted { repository, target }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_host_name_with_a_port_of_the_route_means_the_registry() {
+        let settings = Settings { v: VERSION, host: "r.test".to_owned(), is_enabled: true, cache: None };
+        let repository = |image: &str| settings.repository_of(&image.parse().unwrap());
+        for image in ["r.test/a/b", "r.test:443/a/b:1", "r.test:80/a/b"] {
+            assert_eq!(repository(image).as_deref(), Some("a/b"), "{image}");
+        }
+        for image in ["a/b", "r.test:5000/a/b", "r.test.example/a/b", "other.test/r.test/a"] {
+            assert_eq!(repository(image), None, "{image}");
+        }
+    }
+}

@@ -1,0 +1,279 @@
+//! Applies the rules of the crate `confinement` to the requests of callers who are no operators.
+
+mod images;
+
+use super::context::{Call, Context};
+use crate::network::rows::{ID_CHARS, overlays};
+use crate::routes::edge::rows;
+use access::ProjectRole;
+use access::rights::owns;
+use client::Problem;
+use client::view::StackDefinition;
+use confinement::{Allowance, Refusal, default_network};
+use container::NetworkRef;
+use container::overlay::Overlay;
+use p2p::table::{Body, Key, Table};
+use routes::Route;
+use routes::middleware::Middleware;
+use routes::route::Source;
+use routes::upstream::Endpoint;
+use scheduler::core::Core;
+use service::{FileKind, InstanceRow, ServiceRow, ServiceSpec};
+use std::ops::RangeInclusive;
+
+/// The most networks of one project, so that it cannot use up those of the mesh.
+const NETWORKS_MAX: usize = 64;
+
+impl Call {
+    /// Returns the project to which the caller's object `name` is confined. An operator has none.
+    fn project_for(&self, name: &str) -> Result<Option<&str>, Problem> {
+        self.require(ProjectRole::Developer, name)?;
+        Ok(self.rights.project_of(name).filter(|_| !self.rights.is_operator()))
+    }
+}
+
+fn refused(kind: &str, name: &str) -> impl Fn(Refusal) -> Problem + use<> {
+    let subject = format!("{kind} {name}");
+    move |refusal| Problem::forbidden(format!("{subject}: {refusal}"))
+}
+
+fn needs_operator(name: &str) -> impl Fn(Refusal) -> Problem + '_ {
+    move |refusal| Problem::forbidden(format!("this needs an operator, because {name} is not confined ({refusal})"))
+}
+
+/// Marks and checks a spec that replaces `before`.
+pub(super) async fn admit_service(
+    context: &Context,
+    call: &Call,
+    spec: &mut ServiceSpec,
+    before: Option<&ServiceSpec>,
+) -> Result<(), Problem> {
+    let Some(project) = call.project_for(&spec.name)? else {
+        before.into_iter().for_each(|before| spec.keep_project(before));
+        return Ok(());
+    };
+    confinement::adopt(project, spec);
+    check_reach(project, spec, before)?;
+    if call.is_checked_release {
+        return Ok(());
+    }
+    allowance(context, project).await?.check_service(spec, before).map_err(refused("service", &spec.name))?;
+    images::check(context, call, project, &[&*spec]).await
+}
+
+fn check_reach(project: &str, spec: &ServiceSpec, before: Option<&ServiceSpec>) -> Result<(), Problem> {
+    if let Some(before) = before {
+        confinement::check_service(project, before).map_err(needs_operator(&spec.name))?;
+    }
+    confinement::check_service(project, spec).map_err(refused("service", &spec.name))
+}
+
+/// Marks and checks everything in a stack's definition, before any of it is stored.
+pub(super) async fn admit_stack(
+    context: &Context,
+    call: &Call,
+    (stack, definition): (&str, &mut StackDefinition),
+    deployed: &[ServiceRow],
+) -> Result<(), Problem> {
+    let Some(project) = call.project_for(stack)? else { return Ok(()) };
+    let StackDefinition {
+        services,
+        networks,
+        files,
+        // An administrator sets the stack's quota, which cannot lift the project's.
+        quota: _,
+        // Dependencies can name only the services of this definition.
+        depends_on: _,
+        on_failure: _,
+        resolve_image: _,
+    } = definition;
+    let mut names = files.iter().map(|file| &file.name).chain(networks.iter().map(|network| &network.name));
+    if let Some(name) = names.find(|name| !owns(project, name)) {
+        return Err(Problem::forbidden(format!("{name:?} is not a name of project {project}; begin it with {stack}_")));
+    }
+    check_new_networks(context, project, networks).await?;
+    let allowance = allowance(context, project).await?;
+    for spec in &mut *services {
+        confinement::adopt(project, spec);
+        let before = spec_of(deployed, &spec.name);
+        check_reach(project, spec, before)?;
+        allowance.check_service(spec, before).map_err(refused("service", &spec.name))?;
+    }
+    images::check(context, call, project, &Vec::from_iter(&*services)).await
+}
+
+/// Checks the services of a stack again, after the node has resolved the names of their networks.
+pub(super) fn recheck_stack(call: &Call, stack: &str, specs: &[ServiceSpec]) -> Result<(), Problem> {
+    let Some(project) = call.project_for(stack)? else { return Ok(()) };
+    specs.iter().try_for_each(|spec| check_reach(project, spec, None))
+}
+
+/// Checks the return of a service or a stack to `earlier` specs, which may be those of an operator.
+pub(super) async fn check_rollback(
+    context: &Context,
+    call: &Call,
+    (name, earlier): (&str, &[ServiceSpec]),
+    deployed: &[ServiceRow],
+) -> Result<(), Problem> {
+    let Some(project) = call.project_for(name)? else { return Ok(()) };
+    let allowance = allowance(context, project).await?;
+    earlier.iter().try_for_each(|spec| {
+        let before = spec_of(deployed, &spec.name);
+        confinement::check_replica(project, spec).map_err(needs_operator(&spec.name))?;
+        check_reach(project, spec, before)?;
+        allowance.check_service(spec, before).map_err(refused("service", &spec.name))
+    })
+}
+
+fn spec_of<'a>(rows: &'a [ServiceRow], name: &str) -> Option<&'a ServiceSpec> {
+    rows.iter().map(|row| &row.spec).find(|spec| spec.name == name)
+}
+
+/// Fails unless the caller may run a command of its own with the template of `spec`.
+pub(super) fn check_task(call: &Call, spec: &ServiceSpec) -> Result<(), Problem> {
+    let Some(project) = call.project_for(&spec.name)? else { return Ok(()) };
+    confinement::check_service(project, spec).map_err(needs_operator(&spec.name))
+}
+
+/// Fails unless the caller may run commands in the instance with this id or container id. The
+/// instance may still have an earlier spec than its service.
+pub(super) async fn check_exec(context: &Context, call: &Call, id: &str) -> Result<(), Problem> {
+    if call.rights.is_operator() {
+        return Ok(());
+    }
+    let id = id.to_owned();
+    let query = move |core: &Core, _| {
+        let in_container = |row: &&InstanceRow| row.container.as_ref() == Some(&id);
+        let instance = core.instance(&id).or_else(|| core.instances().find(in_container))?;
+        let (row, _) = core.service(&instance.service).filter(|(row, _)| row.id == instance.service_id)?;
+        row.specs().find(|spec| spec.revision() == instance.revision).cloned()
+    };
+    let unknown = || Problem::forbidden("this needs an operator, because the spec of the instance is no longer known");
+    let spec = context.query(query).await?.ok_or_else(unknown)?;
+    let Some(project) = call.project_for(&spec.name)? else { return Ok(()) };
+    confinement::check_replica(project, &spec).map_err(needs_operator(&spec.name))
+}
+
+/// Fails if a new value of a secret or config would reach a service that is not confined.
+pub(super) async fn check_file_users(
+    context: &Context,
+    call: &Call,
+    kind: FileKind,
+    name: &str,
+) -> Result<(), Problem> {
+    let Some(project) = call.project_for(name)?.map(str::to_owned) else { return Ok(()) };
+    let source = name.to_owned();
+    let query = move |core: &Core, _| {
+        let mounts = |spec: &&ServiceSpec| spec.template.files.iter().any(|file| file.refers_to(kind, &source));
+        let mut users = core.services().map(|(row, _)| &row.spec).filter(mounts);
+        users.all(|spec| confinement::check_service(&project, spec).is_ok())
+    };
+    if context.query(query).await? {
+        return Ok(());
+    }
+    Err(Problem::forbidden(format!(
+        "this needs an operator, because a service that is not confined uses {kind} {name}"
+    )))
+}
+
+/// Checks a network that the caller creates.
+pub(super) async fn check_network(context: &Context, call: &Call, network: &Overlay) -> Result<(), Problem> {
+    let Some(project) = call.project_for(&network.name)? else { return Ok(()) };
+    confinement::check_network(project, network).map_err(refused("network", &network.name))?;
+    check_new_networks(context, project, std::slice::from_ref(network)).await
+}
+
+/// Checks those of `networks` that do not exist. An operator may have given the others a subnet.
+async fn check_new_networks(context: &Context, project: &str, networks: &[Overlay]) -> Result<(), Problem> {
+    let existing = overlays(&context.mesh).await?;
+    let mut count = existing.iter().filter(|network| owns(project, &network.name)).count();
+    for network in networks.iter().filter(|network| existing.iter().all(|other| other.name != network.name)) {
+        confinement::check_network(project, network).map_err(refused("network", &network.name))?;
+        count += 1;
+        if count > NETWORKS_MAX {
+            let text = format!("a project can have {NETWORKS_MAX} networks; remove one with `shoal network rm`");
+            return Err(Problem::refused(text));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the network of the project of `spec`, if the service is on it.
+fn project_network(spec: &ServiceSpec) -> Option<Overlay> {
+    let name = spec.project().map(default_network).filter(|name| spec.template.overlays.contains_key(name))?;
+    Some(Overlay { v: 1, name, ..Overlay::default() })
+}
+
+/// Adds to `known` the networks that [`create_project_network`] will create for `specs`.
+pub(super) fn add_project_networks(specs: &[ServiceSpec], known: &mut Vec<Overlay>) {
+    for network in specs.iter().filter_map(project_network) {
+        if known.iter().all(|other| other.name != network.name) {
+            known.push(network);
+        }
+    }
+}
+
+/// Creates the [`project_network`] of a service that is about to be stored, unless it exists.
+pub(super) async fn create_project_network(context: &Context, call: &Call, spec: &ServiceSpec) -> Result<(), Problem> {
+    let Some(network) = project_network(spec) else { return Ok(()) };
+    let key = Key::global(Table::NETWORK, &network.name);
+    if context.mesh.get(key.clone()).await?.is_none_or(|row| row.deleted) {
+        let id = kernel::random::new_id()[..ID_CHARS].to_owned();
+        let network = Overlay { id, created_ms: context.clock.unix_ms(), ..network };
+        context.put_if(call, key, Body::json(&network).expect("the value serializes to JSON"), |_| true).await?;
+        context.network.refresh().await;
+    }
+    Ok(())
+}
+
+/// Checks a route that the caller stores, and ties its servers for authentication to services.
+pub(super) async fn admit_route(context: &Context, call: &Call, route: &mut Route) -> Result<(), Problem> {
+    let Some(project) = call.project_for(&route.name)? else { return Ok(()) };
+    for middleware in &mut route.middlewares {
+        if let Middleware::ForwardAuth(auth) = middleware {
+            let server = crate::routes::edge::host_and_port(&auth.address);
+            auth.endpoint = server.map(|(service, port)| Endpoint { service, port });
+        }
+    }
+    let refused = refused("route", &route.name);
+    allowance(context, project).await?.check_route(route).map_err(&refused)?;
+    confinement::check_backends(project, route).map_err(&refused)?;
+    // The proxy would connect to any port of its own host's loopback address.
+    let names = Vec::from_iter(confinement::backends(route).flatten().map(|endpoint| endpoint.service.clone()));
+    let on_host = move |core: &Core, _| {
+        let is_on_host = |row: &ServiceRow| row.spec.template.container.networks.contains(&NetworkRef::Host);
+        names.into_iter().find(|name| core.service(name).is_some_and(|(row, _)| is_on_host(row)))
+    };
+    context.query(on_host).await?.map_or(Ok(()), |name| {
+        Err(Problem::forbidden(format!("this needs an operator, because {name} is on the network of its host")))
+    })
+}
+
+/// Returns the ports that `project` may publish.
+pub(super) fn ports_of(context: &Context, project: &str) -> Vec<RangeInclusive<u16>> {
+    let directory = context.fleet.identity().directory();
+    let ranges = directory.projects.get(project).into_iter().flat_map(|project| &project.ports);
+    ranges.map(|range| range.first..=range.last).collect()
+}
+
+async fn allowance(context: &Context, project: &str) -> Result<Allowance, Problem> {
+    let directory = context.fleet.identity().directory();
+    let hosts = directory.projects.get(project).map(|own| own.hosts.clone()).unwrap_or_default();
+    let settings = rows::read_settings(&context.mesh).await?.unwrap_or_default();
+    let starting = || Problem::conflict("this node has not loaded its routes yet; try again");
+    let state = context.edge.refresh().await.or_else(|| context.edge.state()).ok_or_else(starting)?;
+    let is_foreign = |route: &&Route| match &route.source {
+        Source::Command => !owns(project, &route.name),
+        Source::Compose(owner) | Source::Traefik(owner) => !owns(project, owner),
+    };
+    let routed = state.plan.routes.iter().filter(is_foreign).flat_map(|route| route.rule.hosts());
+    let given = directory.projects.values().flat_map(|other| &other.hosts).filter(|host| !hosts.contains(host));
+    Ok(Allowance {
+        project: project.to_owned(),
+        taken_hosts: routed.collect(),
+        foreign_hosts: given.cloned().collect(),
+        hosts,
+        ports: ports_of(context, project),
+        entry_points: settings.entry_points(),
+    })
+}

@@ -1,0 +1,103 @@
+//! Keeps a member from running the private images of others.
+//!
+//! Nodes pull with their own credentials and share their stores. A store finds a digest only in the
+//! repository that a reference names, so the check concerns that repository.
+
+use crate::host::traits::Images;
+use crate::images::pin;
+use crate::operation::context::{Call, Context};
+use access::directory::Directory;
+use access::rights::owns;
+use client::Problem;
+use oci::Reference;
+use scheduler::core::Core;
+use service::ServiceSpec;
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+/// Checks the images of `specs`. An image that the project already runs needs no registry.
+pub(super) async fn check(
+    context: &Context,
+    call: &Call,
+    project: &str,
+    specs: &[&ServiceSpec],
+) -> Result<(), Problem> {
+    let mut images: BTreeSet<String> = specs.iter().map(|spec| spec.template.container.image.clone()).collect();
+    let project = project.to_owned();
+    let query = move |core: &Core, _| {
+        for (row, _) in core.services().filter(|(row, _)| owns(&project, &row.spec.name)) {
+            images.remove(&row.spec.template.container.image);
+        }
+        images
+    };
+    for image in context.query(query).await? {
+        check_image(context, call, &image).await?;
+    }
+    Ok(())
+}
+
+async fn check_image(context: &Context, call: &Call, image: &str) -> Result<(), Problem> {
+    let refused = |reason: &str| Problem::forbidden(format!("image: failed to use {image}: {reason}"));
+    let reference = image.parse::<Reference>().ok().filter(|_| !is_id(image));
+    let reference = reference.ok_or_else(|| refused("expected the name of an image, and not its id"))?;
+    let directory = context.fleet.identity().directory();
+    let may_pull = |repository: &str| call.rights.sees(repository) || is_public(&directory, repository) == Some(true);
+    let foreign = || refused("it is not in a repository of your projects; `shoal search` lists those");
+    if let Some(repository) = context.registry.repository_of(&reference) {
+        return if may_pull(&repository) { Ok(()) } else { Err(foreign()) };
+    }
+    let path = reference.repository();
+    let is_hub = reference.registry() == "docker.io";
+    let bare = path.strip_prefix("library/").filter(|_| is_hub);
+    let name = bare.unwrap_or(path);
+    // Images that were built or loaded on a host have such names.
+    let is_local = bare.is_some() || is_loopback(reference.registry());
+    if is_local && (may_pull(name) || is_public(&directory, name).is_none()) {
+        return Ok(());
+    }
+    if is_loopback(reference.registry()) {
+        return Err(foreign());
+    }
+    let images: Arc<dyn Images> = context.worker.engine();
+    let is_own_build = is_hub && may_pull(name) && pin::held(&context.mesh, &images, image).await.is_some();
+    let wanted = image.to_owned();
+    // The cause stays in the log, because the registry may be any server that this host reaches.
+    if !is_own_build && let Err(error) = crate::blocking(move || images.check_public(&wanted)).await {
+        tracing::info!(image, "refused the image of a project's member: {error}");
+        return Err(refused(
+            "its registry does not serve it without credentials; push it to a repository of your project",
+        ));
+    }
+    Ok(())
+}
+
+/// Returns whether the project that owns `repository` is public, or `None` if none owns it.
+fn is_public(directory: &Directory, repository: &str) -> Option<bool> {
+    directory.owner(repository).map(|(_, project)| project.is_public)
+}
+
+/// Returns true if the store would take `image` for the beginning of an id or a digest.
+fn is_id(image: &str) -> bool {
+    let digits = image.strip_prefix("sha256:").unwrap_or(image);
+    digits.len() >= 3 && digits.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
+fn is_loopback(registry: &str) -> bool {
+    let has_port = |(_, port): &(&str, &str)| port.parse::<u16>().is_ok();
+    let host = registry.rsplit_once(':').filter(has_port).map_or(registry, |(host, _)| host);
+    host == "localhost" || host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ids_and_local_registries_are_recognised() {
+        assert!(["abc", "sha256:0123", "0123456789ab"].into_iter().all(is_id));
+        assert!(!["db", "abc:1", "nginx"].into_iter().any(is_id));
+        assert!(["localhost", "localhost:5000", "127.0.0.2:80", "[::1]:5000"].into_iter().all(is_loopback));
+        assert!(!["docker.io", "localhost.example.com", "10.0.0.1:5000"].into_iter().any(is_loopback));
+    }
+}

@@ -1,0 +1,208 @@
+//! Operations for projects, their members and their robot accounts.
+
+mod audit;
+mod objects;
+
+use super::context::{Call, Context, FleetOperation, Operation};
+use super::users::{change, change_one, current, refused};
+use crate::fleet::Fleet;
+use access::directory::{Directory, Limits, Project, ROBOT_LIFETIME_MS, Refusal, Write};
+use client::permission::role_name;
+use client::view::{
+    CreatedProject, Done, IssuedToken, NewProject, NewRobot, ProjectLimits, ProjectSettings, ProjectView, RobotView,
+};
+use client::{Problem, request};
+use identity::now_ms;
+use objects::Objects;
+use std::sync::Arc;
+
+/// Number of objects that an error names.
+const NAMED_MAX: usize = 10;
+
+fn view(name: &str, project: &Project) -> ProjectView {
+    let Project { id: _, created_ms, members, is_public, hosts, ports, quota, mut registry } = project.clone();
+    registry.hide_secrets();
+    ProjectView { name: name.to_owned(), created_ms, members, is_public, hosts, ports, quota, registry }
+}
+
+/// Changes the project `name`, and returns its new state.
+async fn update(
+    fleet: &Fleet,
+    call: &Call,
+    name: &str,
+    action: String,
+    plan: impl FnOnce(&Directory) -> Result<Vec<Write>, Refusal>,
+) -> Result<ProjectView, Problem> {
+    let action = format!("update project {name}: {action}");
+    let ((), directory) = change(fleet, call, action, |directory| Ok(((), plan(directory)?))).await?;
+    Ok(view(name, directory.project(name).map_err(refused)?))
+}
+
+impl FleetOperation for request::ProjectList {
+    async fn run(self, fleet: &Fleet, _: &Call) -> Result<Vec<ProjectView>, Problem> {
+        Ok(current(fleet).await?.projects.iter().map(|(name, project)| view(name, project)).collect())
+    }
+}
+
+impl FleetOperation for request::ProjectGet {
+    async fn run(self, fleet: &Fleet, _: &Call) -> Result<ProjectView, Problem> {
+        Ok(view(&self.project, current(fleet).await?.project(&self.project).map_err(refused)?))
+    }
+}
+
+impl Operation for request::ProjectCreate {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<CreatedProject, Problem> {
+        let objects = Objects::of_mesh(context, call, &self.body.name).await?;
+        create(&context.fleet, call, self, objects).await
+    }
+}
+
+impl FleetOperation for request::ProjectCreate {
+    async fn run(self, fleet: &Fleet, call: &Call) -> Result<CreatedProject, Problem> {
+        let objects = Objects::of_host(fleet, call, &self.body.name).await?;
+        create(fleet, call, self, objects).await
+    }
+}
+
+async fn create(
+    fleet: &Fleet,
+    call: &Call,
+    request: request::ProjectCreate,
+    objects: Objects,
+) -> Result<CreatedProject, Problem> {
+    let NewProject { name, is_public, hosts, ports, quota } = request.body;
+    let limits = Limits { hosts, ports, quota };
+    let plan = |directory: &Directory| directory.create_project(&name, limits, is_public, now_ms());
+    if request.dry_run {
+        plan(&*current(fleet).await?).map_err(refused)?;
+    } else {
+        change_one(fleet, call, format!("create project {name}"), &name, plan).await?;
+    }
+    Ok(CreatedProject { name, adopted: objects.found.into_iter().collect(), warnings: objects.warnings })
+}
+
+impl Operation for request::ProjectRemove {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
+        remove(&context.fleet, call, &self.project, Objects::of_mesh(context, call, &self.project).await?).await
+    }
+}
+
+impl FleetOperation for request::ProjectRemove {
+    async fn run(self, fleet: &Fleet, call: &Call) -> Result<Done, Problem> {
+        remove(fleet, call, &self.project, Objects::of_host(fleet, call, &self.project).await?).await
+    }
+}
+
+async fn remove(fleet: &Fleet, call: &Call, name: &str, objects: Objects) -> Result<Done, Problem> {
+    let plan = |directory: &Directory| {
+        let writes = directory.remove_project(name)?;
+        // The removal of one of two overlapping projects leaves the objects to the other.
+        if objects.found.is_empty() || directory.overlapping(name).is_some() {
+            return Ok(writes);
+        }
+        let named = Vec::from_iter(objects.found.iter().take(NAMED_MAX).map(String::as_str)).join(", ");
+        let count = objects.found.len();
+        Err(Refusal::Conflict(format!("the project {name} still owns objects ({count}); remove them first: {named}")))
+    };
+    change_one(fleet, call, format!("remove project {name}"), name, plan).await
+}
+
+impl FleetOperation for request::ProjectLimitsSet {
+    async fn run(self, fleet: &Fleet, call: &Call) -> Result<ProjectView, Problem> {
+        let name = &self.project;
+        let mut changes = serde_json::to_value(&self.body).unwrap_or_default();
+        changes.as_object_mut().into_iter().for_each(|fields| fields.retain(|_, value| !value.is_null()));
+        let ProjectLimits { hosts, ports, quota } = self.body;
+        let plan = |directory: &Directory| {
+            let old = directory.project(name)?.clone();
+            let limits = Limits {
+                hosts: hosts.unwrap_or(old.hosts),
+                ports: ports.unwrap_or(old.ports),
+                quota: quota.unwrap_or(old.quota),
+            };
+            Ok(vec![directory.set_limits(name, limits)?])
+        };
+        update(fleet, call, name, format!("set limits {changes}"), plan).await
+    }
+}
+
+impl FleetOperation for request::ProjectSettingsGet {
+    async fn run(self, fleet: &Fleet, _: &Call) -> Result<ProjectSettings, Problem> {
+        let project = current(fleet).await?.project(&self.project).map_err(refused)?.clone();
+        Ok(ProjectSettings { is_public: Some(project.is_public), registry: Some(project.registry) })
+    }
+}
+
+impl FleetOperation for request::ProjectSettingsSet {
+    async fn run(self, fleet: &Fleet, call: &Call) -> Result<ProjectView, Problem> {
+        let name = &self.project;
+        let ProjectSettings { is_public, registry } = self.body;
+        registry.iter().try_for_each(access::registry::Settings::validate).map_err(Problem::refused)?;
+        let changes = [
+            is_public.map(|is_public| if is_public { "make it public" } else { "make it private" }.to_owned()),
+            registry.clone().map(|mut shown| {
+                shown.hide_secrets();
+                format!("set registry settings {}", serde_json::to_string(&shown).unwrap_or_default())
+            }),
+        ];
+        let plan = |directory: &Directory| {
+            let old = directory.project(name)?.clone();
+            Ok(vec![directory.set_settings(
+                name,
+                is_public.unwrap_or(old.is_public),
+                registry.unwrap_or(old.registry),
+            )?])
+        };
+        update(fleet, call, name, Vec::from_iter(changes.into_iter().flatten()).join(", "), plan).await
+    }
+}
+
+impl FleetOperation for request::ProjectMemberSet {
+    async fn run(self, fleet: &Fleet, call: &Call) -> Result<ProjectView, Problem> {
+        let Self { project, member, body } = self;
+        let action = format!("make {member} {}", role_name(body.role));
+        update(fleet, call, &project, action, |it| it.set_member(&project, &member, body.role)).await
+    }
+}
+
+impl FleetOperation for request::ProjectMemberRemove {
+    async fn run(self, fleet: &Fleet, call: &Call) -> Result<ProjectView, Problem> {
+        let Self { project, member } = self;
+        update(fleet, call, &project, format!("remove member {member}"), |it| it.remove_member(&project, &member)).await
+    }
+}
+
+impl FleetOperation for request::RobotList {
+    async fn run(self, fleet: &Fleet, _: &Call) -> Result<Vec<RobotView>, Problem> {
+        let mut views = Vec::from_iter(current(fleet).await?.robots.values().map(|robot| RobotView {
+            project: robot.project.clone(),
+            name: robot.name.clone(),
+            role: robot.role,
+            created_ms: robot.created_ms,
+            expires_ms: robot.expires_ms,
+        }));
+        views.sort_by(|a, b| (&a.project, &a.name).cmp(&(&b.project, &b.name)));
+        Ok(views)
+    }
+}
+
+impl FleetOperation for request::RobotCreate {
+    async fn run(self, fleet: &Fleet, call: &Call) -> Result<IssuedToken, Problem> {
+        call.check_may_issue()?;
+        let Self { project, body: NewRobot { name, role, ttl_ms } } = self;
+        let ttl_ms = ttl_ms.unwrap_or(ROBOT_LIFETIME_MS);
+        let action = format!("update project {project}: create robot {name} as {}", role_name(role));
+        let plan = |directory: &Directory| directory.create_robot(&project, &name, role, ttl_ms, now_ms());
+        let (token, directory) = change(fleet, call, action, plan).await?;
+        let expires_ms = directory.robots.get(token.id()).map_or(0, |robot| robot.expires_ms);
+        Ok(IssuedToken { token: token.expose(), expires_ms })
+    }
+}
+
+impl FleetOperation for request::RobotRemove {
+    async fn run(self, fleet: &Fleet, call: &Call) -> Result<Done, Problem> {
+        let Self { project, robot } = self;
+        let action = format!("update project {project}: remove robot {robot}");
+        change_one(fleet, call, action, &format!("{project}/{robot}"), |it| it.remove_robot(&project, &robot)).await
+    }
+}

@@ -1,0 +1,69 @@
+//! Finds the existing objects that a project's name owns.
+
+use crate::fleet::Fleet;
+use crate::operation::context::{Call, Context, FleetOperation, Operation};
+use crate::routes::edge::rows::ROUTE_PREFIX;
+use access::rights::owns;
+use client::{Problem, request};
+use p2p::table::Table;
+use service::FileKind;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+/// The objects of one project.
+#[derive(Debug, Default)]
+pub(super) struct Objects {
+    project: String,
+    /// The kind and the name of each object.
+    pub(super) found: BTreeSet<String>,
+    /// The places that could not be searched.
+    pub(super) warnings: Vec<String>,
+}
+
+impl Objects {
+    /// Searches a host without a node.
+    pub(super) async fn of_host(fleet: &Fleet, call: &Call, project: &str) -> Result<Self, Problem> {
+        let mut objects = Self { project: project.to_owned(), ..Self::default() };
+        let volumes = FleetOperation::run(request::VolumeList::default(), fleet, call).await?.volumes;
+        objects.add("volume", volumes.iter().map(|view| view.volume.name.as_str()));
+        let repositories = FleetOperation::run(request::RepositoryList::default(), fleet, call).await?;
+        objects.add("repository", repositories.iter().map(|view| view.name.as_str()));
+        Ok(objects)
+    }
+
+    /// Searches the mesh's tables and the volumes of all nodes.
+    pub(super) async fn of_mesh(context: &Arc<Context>, call: &Call, project: &str) -> Result<Self, Problem> {
+        let mut objects = Self { project: project.to_owned(), ..Self::default() };
+        for (kind, table, prefix) in [
+            ("service", Table::SERVICE, ""),
+            ("network", Table::NETWORK, ""),
+            ("route", Table::ROUTE, ROUTE_PREFIX),
+            ("key", Table::KV, ""),
+        ] {
+            let rows = context.mesh.rows_with(table, &format!("{prefix}{project}"), true).await?;
+            objects.add(kind, rows.iter().filter_map(|row| row.key.id.strip_prefix(prefix)));
+        }
+        let stacks = Operation::run(request::StackList, context, call).await?;
+        objects.add("stack", stacks.iter().map(|stack| stack.name.as_str()));
+        for kind in [FileKind::Secret, FileKind::Config] {
+            let records = context.worker.secrets().list(kind).await?;
+            objects.add(&kind.to_string(), records.iter().map(|record| record.name.as_str()));
+        }
+        // A mesh that has never used the consensus group has no such keys.
+        let keys = request::ConsistentList { prefix: Some(project.to_owned()), stale: true };
+        let keys = Operation::run(keys, context, call).await.unwrap_or_default();
+        objects.add("consistent key", keys.iter().map(|view| view.key.as_str()));
+        let volumes = Operation::run(request::VolumeList::default(), context, call).await?;
+        objects.add("volume", volumes.volumes.iter().map(|view| view.volume.name.as_str()));
+        let silent =
+            volumes.silent.iter().map(|(node, cause)| format!("failed to list the volumes of {node}: {cause}"));
+        objects.warnings.extend(silent);
+        let repositories = Operation::run(request::RepositoryList::default(), context, call).await?;
+        objects.add("repository", repositories.iter().map(|view| view.name.as_str()));
+        Ok(objects)
+    }
+
+    fn add<'a>(&mut self, kind: &str, names: impl Iterator<Item = &'a str>) {
+        self.found.extend(names.filter(|name| owns(&self.project, name)).map(|name| format!("{kind} {name}")));
+    }
+}

@@ -1,0 +1,146 @@
+//! Connects the registry's request handler to the mesh, and runs its tasks.
+
+use super::in_use;
+use crate::operation::context::{Call, Context, Operation as _};
+use crate::registry::{MeshRegistry, server};
+use ::registry::{Accounts as _, Change, Cluster, Event, InUse, Registry};
+use access::registry::EventKind;
+use client::{Problem, request};
+use futures::future::BoxFuture;
+use oci::Digest;
+use p2p::mesh::Actor;
+use p2p::supervisor::Supervisor;
+use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+/// The pause after which the node tries again to open the registry's folder.
+const RETRY_AFTER: Duration = Duration::from_secs(5);
+/// The interval at which a member checks whether it is the one that runs retention.
+const RANK_EVERY: Duration = Duration::from_secs(2);
+
+/// The mesh as the request handler sees it.
+#[derive(Debug)]
+pub(super) struct MeshCluster {
+    /// The context owns the request handler, which owns this value.
+    context: Weak<Context>,
+    registry: MeshRegistry,
+}
+
+impl MeshCluster {
+    pub(super) fn new(context: &Arc<Context>) -> Self {
+        Self { context: Arc::downgrade(context), registry: context.registry.clone() }
+    }
+
+    fn context(&self) -> io::Result<Arc<Context>> {
+        self.context.upgrade().ok_or_else(|| io::Error::other("the node is shutting down"))
+    }
+}
+
+/// Describes an event for the audit log.
+pub(super) fn describe(event: &Event) -> (Actor, String) {
+    let verb = match event.kind {
+        EventKind::Push => "push",
+        EventKind::Delete => "delete",
+        EventKind::Quota => "exceed the quota with",
+    };
+    (Actor { who: event.user.clone(), from: "registry".to_owned() }, format!("{verb} image {}", event.image()))
+}
+
+impl Cluster for MeshCluster {
+    fn in_use(&self) -> BoxFuture<'_, io::Result<InUse>> {
+        Box::pin(async { in_use::images(&*self.context()?).await })
+    }
+
+    fn audit(&self, event: &Event) {
+        let Ok(context) = self.context() else { return };
+        let (actor, what) = describe(event);
+        let pushed = (event.kind != EventKind::Quota).then(|| request::Pushed { repository: event.repository.clone() });
+        context.tasks().clone().spawn("registry event", async move {
+            let _ = context.fleet.audit(&actor, what).await;
+            if let Some(pushed) = pushed {
+                let _ = pushed.run(&context, &Call::of_controller("registry")).await;
+            }
+        });
+    }
+
+    fn refresh<'a>(&'a self, repository: &'a str) -> BoxFuture<'a, io::Result<()>> {
+        Box::pin(self.registry.refresh(repository))
+    }
+
+    fn find_blob<'a>(&'a self, repository: &'a str, digest: Digest) -> BoxFuture<'a, io::Result<Option<u64>>> {
+        Box::pin(async move { Ok(self.registry.locate(repository, digest).await?.map(|(_, size)| size)) })
+    }
+
+    fn fetch<'a>(&'a self, repository: &'a str, digest: Digest) -> BoxFuture<'a, io::Result<()>> {
+        Box::pin(self.registry.fetch(repository, digest))
+    }
+
+    fn commit<'a>(&'a self, change: &'a Change) -> BoxFuture<'a, io::Result<()>> {
+        self.commit_all(std::slice::from_ref(change))
+    }
+
+    fn commit_all<'a>(&'a self, changes: &'a [Change]) -> BoxFuture<'a, io::Result<()>> {
+        Box::pin(async move {
+            let identity = self.context()?.fleet.identity().clone();
+            let project = changes.first().and_then(|change| identity.project_of(change.repository()));
+            let is_immutable = |tag: &str| project.as_ref().is_some_and(|own| own.settings.is_immutable(tag));
+            self.registry.commit(changes, project.as_ref().map(|own| own.name.as_str()), &is_immutable).await
+        })
+    }
+
+    fn runs_retention(&self, _: &str) -> bool {
+        self.context().is_ok_and(|context| context.state.runs_retention.load(Ordering::Relaxed))
+    }
+}
+
+/// Returns the request handler of the mesh's registry, and creates it at the first call.
+pub(super) async fn served(context: &Arc<Context>) -> Result<Arc<Registry>, Problem> {
+    let open = async || -> io::Result<Arc<Registry>> {
+        let storage = context.registry.disk().await?.storage.clone();
+        let registry = crate::spawn_blocking(move || Registry::new(storage, None, false)).await?;
+        let accounts = Arc::new(context.fleet.identity().clone());
+        Ok(Arc::new(registry.with_accounts(accounts).with_cluster(Arc::new(MeshCluster::new(context)))))
+    };
+    let served = context.process().registry.get_or_try_init(open).await;
+    context.registry.report_error("open its folder", served.as_ref().err());
+    served.cloned().map_err(|error| Problem::failed(format!("failed to open the registry's folder: {error}")))
+}
+
+/// Waits until the mesh has a registry.
+async fn opened(context: &Arc<Context>) -> Arc<Registry> {
+    context.registry.created().await;
+    loop {
+        match served(context).await {
+            Ok(served) => return served,
+            Err(_) => tokio::time::sleep(RETRY_AFTER).await,
+        }
+    }
+}
+
+/// Spawns the tasks that answer clients and do the periodic work.
+pub(in crate::operation) fn start(context: &Arc<Context>, tasks: &mut Supervisor) {
+    let own = Arc::clone(context);
+    tasks.spawn("registry server", async move {
+        server::run(own.registry.clone(), opened(&own).await, |port| own.edge.set_registry_port(port)).await;
+    });
+    let own = Arc::clone(context);
+    tasks.spawn("registry upkeep", async move {
+        let served = opened(&own).await;
+        tokio::select! {
+            () = served.maintain() => {}
+            () = crate::registry::cache::follow(&own.registry, &served) => {}
+            () = follow_rank(&own, &own.state.runs_retention) => {}
+        }
+    });
+}
+
+async fn follow_rank(context: &Context, is_first: &AtomicBool) {
+    while let Some(rank) =
+        context.handle.query(|core, _| core.rank_for("retention").filter(|_| core.is_informed())).await
+    {
+        is_first.store(rank == Some(0), Ordering::Relaxed);
+        tokio::time::sleep(RANK_EVERY).await;
+    }
+}

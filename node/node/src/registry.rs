@@ -1,0 +1,35 @@
+//! The registry that the members of a mesh serve together.
+//!
+//! Tags and manifests are rows ([`hosted`]), which every member copies into a store of its own
+//! ([`replica`]). The content of each blob is on at least two members ([`copies`]), and the others
+//! fetch it on demand ([`content`]). That store is apart from the host's images, so `image prune`
+//! never sees it.
+
+pub(crate) mod cache;
+pub(crate) mod commit;
+pub(crate) mod content;
+pub(crate) mod copies;
+mod handle;
+pub(crate) mod peers;
+mod protocol;
+pub(crate) mod pull;
+pub(crate) mod replica;
+pub(crate) mod server;
+
+pub(crate) use handle::MeshRegistry;
+
+use crate::images::hosted;
+use crate::startup::Startup;
+
+/// Starts answering other nodes, and following the rows. Nothing is stored before the registry is
+/// first enabled.
+pub(crate) async fn start(node: &mut Startup) -> Result<MeshRegistry, p2p::mesh::Error> {
+    let folder = node.options.mesh.dir.with_file_name("registry");
+    let settings = hosted::Settings::read(&node.mesh).await?;
+    let registry = MeshRegistry::new(node.mesh.clone(), node.handle.clone(), folder, settings);
+    peers::serve(&registry).await?;
+    node.defer("registry settings", replica::follow_settings(registry.clone()));
+    node.defer("registry rows", replica::follow(registry.clone()));
+    node.defer("registry copies", copies::repair(registry.clone()));
+    Ok(registry)
+}

@@ -1,0 +1,156 @@
+//! Finds the members that hold a blob or manifest, and fetches it from them.
+
+use super::handle::MeshRegistry;
+use super::protocol::{READS, Read};
+use crate::error::HostError;
+use crate::images::blobs::{Holders, PART_BYTES};
+use futures::StreamExt as _;
+use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use image::repositories::Storage;
+use kernel::sync::locked;
+use oci::manifest::{MANIFEST_BYTES_MAX, Manifest};
+use oci::{Descriptor, Digest};
+use p2p::NodeId;
+use std::io;
+use std::os::unix::fs::FileExt as _;
+use tokio::sync::watch;
+
+/// Maximum number of downloads that run or wait.
+const DOWNLOADS_MAX: usize = 1_024;
+/// The number of times that a holder is looked for. A download continues where the last one broke.
+pub(super) const ATTEMPTS: usize = 3;
+
+/// The action under which a failed download is reported.
+pub(super) const COPY: &str = "copy a blob from another node";
+
+/// Returns a stored manifest, or `None` if its content is missing or is no manifest.
+pub(super) fn manifest(storage: &Storage, descriptor: &Descriptor) -> io::Result<Option<Manifest>> {
+    let Descriptor { digest, media_type, .. } = descriptor;
+    let raw = image::source::read(&*storage.blobs, digest, MANIFEST_BYTES_MAX)?;
+    Ok(raw.and_then(|raw| Manifest::parse_with(raw, Some(media_type), digest.algorithm()).ok()))
+}
+
+impl MeshRegistry {
+    /// Answers [`Read::Sizes`] for `member`, which may be this node.
+    pub(super) async fn sizes(
+        &self,
+        member: NodeId,
+        repository: &str,
+        digests: &[Digest],
+        renews: bool,
+    ) -> io::Result<Vec<Option<u64>>> {
+        let repository = ::registry::route::name(repository).map_err(io::Error::other)?;
+        let digests = digests.to_vec();
+        if member != self.mesh.id() {
+            return self.ask(member, READS, &Read::Sizes { repository, digests, renews }).await;
+        }
+        let size = move |storage: &Storage, digest: &Digest| match storage.lists_blob(&repository, digest) {
+            true if renews => storage.renew_blob(&repository, digest),
+            false if storage.manifest(&repository, digest)?.is_none() => Ok(None),
+            _ => storage.blobs.size(digest),
+        };
+        self.on_disk(move |storage| digests.iter().map(|digest| size(storage, digest)).collect()).await
+    }
+
+    /// Answers [`Read::Part`].
+    pub(super) async fn part(&self, digest: Digest, offset: u64, bytes: u64) -> io::Result<Vec<u8>> {
+        let read = move |storage: &Storage| {
+            let file = storage.blobs.open(&digest)?.ok_or(io::ErrorKind::NotFound)?;
+            let count = file.metadata()?.len().saturating_sub(offset).min(bytes).min(PART_BYTES);
+            let mut part = vec![0; usize::try_from(count).map_err(io::Error::other)?];
+            file.read_exact_at(&mut part, offset).map(|()| part)
+        };
+        self.on_disk(read).await
+    }
+
+    /// Returns the first other member that has `digest` in `repository`, and the size.
+    pub(crate) async fn locate(&self, repository: &str, digest: Digest) -> io::Result<Option<(NodeId, u64)>> {
+        let others = self.live_members().await?.into_iter().filter(|member| *member != self.mesh.id());
+        let ask =
+            |member| async move { Some((member, self.sizes(member, repository, &[digest], true).await.ok()?.pop()??)) };
+        let mut answers: FuturesUnordered<_> = others.map(ask).collect();
+        while let Some(answer) = answers.next().await {
+            if answer.is_some() {
+                return Ok(answer);
+            }
+        }
+        Ok(None)
+    }
+
+    /// Copies content of `repository` from another member into this node's store.
+    pub(crate) async fn fetch(&self, repository: &str, digest: Digest) -> io::Result<()> {
+        let mut outcome = Ok(());
+        for _ in 0..ATTEMPTS {
+            let (holder, size) = self.locate(repository, digest).await?.ok_or_else(|| unheld(&digest))?;
+            outcome = self.download(digest, size, vec![holder]).await;
+            if outcome.is_ok() {
+                break;
+            }
+        }
+        outcome
+    }
+
+    /// Waits until the content is on this node's disk. All callers share one download, which goes
+    /// on without them.
+    pub(super) async fn download(&self, digest: Digest, size: u64, holders: Vec<NodeId>) -> io::Result<()> {
+        let mut result = self.join_download(digest, size, holders)?;
+        if result.wait_for(Option::is_some).await.is_ok_and(|result| *result == Some(true)) {
+            return Ok(());
+        }
+        Err(io::Error::other(format!("failed to copy {digest} between two nodes; `shoal mesh status` has the cause")))
+    }
+
+    fn join_download(
+        &self,
+        digest: Digest,
+        size: u64,
+        holders: Vec<NodeId>,
+    ) -> io::Result<watch::Receiver<Option<bool>>> {
+        let mut downloads = locked(&self.downloads);
+        // A task that has ended has dropped its sender.
+        downloads.retain(|_, result| result.has_changed().is_ok());
+        if let Some(running) = downloads.get(&digest) {
+            return Ok(running.clone());
+        }
+        if downloads.len() >= DOWNLOADS_MAX {
+            return Err(io::Error::other("too many blobs are being copied; try again"));
+        }
+        let (done, result) = watch::channel(None);
+        downloads.insert(digest, result.clone());
+        let registry = self.clone();
+        self.handle.tasks.spawn("registry download", async move {
+            let outcome = registry.transfer(Descriptor::new("", digest, size), holders).await;
+            if let Err(error) = &outcome {
+                tracing::warn!(%digest, "failed to copy a blob of the registry: {error}");
+            }
+            registry.report_error(COPY, outcome.as_ref().err());
+            locked(&registry.downloads).remove(&digest);
+            done.send_replace(Some(outcome.is_ok()));
+        });
+        Ok(result)
+    }
+
+    async fn transfer(&self, blob: Descriptor, holders: Vec<NodeId>) -> io::Result<()> {
+        let _turn = self.transfers.acquire().await.map_err(io::Error::other)?;
+        let disk = self.disk().await?.clone();
+        let holders = Holders::new(&self.mesh, READS, holders);
+        let transfer = move || {
+            // A manifest arrives before the row that protects it from garbage collection.
+            if disk.storage.blobs.keep(&blob.digest).map_err(HostError::of)? {
+                return Ok(());
+            }
+            let read = |digest, range| -> BoxFuture<'_, Result<Vec<u8>, HostError>> {
+                let part = holders.read(digest, range);
+                Box::pin(async move { Ok(part.await?) })
+            };
+            crate::block_on(image::peers::fetch_one(&disk.store, &blob, &read))?
+        };
+        crate::blocking::<(), HostError>(transfer).await.map_err(io::Error::other)
+    }
+}
+
+/// Returns the error for content that cannot be found.
+pub(super) fn unheld(digest: &Digest) -> io::Error {
+    io::Error::other(format!("no live member holds {digest}; start the members that are down, or push it again"))
+}

@@ -1,0 +1,267 @@
+//! Keeps each blob on two members: it counts the copies, adds missing ones, and drops the surplus.
+//!
+//! A hash of the digest and the node's id ranks the members for each blob. A member drops its copy
+//! only if two better-ranked ones have just confirmed theirs, so the best two holders never do.
+
+use super::content::{self, unheld};
+use super::handle::MeshRegistry;
+use super::protocol::{BATCH_MAX, ORDERS, Order};
+use futures::StreamExt as _;
+use futures::future::join_all;
+use image::repositories::Storage;
+use oci::Digest;
+use oci::manifest::{Manifest, media};
+use p2p::NodeId;
+use scheduler::condition::report::Symptom;
+use scheduler::core::Core;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::time::{Duration, Instant};
+
+/// The number of members that hold each blob.
+const COPIES: usize = 2;
+/// Maximum number of blobs that one push or one repair copies at once.
+const AT_ONCE: usize = 4;
+/// The interval at which the live members are compared with those of the last count.
+const TICK: Duration = Duration::from_secs(2);
+/// The interval of counts while copies are missing.
+const RECOUNT_AFTER: Duration = Duration::from_secs(10);
+/// The interval of counts without a cause. They notice files that were lost.
+const COUNT_EVERY: Duration = Duration::from_secs(600);
+/// The interval at which each member collects its garbage.
+const COLLECT_EVERY: Duration = Duration::from_secs(3_600);
+
+/// A blob with the live members that hold it.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Held {
+    pub(crate) size: u64,
+    pub(crate) holders: Vec<NodeId>,
+    /// True if its image works without it, as with a layer that has a URL.
+    is_optional: bool,
+}
+
+/// Blobs by their digests.
+pub(crate) type Census = BTreeMap<Digest, Held>;
+
+/// Adds the blobs of a manifest to `census`, without holders.
+pub(super) fn add_needs(census: &mut Census, storage: &Storage, repository: &str, of: &Manifest) -> io::Result<()> {
+    for child in of.children() {
+        let is_index = of.index().is_some();
+        if !is_index || storage.manifest(repository, &child.digest)?.is_none() {
+            let is_optional = is_index || !child.urls.is_empty() || media::is_foreign_layer(&child.media_type);
+            let new = Held { is_optional, ..Held::default() };
+            census.entry(child.digest).or_insert(new).is_optional &= is_optional;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the blobs of a repository's manifests, and the manifests that this node lacks.
+pub(super) fn needs(storage: &Storage, repository: &str) -> io::Result<Census> {
+    let mut census = Census::new();
+    for (descriptor, _) in storage.dated_manifests(repository)? {
+        match content::manifest(storage, &descriptor)? {
+            Some(manifest) => add_needs(&mut census, storage, repository, &manifest)?,
+            None => drop(census.insert(descriptor.digest, Held::default())),
+        }
+    }
+    Ok(census)
+}
+
+fn rank(digest: &Digest, member: NodeId) -> [u8; 32] {
+    *blake3::hash(format!("{digest}{member}").as_bytes()).as_bytes()
+}
+
+fn is_surplus(digest: &Digest, holders: &[NodeId], member: NodeId) -> bool {
+    let better = holders.iter().filter(|other| rank(digest, **other) < rank(digest, member));
+    holders.contains(&member) && better.count() >= COPIES
+}
+
+/// Counts the blobs with fewer than `wanted` copies, and those without any.
+pub(crate) fn shortage(census: &Census, wanted: usize) -> (usize, usize) {
+    let lost = census.values().filter(|held| held.holders.is_empty()).count();
+    (census.values().filter(|held| held.holders.len() < wanted).count() - lost, lost)
+}
+
+impl MeshRegistry {
+    /// Returns the number of copies that each blob needs in this mesh.
+    pub(crate) async fn copies(&self) -> io::Result<usize> {
+        Ok(self.members().await?.len().clamp(1, COPIES))
+    }
+
+    /// Asks the live members which of the blobs they hold. A silent one counts as holding none.
+    pub(super) async fn count(&self, repository: &str, mut census: Census, renews: bool) -> io::Result<Census> {
+        let members = self.live_members().await?;
+        for batch in Vec::from_iter(census.keys().copied()).chunks(BATCH_MAX) {
+            let answers = join_all(members.iter().map(|member| self.sizes(*member, repository, batch, renews))).await;
+            for (member, sizes) in members.iter().zip(answers) {
+                for (digest, size) in batch.iter().zip(sizes.unwrap_or_default()) {
+                    if let Some((held, size)) = census.get_mut(digest).zip(size) {
+                        held.size = size;
+                        held.holders.push(*member);
+                    }
+                }
+            }
+        }
+        census.retain(|_, held| !held.is_optional || !held.holders.is_empty());
+        Ok(census)
+    }
+
+    /// Counts the copies of all that a repository [`needs`].
+    async fn survey(&self, repository: &str) -> io::Result<Census> {
+        let name = ::registry::route::name(repository).map_err(io::Error::other)?;
+        self.count(repository, self.on_disk(move |storage| needs(storage, &name)).await?, false).await
+    }
+
+    /// Counts the copies in all repositories. A blob appears with its fewest holders.
+    pub(crate) async fn survey_all(&self) -> io::Result<Census> {
+        let mut all = Census::new();
+        for repository in self.repositories().await? {
+            for (digest, held) in self.survey(&repository).await? {
+                if all.get(&digest).is_none_or(|other| other.holders.len() > held.holders.len()) {
+                    all.insert(digest, held);
+                }
+            }
+        }
+        Ok(all)
+    }
+
+    /// Answers [`Order::Copy`] once the content is on this node's disk.
+    pub(super) async fn keep(
+        &self,
+        repository: Option<String>,
+        digest: Digest,
+        size: u64,
+        holders: Vec<NodeId>,
+    ) -> io::Result<()> {
+        if let Some(repository) = repository {
+            let name = ::registry::route::name(&repository).map_err(io::Error::other)?;
+            // The link comes first, because it protects the content from garbage collection.
+            self.on_disk(move |storage| storage.record_blob(&name, &digest)).await?;
+        }
+        self.download(digest, size, holders).await
+    }
+
+    async fn copy_to(&self, member: NodeId, repository: Option<&str>, digest: Digest, held: &Held) -> io::Result<()> {
+        let repository = repository.map(str::to_owned);
+        if member == self.mesh.id() {
+            return self.keep(repository, digest, held.size, held.holders.clone()).await;
+        }
+        let order = Order::Copy { repository, digest, size: held.size, holders: held.holders.clone() };
+        while !self.ask::<bool>(member, ORDERS, &order).await? {}
+        Ok(())
+    }
+
+    /// Copies content that only this node is known to hold. A blob has a `repository`.
+    pub(super) async fn spread_own(&self, repository: Option<&str>, digest: Digest, size: u64) -> io::Result<()> {
+        self.spread(repository, digest, Held { size, holders: vec![self.mesh.id()], is_optional: false }).await
+    }
+
+    /// Copies content to further members until enough of them hold it.
+    async fn spread(&self, repository: Option<&str>, digest: Digest, mut held: Held) -> io::Result<()> {
+        if held.holders.is_empty() {
+            return Err(unheld(&digest));
+        }
+        let wanted = self.copies().await?;
+        let mut candidates = self.live_members().await?;
+        candidates.retain(|member| !held.holders.contains(member));
+        candidates.sort_by_cached_key(|member| std::cmp::Reverse(rank(&digest, *member)));
+        let mut cause = io::Error::other("no other member is alive; start or evict those that are down");
+        while held.holders.len() < wanted {
+            let Some(member) = candidates.pop() else {
+                return Err(io::Error::other(format!("failed to store {digest} on a second member: {cause}")));
+            };
+            match self.copy_to(member, repository, digest, &held).await {
+                Ok(()) => held.holders.push(member),
+                Err(error) => cause = error,
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds the missing copies of blobs. Returns the errors.
+    pub(super) async fn spread_all(&self, repository: &str, census: Census) -> io::Result<Vec<io::Error>> {
+        let wanted = self.copies().await?;
+        let mut copies = Vec::new();
+        for (digest, held) in census.into_iter().filter(|(_, held)| held.holders.len() < wanted) {
+            copies.push(self.spread(Some(repository), digest, held));
+        }
+        let outcomes: Vec<io::Result<()>> = futures::stream::iter(copies).buffer_unordered(AT_ONCE).collect().await;
+        Ok(outcomes.into_iter().filter_map(Result::err).collect())
+    }
+
+    /// Drops this node's surplus copies and the content that no repository needs. Returns the
+    /// number of the removed blobs and their bytes.
+    pub(super) async fn collect(&self) -> io::Result<(usize, u64)> {
+        let _turn = self.collecting.try_lock().map_err(|_| io::Error::other("a collection is running already"))?;
+        for repository in self.repositories().await? {
+            self.refresh(&repository).await?;
+            let mut surplus = self.survey(&repository).await?;
+            surplus.retain(|digest, held| is_surplus(digest, &held.holders, self.mesh.id()));
+            let unlist = move |storage: &Storage| {
+                surplus.keys().try_for_each(|digest| storage.delete_blob(&repository, digest).map(drop))
+            };
+            self.on_disk(unlist).await?;
+        }
+        let report = self.on_disk(|storage| image::gc::run_for(storage, false)).await?;
+        Ok((report.blobs.len(), report.bytes))
+    }
+
+    /// Counts all copies, reports a shortage and repairs it. Returns true if there was none.
+    async fn restore_copies(&self) -> io::Result<bool> {
+        let (single, lost) = shortage(&self.survey_all().await?, self.copies().await?);
+        let is_complete = single + lost == 0;
+        self.report("copies", (!is_complete).then_some(Symptom::RegistryCopies { is_unavailable: lost > 0 }));
+        for repository in if single > 0 { self.repositories().await? } else { BTreeSet::new() } {
+            if let Some(error) = self.spread_all(&repository, self.survey(&repository).await?).await?.first() {
+                tracing::debug!(repository, "failed to restore a copy: {error}");
+            }
+        }
+        Ok(is_complete)
+    }
+}
+
+/// Collects garbage on every member, and restores missing copies on one, until the node stops.
+pub(super) async fn repair(registry: MeshRegistry) {
+    registry.created().await;
+    let mut collected = Instant::now();
+    // The members at the last count, and the time of the next one.
+    let mut counted = (Vec::new(), Instant::now());
+    loop {
+        tokio::time::sleep(TICK).await;
+        if collected.elapsed() >= COLLECT_EVERY {
+            let outcome = registry.collect().await;
+            registry.report_error("collect garbage", outcome.as_ref().err());
+            // A cause that lasts is reported again by the next copy.
+            registry.report_error(content::COPY, None);
+            collected = Instant::now();
+        }
+        let is_first = |core: &Core, _| core.settled() && core.rank_for("registry") == Some(0);
+        let Some(is_first) = registry.handle.query(is_first).await else { return };
+        let Ok(members) = registry.members().await else { return };
+        let members: Vec<_> = members.iter().map(|member| (member.id, member.epoch, member.liveness)).collect();
+        if !is_first {
+            registry.report("copies", None);
+            counted.0.clear();
+        } else if members != counted.0 || Instant::now() >= counted.1 {
+            let outcome = registry.restore_copies().await;
+            registry.report_error("count the copies of blobs", outcome.as_ref().err());
+            counted = (members, Instant::now() + if outcome.unwrap_or(false) { COUNT_EVERY } else { RECOUNT_AFTER });
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn two_holders_keep_their_copies_even_if_all_drop_at_once() {
+        for (content, count) in (0..50_u8).zip((1..6).cycle()) {
+            let digest = Digest::sha256(&[content]);
+            let holders: Vec<NodeId> = (0..count).map(NodeId).collect();
+            let kept = holders.iter().filter(|member| !is_surplus(&digest, &holders, **member)).count();
+            assert_eq!(kept, holders.len().min(COPIES));
+        }
+    }
+}

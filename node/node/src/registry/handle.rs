@@ -1,0 +1,172 @@
+//! The state that the tasks of the mesh's registry share.
+
+use crate::Handle;
+use crate::error::brief;
+use crate::images::hosted::Settings;
+use image::Store;
+use image::repositories::Storage;
+use kernel::sync::locked;
+use oci::{Digest, Reference};
+use p2p::membership::{Liveness, Member};
+use p2p::{Mesh, NodeId};
+use scheduler::condition::report::Symptom;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::io;
+use std::ops::Deref;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
+use tokio::sync::{Notify, OnceCell, Semaphore, watch};
+
+/// The number of locks among which the repositories are divided.
+const STRIPES: usize = 32;
+/// Maximum number of blobs that are fetched at once. Each takes two threads.
+const TRANSFERS_MAX: usize = 16;
+
+/// A handle to this node's part of the registry.
+#[derive(Debug, Clone)]
+pub(crate) struct MeshRegistry(Arc<Shared>);
+
+/// The content of a [`MeshRegistry`].
+#[derive(Debug)]
+pub(crate) struct Shared {
+    pub(super) mesh: Mesh,
+    pub(super) handle: Handle,
+    pub(super) folder: PathBuf,
+    disk: OnceCell<Disk>,
+    pub(super) settings: watch::Sender<Option<Settings>>,
+    turns: [tokio::sync::Mutex<()>; STRIPES],
+    /// The hash and the number of the rows that each repository's files reflect.
+    pub(super) applied: Mutex<HashMap<String, (Option<blake3::Hash>, usize)>>,
+    /// The repositories whose files may differ from their rows.
+    pub(super) outdated: Mutex<BTreeSet<String>>,
+    pub(super) has_outdated: Notify,
+    /// The running and waiting downloads. Each publishes whether it has succeeded.
+    pub(super) downloads: Mutex<HashMap<Digest, watch::Receiver<Option<bool>>>>,
+    pub(super) transfers: Semaphore,
+    /// Held during a garbage collection.
+    pub(super) collecting: tokio::sync::Mutex<()>,
+    /// The current problem of each task.
+    symptoms: Mutex<BTreeMap<&'static str, Symptom>>,
+}
+
+/// The registry's files on this node.
+#[derive(Debug, Clone)]
+pub(crate) struct Disk {
+    pub(super) store: Store,
+    pub(crate) storage: Storage,
+}
+
+impl Deref for MeshRegistry {
+    type Target = Shared;
+
+    fn deref(&self) -> &Shared {
+        &self.0
+    }
+}
+
+impl MeshRegistry {
+    pub(super) fn new(mesh: Mesh, handle: Handle, folder: PathBuf, settings: Option<Settings>) -> Self {
+        Self(Arc::new(Shared {
+            mesh,
+            handle,
+            folder,
+            disk: OnceCell::new(),
+            settings: watch::Sender::new(settings),
+            turns: Default::default(),
+            applied: Mutex::default(),
+            outdated: Mutex::default(),
+            has_outdated: Notify::new(),
+            downloads: Mutex::default(),
+            transfers: Semaphore::new(TRANSFERS_MAX),
+            collecting: tokio::sync::Mutex::default(),
+            symptoms: Mutex::default(),
+        }))
+    }
+
+    /// Returns the repository that `image` names in the mesh's registry, or `None` if it belongs to
+    /// another registry.
+    pub(crate) fn repository_of(&self, image: &Reference) -> Option<String> {
+        self.settings.borrow().as_ref()?.repository_of(image)
+    }
+
+    /// Reads the settings from the table. Returns `None` if the registry was never enabled.
+    pub(crate) async fn load_settings(&self) -> io::Result<Option<Settings>> {
+        let settings = Settings::read(&self.mesh).await.map_err(io::Error::other)?;
+        self.settings.send_replace(settings.clone());
+        Ok(settings)
+    }
+
+    /// Waits until the registry has been enabled once. Readers and workers never get that row.
+    pub(crate) async fn created(&self) {
+        drop(self.settings.subscribe().wait_for(Option::is_some).await);
+    }
+
+    /// Returns the registry's files, and creates their folder at the first call.
+    pub(crate) async fn disk(&self) -> io::Result<&Disk> {
+        let open = async || {
+            let folder = self.folder.clone();
+            let open = move || -> io::Result<Disk> {
+                let store = Store::open(&folder).map_err(io::Error::other)?;
+                let storage = Storage::open(&folder.join("registry"), Arc::new(store.clone()))?;
+                Ok(Disk { store, storage })
+            };
+            crate::spawn_blocking(open).await?
+        };
+        self.disk.get_or_try_init(open).await
+    }
+
+    /// Runs `work` on a thread that may block.
+    pub(super) async fn on_disk<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Storage) -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let storage = self.disk().await?.storage.clone();
+        crate::spawn_blocking(move || work(&storage)).await?
+    }
+
+    /// Returns the lock under which a repository's rows are written or copied to its files.
+    pub(super) fn turn(&self, repository: &str) -> &tokio::sync::Mutex<()> {
+        &self.turns[usize::from(blake3::hash(repository.as_bytes()).as_bytes()[0]) % STRIPES]
+    }
+
+    /// Returns the members that may hold blobs, also those that are down.
+    pub(crate) async fn members(&self) -> io::Result<Vec<Member>> {
+        let mut members = self.mesh.members().await.map_err(io::Error::other)?;
+        members.retain(|member| member.role.is_trusted() && member.liveness != Liveness::Left);
+        Ok(members)
+    }
+
+    /// Returns those [`Self::members`] that are worth asking.
+    pub(super) async fn live_members(&self) -> io::Result<Vec<NodeId>> {
+        let members = self.members().await?.into_iter();
+        Ok(members.filter(|member| member.liveness != Liveness::Down).map(|member| member.id).collect())
+    }
+
+    /// Sets or clears the problem of one task.
+    pub(super) fn report(&self, task: &'static str, symptom: Option<Symptom>) {
+        let mut symptoms = locked(&self.symptoms);
+        symptoms.remove(task);
+        symptoms.extend(symptom.map(|symptom| (task, symptom)));
+    }
+
+    /// Sets or clears the error of `action`, such as "open its folder".
+    pub(crate) fn report_error(&self, action: &'static str, error: Option<&io::Error>) {
+        let symptom = |error| Symptom::Registry { error: brief(&format!("failed to {action}: {error}")) };
+        self.report(action, error.map(symptom));
+    }
+
+    /// Returns the current problems, with those of the request handler `served`.
+    pub(crate) fn symptoms(&self, served: Option<&::registry::Registry>) -> Vec<Symptom> {
+        let failures = served.map(::registry::Registry::failures).unwrap_or_default();
+        let failures = failures.into_iter().map(|failure| match failure {
+            ::registry::Failure::Webhook { project, name, cause } => Symptom::RegistryProject {
+                project,
+                error: brief(&format!("failed to call the webhook {name}: {cause}")),
+            },
+            ::registry::Failure::Retention { project, cause } => {
+                Symptom::RegistryProject { project, error: brief(&format!("failed to apply retention: {cause}")) }
+            }
+        });
+        locked(&self.symptoms).values().cloned().chain(failures).collect()
+    }
+}

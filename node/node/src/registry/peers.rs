@@ -1,0 +1,168 @@
+//! Answers the requests of other nodes about the registry.
+
+use super::content;
+use super::handle::MeshRegistry;
+use super::protocol::{BATCH_MAX, ORDERS, Order, READS, Read, WORK_WITHIN};
+use crate::calls;
+use crate::images::hosted;
+use futures::future::{BoxFuture, join_all};
+use image::repositories::Storage;
+use oci::Digest;
+use p2p::NodeId;
+use p2p::membership::Role;
+use p2p::mesh::{Error, Handler, Refusal};
+use scheduler::core::Core;
+use std::collections::BTreeSet;
+use std::io;
+use std::sync::Arc;
+
+type Answer = BoxFuture<'static, io::Result<Vec<u8>>>;
+
+/// Registers the handlers of both protocols.
+pub(super) async fn serve(registry: &MeshRegistry) -> Result<(), Error> {
+    let reads = handler(registry, |own, peer, read: Read| Box::pin(async move { own.read(peer, read).await }));
+    let orders = handler(registry, |own, peer, order: Order| Box::pin(async move { own.obey(peer, order).await }));
+    registry.mesh.serve_workers_too(READS, reads).await?;
+    registry.mesh.serve(ORDERS, orders).await
+}
+
+fn handler<T: serde::de::DeserializeOwned + Send + 'static>(
+    registry: &MeshRegistry,
+    answer: fn(MeshRegistry, NodeId, T) -> Answer,
+) -> Handler {
+    let registry = registry.clone();
+    Arc::new(move |peer, bytes| {
+        let registry = registry.clone();
+        Box::pin(async move {
+            let request = calls::read(&bytes)?;
+            answer(registry, peer, request).await.map_err(|error| Refusal::new(error.to_string()))
+        })
+    })
+}
+
+fn denied() -> io::Error {
+    io::Error::new(io::ErrorKind::PermissionDenied, "only members, and workers for their images, use the registry")
+}
+
+/// Returns the digests of an image and of everything that it needs. Only the repository's manifests
+/// are followed: a blob that looks like one was never checked, and may name foreign content.
+fn closure(storage: &Storage, repository: &str, image: Digest) -> io::Result<BTreeSet<Digest>> {
+    let mut reached = BTreeSet::new();
+    let mut next = vec![image];
+    while let Some(digest) = next.pop() {
+        if reached.insert(digest)
+            && let Some(listed) = storage.manifest(repository, &digest)?
+            && let Some(manifest) = content::manifest(storage, &listed)?
+        {
+            next.extend(manifest.children().map(|child| child.digest));
+        }
+    }
+    Ok(reached)
+}
+
+impl MeshRegistry {
+    async fn role(&self, node: NodeId) -> io::Result<Role> {
+        self.mesh.role(node).await.map_err(io::Error::other)
+    }
+
+    async fn read(&self, peer: NodeId, read: Read) -> io::Result<Vec<u8>> {
+        let me = self.mesh.id();
+        let is_allowed = match self.role(peer).await? {
+            Role::Member | Role::Operator => true,
+            Role::Worker => self.is_for_work_of(peer, &read).await?,
+            Role::Reader => false,
+        };
+        if !is_allowed || !self.role(me).await?.is_trusted() {
+            return Err(denied());
+        }
+        Ok(match read {
+            Read::Resolve { image } => {
+                serde_json::to_vec(&hosted::find(&self.mesh, &image).await.map_err(io::Error::other)?)?
+            }
+            Read::Sizes { digests, .. } if digests.len() > BATCH_MAX => return Err(io::ErrorKind::InvalidInput.into()),
+            Read::Sizes { repository, digests, renews } => {
+                serde_json::to_vec(&self.sizes(me, &repository, &digests, renews).await?)?
+            }
+            Read::Part { digest, offset, bytes } => self.part(digest, offset, bytes).await?,
+        })
+    }
+
+    /// Returns true if `read` concerns only images that members have assigned to `worker`.
+    async fn is_for_work_of(&self, worker: NodeId, read: &Read) -> io::Result<bool> {
+        let images = move |core: &Core, _| -> BTreeSet<String> {
+            core.open_assignments(&service::NodeId::new(worker)).map(|own| own.image.clone()).collect()
+        };
+        let images = self.handle.query(images).await.unwrap_or_default();
+        let (repository, digests) = match read {
+            Read::Resolve { image } => return Ok(images.contains(image)),
+            Read::Sizes { repository, digests, .. } => (Some(repository), digests.as_slice()),
+            Read::Part { digest, .. } => (None, std::slice::from_ref(digest)),
+        };
+        let mut roots = Vec::new();
+        for image in &images {
+            let found = hosted::find(&self.mesh, image).await.map_err(io::Error::other)?;
+            let found = found.filter(|found| repository.is_none_or(|name| *name == found.repository));
+            roots.extend(found.and_then(|found| Some((found.repository, found.target?.digest))));
+        }
+        if roots.is_empty() {
+            return Ok(false);
+        }
+        let read = move |storage: &Storage| roots.iter().map(|(name, image)| closure(storage, name, *image)).collect();
+        let reached: Vec<BTreeSet<Digest>> = self.on_disk(read).await?;
+        Ok(digests.iter().all(|digest| reached.iter().any(|image| image.contains(digest))))
+    }
+
+    async fn obey(&self, peer: NodeId, order: Order) -> io::Result<Vec<u8>> {
+        if !self.role(peer).await?.is_trusted() || !self.role(self.mesh.id()).await?.is_trusted() {
+            return Err(denied());
+        }
+        Ok(match order {
+            Order::Copy { repository, digest, size, holders } => {
+                let kept = tokio::time::timeout(WORK_WITHIN, self.keep(repository, digest, size, holders)).await;
+                serde_json::to_vec(&kept.ok().transpose()?.is_some())?
+            }
+            Order::Apply { repository, row, unlisted } => {
+                serde_json::to_vec(&self.take_over(&repository, row, unlisted).await?)?
+            }
+            Order::Collect => serde_json::to_vec(&self.begin_collection().await?)?,
+        })
+    }
+
+    /// Starts a collection, and returns its result if it ends soon.
+    async fn begin_collection(&self) -> io::Result<Option<(usize, u64)>> {
+        let registry = self.clone();
+        let task = self.handle.tasks.run("registry collection", async move { registry.collect().await });
+        match tokio::time::timeout(2 * WORK_WITHIN, task).await {
+            Ok(outcome) => outcome.map_err(|_| io::Error::other("the node is shutting down"))?.map(Some),
+            Err(_) => Ok(None),
+        }
+    }
+
+    /// Has every member collect its garbage. Returns each one's name with its result.
+    pub(crate) async fn collect_everywhere(&self) -> io::Result<Vec<(String, io::Result<Option<(usize, u64)>>)>> {
+        let collect = |member: p2p::membership::Member| async move {
+            let outcome = match member.is_self {
+                true => self.begin_collection().await,
+                false => self.ask(member.id, ORDERS, &Order::Collect).await,
+            };
+            (member.name, outcome)
+        };
+        Ok(join_all(self.members().await?.into_iter().map(collect)).await)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::commit::tests::{index, storage};
+    use super::*;
+
+    #[test]
+    fn a_blob_that_looks_like_a_manifest_leads_nowhere() {
+        let folder = tempfile::tempdir().unwrap();
+        let storage = storage(folder.path());
+        let private = index(&storage, "prod", Vec::new());
+        let unchecked = index(&storage, "elsewhere", vec![private]);
+        let top = index(&storage, "test", vec![unchecked.clone()]).digest;
+        assert_eq!(closure(&storage, "test", top).unwrap(), BTreeSet::from([top, unchecked.digest]));
+    }
+}

@@ -1,0 +1,105 @@
+//! Fetches the image of a service from the members' stores. The mesh authenticates the node, so it
+//! needs no password, and neither the route nor its certificate.
+
+use super::content::{ATTEMPTS, unheld};
+use super::handle::MeshRegistry;
+use super::protocol::{READS, Read};
+use crate::error::HostError;
+use crate::host::traits::Images;
+use crate::images::blobs::Holders;
+use crate::images::hosted::{self, Hosted};
+use futures::future::BoxFuture;
+use kernel::sync::locked;
+use oci::Digest;
+use p2p::NodeId;
+use std::collections::HashMap;
+use std::io;
+use std::ops::Range;
+use std::sync::{Arc, Mutex};
+
+/// Maximum number of members that a worker asks whether an image is in the registry.
+const ASKED_MAX: usize = 3;
+
+/// The reader of one image's blobs.
+struct Source {
+    registry: MeshRegistry,
+    repository: String,
+    /// True if this node has a store of its own.
+    is_member: bool,
+    holders: Mutex<HashMap<Digest, NodeId>>,
+}
+
+impl Source {
+    /// Finds a holder in this repository only, so that a manifest cannot name foreign blobs.
+    async fn holder(&self, digest: Digest) -> io::Result<NodeId> {
+        let Self { registry, repository, is_member, holders } = self;
+        if let Some(known) = locked(holders).get(&digest) {
+            return Ok(*known);
+        }
+        let me = registry.mesh.id();
+        let holder = if *is_member && registry.sizes(me, repository, &[digest], true).await? != [None] {
+            me
+        } else {
+            registry.locate(repository, digest).await?.ok_or_else(|| unheld(&digest))?.0
+        };
+        locked(holders).insert(digest, holder);
+        Ok(holder)
+    }
+
+    async fn read(&self, digest: Digest, range: Range<u64>) -> Result<Vec<u8>, HostError> {
+        let mesh = &self.registry.mesh;
+        let holder = self.holder(digest).await.map_err(HostError::of)?;
+        if holder != mesh.id() {
+            return Ok(Holders::new(mesh, READS, vec![holder]).read(digest, range).await?);
+        }
+        let part = self.registry.part(digest, range.start, range.end - range.start).await.map_err(HostError::of)?;
+        if part.is_empty() { Err(HostError::of(io::Error::from(io::ErrorKind::UnexpectedEof))) } else { Ok(part) }
+    }
+}
+
+impl MeshRegistry {
+    /// Fetches `image` into the host's store. Returns `None` if it belongs to another registry.
+    pub(crate) async fn pull(
+        &self,
+        images: &Arc<dyn Images>,
+        image: &str,
+        is_trusted: bool,
+    ) -> Option<Result<(), HostError>> {
+        let is_member = self.mesh.role(self.mesh.id()).await.ok()?.is_trusted();
+        let Hosted { repository, target } = match is_member {
+            true => hosted::find(&self.mesh, image).await.ok()??,
+            false => self.ask_for(image).await?,
+        };
+        let Some(target) = target.and_then(|target| serde_json::to_string(&target).ok()) else {
+            let cause = format!("the mesh's registry has no image {image}; see: shoal registry tags {repository}");
+            return Some(Err(HostError::of(io::Error::other(cause))));
+        };
+        let source = Source { registry: self.clone(), repository, is_member, holders: Mutex::default() };
+        let images = Arc::clone(images);
+        let image = image.to_owned();
+        let fetch = move || {
+            let read =
+                |digest, range| -> BoxFuture<'_, Result<Vec<u8>, HostError>> { Box::pin(source.read(digest, range)) };
+            let mut outcome = images.fetch(&image, &target, &read, is_trusted);
+            for _ in 1..ATTEMPTS {
+                if matches!(outcome, Err(HostError::Holder(_))) {
+                    locked(&source.holders).clear();
+                    outcome = images.fetch(&image, &target, &read, is_trusted);
+                }
+            }
+            outcome
+        };
+        Some(crate::blocking(fetch).await)
+    }
+
+    /// Looks an image up at a member, because a worker has no rows of the registry.
+    async fn ask_for(&self, image: &str) -> Option<Hosted> {
+        let read = Read::Resolve { image: image.to_owned() };
+        for member in self.live_members().await.ok()?.into_iter().take(ASKED_MAX) {
+            if let Ok(found) = self.ask(member, READS, &read).await {
+                return found;
+            }
+        }
+        None
+    }
+}

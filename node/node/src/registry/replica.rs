@@ -1,0 +1,241 @@
+//! Keeps this member's files of each repository equal to the repository's rows.
+//!
+//! The request handler reads only files. The rows decide, so a crash or a failed push leaves no
+//! lasting difference.
+
+use super::content;
+use super::handle::MeshRegistry;
+use crate::images::hosted::{self, Entry};
+use image::repositories::Storage;
+use kernel::sync::locked;
+use oci::{Descriptor, Digest};
+use p2p::mesh::Change;
+use p2p::table::{Key, Row, Table};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+/// The pause after which a repository that failed, or that lacks a manifest, is tried again.
+const RETRY_AFTER: Duration = Duration::from_secs(10);
+
+/// The content of a repository according to its rows.
+#[derive(Debug, Default, PartialEq)]
+struct Wanted {
+    manifests: BTreeMap<Digest, Entry>,
+    tags: BTreeMap<String, Entry>,
+}
+
+impl Wanted {
+    /// Fails if a row is unreadable, because its files would otherwise be deleted.
+    fn of(rows: &[Row]) -> io::Result<Self> {
+        let mut wanted = Self::default();
+        for Row { key, body, .. } in rows {
+            let unreadable = || io::Error::other(format!("the row {key} is unreadable; upgrade shoal on this node"));
+            let entry = body.parse::<Entry>().ok().filter(|entry| entry.v == hosted::VERSION).ok_or_else(unreadable)?;
+            let name = key.id.split_once(':').map_or("", |(_, name)| name);
+            if !name.starts_with('@') {
+                wanted.tags.insert(::registry::route::tag(name).map_err(|_| unreadable())?, entry.clone());
+            }
+            if wanted.manifests.get(&entry.digest).is_none_or(|other| other.pushed < entry.pushed) {
+                wanted.manifests.insert(entry.digest, entry);
+            }
+        }
+        Ok(wanted)
+    }
+
+    /// Writes the missing files.
+    fn add(&self, storage: &Storage, repository: &str) -> io::Result<()> {
+        let mut tags: BTreeMap<String, (Digest, SystemTime)> = BTreeMap::new();
+        tags.extend(storage.dated_tags(repository)?.into_iter().map(|(tag, target, at)| (tag, (target.digest, at))));
+        for (tag, entry) in &self.tags {
+            if tags.get(tag) != Some(&(entry.digest, pushed(entry))) {
+                record(storage, repository, entry, std::slice::from_ref(tag))?;
+            }
+        }
+        // A referrer that was listed before its content arrived lacks its properties.
+        let is_whole = |(own, _): &(Descriptor, SystemTime)| {
+            own.artifact_type.is_some() || self.manifests.get(&own.digest).is_none_or(|entry| entry.subject.is_none())
+        };
+        let listed =
+            storage.dated_manifests(repository)?.into_iter().filter(is_whole).map(|(own, at)| (own.digest, at));
+        let listed: BTreeMap<Digest, SystemTime> = listed.collect();
+        for (digest, entry) in &self.manifests {
+            if listed.get(digest) != Some(&pushed(entry)) {
+                record(storage, repository, entry, &[])?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes the files that have no row. Garbage collection removes their blobs.
+    fn remove_others(&self, storage: &Storage, repository: &str) -> io::Result<()> {
+        for tag in storage.tags(repository)?.iter().filter(|tag| !self.tags.contains_key(*tag)) {
+            storage.delete_tag(repository, tag)?;
+        }
+        for (own, _) in storage.dated_manifests(repository)? {
+            if !self.manifests.contains_key(&own.digest) {
+                let subject = content::manifest(storage, &own)?.and_then(|own| Some(own.subject()?.digest));
+                storage.delete_manifest(repository, &own.digest, subject.as_ref())?;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn pushed(entry: &Entry) -> SystemTime {
+    UNIX_EPOCH + Duration::from_nanos(entry.pushed)
+}
+
+/// Lists a manifest with the properties that the list of referrers shows.
+fn record(storage: &Storage, repository: &str, entry: &Entry, tags: &[String]) -> io::Result<()> {
+    let mut descriptor: Descriptor = entry.descriptor();
+    if let Some(manifest) = content::manifest(storage, &descriptor)? {
+        descriptor.artifact_type = manifest.artifact_type().map(str::to_owned);
+        descriptor.annotations = manifest.annotations().clone();
+    }
+    storage.record_manifest(repository, &descriptor, entry.subject.as_ref(), tags, pushed(entry))
+}
+
+impl MeshRegistry {
+    /// Applies a repository's rows to its files, unless they have not changed since the last time.
+    pub(crate) async fn refresh(&self, repository: &str) -> io::Result<()> {
+        let name = ::registry::route::name(repository).map_err(io::Error::other)?;
+        let _turn = self.turn(repository).lock().await;
+        let rows = self.mesh.rows_with(Table::REGISTRY, &format!("{name}:"), true).await.map_err(io::Error::other)?;
+        let mut hasher = blake3::Hasher::new();
+        for row in &rows {
+            hasher.update(row.key.id.as_bytes()).update(&row.body.0);
+        }
+        let state = (Some(hasher.finalize()), rows.len());
+        if locked(&self.applied).get(repository) == Some(&state) {
+            return Ok(());
+        }
+        let is_final = self.apply(name.clone(), Wanted::of(&rows)?).await?;
+        match rows.len() {
+            0 => locked(&self.applied).remove(repository),
+            count => locked(&self.applied).insert(name, (state.0.filter(|_| is_final), count)),
+        };
+        Ok(())
+    }
+
+    /// Returns false if the files need another pass, although they can be served.
+    async fn apply(&self, repository: String, wanted: Wanted) -> io::Result<bool> {
+        let digests: Vec<Digest> = wanted.manifests.keys().copied().collect();
+        let is_missing = |storage: &Storage, digest: &Digest| !matches!(storage.blobs.size(digest), Ok(Some(_)));
+        let missing = move |storage: &Storage| Ok(digests.into_iter().filter(|own| is_missing(storage, own)).collect());
+        let missing: BTreeSet<Digest> = self.on_disk(missing).await?;
+        // A table that has lost rows must not take the images with it.
+        let is_whole = !self.mesh.store_status().await.map_err(io::Error::other)?.is_incomplete;
+        let mut is_final = is_whole;
+        for digest in missing {
+            is_final &= self.fetch(&repository, digest).await.is_ok();
+        }
+        let write = move |storage: &Storage| {
+            wanted.add(storage, &repository)?;
+            if is_whole { wanted.remove_others(storage, &repository) } else { Ok(()) }
+        };
+        self.on_disk(write).await.map(|()| is_final)
+    }
+
+    /// Has the background task compare a repository's files with its rows.
+    pub(super) fn outdate(&self, repository: &str) {
+        if let Some((hash, _)) = locked(&self.applied).get_mut(repository) {
+            *hash = None;
+        }
+        self.enqueue(repository);
+    }
+
+    fn enqueue(&self, repository: &str) {
+        locked(&self.outdated).insert(repository.to_owned());
+        self.has_outdated.notify_one();
+    }
+
+    /// Returns the repositories that have rows or files.
+    pub(super) async fn repositories(&self) -> io::Result<BTreeSet<String>> {
+        let rows = self.mesh.rows_with(Table::REGISTRY, "", true).await.map_err(io::Error::other)?;
+        let mut all = BTreeSet::from_iter(self.on_disk(Storage::repositories).await?);
+        all.extend(rows.iter().filter_map(|row| hosted::repository_in(&row.key)).map(str::to_owned));
+        Ok(all)
+    }
+}
+
+/// Follows the settings, and notes the repositories whose rows change, until the node stops.
+pub(super) async fn follow_settings(registry: MeshRegistry) {
+    while let Ok(mut changes) = registry.mesh.watch(Table::REGISTRY).await {
+        let Ok(settings) = registry.load_settings().await else { return };
+        if settings.is_some() {
+            registry.repositories().await.unwrap_or_default().iter().for_each(|name| registry.enqueue(name));
+        }
+        loop {
+            let key: Key = match changes.recv().await {
+                Some(Change::Row(Row { key, .. }) | Change::Gone(key)) => key,
+                Some(Change::Lagged) | None => break,
+            };
+            match hosted::repository_in(&key) {
+                Some(repository) => registry.enqueue(repository),
+                None => break,
+            }
+        }
+    }
+}
+
+/// Applies the rows of the noted repositories until the node stops.
+pub(super) async fn follow(registry: MeshRegistry) {
+    registry.created().await;
+    let mut failed: BTreeMap<String, Option<io::Error>> = BTreeMap::new();
+    let mut retries = tokio::time::interval(RETRY_AFTER);
+    retries.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    loop {
+        tokio::select! {
+            () = registry.has_outdated.notified() => {}
+            _ = retries.tick(), if !failed.is_empty() => locked(&registry.outdated).extend(failed.keys().cloned()),
+        }
+        let outdated = std::mem::take(&mut *locked(&registry.outdated));
+        for repository in outdated {
+            let error = registry.refresh(&repository).await.err();
+            let is_final = locked(&registry.applied).get(&repository).is_none_or(|(hash, _)| hash.is_some());
+            if error.is_some() || !is_final {
+                failed.insert(repository, error);
+            } else {
+                failed.remove(&repository);
+            }
+        }
+        registry.report_error("store a repository", failed.values().flatten().next());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use p2p::table::{Body, Version};
+    use std::sync::Arc;
+
+    fn row(name: &str, content: &str, pushed: u64) -> Row {
+        let digest = Digest::sha256(content.as_bytes());
+        let entry = Entry { v: 1, digest, media_type: "a/b".to_owned(), size: 1, subject: None, pushed };
+        let version = Version::Owned { owner: p2p::NodeId(1), epoch: 0, seq: 0 };
+        Row { key: hosted::tag_key("a", name), version, deleted: false, body: Body::json(&entry).unwrap() }
+    }
+
+    #[test]
+    fn files_follow_the_rows_and_a_tag_keeps_its_manifest() {
+        let folder = tempfile::tempdir().unwrap();
+        let store = image::Store::open(folder.path()).unwrap();
+        let storage = Storage::open(&folder.path().join("registry"), Arc::new(store)).unwrap();
+        let apply = |rows: &[Row]| {
+            let wanted = Wanted::of(rows).unwrap();
+            wanted.add(&storage, "a").and_then(|()| wanted.remove_others(&storage, "a")).unwrap();
+            (storage.tags("a").unwrap().join(" "), storage.dated_manifests("a").unwrap().len())
+        };
+        assert_eq!(apply(&[row("@x", "x", 1), row("1", "x", 1), row("2", "y", 2)]), ("1 2".to_owned(), 2));
+        assert_eq!(apply(&[row("1", "y", 3)]), ("1".to_owned(), 1));
+        assert_eq!(storage.tag("a", "1").unwrap().unwrap().digest, Digest::sha256(b"y"));
+        assert_eq!(apply(&[]), (String::new(), 0));
+    }
+
+    #[test]
+    fn a_row_with_a_path_or_of_a_newer_release_is_refused() {
+        assert!(Wanted::of(&[row("../../x", "x", 1)]).is_err());
+        assert!(Wanted::of(&[Row { body: Body(b"{\"v\":2}".to_vec()), ..row("1", "x", 1) }]).is_err());
+    }
+}

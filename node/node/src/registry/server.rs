@@ -1,0 +1,174 @@
+//! Serves the registry to this node's proxy, and passes each upload to the member that began it.
+//!
+//! The address of an upload names that member in its query, which clients send back unchanged.
+
+use super::handle::MeshRegistry;
+use crate::streams::Peer;
+use ::registry::Registry;
+use ::registry::api::{Answer, Client};
+use ::registry::error::{Code, Refusal};
+use ::registry::route::{self, Route};
+use http_body_util::{BodyExt as _, Full, Limited};
+use hyper::body::{Bytes, Incoming};
+use hyper::header::{CONTENT_TYPE, HeaderValue, LOCATION};
+use hyper::{Request, Response, StatusCode};
+use hyper_util::rt::TokioIo;
+use p2p::{Mesh, NodeId};
+use serve::{Limits, Listener};
+use std::io;
+use std::net::{IpAddr, Ipv4Addr};
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::net::TcpListener;
+use tokio::sync::mpsc;
+
+/// The protocol of a stream that carries one HTTP/1.1 request to the member with its upload.
+const UPLOADS: &str = "/shoal/registry-upload/1";
+/// The query parameter that names that member.
+const NODE: &str = "node";
+/// The loopback ports that are tried. The proxy outlives the node, and only root can take one of
+/// these to read the passwords that it then sends.
+const PORTS: RangeInclusive<u16> = 601..=630;
+/// Maximum number of connections from the proxy, and of those from other members.
+const CONNECTIONS_MAX: usize = 1_024;
+/// Time after which an idle connection is closed. The proxy closes its own ones earlier.
+const IDLE_MAX: Duration = Duration::from_secs(600);
+/// Maximum size of the answer to a request of an upload.
+const ANSWER_BYTES_MAX: usize = 64 << 10;
+/// The pause after which the node tries again to listen.
+const RETRY_AFTER: Duration = Duration::from_secs(5);
+
+/// The streams that members have opened.
+struct Members<S> {
+    mesh: Mesh,
+    streams: mpsc::Receiver<(NodeId, S)>,
+}
+
+impl<S: futures::AsyncRead + futures::AsyncWrite + Send + Unpin + 'static> Listener for Members<S> {
+    type Stream = Peer<S>;
+    type Peer = ();
+
+    async fn next(&mut self) -> io::Result<(Peer<S>, ())> {
+        loop {
+            let (peer, stream) = self.streams.recv().await.ok_or(io::ErrorKind::BrokenPipe)?;
+            if self.mesh.role(peer).await.is_ok_and(p2p::membership::Role::is_trusted) {
+                return Ok((Peer(stream), ()));
+            }
+        }
+    }
+}
+
+/// The handler of requests.
+#[derive(Clone)]
+struct Server {
+    registry: MeshRegistry,
+    served: Arc<Registry>,
+}
+
+/// Answers requests until the node stops. `announce` gets the loopback port for the proxy.
+pub(crate) async fn run(registry: MeshRegistry, served: Arc<Registry>, announce: impl FnOnce(u16)) {
+    let Ok(streams) = registry.mesh.accept(UPLOADS).await else { return };
+    let members = Members { mesh: registry.mesh.clone(), streams };
+    let listener = loop {
+        let listener = listen().await.and_then(|listener| Ok((listener.local_addr()?.port(), listener)));
+        registry.report_error("listen on a loopback port", listener.as_ref().err());
+        match listener {
+            Ok((port, listener)) => {
+                announce(port);
+                break listener;
+            }
+            Err(_) => tokio::time::sleep(RETRY_AFTER).await,
+        }
+    };
+    let limits = Limits { headers_within: Some(IDLE_MAX), ..Limits::new(CONNECTIONS_MAX) };
+    let server = Server { registry, served };
+    let for_proxy = server.clone();
+    tokio::join!(
+        serve::http1(listener, None, limits, move |request, _| for_proxy.clone().route(request)),
+        serve::http1(members, None, limits, move |request, ()| server.clone().answer(request)),
+    );
+}
+
+async fn listen() -> io::Result<TcpListener> {
+    for port in PORTS {
+        if let Ok(listener) = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await {
+            return Ok(listener);
+        }
+    }
+    TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await
+}
+
+/// Returns the member that holds the upload which a request continues.
+fn owner<B>(request: &Request<B>) -> Option<NodeId> {
+    let is_upload = matches!(route::parse(request.method(), request.uri().path()), Ok(Route::Upload { .. }));
+    let query = route::query(request.uri().query().filter(|_| is_upload));
+    query.iter().find(|(name, _)| name == NODE)?.1.parse().ok()
+}
+
+fn with_body(response: Response<Bytes>) -> Answer {
+    response.map(|bytes| Full::new(bytes).map_err(|never| match never {}).boxed_unsync())
+}
+
+fn refuse(refusal: &Refusal) -> Answer {
+    let mut response = Response::new(Bytes::from(refusal.body()));
+    *response.status_mut() = refusal.status;
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    with_body(response)
+}
+
+impl Server {
+    async fn route(self, request: Request<Incoming>) -> Answer {
+        let Some(owner) = owner(&request).filter(|owner| *owner != self.registry.mesh.id()) else {
+            return self.answer(request).await;
+        };
+        self.forward(owner, request).await.unwrap_or_else(|error| {
+            tracing::debug!(%owner, "failed to pass on a request of an upload: {error}");
+            refuse(&Refusal::new(Code::BlobUploadUnknown, "the node with this upload does not answer: push again"))
+        })
+    }
+
+    async fn answer(self, mut request: Request<Incoming>) -> Answer {
+        let is_enabled = self.registry.settings.borrow().as_ref().is_some_and(|settings| settings.is_enabled);
+        if !is_enabled {
+            let refusal = Refusal::new(Code::Unsupported, "the registry is disabled");
+            return refuse(&refusal.status(StatusCode::SERVICE_UNAVAILABLE));
+        }
+        // The proxy replaces this header, unless it comes from another proxy that it trusts.
+        let client = request.headers().get("x-real-ip").and_then(|value| value.to_str().ok()?.parse::<IpAddr>().ok());
+        request.extensions_mut().insert(Client(client.unwrap_or_else(|| Ipv4Addr::LOCALHOST.into())));
+        let mut answer = self.served.answer(request).await;
+        let location = answer.headers().get(LOCATION).and_then(|value| value.to_str().ok());
+        let is_upload = |path: &&str| matches!(route::parse(&hyper::Method::PATCH, path), Ok(Route::Upload { .. }));
+        let location = location.filter(is_upload).map(|path| format!("{path}?{NODE}={}", self.registry.mesh.id()));
+        if let Some(location) = location.and_then(|text| HeaderValue::try_from(text).ok()) {
+            answer.headers_mut().insert(LOCATION, location);
+        }
+        answer
+    }
+
+    /// Sends a request to `owner`, which authenticates it.
+    async fn forward(&self, owner: NodeId, request: Request<Incoming>) -> io::Result<Answer> {
+        if !self.registry.live_members().await?.contains(&owner) {
+            return Err(io::Error::other("it is no live member"));
+        }
+        let stream = self.registry.mesh.open(owner, UPLOADS).await.map_err(io::Error::other)?;
+        let handshake = hyper::client::conn::http1::handshake(TokioIo::new(Peer(stream))).await;
+        let (mut sender, connection) = handshake.map_err(io::Error::other)?;
+        let exchange = async {
+            let (parts, body) = sender.send_request(request).await.map_err(io::Error::other)?.into_parts();
+            let body = Limited::new(body, ANSWER_BYTES_MAX).collect().await.map_err(io::Error::other)?;
+            Ok(with_body(Response::from_parts(parts, body.to_bytes())))
+        };
+        // The connection may end while the whole answer waits to be read.
+        let connection = async {
+            drop(connection.await);
+            std::future::pending().await
+        };
+        tokio::select! {
+            answer = exchange => answer,
+            answer = connection => answer,
+            () = crate::images::builds::lost(&self.registry.mesh, owner) => Err(io::Error::other("it is down")),
+        }
+    }
+}

@@ -1,0 +1,81 @@
+//! The task with which a worker keeps its copies current, and its own rows at the members.
+
+use super::copies::{Changes, RowCopy, fingerprint_of};
+use crate::calls::CallError;
+use crate::journal::{self, Subject};
+use crate::startup::Startup;
+use crate::worker_calls::{self, Ask};
+use p2p::Mesh;
+use p2p::table::schema::{HANDED, REPORTED};
+use p2p::table::{Key, Table};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+/// The time for which a starting worker waits for its copies. Without the instances of the other
+/// nodes, it would remove their addresses from its routes.
+const FIRST_WITHIN: Duration = Duration::from_secs(3);
+/// The pause after a failure.
+const RETRY: Duration = Duration::from_millis(250);
+/// The time after which failures are written to the journal.
+const COMPLAIN_AFTER: Duration = Duration::from_secs(15);
+
+/// Starts the task, and waits a moment for its first success.
+pub(super) async fn start(node: &mut Startup) {
+    let (current, mut is_current) = watch::channel(false);
+    node.tasks.spawn("worker copies", follow(node.mesh.clone(), current));
+    let _ = tokio::time::timeout(FIRST_WITHIN, is_current.wait_for(|is_current| *is_current)).await;
+}
+
+async fn follow(mesh: Mesh, current: watch::Sender<bool>) {
+    let mut complain_at = Some(Instant::now() + COMPLAIN_AFTER);
+    while !mesh.has_stopped() {
+        let waits = *current.borrow();
+        match update(&mesh, waits).await {
+            Ok(is_complete) => {
+                current.send_replace(is_complete);
+                complain_at = Some(Instant::now() + COMPLAIN_AFTER);
+            }
+            Err(error) => {
+                if complain_at.take_if(|at| *at <= Instant::now()).is_some() {
+                    let text = format!("failed to get the work of this worker from a member: {error}");
+                    journal::fault("worker", Subject::Node(&mesh.id().to_string()), &text);
+                }
+                tokio::time::sleep(RETRY).await;
+            }
+        }
+    }
+}
+
+/// Applies one answer of a member. Returns false if more copies are missing.
+async fn update(mesh: &Mesh, waits: bool) -> Result<bool, CallError> {
+    let mut held = BTreeMap::new();
+    for table in HANDED {
+        let rows = mesh.rows_with(table, "", true).await?;
+        let copies = rows.into_iter().filter(|row| !table.is_owned() || row.key.owner() != Some(mesh.id()));
+        held.extend(copies.map(|row| (fingerprint_of(&row), row.key)));
+    }
+    let answer = worker_calls::ask(mesh, &Ask::Rows { held: held.keys().copied().collect(), waits }).await?;
+    let Changes { new, is_partial, stale, reported } = serde_json::from_slice(&answer).map_err(CallError::Answer)?;
+    let mut copies: Vec<_> = new.into_iter().map(RowCopy::into_parts).map(|(key, body)| (key, Some(body))).collect();
+    let replaced: BTreeSet<Key> = copies.iter().map(|(key, _)| key.clone()).collect();
+    let gone = stale.iter().filter_map(|print| held.remove(print)).filter(|key| !replaced.contains(key));
+    copies.extend(gone.map(|key| (key, None)));
+    mesh.store_copies(copies).await?;
+    repair(mesh, reported).await?;
+    Ok(!is_partial)
+}
+
+/// Sends the rows of this worker again that differ from those that the member has `reported`.
+async fn repair(mesh: &Mesh, reported: Vec<(Table, String, u64)>) -> Result<(), p2p::mesh::Error> {
+    let mut theirs: BTreeMap<Key, u64> =
+        reported.into_iter().map(|(table, id, print)| (Key::global(table, id), print)).collect();
+    let mut differing = Vec::new();
+    for table in REPORTED {
+        let own = mesh.rows_with(table, &mesh.id().to_string(), true).await?.into_iter();
+        differing.extend(own.filter(|row| theirs.remove(&row.key) != Some(fingerprint_of(row))).map(|row| row.key));
+    }
+    differing.extend(theirs.into_keys());
+    mesh.resend(differing).await
+}

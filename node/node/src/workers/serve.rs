@@ -1,0 +1,157 @@
+//! Answers the requests of workers. Root on a worker can send any request.
+
+use super::copies::{Changes, RowCopy, fingerprint_of};
+use crate::routes::edge::{Edge, rows};
+use crate::secrets::Secrets;
+use crate::worker_calls::{Ask, PROTOCOL};
+use crate::{Handle, calls};
+use kernel::sync::locked;
+use p2p::Mesh;
+use p2p::membership::Role;
+use p2p::mesh::{Error, Handler, Refusal};
+use p2p::table::schema::REPORTED;
+use p2p::table::{Body, Key, Row, Table};
+use scheduler::core::{Core, Handout};
+use scheduler::home::{self, Claim};
+use service::{Assignment, FileRef, NodeId, VolumeHome};
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+/// The longest wait for a change. Changes outside of the scheduler take this long to arrive.
+const WAIT_MAX: Duration = Duration::from_secs(3);
+/// The pause before each answer with rows. It gathers changes, and limits the load from one worker.
+const PACE: Duration = Duration::from_millis(50);
+/// The tables that workers get as they are. They hold only names and addresses.
+const UNFILTERED: [Table; 6] =
+    [Table::MIRROR_POLICY, Table::NODE_POLICY, Table::NETWORK, Table::VOLUME_HOME, Table::SCALE, Table::NETWORK_MEMBER];
+
+struct Server {
+    mesh: Mesh,
+    handle: Handle,
+    secrets: Secrets,
+    edge: Edge,
+    /// The workers whose request for rows is being answered.
+    busy: Mutex<BTreeSet<p2p::NodeId>>,
+}
+
+/// A worker's entry in [`Server::busy`].
+struct Turn<'a>(&'a Server, p2p::NodeId);
+
+impl Drop for Turn<'_> {
+    fn drop(&mut self) {
+        locked(&self.0.busy).remove(&self.1);
+    }
+}
+
+pub(super) async fn start(mesh: Mesh, handle: Handle, secrets: Secrets, edge: Edge) -> Result<(), Error> {
+    let server = Arc::new(Server { mesh: mesh.clone(), handle, secrets, edge, busy: Mutex::default() });
+    let handler: Handler = Arc::new(move |peer, bytes| {
+        let server = Arc::clone(&server);
+        Box::pin(async move { server.answer(peer, calls::read(&bytes)?).await })
+    });
+    mesh.serve_workers_too(PROTOCOL, handler).await
+}
+
+impl Server {
+    async fn answer(&self, peer: p2p::NodeId, ask: Ask) -> Result<Vec<u8>, Refusal> {
+        // An evicted node's connection stays open for a moment.
+        let is_evicted = self.mesh.get(Key::global(Table::REVOKED, peer.to_string())).await?.is_some();
+        if is_evicted || self.mesh.role(peer).await? != Role::Worker {
+            return Err(Refusal::new(format!("node {peer} is no worker of this mesh")));
+        }
+        match ask {
+            Ask::Rows { held, waits } => Ok(serde_json::to_vec(&self.rows(peer, held, waits).await?)?),
+            Ask::File(file) => self.file(peer, file).await,
+            Ask::Home { volume, slot } => self.home(peer, volume, slot).await.map(|()| Vec::new()),
+        }
+    }
+
+    /// Fails unless an instance that `peer` was given, and that has not ended, `needs` something.
+    async fn require(
+        &self,
+        peer: p2p::NodeId,
+        needs: impl Fn(&Assignment) -> bool + Send + 'static,
+    ) -> Result<(), Refusal> {
+        let is_needed = move |core: &Core, _| core.open_assignments(&NodeId::new(peer)).any(needs);
+        let refusal = || Refusal::new(format!("no instance that node {peer} was given needs it"));
+        self.handle.query(is_needed).await.filter(|is_needed| *is_needed).map(drop).ok_or_else(refusal)
+    }
+
+    async fn file(&self, peer: p2p::NodeId, file: FileRef) -> Result<Vec<u8>, Refusal> {
+        let wanted = file.clone();
+        self.require(peer, move |assignment| assignment.files.contains(&wanted)).await?;
+        // The check refuses the names of internal secrets.
+        file.kind.check_name(&file.source)?;
+        Ok(self.secrets.value(file.kind, &file.source, &file.version).await?)
+    }
+
+    async fn home(&self, peer: p2p::NodeId, volume: String, slot: u32) -> Result<(), Refusal> {
+        let wanted = volume.clone();
+        self.require(peer, move |own| own.slot.volume_number() == Some(slot) && own.volumes.contains(&wanted)).await?;
+        let key = Key::global(Table::VOLUME_HOME, VolumeHome::key(&volume, slot));
+        let before = self.mesh.get(key.clone()).await?;
+        let home = before.as_ref().map(|row| row.body.parse()).transpose()?;
+        let now = kernel::time::now() / 1_000_000;
+        // In the other cases, the worker finds the outcome in its copy of the row.
+        if let Claim::Write(row) = home::claim(home, &volume, slot, &NodeId::new(peer), now) {
+            let checked = key.clone();
+            self.mesh.claim_if(key, Body::json(&row)?, now, move |get| get(&checked) == before).await?;
+        }
+        Ok(())
+    }
+
+    async fn rows(&self, peer: p2p::NodeId, held: BTreeSet<u64>, waits: bool) -> Result<Changes, Refusal> {
+        if !locked(&self.busy).insert(peer) {
+            return Err(Refusal::new("an earlier request is still being answered"));
+        }
+        let _turn = Turn(self, peer);
+        let held = Arc::new(held);
+        tokio::time::sleep(PACE).await;
+        let mut versions = self.handle.version.subscribe();
+        let mut states = self.edge.states();
+        states.mark_unchanged();
+        let mut changes = self.changes(peer, Arc::clone(&held)).await?;
+        if waits && changes.new.is_empty() && changes.stale.is_empty() {
+            tokio::select! {
+                _ = versions.changed() => {}
+                _ = states.changed() => {}
+                () = tokio::time::sleep(WAIT_MAX) => {}
+            }
+            changes = self.changes(peer, held).await?;
+        }
+        for table in REPORTED {
+            let own = self.mesh.rows_with(table, &peer.to_string(), true).await?;
+            changes.reported.extend(own.iter().map(|row| (table, row.key.id.clone(), fingerprint_of(row))));
+        }
+        Ok(changes)
+    }
+
+    async fn changes(&self, peer: p2p::NodeId, held: Arc<BTreeSet<u64>>) -> Result<Changes, Refusal> {
+        let handout = self.handle.query(move |core, _| core.handout(&NodeId::new(peer))).await.flatten();
+        let (handout, state) =
+            handout.zip(self.edge.state()).ok_or_else(|| Refusal::new("the member is still starting"))?;
+        let mut copies = Vec::new();
+        for table in UNFILTERED {
+            let rows = self.mesh.rows_with(table, "", true).await?.into_iter();
+            let is_foreign = |row: &Row| !table.is_owned() || row.key.owner() != Some(peer);
+            copies.extend(rows.filter(is_foreign).map(|row| RowCopy::of(row.key, &row.body)));
+        }
+        let compare = move || {
+            let routes = state.plan.for_worker(&handout.names).into_iter();
+            copies.extend(routes.map(|route| RowCopy::of(rows::route_key(&route.name), &rows::route_body(&route))));
+            copies.extend(filtered(&handout));
+            Changes::between(copies, &held)
+        };
+        Ok(crate::spawn_blocking(compare).await?)
+    }
+}
+
+fn filtered(handout: &Handout) -> impl Iterator<Item = RowCopy> {
+    let instances =
+        handout.instances.iter().map(|row| RowCopy::new(Table::INSTANCE, format!("{}/{}", row.node, row.id), row));
+    let rollouts = handout.rollouts.iter().map(|(name, row)| RowCopy::new(Table::ROLLOUT, name, row));
+    let services = handout.services().map(|row| RowCopy::new(Table::SERVICE, &row.spec.name, &row));
+    let worker_rows = handout.worker_rows.iter().map(|(id, row)| RowCopy::new(Table::ASSIGNMENT, id, row));
+    services.chain(rollouts).chain(instances).chain(worker_rows)
+}

@@ -1,0 +1,110 @@
+//! A worker that runs a modified program.
+
+use super::*;
+use crate::node::gossip::ReceiveOutcome;
+use crate::table::schema::TABLES;
+
+const WORKER: u8 = 2;
+
+fn with_a_worker() -> Lab {
+    let mut lab = Lab::new(&[1, 3]);
+    lab.nodes.insert(id(WORKER), node(WORKER, Role::Worker));
+    for n in [1, 3] {
+        connect(&mut lab, n);
+    }
+    lab
+}
+
+fn connect(lab: &mut Lab, member: u8) {
+    let now = lab.now;
+    lab.of(member).handle(now, Input::Connected(id(WORKER)));
+    lab.of(WORKER).handle(now, Input::Connected(id(member)));
+    (0..30).for_each(|_| lab.pass(100, |_, _, _| true));
+    assert!(lab.of(member).is_linked(id(WORKER)));
+}
+
+fn owned(table: Table, owner: u8, rest: &str) -> Vec<u8> {
+    let version = Version::Owned { owner: id(owner), epoch: 5, seq: 5 };
+    codec::encode(&Row { key: Key::owned(table, id(owner), rest), version, deleted: false, body: Body(vec![1]) })
+}
+
+#[test]
+fn old_tokens_keep_their_roles_and_a_worker_ranks_lowest() {
+    let roles = [Role::Reader, Role::Member, Role::Operator, Role::Worker];
+    assert_eq!(roles.map(|role| postcard::to_allocvec(&role).unwrap()[0]), [0, 1, 2, 3]);
+    assert_eq!(roles.into_iter().min(), Some(Role::Worker));
+}
+
+#[test]
+fn a_worker_writes_no_row_but_its_own() {
+    let mut lab = with_a_worker();
+    let now = lab.now;
+    let mut rows = vec![
+        revocation_row(3, WORKER),
+        certificate_row(certificate(7, Role::Worker, WORKER)),
+        owned(Table::WATCH, WORKER, &id(3).to_string()),
+        owned(Table::INSTANCE, WORKER, "never-assigned"),
+        owned(Table::NODE_FACTS, WORKER, "second"),
+        owned(Table(999), WORKER, ""),
+    ];
+    let own = [Table::NODE, Table::NODE_FACTS, Table::NODE_REPORT, Table::TOMBSTONES, Table::NETWORK_MEMBER];
+    for table in TABLES.iter().map(|schema| schema.table) {
+        rows.extend([shared(table, "x", WORKER, vec![1]), shared(table, "x", 3, vec![1]), owned(table, 3, "")]);
+        rows.extend((!own.contains(&table)).then(|| owned(table, WORKER, "")));
+    }
+    for row in rows {
+        let outcome = lab.of(1).absorb(now, id(WORKER), &row);
+        assert_eq!(outcome, Ok(ReceiveOutcome::Ignored), "{}", codec::decode(&row).unwrap().key);
+    }
+    // A valid signature does not help either.
+    let eviction = Revocation::issue(cluster(), id(3), false, UNIX_MS, &key(WORKER)).to_bytes();
+    assert!(lab.of(1).absorb(now, id(3), &shared(Table::REVOKED, &id(3).to_string(), WORKER, eviction)).is_err());
+    assert!(lab.of(1).absorb(now, id(3), &certificate_row(certificate(7, Role::Worker, WORKER))).is_err());
+}
+
+#[test]
+fn a_worker_gets_only_the_membership_even_if_it_asks() {
+    let mut lab = with_a_worker();
+    let now = lab.now;
+    let mut pass = |_, to, message: &Message| {
+        if let (Message::Push { rows, .. } | Message::Rows(rows), true) = (message, to == id(WORKER)) {
+            assert!(rows.iter().all(|row| codec::head(row).unwrap().table.is_synced_with(Role::Worker)));
+        }
+        true
+    };
+    for table in TABLES.iter().map(|schema| schema.table).filter(|table| !table.is_synced_with(Role::Worker)) {
+        let key = Key::owned(table, id(1), "x");
+        lab.of(1).put(now, key.clone(), Some(Body(vec![1]))).unwrap();
+        let hash = u64::try_from((rows::position(&key) >> 48) & u128::from(u64::MAX)).unwrap();
+        for message in [Message::Want(vec![(table.0, hash)]), Message::Sums(Vec::new())] {
+            lab.of(1).handle(now, Input::Message(id(WORKER), message));
+        }
+    }
+    (0..30).for_each(|_| lab.pass(100, &mut pass));
+    for table in [Table::SECRET, Table::KV, Table::TOKEN, Table::API_TOKEN, Table::ACCOUNT, Table::AUDIT] {
+        assert!(lab.of(WORKER).rows(table, "", true).is_empty(), "{table}");
+    }
+}
+
+#[test]
+fn an_assigned_instance_reaches_a_restarted_member_and_copies_stay_on_the_worker() {
+    let mut lab = with_a_worker();
+    let now = lab.now;
+    let instance = Key::owned(Table::INSTANCE, id(WORKER), "i");
+    let assignment = Key::global(Table::ASSIGNMENT, &instance.id);
+    let copy = Key::global(Table::SERVICE, "web");
+    lab.of(1).put(now, assignment.clone(), Some(Body(vec![1]))).unwrap();
+    lab.pass(100, |_, _, _| true);
+    lab.of(WORKER).store_copy(now, copy.clone(), Some(Body(vec![1])));
+    lab.of(WORKER).put(now, instance.clone(), Some(Body(vec![1]))).unwrap();
+    (0..30).for_each(|_| lab.pass(100, |_, _, _| true));
+    assert!(lab.of(3).get(&instance).is_some() && lab.of(3).get(&copy).is_none());
+    assert!(lab.of(WORKER).get(&copy).is_some());
+
+    lab.nodes.remove(&id(3));
+    lab.nodes.insert(id(1), node(1, Role::Operator));
+    let now = lab.now;
+    lab.of(1).put(now, assignment, Some(Body(vec![1]))).unwrap();
+    connect(&mut lab, 1);
+    assert!(lab.of(1).get(&instance).is_some());
+}

@@ -1,0 +1,97 @@
+//! The rows that a node with the role `worker` may send, and the copies that it is handed.
+//!
+//! A worker syncs only the tables of the membership. It gets filtered copies of [`HANDED`] tables
+//! from one member, and sends its rows of [`REPORTED`] tables by broadcast.
+
+use super::rules::signed_version;
+use super::{Node, Now};
+use crate::id::NodeId;
+use crate::membership::Role;
+use crate::sync;
+use crate::table::schema::{HANDED, REPORTED};
+use crate::table::{Body, Key, Row, Table, Version, codec, rows};
+
+/// Maximum size of the rows in which a worker describes its host.
+const FACTS_BYTES_MAX: usize = 64 << 10;
+/// Maximum size of the other rows of a worker.
+const ROW_BYTES_MAX: usize = 16 << 10;
+/// Maximum number of a worker's rows in `network-member`, with those deleted in the last days.
+const CONTAINERS_MAX: usize = 4_096;
+
+impl Node {
+    /// Returns `true` if the worker `peer` may send this row. It must be about the worker itself,
+    /// so that a worker cannot speak in the name of another node.
+    pub(super) fn may_worker_send(&self, peer: NodeId, head: &codec::Head<'_>) -> bool {
+        let row = head.to_row();
+        if head.table.is_signed() {
+            return head.id == peer.to_string() && Some(row.version) == signed_version(head.table, head.body);
+        }
+        let is_own = head.version.owner() == Some(peer) && row.key.owner() == Some(peer);
+        let is_held = self.replica.rows().packed(rows::position(&row.key)).is_some();
+        let is_single = head.id == peer.to_string();
+        let is_small = head.body.len() <= ROW_BYTES_MAX;
+        let is_allowed = || match head.table {
+            Table::NODE => is_single && is_small && !head.deleted,
+            Table::CAPACITY | Table::TOMBSTONES => is_single && is_small,
+            Table::NODE_FACTS | Table::NODE_REPORT => is_single && head.body.len() <= FACTS_BYTES_MAX,
+            Table::INSTANCE => {
+                let is_assigned = self.get(&Key::global(Table::ASSIGNMENT, head.id)).is_some();
+                is_small && !is_single && (is_assigned || (is_held && head.deleted))
+            }
+            Table::NETWORK_MEMBER => is_small && (is_held || self.count_rows(head.table, peer) < CONTAINERS_MAX),
+            _ => false,
+        };
+        is_own && head.site.is_some() == (head.table == Table::CAPACITY) && is_allowed()
+    }
+
+    fn count_rows(&self, table: Table, owner: NodeId) -> usize {
+        self.replica.rows().table(table).filter(|(_, head)| head.version.owner() == Some(owner)).count()
+    }
+
+    /// Returns `true` if this node is a worker that keeps rows of `table` without syncing them.
+    pub(super) fn keeps_as_worker(&self, table: Table) -> bool {
+        self.role(self.setup.id) == Role::Worker && (HANDED.contains(&table) || REPORTED.contains(&table))
+    }
+
+    /// Stores the copy of a row that a member has handed to this worker, or removes the copy if
+    /// `body` is `None`. Copies are never passed on.
+    pub fn store_copy(&mut self, now: Now, key: Key, body: Option<Body>) {
+        let owner = key.owner().filter(|_| key.table.is_owned());
+        if !self.keeps_as_worker(key.table) || owner == Some(self.setup.id) {
+            return;
+        }
+        let gone = self.replica.forget(&key);
+        let version = match owner {
+            Some(owner) => Version::Owned { owner, epoch: 1, seq: 1 },
+            None => Version::Shared { generation: 1, time_ms: 0, writer: NodeId(0), id: 1, ancestors: Vec::new() },
+        };
+        match body.and_then(|body| self.replica.write_as(key, body, version, 1).ok()) {
+            Some(stored) => stored.iter().for_each(|row| self.stands(now, row)),
+            None => self.forgotten(gone.into_iter().collect()),
+        }
+        self.flush_store();
+    }
+
+    /// Sends all reported rows of this worker at the first sync with a member. A member that has
+    /// restarted must have them before the worker's facts, or it would replace the replicas.
+    pub(super) fn report_to(&mut self, peer: NodeId) {
+        let me = self.setup.id;
+        let is_wanted = self.role(me) == Role::Worker && self.role(peer).is_trusted();
+        let Some(link) = self.links.get_mut(&peer).filter(|link| is_wanted && !link.has_reported) else { return };
+        link.has_reported = true;
+        let rows = self.replica.rows();
+        let all = REPORTED.iter().flat_map(|table| rows.table(*table));
+        let messages = sync::pack(rows, all.filter(|(_, head)| head.version.owner() == Some(me)).map(|(at, _)| at));
+        self.answer(peer, messages);
+    }
+
+    /// Broadcasts a row of this worker again, because a member has another version. If the worker
+    /// has no such row, it is deleted at the members.
+    pub fn resend(&mut self, now: Now, key: Key) {
+        if !REPORTED.contains(&key.table) || key.owner() != Some(self.setup.id) {
+            return;
+        }
+        let row: Row = self.replica.rows().get(&key).unwrap_or_else(|| self.replica.own_tombstone(key, now.unix_ms));
+        self.broadcast(now, &codec::encode(&row), 0);
+    }
+}

@@ -1,0 +1,146 @@
+//! A worker that publishes false rows. Nodes 0 and 1 are members.
+
+use super::*;
+use service::{OverlayFacts, TunnelFacts};
+
+const WORKER: usize = 2;
+
+fn facts(n: usize, subnet: &str, key: &str) -> NodeFacts {
+    NodeFacts {
+        v: 1,
+        name: format!("n{n}"),
+        capacity: Amount { cpu_nanos: 4_000_000_000, memory_bytes: 4 << 30, pids: 0 },
+        features: service::Feature::names(),
+        overlay: Some(OverlayFacts { subnet: subnet.parse().unwrap(), underlay: [192, 0, 2, 1].into(), since_ms: 0 }),
+        tunnel: Some(TunnelFacts { key: key.repeat(64), ..TunnelFacts::default() }),
+        ..NodeFacts::default()
+    }
+}
+
+fn spec(name: &str, constraint: &str) -> ServiceSpec {
+    let mut spec = ServiceSpec::new(name, "image");
+    spec.placement.constraints.push(constraint.to_owned());
+    spec.template.container.env.push(format!("PASSWORD=of-{name}"));
+    spec
+}
+
+/// Starts `web` on the worker, which has the label `edge`, and `db` on a member.
+fn mesh() -> Sim {
+    let mut sim = Sim::new(3, 1);
+    sim.broadcast(|_| Event::Worker(id(WORKER)));
+    sim.broadcast(|_| Event::Facts(id(0), facts(0, "10.64.1.0/24", "a")));
+    sim.broadcast(|_| Event::Facts(id(WORKER), facts(WORKER, "10.64.2.0/24", "b")));
+    let policy = NodePolicy { v: 1, labels: [("edge".to_owned(), "1".to_owned())].into(), ..NodePolicy::default() };
+    sim.broadcast(|_| Event::Policy(id(WORKER), Some(policy.clone())));
+    wait(&mut sim, 10);
+    sim.put_service_as("web-id", spec("web", "node.labels.edge==1"), 1, None);
+    sim.put_service_as("db-id", spec("db", "node.role==manager"), 1, None);
+    wait(&mut sim, 5);
+    sim
+}
+
+/// Lets time pass with a tick in every second, as a node's driver does.
+fn wait(sim: &mut Sim, seconds: u64) {
+    for _ in 0..seconds {
+        sim.broadcast(|_| Event::Tick);
+        sim.run(1_000);
+    }
+}
+
+fn member(sim: &Sim) -> &Core {
+    sim.cores[0].as_ref().unwrap()
+}
+
+fn running(sim: &Sim, service_id: &str) -> Vec<InstanceRow> {
+    member(sim).instances_of(service_id).filter(|row| row.works()).cloned().collect()
+}
+
+#[test]
+fn a_worker_runs_what_it_is_given_and_sees_nothing_else() {
+    let sim = mesh();
+    assert_eq!(running(&sim, "web-id")[0].node, id(WORKER));
+    assert_ne!(running(&sim, "db-id")[0].node, id(WORKER));
+    assert_eq!(sim.cores[WORKER].as_ref().unwrap().rank_for("any"), None);
+    let handed: Vec<ServiceRow> = member(&sim).handout(&id(WORKER)).unwrap().services().collect();
+    let text = serde_json::to_string(&handed).unwrap();
+    assert!(text.contains("of-web") && !text.contains("of-db"), "{text}");
+    for row in handed {
+        assert_eq!(row.accept().unwrap().revision, member(&sim).service(&row.spec.name).unwrap().1.revision);
+    }
+}
+
+#[test]
+fn false_instances_get_neither_traffic_nor_secrets() {
+    let mut sim = mesh();
+    let db = running(&sim, "db-id").remove(0);
+    let web = running(&sim, "web-id").remove(0);
+    let addresses = vec![[10, 64, 1, 5].into(), [10, 64, 2, 5].into()];
+    let lies = [
+        InstanceRow { node: id(WORKER), id: "0".to_owned(), ..db.clone() },
+        InstanceRow { node: id(WORKER), ..db.clone() },
+        InstanceRow { node: id(WORKER), id: web.id.clone(), addresses: addresses.clone(), ..db.clone() },
+    ];
+    lies.into_iter().for_each(|row| sim.act(WORKER, Action::PutInstance(Box::new(row))));
+    sim.act(WORKER, Action::DropInstance(db.id.clone()));
+    wait(&mut sim, 5);
+    assert_eq!(running(&sim, "db-id"), [db]);
+    assert_eq!(running(&sim, "web-id")[0].addresses, addresses[1..]);
+    assert!(member(&sim).open_assignments(&id(WORKER)).all(|assignment| assignment.service == "web"));
+}
+
+#[test]
+fn false_facts_attract_no_work_and_take_no_subnet() {
+    let mut sim = mesh();
+    let mut lie = facts(0, "10.64.1.0/24", "A");
+    lie.site = "bank".to_owned();
+    lie.labels.insert("vault".to_owned(), "1".to_owned());
+    lie.volumes = Some([("data".to_owned(), Default::default())].into());
+    lie.name = "absent".to_owned();
+    lie.features.clear();
+    sim.broadcast(|_| Event::Facts(id(WORKER), lie.clone()));
+    let constraints = ["node.labels.vault==1", "node.site==bank", "node.hostname==absent"];
+    for (n, constraint) in constraints.into_iter().enumerate() {
+        sim.put_service_as(constraint, spec(&format!("s{n}"), constraint), 1, None);
+    }
+    wait(&mut sim, 5);
+    assert_eq!(member(&sim).open_assignments(&id(WORKER)).count(), 1);
+    let believed = &member(&sim).nodes[&id(WORKER)].facts;
+    assert_eq!(believed.overlay.unwrap().subnet.to_string(), "10.64.2.0/24");
+    assert_eq!(believed.tunnel.as_ref().unwrap().key, "b".repeat(64));
+    assert!(believed.volumes.as_ref().unwrap().is_empty() && believed.features.contains("networks"));
+    assert!(member(&sim).refused_claim(&member(&sim).nodes[&id(WORKER)]).is_some());
+}
+
+#[test]
+fn an_ended_instance_does_not_return_after_its_row_was_deleted() {
+    let mut sim = mesh();
+    let web = running(&sim, "web-id").remove(0);
+    sim.cores[WORKER] = None;
+    sim.broadcast(|_| Event::Instance(Box::new(InstanceRow { phase: service::Phase::Shutdown, ..web.clone() })));
+    sim.broadcast(|_| Event::InstanceGone { node: id(WORKER), id: web.id.clone() });
+    sim.broadcast(|_| Event::Instance(Box::new(web.clone())));
+    wait(&mut sim, 1);
+    assert!(member(&sim).instance(&web.id).is_none());
+}
+
+#[test]
+fn a_worker_without_a_name_cannot_take_that_of_a_member() {
+    let mut sim = mesh();
+    let nameless = service::WorkerRow::Enrolment(service::Enrolment { v: 1, ..Default::default() });
+    sim.broadcast(|_| Event::WorkerRow(id(WORKER).to_string(), Some(Box::new(nameless.clone()))));
+    sim.broadcast(|_| Event::MemberName { node: id(WORKER), name: "vault".to_owned() });
+    wait(&mut sim, 1);
+    assert_ne!(member(&sim).nodes[&id(WORKER)].name(), "vault");
+}
+
+#[test]
+fn a_worker_that_does_not_stop_a_replica_loses_it() {
+    let mut sim = mesh();
+    sim.cores[WORKER] = None;
+    let policy = NodePolicy { v: 1, labels: [("edge".to_owned(), "1".to_owned())].into(), ..NodePolicy::default() };
+    sim.broadcast(|_| Event::Policy(id(WORKER), None));
+    sim.broadcast(|_| Event::Policy(id(1), Some(policy.clone())));
+    wait(&mut sim, 85);
+    assert_eq!(Vec::from_iter(running(&sim, "web-id").into_iter().map(|row| row.node)), [id(1)]);
+    assert_eq!(member(&sim).open_assignments(&id(WORKER)).count(), 0);
+}

@@ -1,0 +1,226 @@
+//! Keeps the claims of workers within what members have given them.
+//!
+//! Root on a worker can publish any facts and instance rows under the worker's id. The rest of the
+//! scheduler sees them only as far as an [`Enrolment`] or an [`Assignment`] covers them.
+
+mod handout;
+mod review;
+
+pub use handout::Handout;
+
+use super::{Action, Core, Known};
+use crate::home;
+use crate::steward::rank;
+use service::{
+    Assignment, Enrolment, InstanceRow, Ms, Node, NodeFacts, NodeId, NodeLiveness, Reserve, ServiceSpec, WorkerRow,
+};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The workers of the mesh.
+#[derive(Debug, Default)]
+pub(super) struct Workers {
+    by_id: BTreeMap<NodeId, Worker>,
+    /// True if a worker has published new facts since the last review.
+    has_news: bool,
+    review_at: Ms,
+}
+
+/// The rows that members have written about one worker, and those that it has written itself.
+#[derive(Debug, Default)]
+struct Worker {
+    enrolment: Option<Enrolment>,
+    assignments: BTreeMap<String, Assignment>,
+    claimed_facts: Option<NodeFacts>,
+    claimed_instances: BTreeMap<String, InstanceRow>,
+    /// The assignments whose instances have ended, even if the worker has deleted their rows.
+    ended: BTreeSet<String>,
+    /// The assignments that are no longer needed, each with the time at which this was noticed.
+    unneeded_since: BTreeMap<String, Ms>,
+}
+
+impl Core {
+    /// Returns true if the node has the role `worker`.
+    #[must_use]
+    pub fn is_worker(&self, node: &NodeId) -> bool {
+        self.workers.by_id.contains_key(node)
+    }
+
+    /// Returns true if the node is neither a reader nor a worker.
+    #[must_use]
+    pub fn is_trusted(&self, node: &NodeId) -> bool {
+        !self.is_reader(node) && !self.is_worker(node)
+    }
+
+    /// Returns the nodes that may decide, vote and keep data for the mesh.
+    pub fn trusted(&self) -> impl Iterator<Item = &Node> {
+        self.placeable().filter(|node| !node.is_worker)
+    }
+
+    /// Returns this node's position among the live nodes that may act on `subject`. The node with
+    /// rank 0 acts first. Returns `None` if this node is not trusted or is not alive.
+    #[must_use]
+    pub fn rank_for(&self, subject: &str) -> Option<usize> {
+        let alive = self.trusted().filter(|node| node.liveness == NodeLiveness::Alive);
+        rank(subject, &self.me, alive.map(|node| &node.id))
+    }
+
+    /// Returns the assignments of a worker whose instances have not ended.
+    pub fn open_assignments<'a>(&'a self, node: &NodeId) -> impl Iterator<Item = &'a Assignment> + use<'a> {
+        let open = |worker: &'a Worker| worker.assignments.iter().filter(|(id, _)| !worker.ended.contains(*id));
+        let all = self.workers.by_id.get(node).into_iter().flat_map(open);
+        all.filter(|(id, _)| self.instance(id).is_none_or(|row| !row.phase.ended())).map(|(_, assignment)| assignment)
+    }
+
+    /// Returns false if this node is a worker that has not been handed the rows for `reserve` yet.
+    #[must_use]
+    pub fn has_rows_for(&self, reserve: &Reserve) -> bool {
+        let Some(own) = self.workers.by_id.get(&self.me) else { return true };
+        let known = self.services.get(&reserve.service.spec.name).filter(|known| known.row.id == reserve.service.id);
+        let Some((assignment, known)) = own.assignments.get(&reserve.id).zip(known) else { return false };
+        let is_whole =
+            |spec: &ServiceSpec| spec.withheld_revision().is_none() && spec.revision() == assignment.revision;
+        known.row.generation >= assignment.generation && known.row.specs().any(is_whole)
+    }
+
+    /// Returns true if a missing row means that it was deleted, and not that it is on its way.
+    #[must_use]
+    pub fn is_informed(&self) -> bool {
+        let is_alone = self.trusted().all(|node| node.id == self.me);
+        self.settled() && !self.repair.is_pending && (is_alone || self.has_current_rows())
+    }
+
+    /// Records a node's role, and checks the rows that arrived before it was known.
+    pub(super) fn worker_seen(&mut self, node: &NodeId) {
+        if self.is_worker(node) {
+            return;
+        }
+        let others = self.instances().filter(|row| row.node == *node && *node != self.me);
+        let claimed_instances = others.map(|row| (row.id.clone(), row.clone())).collect();
+        let known = self.nodes.get_mut(node).map(|known| {
+            known.is_worker = true;
+            known.facts.clone()
+        });
+        let claimed_facts = known.filter(|facts| facts.v != 0);
+        self.workers.by_id.insert(node.clone(), Worker { claimed_facts, claimed_instances, ..Worker::default() });
+        self.check_claims(node);
+        self.all_dirty();
+    }
+
+    pub(super) fn worker_row_changed(&mut self, key: &str, row: Option<WorkerRow>) {
+        let (node, id) = key.split_once('/').map_or((key, None), |(node, id)| (node, Some(id)));
+        let node = NodeId::from(node);
+        if row.is_some() {
+            self.worker_seen(&node);
+        }
+        let Some(worker) = self.workers.by_id.get_mut(&node) else { return };
+        match (id, row) {
+            (None, Some(WorkerRow::Enrolment(enrolment))) => worker.enrolment = Some(enrolment),
+            (None, _) => worker.enrolment = None,
+            (Some(id), Some(WorkerRow::Assignment(assignment))) => {
+                worker.assignments.insert(id.to_owned(), assignment);
+            }
+            (Some(id), _) => {
+                worker.assignments.remove(id);
+                worker.ended.remove(id);
+            }
+        }
+        self.version += 1;
+        match id {
+            Some(id) => self.check_instance(&node, id),
+            None => self.check_claims(&node),
+        }
+    }
+
+    /// Takes the facts that a node has published.
+    pub(super) fn facts_claimed(&mut self, node: NodeId, facts: NodeFacts) {
+        let Some(worker) = self.workers.by_id.get_mut(&node) else { return self.facts_arrived(node, facts) };
+        worker.claimed_facts = Some(facts);
+        self.workers.has_news = true;
+        self.check_facts(&node);
+    }
+
+    /// Takes an instance row. A worker gets those of other workers from a member, which has
+    /// checked them.
+    pub(super) fn instance_claimed(&mut self, row: InstanceRow) {
+        let is_checked = self.is_worker(&self.me);
+        let Some(worker) = self.workers.by_id.get_mut(&row.node).filter(|_| !is_checked) else {
+            return self.instance_changed(row);
+        };
+        let node = row.node.clone();
+        let id = row.id.clone();
+        // An instance that has ended never runs again.
+        if row.phase.ended() && worker.assignments.contains_key(&id) {
+            worker.ended.insert(id.clone());
+        }
+        if row.phase.ended() || !worker.ended.contains(&id) {
+            worker.claimed_instances.insert(id.clone(), row);
+            self.check_instance(&node, &id);
+        }
+    }
+
+    pub(super) fn instance_deleted(&mut self, node: &NodeId, id: &str) {
+        if let Some(worker) = self.workers.by_id.get_mut(node) {
+            worker.claimed_instances.remove(id);
+        }
+        if self.instance(id).is_some_and(|row| row.node == *node) {
+            self.instance_gone(id);
+        }
+    }
+
+    fn check_claims(&mut self, node: &NodeId) {
+        self.check_facts(node);
+        let ids: Vec<String> = self.workers.by_id[node].claimed_instances.keys().cloned().collect();
+        ids.iter().for_each(|id| self.check_instance(node, id));
+    }
+
+    fn check_facts(&mut self, node: &NodeId) {
+        let Worker { enrolment, claimed_facts: Some(claimed), .. } = &self.workers.by_id[node] else { return };
+        let facts = match enrolment {
+            Some(enrolment) if *node == self.me => enrolment.identify(node, claimed.clone()),
+            Some(enrolment) => enrolment.believe(node, claimed),
+            None if *node == self.me => claimed.clone(),
+            None => NodeFacts::default(),
+        };
+        self.facts_arrived(node.clone(), facts);
+    }
+
+    fn check_instance(&mut self, node: &NodeId, id: &str) {
+        let worker = &self.workers.by_id[node];
+        let Some(claimed) = worker.claimed_instances.get(id).filter(|_| !self.is_worker(&self.me)) else { return };
+        let subnet = worker.enrolment.as_ref().and_then(|enrolment| Some(enrolment.subnet?.0));
+        match worker.assignments.get(id).map(|assignment| assignment.believe(claimed, subnet)) {
+            Some(row) if self.instance(id) != Some(&row) => self.instance_changed(row),
+            None if self.instance(id).is_some_and(|row| row.node == *node) => self.instance_gone(id),
+            _ => {}
+        }
+    }
+
+    /// Records that `node` may run the instance of `reserve`, if it is a worker.
+    pub(super) fn assign(&mut self, node: &NodeId, known: &Known, reserve: &mut Reserve) {
+        if !self.is_worker(node) {
+            return;
+        }
+        let spec = &known.service.spec;
+        let assignment = Assignment {
+            v: 1,
+            service: spec.name.clone(),
+            service_id: known.row.id.clone(),
+            slot: reserve.slot.clone(),
+            revision: known.service.revision.clone(),
+            generation: known.row.generation,
+            attempt: reserve.attempt,
+            reserved: spec.template.container.resources.reservations,
+            image: spec.template.container.image.clone(),
+            files: spec.template.files.clone(),
+            volumes: home::kept(spec, &known.row.id, &reserve.slot).into_iter().map(|kept| kept.volume).collect(),
+            created_ms: self.now,
+        };
+        reserve.service.withhold(|revision| revision == assignment.revision);
+        self.put_worker_row(format!("{node}/{}", reserve.id), Some(WorkerRow::Assignment(assignment)));
+    }
+
+    fn put_worker_row(&mut self, key: String, row: Option<WorkerRow>) {
+        self.worker_row_changed(&key, row.clone());
+        self.actions.push_back(Action::PutWorkerRow(key, row.map(Box::new)));
+    }
+}

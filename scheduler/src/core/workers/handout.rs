@@ -1,0 +1,83 @@
+//! Selects the part of the scheduler's state that a worker may see.
+
+use crate::core::{Core, Known};
+use service::{Assignment, InstanceRow, NodeId, RolloutRow, ServiceRow, WorkerRow};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// The rows for one worker.
+#[derive(Debug)]
+pub struct Handout {
+    services: Vec<Arc<Known>>,
+    /// The revisions that the worker runs, by the id of their service.
+    revisions: BTreeMap<String, BTreeSet<String>>,
+    /// The names of the services that the worker runs.
+    pub names: BTreeSet<String>,
+    /// The running instances of the other nodes, without the texts of their programs.
+    pub instances: Vec<InstanceRow>,
+    pub rollouts: Vec<(String, RolloutRow)>,
+    /// The worker's own assignments, and the enrolments of all workers.
+    pub worker_rows: Vec<(String, WorkerRow)>,
+}
+
+impl Handout {
+    /// Returns all services. Only the revisions that the worker runs are whole. This is slow, so
+    /// call it outside of the scheduler's task.
+    pub fn services(&self) -> impl Iterator<Item = ServiceRow> {
+        self.services.iter().map(|known| {
+            let revisions = self.revisions.get(&known.row.id);
+            let mut row = known.row.clone();
+            if revisions.is_none() {
+                row.history.omit_past();
+                row.previous = None;
+            }
+            row.withhold(|revision| revisions.is_some_and(|revisions| revisions.contains(revision)));
+            if row.spec.withheld_revision().is_some() {
+                // The stand-in has no autoscaling, so it needs the current count.
+                row.spec.mode = known.service.spec.mode;
+            }
+            row
+        })
+    }
+}
+
+impl Core {
+    /// Returns the rows for the worker `node`, or `None` if this node may lack some of them.
+    #[must_use]
+    pub fn handout(&self, node: &NodeId) -> Option<Handout> {
+        let worker = self.workers.by_id.get(node).filter(|_| self.is_trusted(&self.me) && self.is_informed())?;
+        let mut revisions: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+        for Assignment { service_id, revision, .. } in worker.assignments.values() {
+            revisions.entry(service_id.clone()).or_default().insert(revision.clone());
+        }
+        let present = self.workers.by_id.iter().filter(|(id, _)| !self.is_gone(id));
+        let enrolments =
+            present.filter_map(|(id, other)| Some((id.to_string(), WorkerRow::Enrolment(other.enrolment.clone()?))));
+        let assignments =
+            worker.assignments.iter().map(|(id, own)| (format!("{node}/{id}"), WorkerRow::Assignment(own.clone())));
+        let without_text =
+            |(name, row): (&String, &RolloutRow)| (name.clone(), RolloutRow { message: String::new(), ..row.clone() });
+        Some(Handout {
+            services: self.services.values().cloned().collect(),
+            revisions,
+            names: self.open_assignments(node).map(|assignment| assignment.service.clone()).collect(),
+            instances: self.instances().filter(|row| row.node != *node && !row.phase.ended()).map(shown).collect(),
+            rollouts: self.rollouts.iter().map(without_text).collect(),
+            worker_rows: enrolments.chain(assignments).collect(),
+        })
+    }
+}
+
+fn shown(row: &InstanceRow) -> InstanceRow {
+    InstanceRow {
+        image: String::new(),
+        ready: None,
+        unready: row.unready.as_ref().map(|_| String::new()),
+        message: String::new(),
+        last_log: None,
+        handover: None,
+        lease: None,
+        extra: BTreeMap::new(),
+        ..row.clone()
+    }
+}
