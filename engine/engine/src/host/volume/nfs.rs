@@ -18,6 +18,10 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(4);
 /// A call of the procedure NULL of NFS version 4, with its record mark (RFC 5531, sections 9 and
 /// 11). A server that has only version 3 rejects the call, which is an answer too.
 const NULL_CALL: [u32; 11] = [0x8000_0028, 1, 0, 2, 100_003, 4, 0, 0, 0, 0, 0];
+/// The port of rpcbind, which knows the port of an NFS 3 server.
+const RPCBIND_PORT: u16 = 111;
+/// A call of rpcbind's procedure GETPORT for NFS 3 over TCP (RFC 1833, section 3).
+const PORT_CALL: [u32; 15] = [0x8000_0038, 1, 0, 2, 100_000, 2, 3, 0, 0, 0, 0, 100_003, 3, 6, 0];
 
 impl Volumes {
     /// Calls the servers of all mounted NFS volumes. Returns those that do not answer, each with
@@ -57,11 +61,35 @@ pub(super) fn server(options: &str) -> Option<SocketAddr> {
     Some(SocketAddr::new(address, port.unwrap_or(PORT)))
 }
 
-/// Succeeds if the server answers a call.
+/// Succeeds if the server answers a call, on its port or on the one that its rpcbind names.
 pub(super) fn ping(server: SocketAddr) -> io::Result<()> {
+    let is_refused = |error: &io::Error| error.kind() == io::ErrorKind::ConnectionRefused;
+    match ping_port(server) {
+        Err(error) if server.port() == PORT && is_refused(&error) => {
+            registered(SocketAddr::new(server.ip(), RPCBIND_PORT)).map_or(Err(error), ping_port)
+        }
+        result => result,
+    }
+}
+
+/// Returns the address of the NFS 3 server that is registered at `rpcbind`.
+fn registered(rpcbind: SocketAddr) -> Option<SocketAddr> {
+    // The record mark and an accepted reply's header take 28 bytes. The port follows as 32 bits.
+    let mut reply = [0; 32];
+    call(rpcbind, &PORT_CALL).ok()?.read_exact(&mut reply).ok()?;
+    let port = u16::from_be_bytes([reply[30], reply[31]]);
+    (port != 0).then(|| SocketAddr::new(rpcbind.ip(), port))
+}
+
+fn call(server: SocketAddr, words: &[u32]) -> io::Result<TcpStream> {
     let mut stream = TcpStream::connect_timeout(&server, ANSWER_WITHIN)?;
     stream.set_read_timeout(Some(ANSWER_WITHIN))?;
-    stream.write_all(NULL_CALL.map(u32::to_be_bytes).as_flattened())?;
+    stream.write_all(&words.iter().flat_map(|word| word.to_be_bytes()).collect::<Vec<_>>())?;
+    Ok(stream)
+}
+
+fn ping_port(server: SocketAddr) -> io::Result<()> {
+    let mut stream = call(server, &NULL_CALL)?;
     match stream.read(&mut [0; 64]) {
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => Err(io::ErrorKind::TimedOut.into()),
         // Some servers hang up on a client without a privileged port, which shows that they run.
@@ -72,6 +100,17 @@ pub(super) fn ping(server: SocketAddr) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_port_is_read_from_the_reply_of_rpcbind() {
+        let rpcbind = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = rpcbind.local_addr().unwrap();
+        let asking = std::thread::spawn(move || registered(address));
+        let (mut stream, _) = rpcbind.accept().unwrap();
+        stream.read_exact(&mut [0; 4 * PORT_CALL.len()]).unwrap();
+        stream.write_all([0x8000_001c, 1, 1, 0, 0, 0, 0, 2050].map(u32::to_be_bytes).as_flattened()).unwrap();
+        assert_eq!(asking.join().unwrap(), Some(SocketAddr::new(address.ip(), 2050)));
+    }
 
     #[test]
     fn mounted_volumes_are_grouped_by_server() {
