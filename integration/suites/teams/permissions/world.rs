@@ -161,11 +161,14 @@ fn fill(node: &Node, operator: &Client, developer: &Client, project: &str) {
 }
 
 fn running(operator: &Client, name: &'static str) -> Project {
-    eventually(&format!("{name}_web runs and has a log"), PATIENCE, || {
+    eventually(&format!("{name}_web is released and has a log"), PATIENCE, || {
         let instances = operator.get(&format!("/v1/instances?service={name}_web")).json();
         let text = |field: &str| instances[0]["instance"][field].as_str().map(str::to_owned);
         let logs = operator.get(&format!("/v1/services/{name}_web/logs")).body;
-        let is_running = text("phase")? == "running" && logs.contains("output of");
+        // The end of the release changes the stack's row, which must then stay as it is.
+        let stack = operator.get(&format!("/v1/stacks/{name}/releases")).json();
+        let is_released = stack["releases"][0]["state"] == "succeeded";
+        let is_running = text("phase")? == "running" && logs.contains("output of") && is_released;
         let project =
             Project { name, service: text("service_id")?, instance: text("id")?, container: text("container")? };
         is_running.then_some(project)
