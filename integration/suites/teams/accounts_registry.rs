@@ -193,6 +193,9 @@ impl Site {
 
 #[test]
 fn real_clients_use_accounts_quotas_immutable_tags_retention_and_webhooks() {
+    if !integration::binaries::has_client("cosign") {
+        return integration::skip("cosign");
+    }
     let site = Site::new();
     std::thread::scope(|scope| {
         scope.spawn(|| site.docker());

@@ -109,6 +109,9 @@ fn two_sites_mirror_each_other_without_undoing_changes() {
 
 #[test]
 fn a_signed_image_pushed_at_the_office_verifies_and_runs_two_hops_away() {
+    if !integration::binaries::has_client("cosign") {
+        return integration::skip("cosign");
+    }
     let mesh = Mesh::with(&[&["--site", "dc2"]]);
     let node = &mesh.nodes[0];
     let scratch = Scratch::new("sites");

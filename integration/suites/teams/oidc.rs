@@ -8,7 +8,7 @@ use integration::binaries::{clients_folder, has_client};
 #[test]
 fn users_and_jobs_sign_in_by_oidc_and_members_use_the_page() {
     if !["node", "crane", "docker"].into_iter().all(has_client) {
-        return integration::skip("node, crane and docker");
+        return integration::skip("node");
     }
     let mesh = Mesh::of(vec![(host(), &["--api", "127.0.0.1:4443"])]);
     let node = &mesh.nodes[0];

@@ -46,7 +46,7 @@ pub(super) fn all(suites: &[Suite]) -> Result<()> {
     // can check adoption only if a node restarts before its peers replace its containers.
     let mut expected = vec!["hybrid-cgroups", "lazydocker", "fast-restart"];
     if shell::find("micromamba").is_none() {
-        expected.extend(["docker-compose", "node", "traefik", "weed"]);
+        expected.extend(["docker-compose", "node", "traefik", "weed", "cosign"]);
     }
     results.finish(&expected)
 }
