@@ -11,7 +11,7 @@ mod tests;
 mod users;
 
 pub use projects::{Limits, ROBOT_LIFETIME_MS};
-pub use records::{GROUP_PREFIX, Origin, PersonalToken, PortRange, Project, Quota, Robot, User};
+pub use records::{GROUP_PREFIX, Origin, PersonalToken, PortRange, Project, Quota, Robot, User, covers_host};
 pub use users::ProviderLogin;
 
 use crate::rights::owns;

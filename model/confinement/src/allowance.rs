@@ -1,6 +1,7 @@
 //! The rules for the shared things that a project takes: ports, host names and capacity.
 
 use crate::{Verdict, forbid, require, require_own};
+use access::directory::covers_host;
 use routes::Route;
 use routes::route::Tls;
 use routes::snapshot::EntryPoint;
@@ -80,16 +81,17 @@ impl Allowance {
     fn check_host(&self, host: &str) -> Verdict {
         let Self { project, hosts, foreign_hosts, taken_hosts, ports: _, entry_points: _ } = self;
         let host = host.to_ascii_lowercase();
-        let is_closer =
-            |other: &String, own: &str| covers(own, other) && (covers(other, &host) || covers(&host, other));
-        let gives = |own: &String| covers(own, &host) && !foreign_hosts.iter().any(|other| is_closer(other, own));
+        let is_closer = |other: &String, own: &str| {
+            covers_host(own, other) && (covers_host(other, &host) || covers_host(&host, other))
+        };
+        let gives = |own: &String| covers_host(own, &host) && !foreign_hosts.iter().any(|other| is_closer(other, own));
         let is_given = hosts.iter().any(gives);
         let reason = format_args!(
             "{host} is not a host name of project {project}; `shoal project inspect {project}` lists them, and an \
              operator can add one"
         );
         require(is_given, "routes.host", reason)?;
-        let is_taken = taken_hosts.iter().any(|taken| covers(&host, taken));
+        let is_taken = taken_hosts.iter().any(|taken| covers_host(&host, taken));
         require(!is_taken, "routes.host", format_args!("{host} is in use outside project {project}; choose another"))
     }
 
@@ -117,11 +119,6 @@ impl Allowance {
     fn has_port(&self, port: u16) -> bool {
         self.ports.iter().any(|range| range.contains(&port))
     }
-}
-
-/// Returns true if `pattern` is `host`, or a wildcard above it.
-fn covers(pattern: &str, host: &str) -> bool {
-    pattern == host || pattern.strip_prefix('*').is_some_and(|end| end.starts_with('.') && host.ends_with(end))
 }
 
 /// Returns the targets and the credentials of backups that a node writes to a path or a URL.

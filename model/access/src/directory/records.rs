@@ -136,9 +136,9 @@ pub(super) struct Ended {
     pub(super) expires_ms: u64,
 }
 
-/// Returns true if every name that `host` matches also matches `pattern`.
-pub(super) fn covers_host(pattern: &str, host: &str) -> bool {
-    pattern == host || pattern.strip_prefix('*').is_some_and(|suffix| host.ends_with(suffix))
+/// Returns true if `pattern` is `host`, or a wildcard such as `*.example.com` above it.
+pub fn covers_host(pattern: &str, host: &str) -> bool {
+    pattern == host || pattern.strip_prefix('*').is_some_and(|end| end.starts_with('.') && host.ends_with(end))
 }
 
 impl std::fmt::Display for PortRange {
