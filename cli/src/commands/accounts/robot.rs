@@ -38,7 +38,8 @@ pub(crate) struct Rm {
 
 pub(super) fn split(name: &str) -> Result<(String, String), Error> {
     let parts = name.split_once('/').filter(|(project, robot)| !project.is_empty() && !robot.is_empty());
-    let (project, robot) = parts.ok_or_else(|| Error::new(format!("{name:?} is not PROJECT/NAME")).code(2))?;
+    let (project, robot) =
+        parts.ok_or_else(|| Error::new(format!("{name:?} is not PROJECT/NAME, as in shop/ci")).code(2))?;
     Ok((project.to_owned(), robot.to_owned()))
 }
 

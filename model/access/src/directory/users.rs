@@ -28,7 +28,9 @@ pub struct ProviderLogin {
 impl Directory {
     /// Returns a user, or the error for an unknown one.
     pub fn user(&self, name: &str) -> Result<&User, Refusal> {
-        self.users.get(name).ok_or_else(|| Refusal::NotFound(format!("there is no user {name:?}")))
+        self.users.get(name).ok_or_else(|| {
+            Refusal::NotFound(format!("there is no user {name:?}; an operator creates one with `shoal user create`"))
+        })
     }
 
     /// Returns the groups that the provider reported at the user's latest log-in.
