@@ -110,8 +110,8 @@ pub(crate) async fn has_accounts(mesh: &Mesh) -> bool {
     mesh.role(mesh.id()).await.is_ok_and(|role| role >= MeshRole::Member)
 }
 
-/// Returns the reason why the tables of accounts and of the registry must stay empty for now. A
-/// member of an older release does not confine projects, and shows lost writes to readers.
+/// Returns an error message if a member runs an older release. Accounts and the registry must wait
+/// for its upgrade, because it does not confine projects and shows conflicting writes to readers.
 pub(crate) async fn older_member(mesh: &Mesh) -> Result<Option<String>, p2p::mesh::Error> {
     let mut members = mesh.members().await?.into_iter();
     // These tables came with the same release as workers.
