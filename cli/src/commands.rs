@@ -151,7 +151,7 @@ pub(crate) const GROUPS: &[Group] = &[
             Command::group("compose", "Run the services of a compose file on this host", COMPOSE).with_compose_flags(),
             Command::group("container", "Manage containers", CONTAINER),
             Command::group("healthcheck", "Run container health checks", HEALTHCHECK),
-            Command::group("generate", "Generate systemd units, compose files and AppArmor profiles", GENERATE),
+            Command::group("generate", "Generate systemd units and AppArmor profiles", GENERATE),
             command!("boot", system::boot(&system::BootArgs)),
         ],
     },
@@ -335,7 +335,6 @@ const HEALTHCHECK: &[Command] = &[command!("run", container::healthcheck::run(&c
 
 const GENERATE: &[Command] = &[
     command!("apparmor", system::apparmor(&system::ApparmorArgs)),
-    command!("compose", system::compose(&system::ComposeArgs)),
     command!("systemd", system::systemd(&system::SystemdArgs)),
 ];
 

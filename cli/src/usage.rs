@@ -32,6 +32,13 @@ const UNSUPPORTED_COMMANDS: [(&str, &str); 14] = [
 /// Commands that shoal does not have yet, with the nearest alternative.
 const MISSING_COMMANDS: [(&str, &str); 1] = [("shoal cron", "use `shoal job create --schedule EXPRESSION`")];
 
+/// Removed parts of the command line: the command, the part, and the alternative.
+///
+/// A part is a subcommand (`compose`), a flag (`--flag`) or a value of a flag (`--flag value`).
+/// Clap's definition lacks it, so help, completions and manual pages do not show it.
+const REMOVED: &[(&str, &str, &str)] =
+    &[("generate", "compose", "use `shoal inspect CONTAINER` to read the settings of a container")];
+
 /// Unsupported or misplaced flags, with an explanation or alternative.
 const UNSUPPORTED_FLAGS: [(&str, &str); 19] = [
     ("-H", "put it before the command: shoal -H ssh://HOST COMMAND"),
@@ -74,10 +81,33 @@ pub(crate) fn report(error: clap::Error, words: &[OsString]) {
     let printed = match error.kind() {
         ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => return crate::output::write(|_| error.print()),
         ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => error.print(),
-        _ => explained(error, words).print(),
+        _ => match removal(&error, words) {
+            Some(sentence) => return eprintln!("shoal: {sentence}"),
+            None => explained(error, words).print(),
+        },
     };
     // Ignore a failure to print, because there is nowhere left to report it.
     printed.ok();
+}
+
+/// Returns the whole message if clap refused a part in [`REMOVED`].
+fn removal(error: &clap::Error, words: &[OsString]) -> Option<String> {
+    let text = |kind| texts(error.get(kind)).first().map(String::as_str);
+    // Clap reports a flag as `--flag`, `--flag=value` or `--flag <VALUE>`.
+    let flag = || text(ContextKind::InvalidArg)?.split(['=', ' ']).next();
+    let refused = match error.kind() {
+        ErrorKind::InvalidSubcommand => text(ContextKind::InvalidSubcommand)?.to_owned(),
+        ErrorKind::UnknownArgument => flag()?.to_owned(),
+        ErrorKind::InvalidValue | ErrorKind::ValueValidation => {
+            format!("{} {}", flag()?, text(ContextKind::InvalidValue)?)
+        }
+        _ => return None,
+    };
+    let definition = crate::definition();
+    let path = crate::argv::subcommands(&definition, words);
+    let invoked = path.iter().map(|(below, _)| below.get_name()).collect::<Vec<_>>().join(" ");
+    let (_, _, alternative) = REMOVED.iter().find(|(command, part, _)| *command == invoked && *part == refused)?;
+    Some(format!("`shoal {invoked} {refused}` was removed: {alternative}"))
 }
 
 /// Adds the invoked command's usage line and shoal's own hints to a clap error.
@@ -296,6 +326,20 @@ mod tests {
             let text = error_text(&line.split(' ').collect::<Vec<_>>());
             assert!(text.contains(alternative) && !text.contains("did you mean"), "{text}");
         }
+    }
+
+    #[test]
+    fn removed_parts_fail_with_their_alternative() {
+        for (command, part, alternative) in super::REMOVED {
+            let line = format!("{command} {part}");
+            let words: Vec<std::ffi::OsString> = line.split(' ').map(Into::into).collect();
+            let error = crate::read(&words).1.expect_err(&line);
+            assert_ne!(crate::usage_code(&error, &words), 0, "{line}");
+            assert_eq!(super::removal(&error, &words), Some(format!("`shoal {line}` was removed: {alternative}")));
+        }
+        let elsewhere = ["node", "compose"].map(std::ffi::OsString::from);
+        let error = crate::read(&elsewhere).1.expect_err("it cannot be read");
+        assert_eq!(super::removal(&error, &elsewhere), None);
     }
 
     #[test]

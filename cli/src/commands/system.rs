@@ -40,14 +40,6 @@ pub(crate) struct PruneArgs {
 #[derive(Debug, clap::Args)]
 pub(crate) struct ApparmorArgs {}
 
-/// Generate a compose file from existing containers
-#[derive(Debug, clap::Args)]
-pub(crate) struct ComposeArgs {
-    /// Container names or IDs
-    #[arg(required = true)]
-    containers: Vec<String>,
-}
-
 /// Generate a systemd unit for a container or for this host's mesh node
 #[derive(Debug, clap::Args)]
 pub(crate) struct SystemdArgs {
@@ -127,15 +119,6 @@ pub(crate) fn systemd(global: &Global, args: &SystemdArgs) -> Result<(), Error> 
     let container = engine.find(container)?;
     let flags = format!(" {}", global.local_flags().join(" ".as_ref()).display());
     print!("{}", container_unit(&container, &own, &flags, &engine.roots().data));
-    Ok(())
-}
-
-pub(crate) fn compose(engine: &Engine, args: &ComposeArgs) -> Result<(), Error> {
-    let find = |name: &String| engine.find(name).map(|container| *container.record).map_err(Error::from);
-    let (document, left) =
-        project::generate::document(&args.containers.iter().map(find).collect::<Result<Vec<_>, _>>()?);
-    crate::output::warn(&left);
-    print!("{}", yaml::to_string(&document)?);
     Ok(())
 }
 

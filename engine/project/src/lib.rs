@@ -12,7 +12,6 @@ pub mod down;
 mod error;
 pub mod foreground;
 mod frontend;
-pub mod generate;
 pub mod images;
 pub mod lifecycle;
 mod lock;
