@@ -350,7 +350,6 @@ const BUILDER: &[Command] = &[
         .about("Install shoal as docker's buildx plugin, for `docker build` and `docker compose build`"),
     command!("uninstall", build::plugin::install::uninstall(&build::plugin::install::Args))
         .about("Remove shoal from docker's plugins"),
-    command!("serve-member", build::member::serve(&build::member::Args)).hidden(),
     command!(
         "create" | "use" | "stop" | "rm" | "imagetools" | "history" | "debug",
         build::about::unsupported(&build::about::UnsupportedArgs)

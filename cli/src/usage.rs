@@ -36,8 +36,10 @@ const MISSING_COMMANDS: [(&str, &str); 1] = [("shoal cron", "use `shoal job crea
 ///
 /// A part is a subcommand (`compose`), a flag (`--flag`) or a value of a flag (`--flag value`).
 /// Clap's definition lacks it, so help, completions and manual pages do not show it.
-const REMOVED: &[(&str, &str, &str)] =
-    &[("generate", "compose", "use `shoal inspect CONTAINER` to read the settings of a container")];
+const REMOVED: &[(&str, &str, &str)] = &[
+    ("builder", "serve-member", "share steps between hosts with `shoal build --cache-to` and `--cache-from`"),
+    ("generate", "compose", "use `shoal inspect CONTAINER` to read the settings of a container"),
+];
 
 /// Unsupported or misplaced flags, with an explanation or alternative.
 const UNSUPPORTED_FLAGS: [(&str, &str); 19] = [

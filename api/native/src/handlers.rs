@@ -24,7 +24,6 @@ pub(crate) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
         Route::new::<request::ObserveLogs>(|backend, call| Box::pin(logs(backend, call))),
         Route::new::<request::ObserveTargets>(|backend, call| Box::pin(targets(backend, call))),
         Route::new::<request::Exec>(|backend, call| Box::pin(exec(backend, call))),
-        Route::new::<request::Builder>(|backend, call| Box::pin(builder(backend, call))),
         Route::new::<request::VolumeContent>(|backend, call| Box::pin(volume_content(backend, call))),
         Route::new::<request::Command>(|backend, call| Box::pin(command(backend, call))),
         Route::new::<request::Terminal>(|backend, call| Box::pin(terminal(backend, call))),
@@ -146,11 +145,6 @@ async fn targets(backend: Backend, call: Call) -> Answer {
 
 async fn exec(backend: Backend, call: Call) -> Answer {
     let connection = backend.node(&call)?.exec(&call.principal, call.parse()?).await?;
-    reply::upgrade(call, backend.tasks(), connection)
-}
-
-async fn builder(backend: Backend, call: Call) -> Answer {
-    let connection = backend.node(&call)?.builder(&call.principal, call.parse()?).await?;
     reply::upgrade(call, backend.tasks(), connection)
 }
 

@@ -6,7 +6,6 @@ pub(super) mod cache;
 mod call;
 mod flags;
 mod interrupt;
-pub(super) mod member;
 pub(crate) mod plugin;
 pub(crate) mod progress;
 pub(crate) mod session;

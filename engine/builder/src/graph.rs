@@ -6,13 +6,13 @@
 use crate::error::{Diagnostic, Location};
 use oci::config::ImageConfig;
 use oci::{Descriptor, Digest, Platform};
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
 /// The most layers of a stage. The work for a step grows with the number of layers below it.
 pub const LAYERS_MAX: usize = 1000;
 
 /// An index into [`Graph::nodes`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 pub struct NodeId(pub usize);
 
 /// The steps that a target needs.
@@ -47,7 +47,7 @@ pub struct Node {
 }
 
 /// The work of a step.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub enum Op {
     /// An empty tree.
     Scratch,
@@ -63,7 +63,7 @@ pub enum Op {
 }
 
 /// An image that FROM, `--from` or a named context refers to.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct BaseImage {
     /// The reference in canonical form, for messages and provenance.
     pub name: String,
@@ -74,7 +74,7 @@ pub struct BaseImage {
 }
 
 /// A file that ADD downloads.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Http {
     pub url: String,
     /// The name of the file in the node's tree.
@@ -83,7 +83,7 @@ pub struct Http {
 }
 
 /// A checkout that ADD makes.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Git {
     /// The address as written, with `#ref:dir` or a query.
     pub url: String,
@@ -93,7 +93,7 @@ pub struct Git {
 }
 
 /// A RUN instruction. It adds one layer to `base`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Run {
     pub base: NodeId,
     pub platform: Platform,
@@ -113,7 +113,7 @@ pub struct Run {
 }
 
 /// The network of a RUN instruction.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
 pub enum Network {
     #[default]
     Default,
@@ -122,7 +122,7 @@ pub enum Network {
 }
 
 /// A `RUN --mount`. `target` is absolute.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub enum Mount {
     /// A path of another node. With `writable`, changes are allowed and discarded.
     Bind {
@@ -167,7 +167,7 @@ pub enum Mount {
 }
 
 /// The owner and permission bits of a mounted file or directory.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct Access {
     pub uid: u32,
     pub gid: u32,
@@ -175,7 +175,7 @@ pub struct Access {
 }
 
 /// The rule for steps that use one cache mount at the same time.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub enum Sharing {
     Shared,
     Private,
@@ -183,7 +183,7 @@ pub enum Sharing {
 }
 
 /// A COPY or ADD instruction. It adds one layer to `base`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Copy {
     pub base: NodeId,
     pub sources: Vec<CopySource>,
@@ -208,7 +208,7 @@ impl Copy {
 }
 
 /// One source of a COPY or ADD instruction.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub enum CopySource {
     /// A path or wildcard pattern in another node. `unpack` extracts tar archives.
     Files {
@@ -223,7 +223,7 @@ pub enum CopySource {
 }
 
 /// A WORKDIR instruction. It adds one layer to `base`, which is empty if the directory exists.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Workdir {
     pub base: NodeId,
     pub path: String,

@@ -9,7 +9,6 @@ mod files;
 mod filter;
 mod inputs;
 mod locks;
-pub mod mesh;
 mod run;
 mod session;
 mod solve;

@@ -104,12 +104,6 @@ pub fn selection(op: &Op, index: usize, tree: &Digest) -> Digest {
     hash("selection", &(canonical(op), index, tree))
 }
 
-/// Returns the key under which a member keeps a layer of another member's build.
-#[must_use]
-pub fn guest(blob: &Digest) -> Digest {
-    hash("guest", blob)
-}
-
 /// Returns the id of the empty tree.
 #[must_use]
 pub fn empty_tree() -> Digest {

@@ -405,3 +405,20 @@ fn df_counts_each_file_once() {
     let on_disk = f64::from(u32::try_from(kilobytes_on_disk(&project) * 1024).unwrap()) / 1e6;
     assert!((on_disk - counted).abs() < 0.5, "{on_disk} MB on the disk:\n{table}");
 }
+
+#[test]
+fn the_limit_applies_to_the_layers_of_an_image_that_a_node_removes() {
+    let mesh = crate::mesh::rig::Mesh::with(&[&[]]);
+    let node = &mesh.nodes[0];
+    let context = integration::Scratch::new("node-limit");
+    fs::write(context.join("Dockerfile"), "FROM scratch\nCOPY big /\n").unwrap();
+    fs::write(context.join("big"), vec![1; 1 << 20]).unwrap();
+    fs::write(node.host.root().join("config.toml"), "version = 1\n[build-cache]\nlimit = \"500KB\"\n").unwrap();
+    let _ = node.shoal(["build", "-t", "app"]).arg(context.path()).ok();
+
+    let is_cached = || node.shoal(["builder", "du"]).ok().contains("COPY big");
+    assert!(is_cached());
+    let curl = node.host.cmd("curl").args(["-sSf", "--noproxy", "*", "-X", "DELETE", "--unix-socket"]);
+    let _ = curl.arg(node.host.root().join("run/node.sock")).arg("http://node/v1/images?image=app&node=n1").ok();
+    assert!(!is_cached());
+}

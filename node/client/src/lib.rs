@@ -6,7 +6,6 @@
 //! println!("{} of {} replicas run", web.running, web.wanted);
 //! ```
 
-pub mod builders;
 pub mod convergence;
 pub mod doctor;
 pub mod endpoint;

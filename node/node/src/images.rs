@@ -1,7 +1,6 @@
-//! Images across the mesh: transfers between peers, pinned digests, mirrors and remote builds.
+//! Images across the mesh: transfers between peers, pinned digests and mirrors.
 
 pub mod blobs;
-pub mod builds;
 mod entitled;
 pub(crate) mod hosted;
 pub(crate) mod mirror;
@@ -13,13 +12,10 @@ use crate::startup::Startup;
 use mirror::Pushes;
 use std::sync::Arc;
 
-/// Starts serving images and builds, and running mirrors. Returns the handle that wakes mirrors.
+/// Starts serving images and running mirrors. Returns the handle that wakes mirrors.
 pub(crate) async fn start(node: &mut Startup, secrets: Secrets) -> Result<Arc<Pushes>, p2p::mesh::Error> {
     let images: Arc<dyn Images> = Arc::<dyn Engine>::clone(&node.engine);
     blobs::serve(&node.mesh, node.handle.clone(), Arc::clone(&images)).await?;
-    if let Some(roots) = node.engine.roots() {
-        builds::serve(&node.mesh, &roots, &mut node.tasks).await?;
-    }
     let pushes = Pushes::new();
     let context = mirror::Context {
         mesh: node.mesh.clone(),

@@ -32,9 +32,7 @@ const HANGUP_POLL: Duration = Duration::from_millis(100);
 pub(super) fn build(context: &Context, request: &mut Request) -> Result<Response, ApiError> {
     let wanted = query::parse(request).inspect_err(|_| discard_body(request))?;
     let registry = PullOptions { identity: registry::logins(request), ..registry::pull_options(request, None)? };
-    let mut builder =
-        Builder::new(context.engine.clone(), registry, None).map_err(|error| ApiError::internal(&error))?;
-    client::builders::attach(&mut builder, context.engine.roots());
+    let builder = Builder::new(context.engine.clone(), registry, None).map_err(|error| ApiError::internal(&error))?;
     let received = match wanted.context {
         Source::Stdin => builder.receive(request.body(), &messages::Silent),
         _ => Ok(()),

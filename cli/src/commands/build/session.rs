@@ -71,9 +71,7 @@ impl Session {
     /// Opens the builder. `jobs` limits the steps that run at once.
     pub(crate) fn new(global: &Global, registry: PullOptions, mode: Mode, jobs: Option<usize>) -> Result<Self, Error> {
         let engine = crate::commands::container::open(global)?;
-        let mut builder = Builder::new(engine.clone(), registry, jobs)?;
-        client::builders::attach(&mut builder, engine.roots());
-        Ok(Self { builder, mode })
+        Ok(Self { builder: Builder::new(engine, registry, jobs)?, mode })
     }
 
     /// Runs the jobs, each after those whose results or tags it reads, and returns their results in

@@ -7,11 +7,9 @@ use crate::host::export::{self, Built, Origin};
 use crate::host::files::Contexts;
 use crate::host::inputs::Inputs;
 use crate::host::locks::{self, Locks};
-use crate::host::mesh::{Members, Peers};
 use crate::host::run::Runner;
 use crate::host::session::Session;
 use crate::host::solve::{self, Build};
-use crate::host::solved::RemoteCache;
 use crate::host::source::Sources;
 use crate::host::transfer::Task;
 use crate::host::{cache, now};
@@ -41,7 +39,6 @@ pub struct Builder {
     jobs: usize,
     sources: Sources,
     contexts: Contexts,
-    mesh: Option<Box<dyn Members>>,
     /// The number of the last task.
     tasks: AtomicUsize,
 }
@@ -62,18 +59,11 @@ impl Builder {
             jobs: jobs.filter(|jobs| *jobs > 0).unwrap_or_else(locks::default_jobs).min(JOBS_MAX),
             sources: Sources::new(engine.roots().clone(), store.leased(), registry.limits),
             contexts: Contexts::new(engine.roots().data.join("build/contexts")),
-            mesh: None,
             tasks: AtomicUsize::new(0),
             engine,
             store,
             registry,
         })
-    }
-
-    /// Lets builds find cached steps at the members of a mesh, after those of `--cache-from`, and
-    /// run steps for another processor there.
-    pub fn use_mesh(&mut self, members: Box<dyn Members>) {
-        self.mesh = Some(members);
     }
 
     /// Unpacks the archive that a client of the Docker API sends. It then stands for
@@ -198,10 +188,8 @@ impl Builder {
             inputs.open_contexts(session, &self.sources, &self.contexts, graph)?;
         }
         let imported = export::import_caches(session)?;
-        let mut remotes: Vec<&dyn RemoteCache> = imported.iter().map(|cache| &**cache).collect();
+        let mut remotes = imported.as_slice();
         let epoch = session.request.file_epoch()?;
-        let peers = self.mesh.as_deref().map(|mesh| Peers::new(mesh, session, epoch));
-        remotes.extend(peers.iter().map(|peers| peers as &dyn RemoteCache));
         let stacker = session.store.stacker(&self.engine.roots().run.join("layers"));
         let stacker = stacker.map_err(BuildError::failed("prepare the layers"))?;
         let origin = Origin { file: &inputs.file, text: &inputs.text, commit: inputs.main.commit.as_deref(), started };
@@ -215,7 +203,6 @@ impl Builder {
                 contexts: &self.contexts,
                 cache,
                 remotes: std::mem::take(&mut remotes),
-                peers: peers.as_ref(),
                 runner: &Runner::new(&self.engine, session.request, Arc::clone(progress), cancel),
                 stacker: &stacker,
                 locks: Locks::new(self.engine.roots()),

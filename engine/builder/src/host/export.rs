@@ -9,7 +9,7 @@ mod sbom;
 mod tree;
 
 pub(crate) use crate::document::provenance::Origin;
-pub(crate) use import::import_caches;
+pub(crate) use import::{RemoteCache, import_caches};
 
 use crate::document::annotation::Annotations;
 use crate::document::attestation::Attestation;

@@ -235,8 +235,3 @@ impl Drop for Runner {
         locked(&self.releasing).drain(..).for_each(|thread| drop(thread.join()));
     }
 }
-
-/// Returns true for a build argument that affects steps without an ARG.
-pub(super) fn is_implicit_argument(name: &str) -> bool {
-    name == HOSTNAME_ARGUMENT || environment::PROXIES.iter().any(|proxy| proxy.eq_ignore_ascii_case(name))
-}

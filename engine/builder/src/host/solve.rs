@@ -13,14 +13,13 @@ use crate::error::{BuildError, Diagnostic};
 use crate::graph::{Graph, LAYERS_MAX, Node, NodeId, Op};
 use crate::host::cache::entries::Cleanup;
 use crate::host::cache::local::Local;
-use crate::host::export;
+use crate::host::export::{self, RemoteCache};
 use crate::host::files::Contexts;
 use crate::host::inputs::Inputs;
 use crate::host::locks::Locks;
-use crate::host::mesh::Peers;
 use crate::host::run::{Runner, directories};
 use crate::host::session::Session;
-use crate::host::solved::{RemoteCache, Solved, SolvedLayer};
+use crate::host::solved::{Solved, SolvedLayer};
 use crate::host::source::{Pinned, Sources};
 use crate::host::transfer::Task;
 use crate::key;
@@ -43,8 +42,7 @@ pub(super) struct Build<'a> {
     pub(super) sources: &'a Sources,
     pub(super) contexts: &'a Contexts,
     pub(super) cache: &'a Local,
-    pub(super) remotes: Vec<&'a dyn RemoteCache>,
-    pub(super) peers: Option<&'a Peers<'a>>,
+    pub(super) remotes: &'a [RemoteCache],
     pub(super) runner: &'a Runner,
     pub(super) stacker: &'a Stacker,
     pub(super) locks: Locks,

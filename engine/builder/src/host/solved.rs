@@ -1,8 +1,6 @@
-//! The result of solving a graph, which the exporters receive, and the interface of remote caches.
+//! The result of solving a graph, which the exporters receive.
 
-use crate::error::BuildError;
 use crate::graph::Graph;
-use crate::host::transfer::Task;
 use crate::record::Record;
 use oci::{Descriptor, Digest, Platform};
 use std::path::PathBuf;
@@ -32,14 +30,4 @@ pub(crate) struct SolvedLayer {
     /// The time in seconds since 1970 at which the step ran, which a cached step keeps. It is
     /// `None` for the layers of the base image.
     pub(crate) created: Option<i64>,
-}
-
-/// A source of records and layers that the local cache lacks, such as `--cache-from`.
-pub(crate) trait RemoteCache: Send + Sync {
-    /// Returns the record of a key. Its `layer` is `None` unless [`fetch`](Self::fetch) can get it.
-    fn record(&self, key: &Digest) -> Option<Record>;
-
-    /// Puts the blob of the layer `diff_id` into the build's store and returns its descriptor. The
-    /// solver verifies the diff id, and builds without the remote cache if this fails.
-    fn fetch(&self, diff_id: &Digest, task: Task<'_>) -> Result<Descriptor, BuildError>;
 }

@@ -42,13 +42,6 @@ endpoints! {
         watch: bool,
     } where needs_member: false, events: Some(table_events::<KvView>);
 
-    /// Use the builder of another node: a stream of messages after `Upgrade: shoal-build/1`
-    ///
-    /// Switches to the protocol of `shoal build`
-    Builder(node): Operator POST "/v1/nodes/{node}/builder" => Stream where
-        protocol: Some("shoal-build/1"),
-        for_page: false;
-
     /// Search or follow the logs of all nodes
     ObserveLogs: Viewer[?] GET "/v1/observe/logs" => LogsView, {
         /// The query, as for `shoal grep`; `-shoal-check` hides shoal's own checks and scrapes

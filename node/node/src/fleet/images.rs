@@ -7,6 +7,8 @@ use image::StoreError;
 use observe::Host;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::process::{Command, Stdio};
+use tracing::warn;
 
 /// Asks for a node's images.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -87,9 +89,23 @@ impl Remove {
         all.remove(&all.removal(&self.image)?, self.force)?;
         image::gc::run(&all.store, image::gc::Options::default())?;
         if !all.store.pins()?.is_empty() {
-            crate::images::builds::enforce_cache_limit(host.engine().roots());
+            enforce_build_cache_limit(host.engine().roots());
         }
         Ok(())
+    }
+}
+
+/// Enforces the limit of the build cache after an image was removed. Only the command knows it.
+fn enforce_build_cache_limit(roots: &engine::Roots) {
+    let mut command = Command::new("/proc/self/exe");
+    match roots.root() {
+        Some(root) => command.arg("--root").arg(root),
+        None => command.args(["--context", "default"]),
+    };
+    match command.args(["image", "gc"]).stdin(Stdio::null()).stdout(Stdio::null()).status() {
+        Ok(status) if status.success() => {}
+        Ok(status) => warn!(%status, "failed to enforce the limit of the build cache"),
+        Err(error) => warn!("failed to enforce the limit of the build cache: {error}"),
     }
 }
 

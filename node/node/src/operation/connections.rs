@@ -5,7 +5,6 @@ use super::ownership::{Replicas, first_frame};
 use super::{nodes, tokens};
 use crate::error::HostError;
 use crate::fleet::Fleet;
-use crate::images::builds;
 use crate::instances::exec;
 use crate::journal::{self, Subject};
 use access::ProjectRole;
@@ -113,20 +112,6 @@ impl Context {
             }
         };
         Connection::new(serve).while_valid(self, call)
-    }
-
-    /// Connects to the builder of another member.
-    pub async fn builder(
-        self: &Arc<Self>,
-        principal: &Principal,
-        request: request::Builder,
-    ) -> Result<Connection, Problem> {
-        let call = principal.authorize(&request)?;
-        let node = nodes::find(self, &request.node).await?;
-        let peer = node.id.parse().ok().filter(|_| !node.reader && !node.worker && !node.is_self);
-        let peer = peer.ok_or_else(|| Problem::bad_request(format!("{} is this node, or may only read", node.name)))?;
-        let mesh = self.mesh.clone();
-        Ok(Connection::new(|far| async move { builds::pass(far, &mesh, peer).await }).while_valid(self, call))
     }
 
     /// Connects to a node in order to export or import its volumes.

@@ -13,13 +13,14 @@ use hyper::body::{Bytes, Incoming};
 use hyper::header::{CONTENT_TYPE, HeaderValue, LOCATION};
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
+use p2p::membership::{Liveness, Member};
 use p2p::{Mesh, NodeId};
 use serve::{Limits, Listener};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 
@@ -38,6 +39,10 @@ const IDLE_MAX: Duration = Duration::from_secs(600);
 const ANSWER_BYTES_MAX: usize = 64 << 10;
 /// The pause after which the node tries again to listen.
 const RETRY_AFTER: Duration = Duration::from_secs(5);
+/// The time after which a request to a member that is down fails.
+const LOST_AFTER: Duration = Duration::from_secs(30);
+/// The pause between two looks at the liveness of that member.
+const CHECK_EVERY: Duration = Duration::from_secs(2);
 
 /// The streams that members have opened.
 struct Members<S> {
@@ -168,7 +173,20 @@ impl Server {
         tokio::select! {
             answer = exchange => answer,
             answer = connection => answer,
-            () = crate::images::builds::lost(&self.registry.mesh, owner) => Err(io::Error::other("it is down")),
+            () = lost(&self.registry.mesh, owner) => Err(io::Error::other("it is down")),
+        }
+    }
+}
+
+/// Returns when `peer` has been down for [`LOST_AFTER`]. A connection over a cut link stays open
+/// for many minutes.
+async fn lost(mesh: &Mesh, peer: NodeId) {
+    let is_up = |member: &Member| member.id == peer && matches!(member.liveness, Liveness::Alive | Liveness::Suspect);
+    let mut seen = Instant::now();
+    while seen.elapsed() < LOST_AFTER {
+        tokio::time::sleep(CHECK_EVERY).await;
+        if mesh.members().await.is_ok_and(|members| members.iter().any(is_up)) {
+            seen = Instant::now();
         }
     }
 }

@@ -3,7 +3,6 @@
 use crate::document::cache::{self, Contents, Unusable};
 use crate::error::BuildError;
 use crate::host::session::Session;
-use crate::host::solved::RemoteCache;
 use crate::host::transfer::{Task, require_space};
 use crate::record::Record;
 use crate::request::CacheLocation;
@@ -25,8 +24,8 @@ const COPY_BYTES: u64 = 4 << 20;
 
 /// Reads the caches of `--cache-from`. One that cannot be used causes a warning. Without
 /// `--cache-from` it does no I/O.
-pub(crate) fn import_caches(session: Session<'_>) -> Result<Vec<Box<dyn RemoteCache>>, BuildError> {
-    let mut all: Vec<Box<dyn RemoteCache>> = Vec::new();
+pub(crate) fn import_caches(session: Session<'_>) -> Result<Vec<RemoteCache>, BuildError> {
+    let mut all = Vec::new();
     for location in &session.request.cache_from {
         let name = match location {
             CacheLocation::Registry(name) => name.to_string(),
@@ -37,7 +36,7 @@ pub(crate) fn import_caches(session: Session<'_>) -> Result<Vec<Box<dyn RemoteCa
             session.tolerate(&format!("the cache {name} is not used"), read(session, location, task))
         })?;
         for (place, contents) in found.unwrap_or_default() {
-            all.push(Box::new(Imported { store: session.store.clone(), place, contents }));
+            all.push(RemoteCache { store: session.store.clone(), place, contents });
         }
     }
     Ok(all)
@@ -51,18 +50,22 @@ enum Place {
     Registry(Reference, Box<PullOptions>),
 }
 
-struct Imported {
+/// A cache of `--cache-from`: a source of records and layers that the local cache lacks.
+pub(crate) struct RemoteCache {
     store: Store,
     place: Place,
     contents: Contents,
 }
 
-impl RemoteCache for Imported {
-    fn record(&self, key: &Digest) -> Option<Record> {
+impl RemoteCache {
+    /// Returns the record of a key. Its `layer` is `None` unless [`fetch`](Self::fetch) can get it.
+    pub(crate) fn record(&self, key: &Digest) -> Option<Record> {
         self.contents.records.get(key).cloned()
     }
 
-    fn fetch(&self, diff_id: &Digest, task: Task<'_>) -> Result<Descriptor, BuildError> {
+    /// Puts the blob of the layer `diff_id` into the build's store and returns its descriptor. The
+    /// solver verifies the diff id, and builds without the remote cache if this fails.
+    pub(crate) fn fetch(&self, diff_id: &Digest, task: Task<'_>) -> Result<Descriptor, BuildError> {
         let missing = || BuildError::invalid(format!("the cache has no layer {diff_id}"));
         let blob = self.contents.blobs.get(diff_id).ok_or_else(missing)?;
         let action = format!("fetch the cached layer {}", blob.digest.short());

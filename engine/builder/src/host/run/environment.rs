@@ -7,7 +7,7 @@ use container::{DeviceRequest, DeviceSelection};
 use std::collections::BTreeMap;
 
 /// The variables that reach a step without an ARG, in upper and in lower case.
-pub(super) const PROXIES: [&str; 5] = ["HTTP_PROXY", "HTTPS_PROXY", "FTP_PROXY", "NO_PROXY", "ALL_PROXY"];
+const PROXIES: [&str; 5] = ["HTTP_PROXY", "HTTPS_PROXY", "FTP_PROXY", "NO_PROXY", "ALL_PROXY"];
 
 /// Returns the step's variables with proxies, secrets and the address of the ssh agent.
 pub(super) fn variables(run: &Run, args: &BTreeMap<String, String>, secrets: &Values) -> Vec<String> {

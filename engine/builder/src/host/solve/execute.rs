@@ -5,7 +5,6 @@ use super::{Solver, directories};
 use crate::error::BuildError;
 use crate::graph::{Copy, Mount, Node, NodeId, Op, Run};
 use crate::host::files::{self, Selection, Tally, Target, View};
-use crate::host::mesh::RemoteStep;
 use crate::host::run::Step;
 use crate::host::transfer::Task;
 use crate::key::{self, Input};
@@ -103,22 +102,16 @@ impl Solver<'_> {
             sources.push(match key::mount_input(mount).and_then(|_| inputs.next()) {
                 Some((input, Some(selection))) if matches!(self.node(input.from).op, Op::Context(_)) => {
                     let scratch = directory(&draft, &format!("context-{index}"))?;
-                    MountSource::Directory(bind_context(mount, &selection, &scratch, task)?)
+                    vec![bind_context(mount, &selection, &scratch, task)?]
                 }
-                Some((input, _)) => MountSource::Layers(self.build.layers(self.tree(input.from)?, task)?),
-                None => MountSource::Layers(Vec::new()),
+                Some((input, _)) => {
+                    let layers = self.build.layers(self.tree(input.from)?, task)?;
+                    if layers.is_empty() { Vec::new() } else { directories(&self.build.unpack(&layers)?) }
+                }
+                None => Vec::new(),
             });
         }
         let base = self.build.layers(self.tree(run.base)?, task)?;
-        if let Some(layer) = self.run_on_member(node, &run, &base, &sources, task)? {
-            return Ok(layer);
-        }
-        let open = |source| match source {
-            MountSource::Directory(path) => Ok(vec![path]),
-            MountSource::Layers(layers) if layers.is_empty() => Ok(Vec::new()),
-            MountSource::Layers(layers) => self.build.unpack(&layers).map(|stack| directories(&stack)),
-        };
-        let sources = sources.into_iter().map(open).collect::<Result<Vec<_>, _>>()?;
         let unmerged = self.unmerged(&base);
         let stack = self.build.unpack(&base[..base.len() - unmerged.len()])?;
         stack.set_root(&draft).map_err(BuildError::failed("start a layer"))?;
@@ -131,40 +124,6 @@ impl Solver<'_> {
         }
         freeze(draft)
     }
-
-    /// Runs a step for another processor on a member of the mesh. Returns `None` if no member can.
-    fn run_on_member(
-        &self,
-        node: &Node,
-        run: &Run,
-        base: &[Layer],
-        sources: &[MountSource],
-        task: Task<'_>,
-    ) -> Result<Option<Layer>, BuildError> {
-        let members = self.build.peers.map(|peers| peers.candidates(run)).unwrap_or_default();
-        let Some(peers) = self.build.peers.filter(|_| !members.is_empty()) else { return Ok(None) };
-        let layers = |source: &MountSource| match source {
-            MountSource::Layers(layers) => Ok(layers.clone()),
-            MountSource::Directory(path) => {
-                let draft = self.build.session.store.draft().map_err(BuildError::failed("start a layer"))?;
-                draft.copy_changes(path).map_err(BuildError::failed("copy the files of a mount"))?;
-                Ok(vec![freeze(draft)?])
-            }
-        };
-        let sources = &sources.iter().map(layers).collect::<Result<Vec<_>, BuildError>>()?;
-        let step = RemoteStep { run, instruction: &node.instruction, base, sources };
-        let Some((layer, warnings)) = peers.run(&members, &step, task)? else { return Ok(None) };
-        warnings.into_iter().for_each(|warning| self.build.warn(node, warning));
-        Ok(Some(layer))
-    }
-}
-
-/// The files that a mount of a RUN step shows.
-enum MountSource {
-    /// A copy of files from a context.
-    Directory(PathBuf),
-    /// Base first. Empty for a mount without a source.
-    Layers(Vec<Layer>),
 }
 
 /// Returns a directory with the selected files of a context, and points `mount` at them.

@@ -142,7 +142,7 @@ impl Solver<'_> {
         Some(Hit { record: entry.record(), place: entry.layer.map_or(Place::Nowhere, Place::Store) })
     }
 
-    /// Returns the answers of the remote caches. Each is asked only when its turn comes.
+    /// Returns the answers of the remote caches.
     pub(super) fn find_remote(&self, key: &Digest) -> impl Iterator<Item = Hit> {
         self.build.remotes.iter().enumerate().filter_map(move |(index, remote)| {
             let record = remote.record(key).filter(|record| record.key == *key)?;
