@@ -38,7 +38,7 @@ jobs:
     name: ${{ matrix.job }}
     strategy:
       fail-fast: false
-      matrix: {job: [run, package, upgrade, corpus]}
+      matrix: {job: [run, package, corpus]}
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     container:

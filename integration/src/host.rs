@@ -40,13 +40,6 @@ impl Host {
         host
     }
 
-    /// Uses the binaries in `folder`, for example those of an older version.
-    #[must_use]
-    pub fn with_binaries(mut self, folder: &Path) -> Self {
-        self.shoal = folder.join("shoal");
-        self
-    }
-
     /// Sets an environment variable for all commands on this host.
     #[must_use]
     pub fn with_env(mut self, name: &'static str, value: &'static str) -> Self {

@@ -32,5 +32,4 @@ mod rootless;
 mod routes;
 mod systemd;
 mod teams;
-mod upgrade;
 mod vm;

@@ -17,7 +17,6 @@ mod load;
 mod logs;
 mod mirrors;
 mod networks;
-mod older;
 mod openapi;
 mod options;
 mod paths;

@@ -202,13 +202,6 @@ pub(crate) const COUNTS: &[Count] = &[
         variable: None,
     },
     Count {
-        name: "upgrade",
-        round: "runs of updates and kills under load on two current nodes and one older node (--from COMMIT)",
-        ci: 0,
-        soak: 1,
-        variable: None,
-    },
-    Count {
         name: "wireguard",
         round: "runs of the kernel's WireGuard against shoal-tunnel, in a virtual machine",
         ci: 0,

@@ -11,7 +11,6 @@ mod counts;
 mod dist;
 mod fuzz;
 mod measure;
-mod older;
 mod shell;
 mod soak;
 mod suite;

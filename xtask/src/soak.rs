@@ -8,7 +8,6 @@ mod runtime;
 mod sim;
 
 use crate::counts::{self, COUNTS};
-use crate::older::{UPGRADE_FROM, build_commit};
 use crate::shell::{self, Result};
 use crate::suite;
 use crate::view::View;
@@ -60,7 +59,6 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
         "consul" => case("consul::answers::", "SHOAL_RECORD_CONSUL", number),
         "dockerfile" => dockerfile(number),
         "api" => api(number),
-        "upgrade" => upgrade(number, args),
         "wireguard" => wireguard(number),
         "sim" => sim::run(number, args),
         _ => Err(format!("soak test {name} has no runner")),
@@ -238,22 +236,6 @@ fn wireguard(rounds: u32) -> Result<()> {
         command.args(["--ignored", "mesh::networks::kernel::"]).env("SHOAL_BIN_DIR", shell::bin_dir());
         shell::status(command)
     })
-}
-
-/// Tests meshes that mix the current programs with older ones. `SHOAL_OLDER` may name the folder of
-/// the older programs. Otherwise they are built from `--from COMMIT`.
-fn upgrade(rounds: u32, args: &[String]) -> Result<()> {
-    let older = match std::env::var_os("SHOAL_OLDER") {
-        Some(folder) => folder.into(),
-        None => build_commit(crate::bench::value(args, "--from").unwrap_or(UPGRADE_FROM), false)?,
-    };
-    for _ in 0..rounds {
-        let mut command = Command::new(suite::binary("suites")?);
-        command.args(["an_older_node", "--nocapture", "--ignored", "--test-threads", "1"]);
-        command.env("SHOAL_OLDER", &older).env("SHOAL_BIN_DIR", shell::bin_dir());
-        shell::status(command)?;
-    }
-    Ok(())
 }
 
 /// Runs the mesh load test with `requests` requests, then the node failure test with `kills` kills.

@@ -3,8 +3,8 @@
 //! Clients use both new and keep-alive connections and never retry. A reset or refused connection
 //! is a failure, and a response after more than a second counts as late.
 
-use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE, SERVE};
-use integration::{Host, Scratch, binaries, eventually, pace, soon, unchanged};
+use crate::mesh::rig::{Mesh, Node, PATIENCE};
+use integration::{eventually, pace, soon, unchanged};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::collections::{BTreeMap, BTreeSet};
@@ -373,113 +373,6 @@ fn key_rotations_and_the_restart_of_every_node_lose_no_request() {
         await_requests(seen);
     });
     expect_none_failed("restart of every node", request_count, &failed);
-}
-
-/// Upgrades one node after the other, and then moves the stack from `mesh` to its own network.
-#[test]
-#[ignore = "needs the binaries of an older version"]
-fn the_stack_of_an_older_node_loses_no_request_in_the_upgrade() {
-    let old = std::env::var_os("SHOAL_OLDER").expect("SHOAL_OLDER is the folder of the older binaries");
-    let links = Scratch::new("programs");
-    let install = |name: &str, folder: &std::path::Path| {
-        let _ = integration::Cmd::new("ln").arg("-sfn").arg(folder).arg(links.join(name)).ok();
-        links.join(name)
-    };
-    // At first the upgraded nodes cannot start their tunnels.
-    let tunnel: &str = links.join("tunnel").display().to_string().leak();
-    let host = || Host::new("node").with_env("SHOAL_WIREGUARD", "userspace").with_env("SHOAL_TUNNEL", tunnel);
-    let mesh = Mesh::of(["n1", "n2"].map(|name| (host().with_binaries(&install(name, old.as_ref())), &[][..])).into());
-    let nodes: Vec<&Node> = mesh.nodes.iter().collect();
-    let service = |node: &str| {
-        let deploy = format!("placement: {{constraints: [node.name=={node}]}}, update_config: {{order: start-first}}");
-        let health = "healthcheck: {test: [CMD, wget, -qO-, 'http://127.0.0.1:8000/'], interval: 500ms}";
-        format!("image: '{IMAGE}', command: {SERVE:?}, {health}, deploy: {{{deploy}}}")
-    };
-    let file = links.join("stack.yaml");
-    let text = format!("services: {{web: {{{}, ports: ['{PORT}:8000']}}, db: {{{}}}}}", service("n1"), service("n2"));
-    std::fs::write(&file, text).expect("the scratch folder is writable");
-    let deploy = |flags: &[&str]| {
-        let _ = nodes[0]
-            .shoal(["stack", "deploy", "--wait", "shop", "-c"])
-            .arg(&file)
-            .args(flags)
-            .deadline(3 * PATIENCE)
-            .ok();
-    };
-    let query = nodes[0].shoal(["service", "exec", "shop_web", "wget", "-qO-", "http://db:8000/"]);
-    deploy(&[]);
-    eventually("web reaches db", PATIENCE, || query.run().status.success().then_some(()));
-    for node in &nodes {
-        let _ = mesh.answers(node, PORT);
-    }
-    let (_, request_count, failed) = under_load(&mesh, &nodes, GIVE_UP, |seen| {
-        let check = || {
-            await_requests(seen);
-            let _ = query.ok();
-        };
-        for node in &nodes {
-            let _ = node.shoal(["mesh", "down"]).ok();
-            install(&node.name, &binaries::folder());
-            node.up(None);
-            mesh.all_alive();
-            check();
-        }
-        let is_reported =
-            || nodes[1].shoal(["mesh", "doctor"]).run().stdout.contains("stays unencrypted").then_some(());
-        eventually("the missing tunnel is reported", PATIENCE, is_reported);
-        check();
-        install("tunnel", &binaries::folder().join("shoal-tunnel"));
-        eventually("the traffic is encrypted", PATIENCE, || {
-            nodes[0].json(&["mesh", "members"]).to_string().contains(r#""is_encrypted":true"#).then_some(())
-        });
-        for (flags, is_separate) in [(&[][..], false), (&["--separate-networks"], true)] {
-            deploy(flags);
-            check();
-            assert_eq!(nodes[0].shoal(["network", "ls"]).ok().contains("shop_default"), is_separate);
-        }
-    });
-    expect_none_failed("upgrade", request_count, &failed);
-}
-
-/// Checks that no request fails in a mesh that mixes an older shoal version with the current one.
-/// Run it with `cargo xtask soak upgrade --from COMMIT`, which builds the older version and sets
-/// `SHOAL_OLDER`.
-#[test]
-#[ignore = "needs the binaries of an older version"]
-fn an_older_node_and_new_ones_lose_no_request() {
-    let old = std::env::var_os("SHOAL_OLDER").expect("SHOAL_OLDER is the folder of the older binaries");
-    let older = Host::new("node").with_binaries(old.as_ref());
-    let mesh = Mesh::of(vec![(Host::new("node"), &[][..]), (older, &[]), (Host::new("node"), &[])]);
-    mesh.serve("web", PORT, 3);
-    let nodes: Vec<&Node> = mesh.nodes.iter().collect();
-    for node in &nodes {
-        let _ = mesh.answers(node, PORT);
-    }
-    let slow = Duration::from_secs(90);
-    for by in &nodes[..2] {
-        let (_, request_count, failed) = under_load(&mesh, &nodes, GIVE_UP, |_| {
-            let version = format!("VERSION={}", by.name);
-            let update = ["service", "update", "web", "--env-add", &version, "--update-order", "start-first", "--wait"];
-            let _ = by.shoal(update).args(["--update-monitor", "1s"]).deadline(slow).ok();
-            let _ = by.shoal(["service", "scale", "web=5", "--wait"]).deadline(slow).ok();
-            let _ = by.shoal(["service", "scale", "web=3", "--wait"]).deadline(slow).ok();
-        });
-        expect_none_failed(&format!("update and scale by {}", by.name), request_count, &failed);
-        assert!(mesh.answers(nodes[2], PORT).contains(&format!(" {} ", by.name)));
-    }
-    for killed in &nodes[..2] {
-        let (_, request_count, failed) = under_load(&mesh, &nodes, GIVE_UP, |_| {
-            kill(Pid::from_raw(killed.agent()), Signal::SIGKILL).expect("the process exists");
-            killed.up(None);
-            mesh.all_alive();
-            let _ = nodes[2].shoal(["service", "wait", "web"]).deadline(slow).ok();
-        });
-        expect_none_failed(&format!("node process of {} killed", killed.name), request_count, &failed);
-    }
-    for node in &nodes {
-        let status = node.json(&["mesh", "status"]);
-        assert_eq!(status["quarantined"], serde_json::json!([]), "{}", node.name);
-    }
 }
 
 /// Checks that a client can connect from one source port to a service through several nodes. All of

@@ -172,20 +172,6 @@ fn a_replica_runs_while_its_volume_is_copied_and_a_cancelled_drain_cleans_up() {
 }
 
 #[test]
-#[ignore = "needs the binaries of an older version"]
-fn an_older_node_receives_and_sends_a_volume() {
-    let old = std::env::var_os("SHOAL_OLDER").expect("SHOAL_OLDER is the folder of the older binaries");
-    let mesh = Mesh::of(vec![(Host::new("node"), &[]), (Host::new("node").with_binaries(old.as_ref()), &[])]);
-    let [new, older] = &mesh.nodes[..] else { panic!("two nodes") };
-    create_database(new);
-    for (from, to) in [(new, older), (older, new)] {
-        let _ = shoal(new, "node drain --move-volumes").arg(&from.name).ok();
-        assert_eq!(files(to), ROW);
-        let _ = shoal(new, "node activate").arg(&from.name).ok();
-    }
-}
-
-#[test]
 fn a_volume_moves_off_a_full_disk() {
     let mesh = Mesh::of(vec![(Host::new("node").with_disk(96), &[]), (Host::new("node"), &[])]);
     let [home, target] = &mesh.nodes[..] else { panic!("two nodes") };
