@@ -33,7 +33,7 @@ fn command(arguments: &[OsString]) -> u8 {
         protect_from_oom(MONITOR_OOM_SCORE);
         return end(network::host::resolver_main(&arguments[1..]));
     }
-    if arguments.first().is_some_and(|first| first == holder::HOLD || first == holder::HOLD_MASTER) {
+    if arguments.first().is_some_and(|first| first == holder::HOLD) {
         return end(holder::hold());
     }
     if arguments.first().is_some_and(|first| first == engine::host::userns::VERB) {

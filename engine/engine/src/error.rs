@@ -4,6 +4,7 @@ use crate::log::QueryError;
 use container::{LogError, ParseError, SettingError};
 use kernel::file::FileError;
 use std::io;
+use std::path::PathBuf;
 
 /// An error from an engine command.
 #[derive(Debug, thiserror::Error)]
@@ -98,6 +99,17 @@ pub enum EngineError {
     /// A volume operation failed.
     #[error(transparent)]
     Volume(#[from] crate::volume::Error),
+    /// A container's record has a format that this build no longer reads.
+    #[error(
+        "failed to read {path}/record.json: an earlier build of shoal wrote it (version {version}, this build reads {supported}); remove the container with that build, or move {path} elsewhere if the container does not run",
+        path = folder.display()
+    )]
+    EarlierRecord {
+        /// The container's data directory.
+        folder: PathBuf,
+        version: u32,
+        supported: u32,
+    },
     /// One of the engine's state files could not be read or written.
     #[error(transparent)]
     File(#[from] FileError),

@@ -78,7 +78,7 @@ impl<'a> Template<'a> {
         let source = session.files()?;
         let mut config = source.container(service, first_ids)?;
         let files = source.inline_files(service)?;
-        let hash = service_hash(source.service(service)?, config.clone(), &files)?;
+        let hash = hash(&(&config, &files))?;
         Self::locate_api_socket(session, service, &mut config)?;
         let image = images.get(service).cloned().unwrap_or_default();
         config.labels.extend(source.project.labels(service));
@@ -207,7 +207,7 @@ pub fn in_file_terms(message: &str) -> String {
 
 /// Returns the configuration hash of a service, without the ids of containers that it refers to.
 pub fn config_hash(source: &Source, name: &str) -> Result<String, Error> {
-    service_hash(source.service(name)?, source.container(name, &BTreeMap::new())?, &source.inline_files(name)?)
+    hash(&(source.container(name, &BTreeMap::new())?, source.inline_files(name)?))
 }
 
 /// Returns the key of a service that stands for a flag of `run`.
@@ -233,22 +233,6 @@ fn key_of(flag: &str) -> Option<String> {
 
 fn in_service(service: &str, error: Error) -> Error {
     error.context(format!("failed to create service {service}"))
-}
-
-/// Returns the configuration hash of a service. It leaves out the settings that older versions did
-/// not derive from the same file, so that an upgrade recreates no container.
-fn service_hash(
-    service: &compose::Service,
-    mut config: ContainerConfig,
-    files: &[InlineFile],
-) -> Result<String, Error> {
-    for mount in &mut config.mounts {
-        let own = service.volumes.iter().find(|volume| volume.target == mount.target);
-        mount.create_source &= own.and_then(|volume| volume.bind.as_ref()?.create_host_path).is_some();
-    }
-    // The order of the networks already reflects their priorities.
-    config.endpoints.values_mut().for_each(|endpoint| endpoint.gw_priority = None);
-    hash(&(config, files))
 }
 
 /// Returns the SHA-256 of the JSON form of `value`, in hexadecimal.

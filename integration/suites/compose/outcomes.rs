@@ -97,9 +97,9 @@ networks: {default: {labels: {v: "${V:-1}"}, ipam: {config: [{subnet: 10.79.0.0/
 }
 
 #[test]
-fn an_upgrade_keeps_the_configuration_hash_of_a_service() {
+fn the_configuration_hash_changes_only_with_the_service() {
     let app = App::of_shoal(
-        "upgrade",
+        "hash",
         r#"
 services:
   web:
@@ -111,8 +111,12 @@ services:
 volumes: {data: }
 "#,
     );
-    // Containers of earlier versions carry this hash. With another one, `up` would recreate them.
-    assert_eq!(app.ok("config --hash web"), "web d42f1ac7011e5d694b1da4c2efe9b3b128f23a5150cb94487c75327795133c18");
+    let file = app.read("compose.yaml");
+    let hash = app.ok("config --hash web");
+    app.write("compose.yaml", &format!("# A comment is no change.\n{file}"));
+    assert_eq!(app.ok("config --hash web"), hash);
+    app.write("compose.yaml", &file.replace("gw_priority: 5", "gw_priority: 6"));
+    assert_ne!(app.ok("config --hash web"), hash);
 }
 
 #[test]

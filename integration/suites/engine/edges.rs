@@ -177,11 +177,6 @@ fn ps_of_many_containers_shows_every_change() {
     let edited = fs::read_to_string(&record).expect("a record").replace("1000\"", "2000\"");
     fs::write(&record, edited).expect("the test has permission");
     assert!(shows(3, "Exited (") && shows(4, "sleep 2000"));
-
-    let old_cache = place.host.root().join("run/summaries.json");
-    fs::write(&old_cache, "{}").expect("the test has permission");
-    let _ = place.ok("system prune -f");
-    assert!(!old_cache.exists());
 }
 
 #[test]

@@ -45,39 +45,11 @@ fn oom_kill_of_a_child_is_reported_while_the_container_runs() {
 }
 
 #[test]
-fn parent_cgroups_are_removed_with_the_last_container() {
+fn a_container_needs_no_parent_cgroup() {
     let place = Place::new("parents");
     let cgroups = place.ok("run --rm --cgroupns host BB cat /proc/self/cgroup");
     let path = cgroups.lines().find_map(|line| Some(line.split_once(":/shoal/")?.1)).expect("a cgroup");
     assert!(!path.contains('/'), "a new container needs no parent: {path}");
-    let _ = place.ok("create BB true");
-    // Only the containers of version 0.2.0 have a parent.
-    for name in ["one", "two"] {
-        let id = place.ok(&format!("create --name {name} BB sleep 1000"));
-        let file = place.host.root().join("data/containers").join(id).join("record.json");
-        let record = fs::read_to_string(&file).expect("a record").replace("\"has_flat_cgroup\":true,", "");
-        fs::write(&file, record).expect("the test has permission");
-        let _ = place.ok(&format!("start {name}"));
-    }
-    let text = std::fs::read_to_string(format!("/proc/{}/cgroup", place.pid("one"))).expect("the process is running");
-    let parents: Vec<std::path::PathBuf> = text
-        .lines()
-        .filter_map(|line| {
-            let mut fields = line.splitn(3, ':').skip(1);
-            let controllers = fields.next()?;
-            let path = fields.next()?;
-            let parent = std::path::Path::new(path).parent()?.to_str()?.trim_start_matches('/').to_owned();
-            let mount = std::path::Path::new("/sys/fs/cgroup");
-            let below = mount.join(controllers.trim_start_matches("name=")).join(&parent);
-            Some(if below.is_dir() { below } else { mount.join(parent) })
-        })
-        .filter(|path| path.to_string_lossy().contains("/shoal/"))
-        .collect();
-    assert!(parents.iter().any(|parent| parent.is_dir()), "{parents:?}");
-    let _ = place.ok("rm -f one");
-    assert!(parents.iter().any(|parent| parent.is_dir()));
-    let _ = place.ok("rm -f two");
-    assert!(parents.iter().all(|parent| !parent.exists()), "{parents:?}");
 }
 
 #[test]

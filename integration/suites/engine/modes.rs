@@ -46,8 +46,7 @@ fn no_other_user_reaches_anything_below_the_root_folders() {
     let gone: Vec<&String> = wanted.difference(&closed).collect();
     assert!(gone.is_empty(), "no longer private: {gone:#?}; private: {closed:#?}");
 
-    // Make the `run` directory world-readable, as older versions of shoal left it. The next shoal
-    // command must make it private again.
+    // Make the `run` directory world-readable. The next shoal command must make it private again.
     std::fs::set_permissions(root.join("run"), std::fs::Permissions::from_mode(0o755)).expect("root has permission");
     let _ = place.ok("ps -q");
     let others =

@@ -8,7 +8,7 @@ use std::str::FromStr;
 ///
 /// Only the text is stored and compared. Hashes of configurations decide which containers are
 /// replaced, so `80:80` must not turn into `80:80/tcp`. Invalid text is kept too, because a record
-/// of another release has to load. The engine rejects it through [`Self::checked`].
+/// of a newer release has to load. The engine rejects it through [`Self::checked`].
 #[derive(Clone)]
 pub struct Setting<T> {
     text: String,

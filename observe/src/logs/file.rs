@@ -260,7 +260,7 @@ fn archived_before(
     frames.retain(|frame| frame.start < end && overlaps(frame.oldest, frame.newest));
     while let Some(frame) = frames.pop() {
         let filter = frame.filter(&file)?;
-        if !frame.has_readable_words || wanted.need.is_possible(&|text| words::may_contain(&filter, text)) {
+        if wanted.need.is_possible(&|text| words::may_contain(&filter, text)) {
             let length = frame.unpack(&file, buffer)?.min(distance(frame.start, end));
             let newest_before = frames.iter().map(|frame| frame.newest).fold(newest_before, Nanos::max);
             return Ok(Block { start: frame.start, bytes: 0..length, newest_before });

@@ -75,9 +75,6 @@ pub(super) struct Frame {
     at: u64,
     filter_bytes: usize,
     packed_bytes: usize,
-    /// False if an older version built the filter, which then lacks coloured and escaped words.
-    #[serde(default)]
-    pub(super) has_readable_words: bool,
 }
 
 /// Returns the segments in `folder`, ordered by container and then as they were written.
@@ -181,15 +178,7 @@ pub(super) fn write(folder: &Path, origin: &Origin, raw: &File, previous: &Segme
         draft.file.write_all(&packed)?;
         let filter_bytes = filter.len();
         let packed_bytes = packed.len();
-        frames.push(Frame {
-            start: segment.end,
-            oldest,
-            newest,
-            at,
-            filter_bytes,
-            packed_bytes,
-            has_readable_words: true,
-        });
+        frames.push(Frame { start: segment.end, oldest, newest, at, filter_bytes, packed_bytes });
         (segment.oldest, segment.newest) = (segment.oldest.min(oldest), segment.newest.max(newest));
         segment.end += bytes.len() as u64;
     }

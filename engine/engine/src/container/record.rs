@@ -5,8 +5,6 @@
 //! supervising process). If no monitor is running, the process that holds the container's lock may
 //! write the state.
 
-mod version_1;
-
 use crate::container::health::Health;
 use crate::container::restart::Backoff;
 use crate::error::EngineError;
@@ -20,11 +18,6 @@ use text::time::Nanos;
 
 /// The version of `record.json`.
 pub const RECORD_VERSION: u32 = 2;
-/// The JSON key that holds the container's configuration in version 1 of `record.json`. Newer
-/// records deliberately store a plain string under this key, so that old shoal builds fail to parse
-/// them instead of misreading them.
-const FORMER: &str = "wish";
-
 /// The version of `state.json`.
 pub const STATE_VERSION: u32 = 1;
 
@@ -47,25 +40,12 @@ pub struct Record {
     pub config: ContainerConfig,
     /// A copy of the image's defaults, taken when the container was created.
     pub defaults: ImageDefaults,
-    /// True if the container's cgroup is directly below `/shoal`. Version 0.2.0 put it below a
-    /// cgroup for its root, and such a container may still be running.
-    pub has_flat_cgroup: bool,
     /// Unknown fields from newer versions, preserved on rewrite.
     #[serde(flatten)]
     pub other: BTreeMap<String, serde_json::Value>,
 }
 
 impl Record {
-    /// Upgrades a version 1 record to the current format.
-    pub(crate) fn renewed(mut self: Box<Self>) -> serde_json::Result<Box<Self>> {
-        let legacy = self.other.remove(FORMER);
-        if let Some(legacy) = legacy.filter(|_| self.version < 2) {
-            self.config = version_1::config(legacy)?;
-            self.version = RECORD_VERSION;
-        }
-        Ok(self)
-    }
-
     /// Returns the record as the JSON to store on disk. Empty fields of `defaults` are omitted to
     /// keep the file small, because `ps` may have to parse thousands of these files.
     pub fn sparse(&self) -> Value {
@@ -80,10 +60,6 @@ impl Record {
             };
             fields.retain(|_, value| !is_empty(value));
         }
-        // Make old shoal builds fail to parse this record, by storing a plain string under the key
-        // where they expect the container's configuration. If the key were missing, they would
-        // start the container with an empty configuration.
-        own[FORMER] = "of a newer version of shoal".into();
         own
     }
 }
@@ -360,14 +336,13 @@ mod tests {
         let record = Record { id: "a".into(), config, ..Record::default() };
         let text = record.sparse().to_string();
         assert!(text.len() < 420, "{text}");
-        let mut read: Record = serde_json::from_str(&text).unwrap();
-        read.other.remove(FORMER);
+        let read: Record = serde_json::from_str(&text).unwrap();
         assert_eq!(read, record);
     }
 
     #[test]
-    fn old_records_without_later_fields_are_read() {
-        let record: Record = serde_json::from_str(r#"{"version":1,"id":"a","name":"b"}"#).unwrap();
+    fn missing_fields_of_a_record_have_defaults() {
+        let record: Record = serde_json::from_str(r#"{"version":2,"id":"a","name":"b"}"#).unwrap();
         assert_eq!(record.name, "b");
     }
 }

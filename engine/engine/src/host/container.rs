@@ -56,7 +56,7 @@ pub use sandbox::{Sandbox, SandboxProcess};
 pub use stats::{Interface, Reading, Sample, Traffic};
 
 use crate::container::Container;
-use crate::container::record::{Record, State, Status};
+use crate::container::record::{RECORD_VERSION, Record, State, Status};
 use crate::error::EngineError;
 use crate::event::{self, Event};
 use crate::host::events;
@@ -196,9 +196,13 @@ impl Engine {
 
     /// Loads a container by its full id. Pass `has_run = false` if the container is known to have
     /// no directory under `run/containers`. This skips the check of the monitor's lock file in that
-    /// directory.
+    /// directory, unless the saved state says that the container runs.
     fn load_as(&self, id: &str, has_run: bool) -> Result<Container, EngineError> {
-        match Record::load(&self.roots.container_data(id).join("record.json")) {
+        let folder = self.roots.container_data(id);
+        match Record::load(&folder.join("record.json")) {
+            Ok(record) if record.version < RECORD_VERSION => {
+                Err(EngineError::EarlierRecord { folder, version: record.version, supported: RECORD_VERSION })
+            }
             Ok(record) => self.with_state(id, record, has_run),
             Err(error) if error.is_missing() => {
                 Err(EngineError::NoSuchContainer { name: id.to_owned(), similar: None })
@@ -225,12 +229,8 @@ impl Engine {
         let mut state = read()?;
         let run = self.roots.container_run(id);
         // Find out whether the container's monitor process is alive by testing the lock file that
-        // it holds. Monitors of older shoal versions have no lock file, so fall back to checking
-        // the saved PID.
-        let monitored = has_run
-            .then(|| lock::held(&run))
-            .flatten()
-            .unwrap_or_else(|| state.status.is_active() && state.boot_id == self.boot_id && state.monitor.alive());
+        // it holds. The container may have started since the caller determined `has_run`.
+        let monitored = (has_run || state.status.is_active()) && lock::is_held(&run);
         if monitored != state.status.is_active() {
             // The saved status contradicts the monitor check: for example, it says "running" but
             // the monitor is gone. The monitor may have saved a new state and exited after our

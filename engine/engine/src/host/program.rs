@@ -7,7 +7,7 @@ use std::path::PathBuf;
 pub const FULL: &str = "shoal-full";
 
 /// Returns the path of this executable. In [`FULL`], returns that of the `shoal` beside it, if
-/// there is one. Systemd units and links then keep working after a downgrade.
+/// there is one. Systemd units and links then name the program that users run.
 ///
 /// # Errors
 /// Fails if `/proc` is not mounted.

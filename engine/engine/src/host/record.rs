@@ -10,11 +10,9 @@ use std::path::Path;
 pub const UNSAVED: &str = "unsaved-state.json";
 
 impl Record {
-    /// Reads `record.json`, upgrading it from version 1 if needed. An empty file counts as missing;
-    /// see [`is_recorded`].
+    /// Reads `record.json`. An empty file counts as missing; see [`is_recorded`].
     pub fn load(path: &Path) -> Result<Box<Self>, FileError> {
-        let record: Box<Self> = file::load_unsynced(path)?;
-        record.renewed().map_err(|source| FileError::Malformed { path: path.to_owned(), source })
+        file::load_unsynced(path)
     }
 
     /// Returns the durability for a file of this container. It is `usual` unless the container is

@@ -30,8 +30,7 @@ use std::time::Duration;
 
 /// The version of `meta.json` for the forms that are unpacked from a blob.
 const META_VERSION: u32 = 3;
-/// The version of `meta.json` for [`Form::Tree`]. The other forms keep theirs, so that neither an
-/// upgrade nor a downgrade unpacks them again.
+/// The version of `meta.json` for [`Form::Tree`].
 const TREE_META_VERSION: u32 = 4;
 /// A new EROFS layer or small layer is not synced to disk right away, but on its first use after it
 /// reaches this age. The kernel normally writes its pages back within 30 seconds.

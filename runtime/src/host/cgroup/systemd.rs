@@ -44,7 +44,6 @@ pub struct Unit {
     pub user: bool,
     /// True once systemd has started the unit for this container. While this is false, the runtime
     /// must not stop the unit, because a running unit with this name would belong to someone else.
-    #[serde(default = "default_started")]
     started: bool,
     /// The resource limits to set when the unit is started. They are not saved in `state.json`, so
     /// this field is empty in later runtime invocations.
@@ -171,11 +170,6 @@ impl Unit {
         body.string(&self.name);
         bus.call(SYSTEMD, "/org/freedesktop/systemd1", MANAGER, "ResetFailedUnit", "s", body).map(drop)
     }
-}
-
-/// Default for older state files without `started`: assume that the unit was started.
-fn default_started() -> bool {
-    true
 }
 
 /// Expands a slice name to its path: `a-b.slice` becomes `/a.slice/a-b.slice`. See

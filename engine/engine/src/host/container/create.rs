@@ -160,7 +160,6 @@ impl Engine {
             image_id: image.id,
             config: config.clone(),
             defaults: image.defaults,
-            has_flat_cgroup: true,
             ..Record::default()
         };
         // Fail if neither the image nor the user specifies a command. Check this before claiming

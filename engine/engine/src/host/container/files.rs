@@ -57,12 +57,7 @@ impl Engine {
         let folder = match mode {
             // Containers that share a network namespace also share `hostname`, `hosts` and
             // `resolv.conf`.
-            Mode::Container(name) => {
-                let other = self.network_owner(name)?;
-                // Use the other container's `hosts`, `hostname` and `resolv.conf`. They are in its
-                // data directory, or in its run directory if an older shoal version started it.
-                if other.data.join("hosts").exists() { other.data } else { other.run }
-            }
+            Mode::Container(name) => self.network_owner(name)?.data,
             _ => {
                 let name = hostname(&container.record);
                 write(&container.data, "hostname", &format!("{name}\n"))?;
@@ -106,9 +101,8 @@ impl Engine {
         if let Some(text) = held(&container.data.join("hosts")) {
             write(&container.data, "hosts", &edited(&text, &hosts(before), &hosts(after)))?;
         }
-        // A container that an older version started has the gateways in its file.
-        let unedited = [resolver(nameservers(before))?, resolver(gateway_resolvers(before))?];
-        if held(&container.data.join("resolv.conf")).is_some_and(|text| unedited.contains(&text)) {
+        let unedited = resolver(nameservers(before))?;
+        if held(&container.data.join("resolv.conf")) == Some(unedited) {
             write(&container.data, "resolv.conf", &resolver(nameservers(after))?)?;
         }
         Ok(())
@@ -132,12 +126,8 @@ impl Engine {
 fn nameservers(attachments: &[Attachment]) -> Vec<IpAddr> {
     match resolv::Redirect::of(attachments) {
         Some(_) => vec![resolv::EMBEDDED.into()],
-        None => gateway_resolvers(attachments),
+        None => attachments.iter().flat_map(|attachment| &attachment.nameservers).copied().collect(),
     }
-}
-
-fn gateway_resolvers(attachments: &[Attachment]) -> Vec<IpAddr> {
-    attachments.iter().flat_map(|attachment| &attachment.nameservers).copied().collect()
 }
 
 /// Maximum number of bytes to read from a file that the container can modify, such as its

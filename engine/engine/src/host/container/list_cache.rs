@@ -110,7 +110,7 @@ impl<T> Entry<T> {
     /// Returns true if reading the container again would give the same result.
     fn is_current(&self, has_run: bool) -> bool {
         let container = &self.row.container;
-        let is_same_run = if container.monitored { lock::held(&container.run) == Some(true) } else { !has_run };
+        let is_same_run = if container.monitored { lock::is_held(&container.run) } else { !has_run };
         is_same_run && change_time(&container.data) == Some(self.changed)
     }
 }

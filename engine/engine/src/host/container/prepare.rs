@@ -226,8 +226,7 @@ impl Engine {
     pub(crate) fn cgroup_of(&self, record: &Record) -> String {
         let parent = &record.config.cgroup_parent;
         if parent.is_empty() {
-            let separator = if record.has_flat_cgroup { '-' } else { '/' };
-            format!("{}{separator}{}", self.roots.cgroup(), record.id)
+            format!("{}-{}", self.roots.cgroup(), record.id)
         } else {
             format!("/{}/shoal-{}", parent.trim_matches('/'), record.id)
         }

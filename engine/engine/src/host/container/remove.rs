@@ -190,7 +190,7 @@ impl Engine {
         let step = || EngineError::io(format!("lock container {name}"));
         let _lock = super::lock_file(&data).map_err(step())?;
         let run = self.roots.container_run(&id);
-        if crate::host::monitor::lock::held(&run) == Some(true) {
+        if crate::host::monitor::lock::is_held(&run) {
             return Err(EngineError::State {
                 name: name.to_owned(),
                 reason: format!(
@@ -245,9 +245,6 @@ impl Engine {
         if !container.record.config.remove {
             file::sync(&self.roots.data.join("containers"))?;
         }
-        if !container.record.has_flat_cgroup && !self.has_nested_cgroups()? {
-            self.remove_cgroup_parents();
-        }
         Ok(())
     }
 
@@ -257,30 +254,10 @@ impl Engine {
         fs::remove_dir_all(self.roots.container_streams(container.id())).ok();
     }
 
-    /// Returns true if a container of version 0.2.0 remains, which may need the parent cgroups.
-    fn has_nested_cgroups(&self) -> Result<bool, EngineError> {
-        Ok(self.ids()?.iter().any(|id| self.load(id).is_ok_and(|other| !other.record.has_flat_cgroup)))
-    }
-
-    /// Removes the parent cgroups of version 0.2.0 from every hierarchy, if they are empty.
-    fn remove_cgroup_parents(&self) {
-        let cgroup = self.roots.cgroup();
-        let Some(own) = cgroup.strip_prefix('/') else { return };
-        let mount = Path::new("/sys/fs/cgroup");
-        let hierarchies = fs::read_dir(mount).into_iter().flatten().flatten().map(|entry| entry.path());
-        for hierarchy in hierarchies.chain([mount.to_owned()]) {
-            // Remove only the cgroup of this data root. Keep the top-level `shoal` cgroup, because
-            // shoal instances with another `--root` use it too.
-            fs::remove_dir(hierarchy.join(own)).ok();
-        }
-    }
-
     /// Removes container directories left by a killed `create` or `rm`: those that have no record
     /// and are not locked. Returns the number removed.
     pub fn sweep_folders(&self) -> Result<usize, EngineError> {
         self.sweep_sandboxes();
-        // Older versions cached the rows of `ps` in this file.
-        fs::remove_file(self.roots.run.join("summaries.json")).ok();
         let mut swept = 0;
         for id in self.ids()? {
             let data = self.roots.container_data(&id);
@@ -302,11 +279,6 @@ impl Engine {
         self.names().sweep()?;
         self.volumes().sweep()?;
         self.networks().forget_resolvers()?;
-        if self.ids()?.is_empty() {
-            // Normally the `rm` of the last container removes the parent cgroups. Do it here too,
-            // in case that command was killed.
-            self.remove_cgroup_parents();
-        }
         Ok(swept)
     }
 }
@@ -373,6 +345,48 @@ fn unmount_below(folder: &Path, device: u64, depth: u32) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::roots::Roots;
+    use std::collections::BTreeMap;
+
+    #[test]
+    fn a_record_of_an_earlier_build_is_refused_and_keeps_its_files_and_volumes() {
+        const EARLIER: &str = r#"{"version":1,"id":"aa","name":"web","wish":{"image":"nginx","remove":true}}"#;
+        let root = std::env::temp_dir().join(format!("shoal-earlier-record-{}", std::process::id()));
+        let roots = Roots::below(&root);
+        let engine = Engine::open_existing(&roots);
+        let write = |name: &str, text: &str| {
+            let path = roots.data.join(name);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, text).unwrap();
+        };
+        write("containers/aa/record.json", EARLIER);
+        write("containers/aa/lock", "");
+        write("containers/bb/record.json", r#"{"version":2,"id":"bb","name":"db"}"#);
+        write("names/web", "aa");
+        engine.volumes().create("notes", &BTreeMap::new(), &BTreeMap::new()).unwrap();
+        write("volumes/notes/users/aa", "");
+
+        let (containers, refusals) = engine.all().unwrap();
+        assert_eq!(containers.iter().map(Container::id).collect::<Vec<_>>(), ["bb"]);
+        let folder = roots.container_data("aa");
+        let expected = format!("{}/record.json: an earlier build of shoal wrote it", folder.display());
+        assert!(matches!(&refusals[..], [only] if only.contains(&expected)), "{refusals:?}");
+        fs::remove_dir_all(roots.container_data("bb")).unwrap();
+
+        for result in [engine.remove("web", false, true), engine.remove("web", true, true), engine.cleanup("web")] {
+            assert!(matches!(result, Err(EngineError::EarlierRecord { version: 1, .. })), "{result:?}");
+        }
+        assert!(engine.prune(&[]).unwrap().removed.is_empty());
+        assert!(engine.volumes().prune(|_| true).unwrap().0.is_empty());
+        assert_eq!(fs::read_to_string(folder.join("record.json")).unwrap(), EARLIER);
+        assert_eq!(engine.id_of("web").unwrap().as_deref(), Some("aa"));
+
+        // The error advises this step.
+        fs::rename(&folder, root.join("aside")).unwrap();
+        assert_eq!(engine.id_of("web").unwrap(), None);
+        assert!(engine.all().unwrap().1.is_empty());
+        fs::remove_dir_all(root).unwrap();
+    }
 
     #[test]
     fn removal_succeeds_during_a_concurrent_sweep() {

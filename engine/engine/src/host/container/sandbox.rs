@@ -130,7 +130,7 @@ impl Engine {
         let data = self.roots.container_data(&id);
         let run = self.roots.run.join(SANDBOXES).join(&id);
         let name = format!("build-{}", id.get(..12).unwrap_or(&id));
-        let record = Box::new(Record { id, name, config, has_flat_cgroup: true, ..Record::default() });
+        let record = Box::new(Record { id, name, config, ..Record::default() });
         Container { record, state: State::created(), data, run, monitored: false, abandoned: false }
     }
 

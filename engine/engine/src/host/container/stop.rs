@@ -140,7 +140,7 @@ impl Engine {
             // The container is paused. Resume it, because frozen processes cannot handle the stop
             // signal.
             match self.runtime_command(container, "resume") {
-                Err(error) if lock::held(&container.run) == Some(true) && !self.is_thawed(container) => {
+                Err(error) if lock::is_held(&container.run) && !self.is_thawed(container) => {
                     return Err(error);
                 }
                 _ => {}
@@ -194,13 +194,7 @@ impl Engine {
     /// Waits until the container's monitor process has finished and no longer writes the
     /// container's state files.
     pub(super) fn settle(&self, container: &Container) {
-        if lock::held(&container.run).is_some() {
-            lock::await_free(&container.run, SETTLE);
-        } else if let Some(handle) = container.state.monitor.open() {
-            // The container has no `monitor.lock` because an older shoal version started it. Wait
-            // for the monitor process to exit instead of waiting for the lock.
-            kernel::poll::readable(handle.as_fd(), Some(SETTLE));
-        }
+        lock::await_free(&container.run, SETTLE);
     }
 
     /// Stops a container directly because its monitor process is dead or hung. Does nothing if the
@@ -368,8 +362,7 @@ impl Engine {
     fn freeze_running(&self, container: &Container) -> Result<Client, EngineError> {
         let speak = || EngineError::io(format!("send a request to the monitor of {}", container.name()));
         let mut client = connect_monitor(container)?;
-        // Ask the monitor to unpause the container if this process dies. Monitors of older shoal
-        // versions reject the request; continue without this safeguard in that case.
+        // Ask the monitor to unpause the container if this process dies.
         client.send(&Request::ThawAfterMe).map_err(speak())?;
         client.reply_within(ANSWER).map_err(speak())?;
         // The monitor unpauses the container once all copies of the `client` socket are closed.
@@ -539,7 +532,7 @@ fn reach(container: &Container) -> Option<Client> {
         if let Ok(client) = Client::connect(&container.run) {
             return Some(client);
         }
-        if lock::held(&container.run) != Some(true) || Instant::now() >= deadline {
+        if !lock::is_held(&container.run) || Instant::now() >= deadline {
             return None;
         }
         std::thread::sleep(CONNECT_POLL);

@@ -23,17 +23,15 @@ pub fn take(run: &Path) -> io::Result<Option<File>> {
     Ok(kernel::file::try_lock(&file)?.then_some(file))
 }
 
-/// Returns whether a monitor holds the lock in the run directory `run`. Returns `None` if there is
-/// no lock file, for example because an older shoal version started the container.
-pub fn held(run: &Path) -> Option<bool> {
-    let file = File::open(run.join(LOCK)).ok()?;
-    kernel::file::is_locked(&file).ok()
+/// Returns true if a monitor holds the lock in the run directory `run`.
+pub fn is_held(run: &Path) -> bool {
+    File::open(run.join(LOCK)).is_ok_and(|file| kernel::file::is_locked(&file).unwrap_or(false))
 }
 
 /// Waits for the lock to be released. Returns false on timeout.
 pub fn await_free(run: &Path, timeout: Duration) -> bool {
     let deadline = Instant::now() + timeout;
-    while held(run) == Some(true) {
+    while is_held(run) {
         if Instant::now() >= deadline {
             return false;
         }
@@ -50,16 +48,16 @@ mod tests {
     fn lock_is_exclusive_and_released_with_its_last_descriptor() {
         let scratch = std::env::temp_dir().join(format!("shoal-monitor-lock-{}", std::process::id()));
         std::fs::create_dir_all(&scratch).unwrap();
-        assert_eq!(held(&scratch), None);
+        assert!(!is_held(&scratch));
         let first = take(&scratch).unwrap().expect("free");
         let inherited = first.try_clone().unwrap();
-        assert_eq!(held(&scratch), Some(true));
+        assert!(is_held(&scratch));
         assert!(take(&scratch).unwrap().is_none());
         drop(first);
-        assert_eq!(held(&scratch), Some(true), "the copy keeps it");
+        assert!(is_held(&scratch), "the copy keeps it");
         assert!(!await_free(&scratch, Duration::from_millis(5)));
         drop(inherited);
-        assert_eq!(held(&scratch), Some(false));
+        assert!(!is_held(&scratch));
         assert!(await_free(&scratch, Duration::ZERO) && take(&scratch).unwrap().is_some());
         std::fs::remove_dir_all(&scratch).unwrap();
     }

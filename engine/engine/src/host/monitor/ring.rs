@@ -227,7 +227,7 @@ fn walk(own: &str, direction: Direction) -> impl Iterator<Item = String> {
 fn find(plan: &Plan, id: &str, boot_id: &str) -> Found {
     // Check the monitor's lock before reading its state file. In the opposite order, a monitor that
     // exits normally between the two reads would look as if it had been killed.
-    let held = lock::held(&Path::new(ALL).join(id));
+    let is_held = lock::is_held(&Path::new(ALL).join(id));
     let state: State = match State::load(&plan.data.with_file_name(id), &Path::new(ALL).join(id)) {
         Ok(state) => state,
         Err(_) => return Found::Neither,
@@ -235,12 +235,11 @@ fn find(plan: &Plan, id: &str, boot_id: &str) -> Found {
     if !state.status.is_active() || state.boot_id != boot_id {
         return Found::Neither;
     }
-    match (state.monitor.open(), held) {
-        // The other monitor is alive if its process exists and it holds its lock file. `None` is
-        // accepted too, because monitors of older shoal versions have no lock file.
-        (Some(handle), Some(true) | None) => Found::Alive(handle),
-        (None, Some(true)) => Found::Neither,
-        (_, Some(false)) | (None, None) => Found::Killed,
+    match (state.monitor.open(), is_held) {
+        // The other monitor is alive if its process exists and it holds its lock file.
+        (Some(handle), true) => Found::Alive(handle),
+        (None, true) => Found::Neither,
+        (_, false) => Found::Killed,
     }
 }
 

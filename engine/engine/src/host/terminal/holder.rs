@@ -4,7 +4,7 @@ use kernel::descriptor::{receive_descriptor, send_descriptors};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::{Shutdown, shutdown};
 use nix::sys::termios::tcgetsid;
-use std::io::{self, IsTerminal};
+use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
@@ -12,9 +12,6 @@ use std::process::Command;
 
 /// The `shoal-monitor` subcommand that runs [`hold`].
 pub const HOLD: &str = "hold-console";
-/// The name under which version 0.2.0 runs [`hold`], with the pty master as descriptor 0. A node
-/// uses it between an upgrade and its restart.
-pub const HOLD_MASTER: &str = "hold-terminal";
 
 /// Interval at which a pty is read after the program has closed it. `poll` cannot wait for the
 /// program to open it again.
@@ -49,13 +46,14 @@ impl Holder {
 /// descriptor 1 a socket connected to the client.
 pub fn hold() -> io::Result<()> {
     kernel::descriptor::close_inherited();
-    let given = io::stdin().as_fd().try_clone_to_owned()?;
+    let console = UnixListener::from(io::stdin().as_fd().try_clone_to_owned()?);
     let client = io::stdout();
     let null = std::fs::File::options().write(true).open("/dev/null")?;
     std::env::set_current_dir("/")?;
     kernel::process::daemonize()?;
     nix::unistd::dup2_stderr(&null)?;
-    let master = if given.is_terminal() { given } else { pass_master(&given.into(), client.as_fd())? };
+    let master = pass_master(&console, client.as_fd())?;
+    drop(console);
     wait([client.as_fd()])?;
     discard_output(&master)
 }

@@ -99,7 +99,7 @@ impl Engine {
         let streams = self.roots.container_streams(&id[ID_DIGITS - STREAMS_NAME_DIGITS..]);
         let folder = streams.join(format!("{PREFIX}{id}"));
         let Some(instance) = load(&folder)? else { return Ok(None) };
-        if !instance.is_running() || lock::held(&folder) == Some(true) || instance.process.alive() {
+        if !instance.is_running() || lock::is_held(&folder) || instance.process.alive() {
             return Ok(Some(instance));
         }
         // The command and its supervisor have both exited. Read the record again, because the
@@ -195,7 +195,7 @@ fn enforce_limit(streams: &Path, container: &Container) -> Result<(), EngineErro
     if records.len() < INSTANCES_MAX {
         return Ok(());
     }
-    records.retain(|record| lock::held(&record.with_extension("")) != Some(true));
+    records.retain(|record| !lock::is_held(&record.with_extension("")));
     if records.is_empty() {
         return Err(container.state_error(format!("is running {INSTANCES_MAX} exec commands already")));
     }
