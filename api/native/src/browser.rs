@@ -19,7 +19,7 @@ use web::origin::{Foreign, Site};
 use web::session::{Credential, LIFETIME, Sessions};
 
 /// The path of the endpoints that open, describe and close a session.
-pub(crate) const SESSION_PATH: &str = request::Session::ENDPOINT.path;
+const SESSION_PATH: &str = request::Session::ENDPOINT.path;
 /// Maximum size of a login request, which anybody may send. It holds one short secret.
 const LOGIN_BYTES_MAX: usize = 4096;
 /// Timeout for receiving the body of a login request.
@@ -35,7 +35,7 @@ pub(crate) struct Validity {
 
 impl Validity {
     /// Returns a validity that ends after `lifetime`, or when the returned sender is dropped.
-    pub(crate) fn new(lifetime: Duration) -> (watch::Sender<()>, Self) {
+    fn new(lifetime: Duration) -> (watch::Sender<()>, Self) {
         let (sender, revoked) = watch::channel(());
         (sender, Self { revoked, expires: Instant::now() + lifetime })
     }

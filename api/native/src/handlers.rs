@@ -16,7 +16,6 @@ use std::sync::{Arc, LazyLock};
 /// Every endpoint with its handler.
 pub(crate) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
     let mut routes = vec![
-        on_node::<request::StandbyCreate>(),
         on_fleet::<request::Session>(),
         Route::new::<request::Rows>(|backend, call| Box::pin(rows(backend, call))),
         Route::new::<request::KvList>(|backend, call| Box::pin(keys(backend, call))),
@@ -194,7 +193,7 @@ mod tests {
         let recorded = "addresses alert-rules alert-inhibitions alert-receivers alert-routing alert-silences \
             api-tokens backup certificate-authority certificates commands configs conflicts consistent-kv locks lock-group \
             containers down forwards http-routes images instances jobs key-rotation kv leave members mirrors networks nodes \
-            panels proxy/settings quotas rebalance restore secrets services stacks standbys tokens volume-backups volume-homes \
+            panels proxy/settings quotas rebalance restore secrets services stacks tokens volume-backups volume-homes \
             volume-standbys volumes account/password account/tokens oidc projects registry user-imports users";
         // The paths that change nothing in the mesh or on a host, or only the caller's own lock.
         let harmless = "account/session lock-releases lock-renewals proxy/explain pushes session template-data";

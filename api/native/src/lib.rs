@@ -16,7 +16,6 @@ mod reply;
 mod router;
 mod server;
 pub mod standalone;
-mod standby;
 mod terminal;
 mod tls;
 
@@ -52,7 +51,6 @@ pub async fn start(
     let endpoint = secure.as_ref().map(|listener| (listener.address, listener.endpoint.clone()));
     let mut process = Process::start(options, endpoint, engine, journal).await?;
     let context = Arc::clone(process.context());
-    node::operation::standby::serve(&context, standby::open).await.map_err(NodeError::from)?;
     let peers = node::operation::relay::listen(&context).await.map_err(NodeError::from)?;
     process.spawn("API for readers", server::serve_peers(peers, Arc::clone(&context)));
     if let Some((listener, listen)) = secure.zip(listen) {

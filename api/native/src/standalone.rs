@@ -1,7 +1,7 @@
 //! The server of `shoal ui`: plain HTTP on a loopback address.
 //!
-//! It keeps the sessions of browsers and passes their requests to a node. If no node answers, it
-//! serves the endpoints for this host itself.
+//! It keeps the sessions of browsers and passes their requests to the node of this host. If that
+//! does not answer, it serves the endpoints for this host itself.
 
 mod upstream;
 
@@ -33,7 +33,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, SemaphorePermit};
-use upstream::{Failure, Target, Upstream};
+use upstream::{Failure, Upstream};
 use web::origin::{Foreign, Site};
 use web::session::{Credential, Keys};
 
@@ -43,7 +43,7 @@ const CONNECTIONS_MAX: usize = 256;
 const HEADERS_WITHIN: Duration = Duration::from_secs(30);
 /// Maximum size of a request's headers. They include the cookies of all other local servers.
 const HEADER_BYTES_MAX: usize = 128 * 1024;
-/// Number of attempts at one request: this host's node, its standbys, and this process.
+/// Number of attempts at one request. This process takes over when the node refuses a connection.
 const ATTEMPTS_MAX: usize = 4;
 /// Maximum time that a request without a key waits for its turn to ask all nodes.
 const SCRAPE_QUEUE_WITHIN: Duration = Duration::from_secs(20);
@@ -114,7 +114,6 @@ pub async fn serve(listener: TcpListener, options: Options, keys: OneTimeKeys, s
         () = server.upstream.follow() => {}
         () = accept(listener, Arc::clone(&server)) => {}
     }
-    server.upstream.release_all().await;
     tasks.stop().await;
 }
 
@@ -208,33 +207,25 @@ impl Server {
 
     async fn describe(&self, principal: &Principal) -> Result<SessionView, Problem> {
         let view = match self.upstream.describe().await {
-            Some((Target::Local, view)) => SessionView { via: Via::Local, ..view },
-            Some((Target::Peer(_), view)) => SessionView { via: Via::Peer, ..view },
+            Some(view) => view,
+            None if self.upstream.is_expected() => {
+                SessionView { via: Via::Fallback, ..self.host.fleet().call(principal, request::Session).await? }
+            }
             None => self.host.fleet().call(principal, request::Session).await?,
         };
-        Ok(SessionView {
-            role: self.role,
-            rights: Rights::of(self.role),
-            user: self.who.clone(),
-            standbys: self.upstream.standbys(),
-            proof: None,
-            ..view
-        })
+        Ok(SessionView { role: self.role, rights: Rights::of(self.role), user: self.who.clone(), proof: None, ..view })
     }
 
     async fn call(self: &Arc<Self>, principal: Principal, request: Request<Incoming>) -> Answer {
         router::route(self.clone(), principal, request.map(Body::new)).await.map(browser::protect)
     }
 
-    /// Passes a request to the best node that answers. A change is never sent twice.
+    /// Passes a request to the node if it answers. A change is never sent twice.
     async fn forward(&self, route: &Route, request: Call) -> Answer {
         let is_read = request.parts.method == Method::GET
             || (request.endpoint.is_foreign && request.endpoint.permission.mesh_role() != Some(Role::Operator));
-        // `/metrics` describes this host, so no other member may answer it.
-        let is_about_this_host = request.parts.uri.path() == "/metrics";
         for _ in 0..ATTEMPTS_MAX {
-            let current = self.upstream.current();
-            let Some(target) = current.clone().filter(|target| *target == Target::Local || !is_about_this_host) else {
+            if !self.upstream.answers() {
                 // A change on the host of a member belongs in the audit log of its mesh.
                 if (!is_read || request.endpoint.is::<request::Terminal>()) && self.upstream.is_listening().await {
                     let detail = "the node of this host runs but does not answer, so it cannot record the action in \
@@ -242,11 +233,11 @@ impl Server {
                     return Err(Problem::new(ProblemKind::Unavailable, "the node did not answer", detail));
                 }
                 let response = router::run(route, self.host.clone(), request).await?;
-                return Ok(browser::stream_until(response, self.upstream.replaced(current)));
-            };
+                return Ok(browser::stream_until(response, self.upstream.until_answers(true)));
+            }
             let sent = tokio::select! {
-                sent = self.upstream.send(&target, forwarded(&request), &request.principal.actor.from) => sent,
-                () = self.upstream.replaced(current.clone()), if is_read => continue,
+                sent = self.upstream.send(forwarded(&request), &request.principal.actor.from) => sent,
+                () = self.upstream.until_answers(false), if is_read => continue,
             };
             match sent {
                 Ok(response) if request.endpoint.is::<request::ObserveTargets>() && response.status().is_success() => {
@@ -254,20 +245,20 @@ impl Server {
                 }
                 Ok(response) => {
                     let response = self.pass_on(response, request.parts);
-                    return Ok(browser::stream_until(response, self.upstream.replaced(current)));
+                    return Ok(browser::stream_until(response, self.upstream.until_answers(false)));
                 }
                 Err(Failure::Broken(error)) if !is_read => {
                     let detail = format!("failed to get the node's answer: {error}; check whether the change was made");
                     return Err(Problem::new(ProblemKind::Unreachable, "the node did not answer", detail));
                 }
                 Err(Failure::Broken(_)) => {}
-                Err(Failure::Unreachable(_)) => self.upstream.mark(&target, false),
+                Err(Failure::Unreachable(_)) => self.upstream.mark(false),
             }
         }
         Err(Problem::new(
             ProblemKind::Unreachable,
             "the node did not answer",
-            "failed to get a complete answer from any node; try again",
+            "failed to get a complete answer from the node; try again",
         ))
     }
 

@@ -114,17 +114,6 @@ pub fn tls_acceptor(folder: &Path, name: &str, aliases: &[String], address: IpAd
     acceptor(&key, certificate).map_err(|error| failed("use", error.to_string()))
 }
 
-/// Binds a socket with a new key that is never stored.
-pub(crate) fn open_temporary(address: SocketAddr) -> Result<Listener, node::error::Cause> {
-    let socket = TcpListener::bind(address)?;
-    socket.set_nonblocking(true)?;
-    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
-    let pin = pin(&rcgen::PublicKeyData::subject_public_key_info(&key));
-    let acceptor = acceptor(&key, certificate(&key, "standby", &[], address.ip())?.der().clone())?;
-    let endpoint = ApiEndpoint { url: format!("https://{address}"), pin, certificate: PathBuf::new() };
-    Ok(Listener { address, socket, acceptor, names: Vec::new(), endpoint })
-}
-
 /// Returns the certificate at `path` if it differs from `new` only in its signature, so that the
 /// copies of clients stay valid. Otherwise stores and returns `new`.
 fn stored(path: &Path, new: &rcgen::Certificate) -> std::io::Result<CertificateDer<'static>> {
@@ -199,15 +188,6 @@ pub(crate) async fn serve(listener: Listener, arguments: Vec<std::ffi::OsString>
         request.extensions_mut().insert(arguments.clone());
         async move { call(&context, &browsers, request, from).await }
     };
-    accept(listener, handler).await;
-}
-
-/// Accepts connections within the limits, and passes their requests to `handler`.
-pub(crate) async fn accept<F: Future<Output = Response<Body>> + Send + 'static>(
-    listener: Listener,
-
-    handler: impl Fn(Request<Incoming>, SocketAddr) -> F + Clone + Send + 'static,
-) {
     let Ok(socket) = tokio::net::TcpListener::from_std(listener.socket) else { return };
     let limits = Limits {
         // Waiting for a free slot would delay all other clients.
@@ -330,7 +310,7 @@ fn on_page(caller: Caller, from: SocketAddr) -> Principal {
 }
 
 /// Builds the response to a request that was not authenticated. `given` is the caller's request id.
-pub(crate) fn refused(context: &Context, problem: Problem, given: Option<&str>) -> Response<Body> {
+fn refused(context: &Context, problem: Problem, given: Option<&str>) -> Response<Body> {
     let id = context.request_id(given);
     let mut response = browser::protect(reply::problem(problem, &id));
     if let Ok(id) = id.parse() {
@@ -347,7 +327,7 @@ fn closing(mut response: Response<Body>) -> Response<Body> {
 }
 
 /// Returns the token in an `Authorization: Bearer` header.
-pub(crate) fn bearer(headers: &HeaderMap) -> Option<&str> {
+fn bearer(headers: &HeaderMap) -> Option<&str> {
     access::authorization::bearer(headers.get(AUTHORIZATION)?.to_str().ok()?)
 }
 

@@ -160,10 +160,16 @@ function Freshness({ session }) {
 function Connection() {
   useTick();
   const warnings = new Set([...state.answers.values()].flatMap((answer) => answer.warnings));
-  if (state.session?.via === "peer")
-    warnings.add(`This host's node does not answer, so ${state.session.node} serves the page.`);
+  const advice = "If it stays down, open the page on any other node.";
+  const lost = state.session?.mesh
+    ? `The connection to ${state.session.node} is lost. ${advice}`
+    : "The connection is lost.";
   return html`<div class="notices stack" role="status">
-    ${!state.connected && html`<${Notice} tone="bad">The connection is lost. Reconnecting…<//>`}
+    ${!state.connected && html`<${Notice} tone="bad">${lost} Reconnecting…<//>`}
+    ${
+      state.session?.via === "fallback" &&
+      html`<${Notice} tone="bad">This host's node does not answer, so the page shows only this host. ${advice}<//>`
+    }
     ${warnings.size > 0 && html`<${Notice} tone="warn">${[...warnings].sort().map((text) => html`<p>${text}</p>`)}<//>`}
   </div>`;
 }

@@ -1,5 +1,5 @@
 //! Tests who may use the web page and what they may do: keys, sessions, origins, roles, terminals,
-//! the audit log, and the switch to another node.
+//! the audit log, and the loss of the node.
 
 use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE, archive};
 use crate::page::client::{Client, Reply};
@@ -12,7 +12,6 @@ use std::process::{Child, Stdio};
 
 const TERMINAL: &str = "/v1/containers/box/terminal";
 const TLS_PORT: u16 = 4743;
-const STANDBY_PORTS: std::ops::RangeInclusive<u16> = 4710..=4717;
 
 /// A running `shoal ui`.
 struct Ui {
@@ -40,10 +39,6 @@ impl Ui {
     fn new_key(&self, host: &Host) -> Value {
         let address = host.shoal(["ui", "--new-key", "--port", &self.port.to_string()]).ok();
         json!({"key": address.trim().split_once('#').unwrap().1})
-    }
-
-    fn signal(&self, signal: Signal) {
-        let _ = kill(Pid::from_raw(self.process.id().cast_signed()), signal);
     }
 }
 
@@ -208,7 +203,7 @@ fn a_terminal_needs_an_operator_and_ends_with_its_socket() {
     let audit = host.shoal(["mesh", "audit"]).ok();
     assert!(audit.lines().any(|line| line.contains("uid 0 on the web page") && line.contains("note")), "{audit}");
     host.shoal(["mesh", "down"]).ok();
-    session_where(&user, "via", &json!("host"));
+    session_where(&user, "via", &json!("fallback"));
 }
 
 fn readers_only_look_and_data_stays_data(user: &Client, reader: &Client) {
@@ -230,60 +225,32 @@ fn readers_only_look_and_data_stays_data(user: &Client, reader: &Client) {
     assert!(!reader.get("/v1/services/db").expect(200).body.contains("hunter2"));
 
     // A session cannot be traded for a credential that outlives it.
-    for path in ["/v1/tokens", "/v1/api-tokens", "/v1/backup", "/v1/standbys/n2", "/v1/leave"] {
+    for path in ["/v1/tokens", "/v1/api-tokens", "/v1/backup", "/v1/leave"] {
         user.send("POST", path, "").expect(403);
     }
 }
 
 #[test]
-fn tokens_guard_the_page_over_tls_and_another_member_takes_over() {
+fn tokens_guard_the_page_over_tls_and_the_loss_of_the_node_is_reported() {
     let mesh = Mesh::with(&[&["--api", &format!("127.0.0.1:{TLS_PORT}"), "--api-name", "shoal.example"], &[]]);
     let n1 = &mesh.nodes[0];
     let n2 = &mesh.nodes[1];
     run_box(&n2.host);
     let ui = Ui::start(&n1.host, &[]);
-    let read_only = Ui::start(&n1.host, &["--read-only"]);
     over_tls_everything_needs_a_token(n1, n2);
 
     let user = ui.log_in();
-    let reader = read_only.log_in();
-    for client in [&user, &reader] {
-        session_where(client, "standbys", &json!(["n2"]));
-    }
-    is_audited(n1, "uid 0 on the web page of n1", "standby grant as operator");
-    let ask_standby = |port: u16| {
-        let curl = mesh.client.cmd("curl").args(["-sk", "-o", "/dev/null", "-w", "%{http_code}"]);
-        curl.arg(format!("https://{}:{port}/v1/status", n2.address)).run().stdout
-    };
-    eventually("a standby refuses a client without its secret", PATIENCE, || {
-        STANDBY_PORTS.map(ask_standby).any(|status| status == "401").then_some(())
-    });
-
+    session_where(&user, "via", &json!("local"));
     let stream = user.get("/v1/events").expect(200);
     kill(Pid::from_raw(n1.agent()), Signal::SIGKILL).unwrap();
     stream.ends();
-    for client in [&user, &reader] {
-        assert_eq!(session_where(client, "via", &json!("peer"))["node"], "n2");
-    }
-    user.send("PUT", "/v1/kv/after", "the failure").expect(200);
-    is_audited(n2, "uid 0 on the web page of n1", "after");
-    reader.send("PUT", "/v1/kv/after", "a reader").expect(403);
+    assert_eq!(session_where(&user, "via", &json!("fallback"))["mesh"], false);
     ui.visitor.get("/metrics").expect(200);
-    let mut terminal = user.websocket(TERMINAL).expect(101);
-    terminal.enter("exit 5");
-    assert_eq!(terminal.outcome()["code"], 5);
 
-    let stream = user.get("/v1/events").expect(200);
+    let stream = user.get("/v1/observe/logs?follow=1").expect(200);
     n1.up(None);
     assert_eq!(session_where(&user, "via", &json!("local"))["node"], "n1");
     stream.ends();
-
-    // A grant that `shoal ui` fails to give up ends after two minutes.
-    ui.signal(Signal::SIGTERM);
-    read_only.signal(Signal::SIGTERM);
-    eventually("the standby closes its ports", 5 * PATIENCE, || {
-        STANDBY_PORTS.map(ask_standby).all(|status| status == "000").then_some(())
-    });
 }
 
 fn over_tls_everything_needs_a_token(n1: &Node, n2: &Node) {
@@ -298,7 +265,6 @@ fn over_tls_everything_needs_a_token(n1: &Node, n2: &Node) {
     let program = visitor.with(&[("authorization", &format!("Bearer {viewer}")), ("host", "any.example")]);
     program.get("/metrics").expect(200);
     program.with(&[("origin", "https://other.example")]).get("/v1/status").expect(403);
-    program.send("POST", "/v1/standbys/n2", "").expect(403);
     let basic = integration::Cmd::new("base64").arg("-w0").input(format!("prometheus:{viewer}")).ok();
     let scraper = visitor.with(&[("authorization", &format!("Basic {basic}"))]);
     scraper.get("/metrics").expect(200);

@@ -24,12 +24,12 @@ const API: &str = r#"n=0; while :; do n=$((n+1)); level=info status=200 path=/ca
     sleep 0.$((RANDOM%6+4)); done"#;
 
 #[test]
-fn the_page_shows_and_changes_a_mesh_and_outlives_its_node() {
+fn the_page_shows_and_changes_a_mesh_and_reports_the_loss_of_its_node() {
     if !integration::binaries::has_client("node") {
         return integration::skip("node");
     }
     let tls = format!("0.0.0.0:{TLS_PORT}");
-    let mesh = Mesh::of(vec![(host(), &["--api", &tls]), (host(), &[]), (host(), &[])]);
+    let mesh = Mesh::of(vec![(host(), &["--api", &tls]), (host(), &["--api", &tls]), (host(), &[])]);
     let first = &mesh.nodes[0];
     create(first, &[&["--name", "web", "--global", "-p", "8080:8000", IMAGE], &SERVE[..]].concat());
     create(first, &["--name", "api", "--replicas", "2", IMAGE, "sh", "-c", API]);
@@ -38,6 +38,7 @@ fn the_page_shows_and_changes_a_mesh_and_outlives_its_node() {
     let script = |name: &str| {
         page.script(name)
             .env("TLS_ADDRESS", format!("https://{}:{TLS_PORT}/", first.address))
+            .env("SECOND_TLS_ADDRESS", format!("https://{}:{TLS_PORT}/", mesh.nodes[1].address))
             .env("READER_TOKEN", token.split_whitespace().last().expect("the command prints a token"))
             .env("NODE_PID", first.agent().to_string())
     };

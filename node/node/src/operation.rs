@@ -59,7 +59,6 @@ mod secrets;
 mod services;
 mod silences;
 mod stacks;
-pub mod standby;
 mod stream;
 mod templates;
 pub mod tokens;

@@ -291,10 +291,19 @@ await withBrowser(async (browser) => {
     await tab.sees("3 of 3", ".tiles");
     tab.reconnecting = true;
     process.kill(Number(env.NODE_PID), "SIGKILL");
-    await tab.sees(/As seen by n[23]/, "header");
-    await tab.sees("2 of 3", ".tiles a:first-child");
-    await tab.visit("/logs?service=api", "Logs");
-    await tab.sees(/n1/, ".notices");
-    await tab.sees("level", ".log");
+    await tab.sees(/node does not answer.*open the page on any other node/, ".notices");
+    // Requests about the mesh fail until the page has noticed the loss.
+    tab.faults = tab.faults.filter((fault) => !/^\d{3}: |status of \d{3}/.test(fault));
+  });
+
+  const other = await Tab.open(browser, env.SECOND_TLS_ADDRESS);
+  await other.step("another node serves the page", async () => {
+    await other.page.getByLabel("API token").fill(env.READER_TOKEN);
+    await other.page.keyboard.press("Enter");
+    await other.sees("As seen by n2", "header");
+    await other.sees("2 of 3", ".tiles a:first-child");
+    await other.visit("/logs?service=api", "Logs");
+    await other.sees(/n1/, ".notices");
+    await other.sees("level", ".log");
   });
 });

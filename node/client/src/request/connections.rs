@@ -4,7 +4,7 @@
 use crate::endpoint::endpoints;
 use crate::payload::Stream;
 use crate::public::public_fields;
-use crate::view::{Done, KvView, LogsView, RowView, SessionView, Standby, TargetGroup, TargetKind};
+use crate::view::{Done, KvView, LogsView, RowView, SessionView, TargetGroup, TargetKind};
 use schemars::{JsonSchema, SchemaGenerator};
 use serde_json::json;
 use serde_json::{Map, Value};
@@ -148,9 +148,6 @@ endpoints! {
         /// The user to run the program as (default: the container's user)
         user: Option<String>,
     } where protocol: Some("websocket");
-
-    /// Let `shoal ui` use another node if this one fails; on the unix socket only
-    StandbyCreate(node): Reader POST "/v1/standbys/{node}" => Standby where for_page: false, needs_member: false;
 
     /// Get this OpenAPI document
     OpenApi: SignedIn GET "/v1/openapi.json" => Map<String, Value> where needs_member: false;

@@ -3,7 +3,6 @@
 use access::{Rights, Role};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use std::net::SocketAddr;
 
 /// A login request.
 #[derive(Serialize, Deserialize, JsonSchema)]
@@ -24,10 +23,10 @@ pub enum Login {
 pub enum Via {
     /// The node of the host that serves the page.
     Local,
-    /// Another member, because the node of this host does not answer.
-    Peer,
-    /// `shoal ui` itself, because no node answers.
+    /// `shoal ui` itself, because this host has no node.
     Host,
+    /// `shoal ui` itself, because the node of this host has stopped answering.
+    Fallback,
 }
 
 /// The caller's permissions, and the node that answers.
@@ -50,24 +49,9 @@ pub struct SessionView {
     pub node: String,
     pub node_id: Option<String>,
     pub via: Via,
-    /// The names of the members that `shoal ui` can switch to.
-    #[serde(default)]
-    pub standbys: Vec<String>,
     /// The version of shoal that answers.
     pub version: String,
     /// The value for the header `Shoal-Session`. Only the answer to a login has it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub proof: Option<String>,
-}
-
-/// The listener and the secret of a grant.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "StandbyListener", extend("x-public" = true))]
-#[expect(missing_debug_implementations, reason = "the secret must not be printed")]
-pub struct Standby {
-    pub address: SocketAddr,
-    /// The hash of the listener's public key.
-    pub pin: String,
-    /// The bearer token that the listener accepts.
-    pub secret: String,
 }

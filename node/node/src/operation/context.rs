@@ -59,7 +59,7 @@ pub struct Principal {
     pub rights: Rights,
     /// `None` for a caller whose connection is the proof, as on the unix socket.
     pub credential: Option<Credential>,
-    /// True if the caller holds a session of the web page, or a standby grant.
+    /// True if the caller holds a session of the web page.
     pub is_page: bool,
 }
 

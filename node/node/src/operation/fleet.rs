@@ -134,7 +134,6 @@ impl FleetOperation for request::Session {
             node: fleet.me().await?.name,
             node_id: mesh.map(|mesh| mesh.id().to_string()),
             via: if mesh.is_some() { Via::Local } else { Via::Host },
-            standbys: Vec::new(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             proof: None,
         })

@@ -34,11 +34,6 @@ pub async fn authenticate(context: &Context, credentials: Credentials<'_>, addre
     }
 }
 
-/// Returns true if `who` names a user of the unix socket.
-pub(super) fn is_local(who: &str) -> bool {
-    who.starts_with("uid ")
-}
-
 /// Returns the highest role that the caller may put in a join token. For a caller with an API
 /// token, this is the role of the node that issued the API token. Other callers are not restricted
 /// here.
