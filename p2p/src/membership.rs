@@ -1,6 +1,7 @@
 //! Cluster membership and failure detection. A few nodes, called observers, monitor each member's
 //! heartbeats. Their reports determine whether the member counts as alive, suspect or down.
 
+mod level;
 pub mod ring;
 pub mod view;
 
@@ -10,6 +11,7 @@ use strum_macros::Display;
 
 use crate::id::NodeId;
 pub use crate::role::Role;
+pub use level::{LevelError, check_level};
 
 /// The liveness of a member, as seen by this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema, Display)]
@@ -54,8 +56,8 @@ pub struct Member {
     pub epoch: u64,
     /// The member's shoal version.
     pub version: String,
-    /// The protocol feature level that the member supports.
-    pub feature_level: u16,
+    /// The level that the member announces, which tells the options and tables that it knows.
+    pub level: u16,
     /// Admission time in Unix milliseconds, by the admitting node's clock; 0 until the member's
     /// certificate is known.
     #[serde(default)]

@@ -100,6 +100,8 @@ pub struct Config {
     pub intent: Intent,
     /// The shoal version that this node advertises to other members.
     pub version: String,
+    /// The level that this node announces. See [`check_level`](crate::membership::check_level).
+    pub level: u16,
 }
 
 /// The result of a successful write.
@@ -189,8 +191,8 @@ pub struct Status {
     /// Digest of this node's copy of the replicated table. Nodes that are in sync have the same
     /// digest.
     pub root: String,
-    /// The highest protocol feature level that all members support.
-    pub feature_level: u16,
+    /// The level that the mesh works at: the lowest among its members, apart from workers.
+    pub level: u16,
     /// Keys of rows that could not be parsed, each with the reason. Limited to a few hundred.
     pub quarantined: Vec<(String, String)>,
     /// Conditions that need an operator's attention, newest last.

@@ -116,9 +116,6 @@ pub struct Hello {
     pub your_epoch: u64,
     /// The sender's site: a named group of nearby nodes, such as a datacenter.
     pub site: String,
-    /// The sender's feature level: a number that tells which protocol features its software version
-    /// supports.
-    pub level: u16,
 }
 
 /// A heartbeat with timestamps for measuring round-trip time and clock offset. Most heartbeats use
@@ -444,7 +441,6 @@ mod tests {
                 epoch: 7,
                 your_epoch: 8,
                 site: "eu".into(),
-                level: 1,
             }),
             Message::Beat(Beat { instance: 1, epoch: 2, seq: 3, sent_ms: 4, echo_ms: 5, held_ms: 6 }),
             Message::Ask,

@@ -155,7 +155,7 @@ mod tests {
         let updated_ms = 100 * generation + u64::from(seen_alive);
         ServiceRow {
             v: 1,
-            features: BTreeSet::new(),
+            level: service::Level::FIRST,
             id: "sid".to_owned(),
             generation,
             spec: ServiceSpec::new("web", image),

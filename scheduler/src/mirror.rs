@@ -11,10 +11,12 @@ use oci::reference::ReferenceError;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use service::random::mix;
-use service::{Feature, Ms, NameError, Node, NodeId, NodeLiveness};
-use std::collections::{BTreeMap, BTreeSet};
+use service::{Ms, NameError, Node, NodeId, NodeLiveness};
+use std::collections::BTreeMap;
 use thiserror::Error;
 
+/// The format version of policies. Version 1 has some of its fields, with the same meaning.
+pub const VERSION: u32 = 2;
 /// Minimum polling interval. Each poll costs two requests per tag.
 pub const EVERY_MS_MIN: u64 = 1_000;
 /// Maximum polling interval (one day).
@@ -44,7 +46,7 @@ pub const FAILED_MAX: usize = 8;
 #[schemars(rename = "MirrorPolicy")]
 #[schemars(extend("x-public" = true))]
 pub struct Policy {
-    /// Format version, which the node sets: 1, or 2 if release 0.2 could not run the policy.
+    /// Format version, which the node sets.
     #[serde(default)]
     pub v: u32,
     /// A random id, which changes if the policy is removed and recreated.
@@ -231,21 +233,6 @@ impl Policy {
         Ok((parse("from", &self.from)?, parse("to", &self.to)?))
     }
 
-    /// Returns the lowest format version that can express the policy. Older nodes do not act on a
-    /// row of version 2.
-    #[must_use]
-    pub fn version(&self) -> u32 {
-        let names = [&self.from_secret, &self.to_secret, &self.from_site, &self.to_site];
-        let is_new = self.from.ends_with('*') || self.delete || self.two_way || names.iter().any(|name| name.is_some());
-        1 + u32::from(is_new)
-    }
-
-    /// Returns the features that a node needs to run the policy.
-    #[must_use]
-    pub fn required_features(&self) -> BTreeSet<Feature> {
-        (self.version() > 1).then_some(Feature::RegistryMirrors).into_iter().collect()
-    }
-
     /// Validates a policy submitted by a user.
     ///
     /// # Errors
@@ -303,11 +290,8 @@ fn order<'a>(
     nodes: impl Iterator<Item = &'a Node>,
     states: &BTreeMap<NodeId, Seen>,
 ) -> Vec<&'a NodeId> {
-    let needed = policy.required_features();
     let may = |node: &&Node| {
-        node.liveness == NodeLiveness::Alive
-            && node.missing_feature(&needed).is_none()
-            && policy.site.as_ref().is_none_or(|site| node.facts.site == *site)
+        node.liveness == NodeLiveness::Alive && policy.site.as_ref().is_none_or(|site| node.facts.site == *site)
     };
     let mut order: Vec<&NodeId> = nodes.filter(may).map(|node| &node.id).collect();
     order.sort_by_key(|node| {
@@ -484,15 +468,6 @@ mod tests {
         let nodes = nodes();
         let may = |me: &str| turn(&far, &me.into(), nodes.iter(), &BTreeMap::new(), 1).is_some();
         assert_eq!(["a", "b", "c"].map(may), [false, false, true]);
-    }
-
-    #[test]
-    fn older_nodes_neither_read_nor_run_a_policy_with_new_options() {
-        let new = Policy { delete: true, ..policy() };
-        assert_eq!([policy().version(), new.version()], [1, 2]);
-        let mut nodes = nodes();
-        nodes[1].facts.features = Feature::names();
-        assert_eq!(order(&new, nodes.iter(), &BTreeMap::new()), [&nodes[1].id]);
     }
 
     #[test]

@@ -395,18 +395,18 @@ pub fn eligible(service: &Service, node: &Node) -> Result<(), Obstacle> {
     node.disk_fault().map_or(Ok(()), |fault| Err(Obstacle::Disk(fault.kind)))
 }
 
-/// Checks that a node meets all constraints of a service and knows its features, regardless of the
-/// node's state.
+/// Checks that a node meets all constraints of a service and has a role that can run it,
+/// regardless of the node's state.
 pub fn allowed(service: &Service, node: &Node) -> Result<(), Obstacle> {
     if let Some(constraint) = service.constraints.iter().find(|constraint| !constraint.holds(node)) {
         return Err(Obstacle::Constraint(constraint.to_string()));
     }
     if node.is_worker
-        && let Some(feature) = service.spec.required_features().into_iter().find(|feature| !feature.runs_on_workers())
+        && let Some(option) = service.spec.member_only_option()
     {
-        return Err(Obstacle::Worker(feature));
+        return Err(Obstacle::Worker(option));
     }
-    node.missing_feature(&service.features).map_or(Ok(()), |feature| Err(Obstacle::Feature(feature)))
+    Ok(())
 }
 
 /// Returns the number of instances at which a node has no address left for one of `service`. Every

@@ -150,7 +150,7 @@ mod tests {
     fn service_row(spec: ServiceSpec) -> ServiceRow {
         ServiceRow {
             v: 1,
-            features: std::collections::BTreeSet::new(),
+            level: service::Level::FIRST,
             id: "sid".to_owned(),
             generation: 1,
             spec,

@@ -294,3 +294,30 @@ fn a_new_service_on_a_young_mesh_runs_within_seconds() {
 fn a_large_cluster_keeps_the_mesh_invariants() {
     random::seed(1, Some(random::LARGE)).unwrap_or_else(|broken| panic!("{broken}"));
 }
+
+#[test]
+fn a_member_with_a_lower_level_blocks_an_option_until_its_upgrade() {
+    const TEST_OPTION: u16 = 2;
+    let blocking = |world: &World, level| {
+        let node = world.machines.iter().find_map(|machine| machine.node.as_ref()).unwrap();
+        p2p::membership::check_level(&node.members(), level).map_err(|error| error.nodes)
+    };
+    let upgrade = |world: &mut World, at: usize| {
+        world.fault(&Fault::Kill(at));
+        world.run(60_000);
+        assert!(blocking(world, TEST_OPTION).is_err(), "a member that is down may return with its level");
+        world.machines[at].level = TEST_OPTION;
+        world.fault(&Fault::Start(at));
+        world.run(30_000);
+    };
+    let mut world = World::new(1, 3, 1, Profile::LAN);
+    world.start_all();
+    world.run(10_000);
+    upgrade(&mut world, 0);
+    assert_eq!(blocking(&world, 1), Ok(()));
+    assert_eq!(blocking(&world, TEST_OPTION), Err(vec!["n1".to_owned(), "n2".to_owned()]));
+    upgrade(&mut world, 1);
+    assert_eq!(blocking(&world, TEST_OPTION), Err(vec!["n2".to_owned()]));
+    upgrade(&mut world, 2);
+    assert_eq!(blocking(&world, TEST_OPTION), Ok(()));
+}

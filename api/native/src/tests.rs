@@ -37,6 +37,7 @@ impl Bench {
             name: name.to_owned(),
             intent,
             listen: vec![address.clone()],
+            level: service::Level::OWN.0,
             ..Default::default()
         };
         let socket = folder.path().join("socket");

@@ -271,7 +271,7 @@ impl ContainerConfig {
     ///
     /// When you add a field to the struct, list it here as supported or unsupported. It can be
     /// supported if it works on every node. A newly supported field also needs a
-    /// `service::Feature`, so that older nodes do not ignore it.
+    /// `service::Level`, so that no node ignores it.
     pub fn unsupported_in_services(&self) -> Vec<&'static str> {
         let Self {
             // Cluster services support the following fields.

@@ -1,11 +1,11 @@
 //! Service specs, the rows of the replicated table, and the address plan.
 //!
-//! Rows are plain data stored as JSON. All have version 1, except service rows that need a
-//! [`Feature`]. The crate does no I/O.
+//! Rows are plain data stored as JSON. The crate does no I/O.
 
 mod address;
 mod disk;
 mod instance;
+mod level;
 mod member;
 mod node;
 mod node_id;
@@ -31,6 +31,7 @@ mod worker;
 pub use address::FloatingAddress;
 pub use disk::{DiskFault, DiskFaultKind, TableDamage, TableRepair};
 pub use instance::{FailureKind, InstanceRow, OomKills, Phase, Slot, SlotError, Standby};
+pub use level::Level;
 pub use member::MemberRow;
 pub use node::{
     Absence, AbsenceKind, Availability, Node, NodeFacts, NodeLiveness, NodePolicy, OverlayFacts, Path, PathTrouble,
@@ -50,12 +51,11 @@ pub use spec::{Autoscale, AutoscaleError, parse_percent};
 pub use spec::{BackupHistory, BackupPolicy, BackupPolicyError, BackupTarget, Retention};
 pub use spec::{CatchUp, ONE_OFF_LABEL, Overlap, PROJECT_LABEL, Schedule};
 pub use spec::{
-    Constraint, DOMAIN, EXTERNAL_NETWORKS_LABEL, EndpointMode, ExpressionError, FailureAction, Feature, Field,
-    FileError, FileKind, FileRef, GIVEN_PORTS, LIST_MAX, Mode, NameError, OVERLAY_NETWORKS_LABEL, Placeholder,
-    PlaceholderError, Placement, Port, PortMode, Preference, Priority, PriorityError, REPLICAS_MAX, RestartCondition,
-    RestartPolicy, STACK_LABEL, STOP_GRACE_MS, Service, ServiceError, ServiceSpec, TEXT_BYTES_MAX, Template,
-    UpdateConfig, UpdateOrder, check_alias, check_name, check_new_name, is_templated, oci_architecture,
-    walk_placeholders,
+    Constraint, DOMAIN, EXTERNAL_NETWORKS_LABEL, EndpointMode, ExpressionError, FailureAction, Field, FileError,
+    FileKind, FileRef, GIVEN_PORTS, LIST_MAX, Mode, NameError, OVERLAY_NETWORKS_LABEL, Placeholder, PlaceholderError,
+    Placement, Port, PortMode, Preference, Priority, PriorityError, REPLICAS_MAX, RestartCondition, RestartPolicy,
+    STACK_LABEL, STOP_GRACE_MS, Service, ServiceError, ServiceSpec, TEXT_BYTES_MAX, Template, UpdateConfig,
+    UpdateOrder, check_alias, check_name, check_new_name, is_templated, oci_architecture, walk_placeholders,
 };
 pub use spec::{ErrorLimit, RolloutPolicy, RolloutStrategy};
 pub use spec::{OnChange, OnChangeError, RENDERED_FOLDER, Rendering};

@@ -123,9 +123,6 @@ pub struct NodeFacts {
     /// The node's shoal version.
     #[serde(default)]
     pub version: String,
-    /// The names of the service features that the node knows. Release 0.2.0 lists none.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub features: BTreeSet<String>,
     /// The addresses at which the node is reachable.
     #[serde(default)]
     pub addresses: Vec<String>,

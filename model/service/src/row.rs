@@ -4,6 +4,7 @@ pub mod history;
 pub(crate) mod trial;
 mod version;
 
+use crate::level::Level;
 use crate::spec::ServiceSpec;
 use crate::time::Ms;
 use history::History;
@@ -15,11 +16,11 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[schemars(extend("x-public" = true))]
 pub struct ServiceRow {
-    /// Format version: 2 if `features` is not empty, and otherwise 1.
+    /// Format version, 1.
     pub v: u32,
-    /// The names of the features that a node must know to act on this row.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub features: BTreeSet<String>,
+    /// The level that a node needs to act on this row. Absent for the first level.
+    #[serde(default, skip_serializing_if = "Level::is_first")]
+    pub level: Level,
     /// A random id, which changes if the service is removed and recreated.
     pub id: String,
     /// Incremented on every change of the spec.

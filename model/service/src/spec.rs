@@ -6,7 +6,6 @@
 mod autoscale;
 mod backup;
 mod expression;
-mod feature;
 mod files;
 mod job;
 mod name;
@@ -27,7 +26,6 @@ pub use autoscale::{Autoscale, AutoscaleError, parse_percent};
 pub use backup::{BackupHistory, BackupPolicy, BackupPolicyError, BackupTarget, Retention};
 pub(crate) use expression::Test;
 pub use expression::{Constraint, ExpressionError, Field, Preference, oci_architecture};
-pub use feature::Feature;
 pub use files::{FileError, FileKind, FileRef, is_templated};
 pub use name::{DOMAIN, NameError, PROJECT_LABEL, STACK_LABEL, check_alias, check_name, check_new_name};
 pub use networks::{EXTERNAL_NETWORKS_LABEL, OVERLAY_NETWORKS_LABEL};
@@ -365,8 +363,6 @@ pub struct Service {
     pub preferences: Vec<Preference>,
     /// A hash of the template and host ports. Instances are replaced when it changes.
     pub revision: String,
-    /// The features that a node must know to run an instance.
-    pub features: BTreeSet<Feature>,
 }
 
 impl ServiceSpec {
@@ -443,8 +439,7 @@ impl ServiceSpec {
         let preferences = parse_all::<Preference>(&self.placement.preferences)
             .map_err(|reason| self.error("placement.preferences", reason))?;
         let revision = self.revision();
-        let features = self.required_features();
-        Ok(Service { spec: self, constraints, preferences, revision, features })
+        Ok(Service { spec: self, constraints, preferences, revision })
     }
 
     /// Validates a spec submitted by a user. Unlike [`Self::accept`], it rejects unknown and

@@ -2,7 +2,7 @@
 
 use crate::instance::{InstanceRow, Slot};
 use crate::node::{NodeFacts, OverlayFacts, ProxyFacts, TunnelFacts};
-use crate::spec::{Feature, FileRef};
+use crate::spec::{FileRef, ServiceSpec};
 use crate::subnets::subnet6;
 use crate::time::Ms;
 use container::Amount;
@@ -60,14 +60,20 @@ pub struct Assignment {
     pub created_ms: Ms,
 }
 
-impl Feature {
-    /// Returns false for the features that need the mesh's keys, its catalog or its votes.
+impl ServiceSpec {
+    /// Names an option that keeps the service off workers, because it needs the mesh's keys, its
+    /// catalog or its votes.
     #[must_use]
-    pub fn runs_on_workers(self) -> bool {
-        !matches!(
-            self,
-            Self::RenderedConfigs | Self::PartitionClasses | Self::ConsulGrant | Self::VolumeStandby | Self::Backups
-        )
+    pub fn member_only_option(&self) -> Option<&'static str> {
+        let annotations = &self.template.container.annotations;
+        let options = [
+            (self.template.files.iter().any(|file| file.rendering.is_some()), "rendered configs"),
+            (!self.partition.is_default(), "a partition class"),
+            (annotations.contains_key(container::consul::ANNOTATION), "access to Consul's API"),
+            (self.standby.is_some(), "standby copies"),
+            (self.backup.is_some(), "backups"),
+        ];
+        options.into_iter().find_map(|(is_used, name)| is_used.then_some(name))
     }
 }
 
@@ -89,8 +95,6 @@ impl Enrolment {
         let indirect = claimed.tunnel.map(|tunnel| tunnel.indirect).unwrap_or_default();
         NodeFacts {
             v: 1,
-            // The packet filters of other nodes would let a release without networks through.
-            features: claimed.features.into_iter().chain([Feature::Networks.name().to_owned()]).collect(),
             overlay: claimed.overlay.zip(subnet).map(overlay),
             tunnel: self.key.clone().map(|key| TunnelFacts { key, is_lan_trusted: false, indirect }),
             // A volume without a home would draw its replica to the node that lists it.

@@ -12,7 +12,6 @@ use identity::{ApiGrant, Identity, Store, StoreError};
 use p2p::Mesh;
 use p2p::admission::Revocation;
 use p2p::membership::Role as MeshRole;
-use p2p::table::schema::WORKERS_LEVEL;
 use p2p::table::{Body, Key, Table};
 use scheduler::condition::report::Symptom;
 use serde::{Deserialize, Serialize};
@@ -108,15 +107,6 @@ pub(crate) const NO_ACCOUNTS: &str = "this node is a reader or a worker, and kno
 /// Returns true if this node's role lets it have the table `account`.
 pub(crate) async fn has_accounts(mesh: &Mesh) -> bool {
     mesh.role(mesh.id()).await.is_ok_and(|role| role >= MeshRole::Member)
-}
-
-/// Returns an error message if a member runs an older release. Accounts and the registry must wait
-/// for its upgrade, because it does not confine projects and shows conflicting writes to readers.
-pub(crate) async fn older_member(mesh: &Mesh) -> Result<Option<String>, p2p::mesh::Error> {
-    let mut members = mesh.members().await?.into_iter();
-    // These tables came with the same release as workers.
-    let older = members.find(|member| member.role >= MeshRole::Member && member.feature_level < WORKERS_LEVEL);
-    Ok(older.map(|it| format!("node {} runs a release without accounts; upgrade or evict it first", it.name)))
 }
 
 /// Deletes the keys that sign sessions, which ends all sessions.

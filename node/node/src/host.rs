@@ -8,7 +8,7 @@ pub mod traits;
 
 use super::Options;
 use container::Amount;
-use service::{Feature, NodeFacts};
+use service::NodeFacts;
 use std::collections::{BTreeMap, BTreeSet};
 use text::quantity::CPU_NANOS;
 
@@ -30,7 +30,6 @@ pub fn facts(options: &Options) -> NodeFacts {
         arch: architecture().to_owned(),
         capacity: options.capacity.unwrap_or_else(capacity),
         version: mesh.version.clone(),
-        features: Feature::names(),
         addresses: mesh.advertise.clone(),
         overlay: None,
         images: BTreeSet::new(),

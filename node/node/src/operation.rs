@@ -21,7 +21,6 @@ mod context;
 pub(crate) mod controllers;
 mod drain;
 mod errors;
-mod features;
 mod feed;
 mod fleet;
 mod forwarding;

@@ -309,6 +309,7 @@ pub(crate) mod tests {
             dir: folder.join("mesh"),
             name: "n1".to_owned(),
             listen: vec!["127.0.0.1:0".to_owned()],
+            level: service::Level::OWN.0,
             ..p2p::mesh::Config::default()
         };
 

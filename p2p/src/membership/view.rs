@@ -81,8 +81,7 @@ pub struct Facts {
     /// The program's version.
     #[serde(default)]
     pub version: String,
-    /// The node's feature level: a number that tells which protocol features its software version
-    /// supports.
+    /// The node's level, which tells the options and tables that it knows.
     #[serde(default)]
     pub level: u16,
     /// Unknown fields written by newer versions.
@@ -311,10 +310,10 @@ impl View {
         self.liveness(node).is_some_and(|liveness| liveness < Liveness::Down)
     }
 
-    /// Returns the highest protocol feature level that all members support.
+    /// Returns the level that the mesh works at. See [`check_level`](super::check_level).
     #[must_use]
     pub fn level(&self) -> u16 {
-        let voices = self.peers.values().filter(|peer| peer.role != Role::Worker);
+        let voices = self.peers.values().filter(|peer| super::level::counts(peer.role));
         voices.map(|peer| peer.facts.level).min().unwrap_or(1)
     }
 

@@ -174,7 +174,6 @@ impl Node {
             epoch: self.replica.epoch(),
             your_epoch: self.epoch_of(peer),
             site: self.setup.facts.site.clone(),
-            level: self.setup.facts.level,
         };
         self.out.push_back(Output::Send(peer, Message::Hello(hello)));
     }

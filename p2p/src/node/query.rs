@@ -180,7 +180,7 @@ impl Node {
                     labels: peer.facts.labels.clone(),
                     epoch: self.epoch_of_member(*id),
                     version: peer.facts.version.clone(),
-                    feature_level: peer.facts.level,
+                    level: peer.facts.level,
                     joined_ms: self.certificate(*id).map_or(0, |certificate| certificate.issued_ms),
                     is_self: *id == self.setup.id,
                     connected: link.is_some_and(|link| link.admitted),

@@ -205,7 +205,7 @@ fn a_certificate_counts_only_when_its_issuer_may_admit() {
 
 fn hello(chain: Vec<Vec<u8>>) -> Message {
     let cluster = cluster();
-    Message::Hello(Hello { cluster, chain, instance: 9, epoch: 1, your_epoch: 0, site: "s".into(), level: 1 })
+    Message::Hello(Hello { cluster, chain, instance: 9, epoch: 1, your_epoch: 0, site: "s".into() })
 }
 
 #[test]
@@ -682,8 +682,7 @@ fn the_alarm_names_the_epoch_that_is_impossible() {
     let mut lab = Lab::new(&[1, 2]);
     let now = lab.now;
     let chain = vec![certificate(2, Role::Operator, 200)];
-    let hello =
-        Hello { cluster: cluster(), chain, instance: 2, epoch: u64::MAX, your_epoch: 1, site: "s".into(), level: 1 };
+    let hello = Hello { cluster: cluster(), chain, instance: 2, epoch: u64::MAX, your_epoch: 1, site: "s".into() };
     lab.of(1).handle(now, Input::Message(id(2), Message::Hello(hello)));
     assert!(lab.of(1).alarms().any(|alarm| alarm.text.contains(&format!("epoch ({})", u64::MAX))));
 }
@@ -868,7 +867,7 @@ fn a_reader_cannot_raise_a_nodes_epoch() {
     let now = lab.now;
     let cluster = cluster();
     let chain = vec![certificate(2, Role::Reader, 200)];
-    let hello = Hello { cluster, chain, instance: 2, epoch: 1, your_epoch: 7, site: "s".into(), level: 1 };
+    let hello = Hello { cluster, chain, instance: 2, epoch: 1, your_epoch: 7, site: "s".into() };
     lab.of(1).handle(now, Input::Message(id(2), Message::Hello(hello)));
     assert_eq!(lab.of(1).replica().epoch(), 1);
 }

@@ -231,9 +231,6 @@ impl Task {
         if row.role > own {
             return Err(admission::AdmissionError::RoleAbove(me, row.role).to_string());
         }
-        if row.role == Role::Worker {
-            self.check_knows_workers()?;
-        }
         // Reject a duplicate name before the token is used, so that the host can retry with another
         // name.
         if self.node.is_called(&ask.name, subject) {

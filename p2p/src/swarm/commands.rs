@@ -11,7 +11,6 @@ use crate::admission::{Revocation, Token, TokenRow, token_key};
 use crate::id::NodeId;
 use crate::membership::{Liveness, Role};
 use crate::mesh::{Actor, Conflict, Durability, Error, Resolve, Serve, Status, StoreFault, TokenOptions, Written};
-use crate::table::schema::WORKERS_LEVEL;
 use crate::table::{Body, Key, Row, Table, codec};
 
 /// A request from a `Mesh` handle to the mesh task.
@@ -201,9 +200,6 @@ impl Task {
         if own < Role::Member || options.role > own {
             return Err(failed(format!("this node is a {own:?} and may not admit a {:?}", options.role)));
         }
-        if options.role == Role::Worker {
-            self.check_knows_workers().map_err(failed)?;
-        }
         let root_hash = hex::decode(&self.cluster.root_hash).ok().and_then(|bytes| bytes.try_into().ok());
         let root_hash: [u8; 32] = root_hash.ok_or_else(|| failed("cluster.json holds no root hash".into()))?;
         let now = self.clock.now();
@@ -244,14 +240,6 @@ impl Task {
         self.write(&Self::token_key(token.id), Some(body))?;
         self.audit(actor, &format!("token create {:016x}", token.id));
         Ok(token.to_text())
-    }
-
-    /// Fails if a node runs a release that would refuse a worker's certificate.
-    pub(super) fn check_knows_workers(&self) -> Result<(), String> {
-        let mut older = self.node.members();
-        older.retain(|member| member.role != Role::Worker && member.feature_level < WORKERS_LEVEL);
-        let Some(first) = older.first() else { return Ok(()) };
-        Err(format!("node {} runs a release without workers; upgrade or evict it first", first.name))
     }
 
     pub(super) fn token_revoke(&mut self, id: &str, actor: &Actor) -> Result<(), Error> {
@@ -321,7 +309,7 @@ impl Task {
             rows: rows.len(),
             tombstones: rows.tombstones(),
             root: format!("{:016x}{:016x}", global.print, site.print),
-            feature_level: self.node.view().level(),
+            level: self.node.view().level(),
             quarantined: self.node.replica().quarantined().map(|(key, why)| (key.to_string(), why.clone())).collect(),
             alarms,
             expelled: self.expelled.clone(),

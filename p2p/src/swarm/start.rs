@@ -25,7 +25,6 @@ use crate::mesh::{COMMANDS_MAX, Config, Error, Intent};
 use crate::node::{Node, Setup};
 use crate::supervisor::{Exit, Supervisor};
 use crate::table::Sum;
-use crate::table::schema::FEATURE_LEVEL;
 use crate::wire;
 
 /// The default listen address.
@@ -521,7 +520,7 @@ async fn task(
         labels: config.labels,
         instance: rand::random(),
         version: config.version,
-        level: FEATURE_LEVEL,
+        level: config.level,
         other: serde_json::Map::new(),
     };
     let setup = Setup {

@@ -44,12 +44,12 @@ pub enum Refusal {
     },
     /// The table cannot be written yet, because some cluster member runs a version that does not
     /// support it.
-    #[error("write {key}: the table needs feature level {needs}, the cluster is at {has}; upgrade every node first")]
+    #[error("write {key}: the table needs level {needs}, but the mesh works at level {has}; upgrade all members")]
     Level {
         key: String,
-        /// The table's required feature level.
+        /// The table's level.
         needs: u16,
-        /// The highest feature level that all cluster members support.
+        /// The level that the mesh works at.
         has: u16,
     },
     /// The row does not exist.

@@ -26,8 +26,7 @@ pub struct Schema {
     /// `true` if the table is kept only in memory. Its rows are left out of the anti-entropy sync;
     /// instead, their owners rebroadcast them periodically.
     pub hot: bool,
-    /// The minimum feature level (protocol version) that every cluster member must support before
-    /// this table may be written.
+    /// The level that the mesh must work at before this table may be written.
     pub since_level: u16,
 }
 
@@ -168,13 +167,6 @@ pub const HANDED: [Table; 11] = [
 ];
 /// The tables in which a worker writes rows, although it does not sync them.
 pub const REPORTED: [Table; 3] = [Table::INSTANCE, Table::NETWORK_MEMBER, Table::NODE_REPORT];
-
-/// The feature level from which nodes know the role `worker`.
-pub const WORKERS_LEVEL: u16 = 2;
-
-/// The protocol feature level that this build supports. A table may be written only when every
-/// member supports at least the level in [`Schema::since_level`].
-pub const FEATURE_LEVEL: u16 = 2;
 
 impl Table {
     /// Returns the table's schema, or `None` if this build does not know the table.

@@ -12,7 +12,7 @@ use crate::place::{Used, eligible};
 use crate::presence::Presence;
 use crate::reconcile::{NodeEffect, SlotView};
 use crate::workload::Observed;
-use service::{Feature, InstanceRow, Ms, NodeId, Phase, Release, Slot, Standby};
+use service::{InstanceRow, Ms, NodeId, Phase, Release, Slot, Standby};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -69,11 +69,6 @@ impl Core {
             }
         }
         used
-    }
-
-    /// Returns false for a node of an older release, which would start a standby instance at once.
-    pub(super) fn supports_standby(&self, node: &NodeId) -> bool {
-        self.nodes.get(node).is_some_and(|node| node.facts.features.contains(Feature::Standby.name()))
     }
 
     /// Stops the predecessors of all instances that are prepared.

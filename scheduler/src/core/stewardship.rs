@@ -532,10 +532,6 @@ impl Core {
         self.track_claim(known, &placed, why.is_some());
         self.report_no_fit(name, why.filter(|_| !preempt), wake);
         for (slot, attempt, node) in chosen {
-            if standby && !self.supports_standby(&node) {
-                self.release_predecessors(known, &slot, wake);
-                continue;
-            }
             let id = self.rng.id(self.now);
             let pending = Pending {
                 service: name.clone(),

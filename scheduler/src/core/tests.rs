@@ -82,7 +82,6 @@ impl Sim {
                 site: format!("dc{}", n % 2),
                 capacity: Amount { cpu_nanos: 4_000_000_000, memory_bytes: 4 << 30, pids: 0 },
                 volumes: Some(BTreeMap::new()),
-                features: service::Feature::names(),
                 ..NodeFacts::default()
             };
             sim.broadcast(|_| Event::Member { node: id(n), liveness: NodeLiveness::Alive });
@@ -112,7 +111,7 @@ impl Sim {
         let accepted = spec.clone().accept().unwrap();
         let row = ServiceRow {
             v: 1,
-            features: BTreeSet::new(),
+            level: service::Level::FIRST,
             id: id.to_owned(),
             generation,
             spec: spec.clone(),

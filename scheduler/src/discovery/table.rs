@@ -174,7 +174,7 @@ pub(crate) mod tests {
         spec.ports = vec![Port::new(8080, 80)];
         ServiceRow {
             v: 1,
-            features: BTreeSet::new(),
+            level: service::Level::FIRST,
             id: id.to_owned(),
             generation: 1,
             spec,

@@ -339,7 +339,7 @@ pub(super) mod tests {
     use super::*;
     use crate::discovery::table;
     use container::overlay::{DEFAULT_RANGE, Subnet};
-    use service::{Feature, OverlayFacts, Phase};
+    use service::{OverlayFacts, Phase};
 
     /// A mesh of the nodes `a`, which is the local one, and `b`.
     #[derive(Debug, Default)]
@@ -402,7 +402,6 @@ pub(super) mod tests {
                 let mut node = Node { id: id.into(), ..Node::default() };
                 let subnet = format!("10.208.{slot}.0/24").parse().unwrap();
                 node.facts.overlay = Some(OverlayFacts { subnet, underlay: [192, 0, 2, slot].into(), since_ms: 0 });
-                node.facts.features = Feature::names();
                 node
             });
             let nodes = all.iter().map(|node| (node.id.clone(), node)).collect();

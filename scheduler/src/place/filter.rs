@@ -1,7 +1,7 @@
 //! Describes why a node cannot run a service.
 
 use container::DeviceShortage;
-use service::{DiskFaultKind, Feature};
+use service::DiskFaultKind;
 use std::collections::BTreeMap;
 use std::fmt;
 use text::quantity::{show_cpus, show_memory};
@@ -54,10 +54,8 @@ pub enum Obstacle {
     Refused,
     /// The node runs an older shoal release that does not track where volumes are stored.
     Older,
-    /// The node runs a shoal release that lacks a feature which the service needs.
-    Feature(Feature),
-    /// The node is a worker, and the service needs a feature that only members have.
-    Worker(Feature),
+    /// The node is a worker, and the service has this option, which only members support.
+    Worker(&'static str),
     /// The node holds an abandoned copy of this volume.
     GivenUp(String),
 }
@@ -93,8 +91,7 @@ impl fmt::Display for Obstacle {
             Self::Unknown => f.write_str("not yet known"),
             Self::Refused => f.write_str("refused a moment ago"),
             Self::Older => f.write_str("too old a version of shoal for services with volumes"),
-            Self::Feature(feature) => write!(f, "run a version of shoal without the feature {feature} (upgrade them)"),
-            Self::Worker(feature) => write!(f, "are workers, which lack the feature {feature}"),
+            Self::Worker(option) => write!(f, "are workers, which run no service with {option}"),
             Self::GivenUp(volume) => {
                 write!(
                     f,

@@ -15,8 +15,7 @@ use scheduler::core::{Action, Config, Core, Event};
 use scheduler::workload::{Observed, RunDetails};
 use service::random::Rng;
 use service::{
-    CatchUp, Feature, InstanceRow, Ms, NodeFacts, NodeId, NodeLiveness, Overlap, RolloutRow, Schedule, ServiceRow,
-    ServiceSpec,
+    CatchUp, InstanceRow, Ms, NodeFacts, NodeId, NodeLiveness, Overlap, RolloutRow, Schedule, ServiceRow, ServiceSpec,
 };
 use std::collections::BTreeMap;
 
@@ -106,7 +105,6 @@ fn facts(host: usize) -> Event {
         name: format!("n{host}"),
         capacity: Amount { cpu_nanos: 4_000_000_000, memory_bytes: 4 << 30, pids: 0 },
         volumes: Some(BTreeMap::new()),
-        features: Feature::names(),
         ..NodeFacts::default()
     };
     Event::Facts(node_id(host), facts)

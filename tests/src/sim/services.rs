@@ -101,7 +101,6 @@ pub(super) fn facts(at: usize, site: &str) -> NodeFacts {
         site: site.to_owned(),
         capacity: Amount { cpu_nanos: 4_000_000_000, memory_bytes: MEMORY, pids: 0 },
         volumes: Some(BTreeMap::new()),
-        features: service::Feature::names(),
         ..NodeFacts::default()
     }
 }
@@ -170,7 +169,7 @@ impl Services {
         let before = before.and_then(|row| row.body.parse::<ServiceRow>().ok());
         let mut row = ServiceRow {
             v: 1,
-            features: BTreeSet::new(),
+            level: service::Level::FIRST,
             id: before.as_ref().map_or_else(|| format!("id-of-{name}"), |row| row.id.clone()),
             generation: before.map_or(1, |row| row.generation + 1),
             spec,

@@ -101,6 +101,8 @@ pub struct Machine {
     pub disk: BTreeMap<Position, Vec<u8>>,
     /// The node's epoch (restart counter) as stored on the machine's disk.
     pub epoch: u64,
+    /// The level that the node announces from its next start on.
+    pub level: u16,
     host_up: bool,
     start: u64,
     skew_ms: i64,
@@ -268,6 +270,7 @@ impl World {
                 site,
                 disk: BTreeMap::new(),
                 epoch: 0,
+                level: 1,
                 host_up: true,
                 start: 0,
                 skew_ms: 0,
@@ -591,7 +594,7 @@ impl World {
             id: machine.id,
             cluster: ClusterId::of_root(&ROOT),
             chain: vec![Self::certificate(key).to_bytes()],
-            facts: Self::facts(number, &machine.site, machine.epoch),
+            facts: Facts { level: machine.level, ..Self::facts(number, &machine.site, machine.epoch) },
             epoch: machine.epoch,
             verify: accept_all,
             seed: self.seed ^ machine.start,

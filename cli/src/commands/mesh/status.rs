@@ -73,6 +73,7 @@ fn write_status(mut out: impl Write, StatusView { status, brake_since_ms, api }:
     writeln!(out, "cluster     {}", status.cluster)?;
     writeln!(out, "listening   {}", status.listening.join(" "))?;
     writeln!(out, "members     {} alive, {} suspect, {} down", status.alive, status.suspect, status.down)?;
+    writeln!(out, "level       {}", status.level)?;
     writeln!(out, "connections {}", status.connections)?;
     writeln!(out, "rows        {} ({} tombstones), digest {}", status.rows, status.tombstones, status.root)?;
     if let Some(why) = &status.expelled {
@@ -262,7 +263,7 @@ mod tests {
             "id": "00000000000000ab", "name": "n1", "site": "berlin", "cluster": "000000000000000000000000000000cd",
             "epoch": 4, "listening": ["/ip4/0.0.0.0/tcp/4700"], "addresses": ["/ip4/192.0.2.1/tcp/4700"],
             "alive": 5, "suspect": 1, "down": 0, "connections": 5, "rows": 120, "tombstones": 7, "root": "8c1f",
-            "feature_level": 1, "quarantined": [["instance/x", "unknown format 2"]], "alarms": [],
+            "level": 1, "quarantined": [["instance/x", "unknown format 2"]], "alarms": [],
             "brake_since_ms": null, "expelled": "its key runs on another host", "counters": {},
         }));
         let mut out = Vec::new();

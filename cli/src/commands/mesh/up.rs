@@ -288,6 +288,7 @@ fn options(global: &Global, Up { settings, join, range, .. }: &Up) -> Result<nod
             forget_after: settings.forget_after_ms.filter(|ms| *ms > 0).map(Duration::from_millis),
             intent,
             version: env!("CARGO_PKG_VERSION").to_owned(),
+            level: ::service::Level::OWN.0,
         },
         socket: roots.run.join("node.sock"),
         capacity,

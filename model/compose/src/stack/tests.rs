@@ -163,7 +163,6 @@ networks: {node: {external: true, name: host}}
     let mounts: Vec<_> = container.mounts.iter().map(|mount| (mount.kind, mount.source.as_str())).collect();
     assert_eq!(mounts, [(MountKind::Volume, "shop_data"), (MountKind::Bind, "/srv/conf"), (MountKind::Tmpfs, "")]);
     assert_eq!(web.labels[STACK_LABEL], "shop");
-    assert_eq!(web.required_features(), [service::Feature::Networks].into(), "release 0.2.0 has all others");
     let [warning] = warnings.as_slice() else { panic!("one warning: {warnings:?}") };
     assert!(warning.starts_with("f:11:5: service shop_web uses stop-first"), "{warning}");
 }
@@ -361,7 +360,6 @@ fn routes_get_the_only_port_and_the_defaults_of_lb_and_keep_the_revision() {
             "shop_web-shop.test-api-2 shop_web:80,shop_new:81 Latency 10000"
         ]
     );
-    assert_eq!(web.features, [service::Feature::ServiceRoutes, service::Feature::Networks].into());
     let revision = |mesh| accepted(&file(mesh)).0.services[1].clone().accept_new().unwrap().revision;
     assert_eq!(web.revision, revision("{}"));
     assert_ne!(web.revision, revision("{ready: {tcp: {}}}"));
@@ -383,5 +381,4 @@ fn rebalance_keys_change_no_revision() {
     let tuned = web("rebalance: {auto: false, after: 1m, max_moves_per_min: 0}");
     assert_eq!(tuned.rebalance, service::RebalanceConfig { auto: false, after_ms: 60_000, max_moves_per_min: 0 });
     assert_eq!(tuned.revision(), web("rebalance: {}").revision());
-    assert!(tuned.required_features().contains(&service::Feature::Rebalance));
 }

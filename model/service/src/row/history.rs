@@ -5,7 +5,8 @@
 
 use super::ServiceRow;
 use super::trial::Trial;
-use crate::spec::{Feature, ServiceSpec};
+use crate::level::Level;
+use crate::spec::ServiceSpec;
 use crate::time::Ms;
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -60,9 +61,9 @@ pub struct Revision {
     #[serde(flatten)]
     pub origin: RevisionOrigin,
     pub outcome: RevisionOutcome,
-    /// The names of the features that a node must know to restore the spec.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub features: BTreeSet<String>,
+    /// The level that a node needs to restore the spec. Absent for the first level.
+    #[serde(default, skip_serializing_if = "Level::is_first")]
+    pub level: Level,
     pub spec: ServiceSpec,
 }
 
@@ -113,8 +114,8 @@ pub enum RollbackError {
     AlreadyRestored { number: u64 },
     #[error("it has no earlier revision {number}")]
     NoSuchRevision { number: u64 },
-    #[error("revision {number} needs the feature {feature}, which shoal lacks on this node")]
-    UnknownFeature { number: u64, feature: String },
+    #[error("revision {number} needs level {level}; upgrade shoal on this node")]
+    Level { number: u64, level: Level },
 }
 
 impl History {
@@ -140,8 +141,7 @@ impl RevisionOutcome {
 
 impl Revision {
     fn new(origin: RevisionOrigin, outcome: RevisionOutcome, spec: &ServiceSpec) -> Self {
-        let features = spec.required_features().iter().map(ToString::to_string).collect();
-        Self { origin, outcome, features, spec: spec.clone() }
+        Self { origin, outcome, level: spec.level(), spec: spec.clone() }
     }
 
     /// Returns the revision without its spec and without a list of changes.
@@ -201,8 +201,8 @@ impl ServiceRow {
             None if self.previous.is_none() && self.history.past.is_empty() => return Err(RollbackError::Unchanged),
             None => earlier.rfind(|past| past.is_candidate()).ok_or(RollbackError::NoneHealthy)?,
         };
-        if let Some(feature) = target.features.difference(&Feature::names()).next() {
-            return Err(RollbackError::UnknownFeature { number: target.origin.number, feature: feature.clone() });
+        if target.level > Level::OWN {
+            return Err(RollbackError::Level { number: target.origin.number, level: target.level });
         }
         if number.is_none() && target.spec.equals_except_scale(&self.spec) {
             return Err(RollbackError::AlreadyRestored { number: target.origin.number });

@@ -1,112 +1,79 @@
-//! The version of a service row, which keeps nodes from acting on options that they do not know.
-//! See [`Feature`] for the rules.
+//! The version and the [`Level`] of a service row, which keep nodes from acting on options that
+//! they do not know.
 
 use super::ServiceRow;
-use crate::node::Node;
-use crate::spec::{Feature, Service, ServiceError};
-use std::collections::BTreeSet;
+use crate::level::Level;
+use crate::spec::{Service, ServiceError};
 use thiserror::Error;
 
-/// The version of a row that needs no feature.
-const PLAIN: u32 = 1;
-/// The version of a row that lists features.
-const WITH_FEATURES: u32 = 2;
+/// The version of the rows that this build writes.
+const VERSION: u32 = 1;
+/// Backups also hold rows of this version, which only adds the unused field [`UNUSED_FIELD`].
+const VERSION_IN_BACKUPS: u32 = 2;
+const UNUSED_FIELD: &str = "features";
 
 /// The reason why this node does not act on a service row.
 #[derive(Debug, Clone, PartialEq, Error)]
 pub enum RowError {
-    #[error("unsupported row version {version}, expected {PLAIN} or {WITH_FEATURES}")]
+    #[error("unsupported row version {version}, expected {VERSION}")]
     Version { version: u32 },
-    #[error("the service needs the feature {name}; upgrade shoal on this node")]
-    Unknown { name: String },
-    /// The row lists a feature but has none of its options.
-    #[error("an older node rewrote the service without its {name} options; remove it and create it again")]
-    Stripped { name: String },
+    #[error("the service needs level {level}, and this node has level {own}; upgrade shoal on it", own = Level::OWN)]
+    Level { level: Level },
     #[error(transparent)]
     Spec(#[from] ServiceError),
 }
 
 impl ServiceRow {
-    /// Returns the features of the current spec and of the previous one, which any node may restore
-    /// in a rollback.
-    #[must_use]
-    pub fn required_features(&self) -> BTreeSet<Feature> {
-        let previous = self.previous.iter().flat_map(|spec| spec.required_features());
-        previous.chain(self.spec.required_features()).collect()
-    }
-
-    /// Sets `v` and `features` to match the specs. Call this before writing a changed row.
+    /// Sets `v` and `level`. Call this before writing a changed row. The level covers the previous
+    /// spec too, because any node may restore it in a rollback.
     pub fn set_version(&mut self) {
-        self.features = self.required_features().iter().map(ToString::to_string).collect();
-        self.v = if self.features.is_empty() { PLAIN } else { WITH_FEATURES };
+        self.v = VERSION;
+        self.extra.remove(UNUSED_FIELD);
+        self.level = self.previous.iter().map(|spec| spec.level()).fold(self.spec.level(), Level::max);
     }
 
     /// Checks that this build understands the whole row, and validates the current spec.
     pub fn accept(&self) -> Result<Service, RowError> {
-        if !matches!(self.v, PLAIN | WITH_FEATURES) {
+        if !matches!(self.v, VERSION | VERSION_IN_BACKUPS) {
             return Err(RowError::Version { version: self.v });
         }
-        if let Some(name) = self.features.difference(&Feature::names()).next() {
-            return Err(RowError::Unknown { name: name.clone() });
+        if self.level > Level::OWN {
+            return Err(RowError::Level { level: self.level });
         }
-        let features = self.required_features();
-        if let Some(name) = self.features.iter().find(|name| !features.iter().any(|used| used.name() == *name)) {
-            return Err(RowError::Stripped { name: name.clone() });
-        }
-        Ok(Service { features, ..self.spec.clone().accept()? })
-    }
-}
-
-impl Node {
-    /// Returns the first of `features` that the node has not announced.
-    #[must_use]
-    pub fn missing_feature(&self, features: &BTreeSet<Feature>) -> Option<Feature> {
-        features.iter().copied().find(|feature| !self.facts.features.contains(feature.name()))
+        Ok(self.spec.clone().accept()?)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::row::history::RevisionOutcome;
     use crate::row::tests::service;
 
-    fn on_loopback() -> ServiceRow {
-        let mut row = service("db");
-        row.spec.ports[0].host_ip = "127.0.0.1".parse().ok();
-        row.set_version();
-        row
+    #[test]
+    fn a_row_of_a_higher_version_or_level_is_rejected() {
+        let level = Level(Level::OWN.0 + 1);
+        assert_eq!(ServiceRow { level, ..service("db") }.accept(), Err(RowError::Level { level }));
+        assert_eq!(ServiceRow { v: 3, ..service("db") }.accept(), Err(RowError::Version { version: 3 }));
     }
 
     #[test]
-    fn a_row_without_features_is_written_as_before() {
-        let mut row = service("db");
-        let before = serde_json::to_string(&row).unwrap();
-        row.set_version();
-        assert_eq!(serde_json::to_string(&row).unwrap(), before);
-        assert!(["features", "host_ip", "aliases"].iter().all(|field| !before.contains(field)), "{before}");
-    }
-
-    #[test]
-    fn a_row_has_version_2_while_either_spec_needs_a_feature() {
-        let mut row = on_loopback();
-        assert_eq!((row.v, row.features.len()), (2, 1));
-        row.previous = Some(Box::new(std::mem::replace(&mut row.spec, service("db").spec)));
-        row.set_version();
-        assert_eq!((row.v, row.accept().unwrap().features), (2, [Feature::PortAddress].into()));
-        row.previous = None;
-        row.set_version();
-        assert_eq!((row.v, row.features.len()), (1, 0));
-    }
-
-    #[test]
-    fn a_row_with_an_unknown_or_stripped_feature_is_rejected() {
-        let mut newer = on_loopback();
-        newer.features.insert("tomorrow".to_owned());
-        assert_eq!(newer.accept(), Err(RowError::Unknown { name: "tomorrow".to_owned() }));
-        // Simulate a service record that release 0.2.0 has rewritten while resolving a conflict.
-        // That release does not know `host_ip` and drops it.
-        let mut stripped = on_loopback();
-        stripped.spec.ports[0].host_ip = None;
-        assert_eq!(stripped.accept(), Err(RowError::Stripped { name: "port-address".to_owned() }));
+    fn a_row_of_version_2_from_a_backup_is_accepted_and_can_be_rolled_back() {
+        let saved = r#"{
+            "v": 2, "features": ["aliases", "port-address"], "id": "sid", "generation": 2,
+            "created_ms": 1, "updated_ms": 2, "seen_alive": 3, "signed": {"generation": 2, "at_ms": 2},
+            "spec": {"name": "db", "template": {"image": "a:2"}, "ports": [{"target": 80, "host_ip": "127.0.0.1"}]},
+            "previous": {"name": "db", "template": {"image": "a:1"}, "aliases": ["sql"]},
+            "history": {"current": {"number": 2, "created_ms": 2}, "template_hash": "0", "past": [{
+                "number": 1, "created_ms": 1, "outcome": "healthy", "features": ["aliases"],
+                "spec": {"name": "db", "template": {"image": "a:1"}, "aliases": ["sql"]}
+            }]}
+        }"#;
+        let row: ServiceRow = serde_json::from_str(saved).unwrap();
+        assert_eq!(row.accept().unwrap().spec.ports[0].host_ip, "127.0.0.1".parse().ok());
+        let back = row.restored(row.rollback_target(Some(1)).unwrap(), RevisionOutcome::Healthy, 3);
+        assert_eq!(back.accept().unwrap().spec.aliases, ["sql"]);
+        assert_eq!((back.v, back.level), (VERSION, Level::FIRST));
+        assert!(!serde_json::to_string(&back).unwrap().contains(UNUSED_FIELD));
     }
 }

@@ -89,8 +89,6 @@ pub(crate) enum Test {
 pub struct Constraint {
     pub(crate) field: Field,
     pub(crate) test: Test,
-    /// True if the text used one of docker's other spellings, which release 0.2.0 does not know.
-    pub(super) is_respelled: bool,
     shown: String,
 }
 
@@ -117,20 +115,18 @@ impl FromStr for Constraint {
         let trimmed = text.trim();
         let end = trimmed.find(|c: char| c.is_whitespace() || "=!<>~".contains(c)).unwrap_or(trimmed.len());
         let (field, rest) = trimmed.split_at(end);
-        let lower = lower_case(field);
-        let is_respelled = lower != field;
-        let field: Field = lower.parse().map_err(|_| fail(FIELDS))?;
+        let field: Field = lower_case(field).parse().map_err(|_| fail(FIELDS))?;
         let rest = rest.trim();
         if rest == "is_set" {
             let shown = format!("{field} is_set");
-            return Ok(Self { field, test: Test::IsSet, is_respelled, shown });
+            return Ok(Self { field, test: Test::IsSet, shown });
         }
         let operator = ["==", "!=", "<=", ">=", "=~", "!~", "<", ">"].into_iter().find(|op| rest.starts_with(op));
         let list = rest.strip_prefix("in").filter(|after| after.starts_with([' ', '(']));
         if let Some(list) = list {
             let values = list_values(list.trim()).ok_or_else(|| fail("expected in (A, B, …)"))?;
             let shown = format!("{field} in ({})", values.join(", "));
-            return Ok(Self { field, test: Test::In(values), is_respelled, shown });
+            return Ok(Self { field, test: Test::In(values), shown });
         }
         let operator = operator.ok_or_else(|| fail(OPERATORS))?;
         let value = unquoted(rest[operator.len()..].trim()).to_owned();
@@ -142,7 +138,6 @@ impl FromStr for Constraint {
             return Err(fail("node.role is compared with manager or worker, by == or !=; a member is both"));
         }
         let arch = oci_architecture(&value).filter(|_| field == Field::Arch && matches!(operator, "==" | "!="));
-        let is_respelled = is_respelled || arch.is_some();
         let value = arch.map_or(value, str::to_owned);
         let shown = format!("{field} {operator} {value}");
         let regex = |value: &str| Regex::new(value).map(Box::new).map_err(|_| fail("not a regular expression"));
@@ -153,7 +148,7 @@ impl FromStr for Constraint {
             "!~" => Test::NoMatch(regex(&value)?),
             other => Test::Order(other, value),
         };
-        Ok(Self { field, test, is_respelled, shown })
+        Ok(Self { field, test, shown })
     }
 }
 

@@ -184,7 +184,6 @@ impl ServiceSpec {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Feature;
     use serde_json::{Value, json};
 
     fn spec(mut fields: Value) -> ServiceSpec {
@@ -228,13 +227,19 @@ mod tests {
     }
 
     #[test]
-    fn only_a_lease_changes_the_revision_and_each_class_needs_the_feature() {
+    fn a_class_is_parsed_from_its_name() {
+        assert_eq!("hold".parse(), Ok(PartitionClass::Hold));
+        assert_eq!("other".parse::<PartitionClass>(), Err(strum::ParseError::VariantNotFound));
+    }
+
+    #[test]
+    fn only_a_lease_changes_the_revision_and_no_class_runs_on_workers() {
         let plain = spec(json!({}));
         assert!(serde_json::to_value(&plain).unwrap().get("partition").is_none());
         for class in [PartitionClass::Hold, PartitionClass::Majority, PartitionClass::Single] {
             let changed = ServiceSpec { partition: PartitionPolicy::of(class), ..plain.clone() };
             assert_eq!(changed.revision() != plain.revision(), class == PartitionClass::Single);
-            assert!(changed.required_features().contains(&Feature::PartitionClasses));
+            assert!(changed.member_only_option().is_some());
         }
         assert_eq!(PartitionPolicy::of(PartitionClass::Single).to_string(), "single (lease 15s)");
     }

@@ -55,14 +55,13 @@ impl fmt::Display for Priority {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Feature, ServiceSpec};
+    use crate::ServiceSpec;
 
     #[test]
-    fn a_priority_needs_a_feature_and_replaces_no_instance() {
+    fn a_priority_replaces_no_instance() {
         let plain = ServiceSpec::new("web", "a");
         let urgent = ServiceSpec { priority: "100".parse().unwrap(), ..plain.clone() };
         assert_eq!(plain.revision(), urgent.revision());
-        assert!(plain.required_features().is_empty() && urgent.required_features().contains(&Feature::Priority));
         assert!(serde_json::to_value(&plain).unwrap().get("priority").is_none());
         assert_eq!(serde_json::to_value(&urgent).unwrap()["priority"], 100);
     }

@@ -2,7 +2,7 @@
 
 use scheduler::core::Core;
 use scheduler::steward::rank;
-use service::{AbsenceKind, Feature, Node, NodeId, NodeLiveness};
+use service::{AbsenceKind, Node, NodeId, NodeLiveness};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The members of the mesh as this node sees them. Readers are left out: they serve nothing, and
@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(crate) struct Members {
     /// This node, once it has caught up with the others after its start.
     me: Option<NodeId>,
-    /// The names of the live members that can evaluate rules.
+    /// The names of the live members, which evaluate the rules.
     evaluators: BTreeMap<NodeId, String>,
     pub(super) names: BTreeSet<String>,
     /// The members that do not answer, by name.
@@ -30,13 +30,11 @@ pub(super) enum Silence {
 
 impl Members {
     pub(super) fn of(core: &Core, me: NodeId) -> Self {
-        let needed = BTreeSet::from([Feature::Alerts]);
-        let can_evaluate =
-            |node: &&Node| node.liveness == NodeLiveness::Alive && node.missing_feature(&needed).is_none();
+        let is_alive = |node: &&Node| node.liveness == NodeLiveness::Alive;
         let members = || core.placeable().filter(|node| node.liveness != NodeLiveness::Left);
         Self {
             me: core.has_current_rows().then_some(me),
-            evaluators: core.trusted().filter(can_evaluate).map(|node| (node.id.clone(), node.name().into())).collect(),
+            evaluators: core.trusted().filter(is_alive).map(|node| (node.id.clone(), node.name().into())).collect(),
             names: members().map(|node| node.name().to_owned()).collect(),
             silent: members().filter_map(|node| Some((node.name().to_owned(), silence(node)?))).collect(),
         }

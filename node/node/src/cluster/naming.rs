@@ -113,7 +113,7 @@ mod tests {
     fn member(id: u64, name: &str, joined_ms: u64, is_self: bool) -> Member {
         serde_json::from_value(serde_json::json!({
             "id": format!("{id:016x}"), "name": name, "site": "s", "role": "member", "liveness": "alive",
-            "addresses": [], "labels": {}, "epoch": 1, "version": "", "feature_level": 1, "joined_ms": joined_ms,
+            "addresses": [], "labels": {}, "epoch": 1, "version": "", "level": 1, "joined_ms": joined_ms,
             "is_self": is_self, "connected": true, "rtt_us": null, "clock_offset_ms": null, "since_ms": 0,
         }))
         .unwrap()

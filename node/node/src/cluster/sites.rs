@@ -128,7 +128,7 @@ mod tests {
     fn member(id: u64, site: &str, rtt_us: Option<u64>) -> Member {
         serde_json::from_value(serde_json::json!({
             "id": format!("{id:016x}"), "name": format!("n{id}"), "site": site, "role": "member", "liveness": "alive",
-            "addresses": [], "labels": {}, "epoch": 1, "version": "", "feature_level": 1, "is_self": id == 1,
+            "addresses": [], "labels": {}, "epoch": 1, "version": "", "level": 1, "is_self": id == 1,
             "connected": true, "rtt_us": rtt_us, "clock_offset_ms": null, "since_ms": 0,
         }))
         .unwrap()

@@ -177,7 +177,9 @@ pub(crate) async fn policies(mesh: &Mesh) -> Option<Vec<Policy>> {
     let mut policies = Vec::new();
     for row in mesh.rows_with(Table::MIRROR_POLICY, "", true).await.ok()?.into_iter().filter(|row| !row.deleted) {
         match row.body.parse::<Policy>() {
-            Ok(policy) if policy.v == policy.version() && policy.name == row.key.id => policies.push(policy),
+            Ok(policy) if (1..=scheduler::mirror::VERSION).contains(&policy.v) && policy.name == row.key.id => {
+                policies.push(policy)
+            }
             Ok(policy) => {
                 let reason = format!("the row of {} names {} and has version {}", row.key.id, policy.name, policy.v);
                 let _ = mesh.quarantine(row.key, reason).await;

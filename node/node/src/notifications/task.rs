@@ -8,7 +8,7 @@ use alerts::notify::{Action, Delivery, Dispatcher, Facts, Notice, Notification};
 use p2p::mesh::{Change, Error};
 use p2p::table::{Key, Table, Version};
 use scheduler::core::Core;
-use service::{Feature, Ms, Node, NodeId, NodeLiveness};
+use service::{Ms, Node, NodeId, NodeLiveness};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::task::JoinSet;
@@ -73,8 +73,7 @@ pub(crate) async fn run(store: Store, alerts: Alerts, handle: Handle) {
 async fn senders(store: &Store, handle: &Handle) -> Option<Senders> {
     let me = NodeId::new(store.mesh.id());
     let query = move |core: &Core, _| {
-        let can_send =
-            |node: &&Node| node.liveness == NodeLiveness::Alive && node.facts.features.contains(Feature::Alerts.name());
+        let can_send = |node: &&Node| node.liveness == NodeLiveness::Alive;
         let nodes = || core.trusted().filter(can_send);
         // After a restart, this node's table may lack the latest alerts and messages.
         if !core.settled() || scheduler::steward::rank(SUBJECT, &me, nodes().map(|node| &node.id)) != Some(0) {

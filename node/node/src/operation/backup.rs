@@ -92,7 +92,6 @@ pub(super) async fn restore_document(
     let query = |core: &Core, _| -> Vec<LostVersion> { core.lost_versions().cloned().collect() };
     let lost = context.query(query).await?;
     let accounts = super::users::current(&context.fleet).await?;
-    let older = crate::accounts::older_member(&context.mesh).await?;
     // The accounts of the same mesh are newer, and the backup would undo their revocations.
     let is_newer = cluster == Some(context.mesh.cluster()) && !accounts.is_empty();
     let mut warnings = Vec::new();
@@ -103,9 +102,9 @@ pub(super) async fn restore_document(
             return false;
         }
         let is_account = row.key.table == Table::ACCOUNT;
-        let cause = older.as_deref().filter(|_| is_account || row.key.table == Table::REGISTRY);
-        if let Some(cause) = cause.or_else(|| (is_account && is_newer).then_some("those of this mesh are newer")) {
-            let warning = format!("the rows of the table {} were not restored: {cause}", row.key.table);
+        if is_account && is_newer {
+            let warning =
+                format!("the rows of the table {} were not restored: those of this mesh are newer", Table::ACCOUNT);
             if !warnings.contains(&warning) {
                 warnings.push(warning);
             }

@@ -322,6 +322,12 @@ impl Context {
         }
     }
 
+    /// Fails if a member has a level below `needed`, and would misread `subject`.
+    pub(super) async fn require_level(&self, needed: service::Level, subject: &str) -> Result<(), Problem> {
+        let checked = p2p::membership::check_level(&self.mesh.members().await?, needed.0);
+        checked.map_err(|error| Problem::refused(format!("{subject}: {error}")))
+    }
+
     /// Records an action that writes no row in the audit log.
     pub(super) async fn audit(&self, call: &Call, action: &str) -> Result<(), Problem> {
         Ok(self.fleet.audit(&call.actor, action.to_owned()).await?)

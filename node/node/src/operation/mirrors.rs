@@ -10,7 +10,7 @@ use client::view::{Done, MirrorView};
 use client::{Problem, request};
 use p2p::table::{Body as RowBody, Key, Row, Table};
 use scheduler::core::Core;
-use scheduler::mirror::{Policy, chain};
+use scheduler::mirror::{Policy, VERSION, chain};
 use service::random::{Rng, mix};
 use service::{NodeId, NodeLiveness};
 use std::collections::BTreeMap;
@@ -31,7 +31,7 @@ impl Operation for request::MirrorGet {
 impl Operation for request::MirrorAdd {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<MirrorView, Problem> {
         let mut policy = self.body;
-        policy.v = policy.version();
+        policy.v = VERSION;
         policy.check().map_err(|reason| Problem::refused(format!("mirror {}: {reason}", policy.name)))?;
         let name = policy.name.clone();
         let key = Key::global(Table::MIRROR_POLICY, &policy.name);
@@ -83,13 +83,9 @@ impl Operation for request::Pushed {
     }
 }
 
-/// Checks a new policy against the members, the secrets and the other policies.
+/// Checks a new policy against the secrets and the other policies.
 async fn admit(context: &Context, policy: &Policy) -> Result<(), Problem> {
     let refused = |reason: String| Problem::refused(format!("mirror {}: {reason}", policy.name));
-    let needed = policy.required_features();
-    if let Some(lack) = context.query(move |core: &Core, _| super::features::lack(core.nodes(), &needed)).await? {
-        return Err(refused(format!("it {lack}; upgrade these nodes first")));
-    }
     logins::read(context.worker.secrets(), policy).await.map_err(|error| refused(error.to_string()))?;
     let others = policies(&context.mesh).await.ok_or_else(Problem::ending)?;
     match chain::closes_loop(&others, policy) {

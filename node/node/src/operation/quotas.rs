@@ -5,15 +5,14 @@
 //! therefore exceed a quota together. Both stay, and a health condition reports the excess.
 
 use super::context::{Call, Context, Operation, durability_name};
-use super::features;
 use access::directory::Project;
 use client::view::{Done, QuotaView};
 use client::{Problem, request};
 use p2p::table::{Body, Key, Table};
 use scheduler::core::{Core, Event};
 use scheduler::quota::{Usage, excess};
-use service::{Feature, Quota, QuotaRow, Service, ServiceError, ServiceSpec};
-use std::collections::{BTreeMap, BTreeSet};
+use service::{Quota, QuotaRow, Service, ServiceError, ServiceSpec};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::sync::MutexGuard;
 
@@ -27,7 +26,7 @@ impl Operation for request::QuotaSet {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<QuotaView, Problem> {
         let Self { stack, body: quota } = self;
         service::check_name(&stack).map_err(|error| Problem::refused(format!("the stack's name: {error}")))?;
-        check_limits(context, quota).await?;
+        check_limits(quota)?;
         store(context, call, &stack, quota).await?;
         context.query(move |core, _| view(core, &stack, quota)).await
     }
@@ -82,7 +81,7 @@ pub(super) async fn check_release(
 ) -> Result<(), Problem> {
     let project = of_project(context, stack);
     match new_quota {
-        Some(quota) => check_limits(context, quota).await?,
+        Some(quota) => check_limits(quota)?,
         None if project.is_none() && stored(context, stack).await?.is_none() => return Ok(()),
         None => {}
     }
@@ -164,13 +163,12 @@ async fn check(
     context.query(query).await?.map_err(refusal)
 }
 
-/// Fails if a quota limits nothing, or if a member would not enforce it.
-async fn check_limits(context: &Context, quota: Quota) -> Result<(), Problem> {
+/// Fails if a quota limits nothing.
+fn check_limits(quota: Quota) -> Result<(), Problem> {
     if quota == Quota::default() {
         return Err(Problem::refused("a quota needs a limit for cpus, memory or replicas"));
     }
-    let lack = context.query(|core, _| features::lack(core.placeable(), &BTreeSet::from([Feature::Quotas]))).await?;
-    lack.map_or(Ok(()), |lack| Err(Problem::refused(format!("a quota {lack}; upgrade or evict these nodes"))))
+    Ok(())
 }
 
 fn view(core: &Core, stack: &str, quota: Quota) -> QuotaView {

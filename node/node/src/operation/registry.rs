@@ -127,9 +127,6 @@ impl Operation for request::RegistryInUse {
 
 impl Operation for request::RegistryEnable {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<RegistryView, Problem> {
-        if let Some(detail) = crate::accounts::older_member(&context.mesh).await? {
-            return Err(Problem::conflict(detail));
-        }
         let host = self.host.to_ascii_lowercase();
         let route = route(&host, self.plain_http)?;
         let own_key = rows::route_key(ROUTE);

@@ -3,7 +3,7 @@
 mod view;
 
 use super::context::{Call, Context, Operation, durability_name};
-use super::{features, nodes};
+use super::nodes;
 use crate::routes::edge::peers::{self, Ask};
 use crate::routes::edge::{State, proxy, rows};
 use client::permission::Visible as _;
@@ -159,9 +159,6 @@ async fn check(context: &Context, route: &Route, name: &str, is_new: bool) -> Re
     if let Err(error) = route.check() {
         return refused(error.to_string());
     }
-    let wanted = route.clone();
-    let support = context.handle.query(move |core: &Core, _| features::check_route(core.nodes(), &wanted));
-    support.await.ok_or_else(Problem::ending)?.or_else(refused)?;
     let settings = rows::read_settings(&context.mesh).await?.unwrap_or_default();
     let known: Vec<String> = settings.entry_points().into_iter().flat_map(|entry_point| entry_point.names).collect();
     if let Some(unknown) = route.entry_points.iter().find(|name| !known.contains(name)) {

@@ -10,8 +10,8 @@ pub(super) mod promotion;
 pub(super) mod schedule;
 pub(super) mod view;
 
+use super::confine;
 use super::context::{Call, Context, Operation, durability_name};
-use super::{confine, features};
 use crate::host::traits::Images;
 use crate::images::pin::pin as pin_image;
 use admission::{check_template, free_id, held_ports, one_at_a_time, pinned, select_versions, settle_ports};
@@ -21,7 +21,7 @@ use p2p::table::{Body as RowBody, Key, Row, Table};
 use scheduler::core::Core;
 use service::history::{History, RevisionOutcome, RevisionSummary, RollbackError};
 use service::random::{Rng, mix};
-use service::{Ms, RolloutRow, RolloutState, Service, ServiceRow, ServiceSpec};
+use service::{Level, Ms, RolloutRow, RolloutState, Service, ServiceRow, ServiceSpec};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use view::{find, find_id, lookup};
@@ -79,7 +79,7 @@ impl Operation for request::ServiceCreate {
         let id = context.query(move |core: &Core, _| free_id(core, rng, now)).await?;
         let mut row = ServiceRow {
             v: 1,
-            features: BTreeSet::new(),
+            level: Level::FIRST,
             id,
             generation: 1,
             spec,
@@ -94,7 +94,7 @@ impl Operation for request::ServiceCreate {
             extra: BTreeMap::new(),
         };
         row.set_version();
-        warnings.extend(features::check_members(context, &row, None).await?);
+        context.require_level(row.level, &format!("service {name}")).await?;
         if self.dry_run {
             let query = move |core: &Core, now: Ms| ServiceView { warnings, ..view::view(core, &row, &service, now) };
             return context.query(query).await;
@@ -245,7 +245,7 @@ impl Operation for request::ServiceRollback {
 fn no_rollback(name: &str, error: &RollbackError) -> Problem {
     let text = format!("failed to roll back service {name}: {error}");
     Problem::conflict(match error {
-        RollbackError::Unchanged | RollbackError::UnknownFeature { .. } => text,
+        RollbackError::Unchanged | RollbackError::Level { .. } => text,
         RollbackError::NoneHealthy | RollbackError::AlreadyRestored { .. } | RollbackError::NoSuchRevision { .. } => {
             format!("{text}; choose from `shoal service history {name}` with `shoal service rollback --to N {name}`")
         }
@@ -283,12 +283,15 @@ async fn commit(
     mut warnings: Vec<String>,
 ) -> Result<ServiceView, Problem> {
     let Change { before, row, service, dry_run } = change;
-    warnings.extend(features::check_members(context, row, Some(before)).await?);
+    // A member with a lower level may have joined later. It must not block changes to a service
+    // that it cannot read anyway.
+    if row.level > before.level {
+        context.require_level(row.level, &format!("service {}", row.spec.name)).await?;
+    }
     admission::check_class_change(context, &before.spec, &row.spec).await?;
     admission::check_constraints(context, service).await?;
     let _quota = super::quotas::admit(context, call, service).await?;
     warnings.extend(schedule::check(context, call, &row.spec, Some(before)).await?);
-    warnings.extend(features::widened_ports(&before.spec.ports, &row.spec.ports));
     warnings.extend(promotion::warning(before, row));
     let next = service.clone();
     warnings.extend(context.handle.query(move |core: &Core, _| core.downtime_warning(&next, state)).await.flatten());

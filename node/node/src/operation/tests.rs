@@ -22,7 +22,7 @@ use p2p::supervisor::Supervisor;
 use p2p::table::{Body as RowBody, Key, Table};
 use serde::Serialize;
 use serde_json::Value;
-use service::{Mode, NodeFacts, Port, ServiceRow, ServiceSpec};
+use service::{Level, Mode, NodeFacts, Port, ServiceRow, ServiceSpec};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -43,12 +43,17 @@ impl Bench {
     }
 
     async fn start_at(clock: Clock) -> Self {
+        Self::start_with(clock, Level::OWN).await
+    }
+
+    /// Starts a node that announces `level`.
+    async fn start_with(clock: Clock, level: Level) -> Self {
         let folder = tempfile::tempdir().unwrap();
-        let options = crate::process::tests::options(folder.path());
+        let mut options = crate::process::tests::options(folder.path());
+        options.mesh.level = level.0;
         let mesh = Mesh::start(options.mesh.clone()).await.unwrap();
         let (mut node, inputs) = Startup::new(options, mesh, Arc::new(Idle::default()), clock);
-        let facts =
-            NodeFacts { v: 1, name: "n1".to_owned(), features: service::Feature::names(), ..NodeFacts::default() };
+        let facts = NodeFacts { v: 1, name: "n1".to_owned(), ..NodeFacts::default() };
         let secrets = crate::secrets::start(&mut node).await.unwrap();
         let routes = crate::routes::start(&mut node, secrets.clone()).await.unwrap();
         let pushes = crate::images::start(&mut node, secrets.clone()).await.unwrap();
@@ -156,6 +161,16 @@ fn spec(image: &str, replicas: u32) -> ServiceSpec {
     let mut spec = ServiceSpec::new("web", image);
     spec.mode = Mode::Replicated { replicas };
     spec
+}
+
+#[tokio::test]
+async fn a_service_is_refused_while_a_member_is_below_its_level() {
+    let bench = Bench::start_with(Clock::start(), Level(0)).await;
+    let name = bench.context.mesh.members().await.unwrap().remove(0).name;
+    let detail = bench.call(create(spec("a:1", 1))).await.unwrap_err().detail;
+    let expected = format!("service web: it needs level 1, but the mesh works at level 0; upgrade shoal on {name},");
+    assert!(detail.starts_with(&expected), "{detail}");
+    assert_eq!(bench.shown("web").await, None);
 }
 
 #[tokio::test]

@@ -44,13 +44,6 @@ pub(super) async fn change<T>(
 ) -> Result<(T, Arc<Directory>), Problem> {
     let edit = fleet.identity().edit().await.map_err(store_problem)?;
     let (result, writes) = plan(&edit.directory).map_err(refused)?;
-    // Only the first accounts wait for an upgrade, because a revocation must always work.
-    if let Some(process) = fleet.process().filter(|_| edit.directory.is_empty())
-        && writes.iter().any(|write| write.value.is_some())
-        && let Some(detail) = crate::accounts::older_member(&process.mesh).await?
-    {
-        return Err(Problem::conflict(detail));
-    }
     fleet.audit(&call.actor, action).await?;
     Ok((result, edit.commit(writes).await.map_err(store_problem)?))
 }

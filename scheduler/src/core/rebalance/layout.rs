@@ -13,7 +13,7 @@ use crate::place::{Used, admit};
 use crate::reconcile::{NodeEffect, standing};
 use container::{MountKind, NetworkRef};
 use service::{
-    Availability, Feature, InstanceRow, Node, NodeId, NodeLiveness, Phase, PortMode, RestartCondition, RolloutState,
+    Availability, InstanceRow, Node, NodeId, NodeLiveness, Phase, PortMode, RestartCondition, RolloutState,
     ServiceSpec, Slot,
 };
 use std::cmp::Reverse;
@@ -170,8 +170,7 @@ impl<'a> Layout<'a> {
         let loads = self.loads(replicas);
         let may_give = |load: &&Load<'_>| {
             // A worker could send its replica to any node, so it begins no moves.
-            let knows_moves = load.node.facts.features.contains(Feature::Rebalance.name()) && !load.node.is_worker;
-            load.replicas > 0 && knows_moves && load.node.policy.availability == Availability::Active
+            load.replicas > 0 && !load.node.is_worker && load.node.policy.availability == Availability::Active
         };
         let mut sources: Vec<&Load<'a>> = loads.iter().filter(may_give).collect();
         sources.sort_by_cached_key(|load| Reverse(load.without(load).collect::<Vec<_>>()));

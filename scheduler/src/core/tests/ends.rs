@@ -74,7 +74,7 @@ fn service_is_placed_after_another_fills_the_reservation_limit() {
         spec.name = name.to_owned();
         ServiceRow {
             v: 1,
-            features: std::collections::BTreeSet::new(),
+            level: service::Level::FIRST,
             id: format!("id-of-{name}"),
             generation: 1,
             spec,

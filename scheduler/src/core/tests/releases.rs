@@ -119,14 +119,6 @@ fn an_update_that_arrives_just_before_nodes_return_uses_them() {
 }
 
 #[test]
-fn nodes_of_an_older_release_are_updated_without_standby() {
-    let mut sim = serving(spec("a:1", 3));
-    (0..3).for_each(|n| drop(super::options::downgrade(&mut sim, n)));
-    assert_eq!(update(&mut sim, "a:2", |_| ()), 2);
-    assert_eq!(sim.count("a:2"), 3);
-}
-
-#[test]
 fn a_release_that_never_becomes_ready_is_rolled_back_to_the_last_healthy_one() {
     for order in [UpdateOrder::StopFirst, UpdateOrder::StartFirst] {
         let mut sim = serving(spec("a:1", 2));

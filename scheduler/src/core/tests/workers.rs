@@ -10,7 +10,6 @@ fn facts(n: usize, subnet: &str, key: &str) -> NodeFacts {
         v: 1,
         name: format!("n{n}"),
         capacity: Amount { cpu_nanos: 4_000_000_000, memory_bytes: 4 << 30, pids: 0 },
-        features: service::Feature::names(),
         overlay: Some(OverlayFacts { subnet: subnet.parse().unwrap(), underlay: [192, 0, 2, 1].into(), since_ms: 0 }),
         tunnel: Some(TunnelFacts { key: key.repeat(64), ..TunnelFacts::default() }),
         ..NodeFacts::default()
@@ -96,7 +95,6 @@ fn false_facts_attract_no_work_and_take_no_subnet() {
     lie.labels.insert("vault".to_owned(), "1".to_owned());
     lie.volumes = Some([("data".to_owned(), Default::default())].into());
     lie.name = "absent".to_owned();
-    lie.features.clear();
     sim.broadcast(|_| Event::Facts(id(WORKER), lie.clone()));
     let constraints = ["node.labels.vault==1", "node.site==bank", "node.hostname==absent"];
     for (n, constraint) in constraints.into_iter().enumerate() {
@@ -107,7 +105,7 @@ fn false_facts_attract_no_work_and_take_no_subnet() {
     let believed = &member(&sim).nodes[&id(WORKER)].facts;
     assert_eq!(believed.overlay.unwrap().subnet.to_string(), "10.64.2.0/24");
     assert_eq!(believed.tunnel.as_ref().unwrap().key, "b".repeat(64));
-    assert!(believed.volumes.as_ref().unwrap().is_empty() && believed.features.contains("networks"));
+    assert!(believed.volumes.as_ref().unwrap().is_empty());
     assert!(member(&sim).refused_claim(&member(&sim).nodes[&id(WORKER)]).is_some());
 }
 

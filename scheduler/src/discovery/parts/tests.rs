@@ -5,7 +5,7 @@ use crate::core::{Config, Event};
 use crate::discovery::topology::tests::on;
 use container::overlay::{DEFAULT_RANGE, NETWORK, Subnet};
 use service::random::Rng;
-use service::{Feature, MemberRow, NodeFacts, NodeLiveness, OverlayFacts, Phase, Port};
+use service::{MemberRow, NodeFacts, NodeLiveness, OverlayFacts, Phase, Port};
 
 const NODES: [&str; 3] = ["a", "b", "c"];
 const SERVICES: [&str; 7] = ["web", "db", "shop_web", "shop_db", "blog_web", "blog_db", "my_app"];
@@ -42,8 +42,7 @@ impl World {
     fn describe(&mut self, slot: u8, site: &str) {
         let subnet = format!("10.208.{slot}.0/24").parse().unwrap();
         let overlay = Some(OverlayFacts { subnet, underlay: [192, 0, 2, slot].into(), since_ms: 0 });
-        let facts =
-            NodeFacts { v: 1, site: site.to_owned(), overlay, features: Feature::names(), ..NodeFacts::default() };
+        let facts = NodeFacts { v: 1, site: site.to_owned(), overlay, ..NodeFacts::default() };
         self.core.handle(0, Event::Facts(NODES[slot as usize].into(), facts));
     }
 
