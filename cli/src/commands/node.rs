@@ -173,7 +173,7 @@ fn change(client: &Client, nodes: &[String], patch: &NodePatch, dry_run: bool) -
         if dry_run {
             return Ok(would(&client.call(&request::NodeGet { node })?, patch).join("\n"));
         }
-        Ok(client.call(&request::NodePatch { node, wait_ms: None, body: patch.clone() })?.subject)
+        Ok(client.call(&request::NodePatch { node, body: patch.clone() })?.subject)
     })
 }
 

@@ -131,7 +131,8 @@ pub(crate) fn is_name(name: &str) -> bool {
     name.as_bytes().first().is_some_and(u8::is_ascii_alphanumeric) && name.bytes().all(rest) && name.len() <= 255
 }
 
-pub(crate) fn check_name(name: &str) -> Result<(), Error> {
+/// Fails unless a volume may have this name.
+pub fn check_name(name: &str) -> Result<(), Error> {
     if is_name(name) && name.len() >= 2 {
         return Ok(());
     }

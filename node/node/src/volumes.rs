@@ -261,24 +261,9 @@ async fn send(
     copy: &Copy,
     progress: impl Fn(u64, u64) + Send + Sync + 'static,
 ) -> Result<(), VolumeError> {
-    if !volumes.has_mirrors(&copy.to).await? {
-        return send_archive(volumes, copy, progress).await;
-    }
     let id = MirrorId { copy_as: Some(copy.new.clone()), ..volumes.mirror_id(&[copy.volume.clone()].into()) };
     let pass = MirrorPass::Final([(copy.volume.clone(), copy.id.clone())].into());
     volumes.send_mirror(MirrorJob { id, pass }, &copy.to, None, progress).await.map(drop)
-}
-
-/// Like [`send`], for a node that is too old for mirrors.
-async fn send_archive(
-    volumes: &Volumes,
-    copy: &Copy,
-    progress: impl Fn(u64, u64) + Send + 'static,
-) -> Result<(), VolumeError> {
-    let sent = copy.clone();
-    let engine = Arc::clone(&volumes.engine);
-    let work = move |stream| engine.send_volume(&sent.volume, &sent.new, &sent.id, stream, &progress);
-    volumes.transfer(&copy.to, None, work).await
 }
 
 /// Prefix of the destination text that is stored with a volume while it is locked for a copy:

@@ -49,7 +49,7 @@ pub(super) fn update(context: &Context, request: &mut Request) -> Result<Respons
     check_version(request, "node", version(&view))?;
     let patch = patch(spec, &view)?;
     if patch != NodePatch::default() {
-        client.call(&client::request::NodePatch { node: view.id.to_string(), wait_ms: None, body: patch })?;
+        client.call(&client::request::NodePatch { node: view.id.to_string(), body: patch })?;
     }
     Ok(Response::empty(StatusCode::OK))
 }

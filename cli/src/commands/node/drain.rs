@@ -85,7 +85,7 @@ fn drain(client: &Client, args: &Drain, patch: &NodePatch) -> Result<(), Error> 
             None if !used.is_empty() => Some(ask(&node.name, &used)?),
             choice => choice,
         };
-        let moves = start(client, &node, &NodePatch { volumes, ..patch.clone() }, &mut progress)?;
+        let moves = start(client, &node, NodePatch { volumes, ..patch.clone() })?;
         let stopped = moves.into_iter().filter(|step| step.interrupts_service && step.to.is_some());
         restarting.extend(stopped.map(|step| step.service));
         if volumes == Some(VolumesAtDrain::Move) {
@@ -175,25 +175,17 @@ fn outage(step: &Move, verb: &str) -> Option<String> {
     step.interrupts_service.then(|| format!("service {} {verb} be unavailable {period}", step.service))
 }
 
-/// Warns of the drain's effects and starts it, once the targets of volumes have their images.
-fn start(client: &Client, node: &NodeView, patch: &NodePatch, progress: &mut Progress) -> Result<Vec<Move>, Error> {
-    let wait_ms = (patch.volumes == Some(VolumesAtDrain::Move)).then_some(0);
-    let request = request::NodePatch { node: node.id.to_string(), wait_ms, body: patch.clone() };
+/// Warns of the drain's effects and starts it.
+fn start(client: &Client, node: &NodeView, patch: NodePatch) -> Result<Vec<Move>, Error> {
+    let moves = predict(client, &node.id, patch.volumes)?;
     let mut warned = BTreeSet::new();
-    loop {
-        let moves = predict(client, &node.id, patch.volumes)?;
-        for warning in moves.iter().flat_map(|step| [outage(step, "will"), blockage(step)]).flatten() {
-            if warned.insert(warning.clone()) {
-                eprintln!("{}: {warning}", node.name);
-            }
-        }
-        match client.call(&request) {
-            Err(error) if error.status() == Some(client::ProblemKind::TooEarly as u16) => {
-                progress.wait(&node.name, &error.to_string(), "run the command again")?
-            }
-            done => return Ok(done.map(|_| moves)?),
+    for warning in moves.iter().flat_map(|step| [outage(step, "will"), blockage(step)]).flatten() {
+        if warned.insert(warning.clone()) {
+            eprintln!("{}: {warning}", node.name);
         }
     }
+    client.call(&request::NodePatch { node: node.id.to_string(), body: patch })?;
+    Ok(moves)
 }
 
 fn blockage(step: &Move) -> Option<String> {
@@ -253,9 +245,7 @@ fn copy_state(node: &NodeView, home: &VolumeHome, copies: Option<&[CopyState]>) 
         }
     };
     let replicas = node.volumes.get(volume).map(|replicas| replicas.join(", ")).unwrap_or_default();
-    // A home of an older release stops the replica at once, and its copy has no passes.
-    let is_archive = copy.flatten().is_some_and(|copy| copy.pass == 0 && (copy.total > 0 || copy.problem.is_some()));
-    if home.is_copying && !is_archive {
+    if home.is_copying {
         format!("{replicas} keeps running while volume {volume} is copied: {state}")
     } else {
         format!("{replicas} is down while volume {volume} moves: {state}")

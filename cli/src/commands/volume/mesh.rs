@@ -360,7 +360,7 @@ pub(crate) fn import(global: &Global, import: &Import) -> Result<(), Error> {
             .map_err(|error| Error::new(format!("failed to import into volume {volume} of {node}: {error}")))?;
         }
     }
-    // A host without a node, or with an older one, has no replicas to release.
+    // A host without a node has no replicas to release.
     let client = local_client(global)?;
     match client.call(&import.volume.adoption()) {
         Ok(Done { subject, count: Some(1..), .. }) => {

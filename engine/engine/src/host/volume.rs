@@ -32,16 +32,12 @@ use std::io::{self, Read};
 use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 /// Maximum size of `volume.json`.
 const RECORD_BYTES_MAX: u64 = 1 << 20;
 /// Maximum number of attempts to create a volume and register a container as its user. A retry is
 /// needed if another command removes the volume between the two steps.
 const OBTAIN_MAX: usize = 8;
-/// Age at which [`Volumes::sweep`] deletes the temporary file of an interrupted volume transfer
-/// from another node.
-const PART_KEPT: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// A handle for managing an engine's volumes.
 #[derive(Debug, Clone)]
@@ -281,19 +277,12 @@ impl Volumes {
     }
 
     /// Removes what interrupted commands left behind: half-created volumes, half-removed volumes,
-    /// and temporary files of volume transfers that are more than a week old.
+    /// and the staged files of imports and captures.
     pub fn sweep(&self) -> Result<(), Error> {
         snapshot::sweep(self.staging());
         let Ok(entries) = fs::read_dir(&self.data) else { return Ok(()) };
         for entry in entries.flatten() {
             let name = entry.file_name();
-            if name.as_encoded_bytes().starts_with(content::PART.as_bytes()) {
-                let age = entry.metadata().and_then(|found| found.modified()).map(|time| time.elapsed());
-                if matches!(age, Ok(Ok(age)) if age > PART_KEPT) {
-                    fs::remove_file(entry.path()).step(|| format!("remove {}", entry.path().display()))?;
-                }
-                continue;
-            }
             let draft = name.as_encoded_bytes().starts_with(b".new-");
             let old = name.as_encoded_bytes().starts_with(b".old-");
             if !draft && !old {

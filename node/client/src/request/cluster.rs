@@ -111,10 +111,8 @@ endpoints! {
     NodeGet(node): Viewer[*] GET "/v1/nodes/{node}" => NodeView;
 
     /// Change availability and labels of a node
-    NodePatch(node): Operator PATCH "/v1/nodes/{node}" (crate::view::NodePatch) => Done, {
-        /// Answer 425 if the targets of volumes need longer to fetch images (at most 40 s)
-        wait_ms: Option<u64>,
-    } where example: r#"{"availability": "drain", "label_add": {"disk": "ssd"}, "label_rm": ["old"]}"#;
+    NodePatch(node): Operator PATCH "/v1/nodes/{node}" (crate::view::NodePatch) => Done
+        where example: r#"{"availability": "drain", "label_add": {"disk": "ssd"}, "label_rm": ["old"]}"#;
 
     /// Get the progress of the latest rebalance, and the moves that a rebalance would make now
     RebalanceGet: Reader GET "/v1/rebalance" => RebalancePlan;

@@ -1,5 +1,5 @@
-//! Implements the node's volume operations. Volumes travel between nodes as [`mirrors`], or as tar
-//! archives if one node is too old for that. A received volume is visible only once it is complete.
+//! Implements the node's volume operations. Volumes travel between nodes as [`mirrors`], and to and
+//! from clients as tar archives. A received volume is visible only once it is complete.
 
 mod mirrors;
 
@@ -8,7 +8,7 @@ use super::contents;
 use crate::error::HostError;
 use crate::host::traits::{self, Content, MirrorId, MirrorJob, MirrorSeen, VolumeStatus};
 use crate::volumes::moves::MOVE;
-use crate::volumes::protocol::{Adder, Arrival, Control, SILENCE_MAX, Sum, Transfer};
+use crate::volumes::protocol::{Arrival, Control, SILENCE_MAX, Transfer};
 use ::engine::host::volume::Volumes;
 use ::engine::volume::{ANONYMOUS, MOVED, MOVED_AT, SERVICE};
 use ::engine::{Engine, EngineError};
@@ -18,7 +18,7 @@ use service::VolumeFacts;
 use snapshot::mirror::{Sent, receivable_bytes};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
-use std::io::{self, BufWriter, Read, Seek, SeekFrom, Write};
+use std::io::{self, BufWriter, Read, Seek};
 use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
@@ -126,38 +126,6 @@ fn hold(engine: &Engine, volume: &str, to: Option<&str>) -> Result<bool, EngineE
     Ok(to.is_some() && (engine.running_with(volume)?.is_some() || volumes.is_importing(volume)))
 }
 
-/// Sends a volume to another node, where it is stored under the name `new`. `id` identifies this
-/// copy operation across retries.
-fn send(
-    engine: &Engine,
-    volume: &str,
-    (new, id): (&str, &str),
-    stream: UnixStream,
-    progress: &dyn Fn(u64, u64),
-) -> Result<(), Failure> {
-    let volumes = engine.volumes();
-    let found = volumes.find(volume)?;
-    let labels = labels_to_send(&volumes, &found)?;
-    let bytes = volumes.usage(&found, Instant::now() + INSPECT_WITHIN).bytes;
-    let mut talk = talk(stream)?;
-    talk.say(&Control::Receive { volume: new.to_owned(), copy: id.to_owned(), labels, bytes })?;
-    let Control::Have(have) = talk.word()? else {
-        return Err("protocol error: expected a `have` message from the receiver".into());
-    };
-    let mut sent = pass(&volumes, volume, &mut talk, have, bytes, progress);
-    if sent.is_err() && talk.is_changed() {
-        sent = pass(&volumes, volume, &mut talk, Sum::default(), bytes, progress);
-    }
-    match sent {
-        Ok(()) => Ok(talk.done()?),
-        // Sending failed, possibly because the receiving node aborted the transfer. If that node
-        // sent an error message first, report it instead of our own write error.
-        Err(error) => {
-            Err(talk.word().err().filter(|refusal| refusal.kind() == io::ErrorKind::Other).map_or(error, Failure::from))
-        }
-    }
-}
-
 /// Returns the labels for a copy of `volume`, or an error if its content cannot be sent.
 fn labels_to_send(volumes: &Volumes, volume: &::engine::volume::Volume) -> Result<BTreeMap<String, String>, Failure> {
     if volumes.is_elsewhere(volume) {
@@ -177,40 +145,6 @@ fn talk(stream: UnixStream) -> io::Result<Transfer<UnixStream>> {
     Ok(Transfer::new(stream))
 }
 
-fn pass(
-    volumes: &Volumes,
-    volume: &str,
-    talk: &mut Transfer<UnixStream>,
-    have: Sum,
-    about: u64,
-    progress: &dyn Fn(u64, u64),
-) -> Result<(), Failure> {
-    let out = Counted { out: talk.go_on(have)?, done: 0, about, progress };
-    let out = volumes.export(volume, BufWriter::with_capacity(BLOCK_BYTES, out))?;
-    Ok(out.into_inner().map_err(io::IntoInnerError::into_error)?.out.end()?)
-}
-
-/// A writer that reports its progress.
-struct Counted<'a, W> {
-    out: W,
-    done: u64,
-    about: u64,
-    progress: &'a dyn Fn(u64, u64),
-}
-
-impl<W: Write> Write for Counted<'_, W> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let count = self.out.write(bytes)?;
-        self.done += count as u64;
-        (self.progress)(self.done, self.about.max(self.done));
-        Ok(count)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        self.out.flush()
-    }
-}
-
 fn answer(engine: &Engine, talk: &mut Transfer<UnixStream>, stream: &UnixStream) -> Result<(), Failure> {
     let volumes = &engine.volumes();
     match talk.word()? {
@@ -226,144 +160,47 @@ fn answer(engine: &Engine, talk: &mut Transfer<UnixStream>, stream: &UnixStream)
                 found => found.map(drop).map_err(Failure::from),
             };
             refuse_running()?;
-            let mut part = volumes.part(&volume)?;
-            part.set_len(0)?;
-            let _ = io::copy(&mut talk.receive(), &mut part)?;
-            part.rewind()?;
+            ::engine::volume::check_name(&volume)?;
+            let mut archive = temporary_file(engine)?;
+            let _ = io::copy(&mut talk.receive(), &mut archive)?;
+            archive.rewind()?;
             refuse_running()?;
-            let imported = volumes.import_or_create(&volume, Unpacked::new(part, talk, None));
-            volumes.drop_part(&volume);
-            imported?;
+            volumes.import_or_create(&volume, Unpacked { archive, talk, at: 0, punched: 0 })?;
             Ok(talk.say(&Control::Done)?)
         }
-        Control::Receive { volume, copy, labels, bytes } => receive(volumes, talk, &volume, copy, &labels, bytes),
         Control::Mirror(request) => mirrors::receive(volumes, talk, stream, request),
         word => Err(format!("protocol error: unexpected first message {word:?}").into()),
     }
 }
 
-/// Receives a volume from another node. If the transfer fails, the partial data is kept so that the
-/// next attempt can resume.
-///
-/// An existing volume of the same name is replaced only if it is empty or was created by an earlier
-/// attempt of the same transfer. It is not touched until all data has arrived.
-fn receive(
-    volumes: &Volumes,
-    talk: &mut Transfer<UnixStream>,
-    volume: &str,
-    copy: String,
-    labels: &BTreeMap<String, String>,
-    about: u64,
-) -> Result<(), Failure> {
-    let taken = || format!("there is a volume {volume} already, with content of its own: choose another name");
-    let arrival = arrival(volumes, volume);
-    let found = volumes.find(volume).ok();
-    if let Some(found) = found.as_ref().filter(|_| arrival.is_none())
-        && !volumes.is_unused(found)?
-    {
-        return Err(taken().into());
-    }
-    let is_ours = arrival.as_ref().is_none_or(|arrival| arrival.copy == copy);
-    let whole = arrival.map(|arrival| arrival.sum);
-    let mut part = volumes.part(volume)?;
-    let have = match &whole {
-        Some(sum) => sum.clone(),
-        None => sum_of(&mut part, talk)?,
-    };
-    let free = receivable_bytes(&rustix::fs::fstatvfs(&part)?);
-    if whole.is_none() && about.saturating_sub(have.bytes) > free {
-        return Err(format!("volume {volume} has {about} bytes, and its disk here has {free} bytes free").into());
-    }
-    talk.say(&Control::Have(have.clone()))?;
-    let Control::From(from) = talk.word()? else { return Err("protocol error: expected a resume offset".into()) };
-    if from != 0 && from != have.bytes {
-        return Err("protocol error: the resume offset does not match the received data".into());
-    }
-    if let Some(sum) = whole {
-        if from == sum.bytes {
-            // The volume already arrived completely in an earlier attempt, but the sender missed
-            // the confirmation. Compare the checksums and confirm again.
-            volumes.drop_part(volume);
-            return match talk.receive().rest_to(&mut io::sink())? {
-                end if end == sum => Ok(talk.say(&Control::Done)?),
-                _ => Err(taken().into()),
-            };
-        }
-        if !is_ours {
-            return Err(taken().into());
-        }
-    }
-    part.set_len(from)?;
-    part.seek(SeekFrom::Start(from))?;
-    let end = talk.receive().rest_to(&mut part)?;
-    part.rewind()?;
-    if let Some(found) = &found {
-        // Check again that the existing volume may be replaced, because a container may have used
-        // it during the transfer.
-        let is_ours = self::arrival(volumes, volume).is_some_and(|arrival| arrival.copy == copy);
-        if volumes.is_importing(volume) || !(is_ours || volumes.is_unused(found)?) {
-            return Err(taken().into());
-        }
-        let _ = volumes.remove(volume)?;
-    }
-    let mark = serde_json::to_string(&Arrival { copy, sum: end.clone() })?;
-    let made = volumes.install(volume, labels, &mark, Unpacked::new(part, talk, Some(end)));
-    // Delete the received archive even if unpacking failed. Unpacking punches holes into the file,
-    // so a later attempt could not resume from it.
-    volumes.drop_part(volume);
-    let _ = made?;
-    Ok(talk.say(&Control::Done)?)
-}
-
-fn sum_of(part: &mut File, talk: &mut Transfer<UnixStream>) -> io::Result<Sum> {
-    part.rewind()?;
-    let mut adder = Adder::default();
-    let mut block = vec![0; BLOCK_BYTES];
-    loop {
-        match part.read(&mut block)? {
-            0 => return Ok(adder.sum()),
-            count => adder.add(&block[..count]),
-        }
-        talk.busy()?;
-    }
+/// Creates a file without a name on the disk of the volumes. It disappears when it is closed.
+fn temporary_file(engine: &Engine) -> Result<File, Failure> {
+    let folder = engine.roots().data.join("volumes");
+    let file = std::fs::create_dir_all(&folder).and_then(|()| tempfile::tempfile_in(&folder));
+    file.map_err(|error| format!("failed to create a temporary file in {}: {error}", folder.display()).into())
 }
 
 /// A reader for unpacking a received volume archive from disk.
 ///
 /// It frees the disk space of data that has been read, and sends keep-alives to the waiting sender.
-/// At end of file, it returns an error if the data does not match the expected checksum.
 struct Unpacked<'a> {
-    part: File,
+    archive: File,
     talk: &'a mut Transfer<UnixStream>,
-    adder: Adder,
-    want: Option<Sum>,
     at: u64,
     punched: u64,
 }
 
-impl<'a> Unpacked<'a> {
-    fn new(part: File, talk: &'a mut Transfer<UnixStream>, want: Option<Sum>) -> Self {
-        Self { part, talk, adder: Adder::default(), want, at: 0, punched: 0 }
-    }
-}
-
 impl Read for Unpacked<'_> {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        let count = self.part.read(out)?;
+        let count = self.archive.read(out)?;
         self.talk.busy()?;
-        if let Some(want) = &self.want {
-            self.adder.add(&out[..count]);
-            if count == 0 && !out.is_empty() && self.adder.sum() != *want {
-                return Err(io::Error::other("checksum mismatch: the received content is not what was sent"));
-            }
-        }
         self.at += count as u64;
         if self.at - self.punched >= PUNCH_BYTES {
             use rustix::fs::FallocateFlags as Flags;
             // Free the disk space of the part of the archive that has been unpacked. Ignore errors:
-            // if the file system cannot punch holes, the space is freed when the file is removed.
+            // if the file system cannot punch holes, the space is freed when the file is closed.
             let _ = rustix::fs::fallocate(
-                &self.part,
+                &self.archive,
                 Flags::PUNCH_HOLE | Flags::KEEP_SIZE,
                 self.punched,
                 self.at - self.punched,
@@ -434,7 +271,6 @@ impl traits::Volumes for Host {
             bytes: found.as_ref().map_or(0, |found| volumes.usage(found, Instant::now() + INSPECT_EACH).bytes),
             is_mount: found.is_some_and(|found| volumes.is_elsewhere(&found)),
             is_taken,
-            has_mirrors: true,
             free_bytes: space.map_or(0, |space| receivable_bytes(&space)),
         }
     }
@@ -480,17 +316,6 @@ impl traits::Volumes for Host {
         self.engine.volumes().moved_to(volume).map_err(HostError::of)
     }
 
-    fn send_volume(
-        &self,
-        volume: &str,
-        new: &str,
-        id: &str,
-        stream: UnixStream,
-        progress: &dyn Fn(u64, u64),
-    ) -> Result<(), HostError> {
-        send(&self.engine, volume, (new, id), stream, progress).map_err(|cause| HostError::Engine { cause })
-    }
-
     fn send_mirror(&self, job: &MirrorJob, stream: UnixStream, progress: &dyn Fn(u64, u64)) -> Result<Sent, HostError> {
         mirrors::send(&self.engine, job, stream, progress).map_err(flat)
     }
@@ -519,54 +344,77 @@ impl traits::Volumes for Host {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::host::traits::MirrorPass;
     use ::engine::Roots;
+    use std::io::Write;
 
-    /// Copies the volume named `data` from one engine to another, using `id` as the transfer id.
-    fn copy(from: &Engine, to: &Engine, id: &str) -> Result<(), String> {
-        let (near, far) = UnixStream::pair().unwrap();
-        std::thread::scope(|scope| {
-            scope.spawn(move || serve(to, far));
-            send(from, "data", ("data", id), near, &|_, _| {}).map_err(|error| error.to_string())
-        })
-    }
-
-    #[test]
-    fn interrupted_copy_resumes_and_never_replaces_a_volume_in_use() {
-        let folder = tempfile::tempdir().unwrap();
-        let engine = |name: &str| Engine::open(&Roots::below(&folder.path().join(name))).unwrap();
-        let from = engine("a");
-        let to = engine("b");
+    /// Opens the engines `a` and `b` below `folder`. The first has the volume `data` of a service.
+    fn engines(folder: &std::path::Path) -> [Engine; 2] {
+        let [from, to] = ["a", "b"].map(|name| Engine::open(&Roots::below(&folder.join(name))).unwrap());
         let volumes = from.volumes();
         let volume = volumes.create("data", &BTreeMap::new(), &BTreeMap::new()).unwrap();
         volumes.label("data", SERVICE, "db").unwrap();
         std::fs::write(volumes.path(&volume).join("rows"), vec![7; 3 * BLOCK_BYTES]).unwrap();
-        // Simulate an interrupted transfer: the destination already holds the first part of the
-        // volume's tar archive.
-        let tar = volumes.export("data", Vec::new()).unwrap();
-        to.volumes().part("data").unwrap().write_all(&tar[..BLOCK_BYTES + 100]).unwrap();
-        copy(&from, &to, "move/data").unwrap();
+        [from, to]
+    }
+
+    /// Runs `client` on a connection that `engine` serves.
+    fn served<T>(engine: &Engine, client: impl FnOnce(UnixStream) -> T) -> T {
+        let (near, far) = UnixStream::pair().unwrap();
+        std::thread::scope(|scope| {
+            scope.spawn(move || serve(engine, far));
+            client(near)
+        })
+    }
+
+    #[test]
+    fn a_moved_volume_counts_and_is_protected_once_a_container_has_used_it() {
+        let folder = tempfile::tempdir().unwrap();
+        let [from, to] = engines(folder.path());
+        let job = MirrorJob {
+            id: MirrorId::new("a".into(), ["data".to_owned()].into()),
+            pass: MirrorPass::Final([("data".to_owned(), "move/data".to_owned())].into()),
+        };
+        let send = || served(&to, |stream| mirrors::send(&from, &job, stream, &|_, _| {}));
+        from.volumes().set_leaving("data", Some("b")).unwrap();
+        send().unwrap();
         let copied = to.volumes().find("data").unwrap();
-        let read = || std::fs::read(to.volumes().path(&copied).join("rows")).unwrap();
-        assert!(read() == vec![7; 3 * BLOCK_BYTES] && copied.labels[SERVICE] == "db");
+        let rows = to.volumes().path(&copied).join("rows");
+        assert!(std::fs::read(&rows).unwrap() == vec![7; 3 * BLOCK_BYTES] && copied.labels[SERVICE] == "db");
         let mut before = BTreeSet::new();
         assert!(with_data(&to, &mut before).unwrap().is_empty(), "the move may still be cancelled");
-        // Repeat the transfer, as a sender would after a lost confirmation. The content is
-        // unchanged, so this succeeds with the same transfer id and with a different one.
-        copy(&from, &to, "move/data").unwrap();
-        copy(&from, &to, "7").unwrap();
-        // Change the source volume. A transfer with a different id must now be refused, while a
-        // retry with the original id replaces the destination volume.
-        std::fs::write(volumes.path(&volume).join("rows"), "new").unwrap();
-        assert!(copy(&from, &to, "7").unwrap_err().contains("content of its own"));
-        assert_eq!(read(), vec![7; 3 * BLOCK_BYTES]);
-        copy(&from, &to, "move/data").unwrap();
-        assert_eq!(read(), b"new");
+
         std::fs::create_dir_all(folder.path().join("b/data/containers/c1")).unwrap();
         to.volumes().acquire(&copied, "c1").unwrap();
+        std::fs::write(&rows, "new").unwrap();
         assert_eq!(with_data(&to, &mut before).unwrap(), ["data"]);
-        assert!(copy(&from, &to, "move/data").unwrap_err().contains("content of its own"));
-        assert_eq!(read(), b"new");
-        std::fs::remove_file(to.volumes().path(&copied).join("rows")).unwrap();
+        assert!(send().unwrap_err().to_string().contains("content of its own"));
+        assert_eq!(std::fs::read(&rows).unwrap(), b"new");
+        std::fs::remove_file(&rows).unwrap();
         assert_eq!(with_data(&to, &mut before).unwrap(), ["data"], "empty for a moment");
+    }
+
+    #[test]
+    fn an_interrupted_import_leaves_no_file() {
+        let folder = tempfile::tempdir().unwrap();
+        let [from, to] = engines(folder.path());
+        let tar = from.volumes().export("data", Vec::new()).unwrap();
+        let import = |is_complete: bool| {
+            served(&to, |stream| {
+                let mut talk = Transfer::new(stream);
+                talk.say(&Control::Import { volume: "data".to_owned(), force: false }).unwrap();
+                let mut out = talk.send();
+                out.write_all(&tar).unwrap();
+                if is_complete {
+                    out.end().unwrap();
+                    talk.done().unwrap();
+                }
+            });
+        };
+        import(false);
+        assert_eq!(std::fs::read_dir(to.roots().data.join("volumes")).unwrap().count(), 0);
+        import(true);
+        let rows = to.volumes().path(&to.volumes().find("data").unwrap()).join("rows");
+        assert!(std::fs::read(rows).unwrap() == vec![7; 3 * BLOCK_BYTES]);
     }
 }

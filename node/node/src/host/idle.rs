@@ -217,9 +217,6 @@ impl Volumes for Idle {
     fn volume_moved_to(&self, _: &str) -> Result<Option<(String, u64)>, HostError> {
         Ok(None)
     }
-    fn send_volume(&self, _: &str, _: &str, _: &str, _: UnixStream, _: &dyn Fn(u64, u64)) -> Result<(), HostError> {
-        cannot()
-    }
     fn send_mirror(
         &self,
         _: &MirrorJob,

@@ -189,19 +189,6 @@ pub trait Volumes: Send + Sync + 'static {
     /// If the volume was moved away from this host, returns the name of the destination node and
     /// the time of the move in ms since 1970.
     fn volume_moved_to(&self, volume: &str) -> Result<Option<(String, u64)>, HostError>;
-    /// Sends a volume as a tar archive to another node, where it is stored under the name `new`.
-    ///
-    /// `id` identifies the transfer across retries. The receiver overwrites existing data only if
-    /// it came from an earlier attempt with the same id. `progress` is called with the number of
-    /// bytes sent and the estimated total.
-    fn send_volume(
-        &self,
-        volume: &str,
-        new: &str,
-        id: &str,
-        stream: UnixStream,
-        progress: &dyn Fn(u64, u64),
-    ) -> Result<(), HostError>;
     /// Updates a mirror of this host's volumes on the node at the other end of `stream`.
     /// `progress` gets the bytes that were compared, and the size of all changed files.
     fn send_mirror(
@@ -306,9 +293,6 @@ pub struct VolumeStatus {
     pub is_taken: bool,
     /// The number of bytes that the host can receive; 0 if its disk cannot be written.
     pub free_bytes: u64,
-    /// False if the host's release sends and receives volumes only as tar archives.
-    #[serde(default)]
-    pub has_mirrors: bool,
 }
 
 /// Operations on this host's part of the overlay network that connects service containers.

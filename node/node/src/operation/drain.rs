@@ -1,14 +1,13 @@
 //! Moves service volumes off a node that is being drained.
 //!
 //! This module chooses a target node for each volume, checks it, and writes it into the volume's
-//! [`VolumeHome`]. The home then copies the data. A home of an older release stops the replica
-//! first, so its targets must have fetched the images before.
+//! [`VolumeHome`]. The home then copies the data.
 
 use super::context::{Call, Context};
 use crate::host::traits::{Content, VolumeStatus};
 use crate::volumes::VolumeError;
 use crate::volumes::fetches::ImageState;
-use client::{Problem, ProblemKind};
+use client::Problem;
 use p2p::table::{Body, Key, Row, Table};
 use scheduler::core::Core;
 use scheduler::home;
@@ -16,13 +15,7 @@ use scheduler::place::Used;
 use scheduler::relocate::{self, RelocateError};
 use service::{Node, NodeId, NodeLiveness, Slot, VolumeHome};
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
 use text::quantity::show_total;
-
-/// Maximum time that a request waits for images. Clients give up after 60 s.
-pub(super) const PREPARE_WITHIN: Duration = Duration::from_secs(40);
-/// Pause between two polls of the targets' image fetches.
-const POLL_EVERY: Duration = Duration::from_millis(200);
 
 /// The target node of each volume.
 pub(super) type Targets = BTreeMap<String, NodeId>;
@@ -64,16 +57,9 @@ struct Step {
     images: BTreeSet<String>,
 }
 
-/// The result of checking the target of a [`Step`].
-enum Readiness {
-    Ready,
-    Fetching(String),
-    Refused(String),
-}
-
 /// Chooses and checks targets for the service volumes on `node`, and changes nothing in the table.
-/// With a `deadline`, also has the targets fetch the images, and waits for them until then.
-pub(super) async fn plan(context: &Context, node: &NodeId, deadline: Option<Instant>) -> Result<Targets, Problem> {
+/// With `fetch`, also has the targets start to fetch the images.
+pub(super) async fn plan(context: &Context, node: &NodeId, fetch: bool) -> Result<Targets, Problem> {
     let source = node.clone();
     if let Some(name) =
         context.handle.query(move |core, _| core.unmovable_service(&source).map(str::to_owned)).await.flatten()
@@ -88,36 +74,18 @@ pub(super) async fn plan(context: &Context, node: &NodeId, deadline: Option<Inst
         let steps = context.handle.query(move |core, _| choose(core, &source, &known)).await;
         let steps = steps.ok_or_else(Problem::ending)?.map_err(|error| refused(&error.to_string()))?;
         let mut incoming: BTreeMap<&NodeId, u64> = BTreeMap::new();
-        let mut fetching = None;
         for step in &steps {
-            let source = status_at_source(context, node, &step.volume).await?;
-            let size = source.bytes;
+            let size = status_at_source(context, node, &step.volume).await?.bytes;
             let bytes = *incoming.entry(&step.to).and_modify(|sum| *sum = sum.saturating_add(size)).or_insert(size);
-            let reason = match check_target(context, node, step, bytes, deadline.is_some()).await {
-                Ok(Readiness::Refused(reason)) => reason,
-                Err(error) if error.is_silence() => error.to_string(),
-                Ok(Readiness::Fetching(_)) if source.has_mirrors => continue,
-                Ok(Readiness::Fetching(image)) => {
-                    fetching = Some(format!("{} is fetching the image {image}", step.to_name));
-                    continue;
-                }
-                // Release 0.2.0 rejects these requests. It checks when the copy starts.
-                Ok(Readiness::Ready) | Err(_) => continue,
+            let reason = match check_target(context, node, step, bytes, fetch).await {
+                Ok(None) => continue,
+                Ok(Some(reason)) => reason,
+                Err(error) => error.to_string(),
             };
             refusals.insert((step.to.clone(), step.volume.clone()), reason);
             continue 'plan;
         }
-        match fetching {
-            None => return Ok(steps.into_iter().map(|step| (step.volume, step.to)).collect()),
-            Some(text) if deadline.is_some_and(|deadline| Instant::now() >= deadline) => {
-                return Err(Problem::new(
-                    ProblemKind::TooEarly,
-                    "try again",
-                    format!("{text}; nothing was stopped yet"),
-                ));
-            }
-            Some(_) => tokio::time::sleep(POLL_EVERY).await,
-        }
+        return Ok(steps.into_iter().map(|step| (step.volume, step.to)).collect());
     }
 }
 
@@ -144,7 +112,7 @@ fn choose(core: &Core, source: &NodeId, refusals: &Refusals) -> Result<Vec<Step>
         let names = |home: &VolumeHome| home.node == node.id || home.moving_to.as_ref() == Some(&node.id);
         match &node.facts.volumes {
             _ if node.is_worker || core.is_worker(source) => Some("volumes do not move to or from workers".to_owned()),
-            None => Some("its version of shoal is too old".to_owned()),
+            None => Some("it has not listed its volumes".to_owned()),
             Some(_) if core.homes().any(|home| home.volume == volume && names(home)) => {
                 Some(format!("another replica has its volume {volume} there"))
             }
@@ -172,40 +140,40 @@ async fn status_at_source(context: &Context, source: &NodeId, volume: &str) -> R
         Ok(status) if status.is_mount => "it mounts a file system of its own".to_owned(),
         Ok(status) => return Ok(status),
         Err(error) if error.is_silence() => format!("its node does not answer: {error}"),
-        // Release 0.2.0 rejects the request.
-        Err(_) => return Ok(VolumeStatus::default()),
+        Err(error) => error.to_string(),
     };
     Err(refused(&format!("volume {volume} cannot move: {reason}")))
 }
 
-/// Asks a target whether it can take a volume, and `bytes` in all.
+/// Asks a target whether it can take a volume, and `bytes` in all. Returns the reason if it cannot.
 async fn check_target(
     context: &Context,
     source: &NodeId,
     step: &Step,
     bytes: u64,
     fetch: bool,
-) -> Result<Readiness, VolumeError> {
+) -> Result<Option<String>, VolumeError> {
     let status = context.volumes.status(&step.to, &step.volume, source).await?;
     if status.is_taken {
-        return Ok(Readiness::Refused(taken(&step.to_name, &step.volume)));
+        return Ok(Some(taken(&step.to_name, &step.volume)));
     }
     if bytes >= status.free_bytes && bytes - status.free_bytes >= mirrored_bytes(context, source, step).await {
         let free = show_total(status.free_bytes);
-        return Ok(Readiness::Refused(format!("its disk has space for {free}, not for {}", show_total(bytes))));
+        return Ok(Some(format!("its disk has space for {free}, not for {}", show_total(bytes))));
     }
     if fetch {
         for image in &step.images {
             match context.volumes.fetch(&step.to, image).await? {
                 ImageState::Present => {}
-                ImageState::Fetching => return Ok(Readiness::Fetching(image.clone())),
+                // The home waits for the images while the replicas still run.
+                ImageState::Fetching => break,
                 ImageState::Failed(cause) => {
-                    return Ok(Readiness::Refused(format!("failed to fetch {image}: {cause}")));
+                    return Ok(Some(format!("failed to fetch {image}: {cause}")));
                 }
             }
         }
     }
-    Ok(Readiness::Ready)
+    Ok(None)
 }
 
 /// Returns the bytes that the target already has of a volume and those that are used with it.

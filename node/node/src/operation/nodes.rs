@@ -13,7 +13,6 @@ use scheduler::core::moves::Move;
 use service::{Availability, Node, NodeId, NodePolicy};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 impl Operation for request::NodeList {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<NodeView>, Problem> {
@@ -32,7 +31,7 @@ impl Operation for request::NodeMoves {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<Move>, Problem> {
         let id = find(context, &self.node).await?.id;
         let targets = match self.volumes {
-            Some(VolumesAtDrain::Move) => drain::plan(context, &id, None).await?,
+            Some(VolumesAtDrain::Move) => drain::plan(context, &id, false).await?,
             Some(VolumesAtDrain::Leave) | None => drain::Targets::new(),
         };
         let moves = context.query(move |core, _| core.moves(&id, &targets)).await?;
@@ -57,9 +56,8 @@ impl Operation for request::NodePatch {
         }
         // Plan the volume moves before writing anything. If no node can take a volume, the request
         // then fails without having changed the node.
-        let wait = self.wait_ms.map_or(Duration::MAX, Duration::from_millis).min(drain::PREPARE_WITHIN);
         let plan = match request.volumes {
-            Some(VolumesAtDrain::Move) => Some(drain::plan(context, &node.id, Some(Instant::now() + wait)).await?),
+            Some(VolumesAtDrain::Move) => Some(drain::plan(context, &node.id, true).await?),
             Some(VolumesAtDrain::Leave) => None,
             None => Some(drain::Targets::new()),
         };

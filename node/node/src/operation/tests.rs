@@ -146,7 +146,7 @@ fn update(body: ServiceSpec) -> request::ServiceUpdate {
 }
 
 fn patch(body: Value) -> request::NodePatch {
-    request::NodePatch { node: "n1".to_owned(), wait_ms: None, body: serde_json::from_value(body).unwrap() }
+    request::NodePatch { node: "n1".to_owned(), body: serde_json::from_value(body).unwrap() }
 }
 
 fn api_token(ttl_ms: Option<u64>) -> request::ApiTokenCreate {

@@ -31,9 +31,6 @@ pub(crate) enum VolumeError {
     /// The target of a move is down or has left.
     #[error("the target node is down")]
     TargetDown,
-    /// The target's release cannot store mirrors.
-    #[error("the target node's version of shoal is too old for standby copies: upgrade it")]
-    NoMirrors,
     /// The target of a move cannot get an image of the replicas.
     #[error("the target failed to fetch {image}: {cause}")]
     Image { image: String, cause: String },

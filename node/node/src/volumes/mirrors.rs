@@ -4,7 +4,6 @@
 //! and standbys all fill a mirror, and then install it as volumes.
 
 use super::{Ask, BETWEEN_BYTES, VolumeError, Volumes, link, take, with_thread};
-use crate::error::HostError;
 use crate::host::traits::{MirrorId, MirrorJob, MirrorPass, MirrorSeen};
 use serve::Stream;
 use service::{Ms, NodeId};
@@ -41,9 +40,6 @@ impl Volumes {
     ///
     /// After a failure, or if the future is dropped, the mirror keeps its previous moment.
     pub(crate) async fn update_mirror(&self, volumes: &BTreeSet<String>, to: &NodeId) -> Result<Ms, VolumeError> {
-        if !self.has_mirrors(to).await? {
-            return Err(VolumeError::NoMirrors);
-        }
         let job = MirrorJob { id: self.mirror_id(volumes), pass: MirrorPass::Standby };
         Ok(self.send_mirror(job, to, None, |_, _| {}).await?.as_of_ms.unwrap_or_default())
     }
@@ -87,18 +83,8 @@ impl Volumes {
         MirrorId::new(NodeId::new(self.mesh.id()), volumes.clone())
     }
 
-    /// Returns false if the release of `node` is too old to store mirrors.
-    pub(super) async fn has_mirrors(&self, node: &NodeId) -> Result<bool, VolumeError> {
-        // No volume has this name, so the node measures nothing.
-        match self.status(node, "", node).await {
-            Ok(status) => Ok(status.has_mirrors),
-            Err(error) if error.is_silence() => Err(error),
-            // Release 0.2.0 rejects the request.
-            Err(_) => Ok(false),
-        }
-    }
-
-    /// Runs one update of a mirror on the node `to`, over `link` if that is already open.
+    /// Runs one update of a mirror on the node `to`, which may be this node. Uses `link` if
+    /// that is already open.
     pub(super) async fn send_mirror(
         &self,
         job: MirrorJob,
@@ -109,16 +95,7 @@ impl Volumes {
         let turn = self.turns.of(to, &job.id);
         let _turn = turn.lock().await;
         let engine = Arc::clone(&self.engine);
-        self.transfer(to, link, move |stream| engine.send_mirror(&job, stream, &progress)).await
-    }
-
-    /// Runs the sending side of a transfer to the node `to`, which may be this node.
-    pub(super) async fn transfer<T: Send + 'static>(
-        &self,
-        to: &NodeId,
-        link: Option<Box<dyn Stream>>,
-        work: impl FnOnce(UnixStream) -> Result<T, HostError> + Send + 'static,
-    ) -> Result<T, VolumeError> {
+        let work = move |stream: UnixStream| engine.send_mirror(&job, stream, &progress);
         if *to == NodeId::new(self.mesh.id()) {
             let (near, far) = tokio::io::duplex(BETWEEN_BYTES);
             let taken = take(Arc::clone(&self.engine), Arc::new(tokio::sync::Semaphore::new(1)), far);

@@ -1,5 +1,5 @@
-//! The protocol that transfers a volume's content as a checksummed tar stream, between a client and
-//! a node or between two nodes.
+//! The protocol that transfers a volume's content. A client exports or imports a checksummed tar
+//! stream, and a node starts the update of a mirror on another node.
 //!
 //! A frame consists of a one-byte kind, a four-byte big-endian length and the body. Kind 0 is a
 //! [`Control`] as JSON, and kind 1 is content. The side that opened the stream sends the first
@@ -36,28 +36,10 @@ pub enum Control {
         /// True to import even while a container runs with the volume.
         force: bool,
     },
-    /// Asks the other node to create a volume from the tar archive that follows. That node first
-    /// replies with [`Control::Have`], so that an interrupted transfer can resume.
-    Receive {
-        volume: String,
-        /// Id of the transfer. The receiver may overwrite a volume that an earlier attempt with the
-        /// same id created.
-        copy: String,
-        /// Labels of the volume.
-        labels: BTreeMap<String, String>,
-        /// Estimated size of the volume on disk, in bytes.
-        bytes: u64,
-    },
     /// Asks the other node to update a mirror. After the answer [`Control::Ready`], the stream
     /// carries the protocol of [`snapshot::mirror`]. [`Control::Done`] says that it is installed.
     Mirror(MirrorRequest),
     Ready,
-    /// Sent by the receiver: the length and hash of the data that it already has from an
-    /// interrupted attempt.
-    Have(Sum),
-    /// The byte offset at which the sender resumes the transfer. The receiver discards any data
-    /// that it has beyond this offset.
-    From(u64),
     /// A keep-alive message: the side that sends it is still busy with a long disk operation.
     Busy,
     /// The content is complete and has this length and hash.
@@ -88,7 +70,7 @@ pub struct MirrorRequest {
 pub struct Arrival {
     /// Id of the copy operation that created the volume.
     pub copy: String,
-    /// Identifies the content. For an archive, these are its length and hash.
+    /// Identifies the content by the hold on the source volume, or by the moment of a standby.
     pub sum: Sum,
 }
 
@@ -103,21 +85,20 @@ pub struct Sum {
 
 /// Computes the [`Sum`] of content piece by piece.
 #[derive(Debug, Clone, Default)]
-pub struct Adder {
+struct Adder {
     bytes: u64,
     hasher: blake3::Hasher,
 }
 
 impl Adder {
     /// Adds more content.
-    pub fn add(&mut self, bytes: &[u8]) {
+    fn add(&mut self, bytes: &[u8]) {
         self.bytes += bytes.len() as u64;
         self.hasher.update(bytes);
     }
 
     /// Returns the total length and the hash of all data added so far.
-    #[must_use]
-    pub fn sum(&self) -> Sum {
+    fn sum(&self) -> Sum {
         Sum { bytes: self.bytes, digest: self.hasher.finalize().to_hex().to_string() }
     }
 }
@@ -127,9 +108,6 @@ impl Adder {
 pub struct Transfer<S> {
     stream: S,
     last_sent: Instant,
-    /// True if resuming a transfer failed, because the data that the receiver already has differs
-    /// from the start of the content being sent.
-    changed: bool,
 }
 
 /// A frame from the other end.
@@ -146,7 +124,7 @@ fn bad(reason: impl Into<String>) -> io::Error {
 impl<S: Read + Write> Transfer<S> {
     /// Starts the protocol on a stream.
     pub fn new(stream: S) -> Self {
-        Self { stream, last_sent: Instant::now(), changed: false }
+        Self { stream, last_sent: Instant::now() }
     }
 
     fn frame(&mut self, kind: u8, body: &[u8]) -> io::Result<()> {
@@ -219,35 +197,14 @@ impl<S: Read + Write> Transfer<S> {
         }
     }
 
-    /// Returns a writer that sends an archive from the beginning. Call [`Outgoing::end`] after
-    /// writing the last byte.
+    /// Returns a writer that sends an archive. Call [`Outgoing::end`] after the last byte.
     pub fn send(&mut self) -> Outgoing<'_, S> {
-        Outgoing { talk: self, adder: Adder::default(), have: None }
-    }
-
-    /// Returns a writer that resumes an interrupted transfer. `have` is the length and hash of the
-    /// prefix that the receiver already has.
-    ///
-    /// The caller must still write the whole archive. The prefix is only hashed, not sent. If its
-    /// hash differs from `have`, writing fails and [`Self::is_changed`] returns true.
-    pub fn go_on(&mut self, have: Sum) -> io::Result<Outgoing<'_, S>> {
-        if have.bytes == 0 {
-            self.say(&Control::From(0))?;
-            return Ok(self.send());
-        }
-        Ok(Outgoing { talk: self, adder: Adder::default(), have: Some(have) })
-    }
-
-    /// Returns true if sending failed because the receiver's partial data does not match. The copy
-    /// must then restart from the first byte.
-    #[must_use]
-    pub fn is_changed(&self) -> bool {
-        self.changed
+        Outgoing { talk: self, adder: Adder::default() }
     }
 
     /// Returns a reader for content from the other end.
     pub fn receive(&mut self) -> Incoming<'_, S> {
-        Incoming { talk: self, block: Vec::new(), at: 0, adder: Adder::default(), end: None }
+        Incoming { talk: self, block: Vec::new(), at: 0, adder: Adder::default(), has_ended: false }
     }
 }
 
@@ -256,50 +213,20 @@ impl<S: Read + Write> Transfer<S> {
 pub struct Outgoing<'a, S> {
     talk: &'a mut Transfer<S>,
     adder: Adder,
-    /// The length and hash of the prefix that the receiver already has. Cleared once verified.
-    have: Option<Sum>,
 }
 
 impl<S: Read + Write> Outgoing<'_, S> {
-    /// Returns the number of bytes written so far.
-    #[must_use]
-    pub fn position(&self) -> u64 {
-        self.adder.bytes
-    }
-
     /// Ends the content and sends its length and hash.
     pub fn end(mut self) -> io::Result<()> {
-        if self.have.is_some() {
-            return Err(self.differs());
-        }
         self.flush()?;
         let sum = self.adder.sum();
         self.talk.say(&Control::End(sum))
-    }
-
-    fn differs(&mut self) -> io::Error {
-        self.talk.changed = true;
-        io::Error::other("the receiver's partial data does not match the content")
     }
 }
 
 impl<S: Read + Write> Write for Outgoing<'_, S> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let mut part = &bytes[..bytes.len().min(FRAME_BYTES_MAX)];
-        if let Some(have) = &self.have {
-            let left = usize::try_from(have.bytes - self.adder.bytes).unwrap_or(usize::MAX);
-            part = &part[..part.len().min(left)];
-            self.adder.add(part);
-            if part.len() < left {
-                self.talk.busy()?;
-            } else if self.adder.sum() == *have {
-                self.talk.say(&Control::From(have.bytes))?;
-                self.have = None;
-            } else {
-                return Err(self.differs());
-            }
-            return Ok(part.len());
-        }
+        let part = &bytes[..bytes.len().min(FRAME_BYTES_MAX)];
         self.adder.add(part);
         self.talk.frame(1, part)?;
         Ok(part.len())
@@ -318,31 +245,13 @@ pub struct Incoming<'a, S> {
     block: Vec<u8>,
     at: usize,
     adder: Adder,
-    end: Option<Sum>,
-}
-
-impl<S: Read + Write> Incoming<'_, S> {
-    /// Receives the remaining data of a resumed transfer and writes it to `out`. Returns the
-    /// sender's length and hash of the whole archive. The caller must verify them, because this
-    /// method does not see the earlier data.
-    pub fn rest_to(mut self, out: &mut impl Write) -> io::Result<Sum> {
-        loop {
-            match self.talk.hear()? {
-                Frame::Content(bytes) => out.write_all(&bytes)?,
-                Frame::Control(Control::End(sum)) => {
-                    self.end = Some(sum.clone());
-                    return Ok(sum);
-                }
-                Frame::Control(word) => return Err(bad(format!("expected content, received {word:?}"))),
-            }
-        }
-    }
+    has_ended: bool,
 }
 
 impl<S: Read + Write> Read for Incoming<'_, S> {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         while self.at == self.block.len() {
-            if self.end.is_some() {
+            if self.has_ended {
                 return Ok(0);
             }
             match self.talk.hear()? {
@@ -350,7 +259,7 @@ impl<S: Read + Write> Read for Incoming<'_, S> {
                     self.adder.add(&bytes);
                     (self.block, self.at) = (bytes, 0);
                 }
-                Frame::Control(Control::End(sum)) if sum == self.adder.sum() => self.end = Some(sum),
+                Frame::Control(Control::End(sum)) if sum == self.adder.sum() => self.has_ended = true,
                 Frame::Control(Control::End(_)) => {
                     return Err(bad("checksum mismatch: the received content is not what was sent"));
                 }
@@ -367,7 +276,6 @@ impl<S: Read + Write> Read for Incoming<'_, S> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::os::unix::net::UnixStream;
 
     fn sum(bytes: &[u8]) -> Sum {
         let mut adder = Adder::default();
@@ -375,45 +283,17 @@ mod tests {
         adder.sum()
     }
 
-    /// Sends `content` to a receiver that already has the prefix described by `have`. Returns
-    /// whether sending succeeded, the offset at which the transfer resumed, and the bytes received.
-    fn sent(content: &[u8], have: Sum) -> (bool, Option<u64>, Vec<u8>) {
-        let (near, far) = UnixStream::pair().unwrap();
-        std::thread::scope(|scope| {
-            let hears = scope.spawn(move || {
-                let mut talk = Transfer::new(far);
-                let Ok(Control::From(from)) = talk.word() else { return (None, Vec::new()) };
-                let mut rest = Vec::new();
-                let received = talk.receive().rest_to(&mut rest).unwrap();
-                assert_eq!(received, sum(content));
-                (Some(from), rest)
-            });
-            let mut talk = Transfer::new(near);
-            let result = talk.go_on(have).and_then(|mut out| {
-                // Use an odd chunk size, so that writes do not align with the resume offset.
-                content.chunks(7).try_for_each(|piece| out.write_all(piece))?;
-                out.end()
-            });
-            assert_eq!(result.is_err(), talk.is_changed());
-            drop(talk);
-            let (from, rest) = hears.join().unwrap();
-            (result.is_ok(), from, rest)
-        })
-    }
-
     #[test]
-    fn transfer_resumes_only_after_a_matching_prefix() {
-        let content = b"0123456789abcdefghij";
-        let (result, from, rest) = sent(content, Sum::default());
-        assert!(result && from == Some(0) && rest == content);
-        let (result, from, rest) = sent(content, sum(&content[..12]));
-        assert!(result && from == Some(12) && rest == content[12..]);
-        let (result, from, rest) = sent(content, sum(content));
-        assert!(result && from == Some(20) && rest.is_empty());
-        for other in [sum(b"0123x"), sum(b"0123456789abcdefghij and more")] {
-            let (result, from, _) = sent(content, other);
-            assert!(!result && from.is_none());
-        }
+    fn content_that_spans_several_frames_arrives_whole() {
+        let content: Vec<u8> = (0..=250).cycle().take(2 * FRAME_BYTES_MAX + 7).collect();
+        let mut sender = Transfer::new(io::Cursor::new(Vec::new()));
+        let mut out = sender.send();
+        out.write_all(&content).unwrap();
+        out.end().unwrap();
+        let mut heard = Transfer::new(io::Cursor::new(sender.stream.into_inner()));
+        let mut received = Vec::new();
+        heard.receive().read_to_end(&mut received).unwrap();
+        assert!(received == content);
     }
 
     #[test]

@@ -12,10 +12,10 @@ use crate::volume::{Error, MOVED, MOVED_AT, RETIRED, Step, Volume, check_name, i
 use image::layer::diff;
 use kernel::file::absent;
 use std::collections::BTreeMap;
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::os::fd::OwnedFd;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Instant;
 use text::time::{Nanos, rfc3339};
@@ -30,9 +30,6 @@ pub(super) const READING: &str = "reading";
 const ARRIVED: &str = "arrived";
 /// Name of the marker file in a volume that holds nothing but the files of an unfinished import.
 const PARTIAL: &str = "partial";
-/// Name prefix of the temporary files that store a volume's data while it is being received from
-/// another node.
-pub(super) const PART: &str = ".part-";
 /// Maximum number of directory entries that [`Volumes::usage`] visits. For a larger volume, it
 /// reports a partial size. Visiting this many entries takes about half a second.
 const ENTRIES_MAX: usize = 100_000;
@@ -150,8 +147,8 @@ impl Volumes {
         if self.users(&volume.name)?.is_empty() { self.unmount(volume) } else { Ok(()) }
     }
 
-    /// Atomically creates a volume from a tar stream sent by another host. Reads from `input` must
-    /// fail if the data is corrupt.
+    /// Atomically creates a volume from a tar stream. Reads from `input` must fail if the data is
+    /// corrupt.
     ///
     /// `mark` is a string that identifies the transferred data. [`Self::arrived`] returns it until
     /// the volume is first used.
@@ -202,30 +199,6 @@ impl Volumes {
     /// stored with it. Returns `None` once the volume has been used.
     pub fn arrived(&self, name: &str) -> Option<String> {
         fs::read_to_string(self.data.join(name).join(ARRIVED)).ok()
-    }
-
-    /// Opens and locks the temporary file that stores a volume's data while it is being received
-    /// from another node. Fails if another process holds the lock.
-    pub fn part(&self, name: &str) -> Result<File, Error> {
-        check_name(name)?;
-        let path = self.data.join(format!("{PART}{name}"));
-        let step = || format!("open {}", path.display());
-        fs::create_dir_all(&self.data).step(step)?;
-        let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(&path);
-        let file = file.step(step)?;
-        match file.try_lock() {
-            Ok(()) => Ok(file),
-            Err(fs::TryLockError::WouldBlock) => {
-                Err(Error::Invalid { reason: format!("another copy to volume {name} is under way") })
-            }
-            Err(fs::TryLockError::Error(source)) => Err(Error::Io { step: step(), source }),
-        }
-    }
-
-    /// Removes the temporary file used for receiving the volume `name` from another node.
-    pub fn drop_part(&self, name: &str) {
-        // Ignore errors, because a leftover file only wastes space and `sweep` removes it later.
-        let _ = fs::remove_file(self.data.join(format!("{PART}{name}")));
     }
 
     /// Marks a volume as moving to the node `to`, so that no container starts with it. `None`

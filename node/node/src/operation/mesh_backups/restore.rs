@@ -288,7 +288,7 @@ impl Restore<'_> {
         for (node, body) in patches {
             let subject = format!("labels of node {node}");
             if !self.dry_run {
-                request::NodePatch { node, wait_ms: None, body }.run(self.context, self.out.call).await?;
+                request::NodePatch { node, body }.run(self.context, self.out.call).await?;
             }
             self.out.step(subject, self.result(), None).await?;
         }

@@ -4,7 +4,7 @@
 use super::{Context, copy_id};
 use crate::host::traits::{MirrorJob, MirrorPass};
 use crate::volumes::fetches::ImageState;
-use crate::volumes::{Ask, Copy, VolumeError, send_archive};
+use crate::volumes::{Ask, VolumeError};
 use client::view::CopyState;
 use scheduler::core::Core;
 use serve::Stream;
@@ -147,10 +147,6 @@ pub(super) fn show(
 
 /// Fills the target's mirror, and has the target fetch the images meanwhile.
 async fn copy(context: &Context, route: &Route) -> Result<Link, VolumeError> {
-    let volumes = &context.volumes;
-    if !volumes.has_mirrors(&route.to).await? {
-        return fetch_images(context, route).await.map(|()| None);
-    }
     let first = async {
         let took = pass(context, route, 1).await?;
         drop(show(context, route, 1, Some("waits until the target has the image")));
@@ -169,7 +165,7 @@ async fn copy(context: &Context, route: &Route) -> Result<Link, VolumeError> {
             break;
         }
     }
-    Ok(Some((volumes.link(&route.to).await?, Instant::now())))
+    Ok(Some((context.volumes.link(&route.to).await?, Instant::now())))
 }
 
 /// Runs one pass while the replicas run, and returns its duration.
@@ -190,12 +186,10 @@ async fn fetch_images(context: &Context, route: &Route) -> Result<(), VolumeErro
     };
     for image in context.handle.query(query).await.unwrap_or_default() {
         loop {
-            match context.volumes.fetch(&route.to, &image).await {
-                Ok(ImageState::Fetching) => tokio::time::sleep(IMAGES_EVERY).await,
-                Ok(ImageState::Failed(cause)) => return Err(VolumeError::Image { image, cause }),
-                Err(error) if error.is_silence() => return Err(error),
-                // Release 0.2.0 rejects the request.
-                Ok(ImageState::Present) | Err(_) => break,
+            match context.volumes.fetch(&route.to, &image).await? {
+                ImageState::Present => break,
+                ImageState::Fetching => tokio::time::sleep(IMAGES_EVERY).await,
+                ImageState::Failed(cause) => return Err(VolumeError::Image { image, cause }),
             }
         }
     }
@@ -207,13 +201,6 @@ async fn finish(context: &Context, route: &Route, link: Link) -> Result<(), Volu
     let volumes = &context.volumes;
     let began = Instant::now();
     let ids = route.volumes.iter().map(|volume| (volume.clone(), copy_id(volume, &context.me)));
-    if link.is_none() && !volumes.has_mirrors(&route.to).await? {
-        for (volume, id) in ids.collect::<Vec<_>>() {
-            let copy = Copy { id, new: volume.clone(), volume, to: route.to.clone() };
-            send_archive(volumes, &copy, show(context, route, 0, None)).await?;
-        }
-        return Ok(());
-    }
     let link = link.filter(|(_, opened)| opened.elapsed() < LINK_KEPT).map(|(stream, _)| stream);
     let job = MirrorJob { id: volumes.mirror_id(&route.volumes), pass: MirrorPass::Final(ids.collect()) };
     let sent = volumes.send_mirror(job, &route.to, link, show(context, route, 0, None)).await?;
