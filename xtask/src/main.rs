@@ -30,7 +30,7 @@ const HELP: &str = "cargo xtask COMMAND
   demo [--keep]         run the demo
   bench NAME [--json F] runtime | image | engine | compose | api | build | mesh | proxy | observe | network |
                         services | wake | catalog | volumes | mirror, against other tools
-                        (volumes: --only move|backup, --megabytes N, --rounds N, --older FOLDER)
+                        (volumes: --only move|backup, --megabytes N, --rounds N)
                         (runtime: --view v1|v2|vm, --vm adds a virtual machine, --build-youki)
                         (engine run|ps|data and image pull|mount|unpack|serve run one part;
                         SHOAL_BASELINE=DIR adds an older build to runtime, engine, observe and services)

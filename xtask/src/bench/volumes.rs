@@ -13,15 +13,13 @@ use std::path::Path;
 type Part = fn(&Options, &mut Figures) -> Result<()>;
 
 const PARTS: &[(&str, Part)] = &[("move", moves::run), ("backup", backup::run)];
-const OPTIONS: [&str; 5] = ["--only", "--megabytes", "--rounds", "--older", "--json"];
+const OPTIONS: [&str; 4] = ["--only", "--megabytes", "--rounds", "--json"];
 const FILES: u64 = 200;
 
 struct Options {
     /// The size of the data set.
     megabytes: u64,
     rounds: u16,
-    /// The folder of the older programs that `move` compares with.
-    older: Option<String>,
 }
 
 impl Options {
@@ -53,7 +51,6 @@ pub(super) fn run(args: &[String]) -> Result<()> {
     let options = Options {
         megabytes: number(args, "--megabytes")?.unwrap_or(2_000).into(),
         rounds: number(args, "--rounds")?.unwrap_or(3),
-        older: super::value(args, "--older").map(str::to_owned),
     };
     if std::env::var_os("SHOAL_BIN_DIR").is_none() {
         crate::build::all()?;

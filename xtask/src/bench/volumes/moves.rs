@@ -1,4 +1,4 @@
-//! Compares the downtime of `node drain --move-volumes` with that of an older build.
+//! Measures the downtime and the duration of `node drain --move-volumes`.
 //!
 //! The downtime runs from the last answer of the old replica to the first answer of the new one.
 //! The client asks the published port of a node that is not drained.
@@ -11,12 +11,12 @@ use crate::bench::services::cluster::{Cluster, Contender};
 use crate::shell::{self, Result};
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
-use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-/// The highest ratio to the older build's downtime.
-const GOAL: f64 = 0.1;
+/// The highest downtime in seconds. It is a tenth of the time that it took to stop the replica and
+/// then copy the default data set.
+const GOAL: f64 = 1.5;
 const PORT: u16 = 20_000;
 const PATIENCE: Duration = Duration::from_secs(600);
 const ASK_EVERY: Duration = Duration::from_millis(5);
@@ -36,28 +36,18 @@ while :; do
 done"#;
 
 pub(super) fn run(options: &Options, figures: &mut Figures) -> Result<()> {
-    let older = match (&options.older, crate::bench::baseline("")) {
-        (Some(folder), _) => PathBuf::from(folder),
-        (None, Some(folder)) => folder,
-        (None, None) => crate::older::build_commit(crate::older::UPGRADE_FROM, true)?,
-    };
-    let mesh = |folder: &Path| {
-        let program = std::path::absolute(folder.join("shoal"));
-        program.map(Contender::Mesh).map_err(|error| format!("failed to find a program: {error}"))
-    };
-    let contenders = [("shoal", mesh(&shell::bin_dir())?), ("older", mesh(&older)?)];
-    let mut downtimes = [Vec::new(), Vec::new()];
-    let mut totals = [Vec::new(), Vec::new()];
+    let program = std::path::absolute(shell::bin_dir().join("shoal"));
+    let mesh = Contender::Mesh(program.map_err(|error| format!("failed to find a program: {error}"))?);
+    let mut downtimes = Vec::new();
+    let mut totals = Vec::new();
     for _ in 0..options.rounds {
-        for (at, (name, contender)) in contenders.iter().enumerate() {
-            let (downtime, total) = measure(options, &Cluster::new(contender, 3)?)?;
-            println!("move: {name} was down for {downtime:.3} s of {total:.3} s");
-            downtimes[at].push(downtime);
-            totals[at].push(total);
-        }
+        let (downtime, total) = measure(options, &Cluster::new(&mesh, 3)?)?;
+        println!("move: the service was down for {downtime:.3} s of {total:.3} s");
+        downtimes.push(downtime);
+        totals.push(total);
     }
-    figures.ratio("move-downtime", "s", median(&downtimes[0]), "older", median(&downtimes[1]), Some(GOAL));
-    figures.ratio("move-duration", "s", median(&totals[0]), "older", median(&totals[1]), None);
+    figures.bound("move-downtime", "s", median(&downtimes), GOAL);
+    figures.value("move-duration", "s", median(&totals));
     Ok(())
 }
 
