@@ -12,7 +12,7 @@ mod trash;
 use crate::compress;
 use crate::repositories::leftovers::{self, Leftover};
 use crate::store::record::{layer_name, names};
-use crate::store::{ImageRecord, Store, StoreError, built, layers, layout, lease, rootfs, usage};
+use crate::store::{ImageRecord, Store, StoreError, built, layers, layout, lease, usage};
 use mark::{Known, add_pushed, mark, walk};
 use oci::digest::Algorithm;
 use oci::{Descriptor, Digest};
@@ -100,8 +100,7 @@ pub fn run(store: &Store, options: Options) -> Result<Report, StoreError> {
         let idle = idle(store, options, &trash)?;
         let leftovers = registry_leftovers(store, options, &needed);
         let garbage = garbage.into_iter().filter(|(_, item)| !item.is_needed(&needed));
-        let copies = legacy_copies(store, &needed)?;
-        for (path, item) in garbage.chain(idle).chain(leftovers).chain(copies) {
+        for (path, item) in garbage.chain(idle).chain(leftovers) {
             if options.dry_run {
                 spared.push(path);
             } else {
@@ -338,21 +337,6 @@ fn idle(store: &Store, options: Options, trash: &Trash) -> Result<Vec<(PathBuf, 
             .is_none_or(|digest| store.has(&digest).unwrap_or(false));
         if (done || is_old(&path) || options.partial) && is_idle(&data) {
             items.push((path, Item::Leftover));
-        }
-    }
-    Ok(items)
-}
-
-/// Lists the unpacked copies and mount counters that older versions put beside the index of a
-/// `needed` layer. A copy stays while a one-off container, which may run on it, has the layer.
-fn legacy_copies(store: &Store, needed: &HashSet<Digest>) -> Result<Vec<(PathBuf, Item)>, StoreError> {
-    let one_offs = rootfs::uses(store, false)?.into_iter().filter(|(_, used)| !used.is_persistent);
-    let used: HashSet<Digest> = one_offs.flat_map(|(_, used)| used.diff_ids).collect();
-    let mut items = Vec::new();
-    for (path, name) in names(&store.path().join("layers"))? {
-        if matches!(layer_name(&name), Some((id, "i")) if needed.contains(&id) && !used.contains(&id)) {
-            let copies = names(&path)?.into_iter().filter(|(_, name)| name == "mounts" || name.starts_with("copy-"));
-            items.extend(copies.map(|(path, _)| (path, Item::Leftover)));
         }
     }
     Ok(items)

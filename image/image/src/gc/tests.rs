@@ -1,6 +1,7 @@
 //! Tests of garbage collection.
 
 use super::*;
+use crate::store::rootfs;
 use crate::store::testing::{image, scratch};
 use oci::Reference;
 use oci::manifest::media;
@@ -320,30 +321,4 @@ fn stale_layer_locks_are_removed() {
     drop(held);
     assert_eq!(run(&store, Options::default()).unwrap().leftovers, 1);
     assert!(!lock.exists());
-}
-
-#[test]
-fn a_layer_copy_of_an_older_version_stays_only_for_one_off_containers() {
-    let (dir, store) = scratch();
-    let record = store.record(&image(&store, b"copied"), &oci::Platform::host()).unwrap();
-    let layer = store.layer_path(&store.diff_ids(&record).unwrap()[0], layers::Form::Index);
-    std::fs::create_dir_all(layer.join("copy-boot/bin")).unwrap();
-    for name in ["mounts", "index"] {
-        std::fs::write(layer.join(name), ".").unwrap();
-    }
-    for (ephemeral, expected) in [(true, &["copy-boot", "index", "mounts"][..]), (false, &["index"])] {
-        let request = rootfs::RootfsRequest {
-            id: "user".into(),
-            dir: dir.path().join("user"),
-            mount: dir.path().join("root"),
-            layers: dir.path().join("run"),
-            label: None,
-            ephemeral,
-            bottom: None,
-        };
-        rootfs::claim(&store, &record, &request).unwrap();
-        run(&store, Options::default()).unwrap();
-        let left: Vec<String> = names(&layer).unwrap().into_iter().map(|(_, name)| name).collect();
-        assert_eq!(left, expected);
-    }
 }

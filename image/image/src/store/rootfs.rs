@@ -80,9 +80,6 @@ pub(crate) struct Use {
     /// The layers, base first.
     pub(crate) diff_ids: Vec<Digest>,
     pub(crate) form: Form,
-    /// True if the container is not one-off.
-    #[serde(default)]
-    pub(crate) is_persistent: bool,
 }
 
 /// Returns the manifests of the images of all containers, even of images that have lost their name.
@@ -276,7 +273,6 @@ fn write_use(
         config: image.config.digest,
         diff_ids: diff_ids.to_vec(),
         form: store.layer_form(),
-        is_persistent: !request.ephemeral,
     };
     let raw = serde_json::to_vec(&used).expect("a usage record has only string keys");
     let path = use_path(store.path(), id);
