@@ -92,7 +92,7 @@ impl VolumeWait {
             VolumeCause::HomeUnfit { home, obstacle } => match obstacle {
                 Obstacle::Leaving | Obstacle::Draining | Obstacle::Paused => format!("{} and is {obstacle}", at(home)),
                 Obstacle::Disk(kind) => format!("{} and has a {kind} disk", at(home)),
-                Obstacle::Older => format!("{} and runs {obstacle}", at(home)),
+                Obstacle::VolumesUnlisted => format!("{} and has not listed its volumes", at(home)),
                 Obstacle::Refused => format!("{} and refused it a moment ago", at(home)),
                 _ => format!("{} and does not fit ({obstacle})", at(home)),
             },
@@ -159,8 +159,7 @@ impl VolumeWait {
                 Obstacle::Disk(_) => {
                     format!("make the disk writable, or move the volume (`shoal node drain --move-volumes {home}`)")
                 }
-                Obstacle::Older => "upgrade it".to_owned(),
-                Obstacle::Refused => "retrying".to_owned(),
+                Obstacle::Refused | Obstacle::VolumesUnlisted => "retrying".to_owned(),
                 _ => format!(
                     "free resources there, change the service's requirements, or move the volume (`shoal node drain \
                      --move-volumes {home}`)"

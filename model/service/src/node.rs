@@ -144,8 +144,8 @@ pub struct NodeFacts {
     pub generic_resources: BTreeSet<String>,
     /// The non-empty named volumes stored locally on this host. A very long list is truncated.
     ///
-    /// Older shoal releases omit this field. They do not track volume locations, so replicas with
-    /// volumes are not scheduled on them.
+    /// Absent until the node has succeeded in listing them. Replicas with volumes are not scheduled
+    /// on it until then.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volumes: Option<BTreeMap<String, VolumeFacts>>,
     /// The volumes and host folders that have their home on this node but whose data is absent,

@@ -20,7 +20,7 @@ use crate::error::{HostError, StartError};
 use crate::host::traits::{self, Containers, ContainersChanged, FileContent, Listing, Running};
 use ::engine::host::lease::Leases;
 use ::engine::log::{Entry, Query, Stream};
-use ::engine::{Container, Engine, EngineError, Filter, Roots};
+use ::engine::{Container, Engine, EngineError, Roots};
 use ::network::host::{foreign_routes, host_addresses};
 use cleanups::Cleanups;
 use container::overlay::NETWORK;
@@ -31,7 +31,7 @@ use image::pull::PullOptions;
 use image::remote::Settings;
 use network::NetworkState;
 use scheduler::exec::ExecRequest;
-use scheduler::workload::{InstanceConfig, Inventory, LABEL_LISTEN, LABEL_SERVICE, LogPart, LogQuery};
+use scheduler::workload::{InstanceConfig, Inventory, LABEL_LISTEN, LogPart, LogQuery};
 use service::{FailureKind, PortMode, ServiceSpec};
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -95,7 +95,6 @@ impl Host {
         };
         // Unreadable settings prevent the node from starting.
         host.pull_options()?;
-        host.label_volumes()?;
         Ok(host)
     }
 
@@ -103,16 +102,6 @@ impl Host {
     fn pull_options(&self) -> Result<PullOptions, HostError> {
         let policy = image::policy::Policy::of_host(self.environment).map_err(HostError::of)?;
         Ok(PullOptions::new(Settings::of_host(self.environment).map_err(HostError::of)?, policy))
-    }
-
-    /// Marks the volumes of existing service containers with the service label. Older versions did
-    /// not set this label, and `volume prune` would remove volumes that lack it.
-    fn label_volumes(&self) -> Result<(), HostError> {
-        let of_services = Filter::parse(&[format!("label={LABEL_SERVICE}")]).map_err(HostError::of)?;
-        for container in self.engine.list(true, None, &of_services).map_err(HostError::of)?.containers {
-            self.engine.label_volumes(&container.record).map_err(HostError::of)?;
-        }
-        Ok(())
     }
 
     fn addresses(&self, container: &Container) -> Vec<std::net::IpAddr> {

@@ -274,8 +274,8 @@ impl Core {
             }
             Observed::Ended { code, message } => {
                 // Make sure that this node is recorded as the location of the instance's volumes,
-                // so that a replacement instance also starts here. The record can be missing if an
-                // older shoal release started the instance.
+                // so that a replacement instance also starts here. The record can be missing if it
+                // was removed while the instance ran.
                 self.claim_homes(&row);
                 // The container may have exited while no node process ran.
                 self.resume_lease(&row);

@@ -247,9 +247,6 @@ impl Core {
         if self.repair.is_pending && !self.instances_of(&known.row.id).any(runs) {
             return nowhere(&first.volume, VolumeCause::TableIncomplete);
         }
-        if let Some(row) = self.on_older_node(known, slot) {
-            return Affinity::At(row.node.clone(), first.volume.clone());
-        }
         for kept in &mounts {
             match self.unclaimed(known, kept).as_slice() {
                 [] => {}
@@ -258,8 +255,8 @@ impl Core {
                 several => return nowhere(&kept.volume, VolumeCause::SeveralCopies { copies: several.to_vec() }),
             }
         }
-        let older = self.nodes.values().filter(|node| is_older(node));
-        but.extend(older.map(|node| (node.id.clone(), Obstacle::Older)));
+        let unlisted = self.nodes.values().filter(|node| lacks_volume_list(node));
+        but.extend(unlisted.map(|node| (node.id.clone(), Obstacle::VolumesUnlisted)));
         Affinity::Free(but)
     }
 
@@ -307,20 +304,8 @@ impl Core {
         barred.map(|node| (node.id.clone(), Obstacle::GivenUp(row.volume.clone()))).collect()
     }
 
-    /// Returns the latest instance of a replica that was placed on a node with an older shoal
-    /// release, preferring running instances.
-    ///
-    /// Older releases do not record which node stores a volume. The node of this instance is
-    /// therefore the only hint of where the replica's data is.
-    fn on_older_node(&self, known: &Known, slot: &Slot) -> Option<&InstanceRow> {
-        let ran = |row: &&InstanceRow| row.slot == *slot && (row.phase >= Phase::Running || row.container.is_some());
-        let is_there = |row: &&InstanceRow| self.nodes.get(&row.node).is_some_and(is_older);
-        let rows = self.instances_of(&known.row.id).filter(ran).filter(is_there);
-        rows.max_by_key(|row| (!row.phase.ended(), row.id.as_str()))
-    }
-
     /// Returns the nodes that have a copy of the volume, if no [`VolumeHome`] records its location.
-    /// This happens when the volume was created by an older shoal release or outside of a service.
+    /// This happens when the volume was created outside of a service.
     fn unclaimed(&self, known: &Known, kept: &PersistentMount<'_>) -> Vec<VolumeCopy> {
         if kept.mount.read_only || kept.mount.kind != MountKind::Volume || self.rows_of(&kept.volume).next().is_some() {
             return Vec::new();
@@ -448,11 +433,11 @@ impl Core {
         crate::place::admit(&known.service, &known.row.id, &view, used.get(node).unwrap_or(&nothing))
             .err()
             .or_else(|| avoid.contains(node).then_some(Obstacle::Refused))
-            .or_else(|| is_older(&view).then_some(Obstacle::Older))
+            .or_else(|| lacks_volume_list(&view).then_some(Obstacle::VolumesUnlisted))
     }
 
     /// Records that a local instance's volumes are stored on this node, unless their location is
-    /// already recorded. The record can be missing if an older shoal release started the instance.
+    /// already recorded. The record can be missing if it was removed while the instance ran.
     pub(super) fn claim_homes(&mut self, row: &InstanceRow) {
         let began = (row.phase >= Phase::Running && row.standby.is_none()) || row.container.is_some();
         if !began || self.own.get(&row.id).is_none_or(|own| own.claimed) {
@@ -489,9 +474,9 @@ fn kept<'a>(known: &'a Known, slot: &Slot) -> Vec<PersistentMount<'a>> {
     home::kept(&known.row.spec, &known.row.id, slot)
 }
 
-/// Returns whether a node runs an older shoal release that does not record volume locations. Such a
-/// release omits the `volumes` field from its `NodeFacts`.
-fn is_older(node: &Node) -> bool {
+/// Returns true if a node has described itself, but has failed to list its volumes. Any of them may
+/// then hold a replica's data.
+fn lacks_volume_list(node: &Node) -> bool {
     node.facts.v != 0 && node.facts.volumes.is_none()
 }
 

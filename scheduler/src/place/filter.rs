@@ -52,8 +52,8 @@ pub enum Obstacle {
     Unknown,
     /// The node recently refused, or did not answer, a request to run an instance.
     Refused,
-    /// The node runs an older shoal release that does not track where volumes are stored.
-    Older,
+    /// The node has failed to list its volumes, so it may have data that the scheduler cannot see.
+    VolumesUnlisted,
     /// The node is a worker, and the service has this option, which only members support.
     Worker(&'static str),
     /// The node holds an abandoned copy of this volume.
@@ -90,7 +90,7 @@ impl fmt::Display for Obstacle {
             Self::Down => f.write_str("down"),
             Self::Unknown => f.write_str("not yet known"),
             Self::Refused => f.write_str("refused a moment ago"),
-            Self::Older => f.write_str("too old a version of shoal for services with volumes"),
+            Self::VolumesUnlisted => f.write_str("have not listed their volumes"),
             Self::Worker(option) => write!(f, "are workers, which run no service with {option}"),
             Self::GivenUp(volume) => {
                 write!(

@@ -328,8 +328,8 @@ fn replica_on_the_volume_home_survives_a_partition() {
     }
 }
 
-/// Tells all nodes that node `n` has these volumes. `None` simulates an older shoal release, which
-/// does not report its volumes.
+/// Tells all nodes that node `n` has these volumes. `None` simulates a node that has failed to
+/// list them.
 fn publish_volumes(sim: &mut Sim, n: usize, volumes: Option<&[&str]>) {
     let known = sim.cores.iter().flatten().next().unwrap();
     let facts = known.nodes().find(|node| node.id == id(n)).unwrap().facts.clone();
@@ -339,41 +339,20 @@ fn publish_volumes(sim: &mut Sim, n: usize, volumes: Option<&[&str]>) {
 }
 
 #[test]
-fn a_node_of_an_older_build_gets_no_slot_with_a_volume_and_keeps_what_it_has() {
+fn a_node_that_has_not_listed_its_volumes_gets_no_slot_with_a_volume() {
     for seed in 0..20 {
         let mut sim = Sim::new(3, seed);
         sim.run(1_000);
         (0..2).for_each(|n| publish_volumes(&mut sim, n, None));
-        // Nodes 0 and 1 represent nodes with an older shoal release. Disable their schedulers,
-        // because this test cannot simulate the older scheduler.
-        (sim.cores[0], sim.cores[1]) = (None, None);
-        let home = settled(&mut sim);
-        assert_eq!(home, 2, "seed {seed}");
-        // Test a second scenario: the replica already runs on a node with an older shoal release,
-        // and that node then goes down to be upgraded.
-        let mut row = crate::health::tests::row("0", &id(0), Phase::Running);
-        row.service_id = "sid".to_owned();
-        row.revision = with_volume("a:1", 1).accept().unwrap().revision;
-        let mut sim = Sim::new(3, seed);
-        sim.run(1_000);
-        (0..2).for_each(|n| publish_volumes(&mut sim, n, None));
-        (sim.cores[0], sim.cores[1]) = (None, None);
-        sim.broadcast(|_| Event::Instance(Box::new(row.clone())));
-        sim.put_service(with_volume("a:1", 1), 1, None);
-        sim.run(5_000);
-        sim.broadcast(|_| Event::Member { node: id(0), liveness: NodeLiveness::Down });
-        sim.run(60_000);
-        assert!(sim.running.is_empty(), "seed {seed}: {:?}", sim.homes);
-        assert!(no_fit(&sim).contains("waits for node n0"), "{}", no_fit(&sim));
+        assert_eq!(settled(&mut sim), 2, "seed {seed}");
     }
 }
 
 #[test]
-fn the_node_of_a_running_replica_becomes_the_home_after_the_upgrade() {
+fn the_node_of_a_running_replica_becomes_the_home_if_none_is_recorded() {
     let mut sim = Sim::new(3, 5);
     let home = settled(&mut sim);
-    // Simulate the state left by an older shoal release: the replica is running, but the location
-    // of its volume is not recorded.
+    // The replica is running, but the location of its volume is not recorded.
     let instances: Vec<(usize, String)> = sim.running.keys().cloned().collect();
     sim.homes.clear();
     restart(&mut sim, home);

@@ -113,7 +113,7 @@ impl Engine {
 
     /// Labels the named volumes of a service's container with the service's name, so that
     /// `volume prune` keeps them.
-    pub fn label_volumes(&self, record: &Record) -> Result<(), EngineError> {
+    fn label_volumes(&self, record: &Record) -> Result<(), EngineError> {
         let Some(service) = record.config.labels.get(volume::SERVICE) else { return Ok(()) };
         for mount in record.config.mounts.iter().filter(|mount| mount.kind == MountKind::Volume && !mount.anonymous) {
             self.volumes().label(&mount.source, volume::SERVICE, service)?;
