@@ -37,15 +37,15 @@ impl LostVersion {
     /// its node saw more live mesh members than the node that wrote the current version.
     #[must_use]
     pub fn counts(&self, stands: &ServiceRow) -> bool {
-        let seen = self.row.as_ref().map_or(0, |row| row.alive());
-        self.at_ms != 0 || seen > stands.alive()
+        let seen = self.row.as_ref().map_or(0, |row| row.seen_alive);
+        self.at_ms != 0 || seen > stands.seen_alive
     }
 
     /// Returns the losing version if its conflict with the current version, `stands`, still has to
     /// be resolved.
     ///
-    /// Returns `None` if an older shoal release wrote either version, because such a release does
-    /// not record the number of live members that is needed to pick a winner.
+    /// Returns `None` if either version lacks the number of live members, which is needed to pick a
+    /// winner.
     fn open(&self, stands: &ServiceRow) -> Option<&ServiceRow> {
         // Ignore a losing version that this build does not fully understand. Restoring it would
         // drop the options that this build does not know.
@@ -57,7 +57,7 @@ impl LostVersion {
         let is_dropped =
             stands.settled.len() >= SETTLED_MAX && stands.settled.first().is_some_and(|first| edit < *first);
         let is_settled = is_dropped || stands.settled.contains(&edit) || edit == stands.edit();
-        (self.counts(stands) && row.alive() > 0 && stands.alive() > 0 && !is_settled).then_some(row)
+        (self.counts(stands) && row.seen_alive > 0 && stands.seen_alive > 0 && !is_settled).then_some(row)
     }
 }
 
@@ -87,13 +87,14 @@ pub fn settle<'a>(
 ) -> Option<Settlement> {
     let open: Vec<(&LostVersion, &ServiceRow)> =
         lost.filter_map(|version| Some((version, version.open(stands)?))).collect();
-    let (best, row) = open.iter().max_by_key(|(version, row)| (row.alive(), row.edit(), &version.id))?;
-    let (winner, lost) = if row.alive() > stands.alive() { (*row, Some(best.id.clone())) } else { (stands, None) };
+    let (best, row) = open.iter().max_by_key(|(version, row)| (row.seen_alive, row.edit(), &version.id))?;
+    let (winner, lost) =
+        if row.seen_alive > stands.seen_alive { (*row, Some(best.id.clone())) } else { (stands, None) };
     let all = || open.iter().map(|(_, row)| *row).chain([stands]);
     // Recreate the replicas only if the conflict may stem from a network partition. Each version
     // records how many mesh members its writer saw alive. If every writer saw a majority, there was
     // no partition, because only one side of a partition can have a majority.
-    let fewest = all().map(ServiceRow::alive).min().unwrap_or_default();
+    let fewest = all().map(|row| row.seen_alive).min().unwrap_or_default();
     let was_partitioned = usize::try_from(fewest).is_ok_and(|fewest| fewest * 2 <= members);
     // Never recreate the replicas of a job, because its completed tasks would run again.
     // The old instances of an update that is not promoted must stay too.
@@ -122,7 +123,6 @@ pub fn settle<'a>(
     next.set_version();
     next.generation = highest(|row| row.generation) + 1;
     next.updated_ms = highest(|row| row.updated_ms);
-    next.signed = Some(next.edit());
     next.settled = all().flat_map(|row| row.settled.iter().copied().chain([row.edit()])).collect();
     while next.settled.len() > SETTLED_MAX {
         next.settled.pop_first();
@@ -165,7 +165,6 @@ mod tests {
             created_ms: 0,
             updated_ms,
             seen_alive,
-            signed: Some(Edit { generation, at_ms: updated_ms }),
             settled: BTreeSet::new(),
             extra: BTreeMap::new(),
         }
@@ -224,20 +223,10 @@ mod tests {
     }
 
     #[test]
-    fn edit_by_an_older_build_has_no_alive_count() {
-        let mut edited = version("a", 3, 3);
-        assert_eq!(edited.alive(), 3);
-        // Simulate an edit by an older shoal release, which increments the generation but copies
-        // `seen_alive` and `signed` unchanged.
-        edited.generation += 1;
-        assert_eq!(edited.alive(), 0);
-    }
-
-    #[test]
-    fn removals_old_rows_and_automatic_rollbacks_need_no_settlement() {
+    fn removals_rows_without_a_count_and_automatic_rollbacks_need_no_settlement() {
         let stands = version("a", 3, 3);
         let removal = LostVersion { row: None, ..lost("r", &stands) };
-        assert_eq!(settle(&stands, [removal.clone(), lost("o", &version("old", 2, 0))].iter(), MEMBERS), None);
+        assert_eq!(settle(&stands, [removal.clone(), lost("u", &version("uncounted", 2, 0))].iter(), MEMBERS), None);
         assert!(removal.counts(&stands));
         let back = |seen| LostVersion { at_ms: 0, ..lost("b", &version("back", 2, seen)) };
         assert!(!back(3).counts(&stands) && settle(&stands, [back(3)].iter(), MEMBERS).is_none());

@@ -160,7 +160,6 @@ mod tests {
             created_ms: 0,
             updated_ms: 0,
             seen_alive: 0,
-            signed: None,
             settled: std::collections::BTreeSet::new(),
             extra: BTreeMap::new(),
         }

@@ -41,13 +41,9 @@ pub struct ServiceRow {
     /// Time of the last change.
     pub updated_ms: Ms,
     /// Number of live mesh members, including itself, that the editing node saw when it changed the
-    /// service. Used to pick a winner among concurrent edits; see [`Self::alive`].
+    /// service. When two edits conflict, the one with the higher number wins.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub seen_alive: u32,
-    /// The edit for which `seen_alive` was recorded. Older shoal releases edit a service without
-    /// updating either field, so if this is not the current edit, `seen_alive` is stale.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub signed: Option<Edit>,
     /// Concurrent edits of the service whose conflicts have already been resolved. They are
     /// remembered so that no conflict is resolved twice.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
@@ -63,14 +59,6 @@ fn is_zero(number: &u32) -> bool {
 }
 
 impl ServiceRow {
-    /// Returns how many mesh members the node that wrote this version saw alive, including itself.
-    /// Returns 0 if an older shoal release wrote it. When two edits conflict, the one with the
-    /// higher number wins.
-    #[must_use]
-    pub fn alive(&self) -> u32 {
-        if self.signed == Some(self.edit()) { self.seen_alive } else { 0 }
-    }
-
     /// Returns the edit that produced this version.
     #[must_use]
     pub fn edit(&self) -> Edit {

@@ -76,7 +76,6 @@ impl Core {
         row.set_version();
         let alive = self.nodes.values().filter(|node| node.liveness == NodeLiveness::Alive || node.id == self.me);
         row.seen_alive = u32::try_from(alive.filter(|node| self.is_trusted(&node.id)).count()).unwrap_or(u32::MAX);
-        row.signed = Some(row.edit());
         row.settled = settled(self.conflicts.lost.values().filter(|version| version.service == row.spec.name));
     }
 

@@ -121,7 +121,6 @@ impl Sim {
             created_ms: 0,
             updated_ms: 0,
             seen_alive: 0,
-            signed: None,
             settled: BTreeSet::new(),
             extra: BTreeMap::new(),
         };

@@ -184,7 +184,6 @@ pub(crate) mod tests {
             created_ms,
             updated_ms: 0,
             seen_alive: 0,
-            signed: None,
             settled: BTreeSet::new(),
             extra: BTreeMap::new(),
         }

@@ -179,7 +179,6 @@ impl Services {
             created_ms: 0,
             updated_ms: self.world.now_ms(),
             seen_alive: 0,
-            signed: None,
             settled: BTreeSet::new(),
             extra: BTreeMap::new(),
         };

@@ -182,7 +182,7 @@ mod tests {
         let row = serde_json::json!({
             "v": 1, "id": "sid", "generation": generation, "created_ms": 0, "updated_ms": 0,
             "spec": {"name": "web", "template": {"image": "a"}},
-            "seen_alive": seen_alive, "signed": {"generation": generation, "at_ms": 0},
+            "seen_alive": seen_alive,
         });
         RowBody::json(&row).unwrap()
     }

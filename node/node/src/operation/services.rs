@@ -89,7 +89,6 @@ impl Operation for request::ServiceCreate {
             created_ms: now,
             updated_ms: now,
             seen_alive: 0,
-            signed: None,
             settled: BTreeSet::new(),
             extra: BTreeMap::new(),
         };

@@ -183,7 +183,7 @@ impl Diagnosis<'_> {
             Some(row) => format!("a version with image {}", row.spec.template.container.image),
             None => "its removal".to_owned(),
         };
-        let saw = match version.row.as_ref().map_or(0, |row| row.alive()) {
+        let saw = match version.row.as_ref().map_or(0, |row| row.seen_alive) {
             0 => String::new(),
             1 => ", which saw no other member alive,".to_owned(),
             count => format!(", which saw {count} members alive,"),

@@ -84,7 +84,6 @@ fn service_is_placed_after_another_fills_the_reservation_limit() {
             created_ms: 0,
             updated_ms: 0,
             seen_alive: 0,
-            signed: None,
             settled: BTreeSet::new(),
             extra: BTreeMap::new(),
         }

@@ -203,7 +203,7 @@ fn majority_deploy_wins_after_a_partition_and_is_rebalanced() {
         };
         let deploy = version(&sim, 0, "deploy", 2);
         let alone = version(&sim, 4, "alone", 3);
-        assert_eq!((deploy.alive(), alone.alive()), (4, 1));
+        assert_eq!((deploy.seen_alive, alone.seen_alive), (4, 1));
         for n in 0..5 {
             let row = if n < 4 { &deploy } else { &alone };
             sim.at(sim.now, Due::Event(n, Box::new(Event::Service(Box::new(row.clone())))));

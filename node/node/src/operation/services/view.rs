@@ -115,7 +115,7 @@ fn conflict(core: &Core, version: &LostVersion) -> ServiceConflict {
         id: version.id.clone(),
         writer: writer.map_or_else(|| version.writer.to_string(), |node| node.name().to_owned()),
         at_ms: version.row.as_ref().map_or(version.at_ms, |row| row.updated_ms),
-        seen_alive: version.row.as_ref().map_or(0, |row| row.alive()),
+        seen_alive: version.row.as_ref().map_or(0, |row| row.seen_alive),
         image: version.row.as_ref().map(|row| row.spec.template.container.image.clone()),
     }
 }
