@@ -2,7 +2,7 @@
 
 use crate::local::{Client, ClientError};
 use crate::request::ServiceLogs;
-use crate::view::{BY_TIME, LogView};
+use crate::view::LogView;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -158,9 +158,7 @@ impl Merge {
     /// position at which the next poll resumes.
     fn take(&mut self, task: LogView, places: &mut BTreeMap<String, String>) {
         let id = instance_id(&task.task);
-        let last = task.lines.last().and_then(|line| text::time::parse(timed(line).0, 0));
-        let by_time = || last.map(|time| format!("{BY_TIME}{}", time + 1));
-        if let Some(place) = task.next.clone().or_else(by_time) {
+        if let Some(place) = task.next.clone() {
             places.insert(id.to_owned(), place);
         }
         for (index, line) in task.lines.iter().enumerate() {
@@ -228,8 +226,8 @@ mod tests {
             task("web.1.a", Some("1.2.3"), &["01.000000001Z one", "03.000000001Z again", "03.000000001Z again"]),
             &mut places,
         );
-        merge.take(task("web.2.b", None, &["02.000000001Z two"]), &mut places);
-        assert_eq!(positions(&places), "a=1.2.3,b=t.1767323042000000002");
+        merge.take(task("web.2.b", Some("1.1.0"), &["02.000000001Z two"]), &mut places);
+        assert_eq!(positions(&places), "a=1.2.3,b=1.1.0");
         // New lines are held for one poll, because another node may still deliver older ones.
         assert!(merge.settled().is_empty());
         merge.take(task("web.2.b", Some("1.1.1"), &["02.500000000Z late", "09.000000001Z new"]), &mut places);

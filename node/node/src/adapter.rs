@@ -230,8 +230,7 @@ impl Containers for Host {
 
     fn logs(&self, container: &str, log_query: &LogQuery) -> Result<LogPart, HostError> {
         let query = Query { tail: Some(log_query.tail), since: log_query.since, until: None };
-        // Ignore `after` if it is not a valid log position. A client that started following the log
-        // before this node was upgraded sends a timestamp there instead.
+        // Ignore `after` if it is not a valid log position.
         let after = log_query.after.as_ref().and_then(|text| text.parse().ok());
         let part = self.engine.log_part(container, &query, after, LOG_BYTES_MAX).map_err(HostError::of)?;
         let line = |entry: &Entry| {

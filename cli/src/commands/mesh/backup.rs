@@ -132,15 +132,11 @@ fn restore_from_file(client: &Client, file: &Path, args: &FileKeys) -> Result<Ex
     Ok(if failures.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// Returns the mesh's secrets and configs. A node of an older version reports none.
+/// Returns the mesh's secrets and configs.
 pub(super) fn stored(client: &Client) -> Result<Vec<(FileKind, FileView)>, Error> {
     let mut all = Vec::new();
     for kind in FileKind::ALL {
-        match client.list_files(kind) {
-            // An older node has no secrets or configs.
-            Err(error) if error.status() == Some(404) => {}
-            views => all.extend(views?.into_iter().map(|view| (kind, view))),
-        }
+        all.extend(client.list_files(kind)?.into_iter().map(|view| (kind, view)));
     }
     Ok(all)
 }

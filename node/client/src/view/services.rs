@@ -12,11 +12,6 @@ use service::{InstanceRow, NodeLiveness, Path, RolloutRow, ServiceRow};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-/// Prefix that marks a log position as a timestamp: `t.` followed by nanoseconds since 1970.
-/// Clients use this form to resume logs from nodes whose older version does not return log
-/// positions.
-pub const BY_TIME: &str = "t.";
-
 /// A service and its current status.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[schemars(extend("x-public" = true, "x-owner" = "/service/spec/name"))]
@@ -198,8 +193,7 @@ pub struct LogView {
     /// The reason why the log could not be read.
     pub error: Option<String>,
     /// The log position after the last returned line. Pass it as `after=INSTANCE_ID=POSITION` in
-    /// the next request to continue from there. Absent if the instance's node runs an older
-    /// version.
+    /// the next request to continue from there. Absent if the log could not be read.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub next: Option<String>,
     /// True if older lines that the request asked for are missing.

@@ -177,10 +177,10 @@ impl Backups {
             return self.own_status().await;
         }
         let reply = async { calls::call(&self.mesh, node.parse()?, CALLS, &Ask::Status).await };
-        tokio::time::timeout(STATUS_WITHIN, reply).await.unwrap_or(Err(CallError::Late)).map_err(|error| {
-            let hint = if error.is_silence() { "; it is unreachable, or its shoal is too old for backups" } else { "" };
-            Error::new(ErrorKind::Unreachable, format!("{error}{hint}"))
-        })
+        tokio::time::timeout(STATUS_WITHIN, reply)
+            .await
+            .unwrap_or(Err(CallError::Late))
+            .map_err(|error| Error::new(ErrorKind::Unreachable, error.to_string()))
     }
 
     /// Opens a socket that leads to the repository of `node`.

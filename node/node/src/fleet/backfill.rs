@@ -5,7 +5,7 @@
 
 use super::metrics::KEEPERS_QUERIED;
 use super::summaries::{self, AGE_MAX_MS};
-use super::{Caller, ErrorKind, Fleet, FleetError, Request, Work, now_ms};
+use super::{Caller, Fleet, FleetError, Request, Work, now_ms};
 use observe::Host;
 use observe::selector::Selector;
 use observe::series::{Millis, Series};
@@ -74,8 +74,7 @@ async fn fill(fleet: &Fleet, gap: Recall) -> Result<(), FleetError> {
     }
     let summary = summaries::accepted(summary, 0, now_ms());
     if summary.is_empty() {
-        let mut errors = all.failures.into_iter().map(|(_, error)| error);
-        return errors.find(|error| error.kind != ErrorKind::Unsupported).map_or(Ok(()), Err);
+        return all.failures.into_iter().next().map_or(Ok(()), |(_, error)| Err(error));
     }
     fleet
         .blocking(Work::Write, move |host| host.head_writer("backfill").append(&summary).map_err(FleetError::failed))

@@ -27,8 +27,6 @@ pub(crate) enum ErrorKind {
     Busy,
     /// The node is down, frozen or unreachable. The message is empty or gives the reason.
     Silent,
-    /// The node's version does not know the request.
-    Unsupported,
     /// Any other failure, including the kinds of newer versions.
     #[serde(other)]
     Failed,

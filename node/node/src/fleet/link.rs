@@ -109,11 +109,7 @@ pub(super) async fn ask<T: DeserializeOwned + Send + 'static>(
     let of_reads = if peer.liveness == Liveness::Alive { SILENCE_OF_LIVE_NODES } else { SILENCE };
     let silence = if changes { SILENCE_OF_CHANGES } else { of_reads + 3 * round_trip };
     let opened = timeout(silence, mesh.open(peer.id, PROTOCOL)).await.map_err(|_| silent())?;
-    let mut stream = opened.map_err(|error| match error {
-        // The mesh reports libp2p's `UnsupportedProtocol` only as text.
-        p2p::mesh::Error::Call { reason, .. } if reason.contains("does not support") => unsupported(),
-        _ => silent(),
-    })?;
+    let mut stream = opened.map_err(|_| silent())?;
     let head = Head { kind: kind.to_owned(), sent_ms: super::now_ms(), offset_ms: peer.clock_offset_ms };
     let exchange = async {
         write(&mut stream, HEAD, &encode(&head)).await?;
@@ -225,10 +221,6 @@ pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, FleetError>
 
 fn silent() -> FleetError {
     FleetError::new(ErrorKind::Silent, "")
-}
-
-pub(super) fn unsupported() -> FleetError {
-    FleetError::new(ErrorKind::Unsupported, "its version of shoal is too old for this request; upgrade it")
 }
 
 fn too_large() -> FleetError {

@@ -118,13 +118,10 @@ pub(crate) async fn search_naming_silent(
     let warnings = all.warnings();
     let silent = all.failures.iter().map(|(node, _)| node.name.clone()).collect();
     let before = search.before;
-    let around = search.around;
     let latest = latest_time();
     let attributed = move |(node, mut answer): (Node, Answer)| {
         if node.peer.is_some() {
             answer.lines.retain(|line| before.is_none_or(|before| line.id < before));
-            // An older release ignores `around`.
-            answer.lines.retain(|line| around.is_none_or(|around| line.id.is_same_line(around)));
             drop_future(&mut answer.lines, &mut answer.warnings, latest);
             answer.histogram.take_if(|all| all.buckets().any(|(time, count)| count > 0 && time > millis(latest)));
         }

@@ -42,8 +42,7 @@ impl Scope {
         all.into_iter().map(|one| Ok(Selection { selector: self.selector(one.selector)?, ..one })).collect()
     }
 
-    /// Limits a search to the projects' services. It uses the field `services`, because a node of
-    /// an older release would ignore a new field and return all lines.
+    /// Limits a search to the projects' services.
     pub(crate) fn search(&self, mut search: Search) -> Result<Search, Problem> {
         let Some(projects) = &self.projects else { return Ok(search) };
         let is_own = |pattern: &&String| projects.iter().any(|project| access::rights::owns(project, pattern));

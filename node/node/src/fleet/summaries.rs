@@ -11,7 +11,7 @@ use observe::selector::Selector;
 use observe::series::{Labels, Millis, NAME, Series};
 use p2p::membership::Liveness;
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::{LazyLock, Mutex};
 use std::time::Duration;
 use tracing::{debug, warn};
@@ -49,7 +49,7 @@ pub(crate) async fn sample(fleet: Fleet) {
     match fleet.blocking(Work::Read, start).await {
         Ok((settings, _sampling)) if settings.enabled => {
             let interval = Millis::try_from(settings.interval_ms).unwrap_or(Millis::MAX).max(1);
-            Sender { fleet, interval, sent: BTreeMap::new(), too_old: BTreeSet::new() }.run().await;
+            Sender { fleet, interval, sent: BTreeMap::new() }.run().await;
         }
         Err(error) if fleet.host().is_ok() => warn!("failed to start sampling the host: {error}"),
         Ok(_) | Err(_) => {}
@@ -83,8 +83,6 @@ struct Sender {
     interval: Millis,
     /// The time up to which each keeper has the samples, by node id.
     sent: BTreeMap<String, Millis>,
-    /// The id and epoch of the members that cannot keep summaries.
-    too_old: BTreeSet<(String, Option<u64>)>,
 }
 
 impl Sender {
@@ -111,7 +109,6 @@ impl Sender {
         let own = move |host: &Host| Ok(host.recent_samples(&*SELECTORS, first, until, SERIES_MAX));
         let mut series = self.fleet.blocking(Work::Read, own).await?;
         series.retain(belongs);
-        // Routes come last, because an older release takes only the first series.
         let summary = |node| [after(&series, since(node)), routes.clone()].concat();
         let requests =
             keepers.iter().map(|node| (node.clone(), Keep { interval_ms: self.interval, series: summary(node) }));
@@ -119,23 +116,15 @@ impl Sender {
         self.sent.extend(all.answers.into_iter().map(|(node, ())| (node.id, until)));
         for (node, error) in all.failures {
             debug!("failed to send summaries: {}", error.on(&node.name));
-            self.too_old.extend((error.kind == ErrorKind::Unsupported).then(|| epoch(&node)));
         }
         Ok(())
     }
 
-    async fn keepers(&mut self) -> Result<Vec<Node>, FleetError> {
+    async fn keepers(&self) -> Result<Vec<Node>, FleetError> {
         let mut nodes = self.fleet.nodes(None).await?;
-        self.too_old.retain(|old| nodes.iter().any(|node| epoch(node) == *old));
         nodes.retain(|node| node.peer.as_ref().is_some_and(|member| member.liveness == Liveness::Alive));
-        nodes.retain(|node| !self.too_old.contains(&epoch(node)));
         Ok(self.fleet.me().await?.keepers(&nodes, KEEPERS))
     }
-}
-
-/// Returns a node's id with a number that changes at each restart, and so at each upgrade.
-fn epoch(node: &Node) -> (String, Option<u64>) {
-    (node.id.clone(), node.peer.as_ref().map(|member| member.epoch))
 }
 
 /// Returns the summary that this host keeps of `node`.

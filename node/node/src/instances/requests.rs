@@ -5,8 +5,7 @@ use crate::calls::{self, CallError};
 use crate::host::listening::{self, Held};
 use crate::instances::worker::Worker;
 use crate::{Handle, Input};
-use client::view::BY_TIME;
-use container::{HostPort, Protocol};
+use container::HostPort;
 use p2p::Mesh;
 use p2p::membership::Role;
 use p2p::mesh::{Error, Refusal};
@@ -20,7 +19,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 
 /// The protocol between schedulers. A request is an [`Ask`] as JSON, and the response is JSON too,
-/// such as an [`Answer`] or log lines.
+/// such as an [`Answer`] or a [`LogPart`].
 pub const PROTOCOL: &str = "/shoal/scheduler/1";
 /// Timeout for asking a node which host ports are in use. It is short because a user is waiting and
 /// the result is only a warning.
@@ -49,9 +48,7 @@ pub enum Ask {
         /// Prefix each line with its timestamp and a space.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         times: bool,
-        /// The log position at which to resume, or an empty string in the first request. Older
-        /// versions omit this field, and expect a plain list of lines in response instead of a
-        /// [`LogPart`].
+        /// The log position at which to resume.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         after: Option<String>,
     },
@@ -61,13 +58,7 @@ pub enum Ask {
         repository: String,
     },
     /// Report which of these ports are in use by host processes.
-    Held {
-        /// Ports on all addresses of the host.
-        ports: Vec<(u16, Protocol)>,
-        /// Ports on one address. Release 0.2.0 ignores them.
-        #[serde(default, skip_serializing_if = "Vec::is_empty")]
-        addressed: Vec<HostPort>,
-    },
+    Held { ports: Vec<HostPort> },
 }
 
 impl Ask {
@@ -107,15 +98,12 @@ pub(crate) async fn serve(
                         pushes.notify(&repository);
                         serde_json::to_vec(&())
                     }
-                    Ask::Held { ports, addressed } => {
-                        let ports = ports.into_iter().map(|(port, protocol)| HostPort::any(port, protocol));
-                        serde_json::to_vec(&held_here(&worker, ports.chain(addressed).take(LIST_MAX).collect()).await)
+                    Ask::Held { mut ports } => {
+                        ports.truncate(LIST_MAX);
+                        serde_json::to_vec(&held_here(&worker, ports).await)
                     }
                     Ask::Logs { id, tail, since, times, after } => {
-                        let is_older = after.is_none();
-                        let after = after.filter(|after| !after.is_empty());
-                        let part = worker.logs(&id, LogQuery { tail, since, times, after }).await?;
-                        if is_older { serde_json::to_vec(&part.lines) } else { serde_json::to_vec(&part) }
+                        serde_json::to_vec(&worker.logs(&id, LogQuery { tail, since, times, after }).await?)
                     }
                 };
                 Ok(answer?)
@@ -189,23 +177,8 @@ fn refused(error: CallError) -> Answer {
 
 /// Fetches an instance's log from its node.
 pub(crate) async fn ask_logs(mesh: &Mesh, to: &NodeId, id: &str, log_query: LogQuery) -> Result<LogPart, CallError> {
-    /// The response to a log request. Nodes that run an older version return only the lines,
-    /// without a position to resume from.
-    #[derive(Deserialize)]
-    #[serde(untagged)]
-    enum Answered {
-        Part(LogPart),
-        Lines(Vec<String>),
-    }
     let LogQuery { tail, since, times, after } = log_query;
-    // Older nodes do not support log positions, so the client passes a timestamp in `after` for
-    // them. Send that timestamp as `since`.
-    let since = after.as_ref().and_then(|after| after.strip_prefix(BY_TIME)?.parse().ok()).or(since);
-    let ask = Ask::Logs { id: id.to_owned(), tail, since, times, after: Some(after.unwrap_or_default()) };
-    match call(mesh, to, &ask).await? {
-        Answered::Part(part) => Ok(part),
-        Answered::Lines(lines) => Ok(LogPart { lines, ..LogPart::default() }),
-    }
+    call(mesh, to, &Ask::Logs { id: id.to_owned(), tail, since, times, after }).await
 }
 
 /// Notifies a node that an image was pushed to a registry. Errors are ignored, because the node's
@@ -220,8 +193,7 @@ pub(crate) async fn ask_held(mesh: &Mesh, worker: &Worker, to: &NodeId, ports: &
     if *to == NodeId::new(mesh.id()) {
         return held_here(worker, ports.to_vec()).await;
     }
-    let (addressed, ports): (Vec<HostPort>, Vec<HostPort>) = ports.iter().partition(|port| port.address.is_some());
-    let ask = Ask::Held { ports: ports.iter().map(|port| (port.port, port.protocol)).collect(), addressed };
+    let ask = Ask::Held { ports: ports.to_vec() };
     let answer = tokio::time::timeout(HELD_WITHIN, call(mesh, to, &ask)).await;
     answer.ok().and_then(Result::ok).unwrap_or_default()
 }
@@ -255,6 +227,6 @@ mod tests {
     fn readers_cannot_query_host_ports() {
         let logs = Ask::Logs { id: String::new(), tail: 1, since: None, times: false, after: None };
         assert!(logs.is_for_readers());
-        assert!(!Ask::Held { ports: vec![(22, Protocol::Tcp)], addressed: Vec::new() }.is_for_readers());
+        assert!(!Ask::Held { ports: vec![HostPort::any(22, container::Protocol::Tcp)] }.is_for_readers());
     }
 }

@@ -13,7 +13,6 @@ impl From<FleetError> for Problem {
             ErrorKind::Forbidden => Self::forbidden(message),
             ErrorKind::NotFound => Self::not_found(message),
             ErrorKind::Conflict => Self::conflict(message),
-            ErrorKind::Unsupported => Self::refused(message),
             ErrorKind::Failed => Self::failed(message),
             ErrorKind::Silent => Self::unreachable(message),
             ErrorKind::Busy => Self::new(ProblemKind::Unavailable, "busy", message),
