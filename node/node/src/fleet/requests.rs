@@ -35,7 +35,7 @@ async fn answer(fleet: &Fleet, caller: Caller, kind: &str, body: &[u8]) -> Resul
         exposition::Expose::KIND => run::<exposition::Expose>(fleet, caller, body).await,
         targets::Discover::KIND => run::<targets::Discover>(fleet, caller, body).await,
         super::rules::List::KIND => run::<super::rules::List>(fleet, caller, body).await,
-        _ => Err(FleetError::invalid("the node does not know this request")),
+        _ => Err(FleetError::failed("the node does not know this request")),
     }
 }
 
@@ -94,6 +94,6 @@ mod tests {
         for kind in [containers::Change::KIND, images::Remove::KIND] {
             assert_eq!(answer(&fleet, caller, kind, b"{}").await.unwrap_err().kind, ErrorKind::Forbidden);
         }
-        assert_eq!(answer(&fleet, caller, "tomorrow", b"{}").await.unwrap_err().kind, ErrorKind::Invalid);
+        assert_eq!(answer(&fleet, caller, "tomorrow", b"{}").await.unwrap_err().kind, ErrorKind::Failed);
     }
 }
