@@ -39,6 +39,7 @@ const MISSING_COMMANDS: [(&str, &str); 1] = [("shoal cron", "use `shoal job crea
 const REMOVED: &[(&str, &str, &str)] = &[
     ("builder", "serve-member", "share steps between hosts with `shoal build --cache-to` and `--cache-from`"),
     ("generate", "compose", "use `shoal inspect CONTAINER` to read the settings of a container"),
+    ("stack deploy", "--separate-networks", "it is no longer needed, because every stack gets its own networks"),
 ];
 
 /// Unsupported or misplaced flags, with an explanation or alternative.

@@ -147,14 +147,8 @@ fn a_deploy_reports_each_step_before_a_later_one_fails() {
             depends_on: Default::default(),
             on_failure: None,
         };
-        let request = request::StackDeploy {
-            name: "shop".to_owned(),
-            prune: false,
-            separate_networks: false,
-            dry_run: false,
-            progress: true,
-            body,
-        };
+        let request =
+            request::StackDeploy { name: "shop".to_owned(), prune: false, dry_run: false, progress: true, body };
         let mut reported = Vec::new();
         let result = bench.client.call_with_progress(&request, |part| reported.extend(part.steps));
         (reported.iter().map(ToString::to_string).collect::<Vec<_>>(), result)

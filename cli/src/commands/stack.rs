@@ -68,10 +68,6 @@ pub(crate) struct Plan {
     /// lists them
     #[arg(long)]
     prune: bool,
-    /// Move a stack that was deployed on the shared network `mesh` to the networks of its compose
-    /// file; services outside those networks can no longer reach it
-    #[arg(long)]
-    separate_networks: bool,
     /// When to resolve image tags to digests
     #[arg(long, value_enum, default_value_t = ResolveImage::Always, value_name = "WHEN")]
     resolve_image: ResolveImage,
@@ -177,8 +173,7 @@ fn send(client: &Client, stack: Stack, plan: &Plan, dry_run: bool) -> Result<Sta
         ResolveImage::Changed => view::ResolveImage::Changed,
         ResolveImage::Never => view::ResolveImage::Never,
     };
-    let Plan { prune, separate_networks, .. } = *plan;
-    let request = request::StackDeploy { name, prune, separate_networks, dry_run, progress: true, body };
+    let request = request::StackDeploy { name, prune: plan.prune, dry_run, progress: true, body };
     change(client, &request, StackStep::to_string)
 }
 
@@ -201,13 +196,7 @@ fn change<R: client::Request<Response = StackChange>>(
         warn(&part.warnings);
     };
     match client.call_with_progress(request, print) {
-        Err(error) if error.status() == Some(404) => {
-            let is_older = client
-                .call(&request::OpenApi)
-                .is_ok_and(|api| api.get("paths").is_some_and(|paths| paths[R::ENDPOINT.path].is_null()));
-            let restart = "the node runs an older version; restart it: shoal mesh down, then shoal mesh up --detach";
-            Err(Error::from(error).hint(if is_older { restart } else { "shoal stack ls" }))
-        }
+        Err(error) if error.status() == Some(404) => Err(Error::from(error).hint("shoal stack ls")),
         result => Ok(result?),
     }
 }

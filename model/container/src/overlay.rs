@@ -162,8 +162,6 @@ pub struct Isolation {
     pub subnets: BTreeSet<IpNet>,
     /// The addresses of containers in those subnets, each with the subnet of its node.
     pub owners: BTreeMap<IpAddr, Ipv4Net>,
-    /// The subnets of nodes whose release has no networks. All their containers are on [`NETWORK`].
-    pub older: BTreeSet<IpNet>,
     /// This host's containers, except those that are on [`NETWORK`] alone.
     pub containers: BTreeSet<Isolated>,
 }

@@ -51,11 +51,11 @@ pub use spec::{Autoscale, AutoscaleError, parse_percent};
 pub use spec::{BackupHistory, BackupPolicy, BackupPolicyError, BackupTarget, Retention};
 pub use spec::{CatchUp, ONE_OFF_LABEL, Overlap, PROJECT_LABEL, Schedule};
 pub use spec::{
-    Constraint, DOMAIN, EXTERNAL_NETWORKS_LABEL, EndpointMode, ExpressionError, FailureAction, Field, FileError,
-    FileKind, FileRef, GIVEN_PORTS, LIST_MAX, Mode, NameError, OVERLAY_NETWORKS_LABEL, Placeholder, PlaceholderError,
-    Placement, Port, PortMode, Preference, Priority, PriorityError, REPLICAS_MAX, RestartCondition, RestartPolicy,
-    STACK_LABEL, STOP_GRACE_MS, Service, ServiceError, ServiceSpec, TEXT_BYTES_MAX, Template, UpdateConfig,
-    UpdateOrder, check_alias, check_name, check_new_name, is_templated, oci_architecture, walk_placeholders,
+    Constraint, DOMAIN, EndpointMode, ExpressionError, FailureAction, Field, FileError, FileKind, FileRef, GIVEN_PORTS,
+    LIST_MAX, Mode, NameError, Placeholder, PlaceholderError, Placement, Port, PortMode, Preference, Priority,
+    PriorityError, REPLICAS_MAX, RestartCondition, RestartPolicy, STACK_LABEL, STOP_GRACE_MS, Service, ServiceError,
+    ServiceSpec, TEXT_BYTES_MAX, Template, UpdateConfig, UpdateOrder, check_alias, check_name, check_new_name,
+    is_templated, oci_architecture, walk_placeholders,
 };
 pub use spec::{ErrorLimit, RolloutPolicy, RolloutStrategy};
 pub use spec::{OnChange, OnChangeError, RENDERED_FOLDER, Rendering};

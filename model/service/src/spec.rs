@@ -28,7 +28,6 @@ pub(crate) use expression::Test;
 pub use expression::{Constraint, ExpressionError, Field, Preference, oci_architecture};
 pub use files::{FileError, FileKind, FileRef, is_templated};
 pub use name::{DOMAIN, NameError, PROJECT_LABEL, STACK_LABEL, check_alias, check_name, check_new_name};
-pub use networks::{EXTERNAL_NETWORKS_LABEL, OVERLAY_NETWORKS_LABEL};
 pub use one_off::ONE_OFF_LABEL;
 pub use partition::{PartitionClass, PartitionPolicy};
 pub use placeholder::{Placeholder, PlaceholderError, walk_placeholders};

@@ -159,7 +159,7 @@ fn ports(spec: &ServiceSpec) -> Vec<NamedPort> {
 #[must_use]
 pub fn directory(topology: &Topology<'_>, table: &RouteTable, endpoints: &BTreeMap<String, Endpoint>) -> Directory {
     let specs = || topology.sources.services.iter().map(|row| &row.spec);
-    let is_stack = |(stack, _): &(&str, &str)| topology.sources.stacks.networks(stack).is_some();
+    let is_stack = |(stack, _): &(&str, &str)| topology.sources.stacks.contains(stack);
     let home = |spec: &ServiceSpec| spec.stack_and_name().filter(is_stack).map(|_| domain(spec));
     let mut replicas: BTreeMap<&str, Vec<&Container<'_>>> = BTreeMap::new();
     for container in &topology.containers {

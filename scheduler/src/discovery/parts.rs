@@ -183,7 +183,7 @@ impl Planner {
             |owner: &Owner| self.claimants.get(&hash(owner)).map(|own| own.stack) != Some(stack(core, owner));
         if names.is_none() || changed.iter().any(is_moved) {
             let before = std::mem::replace(&mut self.stacks, Stacks::of(services()));
-            let differs = |(stack, _)| before.networks(stack) != self.stacks.networks(stack);
+            let differs = |(stack, _)| before.contains(stack) != self.stacks.contains(stack);
             let moved = services().filter(|row| row.spec.stack_and_name().is_some_and(differs));
             changed.extend(moved.map(|row| service(&row.spec.name)));
         }

@@ -1,8 +1,6 @@
 //! Lists the containers of the mesh with their networks, and derives who may talk to whom.
 //!
 //! A replica is on the networks of its service's current spec, not of the spec that started it.
-//! While a stack moves from `mesh` to its own networks, the services that have not moved yet are on
-//! both. Its parts are therefore never apart.
 
 use crate::discovery::endpoint::Endpoint;
 use crate::discovery::table::{RouteTable, is_given_up};
@@ -35,8 +33,7 @@ impl Member {
 /// The facts that follow from the stacks and networks of all services together.
 #[derive(Debug, Default)]
 pub struct Stacks {
-    /// The stacks, each with the networks to which some of its services have moved from `mesh`.
-    networks: BTreeMap<String, BTreeSet<String>>,
+    names: BTreeSet<String>,
     are_separated: bool,
 }
 
@@ -45,19 +42,15 @@ impl Stacks {
     pub fn of<'a>(services: impl Iterator<Item = &'a ServiceRow>) -> Self {
         let mut stacks = Self::default();
         for ServiceRow { spec, .. } in services {
-            let overlays = &spec.template.overlays;
-            stacks.are_separated |= !is_on_mesh_alone(overlays);
-            if let Some(stack) = spec.labels.get(STACK_LABEL) {
-                let moved = overlays.keys().filter(|_| !overlays.contains_key(NETWORK));
-                stacks.networks.entry(stack.clone()).or_default().extend(moved.cloned());
-            }
+            stacks.are_separated |= !is_on_mesh_alone(&spec.template.overlays);
+            stacks.names.extend(spec.labels.get(STACK_LABEL).cloned());
         }
         stacks
     }
 
-    /// Returns the networks of a stack, or `None` if no service has its label.
-    pub(super) fn networks(&self, stack: &str) -> Option<&BTreeSet<String>> {
-        self.networks.get(stack)
+    /// Returns true if a service has the label of this stack.
+    pub(super) fn contains(&self, stack: &str) -> bool {
+        self.names.contains(stack)
     }
 
     /// Returns true if a service is on another network than `mesh`.
@@ -250,15 +243,7 @@ impl<'a> Sources<'a> {
     }
 
     fn memberships(&self) -> BTreeMap<&'a str, Memberships> {
-        let of_service = |ServiceRow { id, spec, .. }: &'a ServiceRow| {
-            let mut networks = spec.memberships();
-            let is_left_behind = spec.template.overlays.is_empty() && spec.template.container.networks.is_empty();
-            let moved =
-                spec.labels.get(STACK_LABEL).filter(|_| is_left_behind).and_then(|stack| self.stacks.networks(stack));
-            networks.extend(moved.into_iter().flatten().map(|name| (name.clone(), Membership::default())));
-            (id.as_str(), networks)
-        };
-        self.services.iter().copied().map(of_service).collect()
+        self.services.iter().copied().map(|row| (row.id.as_str(), row.spec.memberships())).collect()
     }
 
     fn containers(&self, memberships: &BTreeMap<&str, Memberships>) -> Vec<Container<'a>> {
@@ -304,7 +289,7 @@ impl<'a> Sources<'a> {
 }
 
 /// Returns the IPv4 and IPv6 subnets of a node's containers in the mesh with the id `cluster`.
-pub fn subnets(cluster: &str, node: &Node) -> impl Iterator<Item = IpNet> + use<> {
+fn subnets(cluster: &str, node: &Node) -> impl Iterator<Item = IpNet> + use<> {
     let both = |subnet| [IpNet::V4(subnet), IpNet::V6(subnet6(cluster, subnet))];
     node.facts.overlay.map(|claim| both(claim.subnet)).into_iter().flatten()
 }
@@ -428,18 +413,18 @@ pub(super) mod tests {
     #[test]
     fn the_firewall_needs_no_rules_until_something_leaves_the_common_network() {
         let mut world = World::default();
-        world.service("old", &[]).labels.insert(service::EXTERNAL_NETWORKS_LABEL.to_owned(), "front".to_owned());
+        world.service("web", &[]);
         assert!(!Stacks::of(world.services.iter()).are_separated());
         world.container("new", "a", "10.208.1.2", on(&["front"]));
         assert!(world.members[0].is_separated());
         let isolation = world.isolation();
-        assert_eq!(isolation.networks["front"], [ip("10.208.1.2"), ip("10.208.2.2")].into());
+        assert_eq!(isolation.networks["front"], [ip("10.208.1.2")].into());
         assert_eq!(isolation.networks[NETWORK], [ip("10.208.2.2")].into());
         assert_eq!(isolation.containers.len(), 1);
     }
 
     #[test]
-    fn a_stack_stays_together_while_it_moves_and_stays_shut_in_while_it_is_removed() {
+    fn a_service_is_only_on_its_own_networks_and_a_removed_network_stays_shut() {
         let mut world = World::default();
         world.service("shop_web", &["shop_default"]);
         world.service("shop_db", &[]);
@@ -447,7 +432,7 @@ pub(super) mod tests {
         world.instances[2].addresses.push(ip("192.0.2.7"));
         world.container("stopping", "a", "10.208.1.2", on(&["removed"]));
         let isolation = world.isolation();
-        assert_eq!(isolation.networks["shop_default"], ["10.208.2.2", "10.208.2.3"].map(ip).into());
+        assert_eq!(isolation.networks["shop_default"], [ip("10.208.2.2")].into());
         assert_eq!(isolation.networks[NETWORK], ["10.208.2.3", "10.208.2.4"].map(ip).into());
         assert!(isolation.containers.first().unwrap().is_internal);
     }

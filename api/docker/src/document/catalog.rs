@@ -7,7 +7,7 @@ use container::NetworkRef;
 use container::overlay::{Membership, Memberships, NETWORK, Overlay, range_of};
 use network::Overlays;
 use serde_json::{Value, json};
-use service::{FileKind, OVERLAY_NETWORKS_LABEL, ServiceSpec};
+use service::{FileKind, ServiceSpec};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
@@ -27,26 +27,12 @@ pub struct Catalog {
 }
 
 impl Catalog {
-    /// Returns the labels of a service, without the one in which earlier releases list networks.
-    pub fn user_labels(spec: &ServiceSpec) -> BTreeMap<String, String> {
-        let mut labels = spec.labels.clone();
-        labels.remove(OVERLAY_NETWORKS_LABEL);
-        labels
-    }
-
     /// Returns the overlay networks that a service's spec names, which leaves out an implied
     /// `mesh`. A service that has aliases but names no such network gets `mesh`, because docker's
     /// spec has aliases only on networks.
-    pub(super) fn named_overlays(&self, spec: &ServiceSpec) -> Memberships {
-        if !spec.template.overlays.is_empty() {
-            return spec.template.overlays.clone();
-        }
-        let mut named = spec.memberships();
-        named.retain(|name, _| name != NETWORK && self.overlays.get(name).is_some());
-        let mut listed = spec.labels.get(OVERLAY_NETWORKS_LABEL).into_iter().flat_map(|list| list.split(','));
-        let names_mesh =
-            listed.any(|name| name == NETWORK) || spec.template.container.networks.contains(&NETWORK.into());
-        if names_mesh || (named.is_empty() && !spec.aliases.is_empty()) {
+    pub(super) fn named_overlays(spec: &ServiceSpec) -> Memberships {
+        let mut named = spec.template.overlays.clone();
+        if named.is_empty() && !spec.aliases.is_empty() {
             named.insert(NETWORK.to_owned(), Membership::default());
         }
         named
@@ -58,7 +44,7 @@ impl Catalog {
         if spec.template.container.networks.iter().any(NetworkRef::is_exclusive) {
             return Vec::new();
         }
-        let mut names: Vec<String> = self.named_overlays(spec).into_keys().collect();
+        let mut names: Vec<String> = Self::named_overlays(spec).into_keys().collect();
         if names.is_empty() {
             names.push(NETWORK.to_owned());
         }

@@ -112,7 +112,7 @@ pub fn state_word(state: RolloutState) -> UpdateState {
 pub fn spec(spec: &ServiceSpec, catalog: &Catalog) -> Value {
     json!({
         "Name": spec.name,
-        "Labels": Catalog::user_labels(spec),
+        "Labels": spec.labels,
         "TaskTemplate": task_template(spec, catalog),
         "Mode": match spec.mode {
             Mode::Replicated { replicas } => json!({"Replicated": {"Replicas": replicas}}),
@@ -169,17 +169,11 @@ fn placement(placement: &Placement) -> Value {
 
 /// Lists the networks that a service names. `spec.aliases` apply on all its overlay networks.
 fn networks(spec: &ServiceSpec, catalog: &Catalog) -> Vec<Value> {
-    let overlays = catalog.named_overlays(spec).into_iter().map(|(name, own)| {
+    let overlays = Catalog::named_overlays(spec).into_iter().map(|(name, own)| {
         let further = own.aliases.iter().filter(|alias| !spec.aliases.contains(alias));
         json!({"Target": catalog.network_id(&name), "Aliases": Vec::from_iter(spec.aliases.iter().chain(further))})
     });
-    let local = spec
-        .template
-        .container
-        .networks
-        .iter()
-        .map(ToString::to_string)
-        .filter(|name| name != container::overlay::NETWORK);
+    let local = spec.template.container.networks.iter().map(ToString::to_string);
     overlays.chain(local.map(|name| json!({"Target": catalog.network_id(&name)}))).collect()
 }
 

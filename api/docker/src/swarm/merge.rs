@@ -14,10 +14,10 @@
 
 use super::spec::Translator;
 use crate::document::catalog::Catalog;
-use crate::document::{service, spelling};
+use crate::document::service;
 use crate::error::ApiError;
 use crate::json;
-use ::service::{EXTERNAL_NETWORKS_LABEL, GIVEN_PORTS, OVERLAY_NETWORKS_LABEL, Port, PortMode, ServiceSpec};
+use ::service::{GIVEN_PORTS, Port, PortMode, ServiceSpec};
 use container::NetworkRef;
 use container::overlay::{Memberships, NETWORK};
 use serde_json::{Map, Value};
@@ -32,8 +32,7 @@ pub(super) fn updated(
     mut given: ServiceSpec,
     catalog: &Catalog,
 ) -> Result<ServiceSpec, ApiError> {
-    let translate = |document| Translator::new(catalog).service(json::decode(document)?);
-    let mut base = translate(service::spec(stored, catalog))?;
+    let mut base = Translator::new(catalog).service(json::decode(service::spec(stored, catalog))?)?;
     keep_assigned_ports(&base.ports, &mut given.ports);
     let [shown, wanted] = [&mut base, &mut given].map(Networks::take);
     let merge = || {
@@ -41,10 +40,7 @@ pub(super) fn updated(
         serde_json::from_value(member("", Some(&stored?), Some(&base?), Some(&given?)).unwrap_or_default())
     };
     let mut merged: ServiceSpec = merge().map_err(|error| ApiError::internal(&error))?;
-    // Earlier releases stored one list of aliases. Only the spelling says which network had which.
-    let is_as_sent =
-        || translate(spelling::spec(stored, catalog)).is_ok_and(|mut sent| Networks::take(&mut sent) == wanted);
-    if wanted != shown && !is_as_sent() {
+    if wanted != shown {
         wanted.replace(&mut merged);
     }
     Ok(merged)
@@ -74,7 +70,6 @@ impl Networks {
             spec.template.overlays.get(name).into_iter().flat_map(|old| old.addresses()).for_each(|ip| own.set(ip));
         }
         (spec.template.overlays, spec.template.container.networks, spec.aliases) = (overlays, local, aliases);
-        spec.labels.retain(|key, _| key != OVERLAY_NETWORKS_LABEL && key != EXTERNAL_NETWORKS_LABEL);
     }
 }
 
@@ -140,6 +135,7 @@ fn unordered(stored: &[Value], base: &[Value], given: &[Value]) -> Vec<Value> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::document::spelling;
     use serde_json::json;
 
     /// A spec with settings that docker lacks or spells differently.
@@ -211,20 +207,14 @@ mod tests {
     }
 
     #[test]
-    fn a_service_of_an_earlier_release_keeps_its_form_until_its_networks_change() {
+    fn a_service_keeps_its_aliases_and_the_implied_mesh_until_its_networks_change() {
         let mut old = ServiceSpec::new("web", "a:1");
-        old.labels.insert(OVERLAY_NETWORKS_LABEL.to_owned(), "back,front".to_owned());
         old.aliases = vec!["a".to_owned(), "b".to_owned()];
         assert_eq!(with_networks(&old, None), old);
-        let sent = json!([{"Target": "front", "Aliases": ["a"]}, {"Target": "back", "Aliases": ["b"]}]);
-        let mut request = service::spec(&old, &catalog());
-        request["TaskTemplate"]["Networks"] = sent.clone();
-        old.docker_spelling = spelling::record(&old, &request, &catalog());
-        assert_eq!([with_networks(&old, None), with_networks(&old, Some(sent))], [old.clone(), old.clone()]);
 
         let new = with_networks(&old, Some(json!([{"Target": "id-back"}])));
         assert_eq!(json!(new.memberships()), json!({"back": {}}));
-        assert!(new.labels.is_empty() && new.aliases.is_empty() && mesh_warning(&old, &new).is_some());
+        assert!(new.aliases.is_empty() && mesh_warning(&old, &new).is_some());
     }
 
     #[test]

@@ -12,7 +12,7 @@ use container::overlay::{Membership, Memberships, NETWORK};
 use container::{Amount, Endpoint, InterfaceSettings, LogConfig};
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
-use service::{Mode, OVERLAY_NETWORKS_LABEL, Placement, Port, RestartPolicy, ServiceSpec, Template, UpdateConfig};
+use service::{Mode, Placement, Port, RestartPolicy, ServiceSpec, Template, UpdateConfig};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Docker's `ServiceSpec`.
@@ -263,7 +263,6 @@ impl<'a> Translator<'a> {
             aliases.sort();
             aliases.dedup();
         }
-        spec.labels.remove(OVERLAY_NETWORKS_LABEL);
         // The node stores a service that is only on `mesh` without networks.
         if overlays != [(NETWORK.to_owned(), Membership::default())].into() {
             spec.template.overlays = overlays;

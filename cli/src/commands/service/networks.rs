@@ -8,13 +8,12 @@ use container::{Endpoint, NetworkAttachment, NetworkRef, ParseError};
 use docker::document::catalog::Catalog;
 use service::ServiceSpec;
 
-/// Fetches the overlay networks, if `is_needed`. A node of an earlier release has none.
+/// Fetches the overlay networks, if `is_needed`.
 pub(super) fn catalog(client: &Client, is_needed: bool) -> Result<Catalog, Error> {
     let mut catalog = Catalog::default();
-    match is_needed.then(|| client.call(&request::NetworkList)) {
-        Some(Ok(views)) => catalog.overlays.networks = views.into_iter().map(|view| view.network).collect(),
-        Some(Err(error)) if error.status() != Some(404) => return Err(error.into()),
-        Some(Err(_)) | None => {}
+    if is_needed {
+        let views = client.call(&request::NetworkList)?;
+        catalog.overlays.networks = views.into_iter().map(|view| view.network).collect();
     }
     Ok(catalog)
 }
@@ -70,8 +69,6 @@ pub(super) fn change(spec: &mut ServiceSpec, new: &[String], gone: &[String], ca
     }
     if template.overlays == before {
         template.overlays = stored;
-    } else {
-        template.container.networks.retain(|network| network.name() != Some(NETWORK));
     }
     Ok(())
 }
@@ -84,8 +81,7 @@ pub(super) fn describe(spec: &ServiceSpec) -> impl Iterator<Item = String> {
         let settings: String = aliases.chain(addresses).collect();
         if settings.is_empty() { name } else { format!("name={name}{settings}") }
     });
-    let local = spec.template.container.networks.iter().filter(|network| network.name() != Some(NETWORK));
-    overlays.chain(local.map(ToString::to_string))
+    overlays.chain(spec.template.container.networks.iter().map(ToString::to_string))
 }
 
 #[cfg(test)]

@@ -5,19 +5,12 @@ use container::NetworkRef;
 use container::overlay::{Membership, Memberships, NETWORK};
 use std::net::IpAddr;
 
-/// The label in which earlier releases list a stack service's external networks, with commas.
-pub const EXTERNAL_NETWORKS_LABEL: &str = "shoal.external-networks";
-/// The label in which earlier releases list the overlay networks of a service of the Docker API.
-pub const OVERLAY_NETWORKS_LABEL: &str = "shoal.overlay-networks";
 /// The most networks of one service. Each gets a copy of its names and a firewall rule.
 const NETWORKS_MAX: usize = 256;
 
 impl ServiceSpec {
     /// Returns the overlay networks of the service's replicas. There are none in the network modes
-    /// `host` and `none`.
-    ///
-    /// A service that names no network is on `mesh`. One that an earlier release created is also on
-    /// the networks in its labels, which then only shared names.
+    /// `host` and `none`. A service that names no network is on `mesh`.
     pub fn memberships(&self) -> Memberships {
         if self.template.container.networks.iter().any(NetworkRef::is_exclusive) {
             return Memberships::new();
@@ -25,10 +18,7 @@ impl ServiceSpec {
         if !self.template.overlays.is_empty() {
             return self.template.overlays.clone();
         }
-        let lists =
-            [EXTERNAL_NETWORKS_LABEL, OVERLAY_NETWORKS_LABEL].into_iter().filter_map(|key| self.labels.get(key));
-        let labelled = lists.flat_map(|list| list.split(',').take(NETWORKS_MAX)).filter(|name| !name.is_empty());
-        labelled.chain([NETWORK]).map(|name| (name.to_owned(), Membership::default())).collect()
+        Memberships::from([(NETWORK.to_owned(), Membership::default())])
     }
 
     /// Returns the addresses that the user has chosen for the service's only replica.

@@ -1,6 +1,5 @@
 //! Derives a one-off task from a service.
 
-use super::{EXTERNAL_NETWORKS_LABEL, OVERLAY_NETWORKS_LABEL};
 use super::{Mode, Placement, RestartCondition, RestartPolicy, STACK_LABEL, ServiceSpec};
 use crate::node_id::NodeId;
 use container::HealthCheck;
@@ -26,9 +25,7 @@ impl ServiceSpec {
         let mut task = Self::new(&format!("{stem}-run-{tag:08x}"), "");
         task.mode = Mode::ReplicatedJob { completions: 1, max_concurrent: 0 };
         // The other labels may declare routes or scrape targets.
-        let kept = [STACK_LABEL, EXTERNAL_NETWORKS_LABEL, OVERLAY_NETWORKS_LABEL];
-        let labels = kept.into_iter().filter_map(|key| self.labels.get_key_value(key));
-        task.labels = labels.map(|(key, value)| (key.clone(), value.clone())).collect();
+        task.labels.extend(self.labels.get(STACK_LABEL).map(|stack| (STACK_LABEL.to_owned(), stack.clone())));
         task.labels.insert(ONE_OFF_LABEL.to_owned(), keeper.to_string());
         task.placement = Placement { max_replicas_per_node: 0, ..self.placement.clone() };
         task.priority = self.priority;

@@ -1,6 +1,6 @@
 //! The stand-in that a worker gets for a spec that it does not run.
 
-use super::{EXTERNAL_NETWORKS_LABEL, OVERLAY_NETWORKS_LABEL, STACK_LABEL, ServiceSpec};
+use super::{STACK_LABEL, ServiceSpec};
 
 /// The unknown field of a template that holds the revision of the real spec. The API refuses it.
 const REVISION: &str = "withheld_revision";
@@ -11,8 +11,7 @@ impl ServiceSpec {
     #[must_use]
     pub fn withheld(&self) -> Self {
         let mut spec = Self::new(&self.name, "withheld");
-        let labels = [STACK_LABEL, EXTERNAL_NETWORKS_LABEL, OVERLAY_NETWORKS_LABEL].into_iter();
-        spec.labels.extend(labels.filter_map(|key| Some((key.to_owned(), self.labels.get(key)?.clone()))));
+        spec.labels.extend(self.labels.get(STACK_LABEL).map(|stack| (STACK_LABEL.to_owned(), stack.clone())));
         spec.mode = self.mode;
         spec.schedule.clone_from(&self.schedule);
         spec.placement.clone_from(&self.placement);

@@ -224,8 +224,6 @@ endpoints! {
     StackDeploy(name): Developer[name, body] PUT "/v1/stacks/{name}" (StackDefinition) => StackChange, {
         /// Remove the stack's services and networks that the definition lacks
         prune: bool,
-        /// Move a stack that is on the network `mesh` to its own networks
-        separate_networks: bool,
         /// Return the plan and change nothing
         dry_run: bool,
         /// Send server-sent events: `progress` for each step, then `done` or `failed`

@@ -2,18 +2,16 @@
 
 use container::overlay::{NETWORK, Overlay, overlap};
 use p2p::Mesh;
-use p2p::mesh::{Change, Error};
+use p2p::mesh::Error;
 use p2p::table::{Body, Key, Row, Table};
 use scheduler::discovery::topology::Member;
 use serde::{Deserialize, Serialize};
 use service::{FloatingAddress, MemberRow, NodeId, check_name};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::Notify;
 
-/// The prefix of the keys under which the previous release kept networks in the key-value store.
-pub(crate) const LEGACY_PREFIX: &str = "docker/networks/";
 /// The length of a network's id, as in Docker Swarm.
 pub(crate) const ID_CHARS: usize = 25;
 /// The key of a [`Rotation`] in the table `network`. No network can have this name.
@@ -34,20 +32,16 @@ pub(crate) async fn request_rotation(mesh: &Mesh) -> Result<(), Error> {
 
 /// Returns the overlay networks apart from `mesh`, sorted by name.
 pub(crate) async fn overlays(mesh: &Mesh) -> Result<Vec<Overlay>, Error> {
-    let mut overlays = BTreeMap::new();
-    for (table, prefix) in [(Table::KV, LEGACY_PREFIX), (Table::NETWORK, "")] {
-        let parse = |row: Row| {
-            let mut overlay: Overlay = row.body.parse().ok()?;
-            if table == Table::KV {
-                overlay.subnets.clear();
-            }
-            let is_named = row.key.id.strip_prefix(prefix) == Some(&overlay.name) && overlay.name != NETWORK;
-            let is_valid = overlay.v == 1 && check_name(&overlay.name).is_ok() && overlay.check_subnets().is_ok();
-            (is_named && is_valid).then(|| (overlay.name.clone(), overlay))
-        };
-        overlays.extend(mesh.rows_with(table, prefix, true).await?.into_iter().filter_map(parse));
-    }
-    Ok(overlays.into_values().collect())
+    let parse = |row: Row| {
+        let overlay: Overlay = row.body.parse().ok()?;
+        let is_named = row.key.id == overlay.name && overlay.name != NETWORK;
+        let is_valid = overlay.v == 1 && check_name(&overlay.name).is_ok() && overlay.check_subnets().is_ok();
+        (is_named && is_valid).then_some(overlay)
+    };
+    let rows = mesh.rows_with(Table::NETWORK, "", true).await?;
+    let mut overlays: Vec<Overlay> = rows.into_iter().filter_map(parse).collect();
+    overlays.sort_by(|one, other| one.name.cmp(&other.name));
+    Ok(overlays)
 }
 
 /// Returns the published containers of all nodes, apart from those started by hand on workers.
@@ -123,19 +117,19 @@ impl Watcher {
 
     /// Wakes the task after each change, until the mesh stops.
     pub(super) async fn follow(self) {
-        let tables = [Table::NETWORK, Table::NETWORK_MEMBER, Table::ADDRESS, Table::KV];
+        let tables = [Table::NETWORK, Table::NETWORK_MEMBER, Table::ADDRESS];
         futures::future::join_all(tables.map(|table| self.follow_table(table))).await;
     }
 
     async fn follow_table(&self, table: Table) {
         while let Ok(mut changes) = self.mesh.watch(table).await {
-            let mut next = Some(Change::Lagged);
-            while let Some(change) = next {
-                if !matches!(change, Change::Row(row) if table == Table::KV && !row.key.id.starts_with(LEGACY_PREFIX)) {
-                    self.is_stale.store(true, Ordering::SeqCst);
-                    self.changed.notify_one();
+            // Changes may have been missed before the subscription, so it counts as one.
+            loop {
+                self.is_stale.store(true, Ordering::SeqCst);
+                self.changed.notify_one();
+                if changes.recv().await.is_none() {
+                    break;
                 }
-                next = changes.recv().await;
             }
         }
     }

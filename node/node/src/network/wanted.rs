@@ -12,10 +12,10 @@ use scheduler::discovery::addresses::Refusal;
 use scheduler::discovery::endpoint::{self, Endpoint};
 use scheduler::discovery::parts::{self, Planner};
 use scheduler::discovery::table;
-use scheduler::discovery::topology::{self, Member, Sources, Stacks, Topology};
+use scheduler::discovery::topology::{Member, Sources, Stacks, Topology};
 use scheduler::discovery::traffic::{Frame, PeerRoute, Traffic};
 use service::subnets::{Ranges, subnet6, virtual_range};
-use service::{Feature, Node, NodeFacts, NodeId, NodeLiveness};
+use service::{Node, NodeFacts, NodeId, NodeLiveness};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
@@ -124,12 +124,9 @@ impl Inputs {
             let remote = remote.filter(|remote| !core.is_worker(id) || !hosts.contains_key(remote));
             hosts.extend(remote.map(|remote| (remote, way.subnet)));
         }
-        let older =
-            nodes.values().filter(|node| node.id != *me && !node.facts.features.contains(Feature::Networks.name()));
         let isolation = memory.planner.is_separated().then(|| Isolation {
             is_needed: true,
             subnets: rows.overlays.iter().flat_map(|overlay| &overlay.subnets).map(|own| own.subnet).collect(),
-            older: older.flat_map(|node| topology::subnets(cluster, node)).collect(),
             ..Isolation::default()
         });
         let frame = Frame {

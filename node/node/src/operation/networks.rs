@@ -1,8 +1,7 @@
 //! Operations that list, create and remove overlay networks.
 
 use super::context::{Call, Context, Operation, durability_name};
-use super::features;
-use crate::network::rows::{self, ID_CHARS, LEGACY_PREFIX};
+use crate::network::rows::{self, ID_CHARS};
 use client::view::{Done, NetworkView};
 use client::{Problem, request};
 use container::overlay::{NETWORK, Overlay, overlap};
@@ -11,9 +10,9 @@ use p2p::table::{Body as RowBody, Key, Table};
 use scheduler::core::Core;
 use scheduler::discovery::topology::Member;
 use scheduler::workload::Inventory;
+use service::NodeLiveness;
 use service::subnets::mesh6;
-use service::{Feature, NodeLiveness};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// The shortest prefix that selects a network by its id. A name such as `db` must not.
@@ -145,20 +144,7 @@ pub(super) async fn check_new(
             return Err(Problem::conflict(failed(reason)));
         }
     }
-    let mut warnings: Vec<String> = network.warnings().collect();
-    if let Some(problem) = lack_of_feature(context).await? {
-        if network.internal || !network.subnets.is_empty() {
-            let reason = format!("an internal network or a subnet {problem}; upgrade or evict these nodes");
-            return Err(Problem::refused(failed(reason)));
-        }
-        warnings.push(format!("network {name} {problem}: until they are upgraded, their containers cannot join it"));
-    }
-    Ok(warnings)
-}
-
-/// Returns the end of a sentence that names the members without overlay networks, if there are any.
-pub(super) async fn lack_of_feature(context: &Context) -> Result<Option<String>, Problem> {
-    context.query(|core, _| features::lack(core.nodes(), &BTreeSet::from([Feature::Networks]))).await
+    Ok(network.warnings().collect())
 }
 
 /// Returns the subnets that a new network must not overlap, each with its owner.
@@ -201,12 +187,8 @@ impl Operation for request::NetworkRemove {
                 "network {name} is in use by {user}; disconnect or remove it first"
             )));
         }
-        let mut durability = None;
-        for key in [Key::global(Table::KV, format!("{LEGACY_PREFIX}{name}")), Key::global(Table::NETWORK, name)] {
-            if context.mesh.get(key.clone()).await?.is_some_and(|row| !row.deleted) {
-                durability = Some(durability_name(context.delete(call, key).await?.durability));
-            }
-        }
+        let durability =
+            Some(durability_name(context.delete(call, Key::global(Table::NETWORK, name)).await?.durability));
         drop(admission);
         context.network.refresh().await;
         Ok(Done { subject: name.clone(), durability, count: None })

@@ -47,7 +47,7 @@ impl Operation for StackDeploy {
         for spec in &self.body.services {
             super::templates::check_service(context, spec, &self.body.files).await?;
         }
-        let mut warnings = networks::prepare(context, &mut self, &deployed).await?;
+        let mut warnings = networks::prepare(context, &mut self).await?;
         confine::recheck_stack(call, &self.name, &self.body.services)?;
         warnings.extend(pin_images(context, &mut self, &deployed).await?);
         self.body.services.sort_by_key(|spec| stages.get(&spec.name).copied());

@@ -204,7 +204,6 @@ impl Family<'_> {
                     .network_header(self.version.destination, self.version.length, R1)
                     .not_in_set(&self.name("separated"), R1),
             ));
-            rules.extend(isolation.older.iter().filter(of_family).map(|subnet| accept(self.to(*subnet))));
         }
         rules.push(discard(self.destination().in_set(&self.name("known"), R1)));
         // A later chain refuses connections to unused virtual addresses.

@@ -11,13 +11,10 @@ use scheduler::core::Core;
 use scheduler::discovery::topology::Member;
 use scheduler::place::lacks_network;
 use scheduler::reconcile::wanted;
-use service::{EXTERNAL_NETWORKS_LABEL, EndpointMode, Node, OVERLAY_NETWORKS_LABEL, STACK_LABEL, ServiceSpec};
+use service::{EndpointMode, Node, STACK_LABEL, ServiceSpec};
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
 use std::net::IpAddr;
-
-/// The labels in which earlier releases list the networks of a service.
-const LEGACY_LABELS: [&str; 2] = [EXTERNAL_NETWORKS_LABEL, OVERLAY_NETWORKS_LABEL];
 
 /// Applies [`normalize`] with the mesh's networks.
 pub(super) async fn classify(
@@ -39,8 +36,6 @@ pub(in crate::operation) fn normalize(spec: &mut ServiceSpec, before: Option<&Se
     let stored = before.map(ServiceSpec::memberships).unwrap_or_default();
     let stored_local = before.map_or(&[][..], |before| &before.template.container.networks);
     let container = &mut spec.template.container;
-    let is_untouched =
-        spec.template.overlays.is_empty() && container.networks == stored_local && container.endpoints.is_empty();
     let mut joined = Memberships::new();
     let mut join = |name: &str, Membership { aliases, ip, ip6 }| {
         let own = joined.entry(name.to_owned()).or_default();
@@ -49,7 +44,7 @@ pub(in crate::operation) fn normalize(spec: &mut ServiceSpec, before: Option<&Se
     };
     for (name, own) in take(&mut spec.template.overlays) {
         let network = NetworkRef::from(&name);
-        let is_local = stored_local.contains(&network) && name != NETWORK;
+        let is_local = stored_local.contains(&network);
         match find(overlays, &name).filter(|_| !is_local) {
             Some(overlay) => join(&overlay.name, own),
             None if own != Membership::default() || stored.contains_key(&name) => join(&name, own),
@@ -60,8 +55,7 @@ pub(in crate::operation) fn normalize(spec: &mut ServiceSpec, before: Option<&Se
     let mut moved = Vec::new();
     container.networks.retain(|network| {
         let overlay = network.name().and_then(|name| Some((name, find(overlays, name)?)));
-        let is_stored = stored_local.contains(network);
-        let overlay = overlay.filter(|(name, _)| !is_stored || (*name == NETWORK && !is_untouched));
+        let overlay = overlay.filter(|_| !stored_local.contains(network));
         moved.extend(overlay.map(|(given, overlay)| (given.to_owned(), overlay)));
         overlay.is_none()
     });
@@ -72,15 +66,10 @@ pub(in crate::operation) fn normalize(spec: &mut ServiceSpec, before: Option<&Se
         // The validation of the spec refuses the settings that remain.
         container.endpoints.extend((endpoint != Endpoint::default()).then_some((given, endpoint)));
     }
-    if joined.is_empty() {
-        return;
-    }
-    spec.labels.retain(|key, _| !LEGACY_LABELS.contains(&key.as_str()));
+    // A service on `mesh` alone names no network. In a stack it does, as its compose file does.
     let is_default = joined.len() == 1 && joined.get(NETWORK) == Some(&Membership::default());
-    if let Some(before) = before.filter(|before| before.template.overlays.is_empty() && joined == stored) {
-        let labels = LEGACY_LABELS.into_iter().filter_map(|key| before.labels.get_key_value(key));
-        spec.labels.extend(labels.map(|(key, value)| (key.clone(), value.clone())));
-    } else if !is_default || spec.labels.contains_key(STACK_LABEL) {
+    let was_implied = before.is_some_and(|before| before.template.overlays.is_empty() && joined == stored);
+    if !is_default || (spec.labels.contains_key(STACK_LABEL) && !was_implied) {
         spec.template.overlays = joined;
     }
 }
@@ -332,16 +321,11 @@ mod tests {
     }
 
     #[test]
-    fn the_form_of_an_earlier_release_stays_until_the_networks_change() {
-        let named = spec(&["mesh"], &[]);
-        assert_eq!(normalized(named.clone(), Some(&named)), named);
-        assert_eq!(normalized(spec(&["mesh"], &["back"]), Some(&named)), spec(&[], &["back", "mesh"]));
-        let labels = BTreeMap::from([(EXTERNAL_NETWORKS_LABEL.to_owned(), "gone".to_owned())]);
-        let labelled = |overlays| ServiceSpec { labels: labels.clone(), ..spec(&[], overlays) };
-        let before = labelled(&[]);
-        assert_eq!(normalized(before.clone(), Some(&before)), before);
-        assert_eq!(normalized(spec(&[], &["gone", "mesh"]), Some(&before)), before);
-        assert_eq!(normalized(labelled(&["gone", "back"]), Some(&before)), spec(&[], &["back", "gone"]));
-        assert_eq!(normalized(labelled(&["mesh"]), Some(&before)), spec(&[], &[]));
+    fn a_service_of_a_stack_names_mesh_unless_it_was_stored_without() {
+        let labels = BTreeMap::from([(STACK_LABEL.to_owned(), "shop".to_owned())]);
+        let named = ServiceSpec { labels: labels.clone(), ..spec(&[], &["mesh"]) };
+        let implied = ServiceSpec { labels, ..spec(&[], &[]) };
+        assert_eq!(normalized(named.clone(), None), named);
+        assert_eq!(normalized(named, Some(&implied)), implied);
     }
 }

@@ -23,14 +23,7 @@ impl Operation for StackUpload {
         let engine = context.worker.engine();
         let translated = crate::spawn_blocking(move || (translate(body, &*engine), turn).0).await;
         let Translation { name, definition, mut warnings } = translated.map_err(Problem::failed)??;
-        let deploy = StackDeploy {
-            name: name.clone(),
-            prune,
-            separate_networks: false,
-            dry_run,
-            progress: false,
-            body: definition,
-        };
+        let deploy = StackDeploy { name: name.clone(), prune, dry_run, progress: false, body: definition };
         StackDeploy::ENDPOINT.permission.check_names(&call.rights, &deploy.names())?;
         let mut change = call.restrict::<StackDeploy>(Box::pin(deploy.run(context, call)).await)?;
         warnings.append(&mut change.warnings);

@@ -35,8 +35,7 @@ async fn a_deploy_does_not_prune_a_task() {
     let task = bench.start_task(web).await;
     let body = from_value(json!({"services": [spec("a:2", 0)], "resolve_image": "never"})).unwrap();
     let name = "shop".to_owned();
-    let deploy =
-        request::StackDeploy { name, prune: true, separate_networks: false, dry_run: true, progress: false, body };
+    let deploy = request::StackDeploy { name, prune: true, dry_run: true, progress: false, body };
     let steps = json!(bench.call(deploy).await.unwrap().steps).to_string();
     assert!(steps.contains("web") && !steps.contains(&task.name), "{steps}");
 }

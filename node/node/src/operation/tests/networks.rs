@@ -26,7 +26,7 @@ fn assert_fails<T>(result: Result<T, Problem>, text: &str) {
 fn deploy(services: &[ServiceSpec], networks: Value) -> request::StackDeploy {
     let body = from_value(json!({"services": services, "networks": networks, "resolve_image": "never"})).unwrap();
     let name = "shop".to_owned();
-    request::StackDeploy { name, prune: true, separate_networks: false, dry_run: false, progress: false, body }
+    request::StackDeploy { name, prune: true, dry_run: false, progress: false, body }
 }
 
 fn lines(change: &StackChange) -> Vec<String> {
@@ -90,43 +90,4 @@ async fn a_stack_is_checked_first_and_owns_its_networks() {
         let change = bench.call(request::StackRemove { name: "shop".to_owned(), dry_run, progress: false }).await;
         assert_eq!(lines(&change.unwrap()), ["Remove shop_web", "Remove network shop_front"]);
     }
-}
-
-#[tokio::test]
-async fn a_stack_of_an_earlier_release_stays_on_mesh_until_it_is_told_to_leave() {
-    let bench = Bench::start().await;
-    let mut old = member("shop_web", 1, json!({}));
-    old.aliases = vec!["api".to_owned(), "www".to_owned()];
-    old.labels = from_value(json!({service::STACK_LABEL: "shop", service::EXTERNAL_NETWORKS_LABEL: "b,a"})).unwrap();
-    bench.call(create(old)).await.unwrap();
-    let web =
-        [member("shop_web", 1, json!({"shop_default": {"aliases": ["www"]}, "a": {"aliases": ["api"]}, "b": {}}))];
-    let request = || deploy(&web, json!([{"name": "shop_default"}]));
-    let change = bench.call(request()).await.unwrap();
-    assert_eq!(lines(&change), ["Unchanged shop_web"]);
-    assert!(change.warnings[0].contains("--separate-networks"), "{change:?}");
-    bench.call(network("a", "10.1.0.0/24")).await.unwrap();
-    bench.call(network("b", "10.2.0.0/24")).await.unwrap();
-    bench.call(request::StackDeploy { separate_networks: true, ..request() }).await.unwrap();
-    assert_eq!(lines(&bench.call(request()).await.unwrap()), ["Unchanged network shop_default", "Unchanged shop_web"]);
-}
-
-#[tokio::test]
-async fn one_added_network_does_not_move_an_old_stack_but_encryption_does() {
-    let bench = Bench::start().await;
-    let labelled = |name, external: &str, overlays| {
-        let labels = from_value(json!({service::STACK_LABEL: "shop", service::EXTERNAL_NETWORKS_LABEL: external}));
-        ServiceSpec { labels: labels.unwrap(), ..member(name, 1, overlays) }
-    };
-    bench.call(create(labelled("shop_web", "gone", json!({})))).await.unwrap();
-    bench.call(network("a", "10.1.0.0/24")).await.unwrap();
-    let add = |overlays| update(labelled("shop_web", "gone", overlays));
-    assert_fails(bench.call(add(json!({"mesh": {}, "gone": {}, "a": {}}))).await, "no overlay network gone");
-    bench.call(add(json!({"mesh": {}, "a": {}}))).await.unwrap();
-    let web = [member("shop_web", 1, json!({"shop_default": {}}))];
-    let change = bench.call(deploy(&web, json!([{"name": "shop_default"}]))).await.unwrap();
-    assert!(change.warnings[0].contains("--separate-networks"), "{change:?}");
-    let change =
-        bench.call(deploy(&web, json!([{"name": "shop_default", "options": {"encrypted": ""}}]))).await.unwrap();
-    assert_eq!(lines(&change)[0], "Create network shop_default");
 }

@@ -13,7 +13,7 @@ fn deploy(services: &[(&str, &str, u32)], more: Value) -> request::StackDeploy {
     body["resolve_image"] = json!("never");
     let body = from_value(body).unwrap();
     let name = "shop".to_owned();
-    request::StackDeploy { name, prune: true, separate_networks: false, dry_run: false, progress: false, body }
+    request::StackDeploy { name, prune: true, dry_run: false, progress: false, body }
 }
 
 impl Bench {
