@@ -126,7 +126,6 @@ pub enum Kind {
     RowsUnreadable,
     PathBroken,
     PathUnknown,
-    PathUnencrypted,
     AddressUnheld,
     AddressFailing,
     VolumeMissing,

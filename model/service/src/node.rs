@@ -170,7 +170,7 @@ pub struct NodeFacts {
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     #[schemars(with = "BTreeSet<String>")]
     pub lans: BTreeSet<ipnet::IpNet>,
-    /// Absent if the node runs a release without encryption, or has no overlay.
+    /// Absent if the node has no overlay.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tunnel: Option<TunnelFacts>,
     /// The floating addresses that the node holds.

@@ -33,8 +33,7 @@ pub fn check_range(given: Ipv4Net) -> Result<(), RangeError> {
     Err(RangeError { given })
 }
 
-/// Returns the last /16 of a mesh's range, which holds the services' virtual IPv4 addresses. A node
-/// of an older release may have its subnet there. Such addresses are not given to services.
+/// Returns the last /16 of a mesh's range, which holds the services' virtual IPv4 addresses.
 pub fn virtual_range(range: Ipv4Net) -> Ipv4Net {
     Ipv4Net::new_assert(range.broadcast(), 16).trunc()
 }

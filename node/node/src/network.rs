@@ -21,7 +21,6 @@ use crate::routes::edge::Edge;
 use crate::startup::Startup;
 use client::view::TunnelView;
 use key::Key;
-use p2p::table::Table;
 use scheduler::condition::report::Symptom;
 use scheduler::discovery::traffic::Traffic;
 use service::{NodeFacts, NodeId};
@@ -107,11 +106,7 @@ impl Network {
 pub(crate) async fn prepare(node: &Startup, facts: &mut NodeFacts) -> Key {
     subnet::claim(&node.mesh, &node.options, &node.engine, &node.me, facts).await;
     let key = Key::load(node.engine.roots().filter(|_| facts.overlay.is_some()), node.clock.unix_ms());
-    // Peers refuse plain packets from a node with a key. After an upgrade, the key is therefore
-    // announced only once the tunnel is up.
-    let stored = node.mesh.get(p2p::table::Key::owned(Table::NODE_FACTS, node.mesh.id(), "")).await.ok().flatten();
-    let stored = stored.and_then(|row| row.body.parse::<NodeFacts>().ok());
-    if facts.overlay.is_some() && stored.is_none_or(|stored| stored.tunnel.is_some() || stored.overlay.is_none()) {
+    if facts.overlay.is_some() {
         facts.tunnel = Some(key.facts(node.options.is_lan_trusted));
     }
     key

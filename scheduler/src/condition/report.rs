@@ -62,8 +62,6 @@ pub enum Symptom {
     Address { ip: IpAddr, error: String },
     /// A floating address has no holder, or several.
     Holders { ip: IpAddr, cause: String },
-    /// The packets to a peer are not encrypted, because its release cannot do that.
-    Unencrypted { peer: NodeId },
     /// Two consensus groups exist.
     LocksSplit { text: String },
     /// The consensus group cannot elect a leader.
@@ -146,7 +144,6 @@ impl Symptom {
                 | Self::Receiver { .. }
                 | Self::ClockSkew { .. }
                 | Self::Holders { .. }
-                | Self::Unencrypted { .. }
         )
     }
 
@@ -158,8 +155,8 @@ impl Symptom {
             // A dead host misses pings before it misses heartbeats. Without the delay, it would
             // first be diagnosed as a closed port.
             Self::Path { .. } => 3_000,
-            // An election, and a node's first start after an upgrade, take a moment.
-            Self::Holders { .. } | Self::Unencrypted { .. } => 3_000,
+            // An election takes a moment.
+            Self::Holders { .. } => 3_000,
             // These occur briefly while a proxy or a container starts.
             Self::Proxy { .. } | Self::RouteNoBackend { .. } | Self::ClockSkew { .. } => 1_000,
             _ => 0,

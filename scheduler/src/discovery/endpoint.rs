@@ -39,32 +39,19 @@ pub fn network6(mesh: Ipv6Net) -> Ipv6Net {
     Ipv6Net::new_assert(Ipv6Addr::from(prefix), 64)
 }
 
-/// Returns whether the virtual address for a service id is free: no service has it, and no node's
-/// subnet contains it.
+/// Returns true if no service has the virtual address for a service id.
 #[must_use]
-pub fn is_free<'a>(
-    id: &str,
-    mut services: impl Iterator<Item = &'a ServiceRow>,
-    subnets: &BTreeSet<Ipv4Net>,
-    range: Ipv4Net,
-) -> bool {
+pub fn is_free<'a>(id: &str, mut services: impl Iterator<Item = &'a ServiceRow>, range: Ipv4Net) -> bool {
     let own = address(id, range);
-    !is_in_node_subnet(own, subnets) && !services.any(|row| address(&row.id, range) == own)
-}
-
-fn is_in_node_subnet(address: Ipv4Addr, subnets: &BTreeSet<Ipv4Net>) -> bool {
-    subnets.iter().any(|subnet| subnet.contains(&address))
+    !services.any(|row| address(&row.id, range) == own)
 }
 
 /// Returns the virtual addresses and their backends for all services that have any, keyed by
 /// service name.
-///
-/// `subnets` are the container subnets of all nodes.
 #[must_use]
 pub fn all<'a>(
     services: impl Iterator<Item = &'a ServiceRow>,
     table: &RouteTable,
-    subnets: &BTreeSet<Ipv4Net>,
     ranges: Ranges,
 ) -> BTreeMap<String, Endpoint> {
     let mut rows: Vec<&ServiceRow> = services.filter(|row| row.spec.endpoint_mode == EndpointMode::Vip).collect();
@@ -73,7 +60,7 @@ pub fn all<'a>(
     let mut endpoints = BTreeMap::new();
     for row in rows {
         let own = address(&row.id, ranges.v4);
-        if is_in_node_subnet(own, subnets) || !taken.insert(own) {
+        if !taken.insert(own) {
             continue;
         }
         let backends = table.services.get(&row.spec.name).map(Vec::as_slice).unwrap_or_default();
@@ -130,9 +117,9 @@ mod tests {
         super::address(id, DEFAULT_RANGE)
     }
 
-    fn endpoints(rows: &[ServiceRow], table: &RouteTable, subnets: &[Ipv4Net]) -> BTreeMap<String, Endpoint> {
+    fn endpoints(rows: &[ServiceRow], table: &RouteTable) -> BTreeMap<String, Endpoint> {
         let ranges = Ranges { v4: DEFAULT_RANGE, v6: "fd12::/48".parse().expect("a network") };
-        all(rows.iter(), table, &subnets.iter().copied().collect(), ranges)
+        all(rows.iter(), table, ranges)
     }
 
     #[test]
@@ -140,7 +127,7 @@ mod tests {
         let rows = [row("web", "1", 0)];
         let own = address("1");
         assert!(virtual_range(DEFAULT_RANGE).contains(&own) && ![0, 255].contains(&own.octets()[3]), "{own}");
-        let known = |backends: &[&[&str]]| endpoints(&rows, &table("web", backends), &[]).remove("web");
+        let known = |backends: &[&[&str]]| endpoints(&rows, &table("web", backends)).remove("web");
         let both = known(&[&["10.208.1.2", "fd12::1"], &["10.208.2.2", "fd12::2"]]).expect("an endpoint");
         assert_eq!(both[&IpAddr::from(own)].len(), 2);
         let (own6, six) = both.last_key_value().expect("an IPv6 address");
@@ -155,7 +142,7 @@ mod tests {
         assert_eq!(known(&[&["192.168.1.2"]]), None, "on a private network");
         let mut plain = rows[0].clone();
         plain.spec.endpoint_mode = EndpointMode::Dnsrr;
-        assert!(endpoints(&[plain], &RouteTable::default(), &[]).is_empty());
+        assert!(endpoints(&[plain], &RouteTable::default()).is_empty());
     }
 
     #[test]
@@ -166,11 +153,7 @@ mod tests {
             .map(|(one, other)| (one.to_string(), other.to_string()))
             .expect("two ids collide within a /16");
         let rows = [row("late", &one, 9), row("early", &other, 5)];
-        assert_eq!(endpoints(&rows, &RouteTable::default(), &[]).into_keys().collect::<Vec<_>>(), ["early"]);
-        let of_node = Ipv4Net::new(address(&one), 24).expect("a subnet").trunc();
-        assert!(endpoints(&rows, &RouteTable::default(), &[of_node]).is_empty(), "containers of an older node");
-        let none = BTreeSet::new();
-        assert!(!is_free(&one, rows.iter(), &none, DEFAULT_RANGE) && is_free(&one, [].iter(), &none, DEFAULT_RANGE));
-        assert!(!is_free(&one, [].iter(), &BTreeSet::from([of_node]), DEFAULT_RANGE));
+        assert_eq!(endpoints(&rows, &RouteTable::default()).into_keys().collect::<Vec<_>>(), ["early"]);
+        assert!(!is_free(&one, rows.iter(), DEFAULT_RANGE) && is_free(&one, [].iter(), DEFAULT_RANGE));
     }
 }

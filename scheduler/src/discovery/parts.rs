@@ -12,9 +12,8 @@ use crate::discovery::{names, table};
 use container::overlay::directory::Directory;
 use container::overlay::{Isolation, Overlay};
 use container::{HostPort, Protocol};
-use ipnet::Ipv4Net;
 use routes::upstream;
-use service::subnets::{Ranges, virtual_range};
+use service::subnets::Ranges;
 use service::{InstanceRow, Node, NodeId, PortMode, STACK_LABEL, ServiceRow};
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -103,8 +102,6 @@ enum Owner {
 struct Common {
     ranges: Ranges,
     site: String,
-    /// The subnets of nodes that hide virtual addresses.
-    hiding: BTreeSet<Ipv4Net>,
     /// True if anything is on another network than `mesh`.
     is_separated: bool,
 }
@@ -225,12 +222,9 @@ impl Planner {
             self.nodes.extend(nodes.iter().filter_map(|id| Some((id.clone(), Node::clone(inputs.nodes.get(id)?)))));
         }
 
-        let subnets = core.nodes().filter_map(|node| Some(node.facts.overlay?.subnet));
-        let hidden = virtual_range(inputs.ranges.v4);
         let common = Some(Common {
             ranges: inputs.ranges,
             site: inputs.nodes.get(inputs.me).map(|node| node.facts.site.clone()).unwrap_or_default(),
-            hiding: subnets.filter(|subnet| hidden.contains(subnet) || subnet.contains(&hidden)).collect(),
             is_separated: self.stacks.are_separated() || inputs.members.iter().any(|member| member.is_separated()),
         });
         if names.is_none() || self.common != common {
@@ -309,7 +303,7 @@ impl Planner {
     /// Computes the part of `owners` as if nothing else existed.
     fn compute(&self, core: &Core, inputs: Inputs<'_>, owners: &[&Owner]) -> Part {
         let Inputs { me, cluster, ranges, nodes, overlays, members: _, routed } = inputs;
-        let Some(Common { site, hiding, is_separated, ranges: _ }) = &self.common else { return Part::default() };
+        let Some(Common { site, is_separated, ranges: _ }) = &self.common else { return Part::default() };
         let (services, instances, members) = self.rows(core, owners);
         let stacks = &self.stacks;
         let topology =
@@ -317,7 +311,7 @@ impl Planner {
         let Sources { services, instances, .. } = &topology.sources;
         let routes = table::build(services.iter().copied(), instances.iter().copied(), nodes);
         let near = routes.near(site);
-        let mut endpoints: BTreeMap<String, Endpoint> = endpoint::all(services.iter().copied(), &near, hiding, ranges);
+        let mut endpoints: BTreeMap<String, Endpoint> = endpoint::all(services.iter().copied(), &near, ranges);
         for (service, own) in topology.subnet_endpoints(&near) {
             endpoints.entry(service).or_default().extend(own);
         }

@@ -193,7 +193,7 @@ fn delay(problem: &Problem, all: &[Problem], members: &Members, now: Millis) -> 
         | Kind::BackupOverdue
         | Kind::RuleFailing => 2 * MINUTE,
         Kind::VolumeMoving | Kind::MetricsMissing | Kind::ScalingLimited => 15 * MINUTE,
-        Kind::VersionsDiffer | Kind::PathUnencrypted | Kind::RecoveryKeyUnsaved => 60 * MINUTE,
+        Kind::VersionsDiffer | Kind::RecoveryKeyUnsaved => 60 * MINUTE,
         _ => 30 * SECOND,
     })
 }

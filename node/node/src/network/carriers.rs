@@ -1,14 +1,12 @@
 //! Chooses how the packets to each peer travel, and keeps WireGuard configured accordingly.
 //!
-//! A peer's packets are plain only if its release cannot encrypt, or if both operators trust the
-//! LAN. A tunnel that fails drops them.
+//! A peer's packets are plain only if both operators trust the LAN. A tunnel that fails drops them.
 
 use super::direct::{Answer, Probes};
 use super::key::Key;
 use super::link::{Link, Situation, VXLAN_BYTES, inside_wireguard, relay_of};
 use super::tunnels::{self, Seen, Tunnels};
 use crate::blocking;
-use crate::error::HostError;
 use crate::host::traits::Engine;
 use crate::journal::{self, Subject};
 use client::view::TunnelView;
@@ -81,19 +79,6 @@ impl Carriers {
         !self.seen.values().any(|peer| peer.is_unattended) && self.key.rotate(rotation, unix_ms)
     }
 
-    /// Starts a tunnel without peers, to learn whether this host can.
-    pub(super) async fn try_tunnel(
-        &mut self,
-        engine: &Arc<dyn Engine>,
-        subnet: Ipv4Net,
-        vni: u32,
-    ) -> Result<(), HostError> {
-        let config = Config { key: self.key.secret.clone(), subnet, vni, peers: Vec::new() };
-        let engine = Arc::clone(engine);
-        self.status = Some(blocking(move || engine.tunnel(Some(&config))).await?);
-        Ok(())
-    }
-
     /// Returns true while a review should follow within a second.
     pub(super) fn is_searching(&self) -> bool {
         self.seen.values().any(|peer| peer.is_alive && peer.path.trouble().is_some())
@@ -110,7 +95,7 @@ impl Carriers {
     }
 
     fn situation(&self, peer: &Seen, now: Ms, answers: &BTreeMap<[u8; 32], Answer>) -> Situation {
-        let answer = peer.key.and_then(|key| answers.get(&key.0)).copied();
+        let answer = answers.get(&peer.key.0).copied();
         Situation { now, is_alive: peer.is_alive, path: peer.path, endpoint: self.endpoint(peer), answer }
     }
 
@@ -140,8 +125,7 @@ impl Carriers {
         let answers = self.probes.collect(self.key.secret.public());
         let mut links = std::mem::take(&mut self.links);
         links.retain(|node, _| self.seen.contains_key(node));
-        let peers = self.seen.iter().filter_map(|(node, peer)| {
-            let key = peer.key?;
+        let peers = self.seen.iter().map(|(node, peer)| {
             let known = self.endpoint(peer);
             let link = links.entry(node.clone()).or_default();
             // The tunnel of an earlier process may know better than the first choice.
@@ -152,7 +136,7 @@ impl Carriers {
             let endpoint = redirect.or(known).or_else(|| self.direct(node));
             let is_on_lan = |at: SocketAddrV4| own.lans.iter().any(|lan| lan.contains(&IpAddr::V4(*at.ip())));
             let needs_keepalive = endpoint.is_some_and(|at| relay_of(at).is_none() && !is_on_lan(at));
-            Some(Peer { key, subnet: peer.subnet, endpoint, is_redirected: redirect.is_some(), needs_keepalive })
+            Peer { key: peer.key, subnet: peer.subnet, endpoint, is_redirected: redirect.is_some(), needs_keepalive }
         });
         let config = Config { key: self.key.secret.clone(), subnet: own.subnet, vni: own.vni, peers: peers.collect() };
         self.configure(own, config).await;
@@ -209,7 +193,7 @@ impl Carriers {
 
     /// Looks for a direct path or a larger MTU. The next review reads the answers.
     fn probe(&self, node: &NodeId, peer: &Seen, link: &Link, situation: &Situation) {
-        let Some(key) = peer.key else { return };
+        let key = peer.key;
         if !peer.is_plain && situation.needs_direct_path() {
             let addresses = self.tunnels.get(node).map(|tunnel| tunnel.remote).into_iter().chain([peer.announced]);
             let addresses: BTreeSet<Ipv4Addr> = addresses.chain(peer.addresses.iter().copied()).collect();

@@ -11,8 +11,8 @@ use super::paths::{self, Targets};
 use super::rows::{Rows, Watcher};
 use super::subnet::{apply_inventory, claim, inventory, underlay};
 use super::tunnels;
+pub(crate) use super::wanted::endpoints;
 use super::wanted::{Inputs, Memory, vni};
-pub(crate) use super::wanted::{endpoints, subnets};
 use crate::cluster::facts;
 use crate::error::HostError;
 use crate::error::brief;
@@ -177,8 +177,6 @@ struct DataPath {
     resolver_error: Option<String>,
     /// The reason why the engine does not know the current networks.
     mirror_error: Option<String>,
-    /// The reason why a node that has never encrypted cannot begin.
-    upgrade_error: Option<String>,
     /// The symptoms that the last update has found in the mesh's state.
     findings: Vec<Symptom>,
     /// Published service ports that are not forwarded, because a process on this host already
@@ -235,8 +233,7 @@ impl DataPath {
         let parts = || self.applied.iter().flat_map(|applied| applied.parts.iter()).map(|(_, part)| part);
         let has_replicas = parts().any(|part| !part.standing.is_empty());
         let forwarding = (has_replicas && self.is_forwarding_off).then_some("the kernel does not forward packets");
-        let errors =
-            [&self.apply_error, &self.resolver_error, &self.mirror_error, &self.upgrade_error, &carriers.error];
+        let errors = [&self.apply_error, &self.resolver_error, &self.mirror_error, &carriers.error];
         let errors = errors.into_iter().filter_map(Option::as_deref).chain(forwarding);
         let ports = self.held.iter().map(|held| Symptom::PortHeld {
             text: brief(&held.to_string()),
@@ -246,10 +243,8 @@ impl DataPath {
                 .map(|own| own.service.clone())
                 .collect(),
         });
-        let older = carriers.seen.iter().filter(|(_, peer)| peer.is_alive && peer.key.is_none());
-        let older = older.map(|(peer, _)| Symptom::Unencrypted { peer: peer.clone() });
         let errors = errors.map(|error| Symptom::Network { error: brief(error) });
-        errors.chain(ports).chain(older).chain(self.overlaps(context)).chain(self.findings.iter().cloned()).collect()
+        errors.chain(ports).chain(self.overlaps(context)).chain(self.findings.iter().cloned()).collect()
     }
 
     /// Returns a symptom for each subnet of the mesh that overlaps a route of this host.
@@ -357,7 +352,7 @@ impl DataPath {
             let is_done = self.route(context, carriers, own, &basis, &published, before).await?;
             self.routed_on = is_done.then_some(basis);
         }
-        context.facts.tunnel = self.upgrade_error.is_none().then(|| carriers.facts(context.options.is_lan_trusted));
+        context.facts.tunnel = Some(carriers.facts(context.options.is_lan_trusted));
         self.keep_addresses(context, addresses, self.apply_error.is_some() || carriers.error.is_some());
         Some(())
     }
@@ -413,15 +408,8 @@ impl DataPath {
         let may_be_plain =
             context.options.is_lan_trusted && !self.rows.overlays.iter().any(Overlay::demands_encryption);
         let query = move |core: &Core, _| core.settled().then(|| tunnels::seen(core, &me, own, may_be_plain));
-        let Some(mut seen) = context.handle.query(query).await? else { return Some(false) };
+        let Some(seen) = context.handle.query(query).await? else { return Some(false) };
         let vni = vni(&context.mesh.cluster().to_string());
-        // An upgraded node keeps its plain paths until it has a tunnel that can replace them.
-        if context.facts.tunnel.is_none() && self.is_due {
-            let failure = carriers.try_tunnel(&context.engine, own.subnet, vni).await.err();
-            let text = failure.map(|error| format!("this node's traffic stays unencrypted: {error}"));
-            record_error(context, text, &mut self.upgrade_error);
-        }
-        seen.values_mut().for_each(|peer| peer.is_plain |= self.upgrade_error.is_some());
         let has_changed = std::mem::replace(&mut carriers.seen, seen) != carriers.seen;
         let has_rotated = carriers.rotate(&self.rows.rotation, context.clock.unix_ms());
         if has_rotated {

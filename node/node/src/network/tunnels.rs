@@ -7,7 +7,7 @@
 use container::overlay::Slot;
 use ipnet::Ipv4Net;
 use scheduler::core::Core;
-use service::subnets::range;
+use service::subnets::{range, virtual_range};
 use service::{Ms, Node, NodeId, NodeLiveness, OverlayFacts, Path};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
@@ -38,8 +38,8 @@ pub(super) struct Seen {
     pub(super) path: Path,
     /// True if its host answers although its node process does not.
     pub(super) is_unattended: bool,
-    pub(super) key: Option<PublicKey>,
-    /// True if its packets need no encryption, or cannot have it.
+    pub(super) key: PublicKey,
+    /// True if its packets need no encryption, because both nodes trust their LAN.
     pub(super) is_plain: bool,
     /// True if it is a worker, through which no traffic of other nodes is sent.
     pub(super) is_worker: bool,
@@ -65,11 +65,12 @@ pub(super) struct Tunnel {
 pub(super) type Tunnels = BTreeMap<NodeId, Tunnel>;
 
 /// Validates the overlay settings that a node has announced. Its container subnet must be a /24
-/// inside the mesh's range, and its host address must be a unicast address outside that range.
+/// inside the mesh's range that has no virtual addresses of services, and its host address must be
+/// a unicast address outside that range.
 fn is_sound(claim: &OverlayFacts, range: Ipv4Net) -> bool {
     let whole =
         claim.subnet.prefix_len() == 24 && claim.subnet == claim.subnet.trunc() && range.contains(&claim.subnet);
-    whole && is_host(claim.underlay, range)
+    whole && !virtual_range(range).contains(&claim.subnet) && is_host(claim.underlay, range)
 }
 
 /// Returns true if `address` can be that of a host.
@@ -78,9 +79,9 @@ pub(super) fn is_host(address: Ipv4Addr, range: Ipv4Net) -> bool {
     !is_special && !range.contains(&address)
 }
 
-/// Returns the peers that hold a subnet. If several nodes claim a subnet or a key, the oldest claim
-/// wins, and then the lowest node id. Workers come last. `may_be_plain` is true if this node trusts
-/// its LAN.
+/// Returns the peers that hold a subnet and a key. If several nodes claim a subnet or a key, the
+/// oldest claim wins, and then the lowest node id. Workers come last. `may_be_plain` is true if
+/// this node trusts its LAN.
 pub(super) fn seen(core: &Core, me: &NodeId, own: OverlayFacts, may_be_plain: bool) -> BTreeMap<NodeId, Seen> {
     let site = core.nodes().find(|node| node.id == *me).map(|node| &node.facts.site);
     let others = core.nodes().filter(|node| node.id != *me && node.liveness != NodeLiveness::Left);
@@ -100,7 +101,7 @@ fn holders<'a>(
     let mut subnets = BTreeSet::from([own.subnet]);
     let mut keys = BTreeSet::new();
     let peers = claims.into_iter().filter(|(_, claim)| subnets.insert(claim.subnet)).filter_map(|(node, claim)| {
-        let tunnel = node.facts.tunnel.as_ref();
+        let tunnel = node.facts.tunnel.as_ref()?;
         let addresses = node.facts.host_addresses.iter().filter_map(dotted).filter(|address| is_host(*address, range));
         let seen = Seen {
             name: node.name().to_owned(),
@@ -110,12 +111,12 @@ fn holders<'a>(
             is_alive: node.liveness == NodeLiveness::Alive,
             path: node.path,
             is_unattended: node.liveness != NodeLiveness::Alive && node.answers(),
-            key: tunnel.and_then(|tunnel| PublicKey::parse(&tunnel.key)).filter(|key| keys.insert(key.0)),
-            is_plain: tunnel.is_none_or(|tunnel| tunnel.is_lan_trusted && is_trusted(node)),
+            key: PublicKey::parse(&tunnel.key).filter(|key| keys.insert(key.0))?,
+            is_plain: tunnel.is_lan_trusted && is_trusted(node),
             is_worker: node.is_worker,
-            indirect: tunnel.map(|tunnel| tunnel.indirect.clone()).unwrap_or_default(),
+            indirect: tunnel.indirect.clone(),
         };
-        (seen.is_plain || seen.key.is_some()).then(|| (node.id.clone(), seen))
+        Some((node.id.clone(), seen))
     });
     peers.collect()
 }
@@ -245,6 +246,8 @@ mod tests {
         let mut node = Node { id: id.into(), ..Node::default() };
         node.facts.overlay =
             Some(OverlayFacts { subnet: subnet.parse().unwrap(), underlay: underlay.parse().unwrap(), since_ms });
+        let key = format!("{:064x}", service::random::mix("key", id));
+        node.facts.tunnel = Some(service::TunnelFacts { key, ..Default::default() });
         node
     }
 
@@ -254,7 +257,8 @@ mod tests {
 
     #[test]
     fn only_the_oldest_sound_claim_of_a_subnet_counts() {
-        let subnets = ["0.0.0.0/0", "10.208.8.9/24", "10.208.0.0/16", "192.168.1.0/24", "10.208.1.0/24"];
+        let subnets =
+            ["0.0.0.0/0", "10.208.8.9/24", "10.208.0.0/16", "192.168.1.0/24", "10.208.1.0/24", "10.223.1.0/24"];
         let mut nodes = Vec::from(subnets.map(|subnet| node(subnet, subnet, "192.0.2.1", 0)));
         nodes.extend(["127.0.0.1", "224.0.0.1", "247.0.0.1", "10.208.9.1"].map(|at| node(at, "10.208.8.0/24", at, 0)));
         nodes.extend(
@@ -266,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_with_a_key_is_plain_only_if_both_sides_allow_it() {
+    fn a_peer_needs_a_key_and_is_plain_only_if_both_sides_allow_it() {
         let is_plain = |key: &str, is_lan_trusted, is_trusted_here| {
             let mut peer = node("a", "10.208.7.0/24", "192.0.2.1", 0);
             peer.facts.tunnel =
@@ -280,6 +284,9 @@ mod tests {
             is_plain("?", false, true),
         ];
         assert_eq!(found, [Some(true), Some(false), Some(false), None]);
+        let mut keyless = node("a", "10.208.7.0/24", "192.0.2.1", 0);
+        keyless.facts.tunnel = None;
+        assert!(holders([&keyless].into_iter(), own(), |_| true).is_empty());
     }
 
     #[test]

@@ -25,14 +25,9 @@ pub(super) fn vni(cluster: &str) -> u32 {
     u32::try_from(service::random::mix("vni", cluster) & 0xff_fffe).unwrap_or(0) | 1
 }
 
-/// Returns the subnets that nodes claim for their containers.
-pub(crate) fn subnets(core: &Core) -> BTreeSet<Ipv4Net> {
-    core.nodes().filter_map(|node| Some(node.facts.overlay.as_ref()?.subnet)).collect()
-}
-
 /// Returns the virtual addresses of each service in the mesh's range, with their containers.
 pub(crate) fn endpoints(core: &Core, routes: &table::RouteTable, cluster: &str) -> BTreeMap<String, Endpoint> {
-    endpoint::all(core.services().map(|(row, _)| row), routes, &subnets(core), Ranges::new(core.range(), cluster))
+    endpoint::all(core.services().map(|(row, _)| row), routes, Ranges::new(core.range(), cluster))
 }
 
 /// The facts that the scheduler's state lacks.

@@ -81,11 +81,6 @@ impl Diagnosis<'_> {
                     .severity(Severity::Critical)
                     .remedy("shoal address ls shows its candidates, which must share a LAN and reach each other on 4790/udp")
             }
-            Symptom::Unencrypted { peer } => {
-                let peer = self.core.nodes.get(peer)?.name();
-                let cause = format!("the traffic of containers is not encrypted, because {peer} runs an older release or has no tunnel yet");
-                Condition::new(Kind::PathUnencrypted, SubjectType::Path.named(peer), &cause).remedy(&format!("upgrade {peer}, or run shoal mesh doctor there"))
-            }
             Symptom::LocksSplit { text } => Condition::new(Kind::LocksSplit, mesh, text)
                 .severity(Severity::Critical)
                 .remedy("continue with the more advanced one: shoal lock recover"),

@@ -3,7 +3,6 @@
 use crate::host::traits::{Content, Images};
 use crate::images::pin::pin as pin_image;
 use crate::instances::requests;
-use crate::network::traffic;
 use crate::operation::context::Context;
 use client::Problem;
 use container::HostPort;
@@ -25,8 +24,7 @@ const IDS_MAX: usize = 32;
 /// Generates an id for a new service. The id determines the service's virtual IP address, so this
 /// tries up to [`IDS_MAX`] ids to find an unused address. If all are in use, returns the first id.
 pub(super) fn free_id(core: &Core, mut rng: Rng, now: Ms) -> String {
-    let subnets = traffic::subnets(core);
-    let is_free = |id: &String| endpoint::is_free(id, core.services().map(|(row, _)| row), &subnets, core.range());
+    let is_free = |id: &String| endpoint::is_free(id, core.services().map(|(row, _)| row), core.range());
     let first = rng.id(now);
     std::iter::once(first.clone()).chain((1..IDS_MAX).map(|_| rng.id(now))).find(is_free).unwrap_or(first)
 }

@@ -135,7 +135,7 @@ fn endpoint_of(core: &Core, row: &ServiceRow, cluster: &str) -> Option<Endpoint>
     let is_rival =
         |other: &&ServiceRow| other.created_ms <= row.created_ms && endpoint::address(&other.id, range) == own;
     let rivals = core.services().map(|(other, _)| other).filter(is_rival);
-    endpoint::all(rivals, &table, &traffic::subnets(core), Ranges::new(range, cluster)).remove(&row.spec.name)
+    endpoint::all(rivals, &table, Ranges::new(range, cluster)).remove(&row.spec.name)
 }
 
 pub(super) fn route_table(core: &Core) -> RouteTable {
