@@ -754,12 +754,6 @@ fn the_host_end_of_a_veth_pair_takes_no_ip_packets() {
         server.recv(&mut received).expect("the firewall lets other groups pass");
         assert_eq!(&received, b"2", "{network}");
         assert_eq!(host.cmd("cat").arg(format!("/proc/sys/net/ipv6/conf/{port}/disable_ipv6")).ok().trim(), "1");
-
-        // An older release leaves its ports in the default group, and its rules without this chain.
-        ip(&format!("link set {port} master {}", links[0]["master"].as_str().expect("a bridge")));
-        let _ = host.cmd("nft").arg("delete chain inet shoal generation-8").ok();
-        let _ = host.shoal(["rm", "-f", &run(&host, &[]).id]).ok();
-        assert!(!ip("link show group default").contains("master"), "no port is left out after an upgrade");
         let _ = host.shoal(["rm", "-f", &container.id]).ok();
     }
 }

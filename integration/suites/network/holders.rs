@@ -1,7 +1,7 @@
 //! Tests addresses, ports and interfaces that something else holds too.
 
 use crate::network::{PATIENCE, ask, at, host, run};
-use integration::{Cmd, binaries, eventually};
+use integration::eventually;
 use std::net::{Ipv6Addr, TcpListener};
 
 #[test]
@@ -44,21 +44,4 @@ fn a_port_that_a_host_program_took_is_reported_and_the_others_stay_reserved() {
     assert!(output.contains("8080/tcp is in use"), "{output}");
     assert!(bind(8081).is_err());
     assert!(ask(&host.netns_path(), Ipv6Addr::LOCALHOST, 8081).is_some_and(|text| text.starts_with("web")));
-}
-
-#[test]
-fn a_link_replaces_a_resolver_from_before_an_upgrade() {
-    let host = host("outdated");
-    let old = host.root().join("old-monitor");
-    let _ = Cmd::new("cp").arg(binaries::built("shoal-monitor")).arg(&old).ok();
-    let _ = host.shoal(["network", "create", "web"]).ok();
-    let db = host.shoal(["run", "-d", "--network", "web", "--name", "db", "localhost/net:1", "sleep", "1000"]);
-    let _ = db.env("SHOAL_MONITOR", &old).ok();
-    std::fs::remove_file(&old).expect("it was copied");
-    let pattern = format!("^{} resolver", old.display());
-    let is_running = || !Cmd::new("pgrep").args(["-f", &pattern]).run().stdout.is_empty();
-    assert!(is_running());
-    let linked = run(&host, &["--network", "web", "--link", "db:sql"]);
-    assert!(!is_running());
-    let _ = host.shoal(["exec", &linked.id, "nslookup", "-type=a", "sql."]).ok();
 }

@@ -148,10 +148,7 @@ impl Networks {
             if kept.exists() { Ok(()) } else { fs::write(kept, b"") }
         };
         write().step(|| format!("keep network {}", network.name))?;
-        // A new resolver would not know the mesh's names before they are written.
-        if folder.join(DIRECTORY_FOLDER).exists() {
-            resolver::end_outdated(&folder);
-        }
+        resolver::end_outdated(&folder);
         if network.has_names() { self.resolve(network) } else { Ok(()) }
     }
 
@@ -203,16 +200,6 @@ impl Networks {
             }
             gone.iter().try_for_each(|path| kernel::file::remove(path))
         };
-        write().step(|| format!("write the names of network {}", network.name))?;
-        // The resolvers of the previous release read this file, which nobody updates any more.
-        let former = folder.join("names.json");
-        if former.exists() {
-            for network in self.list()?.iter().filter(|other| resolver::is_running(&self.run_folder(&other.id))) {
-                resolver::end_outdated(&self.run_folder(&network.id));
-                self.resolve(network)?;
-            }
-            kernel::file::remove(&former).step(|| format!("remove {}", former.display()))?;
-        }
-        Ok(())
+        write().step(|| format!("write the names of network {}", network.name))
     }
 }

@@ -163,10 +163,6 @@ impl Networks {
         if !network.has_names() && !stands_in {
             return Ok(());
         }
-        if network.has_names() && !request.links.is_empty() {
-            // A resolver from before an upgrade may not know links.
-            resolver::end_outdated(&self.run_folder(&network.id));
-        }
         match self.resolve(network) {
             // Failing to start shoal's DNS resolver is only a warning here. On this network it
             // would not resolve container names, only forward queries to the host's DNS servers, so

@@ -78,12 +78,11 @@ impl Firewall {
         let mut firewall = Self { socket: Socket::open(Family::Netfilter)? };
         if !firewall.current()? {
             match firewall.commit(table::create()) {
-                // The table already exists. Either another process has just created it, or an older
-                // version of shoal did. In the second case, upgrade its rules.
+                // Either another process has just created the table, or its rules are of another
+                // generation.
                 Err(error) if error.raw_os_error() == Some(libc::EEXIST) => {
                     if !firewall.current()? {
-                        super::interface::seal_all(&firewall.keys("bridges")?)?;
-                        firewall.commit(table::upgrade())?;
+                        firewall.commit(table::replace_rules())?;
                     }
                 }
                 other => other?,
@@ -92,8 +91,8 @@ impl Firewall {
         Ok(firewall)
     }
 
-    /// Connects to nf_tables. Returns `None` if the table `inet shoal` is missing or was created by
-    /// an older shoal version.
+    /// Connects to nf_tables. Returns `None` if the table `inet shoal` is missing, or has rules of
+    /// another generation.
     pub(crate) fn present() -> io::Result<Option<Self>> {
         let mut firewall = Self { socket: Socket::open(Family::Netfilter)? };
         Ok(firewall.current()?.then_some(firewall))

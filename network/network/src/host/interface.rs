@@ -1,7 +1,6 @@
 //! Settings that protect the host and containers from the packets on an interface.
 
-use kernel::netlink::{Family, Socket, link};
-use kernel::nftables::ifname;
+use kernel::netlink::{Socket, link};
 use std::fs;
 use std::io;
 use std::path::Path;
@@ -16,19 +15,6 @@ pub(super) const BRIDGE_GROUP: u32 = 0x7368_6272;
 pub(super) fn seal(host: &mut Socket, port: &str) -> io::Result<()> {
     link::set_group(host, port, PORT_GROUP)?;
     disable_router_advertisements(port, false)
-}
-
-/// Seals the ports of the containers that an older release has started. `bridges` holds the names
-/// of shoal's bridges as nftables encodes them.
-pub(super) fn seal_all(bridges: &[Vec<u8>]) -> io::Result<()> {
-    let mut host = Socket::open(Family::Route)?;
-    let links = link::list(&mut host)?;
-    for bridge in links.iter().filter(|link| bridges.contains(&ifname(&link.name))) {
-        for port in links.iter().filter(|link| link.master == bridge.index && link.kind == "veth") {
-            seal(&mut host, &port.name)?;
-        }
-    }
-    Ok(())
 }
 
 /// Disables router advertisements on an interface, or all of IPv6 if `ipv6` is false.

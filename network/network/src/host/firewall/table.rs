@@ -18,13 +18,8 @@ pub(crate) const TABLE: &str = "shoal";
 /// Timeout of an SNAT address in the nftables maps. The kernel removes the entry unless it is
 /// renewed within this time.
 pub(crate) const LEASE: Duration = Duration::from_secs(60);
-/// Name of an empty chain that marks the version of the rules, so that a newer shoal can detect and
-/// replace older ones.
+/// Name of an empty chain that marks the version of the rules. A table without it gets new rules.
 pub(crate) const GENERATION: &str = "generation-8";
-/// Names of the chains that marked earlier versions of the rules. They are still created, because
-/// processes of the previous shoal release may keep running after an upgrade. If they did not find
-/// their chain, they would overwrite the new rules with their old ones.
-const BEFORE: [&str; 2] = ["generation-6", "generation-7"];
 
 /// Tag for packets that are forwarded from one of the host's own interfaces to another. The
 /// `forward` chain sets the tag, and the `apart` chain later drops tagged packets unless they use
@@ -100,9 +95,9 @@ pub(crate) fn create() -> Batch<'static> {
     batch
 }
 
-/// Builds the transaction that replaces the rules written by an older version of shoal. The
-/// contents of sets and maps, such as published ports, are preserved.
-pub(crate) fn upgrade() -> Batch<'static> {
+/// Builds the transaction that replaces the rules of another generation. The contents of sets and
+/// maps, such as published ports, are preserved.
+pub(crate) fn replace_rules() -> Batch<'static> {
     let mut batch = Batch::new(TABLE);
     batch.table(false);
     batch.rules_remove();
@@ -140,8 +135,6 @@ fn sets(batch: &mut Batch<'_>) {
 fn chains(batch: &mut Batch<'_>) {
     batch
         .chain(GENERATION, None)
-        .chain(BEFORE[0], None)
-        .chain(BEFORE[1], None)
         .chain("publish", None)
         .chain("raw", Some(prerouting("filter", -300)))
         .chain("prerouting", Some(prerouting("nat", -100)))
