@@ -145,7 +145,7 @@ fn a_deploy_reports_each_step_before_a_later_one_fails() {
             resolve_image: ResolveImage::Never,
             quota: None,
             depends_on: Default::default(),
-            on_failure: None,
+            on_failure: service::stack::OnFailure::Stop,
         };
         let request =
             request::StackDeploy { name: "shop".to_owned(), prune: false, dry_run: false, progress: true, body };

@@ -100,10 +100,8 @@ fn a_patch_replaces_the_backends_of_its_own_snapshot() {
     assert!(serves());
     assert_eq!(proxy.control(&json!("answers"))[0]["statuses"], json!([0, 2, 0, 0, 2]));
 
-    let reads_patches = || proxy.control(&json!("status"))["reads_patches"] == true;
-    assert!(reads_patches());
     proxy.start_process();
-    assert!(serves() && !reads_patches(), "the replaced process may be of an older release");
+    assert!(serves(), "a process that takes over reads the patch");
 }
 
 #[test]

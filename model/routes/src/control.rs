@@ -56,9 +56,6 @@ pub struct Status {
     /// The reason why the snapshot on disk is not in use.
     pub error: Option<String>,
     pub listeners: Vec<Listener>,
-    /// True if every process that may still take requests reads [`crate::snapshot::Patch`].
-    #[serde(default)]
-    pub reads_patches: bool,
 }
 
 /// The number of a route's answers in each class of statuses, from 1xx to 5xx.

@@ -176,9 +176,8 @@ pub struct NodeFacts {
     /// The floating addresses that the node holds.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub floating: BTreeSet<std::net::IpAddr>,
-    /// Absent if the node runs a release without HTTP routes.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub proxy: Option<ProxyFacts>,
+    #[serde(default)]
+    pub proxy: ProxyFacts,
     /// Unknown fields written by a newer version, preserved unchanged.
     #[serde(flatten)]
     pub extra: BTreeMap<String, serde_json::Value>,

@@ -99,7 +99,7 @@ impl Enrolment {
             tunnel: self.key.clone().map(|key| TunnelFacts { key, is_lan_trusted: false, indirect }),
             // A volume without a home would draw its replica to the node that lists it.
             volumes: Some(BTreeMap::new()),
-            proxy: Some(ProxyFacts::default()),
+            proxy: ProxyFacts::default(),
             table_repair: None,
             host_addresses: BTreeSet::new(),
             lans: BTreeSet::new(),

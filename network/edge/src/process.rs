@@ -113,8 +113,6 @@ struct Process {
     source: Source,
     /// The reason why the snapshot on disk is not in use.
     error: Option<String>,
-    /// The time at which this process took over from another, which may not read patches.
-    took_over: Option<Instant>,
     workers: Rc<Workers>,
     listeners: Listeners,
     log: Arc<AccessLog>,
@@ -134,11 +132,10 @@ impl Process {
         let workers = Rc::new(Workers::start(options.workers.map_or(cpus, NonZeroUsize::get), &config, &log)?);
         let mut listeners = Listeners::new(workers.clone(), dir.to_owned(), connections_max);
         let inherited = control::take_sockets(dir).map_err(Error::TakeOver)?;
-        let took_over = (!inherited.is_empty()).then(Instant::now);
         listeners.apply(&config.snapshot.entry_points, inherited).await;
         let phase = Phase::Serving(Control::open(dir).map_err(unusable)?);
         info!("process {} serves {} routes", std::process::id(), config.routes.len());
-        Ok(Self { phase, source, error: None, took_over, workers, listeners, log, left: watch::Sender::new(false) })
+        Ok(Self { phase, source, error: None, workers, listeners, log, left: watch::Sender::new(false) })
     }
 
     async fn run(mut self) -> Result<(), Error> {
@@ -290,7 +287,6 @@ impl Process {
             generation: self.workers.first.config().snapshot.generation,
             error: self.error.clone(),
             listeners: self.listeners.status(),
-            reads_patches: self.took_over.is_none_or(|since| since.elapsed() > RETIREMENT),
         }
     }
 }

@@ -45,7 +45,7 @@ pub fn facts(options: &Options) -> NodeFacts {
         lans: BTreeSet::new(),
         tunnel: None,
         floating: BTreeSet::new(),
-        proxy: Some(service::ProxyFacts::default()),
+        proxy: service::ProxyFacts::default(),
         extra: BTreeMap::new(),
     }
 }

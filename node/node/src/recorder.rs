@@ -110,11 +110,7 @@ async fn changed_routes(folder: &Path, ledger: Option<&mut Ledger>) -> Result<Ve
         return Ok(Vec::new());
     }
     let request = if names.len() > NAMED_ROUTES_MAX { Request::Stats } else { Request::StatsOf(names) };
-    let stats: Stats = match proxy::ask(folder, request).await {
-        // The proxy of an older release serves until the node has replaced it.
-        Err(ProxyError::Refused(_)) => proxy::ask(folder, Request::Stats).await?,
-        answer => answer?,
-    };
+    let stats: Stats = proxy::ask(folder, request).await?;
     Ok(stats.routes)
 }
 

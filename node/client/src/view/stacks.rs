@@ -32,8 +32,8 @@ pub struct StackDefinition {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub depends_on: BTreeMap<String, Dependencies>,
     /// The reaction to a failure of the release. The default is `stop`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub on_failure: Option<OnFailure>,
+    #[serde(default)]
+    pub on_failure: OnFailure,
 }
 
 /// The files of a compose project.
@@ -101,7 +101,7 @@ pub struct StackStep {
     pub action: StackAction,
     /// The kind of a secret or config. A service or network has none.
     pub kind: Option<FileKind>,
-    /// True for a network. Older clients would fail to read a further `kind`.
+    /// True for a network.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_network: bool,
     pub name: String,
@@ -152,8 +152,6 @@ impl StackDefinition {
             };
             files.push(FileDefinition { kind, name, labels, data, templated });
         }
-        // Older nodes refuse the field, so the default is not sent.
-        let on_failure = Some(on_failure).filter(|reaction| *reaction != OnFailure::Stop);
         Ok(Self { services, networks, files, resolve_image: ResolveImage::default(), quota, depends_on, on_failure })
     }
 }

@@ -38,8 +38,8 @@ pub(crate) async fn announce(mesh: &Mesh, handle: &Handle, me: &NodeId, facts: &
     let key = Key::owned(Table::NODE_FACTS, owner, "");
     // Keep the facts about standalone containers until they are listed again. Otherwise the other
     // nodes would briefly serve Traefik's labels although Traefik runs here.
-    let stored = mesh.get(key.clone()).await?.and_then(|row| row.body.parse::<NodeFacts>().ok()?.proxy);
-    let proxy = stored.or_else(|| facts.proxy.clone());
+    let stored = mesh.get(key.clone()).await?.and_then(|row| row.body.parse::<NodeFacts>().ok());
+    let proxy = stored.map_or_else(|| facts.proxy.clone(), |stored| stored.proxy);
     let facts = NodeFacts { name: mesh.status().await?.name, proxy, ..facts.clone() };
     let body = Body::json(&facts).expect("the value serializes to JSON");
     // Poll the write once to queue it now. If it does not finish at once, wait for it in a

@@ -1,15 +1,13 @@
 //! Checks this node's HTTP proxy, the backends of its routes, and the statuses that clients get.
 
 use super::brief;
-use crate::routes::edge::proxy::{self, ProxyError};
+use crate::routes::edge::proxy;
 use crate::routes::edge::{Edge, State};
 use routes::Route;
 use routes::control::{Answers, Request};
-use routes::stats::Stats;
 use scheduler::condition::report::Symptom;
 use service::Ms;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::path::Path;
 use std::time::Duration;
 
 /// The proxy counts as frozen if it takes longer to send its statistics.
@@ -37,7 +35,7 @@ impl Monitor {
             return Vec::new();
         }
         let mut error = state.error.clone();
-        match tokio::time::timeout(ANSWER_WITHIN, answers(folder)).await {
+        match tokio::time::timeout(ANSWER_WITHIN, proxy::ask(folder, Request::Answers)).await {
             Ok(Ok(answers)) => self.record(before, answers, now),
             Ok(Err(_)) | Err(_) => error = error.or_else(|| Some("it does not answer".to_owned())),
         }
@@ -72,14 +70,6 @@ impl Monitor {
             .is_failing()
             .then(|| Symptom::RouteErrors { route: name(), services: services([route]) })
     }
-}
-
-/// Asks the proxy for the answers of its routes. An older proxy only knows the whole statistics.
-async fn answers(folder: &Path) -> Result<Vec<Answers>, ProxyError> {
-    let answers = proxy::ask(folder, Request::Answers).await;
-    let Err(ProxyError::Refused(_)) = answers else { return answers };
-    let Stats { routes, .. } = proxy::ask(folder, Request::Stats).await?;
-    Ok(routes.into_iter().map(|route| Answers { route: route.name, statuses: route.counts.statuses }).collect())
 }
 
 /// Returns the names of the targets of `routes`.

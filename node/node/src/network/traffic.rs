@@ -717,7 +717,7 @@ fn publish_facts(context: &Context, published: &Arc<Mutex<Option<NodeFacts>>>) {
                 absence,
                 name,
                 missing_volumes: std::mem::take(&mut facts.missing_volumes),
-                proxy: facts.proxy.take(),
+                proxy: std::mem::take(&mut facts.proxy),
                 disk_fault: facts.disk_fault.take(),
                 table_repair: facts.table_repair.take(),
                 ..current

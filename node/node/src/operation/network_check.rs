@@ -123,7 +123,7 @@ impl Operation for request::NetworkCheck {
         let node =
             sender.node.parse().ok().filter(|_| !self.local).ok_or_else(|| failed(&"the container has moved"))?;
         let answer = relay::call(context, node, &Self { local: true, ..self }).await.map_err(|error| failed(&error))?;
-        let detail = answer["detail"].as_str().unwrap_or("it runs an older release").to_owned();
+        let detail = answer["detail"].as_str().unwrap_or("its answer is malformed").to_owned();
         serde_json::from_value(answer).map_err(|_| failed(&detail))
     }
 }

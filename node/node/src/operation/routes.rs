@@ -203,14 +203,14 @@ async fn fresh(context: &Context) -> Result<Arc<State>, Problem> {
     })
 }
 
-/// Returns the id and name of the node that the request names, or of every member with a proxy.
+/// Returns the id and name of the node that the request names, or of every live member.
 async fn proxy_nodes(context: &Context, node: Option<&str>) -> Result<Vec<(NodeId, String)>, Problem> {
     if let Some(wanted) = node {
         return nodes::find(context, wanted).await.map(|node| vec![(node.id, node.name)]);
     }
     let query = |core: &Core, _| {
         let live = core.nodes().filter(|node| matches!(node.liveness, NodeLiveness::Alive | NodeLiveness::Suspect));
-        let serving = live.filter(|node| node.facts.proxy.is_some() && core.is_trusted(&node.id));
+        let serving = live.filter(|node| node.facts.v != 0 && core.is_trusted(&node.id));
         serving.map(|node| (node.id.clone(), node.name().to_owned())).collect::<Vec<_>>()
     };
     let mut nodes = context.query(query).await?;

@@ -238,7 +238,7 @@ async fn release_services(
     driver: Option<&mut Driver>,
     change: &mut StackChange,
 ) -> Result<(), Problem> {
-    let on_failure = stack.body.on_failure.unwrap_or_default();
+    let on_failure = stack.body.on_failure;
     let staged = on_failure == OnFailure::Rollback || definition.depends_on.values().any(|other| !other.is_empty());
     let first = release::first(context.clock.unix_ms());
     let current = StackRelease { on_failure, staged, definition: definition.reference(&first.id), ..first };

@@ -31,8 +31,7 @@ pub(super) fn warnings(route: &Route, state: &State) -> Vec<String> {
 
 fn proxy_warnings(state: &State) -> impl Iterator<Item = String> {
     let closed = state.closed.values().map(|reason| format!("{reason}; shoal opens it as soon as it can"));
-    let older = |node| format!("{node} runs an older shoal: it serves no routes, and its instances get no requests");
-    state.error.clone().into_iter().chain(closed).chain(state.plan.older_nodes.iter().map(older))
+    state.error.clone().into_iter().chain(closed)
 }
 
 fn route_warnings(route: &Route, state: &State) -> impl Iterator<Item = String> {

@@ -84,8 +84,8 @@ fn inherit(spec: &mut ServiceSpec, before: &ServiceSpec) {
     spec.template.extra.clone_from(&before.template.extra);
 }
 
-/// Takes over a deployed list that only differs in its order. Release 0.2.0 kept the order of the
-/// file, and sorting the lists alone must not replace every instance.
+/// Takes over a deployed list that only differs in its order. `service update` appends to a list
+/// that a deploy sorts, and the order alone must not replace every instance.
 fn keep_order<T: Clone + PartialEq>(new: &mut [T], deployed: &[T]) {
     if new.len() == deployed.len() && new.iter().all(|entry| deployed.contains(entry)) {
         new.clone_from_slice(deployed);

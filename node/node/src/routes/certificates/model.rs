@@ -87,7 +87,7 @@ pub(super) struct Order {
     /// The number of orders in a row that failed before this one, since the cause changed.
     pub(super) failures: u32,
     pub(super) state: OrderState,
-    /// Has a row of its own, because older builds refuse an order with an unknown field.
+    /// Has a row of its own, so that a user can end the delay without a change of the order.
     #[serde(skip)]
     pub(super) delay: Option<Delay>,
 }

@@ -32,10 +32,9 @@ fn facts(number: u8, variant: u8) -> Event {
     let overlay =
         json!({"subnet": format!("10.208.{}.0/24", number + variant / 3), "underlay": "192.168.0.1", "since_ms": 0});
     let name = format!("host{number}-{}", variant / 2);
-    let proxy = (variant > 0).then(Default::default);
     Event::Facts(
         node(number),
-        NodeFacts { v: 1, name, overlay: Some(from_value(overlay).unwrap()), proxy, ..NodeFacts::default() },
+        NodeFacts { v: 1, name, overlay: Some(from_value(overlay).unwrap()), ..NodeFacts::default() },
     )
 }
 

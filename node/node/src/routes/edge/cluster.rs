@@ -33,8 +33,6 @@ pub(super) struct Members {
     traefik: Option<String>,
     /// The service ports that the containers of other nodes have routes to.
     pub(super) foreign_endpoints: BTreeSet<Endpoint>,
-    /// The names of the members whose release has no HTTP routes.
-    pub(super) older_nodes: Vec<String>,
 }
 
 /// Keeps a [`Cluster`] equal to the scheduler's state.
@@ -55,7 +53,6 @@ struct Host {
     presence: Presence,
     path: Path,
     overlay: Option<OverlayFacts>,
-    has_proxy: bool,
 }
 
 /// The effect of one update of a [`Cluster`].
@@ -189,7 +186,6 @@ impl Host {
             presence: Presence::of(node),
             path: node.path,
             overlay: node.facts.overlay,
-            has_proxy: node.facts.proxy.is_some(),
         }
     }
 }
@@ -199,8 +195,7 @@ impl Members {
         let members = || core.nodes().filter(|node| node.liveness != NodeLiveness::Left && core.is_trusted(&node.id));
         let runs = |node: &&Node| node.liveness != NodeLiveness::Down || node.away || node.answers();
         let others = || members().filter(|node| node.id != *me).filter(runs);
-        let announced = || others().filter_map(|node| Some((node.name(), node.facts.proxy.as_ref()?)));
-        let older = members().filter(|node| node.facts.v != 0 && node.facts.proxy.is_none());
+        let announced = || others().map(|node| (node.name(), &node.facts.proxy));
         Self {
             node: core.nodes().find(|node| node.id == *me).map_or(me.as_str(), Node::name).to_owned(),
             is_reader: core.is_reader(me),
@@ -211,7 +206,6 @@ impl Members {
                 .flat_map(|(_, facts)| facts.endpoints.iter().take(LIST_MAX))
                 .cloned()
                 .collect(),
-            older_nodes: older.map(|node| node.name().to_owned()).collect(),
         }
     }
 }
@@ -267,8 +261,7 @@ fn instance(spec: &ServiceSpec, row: &InstanceRow, node: &Node, me: &NodeId) -> 
     } else if is_local {
         row.addresses.iter().copied().min()?
     } else {
-        // A release without HTTP routes does not open its firewall for the proxies of other nodes.
-        let subnet = node.facts.overlay.filter(|_| node.facts.proxy.is_some())?.subnet;
+        let subnet = node.facts.overlay?.subnet;
         let is_on_overlay = |address: &IpAddr| match address {
             IpAddr::V4(address) => {
                 subnet.contains(address) && service::subnets::check_range(service::subnets::range(subnet)).is_ok()

@@ -35,8 +35,6 @@ pub(crate) struct Plan {
     pub(crate) notes: Vec<String>,
     /// The names of all entry points.
     pub(crate) entry_points: BTreeSet<String>,
-    /// The names of the members whose release has no HTTP routes.
-    pub(crate) older_nodes: Vec<String>,
     /// The facts that this node announces to the others.
     pub(super) facts: ProxyFacts,
 }
@@ -114,7 +112,6 @@ pub(super) fn derive(stored: &[Route], names: &Names<'_>, entry_points: &[EntryP
         unknown: used().filter(|endpoint| !names.exists(&endpoint.service)).cloned().collect(),
         open_endpoints: of_services().chain(cluster.members.foreign_endpoints.iter().cloned()).collect(),
         entry_points: entry_points.iter().flat_map(|entry_point| entry_point.names.clone()).collect(),
-        older_nodes: cluster.members.older_nodes.clone(),
         facts: ProxyFacts { traefik: own_traefik, endpoints: of_containers.cloned().collect() },
         routes,
         endpoints,

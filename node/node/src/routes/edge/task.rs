@@ -113,8 +113,6 @@ struct Task {
     /// The files on disk. At first they are those that an earlier node process wrote.
     written: Option<Served>,
     stamps: Stamps,
-    /// The proxy's [`Status::reads_patches`].
-    reads_patches: bool,
     /// The ports on which the proxy listens.
     open: BTreeSet<u16>,
     /// All ports of entry points and the releasable ones, as starting containers know them.
@@ -143,7 +141,6 @@ impl Task {
             failing: BTreeSet::new(),
             due: Instant::now(),
             pause: None,
-            reads_patches: false,
             open: written.iter().flat_map(|served| ports(&served.snapshot.entry_points)).collect(),
             written,
             stamps: context.edge.folder().map(stamps).unwrap_or_default(),
@@ -300,7 +297,7 @@ impl Task {
         let names = self.names();
         let next =
             before.patched(before.endpoints(services).map(|endpoint| plan::pool(endpoint, &names, &self.failing)))?;
-        (next.snapshot.entry_points == entry_points && (self.reads_patches || !next.has_patch())).then_some(next)
+        (next.snapshot.entry_points == entry_points).then_some(next)
     }
 
     /// Returns the whole snapshot for `plan`. It is the one on disk if nothing has changed.
@@ -344,11 +341,6 @@ impl Task {
             return ensured;
         }
         let status: Status = proxy::ask(&folder, Request::Status).await.map_err(|error| error.to_string())?;
-        self.reads_patches = status.reads_patches;
-        if served.has_patch() && !self.reads_patches {
-            // Another process has taken over. The next round writes a whole snapshot.
-            self.due = Instant::now();
-        }
         closed.extend(self.closed_listeners(&status).await);
         status.error.map_or(ensured, |error| Err(format!("shoal-edge keeps its previous routes: {error}")))
     }
@@ -394,7 +386,7 @@ impl Task {
         let me = self.me.clone();
         handle.tasks.spawn("facts", async move {
             // Write the newest facts, because these tasks may run in any order.
-            let newest = || edge.state().map(|state| state.plan.facts.clone());
+            let newest = || edge.state().map(|state| state.plan.facts.clone()).unwrap_or_default();
             if let Err(error) = facts::change_facts(&mesh, |own| own.proxy = newest()).await {
                 journal::fault("facts", Subject::Node(&me), &format!("this node's facts were not written: {error}"));
             }
