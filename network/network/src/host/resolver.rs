@@ -64,16 +64,11 @@ struct Config {
     subnets: Vec<IpNet>,
     /// Enables resolution of container names. False on the default network, where queries are only
     /// forwarded.
-    #[serde(default = "yes")]
     names: bool,
     /// DNS servers to forward queries to instead of the host's. Set when the host's servers cannot
     /// be reached from the network namespace in which the resolver runs.
-    #[serde(default, rename = "beyond")]
+    #[serde(rename = "beyond")]
     upstreams: Vec<IpAddr>,
-}
-
-fn yes() -> bool {
-    true
 }
 
 /// Name of a marker file in `run/networks/ID`. While it exists, the resolver keeps running even if
