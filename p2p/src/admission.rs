@@ -449,9 +449,15 @@ impl Challenge {
 /// the matched phrases, because nodes that run other versions send them.
 #[must_use]
 pub fn is_of_one_member(refusal: &str) -> bool {
-    ["may not admit others", "admits nobody any more", "is not known or was", "is too long; join through"]
-        .iter()
-        .any(|words| refusal.contains(words))
+    [
+        "may not admit others",
+        "admits nobody any more",
+        "is not known or was",
+        "is too long; join through",
+        "speak different versions",
+    ]
+    .iter()
+    .any(|words| refusal.contains(words))
 }
 
 /// Suffix of the table key that marks a join token as revoked. To revoke a token, a node writes a

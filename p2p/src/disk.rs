@@ -13,9 +13,11 @@ use serde::{Deserialize, Serialize};
 use crate::error::Error;
 use crate::id::{ClusterId, NodeId};
 
-/// Format version of [`ClusterFile`].
-pub const CLUSTER_FORMAT: u32 = 1;
-const IDENTITY_HEAD: &str = "shoal-identity/1";
+/// Format version of the whole directory. `identity.key` and `cluster.json` both record it, so that
+/// [`Folder::check_format`] need not open a database, which would change the file.
+pub const CLUSTER_FORMAT: u32 = 2;
+/// The first line of `identity.key`, without the format version at its end.
+const IDENTITY_HEAD: &str = "shoal-identity/";
 /// Maximum size in bytes of `identity.key` and `cluster.json`, checked before reading.
 const FILE_MAX: u64 = 256 * 1024;
 
@@ -37,11 +39,38 @@ pub struct ClusterFile {
     pub away: BTreeMap<NodeId, u64>,
     /// A copy of the node's epoch. After the loss of the table, the node's new rows must still
     /// supersede its old ones.
-    #[serde(default)]
     pub epoch: u64,
     /// Unknown fields written by newer versions, preserved on rewrite.
     #[serde(flatten)]
     pub other: serde_json::Map<String, serde_json::Value>,
+}
+
+/// A state directory in a format that this build no longer reads.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "failed to use the mesh state in {}: an earlier build of shoal wrote it (format {format}, this build reads {CLUSTER_FORMAT}); nothing was changed",
+    dir.display()
+)]
+pub struct EarlierState {
+    dir: PathBuf,
+    format: u32,
+}
+
+impl EarlierState {
+    /// Returns the steps that lead to a working node.
+    #[must_use]
+    pub fn next_steps(&self) -> [String; 4] {
+        let dir = self.dir.display();
+        [
+            "with the earlier build, save the services and stop the node: shoal mesh backup FILE; shoal mesh down --stop-proxy"
+                .to_owned(),
+            format!("set the state aside: mv {dir} {dir}.old"),
+            "remove the replicas; named volumes stay: shoal ps -aq --filter label=shoal.service | xargs -r shoal rm -f"
+                .to_owned(),
+            "create a new mesh or join one, and restore the services: shoal mesh up --detach; shoal mesh restore FILE"
+                .to_owned(),
+        ]
+    }
 }
 
 /// The state directory of one node.
@@ -58,15 +87,37 @@ impl Folder {
     /// Opens the directory, creating it with mode 0700 if needed.
     ///
     /// # Errors
-    /// [`Error::Disk`].
+    /// [`Error::Disk`], or [`Error::Start`] if an earlier build wrote the directory.
     pub fn open(dir: &Path) -> Result<Self, Error> {
         use std::os::unix::fs::DirBuilderExt as _;
+        Self::check_format(dir).map_err(|error| Error::Start(error.to_string()))?;
         std::fs::DirBuilder::new()
             .recursive(true)
             .mode(0o700)
             .create(dir)
             .map_err(|error| failed("create directory", dir, error))?;
         Ok(Self { dir: dir.to_owned() })
+    }
+
+    /// Checks that no earlier build wrote the directory `dir`. It only reads, and leaves missing or
+    /// damaged files to the code that loads them.
+    ///
+    /// # Errors
+    /// See [`EarlierState`].
+    pub fn check_format(dir: &Path) -> Result<(), EarlierState> {
+        #[derive(Deserialize)]
+        struct Versioned {
+            format: u32,
+        }
+        let folder = Self { dir: dir.to_owned() };
+        let read = |name: &str| folder.read(name).ok().flatten();
+        let of_cluster = read("cluster.json").and_then(|text| serde_json::from_str::<Versioned>(&text).ok());
+        let of_identity =
+            read("identity.key").and_then(|text| text.lines().next()?.strip_prefix(IDENTITY_HEAD)?.parse::<u32>().ok());
+        match of_cluster.map(|file| file.format).into_iter().chain(of_identity).min() {
+            Some(format) if format < CLUSTER_FORMAT => Err(EarlierState { dir: dir.to_owned(), format }),
+            _ => Ok(()),
+        }
     }
 
     /// Returns the path of the table's database file.
@@ -101,6 +152,7 @@ impl Folder {
     pub fn identity(&self, fresh: impl FnOnce() -> ed25519::Keypair) -> Result<ed25519::Keypair, Error> {
         use std::os::unix::fs::PermissionsExt as _;
         let path = self.dir.join("identity.key");
+        let head = format!("{IDENTITY_HEAD}{CLUSTER_FORMAT}\n");
         if let Some(text) = self.read("identity.key")? {
             let mode = std::fs::metadata(&path).map_err(|error| failed("read", &path, error))?.permissions().mode();
             if mode & 0o077 != 0 {
@@ -111,7 +163,7 @@ impl Folder {
                 ));
             }
             let bad = || failed("read", &path, "not a valid identity key; move the file away to generate a new key");
-            let hex = text.strip_prefix(IDENTITY_HEAD).ok_or_else(bad)?.trim();
+            let hex = text.strip_prefix(head.as_str()).ok_or_else(bad)?.trim();
             let bytes: [u8; 32] = hex::decode(hex).ok().and_then(|bytes| bytes.try_into().ok()).ok_or_else(bad)?;
             let secret = ed25519::SecretKey::try_from_bytes(bytes).map_err(|_| bad())?;
             return Ok(ed25519::Keypair::from(secret));
@@ -119,7 +171,7 @@ impl Folder {
         // The directory and its parent may be new too. Not every parent is readable.
         self.dir.ancestors().skip(1).take(2).for_each(|parent| drop(sync_folder(parent)));
         let pair = fresh();
-        self.write("identity.key", &format!("{IDENTITY_HEAD}\n{}\n", hex::encode(pair.secret().as_ref())))?;
+        self.write("identity.key", &format!("{head}{}\n", hex::encode(pair.secret().as_ref())))?;
         Ok(pair)
     }
 
@@ -203,7 +255,7 @@ mod tests {
         };
         folder.keep_cluster(&file).unwrap();
         assert_eq!(folder.cluster().unwrap(), Some(file.clone()));
-        folder.keep_cluster(&ClusterFile { format: 2, ..file }).unwrap();
+        folder.keep_cluster(&ClusterFile { format: CLUSTER_FORMAT + 1, ..file }).unwrap();
         assert!(folder.cluster().is_err());
     }
 }

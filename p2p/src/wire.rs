@@ -4,7 +4,7 @@
 //! postcard. Table rows within a body are encoded by [`crate::table::codec`]. Unknown kinds and
 //! trailing bytes are ignored, so that newer builds can extend the protocol.
 //!
-//! A list of rows is followed by the checksum of each row. Older builds send none.
+//! A list of rows is followed by the checksum of each row.
 
 use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
@@ -15,13 +15,17 @@ use crate::table::codec::{Reader, checksum, put_varint};
 use crate::table::row::BODY_MAX;
 
 /// The protocol for handshake messages and heartbeats.
-pub const MEMBER: &str = "/shoal/member/1";
+pub const MEMBER: &str = "/shoal/member/2";
 /// The protocol for broadcasting changed rows of the replicated table.
-pub const GOSSIP: &str = "/shoal/gossip/1";
+pub const GOSSIP: &str = "/shoal/gossip/2";
 /// The protocol for reconciling two nodes' tables.
-pub const REPAIR: &str = "/shoal/repair/1";
-/// The protocol for joining a cluster. It is the only one served to non-members.
+pub const REPAIR: &str = "/shoal/repair/2";
+/// The protocol for joining a cluster. It is the only one served to non-members. Its name stays
+/// when the other protocols change, so that a node of another version gets a reason.
 pub const ADMIT: &str = "/shoal/admit/2";
+/// The version in the names of [`MEMBER`], [`GOSSIP`] and [`REPAIR`]. It follows each admission
+/// message, so that no node joins a cluster whose members it cannot talk to.
+const VERSION: u8 = 2;
 
 /// The only protocols with which a node calls a worker. A request of any other protocol could hand
 /// it a key or foreign data, or its answer would be believed.
@@ -196,8 +200,7 @@ pub enum Message {
     /// A request for table rows. Each is identified by its table (encoded as in [`Span::class`])
     /// and the top 64 bits of its key's hash.
     Want(Vec<(u16, u64)>),
-    /// A heartbeat without timestamps. Older builds do not know this message kind, but still accept
-    /// it as a heartbeat, because they treat any message as one.
+    /// A heartbeat without timestamps.
     Alive,
     /// A message kind that this build does not know.
     Unknown(u8),
@@ -217,7 +220,7 @@ pub enum Admission {
         token: u64,
         /// A random challenge that prevents the replay of an earlier admission exchange.
         nonce: [u8; 16],
-        /// The requested node name; empty if none was sent.
+        /// The requested node name.
         name: String,
     },
     /// The admitting member replies with its certificate chain and a nonce that the joining node
@@ -240,7 +243,7 @@ impl Admission {
     /// Encodes the message, without a length prefix.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        postcard::to_allocvec(self).expect("messages are plain data")
+        postcard::to_allocvec(&(self, VERSION)).expect("messages are plain data")
     }
 
     /// Decodes a message from a frame's content.
@@ -251,10 +254,8 @@ impl Admission {
         if frame.len() > ADMIT_MAX {
             return Err(WireError::Oversize { length: frame.len() as u64, limit: ADMIT_MAX });
         }
-        // Older builds send an `Ask` message without its last field, `name`. Append a zero byte, so
-        // that such a message decodes with an empty name. After a complete message, the extra byte
-        // is ignored.
-        postcard::from_bytes(&[frame, &[0]].concat()).map_err(|_| WireError::Malformed(0))
+        let (message, rest): (Self, _) = postcard::take_from_bytes(frame).map_err(|_| WireError::Malformed(0))?;
+        if rest.first() == Some(&VERSION) { Ok(message) } else { Err(WireError::OtherVersion) }
     }
 }
 
@@ -270,6 +271,11 @@ pub enum WireError {
     /// The frame has no bytes.
     #[error("an empty frame")]
     Empty,
+    /// An admission message comes from a node that speaks another version of the protocols.
+    #[error(
+        "the joining node and the member speak different versions of the mesh protocol; install the same build of shoal on both"
+    )]
+    OtherVersion,
 }
 
 impl Message {
@@ -392,7 +398,7 @@ fn with_checksums(mut message: Vec<u8>, rows: &[Vec<u8>]) -> Vec<u8> {
 fn drop_damaged(rows: &mut Vec<Vec<u8>>, checksums: &[u8]) -> bool {
     let count = rows.len();
     let mut checksums = Reader::new(checksums);
-    rows.retain(|row| checksums.word().ok().is_none_or(|sent| sent == checksum(row)));
+    rows.retain(|row| checksums.word().is_ok_and(|sent| sent == checksum(row)));
     rows.len() < count
 }
 
@@ -469,16 +475,29 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_row_is_dropped_and_rows_of_older_builds_are_kept() {
+    fn a_row_with_a_wrong_or_missing_checksum_is_dropped() {
         let push = |ack, rows: &[u8]| Message::Push {
             until: NodeId(1),
             ack,
             rows: rows.iter().map(|byte| vec![*byte; 40]).collect(),
         };
         let mut bytes = push(7, &[2, 4]).encode();
-        assert_eq!(Message::decode(&bytes[..bytes.len() - 16]), Ok(push(7, &[2, 4])));
+        assert_eq!(Message::decode(&bytes[..bytes.len() - 8]), Ok(push(0, &[2])));
         bytes[30] |= 1;
         assert_eq!(Message::decode(&bytes), Ok(push(0, &[4])));
+    }
+
+    #[test]
+    fn an_admission_message_of_another_version_is_refused() {
+        let ask = Admission::Ask { cluster: ClusterId(5), token: 6, nonce: [7; 16], name: "a".into() };
+        let mut bytes = ask.encode();
+        assert_eq!(Admission::decode(&bytes), Ok(ask));
+        assert_eq!(bytes.pop(), Some(VERSION));
+        assert_eq!(Admission::decode(&bytes), Err(WireError::OtherVersion));
+        bytes.push(VERSION + 1);
+        assert_eq!(Admission::decode(&bytes), Err(WireError::OtherVersion));
+        assert!(crate::admission::is_of_one_member(&WireError::OtherVersion.to_string()));
+        assert!(LANES.iter().all(|lane| lane.protocol().ends_with(&format!("/{VERSION}"))));
     }
 
     #[test]

@@ -74,7 +74,16 @@ pub(crate) struct Evict {
     confirm: Confirm,
 }
 
+/// Fails if an earlier build wrote this host's mesh state. Call it before anything is changed.
+fn check_state(global: &Global) -> Result<(), Error> {
+    p2p::disk::Folder::check_format(&roots(global)?.data.join("mesh"))
+        .map_err(|state| state.next_steps().into_iter().fold(Error::new(state.to_string()), Error::hint))
+}
+
 pub(super) fn leave(global: &Global, confirm: &Confirm) -> Result<(), Error> {
+    if confirm.at.is_here() {
+        check_state(global)?;
+    }
     let volumes = lost::volumes(&confirm.at.client(global)?, "self")?;
     lost::warning("this node", &volumes).iter().for_each(|warning| eprintln!("WARNING: {warning}"));
     confirmed(

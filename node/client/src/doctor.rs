@@ -92,7 +92,10 @@ fn without_node(roots: &Roots) -> Vec<Check> {
     let mut checks = vec![writes(&roots.data)];
     checks.extend(disk_space(&roots.data));
     checks.push(port_is_free());
-    checks.push(bad("no node answers on this host", "start it: shoal mesh up --detach"));
+    checks.push(match p2p::disk::Folder::check_format(&roots.data.join("mesh")) {
+        Ok(()) => bad("no node answers on this host", "start it: shoal mesh up --detach"),
+        Err(state) => bad(state.to_string(), state.next_steps().join("; then ")),
+    });
     checks
 }
 

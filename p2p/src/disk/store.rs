@@ -1,9 +1,9 @@
-//! Stores this node's copy of the replicated table in a redb database (format `table.redb/1`).
+//! Stores this node's copy of the replicated table in a redb database (format `table.redb/2`).
 //!
 //! One thread groups queued batches of rows into fsynced commits and reports the last durable
 //! batch. After a power failure, the database holds the last complete commit.
 //!
-//! The checksums of the rows are in a table of their own, which older releases ignore.
+//! The checksums of the rows are in a table of their own.
 
 mod recovery;
 
@@ -21,10 +21,9 @@ use crate::table::{Damage, Position, codec};
 const ROWS: TableDefinition<'_, u128, &[u8]> = TableDefinition::new("rows");
 const META: TableDefinition<'_, &str, u64> = TableDefinition::new("meta");
 const CHECKSUMS: TableDefinition<'_, u128, u64> = TableDefinition::new("checksums");
-/// The key of a copy of the epoch. The two differ after an older release has used the file, which
-/// changes rows without updating their checksums.
-const CHECKSUMS_EPOCH: &str = "checksums-epoch";
-const FORMAT: u64 = 1;
+/// The key of a copy of the epoch. In a damaged file, the epoch counts only if the two are equal.
+const EPOCH_COPY: &str = "epoch-copy";
+const FORMAT: u64 = 2;
 /// Maximum number of write batches queued for the store thread. When the queue is full,
 /// [`Store::put`] hands the batch back to the caller.
 pub const BATCHES_MAX: usize = 1_024;
@@ -40,7 +39,7 @@ pub enum StoreError {
     #[error("failed to store the table on disk: {0}")]
     Redb(#[from] redb::Error),
     /// The database has an unsupported format version.
-    #[error("failed to open the table on disk: its format is {0}, this build supports {FORMAT}; upgrade this node")]
+    #[error("failed to open the table on disk: its format is {0}, this build supports {FORMAT}")]
     Format(u64),
     /// Some of the file does not match its checksums. The value holds the intact rows.
     #[error("failed to read the table on disk: it does not match its checksums")]
@@ -141,11 +140,11 @@ fn read_table<K: redb::Key + 'static, V: redb::Value + 'static, A: Ord, B>(
     Ok(entries)
 }
 
-/// Reads and verifies the database. Adds the checksums if an older release wrote it.
+/// Reads and verifies the database.
 fn load(db: &mut Database) -> Result<Found, StoreError> {
     let contents = Contents::read(db)?;
-    // redb verifies its pages only on request. They also cover lost rows and files without
-    // checksums. Its repair may return to an earlier commit, which counts as damage.
+    // redb verifies its pages only on request. They also cover lost rows and the epoch. Its repair
+    // may return to an earlier commit, which counts as damage.
     let is_intact = match db.check_integrity().map_err(any) {
         Ok(was_clean) => was_clean || Contents::read(db)? == contents,
         Err(error) if error.is_damage() => false,
@@ -155,24 +154,22 @@ fn load(db: &mut Database) -> Result<Found, StoreError> {
     if let Some(&format) = meta.get("format").filter(|format| is_intact && **format != FORMAT) {
         return Err(StoreError::Format(format));
     }
-    let epoch = meta.get("epoch").copied().unwrap_or(0);
-    let has_checksums = meta.get(CHECKSUMS_EPOCH) == Some(&epoch);
     let count = rows.len();
-    if has_checksums || !is_intact {
-        rows.retain(|at, packed| checksums.get(at) == Some(&codec::checksum(packed)));
-    }
+    rows.retain(|at, packed| checksums.get(at) == Some(&codec::checksum(packed)));
+    let epoch = meta.get("epoch").filter(|epoch| meta.get(EPOCH_COPY) == Some(*epoch));
     let is_stored = |damage: &Damage| meta.get("damage") == Some(&(*damage as u64));
     let found = Found {
         damage: [Damage::Rows, Damage::File, Damage::Missing].into_iter().find(is_stored),
-        epoch: if is_intact || has_checksums { epoch } else { 0 },
+        epoch: epoch.copied().unwrap_or(0),
         positions: rows.keys().copied().collect(),
         rows: rows.into_values().collect(),
     };
     if !is_intact || found.rows.len() < count {
         return Err(StoreError::Damaged(Box::new(found)));
     }
-    if !has_checksums {
-        commit(db, &[Job::Batch(0, found.batch()), Job::Epoch(epoch)])?;
+    if meta.is_empty() {
+        // A new database gets its format, without which `Contents::read` returns no rows.
+        commit(db, &[Job::Epoch(0)])?;
     }
     Ok(found)
 }
@@ -200,7 +197,7 @@ fn commit(db: &Database, jobs: &[Job]) -> Result<(), StoreError> {
                     }
                 }
                 Job::Epoch(epoch) => {
-                    for (key, value) in [("format", FORMAT), ("epoch", *epoch), (CHECKSUMS_EPOCH, *epoch)] {
+                    for (key, value) in [("format", FORMAT), ("epoch", *epoch), (EPOCH_COPY, *epoch)] {
                         meta.insert(key, value).map_err(any)?;
                     }
                 }

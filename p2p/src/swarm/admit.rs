@@ -20,7 +20,7 @@ use crate::id::ClusterId;
 use crate::membership::Role;
 use crate::supervisor::Supervisor;
 use crate::table::{Body, Key, Table};
-use crate::wire::{self, ADMIT, ADMIT_MAX, Admission as AdmissionMessage};
+use crate::wire::{self, ADMIT, ADMIT_MAX, Admission as AdmissionMessage, WireError};
 
 /// Timeout for the whole admission exchange.
 const ADMIT_TIME: Duration = Duration::from_secs(5);
@@ -36,7 +36,7 @@ pub(crate) struct Ask {
     pub(crate) cluster: ClusterId,
     pub(crate) token: u64,
     pub(crate) key: [u8; 32],
-    /// The requested node name; empty if none was sent.
+    /// The requested node name.
     pub(crate) name: String,
 }
 
@@ -54,9 +54,14 @@ async fn say(stream: &mut Stream, words: &AdmissionMessage) -> Result<(), String
     stream.flush().await.map_err(|error| error.to_string())
 }
 
-async fn hear(stream: &mut Stream) -> Result<AdmissionMessage, String> {
-    let frame = read_frame(stream, ADMIT_MAX).await?.ok_or("the peer closed the stream")?;
-    AdmissionMessage::decode(&frame).map_err(|_| "a malformed admission message".to_owned())
+/// Reads the next message. The `bool` in the error is `true` if asking again is pointless.
+async fn hear(stream: &mut Stream) -> Result<AdmissionMessage, (bool, String)> {
+    let frame = read_frame(stream, ADMIT_MAX).await.map_err(|why| (false, why))?;
+    let frame = frame.ok_or_else(|| (false, "the peer closed the stream".to_owned()))?;
+    AdmissionMessage::decode(&frame).map_err(|error| match error {
+        WireError::OtherVersion => (true, error.to_string()),
+        _ => (false, "a malformed admission message".to_owned()),
+    })
 }
 
 /// Asks the member `peer` to admit this node with `token`. Returns this node's new certificate
@@ -80,7 +85,7 @@ pub(crate) async fn join(
         say(&mut stream, &AdmissionMessage::Ask { cluster, token: token.id, nonce, name: name.to_owned() })
             .await
             .map_err(soft)?;
-        let (chain, theirs) = match hear(&mut stream).await.map_err(soft)? {
+        let (chain, theirs) = match hear(&mut stream).await? {
             AdmissionMessage::Offer { chain, nonce } => (chain, nonce),
             AdmissionMessage::Refused(why) => return Err((true, why)),
             _ => return Err(soft("an unexpected admission message".into())),
@@ -93,7 +98,7 @@ pub(crate) async fn join(
             Challenge { cluster, token: token.id, joiner: own, admitter, joiner_nonce: nonce, admitter_nonce: theirs };
         let proof = challenge.proof(&admission::token_key(&token.secret));
         say(&mut stream, &AdmissionMessage::Proof(proof)).await.map_err(soft)?;
-        match hear(&mut stream).await.map_err(soft)? {
+        match hear(&mut stream).await? {
             AdmissionMessage::Granted(chain) => {
                 check(&chain, cluster, &own)
                     .map_err(|error| soft(format!("the granted certificate is invalid: {error}")))?;
@@ -166,7 +171,7 @@ async fn admit(stream: &mut Stream, peer: PeerId, events: &mpsc::Sender<Event>, 
     let (_, key) = node_of(&peer).ok_or("only Ed25519 keys can join")?;
     let request =
         tokio::time::timeout(ASK_TIME, hear(stream)).await.map_err(|_| "no admission request arrived in time")?;
-    let AdmissionMessage::Ask { cluster, token, nonce: theirs, name } = request? else {
+    let AdmissionMessage::Ask { cluster, token, nonce: theirs, name } = request.map_err(|(_, why)| why)? else {
         return Err("an unexpected admission message".into());
     };
     let ask = Ask { cluster, token, key, name };
@@ -175,7 +180,7 @@ async fn admit(stream: &mut Stream, peer: PeerId, events: &mpsc::Sender<Event>, 
     events.send(Event::Offer(ask.clone(), answer)).await.map_err(|_| "this node is stopping")?;
     let offer = wait.await.map_err(stopped)??;
     say(stream, &AdmissionMessage::Offer { chain: offer.chain, nonce }).await?;
-    let AdmissionMessage::Proof(proof) = hear(stream).await? else {
+    let AdmissionMessage::Proof(proof) = hear(stream).await.map_err(|(_, why)| why)? else {
         return Err("an unexpected admission message".into());
     };
     let challenge =

@@ -494,7 +494,7 @@ fn only_direct_addresses_count_as_connection_refused() {
 #[tokio::test]
 async fn the_mesh_stops_and_names_the_task_when_an_acceptor_exits() {
     let dir = tempfile::tempdir().unwrap();
-    let names = ["/shoal/member/1", "/shoal/gossip/1", "/shoal/repair/1", "/shoal/admit/2"];
+    let names = ["/shoal/member/2", "/shoal/gossip/2", "/shoal/repair/2", "/shoal/admit/2"];
     for name in names {
         let config = config(dir.path(), "a", Intent::ResumeOrCreate);
         let (task, inbox, joined) = super::start::prepare(config).await.unwrap();
@@ -504,6 +504,30 @@ async fn the_mesh_stops_and_names_the_task_when_an_acceptor_exits() {
         let exit = tokio::time::timeout(PATIENCE, mesh.stopped()).await.expect("it ends").unwrap_err();
         assert_eq!(exit.to_string(), format!("the {name} task exited: it was aborted"));
         assert!(mesh.has_stopped() && mesh.status().await == Err(Error::Stopped));
+    }
+}
+
+#[tokio::test]
+async fn the_state_of_an_earlier_build_is_refused_and_not_changed() {
+    let identity = format!("shoal-identity/1\n{}\n", "07".repeat(32));
+    // A node whose join has failed has a key and a table, but no `cluster.json`.
+    for (name, text) in [("cluster.json", r#"{"format": 1}"#), ("identity.key", identity.as_str())] {
+        let dir = tempfile::tempdir().unwrap();
+        let folder = dir.path().join("a");
+        std::fs::create_dir(&folder).unwrap();
+        let files = [(name, text), ("table.redb", "a start would set this aside as damaged")];
+        for (name, text) in files {
+            std::fs::write(folder.join(name), text).unwrap();
+        }
+        let Err(error) = Mesh::start(config(dir.path(), "a", Intent::ResumeOrCreate)).await else {
+            panic!("the node has started")
+        };
+        let expected = format!("{}: an earlier build of shoal wrote it (format 1,", folder.display());
+        assert!(error.to_string().contains(&expected), "{error}");
+        assert_eq!(std::fs::read_dir(&folder).unwrap().count(), files.len());
+        for (name, text) in files {
+            assert_eq!(std::fs::read_to_string(folder.join(name)).unwrap(), text);
+        }
     }
 }
 

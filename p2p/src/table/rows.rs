@@ -161,7 +161,7 @@ fn judge(held: &VersionHead<'_>, incoming: &VersionHead<'_>, bytes: impl Fn() ->
             ((g2, t2, w2, i2) > (g1, t1, w1, i1), true)
         }
         // One version is `Owned` (single writer) and the other is `Shared` (any writer). This
-        // happens only if a shoal release changed the kind of the table. Always let `Shared` win,
+        // happens only if a newer release changes the kind of the table. Always let `Shared` win,
         // so that all nodes pick the same row.
         (VersionHead::Owned(..), VersionHead::Shared(..)) => (true, false),
         (VersionHead::Shared(..), VersionHead::Owned(..)) => (false, false),

@@ -16,8 +16,7 @@ use super::row::{Body, Table};
 pub const DAY_MS: u64 = 86_400_000;
 /// Milliseconds per short period.
 pub const SHORT_MS: u64 = 300_000;
-/// The number of the first short period. Lower numbers are days since 1970. Older releases take a
-/// short period for a distant day, so its tombstones stay until all nodes are upgraded.
+/// The number of the first short period. Lower numbers are days since 1970.
 const FIRST_SHORT: u32 = 1 << 24;
 /// Maximum number of periods in a node's published list of tombstone digests.
 pub const PERIODS_MAX: usize = 512;

@@ -83,9 +83,29 @@ pub(crate) fn frame(bytes: &[u8]) -> String {
     }
 }
 
+/// Appends the checksums to a message that ends with a list of rows. Otherwise every mutated row
+/// would be dropped, and never reach the node.
+fn with_checksums(message: &[u8]) -> Vec<u8> {
+    let checksums = || {
+        let mut reader = codec::Reader::new(message);
+        match reader.byte().ok()? {
+            // In `Push`, a node id and a number precede the rows.
+            4 => reader.take(8).and_then(|_| reader.varint()).ok().map(drop)?,
+            9 => {}
+            _ => return None,
+        }
+        let mut checksums: Vec<u8> = Vec::new();
+        for _ in 0..reader.varint().ok()? {
+            checksums.extend(codec::checksum(reader.sized("row", FRAME_MAX).ok()?).to_be_bytes());
+        }
+        (reader.left() == 0).then_some(checksums)
+    };
+    [message, checksums().unwrap_or_default().as_slice()].concat()
+}
+
 /// Fuzzes message decoding: every decoded message must round-trip.
 pub(crate) fn message(bytes: &[u8]) -> String {
-    match Message::decode(bytes) {
+    match Message::decode(&with_checksums(bytes)) {
         Err(error) => class("refused", &error.to_string()),
         Ok(message) => {
             let again = message.encode();
@@ -118,7 +138,7 @@ fn converse(role: Role, bytes: &[u8]) -> String {
         rest = &rest[head + length..];
         ms += 300;
         let now = Now { ms, unix_ms: UNIX_MS + ms };
-        let input = match Message::decode(content) {
+        let input = match Message::decode(&with_checksums(content)) {
             Ok(message) => {
                 heard.push(char::from(b'a' + content[0] % 26));
                 Input::Message(*peer, message)

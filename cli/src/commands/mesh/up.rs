@@ -80,6 +80,7 @@ pub(crate) fn join(global: &Global, join: Join) -> Result<(), Error> {
 
 /// Runs the node, or starts it in the background.
 pub(crate) fn run(global: &Global, up: Up) -> Result<(), Error> {
+    super::check_state(global)?;
     let is_docker_api_new = up.settings.docker_api.is_some();
     let is_consul_new = up.settings.consul.is_on();
     let up = Up { settings: resumed(global, up.settings)?, ..up };

@@ -177,12 +177,11 @@ fn put_does_not_block_when_the_listener_blocks() {
 }
 
 /// Creates a database with the rows 1 and 2, and changes row 2 without its checksum.
-fn with_changed_row(path: &Path, epoch: u64) {
+fn with_changed_row(path: &Path) {
     let rows = Found { damage: None, epoch: 1, rows: vec![vec![1], vec![2]], positions: vec![1, 2] };
     let db = recovery::replace(path, &rows).unwrap();
     let write = db.begin_write().unwrap();
     write.open_table(ROWS).unwrap().insert(2, [3].as_slice()).unwrap();
-    write.open_table(META).unwrap().insert("epoch", epoch).unwrap();
     write.commit().unwrap();
 }
 
@@ -190,7 +189,7 @@ fn with_changed_row(path: &Path, epoch: u64) {
 fn a_damaged_row_is_dropped_and_the_damage_is_remembered_until_the_repair() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("t.redb");
-    with_changed_row(&path, 1);
+    with_changed_row(&path);
     drop(Store::open(&path, |_| ()).unwrap());
     let (store, found) = Store::open(&path, |_| ()).unwrap();
     assert_eq!((found.damage, found.epoch, found.rows), (Some(Damage::Rows), 1, vec![vec![1]]));
@@ -201,14 +200,16 @@ fn a_damaged_row_is_dropped_and_the_damage_is_remembered_until_the_repair() {
 }
 
 #[test]
-fn rows_that_an_older_release_changed_are_not_damaged() {
+fn a_file_of_another_format_is_refused_and_not_set_aside() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("t.redb");
-    with_changed_row(&path, 2);
-    for _ in 0..2 {
-        let (_, found) = Store::open(&path, |_| ()).unwrap();
-        assert_eq!((found.damage, found.rows), (None, vec![vec![1], vec![3]]));
-    }
+    let db = recovery::replace(&path, &Found::default()).unwrap();
+    let write = db.begin_write().unwrap();
+    write.open_table(META).unwrap().insert("format", 1).unwrap();
+    write.commit().unwrap();
+    drop(db);
+    assert!(matches!(Store::open(&path, |_| ()), Err(StoreError::Format(1))));
+    assert!(!dir.path().join("t.redb.damaged").exists());
 }
 
 #[test]

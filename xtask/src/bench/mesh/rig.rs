@@ -441,7 +441,7 @@ impl Node {
         }
         if let Some(status) = self.json("/v1/status") {
             cost.frames = status["counters"]["frames_sent"].as_u64().unwrap_or(0);
-            cost.repair_bytes = status["counters"]["bytes_sent/shoal/repair/1"].as_u64().unwrap_or(0);
+            cost.repair_bytes = status["counters"]["bytes_sent/shoal/repair/2"].as_u64().unwrap_or(0);
         }
         cost
     }
