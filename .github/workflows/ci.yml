@@ -48,7 +48,6 @@ jobs:
     steps:
       - run: apt-get update && apt-get install -y git ca-certificates bzip2 && git config --global safe.directory '*'
       - uses: actions/checkout@v4
-        with: {fetch-depth: 0}
       - uses: mamba-org/setup-micromamba@v2
       - run: .ci/${{ matrix.job }}
       - uses: actions/upload-artifact@v4
