@@ -159,13 +159,12 @@ impl Error {
                 plain.hint("the socket belongs to another user: run this as that user, or use the node's TLS API")
             }
             ClientError::Connect { .. } => plain.hint("start one with `shoal mesh up --detach`; one host is enough"),
-            ClientError::NotUpgraded => plain.hint("the node runs an older version: upgrade it"),
             ClientError::Unfinished => {
                 plain.hint("the change may be incomplete; check `shoal mesh status` and repeat the command")
             }
             ClientError::Refused { status: 401, .. } => plain.hint("to log in: shoal context login --user NAME"),
             ClientError::Refused { status: 409, .. } => plain.code(5),
-            ClientError::Refused { .. } | ClientError::Io(_) | ClientError::Json(_) => plain,
+            ClientError::Refused { .. } | ClientError::NotUpgraded | ClientError::Io(_) | ClientError::Json(_) => plain,
         }
     }
 

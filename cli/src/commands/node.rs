@@ -279,11 +279,11 @@ pub(crate) fn ls(client: &Client, ls: &Ls) -> Result<(), Error> {
                 memory,
                 view.means.as_ref().map_or_else(|| "-".to_owned(), disk),
                 view.version.clone(),
-                conditions::cell(view.conditions.as_deref()),
+                conditions::cell(&view.conditions),
             ],
         }
     })?;
-    ls.output.warn(nodes.iter().flat_map(|view| view.conditions.iter().flatten()));
+    ls.output.warn(nodes.iter().flat_map(|view| &view.conditions));
     Ok(())
 }
 

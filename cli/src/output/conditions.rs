@@ -6,9 +6,6 @@ use scheduler::condition::{Condition, Severity};
 use std::time::Duration;
 use text::quantity::show_duration;
 
-/// Explains the absence of conditions in the answer of a node.
-pub(crate) const NOT_REPORTED: &str = "the node runs an older release that reports no health conditions";
-
 /// Formats a condition as one line with its subject and cause.
 pub(crate) fn line(condition: &Condition) -> String {
     format!("{}: {}", condition.subject, condition.cause)
@@ -33,13 +30,12 @@ pub(crate) fn block(condition: &Condition) -> String {
     format!("{mark} {}\n     hint: {remedy}\n     {kind} ({severity}) for {age}{relation}", line(condition))
 }
 
-/// Formats the column `HEALTH`: the kind of the most severe condition, `ok` or `unknown`.
-pub(crate) fn cell(conditions: Option<&[Condition]>) -> String {
+/// Formats the column `HEALTH`: the kind of the most severe condition, or `ok`.
+pub(crate) fn cell(conditions: &[Condition]) -> String {
     match conditions {
-        None => "unknown".to_owned(),
-        Some([]) => "ok".to_owned(),
-        Some([first, ..]) if first.is_problem() => first.kind.to_string(),
-        Some([first, ..]) => format!("ok ({})", first.kind),
+        [] => "ok".to_owned(),
+        [first, ..] if first.is_problem() => first.kind.to_string(),
+        [first, ..] => format!("ok ({})", first.kind),
     }
 }
 

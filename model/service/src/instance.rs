@@ -244,7 +244,7 @@ pub struct InstanceRow {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ready: Option<Readiness>,
     /// The reason why a readiness check keeps traffic away. While it is set, `health` is at best
-    /// `starting`, so that nodes of older releases send no traffic either.
+    /// `starting`, the state that proxies, DNS and updates wait for.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unready: Option<String>,
     /// Number of consecutive times this replica had failed before this instance was created.

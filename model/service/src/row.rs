@@ -27,7 +27,7 @@ pub struct ServiceRow {
     pub generation: u64,
     /// The current spec.
     pub spec: ServiceSpec,
-    /// The spec before the last change. Older releases roll back to it.
+    /// The spec before the last change. A rollback uses it if the history lacks that change.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub previous: Option<Box<ServiceSpec>>,
     /// The service's revisions. The API's service views omit the earlier ones.

@@ -63,8 +63,8 @@ pub const STOP_GRACE_MS: u64 = 10_000;
 /// below the 10 minutes for which commands wait.
 const UPDATE_DEADLINE_MS: u64 = 300_000;
 
-/// A service as the user specified it. Unknown fields are preserved, so that an older node can
-/// scale a service created by a newer one without losing settings.
+/// A service as the user specified it. Unknown fields are preserved, so that a node can scale a
+/// service that a newer release created without losing settings.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[schemars(extend("x-public" = false))]
 pub struct ServiceSpec {
@@ -128,7 +128,6 @@ pub struct ServiceSpec {
     pub rollout: RolloutPolicy,
     /// Milliseconds within which a new replica of an update or a rollback must be ready; 0 for no
     /// limit. The default is 5 minutes plus the start period of the health check.
-    // Older releases preserve unknown fields here, but not in `update`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub update_deadline_ms: Option<u64>,
     /// Milliseconds from when a node is first suspected until its instances are replaced. They are
@@ -456,8 +455,8 @@ impl ServiceSpec {
         self.accept()
     }
 
-    /// Applies the stricter naming rules for newly created services. They are not applied on
-    /// updates, so that a service named under an older shoal release can still be changed.
+    /// Applies the stricter naming rules for newly created services. A stored service that breaks
+    /// them stays usable, but its bare name does not resolve.
     pub fn check_creation(&self) -> Result<(), ServiceError> {
         check_new_name(&self.name).map_err(|error| self.error("name", error))
     }
@@ -791,7 +790,7 @@ mod tests {
         assert_eq!(spec.accept().unwrap_err().field, "env");
     }
 
-    /// A service template in the JSON format that older shoal releases wrote.
+    /// A service template as rows and backups store it. Its revision is a hash of this JSON.
     const TEMPLATE: &str = r#"{
         "image": "shop/web:1", "entrypoint": ["/run"], "args": ["-v"], "env": ["A=1"], "labels": {"a": "b"},
         "hostname": "web-{{.Task.Slot}}", "user": "7:8", "workdir": "/srv", "networks": ["back"],
@@ -808,7 +807,7 @@ mod tests {
     }"#;
 
     #[test]
-    fn nodes_of_older_versions_read_the_same_template_and_find_the_same_revision() {
+    fn a_stored_template_is_written_back_unchanged() {
         let written: serde_json::Value = serde_json::from_str(TEMPLATE).unwrap();
         let template: Template = serde_json::from_str(TEMPLATE).unwrap();
         assert_eq!(template.extra.keys().collect::<Vec<_>>(), ["tomorrow"]);

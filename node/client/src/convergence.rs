@@ -110,7 +110,7 @@ impl Progress {
             });
         }
         self.paused_since = None;
-        let blocked = view.conditions.iter().flatten().find(|condition| condition.kind == Kind::PromotionBlocked);
+        let blocked = view.conditions.iter().find(|condition| condition.kind == Kind::PromotionBlocked);
         match blocked {
             Some(blocked) if lasts_for(&mut self.blocked_since, PROMOTION_BLOCKED) => {
                 return Err(Stuck { message: format!("{name}: {}", blocked.cause), hint: blocked.remedy.clone() });
@@ -158,7 +158,6 @@ impl Progress {
 
 /// Describes the conditions of a service, except those that every normal start has.
 fn obstacles(view: &ServiceView) -> Vec<String> {
-    let Some(all) = &view.conditions else { return view.causes.iter().map(ToString::to_string).collect() };
     let is_normal = |condition: &Condition| {
         let kind = condition.caused_by.as_ref().map_or(condition.kind, |root| root.kind);
         let kinds = [Kind::ReplicaStarting, Kind::ReplicaMissing, Kind::RouteNoBackend];
@@ -168,12 +167,12 @@ fn obstacles(view: &ServiceView) -> Vec<String> {
         SubjectType::Service => format!("{} ({})", condition.cause, condition.remedy),
         _ => format!("{}: {} ({})", condition.subject, condition.cause, condition.remedy),
     };
-    all.iter().filter(|condition| !is_normal(condition)).map(describe).collect()
+    view.conditions.iter().filter(|condition| !is_normal(condition)).map(describe).collect()
 }
 
 /// Returns true if the replicas run as specified, each on a node that may run it.
 fn is_done(view: &ServiceView) -> bool {
-    view.converged() && !view.conditions.iter().flatten().any(|condition| condition.kind == Kind::ConstraintViolated)
+    view.converged() && !view.conditions.iter().any(|condition| condition.kind == Kind::ConstraintViolated)
 }
 
 /// Returns the time for which a service must stay converged before waiting ends.
@@ -221,11 +220,6 @@ pub fn progress(view: &ServiceView) -> String {
     if let Some(rollout) = view.rollout.as_ref().filter(|rollout| view.converged() || !is_over(rollout.state)) {
         line.push_str(&format!(", {}", state_word(rollout.state)));
     }
-    // Nodes with an older shoal version do not fill in `causes`. For those, print `no_fit` instead,
-    // which explains why a replica cannot be scheduled.
-    if let Some(why) = view.no_fit.as_ref().filter(|_| view.causes.is_empty()) {
-        line.push_str(&format!(", {why}"));
-    }
     line
 }
 
@@ -236,6 +230,7 @@ pub fn state_word(state: RolloutState) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use scheduler::core::causes::Cause;
     use serde_json::{Value, json};
 
     fn view(current: usize, state: Option<&str>, causes: Value) -> ServiceView {
@@ -243,11 +238,17 @@ mod tests {
             json!({"v": 1, "service_id": "sid", "revision": "r", "generation": 2, "state": state,
                    "message": "1 of 2 slots failed", "started_ms": 0, "changed_ms": 0})
         });
+        let condition = |cause: &Value| {
+            let cause: Cause = serde_json::from_value(cause.clone()).expect("a cause");
+            json!({"kind": Kind::ReplicaFailing, "severity": "warning", "subject": SubjectType::Service.named("web"),
+                   "cause": cause.to_string(), "since_ms": 0, "remedy": "fix it"})
+        };
+        let conditions: Vec<Value> = causes.as_array().expect("a list").iter().map(condition).collect();
         serde_json::from_value(json!({
             "service": {"v": 1, "id": "sid", "generation": 2, "spec": {"name": "web", "template": {"image": "a"}},
                         "created_ms": 0, "updated_ms": 0},
             "revision": "r", "running": current, "wanted": 2, "current": current, "guarantee": "",
-            "rollout": rollout, "causes": causes,
+            "rollout": rollout, "causes": causes, "conditions": conditions,
         }))
         .expect("a view")
     }
@@ -264,18 +265,18 @@ mod tests {
         // Keep waiting after an instance has crashed, because its next start may succeed.
         let crash = view(1, None, json!([cause("exit code 3", false)]));
         let (news, verdict) = progress.update(&crash, at(0));
-        assert_eq!(news, ["1/2 running", "failed on n1: exit code 3"]);
+        assert_eq!(news, ["1/2 running", "failed on n1: exit code 3 (fix it)"]);
         assert_eq!(verdict.expect("it goes on"), Verdict::Wait);
         let mut again = cause("exit code 3", false);
         again["count"] = json!(2);
         let (news, _) = progress.update(&view(1, None, json!([again])), at(9_000));
-        assert_eq!(news, ["failed 2 times, the last on n1: exit code 3"]);
+        assert_eq!(news, ["failed 2 times, the last on n1: exit code 3 (fix it)"]);
         let (news, verdict) = progress.update(&crash, at(600_000));
         assert!(news.is_empty() && verdict.is_ok(), "{news:?}");
         // An image tag that does not exist is a permanent failure, because retrying cannot fix it.
         let missing = view(1, None, json!([cause("no such tag", true), cause("exit code 3", false)]));
         let (news, verdict) = progress.update(&missing, at(600_100));
-        assert_eq!(news, ["failed on n1: no such tag"]);
+        assert_eq!(news, ["failed on n1: no such tag (fix it)"]);
         assert!(verdict.is_ok(), "it may have been pushed a moment ago");
         let error = progress.update(&missing, at(602_200)).1.expect_err("no attempt can help");
         assert!(format!("{error:?}").contains("no such tag"), "{error:?}");

@@ -292,7 +292,7 @@ fn port_is_free() -> Check {
 /// Returns a passed check for the members and one for the services, if all of them are well.
 fn passed(members: &[MemberView], services: &[ServiceView]) -> impl Iterator<Item = Check> + use<> {
     let answer = members.iter().all(|view| view.member.liveness == Liveness::Alive);
-    let are_served = !services.iter().flat_map(|view| view.conditions.iter().flatten()).any(Condition::is_problem);
+    let are_served = !services.iter().flat_map(|view| &view.conditions).any(Condition::is_problem);
     let members = answer.then(|| good(format!("all {} members answer", members.len())));
     members.into_iter().chain(are_served.then(|| good("every service is served as specified")))
 }

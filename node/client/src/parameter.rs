@@ -51,8 +51,7 @@ pub trait Parameter: Default {
     /// Parses a value. The error names the expected form.
     fn from_text(text: &str) -> Result<Self, &'static str>;
 
-    /// Returns the text to send. A default is not sent, because an older node may not know the
-    /// parameter.
+    /// Returns the text to send. A default is not sent.
     fn to_text(&self) -> Option<String>;
 }
 

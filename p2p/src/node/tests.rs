@@ -662,7 +662,6 @@ fn a_peer_cannot_force_an_epoch_near_overflow() {
         epoch: 1,
         your_epoch: u64::MAX - 1,
         site: "s".into(),
-        level: 1,
     };
     lab.of(1).handle(now, Input::Message(id(2), Message::Hello(hello)));
     assert_eq!(lab.nodes[&id(1)].replica().epoch(), 1);

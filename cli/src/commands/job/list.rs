@@ -62,7 +62,7 @@ pub(crate) fn ls(client: &Client, output: &Output) -> Result<(), Error> {
             next.first().or(waiting.as_ref()).cloned().unwrap_or_default(),
             runs.iter().filter(|view| view.run.state.is_open()).count().to_string(),
             last.map(|view| format!("{} {}", view.run.state, view.planned)).unwrap_or_default(),
-            conditions::cell(Some(&job.conditions)),
+            conditions::cell(&job.conditions),
         ];
         Entry { id: job.id.clone(), name: job.name.clone(), cells }
     };

@@ -23,10 +23,9 @@ pub(crate) fn run(client: &Client, explain: &Explain) -> Result<(), Error> {
     if !view.service.spec.partition.is_default() {
         println!("     {}", view.guarantee);
     }
-    match view.conditions.as_deref() {
-        None => println!("???  {}", conditions::NOT_REPORTED),
-        Some([]) => println!("ok   it is served as specified"),
-        Some(all) => all.iter().for_each(|condition| println!("{}", conditions::block(condition))),
+    if view.conditions.is_empty() {
+        println!("ok   it is served as specified");
     }
+    view.conditions.iter().for_each(|condition| println!("{}", conditions::block(condition)));
     Ok(())
 }

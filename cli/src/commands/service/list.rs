@@ -72,7 +72,7 @@ pub(crate) fn ls(client: &Client, ls: &Ls) -> Result<(), Error> {
 /// Prints services in the format of `docker service ls`.
 pub(crate) fn print_services(output: &Output, services: &[ServiceView]) -> Result<(), Error> {
     print!("{}", services_text(output, services)?);
-    output.warn(services.iter().flat_map(|view| view.conditions.iter().flatten()));
+    output.warn(services.iter().flat_map(|view| &view.conditions));
     Ok(())
 }
 
@@ -89,7 +89,7 @@ fn services_text(output: &Output, services: &[ServiceView]) -> Result<String, Er
                 replicas(view),
                 shown_image(&view.service.spec.template.container.image, output.no_trunc),
                 ports(&view.service.spec.ports),
-                conditions::cell(view.conditions.as_deref()),
+                conditions::cell(&view.conditions),
             ],
         })
         .collect();
@@ -191,7 +191,7 @@ pub(crate) fn ps_of(client: &Client, services: &[String], filter: &[String], out
             });
         }
         all.extend(instances);
-        output.warn(view.conditions.iter().flatten());
+        output.warn(&view.conditions);
     }
     let filters = Filters::new(filter, &["node", "name", "desired-state", "id"])?;
     all.retain(|view| {

@@ -1,7 +1,7 @@
 //! The earlier revisions of a service, and the choice of the one that a rollback restores.
 //!
 //! The history is part of the service's row, so one write changes both, and the winner of a
-//! conflict brings its own history. Older releases preserve the field but do not add to it.
+//! conflict brings its own history.
 
 use super::ServiceRow;
 use super::trial::Trial;
@@ -31,7 +31,7 @@ pub struct History {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub current: Option<RevisionOrigin>,
     /// The hash of the template that `current` describes. If the service has another template, it
-    /// was changed by an older release or by the resolution of a conflict.
+    /// was changed by the resolution of a conflict.
     #[serde(default)]
     template_hash: String,
     /// The earlier revisions, oldest first. Copies of a row share the list.
@@ -241,8 +241,8 @@ impl ServiceRow {
             trial: None,
         };
         let mut next = Self { spec, generation, updated_ms: now, history, ..self.clone() };
-        // Older releases roll back to `previous`, so a change that leaves an unfinished rollout
-        // running does not replace it.
+        // `previous` is the spec that a rollout replaces, so a change that leaves an unfinished
+        // rollout running does not replace it.
         let is_unfinished = matches!(outcome, RevisionOutcome::Unfinished | RevisionOutcome::Failed);
         let keeps_rollout = is_unfinished && restores.is_none() && next.history.template_hash == self.spec.revision();
         if !keeps_rollout || self.previous.is_none() {
@@ -387,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_by_an_older_release_can_be_rolled_back() {
+    fn a_change_that_the_history_lacks_can_be_rolled_back() {
         let mut row = after(web(), &[Healthy]);
         row.previous = Some(Box::new(row.spec.clone()));
         row.spec.template.force += 1;

@@ -8,9 +8,10 @@ use thiserror::Error;
 
 /// The version of the rows that this build writes.
 const VERSION: u32 = 1;
-/// Backups also hold rows of this version, which only adds the unused field [`UNUSED_FIELD`].
+/// Backups also hold rows of this version, which differs only in an unused field.
 const VERSION_IN_BACKUPS: u32 = 2;
-const UNUSED_FIELD: &str = "features";
+/// Fields of rows in backups that have no meaning, and are not preserved.
+const UNUSED_FIELDS: [&str; 2] = ["features", "signed"];
 
 /// The reason why this node does not act on a service row.
 #[derive(Debug, Clone, PartialEq, Error)]
@@ -28,7 +29,7 @@ impl ServiceRow {
     /// spec too, because any node may restore it in a rollback.
     pub fn set_version(&mut self) {
         self.v = VERSION;
-        self.extra.remove(UNUSED_FIELD);
+        self.extra.retain(|field, _| !UNUSED_FIELDS.contains(&field.as_str()));
         self.level = self.previous.iter().map(|spec| spec.level()).fold(self.spec.level(), Level::max);
     }
 
@@ -74,6 +75,6 @@ mod tests {
         let back = row.restored(row.rollback_target(Some(1)).unwrap(), RevisionOutcome::Healthy, 3);
         assert_eq!(back.accept().unwrap().spec.aliases, ["sql"]);
         assert_eq!((back.v, back.level), (VERSION, Level::FIRST));
-        assert!(!serde_json::to_string(&back).unwrap().contains(UNUSED_FIELD));
+        assert!(back.extra.is_empty());
     }
 }

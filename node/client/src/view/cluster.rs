@@ -47,10 +47,9 @@ pub struct NodeView {
     /// The planned stop or reboot that the node has announced, if it is still in effect.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub absence: Option<Absence>,
-    /// The health conditions of the node and of the paths to it, the most severe first. Absent if
-    /// the answering node runs a release without conditions.
-    #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub conditions: Option<Vec<Condition>>,
+    /// The health conditions of the node and of the paths to it, the most severe first.
+    #[serde(default)]
+    pub conditions: Vec<Condition>,
     /// `active`, `pause` or `drain`.
     pub availability: service::Availability,
     /// The node's labels, including changes by operators.

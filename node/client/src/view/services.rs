@@ -54,9 +54,9 @@ pub struct ServiceView {
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub causes: Vec<Cause>,
     /// The health conditions that affect the service: the most severe root cause first, and
-    /// consequences last. Absent if the node runs a release without conditions.
-    #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub conditions: Option<Vec<Condition>>,
+    /// consequences last.
+    #[serde(default)]
+    pub conditions: Vec<Condition>,
     /// A description of the service's behaviour during a network partition.
     pub guarantee: String,
     /// In the response to a write: `replicated` if peers have confirmed the change, `local` if it

@@ -35,8 +35,7 @@ pub enum Via {
 pub struct SessionView {
     /// The role in the whole mesh. It is `reader` for a caller who has only roles in projects.
     pub role: Role,
-    /// All rights. A node of an earlier release leaves them out.
-    #[serde(default)]
+    /// All rights.
     pub rights: Rights,
     /// The end of the caller's session, if it holds one.
     #[serde(default)]

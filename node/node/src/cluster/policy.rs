@@ -2,8 +2,7 @@
 //! table.
 //!
 //! Availability is stored under the key `NODE` and labels under `NODE/labels`, so that draining a
-//! node cannot conflict with a concurrent label change. Older versions store the labels under
-//! `NODE` too. Those labels apply until `NODE/labels` exists.
+//! node cannot conflict with a concurrent label change.
 
 use p2p::Mesh;
 use p2p::table::{Key, Row, Table};
@@ -65,13 +64,13 @@ mod tests {
     use service::Availability;
 
     #[test]
-    fn labels_row_overrides_labels_from_an_older_build() {
+    fn the_two_rows_of_a_node_are_joined() {
         let policy = |text: &str| serde_json::from_str::<NodePolicy>(text).ok();
-        let old = || policy(r#"{"v":1,"availability":"drain","labels":{"rack":"1"},"orbit":7}"#);
-        let both = joined(old(), policy(r#"{"v":1,"labels":{"rack":"2"}}"#)).unwrap();
+        let drained = || policy(r#"{"v":1,"availability":"drain","orbit":7}"#);
+        let both = joined(drained(), policy(r#"{"v":1,"labels":{"rack":"2"}}"#)).unwrap();
         assert_eq!((both.availability, both.labels["rack"].as_str()), (Availability::Drain, "2"));
         assert_eq!(both.extra["orbit"], 7);
-        assert_eq!(joined(old(), None), old());
+        assert_eq!(joined(drained(), None), drained());
         assert_eq!(joined(None, policy(r#"{"v":1,"labels":{"rack":"2"}}"#)).unwrap().labels["rack"], "2");
         assert_eq!(subject(&labels_key("n").id), ("n", true));
         assert_eq!(subject("n"), ("n", false));

@@ -100,9 +100,6 @@ impl Operation for request::NodePatch {
 
 /// Applies `change` to the replicated record at `key`, which holds either a node's availability or
 /// its labels. Fails if the record changes concurrently.
-///
-/// Older versions stored labels in the availability record, so a newly created labels record starts
-/// with a copy of those labels.
 async fn write(
     context: &Context,
     call: &Call,
@@ -110,18 +107,7 @@ async fn write(
     change: impl FnOnce(&mut NodePolicy) -> Result<(), Problem>,
 ) -> Result<String, Problem> {
     let held = context.mesh.get(key.clone()).await?;
-    let mut policy = match (&held, policy::subject(&key.id)) {
-        (Some(row), _) => row.body.parse().unwrap_or_default(),
-        (None, (node, true)) => {
-            let (labels, hidden_labels) = policy::read(&context.mesh, node)
-                .await
-                .1
-                .map(|old| (old.labels, old.hidden_labels))
-                .unwrap_or_default();
-            NodePolicy { labels, hidden_labels, ..NodePolicy::default() }
-        }
-        (None, _) => NodePolicy::default(),
-    };
+    let mut policy: NodePolicy = held.as_ref().and_then(|row| row.body.parse().ok()).unwrap_or_default();
     policy.v = 1;
     change(&mut policy)?;
     let body = RowBody::json(&policy).expect("the value serializes to JSON");
@@ -162,7 +148,7 @@ async fn views(context: &Context) -> Result<Vec<NodeView>, Problem> {
             .map(|node| {
                 let addresses = addresses.get(&node.id).cloned().unwrap_or_default();
                 let volumes = kept.remove(&node.id).unwrap_or_default();
-                let conditions = Some(all.of_node(node.name()));
+                let conditions = all.of_node(node.name());
                 NodeView {
                     means: means.remove(node.id.as_str()),
                     volumes,
@@ -202,7 +188,7 @@ fn view(core: &Core, node: &Node, me: &str, addresses: Vec<String>) -> NodeView 
         version: node.facts.version.clone(),
         addresses,
         is_self: node.id == me,
-        conditions: None,
+        conditions: Vec::new(),
         means: None,
         volumes: BTreeMap::new(),
     }

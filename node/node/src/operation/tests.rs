@@ -236,7 +236,7 @@ async fn dry_run_of_giving_up_a_volume_is_not_journaled() {
 async fn a_service_whose_row_is_not_understood_can_be_removed() {
     let bench = Bench::start().await;
     let row = serde_json::json!({
-        "v": 2, "id": "x", "generation": 1, "spec": spec("a:1", 1), "created_ms": 0, "updated_ms": 0
+        "v": 3, "id": "x", "generation": 1, "spec": spec("a:1", 1), "created_ms": 0, "updated_ms": 0
     });
     let key = Key::global(Table::SERVICE, "web");
     bench.context.mesh.put(key.clone(), RowBody::json(&row).unwrap()).await.unwrap();
@@ -338,14 +338,10 @@ async fn table_watch_resumes_from_the_last_event_id() {
 async fn labels_and_availability_use_separate_rows() {
     let bench = Bench::start().await;
     bench.eventually(async || nodes::find(&bench.context, "n1").await.is_ok()).await;
-    let id = nodes::find(&bench.context, "n1").await.unwrap().id;
-    // Start with a node record in the format of older versions, with availability and labels stored
-    // together.
-    let old = serde_json::json!({"v": 1, "availability": "pause", "labels": {"rack": "1", "disk": "ssd"}});
-    bench.context.mesh.put(Key::global(Table::NODE_POLICY, id.as_str()), RowBody::json(&old).unwrap()).await.unwrap();
     let patch = async |request: serde_json::Value| {
         bench.call(patch(request)).await.unwrap();
     };
+    patch(serde_json::json!({"availability": "pause", "label_add": {"rack": "1", "disk": "ssd"}})).await;
     patch(serde_json::json!({"label_add": {"rack": "2"}, "label_rm": ["disk"]})).await;
     patch(serde_json::json!({"availability": "drain"})).await;
     let node = nodes::find(&bench.context, "n1").await.unwrap();

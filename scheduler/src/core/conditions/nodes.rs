@@ -90,10 +90,10 @@ fn refused_claim(node: &Node, claim: &str) -> Condition {
 
 fn unreported(node: &Node) -> Condition {
     let name = node.name();
-    let cause = format!("{name} has not reported its health: it is starting, hangs, or runs an older release");
+    let cause = format!("{name} has not reported its health: it is starting or hangs");
     about(node, Kind::NodeUnknown, &cause)
         .severity(Severity::Unknown)
-        .remedy(&format!("wait a moment; if this lasts, upgrade or restart the node on {name}"))
+        .remedy(&format!("wait a moment; if this lasts, restart the node on {name}"))
 }
 
 fn shared_names(members: &[&Node]) -> Vec<Condition> {

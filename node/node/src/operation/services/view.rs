@@ -102,7 +102,7 @@ pub(super) fn view(core: &Core, row: &ServiceRow, service: &Service, now: Ms) ->
         durability: None,
         warnings: Vec::new(),
         lost_ports: core.lost_ports(row),
-        conditions: Some(core.service_conditions(&row.spec.name, now)),
+        conditions: core.service_conditions(&row.spec.name, now),
         virtual_addresses: Vec::new(),
         backups: Vec::new(),
         conflicts: core.conflicts(&row.spec.name).map(|version| conflict(core, version)).collect(),
