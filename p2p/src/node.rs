@@ -48,9 +48,6 @@ pub const RIPPLE_MS: u64 = 50;
 pub const COMPARE_MS: u64 = 200;
 /// Number of table syncs that may start back to back before the [`COMPARE_MS`] rate limit applies.
 pub const COMPARES: u64 = 2;
-/// Interval at which a node broadcasts its own rows of the memory-only tables again. The periodic
-/// table sync skips these tables, so a peer that missed a broadcast depends on this repetition.
-pub const HOT_REPUBLISH_MS: u64 = 30_000;
 /// Interval at which a node checks whether old deletion markers (tombstones) can be removed from
 /// the replicated table.
 pub const TOMBSTONES_MS: u64 = 10_000;
@@ -134,7 +131,6 @@ pub struct Node {
     /// State of the rate limiter for table syncs: the time from which a full burst is allowed
     /// again. See [`COMPARE_MS`].
     compare_at: u64,
-    hot_at: u64,
     tombstones_at: u64,
     refute: bool,
     /// Peers that have been notified of their eviction, each with the time at which to disconnect
@@ -202,7 +198,6 @@ impl Node {
             ripple_at: None,
             ripple_wait: RIPPLE_MS,
             compare_at: 0,
-            hot_at: now.ms + HOT_REPUBLISH_MS,
             tombstones_at: now.ms,
             refute: false,
             parting: BTreeMap::new(),
@@ -454,10 +449,6 @@ impl Node {
         }
         self.part(now);
         self.check_isolation(now);
-        if now.ms >= self.hot_at {
-            self.hot_at = now.ms + HOT_REPUBLISH_MS;
-            self.republish_hot(now);
-        }
         if now.ms >= self.tombstones_at {
             self.tombstones_at = now.ms + TOMBSTONES_MS;
             self.forget_tombstones(now);

@@ -109,7 +109,7 @@ pub fn on_sums(rows: &Rows, theirs: &[(u16, Sum)], extent: Extent) -> Vec<Messag
     }
     for (class, sum) in &theirs {
         let class = Class(*class);
-        if rows.sum(class).count == 0 && !class.table().is_hot() && extent.covers(class) {
+        if rows.sum(class).count == 0 && extent.covers(class) {
             differ(class, Sum::default(), *sum);
         }
     }
@@ -204,7 +204,7 @@ pub fn on_spans(rows: &Rows, theirs: &[(Span, Claim)], extent: Extent) -> Vec<Me
             break;
         }
         let class = Class(span.class);
-        if class.table().is_hot() || !extent.covers(class) {
+        if !extent.covers(class) {
             continue;
         }
         let Some((first, last)) = bounds(*span) else { continue };

@@ -7,7 +7,6 @@ pub mod capacity;
 pub(crate) mod facts;
 pub mod naming;
 pub(crate) mod policy;
-pub mod sites;
 pub mod tables;
 pub(crate) mod writer;
 
@@ -18,7 +17,6 @@ use writer::Writer;
 pub(crate) fn start(node: &mut Startup) -> Writer {
     let site = node.options.mesh.site.clone();
     node.tasks.spawn("table watcher", tables::follow(node.mesh.clone(), node.handle.clone()));
-    node.defer("site summary", sites::follow(node.mesh.clone(), site.clone()));
     node.defer("capacity", capacity::follow(node.mesh.clone(), site, node.options.mesh.dir.clone()));
     Writer::start(node.mesh.clone(), &mut node.tasks)
 }

@@ -51,7 +51,6 @@ pub(crate) enum Subject<'a> {
     Volume(&'a str),
     /// An image mirroring rule, by its name.
     Mirror(&'a str),
-    Site(&'a str),
     /// A TLS certificate, by its name.
     Certificate(&'a str),
 }
@@ -67,8 +66,7 @@ macro_rules! write_event {
             | Subject::Node(name)
             | Subject::Volume(name)
             | Subject::Mirror(name)
-            | Subject::Certificate(name)
-            | Subject::Site(name) => (name, None),
+            | Subject::Certificate(name) => (name, None),
         };
         tracing::event!(
             target: TARGET,
@@ -81,7 +79,6 @@ macro_rules! write_event {
             volume = only(matches!(subject, Subject::Volume(_)), name),
             mirror = only(matches!(subject, Subject::Mirror(_)), name),
             certificate = only(matches!(subject, Subject::Certificate(_)), name),
-            site = only(matches!(subject, Subject::Site(_)), name),
             "{}",
             $message
         );

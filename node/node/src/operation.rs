@@ -57,6 +57,7 @@ mod routine_audit;
 mod secrets;
 mod services;
 mod silences;
+mod sites;
 mod stacks;
 mod stream;
 mod templates;

@@ -16,9 +16,6 @@ use crate::wire::{BATCH_MAX, Message};
 pub const RIPPLE_LINKS: usize = 6;
 /// Maximum number of recently changed rows sent proactively to a peer that reconnects.
 pub const CATCH_UP_MAX: usize = 4_096;
-/// Maximum number of rows from memory-only tables that are sent to a newly started peer. A peer
-/// counts as new if it has fewer than half as many rows as this node.
-pub const HOT_WELCOME_MAX: usize = 4_096;
 /// Maximum body size in bytes of a table row written by a node with the read-only role.
 const READER_BODY_MAX: usize = 16 << 10;
 /// Number of candidates that are considered when forwarding a broadcast to another site (such as a
@@ -390,8 +387,7 @@ impl Node {
     }
 
     fn root_arrived(&mut self, now: Now, peer: NodeId, global: Sum, site: Sum, extent: Extent) {
-        let rows = self.replica.rows();
-        let Some(sums) = sync::on_root(rows, global, site, extent) else {
+        let Some(sums) = sync::on_root(self.replica.rows(), global, site, extent) else {
             let changes = self.changes;
             if self.marks.len() >= MARKS_MAX && !self.marks.contains_key(&peer) {
                 self.marks.pop_first();
@@ -410,9 +406,6 @@ impl Node {
             return;
         }
         self.compare_at = self.compare_at.max(now.ms) + COMPARE_MS;
-        if u64::from(global.count) * 2 < rows.root().0.count.into() && extent.same_site {
-            self.welcome(peer);
-        }
         // A peer that has just reconnected usually lacks only the rows that changed since it was
         // last in sync with this node. Send those rows directly, then start a new table sync to
         // find any remaining differences.
@@ -443,30 +436,5 @@ impl Node {
         positions.sort_unstable();
         positions.dedup();
         (positions.len() <= CATCH_UP_MAX).then_some(positions)
-    }
-
-    /// Sends the rows of the memory-only tables to a newly started peer, because the regular table
-    /// sync does not cover them.
-    fn welcome(&mut self, peer: NodeId) {
-        let hot = [Table::HEALTH, Table::SITE_SUMMARY];
-        let rows = self.replica.rows();
-        let positions: Vec<Position> =
-            hot.iter().flat_map(|table| rows.table(*table).map(|(at, _)| at)).take(HOT_WELCOME_MAX).collect();
-        let answers = sync::pack(rows, positions.into_iter().filter(|at| self.extent(peer).covers(Class::at(*at))));
-        self.answer(peer, answers);
-    }
-
-    pub(super) fn republish_hot(&mut self, now: Now) {
-        let me = self.setup.id;
-        let hot = [Table::HEALTH, Table::SITE_SUMMARY];
-        let own: Vec<Vec<u8>> = hot
-            .iter()
-            .flat_map(|table| self.replica.rows().table(*table))
-            .filter(|(_, head)| head.version.owner() == Some(me))
-            .filter_map(|(at, _)| self.replica.rows().packed(at).map(<[u8]>::to_vec))
-            .collect();
-        for packed in own {
-            self.broadcast(now, &packed, 0);
-        }
     }
 }

@@ -37,11 +37,9 @@ impl Node {
             self.unsaved.insert(at, Some(codec::encode(row)));
         }
         self.changes += 1;
-        if !row.key.table.is_hot() {
-            self.recent.push_back((self.changes, at));
-            if self.recent.len() > links::RECENT_MAX {
-                self.recent.pop_front();
-            }
+        self.recent.push_back((self.changes, at));
+        if self.recent.len() > links::RECENT_MAX {
+            self.recent.pop_front();
         }
         self.learn(now, row);
         self.out.push_back(Output::Changed(row.clone()));
@@ -53,7 +51,7 @@ impl Node {
     /// tables. Of other nodes' rows, only the `node` and `audit` tables are saved. Audit rows are
     /// included because they could not be fetched again from a node that has been evicted.
     pub(super) fn is_kept(&self, table: Table, owner: Option<NodeId>) -> bool {
-        if table.is_hot() || matches!(table, Table::BLOB_HOLDER | Table::CAPACITY) {
+        if matches!(table, Table::BLOB_HOLDER | Table::CAPACITY) {
             return false;
         }
         owner.is_none_or(|owner| owner == self.setup.id || matches!(table, Table::NODE | Table::AUDIT))

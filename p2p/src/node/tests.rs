@@ -148,7 +148,7 @@ impl Lab {
 
     fn put(&mut self, n: u8, name: &str, body: Vec<u8>) -> u64 {
         let now = self.now;
-        self.of(n).put(now, Key::global(Table::KV, name), Some(Body(body))).unwrap().1.unwrap()
+        self.of(n).put(now, Key::global(Table::KV, name), Some(Body(body))).unwrap().1
     }
 }
 

@@ -35,12 +35,11 @@ pub(super) struct Pending {
 
 impl Node {
     /// Writes a table row, or deletes it if `body` is `None`. Returns the row and an id that
-    /// identifies this write in the later [`Output::Acked`]. Writes to memory-only tables are not
-    /// acknowledged and have no id.
+    /// identifies this write in the later [`Output::Acked`].
     ///
     /// # Errors
     /// See [`Refusal`].
-    pub fn put(&mut self, now: Now, key: Key, body: Option<Body>) -> Result<(Row, Option<u64>), Refusal> {
+    pub fn put(&mut self, now: Now, key: Key, body: Option<Body>) -> Result<(Row, u64), Refusal> {
         self.put_dated(now, now.unix_ms, key, body)
     }
 
@@ -49,26 +48,19 @@ impl Node {
     ///
     /// # Errors
     /// See [`Refusal`].
-    pub fn put_dated(
-        &mut self,
-        now: Now,
-        unix_ms: u64,
-        key: Key,
-        body: Option<Body>,
-    ) -> Result<(Row, Option<u64>), Refusal> {
+    pub fn put_dated(&mut self, now: Now, unix_ms: u64, key: Key, body: Option<Body>) -> Result<(Row, u64), Refusal> {
         if !self.role(self.setup.id).is_trusted() && !key.table.is_owned() && key.table != Table::CERTIFICATE {
             return Err(Refusal::Writer { key: key.to_string(), writer: self.setup.id });
         }
         let level = self.view.level().max(1);
         let name = self.rng.next_u64();
-        let hot = key.table.is_hot();
         let first = self.replica.rows().get(&key).is_none();
         let signed = body.as_ref().filter(|_| first).and_then(|body| signed_version(key.table, &body.0));
         let stand = match (signed, body) {
             (Some(version), Some(body)) => self.replica.write_as(key, body, version, level)?,
             (_, body) => self.replica.write(key, body, unix_ms, name, level)?,
         };
-        self.spread(now, &stand, hot)
+        self.spread(now, &stand)
     }
 
     /// Resolves a conflict between concurrent writes; see
@@ -82,39 +74,33 @@ impl Node {
         key: Key,
         body: Body,
         lost: Option<&str>,
-    ) -> Result<(Row, Option<u64>), Refusal> {
+    ) -> Result<(Row, u64), Refusal> {
         if !self.role(self.setup.id).is_trusted() {
             return Err(Refusal::Writer { key: key.to_string(), writer: self.setup.id });
         }
         let level = self.view.level().max(1);
-        let hot = key.table.is_hot();
         let stand = self.replica.settle(key, body, lost, level)?;
-        self.spread(now, &stand, hot)
+        self.spread(now, &stand)
     }
 
     /// Stores a local write and broadcasts it to the peers.
     ///
     /// `stand` lists the rows that the write changed, starting with the written row itself. All of
     /// them are stored and applied locally, but only the first is broadcast.
-    fn spread(&mut self, now: Now, stand: &[Row], hot: bool) -> Result<(Row, Option<u64>), Refusal> {
+    fn spread(&mut self, now: Now, stand: &[Row]) -> Result<(Row, u64), Refusal> {
         let Some(row) = stand.first().cloned() else {
             return Err(Refusal::Missing { key: "a row superseded by a newer write of this node".into() });
         };
-        let write = (!hot).then(|| {
-            self.next_write += 1;
-            self.next_write
-        });
-        let awaited = self.broadcast(now, &codec::encode(&row), write.unwrap_or(0));
+        self.next_write += 1;
+        let write = self.next_write;
+        let awaited = self.broadcast(now, &codec::encode(&row), write);
         for row in stand {
             self.stands(now, row);
         }
-        if let Some(write) = write {
-            let batch = self.batch + 1;
-            let awaited = awaited.into_iter().collect();
-            let pending =
-                Pending { durable_at: batch, awaited, confirmed: 0, stored: false, until_ms: now.ms + ACK_MS };
-            self.writes.insert(write, pending);
-        }
+        let batch = self.batch + 1;
+        let awaited = awaited.into_iter().collect();
+        let pending = Pending { durable_at: batch, awaited, confirmed: 0, stored: false, until_ms: now.ms + ACK_MS };
+        self.writes.insert(write, pending);
         self.flush_store();
         Ok((row, write))
     }

@@ -10,7 +10,7 @@ use super::{Task, calls};
 use crate::admission::{Revocation, Token, TokenRow, token_key};
 use crate::id::NodeId;
 use crate::membership::{Liveness, Role};
-use crate::mesh::{Actor, Conflict, Durability, Error, Resolve, Serve, Status, StoreFault, TokenOptions, Written};
+use crate::mesh::{Actor, Conflict, Error, Resolve, Serve, Status, StoreFault, TokenOptions, Written};
 use crate::table::{Body, Key, Row, Table, codec};
 
 /// A request from a `Mesh` handle to the mesh task.
@@ -40,18 +40,13 @@ impl Task {
         linked.filter_map(|(node, ends)| Some((*node, newest(ends)?))).collect()
     }
 
-    pub(crate) fn write(&mut self, key: &Key, body: Option<Body>) -> Result<(Row, Option<u64>), Error> {
+    pub(crate) fn write(&mut self, key: &Key, body: Option<Body>) -> Result<(Row, u64), Error> {
         self.write_dated(key, body, self.clock.now().unix_ms)
     }
 
     /// Writes a table row with the timestamp `unix_ms` instead of the current time. The timestamp
     /// is used to pick the winner among concurrent writes.
-    pub(super) fn write_dated(
-        &mut self,
-        key: &Key,
-        body: Option<Body>,
-        unix_ms: u64,
-    ) -> Result<(Row, Option<u64>), Error> {
+    pub(super) fn write_dated(&mut self, key: &Key, body: Option<Body>, unix_ms: u64) -> Result<(Row, u64), Error> {
         self.writable(key)?;
         self.node.put_dated(self.clock.now(), unix_ms, key.clone(), body).map_err(|refusal| refused(key, refusal))
     }
@@ -99,12 +94,11 @@ impl Task {
         self.written(written, answer);
     }
 
-    /// Sends the result of a write to `answer`. If the write is waiting to become durable, the
-    /// reply is deferred until then. Returns `false` if the write was rejected.
-    pub(super) fn written(&mut self, written: Result<(Row, Option<u64>), Error>, answer: Reply<Written>) -> bool {
+    /// Sends the result of a write to `answer`. The reply to an accepted write is deferred
+    /// until it is durable. Returns `false` if the write was rejected.
+    pub(super) fn written(&mut self, written: Result<(Row, u64), Error>, answer: Reply<Written>) -> bool {
         match written {
-            Ok((row, Some(write))) => drop(self.writes.insert(write, (row, answer))),
-            Ok((row, None)) => drop(answer.send(Ok(Written { row, durability: Durability::Local }))),
+            Ok((row, write)) => drop(self.writes.insert(write, (row, answer))),
             Err(error) => {
                 drop(answer.send(Err(error)));
                 return false;

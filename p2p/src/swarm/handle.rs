@@ -75,8 +75,7 @@ impl Mesh {
     /// node, a node may write only its own rows.
     ///
     /// Returns once the row is stored on the local disk and by two peers. If the peers do not
-    /// confirm in time, the result is `Durability::Local`. Writes to memory-only tables return
-    /// immediately.
+    /// confirm in time, the result is `Durability::Local`.
     ///
     /// # Errors
     /// Returns [`Error::Refused`] if another node owns the key, the key or body is too large, or

@@ -232,10 +232,10 @@ impl Rows {
             }
         }
         // If the row is a tombstone (deletion marker) that is replicated to every node, register it
-        // for garbage collection. Do not register tombstones of site-local or memory-only rows.
-        // Collection waits until all nodes hold the same set of registered tombstones, and some
-        // nodes never have those rows.
-        let everywhere = incoming.site.is_none() && !incoming.table.is_hot();
+        // for garbage collection. Do not register tombstones of site-local rows. Collection waits
+        // until all nodes hold the same set of registered tombstones, and some nodes never have
+        // those rows.
+        let everywhere = incoming.site.is_none();
         self.insert(at, packed, (incoming.deleted && everywhere).then(|| tombstone::period_of(incoming.body)));
         (at, loser.map_or(Merged::Replaced, Merged::Won))
     }
@@ -276,23 +276,19 @@ impl Rows {
     }
 
     /// Returns a digest for each combination of table and replication scope that has rows, in
-    /// order. Memory-only tables are left out.
+    /// order.
     pub fn sums(&self) -> impl Iterator<Item = (Class, Sum)> + '_ {
-        self.sums
-            .iter()
-            .filter(|(class, sum)| sum.count > 0 && !class.table().is_hot())
-            .map(|(class, sum)| (*class, *sum))
+        self.sums.iter().filter(|(_, sum)| sum.count > 0).map(|(class, sum)| (*class, *sum))
     }
 
-    /// Returns the digest of the rows in one table and replication scope. Unlike [`Rows::sums`],
-    /// this also works for memory-only tables.
+    /// Returns the digest of the rows in one table and replication scope.
     #[must_use]
     pub fn sum(&self, class: Class) -> Sum {
         self.sums.get(&class).copied().unwrap_or_default()
     }
 
     /// Returns the two digests that nodes compare to check whether they are in sync: one of all
-    /// cluster-wide rows and one of all site-local rows. Memory-only tables are left out.
+    /// cluster-wide rows and one of all site-local rows.
     #[must_use]
     pub fn root(&self) -> (Sum, Sum) {
         self.sums().fold((Sum::default(), Sum::default()), |(global, site), (class, sum)| {

@@ -1,4 +1,4 @@
-//! The list of known tables, with their numbers, names, write permissions and replication modes.
+//! The list of known tables, with their numbers, names and write permissions.
 //!
 //! Rows of unknown tables are stored and forwarded unchanged.
 
@@ -23,132 +23,123 @@ pub struct Schema {
     /// The name used in messages and paths.
     pub name: &'static str,
     pub writer: Writer,
-    /// `true` if the table is kept only in memory. Its rows are left out of the anti-entropy sync;
-    /// instead, their owners rebroadcast them periodically.
-    pub hot: bool,
     /// The level that the mesh must work at before this table may be written.
     pub since_level: u16,
 }
 
 macro_rules! tables {
-    ($($(#[$doc:meta])* $constant:ident = $number:literal $name:literal $writer:ident $hot:literal;)*) => {
+    ($($(#[$doc:meta])* $constant:ident = $number:literal $name:literal $writer:ident;)*) => {
         impl Table {
             $($(#[$doc])* pub const $constant: Self = Self($number);)*
         }
         /// All known tables, sorted by number.
         pub const TABLES: &[Schema] = &[
-            $(Schema { table: Table::$constant, name: $name, writer: Writer::$writer, hot: $hot, since_level: 1 },)*
+            $(Schema { table: Table::$constant, name: $name, writer: Writer::$writer, since_level: 1 },)*
         ];
     };
 }
 
-// The numbers 8, 12, 19, 20 and 24 are reserved. Older releases declare tables with them, and would
-// apply those tables' write permissions to new rows.
+// The numbers 8, 10, 12, 19, 20, 24 and 27 are reserved.
 tables! {
     /// Each node's self-description, including its name, site, addresses and software version.
-    NODE = 1 "node" Owner false;
+    NODE = 1 "node" Owner;
     /// Signed membership certificates, keyed by node id. They never expire.
-    CERTIFICATE = 2 "certificate" Anyone false;
+    CERTIFICATE = 2 "certificate" Anyone;
     /// Signed revocations, keyed by node id. They are never removed.
-    REVOKED = 3 "revoked" Anyone false;
+    REVOKED = 3 "revoked" Anyone;
     /// Reports about unresponsive nodes. The key is the id of the reporting node, a slash, and the
     /// id of the reported node.
-    WATCH = 4 "watch" Owner false;
+    WATCH = 4 "watch" Owner;
     /// Each node's free and total CPU, memory and disk, and its used ports. A node publishes these
     /// to the other nodes of its site when they change significantly.
-    CAPACITY = 5 "capacity" Owner false;
+    CAPACITY = 5 "capacity" Owner;
     /// The desired state of services.
-    SERVICE = 6 "service" Anyone false;
+    SERVICE = 6 "service" Anyone;
     /// The progress of service updates.
-    ROLLOUT = 7 "rollout" Anyone false;
+    ROLLOUT = 7 "rollout" Anyone;
     /// The service replicas that run on each node, keyed by `NODE/INSTANCE`.
-    INSTANCE = 9 "instance" Owner false;
-    /// Each site's summary of its capacity and health, for other sites.
-    SITE_SUMMARY = 10 "site-summary" Owner true;
+    INSTANCE = 9 "instance" Owner;
     /// Ingress routes: the names and ports under which services are published.
-    ROUTE = 11 "route" Anyone false;
+    ROUTE = 11 "route" Anyone;
     /// The image blobs that each node has in its local store.
-    BLOB_HOLDER = 13 "blob-holder" Owner false;
+    BLOB_HOLDER = 13 "blob-holder" Owner;
     /// Policies that select which images to mirror, and where.
-    MIRROR_POLICY = 14 "mirror-policy" Anyone false;
+    MIRROR_POLICY = 14 "mirror-policy" Anyone;
     /// Each node's mirroring progress.
-    MIRROR_STATE = 15 "mirror-state" Owner false;
+    MIRROR_STATE = 15 "mirror-state" Owner;
     /// Configuration objects.
-    CONFIG = 16 "config" Anyone false;
+    CONFIG = 16 "config" Anyone;
     /// Secrets, encrypted for the nodes that may read them.
-    SECRET = 17 "secret" Anyone false;
+    SECRET = 17 "secret" Anyone;
     /// A general-purpose key-value store for users.
-    KV = 18 "kv" Anyone false;
+    KV = 18 "kv" Anyone;
     /// Join tokens, keyed by token id. The tokens' secrets are not stored.
-    TOKEN = 21 "token" Anyone false;
+    TOKEN = 21 "token" Anyone;
     /// The audit log. Each node has a ring buffer of entries, keyed by node id and buffer index.
-    AUDIT = 22 "audit" Owner false;
+    AUDIT = 22 "audit" Owner;
     /// Writes that lost against a concurrent write.
-    CONFLICT = 23 "conflict" Anyone false;
+    CONFLICT = 23 "conflict" Anyone;
     /// Availability and labels of nodes, set by operators.
-    NODE_POLICY = 25 "node-policy" Anyone false;
+    NODE_POLICY = 25 "node-policy" Anyone;
     /// Checksums of deletion markers (tombstones), one per node and past period. They are
     /// garbage-collected once all nodes have published the same checksum for their period.
-    TOMBSTONES = 26 "tombstones" Owner false;
-    /// The health status of service instances. It is separate from the `instance` table because it
-    /// changes more often.
-    HEALTH = 27 "health" Owner true;
+    TOMBSTONES = 26 "tombstones" Owner;
     /// A node's resources, architecture and labels, written by its scheduler.
-    NODE_FACTS = 28 "node-facts" Owner false;
+    NODE_FACTS = 28 "node-facts" Owner;
     /// API tokens, keyed by token id. The tokens' secrets are not stored.
-    API_TOKEN = 29 "api-token" Anyone false;
+    API_TOKEN = 29 "api-token" Anyone;
     /// Records which node holds the data of each service replica's local volume. The key is the
     /// volume name and the replica number.
-    VOLUME_HOME = 30 "volume-home" Anyone false;
+    VOLUME_HOME = 30 "volume-home" Anyone;
     /// The problems that each node observes on its own host and on its paths to other nodes.
-    NODE_REPORT = 31 "node-report" Owner false;
+    NODE_REPORT = 31 "node-report" Owner;
     /// Overlay networks, keyed by name. The row `/rotation` asks all nodes for new tunnel keys.
-    NETWORK = 32 "network" Anyone false;
+    NETWORK = 32 "network" Anyone;
     /// The containers on overlay networks, keyed by `NODE/CONTAINER`.
-    NETWORK_MEMBER = 33 "network-member" Owner false;
+    NETWORK_MEMBER = 33 "network-member" Owner;
     /// Floating addresses, keyed by address.
-    ADDRESS = 34 "address" Anyone false;
+    ADDRESS = 34 "address" Anyone;
     /// The quotas of stacks, keyed by stack name.
-    QUOTA = 35 "quota" Anyone false;
+    QUOTA = 35 "quota" Anyone;
     /// The current replica count of each autoscaled service, keyed by its name.
-    SCALE = 36 "scale" Anyone false;
+    SCALE = 36 "scale" Anyone;
     /// The releases of stacks, keyed by stack name. Their definitions are at `STACK/ID/PART`.
-    STACK = 37 "stack" Anyone false;
+    STACK = 37 "stack" Anyone;
     /// The latest request to rebalance the mesh.
-    REBALANCE = 38 "rebalance" Anyone false;
+    REBALANCE = 38 "rebalance" Anyone;
     /// The saved panels of the web page, keyed by title.
-    PANEL = 39 "panel" Anyone false;
+    PANEL = 39 "panel" Anyone;
     /// The files of alerting and recording rules, keyed by name.
-    ALERT_RULES = 40 "alert-rules" Anyone false;
+    ALERT_RULES = 40 "alert-rules" Anyone;
     /// Pending and firing alerts, keyed by `FILE/GROUP/RULE/ALERT`.
-    ALERT = 41 "alert" Anyone false;
+    ALERT = 41 "alert" Anyone;
     /// Silences and inhibition rules, keyed by `silence/ID` and `inhibition/NAME`.
-    MUTING = 42 "muting" Anyone false;
+    MUTING = 42 "muting" Anyone;
     /// The log of notifications, the answers of receivers, and the alerts of other programs.
-    NOTIFICATION = 43 "notification" Anyone false;
+    NOTIFICATION = 43 "notification" Anyone;
     /// The identity and the voters of the consensus group, so that every node can find it.
-    CONSENSUS = 44 "consensus" Anyone false;
+    CONSENSUS = 44 "consensus" Anyone;
     /// The services and checks that are registered at each node through Consul's API or through
     /// Registrator's variables, keyed by `NODE/service/ID` or `NODE/check/ID`.
-    REGISTRATION = 45 "registration" Owner false;
+    REGISTRATION = 45 "registration" Owner;
     /// The hosts without shoal that clients have added to Consul's catalog, keyed by name.
-    EXTERNAL_NODE = 46 "external-node" Anyone false;
+    EXTERNAL_NODE = 46 "external-node" Anyone;
     /// The nodes that count for the partition class `majority`.
-    VOTERS = 47 "voters" Anyone false;
+    VOTERS = 47 "voters" Anyone;
     /// The outcomes of each node's scheduled backups, and of its chores on repositories.
-    BACKUP_STATUS = 48 "backup-status" Owner false;
+    BACKUP_STATUS = 48 "backup-status" Owner;
     /// The standby copies of volumes, and the state of their renewal.
-    VOLUME_STANDBY = 49 "volume-standby" Owner false;
+    VOLUME_STANDBY = 49 "volume-standby" Owner;
     /// Users, projects and their credentials.
-    ACCOUNT = 50 "account" Anyone false;
+    ACCOUNT = 50 "account" Anyone;
     /// The claims of each worker that members have accepted, keyed by `NODE`, and the instances
     /// that it was given, keyed by `NODE/INSTANCE`.
-    ASSIGNMENT = 51 "assignment" Anyone false;
+    ASSIGNMENT = 51 "assignment" Anyone;
     /// The digests on which both sides of a mirror last agreed, keyed by `POLICY/REPOSITORY-HASH`.
-    MIRROR_LEDGER = 52 "mirror-ledger" Anyone false;
+    MIRROR_LEDGER = 52 "mirror-ledger" Anyone;
     /// The settings of the mesh's registry, and its tags and manifests, keyed by `REPOSITORY:TAG`
     /// and `REPOSITORY:@DIGEST`.
-    REGISTRY = 53 "registry" Anyone false;
+    REGISTRY = 53 "registry" Anyone;
 }
 
 /// The tables of which a member hands filtered copies to a worker.
@@ -181,12 +172,6 @@ impl Table {
         TABLES.iter().find(|schema| schema.name == name).map(|schema| schema.table)
     }
 
-    /// Returns `true` if the table is kept only in memory and left out of the anti-entropy sync.
-    #[must_use]
-    pub fn is_hot(self) -> bool {
-        self.schema().is_some_and(|schema| schema.hot)
-    }
-
     /// Returns `true` if a node with the read-only role may still write rows about itself to this
     /// table. Also returns `true` for tables that this build does not know, because a newer version
     /// may allow such writes.
@@ -200,16 +185,8 @@ impl Table {
     /// passwords. The values of secrets and configs are encrypted, and tokens have no secrets.
     #[must_use]
     pub fn is_public(self) -> bool {
-        let listed = [
-            Self::SITE_SUMMARY,
-            Self::CONFIG,
-            Self::SECRET,
-            Self::KV,
-            Self::TOKEN,
-            Self::NODE_POLICY,
-            Self::API_TOKEN,
-            Self::VOLUME_HOME,
-        ];
+        let listed =
+            [Self::CONFIG, Self::SECRET, Self::KV, Self::TOKEN, Self::NODE_POLICY, Self::API_TOKEN, Self::VOLUME_HOME];
         self.schema().is_some() && (self.is_signed() || self.is_of_readers() || listed.contains(&self))
     }
 
@@ -301,7 +278,7 @@ mod tests {
 
     #[test]
     fn table_numbers_are_consecutive_except_for_reserved_ones_and_names_resolve() {
-        let numbers = (1..u16::MAX).filter(|number| ![8, 12, 19, 20, 24].contains(number));
+        let numbers = (1..u16::MAX).filter(|number| ![8, 10, 12, 19, 20, 24, 27].contains(number));
         for (schema, number) in TABLES.iter().zip(numbers) {
             assert_eq!(Table(number).schema(), Some(schema));
             assert_eq!(Table::named(schema.name), Some(schema.table));

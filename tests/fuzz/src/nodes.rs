@@ -3,7 +3,7 @@
 use crate::class;
 use client::view::{HostCapacity, Summary};
 use container::Amount;
-use node::cluster::{capacity, sites, tables};
+use node::cluster::{capacity, tables};
 use node::images::blobs::Want;
 use node::instances::requests::Ask;
 use p2p::id::NodeId;
@@ -103,13 +103,9 @@ pub(crate) fn rows(bytes: &[u8]) -> String {
     let mut outcome = String::new();
     if let Ok(means) = serde_json::from_slice::<HostCapacity>(bytes) {
         let site = Summary::of("s", [means.clone(), means.clone()].iter());
-        assert!(
-            !sites::should_publish(&site, &site) && !capacity::should_publish(&means, &means, std::time::Duration::MAX),
-            "nothing moved"
-        );
+        assert!(!capacity::should_publish(&means, &means, std::time::Duration::MAX), "nothing moved");
         outcome += &format!("{:b} busy ", site.cpu_busy.min(1_000).next_power_of_two());
     }
-    let _ = serde_json::from_slice::<Summary>(bytes).map(|site| sites::should_publish(&site, &Summary::default()));
     for (table, id) in [
         (Table::NODE_FACTS, node.to_string()),
         (Table::NODE_POLICY, node.to_string()),

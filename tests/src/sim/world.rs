@@ -675,12 +675,10 @@ impl World {
         self.written(at, written)
     }
 
-    fn written(&mut self, at: usize, written: Result<(Row, Option<u64>), Refusal>) -> bool {
+    fn written(&mut self, at: usize, written: Result<(Row, u64), Refusal>) -> bool {
         let Ok((row, write)) = written else { return false };
         self.writes.push(Written { at, row: row.clone(), acked: None });
-        if let Some(write) = write {
-            self.pending.insert((at, write), self.writes.len() - 1);
-        }
+        self.pending.insert((at, write), self.writes.len() - 1);
         if let Some(arrivals) = self.arrivals.get_mut(&row.key.id) {
             arrivals.insert(at, self.now / 1_000);
         }

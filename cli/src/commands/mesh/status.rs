@@ -141,7 +141,8 @@ pub(crate) fn rtt(client: &Client, output: &Output) -> Result<(), Error> {
     print_members(output, &members)
 }
 
-/// Prints a table of the mesh's sites (groups of nodes at one location) with their free resources.
+/// Prints a table of the mesh's sites (groups of nodes at one location). Only the node's own site
+/// has figures for free resources.
 pub(crate) fn sites(client: &Client, output: &Output) -> Result<(), Error> {
     let sites = client.call(&request::Sites)?;
     let headings = ["SITE", "ALIVE", "RTT", "CPUS", "BUSY", "MEMORY FREE", "ON ONE HOST", "DISK FREE"];

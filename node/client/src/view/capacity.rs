@@ -39,50 +39,37 @@ pub struct HostCapacity {
     pub extra: BTreeMap<String, serde_json::Value>,
 }
 
-/// The total and free resources of a site's hosts, stored in the table `site-summary`.
+/// The total and free resources of a site's hosts.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "SiteCapacity")]
 #[schemars(extend("x-public" = true))]
 pub struct Summary {
-    /// Format version, 1.
-    pub v: u32,
     /// The site's name.
     pub site: String,
-    /// Number of hosts included in the summary. A node publishes 0 to retract its summary when it
-    /// is no longer responsible for summarizing its site.
-    #[serde(default)]
+    /// Number of hosts included in the summary.
     pub nodes: usize,
     /// Total number of CPUs.
-    #[serde(default)]
     pub cpus: u64,
     /// Average CPU utilization, in thousandths.
-    #[serde(default)]
     pub cpu_busy: u64,
     /// Total memory, in bytes.
-    #[serde(default)]
     pub memory_bytes: u64,
     /// Total available memory, in bytes.
-    #[serde(default)]
     pub memory_free_bytes: u64,
     /// The most memory available on any single host, in bytes.
-    #[serde(default, rename = "memory_free_most_bytes")]
+    #[serde(rename = "memory_free_most_bytes")]
     pub memory_free_max_bytes: u64,
     /// Total size of the file systems that hold the data directories, in bytes.
-    #[serde(default)]
     pub disk_bytes: u64,
     /// Total free disk space, in bytes.
-    #[serde(default)]
     pub disk_free_bytes: u64,
-    /// Unknown fields written by a newer version, preserved unchanged.
-    #[serde(flatten)]
-    pub extra: BTreeMap<String, serde_json::Value>,
 }
 
 impl Summary {
     /// Adds up the measurements of a site's hosts.
     #[must_use]
     pub fn of<'a>(site: &str, hosts: impl Iterator<Item = &'a HostCapacity>) -> Self {
-        let mut sum = Self { v: 1, site: site.to_owned(), ..Self::default() };
+        let mut sum = Self { site: site.to_owned(), ..Self::default() };
         let mut busy = 0u64;
         for host in hosts {
             let cpus = u64::from(host.cpus);
@@ -116,7 +103,7 @@ pub struct SiteView {
     /// µs.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub rtt_us: Option<u64>,
-    /// The total and free resources of the site's hosts.
+    /// The total and free resources of the site's hosts. Only the nodes of the site know them.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub summary: Option<Summary>,
 }

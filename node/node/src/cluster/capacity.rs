@@ -19,9 +19,9 @@ pub const POLL_EVERY: Duration = Duration::from_secs(2);
 /// constantly, often on all hosts at once, and would otherwise flood the mesh with updates.
 pub const SOFT_EVERY: Duration = Duration::from_secs(30);
 /// Threshold for publishing a change in free memory or disk space, in thousandths of the total.
-pub const STEP: u64 = 50;
+const STEP: u64 = 50;
 /// Threshold for publishing a change in average CPU utilization, in thousandths.
-pub const CPU_STEP: u64 = 200;
+const CPU_STEP: u64 = 200;
 /// Maximum number of listening ports to report. If there are more, the lowest port numbers are
 /// reported.
 pub const PORTS_MAX: usize = 256;
@@ -32,7 +32,7 @@ const COST: u32 = 200;
 const MEAN_TICKS: u64 = 3_000;
 
 /// Returns `part / whole` in thousandths, or 0 if `whole` is 0.
-pub(crate) fn thousandths(part: u64, whole: u64) -> u64 {
+fn thousandths(part: u64, whole: u64) -> u64 {
     part.saturating_mul(1_000).checked_div(whole).unwrap_or(0)
 }
 

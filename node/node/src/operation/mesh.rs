@@ -6,7 +6,7 @@ use crate::End;
 use crate::cluster::naming::is_called;
 use crate::cluster::{capacity, policy};
 use crate::journal::{self, Subject};
-use client::view::{ConflictView, Done, HealthView, MemberView, SiteView, StatusView, TokenMade};
+use client::view::{ConflictView, Done, HealthView, MemberView, StatusView, TokenMade};
 use client::{Problem, ProblemKind, Text, request};
 use p2p::admission::{REVOKED_SUFFIX, Token};
 use p2p::mesh::{Alarm, Conflict, Error, Resolve, TokenOptions};
@@ -257,12 +257,6 @@ impl Operation for request::ConflictResolve {
         };
         context.mesh.resolve_conflict(id, how, call.actor.clone()).await?;
         Ok(Done { subject: id.to_owned(), durability: None, count: None })
-    }
-}
-
-impl Operation for request::Sites {
-    async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<SiteView>, Problem> {
-        Ok(crate::cluster::sites::all(&context.mesh).await?)
     }
 }
 
