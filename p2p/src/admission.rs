@@ -9,7 +9,7 @@
 
 use libp2p::identity::ed25519;
 use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::id::{ClusterId, NodeId};
 use crate::membership::Role;
@@ -110,18 +110,26 @@ pub struct Certificate {
     pub signature: [u8; 64],
 }
 
+/// Encodes a role in a certificate or a join token. The byte 0 is reserved and must stay invalid.
 fn role_byte(role: Role) -> u8 {
     match role {
-        Role::Reader => 0,
         Role::Member => 1,
         Role::Operator => 2,
-        // Older releases refuse a certificate with this role.
         Role::Worker => 3,
     }
 }
 
 fn role_of(byte: u8) -> Option<Role> {
-    [Role::Reader, Role::Member, Role::Operator, Role::Worker].get(usize::from(byte)).copied()
+    [Role::Worker, Role::Member, Role::Operator].into_iter().find(|role| role_byte(*role) == byte)
+}
+
+/// Writes the role of a join token as [`role_byte`], which does not depend on the variants' order.
+fn serialize_role<S: Serializer>(role: &Role, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_u8(role_byte(*role))
+}
+
+fn deserialize_role<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Role, D::Error> {
+    role_of(u8::deserialize(deserializer)?).ok_or_else(|| serde::de::Error::custom("unknown role"))
 }
 
 fn array<const N: usize>(reader: &mut Reader<'_>) -> Option<[u8; N]> {
@@ -332,6 +340,7 @@ pub struct Token {
     /// Maximum number of uses; 0 means unlimited.
     pub uses: u32,
     /// The role granted to the joining node.
+    #[serde(serialize_with = "serialize_role", deserialize_with = "deserialize_role")]
     pub role: Role,
     /// Multiaddresses of members to contact.
     pub addresses: Vec<String>,
@@ -444,7 +453,7 @@ impl Challenge {
 /// Returns `true` if a join request that was rejected with the message `refusal` might succeed at
 /// another cluster member.
 ///
-/// For example, the contacted member may be read-only, may have been evicted, or may not know the
+/// For example, the contacted member may be a worker, may have been evicted, or may not know the
 /// token yet. In contrast, every member rejects a used-up, expired or revoked token. Do not change
 /// the matched phrases, because nodes that run other versions send them.
 #[must_use]
@@ -546,11 +555,30 @@ mod tests {
         let mut forged = two.clone();
         forged.role = Role::Operator;
         assert!(check_chain(&[forged, one.clone()], cluster, verify_ed25519).is_err());
-        let reader = Certificate::issue(cluster, first.public().to_bytes(), Role::Reader, 0, 5, &root);
-        assert!(check_chain(&[two, reader], cluster, verify_ed25519).is_err(), "a reader admits nobody");
+        let worker = Certificate::issue(cluster, first.public().to_bytes(), Role::Worker, 0, 5, &root);
+        assert!(check_chain(&[two, worker], cluster, verify_ed25519).is_err(), "a worker admits nobody");
         let mut cut = one.to_bytes();
         cut.pop();
         assert!(Certificate::from_bytes(&cut).is_err());
+    }
+
+    #[test]
+    fn roles_have_fixed_bytes_and_other_bytes_are_refused() {
+        let certificate = Certificate::issue(ClusterId(1), [2; 32], Role::Member, 0, 5, &key(1));
+        let roles = [None, Some(Role::Member), Some(Role::Operator), Some(Role::Worker), None];
+        for (byte, role) in (0u8..).zip(roles) {
+            let mut bytes = certificate.to_bytes();
+            bytes[1 + 16 + 32 + 32] = byte;
+            assert_eq!(Certificate::from_bytes(&bytes).ok().map(|certificate| certificate.role), role);
+
+            let fields = ([1u8; 32], 2u64, [3u8; 16], 4u64, 5u32, byte, Vec::<String>::new());
+            let mut bytes = postcard::to_allocvec(&fields).unwrap();
+            let sum = blake3::hash(&bytes);
+            bytes.extend_from_slice(&sum.as_bytes()[..4]);
+            let text = format!("{TOKEN_HEAD}{}", hex::encode(bytes));
+            let read = Token::from_text(&text).ok().map(|token| (token.role, token.to_text()));
+            assert_eq!(read, role.map(|role| (role, text)));
+        }
     }
 
     #[test]

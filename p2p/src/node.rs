@@ -234,7 +234,6 @@ impl Node {
         }
         node.out.retain(|output| matches!(output, Output::Alarm(_) | Output::Expelled(_) | Output::Epoch(_)));
         node.introduce(now);
-        node.forget_private_rows();
         node.rng.0 ^= now.ms;
         node.repair_at = now.ms + node.rng.below(REPAIR_MS);
         node.flush_store();
@@ -250,9 +249,9 @@ impl Node {
             let Ok(certificate) = crate::admission::Certificate::from_bytes(&bytes) else { continue };
             let key = Key::global(Table::CERTIFICATE, certificate.node().to_string());
             let held = self.replica.rows().get(&key);
-            // Peers do not let a node with the read-only role overwrite a certificate. Such a node
-            // therefore publishes a certificate only if the table does not contain it yet.
-            let may = held.is_none() || self.role(self.setup.id) > Role::Reader;
+            // Peers do not let a worker overwrite a certificate. A worker therefore publishes a
+            // certificate only if the table does not contain it yet.
+            let may = held.is_none() || self.role(self.setup.id).is_trusted();
             if may && held.is_none_or(|row| row.body.0 != bytes) {
                 let _ = self.put(now, key, Some(Body(bytes)));
             }

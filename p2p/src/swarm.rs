@@ -399,8 +399,8 @@ impl Task {
     fn forget_absent(&mut self) {
         for node in self.absent.due(Instant::now(), self.node.view().peers().len()) {
             let actor = Actor { who: "forget-after".to_owned(), from: "this node".to_owned() };
-            // Ignore errors. The eviction fails if this node has the read-only role, and in that
-            // case another member evicts the absent node.
+            // Ignore errors. The eviction fails if this node is a worker, and in that case a member
+            // evicts the absent node.
             let _ = self.evict(node, true, &actor);
         }
     }

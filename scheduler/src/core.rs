@@ -220,9 +220,6 @@ pub enum Event {
         id: String,
         message: String,
     },
-    /// The current set of nodes with the read-only role. Such nodes neither run instances nor make
-    /// scheduling decisions.
-    Readers(BTreeSet<NodeId>),
     /// This node has the role `worker`. The event should precede the node's rows.
     Worker(NodeId),
     /// The row of the table `assignment` with this key was written; `None` if it was removed.
@@ -448,8 +445,6 @@ pub struct Core {
     retired: bool,
     /// Names of the services that are the target of a route with a check.
     checked: BTreeSet<String>,
-    /// Read-only nodes.
-    readers: BTreeSet<NodeId>,
     workers: workers::Workers,
     /// Nodes that published new `NodeFacts` while this node still considered them down. Publishing
     /// shows that a node has checked its containers, so its instance records are trusted as soon as
@@ -561,14 +556,6 @@ impl Core {
             Event::TablesRead => self.tables_read(),
             Event::Repairing(is_pending) => self.repair_changed(is_pending),
             Event::StopFailed { id, message } => self.stop_failed(&id, &message),
-            Event::Readers(readers) if readers == self.readers => {}
-            Event::Readers(readers) => {
-                self.readers = readers;
-                let of_readers = |row: &&InstanceRow| self.readers.contains(&row.node);
-                let ids: Vec<String> = self.instances().filter(of_readers).map(|row| row.id.clone()).collect();
-                ids.iter().for_each(|id| self.instance_gone(id));
-                self.all_dirty();
-            }
             Event::Retire => self.retire(),
             Event::Stay => {
                 self.retired = false;
@@ -616,12 +603,6 @@ impl Core {
     pub fn range(&self) -> ipnet::Ipv4Net {
         let claim = self.nodes.get(&self.me).into_iter().chain(self.nodes()).find_map(|node| node.facts.overlay);
         claim.map_or(container::overlay::DEFAULT_RANGE, |claim| service::subnets::range(claim.subnet))
-    }
-
-    /// Returns true if the node is read-only.
-    #[must_use]
-    pub fn is_reader(&self, node: &NodeId) -> bool {
-        self.readers.contains(node)
     }
 
     /// Returns the most recent mass failure (many nodes going down at once). Replacement of lost
@@ -758,11 +739,6 @@ impl Core {
         if row.node == self.me && self.instances.contains_key(&row.id) {
             // Ignore the update. Only this node writes the records of its own instances, so the
             // replicated table is just echoing an earlier write.
-            return;
-        }
-        if self.readers.contains(&row.node) {
-            // Ignore the record: a read-only node may not run instances, so its claim to run one is
-            // not trusted.
             return;
         }
         let row = self.withhold_if_superseded(row);

@@ -21,9 +21,9 @@ impl Request {
     async fn whole_catalog(&self) -> Result<Arc<Catalog>, Error> {
         let member_at = &self.shared.answers.member_at;
         if locked(member_at).is_none_or(|time| time.elapsed() > ROLE_KEPT_FOR) {
-            // A reader lacks the rows, and an empty catalog would make proxies drop their backends.
+            // A worker lacks the rows, and an empty catalog would make proxies drop their backends.
             if self.context().needs_member(client::request::NodeList::ENDPOINT).await? {
-                return Err(Error::denied("this node is a reader; ask a member"));
+                return Err(Error::denied("this node is a worker; ask a member"));
             }
             *locked(member_at) = Some(Instant::now());
         }

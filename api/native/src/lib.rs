@@ -11,7 +11,6 @@ mod foreign;
 mod handlers;
 mod openapi;
 mod redact;
-mod relay;
 mod reply;
 mod router;
 mod server;
@@ -51,8 +50,8 @@ pub async fn start(
     let endpoint = secure.as_ref().map(|listener| (listener.address, listener.endpoint.clone()));
     let mut process = Process::start(options, endpoint, engine, journal).await?;
     let context = Arc::clone(process.context());
-    let peers = node::operation::relay::listen(&context).await.map_err(NodeError::from)?;
-    process.spawn("API for readers", server::serve_peers(peers, Arc::clone(&context)));
+    let peers = node::operation::member_api::listen(&context).await.map_err(NodeError::from)?;
+    process.spawn("API for members", server::serve_peers(peers, Arc::clone(&context)));
     if let Some((listener, listen)) = secure.zip(listen) {
         tracing::info!("the API is on {} as well; its key is {}", listener.endpoint.url, listener.endpoint.pin);
         process.spawn("API over TLS", tls::serve(listener, listen.command_arguments, Arc::clone(&context)));

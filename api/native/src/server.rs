@@ -1,10 +1,10 @@
 //! Serves the API of a running node on its unix socket and to other nodes.
 
 use crate::backend::{Backend, Route};
+use crate::browser;
 use crate::call::Call;
 use crate::reply::{self, Answer};
 use crate::router::{self, Dispatch};
-use crate::{browser, relay};
 use access::Role;
 use axum::body::Body;
 use futures::future::BoxFuture;
@@ -100,13 +100,7 @@ pub(crate) async fn answer(context: Arc<Context>, principal: Principal, request:
 impl Dispatch for Context {
     fn dispatch(self: Arc<Self>, route: &'static Route, call: Call) -> BoxFuture<'static, Answer> {
         Box::pin(async move {
-            // The member answers as to a reader of the whole mesh, which a project's member is not.
-            let is_reader = route.endpoint.permission.is_for_readers() && call.principal.rights.mesh.is_some();
-            if is_reader && self.needs_member(route.endpoint).await? {
-                let response = relay::ask_member(&self, &call).await?;
-                // The member does not know the caller's token, so this node must end the stream.
-                return Ok(browser::stream_until(response, call.principal.ended(&self)));
-            }
+            self.check_member(route.endpoint).await?;
             router::run(route, Backend::Node(self), call).await
         })
     }

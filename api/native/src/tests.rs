@@ -6,7 +6,7 @@ mod idle;
 use client::remote::{Trust, connect_tls};
 use client::view::{ApiTokenAsk, ResolveImage, StackDefinition, TokenAsk};
 use client::{Client, Request as _, request};
-use http_body_util::{BodyExt as _, Full};
+use http_body_util::Full;
 use p2p::mesh::Intent;
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,8 +24,8 @@ impl Bench {
         Self::start_as("n1", Intent::ResumeOrCreate)
     }
 
-    fn add_reader(&self) -> Self {
-        let body = TokenAsk { role: p2p::membership::Role::Reader, ..TokenAsk::default() };
+    fn add_worker(&self) -> Self {
+        let body = TokenAsk { role: p2p::membership::Role::Worker, ..TokenAsk::default() };
         Self::start_as("n2", Intent::Join(self.client.call(&request::TokenCreate { body }).unwrap().token))
     }
 
@@ -121,14 +121,15 @@ fn a_connection_is_upgraded_over_tls_too() {
 }
 
 #[test]
-fn a_reader_node_refuses_a_change_to_a_stack_itself() {
+fn a_worker_refuses_requests_for_which_it_lacks_the_rows() {
     let member = Bench::start();
     let remove = request::StackRemove { name: "shop".to_owned(), dry_run: true, progress: false };
-    let reader = member.add_reader();
-    let refusal = "this node is a reader; ask a member";
-    assert_eq!(reader.client.call(&remove).unwrap_err().to_string(), refusal);
+    let worker = member.add_worker();
+    let refusal = "this node is a worker; ask a member";
+    assert_eq!(worker.client.call(&request::ServiceList).unwrap_err().to_string(), refusal);
+    assert_eq!(worker.client.call(&remove).unwrap_err().to_string(), refusal);
     let remove = request::StackRemove { progress: true, ..remove };
-    assert_eq!(reader.client.call_with_progress(&remove, drop).unwrap_err().to_string(), refusal);
+    assert_eq!(worker.client.call_with_progress(&remove, drop).unwrap_err().to_string(), refusal);
 }
 
 #[test]
@@ -161,32 +162,16 @@ fn a_deploy_reports_each_step_before_a_later_one_fails() {
 }
 
 #[test]
-fn a_relayed_watch_ends_when_its_token_is_gone() {
-    let member = Bench::start();
-    let reader = member.add_reader();
-    let caller = access::Caller {
-        name: "api token gone".to_owned(),
-        rights: access::Rights::of(access::Role::Reader),
-        credential: access::Credential::of(access::Subject::ApiToken { id: "gone".to_owned() }),
-    };
-    let principal = node::operation::Principal::of(caller, "test".to_owned());
-    let watch = async {
-        loop {
-            let request = hyper::Request::get("/v1/rows/service?watch=1").body(axum::body::Body::empty()).unwrap();
-            match crate::router::route(reader.process.context().clone(), principal.clone(), request).await {
-                Ok(response) if response.status() == 200 => break response.into_body().collect().await,
-                // The reader does not know a live member yet.
-                _ => tokio::time::sleep(Duration::from_millis(50)).await,
-            }
-        }
-    };
-    let ended = reader.runtime.block_on(async { tokio::time::timeout(Duration::from_secs(30), watch).await });
-    assert!(ended.expect("the stream ends").is_ok());
+fn a_join_token_with_the_role_reader_is_refused_with_the_alternatives() {
+    let error = serde_json::from_str::<TokenAsk>(r#"{"role": "reader"}"#).unwrap_err().to_string();
+    assert!(error.contains("`worker`") && error.contains("/v1/api-tokens"), "{error}");
+    let ask: TokenAsk = serde_json::from_str(r#"{"role": "worker"}"#).unwrap();
+    assert_eq!(ask.role, p2p::membership::Role::Worker);
 }
 
 #[test]
 fn the_node_exits_with_the_name_of_a_failed_api_task() {
-    for name in ["API", "API over TLS", "API for readers"] {
+    for name in ["API", "API over TLS", "API for members"] {
         let bench = Bench::start();
         bench.process.tasks().abort(name);
         let deadline = async { tokio::time::sleep(Duration::from_secs(20)).await };

@@ -245,7 +245,7 @@ pub(crate) fn ls(client: &Client, ls: &Ls) -> Result<(), Error> {
         filters.all(|key, value| match key {
             "name" => view.name.contains(value),
             "id" => view.id.starts_with(value),
-            "role" => (view.reader || view.worker) == (value == "worker"),
+            "role" => view.worker == (value == "worker"),
             _ => engine::filter::has_label(&view.labels, value),
         })
     });

@@ -1,7 +1,7 @@
 //! Tests what readers can see, and the recovery from a stolen node.
 
 use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE};
-use integration::{Cmd, eventually};
+use integration::Cmd;
 
 fn shoal(node: &Node, line: &str) -> Cmd {
     node.shoal(line.split(' '))
@@ -17,36 +17,19 @@ fn get_as_reader(node: &Node, path: &str) -> String {
 }
 
 #[test]
-fn readers_and_reader_nodes_list_services_but_get_no_passwords() {
-    let mesh = Mesh::with(&[&[], &[]]);
-    let [member, reader] = &mesh.nodes[..] else { unreachable!() };
-    let _ = shoal(reader, "mesh leave --yes").ok();
-    reader.up(Some(&token(member, "--role reader")));
+fn readers_list_services_but_get_no_passwords() {
+    let mesh = Mesh::with(&[&[]]);
+    let member = &mesh.nodes[0];
+    let refusal = shoal(member, "mesh token create --role reader").run().expect_failure().stderr;
+    assert!(refusal.contains("--role worker") && refusal.contains("--api"), "{refusal}");
     let flags = "-e KEY=hunter2 --container-label traefik.http.middlewares.a.basicauth.users=ann:hunter2";
     let create = shoal(member, &format!("service create --name db --wait {flags} --health-interval 1s"));
     let _ = create.args(["--health-cmd", "true hunter2", IMAGE, "sh", "-c", "sleep 1000; : hunter2"]).ok();
-    let _ = shoal(member, "kv put last visible-value").ok();
     let container = format!("/v1/containers/{}", shoal(member, "ps -q").ok().trim());
-    for node in [member, reader] {
-        for path in ["/v1/services", "/v1/services/db", "/v1/rows/service", &container, "/metrics/cluster"] {
-            let answer = get_as_reader(node, path);
-            assert!(answer.contains("localhost/mesh") && !answer.contains("hunter2"), "{path}: {answer}");
-        }
+    for path in ["/v1/services", "/v1/services/db", "/v1/rows/service", &container, "/metrics/cluster"] {
+        let answer = get_as_reader(member, path);
+        assert!(answer.contains("localhost/mesh") && !answer.contains("hunter2"), "{path}: {answer}");
     }
-    for (line, expected) in [
-        ("service ls", "1/1"),
-        ("service ps db", "Running"),
-        ("service inspect db", "KEY"),
-        ("node inspect self", "n2"),
-    ] {
-        let output = shoal(reader, line).ok();
-        assert!(output.contains(expected) && !output.contains("hunter2"), "{line}: {output}");
-    }
-    let _ = shoal(reader, "mesh backup").arg(reader.host.root().join("backup")).run().expect_failure();
-    let stores =
-        |text: &str| Cmd::new("grep").args(["-rqa", text]).arg(reader.host.root().join("data")).run().status.success();
-    eventually("the reader has stored the last write", PATIENCE, || stores("visible-value").then_some(()));
-    assert!(!stores("hunter2"));
 }
 
 #[test]

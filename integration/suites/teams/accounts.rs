@@ -19,7 +19,7 @@ services:
 secrets: {test_key: {external: true}}
 "#;
 
-/// Two members, a reader, and a client whose commands go through contexts.
+/// Two members, a worker, and a client whose commands go through contexts.
 struct Team {
     mesh: Mesh,
     faults: RefCell<Vec<String>>,
@@ -51,9 +51,9 @@ impl Team {
         let created = first.shoal("project create test --replicas 5".split(' ')).run().expect_success();
         assert!(created.stderr.contains("volume test_old"), "{}", created.stderr);
         let mut mesh = Mesh::of(vec![(first, &API), (Host::new("node"), &API)]);
-        let reader = Host::new("reader");
-        let address = mesh.lan.plug(&reader);
-        mesh.join_as("reader", reader, address, &API);
+        let worker = Host::new("worker");
+        let address = mesh.lan.plug(&worker);
+        mesh.join_as("worker", worker, address, &API);
         let team = Self { mesh, faults: RefCell::default() };
         let _ = team.log_in("root", "root", 0, PASSWORD).ok();
         let _ = team.on("root", "user create anna --password-stdin").input(PASSWORD).ok();
@@ -162,7 +162,8 @@ impl Team {
     fn developer_observes_only_the_project(&self) {
         let node = self.node(0);
         let program = [IMAGE, "sh", "-c", "echo started in prod; exec sleep 1000"];
-        let _ = node.shoal("service create -d --name prod_web --stop-grace-period 0s".split(' ')).args(program).ok();
+        let create = "service create -d --name prod_web --stop-grace-period 0s --constraint node.role==manager";
+        let _ = node.shoal(create.split(' ')).args(program).ok();
         // A compose service on one host may have the name of a project.
         let labels = "-l com.docker.compose.project=prod -l com.docker.compose.service=test";
         let _ = node.shoal(format!("run -d --name prod-test-1 {labels}").split(' ')).args(program).ok();
@@ -271,8 +272,8 @@ impl Team {
             Cmd::new("grep").args(["-rqF", "5en6G6MezRroT3XKqkdPOmY"]).arg(node.host.root().join("data/mesh")).run()
         };
         self.check(has_hash(self.node(1)).status.success(), "the search finds no hash on a member".to_owned());
-        self.check(!has_hash(self.node(2)).status.success(), "a reader has a hash".to_owned());
-        self.says(self.log_in("reader", "root", 2, PASSWORD), false, "ask a member");
+        self.check(!has_hash(self.node(2)).status.success(), "a worker has a hash".to_owned());
+        self.says(self.log_in("worker", "root", 2, PASSWORD), false, "ask a member");
         let rows =
             self.curl(&self.mesh.client, 0, "/v1/rows/account").args(["--oauth2-bearer", &self.token("root")]).ok();
         self.check(!rows.contains("secret") && !rows.contains("$2"), rows);

@@ -83,9 +83,8 @@ pub struct Endpoint {
     /// False for endpoints that hand out lasting credentials or act on the node process. The
     /// session of a web page thus cannot be traded for a token.
     pub for_page: bool,
-    /// True if a node with the role reader lacks the rows for an answer. That is the default for
-    /// the endpoints that readers may call, which it passes to a member. It refuses the others: a
-    /// backup, for example, would silently lack the services.
+    /// True if a worker lacks the rows for an answer, and therefore refuses the request. That is
+    /// the default for the endpoints that readers may call.
     pub needs_member: bool,
     /// True for a route of another tool's API, which accepts unknown parameters.
     pub is_foreign: bool,

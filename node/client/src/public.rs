@@ -30,7 +30,7 @@ const OWNER: &str = "x-owner";
 /// The replacement of a text that is not public.
 const HIDDEN: &str = "(hidden)";
 
-/// Returns the public part of a value, for a node with the role reader.
+/// Returns the public part of a value.
 pub fn part_of<T: JsonSchema + Serialize + DeserializeOwned>(value: &T) -> serde_json::Result<T> {
     let mut generator = SchemaGenerator::default();
     let schema = generator.subschema_for::<T>();

@@ -9,8 +9,8 @@ pub enum Error {
     /// A recovery waits for the holders of the former generation to stop.
     #[error("no lock is granted for {seconds} s after a recovery, so that all former holders have stopped")]
     Fenced { seconds: u64 },
-    #[error("this node is a reader and has no access to locks and consistent keys; ask a member")]
-    Reader,
+    #[error("this node is a worker and has no access to locks and consistent keys; ask a member")]
+    Worker,
     /// A recovery is not needed, or would lose more than the operator has accepted.
     #[error("{0}")]
     Refused(String),

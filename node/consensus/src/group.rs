@@ -161,7 +161,7 @@ impl Group {
             Consistency::Linearizable => node.exists().await?,
         };
         if !exists {
-            // A reader never learns of a group, and must not pass the store off as empty.
+            // A worker never learns of a group, and must not pass the store off as empty.
             node.check_role()?;
             return Ok(read(&State::default()));
         }
@@ -237,7 +237,7 @@ impl Node {
     }
 
     pub(crate) fn check_role(&self) -> Result<(), Error> {
-        if self.peers.host.is_reader() { Err(Error::Reader) } else { Ok(()) }
+        if self.peers.host.is_worker() { Err(Error::Worker) } else { Ok(()) }
     }
 
     /// Calls a node, which may be this one.

@@ -23,7 +23,7 @@ pub enum Lane {
     Follow,
 }
 
-/// A node that may vote: an admitted node that is not a reader.
+/// A node that may vote: an admitted node that is not a worker.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
     pub id: NodeId,
@@ -41,7 +41,7 @@ pub trait Host: Debug + Send + Sync + 'static {
     fn members(&self) -> BoxFuture<'_, Option<Vec<Member>>>;
 
     /// Returns true if this node may not take part.
-    fn is_reader(&self) -> bool;
+    fn is_worker(&self) -> bool;
 
     /// Spreads a record to [`crate::Group::learn`] on all members, unless it is spread already.
     fn publish(&self, record: Record) -> BoxFuture<'_, ()>;

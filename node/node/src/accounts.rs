@@ -102,7 +102,7 @@ impl Store for MeshStore {
 }
 
 /// The message of a node for which [`has_accounts`] is false.
-pub(crate) const NO_ACCOUNTS: &str = "this node is a reader or a worker, and knows no accounts; ask a member";
+pub(crate) const NO_ACCOUNTS: &str = "this node is a worker, and knows no accounts; ask a member";
 
 /// Returns true if this node's role lets it have the table `account`.
 pub(crate) async fn has_accounts(mesh: &Mesh) -> bool {

@@ -62,8 +62,8 @@ struct State {
     requests: u64,
     /// True if somebody has read the catalog since the task last looked.
     is_used: bool,
-    /// True if this node lacks the rows, because it has the role reader.
-    is_reader: bool,
+    /// True if this node lacks the rows, because it is a worker.
+    is_worker: bool,
     symptoms: Vec<Symptom>,
 }
 
@@ -104,8 +104,8 @@ impl Catalogs {
         let mut answered = self.0.answered.subscribe();
         drop(tokio::time::timeout(DERIVED_WITHIN, answered.wait_for(|answered| *answered >= request)).await);
         self.latest().ok_or_else(|| {
-            if self.state().is_reader {
-                return Problem::forbidden("this node is a reader; ask a member");
+            if self.state().is_worker {
+                return Problem::forbidden("this node is a worker; ask a member");
             }
             let detail = "this node has not loaded the mesh's services yet; see `shoal mesh doctor`";
             Problem::new(ProblemKind::Unavailable, "the catalog is not ready", detail)
@@ -172,7 +172,7 @@ impl Catalogs {
             let catalog = Arc::new(catalog.clone());
             let mut state = self.state();
             state.catalog = Some(catalog);
-            state.is_reader = false;
+            state.is_worker = false;
             for watchers in changed.iter().filter_map(|topic| state.watchers.get(topic)) {
                 watchers.send_replace(());
             }
@@ -181,8 +181,8 @@ impl Catalogs {
     }
 
     /// Makes all requests so far fail, because this node lacks the rows.
-    pub(crate) fn refuse_as_reader(&self) {
-        self.state().is_reader = true;
+    pub(crate) fn refuse_as_worker(&self) {
+        self.state().is_worker = true;
         self.0.answered.send_replace(self.requests());
     }
 

@@ -69,8 +69,7 @@ const TEXT_CHARS_MAX: usize = 500;
 pub(crate) trait Request: Clone + Serialize + DeserializeOwned + Send + Sync + 'static {
     /// The name of the request in the peer protocol.
     const KIND: &'static str;
-    /// True if the request changes the host. Read-only members may not send it, and a slow node
-    /// gets more time to respond.
+    /// True if the request changes the host. A slow node then gets more time to respond.
     const CHANGES: bool = false;
     type Answer: Serialize + DeserializeOwned + Send + 'static;
 
@@ -88,8 +87,6 @@ pub(crate) trait Request: Clone + Serialize + DeserializeOwned + Send + Sync + '
 pub(crate) struct Caller {
     /// The node's id, or `None` for this process.
     pub(crate) peer: Option<p2p::NodeId>,
-    /// True if the node is a read-only member.
-    pub(crate) is_reader: bool,
     /// This host's clock minus the caller's clock.
     pub(crate) offset_ms: Millis,
 }

@@ -42,7 +42,7 @@ async fn follow(fleet: &Fleet, process: &NodeProcess, secrets: &Secrets) {
             let Ok(mut wanted) = target::records(secrets).await else { return };
             match secrets.check_access().await {
                 Ok(()) => {}
-                Err(SecretError::Reader) => wanted.clear(),
+                Err(SecretError::Worker) => wanted.clear(),
                 // The node is stopping, and its next process needs the cursors.
                 Err(_) => return,
             }

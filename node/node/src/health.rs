@@ -223,7 +223,7 @@ fn paths(core: &Core, me: &NodeId) -> Vec<Symptom> {
     let serving: LazyCell<BTreeSet<&NodeId>, _> =
         LazyCell::new(|| core.instances().filter(|row| row.works()).map(|row| &row.node).collect());
     core.placeable()
-        .filter(|node| node.id != *me && node.liveness == NodeLiveness::Alive && !core.is_reader(me))
+        .filter(|node| node.id != *me && node.liveness == NodeLiveness::Alive)
         .filter(|node| node.path.trouble().is_some() || (node.path == Path::Unknown && serving.contains(&node.id)))
         .map(|node| Symptom::Path { peer: node.id.clone(), path: node.path })
         .collect()

@@ -22,10 +22,10 @@ const FILE: &str = "consensus.redb";
 /// Starts this node's part in the group. Without a group, it creates no file and sets no timer.
 pub(crate) async fn start(node: &mut Startup) -> Result<Locks, p2p::mesh::Error> {
     let mesh = node.mesh.clone();
-    let is_reader = mesh.role(mesh.id()).await? < Role::Member;
-    let host = Arc::new(MeshHost { mesh: mesh.clone(), is_reader });
+    let is_worker = mesh.role(mesh.id()).await? < Role::Member;
+    let host = Arc::new(MeshHost { mesh: mesh.clone(), is_worker });
     let locks = Locks::new(NodeId(mesh.id().0), host, Arc::new(node.options.mesh.dir.join(FILE)));
-    if is_reader {
+    if is_worker {
         return Ok(locks);
     }
     let changes = mesh.watch(Table::CONSENSUS).await?;
@@ -52,7 +52,7 @@ pub fn problem(error: Error) -> Problem {
         }
         Error::Unavailable { .. } => Problem::new(ProblemKind::Unavailable, "no majority", error),
         Error::Fenced { .. } => Problem::new(ProblemKind::Unavailable, "a recovery is in progress", error),
-        Error::Reader => Problem::forbidden(error),
+        Error::Worker => Problem::forbidden(error),
         Error::Refused(_) => Problem::conflict(error),
     }
 }
@@ -86,7 +86,7 @@ fn handler(mesh: Mesh, locks: Locks) -> Handler {
         let locks = locks.clone();
         Box::pin(async move {
             if mesh.role(peer).await? < Role::Member {
-                return Err(Refusal::new("a reader has no access to the group for locks"));
+                return Err(Refusal::new("a worker has no access to the group for locks"));
             }
             Ok(locks.answer(NodeId(peer.0), &request).await)
         })
@@ -121,7 +121,7 @@ async fn learn(mesh: &Mesh, locks: &Locks, row: Row) {
 #[derive(Debug)]
 struct MeshHost {
     mesh: Mesh,
-    is_reader: bool,
+    is_worker: bool,
 }
 
 impl Host for MeshHost {
@@ -147,8 +147,8 @@ impl Host for MeshHost {
         })
     }
 
-    fn is_reader(&self) -> bool {
-        self.is_reader
+    fn is_worker(&self) -> bool {
+        self.is_worker
     }
 
     fn publish(&self, record: Record) -> BoxFuture<'_, ()> {

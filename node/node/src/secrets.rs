@@ -193,7 +193,7 @@ impl Secrets {
         record.keys.first().is_some_and(|id| self.keyring.get(id).is_some())
     }
 
-    /// Fails if this node has the role `reader`, which gets no keys for secrets and configs.
+    /// Fails if this node is a worker, which gets no keys for secrets and configs.
     pub(crate) async fn check_access(&self) -> Result<(), SecretError> {
         self.keyring.check_access().await
     }

@@ -330,7 +330,7 @@ async fn answer(
     bytes: Vec<u8>,
 ) -> Result<Vec<u8>, Refusal> {
     if volumes.mesh.role(peer).await? < Role::Member {
-        return Err(Refusal::new(format!("node {peer} may only read")));
+        return Err(Refusal::new(format!("node {peer} is a worker")));
     }
     let answer = match calls::read::<Ask>(&bytes)? {
         Ask::Listen => {
@@ -479,11 +479,11 @@ impl Volumes {
     }
 
     /// Returns the nodes to ask for their volumes: all members that are not down and have not left,
-    /// including this node. Members with the read-only role are excluded.
+    /// including this node.
     pub(crate) async fn nodes(&self) -> Result<Vec<NodeId>, p2p::mesh::Error> {
         let members = self.mesh.members().await?.into_iter();
         let lives = |liveness: Liveness| matches!(liveness, Liveness::Alive | Liveness::Suspect);
-        let has = members.filter(|member| member.role != Role::Reader && (member.is_self || lives(member.liveness)));
+        let has = members.filter(|member| member.is_self || lives(member.liveness));
         Ok(has.map(|member| NodeId::new(member.id)).collect())
     }
 }

@@ -17,7 +17,6 @@ pub(crate) async fn start(node: &mut Startup, secrets: Secrets, edge: Edge) -> R
     match node.mesh.role(node.mesh.id()).await? {
         Role::Worker => follow::start(node).await,
         Role::Member | Role::Operator => serve::start(node.mesh.clone(), node.handle.clone(), secrets, edge).await?,
-        Role::Reader => {}
     }
     Ok(())
 }

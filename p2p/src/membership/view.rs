@@ -148,8 +148,7 @@ pub struct Peer {
 
 impl Peer {
     /// Returns `true` if the member should be part of the ring topology. Peers that are down are
-    /// left out. So are readers and workers, because they neither forward broadcasts nor monitor
-    /// heartbeats.
+    /// left out. So are workers, because they neither forward broadcasts nor monitor heartbeats.
     fn belongs(&self, is_self: bool) -> bool {
         (self.liveness < Liveness::Down || is_self) && self.role.is_trusted()
     }
@@ -271,8 +270,7 @@ impl View {
         &self.peers
     }
 
-    /// Returns the ring topology of the cluster. It excludes read-only nodes and nodes that are
-    /// down.
+    /// Returns the ring topology of the cluster. It excludes workers and nodes that are down.
     #[must_use]
     pub fn rings(&self) -> &Rings {
         &self.rings
@@ -284,10 +282,10 @@ impl View {
         &self.observers
     }
 
-    /// Returns the read-only nodes to which this node must forward broadcasts.
+    /// Returns the workers to which this node must forward broadcasts.
     ///
-    /// Broadcasts travel along a ring that excludes read-only nodes. Each read-only node therefore
-    /// gets them from the nearest node that monitors its heartbeats.
+    /// Broadcasts travel along a ring that excludes workers. Each worker therefore gets them from
+    /// the nearest node that monitors its heartbeats.
     #[must_use]
     pub fn leaves(&self) -> &[NodeId] {
         &self.leaves
@@ -845,9 +843,9 @@ mod tests {
     }
 
     #[test]
-    fn readers_are_observed_and_observe_nobody() {
+    fn workers_are_observed_and_observe_nobody() {
         let mut view = view(4);
-        view.set_role(NodeId(3), Role::Reader);
+        view.set_role(NodeId(3), Role::Worker);
         view.tick(10);
         assert_eq!(view.rings().len(), 3);
         assert!(

@@ -2,7 +2,6 @@
 
 use super::{Node, Now};
 use crate::id::NodeId;
-use crate::membership::Role;
 use crate::table::schema::TABLES;
 use crate::table::{Class, Damage, Sum, Table};
 
@@ -38,10 +37,10 @@ impl Node {
     /// Ends the repair after this node has received all rows of `peer`, if that table is complete.
     pub(super) fn end_repair(&mut self, now: Now, peer: NodeId) {
         let is_source =
-            |node: NodeId| self.role(node) > Role::Reader && self.facts(node).is_some_and(|facts| !facts.is_incomplete);
+            |node: NodeId| self.role(node).is_trusted() && self.facts(node).is_some_and(|facts| !facts.is_incomplete);
         // If every member has lost some rows, no better copy exists. A node that lost the whole
         // file cannot tell, because it may not know all members.
-        let has_no_source = || self.role(peer) > Role::Reader && !self.view.peers().keys().any(|node| is_source(*node));
+        let has_no_source = || self.role(peer).is_trusted() && !self.view.peers().keys().any(|node| is_source(*node));
         if self.damage.is_some_and(|damage| is_source(peer) || (damage == Damage::Rows && has_no_source())) {
             self.set_damage(now, None);
         }

@@ -2,13 +2,13 @@
 //! syncs and write acknowledgements. Every received row passes through [`Node::absorb`].
 
 use super::links::{AWAITED_ACKS_MAX, EARLY_MAX, MARKS_MAX, Part};
-use super::rules::{Fit, signed_version};
-use super::{AUDIT_MAX, BATCH_MS, COMPARE_MS, COMPARES, Node, Now, OWED_MAX, Output, RIPPLE_MS};
+use super::rules::Fit;
+use super::{BATCH_MS, COMPARE_MS, COMPARES, Node, Now, OWED_MAX, Output, RIPPLE_MS};
 use crate::id::NodeId;
 use crate::membership::{Role, ring};
 use crate::sync::{self, Extent};
-use crate::table::rows::{Class, position};
-use crate::table::{Position, Refusal, Sum, Table, codec};
+use crate::table::rows::Class;
+use crate::table::{Position, Refusal, Sum, codec};
 use crate::wire::{BATCH_MAX, Message};
 
 /// After a node receives new rows in a table sync, it syncs with this many random peers to pass
@@ -16,8 +16,6 @@ use crate::wire::{BATCH_MAX, Message};
 pub const RIPPLE_LINKS: usize = 6;
 /// Maximum number of recently changed rows sent proactively to a peer that reconnects.
 pub const CATCH_UP_MAX: usize = 4_096;
-/// Maximum body size in bytes of a table row written by a node with the read-only role.
-const READER_BODY_MAX: usize = 16 << 10;
 /// Number of candidates that are considered when forwarding a broadcast to another site (such as a
 /// datacenter). The broadcast is sent to the first candidate that this node is connected to.
 const GATES: usize = 4;
@@ -152,7 +150,7 @@ impl Node {
 
     fn absorb_one(&mut self, now: Now, peer: NodeId, packed: &[u8]) -> Result<ReceiveOutcome, Refusal> {
         if !self.may_send(peer, packed) || !self.may_hold(self.setup.id, packed) {
-            self.count("rows_of_readers_ignored", 1);
+            self.count("rows_ignored", 1);
             return Ok(ReceiveOutcome::Ignored);
         }
         // Skip validation if the table already holds exactly this row, because it was validated
@@ -193,25 +191,25 @@ impl Node {
         let me = self.setup.id;
         let arc = self.view.rings().arc(&self.setup.facts.site, me, until);
         let mut parts = match self.role(me) {
-            // An untrusted node forwards nothing, because its peers would ignore these rows.
-            Role::Reader | Role::Worker => Vec::new(),
+            // A worker forwards nothing, because its peers would ignore these rows.
+            Role::Worker => Vec::new(),
             Role::Member | Role::Operator => {
                 ring::split(&arc, until, self.view.rings().fan(), |node| self.is_linked(node))
             }
         };
         parts.extend(self.leaves(peer));
-        let is_untrusted = self.is_untrusted(peer);
+        let is_worker = self.is_worker(peer);
         let mut whole = true;
         for packed in rows {
             let taken = self.absorb(now, peer, packed);
             whole &= matches!(taken, Ok(ReceiveOutcome::New | ReceiveOutcome::Known));
-            // Decide whether to forward the row to other peers. If the sender is a reader or a
-            // worker, forward the row only if this node has just validated and stored it. The other
-            // peers would apply this node's permissions to a forwarded row, so an unchecked row
-            // would let the sender bypass the limits of its role.
+            // Decide whether to forward the row to other peers. If the sender is a worker, forward
+            // the row only if this node has just validated and stored it. The other peers would
+            // apply this node's permissions to a forwarded row, so an unchecked row would let the
+            // sender bypass the limits of its role.
             let goes_on = match taken {
                 Ok(ReceiveOutcome::New) => true,
-                Ok(ReceiveOutcome::Known | ReceiveOutcome::Early) => !is_untrusted,
+                Ok(ReceiveOutcome::Known | ReceiveOutcome::Early) => !is_worker,
                 Ok(ReceiveOutcome::Ignored) | Err(_) => false,
             };
             if !goes_on {
@@ -234,57 +232,12 @@ impl Node {
 
     /// Returns `true` if `peer` is allowed to send this table row.
     ///
-    /// Members may send any row. Readers may send rows that they own, and signed rows (certificates
-    /// and revocations). For workers, see [`Node::may_worker_send`].
-    ///
-    /// The version of a signed row is normally derived from its content. A read-only peer may
-    /// replace a stored signed row only with that derived version. Otherwise it could force endless
-    /// disk writes by resending the row with ever higher version numbers.
+    /// Members may send any row. For workers, see [`Node::may_worker_send`].
     fn may_send(&self, peer: NodeId, packed: &[u8]) -> bool {
-        match self.roles.get(&peer) {
-            None | Some(Role::Member | Role::Operator) => return true,
-            Some(Role::Worker) => return codec::head(packed).is_ok_and(|head| self.may_worker_send(peer, &head)),
-            Some(Role::Reader) => {}
-        }
-        codec::head(packed).is_ok_and(|head| match head.version {
-            codec::VersionHead::Owned(owner, ..) => {
-                owner == peer
-                    && head.key_owner() == Some(peer)
-                    && head.table.is_of_readers()
-                    && head.body.len() <= READER_BODY_MAX
-                    && self.is_named_by_readers(head.table, head.id)
-            }
-            codec::VersionHead::Shared(..) => {
-                let row = head.to_row();
-                let signed = signed_version(head.table, head.body);
-                // Reject rows signed by an evicted node. That node still has its key, so it could
-                // sign new rows and inject them through a read-only peer.
-                let is_late = signed.as_ref().is_some_and(|signed| self.replica.is_evicted(signed.writer()));
-                head.table.is_signed()
-                    && !is_late
-                    && (Some(row.version) == signed || self.replica.rows().packed(position(&row.key)).is_none())
-            }
-        })
+        !self.is_worker(peer) || codec::head(packed).is_ok_and(|head| self.may_worker_send(peer, &head))
     }
 
-    /// Returns `true` if a node with the read-only role may write a row with this id. To keep such
-    /// a node from filling the database, it is limited to one row per table, plus a bounded number
-    /// of audit entries and failure reports.
-    fn is_named_by_readers(&self, table: Table, id: &str) -> bool {
-        match (table, id.split_once('/')) {
-            (_, None) => true,
-            (Table::AUDIT, Some((_, slot))) => {
-                slot.len() == 4 && slot.parse::<u64>().is_ok_and(|slot| slot < AUDIT_MAX)
-            }
-            (Table::WATCH, Some((_, subject))) => {
-                subject.parse().is_ok_and(|subject| self.view.peers().contains_key(&subject))
-            }
-            _ => false,
-        }
-    }
-
-    /// Returns the connected read-only nodes to which this node forwards broadcasts. The node given
-    /// as `but` is excluded.
+    /// Returns the connected workers to which this node forwards broadcasts, except `but`.
     fn leaves(&self, but: NodeId) -> Vec<(NodeId, NodeId)> {
         let leaves = self.view.leaves().iter().copied();
         leaves.filter(|leaf| *leaf != but && self.is_linked(*leaf)).map(|leaf| (leaf, leaf)).collect()

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use super::{CLOCK_ALARM_MS, CLONE_BUMPS, CLONE_WINDOW_MS, EPOCH_STEP_MAX, Node, Now, Output, PARTING_MS};
 use crate::admission::{Certificate, check_chain};
 use crate::id::NodeId;
+use crate::membership::Liveness;
 use crate::membership::ring::FULL_MESH_MAX;
-use crate::membership::{Liveness, Role};
 use crate::table::row::Version;
 use crate::table::{Key, Table, codec, rows};
 use crate::wire::{Beat, Hello, Message};
@@ -289,10 +289,9 @@ impl Node {
         self.roles.insert(peer, leaf.role);
         // `your_epoch` is this node's restart counter as the peer last saw it. It can exceed our
         // actual counter, for example after our disk was restored from a backup. In that case,
-        // raise our counter above it. Ignore the value if the peer has the read-only role, because
-        // such an untrusted peer could otherwise force a disk write and a broadcast with every
-        // handshake.
-        if hello.your_epoch > self.replica.epoch() && leaf.role > Role::Reader {
+        // raise our counter above it. Ignore the value if the peer is a worker, which could
+        // otherwise force a disk write and a broadcast with every handshake.
+        if hello.your_epoch > self.replica.epoch() && leaf.role.is_trusted() {
             self.bump(now, hello.your_epoch, false);
         }
         if let Some((subject, verdict, of)) = self.view.record_message(peer, now.ms) {

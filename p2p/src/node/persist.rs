@@ -3,8 +3,8 @@
 
 use super::{Node, Now, Output, links};
 use crate::id::NodeId;
+use crate::membership::Liveness;
 use crate::membership::view::{Verdict, read_watch};
-use crate::membership::{Liveness, Role};
 use crate::table::row::Version;
 use crate::table::tombstone::{self, ClosedPeriod};
 use crate::table::{Key, Position, Row, Table, codec, rows};
@@ -72,15 +72,6 @@ impl Node {
         self.unsaved.extend(kept);
         self.flush_store();
         self.batch
-    }
-
-    /// Deletes the rows that an older version has stored although this node may only read.
-    pub(super) fn forget_private_rows(&mut self) {
-        let private = self.replica.rows().all().filter(|(_, packed)| !self.may_hold(self.setup.id, packed));
-        let keys = private.filter_map(|(_, packed)| codec::decode(packed).ok()).map(|row| row.key);
-        let keys: Vec<Key> = keys.filter(|key| !self.keeps_as_worker(key.table)).collect();
-        let gone = keys.iter().filter_map(|key| self.replica.forget(key)).collect();
-        self.forgotten(gone);
     }
 
     pub(super) fn forgotten(&mut self, keys: Vec<Key>) {
@@ -152,22 +143,18 @@ impl Node {
         }
     }
 
-    /// Returns `true` if `node` has all the tombstones of `period` that its role allows it to have.
+    /// Returns `true` if `node` has all the tombstones of `period`, or does not need them.
     fn has_confirmed(&self, node: NodeId, period: u32, all: rows::Sum) -> bool {
-        let has = |sum: rows::Sum| {
-            tombstone::may_drop(period, sum.print, std::iter::once(self.published.get(&node).map(Vec::as_slice)))
-        };
-        let public =
-            (self.roles.get(&node) == Some(&Role::Reader)).then(|| self.replica.rows().public_tombstones(period));
         // A worker cannot bring a deleted row back, because nobody takes others' rows from it.
-        let is_waived = self.role(node) == Role::Worker && self.role(self.setup.id).is_trusted();
-        is_waived || has(all) || public.is_some_and(|public| public.count == 0 || has(public))
+        let is_waived = self.is_worker(node) && self.role(self.setup.id).is_trusted();
+        let published = self.published.get(&node).map(Vec::as_slice);
+        is_waived || tombstone::may_drop(period, all.print, std::iter::once(published))
     }
 
-    /// Returns `true` if this node is untrusted and a member has dropped the tombstones of
+    /// Returns `true` if this node is a worker and a member has dropped the tombstones of
     /// `period`. It cannot check the digests of members, which also cover the private tables.
     fn may_follow_members(&self, period: u32) -> bool {
-        let of_members = self.published.iter().filter(|(node, _)| self.role(**node) > Role::Reader);
+        let of_members = self.published.iter().filter(|(node, _)| self.role(**node).is_trusted());
         !self.role(self.setup.id).is_trusted()
             && of_members.flat_map(|(_, periods)| periods).any(|closed| closed.period == period && closed.dropped)
     }

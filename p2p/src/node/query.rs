@@ -86,16 +86,18 @@ impl Node {
         self.certificate(node).map(|certificate| certificate.subject)
     }
 
-    /// Returns a member's role. Falls back to [`Role::Reader`] if the member's certificate has not
-    /// arrived yet. The role of a connected peer is always known.
+    /// Returns a member's role. Falls back to the least trusted role if the member's certificate
+    /// has not arrived yet. The role of a connected peer is always known.
     #[must_use]
     pub fn role(&self, node: NodeId) -> Role {
-        self.roles.get(&node).copied().unwrap_or(Role::Reader)
+        self.roles.get(&node).copied().unwrap_or(Role::Worker)
     }
 
-    /// Returns `true` if the node is known to be a reader or a worker.
-    pub(super) fn is_untrusted(&self, node: NodeId) -> bool {
-        self.roles.get(&node).is_some_and(|role| !role.is_trusted())
+    /// Returns `true` if the node is known to be a worker. Unlike [`Node::role`], this does not
+    /// count a node whose certificate has not arrived yet.
+    #[must_use]
+    pub fn is_worker(&self, node: NodeId) -> bool {
+        self.roles.get(&node) == Some(&Role::Worker)
     }
 
     /// Returns `true` if a user evicted the node. Returns `false` if the node left by itself or is
@@ -161,20 +163,20 @@ impl Node {
         self.replica.rows().table(table).filter(|(_, head)| mine(head)).map(|(_, head)| head.to_row()).collect()
     }
 
-    /// Returns all members, sorted by id.
+    /// Returns all members, sorted by id. A member is left out until its certificate has arrived.
     #[must_use]
     pub fn members(&self) -> Vec<Member> {
         self.view
             .peers()
             .iter()
-            .map(|(id, peer)| {
+            .filter_map(|(id, peer)| {
                 let link = self.links.get(id);
-                Member {
+                Some(Member {
                     id: *id,
                     name: peer.facts.name.clone(),
                     name_is_new: peer.facts.name_is_new,
                     site: peer.facts.site.clone(),
-                    role: peer.role,
+                    role: *self.roles.get(id)?,
                     liveness: peer.liveness,
                     addresses: peer.facts.addresses.clone(),
                     labels: peer.facts.labels.clone(),
@@ -187,7 +189,7 @@ impl Node {
                     rtt_us: link.and_then(|link| link.rtt_ms).map(|ms| ms * 1000),
                     clock_offset_ms: link.and_then(|link| link.offset_ms),
                     since_ms: peer.since_ms,
-                }
+                })
             })
             .collect()
     }

@@ -141,7 +141,7 @@ impl Node {
                     None => Ok(Fit::Early(issuer)),
                     Some(own) if leaves && own.subject == revocation.issuer => Ok(Fit::Yes),
                     Some(by) if by.subject == revocation.issuer && by.role >= Role::Member => Ok(Fit::Yes),
-                    Some(_) => forged("revocation: its issuer may only read; it"),
+                    Some(_) => forged("revocation: its issuer is a worker; it"),
                 };
             }
             Table::NODE if !head.deleted => {
@@ -180,7 +180,11 @@ impl Node {
             Table::CERTIFICATE => {
                 if let Ok(certificate) = Certificate::from_bytes(&row.body.0) {
                     let node = certificate.node();
-                    self.roles.insert(node, certificate.role);
+                    let is_first = self.roles.insert(node, certificate.role).is_none();
+                    // The member's own row came first, and only now does `members` list it.
+                    if let Some(liveness) = self.view.liveness(node).filter(|_| is_first) {
+                        self.out.push_back(Output::LivenessChange(node, liveness));
+                    }
                     let forbidden = self.replica.set_role(node, certificate.role);
                     self.forgotten(forbidden);
                     self.view.set_role(node, certificate.role);
@@ -195,7 +199,7 @@ impl Node {
             Table::NODE => self.node_row(now, row),
             Table::WATCH => {
                 let Version::Owned { owner, .. } = row.version else { return };
-                if self.is_untrusted(owner) {
+                if self.is_worker(owner) {
                     return;
                 }
                 let report = if row.deleted { Some((Verdict::Fine, (0, 0))) } else { read_watch(&row.body.0) };

@@ -13,6 +13,8 @@ use crate::wire::{FRAME_MAX, Hello};
 
 mod workers;
 
+use workers::with_a_worker;
+
 const UNIX_MS: u64 = 1_800_000_000_000;
 
 fn key(n: u8) -> ed25519::Keypair {
@@ -153,14 +155,14 @@ impl Lab {
 }
 
 #[test]
-fn unknown_nodes_and_readers_cannot_revoke_others() {
+fn unknown_nodes_and_workers_cannot_revoke_others() {
     let mut node = node(1, Role::Operator);
     let now = Now { ms: 2_000, unix_ms: UNIX_MS };
     let _ = node.absorb(now, id(9), &certificate_row(certificate(2, Role::Member, 200))).unwrap();
-    let _ = node.absorb(now, id(9), &certificate_row(certificate(3, Role::Reader, 200))).unwrap();
+    let _ = node.absorb(now, id(9), &certificate_row(certificate(3, Role::Worker, 200))).unwrap();
     let _ = node.absorb(now, id(9), &revocation_row(2, 77)).unwrap();
     assert!(!node.replica().is_evicted(id(2)), "77 has no certificate");
-    assert!(node.absorb(now, id(9), &revocation_row(2, 3)).is_err(), "3 may only read");
+    assert!(node.absorb(now, id(9), &revocation_row(2, 3)).is_err(), "3 is a worker");
     assert!(!node.replica().is_evicted(id(2)));
     let _ = node.absorb(now, id(9), &revocation_row(3, 2)).unwrap();
     assert!(node.replica().is_evicted(id(3)), "a member may evict");
@@ -183,8 +185,8 @@ fn a_certificate_counts_only_when_its_issuer_may_admit() {
         (taken.is_err(), node.public_key(id(subject)).is_some())
     };
     assert_eq!(take(2, Role::Member, 200), (false, true));
-    assert_eq!(take(3, Role::Reader, 2), (false, true));
-    assert_eq!(take(4, Role::Member, 3), (true, false), "a reader admits nobody");
+    assert_eq!(take(3, Role::Worker, 2), (false, true));
+    assert_eq!(take(4, Role::Member, 3), (true, false), "a worker admits nobody");
     assert_eq!(take(5, Role::Operator, 2), (true, false), "a member cannot admit an operator");
     // Deliver a certificate chain starting with the leaf, so that each certificate is buffered
     // until its issuer's certificate arrives.
@@ -600,10 +602,10 @@ fn a_node_evicted_while_offline_is_notified_on_reconnect() {
 }
 
 #[test]
-fn a_reader_cannot_write_other_nodes_rows() {
+fn a_worker_cannot_write_other_nodes_rows() {
     let mut node = node(1, Role::Operator);
     let now = Now { ms: 2_000, unix_ms: UNIX_MS };
-    for (n, role) in [(2, Role::Member), (3, Role::Reader), (5, Role::Reader)] {
+    for (n, role) in [(2, Role::Member), (3, Role::Worker), (5, Role::Worker)] {
         let _ = node.absorb(now, id(9), &certificate_row(certificate(n, role, 200))).unwrap();
     }
     let owned = |table: Table, owner: u8, rest: &str| {
@@ -614,8 +616,7 @@ fn a_reader_cannot_write_other_nodes_rows() {
             body: Body(vec![1]),
         })
     };
-    // Node 3 has the read-only role. Rows that it forges in the name of other nodes must be
-    // ignored.
+    // Node 3 is a worker. Rows that it forges in the name of other nodes must be ignored.
     for row in
         [shared(Table::SERVICE, "web", 2, vec![1]), owned(Table::INSTANCE, 2, "i"), owned(Table::INSTANCE, 1, "i")]
     {
@@ -626,27 +627,27 @@ fn a_reader_cannot_write_other_nodes_rows() {
     let _ = node.absorb(now, id(3), &owned(Table::NODE_FACTS, 3, "")).unwrap();
     assert!(
         node.replica().rows().get(&Key::owned(Table::NODE_FACTS, id(3), "")).is_some(),
-        "a reader may write its own facts"
+        "a worker may write its own facts"
     );
     // Node 77 is not a member, so the revocation that it signed for itself must have no effect.
-    assert_eq!(node.absorb(now, id(3), &revocation_row(77, 77)).unwrap(), super::gossip::ReceiveOutcome::Early);
+    assert_eq!(node.absorb(now, id(2), &revocation_row(77, 77)).unwrap(), super::gossip::ReceiveOutcome::Early);
     assert!(!node.replica().is_evicted(id(77)));
-    // A read-only node may leave the cluster, so its self-signed revocation is accepted.
+    // A worker may leave the cluster, so its self-signed revocation is accepted.
     assert_eq!(node.absorb(now, id(2), &revocation_row(5, 5)).unwrap(), super::gossip::ReceiveOutcome::New);
     assert!(node.replica().is_evicted(id(5)));
-    // A read-only node must not announce a service instance, because traffic would be routed to it.
+    // A worker must not register a service, because traffic would be routed to it.
     // The row is rejected even if a trusted member forwards it.
-    let instance = owned(Table::INSTANCE, 3, "i");
-    assert_eq!(node.absorb(now, id(3), &instance).unwrap(), super::gossip::ReceiveOutcome::Ignored);
-    assert!(node.absorb(now, id(2), &instance).is_err());
+    let registration = owned(Table::REGISTRATION, 3, "i");
+    assert_eq!(node.absorb(now, id(3), &registration).unwrap(), super::gossip::ReceiveOutcome::Ignored);
+    assert!(node.absorb(now, id(2), &registration).is_err());
     // The row written by node 4 is accepted at first, because node 4's role is not known yet. It
-    // must be removed once a certificate shows that node 4 is read-only.
-    let early = owned(Table::INSTANCE, 4, "i");
+    // must be removed once a certificate shows that node 4 is a worker.
+    let early = owned(Table::REGISTRATION, 4, "i");
     let _ = node.absorb(now, id(2), &early).unwrap();
-    let key = Key::owned(Table::INSTANCE, id(4), "i");
+    let key = Key::owned(Table::REGISTRATION, id(4), "i");
     assert!(node.replica().rows().get(&key).is_some());
-    let _ = node.absorb(now, id(2), &certificate_row(certificate(4, Role::Reader, 200))).unwrap();
-    assert!(node.replica().rows().get(&key).is_none(), "the owner turned out to be a reader");
+    let _ = node.absorb(now, id(2), &certificate_row(certificate(4, Role::Worker, 200))).unwrap();
+    assert!(node.replica().rows().get(&key).is_none(), "the owner turned out to be a worker");
     let _ = node.absorb(now, id(2), &shared(Table::SERVICE, "web", 2, vec![1])).unwrap();
     assert!(node.get(&Key::global(Table::SERVICE, "web")).is_some(), "a member may write shared rows");
 }
@@ -699,30 +700,14 @@ fn buffering_for_an_unauthenticated_peer_is_bounded() {
     assert!(kept.len() <= 32 && kept.iter().all(|message| *message == Message::Ask), "{}", kept.len());
 }
 
-/// Returns three connected nodes. Node 2 has the read-only role.
-fn with_a_reader() -> Lab {
-    let mut lab = Lab::new(&[1, 3]);
-    lab.nodes.insert(id(2), node(2, Role::Reader));
-    let now = lab.now;
-    for n in [1, 3] {
-        lab.of(n).handle(now, Input::Connected(id(2)));
-        lab.of(2).handle(now, Input::Connected(id(n)));
-    }
-    for _ in 0..30 {
-        lab.pass(100, |_, _, _| true);
-    }
-    assert!(lab.of(1).is_linked(id(2)) && lab.of(1).role(id(2)) == Role::Reader);
-    lab
-}
-
 #[test]
-fn a_reader_gets_no_private_rows_even_if_it_asks_and_does_not_hold_up_tombstones() {
-    let mut lab = with_a_reader();
+fn a_worker_gets_no_private_rows_even_if_it_asks_and_does_not_hold_up_tombstones() {
+    let mut lab = with_a_worker();
     let now = lab.now;
     let keys = [Table::SERVICE, Table::ROUTE, Table::KV].map(|table| Key::global(table, "web"));
     let mut pass = |_, to, message: &Message| {
         if let Message::Push { rows, .. } | Message::Rows(rows) = message {
-            assert!(to != id(2) || rows.iter().all(|row| codec::head(row).unwrap().table.is_public()));
+            assert!(to != id(2) || rows.iter().all(|row| codec::head(row).unwrap().table.is_synced_with(Role::Worker)));
         }
         true
     };
@@ -734,25 +719,18 @@ fn a_reader_gets_no_private_rows_even_if_it_asks_and_does_not_hold_up_tombstones
         lab.of(1).handle(now, Input::Message(id(2), Message::Want(vec![(key.table.0, hash)])));
     }
     (0..50).for_each(|_| lab.pass(100, &mut pass));
-    assert_eq!(keys.each_ref().map(|key| lab.of(2).get(key).is_some()), [false, false, true]);
+    assert_eq!(keys.each_ref().map(|key| lab.of(2).get(key).is_some()), [false; 3]);
     let now = lab.now;
     for key in keys {
         lab.of(1).put_dated(now, UNIX_MS - 3 * tombstone::DAY_MS, key, None).unwrap();
     }
     (0..700).for_each(|_| lab.pass(100, &mut pass));
-    assert_eq!([1, 2, 3].map(|n| lab.of(n).counters().get("tombstones_dropped").copied()), [3, 1, 3].map(Some));
+    assert_eq!([1, 2, 3].map(|n| lab.of(n).counters().get("tombstones_dropped").copied()), [Some(3), None, Some(3)]);
 }
 
 #[test]
-fn a_reader_deletes_the_private_rows_on_its_disk() {
-    let setup = node(2, Role::Reader).setup;
-    let node = Node::new(setup, [shared(Table::SERVICE, "web", 1, vec![1])], Now { ms: 1_000, unix_ms: UNIX_MS });
-    assert!(node.rows(Table::SERVICE, "", true).is_empty());
-}
-
-#[test]
-fn rows_rejected_from_a_reader_are_not_forwarded() {
-    let mut lab = with_a_reader();
+fn rows_rejected_from_a_worker_are_not_forwarded() {
+    let mut lab = with_a_worker();
     let now = lab.now;
     let forged = shared(Table::SERVICE, "web", 3, vec![1]);
     let early = certificate_row(certificate(9, Role::Member, 77));
@@ -775,9 +753,9 @@ fn rows_rejected_from_a_reader_are_not_forwarded() {
 }
 
 #[test]
-fn a_reader_cannot_replay_a_certificate_with_new_versions() {
-    let mut lab = with_a_reader();
-    let key = Key::global(Table::CERTIFICATE, id(3).to_string());
+fn a_worker_cannot_replay_a_certificate_with_new_versions() {
+    let mut lab = with_a_worker();
+    let key = Key::global(Table::CERTIFICATE, id(2).to_string());
     let held = lab.of(1).replica().rows().get(&key).unwrap();
     assert_eq!(Some(&held.version), rules::signed_version(Table::CERTIFICATE, &held.body.0).as_ref());
     let sends = |lab: &mut Lab| lab.of(1).counters().get("payload_sends").copied().unwrap_or(0);
@@ -797,8 +775,8 @@ fn a_reader_cannot_replay_a_certificate_with_new_versions() {
 }
 
 #[test]
-fn a_readers_rows_are_limited_in_number_and_size() {
-    let mut lab = with_a_reader();
+fn a_workers_rows_are_limited_in_number_and_size() {
+    let mut lab = with_a_worker();
     let bring = |lab: &mut Lab, table: u16, rest: &str, bytes: usize| {
         let key = Key::owned(Table(table), id(2), rest);
         let version = Version::Owned { owner: id(2), epoch: 1, seq: 1 };
@@ -808,39 +786,49 @@ fn a_readers_rows_are_limited_in_number_and_size() {
             .absorb(now, id(2), &codec::encode(&row))
             .is_ok_and(|taken| taken == super::gossip::ReceiveOutcome::New)
     };
-    let known = id(3).to_string();
-    let watch = Table::WATCH.0;
-    assert!(bring(&mut lab, 900, "", 9) && bring(&mut lab, watch, &known, 9) && bring(&mut lab, 22, "0999", 9));
-    for (table, rest, bytes) in [
-        (900, "1", 9),
-        (watch, "00000000000000aa", 9),
-        (22, "1000", 9),
-        (22, "00001", 9),
-        (901, "", 1 << 17),
-        (1024, "", 9),
-    ] {
+    let report = Table::NODE_REPORT.0;
+    for (table, rest, bytes) in [(report, "1", 9), (report, "", 1 << 17), (Table::AUDIT.0, "0999", 9), (900, "", 9)] {
         assert!(!bring(&mut lab, table, rest, bytes), "{table} {rest} {bytes}");
     }
+    assert!(bring(&mut lab, report, "", 9));
 }
 
 #[test]
-fn a_reader_cannot_deliver_rows_signed_by_an_evicted_node() {
-    let mut lab = with_a_reader();
+fn a_worker_cannot_deliver_rows_signed_by_an_evicted_node() {
+    let mut lab = with_a_worker();
     let now = lab.now;
     let _ = lab.of(1).absorb(now, id(3), &certificate_row(certificate(7, Role::Operator, 200))).unwrap();
     let _ = lab.of(1).absorb(now, id(3), &revocation_row(7, 1)).unwrap();
-    for row in [revocation_row(3, 7), certificate_row(certificate(8, Role::Operator, 7))] {
+    let mut promotion = codec::decode(&certificate_row(certificate(2, Role::Operator, 7))).unwrap();
+    promotion.version = rules::signed_version(Table::CERTIFICATE, &promotion.body.0).unwrap();
+    for row in [revocation_row(3, 7), certificate_row(certificate(8, Role::Operator, 7)), codec::encode(&promotion)] {
         assert_eq!(lab.of(1).absorb(now, id(2), &row).unwrap(), super::gossip::ReceiveOutcome::Ignored);
     }
     assert!(lab.of(1).is_linked(id(3)));
 }
 
 #[test]
+fn a_member_without_a_certificate_is_neither_listed_nor_trusted_nor_a_worker() {
+    let now = Now { ms: 2_000, unix_ms: UNIX_MS };
+    let facts = node(2, Role::Member).get(&Key::owned(Table::NODE, id(2), "")).unwrap();
+    let mut node = node(1, Role::Operator);
+    let listed = |node: &Node| node.members().into_iter().find(|member| member.id == id(2)).map(|member| member.role);
+    let _ = node.absorb(now, id(9), &codec::encode(&facts)).unwrap();
+    assert_eq!((listed(&node), node.role(id(2)).is_trusted(), node.is_worker(id(2))), (None, false, false));
+    while node.poll_output().is_some() {}
+
+    let _ = node.absorb(now, id(9), &certificate_row(certificate(2, Role::Member, 200))).unwrap();
+    assert_eq!(listed(&node), Some(Role::Member));
+    let mut outputs = std::iter::from_fn(|| node.poll_output());
+    assert!(outputs.any(|output| matches!(output, Output::LivenessChange(member, _) if member == id(2))));
+}
+
+#[test]
 fn a_hello_flood_gets_the_peer_banned() {
-    let mut lab = with_a_reader();
+    let mut lab = with_a_worker();
     let now = lab.now;
     for _ in 0..30 {
-        lab.of(1).handle(now, Input::Message(id(2), hello(vec![certificate(2, Role::Reader, 200)])));
+        lab.of(1).handle(now, Input::Message(id(2), hello(vec![certificate(2, Role::Worker, 200)])));
     }
     assert!(!lab.of(1).links.contains_key(&id(2)));
     lab.of(1).handle(now, Input::Connected(id(2)));
@@ -861,11 +849,11 @@ fn frequent_alarms_do_not_displace_other_kinds() {
 }
 
 #[test]
-fn a_reader_cannot_raise_a_nodes_epoch() {
-    let mut lab = with_a_reader();
+fn a_worker_cannot_raise_a_nodes_epoch() {
+    let mut lab = with_a_worker();
     let now = lab.now;
     let cluster = cluster();
-    let chain = vec![certificate(2, Role::Reader, 200)];
+    let chain = vec![certificate(2, Role::Worker, 200)];
     let hello = Hello { cluster, chain, instance: 2, epoch: 1, your_epoch: 7, site: "s".into() };
     lab.of(1).handle(now, Input::Message(id(2), Message::Hello(hello)));
     assert_eq!(lab.of(1).replica().epoch(), 1);

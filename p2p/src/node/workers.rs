@@ -24,7 +24,12 @@ impl Node {
     pub(super) fn may_worker_send(&self, peer: NodeId, head: &codec::Head<'_>) -> bool {
         let row = head.to_row();
         if head.table.is_signed() {
-            return head.id == peer.to_string() && Some(row.version) == signed_version(head.table, head.body);
+            // An evicted node still has its key, and could sign the worker a higher role.
+            let is_late = self.replica.is_evicted(row.version.writer());
+            // Any other version than the derived one would let the worker force endless disk
+            // writes, by resending the row with ever higher versions.
+            let is_derived = Some(row.version) == signed_version(head.table, head.body);
+            return head.id == peer.to_string() && is_derived && !is_late;
         }
         let is_own = head.version.owner() == Some(peer) && row.key.owner() == Some(peer);
         let is_held = self.replica.rows().packed(rows::position(&row.key)).is_some();
@@ -49,7 +54,7 @@ impl Node {
     }
 
     /// Returns `true` if this node is a worker that keeps rows of `table` without syncing them.
-    pub(super) fn keeps_as_worker(&self, table: Table) -> bool {
+    fn keeps_as_worker(&self, table: Table) -> bool {
         self.role(self.setup.id) == Role::Worker && (HANDED.contains(&table) || REPORTED.contains(&table))
     }
 

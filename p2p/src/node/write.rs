@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use super::rules::signed_version;
 use super::{Node, Now, Output};
 use crate::id::NodeId;
-use crate::membership::Role;
 use crate::node::event::Durability;
 use crate::table::{Body, Key, Refusal, Row, Table, codec};
 use crate::wire::Message;
@@ -146,12 +145,12 @@ impl Node {
             return;
         }
         // Workers store no copies for others.
-        let members = self.view.peers().values().filter(|peer| peer.role != Role::Worker).count();
+        let members = self.view.peers().keys().filter(|node| !self.is_worker(**node)).count();
         // A write counts as replicated once two peers have confirmed it, or one peer in a two-node
         // cluster. Require at least one confirmation, so that a cluster with a single node never
         // reports a write as replicated.
         let need = 2.min(members.saturating_sub(1)).max(1);
-        let reachable = self.linked().filter(|peer| self.role(*peer) != Role::Worker).count();
+        let reachable = self.linked().filter(|peer| !self.is_worker(*peer)).count();
         let durable = self.durable;
         let mut done = Vec::new();
         for (write, pending) in &mut self.writes {

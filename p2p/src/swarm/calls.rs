@@ -23,9 +23,6 @@ use crate::wire;
 pub const CALL_TIME: Duration = Duration::from_secs(10);
 /// Maximum number of requests handled concurrently per protocol. Further requests wait.
 pub const CALLS_MAX: usize = 64;
-/// Maximum number of concurrent requests from nodes with the read-only role. These untrusted nodes
-/// have their own limit, so that they cannot block other members by leaving requests unfinished.
-const READERS_CALLS_MAX: usize = 16;
 /// Maximum number of queued or running requests from one member, so that a single member cannot use
 /// up all of [`CALLS_MAX`].
 const CALLS_EACH_MAX: usize = 48;
@@ -150,7 +147,6 @@ pub(crate) fn serve(
     // failure. The task exits normally when the receiver of the incoming streams is dropped.
     acceptors.spawn_finite(&name, async move {
         let slots = Arc::new(Semaphore::new(CALLS_MAX));
-        let readers = Arc::new(Semaphore::new(READERS_CALLS_MAX));
         while let Some((peer, stream)) = streams.recv().await {
             let Some((node, _)) = node_of(&peer) else { continue };
             if let Serve::Streams(sender) = &*serve
@@ -164,14 +160,12 @@ pub(crate) fn serve(
             let admitted = admitted.clone();
             let serve = Arc::clone(&serve);
             let slots = Arc::clone(&slots);
-            let readers = Arc::clone(&readers);
             tokio::spawn(async move {
                 // Acquire the concurrency semaphore only after the peer has authenticated, so that
                 // non-members cannot exhaust it.
                 if let Some(role) = role_of(&admitted, node).await.filter(|role| *role >= least) {
                     let slot = match role {
                         Role::Member | Role::Operator => slots.acquire_owned().await.ok(),
-                        Role::Reader => readers.acquire_owned().await.ok(),
                         // Only its own permits limit a worker, so that it cannot block the others.
                         Role::Worker => None,
                     };

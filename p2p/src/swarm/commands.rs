@@ -57,7 +57,7 @@ impl Task {
         if let Some(why) = &self.expelled {
             return Err(refused(key, why));
         }
-        let has_peer = || self.node.linked().any(|peer| self.node.role(peer) > Role::Reader);
+        let has_peer = || self.node.linked().any(|peer| self.node.role(peer).is_trusted());
         // The node's own rows describe facts, so they change even if nobody can store them.
         // So do alerts and their messages, or nobody would hear of this disk.
         if let Some(StoreFault::Failed(cause)) = &self.storage.fault
@@ -121,7 +121,7 @@ impl Task {
         if self.node.replica().is_evicted(node) {
             return Err("it was evicted or has left".into());
         }
-        if self.node.role(node) == Role::Worker && !crate::wire::TO_WORKERS.contains(&protocol) {
+        if self.node.is_worker(node) && !crate::wire::TO_WORKERS.contains(&protocol) {
             return Err("it is a worker".into());
         }
         if !self.node.is_linked(node) {

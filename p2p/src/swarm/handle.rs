@@ -229,10 +229,15 @@ impl Mesh {
         self.query(|task| task.remotes()).await
     }
 
-    /// Returns a node's role. Falls back to [`Role::Reader`] if the
-    /// node's certificate has not arrived yet.
+    /// Returns a node's role. Falls back to the least trusted role if the node's certificate has
+    /// not arrived yet.
     pub async fn role(&self, node: NodeId) -> Result<Role, Error> {
         self.query(move |task| task.node.role(node)).await
+    }
+
+    /// Returns `true` if the node's certificate has arrived and says that it is a worker.
+    pub async fn is_worker(&self, node: NodeId) -> Result<bool, Error> {
+        self.query(move |task| task.node.is_worker(node)).await
     }
 
     /// Sends `bytes` to `peer`, connecting if needed, and returns the response. Times out after ten
@@ -257,7 +262,7 @@ impl Mesh {
     pub async fn serve(&self, protocol: &str, handler: Handler) -> Result<(), Error> {
         let protocol = protocol.to_owned();
         let handler = super::calls::on_this_runtime(handler);
-        self.query(move |task| task.serve(protocol, Serve::Calls(handler), Role::Reader)).await?
+        self.query(move |task| task.serve(protocol, Serve::Calls(handler), Role::Member)).await?
     }
 
     /// Like [`Mesh::serve`], but also for workers, which no other protocol answers. The handler
@@ -304,7 +309,7 @@ impl Mesh {
     pub async fn accept(&self, protocol: &str) -> Result<mpsc::Receiver<(NodeId, libp2p::Stream)>, Error> {
         let protocol = protocol.to_owned();
         let (sender, receiver) = mpsc::channel(64);
-        self.query(move |task| task.serve(protocol, Serve::Streams(sender), Role::Reader)).await??;
+        self.query(move |task| task.serve(protocol, Serve::Streams(sender), Role::Member)).await??;
         Ok(receiver)
     }
 

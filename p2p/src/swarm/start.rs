@@ -138,12 +138,6 @@ pub(super) async fn prepare(config: Config) -> Result<(Task, Inbox, bool), Error
     }
     let given = token.is_some();
     let cluster = match (known, token) {
-        (Some(known), Some(token)) if is_reader_by_another(&known, &token) => {
-            let file = join(&mut swarm, &token, public, &config.name).await?;
-            let file = ClusterFile { away: known.away, epoch: known.epoch, other: known.other, ..file };
-            folder.keep_cluster(&file)?;
-            file
-        }
         (Some(known), Some(token)) => found_again(known, &token),
         (Some(known), None) => known,
         (None, Some(token)) => {
@@ -165,16 +159,6 @@ pub(super) async fn prepare(config: Config) -> Result<(Task, Inbox, bool), Error
     }
     task.circuits = relays::Circuits::configured(circuits);
     Ok((task, inbox, joined))
-}
-
-/// Returns `true` if this node has the read-only role and `token` is not the token that it joined
-/// with. The node should then join again, because the new token may grant a higher role.
-///
-/// Nodes with other roles never join again. They may have admitted further nodes, whose certificate
-/// chains contain their current certificate.
-fn is_reader_by_another(known: &ClusterFile, token: &Token) -> bool {
-    let own = known.chain.first().and_then(|text| Certificate::from_bytes(&hex::decode(text).ok()?).ok());
-    own.is_some_and(|own| own.role == Role::Reader && own.token != token.id)
 }
 
 /// Prepends the join token's addresses to this node's saved bootstrap addresses. This lets an

@@ -256,30 +256,51 @@ async fn streams_that_arrive_together_are_all_accepted() {
     }
 }
 
-/// Ordinary members are still served while two read-only nodes hold many unfinished requests open.
 #[tokio::test]
-async fn readers_cannot_exhaust_the_call_slots_of_members() {
+async fn a_worker_reaches_only_the_protocols_for_workers() {
+    use futures::{AsyncReadExt as _, AsyncWriteExt as _};
+    let dir = tempfile::tempdir().unwrap();
+    let a = Mesh::start(config(dir.path(), "a", Intent::ResumeOrCreate)).await.unwrap();
+    a.serve_workers_too("/shoal/open/1", Arc::new(|_, bytes| Box::pin(async { Ok(bytes) }))).await.unwrap();
+    a.serve("/shoal/echo/1", Arc::new(|_, bytes| Box::pin(async { Ok(bytes) }))).await.unwrap();
+    let mut accepted = a.accept("/shoal/stream/1").await.unwrap();
+    let token = a.token_create(TokenOptions { role: Role::Worker, ..token_options() }, actor()).await.unwrap();
+    let worker = Mesh::start(config(dir.path(), "b", Intent::Join(token))).await.unwrap();
+    assert_eq!(worker.call(a.id(), "/shoal/open/1", vec![7]).await.unwrap(), [7]);
+
+    assert!(worker.call(a.id(), "/shoal/echo/1", vec![7]).await.is_err());
+    if let Ok(mut stream) = worker.open(a.id(), "/shoal/stream/1").await {
+        let _ = stream.write_all(&[7]).await;
+        let _ = stream.flush().await;
+        let read = tokio::time::timeout(PATIENCE, stream.read(&mut [0])).await.expect("the stream is closed");
+        assert!(!matches!(read, Ok(1)));
+    }
+    assert!(accepted.try_recv().is_err());
+}
+
+/// Ordinary members are still served while two workers hold many unfinished requests open.
+#[tokio::test]
+async fn workers_cannot_exhaust_the_call_slots_of_members() {
     use futures::AsyncWriteExt as _;
     let dir = tempfile::tempdir().unwrap();
     let a = Mesh::start(config(dir.path(), "a", Intent::ResumeOrCreate)).await.unwrap();
-    a.serve("/shoal/echo/1", Arc::new(|_, bytes| Box::pin(async { Ok(bytes) }))).await.unwrap();
+    a.serve_workers_too("/shoal/echo/1", Arc::new(|_, bytes| Box::pin(async { Ok(bytes) }))).await.unwrap();
     let token = a.token_create(token_options(), actor()).await.unwrap();
     let b = Mesh::start(config(dir.path(), "b", Intent::Join(token))).await.unwrap();
-    let reads = a.token_create(TokenOptions { role: Role::Reader, ..token_options() }, actor()).await.unwrap();
+    let token = a.token_create(TokenOptions { role: Role::Worker, ..token_options() }, actor()).await.unwrap();
     let mut begun = Vec::new();
-    let mut readers = Vec::new();
+    let mut workers = Vec::new();
     for name in ["c", "d"] {
-        let reader = Mesh::start(config(dir.path(), name, Intent::Join(reads.clone()))).await.unwrap();
-        // Together, the two read-only nodes open more requests than the concurrency limit
-        // `CALLS_MAX`.
+        let worker = Mesh::start(config(dir.path(), name, Intent::Join(token.clone()))).await.unwrap();
+        // Together, the two workers open more requests than the concurrency limit `CALLS_MAX`.
         for _ in 0..super::calls::CALLS_MAX * 5 / 8 {
-            let mut stream = reader.open(a.id(), "/shoal/echo/1").await.unwrap();
+            let mut stream = worker.open(a.id(), "/shoal/echo/1").await.unwrap();
             // Send a length prefix but never the request.
             stream.write_all(&[2]).await.unwrap();
             stream.flush().await.unwrap();
             begun.push(stream);
         }
-        readers.push(reader);
+        workers.push(worker);
     }
     for _ in 0..3 {
         assert_eq!(b.call(a.id(), "/shoal/echo/1", vec![7]).await.unwrap(), [7]);

@@ -66,7 +66,7 @@ pub struct Replica {
     seq: u64,
     rows: Rows,
     evicted: BTreeSet<NodeId>,
-    /// The roles of readers and workers.
+    /// The roles of the nodes that are not trusted.
     untrusted: BTreeMap<NodeId, Role>,
     quarantine: BTreeMap<Position, (Key, String)>,
 }
@@ -272,8 +272,8 @@ impl Replica {
         if owned && head.key_owner() != Some(writer) {
             return Err(Refusal::WrongOwner { key: key() });
         }
-        // A node with the read-only role may write only rows that describe itself. Otherwise it
-        // could, for example, announce a service instance and receive that service's traffic.
+        // A worker may write only rows that describe itself. Otherwise it could, for example,
+        // register a service and receive that service's traffic.
         // Signed rows are exempt from this rule, because the node must be able to leave the cluster
         // by publishing a signed revocation.
         let may_write = |role: &Role| head.table.is_signed() || (owned && head.table.takes_own_rows_of(*role));

@@ -329,16 +329,6 @@ impl Rows {
         )
     }
 
-    /// Returns the digest of the tombstones of `period` in the tables that readers get.
-    #[must_use]
-    pub fn public_tombstones(&self, period: u32) -> Sum {
-        let mut sum = Sum::default();
-        for at in self.tombstones_of(period).into_iter().filter(|at| Class::at(*at).table().is_public()) {
-            sum.add(self.map[&at].print);
-        }
-        sum
-    }
-
     /// Returns the sort keys of the tombstones (deletion markers) written in `period`.
     #[must_use]
     pub fn tombstones_of(&self, period: u32) -> Vec<Position> {

@@ -12,7 +12,7 @@ use crate::role::Role;
 pub enum Writer {
     /// Only the node whose id the row's key starts with.
     Owner,
-    /// Any member, except those with the read-only role.
+    /// Any member, except workers.
     Anyone,
 }
 
@@ -172,30 +172,11 @@ impl Table {
         TABLES.iter().find(|schema| schema.name == name).map(|schema| schema.table)
     }
 
-    /// Returns `true` if a node with the read-only role may still write rows about itself to this
-    /// table. Also returns `true` for tables that this build does not know, because a newer version
-    /// may allow such writes.
-    #[must_use]
-    pub fn is_of_readers(self) -> bool {
-        let own = [Self::NODE, Self::NODE_FACTS, Self::WATCH, Self::TOMBSTONES, Self::AUDIT, Self::CAPACITY];
-        self.schema().is_none() || own.contains(&self)
-    }
-
-    /// Returns `true` if nodes with the read-only role get this table. The other tables may hold
-    /// passwords. The values of secrets and configs are encrypted, and tokens have no secrets.
-    #[must_use]
-    pub fn is_public(self) -> bool {
-        let listed =
-            [Self::CONFIG, Self::SECRET, Self::KV, Self::TOKEN, Self::NODE_POLICY, Self::API_TOKEN, Self::VOLUME_HOME];
-        self.schema().is_some() && (self.is_signed() || self.is_of_readers() || listed.contains(&self))
-    }
-
     /// Returns `true` if nodes with `role` sync this table.
     #[must_use]
     pub fn is_synced_with(self, role: Role) -> bool {
         match role {
             Role::Member | Role::Operator => true,
-            Role::Reader => self.is_public(),
             Role::Worker => {
                 self.is_signed()
                     || matches!(self, Self::NODE | Self::NODE_FACTS | Self::WATCH | Self::TOMBSTONES | Self::CAPACITY)
@@ -208,7 +189,6 @@ impl Table {
     pub fn takes_own_rows_of(self, role: Role) -> bool {
         match role {
             Role::Member | Role::Operator => true,
-            Role::Reader => self.is_of_readers(),
             Role::Worker => {
                 REPORTED.contains(&self)
                     || matches!(self, Self::NODE | Self::NODE_FACTS | Self::TOMBSTONES | Self::CAPACITY)

@@ -207,8 +207,7 @@ impl<'a> Diagnosis<'a> {
         }
         let report = health.reports.get(&node.id)?;
         let is_current = health.observation.epochs.get(&node.id).is_none_or(|epoch| report.epoch >= *epoch);
-        let is_trusted = node.liveness == NodeLiveness::Alive && !self.core.is_reader(&node.id);
-        (is_current && is_trusted).then_some(&report.findings)
+        (is_current && node.liveness == NodeLiveness::Alive).then_some(&report.findings)
     }
 
     /// Returns the current findings of all nodes, each with its observer.

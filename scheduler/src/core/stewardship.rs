@@ -379,10 +379,10 @@ impl Core {
         finished
     }
 
-    /// Returns the nodes on which instances may be scheduled: all nodes except those with the
-    /// read-only role. They include workers, so use [`Self::trusted`] for any other duty.
+    /// Returns the nodes on which instances may be scheduled. They include workers, so use
+    /// [`Self::trusted`] for any other duty.
     pub fn placeable(&self) -> impl Iterator<Item = &Node> {
-        self.nodes.values().filter(|node| !self.readers.contains(&node.id))
+        self.nodes.values()
     }
 
     /// Schedules a wake-up for the time at which the instances of a down or unknown node are lost.

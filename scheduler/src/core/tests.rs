@@ -905,19 +905,6 @@ fn a_service_row_that_is_not_understood_leaves_its_instances_alone() {
 }
 
 #[test]
-fn read_only_nodes_neither_place_nor_delay_placement() {
-    for seed in 0..10 {
-        let mut sim = Sim::new(3, seed);
-        sim.broadcast(|_| Event::Readers(BTreeSet::from([id(0), id(1)])));
-        sim.run(1_000);
-        sim.put_service(spec("a:1", 3), 1, None);
-        sim.run(1_000);
-        assert_eq!(sim.slots(), numbers(3), "seed {seed}");
-        assert!(sim.cores[..2].iter().flatten().all(|core| core.pending.is_empty()));
-    }
-}
-
-#[test]
 fn failed_stop_keeps_the_instance_stopping_and_is_retried() {
     let mut sim = Sim::new(1, 3);
     sim.put_service(spec("a:1", 1), 1, None);
@@ -1028,36 +1015,6 @@ fn old_instances_of_a_restarted_node_are_ignored_until_its_facts_arrive() {
     assert_eq!((stands(&core), doubtful(&core)), (NodeEffect::Lost, true));
     core.handle(12_100, Event::Tick);
     assert_eq!((stands(&core), doubtful(&core)), (NodeEffect::Good, false));
-}
-
-#[test]
-fn instance_rows_from_read_only_nodes_are_ignored() {
-    let mut sim = Sim::new(3, 8);
-    sim.put_service(spec("a:1", 3), 1, None);
-    sim.run(10_000);
-    let reader = || NodeId::from("reader");
-    sim.broadcast(|_| Event::Readers(BTreeSet::from([reader()])));
-    sim.broadcast(|_| Event::Member { node: reader(), liveness: NodeLiveness::Alive });
-    let true_row = sim.cores[0].as_ref().unwrap().instances().next().unwrap().clone();
-    // Forge a second instance of the same replica on the read-only node. Of two duplicates the
-    // older one is kept, and the id "0" makes the forgery look older. The real instance would
-    // therefore be stopped if the scheduler trusted the forgery.
-    let row = InstanceRow { id: "0".to_owned(), node: reader(), ..true_row };
-    sim.broadcast(|_| Event::Instance(Box::new(row.clone())));
-    sim.run(20_000);
-    assert_eq!(sim.count("a:1"), 3);
-    for core in sim.cores.iter().flatten() {
-        assert!(core.instances().all(|row| row.node != reader()));
-    }
-    // When a node is demoted to read-only, the instance records already received from it are
-    // dropped too.
-    sim.broadcast(|_| Event::Readers(BTreeSet::new()));
-    sim.broadcast(|_| Event::Instance(Box::new(row.clone())));
-    sim.broadcast(|_| Event::Readers(BTreeSet::from([reader()])));
-    sim.run(1_000);
-    for core in sim.cores.iter().flatten() {
-        assert!(core.instances().all(|row| row.node != reader()));
-    }
 }
 
 #[test]

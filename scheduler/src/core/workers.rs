@@ -45,10 +45,10 @@ impl Core {
         self.workers.by_id.contains_key(node)
     }
 
-    /// Returns true if the node is neither a reader nor a worker.
+    /// Returns true if the node is not a worker.
     #[must_use]
     pub fn is_trusted(&self, node: &NodeId) -> bool {
-        !self.is_reader(node) && !self.is_worker(node)
+        !self.is_worker(node)
     }
 
     /// Returns the nodes that may decide, vote and keep data for the mesh.

@@ -30,7 +30,7 @@ pub const TARGETS: &[(&str, Target)] = &[
     ("frame", peers::frame),
     ("message", peers::message),
     ("peer", peers::peer),
-    ("reader", peers::reader),
+    ("worker", peers::worker),
     ("row", peers::row),
     ("certificate", peers::certificate),
     ("admission", peers::admission),

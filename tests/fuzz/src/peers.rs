@@ -38,7 +38,7 @@ fn chain(key: u8, role: Role) -> Vec<Vec<u8>> {
 /// every signature, so that fuzzed input reaches the code behind the signature checks.
 fn linked(role: Role) -> &'static (Node, NodeId) {
     static NODES: [OnceLock<(Node, NodeId)>; 2] = [OnceLock::new(), OnceLock::new()];
-    NODES[usize::from(role == Role::Reader)].get_or_init(|| {
+    NODES[usize::from(role == Role::Worker)].get_or_init(|| {
         let me = NodeId::of_key(&[1; 32]);
         let peer = NodeId::of_key(&[2; 32]);
         let facts = Facts {
@@ -121,10 +121,9 @@ pub(crate) fn peer(bytes: &[u8]) -> String {
     converse(Role::Member, bytes)
 }
 
-/// Fuzzes message handling: passes `bytes` to a node as frames sent by an untrusted peer that has
-/// the read-only role.
-pub(crate) fn reader(bytes: &[u8]) -> String {
-    converse(Role::Reader, bytes)
+/// Fuzzes message handling: passes `bytes` to a node as frames sent by a worker.
+pub(crate) fn worker(bytes: &[u8]) -> String {
+    converse(Role::Worker, bytes)
 }
 
 fn converse(role: Role, bytes: &[u8]) -> String {

@@ -33,14 +33,14 @@ pub fn node(view: &NodeView) -> Value {
             ..NodeDescription::default()
         }),
         status: Some(NodeStatus { state: Some(state(view)), message: None, addr: Some(host) }),
-        manager_status: (!view.reader && !view.worker).then_some(manager),
+        manager_status: (!view.worker).then_some(manager),
         ..Node::default()
     };
     extended(json!(node), json!({"Description": {"Resources": amount(&view.capacity, generic)}}))
 }
 
 pub(crate) fn role(view: &NodeView) -> NodeSpecRoleEnum {
-    if view.reader || view.worker { NodeSpecRoleEnum::WORKER } else { NodeSpecRoleEnum::MANAGER }
+    if view.worker { NodeSpecRoleEnum::WORKER } else { NodeSpecRoleEnum::MANAGER }
 }
 
 /// Returns docker's name for the node's liveness.

@@ -44,7 +44,7 @@ fn active(context: &Context) -> Result<SwarmInfo, ClientError> {
         let (host, port) = address(view);
         PeerNode { node_id: Some(view.id.to_string()), addr: Some(format!("{host}:{port}")) }
     };
-    let managers: Vec<PeerNode> = nodes.iter().filter(|view| !view.reader && !view.worker).map(manager).collect();
+    let managers: Vec<PeerNode> = nodes.iter().filter(|view| !view.worker).map(manager).collect();
     Ok(SwarmInfo {
         node_id: Some(status.status.id.to_string()),
         node_addr: Some(nodes.iter().find(|view| view.is_self).map(address).unwrap_or_default().0),

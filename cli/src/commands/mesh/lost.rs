@@ -26,7 +26,7 @@ pub(crate) fn volumes(client: &Client, node: &str) -> Result<Vec<String>, Error>
 /// `node` is a name, an id or an id prefix.
 pub(crate) fn warn_of_secrets(client: &Client, node: &str) {
     let members = client.call(&request::Members).unwrap_or_default();
-    let mut members = members.into_iter().map(|view| view.member).filter(|member| member.role != Role::Reader);
+    let mut members = members.into_iter().map(|view| view.member);
     let Some(member) = members.find(|member| member.name == node || member.id.to_string().starts_with(node)) else {
         return;
     };

@@ -32,7 +32,7 @@ pub(crate) struct Create {
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 enum RoleName {
-    /// Read-only access
+    /// Read-only access to the API (only with --api)
     Reader,
     /// Runs the replicas that it is given, and can change nothing else
     Worker,
@@ -100,7 +100,11 @@ pub(crate) fn create(client: &Client, create: &Create) -> Result<(), Error> {
         return create_for_api(client, create);
     }
     let role = match create.role {
-        Some(RoleName::Reader) => Role::Reader,
+        Some(RoleName::Reader) => {
+            let message = "the role reader for nodes was removed: use --role worker for a node that you do not trust, \
+                           or add --api for a token with read-only access";
+            return Err(Error::new(message).code(2));
+        }
         Some(RoleName::Worker) => Role::Worker,
         None | Some(RoleName::Member) => Role::Member,
         Some(RoleName::Operator) => Role::Operator,

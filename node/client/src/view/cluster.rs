@@ -8,7 +8,7 @@ use scheduler::condition::Condition;
 use scheduler::mirror::{Policy, State};
 use scheduler::workload::VolumeSeen;
 use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, de};
 use serde_json::Value;
 use service::{Absence, NodeLiveness, Path};
 use std::collections::BTreeMap;
@@ -54,9 +54,6 @@ pub struct NodeView {
     pub availability: service::Availability,
     /// The node's labels, including changes by operators.
     pub labels: BTreeMap<String, String>,
-    /// True if the node is a read-only member.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub reader: bool,
     /// True if the node only runs the replicas that it is given.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub worker: bool,
@@ -292,8 +289,19 @@ pub struct TokenAsk {
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub uses: Option<u32>,
     /// The role of nodes that join with the token. Defaults to `member`.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "role_of_node")]
     pub role: p2p::membership::Role,
+}
+
+/// Reads the role of a node. The error for `reader`, a role of API tokens, names the alternatives.
+fn role_of_node<'de, D: Deserializer<'de>>(deserializer: D) -> Result<p2p::membership::Role, D::Error> {
+    let name = String::deserialize(deserializer)?;
+    if name == "reader" {
+        return Err(de::Error::custom(
+            "a node cannot have the role `reader`: use `worker`, or /v1/api-tokens for read-only access",
+        ));
+    }
+    p2p::membership::Role::deserialize(de::value::StrDeserializer::<D::Error>::new(&name))
 }
 
 /// A request to create a token for the API over TLS.

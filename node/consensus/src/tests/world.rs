@@ -271,7 +271,7 @@ impl Host for SimulatedHost {
         Box::pin(std::future::ready(members))
     }
 
-    fn is_reader(&self) -> bool {
+    fn is_worker(&self) -> bool {
         false
     }
 

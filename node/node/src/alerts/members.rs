@@ -5,8 +5,7 @@ use scheduler::steward::rank;
 use service::{AbsenceKind, Node, NodeId, NodeLiveness};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The members of the mesh as this node sees them. Readers are left out: they serve nothing, and
-/// must not be able to raise or hold back an alert by going silent.
+/// The members of the mesh as this node sees them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Members {
     /// This node, once it has caught up with the others after its start.

@@ -129,7 +129,7 @@ impl Backups {
     /// Fails unless `peer` may change the mesh.
     pub(crate) async fn admit(&self, peer: p2p::NodeId) -> Result<(), Refusal> {
         if self.mesh.role(peer).await? < Role::Member {
-            return Err(Refusal::new(format!("node {peer} may only read")));
+            return Err(Refusal::new(format!("node {peer} is a worker")));
         }
         Ok(())
     }

@@ -37,7 +37,7 @@ pub(super) async fn run(context: Arc<Context>) {
         };
         match context.handle.query(state).await {
             None => return,
-            Some((true, _)) => context.catalog.refuse_as_reader(),
+            Some((true, _)) => context.catalog.refuse_as_worker(),
             Some((false, None)) => sleep(READ_EVERY).await,
             Some((false, Some(name))) => {
                 let sources = Sources::new(Builder::new(name, changes));

@@ -69,8 +69,13 @@ pub(crate) async fn follow(mesh: Mesh, handle: Handle) {
                     if !known.contains_key(&node) {
                         // This member is new to us, and the change notification does not include
                         // its role. Re-read the member list first, so that the scheduler never
-                        // treats a read-only node as one that can run containers.
+                        // trusts a worker.
                         read_members(&mesh, &handle, &mut known).await;
+                        // The list lacks a member until its certificate arrives, which is announced
+                        // as another change.
+                        if !known.contains_key(&node) && change.liveness != p2p::membership::Liveness::Left {
+                            continue;
+                        }
                     }
                     let word = serde_json::to_value(change.liveness).ok();
                     let word = word.as_ref().and_then(|value| value.as_str()).unwrap_or("changed").to_owned();
@@ -153,8 +158,6 @@ async fn is_expelled(mesh: &Mesh) -> bool {
 async fn read_members(mesh: &Mesh, handle: &Handle, known: &mut BTreeMap<NodeId, u64>) {
     let Ok(members) = mesh.members().await else { return };
     let mut present = BTreeMap::new();
-    let readers = members.iter().filter(|member| member.role == Role::Reader).map(|member| NodeId::new(member.id));
-    handle.event(Event::Readers(readers.collect())).await;
     for worker in members.iter().filter(|member| member.role == Role::Worker) {
         handle.event(Event::Worker(NodeId::new(worker.id))).await;
     }
@@ -243,7 +246,7 @@ async fn deliver(mesh: &Mesh, handle: &Handle, table: Table, row: Row) {
     }
     // A worker could publish its facts before it appears in the member list.
     if let Some(owner) = row.key.owner().filter(|_| table == Table::NODE_FACTS)
-        && mesh.role(owner).await.is_ok_and(|role| role == Role::Worker)
+        && mesh.is_worker(owner).await.unwrap_or(false)
     {
         handle.event(Event::Worker(NodeId::new(owner))).await;
     }

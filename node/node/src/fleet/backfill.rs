@@ -63,8 +63,8 @@ fn last_gap(mut times: Vec<Millis>, interval: Millis) -> Option<Recall> {
 
 async fn fill(fleet: &Fleet, gap: Recall) -> Result<(), FleetError> {
     let mut nodes = fleet.nodes(None).await?;
-    // A read-only member is not trusted to write this node's history.
-    nodes.retain(|node| node.peer.as_ref().is_some_and(|member| member.role > p2p::membership::Role::Reader));
+    // A worker is not trusted to write this node's history.
+    nodes.retain(|node| node.peer.as_ref().is_some_and(|member| member.role.is_trusted()));
     let keepers = fleet.me().await?.keepers(&nodes, KEEPERS_QUERIED);
     let all = fleet.ask_all(keepers, &gap).await?;
     let count = |summary: &Vec<Series>| sample_times(summary).count();

@@ -189,9 +189,7 @@ impl Request for Inspect {
                 None => Err(error.into()),
             },
         };
-        let details = fleet.blocking(Work::Read, read).await?;
-        // A read-only member could skip the redaction of its own API.
-        if caller.is_reader { client::public::part_of(&details).map_err(FleetError::failed) } else { Ok(details) }
+        fleet.blocking(Work::Read, read).await
     }
 }
 

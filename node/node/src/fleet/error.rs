@@ -18,8 +18,6 @@ pub(crate) struct FleetError {
 pub(crate) enum ErrorKind {
     /// The request is malformed or exceeds a limit.
     Invalid,
-    /// The caller may not make the request.
-    Forbidden,
     NotFound,
     /// The object is in the wrong state, or several objects have the name.
     Conflict,

@@ -1,6 +1,6 @@
 //! The progress with which this node forwards metrics and logs, and the request for it.
 
-use super::{Caller, ErrorKind, Fleet, FleetError, Request, now_ms};
+use super::{Caller, Fleet, FleetError, Request, now_ms};
 use client::view::ForwardProgress;
 use kernel::sync::locked;
 use observe::series::Millis;
@@ -113,10 +113,8 @@ impl Request for Report {
     const KIND: &'static str = "forwarding";
     type Answer = BTreeMap<String, ForwardProgress>;
 
-    async fn answer(self, fleet: &Fleet, caller: Caller) -> Result<Self::Answer, FleetError> {
-        let Some(process) = fleet.process().filter(|_| !caller.is_reader) else {
-            return Err(FleetError::new(ErrorKind::Forbidden, "only members may ask about forwarding"));
-        };
+    async fn answer(self, fleet: &Fleet, _: Caller) -> Result<Self::Answer, FleetError> {
+        let process = fleet.process().ok_or_else(|| FleetError::failed("only a node forwards metrics and logs"))?;
         let all = locked(&process.forwarded.0);
         Ok(all.iter().map(|(name, progress)| (name.clone(), progress.view(now_ms()))).collect())
     }

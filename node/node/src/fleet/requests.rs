@@ -1,19 +1,15 @@
 //! Serves the requests of other nodes.
 
-use super::error::{ErrorKind, FleetError};
+use super::error::FleetError;
 use super::{Caller, Fleet, Request, containers, exposition, history, images, link, logs, metrics, summaries, targets};
 use futures::{AsyncRead, AsyncWrite};
 use p2p::Mesh;
-use p2p::membership::Role;
 use p2p::supervisor::Supervisor;
 use std::sync::Arc;
 use tokio::sync::Semaphore;
 
 /// Maximum number of requests from members in progress.
 const REQUESTS_MAX: usize = 64;
-/// Maximum number of requests from read-only members in progress. They have their own limit, so
-/// that they cannot crowd out the other members.
-const READERS_REQUESTS_MAX: usize = 16;
 
 /// Answers the request of the given kind. Every [`Request`] needs a line here.
 async fn answer(fleet: &Fleet, caller: Caller, kind: &str, body: &[u8]) -> Result<Vec<u8>, FleetError> {
@@ -40,9 +36,6 @@ async fn answer(fleet: &Fleet, caller: Caller, kind: &str, body: &[u8]) -> Resul
 }
 
 async fn run<R: Request>(fleet: &Fleet, caller: Caller, body: &[u8]) -> Result<Vec<u8>, FleetError> {
-    if R::CHANGES && caller.is_reader {
-        return Err(FleetError::new(ErrorKind::Forbidden, "a read-only member may not change other nodes"));
-    }
     let answer = link::decode::<R>(body)?.answer(fleet, caller).await?;
     crate::spawn_blocking(move || link::encode(&answer)).await.map_err(FleetError::failed)
 }
@@ -51,20 +44,17 @@ async fn run<R: Request>(fleet: &Fleet, caller: Caller, body: &[u8]) -> Result<V
 pub(crate) async fn serve(fleet: &Fleet, mesh: &Mesh, tasks: &mut Supervisor) -> Result<(), p2p::mesh::Error> {
     let mut streams = mesh.accept(link::PROTOCOL).await?;
     let fleet = fleet.clone();
-    let mesh = mesh.clone();
     let spawner = tasks.spawner();
-    let members = Arc::new(Semaphore::new(REQUESTS_MAX));
-    let readers = Arc::new(Semaphore::new(READERS_REQUESTS_MAX));
+    let permits = Arc::new(Semaphore::new(REQUESTS_MAX));
     tasks.spawn("query server", async move {
         while let Some((peer, stream)) = streams.recv().await {
-            let is_reader = !mesh.role(peer).await.is_ok_and(|role| role >= Role::Member);
             // Without a permit the stream is closed, and the caller names this node in a warning.
-            let Ok(permit) = Arc::clone(if is_reader { &readers } else { &members }).try_acquire_owned() else {
+            let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else {
                 continue;
             };
             let fleet = fleet.clone();
             spawner.spawn("query", async move {
-                let _ = tokio::time::timeout(link::REQUEST_WITHIN, handle(&fleet, peer, is_reader, stream)).await;
+                let _ = tokio::time::timeout(link::REQUEST_WITHIN, handle(&fleet, peer, stream)).await;
                 drop(permit);
             });
         }
@@ -75,25 +65,21 @@ pub(crate) async fn serve(fleet: &Fleet, mesh: &Mesh, tasks: &mut Supervisor) ->
 async fn handle(
     fleet: &Fleet,
     peer: p2p::NodeId,
-    is_reader: bool,
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
 ) -> Result<(), FleetError> {
     let (head, body) = link::read_request(&mut stream).await?;
-    let caller = Caller { peer: Some(peer), is_reader, offset_ms: head.offset_ms(super::now_ms()) };
+    let caller = Caller { peer: Some(peer), offset_ms: head.offset_ms(super::now_ms()) };
     link::respond(&mut stream, answer(fleet, caller, &head.kind, &body)).await
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::fleet::ErrorKind;
 
     #[tokio::test]
-    async fn read_only_members_change_nothing_and_unknown_requests_are_named() {
+    async fn unknown_requests_are_named() {
         let fleet = Fleet::new(None, None, identity::Identity::of_host("/nonexistent".as_ref()));
-        let caller = Caller { is_reader: true, ..Caller::default() };
-        for kind in [containers::Change::KIND, images::Remove::KIND] {
-            assert_eq!(answer(&fleet, caller, kind, b"{}").await.unwrap_err().kind, ErrorKind::Forbidden);
-        }
-        assert_eq!(answer(&fleet, caller, "tomorrow", b"{}").await.unwrap_err().kind, ErrorKind::Failed);
+        assert_eq!(answer(&fleet, Caller::default(), "tomorrow", b"{}").await.unwrap_err().kind, ErrorKind::Failed);
     }
 }

@@ -75,9 +75,6 @@ pub(crate) async fn serve(mesh: &Mesh, handle: Handle, images: Arc<dyn Images>) 
                     Role::Member | Role::Operator => {}
                     Role::Worker if is_assigned(&handle, Arc::clone(&images), peer, want.clone()).await => {}
                     Role::Worker => return Err(Refusal::new(format!("node {peer} was given no such image"))),
-                    Role::Reader => {
-                        return Err(Refusal::new(format!("node {peer} may only read and cannot fetch images")));
-                    }
                 }
                 let answer: Result<Vec<u8>, HostError> = match want {
                     Want::Image { image } => {
@@ -208,7 +205,7 @@ async fn find(mesh: &Mesh, image: &str, reach: Reach) -> Result<(BTreeMap<String
     let site = members.iter().find(|member| member.is_self).map(|member| member.site.clone());
     members.retain(|member| reach == Reach::Mesh || Some(&member.site) == site.as_ref());
     // Ask only peers that are not known to be down and that have at least the `Member` role.
-    // Read-only nodes are not trusted as a source of images.
+    // Workers are not trusted as a source of images.
     let lives =
         |member: &Member| member.role >= Role::Member && matches!(member.liveness, Liveness::Alive | Liveness::Suspect);
     let queries = members.into_iter().filter(|member| !member.is_self && lives(member)).map(|member| {

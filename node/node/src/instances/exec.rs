@@ -10,7 +10,6 @@ use crate::error::HostError;
 use crate::host::traits::Running;
 use crate::streams::{Peer, watched};
 use p2p::Mesh;
-use p2p::membership::Role;
 use p2p::supervisor::Supervisor;
 use scheduler::exec::{ExecRequest, Frame, Frames, PROTOCOL};
 use service::NodeId;
@@ -79,17 +78,12 @@ impl Service {
 /// Starts accepting the streams of `service` from other nodes.
 pub(crate) async fn serve(mesh: &Mesh, service: Service, tasks: &mut Supervisor) -> Result<(), p2p::mesh::Error> {
     let mut streams = mesh.accept(service.protocol).await?;
-    let mesh = mesh.clone();
     let permits = Arc::new(Semaphore::new(EXECS_MAX));
     let spawner = tasks.spawner();
     tasks.spawn(&format!("{} server", service.protocol), async move {
-        while let Some((peer, stream)) = streams.recv().await {
-            let may = mesh.role(peer).await.is_ok_and(|role| role >= Role::Member);
-            // Close the stream without a reply if the peer has the read-only role or too many exec
-            // sessions are open.
-            if let Ok(permit) = Arc::clone(&permits).try_acquire_owned()
-                && may
-            {
+        while let Some((_, stream)) = streams.recv().await {
+            // Close the stream without a reply if too many exec sessions are open.
+            if let Ok(permit) = Arc::clone(&permits).try_acquire_owned() {
                 let service = service.clone();
                 spawner.spawn("exec", async move {
                     carry(Peer(stream), &service).await;

@@ -7,8 +7,7 @@ use crate::instances::worker::Worker;
 use crate::{Handle, Input};
 use container::HostPort;
 use p2p::Mesh;
-use p2p::membership::Role;
-use p2p::mesh::{Error, Refusal};
+use p2p::mesh::Error;
 use scheduler::core::RESERVE_MS_MAX;
 use scheduler::workload::{LABEL_INSTANCE, LogPart, LogQuery};
 use serde::de::DeserializeOwned;
@@ -61,15 +60,6 @@ pub enum Ask {
     Held { ports: Vec<HostPort> },
 }
 
-impl Ask {
-    /// Returns true if a node with the read-only role may send this request. Only log requests are
-    /// allowed. Even the query for used ports is denied, because it reveals which programs a host
-    /// runs.
-    fn is_for_readers(&self) -> bool {
-        matches!(self, Self::Logs { .. })
-    }
-}
-
 /// Registers the handler for scheduler requests from other nodes.
 pub(crate) async fn serve(
     mesh: &Mesh,
@@ -78,16 +68,13 @@ pub(crate) async fn serve(
     pushes: &Arc<crate::images::mirror::Pushes>,
 ) -> Result<(), Error> {
     let is_worker = crate::worker_calls::is_worker(mesh).await?;
-    let shared = (handle.clone(), worker.clone(), mesh.clone(), Arc::clone(pushes));
+    let shared = (handle.clone(), worker.clone(), Arc::clone(pushes));
     mesh.serve(
         PROTOCOL,
-        Arc::new(move |peer, bytes| {
-            let (handle, worker, mesh, pushes) = shared.clone();
+        Arc::new(move |_, bytes| {
+            let (handle, worker, pushes) = shared.clone();
             Box::pin(async move {
                 let ask: Ask = calls::read(&bytes)?;
-                if !ask.is_for_readers() && mesh.role(peer).await? < Role::Member {
-                    return Err(Refusal::new(format!("node {peer} may only read")));
-                }
                 let answer = match ask {
                     Ask::Reserve(reserve) if is_worker && !has_rows(&handle, &reserve).await => {
                         serde_json::to_vec(&Answer::Refused("the worker has not got the service's rows".to_owned()))
@@ -217,16 +204,4 @@ async fn held_here(worker: &Worker, ports: Vec<HostPort>) -> Vec<Held> {
 
 async fn call<T: DeserializeOwned>(mesh: &Mesh, to: &NodeId, ask: &Ask) -> Result<T, CallError> {
     calls::call(mesh, to.parse()?, PROTOCOL, ask).await
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn readers_cannot_query_host_ports() {
-        let logs = Ask::Logs { id: String::new(), tail: 1, since: None, times: false, after: None };
-        assert!(logs.is_for_readers());
-        assert!(!Ask::Held { ports: vec![HostPort::any(22, container::Protocol::Tcp)] }.is_for_readers());
-    }
 }

@@ -658,7 +658,7 @@ async fn resolve_subnet_conflict(context: &mut Context, own: OverlayFacts) -> bo
     let me = context.me.clone();
     let query = move |core: &Core, _| {
         core.nodes()
-            .filter(|node| node.id != me && !core.is_reader(&node.id))
+            .filter(|node| node.id != me)
             .filter_map(|node| Some((&node.id, node.facts.overlay.as_ref()?)))
             .filter(|(_, other)| other.subnet == own.subnet)
             // The members never accept a worker's claim to a subnet that is taken.

@@ -85,7 +85,6 @@ pub(super) fn is_host(address: Ipv4Addr, range: Ipv4Net) -> bool {
 pub(super) fn seen(core: &Core, me: &NodeId, own: OverlayFacts, may_be_plain: bool) -> BTreeMap<NodeId, Seen> {
     let site = core.nodes().find(|node| node.id == *me).map(|node| &node.facts.site);
     let others = core.nodes().filter(|node| node.id != *me && node.liveness != NodeLiveness::Left);
-    let others = others.filter(|node| !core.is_reader(&node.id) && !core.is_reader(me));
     holders(others, own, |node| may_be_plain && !core.is_worker(me) && Some(&node.facts.site) == site)
 }
 

@@ -9,8 +9,7 @@ use lettre::message::{Mailbox, Message, MessageBuilder};
 use lettre::transport::smtp::authentication::{Credentials, DEFAULT_MECHANISMS};
 use lettre::transport::smtp::client::{AsyncSmtpConnection, Certificate, CertificateStore, TlsParameters};
 use lettre::transport::smtp::extension::ClientId;
-use p2p::membership::Role;
-use p2p::mesh::{self, Refusal};
+use p2p::mesh;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
@@ -97,12 +96,9 @@ impl Store {
     /// Makes the attempts that other members ask for.
     pub(super) async fn serve(&self) -> Result<(), mesh::Error> {
         let store = self.clone();
-        let handler: mesh::Handler = Arc::new(move |peer, bytes| {
+        let handler: mesh::Handler = Arc::new(move |_, bytes| {
             let store = store.clone();
             Box::pin(async move {
-                if store.mesh.role(peer).await? < Role::Member {
-                    return Err(Refusal::new(format!("node {peer} is a reader")));
-                }
                 let notification: Notification = calls::read(&bytes)?;
                 Ok(serde_json::to_vec(&store.send_within(&notification, HELP_WITHIN).await)?)
             })

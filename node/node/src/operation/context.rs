@@ -245,17 +245,15 @@ impl Context {
         call.restrict::<R>(request.run(self, &call).await)
     }
 
-    pub(super) async fn check_member(&self, endpoint: &Endpoint) -> Result<(), Problem> {
+    /// Fails if this node is a worker and lacks the rows that `endpoint` needs.
+    pub async fn check_member(&self, endpoint: &Endpoint) -> Result<(), Problem> {
         if self.needs_member(endpoint).await? {
-            return Err(Problem::forbidden(format!(
-                "this node is a {}; ask a member",
-                self.mesh.role(self.id()).await?
-            )));
+            return Err(Problem::forbidden("this node is a worker; ask a member"));
         }
         Ok(())
     }
 
-    /// Returns true if this node is a reader or a worker, and lacks the rows that `endpoint` needs.
+    /// Returns true if this node is a worker, and lacks the rows that `endpoint` needs.
     pub async fn needs_member(&self, endpoint: &Endpoint) -> Result<bool, Problem> {
         Ok(endpoint.needs_member && self.mesh.role(self.id()).await? < p2p::membership::Role::Member)
     }

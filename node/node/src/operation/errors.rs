@@ -10,7 +10,6 @@ impl From<FleetError> for Problem {
     fn from(FleetError { kind, message }: FleetError) -> Self {
         match kind {
             ErrorKind::Invalid => Self::bad_request(message),
-            ErrorKind::Forbidden => Self::forbidden(message),
             ErrorKind::NotFound => Self::not_found(message),
             ErrorKind::Conflict => Self::conflict(message),
             ErrorKind::Failed => Self::failed(message),
@@ -27,7 +26,7 @@ impl From<SecretError> for Problem {
             SecretError::Mesh(error) => error.into(),
             SecretError::NotFound { .. } => Self::not_found(detail),
             SecretError::Exists { .. } | SecretError::Ambiguous { .. } => Self::conflict(detail),
-            SecretError::Reader => Self::forbidden(detail),
+            SecretError::Worker => Self::forbidden(detail),
             SecretError::NoPassphrase => Self::new(ProblemKind::NeedsPassphrase, "passphrase required", detail),
             SecretError::ReadKeys { .. } | SecretError::WriteKeys { .. } => Self::failed(detail),
             SecretError::Name(_)

@@ -6,7 +6,6 @@ use crate::forward::target::{self, TARGETS_MAX, Target};
 use crate::secrets::Edit;
 use client::view::{Done, ForwardProgress, ForwardView, Forwards};
 use client::{Problem, request};
-use p2p::membership::Role;
 use service::FileKind;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,7 +15,7 @@ impl Operation for request::ForwardList {
         let secrets = context.worker.secrets();
         let records = target::records(secrets).await?;
         let mut nodes = if records.is_empty() { Vec::new() } else { context.fleet.nodes(None).await? };
-        nodes.retain(|node| node.peer.as_ref().is_none_or(|member| member.role > Role::Reader));
+        nodes.retain(|node| node.peer.as_ref().is_none_or(|member| member.role.is_trusted()));
         let all = context.fleet.ask_all(nodes, &Report {}).await?;
         let mut list = Forwards { targets: Vec::new(), warnings: all.warnings() };
         for (name, record) in records {

@@ -3,7 +3,7 @@
 //! The node of the sender asks DNS and connects from inside the sender's network namespace.
 
 use super::context::{Call, Context, Operation};
-use super::relay;
+use super::member_api;
 use crate::network::rows;
 use client::view::{CheckStep, PathCheck};
 use client::{Problem, request};
@@ -122,7 +122,8 @@ impl Operation for request::NetworkCheck {
         };
         let node =
             sender.node.parse().ok().filter(|_| !self.local).ok_or_else(|| failed(&"the container has moved"))?;
-        let answer = relay::call(context, node, &Self { local: true, ..self }).await.map_err(|error| failed(&error))?;
+        let answer =
+            member_api::call(context, node, &Self { local: true, ..self }).await.map_err(|error| failed(&error))?;
         let detail = answer["detail"].as_str().unwrap_or("its answer is malformed").to_owned();
         serde_json::from_value(answer).map_err(|_| failed(&detail))
     }

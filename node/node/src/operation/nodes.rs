@@ -177,7 +177,6 @@ fn view(core: &Core, node: &Node, me: &str, addresses: Vec<String>) -> NodeView 
         absence: node.absence(),
         availability: node.policy.availability,
         labels: merged_labels(&node.facts, &node.policy),
-        reader: core.is_reader(&node.id),
         worker: node.is_worker,
         arch: node.facts.arch.clone(),
         capacity: node.facts.capacity,

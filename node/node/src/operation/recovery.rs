@@ -2,7 +2,7 @@
 
 use super::context::{Call, Context, Operation};
 use super::users::store_problem;
-use super::{mesh, relay};
+use super::{member_api, mesh};
 use crate::cluster::naming::is_called;
 use crate::routes::edge::rows::ROUTE_PREFIX;
 use client::view::{CertifiedNode, KeyRotation, Recovery};
@@ -86,7 +86,7 @@ async fn recover(
         revoke_tokens(&context, &mut plan, &actor).await?;
         failures = unconfirmed(&context).await?;
     }
-    // The role in the table proves nothing here: a member can sign itself a reader's certificate.
+    // The role in the table proves nothing here: a member can sign itself a worker's certificate.
     plan.rotation = Some(rotate(&context, failures, &actor).await?);
     Ok(plan)
 }
@@ -145,7 +145,7 @@ async fn unconfirmed(context: &Context) -> Result<Vec<String>, Problem> {
 async fn confirm(context: &Context, member: NodeId, revoked: &[Row]) {
     loop {
         let request = request::Rows { table: Table::REVOKED.to_string(), ..Default::default() };
-        let rows = relay::call(context, member, &request).await.unwrap_or_default();
+        let rows = member_api::call(context, member, &request).await.unwrap_or_default();
         let known: BTreeSet<&str> =
             rows.as_array().into_iter().flatten().filter_map(|row| row["id"].as_str()).collect();
         if revoked.iter().all(|row| known.contains(row.key.id.as_str())) {

@@ -185,7 +185,7 @@ impl Context {
             return Err(Problem::forbidden("the web page cannot register services"));
         }
         if self.mesh.role(self.id()).await? < p2p::membership::Role::Member {
-            return Err(Problem::forbidden("this node is a reader; ask a member"));
+            return Err(Problem::forbidden("this node is a worker; ask a member"));
         }
         Ok(call)
     }

@@ -86,7 +86,7 @@ async fn serve_and_hold(context: Arc<Context>) {
         Box::pin(async move {
             let context = context.ok_or_else(|| Refusal::new("the node is shutting down"))?;
             if context.mesh.role(peer).await? < Role::Member {
-                return Err(Refusal::new(format!("node {peer} may only read")));
+                return Err(Refusal::new(format!("node {peer} is a worker")));
             }
             Ok(answer(&context, &NodeId::new(peer), calls::read(&bytes)?).await?)
         })

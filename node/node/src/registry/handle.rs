@@ -96,7 +96,7 @@ impl MeshRegistry {
         Ok(settings)
     }
 
-    /// Waits until the registry has been enabled once. Readers and workers never get that row.
+    /// Waits until the registry has been enabled once. Workers never get that row.
     pub(crate) async fn created(&self) {
         drop(self.settings.subscribe().wait_for(Option::is_some).await);
     }

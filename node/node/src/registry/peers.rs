@@ -70,7 +70,6 @@ impl MeshRegistry {
         let is_allowed = match self.role(peer).await? {
             Role::Member | Role::Operator => true,
             Role::Worker => self.is_for_work_of(peer, &read).await?,
-            Role::Reader => false,
         };
         if !is_allowed || !self.role(me).await?.is_trusted() {
             return Err(denied());

@@ -34,10 +34,8 @@ pub enum SecretError {
     Damaged { kind: FileKind, name: String },
     #[error("failed to get {kind} {name} from a member: {cause}")]
     NotHanded { kind: FileKind, name: String, cause: crate::error::Cause },
-    #[error(
-        "this node is a reader or a worker, so it has no access to the values of secrets and configs; use a member"
-    )]
-    Reader,
+    #[error("this node is a worker, so it has no access to the values of secrets and configs; use a member")]
+    Worker,
     #[error("the mesh has reached the limit of {limit} keys for secrets")]
     TooManyKeys { limit: usize },
     #[error("failed to read {}: {cause}; move the file away to fetch the keys from other nodes", path.display())]

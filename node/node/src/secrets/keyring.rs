@@ -1,7 +1,7 @@
 //! Stores the keys for secrets and configs on this node, and exchanges them with other members.
 //!
-//! Keys are never in the replicated table, which readers also hold. They travel only over the
-//! mesh's authenticated and encrypted connections, between nodes that are not readers.
+//! Keys are never in the replicated table, which backups also hold. They travel only over the
+//! mesh's authenticated and encrypted connections, between nodes that are not workers.
 //!
 //! A node encrypts only with a key that it generated itself, so nodes need not agree on a key. It
 //! generates a new one after any node has left or was evicted.
@@ -96,14 +96,14 @@ impl Keyring {
         Ok(Self { mesh, path, keys: Arc::new(Mutex::new(keys)), saving: Arc::default() })
     }
 
-    /// Registers the handler for key exchanges. It refuses readers.
+    /// Registers the handler for key exchanges. It refuses workers.
     pub(super) async fn serve(&self) -> Result<(), mesh::Error> {
         let keyring = self.clone();
         let handler: mesh::Handler = Arc::new(move |peer, bytes| {
             let keyring = keyring.clone();
             Box::pin(async move {
                 if keyring.mesh.role(peer).await? < Role::Member {
-                    return Err(Refusal::new(format!("node {peer} is a reader")));
+                    return Err(Refusal::new(format!("node {peer} is a worker")));
                 }
                 keyring.add(calls::read(&bytes)?, None).await?;
                 // An evicted node's connection stays open for a moment, so check for eviction here.
@@ -165,12 +165,12 @@ impl Keyring {
         self.exchange(&[], REQUESTS_MAX).await
     }
 
-    /// Fails if this node has the role `reader`, which gets no keys for secrets and configs.
+    /// Fails if this node is a worker, which gets no keys for secrets and configs.
     pub(super) async fn check_access(&self) -> Result<(), SecretError> {
-        if self.mesh.role(self.mesh.id()).await? < Role::Member { Err(SecretError::Reader) } else { Ok(()) }
+        if self.mesh.role(self.mesh.id()).await? < Role::Member { Err(SecretError::Worker) } else { Ok(()) }
     }
 
-    /// Sends `offered` to at most `count` live members that are not readers, and stores the keys
+    /// Sends `offered` to at most `count` live members that are not workers, and stores the keys
     /// that they return. Members that do not answer are skipped.
     async fn exchange(&self, offered: &[MeshKey], count: usize) -> Result<(), SecretError> {
         self.check_access().await?;

@@ -56,7 +56,7 @@ async fn eventually(condition: impl AsyncFn() -> bool) {
 }
 
 #[tokio::test]
-async fn a_joining_member_gets_the_key_from_any_member_and_a_reader_does_not() {
+async fn a_joining_member_gets_the_key_from_any_member_and_a_worker_does_not() {
     let first = Node::start("n1", Intent::ResumeOrCreate).await;
     let value = vec![7; KIND.bytes_max()];
     let record = first.create("large", &value).await;
@@ -67,14 +67,15 @@ async fn a_joining_member_gets_the_key_from_any_member_and_a_reader_does_not() {
     let third = second.admit("n3", Role::Member).await;
     eventually(async || third.value(&record).await.is_ok_and(|read| read == value)).await;
 
-    let reader = second.admit("n4", Role::Reader).await;
-    eventually(async || matches!(reader.value(&record).await, Err(SecretError::Reader))).await;
-    // A malicious read-only node could skip its local permission check. Request the keys directly
-    // from a peer, as such a node would. The peer must refuse.
-    let answer = reader.secrets.mesh.call(second.secrets.mesh.id(), "/shoal/secret-keys/1", b"[]".to_vec()).await;
-    assert!(answer.unwrap_err().to_string().contains("is a reader"));
+    let worker = second.admit("n4", Role::Worker).await;
+    assert!(matches!(worker.secrets.check_access().await, Err(SecretError::Worker)));
+    assert!(worker.value(&record).await.is_err());
+    // A malicious worker could skip its local permission check. Request the keys directly from a
+    // peer, as such a node would. The peer must refuse.
+    let answer = worker.secrets.mesh.call(second.secrets.mesh.id(), "/shoal/secret-keys/1", b"[]".to_vec()).await;
+    assert!(answer.is_err());
     second.create("later", b"value").await;
-    assert!(reader.secrets.keyring.all().is_empty());
+    assert!(worker.secrets.keyring.all().is_empty());
 }
 
 #[tokio::test]

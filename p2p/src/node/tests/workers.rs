@@ -6,7 +6,8 @@ use crate::table::schema::TABLES;
 
 const WORKER: u8 = 2;
 
-fn with_a_worker() -> Lab {
+/// Returns three connected nodes. Node 2 is a worker.
+pub(super) fn with_a_worker() -> Lab {
     let mut lab = Lab::new(&[1, 3]);
     lab.nodes.insert(id(WORKER), node(WORKER, Role::Worker));
     for n in [1, 3] {
@@ -29,10 +30,8 @@ fn owned(table: Table, owner: u8, rest: &str) -> Vec<u8> {
 }
 
 #[test]
-fn old_tokens_keep_their_roles_and_a_worker_ranks_lowest() {
-    let roles = [Role::Reader, Role::Member, Role::Operator, Role::Worker];
-    assert_eq!(roles.map(|role| postcard::to_allocvec(&role).unwrap()[0]), [0, 1, 2, 3]);
-    assert_eq!(roles.into_iter().min(), Some(Role::Worker));
+fn a_worker_ranks_lowest() {
+    assert!([Role::Worker, Role::Member, Role::Operator].is_sorted());
 }
 
 #[test]

@@ -14,7 +14,7 @@ impl Diagnosis<'_> {
             if let Some(fault) = silence(node, is_alone).or_else(|| disk_fault(node)) {
                 self.node_faults.insert(&node.id, fault.clone());
                 self.found.push(fault);
-            } else if self.findings_of(node).is_none() && !self.core.is_reader(&node.id) && gets_reports {
+            } else if self.findings_of(node).is_none() && gets_reports {
                 self.found.push(unreported(node));
             }
             self.found.extend(table_repair(node));

@@ -65,9 +65,9 @@ fn a_dead_host_is_one_alert_as_soon_as_it_is_down() {
 }
 
 #[test]
-fn a_dead_reader_is_no_alert_and_delays_none() {
+fn a_dead_node_that_is_no_member_is_no_alert_and_delays_none() {
     let mut mesh = Mesh::default();
-    let problems = ["node-down warning node reader", "route-errors critical route shop"].map(problem);
+    let problems = ["node-down warning node stranger", "route-errors critical route shop"].map(problem);
     mesh.round(0, &problems, &[]);
     assert_eq!(mesh.round(30, &problems, &[]), ["RouteErrors shop critical"]);
 }

@@ -71,7 +71,7 @@ impl Request for Select {
             let size = series.iter().flatten().map(|series| 1 + series.samples.len()).sum();
             Ok(Part { packed: STANDARD.encode(select::pack(&series)?), size, warnings })
         };
-        fleet.blocking(if is_for_rule && !caller.is_reader { Work::Rules } else { Work::Queries }, work).await
+        fleet.blocking(if is_for_rule { Work::Rules } else { Work::Queries }, work).await
     }
 }
 
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_cannot_pose_as_another_and_a_reader_cannot_speak_for_the_mesh_or_fail_a_query() {
+    fn a_peer_cannot_pose_as_another_and_a_worker_cannot_speak_for_the_mesh_or_fail_a_query() {
         let sent = ["node_load1\0node\0n2", "node_load1\0node\0n3", "rule:sum", "rule:sum", "unasked\0node\0n2"];
         let sent = sent.map(|text| Input { labels: LabelSet::from_joined(text), ..Input::default() }).to_vec();
         let selections = vec![selection(r#"{__name__=~"node_.*|rule:.*"}"#)];

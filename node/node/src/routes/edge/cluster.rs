@@ -25,8 +25,6 @@ pub(super) struct Cluster {
 pub(super) struct Members {
     /// The name of this node.
     pub(super) node: String,
-    /// True if this node may only read. It then serves no routes.
-    pub(super) is_reader: bool,
     /// True if this node is a worker. It then only lets the proxies of members reach its replicas.
     pub(super) is_worker: bool,
     /// A Traefik that runs as a container on another node, described for the user.
@@ -198,7 +196,6 @@ impl Members {
         let announced = || others().map(|node| (node.name(), &node.facts.proxy));
         Self {
             node: core.nodes().find(|node| node.id == *me).map_or(me.as_str(), Node::name).to_owned(),
-            is_reader: core.is_reader(me),
             is_worker: core.is_worker(me),
             traefik: announced()
                 .find_map(|(node, facts)| Some(format!("container {} on {node}", facts.traefik.as_ref()?))),

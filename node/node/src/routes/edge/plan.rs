@@ -72,10 +72,6 @@ impl Plan {
 /// Combines the `stored` routes with those that services and containers define.
 pub(super) fn derive(stored: &[Route], names: &Names<'_>, entry_points: &[EntryPoint]) -> Plan {
     let cluster = names.cluster;
-    if cluster.members.is_reader {
-        let notes = vec!["this node may only read, so it serves no routes; ask another node".to_owned()];
-        return Plan { node: cluster.members.node.clone(), notes, ..Plan::default() };
-    }
     if cluster.members.is_worker {
         let open_endpoints = stored.iter().flat_map(|route| &route.targets).map(|own| own.endpoint.clone()).collect();
         return Plan { node: cluster.members.node.clone(), open_endpoints, ..Plan::default() };
