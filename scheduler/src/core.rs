@@ -593,7 +593,8 @@ impl Core {
         self.version
     }
 
-    /// Returns all known nodes, ordered by id.
+    /// Returns all known nodes, ordered by id. They include workers, so use [`Self::trusted`] for
+    /// any duty other than running instances.
     pub fn nodes(&self) -> impl Iterator<Item = &Node> {
         self.nodes.values()
     }

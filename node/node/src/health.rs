@@ -222,7 +222,7 @@ fn membership(status: &Status, members: &[Member], now: Ms) -> Vec<Symptom> {
 fn paths(core: &Core, me: &NodeId) -> Vec<Symptom> {
     let serving: LazyCell<BTreeSet<&NodeId>, _> =
         LazyCell::new(|| core.instances().filter(|row| row.works()).map(|row| &row.node).collect());
-    core.placeable()
+    core.nodes()
         .filter(|node| node.id != *me && node.liveness == NodeLiveness::Alive)
         .filter(|node| node.path.trouble().is_some() || (node.path == Path::Unknown && serving.contains(&node.id)))
         .map(|node| Symptom::Path { peer: node.id.clone(), path: node.path })

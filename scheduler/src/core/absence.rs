@@ -101,7 +101,7 @@ impl Core {
     /// come.
     pub(super) fn reboots_alone(&self, known: &Known) -> bool {
         let me = self.nodes.get(&self.me).is_some_and(|node| node.announces(AbsenceKind::Reboot));
-        me && !self.placeable().any(|node| node.id != self.me && eligible(&known.service, node).is_ok())
+        me && !self.nodes().any(|node| node.id != self.me && eligible(&known.service, node).is_ok())
     }
 
     /// Recomputes `Node::away` for each node whose timer has expired.

@@ -100,7 +100,7 @@ impl Core {
         let Some(known) = self.services.get(name) else { return Vec::new() };
         let finished = self.finished(name);
         let slots: Vec<Slot> =
-            wanted(&known.service, self.placeable()).into_iter().filter(|slot| !finished.contains(slot)).collect();
+            wanted(&known.service, self.nodes()).into_iter().filter(|slot| !finished.contains(slot)).collect();
         let unplaced = self.no_fit(name).map(|text| {
             let is_current = |row: &InstanceRow| row.revision == known.service.revision && !row.phase.ended();
             let runs = |slot: &Slot| self.instances_of(&known.row.id).any(|row| row.slot == *slot && is_current(row));
@@ -180,7 +180,7 @@ impl Core {
                         .filter(|row| row.revision == known.service.revision && row.node == node.id)
                         .any(|row| row.failure == Some(FailureKind::RefusedLogin))
                 };
-                self.placeable().filter(|node| eligible(&known.service, node).is_ok()).all(refused)
+                self.nodes().filter(|node| eligible(&known.service, node).is_ok()).all(refused)
             }
             Some(FailureKind::MissingSource) => self.lacks_source_everywhere(known, &ended.slot),
             Some(FailureKind::Other) | None => {
@@ -205,7 +205,7 @@ impl Core {
             Slot::Number(_) | Slot::Run(_) => node.liveness != NodeLiveness::Left,
             Slot::Node(id) => node.id == *id,
         };
-        self.placeable().filter(is_choice).any(fits)
+        self.nodes().filter(is_choice).any(fits)
     }
 }
 

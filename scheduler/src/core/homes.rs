@@ -91,7 +91,7 @@ impl Core {
     #[must_use]
     pub fn unused_copies(&self, volume: &str) -> Vec<VolumeCopy> {
         let is_home = |node: &Node| self.rows_of(volume).any(|row| row.home() == Some(&node.id));
-        let nodes = self.placeable().filter(|node| !self.is_gone(&node.id) && !is_home(node));
+        let nodes = self.nodes().filter(|node| !self.is_gone(&node.id) && !is_home(node));
         nodes
             .filter_map(|node| Some(VolumeCopy { node: self.named(&node.id), facts: has(node, volume)?.clone() }))
             .collect()
@@ -291,7 +291,7 @@ impl Core {
     /// is used if the replica fits on no other node.
     fn old_copies(&self, known: &Known, row: &VolumeHome) -> BTreeMap<NodeId, Obstacle> {
         let has_it = |node: &Node| has(node, &row.volume).is_some();
-        let has_new = self.placeable().any(|node| !has_it(node) && eligible(&known.service, node).is_ok());
+        let has_new = self.nodes().any(|node| !has_it(node) && eligible(&known.service, node).is_ok());
         let is_renewed = |node: &Node| {
             let shared = |other: &VolumeHome| other.node == row.node || other.left.contains(&row.node);
             self.rows_of(&row.volume).any(|other| other.home() == Some(&node.id) && shared(other))
@@ -300,7 +300,7 @@ impl Core {
             Some(_) => !is_renewed(node),
             None => has_new || row.left.contains(&node.id),
         };
-        let barred = self.placeable().filter(|node| has_it(node) && is_old(node));
+        let barred = self.nodes().filter(|node| has_it(node) && is_old(node));
         barred.map(|node| (node.id.clone(), Obstacle::GivenUp(row.volume.clone()))).collect()
     }
 

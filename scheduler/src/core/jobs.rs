@@ -77,7 +77,7 @@ impl Core {
             return self.active_runs(known);
         }
         if !known.service.spec.mode.is_job() {
-            return wanted(&known.service, self.placeable());
+            return wanted(&known.service, self.nodes());
         }
         let results = self.results(known);
         self.job_slots(known).into_iter().filter(|slot| !results.has(slot)).take(concurrency(known)).collect()
@@ -189,7 +189,7 @@ impl Core {
     /// Returns the slots of all tasks of a job. A global job does not wait for a paused node.
     fn job_slots(&self, known: &Known) -> Vec<Slot> {
         let is_active = |node: &&Node| node.policy.availability == Availability::Active;
-        wanted(&known.service, self.placeable().filter(is_active))
+        wanted(&known.service, self.nodes().filter(is_active))
     }
 
     /// Merges the results of a job's current run from all sources.

@@ -41,7 +41,7 @@ impl Core {
     /// the volumes that would move to their new nodes.
     #[must_use]
     pub fn moves(&self, from: &NodeId, targets: &BTreeMap<String, NodeId>) -> Vec<Move> {
-        let mut nodes: Vec<Node> = self.placeable().cloned().collect();
+        let mut nodes: Vec<Node> = self.nodes().cloned().collect();
         for node in nodes.iter_mut().filter(|node| node.id == *from) {
             node.policy.availability = Availability::Drain;
         }

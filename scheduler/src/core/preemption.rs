@@ -84,7 +84,7 @@ impl Core {
                     mix(&known.row.id, &node.id),
                 ))
             };
-            let nodes = self.placeable().filter(|node| !avoid.contains_key(&node.id) && allows(&affinity, slot, node));
+            let nodes = self.nodes().filter(|node| !avoid.contains_key(&node.id) && allows(&affinity, slot, node));
             match nodes.filter_map(|node| Some((cost(node)?, &node.id))).min() {
                 Some(((Some(_), ..), node)) => return Some((slot.clone(), *attempt, node.clone())),
                 // The slot needs no victim, because stopping instances free enough, or no victim

@@ -102,7 +102,7 @@ impl Core {
         let mode = service.spec.mode;
         let same_run = self.services.get(&service.spec.name).filter(|known| known.service.revision == service.revision);
         let done = same_run.filter(|_| mode.is_job()).map(|known| self.ended_tasks(known)).unwrap_or_default();
-        let open = wanted(service, self.placeable()).iter().filter(|slot| !done.contains(slot)).count() as u64;
+        let open = wanted(service, self.nodes()).iter().filter(|slot| !done.contains(slot)).count() as u64;
         mode.max_concurrent().map_or(open, |limit| open.min(limit.into()))
     }
 

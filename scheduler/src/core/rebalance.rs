@@ -86,7 +86,7 @@ impl Core {
             let is_allowed = node.facts.v == 0 || allowed(&known.service, node).is_ok();
             is_allowed && node.policy.availability == Availability::Active
         };
-        let out = self.placeable().filter(|node| is_out(node)).filter(is_usable).map(|node| &node.id);
+        let out = self.nodes().filter(|node| is_out(node)).filter(is_usable).map(|node| &node.id);
         // A replica that moves to the first node that is back may still move on to the next one.
         let former = self.instances_of(&known.row.id).filter(|row| row.rebalancing && row.slot == *slot);
         let inherited = former.filter(|row| row.works()).flat_map(|row| self.awaited(row));

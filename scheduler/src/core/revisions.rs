@@ -31,7 +31,7 @@ impl Core {
             self.is_stable(row) || (row.works() && row.changed_ms.saturating_add(FORGET_AFTER_MS) <= self.now)
         };
         let stable: BTreeSet<&Slot> = rows.iter().filter(|row| is_proven(row)).map(|row| &row.slot).collect();
-        let slots = wanted(&known.service, self.placeable());
+        let slots = wanted(&known.service, self.nodes());
         let all_serve = !slots.is_empty() && slots.iter().all(|slot| stable.contains(slot));
         let was_ready = |row: &&InstanceRow| {
             let passed = row.container.is_some() && matches!(row.health, HealthStatus::None | HealthStatus::Healthy);
@@ -94,7 +94,7 @@ impl Core {
             _ => (&spec.update, "update"),
         };
         // Replicas that do not serve are replaced first, unless no node can run them.
-        let replicas = if self.no_fit(name).is_some() { serving.len() } else { wanted(next, self.placeable()).len() };
+        let replicas = if self.no_fit(name).is_some() { serving.len() } else { wanted(next, self.nodes()).len() };
         let is_one_batch = config.parallelism == 0 || replicas <= config.parallelism as usize;
         let stops_first = "until its new version is ready, because the old one stops first";
         let detail = if serving.iter().all(must_move) {

@@ -187,7 +187,7 @@ impl Core {
         let has_rival = reserves(spec) && self.sharing.claims.keys().any(|name| *name != spec.name);
         let fits =
             |node: &Node| admit(&known.service, &known.row.id, node, used.get(&node.id).unwrap_or(&nothing)).is_ok();
-        if !has_rival || !self.placeable().any(fits) {
+        if !has_rival || !self.nodes().any(fits) {
             return Vec::new();
         }
         let round = self.sharing.round.get_or_init(|| self.round());
@@ -207,7 +207,7 @@ impl Core {
             return round;
         }
         let mut capacity = Amount::default();
-        for node in self.placeable().filter(|node| node.liveness == NodeLiveness::Alive) {
+        for node in self.nodes().filter(|node| node.liveness == NodeLiveness::Alive) {
             add(&mut capacity, node.facts.capacity);
         }
         let mut held: BTreeMap<Tenant<'_>, Amount> = BTreeMap::new();
@@ -277,7 +277,7 @@ impl Core {
             let mut places = 0;
             !reserves_devices(spec)
                 && !slots.first().is_some_and(is_tied)
-                && self.placeable().filter(|node| eligible(&known.service, node).is_ok()).any(|node| {
+                && self.nodes().filter(|node| eligible(&known.service, node).is_ok()).any(|node| {
                     places += places_on(node);
                     places >= needed
                 })
@@ -310,7 +310,7 @@ impl Core {
                 self.obstacle(known, node, used, &avoid).is_none().then(|| node.clone())
             }
             (Affinity::Free(but), Slot::Number(_) | Slot::Run(_)) => {
-                Placer::new(&known.service, &known.row.id, self.placeable(), used, &avoid).place_but(but).ok()
+                Placer::new(&known.service, &known.row.id, self.nodes(), used, &avoid).place_but(but).ok()
             }
         }
     }

@@ -42,6 +42,6 @@ impl Core {
             let fits = self.obstacle(known, &node.id, &self.used, &BTreeSet::new()).is_none();
             is_trying(node) || (fits && !but.contains_key(&node.id))
         };
-        self.placeable().filter(could_run).all(|node| lacking.contains(&node.id))
+        self.nodes().filter(could_run).all(|node| lacking.contains(&node.id))
     }
 }

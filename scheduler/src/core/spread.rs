@@ -96,9 +96,7 @@ impl Core {
     fn predict(&self, known: &Known, slot: &Slot, planned: &BTreeMap<NodeId, Used>) -> Option<NodeId> {
         match self.affinity(known, slot) {
             Affinity::Free(but) => {
-                Placer::new(&known.service, &known.row.id, self.placeable(), planned, &BTreeSet::new())
-                    .place_but(&but)
-                    .ok()
+                Placer::new(&known.service, &known.row.id, self.nodes(), planned, &BTreeSet::new()).place_but(&but).ok()
             }
             Affinity::At(node, _) => Some(node),
             Affinity::Nowhere(_) => None,

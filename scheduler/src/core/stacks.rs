@@ -85,7 +85,7 @@ impl Core {
             let cause = rollout.map(|rollout| rollout.message.as_str()).filter(|message| !message.is_empty());
             return standing(Stage::Failed, format!("its update was rolled back: {}", cause.unwrap_or("on request")));
         }
-        let slots = wanted(&known.service, self.placeable());
+        let slots = wanted(&known.service, self.nodes());
         let finished = self.finished(&spec.name);
         let is_live = |row: &&InstanceRow| {
             row.phase == Phase::Running && self.standing_of(&known.service, row) != NodeEffect::Lost

@@ -22,7 +22,7 @@ use crate::rollout;
 use crate::steward::PATIENCE_MS;
 use crate::trial::has_candidate;
 use service::{
-    Answer, InstanceRow, Ms, Node, NodeId, NodeLiveness, Phase, Reserve, RolloutRow, RolloutState, Slot, UpdateOrder,
+    Answer, InstanceRow, Ms, NodeId, NodeLiveness, Phase, Reserve, RolloutRow, RolloutState, Slot, UpdateOrder,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -301,7 +301,7 @@ impl Core {
             }
             (Affinity::Free(mut but), Slot::Number(_) | Slot::Run(_)) => {
                 but.extend(drained.map(|node| (node.clone(), Obstacle::Draining)));
-                let placer = Placer::new(&known.service, &known.row.id, self.placeable(), used, &avoid);
+                let placer = Placer::new(&known.service, &known.row.id, self.nodes(), used, &avoid);
                 (placer.open(&but) == 0).then(|| placer.why(&but).to_string())
             }
             (Affinity::At(..) | Affinity::Nowhere(_), _) => self.barred(known, slot, used, &avoid),
@@ -374,15 +374,9 @@ impl Core {
                 _ => drop(finished.remove(&row.slot)),
             }
         }
-        let wanted = wanted(&known.service, self.placeable());
+        let wanted = wanted(&known.service, self.nodes());
         finished.retain(|slot| wanted.contains(slot));
         finished
-    }
-
-    /// Returns the nodes on which instances may be scheduled. They include workers, so use
-    /// [`Self::trusted`] for any other duty.
-    pub fn placeable(&self) -> impl Iterator<Item = &Node> {
-        self.nodes.values()
     }
 
     /// Schedules a wake-up for the time at which the instances of a down or unknown node are lost.
@@ -518,7 +512,7 @@ impl Core {
         let name = &known.row.spec.name;
         let avoid: BTreeSet<NodeId> =
             self.watches.get(name).map(|watch| watch.avoid.keys().cloned().collect()).unwrap_or_default();
-        let placer = Placer::new(&known.service, &known.row.id, self.placeable(), used, &avoid)
+        let placer = Placer::new(&known.service, &known.row.id, self.nodes(), used, &avoid)
             .replacing(outgoing.into_iter())
             .without(&self.without_image(known, wake) | &self.without_source(known))
             .near(self.waker(known).cloned())

@@ -53,7 +53,7 @@ impl Core {
 
     /// Returns the nodes that may decide, vote and keep data for the mesh.
     pub fn trusted(&self) -> impl Iterator<Item = &Node> {
-        self.placeable().filter(|node| !node.is_worker)
+        self.nodes().filter(|node| !node.is_worker)
     }
 
     /// Returns this node's position among the live nodes that may act on `subject`. The node with

@@ -30,7 +30,7 @@ pub(super) enum Silence {
 impl Members {
     pub(super) fn of(core: &Core, me: NodeId) -> Self {
         let is_alive = |node: &&Node| node.liveness == NodeLiveness::Alive;
-        let members = || core.placeable().filter(|node| node.liveness != NodeLiveness::Left);
+        let members = || core.nodes().filter(|node| node.liveness != NodeLiveness::Left);
         Self {
             me: core.has_current_rows().then_some(me),
             evaluators: core.trusted().filter(is_alive).map(|node| (node.id.clone(), node.name().into())).collect(),

@@ -88,7 +88,7 @@ impl Inputs {
             instances: if has_subnet { core.instances().collect() } else { own() },
             members: members.iter().filter(|_| has_subnet).map(|member| &**member).collect(),
         });
-        let all = core.placeable().filter(|node| node.liveness != NodeLiveness::Left).map(|node| &node.id);
+        let all = core.nodes().filter(|node| node.liveness != NodeLiveness::Left).map(|node| &node.id);
         Some(topology.admit(&joiner, &all.collect()))
     }
 

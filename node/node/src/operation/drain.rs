@@ -107,7 +107,7 @@ fn choose(core: &Core, source: &NodeId, refusals: &Refusals) -> Result<Vec<Step>
     for row in core.instances().filter(|row| !row.phase.ended()) {
         used.entry(row.node.clone()).or_default().add(row);
     }
-    let others: Vec<&Node> = core.placeable().filter(|node| node.id != *source).collect();
+    let others: Vec<&Node> = core.nodes().filter(|node| node.id != *source).collect();
     let refusal = |node: &Node, volume: &str| {
         let names = |home: &VolumeHome| home.node == node.id || home.moving_to.as_ref() == Some(&node.id);
         match &node.facts.volumes {

@@ -154,7 +154,7 @@ async fn used_subnets(
     inventory: &Inventory,
 ) -> Result<Vec<(IpNet, String)>, Problem> {
     let query = |core: &Core, _| -> (IpNet, Vec<(IpNet, String)>) {
-        let nodes = core.placeable().filter(|node| node.liveness != NodeLiveness::Left);
+        let nodes = core.nodes().filter(|node| node.liveness != NodeLiveness::Left);
         let lans =
             nodes.flat_map(|node| node.facts.lans.iter().map(|lan| (*lan, format!("a LAN of node {}", node.name()))));
         (core.range().into(), lans.collect())

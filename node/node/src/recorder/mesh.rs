@@ -121,7 +121,7 @@ fn of_service(core: &Core, row: &ServiceRow, service: &Service) -> Vec<Gauge> {
     let is_ready =
         |instance: &&InstanceRow| instance.works() && core.standing_of(service, instance) != NodeEffect::Lost;
     vec![
-        Gauge::new("shoal_service_replicas_wanted", &labels, wanted(service, core.placeable()).len() as f64),
+        Gauge::new("shoal_service_replicas_wanted", &labels, wanted(service, core.nodes()).len() as f64),
         Gauge::new("shoal_service_replicas_ready", &labels, core.instances_of(&row.id).filter(is_ready).count() as f64),
     ]
 }

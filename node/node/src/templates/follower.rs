@@ -252,7 +252,7 @@ fn working_replicas(core: &Core, instance: &str) -> Option<Vec<String>> {
     let working = core.instances_of(&row.id).filter(counts).map(|other| other.works().then(|| other.id.clone()));
     let mut ids: Vec<String> = working.collect::<Option<_>>()?;
     ids.sort();
-    (service.spec.mode.is_job() || ids.len() >= wanted(service, core.placeable()).len()).then_some(ids)
+    (service.spec.mode.is_job() || ids.len() >= wanted(service, core.nodes()).len()).then_some(ids)
 }
 
 async fn on_thread<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {

@@ -67,7 +67,7 @@ impl Diagnosis<'_> {
     }
 
     fn replicas<'a>(&'a self, known: &'a Known) -> Replicas<'a> {
-        let wanted: BTreeSet<Slot> = wanted(&known.service, self.core.placeable()).into_iter().collect();
+        let wanted: BTreeSet<Slot> = wanted(&known.service, self.core.nodes()).into_iter().collect();
         let missing = &wanted - &self.core.finished(&known.row.spec.name);
         let mut replicas = Replicas { known, serving: Vec::new(), waiting: Vec::new(), lost: Vec::new(), missing };
         for row in self.core.instances_of(&known.row.id).filter(|row| !row.phase.ended()) {
@@ -150,7 +150,7 @@ impl Diagnosis<'_> {
     /// Reports a global service that no node can run. It wants no replica, so none is missing.
     fn without_node(&self, known: &Known) -> Option<Condition> {
         let is_unplaced =
-            known.service.spec.replicas().is_none() && wanted(&known.service, self.core.placeable()).is_empty();
+            known.service.spec.replicas().is_none() && wanted(&known.service, self.core.nodes()).is_empty();
         is_unplaced.then(|| {
             about(known, Kind::Unschedulable, "no live and active node meets its constraints")
                 .remedy("add or activate a node, or loosen the constraints")
@@ -159,7 +159,7 @@ impl Diagnosis<'_> {
     }
 
     fn fault_of_allowed_node(&self, known: &Known) -> Option<&Condition> {
-        let mut nodes = self.core.placeable().filter(|node| allowed(&known.service, node).is_ok());
+        let mut nodes = self.core.nodes().filter(|node| allowed(&known.service, node).is_ok());
         nodes.find_map(|node| self.node_faults.get(&node.id))
     }
 

@@ -168,7 +168,7 @@ impl Diagnosis<'_> {
 
     fn single_image(&self, known: &Known) -> Option<Condition> {
         let image = &known.service.spec.template.container.image;
-        let live = self.core.placeable().filter(|node| node.liveness == NodeLiveness::Alive);
+        let live = self.core.nodes().filter(|node| node.liveness == NodeLiveness::Alive);
         if self.now < image_copy_due(known) || live.count() < 2 {
             return None;
         }

@@ -223,7 +223,7 @@ impl<'a> Layout<'a> {
             total: self.totals.get(&node.id).copied().unwrap_or(0),
         };
         let core = self.core;
-        let mut loads: Vec<_> = core.placeable().filter(|node| node.liveness != NodeLiveness::Left).map(load).collect();
+        let mut loads: Vec<_> = core.nodes().filter(|node| node.liveness != NodeLiveness::Left).map(load).collect();
         for preference in &replicas.known.service.preferences {
             // Each preference subdivides the groups of the one before it.
             let name = |load: &Load<'a>| (load.groups.last().map(|outer| outer.1), preference.value(load.node));

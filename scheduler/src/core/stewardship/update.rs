@@ -70,8 +70,7 @@ impl Core {
         let monitored_at = last.map_or(0, |at| at.saturating_add(config.monitor_ms));
         let delay_at = last.map_or(0, |at| at.saturating_add(config.delay_ms));
         let changed_at = self.watches.get(&known.row.spec.name).map_or(now, |watch| watch.changed_at);
-        let misses_nodes =
-            self.placeable().any(|node| matches!(node.liveness, NodeLiveness::Suspect | NodeLiveness::Down));
+        let misses_nodes = self.nodes().any(|node| matches!(node.liveness, NodeLiveness::Suspect | NodeLiveness::Down));
         let delay_at = if misses_nodes { delay_at.max(changed_at + RETURN_MS) } else { delay_at };
         let hopeless =
             wanted.iter().filter(|slot| self.should_skip(snapshot, slot, wake)).cloned().collect::<BTreeSet<_>>();

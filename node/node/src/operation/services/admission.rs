@@ -47,8 +47,7 @@ pub(super) async fn check_class_change(
         return Ok(());
     }
     let query = |core: &Core, _| {
-        let mut silent =
-            core.placeable().filter(|node| !matches!(node.liveness, NodeLiveness::Alive | NodeLiveness::Left));
+        let mut silent = core.nodes().filter(|node| !matches!(node.liveness, NodeLiveness::Alive | NodeLiveness::Left));
         silent.next().map(|node| node.name().to_owned())
     };
     let Some(node) = context.query(query).await? else { return Ok(()) };
@@ -205,7 +204,7 @@ pub(super) async fn check_constraints(context: &Context, service: &Service) -> R
 async fn check_unused_copies(context: &Context, service: Service) -> Result<(), Problem> {
     let query = move |core: &Core, _| {
         let volumes = core.constrained_volumes(&service);
-        let nodes = core.placeable().filter(|node| !volumes.is_empty() && !core.is_gone(&node.id)).cloned();
+        let nodes = core.nodes().filter(|node| !volumes.is_empty() && !core.is_gone(&node.id)).cloned();
         let (allowed, excluded): (Vec<Node>, Vec<Node>) =
             nodes.partition(|node| service.constraints.iter().all(|constraint| constraint.holds(node)));
         (volumes, allowed, excluded)

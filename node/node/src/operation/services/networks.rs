@@ -87,7 +87,7 @@ pub(in crate::operation) async fn missing_on_hosts(
     networks.retain(|network| !own.contains(&network.to_string()));
     let query = move |core: &Core, _| {
         let lacks = |name: &NetworkRef, node: &Node| lacks_network(std::slice::from_ref(name), node).is_some();
-        networks.into_iter().find(|name| core.placeable().all(|node| lacks(name, node)))
+        networks.into_iter().find(|name| core.nodes().all(|node| lacks(name, node)))
     };
     context.query(query).await
 }
@@ -268,7 +268,7 @@ impl<'a> Claims<'a> {
         }
         match spec.replicas() {
             Some(replicas) => replicas.min(spec.mode.max_concurrent().unwrap_or(replicas)) as usize,
-            None => spec.clone().accept().map_or(0, |service| wanted(&service, self.core.placeable()).len()),
+            None => spec.clone().accept().map_or(0, |service| wanted(&service, self.core.nodes()).len()),
         }
     }
 

@@ -69,7 +69,7 @@ pub(super) fn all(core: &Core, cluster: &str, now: Ms) -> Vec<ServiceView> {
 }
 
 pub(super) fn view(core: &Core, row: &ServiceRow, service: &Service, now: Ms) -> ServiceView {
-    let wanted = wanted(service, core.placeable()).len();
+    let wanted = wanted(service, core.nodes()).len();
     // If the service is scaled to 0, count instances that are still stopping as running. The user
     // may be waiting for them to exit before modifying the service's volumes.
     let lives = |instance: &InstanceRow| instance.works() || (wanted == 0 && !instance.phase.ended());
