@@ -289,7 +289,9 @@ async fn refuse_double(mesh: &Mesh, name: &str) -> Result<(), NodeError> {
         }
         let mut others = members.iter().filter(|member| !member.is_self).peekable();
         let is_known = |member: &p2p::membership::Member| !member.name.is_empty() && member.joined_ms > 0;
-        if late || (name_owner.is_none() && others.peek().is_some() && others.all(is_known)) {
+        // The list lacks the members whose certificates have not arrived yet.
+        let is_complete = mesh.rows(p2p::table::Table::NODE).await?.len() <= members.len();
+        if late || (name_owner.is_none() && is_complete && others.peek().is_some() && others.all(is_known)) {
             return Ok(());
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
