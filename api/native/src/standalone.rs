@@ -68,6 +68,8 @@ const RESPONSE_HEADERS: [&str; 8] = [
 pub struct Options {
     /// The socket of this host's node, which need not run.
     pub socket: PathBuf,
+    /// The file that exists while this host is a member of a mesh.
+    pub membership: PathBuf,
     /// The role of every session.
     pub role: Role,
     /// This host, for the time when no node answers.
@@ -93,7 +95,7 @@ impl OneTimeKeys {
 /// Serves the page on `listener` until `stop` resolves. The listener must have a loopback address,
 /// because nothing is encrypted, and `/metrics` and `/prometheus` need no key.
 pub async fn serve(listener: TcpListener, options: Options, keys: OneTimeKeys, stop: impl Future<Output = ()>) {
-    let Options { socket, role, host } = options;
+    let Options { socket, membership, role, host } = options;
     let mut tasks = Supervisor::default();
     let server = Arc::new(Server {
         role,
@@ -101,6 +103,7 @@ pub async fn serve(listener: TcpListener, options: Options, keys: OneTimeKeys, s
         keys,
         browsers: Browsers::new(Site::Loopback),
         upstream: Upstream::new(socket, role).await,
+        membership,
         host: Backend::Host {
             roots: host.engine().roots().clone(),
             fleet: Fleet::standalone(host),
@@ -143,6 +146,8 @@ struct Server {
     keys: OneTimeKeys,
     browsers: Browsers,
     upstream: Upstream,
+    /// See [`Options::membership`].
+    membership: PathBuf,
     host: Backend,
     /// Lets one request without a key ask all nodes at a time, because any local user can send it.
     scrapes: Semaphore,
@@ -208,7 +213,7 @@ impl Server {
     async fn describe(&self, principal: &Principal) -> Result<SessionView, Problem> {
         let view = match self.upstream.describe().await {
             Some(view) => view,
-            None if self.upstream.is_expected() => {
+            None if self.membership.exists() => {
                 SessionView { via: Via::Fallback, ..self.host.fleet().call(principal, request::Session).await? }
             }
             None => self.host.fleet().call(principal, request::Session).await?,

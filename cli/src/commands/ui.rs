@@ -2,7 +2,7 @@
 
 use super::Global;
 use super::image::serve::stopped;
-use crate::commands::connection::roots;
+use crate::commands::connection::{MEMBERSHIP, roots};
 use crate::error::Error;
 use access::Role;
 use kernel::file::Durable;
@@ -59,7 +59,8 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<(), Error> {
     let host = observe::Host::open(&roots)?;
     let _sampling = host.engine().sample_host()?;
     let role = if args.read_only { Role::Reader } else { Role::Operator };
-    let options = Options { socket: roots.run.join("node.sock"), role, host };
+    let membership = roots.data.join("mesh").join(MEMBERSHIP);
+    let options = Options { socket: roots.run.join("node.sock"), membership, role, host };
     // Two servers with one port differ in their address or in their network namespace.
     let socket = folder.join(format!("{}-{}.sock", address.port(), std::process::id()));
     let control = ::client::socket::listen(&socket)?;

@@ -204,6 +204,8 @@ fn a_terminal_needs_an_operator_and_ends_with_its_socket() {
     assert!(audit.lines().any(|line| line.contains("uid 0 on the web page") && line.contains("note")), "{audit}");
     host.shoal(["mesh", "down"]).ok();
     session_where(&user, "via", &json!("fallback"));
+    host.shoal(["mesh", "leave", "--yes"]).ok();
+    session_where(&user, "via", &json!("host"));
 }
 
 fn readers_only_look_and_data_stays_data(user: &Client, reader: &Client) {

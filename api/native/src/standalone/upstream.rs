@@ -57,11 +57,6 @@ impl Upstream {
         *self.answers.borrow()
     }
 
-    /// Returns true if this host should have a node: one has answered before, or left its socket.
-    pub(super) fn is_expected(&self) -> bool {
-        self.local_node().is_some() || self.socket.exists()
-    }
-
     /// Returns the id and the name of the node of this host, if it has ever answered.
     pub(super) fn local_node(&self) -> Option<(String, String)> {
         self.local_node.lock().expect("the lock is not poisoned").clone()

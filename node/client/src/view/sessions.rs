@@ -23,9 +23,9 @@ pub enum Login {
 pub enum Via {
     /// The node of the host that serves the page.
     Local,
-    /// `shoal ui` itself, because this host has no node.
+    /// `shoal ui` itself, because this host is in no mesh.
     Host,
-    /// `shoal ui` itself, because the node of this host has stopped answering.
+    /// `shoal ui` itself, because this host is in a mesh but its node does not answer.
     Fallback,
 }
 
