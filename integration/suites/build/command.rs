@@ -54,6 +54,13 @@ fn unsupported_and_invalid_flags_are_refused_before_the_build() {
 }
 
 #[test]
+fn the_removed_variable_for_builds_on_a_mesh_causes_a_warning() {
+    let project = Project::new("removed", "FROM base\n");
+    let built = project.shoal("build -q .").env("SHOAL_BUILD_MESH", "off").run().expect_success();
+    assert_has(&built.stderr, &["WARNING: SHOAL_BUILD_MESH was removed", "--cache-from"]);
+}
+
+#[test]
 fn a_failure_shows_the_line_and_the_output_in_each_style() {
     let project = Project::new("styles", "FROM base\nRUN echo out$((1+1)); exit 3\n");
     let failed = |style: &str| project.build(&format!("--network none --progress {style}")).expect_code(1).stderr;

@@ -19,6 +19,10 @@ use std::sync::Arc;
 /// The names of the only builder.
 pub(super) const BUILDER_NAMES: [&str; 2] = ["default", "shoal"];
 
+/// The warning for a build that has `SHOAL_BUILD_MESH` in its environment.
+const BUILD_MESH_REMOVED: &str = "SHOAL_BUILD_MESH was removed, because every build stays on its host: share steps \
+                                  between hosts with `--cache-to` and `--cache-from`";
+
 /// The flags that `build` and `bake` share.
 #[derive(Debug, clap::Args)]
 #[group(id = "session")]
@@ -70,6 +74,9 @@ pub(crate) struct Session {
 impl Session {
     /// Opens the builder. `jobs` limits the steps that run at once.
     pub(crate) fn new(global: &Global, registry: PullOptions, mode: Mode, jobs: Option<usize>) -> Result<Self, Error> {
+        if std::env::var_os("SHOAL_BUILD_MESH").is_some() {
+            warn(&[BUILD_MESH_REMOVED.to_owned()]);
+        }
         let engine = crate::commands::container::open(global)?;
         Ok(Self { builder: Builder::new(engine, registry, jobs)?, mode })
     }
