@@ -322,7 +322,7 @@ mod tests {
     fn filled(node: u64, rows: u64) -> Replica {
         let mut replica = Replica::new(NodeId(node), "s".into(), 1);
         for n in 0..rows {
-            replica.write(Key::global(Table::KV, format!("key-{n}")), Some(Body(vec![1; 40])), 1, n + 1, 1).unwrap();
+            replica.write(Key::global(Table::KV, format!("key-{n}")), Some(Body(vec![1; 40])), 1, n + 1).unwrap();
         }
         replica
     }
@@ -343,11 +343,11 @@ mod tests {
             let mut a = filled(1, common);
             let mut b = filled(1, common);
             for n in 0..left {
-                a.write(Key::global(Table::KV, format!("a-{n}")), Some(Body(vec![2; 9])), 2, 10_000 + n, 1).unwrap();
+                a.write(Key::global(Table::KV, format!("a-{n}")), Some(Body(vec![2; 9])), 2, 10_000 + n).unwrap();
             }
             for n in 0..right {
                 let table = if n % 2 == 0 { Table::SERVICE } else { Table::KV };
-                b.write(Key::global(table, format!("b-{n}")), Some(Body(vec![3; 9])), 2, 20_000 + n, 1).unwrap();
+                b.write(Key::global(table, format!("b-{n}")), Some(Body(vec![3; 9])), 2, 20_000 + n).unwrap();
             }
             run(&mut a, &mut b);
             assert_eq!(a.rows().root(), b.rows().root(), "{left} {right} {common}");
@@ -362,7 +362,7 @@ mod tests {
         for n in 0..200u64 {
             for (side, at) in [(&mut a, n), (&mut b, 10_000 + n)] {
                 let rows = side
-                    .write(Key::global(Table::KV, format!("key-{at}")), Some(Body(vec![9; 40])), 5, 50_000 + at, 1)
+                    .write(Key::global(Table::KV, format!("key-{at}")), Some(Body(vec![9; 40])), 5, 50_000 + at)
                     .unwrap();
                 changed += codec::encode(&rows[0]).len();
             }
@@ -380,7 +380,7 @@ mod tests {
     fn an_almost_empty_node_catches_up_within_the_frame_limit() {
         let mut a = filled(1, 30_000);
         let mut b = filled(1, 0);
-        b.write(Key::global(Table::KV, "own"), Some(Body(vec![1])), 2, 90_000, 1).unwrap();
+        b.write(Key::global(Table::KV, "own"), Some(Body(vec![1])), 2, 90_000).unwrap();
         for message in on_sums(a.rows(), &sums_of(b.rows()), Extent::ALL) {
             assert!(message.framed_len() <= FRAME_MAX, "{} bytes", message.framed_len());
         }

@@ -512,7 +512,7 @@ fn older_nodes_forward_rows_of_a_newer_version_unchanged() {
             assert_eq!(lab.of(n).replica().rows().packed(at), Some(&packed[..]), "byte for byte at {n}");
         }
     }
-    assert_eq!(lab.of(3).view().level(), 1, "the oldest member decides what may be written");
+    assert_eq!(lab.of(3).view().level(), 1, "the mesh works at the lowest level");
     assert_eq!(lab.of(3).facts(id(4)).unwrap().other["orbit"]["height"][1], 2);
     assert_eq!(lab.of(1).counters()["unknown_messages"], 1);
 }

@@ -70,7 +70,7 @@ impl Node {
             Some(owner) => Version::Owned { owner, epoch: 1, seq: 1 },
             None => Version::Shared { generation: 1, time_ms: 0, writer: NodeId(0), id: 1, ancestors: Vec::new() },
         };
-        match body.and_then(|body| self.replica.write_as(key, body, version, 1).ok()) {
+        match body.and_then(|body| self.replica.write_as(key, body, version).ok()) {
             Some(stored) => stored.iter().for_each(|row| self.stands(now, row)),
             None => self.forgotten(gone.into_iter().collect()),
         }

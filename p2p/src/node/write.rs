@@ -51,13 +51,12 @@ impl Node {
         if !self.role(self.setup.id).is_trusted() && !key.table.is_owned() && key.table != Table::CERTIFICATE {
             return Err(Refusal::Writer { key: key.to_string(), writer: self.setup.id });
         }
-        let level = self.view.level().max(1);
         let name = self.rng.next_u64();
         let first = self.replica.rows().get(&key).is_none();
         let signed = body.as_ref().filter(|_| first).and_then(|body| signed_version(key.table, &body.0));
         let stand = match (signed, body) {
-            (Some(version), Some(body)) => self.replica.write_as(key, body, version, level)?,
-            (_, body) => self.replica.write(key, body, unix_ms, name, level)?,
+            (Some(version), Some(body)) => self.replica.write_as(key, body, version)?,
+            (_, body) => self.replica.write(key, body, unix_ms, name)?,
         };
         self.spread(now, &stand)
     }
@@ -77,8 +76,7 @@ impl Node {
         if !self.role(self.setup.id).is_trusted() {
             return Err(Refusal::Writer { key: key.to_string(), writer: self.setup.id });
         }
-        let level = self.view.level().max(1);
-        let stand = self.replica.settle(key, body, lost, level)?;
+        let stand = self.replica.settle(key, body, lost)?;
         self.spread(now, &stand)
     }
 

@@ -42,16 +42,9 @@ pub enum Refusal {
         /// The maximum length.
         limit: usize,
     },
-    /// The table cannot be written yet, because some cluster member runs a version that does not
-    /// support it.
-    #[error("write {key}: the table needs level {needs}, but the mesh works at level {has}; upgrade all members")]
-    Level {
-        key: String,
-        /// The table's level.
-        needs: u16,
-        /// The level that the mesh works at.
-        has: u16,
-    },
+    /// This build does not know the table. It only stores and forwards such rows for its peers.
+    #[error("write {key}: this node does not know the table")]
+    UnknownTable { key: String },
     /// The row does not exist.
     #[error("delete {key}: no such row")]
     Missing { key: String },
@@ -127,15 +120,8 @@ impl Replica {
     ///
     /// # Errors
     /// See [`Refusal`].
-    pub fn write(
-        &mut self,
-        key: Key,
-        body: Option<Body>,
-        unix_ms: u64,
-        id: u64,
-        level: u16,
-    ) -> Result<Vec<Row>, Refusal> {
-        self.check_local(&key, body.as_ref(), level)?;
+    pub fn write(&mut self, key: Key, body: Option<Body>, unix_ms: u64, id: u64) -> Result<Vec<Row>, Refusal> {
+        self.check_local(&key, body.as_ref())?;
         let held = self.rows.get(&key);
         if body.is_none() && held.as_ref().is_none_or(|row| row.deleted) {
             return Err(Refusal::Missing { key: key.to_string() });
@@ -154,8 +140,8 @@ impl Replica {
     ///
     /// # Errors
     /// See [`Refusal`].
-    pub fn write_as(&mut self, key: Key, body: Body, version: Version, level: u16) -> Result<Vec<Row>, Refusal> {
-        self.check_local(&key, Some(&body), level)?;
+    pub fn write_as(&mut self, key: Key, body: Body, version: Version) -> Result<Vec<Row>, Refusal> {
+        self.check_local(&key, Some(&body))?;
         self.merge(&codec::encode(&Row { key, version, deleted: false, body }))
     }
 
@@ -171,7 +157,7 @@ impl Replica {
     /// # Errors
     /// Returns [`Refusal::Missing`] if the row or the conflict does not exist. See [`Refusal`] for
     /// other errors.
-    pub fn settle(&mut self, key: Key, body: Body, lost: Option<&str>, level: u16) -> Result<Vec<Row>, Refusal> {
+    pub fn settle(&mut self, key: Key, body: Body, lost: Option<&str>) -> Result<Vec<Row>, Refusal> {
         let missing = || Refusal::Missing { key: key.to_string() };
         let stands = self.rows.get(&key).filter(|row| !row.deleted).ok_or_else(missing)?;
         let over = match lost {
@@ -197,10 +183,10 @@ impl Replica {
             id: named,
             ancestors: std::iter::once(parent).chain(ancestors).take(ANCESTORS_MAX).collect(),
         };
-        self.write_as(key, body, version, level)
+        self.write_as(key, body, version)
     }
 
-    fn check_local(&self, key: &Key, body: Option<&Body>, level: u16) -> Result<(), Refusal> {
+    fn check_local(&self, key: &Key, body: Option<&Body>) -> Result<(), Refusal> {
         let over = |what, length, limit| Refusal::Oversize { key: key.to_string(), what, length, limit };
         if key.id.is_empty() || key.id.len() > KEY_ID_MAX {
             return Err(over("key", key.id.len(), KEY_ID_MAX));
@@ -215,14 +201,10 @@ impl Replica {
         {
             return Err(over("body", body.0.len(), key.table.body_max()));
         }
-        match key.table.schema() {
-            Some(schema) if schema.since_level <= level => Ok(()),
-            schema => Err(Refusal::Level {
-                key: key.to_string(),
-                needs: schema.map_or(u16::MAX, |schema| schema.since_level),
-                has: level,
-            }),
+        if key.table.schema().is_none() {
+            return Err(Refusal::UnknownTable { key: key.to_string() });
         }
+        Ok(())
     }
 
     /// Merges an encoded row into the table and returns the rows that changed. The given row comes

@@ -23,8 +23,6 @@ pub struct Schema {
     /// The name used in messages and paths.
     pub name: &'static str,
     pub writer: Writer,
-    /// The level that the mesh must work at before this table may be written.
-    pub since_level: u16,
 }
 
 macro_rules! tables {
@@ -34,7 +32,7 @@ macro_rules! tables {
         }
         /// All known tables, sorted by number.
         pub const TABLES: &[Schema] = &[
-            $(Schema { table: Table::$constant, name: $name, writer: Writer::$writer, since_level: 1 },)*
+            $(Schema { table: Table::$constant, name: $name, writer: Writer::$writer },)*
         ];
     };
 }

@@ -13,7 +13,7 @@ fn kv(id: &str) -> Key {
 }
 
 fn put(at: &mut Replica, id: &str, body: &str, name: u64) -> Vec<u8> {
-    let stand = at.write(kv(id), Some(Body(body.as_bytes().to_vec())), UNIX_MS + name, name, 1).unwrap();
+    let stand = at.write(kv(id), Some(Body(body.as_bytes().to_vec())), UNIX_MS + name, name).unwrap();
     codec::encode(&stand[0])
 }
 
@@ -76,7 +76,7 @@ fn resolving_a_conflict_on_two_nodes_converges_and_swaps_the_loser() {
         .into_iter()
         .map(|at| {
             let id = lost(at).0;
-            codec::encode(&at.settle(kv("x"), Body(b"deploy".to_vec()), Some(&id), 1).unwrap()[0])
+            codec::encode(&at.settle(kv("x"), Body(b"deploy".to_vec()), Some(&id)).unwrap()[0])
         })
         .collect();
     assert_eq!(settled[0], settled[1], "both wrote the same row");
@@ -86,7 +86,7 @@ fn resolving_a_conflict_on_two_nodes_converges_and_swaps_the_loser() {
         assert_eq!(lost(at).1, Body(b"alone again".to_vec()));
     }
     assert_eq!(a.rows().root(), b.rows().root());
-    assert!(a.settle(kv("y"), Body(vec![]), None, 1).is_err(), "nothing is there");
+    assert!(a.settle(kv("y"), Body(vec![]), None).is_err(), "nothing is there");
 }
 
 #[test]
@@ -96,9 +96,9 @@ fn a_write_dated_zero_loses_even_against_a_slow_clock() {
         let mut b = replica(2);
         let first = put(&mut a, "x", "1", 1);
         b.merge(&first).unwrap();
-        let yields = a.write(kv("x"), Some(Body(b"by itself".to_vec())), 0, 2, 1).unwrap();
+        let yields = a.write(kv("x"), Some(Body(b"by itself".to_vec())), 0, 2).unwrap();
         let text = (!deletes).then(|| Body(b"by somebody".to_vec()));
-        let stands = b.write(kv("x"), text, UNIX_MS - 3_600_000, 3, 1).unwrap();
+        let stands = b.write(kv("x"), text, UNIX_MS - 3_600_000, 3).unwrap();
         a.merge(&codec::encode(&stands[0])).unwrap();
         b.merge(&codec::encode(&yields[0])).unwrap();
         let wanted = (!deletes).then_some("by somebody");
@@ -113,7 +113,7 @@ fn the_earlier_claim_wins_and_an_operator_write_beats_both() {
         let mut b = replica(second);
         let claim = |at: &mut Replica, text: &str, unix_ms| {
             let claimed = super::super::earlier_first(unix_ms);
-            codec::encode(&at.write(kv("x"), Some(Body(text.into())), claimed, unix_ms, 1).unwrap()[0])
+            codec::encode(&at.write(kv("x"), Some(Body(text.into())), claimed, unix_ms).unwrap()[0])
         };
         let early = claim(&mut a, "early", UNIX_MS);
         let late = claim(&mut b, "late", UNIX_MS + 60_000);
@@ -143,7 +143,7 @@ fn concurrent_maximum_size_writes_are_both_kept() {
         for n in 0..=ANCESTORS_MAX as u64 {
             let size = if n == ANCESTORS_MAX as u64 { BODY_MAX } else { 1 };
             let body = Body(vec![u8::try_from(at).unwrap(); size]);
-            let stand = side.write(key.clone(), Some(body), u64::MAX - 9, at << 60 | n, 1).unwrap();
+            let stand = side.write(key.clone(), Some(body), u64::MAX - 9, at << 60 | n).unwrap();
             if size == BODY_MAX {
                 last.push(codec::encode(&stand[0]));
             }
@@ -242,14 +242,14 @@ fn owned_rows_are_refused_from_everybody_else() {
     });
     assert!(matches!(a.merge(&shared), Err(Refusal::WrongKind { .. })));
     let foreign = Key::owned(Table::INSTANCE, NodeId(2), "web");
-    assert!(matches!(a.write(foreign, Some(Body::default()), UNIX_MS, 1, 1), Err(Refusal::WrongOwner { .. })));
+    assert!(matches!(a.write(foreign, Some(Body::default()), UNIX_MS, 1), Err(Refusal::WrongOwner { .. })));
 }
 
 #[test]
 fn an_evicted_node_is_forgotten_and_stays_so() {
     let mut a = replica(1);
     let mut b = replica(2);
-    let own = b.write(Key::owned(Table::INSTANCE, NodeId(2), "web"), Some(Body::default()), UNIX_MS, 1, 1).unwrap();
+    let own = b.write(Key::owned(Table::INSTANCE, NodeId(2), "web"), Some(Body::default()), UNIX_MS, 1).unwrap();
     let packed = codec::encode(&own[0]);
     a.merge(&packed).unwrap();
     assert_eq!(a.evict(NodeId(2)).len(), 1);
@@ -261,10 +261,10 @@ fn an_evicted_node_is_forgotten_and_stays_so() {
 fn a_row_of_another_site_or_of_a_worker_is_refused() {
     let mut a = replica(1);
     let mut b = Replica::new(NodeId(2), "eu".into(), 1);
-    let row = b.write(Key::site("eu", Table::KV, "x"), Some(Body::default()), UNIX_MS, 1, 1).unwrap();
+    let row = b.write(Key::site("eu", Table::KV, "x"), Some(Body::default()), UNIX_MS, 1).unwrap();
     assert!(matches!(a.merge(&codec::encode(&row[0])), Err(Refusal::WrongSite { .. })));
     a.set_role(NodeId(2), crate::role::Role::Worker);
-    let row = b.write(kv("x"), Some(Body::default()), UNIX_MS, 2, 1).unwrap();
+    let row = b.write(kv("x"), Some(Body::default()), UNIX_MS, 2).unwrap();
     assert!(matches!(a.merge(&codec::encode(&row[0])), Err(Refusal::Writer { .. })));
 }
 
@@ -279,7 +279,7 @@ fn a_row_of_an_unknown_table_is_kept_and_relayed_verbatim() {
     let packed = codec::encode(&row);
     a.merge(&packed).unwrap();
     assert_eq!(a.rows().packed(position(&row.key)).unwrap(), &packed[..]);
-    assert!(matches!(a.write(row.key, Some(Body::default()), UNIX_MS, 5, 1), Err(Refusal::Level { .. })));
+    assert!(matches!(a.write(row.key, Some(Body::default()), UNIX_MS, 5), Err(Refusal::UnknownTable { .. })));
 }
 
 #[test]
@@ -288,11 +288,11 @@ fn a_deletion_replicates_and_its_tombstone_can_be_dropped() {
     let mut b = replica(2);
     let live = put(&mut a, "x", "1", 1);
     b.merge(&live).unwrap();
-    let gone = a.write(kv("x"), None, UNIX_MS, 2, 1).unwrap();
+    let gone = a.write(kv("x"), None, UNIX_MS, 2).unwrap();
     b.merge(&codec::encode(&gone[0])).unwrap();
     assert_eq!(body(&b, "x"), None);
     assert!(b.merge(&live).unwrap().is_empty(), "the live row does not come back");
-    assert!(matches!(a.write(kv("x"), None, UNIX_MS, 3, 1), Err(Refusal::Missing { .. })));
+    assert!(matches!(a.write(kv("x"), None, UNIX_MS, 3), Err(Refusal::Missing { .. })));
     let day = u32::try_from(UNIX_MS / tombstone::DAY_MS).unwrap();
     assert_eq!(b.rows().tombstones(), 1);
     assert_eq!(b.drop_tombstones(day).len(), 1);
@@ -315,12 +315,12 @@ proptest::proptest! {
             let name = n as u64 + 1;
             match act {
                 0 | 1 => {
-                    for row in nodes[*who].write(kv("k"), Some(Body(vec![*act, u8::try_from(n).unwrap()])), UNIX_MS + order[n] % 9, name, 1).unwrap() {
+                    for row in nodes[*who].write(kv("k"), Some(Body(vec![*act, u8::try_from(n).unwrap()])), UNIX_MS + order[n] % 9, name).unwrap() {
                         written.push(codec::encode(&row));
                     }
                 }
                 2 => {
-                    for row in nodes[*who].write(kv("k"), None, UNIX_MS, name, 1).unwrap_or_default() {
+                    for row in nodes[*who].write(kv("k"), None, UNIX_MS, name).unwrap_or_default() {
                         written.push(codec::encode(&row));
                     }
                 }
