@@ -115,6 +115,18 @@ pub(crate) async fn role_of(admitted: &Admitted, node: NodeId) -> Option<Role> {
     }
 }
 
+/// Waits until `node` has authenticated, and fails unless its role lets this node call it with
+/// `protocol`. The role comes from the handshake, so it is known even before the certificate's row.
+pub(crate) async fn check_callee(admitted: &Admitted, node: NodeId, protocol: &str) -> Result<(), String> {
+    let role = role_of(admitted, node).await.ok_or("it cannot be reached")?;
+    check_role(role, protocol)
+}
+
+/// Fails if nodes with `role` must not be called with `protocol`.
+pub(crate) fn check_role(role: Role, protocol: &str) -> Result<(), String> {
+    if role.is_trusted() || wire::TO_WORKERS.contains(&protocol) { Ok(()) } else { Err("it is a worker".to_owned()) }
+}
+
 /// Wraps a handler so that it runs on the current runtime, and not on the mesh's thread.
 pub(crate) fn on_this_runtime(handler: Handler) -> Handler {
     let runtime = tokio::runtime::Handle::current();

@@ -121,8 +121,9 @@ impl Task {
         if self.node.replica().is_evicted(node) {
             return Err("it was evicted or has left".into());
         }
-        if self.node.is_worker(node) && !crate::wire::TO_WORKERS.contains(&protocol) {
-            return Err("it is a worker".into());
+        // Refuse a known worker without dialling it. `check_callee` covers every other node.
+        if self.node.is_worker(node) {
+            calls::check_role(Role::Worker, protocol)?;
         }
         if !self.node.is_linked(node) {
             let addresses = self.node.facts(node).map(|facts| facts.addresses.clone()).unwrap_or_default();
@@ -141,10 +142,8 @@ impl Task {
                 let admitted = self.admitted.clone();
                 tokio::spawn(async move {
                     let work = async {
-                        match calls::role_of(&admitted, peer).await {
-                            Some(_) => calls::call(control, id, named, bytes).await,
-                            None => Err(calls::Failure::Link("it cannot be reached".to_owned())),
-                        }
+                        calls::check_callee(&admitted, peer, &protocol).await.map_err(calls::Failure::Link)?;
+                        calls::call(control, id, named, bytes).await
                     };
                     // Cancel the call if the caller gives up, so that it is not delivered late.
                     let result = tokio::select! {
@@ -169,12 +168,12 @@ impl Task {
                 let mut control = self.control.clone();
                 let admitted = self.admitted.clone();
                 tokio::spawn(async move {
-                    let result = if calls::role_of(&admitted, peer).await.is_some() {
-                        let opened = tokio::time::timeout(calls::CALL_TIME, control.open_stream(id, named)).await;
-                        opened
-                            .map_or_else(|_| Err("no answer in time".into()), |r| r.map_err(|error| error.to_string()))
-                    } else {
-                        Err("it cannot be reached".into())
+                    let result = match calls::check_callee(&admitted, peer, &protocol).await {
+                        Ok(()) => match tokio::time::timeout(calls::CALL_TIME, control.open_stream(id, named)).await {
+                            Ok(opened) => opened.map_err(|error| error.to_string()),
+                            Err(_) => Err("no answer in time".to_owned()),
+                        },
+                        Err(reason) => Err(reason),
                     };
                     let _ = answer.send(result.map_err(|reason| failed(&protocol, reason)));
                 });

@@ -278,6 +278,22 @@ async fn a_worker_reaches_only_the_protocols_for_workers() {
     assert!(accepted.try_recv().is_err());
 }
 
+#[tokio::test]
+async fn a_call_is_refused_if_the_handshake_reveals_a_worker() {
+    use super::calls::check_callee;
+    use super::stream_limits::Admitted;
+    let admitted = Admitted::default();
+    let [worker, member] = [1, 2].map(crate::id::NodeId);
+    let handshakes = async {
+        admitted.write().unwrap().linked.extend([(worker, Role::Worker), (member, Role::Member)]);
+    };
+    // The check begins while the role is still unknown.
+    let (checked, ()) = futures::future::join(check_callee(&admitted, worker, "/shoal/echo/1"), handshakes).await;
+    assert_eq!(checked, Err("it is a worker".to_owned()));
+    assert_eq!(check_callee(&admitted, worker, crate::wire::TO_WORKERS[0]).await, Ok(()));
+    assert_eq!(check_callee(&admitted, member, "/shoal/echo/1").await, Ok(()));
+}
+
 /// Ordinary members are still served while two workers hold many unfinished requests open.
 #[tokio::test]
 async fn workers_cannot_exhaust_the_call_slots_of_members() {
