@@ -286,7 +286,7 @@ impl Node {
         link.same_site = hello.site == self.setup.facts.site;
         link.catch_up = self.marks.get(&peer).copied();
         self.tries.remove(&peer);
-        self.roles.insert(peer, leaf.role);
+        self.learn_role(peer, leaf.role);
         // `your_epoch` is this node's restart counter as the peer last saw it. It can exceed our
         // actual counter, for example after our disk was restored from a backup. In that case,
         // raise our counter above it. Ignore the value if the peer is a worker, which could

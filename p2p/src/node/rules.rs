@@ -162,6 +162,15 @@ impl Node {
         Ok(Fit::Yes)
     }
 
+    /// Records the role in a node's certificate, which arrives as a row or in a handshake.
+    pub(super) fn learn_role(&mut self, node: NodeId, role: Role) {
+        let is_first = self.roles.insert(node, role).is_none();
+        // The member's own row came first, and only now does `members` list it.
+        if let Some(liveness) = self.view.liveness(node).filter(|_| is_first) {
+            self.out.push_back(Output::LivenessChange(node, liveness));
+        }
+    }
+
     /// Updates this node's in-memory state, such as members and roles, from a row that was just
     /// added to the replicated table.
     pub(super) fn learn(&mut self, now: Now, row: &Row) {
@@ -180,11 +189,7 @@ impl Node {
             Table::CERTIFICATE => {
                 if let Ok(certificate) = Certificate::from_bytes(&row.body.0) {
                     let node = certificate.node();
-                    let is_first = self.roles.insert(node, certificate.role).is_none();
-                    // The member's own row came first, and only now does `members` list it.
-                    if let Some(liveness) = self.view.liveness(node).filter(|_| is_first) {
-                        self.out.push_back(Output::LivenessChange(node, liveness));
-                    }
+                    self.learn_role(node, certificate.role);
                     let forbidden = self.replica.set_role(node, certificate.role);
                     self.forgotten(forbidden);
                     self.view.set_role(node, certificate.role);

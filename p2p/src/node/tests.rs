@@ -824,6 +824,20 @@ fn a_member_without_a_certificate_is_neither_listed_nor_trusted_nor_a_worker() {
 }
 
 #[test]
+fn a_member_is_announced_if_its_handshake_brings_its_role() {
+    let now = Now { ms: 2_000, unix_ms: UNIX_MS };
+    let facts = node(2, Role::Member).get(&Key::owned(Table::NODE, id(2), "")).unwrap();
+    let mut node = node(1, Role::Operator);
+    let _ = node.absorb(now, id(9), &codec::encode(&facts)).unwrap();
+    node.handle(now, Input::Connected(id(2)));
+    while node.poll_output().is_some() {}
+
+    node.handle(now, Input::Message(id(2), hello(vec![certificate(2, Role::Member, 200)])));
+    let mut outputs = std::iter::from_fn(|| node.poll_output());
+    assert!(outputs.any(|output| matches!(output, Output::LivenessChange(member, _) if member == id(2))));
+}
+
+#[test]
 fn a_hello_flood_gets_the_peer_banned() {
     let mut lab = with_a_worker();
     let now = lab.now;
