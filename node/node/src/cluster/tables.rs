@@ -41,6 +41,10 @@ pub const TABLES: [Table; 15] = [
     Table::STACK,
 ];
 
+/// The keys of the facts of nodes whose role is not known yet. The scheduler must not get these
+/// facts, because it trusts every node that it does not know as a worker.
+type HeldFacts = BTreeMap<NodeId, Key>;
+
 /// Forwards changes of the replicated tables and of the mesh membership to the scheduler for as
 /// long as the node runs. Sends the full state first, and again whenever change notifications were
 /// missed.
@@ -49,11 +53,12 @@ pub(crate) async fn follow(mesh: Mesh, handle: Handle) {
     let Ok(mut members) = mesh.watch_members().await else { return };
     let mut known = BTreeMap::new();
     let mut keys = KnownKeys::default();
+    let mut held = HeldFacts::new();
     let mut watchers = Supervisor::default();
     read_members(&mesh, &handle, &mut known).await;
     for table in TABLES {
         let Ok(receiver) = mesh.watch(table).await else { return };
-        if !read_table(&mesh, &handle, &mut keys, table).await {
+        if !read_table(&mesh, &handle, &mut keys, &mut held, table).await {
             return;
         }
         watchers.spawn(&table.to_string(), pass_on(mesh.clone(), table, receiver, sender.clone()));
@@ -84,6 +89,7 @@ pub(crate) async fn follow(mesh: Mesh, handle: Handle) {
                         handle.event(Event::Restarted(node.clone())).await;
                     }
                     handle.event(Event::Member { node, liveness: liveness(change.liveness) }).await;
+                    release(&mesh, &handle, &mut held, &known).await;
                 }
                 // The stream of membership changes was closed because we read it too slowly.
                 // Subscribe again, and re-read the member list to catch up on the missed changes.
@@ -98,14 +104,14 @@ pub(crate) async fn follow(mesh: Mesh, handle: Handle) {
             change = changes.recv() => match change {
                 Some((table, Change::Row(row))) => {
                     keys.saw(&row);
-                    deliver(&mesh, &handle, table, row).await;
+                    deliver(&mesh, &handle, &mut held, table, row).await;
                 }
                 Some((table, Change::Gone(key))) => {
                     keys.gone(&key);
                     forget(&mesh, &handle, table, &key).await;
                 }
                 Some((table, Change::Lagged)) => {
-                    let _ = read_table(&mesh, &handle, &mut keys, table).await;
+                    let _ = read_table(&mesh, &handle, &mut keys, &mut held, table).await;
                 }
                 None => return,
             },
@@ -114,6 +120,7 @@ pub(crate) async fn follow(mesh: Mesh, handle: Handle) {
             _ = watchers.exited() => return,
             _ = every.tick() => {
                 read_members(&mesh, &handle, &mut known).await;
+                release(&mesh, &handle, &mut held, &known).await;
                 // Skip the check for duplicate node names on the first tick. Right after startup
                 // all members are assumed alive, so a dead member with the same name would cause a
                 // needless rename.
@@ -212,13 +219,13 @@ impl KnownKeys {
     }
 }
 
-async fn read_table(mesh: &Mesh, handle: &Handle, keys: &mut KnownKeys, table: Table) -> bool {
+async fn read_table(mesh: &Mesh, handle: &Handle, keys: &mut KnownKeys, held: &mut HeldFacts, table: Table) -> bool {
     let Ok(rows) = mesh.rows_with(table, "", true).await else { return false };
     for key in keys.missing(table, &rows) {
         forget(mesh, handle, table, &key).await;
     }
     for row in rows {
-        deliver(mesh, handle, table, row).await;
+        deliver(mesh, handle, held, table, row).await;
     }
     true
 }
@@ -238,7 +245,18 @@ async fn forget(mesh: &Mesh, handle: &Handle, table: Table, key: &Key) {
     }
 }
 
-async fn deliver(mesh: &Mesh, handle: &Handle, table: Table, row: Row) {
+/// Delivers the held facts of the nodes that are `known` members by now.
+async fn release(mesh: &Mesh, handle: &Handle, held: &mut HeldFacts, known: &BTreeMap<NodeId, u64>) {
+    let ready: Vec<NodeId> = held.keys().filter(|node| known.contains_key(*node)).cloned().collect();
+    for node in ready {
+        let Some(key) = held.remove(&node) else { continue };
+        if let Ok(Some(row)) = mesh.get(key).await {
+            deliver(mesh, handle, held, Table::NODE_FACTS, row).await;
+        }
+    }
+}
+
+async fn deliver(mesh: &Mesh, handle: &Handle, held: &mut HeldFacts, table: Table, row: Row) {
     if row.deleted || table == Table::NODE_POLICY {
         // A node's availability and labels are stored in two separate rows. When either one
         // changes, `forget` re-reads both and sends the combined result to the scheduler.
@@ -246,8 +264,12 @@ async fn deliver(mesh: &Mesh, handle: &Handle, table: Table, row: Row) {
     }
     // A worker could publish its facts before it appears in the member list.
     if let Some(owner) = row.key.owner().filter(|_| table == Table::NODE_FACTS)
-        && mesh.is_worker(owner).await.unwrap_or(false)
+        && !mesh.role(owner).await.is_ok_and(Role::is_trusted)
     {
+        if !mesh.is_worker(owner).await.unwrap_or(false) {
+            held.insert(NodeId::new(owner), row.key);
+            return;
+        }
         handle.event(Event::Worker(NodeId::new(owner))).await;
     }
     match event(table, &row) {
