@@ -445,8 +445,7 @@ const MESH: &[Command] = &[
     command!("status", mesh::status::status(&mesh::status::Status)),
     command!("members", mesh::status::members(&Output)).about("List mesh members and their status"),
     command!("rtt", mesh::status::rtt(&Output)).about("Show round-trip times to mesh members, nearest first"),
-    command!("sites", mesh::status::sites(&Output))
-        .about("List sites with their latency, and the free capacity of this site"),
+    command!("sites", mesh::status::sites(&Output)).about("List sites with their latency, reservations and capacity"),
     Command::group("token", "Manage tokens for joining the mesh", TOKEN),
     command!("rebalance", mesh::rebalance::run(&mesh::rebalance::Rebalance)),
     command!("evict", mesh::evict(&mesh::Evict)),

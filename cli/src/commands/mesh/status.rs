@@ -11,7 +11,7 @@ use p2p::membership::{Liveness, Member};
 use service::Path;
 use std::io::Write;
 use std::time::Duration;
-use text::quantity::{show_ago, show_memory};
+use text::quantity::{show_ago, show_cpus, show_memory};
 
 /// Show the status of this node and its view of the mesh
 #[derive(Debug, Args)]
@@ -141,13 +141,15 @@ pub(crate) fn rtt(client: &Client, output: &Output) -> Result<(), Error> {
     print_members(output, &members)
 }
 
-/// Prints a table of the mesh's sites (groups of nodes at one location). Only the node's own site
-/// has figures for free resources.
+/// Prints a table of the mesh's sites (groups of nodes at one location). CPUs and memory are
+/// shown as reserved/capacity. Only the node's own site has figures for the measured usage.
 pub(crate) fn sites(client: &Client, output: &Output) -> Result<(), Error> {
     let sites = client.call(&request::Sites)?;
-    let headings = ["SITE", "ALIVE", "RTT", "CPUS", "BUSY", "MEMORY FREE", "ON ONE HOST", "DISK FREE"];
+    let headings = ["SITE", "ALIVE", "RTT", "CPUS", "MEMORY", "BUSY", "MEMORY FREE", "ON ONE HOST", "DISK FREE"];
     output.print(&headings, &sites, |site| {
         let free = |of: fn(&Summary) -> String| site.summary.as_ref().map_or_else(|| "-".to_owned(), of);
+        let cpus = site.reserved.map_or_else(|| "-".to_owned(), |sum| show_cpus(sum.cpu_nanos));
+        let memory = site.reserved.map_or_else(|| "-".to_owned(), |sum| show_memory(sum.memory_bytes));
         let mark = if site.is_own { " *" } else { "" };
         Entry {
             id: site.name.clone(),
@@ -156,7 +158,8 @@ pub(crate) fn sites(client: &Client, output: &Output) -> Result<(), Error> {
                 format!("{}{mark}", site.name),
                 format!("{}/{}", site.alive, site.members),
                 distance(site.rtt_us),
-                free(|sum| sum.cpus.to_string()),
+                format!("{cpus}/{}", show_cpus(site.capacity.cpu_nanos)),
+                format!("{memory}/{}", show_memory(site.capacity.memory_bytes)),
                 free(|sum| format!("{}%", sum.cpu_busy.div_ceil(10))),
                 free(|sum| show_memory(sum.memory_free_bytes)),
                 free(|sum| show_memory(sum.memory_free_max_bytes)),

@@ -31,7 +31,7 @@ endpoints! {
     /// List members with liveness and latency
     Members: Viewer[*] GET "/v1/members" => Vec<MemberView> where needs_member: false;
 
-    /// List sites with latency and free resources
+    /// List sites with latency and resources
     Sites: Reader GET "/v1/sites" => Vec<SiteView> where needs_member: false;
 
     /// Evict a node permanently

@@ -1,5 +1,6 @@
 //! The measured resources of hosts and sites.
 
+use container::Amount;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -103,7 +104,12 @@ pub struct SiteView {
     /// µs.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub rtt_us: Option<u64>,
-    /// The total and free resources of the site's hosts. Only the nodes of the site know them.
+    /// The CPU and memory that services may reserve on the site's nodes that are not down.
+    pub capacity: Amount,
+    /// The part of `capacity` that instances have reserved. A worker does not know it.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub reserved: Option<Amount>,
+    /// The measured resources of the site's hosts. Only the nodes of the site know them.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub summary: Option<Summary>,
 }

@@ -1,13 +1,16 @@
 //! Lists the sites (groups of nearby nodes) of the mesh.
 //!
-//! Hosts publish their measurements only within their site, so a node can add up the resources of
-//! its own site alone.
+//! Capacities and reservations come from rows that every member has. Hosts publish their measured
+//! usage only within their site, so a node can add that up for its own site alone.
 
 use super::context::{Call, Context, Operation};
 use crate::cluster::capacity;
 use client::view::{SiteView, Summary};
 use client::{Problem, request};
+use container::Amount;
 use p2p::membership::{Liveness, Member};
+use scheduler::core::Core;
+use service::NodeId;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -16,12 +19,42 @@ impl Operation for request::Sites {
         let members = context.mesh.members().await?;
         let site = members.iter().find(|member| member.is_self).map_or("", |me| me.site.as_str());
         let hosts = capacity::of_all(&context.mesh).await?;
-        Ok(views(&members, &Summary::of(site, hosts.values())))
+        let resources = context.query(|core, _| Resources::of(core)).await?;
+        Ok(views(&members, &resources, &Summary::of(site, hosts.values())))
     }
 }
 
-/// Builds one view per site, sorted by name. `own` has the resources of this node's site.
-fn views(members: &[Member], own: &Summary) -> Vec<SiteView> {
+/// The capacity and the reservations of each node.
+#[derive(Default)]
+struct Resources {
+    capacity: BTreeMap<NodeId, Amount>,
+    reserved: BTreeMap<NodeId, Amount>,
+}
+
+impl Resources {
+    fn of(core: &Core) -> Self {
+        let mut resources = Self::default();
+        resources.capacity.extend(core.nodes().map(|node| (node.id.clone(), node.facts.capacity)));
+        for row in core.instances().filter(|row| !row.phase.ended()) {
+            let reserved = resources.reserved.entry(row.node.clone()).or_default();
+            *reserved = add(*reserved, row.reserved);
+        }
+        resources
+    }
+}
+
+fn add(a: Amount, b: Amount) -> Amount {
+    Amount {
+        cpu_nanos: a.cpu_nanos.saturating_add(b.cpu_nanos),
+        memory_bytes: a.memory_bytes.saturating_add(b.memory_bytes),
+        pids: 0,
+    }
+}
+
+/// Builds one view per site, sorted by name. `own` has the measurements of this node's site.
+fn views(members: &[Member], resources: &Resources, own: &Summary) -> Vec<SiteView> {
+    // A worker is handed only a part of the instances.
+    let knows_instances = members.iter().any(|member| member.is_self && member.role.is_trusted());
     let mut sites: BTreeMap<&str, SiteView> = BTreeMap::new();
     for member in members {
         let name = member.site.clone();
@@ -31,10 +64,18 @@ fn views(members: &[Member], own: &Summary) -> Vec<SiteView> {
             members: 0,
             alive: 0,
             rtt_us: None,
+            capacity: Amount::default(),
+            reserved: knows_instances.then(Amount::default),
             summary: None,
         });
         site.members += 1;
         site.alive += usize::from(member.liveness == Liveness::Alive);
+        if member.liveness < Liveness::Down {
+            let id = NodeId::new(member.id);
+            let amount = |all: &BTreeMap<NodeId, Amount>| all.get(&id).copied().unwrap_or_default();
+            site.capacity = add(site.capacity, amount(&resources.capacity));
+            site.reserved = site.reserved.map(|sum| add(sum, amount(&resources.reserved)));
+        }
     }
     for (name, site) in &mut sites {
         let of_site = members.iter().filter(|member| member.site == *name && !member.is_self);
@@ -74,19 +115,38 @@ mod tests {
     }
 
     #[test]
-    fn every_site_has_its_median_rtt_and_the_own_site_its_resources() {
+    fn every_site_has_its_median_rtt_and_the_own_site_its_measurements() {
         let members = [
             member(1, "here", None),
             member(4, "far", Some(9_000)),
             member(5, "far", Some(7_000)),
             member(6, "far", Some(80_000)),
         ];
-        let sites = views(&members, &Summary::of("here", [host(4, 100), host(6, 300)].iter()));
+        let sites = views(&members, &Resources::default(), &Summary::of("here", [host(4, 100), host(6, 300)].iter()));
         let [far, here] = &sites[..] else { panic!("{sites:?}") };
         assert_eq!((far.members, far.alive, far.rtt_us, &far.summary), (3, 3, Some(9_000), &None));
         let own = here.summary.as_ref().unwrap();
         assert!(here.is_own);
         assert_eq!((own.nodes, own.cpus, own.cpu_busy), (2, 4, 200));
         assert_eq!((own.memory_free_bytes, own.memory_free_max_bytes), (10 * GB, 6 * GB));
+    }
+
+    #[test]
+    fn every_site_has_the_capacity_and_reservations_of_its_nodes_that_are_not_down() {
+        let mut members =
+            [member(1, "here", None), member(4, "far", None), member(5, "far", None), member(6, "far", None)];
+        members[3].liveness = Liveness::Down;
+        let amount = |count: u64| Amount { cpu_nanos: count, memory_bytes: count * GB, pids: 0 };
+        let mut resources = Resources::default();
+        for member in &members {
+            resources.capacity.insert(NodeId::new(member.id), amount(4));
+            resources.reserved.insert(NodeId::new(member.id), amount(1));
+        }
+        let far = views(&members, &resources, &Summary::default()).remove(0);
+        assert_eq!((far.capacity, far.reserved), (amount(8), Some(amount(2))));
+
+        members[0].role = p2p::membership::Role::Worker;
+        let far = views(&members, &resources, &Summary::default()).remove(0);
+        assert_eq!((far.capacity, far.reserved), (amount(8), None));
     }
 }
