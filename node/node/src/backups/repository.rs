@@ -68,7 +68,7 @@ impl Backups {
         Ok(destination)
     }
 
-    /// Returns the members that are no workers.
+    /// Returns the members that are not workers.
     pub(super) async fn candidates(&self) -> Result<Vec<Candidate>, Error> {
         let nodes = self
             .handle

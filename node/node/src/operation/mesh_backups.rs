@@ -58,7 +58,7 @@ fn problem(error: Error) -> Problem {
     }
 }
 
-/// Returns the members that are no workers.
+/// Returns the members that are not workers.
 fn members(core: &Core) -> Vec<Node> {
     core.nodes().filter(|node| !core.is_gone(&node.id) && core.is_trusted(&node.id)).cloned().collect()
 }

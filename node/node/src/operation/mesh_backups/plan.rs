@@ -22,7 +22,7 @@ pub(super) struct Facts {
     pub(super) saved_homes: Homes,
     /// Oldest first.
     pub(super) snapshots: Vec<SnapshotInfo>,
-    /// The members that are no workers, with the labels that they will have.
+    /// The members that are not workers, with the labels that they will have.
     pub(super) nodes: Vec<Node>,
     /// The volumes of each member that answered.
     pub(super) found: BTreeMap<NodeId, BTreeMap<String, Found>>,
