@@ -158,10 +158,14 @@ pub(crate) fn end(folder: &Path) {
 /// Kills a network's resolver if its executable differs from the installed one. Otherwise a
 /// resolver from before an upgrade would run for as long as the host has containers.
 pub(crate) fn end_outdated(folder: &Path) {
+    end_unless_it_runs(&program(), folder);
+}
+
+fn end_unless_it_runs(program: &Path, folder: &Path) {
     let Ok(process) = kernel::file::load::<ProcessId>(&folder.join(PROCESS)) else { return };
     // Compare the resolver's running executable with the installed one. `/proc/PID/exe` still
     // refers to the old file after an upgrade has replaced it.
-    if process.alive() && are_different(Path::new(&format!("/proc/{}/exe", process.pid)), &program()) {
+    if process.alive() && are_different(Path::new(&format!("/proc/{}/exe", process.pid)), program) {
         end(folder);
     }
 }
@@ -524,6 +528,27 @@ mod tests {
         assert!(!are_different(Path::new("/proc/self/exe"), &own));
         assert!(are_different(Path::new("/proc/self/exe"), Path::new("/proc/self/stat")));
         assert!(!are_different(Path::new("/proc/self/exe"), Path::new("shoal-monitor-on-the-path")), "missing file");
+    }
+
+    #[test]
+    fn ends_a_resolver_only_if_it_runs_another_executable() {
+        use std::io::{Read as _, Write as _};
+
+        let folder = std::env::temp_dir().join(format!("shoal-outdated-resolver-{}", std::process::id()));
+        fs::create_dir_all(&folder).expect("a folder");
+        let mut child = Command::new("cat").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("cat starts");
+        // The echo proves that the child has replaced its executable.
+        child.stdin.as_mut().expect("a pipe").write_all(b"x").expect("cat reads");
+        child.stdout.as_mut().expect("a pipe").read_exact(&mut [0]).expect("cat writes");
+        let process = ProcessId::of(i32::try_from(child.id()).expect("a PID")).expect("cat runs");
+        kernel::file::save(&folder.join(PROCESS), &process, Durable::No).expect("the folder is writable");
+
+        end_unless_it_runs(Path::new(&format!("/proc/{}/exe", process.pid)), &folder);
+        assert!(process.alive());
+        end_unless_it_runs(&std::env::current_exe().expect("a program"), &folder);
+        assert!(!process.alive());
+        child.wait().expect("cat has ended");
+        fs::remove_dir_all(&folder).expect("removable");
     }
 
     #[test]
