@@ -154,19 +154,19 @@ impl traits::Engine for Host {
         Some(self.roots.clone())
     }
 
-    fn inventory(&self) -> Option<Inventory> {
-        let index = self.engine.images().ok()?.layout().index().ok()?;
-        let networks = self.engine.networks().list().ok()?;
+    fn inventory(&self) -> Result<Inventory, HostError> {
+        let index = self.engine.images().map_err(HostError::of)?.layout().index().map_err(HostError::of)?;
+        let networks = self.engine.networks().list().map_err(HostError::of)?;
         let bridge = networks.iter().find(|network| network.name == NETWORK).map_or("", |network| &network.bridge);
-        Some(Inventory {
-            routes: foreign_routes(bridge).ok()?,
+        Ok(Inventory {
+            routes: foreign_routes(bridge).map_err(HostError::of)?,
             images: index.manifests.iter().map(|entry| entry.digest.to_string()).collect(),
             image_names: index.manifests.iter().filter_map(|entry| entry.ref_name()).map(str::to_owned).collect(),
             networks: networks.into_iter().map(|network| network.name).collect(),
             volumes: volumes::with_data(&self.engine, &mut self.filled.lock().expect("the lock is not poisoned"))
-                .ok()?,
+                .map_err(HostError::of)?,
             devices: engine::host::cdi::registry().catalog(),
-            addresses: host_addresses().ok()?,
+            addresses: host_addresses().map_err(HostError::of)?,
         })
     }
 }

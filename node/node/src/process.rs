@@ -374,6 +374,28 @@ pub(crate) mod tests {
     }
 
     #[tokio::test]
+    async fn a_failure_to_list_the_host_is_journaled_with_its_cause() {
+        use tracing_subscriber::layer::SubscriberExt as _;
+
+        let folder = tempfile::tempdir().unwrap();
+        let journal = journal();
+        // With a single dispatcher, tracing would let the thread of another test disable the event.
+        let _second = tracing::Dispatch::new(tracing_subscriber::registry());
+        // The node's tasks run on the thread of this test.
+        let _log = tracing::subscriber::set_default(tracing_subscriber::registry().with(journal.layer()));
+        let engine = Arc::new(Idle::default());
+        let process = Process::start(options(folder.path()), None, engine, Arc::clone(&journal)).await.unwrap();
+        let cause = "volumes and addresses: an idle engine does nothing";
+        let journaled = async {
+            while !journal.read(1).await.iter().any(|entry| entry.data.contains(cause)) {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(60), journaled).await.expect("the failure is journaled");
+        process.end(None).await;
+    }
+
+    #[tokio::test]
     async fn node_exits_on_the_stop_signal() {
         let folder = tempfile::tempdir().unwrap();
         let process = Process::start(options(folder.path()), None, Arc::new(Idle::default()), journal()).await.unwrap();

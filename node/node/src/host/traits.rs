@@ -37,9 +37,9 @@ pub const TUNNEL_FOLDER: &str = "tunnel";
 
 /// All operations that the node needs from this host's container engine.
 pub trait Engine: Images + Containers + Volumes + StandbyVolumes + Network + Proxy + Registrator {
-    /// Returns the host's images, networks, volumes and addresses, or `None` on error. Must be
-    /// cheap, because it is called every few seconds.
-    fn inventory(&self) -> Option<Inventory>;
+    /// Returns the host's images, networks, volumes and addresses. Must be cheap, because it is
+    /// called every few seconds.
+    fn inventory(&self) -> Result<Inventory, HostError>;
     /// Returns the engine's directories, or `None` if this engine keeps no metrics and logs.
     fn roots(&self) -> Option<engine::Roots>;
 }

@@ -1,6 +1,7 @@
 //! Claims this node's subnet, and describes the host's addresses and contents to its peers.
 
 use super::tunnels::{is_host, is_local, toward};
+use crate::error::HostError;
 use crate::host::traits::Engine;
 use crate::journal::{self, Subject};
 use crate::{Options, blocking};
@@ -99,7 +100,8 @@ pub(super) async fn claim(
     let cluster = mesh.cluster().to_string();
     let candidates = candidates(of_mesh.or(options.range).unwrap_or(DEFAULT_RANGE), me, &taken);
     let candidates: Vec<_> = candidates.into_iter().map(|subnet| (subnet, subnet6(&cluster, subnet))).collect();
-    if let Some(inventory) = inventory(engine).await {
+    // The periodic refresh tries again, and reports a failure.
+    if let Ok(inventory) = inventory(engine).await {
         apply_inventory(facts, inventory);
     }
     let engine = Arc::clone(engine);
@@ -125,9 +127,9 @@ const VOLUMES_MAX: usize = 512;
 pub(super) const ADDRESSES_MAX: usize = 64;
 
 /// Returns the engine's list of images, networks, volumes and addresses of this host.
-pub(super) async fn inventory(engine: &Arc<dyn Engine>) -> Option<Inventory> {
+pub(super) async fn inventory(engine: &Arc<dyn Engine>) -> Result<Inventory, HostError> {
     let engine = Arc::clone(engine);
-    tokio::task::spawn_blocking(move || engine.inventory()).await.ok()?
+    blocking(move || engine.inventory()).await
 }
 
 /// Copies the host's current images, networks, volumes and addresses into `facts`, the record that

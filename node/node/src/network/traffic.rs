@@ -54,6 +54,8 @@ const BURST: u32 = 8;
 /// Interval for polling the host's state and rechecking the network configuration, even if no
 /// change was signalled.
 const POLL_EVERY: Duration = Duration::from_secs(2);
+/// The start of the journal's entry for a failure of [`inventory`].
+const NO_INVENTORY: &str = "failed to list this host's images, networks, volumes and addresses";
 /// Interval at which all local containers are read, because a killed command reports no change.
 const RELOAD_EVERY: Duration = Duration::from_secs(30);
 /// Interval of the reviews while the path to a live peer is broken.
@@ -148,6 +150,9 @@ pub(super) async fn follow(
                 let HostState { unanswered, inventory, underlay, is_forwarding_off } = host_state;
                 data_path.is_forwarding_off = is_forwarding_off;
                 record_error(&context, unanswered, &mut data_path.resolver_error);
+                let unlisted = inventory.as_ref().err().map(|error| format!("{NO_INVENTORY}: {error}"));
+                record_error(&context, unlisted, &mut data_path.inventory_error);
+                let inventory = inventory.ok();
                 data_path.host_routes = inventory.iter().flat_map(|inventory| inventory.routes.clone()).collect();
                 let moved = refresh(&mut context, inventory, underlay).await;
                 poll_host = begin_poll(&context);
@@ -177,6 +182,9 @@ struct DataPath {
     resolver_error: Option<String>,
     /// The reason why the engine does not know the current networks.
     mirror_error: Option<String>,
+    /// The reason why the host's inventory is unknown or out of date. Traffic still flows, so it is
+    /// journaled, but is no symptom.
+    inventory_error: Option<String>,
     /// The symptoms that the last update has found in the mesh's state.
     findings: Vec<Symptom>,
     /// Published service ports that are not forwarded, because a process on this host already
@@ -599,7 +607,7 @@ fn sweep(context: &Context) {
 struct HostState {
     /// The error message if this node's DNS resolver could not be started.
     unanswered: Option<String>,
-    inventory: Option<Inventory>,
+    inventory: Result<Inventory, HostError>,
     underlay: Option<Ipv4Addr>,
     is_forwarding_off: bool,
 }

@@ -46,7 +46,7 @@ pub(super) fn find<'a>(overlays: &'a [Overlay], wanted: &str) -> Option<&'a Over
 /// Returns this host's inventory, which is empty if the engine fails to list it.
 pub(super) async fn inventory(context: &Context) -> Inventory {
     let engine = context.worker.engine();
-    tokio::task::spawn_blocking(move || engine.inventory()).await.ok().flatten().unwrap_or_default()
+    crate::blocking(move || engine.inventory()).await.unwrap_or_default()
 }
 
 /// Returns `NAME on NODE` for a container outside services, unless its node has left.
