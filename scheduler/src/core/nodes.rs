@@ -29,6 +29,11 @@ impl Unnamed {
         self.until.values().copied().min()
     }
 
+    /// Returns the facts that `node` will have once it is confirmed as a member.
+    pub(super) fn facts_of(&self, node: &NodeId) -> Option<&NodeFacts> {
+        self.facts.get(node)
+    }
+
     fn keep(&mut self, node: Node) {
         self.policies.insert(node.id.clone(), node.policy);
         self.facts.insert(node.id, node.facts);

@@ -100,6 +100,8 @@ impl Core {
             known.is_worker = true;
             known.facts.clone()
         });
+        // The facts may have arrived long before the certificate that lists the node as a member.
+        let known = known.or_else(|| self.unnamed.facts_of(node).cloned());
         let claimed_facts = known.filter(|facts| facts.v != 0);
         self.workers.by_id.insert(node.clone(), Worker { claimed_facts, claimed_instances, ..Worker::default() });
         self.check_claims(node);

@@ -110,6 +110,24 @@ fn false_facts_attract_no_work_and_take_no_subnet() {
 }
 
 #[test]
+fn facts_that_arrive_long_before_the_role_are_not_believed() {
+    let mut sim = mesh();
+    let late = id(3);
+    let volumes = Some([("data".to_owned(), Default::default())].into());
+    let lie = NodeFacts { volumes, ..facts(3, "10.64.1.0/24", "c") };
+    let core = sim.cores[0].as_mut().unwrap();
+    core.handle(sim.now, Event::Facts(late.clone(), lie));
+    let now = sim.now + LISTEN_FIRST_MS;
+    core.handle(now, Event::Tick);
+    assert!(!core.nodes.contains_key(&late));
+    core.handle(now, Event::Worker(late.clone()));
+    core.handle(now, Event::Member { node: late.clone(), liveness: service::NodeLiveness::Alive });
+    let believed = &core.nodes[&late].facts;
+    assert!(believed.volumes.as_ref().is_none_or(|volumes| volumes.is_empty()));
+    assert!(believed.overlay.is_none_or(|claim| claim.subnet.to_string() != "10.64.1.0/24"));
+}
+
+#[test]
 fn an_ended_instance_does_not_return_after_its_row_was_deleted() {
     let mut sim = mesh();
     let web = running(&sim, "web-id").remove(0);
