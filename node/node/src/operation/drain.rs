@@ -145,7 +145,7 @@ async fn status_at_source(context: &Context, source: &NodeId, volume: &str) -> R
     Err(refused(&format!("volume {volume} cannot move: {reason}")))
 }
 
-/// Asks a target whether it can take a volume, and `bytes` in all. Returns the reason if it cannot.
+/// Returns the reason why a target cannot take a volume and `bytes` in all, or `None` if it can.
 async fn check_target(
     context: &Context,
     source: &NodeId,

@@ -1,6 +1,6 @@
 //! Stores the keys for secrets and configs on this node, and exchanges them with other members.
 //!
-//! Keys are never in the replicated table, which backups also hold. They travel only over the
+//! Keys are never in the replicated table, because backups copy it. They travel only over the
 //! mesh's authenticated and encrypted connections, between nodes that are not workers.
 //!
 //! A node encrypts only with a key that it generated itself, so nodes need not agree on a key. It
