@@ -14,6 +14,7 @@ mod dist;
 mod docs;
 mod doctor;
 mod dropin;
+mod earlier_build;
 mod edge;
 mod engine;
 mod labels;

@@ -1,0 +1,56 @@
+//! Tests this build on files that commit 087c2536 wrote.
+//!
+//! The archive holds the data directory of a stopped node with the image `localhost/tiny:1` and the
+//! volume `notes`, a repository with a backup of that volume, and a backup file of the mesh.
+
+use integration::{Cmd, Host};
+use std::path::Path;
+
+fn recorded_host() -> Host {
+    let host = Host::new("earlier");
+    let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("suites/earlier_build/087c2536.tar.gz");
+    let _ = Cmd::new("tar").arg("-xzf").arg(archive).folder(host.root()).ok();
+    host
+}
+
+fn shoal(host: &Host, line: &str) -> Cmd {
+    host.shoal(line.split(' ')).folder(host.root())
+}
+
+#[test]
+fn images_volumes_and_their_backups_stay_readable() {
+    let host = recorded_host();
+    let _ = shoal(&host, "image verify").ok();
+    let _ = shoal(&host, "save -o image.tar localhost/tiny:1").ok();
+    let _ = Cmd::new("grep").args(["-qa", "from-image", "image.tar"]).folder(host.root()).ok();
+    assert_eq!(shoal(&host, "volume inspect -f {{.Labels.keep}} notes").ok(), "yes\n");
+    let _ = shoal(&host, "volume restore notes --as restored --local --from ./backups --key-file recovery.key").ok();
+    for volume in ["notes", "restored"] {
+        assert!(shoal(&host, "volume export").arg(volume).ok().contains("from-volume"), "{volume}");
+    }
+}
+
+#[test]
+fn mesh_state_is_refused_unchanged_and_its_backup_restores() {
+    const UP: &str = "mesh up --name n1 --listen 127.0.0.1:4700";
+    let host = recorded_host();
+    let folder = host.root().join("data/mesh");
+    let checksums = Cmd::new("sh").args(["-ec", "find data -type f | sort | xargs sha256sum"]).folder(host.root());
+    let before = checksums.ok();
+    let refusal = format!("{}: an earlier build of shoal wrote it", folder.display());
+    let advice = format!("mv {0} {0}.old", folder.display());
+    for command in [shoal(&host, UP), shoal(&host, UP).arg("--detach"), shoal(&host, "mesh leave --yes")] {
+        let stderr = command.run().expect_failure().stderr;
+        assert!(stderr.contains(&refusal) && stderr.contains(&advice), "{stderr}");
+    }
+    assert_eq!(checksums.ok(), before);
+    let report = shoal(&host, "mesh doctor").run().expect_failure().stdout;
+    assert!(report.contains(&refusal), "{report}");
+
+    let _ = Cmd::new("sh").args(["-ec", &advice]).ok();
+    let _ = shoal(&host, UP).arg("--detach").ok();
+    let _ = shoal(&host, "mesh restore mesh.backup").ok();
+    assert_eq!(shoal(&host, "kv get colour").ok(), "blue");
+    assert!(shoal(&host, "service ls").ok().contains("localhost/tiny:1"));
+    let _ = shoal(&host, "mesh down").ok();
+}
