@@ -5,11 +5,12 @@
 //! table sync later recovers the lost data.
 
 use std::collections::BTreeMap;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use futures::{AsyncReadExt as _, AsyncWriteExt as _, StreamExt as _};
+use futures::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, StreamExt as _};
 use libp2p::{PeerId, Stream, StreamProtocol};
 use tokio::sync::{mpsc, oneshot};
 
@@ -149,45 +150,57 @@ async fn write(
     let mut first: Option<Vec<u8>> = None;
     for _ in 0..TAKEN_TRIES {
         let Some(stream) = open(&mut control, peer, lane, &frames).await else { return };
-        let opened = tokio::time::Instant::now();
-        let (mut reader, mut writer) = stream.split();
-        if let Some(first) = &first
-            && (writer.write_all(first).await.is_err() || writer.flush().await.is_err())
-        {
-            continue;
-        }
-        let mut nothing = [0];
-        loop {
-            let mut frame = tokio::select! {
-                frame = frames.recv() => match frame {
-                    Some(frame) => frame,
-                    None => return,
-                },
-                // The peer never writes to this stream. The read is only there to detect that the
-                // peer has closed the stream.
-                _ = reader.read(&mut nothing) => break,
-            };
-            // Coalesce queued frames to save Noise records and TCP segments.
-            while frame.len() < wire::BATCH_MAX {
-                let Ok(more) = frames.try_recv() else { break };
-                frame.extend_from_slice(&more);
-            }
-            waiting.fetch_sub(frame.len(), Ordering::Relaxed);
-            let sent = writer.write_all(&frame).await.is_ok() && writer.flush().await.is_ok();
-            if opened.elapsed() <= TAKEN_WITHIN {
-                first.get_or_insert(frame);
-            } else {
-                first = None;
-            }
-            if !sent {
-                break;
-            }
-        }
-        if opened.elapsed() > TAKEN_WITHIN || first.is_none() {
+        if feed(stream, &mut frames, &waiting, &mut first).await.is_break() {
             return;
         }
         tokio::time::sleep(TAKEN_AGAIN).await;
     }
+}
+
+/// Writes `first` and then the queued frames to one stream, until the stream or the queue closes.
+/// Returns `Continue` if the peer may not have read the stream, so that another one is needed.
+async fn feed(
+    stream: impl AsyncRead + AsyncWrite,
+    frames: &mut mpsc::Receiver<Vec<u8>>,
+    waiting: &AtomicUsize,
+    first: &mut Option<Vec<u8>>,
+) -> ControlFlow<()> {
+    let opened = tokio::time::Instant::now();
+    let (mut reader, mut writer) = stream.split();
+    if let Some(first) = first.as_deref()
+        && (writer.write_all(first).await.is_err() || writer.flush().await.is_err())
+    {
+        return ControlFlow::Continue(());
+    }
+    let mut nothing = [0];
+    loop {
+        let mut frame = tokio::select! {
+            frame = frames.recv() => match frame {
+                Some(frame) => frame,
+                None => return ControlFlow::Break(()),
+            },
+            // The peer never writes to this stream. The read is only there to detect that the
+            // peer has closed the stream.
+            _ = reader.read(&mut nothing) => break,
+        };
+        // Coalesce queued frames to save Noise records and TCP segments.
+        while frame.len() < wire::BATCH_MAX {
+            let Ok(more) = frames.try_recv() else { break };
+            frame.extend_from_slice(&more);
+        }
+        waiting.fetch_sub(frame.len(), Ordering::Relaxed);
+        let sent = writer.write_all(&frame).await.is_ok() && writer.flush().await.is_ok();
+        if opened.elapsed() <= TAKEN_WITHIN {
+            first.get_or_insert(frame);
+        } else {
+            *first = None;
+        }
+        if !sent {
+            break;
+        }
+    }
+    // The close can arrive before the first write. `first` is then empty, but the queue is not.
+    if opened.elapsed() <= TAKEN_WITHIN { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
 }
 
 /// Opens a stream to `peer` for the traffic class `lane`, with retries. Returns `None` if all
@@ -286,5 +299,24 @@ pub(crate) async fn read_frame(stream: &mut Stream, limit: usize) -> Result<Opti
     match rest.read_to_end(&mut frame).await {
         Ok(read) if read == length => Ok(Some(frame)),
         _ => Ok(None),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures::io::Cursor;
+
+    #[tokio::test]
+    async fn a_hello_outlives_a_stream_that_the_peer_closed_before_the_first_write() {
+        // The queue and the close are both ready, and `select!` takes one of them at random.
+        for _ in 0..64 {
+            let (queue, mut frames) = mpsc::channel(1);
+            queue.try_send(b"hello".to_vec()).unwrap();
+            let mut first = None;
+            let closed = Cursor::new(Vec::<u8>::new());
+            assert!(feed(closed, &mut frames, &AtomicUsize::new(5), &mut first).await.is_continue());
+            assert_eq!(first.or_else(|| frames.try_recv().ok()), Some(b"hello".to_vec()));
+        }
     }
 }
