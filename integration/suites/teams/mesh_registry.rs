@@ -130,21 +130,27 @@ fn deploy(member: &Node) {
     let _ = shoal(member, &format!("service update {moved} --image {HOST}/test/api:2 test_web")).ok();
 }
 
+/// Waits until each member has a link to each other one, and sees it alive. Liveness alone can come
+/// from a third member, and then ends if the link is late. Each member counts copies for itself.
+fn await_links(members: &[Node]) {
+    for node in members {
+        eventually(&format!("{} is linked with every member", node.name), PATIENCE, || {
+            let seen = node.json(&["mesh", "members"]);
+            let linked = seen.as_array()?.iter().filter(|row| row["connected"] == true && row["liveness"] == "alive");
+            (linked.filter(|row| row["role"] != "worker").count() == members.len() - 1).then_some(())
+        });
+    }
+}
+
 fn check_retention(client: &Client<'_>, images: &[String]) {
     let member = &client.mesh.nodes[0];
     let _ = shoal(member, "project retention test --keep-last 1").ok();
-    // These commands refuse while a member is suspected, which can recur after its restart.
-    let informed = |line: &str| {
-        let is_informed = |text: &str| !text.contains("start or evict") && !text.contains("try again");
-        eventually(line, PATIENCE, || Some(shoal(member, line).run()).filter(|run| is_informed(&run.stderr)))
-    };
-    let planned = informed("registry retention test --dry-run -q").expect_success();
-    let tags: Vec<&str> = planned.stdout.lines().filter_map(|line| line.strip_prefix("test/api:")).collect();
+    let planned = shoal(member, "registry retention test --dry-run -q").ok();
+    let tags: Vec<&str> = planned.lines().filter_map(|line| line.strip_prefix("test/api:")).collect();
     assert_eq!(tags, ["3".to_owned(), "4".to_owned(), format!("{}.sig", images[2].replace(':', "-"))]);
     client.expect(200, 1, "GET", "/v2/test/api/manifests/3", b"");
-    assert_eq!(informed("registry retention -q").expect_success().stdout.trim(), planned.stdout.trim());
-    let collect = || shoal(member, "registry gc").run().status.success().then_some(());
-    eventually("the garbage is collected", PATIENCE, collect);
+    assert_eq!(shoal(member, "registry retention -q").ok().trim(), planned.trim());
+    let _ = shoal(member, "registry gc").ok();
     for node in 0..3 {
         for (image, status) in images.iter().zip([200, 200, 404, 200]) {
             client.expect(status, node, "GET", &format!("/v2/test/api/manifests/{image}"), b"");
@@ -153,7 +159,7 @@ fn check_retention(client: &Client<'_>, images: &[String]) {
         let referrers = client.expect(200, node, "GET", &format!("/v2/test/api/referrers/{}", images[0]), b"");
         assert!(referrers.body.contains("signature of 1"), "{referrers:?}");
     }
-    let refused = informed("registry rm test/api:1").expect_failure();
+    let refused = shoal(member, "registry rm test/api:1").run().expect_failure();
     assert!(refused.stderr.contains("roll back"), "{refused:?}");
 }
 
@@ -197,11 +203,9 @@ fn pushes_survive_a_lost_member_and_retention_spares_what_services_need() {
     assert!(blind.stderr.contains("start or evict"), "{blind:?}");
     mesh.nodes[lost].up(None);
     answers(lost, 200);
+    await_links(&mesh.nodes[..3]);
     check_retention(&client, &images);
-    eventually("the surplus copies are dropped", PATIENCE, || {
-        let _ = shoal(first, "registry gc").run();
-        (copies(&status(first)).iter().sum::<u64>() == 2 * count).then_some(())
-    });
+    assert_eq!(copies(&status(first)).iter().sum::<u64>(), 2 * count, "the surplus copies are dropped");
     let socket = first.host.root().join("run/node.sock");
     let metrics = first.host.cmd("curl").args(["-s", "http://node/metrics", "--unix-socket"]).arg(socket).ok();
     assert!(metrics.contains("shoal_registry_requests_total"));
