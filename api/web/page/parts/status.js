@@ -44,8 +44,7 @@ export const conditionStatus = ({ kind, severity }) => [
 export const isProblem = ({ severity }) => severity !== "info";
 
 /** @param {Service} view @returns {Status} */
-export function serviceStatus({ conditions, failing, job, schedule, rollout, running, service, wanted }) {
-  if (!conditions) return ["warn", "unknown"];
+export function serviceStatus({ conditions = [], failing, job, schedule, rollout, running, service, wanted }) {
   const problem = conditions.find(isProblem);
   if (problem) return conditionStatus(problem);
   if (failing) return [failing < 0.05 ? "warn" : "bad", `${Math.floor(failing * 100)}% errors`];
