@@ -77,112 +77,6 @@ fn a_port_with_an_address_is_open_only_there() {
     assert!(!log.contains(&mesh.client_address.to_string()), "{log}");
 }
 
-#[test]
-fn containers_get_the_options_of_their_service() {
-    let mesh = Mesh::with(&[&[]]);
-    let node = &mesh.nodes[0];
-    let shared = Scratch::new("options");
-    std::fs::create_dir(shared.join("part")).expect("the scratch folder is writable");
-    std::fs::write(shared.join("part/file"), "from the subpath").expect("the scratch folder is writable");
-    let folder = shared.path().display();
-    let flags = [
-        "--detach=false --expose 80 --network-alias sql --dns 192.0.2.53 --dns-search example.test --shm-size 3m",
-        "--tmpfs /scratch:size=2m,exec --device /dev/zero:/dev/nothing --security-opt no-new-privileges",
-        "--pid host --oom-score-adj 321 --add-host far:192.0.2.9 --log-opt max-size=1m",
-        "--mount type=bind,src=/,dst=/host,ro,bind-propagation=rslave",
-        &format!("--mount type=bind,src={folder}/new,dst=/new,bind-create-src"),
-        &format!(
-            "--mount src=vol,dst=/v,volume-opt=type=none,volume-opt=o=bind,volume-opt=device={folder},volume-subpath=part"
-        ),
-    ];
-    let made = create(node, "shop_db", &flags.join(" ")).run().expect_success();
-    assert!(made.stderr.contains("--expose has no effect") && made.stderr.contains("1/1 running"), "{}", made.stderr);
-    let id = container(node, "shop_db");
-    let files = "/proc/mounts /etc/resolv.conf /etc/hosts /v/file /proc/self/status";
-    let script = format!("cat {files}; ls /dev; echo score $(cat /proc/self/oom_score_adj)");
-    let seen = node.shoal(["exec", &id, "sh", "-c", &script]).ok();
-    for expected in [
-        "size=3072k",
-        " /host ",
-        "size=2048k",
-        "search example.test",
-        "192.0.2.9",
-        "from the subpath",
-        "NoNewPrivs:\t1",
-        "nothing",
-        "score 321",
-    ] {
-        assert!(seen.contains(expected), "{expected}: {seen}");
-    }
-    assert!(shared.join("new").is_dir());
-    let own = std::fs::read_link("/proc/self/ns/pid").expect("/proc is there");
-    assert_eq!(node.shoal(["exec", &id, "readlink", "/proc/self/ns/pid"]).ok().trim(), own.to_string_lossy());
-    let resolve =
-        |name: &str| addresses_in(&node.shoal(["exec", &id, "nslookup", "-type=a", name]).run().stdout, false);
-    assert!(resolve("sql.").len() == 1 && resolve("sql.") == resolve("db."), "{:?}", resolve("sql."));
-
-    for (flags, message) in [
-        ("--mount src=vol,dst=/v,volume-opt=type=nfs", "missing device"),
-        ("--mount src=v,dst=/v", "too short"),
-        ("--security-opt colour=red", "--security-opt"),
-        ("--pid container:other", "pid: not supported in services"),
-    ] {
-        let refused = create(node, "bad", flags).run().expect_failure();
-        assert!(refused.stderr.contains(message), "{flags}: {}", refused.stderr);
-    }
-}
-
-#[test]
-fn replicas_go_where_their_storage_is() {
-    let mesh = Mesh::with(&[&[], &[]]);
-    let [first, second] = &mesh.nodes[..] else { panic!("two nodes") };
-    // Simulate a bind mount source that exists only on node n2. All test nodes share one file
-    // system, so put the node's name into the source path and create only n2's directory.
-    let shared = Scratch::new("sources");
-    std::fs::create_dir(shared.join("n2")).expect("the scratch folder is writable");
-    let bind = |name: &str| format!("--mount type=bind,src={}/{name},dst=/data", shared.path().display());
-    let _ = create(first, "found", &format!("-d --replicas 2 {}", bind("{{.Node.Hostname}}"))).ok();
-    // Use a tmpfs volume as a stand-in for NFS. Neither stores data on the node's disk, so such a
-    // volume must not tie the service to one node.
-    let volume = "--mount src=cache,dst=/cache,volume-opt=type=tmpfs,volume-opt=device=tmpfs";
-    let _ = create(first, "free", &format!("-d --constraint node.name==n1 {volume}")).ok();
-
-    let failed = create(first, "lost", &bind("nowhere")).run().expect_code(1);
-    let error = failed.stderr.split("cannot reach its desired state").nth(1).unwrap_or_default();
-    assert!(error.contains("/nowhere does not exist") && error.contains(" on n"), "{}", failed.stderr);
-    for node in &mesh.nodes {
-        assert_eq!(node.shoal(["ps", "-aq", "--filter", "label=shoal.service=lost"]).ok().trim(), "");
-    }
-    eventually("both replicas run on the node that has the folder", PATIENCE, || {
-        let ids = second.shoal(["ps", "-q", "--filter", "label=shoal.service=found"]).ok();
-        (ids.lines().count() == 2).then_some(())
-    });
-
-    let _ = container(first, "free");
-    let update = ["service", "update", "-d", "--constraint-rm", "node.name==n1", "--constraint-add", "node.name==n2"];
-    let _ = first.shoal(update).arg("free").ok();
-    let mounts = second.shoal(["exec", &container(second, "free"), "cat", "/proc/mounts"]).ok();
-    assert!(mounts.contains("/cache tmpfs"), "{mounts}");
-}
-
-/// The expected values are those of docker 28.5.2.
-#[test]
-fn commands_in_flags_are_split_like_shell_words() {
-    let mesh = Mesh::with(&[&[]]);
-    let node = &mesh.nodes[0];
-    let _ = create(node, "web", "-d --replicas 0").ok();
-    for (flag, field) in [("--args", "args"), ("--entrypoint", "entrypoint")] {
-        let update = |text| node.shoal(["service", "update", "--dry-run", flag, text, "web"]);
-        for (text, words) in
-            [(r#"sh -c "echo \"a b\"""#, json!(["sh", "-c", r#"echo "a b""#])), (r"a\ b #c d", json!(["a b"]))]
-        {
-            let spec: Value = serde_json::from_str(&update(text).ok()).unwrap();
-            assert_eq!(spec["template"][field], words);
-        }
-        assert!(update("a \"b").run().expect_failure().stderr.contains("a quote is not closed"));
-    }
-}
-
 /// dockerd 28.5.2 takes the command and the timeout from the image.
 #[test]
 fn health_flags_adjust_the_check_of_the_image() {
@@ -195,53 +89,6 @@ fn health_flags_adjust_the_check_of_the_image() {
     let format = "{{with .Config.Healthcheck}}{{.Test}} {{.Interval}} {{.Timeout}}{{end}}";
     let shown = node.shoal(["inspect", "--format", format, &container(node, "web")]).ok();
     assert_eq!(shown, "[CMD-SHELL true] 1000000000 7000000000\n");
-}
-
-#[test]
-fn the_ids_in_tables_select_their_objects() {
-    let mesh = Mesh::with(&[&[]]);
-    let node = &mesh.nodes[0];
-    let _ = create(node, "web", "-d").ok();
-    container(node, "web");
-    let filtered_id = |list: &[&str]| {
-        let id = node.shoal(list).ok().lines().nth(1).unwrap().split(' ').next().unwrap().to_owned();
-        assert!(node.shoal(list).args(["--filter", &format!("id={id}")]).ok().contains(&id));
-        id
-    };
-    filtered_id(&["service", "ps", &filtered_id(&["service", "ls"])]);
-}
-
-#[test]
-fn a_constraint_cannot_lead_away_from_data_that_no_service_has_used() {
-    let mesh = Mesh::with(&[&[], &[]]);
-    let [first, second] = &mesh.nodes[..] else { panic!("two nodes") };
-    let _ = first.shoal(["run", "--rm", "-v", "data:/data", IMAGE, "touch", "/data/row"]).ok();
-    let _ = create(first, "db", "-d --replicas 0 --mount src=data,dst=/data").ok();
-    let _ = create(first, "bare", "-d --replicas 0 --constraint node.name==n2").ok();
-    let commands = || {
-        [
-            create(first, "new", "-d --replicas 0 --mount src=data,dst=/data --constraint node.name==n2"),
-            first.shoal("service update -d --constraint-add node.name==n2 db".split(' ')),
-            first.shoal("service update -d --mount-add src=data,dst=/data bare".split(' ')),
-        ]
-    };
-    for command in commands() {
-        let output = command.run().expect_failure().stderr;
-        assert!(output.contains("shoal volume copy n1:data n2:data"), "{output}");
-    }
-    let _ = second.shoal(["volume", "create", "data"]).ok();
-    for command in commands() {
-        let _ = command.ok();
-    }
-}
-
-/// `docker volume rm` 28.5.2 exits with 1 for a missing volume.
-#[test]
-fn removing_a_missing_volume_of_a_node_needs_force() {
-    let mesh = Mesh::with(&[&[]]);
-    for (line, code) in [("create db", 0), ("rm n1:db", 0), ("rm n1:db", 1), ("rm -f n1:db", 0), ("rm -f n9:db", 1)] {
-        assert_eq!(mesh.nodes[0].shoal(["volume"]).args(line.split(' ')).run().status.code(), Some(code), "{line}");
-    }
 }
 
 #[test]
@@ -269,4 +116,173 @@ fn a_replica_that_crashes_in_a_paused_update_keeps_its_revision() {
     });
     let _ = node.shoal(["kill", &old]).ok();
     eventually("the old image runs again", PATIENCE, || (container(node, "web") != old).then_some(()));
+}
+
+mod shared {
+    use super::*;
+
+    #[test]
+    fn containers_get_the_options_of_their_service() {
+        let mesh = Mesh::shared();
+        let node = &mesh.nodes[0];
+        let shared = Scratch::new("options");
+        std::fs::create_dir(shared.join("part")).expect("the scratch folder is writable");
+        std::fs::write(shared.join("part/file"), "from the subpath").expect("the scratch folder is writable");
+        let _cleanup = mesh.cleanup(&["service rm options_db"]);
+        let folder = shared.path().display();
+        let flags = [
+            "--detach=false --expose 80 --network-alias sql --dns 192.0.2.53 --dns-search example.test --shm-size 3m",
+            "--tmpfs /scratch:size=2m,exec --device /dev/zero:/dev/nothing --security-opt no-new-privileges",
+            "--pid host --oom-score-adj 321 --add-host far:192.0.2.9 --log-opt max-size=1m --constraint node.name==n1",
+            "--mount type=bind,src=/,dst=/host,ro,bind-propagation=rslave",
+            &format!("--mount type=bind,src={folder}/new,dst=/new,bind-create-src"),
+            &format!(
+                "--mount src=vol,dst=/v,volume-opt=type=none,volume-opt=o=bind,volume-opt=device={folder},volume-subpath=part"
+            ),
+        ];
+        let made = create(node, "options_db", &flags.join(" ")).run().expect_success();
+        assert!(
+            made.stderr.contains("--expose has no effect") && made.stderr.contains("1/1 running"),
+            "{}",
+            made.stderr
+        );
+        let id = container(node, "options_db");
+        let files = "/proc/mounts /etc/resolv.conf /etc/hosts /v/file /proc/self/status";
+        let script = format!("cat {files}; ls /dev; echo score $(cat /proc/self/oom_score_adj)");
+        let seen = node.shoal(["exec", &id, "sh", "-c", &script]).ok();
+        for expected in [
+            "size=3072k",
+            " /host ",
+            "size=2048k",
+            "search example.test",
+            "192.0.2.9",
+            "from the subpath",
+            "NoNewPrivs:\t1",
+            "nothing",
+            "score 321",
+        ] {
+            assert!(seen.contains(expected), "{expected}: {seen}");
+        }
+        assert!(shared.join("new").is_dir());
+        let own = std::fs::read_link("/proc/self/ns/pid").expect("/proc is there");
+        assert_eq!(node.shoal(["exec", &id, "readlink", "/proc/self/ns/pid"]).ok().trim(), own.to_string_lossy());
+        let resolve =
+            |name: &str| addresses_in(&node.shoal(["exec", &id, "nslookup", "-type=a", name]).run().stdout, false);
+        assert!(resolve("sql.").len() == 1 && resolve("sql.") == resolve("db."), "{:?}", resolve("sql."));
+
+        for (flags, message) in [
+            ("--mount src=vol,dst=/v,volume-opt=type=nfs", "missing device"),
+            ("--mount src=v,dst=/v", "too short"),
+            ("--security-opt colour=red", "--security-opt"),
+            ("--pid container:other", "pid: not supported in services"),
+        ] {
+            let refused = create(node, "options-bad", flags).run().expect_failure();
+            assert!(refused.stderr.contains(message), "{flags}: {}", refused.stderr);
+        }
+    }
+
+    #[test]
+    fn replicas_go_where_their_storage_is() {
+        let mesh = Mesh::shared();
+        let [first, second] = &mesh.nodes[..] else { panic!("two nodes") };
+        // Simulate a bind mount source that exists only on node n2. All test nodes share one file
+        // system, so put the node's name into the source path and create only n2's directory.
+        let shared = Scratch::new("sources");
+        let _cleanup = mesh.cleanup(&["service rm lost", "service rm found", "service rm free"]);
+        std::fs::create_dir(shared.join("n2")).expect("the scratch folder is writable");
+        let bind = |name: &str| format!("--mount type=bind,src={}/{name},dst=/data", shared.path().display());
+        let _ = create(first, "found", &format!("-d --replicas 2 {}", bind("{{.Node.Hostname}}"))).ok();
+        // Use a tmpfs volume as a stand-in for NFS. Neither stores data on the node's disk, so such
+        // a volume must not tie the service to one node.
+        let volume = "--mount src=cache,dst=/cache,volume-opt=type=tmpfs,volume-opt=device=tmpfs";
+        let _ = create(first, "free", &format!("-d --constraint node.name==n1 {volume}")).ok();
+
+        let failed = create(first, "lost", &bind("nowhere")).run().expect_code(1);
+        let error = failed.stderr.split("cannot reach its desired state").nth(1).unwrap_or_default();
+        assert!(error.contains("/nowhere does not exist") && error.contains(" on n"), "{}", failed.stderr);
+        for node in &mesh.nodes {
+            assert_eq!(node.shoal(["ps", "-aq", "--filter", "label=shoal.service=lost"]).ok().trim(), "");
+        }
+        eventually("both replicas run on the node that has the folder", PATIENCE, || {
+            let ids = second.shoal(["ps", "-q", "--filter", "label=shoal.service=found"]).ok();
+            (ids.lines().count() == 2).then_some(())
+        });
+
+        let _ = container(first, "free");
+        let update =
+            ["service", "update", "-d", "--constraint-rm", "node.name==n1", "--constraint-add", "node.name==n2"];
+        let _ = first.shoal(update).arg("free").ok();
+        let mounts = second.shoal(["exec", &container(second, "free"), "cat", "/proc/mounts"]).ok();
+        assert!(mounts.contains("/cache tmpfs"), "{mounts}");
+    }
+
+    /// The expected values are those of docker 28.5.2.
+    #[test]
+    fn commands_in_flags_are_split_like_shell_words() {
+        let mesh = Mesh::shared();
+        let node = &mesh.nodes[0];
+        let _ = create(node, "words", "-d --replicas 0").ok();
+        for (flag, field) in [("--args", "args"), ("--entrypoint", "entrypoint")] {
+            let update = |text| node.shoal(["service", "update", "--dry-run", flag, text, "words"]);
+            for (text, words) in
+                [(r#"sh -c "echo \"a b\"""#, json!(["sh", "-c", r#"echo "a b""#])), (r"a\ b #c d", json!(["a b"]))]
+            {
+                let spec: Value = serde_json::from_str(&update(text).ok()).unwrap();
+                assert_eq!(spec["template"][field], words);
+            }
+            assert!(update("a \"b").run().expect_failure().stderr.contains("a quote is not closed"));
+        }
+    }
+
+    #[test]
+    fn the_ids_in_tables_select_their_objects() {
+        let mesh = Mesh::shared();
+        let _cleanup = mesh.cleanup(&["service rm listed"]);
+        let node = &mesh.nodes[0];
+        let _ = create(node, "listed", "-d --constraint node.name==n1").ok();
+        container(node, "listed");
+        let filtered_id = |list: &[&str]| {
+            let table = node.shoal(list).ok();
+            let row = table.lines().skip(1).find(|row| row.contains(" listed")).unwrap();
+            let id = row.split(' ').next().unwrap().to_owned();
+            assert!(node.shoal(list).args(["--filter", &format!("id={id}")]).ok().contains(&id));
+            id
+        };
+        filtered_id(&["service", "ps", &filtered_id(&["service", "ls"])]);
+    }
+
+    #[test]
+    fn a_constraint_cannot_lead_away_from_data_that_no_service_has_used() {
+        let mesh = Mesh::shared();
+        let [first, second] = &mesh.nodes[..] else { panic!("two nodes") };
+        let _ = first.shoal(["run", "--rm", "-v", "rows:/data", IMAGE, "touch", "/data/row"]).ok();
+        let _ = create(first, "rows-old", "-d --replicas 0 --mount src=rows,dst=/data").ok();
+        let _ = create(first, "rows-bare", "-d --replicas 0 --constraint node.name==n2").ok();
+        let commands = || {
+            [
+                create(first, "rows-new", "-d --replicas 0 --mount src=rows,dst=/data --constraint node.name==n2"),
+                first.shoal("service update -d --constraint-add node.name==n2 rows-old".split(' ')),
+                first.shoal("service update -d --mount-add src=rows,dst=/data rows-bare".split(' ')),
+            ]
+        };
+        for command in commands() {
+            let output = command.run().expect_failure().stderr;
+            assert!(output.contains("shoal volume copy n1:rows n2:rows"), "{output}");
+        }
+        let _ = second.shoal(["volume", "create", "rows"]).ok();
+        for command in commands() {
+            let _ = command.ok();
+        }
+    }
+
+    /// `docker volume rm` 28.5.2 exits with 1 for a missing volume.
+    #[test]
+    fn removing_a_missing_volume_of_a_node_needs_force() {
+        let mesh = Mesh::shared();
+        for (line, code) in
+            [("create brief", 0), ("rm n1:brief", 0), ("rm n1:brief", 1), ("rm -f n1:brief", 0), ("rm -f n9:brief", 1)]
+        {
+            assert_eq!(mesh.nodes[0].shoal(["volume"]).args(line.split(' ')).run().status.code(), Some(code), "{line}");
+        }
+    }
 }

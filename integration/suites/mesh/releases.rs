@@ -19,12 +19,16 @@ fn assert_says(outcome: &Outcome, text: &str) {
     assert!(outcome.stderr.contains(text), "no {text:?} in: {}", outcome.stderr);
 }
 
+fn serve(node: &Node, name: &str, flags: &str) {
+    let health = "--health-cmd true --health-interval 300ms";
+    let line = format!("service create --name {name} {FAST} {health} {flags} {IMAGE} sleep 1000");
+    let _ = shoal(node, &line).expect_success();
+}
+
 /// Starts a mesh of one node with the service `web`.
 fn serving(flags: &str) -> Mesh {
     let mesh = Mesh::with(&[&[]]);
-    let health = "--health-cmd true --health-interval 300ms";
-    let line = format!("service create --name web {FAST} {health} {flags} {IMAGE} sleep 1000");
-    let _ = shoal(&mesh.nodes[0], &line).expect_success();
+    serve(&mesh.nodes[0], "web", flags);
     mesh
 }
 
@@ -65,16 +69,6 @@ fn a_rollback_after_an_automatic_one_does_not_deploy_the_broken_version() {
 }
 
 #[test]
-fn a_release_that_never_becomes_ready_is_rolled_back_at_the_deadline() {
-    let mesh = serving("--update-failure-action rollback --update-order start-first");
-    let node = &mesh.nodes[0];
-    let before = containers(node);
-    let update = shoal(node, "service update --health-cmd false --health-start-period 1h --update-deadline 3s web");
-    assert_says(&update.expect_code(1), "rolled back: web.1 was not ready within 3s");
-    assert!(containers(node).contains(before.trim()));
-}
-
-#[test]
 fn a_drain_during_a_failed_update_keeps_the_replica_and_says_why() {
     let mesh = serving("--update-order start-first");
     let node = &mesh.nodes[0];
@@ -92,4 +86,26 @@ fn a_restore_updates_a_running_service_and_keeps_its_history() {
     let _ = shoal(node, "service update --env-add A=1 web").expect_success();
     assert_says(&node.shoal(["mesh", "restore", "-"]).input(backup).run().expect_success(), UNAVAILABLE);
     assert_says(&shoal(node, "service rollback web").expect_success(), "rolling back to revision 2");
+}
+
+mod shared {
+    use super::*;
+
+    #[test]
+    fn a_release_that_never_becomes_ready_is_rolled_back_at_the_deadline() {
+        let mesh = Mesh::shared();
+        let _cleanup = mesh.cleanup(&["service rm unready"]);
+        let node = &mesh.nodes[0];
+        serve(
+            node,
+            "unready",
+            "--update-failure-action rollback --update-order start-first --constraint node.name==n1",
+        );
+        let replicas = || node.shoal(["ps", "-q", "--filter", "label=shoal.service=unready"]).ok();
+        let before = replicas();
+        let update =
+            shoal(node, "service update --health-cmd false --health-start-period 1h --update-deadline 3s unready");
+        assert_says(&update.expect_code(1), "rolled back: unready.1 was not ready within 3s");
+        assert!(replicas().contains(before.trim()));
+    }
 }

@@ -12,8 +12,8 @@ use std::fs::File;
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
 /// Timeout for one step of a test on a busy two-core machine.
@@ -198,6 +198,44 @@ impl Mesh {
         Self::with(&[&[], &[], &[]])
     }
 
+    /// Returns the mesh that the tests of this process share. It has the plain nodes n1 and n2, and
+    /// both have the test image. The first test that asks starts it, and the last holder stops it.
+    ///
+    /// A test that uses it belongs in an inline `mod shared`, because the runner puts all tests
+    /// with `::shared::` in their name into one process. They run at the same time and in any
+    /// order, and see what earlier ones left. So such a test:
+    ///
+    /// - uses names, published ports and subnets that no other shared test uses. That covers
+    ///   services, stacks, containers, volumes, networks, secrets, routes and host names.
+    /// - asserts nothing about whole lists, counts or the health of the whole mesh, or a placement
+    ///   that others influence. `--constraint node.name==n1` fixes the placement.
+    /// - does not stop, drain, relabel or reconfigure a node or host, replace the test image, prune
+    ///   or set quotas.
+    /// - removes its routes and the services that have replicas, with [`Self::cleanup`]. Idle
+    ///   containers, volumes and networks may stay.
+    pub(crate) fn shared() -> Arc<Self> {
+        static SHARED: Mutex<Weak<Mesh>> = Mutex::new(Weak::new());
+        let thread = std::thread::current();
+        let test = thread.name().unwrap_or_default();
+        assert!(test.contains("::shared::"), "{test} uses the shared mesh, so it belongs in a `mod shared`");
+        // If the mesh fails to start, the lock is poisoned, and the next test tries again.
+        let mut shared = SHARED.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(mesh) = shared.upgrade() {
+            return mesh;
+        }
+        let mesh = Arc::new(Self::with(&[&[], &[]]));
+        mesh.nodes.iter().for_each(Node::load_image);
+        *shared = Arc::downgrade(&mesh);
+        mesh
+    }
+
+    /// Returns a guard that runs the `shoal` command `lines` on the first node when the test ends,
+    /// even if it fails. Their errors are ignored.
+    #[must_use]
+    pub(crate) fn cleanup(&self, lines: &'static [&'static str]) -> Cleanup<'_> {
+        Cleanup { node: &self.nodes[0], lines }
+    }
+
     /// Starts a mesh with one node for each list of `mesh up` flags.
     pub(crate) fn with(flags: &[&[&str]]) -> Self {
         Self::of(flags.iter().map(|flags| (Host::new("node"), *flags)).collect())
@@ -273,6 +311,20 @@ impl Mesh {
     pub(crate) fn answers(&self, node: &Node, port: u16) -> String {
         let what = format!("port {port} answers through {}", node.name);
         eventually(&what, PATIENCE, || self.ask(node, port).filter(|text| !text.is_empty()))
+    }
+}
+
+/// The guard of [`Mesh::cleanup`].
+pub(crate) struct Cleanup<'a> {
+    node: &'a Node,
+    lines: &'static [&'static str],
+}
+
+impl Drop for Cleanup<'_> {
+    fn drop(&mut self) {
+        for line in self.lines {
+            let _ = self.node.shoal(line.split(' ')).attempt();
+        }
     }
 }
 

@@ -303,55 +303,73 @@ networks: {{front: {{}}, back: {{driver: overlay}}}}
     assert!(out.stderr.contains("no stack shop"), "{}", out.stderr);
 }
 
-#[test]
-fn a_stack_brings_its_secrets_and_configs_and_a_new_value_rolls_the_service() {
-    let mesh = Mesh::with(&[&[]]);
-    let node = &mesh.nodes[0];
-    let scratch = Scratch::new("stack-files");
-    let write = |name: &str, text: &str| std::fs::write(scratch.join(name), text).expect("the folder is writable");
-    let stack = |verb: &str| node.shoal(["stack", verb, "shop"]).folder(scratch.path()).deadline(SLOW);
-    write(".env", &format!("IMAGE={IMAGE}\n"));
-    write("password.txt", "one");
-    write(
-        "compose.yaml",
-        "services:
+mod shared {
+    use super::*;
+
+    #[test]
+    fn a_stack_brings_its_secrets_and_configs_and_a_new_value_rolls_the_service() {
+        let mesh = Mesh::shared();
+        let _cleanup = mesh.cleanup(&["stack rm vault"]);
+        let node = &mesh.nodes[0];
+        let scratch = Scratch::new("stack-files");
+        let write = |name: &str, text: &str| std::fs::write(scratch.join(name), text).expect("the folder is writable");
+        let stack = |verb: &str| node.shoal(["stack", verb, "vault"]).folder(scratch.path()).deadline(SLOW);
+        write(".env", &format!("IMAGE={IMAGE}\n"));
+        write("password.txt", "one");
+        write(
+            "compose.yaml",
+            "services:
   web: {image: $IMAGE, command: sleep 1000, stop_grace_period: 0s, secrets: [password], configs: [site]}
 secrets: {password: {file: password.txt}}
 configs: {site: {content: ' and a config'}}",
-    );
-    write("compose.override.yaml", "services: {web: {deploy: {update_config: {monitor: 100ms}}}}");
-    let files = || node.shoal(["service", "exec", "shop_web", "cat", "/run/secrets/password", "/site"]).ok();
+        );
+        write(
+            "compose.override.yaml",
+            "services: {web: {deploy: {update_config: {monitor: 100ms}, placement: {constraints: [node.name==n1]}}}}",
+        );
+        let files = || node.shoal(["service", "exec", "vault_web", "cat", "/run/secrets/password", "/site"]).ok();
 
-    stack("deploy").arg("--wait").ok();
-    assert_eq!(files(), "one and a config");
-    stack("plan").ok();
+        stack("deploy").arg("--wait").ok();
+        assert_eq!(files(), "one and a config");
+        stack("plan").ok();
 
-    write("password.txt", "two");
-    let plan = stack("plan").run().expect_code(10).stdout;
-    assert_eq!(
-        plan,
-        "unchanged network shop_default\nupdate    secret shop_password\nunchanged config shop_site\nupdate    shop_web\n"
-    );
-    stack("deploy").arg("--wait").ok();
-    assert_eq!(files(), "two and a config");
+        write("password.txt", "two");
+        let plan = stack("plan").run().expect_code(10).stdout;
+        assert_eq!(
+            plan,
+            "unchanged network vault_default\nupdate    secret vault_password\n\
+             unchanged config vault_site\nupdate    vault_web\n"
+        );
+        stack("deploy").arg("--wait").ok();
+        assert_eq!(files(), "two and a config");
 
-    stack("rm").ok();
-    assert_eq!(node.shoal(["secret", "ls", "-q"]).ok(), "");
-}
+        stack("rm").ok();
+        let secrets = node.shoal(["secret", "ls", "--format", "{{.Name}}"]).ok();
+        assert!(!secrets.contains("vault_"), "{secrets}");
+    }
 
-#[test]
-fn a_volume_with_a_plugin_driver_is_used_only_where_it_exists() {
-    let mesh = Mesh::with(&[&[]]);
-    let node = &mesh.nodes[0];
-    let file = format!(
-        "services: {{db: {{image: '{IMAGE}', command: sleep 1000, stop_grace_period: 0s, volumes: ['data:/data']}}}}
+    #[test]
+    fn a_volume_with_a_plugin_driver_is_used_only_where_it_exists() {
+        let mesh = Mesh::shared();
+        let _cleanup = mesh.cleanup(&["stack rm lacking", "stack rm having"]);
+        let node = &mesh.nodes[0];
+        let file = format!(
+            "services:
+  store:
+    image: '{IMAGE}'
+    command: sleep 1000
+    stop_grace_period: 0s
+    volumes: ['data:/data']
+    deploy: {{placement: {{constraints: [node.name==n1]}}}}
 volumes: {{data: {{driver: cloud, driver_opts: {{size: 1}}}}}}"
-    );
-    let deploy = |stack: &str| node.shoal(["stack", "deploy", "--wait", "-c", "-", stack]).input(&*file).deadline(SLOW);
-    let refused = deploy("one").run().expect_failure().stderr;
-    assert!(refused.contains("volume one_data (shoal has no plugin cloud) does not exist"), "{refused}");
-    assert!(!node.shoal(["volume", "ls", "-q"]).ok().contains("one_data"));
+        );
+        let deploy =
+            |stack: &str| node.shoal(["stack", "deploy", "--wait", "-c", "-", stack]).input(&*file).deadline(SLOW);
+        let refused = deploy("lacking").run().expect_failure().stderr;
+        assert!(refused.contains("volume lacking_data (shoal has no plugin cloud) does not exist"), "{refused}");
+        assert!(!node.shoal(["volume", "ls", "-q"]).ok().contains("lacking_data"));
 
-    node.shoal(["volume", "create", "two_data"]).ok();
-    deploy("two").ok();
+        node.shoal(["volume", "create", "having_data"]).ok();
+        deploy("having").ok();
+    }
 }

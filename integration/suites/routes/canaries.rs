@@ -61,25 +61,38 @@ fn blue_green_switches_without_a_failed_request_and_a_bad_canary_is_reverted() {
     assert!(shoal(second, "service explain web").expect_success().stdout.contains("the canary failed"));
 }
 
-#[test]
-fn a_release_awaits_the_promotion_and_then_continues() {
-    let mesh = Mesh::with(&[&[]]);
-    let node = &mesh.nodes[0];
-    let deploy = |version: u32| {
-        let common = format!(
-            "image: {IMAGE}, command: [sleep, '100{version}'], stop_grace_period: 0s, \
-             deploy: {{update_config: {{monitor: 100ms}}}}"
+mod shared {
+    use super::*;
+
+    #[test]
+    fn a_release_awaits_the_promotion_and_then_continues() {
+        let mesh = Mesh::shared();
+        let _cleanup = mesh.cleanup(&["stack rm staged"]);
+        let node = &mesh.nodes[0];
+        let deploy = |version: u32| {
+            let common = format!(
+                "image: {IMAGE}, command: [sleep, '100{version}'], stop_grace_period: 0s, \
+                 deploy: {{update_config: {{monitor: 100ms}}, placement: {{constraints: [node.name==n1]}}}}"
+            );
+            let file = format!(
+                "services:\n  api: {{{common}, x-mesh: {{rollout: {{canary: 1}}}}}}\n  \
+                 web: {{{common}, depends_on: [api]}}\n"
+            );
+            node.shoal(["stack", "deploy", "-c", "-", "staged"])
+                .input(file)
+                .deadline(3 * PATIENCE)
+                .run()
+                .expect_success()
+        };
+        let _ = deploy(1);
+        let stderr = deploy(2).stderr;
+        assert!(
+            stderr.contains("shoal service promote staged_api") && stderr.contains("after the promotion"),
+            "{stderr}"
         );
-        let file = format!(
-            "services:\n  api: {{{common}, x-mesh: {{rollout: {{canary: 1}}}}}}\n  web: {{{common}, depends_on: [api]}}\n"
-        );
-        node.shoal(["stack", "deploy", "-c", "-", "shop"]).input(file).deadline(3 * PATIENCE).run().expect_success()
-    };
-    let _ = deploy(1);
-    let stderr = deploy(2).stderr;
-    assert!(stderr.contains("shoal service promote shop_api") && stderr.contains("after the promotion"), "{stderr}");
-    let is_web_updated = || shoal(node, "service inspect shop_web").stdout.contains("1002");
-    assert!(!is_web_updated());
-    let _ = shoal(node, "service promote -d shop_api").expect_success();
-    eventually("the release updates web", PATIENCE, || is_web_updated().then_some(()));
+        let is_web_updated = || shoal(node, "service inspect staged_web").stdout.contains("1002");
+        assert!(!is_web_updated());
+        let _ = shoal(node, "service promote -d staged_api").expect_success();
+        eventually("the release updates web", PATIENCE, || is_web_updated().then_some(()));
+    }
 }

@@ -9,80 +9,10 @@ use std::time::Duration;
 
 const SUBNETS: &str = "--attachable --ipv6 --subnet 10.60.0.0/24 --subnet fd60::/64";
 
-fn is_in_subnet(address: &IpAddr) -> bool {
-    ["10.60.0.", "fd60::"].iter().any(|prefix| address.to_string().starts_with(prefix))
-}
-
-#[test]
-fn a_subnet_gives_replicas_services_and_containers_their_addresses() {
-    let mesh = Mesh::with(&[&[], &[]]);
-    let [first, second] = &mesh.nodes[..] else { panic!("two nodes") };
-    create_network(&mesh.nodes, "numbered", SUBNETS);
-    create_network(&mesh.nodes, "plain", "--attachable");
-    serve(first, "web", "--global --network name=numbered,alias=www --network name=plain,alias=site");
-    serve(first, "db", "--constraint node.name==n2 --network name=numbered,ip=10.60.0.50,ip6=fd60::50");
-    let tool = Container::run(first, "--name tool --network numbered --ip 10.60.0.60 --ip6 fd60::60");
-    let other = Container::run(second, "--network plain");
-
-    let virtual_addresses = tool.reach("web");
-    assert_eq!(tool.reach("www"), virtual_addresses);
-    let mut all = Vec::from_iter(virtual_addresses);
-    for node in &mesh.nodes {
-        let own = tool.reach(&format!("{}.web", node.name));
-        assert!(own.is_subset(&Container::replica(node, "web").addresses()), "{own:?}");
-        all.extend(own);
-    }
-    assert!(all.iter().all(is_in_subnet) && BTreeSet::from_iter(&all).len() == 6, "{all:?}");
-
-    let db = Container::replica(second, "db");
-    let [of_db, of_tool] = [["10.60.0.50", "fd60::50"], ["10.60.0.60", "fd60::60"]].map(|own| own.map(parse));
-    assert_eq!((tool.reach("db"), db.reach("tool")), (of_db.into(), of_tool.into()));
-    for (to, from) in of_db.into_iter().zip(of_tool) {
-        let answer = ask(&tool.netns, to, PORT).expect("db answers");
-        assert!(answer.ends_with(&format!(" {from}")), "db sees the address in the subnet: {answer}");
-    }
-
-    assert!(!other.reach("site").iter().any(is_in_subnet));
-    assert_eq!((other.resolve("www"), tool.resolve("site")), (BTreeSet::new(), BTreeSet::new()));
-    assert!(Inbox::open(&db.netns).is_closed(&other, &db.addresses()));
-
-    shoal(first, "restart -t 0 tool").ok();
-    let answers = || ask(&db.netns, of_tool[0], PORT);
-    eventually("tool answers before the neighbour cache expires", Duration::from_secs(5), answers);
-    shoal(first, "service restart db").ok();
-    assert_eq!(tool.reach("db"), of_db.into(), "the next replica takes the address over");
-}
-
-#[test]
-fn a_container_joins_and_leaves_an_attachable_network_and_is_found_from_another_node() {
-    let mesh = Mesh::with(&[&[], &[]]);
-    let [first, second] = &mesh.nodes[..] else { panic!("two nodes") };
-    create_network(&mesh.nodes, "plain", "--attachable");
-    create_network(&mesh.nodes, "numbered", SUBNETS);
-    create_network(&mesh.nodes, "closed", "");
-    let tool = Container::run(first, "--name tool --hostname bench --network plain --network-alias helper");
-    let near = Container::run(second, "--network plain");
-    for name in ["tool", "bench", "helper"] {
-        assert_eq!(near.reach(name), tool.addresses(), "{name}");
-    }
-    let reason = "network closed not manually attachable";
-    refused(first, &format!("run --rm --network closed {IMAGE} true"), reason);
-    refused(first, "network connect closed tool", reason);
-
-    let far = Container::run(second, "--name far --network numbered");
-    let inbox = Inbox::open(&tool.netns);
-    assert!(inbox.is_closed(&far, &tool.addresses()));
-    shoal(first, "network connect --alias guest numbered tool").ok();
-    assert!(far.reach("guest").iter().all(is_in_subnet));
-    tool.reach("far");
-    let addresses = tool.addresses();
-
-    shoal(first, "network disconnect numbered tool").ok();
-    far.await_no_name("tool");
-    inbox.await_closed(&far, &addresses, PATIENCE);
-    assert_eq!(near.reach("tool"), tool.addresses());
-    shoal(first, "rm -f tool").ok();
-    near.await_no_name("tool");
+/// Returns a test of whether an address is in `10.NUMBER.0.0/24` or `fdNUMBER::/64`.
+fn in_subnet(number: u8) -> impl Fn(&IpAddr) -> bool {
+    let prefixes = [format!("10.{number}.0."), format!("fd{number}::")];
+    move |address| prefixes.iter().any(|prefix| address.to_string().starts_with(prefix.as_str()))
 }
 
 #[test]
@@ -126,24 +56,6 @@ fn bad_subnets_and_the_removal_of_a_used_network_change_nothing() {
 }
 
 #[test]
-fn two_nodes_fill_a_subnet_at_once_without_sharing_an_address() {
-    let mesh = Mesh::with(&[&[], &[]]);
-    create_network(&mesh.nodes, "small", "--attachable --subnet 10.60.0.0/29");
-    mesh.nodes.iter().for_each(|node| node.load_image());
-    let start = |node| {
-        let outcome = shoal(node, &format!("run -d --network small {IMAGE} sleep 600")).run();
-        assert!(outcome.status.success() || outcome.stderr.contains("no free address"), "{}", outcome.stderr);
-        outcome.status.success().then(|| Container::new(node, outcome.stdout.trim()).addresses())
-    };
-    let mut addresses: Vec<IpAddr> = std::thread::scope(|scope| {
-        let starts = mesh.nodes.iter().cycle().take(10).map(|node| scope.spawn(move || start(node)));
-        Vec::from_iter(starts).into_iter().filter_map(|start| start.join().expect("no panic")).flatten().collect()
-    });
-    addresses.retain(is_in_subnet);
-    assert_eq!((addresses.len(), BTreeSet::from_iter(&addresses).len()), (5, 5), "{addresses:?}");
-}
-
-#[test]
 fn a_local_network_leaves_an_overlay_alone_and_a_host_that_leaves_sends_nothing_in_plain() {
     let mesh = Mesh::with(&[&[], &[]]);
     let [first, second] = &mesh.nodes[..] else { panic!("two nodes") };
@@ -172,4 +84,98 @@ fn a_local_network_leaves_an_overlay_alone_and_a_host_that_leaves_sends_nothing_
     assert!(Inbox::open(&far.netns).is_closed(&stays, &[address].into()));
     assert!(second.host.cmd("nft").arg("list table ip seen").ok().contains("packets 0 "));
     shoal(second, "network create closed").ok();
+}
+
+mod shared {
+    use super::*;
+
+    #[test]
+    fn a_subnet_gives_replicas_services_and_containers_their_addresses() {
+        let mesh = Mesh::shared();
+        let _cleanup = mesh.cleanup(&["service rm each fixed"]);
+        let [first, second] = &mesh.nodes[..] else { panic!("two nodes") };
+        create_network(&mesh.nodes, "numbered", SUBNETS);
+        create_network(&mesh.nodes, "plain", "--attachable");
+        serve(first, "each", "--global --network name=numbered,alias=www --network name=plain,alias=site");
+        serve(first, "fixed", "--constraint node.name==n2 --network name=numbered,ip=10.60.0.50,ip6=fd60::50");
+        let tool = Container::run(first, "--name tool --network numbered --ip 10.60.0.60 --ip6 fd60::60");
+        let other = Container::run(second, "--network plain");
+
+        let virtual_addresses = tool.reach("each");
+        assert_eq!(tool.reach("www"), virtual_addresses);
+        let mut all = Vec::from_iter(virtual_addresses);
+        for node in &mesh.nodes {
+            let own = tool.reach(&format!("{}.each", node.name));
+            assert!(own.is_subset(&Container::replica(node, "each").addresses()), "{own:?}");
+            all.extend(own);
+        }
+        assert!(all.iter().all(in_subnet(60)) && BTreeSet::from_iter(&all).len() == 6, "{all:?}");
+
+        let db = Container::replica(second, "fixed");
+        let [of_db, of_tool] = [["10.60.0.50", "fd60::50"], ["10.60.0.60", "fd60::60"]].map(|own| own.map(parse));
+        assert_eq!((tool.reach("fixed"), db.reach("tool")), (of_db.into(), of_tool.into()));
+        for (to, from) in of_db.into_iter().zip(of_tool) {
+            let answer = ask(&tool.netns, to, PORT).expect("fixed answers");
+            assert!(answer.ends_with(&format!(" {from}")), "fixed sees the address in the subnet: {answer}");
+        }
+
+        assert!(!other.reach("site").iter().any(in_subnet(60)));
+        assert_eq!((other.resolve("www"), tool.resolve("site")), (BTreeSet::new(), BTreeSet::new()));
+        assert!(Inbox::open(&db.netns).is_closed(&other, &db.addresses()));
+
+        shoal(first, "restart -t 0 tool").ok();
+        let answers = || ask(&db.netns, of_tool[0], PORT);
+        eventually("tool answers before the neighbour cache expires", Duration::from_secs(5), answers);
+        shoal(first, "service restart fixed").ok();
+        assert_eq!(tool.reach("fixed"), of_db.into(), "the next replica takes the address over");
+    }
+
+    #[test]
+    fn a_container_joins_and_leaves_an_attachable_network_and_is_found_from_another_node() {
+        let mesh = Mesh::shared();
+        let [first, second] = &mesh.nodes[..] else { panic!("two nodes") };
+        create_network(&mesh.nodes, "open", "--attachable");
+        create_network(&mesh.nodes, "joined", "--attachable --ipv6 --subnet 10.61.0.0/24 --subnet fd61::/64");
+        create_network(&mesh.nodes, "closed", "");
+        let tool = Container::run(first, "--name visitor --hostname bench --network open --network-alias helper");
+        let near = Container::run(second, "--network open");
+        for name in ["visitor", "bench", "helper"] {
+            assert_eq!(near.reach(name), tool.addresses(), "{name}");
+        }
+        let reason = "network closed not manually attachable";
+        refused(first, &format!("run --rm --network closed {IMAGE} true"), reason);
+        refused(first, "network connect closed visitor", reason);
+
+        let far = Container::run(second, "--name far --network joined");
+        let inbox = Inbox::open(&tool.netns);
+        assert!(inbox.is_closed(&far, &tool.addresses()));
+        shoal(first, "network connect --alias guest joined visitor").ok();
+        assert!(far.reach("guest").iter().all(in_subnet(61)));
+        tool.reach("far");
+        let addresses = tool.addresses();
+
+        shoal(first, "network disconnect joined visitor").ok();
+        far.await_no_name("visitor");
+        inbox.await_closed(&far, &addresses, PATIENCE);
+        assert_eq!(near.reach("visitor"), tool.addresses());
+        shoal(first, "rm -f visitor").ok();
+        near.await_no_name("visitor");
+    }
+
+    #[test]
+    fn two_nodes_fill_a_subnet_at_once_without_sharing_an_address() {
+        let mesh = Mesh::shared();
+        create_network(&mesh.nodes, "small", "--attachable --subnet 10.62.0.0/29");
+        let start = |node| {
+            let outcome = shoal(node, &format!("run -d --network small {IMAGE} sleep 600")).run();
+            assert!(outcome.status.success() || outcome.stderr.contains("no free address"), "{}", outcome.stderr);
+            outcome.status.success().then(|| Container::new(node, outcome.stdout.trim()).addresses())
+        };
+        let mut addresses: Vec<IpAddr> = std::thread::scope(|scope| {
+            let starts = mesh.nodes.iter().cycle().take(10).map(|node| scope.spawn(move || start(node)));
+            Vec::from_iter(starts).into_iter().filter_map(|start| start.join().expect("no panic")).flatten().collect()
+        });
+        addresses.retain(in_subnet(62));
+        assert_eq!((addresses.len(), BTreeSet::from_iter(&addresses).len()), (5, 5), "{addresses:?}");
+    }
 }

@@ -155,75 +155,11 @@ fn a_forged_source_delivers_nothing() {
     }
 }
 
-#[test]
-fn an_internal_network_has_no_way_out_but_ports_and_routes_lead_into_every_network() {
-    let mesh = Mesh::with(&[&[], &[]]);
-    let first = &mesh.nodes[0];
-    create_network(&mesh.nodes, "inner", "--internal --attachable");
-    create_network(&mesh.nodes, "outer", "--attachable");
-    create_network(&mesh.nodes, "numbered", "--subnet 10.60.0.0/24");
-    let services = [("inner", 8081), ("outer", 8082), ("numbered", 8083)];
-    for (name, port) in services {
-        serve(first, name, &format!("--network {name} -p {port}:{PORT} -e VERSION={name} --constraint node.name==n2"));
-        shoal(first, &format!("route add /{name} --name {name} -s {name}:{PORT}")).ok();
-    }
-    for node in &mesh.nodes {
-        for (name, port) in services {
-            let answer = mesh.answers(node, port);
-            assert!(answer.ends_with(&format!(" {name} {}", mesh.client_address)), "{answer}");
-            let url = format!("http://{}/{name}", node.address);
-            let curl = mesh.client.cmd("curl").args(["--silent", "--noproxy", "*", "--max-time", "5", &url]);
-            eventually(&url, PATIENCE, || curl.run().stdout.contains(&format!(" {name} ")).then_some(()));
-        }
-    }
-
-    let outside = Inbox::open(&mesh.client.netns_path());
-    let client = BTreeSet::from([mesh.client_address.into()]);
-    let enclosed = Container::run(first, "--network inner");
-    assert!(outside.is_closed(&enclosed, &client), "a container that has just started");
-    enclosed.reach("inner");
-    assert!(outside.is_closed(&Container::replica(&mesh.nodes[1], "inner"), &client));
-    outside.await_open(&Container::run(first, "--network inner --network outer"), &client);
-}
-
 /// Waits until `network check` exits with `code` and prints `text`.
 fn await_check(node: &Node, path: &str, code: i32, text: &str) {
     let check = shoal(node, &format!("network check {path}"));
     let passes = || Some(check.run()).filter(|out| out.status.code() == Some(code) && out.stdout.contains(text));
     assert!(soon(PATIENCE, passes).is_some(), "expected {code} and {text:?}: {:?}", check.run());
-}
-
-#[test]
-fn adding_and_removing_a_network_opens_and_closes_the_path_and_the_check_says_why() {
-    let mesh = Mesh::with(&[&[], &[]]);
-    let [first, second] = &mesh.nodes[..] else { panic!("two nodes") };
-    create_network(&mesh.nodes, "front", "");
-    create_network(&mesh.nodes, "back", "");
-    serve(first, "web", "--network front --constraint node.name==n1");
-    serve(first, "db", "--network back --constraint node.name==n2");
-    let web = Container::replica(first, "web");
-    for node in &mesh.nodes {
-        await_check(node, "web db:8000", 1, "no shared network: the sender is on front, and db is on back");
-    }
-    await_check(first, "web db", 1, "--network-add");
-    await_check(first, "web absent", 1, "is known as absent");
-    await_check(first, "absent db", 1, "is called absent");
-
-    shoal(first, "service update --wait --network-add front db").ok();
-    let mut addresses = web.reach("db");
-    for node in &mesh.nodes {
-        await_check(node, "web db:8000", 0, "accepts connections");
-    }
-    await_check(first, "web db", 0, "encrypted");
-    await_check(first, "web db:81", 1, "refuses connections");
-    await_check(second, &format!("1.web {}", mesh.client_address), 0, "outside the mesh");
-
-    shoal(first, "service update --wait --network-rm front db").ok();
-    let db = Container::replica(second, "db");
-    addresses.extend(db.addresses());
-    web.await_no_name("db");
-    Inbox::open(&db.netns).await_closed(&web, &addresses, PATIENCE);
-    await_check(first, "web db:8000", 1, "no shared network");
 }
 
 #[test]
@@ -277,4 +213,84 @@ fn stacks_meet_only_on_an_external_network_and_remove_their_own() {
     shoal(first, "stack rm prod").ok();
     let left = networks();
     assert!(!left.contains("prod_default") && left.contains("test_default") && left.contains("sso"), "{left}");
+}
+
+mod shared {
+    use super::*;
+
+    #[test]
+    fn an_internal_network_has_no_way_out_but_ports_and_routes_lead_into_every_network() {
+        let mesh = Mesh::shared();
+        let _cleanup =
+            mesh.cleanup(&["route rm inner", "route rm outer", "route rm ranged", "service rm inner outer ranged"]);
+        let first = &mesh.nodes[0];
+        create_network(&mesh.nodes, "inner", "--internal --attachable");
+        create_network(&mesh.nodes, "outer", "--attachable");
+        create_network(&mesh.nodes, "ranged", "--subnet 10.63.0.0/24");
+        let services = [("inner", 8081), ("outer", 8082), ("ranged", 8083)];
+        for (name, port) in services {
+            serve(
+                first,
+                name,
+                &format!("--network {name} -p {port}:{PORT} -e VERSION={name} --constraint node.name==n2"),
+            );
+            shoal(first, &format!("route add /{name} --name {name} -s {name}:{PORT}")).ok();
+        }
+        for node in &mesh.nodes {
+            for (name, port) in services {
+                let answer = mesh.answers(node, port);
+                assert!(answer.ends_with(&format!(" {name} {}", mesh.client_address)), "{answer}");
+                let url = format!("http://{}/{name}", node.address);
+                let curl = mesh.client.cmd("curl").args(["--silent", "--noproxy", "*", "--max-time", "5", &url]);
+                eventually(&url, PATIENCE, || curl.run().stdout.contains(&format!(" {name} ")).then_some(()));
+            }
+        }
+
+        let outside = Inbox::open(&mesh.client.netns_path());
+        let client = BTreeSet::from([mesh.client_address.into()]);
+        let enclosed = Container::run(first, "--network inner");
+        assert!(outside.is_closed(&enclosed, &client), "a container that has just started");
+        enclosed.reach("inner");
+        assert!(outside.is_closed(&Container::replica(&mesh.nodes[1], "inner"), &client));
+        outside.await_open(&Container::run(first, "--network inner --network outer"), &client);
+    }
+
+    #[test]
+    fn adding_and_removing_a_network_opens_and_closes_the_path_and_the_check_says_why() {
+        let mesh = Mesh::shared();
+        let _cleanup = mesh.cleanup(&["service rm caller callee"]);
+        let [first, second] = &mesh.nodes[..] else { panic!("two nodes") };
+        create_network(&mesh.nodes, "front", "");
+        create_network(&mesh.nodes, "back", "");
+        serve(first, "caller", "--network front --constraint node.name==n1");
+        serve(first, "callee", "--network back --constraint node.name==n2");
+        let web = Container::replica(first, "caller");
+        for node in &mesh.nodes {
+            await_check(
+                node,
+                "caller callee:8000",
+                1,
+                "no shared network: the sender is on front, and callee is on back",
+            );
+        }
+        await_check(first, "caller callee", 1, "--network-add");
+        await_check(first, "caller absent", 1, "is known as absent");
+        await_check(first, "absent callee", 1, "is called absent");
+
+        shoal(first, "service update --wait --network-add front callee").ok();
+        let mut addresses = web.reach("callee");
+        for node in &mesh.nodes {
+            await_check(node, "caller callee:8000", 0, "accepts connections");
+        }
+        await_check(first, "caller callee", 0, "encrypted");
+        await_check(first, "caller callee:81", 1, "refuses connections");
+        await_check(second, &format!("1.caller {}", mesh.client_address), 0, "outside the mesh");
+
+        shoal(first, "service update --wait --network-rm front callee").ok();
+        let db = Container::replica(second, "callee");
+        addresses.extend(db.addresses());
+        web.await_no_name("callee");
+        Inbox::open(&db.netns).await_closed(&web, &addresses, PATIENCE);
+        await_check(first, "caller callee:8000", 1, "no shared network");
+    }
 }
