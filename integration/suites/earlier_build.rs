@@ -42,6 +42,7 @@ fn mesh_state_is_refused_unchanged_and_its_backup_restores() {
     for command in [shoal(&host, UP), shoal(&host, UP).arg("--detach"), shoal(&host, "mesh leave --yes")] {
         let stderr = command.run().expect_failure().stderr;
         assert!(stderr.contains(&refusal) && stderr.contains(&advice), "{stderr}");
+        assert!(stderr.contains("mesh backup --passphrase-file"), "the advised backup must have the keys: {stderr}");
     }
     assert_eq!(checksums.ok(), before);
     let report = shoal(&host, "mesh doctor").run().expect_failure().stdout;

@@ -54,20 +54,28 @@ pub struct ClusterFile {
 pub struct EarlierState {
     dir: PathBuf,
     format: u32,
+    /// False if the directory has only the identity of a node that never joined.
+    is_member: bool,
 }
 
 impl EarlierState {
     /// Returns the steps that lead to a working node.
     #[must_use]
-    pub fn next_steps(&self) -> [String; 4] {
-        let dir = self.dir.display();
-        [
-            "with the earlier build, save the services and stop the node: shoal mesh backup FILE; shoal mesh down --stop-proxy"
+    pub fn next_steps(&self) -> Vec<String> {
+        let set_aside = format!("set the state aside: mv {0} {0}.old", self.dir.display());
+        if !self.is_member {
+            return vec![set_aside];
+        }
+        // Without a passphrase, the file would lack the keys for secrets, certificates and backups.
+        vec![
+            "with the earlier build, save the mesh and its keys (P is a file with a passphrase), and stop the node: \
+             shoal mesh backup --passphrase-file P FILE; shoal mesh down --stop-proxy"
                 .to_owned(),
-            format!("set the state aside: mv {dir} {dir}.old"),
+            set_aside,
             "remove the replicas; named volumes stay: shoal ps -aq --filter label=shoal.service | xargs -r shoal rm -f"
                 .to_owned(),
-            "create a new mesh or join one, and restore the services: shoal mesh up --detach; shoal mesh restore FILE"
+            "create a new mesh or join one, and restore the services: \
+             shoal mesh up --detach; shoal mesh restore --passphrase-file P FILE"
                 .to_owned(),
         ]
     }
@@ -114,8 +122,9 @@ impl Folder {
         let of_cluster = read("cluster.json").and_then(|text| serde_json::from_str::<Versioned>(&text).ok());
         let of_identity =
             read("identity.key").and_then(|text| text.lines().next()?.strip_prefix(IDENTITY_HEAD)?.parse::<u32>().ok());
+        let is_member = of_cluster.is_some();
         match of_cluster.map(|file| file.format).into_iter().chain(of_identity).min() {
-            Some(format) if format < CLUSTER_FORMAT => Err(EarlierState { dir: dir.to_owned(), format }),
+            Some(format) if format < CLUSTER_FORMAT => Err(EarlierState { dir: dir.to_owned(), format, is_member }),
             _ => Ok(()),
         }
     }

@@ -54,7 +54,10 @@ pub(crate) fn status(client: &Client, status: &Status) -> Result<(), Error> {
             (Some("json"), _) => println!("{value}"),
             (Some(text), _) => println!("{}", Template::parse(text)?.render(&value)?),
             (None, Form::Table) => {
-                let view: StatusView = serde_json::from_value(value.clone())?;
+                let view: StatusView = serde_json::from_value(value.clone()).map_err(|error| {
+                    Error::new(format!("failed to read the node's status: {error}"))
+                        .hint("the node may run another build of shoal; check it with: shoal mesh doctor")
+                })?;
                 crate::output::write(|out| write_status(out, &view));
             }
             (None, Form::Name) => println!("{}", value["name"].as_str().unwrap_or_default()),
