@@ -445,7 +445,8 @@ const MESH: &[Command] = &[
     command!("status", mesh::status::status(&mesh::status::Status)),
     command!("members", mesh::status::members(&Output)).about("List mesh members and their status"),
     command!("rtt", mesh::status::rtt(&Output)).about("Show round-trip times to mesh members, nearest first"),
-    command!("sites", mesh::status::sites(&Output)).about("List sites with their latency, reservations and capacity"),
+    command!("sites", mesh::status::sites(&Output))
+        .about("List sites with their latency and reserved/total resources, and the measured usage of this site (*)"),
     Command::group("token", "Manage tokens for joining the mesh", TOKEN),
     command!("rebalance", mesh::rebalance::run(&mesh::rebalance::Rebalance)),
     command!("evict", mesh::evict(&mesh::Evict)),

@@ -121,7 +121,7 @@ fn forget(global: &Global) -> Result<(), Error> {
     node::secrets::forget_keys(&folder)?;
     state.forget().map_err(failed)?;
     eprintln!(
-        "The node is not running, so only its local membership was deleted.\nOther members list it as down until you run on one of them: shoal mesh evict NAME\nService containers remain on this host (shoal ps -a).\nDisable any systemd unit that starts the node, or it will create a new mesh."
+        "The node is not running, so only its local membership was deleted.\nOther members list it as down until you run on one of them: shoal mesh evict NAME\nService containers keep running (shoal ps -a); remove them before this host joins again.\nDisable any systemd unit that starts the node, or it will create a new mesh."
     );
     Ok(())
 }
