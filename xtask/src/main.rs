@@ -10,6 +10,7 @@ mod corpus;
 mod counts;
 mod dist;
 mod fuzz;
+mod lines;
 mod measure;
 mod shell;
 mod soak;
@@ -19,6 +20,7 @@ mod tool;
 mod ui;
 mod view;
 mod vm;
+mod workspace;
 
 use std::process::ExitCode;
 
@@ -54,6 +56,7 @@ const HELP: &str = "cargo xtask COMMAND
                         --scale N: the cost for one of N nodes
   fuzz [NAME --seconds N --seed S]  mutate the seeds in tests/fuzz/corpus/NAME
   vm [--systemd] -- CMD a command in a small virtual machine with pure cgroup v2 (--lsm apparmor|selinux: enable that security module; --drivers: load kernel modules)
+  lines                 code, comment and test lines of each crate
   measure               sizes of files and functions, documentation, unsafe blocks
   ui                    renew the libraries of the web page in api/web/page/vendor
   dist [--fast]         build a tarball and a Debian package in dist/ (--fast: minimal compression)
@@ -87,6 +90,7 @@ fn main() -> ExitCode {
         Some("vm") => vm::run(rest),
         Some("ui") => ui::run(),
         Some("dist") => dist::run(rest),
+        Some("lines") => lines::run(),
         Some("measure") => measure::run(),
         Some("table") => table::run(rest),
         _ => {

@@ -1,8 +1,8 @@
 //! Reports file and function sizes, documentation coverage and unsafe blocks, next to those of
 //! reference projects.
 
-use crate::shell::{self, Result};
-use std::fs;
+use crate::shell::Result;
+use crate::workspace;
 
 /// Statistics of well-known Rust projects, for comparison. Each entry has the name, the lines per
 /// function (median/p90/p99/max) and the lines per file (median/p90/max).
@@ -14,15 +14,13 @@ const MODELS: &[(&str, &str, &str)] = &[
 
 /// Prints the statistics of this workspace.
 pub(crate) fn run() -> Result<()> {
-    let list = shell::output("git", &["-C", &shell::top().to_string_lossy(), "ls-files", "*.rs"])?;
     let mut files = Vec::new();
     let mut functions = Vec::new();
     let mut unsafes = 0;
     let mut public = 0;
     let mut documented = 0;
-    for name in list.lines() {
-        let Ok(text) = fs::read_to_string(shell::top().join(name)) else { continue };
-        files.push((text.lines().count(), name.to_owned()));
+    for (name, text) in workspace::sources()? {
+        files.push((text.lines().count(), name));
         functions.extend(function_lengths(&text));
         unsafes += text.lines().filter(|line| line.contains("unsafe {") || line.contains("unsafe fn")).count();
         let (all, with) = documentation(&text);
