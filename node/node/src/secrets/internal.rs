@@ -30,7 +30,7 @@ impl Secrets {
 
     /// Writes an internal secret, and deletes its versions before the one that is replaced.
     pub(crate) async fn write_internal(&self, edit: &Edit<'_>, actor: &Actor) -> Result<Durability, SecretError> {
-        debug_assert!(is_internal(edit.name));
+        assert!(is_internal(edit.name));
         let (record, durability) = self.store(edit, edit.unchecked_record(), actor).await?;
         let mut needed = BTreeSet::from([record.version]);
         needed.extend(edit.before.map(|before| before.version.clone()));
