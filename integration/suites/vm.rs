@@ -47,7 +47,7 @@ fn runtime_suite() -> PathBuf {
 }
 
 /// Under `cargo test`, keeps the other VMs from running beside the one with emulated CPUs. It has
-/// no effect in `./check`, which gives each test its own process and runs two VMs at a time.
+/// no effect under `xtask`, which gives each test its own process and runs two VMs at a time.
 static CORES: RwLock<()> = RwLock::new(());
 
 #[test]

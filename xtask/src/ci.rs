@@ -1,42 +1,58 @@
 //! The checks that must pass before a push, ordered to fail as early as possible.
 
+mod changed;
 mod compiled;
+mod phases;
+pub(crate) mod reaper;
 mod results;
 mod run;
 
 use crate::shell::Result;
 use crate::{build, clients, counts, shell};
-use std::thread::ScopedJoinHandle;
-use std::time::Instant;
+use changed::Affected;
+use run::Selection;
 
-/// Runs all checks, tests and the demo, and prints the duration of each step.
-pub(crate) fn run() -> Result<()> {
+/// Runs the checks that the options of `./check` select.
+pub(crate) fn run(args: &[String]) -> Result<()> {
+    let args: Vec<&str> = args.iter().map(String::as_str).collect();
+    check(&match args[..] {
+        [] => Selection::All,
+        ["--quick"] => Selection::Hermetic,
+        ["--changed"] | ["--changed", _] => {
+            let affected = Affected::since(args.get(1).copied())?;
+            println!("ci: testing {affected}");
+            Selection::Changed(affected)
+        }
+        _ => return Err("usage: cargo xtask ci [--quick | --changed [COMMIT]]".to_owned()),
+    })
+}
+
+/// Runs the tests that `./check` leaves out because they take too long.
+pub(crate) fn slow() -> Result<()> {
+    check(&Selection::Slow)
+}
+
+/// Checks the format, builds with the lints and runs the selected tests. Prints the times of these
+/// phases, also after a failure.
+fn check(selection: &Selection) -> Result<()> {
     shell::use_binaries("debug");
-    step("fmt", || shell::cargo(&["fmt", "--all", "--check"], &[]))?;
-    let suites = std::thread::scope(|scope| {
-        let clients = scope.spawn(|| step("install clients", clients::install));
-        let suites = step("build with clippy", compiled::all)?;
-        joined(clients).map(|()| suites)
-    })?;
-    step("tests", || run::all(&suites))
+    let results = build(selection).and_then(|suites| run::selected(&suites, selection));
+    phases::print();
+    results?.finish(&selection.expected_skips())
 }
 
-/// Runs the checks that need no root: format, lints and the hermetic tests.
-pub(crate) fn quick() -> Result<()> {
-    step("fmt", || shell::cargo(&["fmt", "--all", "--check"], &[]))?;
-    let suites = step("build with clippy", compiled::all)?;
-    step("hermetic", || run::hermetic(&suites))
-}
-
-fn joined(thread: ScopedJoinHandle<'_, Result<()>>) -> Result<()> {
-    thread.join().map_err(|_| "a thread of the CI run panicked".to_owned())?
-}
-
-fn step<T>(name: &str, work: impl FnOnce() -> Result<T>) -> Result<T> {
-    let began = Instant::now();
-    let result = work();
-    println!("ci: {name}: {} after {} s", if result.is_ok() { "passed" } else { "failed" }, began.elapsed().as_secs());
-    result
+fn build(selection: &Selection) -> Result<Vec<compiled::Suite>> {
+    phases::run("format", || shell::cargo(&["fmt", "--all", "--check"], &[]))?;
+    if !selection.has_integration_tests() {
+        return phases::run("build and lint", compiled::all);
+    }
+    phases::run("build and lint, install clients", || {
+        std::thread::scope(|scope| {
+            let clients = scope.spawn(clients::install);
+            let suites = compiled::all()?;
+            clients.join().map_err(|_| "the installation of the clients panicked".to_owned())?.map(|()| suites)
+        })
+    })
 }
 
 /// Runs the hermetic tests, then the integration tests.

@@ -209,6 +209,13 @@ pub(crate) const COUNTS: &[Count] = &[
         variable: None,
     },
     Count {
+        name: "slow",
+        round: "runs of the tests that are too slow for ./check, such as most virtual machines",
+        ci: 0,
+        soak: 1,
+        variable: None,
+    },
+    Count {
         name: "sim",
         round: "simulator seeds: n with 7 nodes, n/100 with 1,000 nodes, n/10 with services (--only NAME, --fresh)",
         ci: 200,

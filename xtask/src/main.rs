@@ -28,7 +28,7 @@ const HELP: &str = "cargo xtask COMMAND
 
   build [--debug]       the programs and the tests' probe, into target/release or target/debug
   test [FILTER…]        hermetic tests, then integration tests on the release binaries
-  ci [--quick]          format, lints, build, every test, the demo; --quick: only what needs no root
+  ci [--quick | --changed [COMMIT]]  the steps of ./check after its set-up; see ./check --help
   demo [--keep]         run the demo
   bench NAME [--json F] runtime | image | engine | compose | api | build | mesh | proxy | observe | network |
                         services | wake | catalog | volumes | mirror, against other tools
@@ -69,6 +69,9 @@ fn main() -> ExitCode {
     if args.first().map(String::as_str) == Some(bench::MEASURED) {
         return bench::measured(rest);
     }
+    if args.first().map(String::as_str) == Some(ci::reaper::REAPER) {
+        return ci::reaper::main(rest);
+    }
     if rest.first().is_some_and(|arg| arg == "--help" || arg == "-h") {
         print!("{HELP}");
         return ExitCode::SUCCESS;
@@ -77,8 +80,7 @@ fn main() -> ExitCode {
         Some("build") if args.iter().any(|arg| arg == "--debug") => build::debug(),
         Some("build") => build::all(),
         Some("test") => ci::test(rest),
-        Some("ci") if rest == ["--quick"] => ci::quick(),
-        Some("ci") => ci::run(),
+        Some("ci") => ci::run(rest),
         Some("demo") => shell::run("./demo", rest),
         Some("bench") => bench::run(rest),
         Some("clients") => clients::install(),

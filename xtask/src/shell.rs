@@ -71,6 +71,20 @@ pub(crate) fn cargo(args: &[&str], more: &[String]) -> Result<()> {
     status(command)
 }
 
+/// Returns `PROGRAM ARG COMMAND…`, with the environment and the folder of `command`.
+pub(crate) fn wrapped(program: &Path, arg: &str, command: &Command) -> Command {
+    let mut wrapped = Command::new(program);
+    wrapped.arg(arg).arg(command.get_program()).args(command.get_args());
+    for (name, value) in command.get_envs() {
+        match value {
+            Some(value) => wrapped.env(name, value),
+            None => wrapped.env_remove(name),
+        };
+    }
+    wrapped.current_dir(command.get_current_dir().unwrap_or_else(|| top()));
+    wrapped
+}
+
 /// Prints a command line and runs it. Returns an error if the command fails.
 pub(crate) fn status(mut command: Command) -> Result<()> {
     let line = line(&command);

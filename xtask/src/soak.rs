@@ -60,6 +60,7 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
         "dockerfile" => dockerfile(number),
         "api" => api(number),
         "wireguard" => wireguard(number),
+        "slow" => (0..number.max(1)).try_for_each(|_| crate::ci::slow()),
         "sim" => sim::run(number, args),
         _ => Err(format!("soak test {name} has no runner")),
     }

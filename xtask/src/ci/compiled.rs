@@ -8,6 +8,7 @@ use super::results::Test;
 use crate::counts;
 use crate::shell::{self, Result};
 use crate::view::View;
+use crate::workspace;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -43,11 +44,15 @@ impl Suite {
         self.folder == shell::top().join(INTEGRATION)
     }
 
+    /// Returns the folder of its package below the top of the repository.
+    pub(super) fn package(&self) -> String {
+        workspace::below_top(&self.folder)
+    }
+
     /// Lists the suite's tests. With a `view`, each runs with only that version of cgroups.
     pub(super) fn tests(&self, view: Option<View>) -> Result<Vec<Test>> {
-        let package = self.folder.strip_prefix(shell::top()).unwrap_or(&self.folder).display();
         let suffix = view.map(|view| format!("@{}", view.word())).unwrap_or_default();
-        let suite = format!("{package}:{}{suffix}", self.name);
+        let suite = format!("{}:{}{suffix}", self.package(), self.name);
         let ignored = self.list(&["--ignored"])?;
         let tests = self.list(&[])?.into_iter().map(|name| {
             let mut command = self.command(view);
@@ -56,6 +61,14 @@ impl Suite {
             Test { suite: suite.clone(), is_ignored: ignored.contains(&name), name, command }
         });
         Ok(tests.collect())
+    }
+
+    /// Returns one test called `name` that runs the suite's `tests` in one process, a few at once.
+    pub(super) fn group(&self, name: &str, tests: &[String]) -> Test {
+        let mut command = self.command(None);
+        command.args(tests).args(["--exact", "--test-threads", "3"]);
+        let name = format!("{name} ({} tests)", tests.len());
+        Test { suite: format!("{}:{}", self.package(), self.name), name, command, is_ignored: false }
     }
 
     fn list(&self, args: &[&str]) -> Result<Vec<String>> {
@@ -81,7 +94,7 @@ impl Suite {
 }
 
 /// Returns a cargo command that selects the whole workspace and compiles it with clippy.
-pub(super) fn cargo(verb: &str) -> Command {
+fn cargo(verb: &str) -> Command {
     let mut command = shell::cargo_command();
     command.current_dir(shell::top()).env("RUSTC_WORKSPACE_WRAPPER", shell::top().join(".ci/clippy"));
     // The feature `oracle` adds the test that compares the seccomp compiler with libseccomp.
@@ -103,6 +116,14 @@ pub(super) fn all() -> Result<Vec<Suite>> {
         String::from_utf8_lossy(&output.stdout).lines().filter_map(Suite::from_message).collect();
     suites.sort_by(|a, b| (&a.folder, &a.name).cmp(&(&b.folder, &b.name)));
     Ok(suites)
+}
+
+/// Returns one test that runs the examples in the documentation of all crates. Cargo builds no
+/// executable for those, and a narrower selection of packages would compile the dependencies again.
+pub(super) fn doctests() -> Test {
+    let mut command = cargo("test");
+    command.args(["--doc", "--no-fail-fast"]);
+    Test { suite: "workspace".to_owned(), name: "doctests".to_owned(), command, is_ignored: false }
 }
 
 /// Returns the integration suite `name`.

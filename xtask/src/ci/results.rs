@@ -3,6 +3,7 @@
 //! Each run of CI adds one file, named after its start in Unix seconds. `grep FAILED` over the
 //! folder shows which tests are flaky.
 
+use super::phases::TICKS_PER_SECOND;
 use crate::shell::{self, Result};
 use nix::sys::wait::{Id, WaitPidFlag, waitid};
 use nix::unistd::Pid;
@@ -17,8 +18,8 @@ use std::time::{Instant, UNIX_EPOCH};
 /// The most lines of a failed test that are repeated at the end.
 const SUMMARY_LINES_MAX: usize = 12;
 
-/// The unit of the times in `/proc/PID/stat`.
-const TICKS_PER_SECOND: f64 = 100.0;
+/// The number of tests in the list of the most expensive ones.
+const EXPENSIVE_TESTS: usize = 30;
 
 /// One test and the command that runs only it.
 pub(super) struct Test {
@@ -50,6 +51,14 @@ struct Totals {
     failures: Vec<String>,
     /// Each missing requirement with the test that needs it.
     skips: BTreeSet<(String, String)>,
+    costs: Vec<Cost>,
+}
+
+/// The times of one test.
+struct Cost {
+    seconds: f64,
+    cpu_seconds: f64,
+    name: String,
 }
 
 impl Results {
@@ -85,29 +94,35 @@ impl Results {
             self.totals().passed += 1;
             "ok"
         };
-        self.add_row(&format!("{result}\t{:.2}\t{cpu_seconds:.2}\t{name}", began.elapsed().as_secs_f64()));
+        let seconds = began.elapsed().as_secs_f64();
+        self.add_row(&format!("{result}\t{seconds:.2}\t{cpu_seconds:.2}\t{name}"));
+        self.totals().costs.push(Cost { seconds, cpu_seconds, name });
     }
 
     /// Records that the test `name` lacks `requirement`.
-    pub(super) fn skip(&self, name: &str, requirement: &str) {
+    fn skip(&self, name: &str, requirement: &str) {
         self.totals().skips.insert((requirement.to_owned(), name.to_owned()));
     }
 
-    /// Lists the skips. Fails if a test has failed, or lacks a requirement that is not `expected`.
+    /// Lists the most expensive tests and the skips. Fails if a test has failed, or lacks a
+    /// requirement that is not `expected`.
     pub(super) fn finish(self, expected: &[&str]) -> Result<()> {
         let allowed = std::env::var("SHOAL_ALLOW_SKIPS").unwrap_or_default();
-        let totals = self.totals();
+        let mut totals = self.totals();
+        totals.costs.sort_by(|a, b| b.cpu_seconds.total_cmp(&a.cpu_seconds));
+        println!("ci: the tests with the most CPU time\n seconds      cpu  test");
+        for Cost { seconds, cpu_seconds, name } in totals.costs.iter().take(EXPENSIVE_TESTS) {
+            println!("{seconds:8.1} {cpu_seconds:8.1}  {name}");
+        }
         for (requirement, name) in &totals.skips {
             println!("ci: skipped, needs {requirement}: {name}");
         }
         println!(
-            "ci: {} passed, {} failed, {} skipped, {} left to virtual machines and soak tasks; see {}",
-            totals.passed,
-            totals.failures.len(),
-            totals.skips.len(),
+            "ci: {} not run here, but by `cargo xtask soak slow` or another soak; see {}",
             totals.ignored,
             self.path.display()
         );
+        println!("ci: {} passed, {} failed, {} skipped", totals.passed, totals.failures.len(), totals.skips.len());
         totals.verdict(&allowed.split(',').chain(expected.iter().copied()).collect::<Vec<_>>())
     }
 
@@ -148,7 +163,7 @@ impl Totals {
 }
 
 /// Waits until a child exits, and leaves it unreaped. Returns its CPU time, which includes that of
-/// its commands but not that of the daemons that they start.
+/// the processes that it has waited for.
 fn cpu_seconds_at_exit(pid: Pid) -> Option<f64> {
     waitid(Id::Pid(pid), WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT).ok()?;
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;

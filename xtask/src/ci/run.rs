@@ -1,16 +1,17 @@
-//! Decides which tests CI runs at the same time.
+//! Decides which tests a run has, and which of them run at the same time.
 //!
 //! Each test has its own process, and workers take the tests of all suites from one queue. No
 //! worker therefore waits for the slowest test of a suite. A failure stops nothing.
 
+use super::changed::{self, Affected};
 use super::compiled::{self, Suite};
 use super::results::{Results, Test};
+use super::{phases, reaper};
 use crate::shell::{self, Result};
 use crate::view::View;
 use std::path::Path;
 use std::process::Command;
 use std::sync::Mutex;
-use std::time::Instant;
 
 /// The default number of integration tests at once. They spend most of their time waiting.
 const WORKERS: usize = 6;
@@ -21,7 +22,13 @@ const MACHINES_MAX: usize = 2;
 /// The folder of the test data for PromQL in Debian's source package of Prometheus.
 const PROMQL_TESTS: &str = "usr/share/gocode/src/github.com/prometheus/prometheus/promql/promqltest/testdata";
 
-/// Tests that assert a short time limit. Each runs alone.
+/// The name of the task that looks for leaks of the runtime. It runs alone.
+const LEAKS: &str = "soak";
+
+/// The part of a name that marks the users of `Mesh::shared`. They run in one process.
+const SHARED: &str = "::shared::";
+
+/// Tests that assert a short time limit. No other integration test runs beside one of them.
 const TIMED: &[&str] = &[
     "engine::flags::a_container_has_its_own_stop_timeout",
     "membership::two_of_three_are_killed_and_the_last_takes_writes_at_once",
@@ -30,40 +37,136 @@ const TIMED: &[&str] = &[
     "network::many_ports_are_published_in_one_go",
 ];
 
-/// Runs the tests that need no root. Those that need it for a part may skip that part.
-pub(super) fn hermetic(suites: &[Suite]) -> Result<()> {
-    let results = Results::create()?;
-    run_hermetic(suites, &results)?;
-    results.finish(&["root"])
+/// Tests that take too long for each run. `cargo xtask soak slow` runs them.
+const SLOW: &[&str] = &[
+    "vm::scopes_and_checkpoints_work_under_a_running_systemd",
+    "vm::containers_are_confined_by_apparmor",
+    "vm::containers_are_kept_apart_by_selinux",
+    "vm::oom_protection_and_health_check_cleanup_work_on_pure_cgroup_v2",
+    "vm::services_use_volumes_on_an_nfs_server",
+    "dist::the_tarball_and_the_debian_package_install_and_uninstall",
+    "docs::patroni",
+    // Tests of scale, and long mixes of faults.
+    "layers::hostile::many_opaque_markers_over_many_files_end_in_time",
+    "locks::histories::histories_under_faults_are_linearizable",
+    "operator::faults_and_commands_lose_no_write_and_hide_no_outage",
+    // The simulator or a unit test checks these decisions, and other tests run their features.
+    "mesh::faults::nodes_are_not_overcommitted_and_crash_loops_back_off",
+    "mesh::faults::service_updated_on_both_sides_of_a_partition_converges",
+    // These scenarios also run on XFS and with IPv4.
+    "backups::postgres::snapshots_under_pgbench_recover_on_ext4",
+    "mesh::networks::floating::an_ipv6_address_survives_a_stop_a_drain_a_freeze_a_cut_and_a_power_failure",
+];
+
+/// The tests of one run.
+#[derive(Debug)]
+pub(super) enum Selection {
+    /// All tests and the demo, apart from [`SLOW`].
+    All,
+    /// The tests that need no root. Those that need it for a part may skip that part.
+    Hermetic,
+    /// The part of [`Self::All`] that a change can affect.
+    Changed(Affected),
+    /// The tests in [`SLOW`].
+    Slow,
 }
 
-/// Runs all tests and the demo.
-pub(super) fn all(suites: &[Suite]) -> Result<()> {
-    let results = Results::create()?;
-    run_hermetic(suites, &results)?;
-    run_integration(suites, &results)?;
-    // Few hosts still have both cgroup versions, and no trusted registry has lazydocker. Two tests
-    // can check adoption only if a node restarts before its peers replace its containers.
-    let mut expected = vec!["hybrid-cgroups", "lazydocker", "fast-restart"];
-    if shell::find("micromamba").is_none() {
-        expected.extend(["docker-compose", "node", "traefik", "weed", "cosign"]);
+impl Selection {
+    /// Returns true if the run needs root and the clients.
+    pub(super) fn has_integration_tests(&self) -> bool {
+        match self {
+            Self::All | Self::Slow => true,
+            Self::Hermetic => false,
+            Self::Changed(affected) => !affected.prefixes.is_empty(),
+        }
     }
-    results.finish(&expected)
+
+    /// Returns the requirements that a test may lack without failing the run.
+    pub(super) fn expected_skips(&self) -> Vec<&'static str> {
+        if matches!(self, Self::Hermetic) {
+            return vec!["root"];
+        }
+        // Few hosts still have both cgroup versions, and no trusted registry has lazydocker. Two
+        // tests can check adoption only if a node restarts before its peers replace its containers.
+        let mut expected = vec!["hybrid-cgroups", "lazydocker", "fast-restart"];
+        if shell::find("micromamba").is_none() {
+            expected.extend(["docker-compose", "node", "traefik", "weed", "cosign"]);
+        }
+        expected
+    }
+
+    fn has_hermetic(&self, suite: &Suite) -> bool {
+        match self {
+            Self::All | Self::Hermetic => true,
+            // The checks of conventions read all sources and documents.
+            Self::Changed(affected) => suite.name == "tidy" || affected.crates.contains(&suite.package()),
+            Self::Slow => false,
+        }
+    }
+
+    fn has_doctests(&self) -> bool {
+        match self {
+            Self::All | Self::Hermetic => true,
+            Self::Changed(affected) => !affected.crates.is_empty(),
+            Self::Slow => false,
+        }
+    }
+
+    fn has_integration(&self, name: &str) -> bool {
+        match self {
+            Self::All => true,
+            Self::Hermetic => false,
+            Self::Changed(affected) => affected.prefixes.iter().any(|prefix| name.starts_with(prefix)),
+            Self::Slow => SLOW.contains(&name),
+        }
+    }
 }
 
-fn run_hermetic(suites: &[Suite], results: &Results) -> Result<()> {
-    let mut tests = Vec::new();
-    for suite in suites.iter().filter(|suite| !suite.is_integration()) {
+/// Runs the selected tests of `suites`.
+pub(super) fn selected(suites: &[Suite], selection: &Selection) -> Result<Results> {
+    let hermetic = queue(hermetic_tests(suites, selection)?);
+    let mut tests = if selection.has_integration_tests() { integration_tests(suites, selection)? } else { Vec::new() };
+    let timed = queue(tests.extract_if(.., |test| TIMED.contains(&test.name.as_str())).collect());
+    let leaks = queue(tests.extract_if(.., |test| test.name == LEAKS).collect());
+    let mut machines: Vec<Test> = tests.extract_if(.., |test| test.name.starts_with("vm::")).collect();
+    // The machine with systemd is emulated and takes longest, so it starts first.
+    machines.sort_by_key(|test| !test.name.ends_with("systemd"));
+    let machines = queue(machines);
+    let tests = queue(tests);
+
+    let results = Results::create()?;
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    phases::run("hermetic and timed tests", || {
+        run_workers(cores + 1, 1, &timed, &hermetic, &results);
+        drain(&leaks, &results);
+    });
+    let workers = std::env::var("RUST_TEST_THREADS").ok().and_then(|count| count.parse().ok());
+    let workers = workers.unwrap_or(WORKERS).max(1);
+    if selection.has_integration_tests() {
+        phases::run("integration tests", || run_workers(workers, MACHINES_MAX, &machines, &tests, &results));
+    }
+    Ok(results)
+}
+
+/// Returns the selected unit tests and doctests. They have the lowest priority, so they use only
+/// the CPU time that the tests in [`TIMED`] leave.
+fn hermetic_tests(suites: &[Suite], selection: &Selection) -> Result<Vec<Test>> {
+    let mut tests = Vec::from_iter(selection.has_doctests().then(compiled::doctests));
+    for suite in suites.iter().filter(|suite| !suite.is_integration() && selection.has_hermetic(suite)) {
         tests.extend(suite.tests(None)?);
     }
-    let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    run_phase("hermetic", Vec::new(), tests, cores + 1, results);
-    Ok(())
+    for test in &mut tests {
+        test.command = shell::wrapped(Path::new("nice"), "-n19", &test.command);
+    }
+    Ok(tests)
 }
 
-fn run_integration(suites: &[Suite], results: &Results) -> Result<()> {
+/// Returns the selected tests that need root, in the order in which they start.
+fn integration_tests(suites: &[Suite], selection: &Selection) -> Result<Vec<Test>> {
     let runtime = compiled::find(suites, "runtime")?;
     let mut tests = vec![task("demo", Path::new("./demo"), &[]), promql_conformance(suites)?];
+    // This task counts the mounts, cgroups and processes of the whole machine.
+    tests.push(task(LEAKS, &shell::own_program()?, &["soak", "runtime", "--ci"]));
     for suite in suites.iter().filter(|suite| suite.is_integration() && suite.name != runtime.name) {
         tests.extend(suite.tests(None)?);
     }
@@ -72,29 +175,42 @@ fn run_integration(suites: &[Suite], results: &Results) -> Result<()> {
     if Path::new("/sys/fs/cgroup/unified/cgroup.controllers").exists() && View::V1.lacking().is_none() {
         tests.extend(runtime.tests(Some(View::V1))?);
     } else {
-        results.skip("the runtime suite without cgroup v2", "hybrid-cgroups");
+        let marker = format!("{}hybrid-cgroups", testkit::SKIP_MARKER);
+        tests.push(task("the runtime suite without cgroup v2", Path::new("echo"), &[&marker]));
     }
+    check_lists(&tests)?;
+    tests.retain(|test| selection.has_integration(&test.name));
+    let is_left_out = |test: &&mut Test| SLOW.contains(&&*test.name) && !matches!(selection, Selection::Slow);
+    tests.iter_mut().filter(is_left_out).for_each(|test| test.is_ignored = true);
+    let is_shared =
+        |test: &mut Test| test.suite == "integration:suites" && test.name.contains(SHARED) && !test.is_ignored;
+    let shared: Vec<String> = tests.extract_if(.., is_shared).map(|test| test.name).collect();
+    if !shared.is_empty() {
+        tests.insert(0, compiled::find(suites, "suites")?.group(SHARED, &shared));
+    }
+
     let cache = shell::target().join("test-cache");
     // The folder is absent in the first run. Any other error makes the next step fail.
     let _ = std::fs::remove_dir_all(&cache);
     std::fs::create_dir(&cache).map_err(|error| format!("create {}: {error}", cache.display()))?;
+    let xtask = shell::own_program()?;
     for test in &mut tests {
+        test.command = shell::wrapped(&xtask, reaper::REAPER, &test.command);
         test.command.env("SHOAL_RUNTIME_SUITE", &runtime.executable).env("SHOAL_TEST_CACHE", &cache);
     }
+    Ok(tests)
+}
 
-    if let Some(name) = TIMED.iter().find(|name| !tests.iter().any(|test| test.name == **name)) {
-        return Err(format!("TIMED names the unknown test {name}"));
+/// Fails if a list names a test that has been renamed or removed.
+fn check_lists(tests: &[Test]) -> Result<()> {
+    let features = changed::FEATURES.iter().flat_map(|(_, prefixes)| *prefixes).chain(changed::SMOKE);
+    let is_unknown = |name: &&&str| {
+        !tests.iter().any(|test| test.name == **name || name.ends_with("::") && test.name.starts_with(**name))
+    };
+    match TIMED.iter().chain(SLOW).chain(features).find(is_unknown) {
+        Some(name) => Err(format!("a list in xtask/src/ci names the unknown test {name}; correct or remove the name")),
+        None => Ok(()),
     }
-    let mut alone: Vec<Test> = tests.extract_if(.., |test| TIMED.contains(&test.name.as_str())).collect();
-    // This task counts the mounts, cgroups and processes of the whole machine.
-    alone.push(task("soak", &shell::own_program()?, &["soak", "runtime", "--ci"]));
-    let mut machines: Vec<Test> = tests.extract_if(.., |test| test.name.starts_with("vm::")).collect();
-    // The machine with systemd is emulated and takes longest, so it starts first.
-    machines.sort_by_key(|test| !test.name.ends_with("systemd"));
-    let workers = std::env::var("RUST_TEST_THREADS").ok().and_then(|count| count.parse().ok());
-    run_phase("timed", Vec::new(), alone, 1, results);
-    run_phase("integration", machines, tests, workers.unwrap_or(WORKERS).max(1), results);
-    Ok(())
 }
 
 /// Returns the unit test that runs Prometheus's test data. The hermetic tests leave it out, because
@@ -114,25 +230,28 @@ fn task(name: &str, program: &Path, args: &[&str]) -> Test {
     Test { suite: "xtask".to_owned(), name: name.to_owned(), command, is_ignored: false }
 }
 
-/// Runs `tests` in their order. The first workers run the tests in `machines` before they help.
-fn run_phase(name: &str, machines: Vec<Test>, tests: Vec<Test>, workers: usize, results: &Results) {
-    let began = Instant::now();
-    let machines = &Mutex::new(machines.into_iter());
-    let tests = &Mutex::new(tests.into_iter());
+type Queue = Mutex<std::vec::IntoIter<Test>>;
+
+fn queue(tests: Vec<Test>) -> Queue {
+    Mutex::new(tests.into_iter())
+}
+
+/// Runs the tests of `rest` on `workers` threads. At most `limit` of them run those of `limited`
+/// first.
+fn run_workers(workers: usize, limit: usize, limited: &Queue, rest: &Queue, results: &Results) {
     std::thread::scope(|scope| {
         for worker in 0..workers {
             scope.spawn(move || {
-                if worker < MACHINES_MAX {
-                    drain(machines, results);
+                if worker < limit {
+                    drain(limited, results);
                 }
-                drain(tests, results);
+                drain(rest, results);
             });
         }
     });
-    println!("ci: {name} tests: done after {} s", began.elapsed().as_secs());
 }
 
-fn drain(queue: &Mutex<std::vec::IntoIter<Test>>, results: &Results) {
+fn drain(queue: &Queue, results: &Results) {
     std::iter::from_fn(|| queue.lock().expect("no holder of the lock panics").next())
         .for_each(|test| results.run(test));
 }
