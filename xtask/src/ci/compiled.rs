@@ -97,6 +97,8 @@ impl Suite {
 fn cargo(verb: &str) -> Command {
     let mut command = shell::cargo_command();
     command.current_dir(shell::top()).env("RUSTC_WORKSPACE_WRAPPER", shell::top().join(".ci/clippy"));
+    // `cargo xtask soak slow` lacks these settings of `./check`, but must reuse its build.
+    command.env("CARGO_INCREMENTAL", "0").env("CARGO_PROFILE_DEV_DEBUG", "false");
     // The feature `oracle` adds the test that compares the seccomp compiler with libseccomp.
     command.args([verb, "--profile", "test", "--workspace", "--features", "runtime/oracle"]);
     command

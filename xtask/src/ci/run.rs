@@ -193,7 +193,9 @@ fn integration_tests(suites: &[Suite], selection: &Selection) -> Result<Vec<Test
     // The folder is absent in the first run. Any other error makes the next step fail.
     let _ = std::fs::remove_dir_all(&cache);
     std::fs::create_dir(&cache).map_err(|error| format!("create {}: {error}", cache.display()))?;
-    let xtask = shell::own_program()?;
+    // A test that runs `cargo xtask` replaces the file in the target folder, so use a link.
+    let xtask = cache.join("xtask");
+    std::fs::hard_link(shell::own_program()?, &xtask).map_err(|error| format!("link {}: {error}", xtask.display()))?;
     for test in &mut tests {
         test.command = shell::wrapped(&xtask, reaper::REAPER, &test.command);
         test.command.env("SHOAL_RUNTIME_SUITE", &runtime.executable).env("SHOAL_TEST_CACHE", &cache);
