@@ -72,7 +72,7 @@ pub(crate) enum Failure {
     Refused(String),
     /// A permanent failure that a retry cannot fix.
     Never(String),
-    /// The connection broke, or the answer took too long.
+    /// The connection broke, the peer does not serve the protocol yet, or it was too slow.
     Link(String),
 }
 
@@ -85,6 +85,8 @@ async fn once(
     let link = |error: std::io::Error| Failure::Link(error.to_string());
     let mut stream = control.open_stream(peer, protocol).await.map_err(|error| match error {
         OpenStreamError::Io(error) => link(error),
+        // A starting node is a member before it serves all its protocols.
+        error @ OpenStreamError::UnsupportedProtocol(_) => Failure::Link(error.to_string()),
         other => Failure::Never(other.to_string()),
     })?;
     stream.write_all(&wire::frame(bytes)).await.map_err(link)?;

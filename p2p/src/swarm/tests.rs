@@ -235,6 +235,12 @@ async fn calls_and_watches_work_between_nodes() {
     assert!(matches!(&refusal, Error::Declined { reason, .. } if reason.contains("not for")), "{refusal}");
     let unserved = a.call(b.id(), "/shoal/nothing/1", vec![]).await;
     assert!(matches!(unserved, Err(Error::Call { .. })));
+    let serve_late = async {
+        // This round trip outlasts the refusal of the first attempt.
+        a.call(b.id(), "/shoal/echo/1", vec![7; 100_000]).await.unwrap();
+        b.serve("/shoal/late/1", Arc::new(|_, bytes| Box::pin(async { Ok(bytes) }))).await.unwrap();
+    };
+    assert_eq!(tokio::join!(a.call(b.id(), "/shoal/late/1", vec![1]), serve_late).0.unwrap(), [1]);
     assert!(a.call(crate::NodeId(1), "/shoal/echo/1", vec![]).await.is_err());
     let mut watch = c.watch(Table::KV).await.unwrap();
     a.put(kv("w"), Body(vec![1])).await.unwrap();
