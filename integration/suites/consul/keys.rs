@@ -53,10 +53,13 @@ fn consul_kv_and_consul_lock_work_across_nodes() {
 
     let check = json!({"ID": "ready", "Name": "ready", "TTL": "10m", "Status": "passing"}).to_string();
     assert_eq!(second.put("/v1/agent/check/register", &check).status, 200);
+    eventually("the catalog has the check and the third node", PATIENCE, || {
+        let passing = second.get("/v1/health/state/passing").json().to_string();
+        (passing.contains(r#""ready""#) && passing.contains(r#""n3""#)).then_some(())
+    });
     let hold = |key: &str, body: &str| {
-        let created = eventually("the session is created", PATIENCE, || {
-            Some(second.put("/v1/session/create", body)).filter(|reply| reply.status == 200)
-        });
+        let created = second.put("/v1/session/create", body);
+        assert_eq!(created.status, 200, "{body}");
         let id = created.json()["ID"].as_str().unwrap().to_owned();
         assert_eq!(first.put(&format!("/v1/kv/{key}?acquire={id}"), "").json(), true);
         id

@@ -4,10 +4,14 @@ use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE};
 use integration::{Scratch, eventually};
 use serde_json::Value;
 
+fn status(node: &Node) -> Option<Value> {
+    serde_json::from_str(&node.shoal(["lock", "status", "-o", "json"]).run().stdout).ok()
+}
+
 /// Waits until `count` voters follow a leader, and returns their names.
 fn voters(node: &Node, count: usize) -> Vec<String> {
-    eventually(&format!("the group has {count} voters"), PATIENCE, || {
-        let status: Value = serde_json::from_str(&node.shoal(["lock", "status", "-o", "json"]).run().stdout).ok()?;
+    eventually(&format!("{} sees {count} voters", node.name), PATIENCE, || {
+        let status = status(node)?;
         let voters: Vec<_> = status["voters"].as_array()?.iter().filter(|voter| voter["role"] != "learner").collect();
         let is_whole = status["leader"].is_string() && voters.iter().all(|voter| voter["lag"] == 0);
         let names = voters.iter().filter_map(|voter| voter["name"].as_str()).map(str::to_owned);
@@ -15,12 +19,8 @@ fn voters(node: &Node, count: usize) -> Vec<String> {
     })
 }
 
-/// Repeats a command that an election on a busy machine can fail, and returns its output.
 fn succeeds(node: &Node, args: &[&str]) -> String {
-    eventually(&args.join(" "), PATIENCE, || {
-        let output = node.shoal(args).run();
-        output.status.success().then(|| output.stdout.trim().to_owned())
-    })
+    node.shoal(args).ok().trim().to_owned()
 }
 
 fn token(node: &Node) -> u64 {
@@ -58,6 +58,9 @@ fn the_group_replaces_a_voter_and_recovers_from_the_loss_of_its_majority() {
     let _ = first.shoal(["mesh", "backup", "--without-keys"]).arg(&backup).ok();
 
     let _ = first.shoal(["lock", "recover", "--yes", "--wait", "1s"]).ok();
+    eventually("the pause after the recovery ends", PATIENCE, || {
+        status(first).filter(|status| status["leader"].is_string() && status["fence_seconds"].is_null())
+    });
     assert!(token(first) > before);
     second.up(None);
     fourth.up(None);

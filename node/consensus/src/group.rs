@@ -15,11 +15,12 @@ use futures::stream::{FuturesUnordered, Stream};
 use kernel::sync::locked;
 use locks::{Command, Lease, Outcome, RequestId, State};
 use tokio::sync::{Notify, Semaphore, watch};
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout};
 
 use self::follow::Following;
 use self::formation::Attempt;
 use self::local::Local;
+use self::status::Diagnosis;
 use crate::batch::Batch;
 use crate::identity::GroupId;
 use crate::machine::Latest;
@@ -67,7 +68,7 @@ pub(crate) struct Node {
     pub(crate) forwarded_others: Semaphore,
     pub(crate) searches: Batch<Option<NodeId>>,
     pub(crate) positions: Batch<Option<u64>>,
-    pub(crate) diagnosis: tokio::sync::Mutex<Option<(Instant, String)>>,
+    pub(crate) diagnosis: tokio::sync::Mutex<Option<(Instant, Diagnosis)>>,
     pub(crate) lookups: Batch<Attempt>,
     pub(crate) formations: Batch<Attempt>,
 }
@@ -165,17 +166,13 @@ impl Group {
             node.check_role()?;
             return Ok(read(&State::default()));
         }
-        let deadline = Instant::now() + ANSWER_WITHIN;
-        let is_current = match consistency {
-            Consistency::Stale => {
-                let _ = timeout_at(deadline, node.first_contact()).await;
-                true
-            }
-            Consistency::Linearizable => timeout_at(deadline, node.catch_up()).await.is_ok_and(|done| done.is_some()),
-        };
-        match node.latest.get().filter(|_| is_current) {
+        match consistency {
+            Consistency::Stale => drop(timeout(ANSWER_WITHIN, node.first_contact()).await),
+            Consistency::Linearizable => node.wait_for_leader(node.catch_up()).await.map_err(Error::unavailable)?,
+        }
+        match node.latest.get() {
             Some(replica) => Ok(read(&replica.read().state)),
-            None => Err(Error::unavailable(node.diagnose().await)),
+            None => Err(Error::unavailable(node.diagnose().await.reason)),
         }
     }
 

@@ -16,6 +16,8 @@ use crate::{Lane, NodeId, Record};
 /// The time that a request waits for a leader. It covers an election. The diagnosis of a failure
 /// takes one more second.
 pub(crate) const ANSWER_WITHIN: Duration = Duration::from_secs(4);
+/// The time that a request waits if a majority answers. An election can fail and be repeated.
+pub(crate) const ELECTIONS_WITHIN: Duration = Duration::from_secs(12);
 /// The size at which a batch of entries or a part of a snapshot ends. With one more entry of the
 /// largest size, a message stays well below the mesh's limit of 4 MiB.
 pub(crate) const CHUNK_BYTES: usize = 256 << 10;

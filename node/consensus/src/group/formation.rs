@@ -11,20 +11,21 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use locks::State;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::local::Turn;
 use super::{AGAIN_AFTER, Node};
 use crate::host::listed;
 use crate::identity::{Seat, is_majority};
 use crate::machine::{FIRST_INDEX, Machine};
-use crate::message::{Reply, Request};
+use crate::message::{ELECTIONS_WITHIN, Reply, Request};
 use crate::peers::PROBE_WITHIN;
 use crate::store::{Part, Standing};
 use crate::voter::LocalError;
 use crate::{Error, Member, NodeId, Record};
 
 const FOUNDERS: usize = 3;
+/// The time that a request waits for a majority of the founders.
 const FORM_WITHIN: Duration = Duration::from_secs(5);
 
 /// The founders that know of no group, each with the founding whose entries it has.
@@ -35,8 +36,10 @@ type Answers = BTreeMap<NodeId, Option<Record>>;
 pub(crate) enum Attempt {
     /// The group exists, or it was not to be founded and does not exist.
     Settled,
-    /// The founders that have not answered, if any.
-    Pending(Vec<NodeId>),
+    /// A majority of the founders has answered, and has yet to elect a leader.
+    Electing,
+    /// There is no majority without these founders, which have not answered.
+    Missing(Vec<NodeId>),
 }
 
 fn oldest_of(members: &[Member]) -> Vec<NodeId> {
@@ -69,14 +72,18 @@ impl Node {
         self.check_role()?;
         let batch = if may_found { &self.formations } else { &self.lookups };
         let mut missing = Vec::new();
-        let attempts = async {
-            while !self.is_formed() {
-                let Attempt::Pending(nodes) = batch.run(self.attempt(may_found)).await else { break };
-                missing = nodes;
-                sleep(AGAIN_AFTER).await;
-            }
-        };
-        if timeout(FORM_WITHIN, attempts).await.is_ok() || self.is_formed() {
+        let began = Instant::now();
+        let mut deadline = began + FORM_WITHIN;
+        while !self.is_formed() && Instant::now() < deadline {
+            (missing, deadline) = match timeout_at(deadline, batch.run(self.attempt(may_found))).await {
+                Ok(Attempt::Settled) => return Ok(()),
+                Ok(Attempt::Electing) => (Vec::new(), began + ELECTIONS_WITHIN),
+                Ok(Attempt::Missing(nodes)) => (nodes, deadline),
+                Err(_) => break,
+            };
+            sleep(AGAIN_AFTER).await;
+        }
+        if self.is_formed() {
             return Ok(());
         }
         let members = self.members().await;
@@ -97,9 +104,8 @@ impl Node {
         if self.is_formed() {
             return Attempt::Settled;
         }
-        let pending = Attempt::Pending(oldest.iter().copied().filter(|node| !answers.contains_key(node)).collect());
         if answers.len() * 2 <= oldest.len() {
-            return pending;
+            return Attempt::Missing(oldest.into_iter().filter(|node| !answers.contains_key(node)).collect());
         }
         // A founding with entries may have acknowledged a write, so it goes on even if the oldest
         // members have changed since.
@@ -118,7 +124,7 @@ impl Node {
             }
         };
         self.ask_founders(answers.into_keys().collect(), &oldest, Some(record)).await;
-        pending
+        Attempt::Electing
     }
 
     async fn ask_founders(self: &Arc<Self>, nodes: Vec<NodeId>, oldest: &[NodeId], take: Option<Record>) -> Answers {

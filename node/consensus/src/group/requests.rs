@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use kernel::sync::locked;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use super::{AGAIN_AFTER, Node};
-use crate::message::{ANSWER_WITHIN, Ask, Reply, Request};
+use crate::message::{Ask, Reply, Request};
 use crate::{Error, NodeId};
 
 /// The time after which a request is sent again, because the leader may have died.
@@ -28,11 +28,9 @@ impl Node {
             }
             None
         };
-        if let Ok(Some(reply)) = timeout(ANSWER_WITHIN, attempts).await {
-            return Ok(reply);
-        }
+        let reply = self.wait_for_leader(attempts).await;
         let may_have_happened = is_sent && matches!(ask, Ask::Apply(..));
-        Err(Error::Unavailable { reason: self.diagnose().await, may_have_happened })
+        reply.map_err(|reason| Error::Unavailable { reason, may_have_happened })
     }
 
     /// Waits until this node's copy has all writes that were acknowledged before the call.

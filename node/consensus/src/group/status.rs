@@ -8,13 +8,13 @@ use futures::StreamExt as _;
 use kernel::sync::locked;
 use locks::limits::{MAX_BYTES, MAX_KEYS, MAX_SESSIONS};
 use locks::{GroupStatus, State, VoterRole, VoterStatus};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use super::Group;
 use super::Node;
 use crate::host::listed;
 use crate::identity::{Seat, is_majority};
-use crate::message::Report;
+use crate::message::{ANSWER_WITHIN, ELECTIONS_WITHIN, Report};
 use crate::{Error, Member, NodeId, Record};
 
 /// The time for which failing requests share one diagnosis.
@@ -32,6 +32,14 @@ pub enum Trouble {
     Disk(String),
     VoterMissing(String),
     StoreFull(String),
+}
+
+/// The state of the group after a request has found no leader.
+#[derive(Debug, Clone)]
+pub(crate) struct Diagnosis {
+    /// The cause for the user, with the next command.
+    pub(crate) reason: String,
+    has_majority: bool,
 }
 
 impl Group {
@@ -93,16 +101,45 @@ impl Group {
 }
 
 impl Node {
-    /// Returns the reason why no leader has answered, with the next command.
-    pub(crate) async fn diagnose(self: &Arc<Self>) -> String {
+    /// Waits for a request that needs the leader: for [`ANSWER_WITHIN`], or [`ELECTIONS_WITHIN`]
+    /// while a majority answers. Fails with the reason if the time is over or there is no result.
+    pub(crate) async fn wait_for_leader<T>(
+        self: &Arc<Self>,
+        request: impl Future<Output = Option<T>>,
+    ) -> Result<T, String> {
+        let deadline = Instant::now() + ELECTIONS_WITHIN;
+        let give_up = async {
+            sleep(ANSWER_WITHIN).await;
+            loop {
+                let Diagnosis { reason, has_majority } = self.diagnose().await;
+                if !has_majority || Instant::now() >= deadline {
+                    return reason;
+                }
+                sleep(DIAGNOSIS_FOR).await;
+            }
+        };
+        let result = tokio::select! {
+            result = request => result,
+            reason = give_up => return Err(reason),
+        };
+        match result {
+            Some(result) => Ok(result),
+            None => Err(self.diagnose().await.reason),
+        }
+    }
+
+    pub(crate) async fn diagnose(self: &Arc<Self>) -> Diagnosis {
         let mut last = self.diagnosis.lock().await;
-        if let Some((_, reason)) = last.as_ref().filter(|(at, _)| at.elapsed() < DIAGNOSIS_FOR) {
-            return reason.clone();
+        if let Some((_, diagnosis)) = last.as_ref().filter(|(at, _)| at.elapsed() < DIAGNOSIS_FOR) {
+            return diagnosis.clone();
         }
         let late = || "the leader of the group for locks did not answer in time; see `shoal lock status`".to_owned();
-        let reason = self.status().await.problem.unwrap_or_else(late);
-        *last = Some((Instant::now(), reason.clone()));
-        reason
+        let GroupStatus { voters, problem, .. } = self.status().await;
+        let count = |role| voters.iter().filter(|voter| voter.role == role).count();
+        let has_majority = count(VoterRole::Leader) + count(VoterRole::Follower) > count(VoterRole::Missing);
+        let diagnosis = Diagnosis { reason: problem.unwrap_or_else(late), has_majority };
+        *last = Some((Instant::now(), diagnosis.clone()));
+        diagnosis
     }
 
     async fn status(self: &Arc<Self>) -> GroupStatus {

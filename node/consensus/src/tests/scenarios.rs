@@ -186,6 +186,34 @@ async fn a_returning_voter_causes_no_election_and_a_write_outlasts_one() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn requests_outlast_several_failed_elections_while_a_majority_answers() {
+    let world = World::new(0, 4).await;
+    let group = world.group(3);
+    let heal = async || {
+        sleep(seconds(7)).await;
+        world.lock().broken_links.clear();
+    };
+    world.lock().broken_links = [(0, 1), (0, 2), (1, 2)].into();
+    tokio::join!(put(&group, "k", 1), heal()).0.unwrap();
+
+    let voters = world.voters(3, 3).await;
+    world.crash(voters[0]);
+    world.lock().broken_links.insert((voters[1], voters[2]));
+    let (written, read, ()) = tokio::join!(put(&group, "other", 2), get(&group, Linearizable, "k"), heal());
+    assert_eq!((written, read), (Ok(Outcome::Done(true)), Ok(Some(1))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_that_misses_its_first_invitation_votes_within_seconds() {
+    let (world, _) = formed(2, 1).await;
+    world.lock().broken_links = [(0, 2), (1, 2)].into();
+    world.add(0).await;
+    sleep(seconds(4)).await;
+    world.lock().broken_links.clear();
+    world.voters(0, 3).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_flood_of_writes_delays_no_renewal_and_does_not_pile_up_at_the_leader() {
     let (world, voters) = formed(3, 3).await;
     let group = world.group(voters[0]);

@@ -28,6 +28,8 @@ pub(super) struct Inner {
     pub(super) nodes: Vec<Machine>,
     /// The share of messages that is lost. As many calls are delivered twice.
     pub(super) loss: f64,
+    /// Pairs of nodes whose messages are all lost, although they see each other as alive.
+    pub(super) broken_links: BTreeSet<(usize, usize)>,
     pub(super) calls: usize,
     /// The keys of all records that were ever published.
     pub(super) groups: BTreeSet<String>,
@@ -81,8 +83,14 @@ impl Machine {
 
 impl World {
     pub(super) async fn new(seed: u64, size: usize) -> Self {
-        let inner =
-            Inner { random: StdRng::seed_from_u64(seed), nodes: Vec::new(), loss: 0.0, calls: 0, groups: [].into() };
+        let inner = Inner {
+            random: StdRng::seed_from_u64(seed),
+            nodes: Vec::new(),
+            loss: 0.0,
+            broken_links: [].into(),
+            calls: 0,
+            groups: [].into(),
+        };
         let world = Self(Arc::new(Mutex::new(inner)));
         for _ in 0..size {
             world.add(0).await;
@@ -205,7 +213,8 @@ impl World {
             let loss = inner.loss;
             let slowest = if inner.random.random_bool(loss) { 2_000 } else { 20 };
             let delay = Duration::from_millis(inner.random.random_range(1..slowest));
-            (inner.reaches(from, to) && !inner.random.random_bool(loss)).then_some(())?;
+            let is_broken = inner.broken_links.contains(&(from, to)) || inner.broken_links.contains(&(to, from));
+            (inner.reaches(from, to) && !is_broken && !inner.random.random_bool(loss)).then_some(())?;
             Instant::now().max(inner.nodes[from].paused_until).max(inner.nodes[to].paused_until) + delay
         };
         sleep_until(arrival).await;

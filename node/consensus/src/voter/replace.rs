@@ -18,7 +18,7 @@ use crate::{Member, NodeId};
 const LOST_AFTER: Duration = Duration::from_secs(120);
 /// The silence after which a learner is dropped, and another node gets its chance.
 const LEARNER_LOST_AFTER: Duration = Duration::from_secs(30);
-/// The time for which a node that leaves, or has failed to join, is not chosen.
+/// The time for which a node that leaves is not chosen, and the longest such time after a failure.
 const EXCLUDE_FOR: Duration = Duration::from_secs(60);
 const ROUND_EVERY: Duration = Duration::from_secs(2);
 /// The pause between the steps of a change.
@@ -33,9 +33,23 @@ const LAG_MAX: u64 = 32;
 #[derive(Debug, Default)]
 pub(super) struct Exclusions {
     leaving: BTreeMap<NodeId, Instant>,
-    failed: BTreeMap<NodeId, Instant>,
+    /// The time of each node's last failure to join, and the pause until its next chance.
+    failed: BTreeMap<NodeId, (Instant, Duration)>,
     /// The time since which this leader has expected answers from each seat.
     expected: BTreeMap<Seat, Instant>,
+}
+
+impl Exclusions {
+    /// Excludes `node` for twice as long as the last time. The first pause is short, because a
+    /// node that is still starting is a member already and cannot answer yet.
+    fn note_failure(&mut self, node: NodeId) {
+        let pause = self.failed.get(&node).map_or(ROUND_EVERY, |(_, pause)| (*pause * 2).min(EXCLUDE_FOR));
+        self.failed.insert(node, (Instant::now(), pause));
+    }
+
+    fn is_paused(&self, node: NodeId) -> bool {
+        self.failed.get(&node).is_some_and(|(since, pause)| since.elapsed() < *pause)
+    }
 }
 
 impl Voter {
@@ -113,7 +127,7 @@ impl Voter {
             Some(Reply::Seat(seat)) if seat.node == id && membership.nodes().all(|(known, _)| *known != seat) => {
                 self.raft.add_learner(seat, EmptyNode {}, false).await.ok()?;
             }
-            _ => drop(locked(&self.exclusions).failed.insert(id, Instant::now())),
+            _ => locked(&self.exclusions).note_failure(id),
         }
         Some(())
     }
@@ -128,7 +142,7 @@ impl Voter {
         let seats: BTreeSet<_> = membership.nodes().map(|(seat, _)| *seat).collect();
         let mut exclusions = locked(&self.exclusions);
         exclusions.leaving.retain(|_, since| since.elapsed() < EXCLUDE_FOR);
-        exclusions.failed.retain(|_, since| since.elapsed() < EXCLUDE_FOR);
+        exclusions.failed.retain(|_, (since, pause)| since.elapsed() < *pause + EXCLUDE_FOR);
         exclusions.expected.retain(|seat, _| seats.contains(seat));
         locked(&self.contacts.answers).retain(|seat, _| seats.contains(seat));
         locked(&self.contacts.gone).retain(|seat| seats.contains(seat));
@@ -154,7 +168,7 @@ impl Voter {
         let has_vote = membership.voter_ids().any(|seat| seat.node == member.id);
         let seat = self.seat_of(membership, member.id).filter(|seat| !self.is_gone(*seat));
         let Some(seat) = seat else {
-            let is_spare = member.is_alive && !exclusions.failed.contains_key(&member.id);
+            let is_spare = member.is_alive && !exclusions.is_paused(member.id);
             return if is_spare { Some(Fitness::Spare) } else { has_vote.then_some(Fitness::Lost) };
         };
         let silence = self.silence(exclusions, seat);
@@ -162,7 +176,10 @@ impl Voter {
             if silence < LEARNER_LOST_AFTER {
                 return Some(Fitness::Learner);
             }
-            exclusions.failed.insert(member.id, Instant::now());
+            // A node that is down may have its chance as soon as it is back.
+            if member.is_alive {
+                exclusions.failed.insert(member.id, (Instant::now(), EXCLUDE_FOR));
+            }
             return None;
         }
         Some(match silence {
