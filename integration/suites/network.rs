@@ -383,10 +383,21 @@ fn reload_restores_a_flushed_ruleset() {
     let (_lan, host, client, address, _) = with_client("reload", 5);
     let web = run(&host, &["-p", "8080:80"]);
     web.serve_tcp(80, "web");
-    let _ = host.cmd("nft").args(["flush", "ruleset"]).ok();
-    assert_eq!(ask(&client.netns_path(), address, 8080), None);
-    let _ = host.shoal(["network", "reload"]).ok();
-    assert!(ask(&client.netns_path(), address, 8080).is_some());
+    let flush_and_reload = || {
+        let _ = host.cmd("nft").args(["flush", "ruleset"]).ok();
+        assert_eq!(ask(&client.netns_path(), address, 8080), None);
+        let _ = host.shoal(["network", "reload"]).ok();
+        ask(&client.netns_path(), address, 8080)
+    };
+    assert!(flush_and_reload().is_some());
+
+    let record = host.root().join("data/containers").join(&web.id).join("record.json");
+    let intact = std::fs::read(&record).expect("the container has a record");
+    std::fs::write(&record, "{").expect("the test has permission");
+    let answer = flush_and_reload();
+    // The host's cleanup removes only the containers that it can list.
+    std::fs::write(&record, intact).expect("the test has permission");
+    assert!(answer.is_some(), "a running container with an unreadable record gets its port back");
 }
 
 #[test]

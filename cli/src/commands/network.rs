@@ -12,9 +12,9 @@ use crate::output::each;
 use clap::Args;
 use client::{Client, ClientError, request};
 use docker::document::network::Entry;
-use engine::Engine;
 use engine::filter::FilterError;
 use engine::host::objects::prune_filter;
+use engine::{Engine, EngineError};
 
 /// Remove networks
 #[derive(Debug, Args)]
@@ -79,8 +79,12 @@ pub(super) fn invalid_filter(error: FilterError) -> Error {
     Error::from(error).code(2)
 }
 
-/// Removes this host's unused networks for `system prune`.
+/// Removes this host's unused networks for `system prune`. An unreadable container keeps all
+/// networks, but must not stop that command from freeing disk space.
 pub(crate) fn prune_networks(engine: &Engine, filters: &[String]) -> Result<(), Error> {
-    prune::print(&engine.prune_networks(&prune_filter(filters).map_err(invalid_filter)?)?);
+    match engine.prune_networks(&prune_filter(filters).map_err(invalid_filter)?) {
+        Err(error @ EngineError::UnreadableContainer { .. }) => warn(&[format!("all networks are kept: {error}")]),
+        removed => prune::print(&removed?),
+    }
     Ok(())
 }

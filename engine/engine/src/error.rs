@@ -110,6 +110,12 @@ pub enum EngineError {
         version: u32,
         supported: u32,
     },
+    /// A decision needs all containers, and one of them is unreadable.
+    #[error("failed to find out what is unused: container {reason}")]
+    UnreadableContainer {
+        /// The container's id, the cause and the next step.
+        reason: String,
+    },
     /// One of the engine's state files could not be read or written.
     #[error(transparent)]
     File(#[from] FileError),

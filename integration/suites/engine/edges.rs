@@ -108,11 +108,16 @@ fn damaged_or_oversized_record_does_not_block_its_name() {
     let labels = |name: &str| place.file(name, &format!("{name}={}\n", "x".repeat(3_000_000)));
     let _ = (labels("a"), labels("b"));
     place.refused("create --name giant --label-file ~/a --label-file ~/b BB true", 125, "larger than");
-    let _ = place.ok("run -d --name giant -p 8080:80 -v /anonymous BB sleep 1000");
+    let _ = place.ok("network create own");
+    let _ = place.ok("run -d --name giant --network own -p 8080:80 -v /anonymous BB sleep 1000");
     let _ = place.ok("stop -t 0 giant");
     let id = place.ok("ps -aq --no-trunc");
     fs::write(place.host.root().join("data/containers").join(&id).join("record.json"), "{")
         .expect("the test has permission");
+    let refusal = place.run("network prune -f").expect_failure().stderr;
+    assert!(refusal.contains(&format!("shoal rm -f {id}")), "{refusal}");
+    let _ = place.ok("system prune -f");
+    let _ = place.ok("network inspect own");
     let _ = place.run("rm giant").expect_failure();
     let _ = place.ok("rm -f giant");
     assert!(!place.host.root().join("data/containers").join(&id).exists());

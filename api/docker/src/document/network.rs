@@ -216,13 +216,14 @@ fn endpoint(container_name: &str, attachment: Option<&Attachment>) -> Value {
 }
 
 /// Lists the overlay networks that no service, no running container and no stopped container of
-/// this host uses. Without a running node, every network counts as used.
+/// this host uses. Without a running node, or with an unreadable container, every network counts as
+/// used.
 pub(crate) fn unused_overlays(engine: &Engine) -> Result<Vec<Overlay>, ClientError> {
     let mut views = match Client::local(engine.roots()).with_timeout(OPTIONAL_TIMEOUT).call(&NetworkList) {
         Err(ClientError::Connect { .. } | ClientError::Refused { status: 404, .. }) => return Ok(Vec::new()),
         views => views?,
     };
-    let containers = engine.all().map(|all| all.0).unwrap_or_default();
+    let Ok(containers) = engine.all_or_fail() else { return Ok(Vec::new()) };
     views.retain(|NetworkView { network, services, containers: running, warnings: _ }| {
         let mut named = containers.iter().flat_map(|container| &container.record.config.networks);
         let is_named = named.any(|own| own.name() == Some(&network.name));

@@ -283,6 +283,16 @@ impl Engine {
         Ok((containers, damaged))
     }
 
+    /// Like [`Self::all`], but fails if a container is unreadable. Use it to decide that something
+    /// is unused, because an unreadable container may use anything.
+    pub fn all_or_fail(&self) -> Result<Vec<Container>, EngineError> {
+        let (containers, damaged) = self.all()?;
+        match damaged.into_iter().next() {
+            Some(reason) => Err(EngineError::UnreadableContainer { reason }),
+            None => Ok(containers),
+        }
+    }
+
     /// Returns the ids of the containers that have a run directory.
     fn with_run_folder(&self) -> HashSet<String> {
         let entries = fs::read_dir(self.roots.run.join("containers")).into_iter().flatten().flatten();

@@ -24,10 +24,10 @@ impl Engine {
     }
 
     /// Lists the networks that `prune` may remove: those that neither a running container, a
-    /// stopped container nor the mesh node uses.
+    /// stopped container nor the mesh node uses. Fails if a container is unreadable.
     pub fn unused_networks(&self) -> Result<Vec<Network>, EngineError> {
         let mut used = BTreeSet::from([DEFAULT.to_owned()]);
-        for container in self.all()?.0 {
+        for container in self.all_or_fail()? {
             if let Ok(Mode::Networks(names)) = Mode::parse(&container.record.config.networks) {
                 used.extend(names);
             }

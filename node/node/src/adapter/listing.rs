@@ -30,12 +30,13 @@ const RECORD_EXIT_WITHIN: Duration = Duration::from_millis(100);
 
 impl Host {
     pub(super) fn list_all(&self, node: &str) -> Result<Listing, HostError> {
-        let (containers, _) = self.engine.all().map_err(HostError::of)?;
+        let (containers, damaged) = self.engine.all().map_err(HostError::of)?;
         self.tracker.retain(&containers.iter().map(Container::id).collect());
         // Files without a container remain if the container was removed while no node ran.
+        // An unreadable container may own any of them.
         let needed = instances(&containers);
-        if !self.files.instances().is_subset(&needed) {
-            self.files.sweep(|| Some(instances(&self.engine.all().ok()?.0)));
+        if damaged.is_empty() && !self.files.instances().is_subset(&needed) {
+            self.files.sweep(|| Some(instances(&self.engine.all_or_fail().ok()?)));
         }
         let mut listing = Listing::default();
         for container in &containers {
@@ -182,6 +183,36 @@ impl Ports {
             // A young program often opens more ports, or closes one again.
             (false, true) => Some(self.age.max(PAUSE_MAX)),
             (false, false) => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Host;
+    use crate::host::rendered::INSTANCES_FOLDER;
+    use ::engine::Roots;
+    use rustix::mount::{UnmountFlags, unmount};
+    use std::fs;
+
+    #[test]
+    fn secrets_and_configs_are_not_swept_while_a_container_is_unreadable() {
+        let root = tempfile::tempdir().unwrap();
+        let roots = Roots::below(root.path());
+        let host = Host::open_with(&roots, |_| None).unwrap();
+        let files = roots.run.join(INSTANCES_FOLDER).join("instance1");
+        let container = roots.container_data(&"a".repeat(64));
+        fs::create_dir_all(&files).unwrap();
+        fs::create_dir_all(&container).unwrap();
+        fs::write(container.join("record.json"), "{").unwrap();
+        assert!(host.list_all("n1").unwrap().replicas.is_empty());
+        assert!(files.exists(), "the unreadable container may own the files");
+
+        // A sweep unmounts first, which needs privileges. With them, a plain folder gives `EINVAL`.
+        if unmount(&files, UnmountFlags::DETACH) == Err(rustix::io::Errno::INVAL) {
+            fs::remove_dir_all(&container).unwrap();
+            assert!(host.list_all("n1").unwrap().replicas.is_empty());
+            assert!(!files.exists(), "files without a container are swept");
         }
     }
 }

@@ -4,9 +4,11 @@
 use super::{Container, Engine};
 use crate::error::EngineError;
 use crate::host::monitor::client::{Client, ReplyOutcome};
+use crate::host::monitor::lock;
 use crate::monitor::protocol::{Reply, Request};
 use container::overlay::{Membership, Memberships, NETWORK};
 use container::{Endpoint, InterfaceSettings, NetworkRef, Setting};
+use kernel::file;
 use network::host::Networks;
 use network::host::usernet;
 use network::{Attach, Attachment, Driver, Mode, Network};
@@ -218,13 +220,26 @@ impl Engine {
     /// Restores the bridges, firewall rules and published ports of running containers. Returns
     /// warnings.
     pub fn network_reload(&self) -> Result<Vec<String>, EngineError> {
-        let (containers, _) = self.all()?;
-        let attachments: Vec<Attachment> = containers
-            .iter()
-            .filter(|container| container.state.status.is_active())
-            .flat_map(|container| self.attachments(container))
-            .collect();
-        Ok(self.networks().reload(&attachments)?)
+        let mut attachments = Vec::new();
+        let mut warnings = Vec::new();
+        for id in self.ids()? {
+            let is_running = match self.load(&id) {
+                Ok(container) => container.state.status.is_active(),
+                Err(EngineError::NoSuchContainer { .. }) => false,
+                // The monitor's lock and the attachments do not depend on the unreadable record.
+                Err(_) => lock::is_held(&self.roots.container_run(&id)),
+            };
+            if !is_running {
+                continue;
+            }
+            match file::load::<Vec<Attachment>>(&self.roots.container_data(&id).join("network.json")) {
+                Ok(own) => attachments.extend(own),
+                Err(error) if error.is_missing() => {}
+                Err(error) => warnings.push(format!("failed to restore the networks of container {id}: {error}")),
+            }
+        }
+        warnings.extend(self.networks().reload(&attachments)?);
+        Ok(warnings)
     }
 }
 

@@ -3,6 +3,7 @@
 use super::{Container, Engine};
 use crate::container::filter::{Filter, Lookup};
 use crate::error::EngineError;
+use kernel::file::FileError;
 use kernel::sync::locked;
 use network::Attachment;
 use oci::Digest;
@@ -48,6 +49,9 @@ impl Engine {
                 Ok(container) if is_wanted(&container)? => containers.push(container),
                 // `record.json` is missing while another command creates or removes the container.
                 Ok(_) | Err(EngineError::NoSuchContainer { .. }) => {}
+                Err(error @ EngineError::File(FileError::Malformed { .. })) => {
+                    damaged.push(format!("{id}: {error}; remove the container with `shoal rm -f {id}`"));
+                }
                 Err(error) => damaged.push(format!("{id}: {error}")),
             }
         }

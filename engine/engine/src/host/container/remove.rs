@@ -378,6 +378,8 @@ mod tests {
         }
         assert!(engine.prune(&[]).unwrap().removed.is_empty());
         assert!(engine.volumes().prune(|_| true).unwrap().0.is_empty());
+        let refusal = engine.unused_networks().unwrap_err().to_string();
+        assert!(refusal.contains("container aa: ") && refusal.contains(&expected), "{refusal}");
         assert_eq!(fs::read_to_string(folder.join("record.json")).unwrap(), EARLIER);
         assert_eq!(engine.id_of("web").unwrap().as_deref(), Some("aa"));
 

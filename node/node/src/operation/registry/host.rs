@@ -42,13 +42,10 @@ pub(super) async fn open(
 /// Adds the images of this host's containers, by their names and by the digests that they have now.
 fn add_containers(roots: &Roots, in_use: &mut InUse) -> io::Result<()> {
     let engine = Engine::open_existing(roots);
-    let listed = engine.list(true, None, &Default::default()).map_err(io::Error::other)?;
-    if let Some(damage) = listed.damaged.first() {
-        return Err(io::Error::other(damage.clone()));
-    }
+    let containers = engine.all_or_fail().map_err(io::Error::other)?;
     let store = engine.images().map_err(io::Error::other)?;
     in_use.digests.extend(image::rootfs::used_manifests(&store).map_err(io::Error::other)?);
-    for container in listed.containers {
+    for container in containers {
         in_use.add(&container.record.image);
         in_use.digests.extend(store.find(&container.record.image_id).ok().map(|image| image.target.digest));
     }
