@@ -4,6 +4,8 @@
 //! volume `notes`, a repository with a backup of that volume, and a backup file of the mesh.
 
 use integration::{Cmd, Host};
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::os::unix::net::UnixListener;
 use std::path::Path;
 
 fn recorded_host() -> Host {
@@ -54,4 +56,24 @@ fn mesh_state_is_refused_unchanged_and_its_backup_restores() {
     assert_eq!(shoal(&host, "kv get colour").ok(), "blue");
     assert!(shoal(&host, "service ls").ok().contains("localhost/tiny:1"));
     let _ = shoal(&host, "mesh down").ok();
+}
+
+#[test]
+fn status_and_doctor_point_to_another_build_if_the_answer_does_not_parse() {
+    let host = Host::new("other-build");
+    let run = host.root().join("run");
+    std::fs::create_dir_all(&run).expect("the test has permission");
+    let node = UnixListener::bind(run.join("node.sock")).expect("the socket is free");
+    std::thread::spawn(move || {
+        for mut stream in node.incoming().flatten() {
+            // The request ends with an empty line.
+            let _ = BufReader::new(&stream).lines().map_while(Result::ok).find(String::is_empty);
+            let _ = stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\n{}");
+        }
+    });
+    let stderr = shoal(&host, "mesh status").run().expect_failure().stderr;
+    assert!(stderr.contains("another build of shoal; check it with: shoal mesh doctor"), "{stderr}");
+    let report = shoal(&host, "mesh doctor").run().expect_failure().stdout;
+    assert!(report.contains("the node answers, but runs another build of shoal"), "{report}");
+    assert!(report.contains("use the node's build"), "{report}");
 }

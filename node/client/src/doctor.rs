@@ -58,9 +58,15 @@ pub struct Diagnosis {
 /// Checks this host and its mesh. If no node answers, looks for the reason instead.
 pub fn diagnose(client: &Client, roots: &Roots) -> Result<Diagnosis, ClientError> {
     let mut checks = host();
-    let Ok(members) = client.call(&request::Members) else {
-        checks.extend(without_node(roots));
-        return Ok(Diagnosis { checks, conditions: Vec::new() });
+    let members = match client.call(&request::Members) {
+        Ok(members) => members,
+        Err(error) => {
+            match error {
+                ClientError::Json(_) => checks.push(other_build(roots)),
+                _ => checks.extend(without_node(roots)),
+            }
+            return Ok(Diagnosis { checks, conditions: Vec::new() });
+        }
     };
     let mut conditions = client.call(&request::Conditions)?;
     checks.extend(passed(&members, &client.call(&request::ServiceList)?));
@@ -84,6 +90,17 @@ fn host() -> Vec<Check> {
         helpers(),
         mtu(&links(Path::new("/sys/class/net"))),
     ]
+}
+
+/// Reports a node whose answer this build cannot parse.
+fn other_build(roots: &Roots) -> Check {
+    const WHAT: &str = "the node answers, but runs another build of shoal";
+    match p2p::disk::Folder::check_format(&roots.data.join("mesh")) {
+        Ok(()) => {
+            bad(WHAT, "use the node's build, or stop the node with it and start this one: shoal mesh up --detach")
+        }
+        Err(state) => bad(format!("{WHAT}; {state}"), state.next_steps().join("; then ")),
+    }
 }
 
 /// Looks for reasons why no node runs. A running node checks the disk itself, so that this command
