@@ -132,14 +132,7 @@ fn a_lease_outlives_a_killed_node_process_and_each_run_of_a_job_gets_its_own() {
         assert!(refused.stderr.contains("only under its lease"), "{}", refused.stderr);
     }
     kill(Pid::from_raw(node.agent()), Signal::SIGKILL).expect("the process exists");
-    eventually("the node starts again", PATIENCE, || {
-        let listen = format!("{}:4700", node.address);
-        node.shoal(["mesh", "up", "--detach", "--name", &node.name, "--listen", &listen])
-            .run()
-            .status
-            .success()
-            .then_some(())
-    });
+    node.up(None);
 
     let (runs, _collector) = records();
     let once = "echo $SHOAL_FENCING_TOKEN $NODE > /records/pipe";

@@ -22,7 +22,7 @@ use p2p::mesh::Intent;
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::io::{Read, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 use std::process::Stdio;
 use std::sync::Arc;
@@ -31,6 +31,10 @@ use text::quantity::{QuantityError, parse_bytes, parse_cpus};
 
 /// Time allowed for a detached node to become ready, including a join over a slow link.
 const READY_WITHIN: Duration = Duration::from_secs(60);
+/// Time allowed for a node that no longer answers to exit and release its table.
+const EXIT_WITHIN: Duration = Duration::from_secs(5);
+/// Pause between two looks at a node that starts or exits.
+const POLL_EVERY: Duration = Duration::from_millis(20);
 /// Grace period for pending engine operations when the node shuts down.
 const LAST_WORK: Duration = Duration::from_secs(2);
 /// Name of a detached node's log file in the mesh directory.
@@ -313,7 +317,12 @@ fn detach(global: &Global, options: &node::Options) -> Result<(), Error> {
             .hint("inspect it: shoal mesh status; stop it: shoal mesh down; a second node needs its own SHOAL_ROOT"));
     }
     let folder = &options.mesh.dir;
-    std::fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
+    let state = p2p::disk::Folder::open(folder).map_err(|error| Error::new(error.to_string()))?;
+    // If the table stays locked, the new process fails and gives the reason.
+    let deadline = Instant::now() + EXIT_WITHIN;
+    while state.is_in_use() && Instant::now() < deadline {
+        std::thread::sleep(POLL_EVERY);
+    }
     let log_path = folder.join(LOG);
     // Keep the previous log, which may explain why the previous process exited.
     let _ = std::fs::rename(&log_path, BoundedFile::former(&log_path));
@@ -357,7 +366,7 @@ fn detach(global: &Global, options: &node::Options) -> Result<(), Error> {
             let text = format!("the node is not ready after {} s", READY_WITHIN.as_secs());
             return Err(Error::new(text).hint(format!("its log: {}", log_path.display())));
         }
-        std::thread::sleep(Duration::from_millis(20));
+        std::thread::sleep(POLL_EVERY);
     }
 }
 
