@@ -269,7 +269,10 @@ fn an_evicted_node_is_dropped_everywhere_and_stays_out() {
     // again afterwards.
     let _ = last.shoal(["mesh", "down"]).run();
     eventually("its process has ended", PATIENCE, || last.agent().is_none().then_some(()));
+    let locks = last.host.root().join("data/mesh/consensus.redb");
+    std::fs::write(&locks, "").expect("the folder is writable");
     let _ = last.shoal(["mesh", "leave", "--yes"]).ok();
+    assert!(!locks.exists(), "the log of locks must not reach the next mesh");
     refused(&last.shoal(["mesh", "leave", "--yes"]), "this host is not a member of a mesh");
     let _ = last.up_with(&["--join", &token]).ok();
     eventually("four members are alive", PATIENCE, || (second.status()["alive"] == 4).then_some(()));

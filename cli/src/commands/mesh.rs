@@ -109,7 +109,8 @@ fn runs(global: &Global) -> Result<bool, Error> {
 /// Deletes this host's mesh membership files while the node is stopped, so that even a node that
 /// cannot start can leave the mesh. Other members are not notified.
 fn forget(global: &Global) -> Result<(), Error> {
-    let folder = roots(global)?.data.join("mesh");
+    let roots = roots(global)?;
+    let folder = roots.data.join("mesh");
     if !folder.join("cluster.json").exists() {
         return Err(Error::new("this host is not a member of a mesh"));
     }
@@ -118,12 +119,15 @@ fn forget(global: &Global) -> Result<(), Error> {
     if state.is_in_use() {
         return Err(Error::new("the mesh directory is in use by a running node"));
     }
-    node::secrets::forget_keys(&folder)?;
+    let failures: Vec<_> = node::forget_mesh(&folder, Some(&roots)).iter().map(ToString::to_string).collect();
     state.forget().map_err(failed)?;
     eprintln!(
         "The node is not running, so only its local membership was deleted.\nOther members list it as down until you run on one of them: shoal mesh evict NAME\nService containers keep running (shoal ps -a); remove them before this host joins again.\nDisable any systemd unit that starts the node, or it will create a new mesh."
     );
-    Ok(())
+    if failures.is_empty() {
+        return Ok(());
+    }
+    Err(Error::new(failures.join("; ")).hint("the host has left the mesh; delete the rest by hand"))
 }
 
 pub(super) fn down(global: &Global, down: &Down) -> Result<(), Error> {

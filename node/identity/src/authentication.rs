@@ -223,6 +223,23 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn the_passwords_of_a_mesh_end_when_its_state_is_set_aside() {
+        let (data, identity) = with_anna().await;
+        let mesh = data.path().join("mesh");
+        std::fs::create_dir(&mesh).unwrap();
+        std::fs::write(mesh.join("cluster.json"), "{}").unwrap();
+        let file = crate::file::FileStore::new(data.path());
+        file.replace(&crate::file::Contents { is_copy: true, rows: file.read().unwrap().rows }).unwrap();
+        assert!(identity.authenticate(anna("correct horse"), HERE).await.is_ok());
+        assert!(identity.edit().await.is_err());
+
+        std::fs::rename(mesh, data.path().join("mesh.old")).unwrap();
+        assert!(identity.authenticate(anna("correct horse"), HERE).await.is_err());
+        assert!(!identity.directory().is_empty(), "the registry stays closed");
+        assert!(identity.edit().await.is_ok());
+    }
+
+    #[tokio::test]
     async fn a_damaged_file_admits_nobody_and_is_not_replaced() {
         let (data, identity) = with_anna().await;
         std::fs::write(data.path().join("accounts/accounts.json"), "{").unwrap();

@@ -2,6 +2,8 @@
 //!
 //! Without a mesh, the file is the directory. A member of a mesh keeps a read-only copy of the
 //! mesh's rows in it, so that `shoal image serve` on that host knows the same accounts.
+//! Nobody could revoke the credentials in a copy whose mesh is gone from the host, so they are
+//! ignored.
 
 use crate::store::{Store, StoreError};
 use access::directory::{Refusal, Rows, Write};
@@ -27,6 +29,19 @@ pub struct Contents {
     pub rows: Rows,
 }
 
+impl Contents {
+    /// Turns a copy into accounts of the host, without credentials. The users and projects stay, so
+    /// that a registry on the host does not become open to all.
+    #[must_use]
+    pub fn without_mesh(mut self) -> Self {
+        if self.is_copy {
+            self.rows.retain(|key, _| ["user/", "project/", "member/"].iter().any(|kept| key.starts_with(kept)));
+            self.is_copy = false;
+        }
+        self
+    }
+}
+
 #[derive(Serialize, Deserialize)]
 struct Versioned<T> {
     v: u32,
@@ -34,20 +49,23 @@ struct Versioned<T> {
     contents: T,
 }
 
-/// The inode, size and time of change of the file, or zeros if it is missing.
-type Fingerprint = [i128; 4];
+/// The inode, size and time of change of the file, or zeros if it is missing, and whether the host
+/// is in a mesh.
+type Fingerprint = ([i128; 4], bool);
 
 /// The file of one host. Its own methods block.
 #[derive(Debug, Clone)]
 pub struct FileStore {
     folder: PathBuf,
+    /// The file that exists while the host is in a mesh.
+    membership: PathBuf,
     polled: Arc<Mutex<Option<Fingerprint>>>,
 }
 
 impl FileStore {
     /// Returns the store below the data folder `data`. Nothing is created before the first change.
     pub fn new(data: &Path) -> Self {
-        Self { folder: data.join("accounts"), polled: Arc::default() }
+        Self { folder: data.join("accounts"), membership: data.join("mesh/cluster.json"), polled: Arc::default() }
     }
 
     /// Reads the file. A missing one has no rows.
@@ -60,6 +78,16 @@ impl FileStore {
             }
         };
         read().map_err(|error| self.failed("read", &error))
+    }
+
+    fn is_in_mesh(&self) -> bool {
+        !matches!(self.membership.try_exists(), Ok(false))
+    }
+
+    /// Reads the accounts that are valid on this host.
+    fn read_valid(&self) -> Result<Contents, StoreError> {
+        let contents = self.read()?;
+        Ok(if self.is_in_mesh() { contents } else { contents.without_mesh() })
     }
 
     /// Replaces the file. The caller must hold [`Self::lock_file`].
@@ -104,12 +132,12 @@ impl FileStore {
 
 impl Store for FileStore {
     fn load(&self) -> BoxFuture<'_, Result<Rows, StoreError>> {
-        self.blocking(|store| Ok(store.read()?.rows))
+        self.blocking(|store| Ok(store.read_valid()?.rows))
     }
 
     fn write(&self, writes: Vec<Write>) -> BoxFuture<'_, Result<(), StoreError>> {
         self.blocking(move |store| {
-            let mut contents = store.read()?;
+            let mut contents = store.read_valid()?;
             for Write { key, value } in writes {
                 contents.rows.remove(&key);
                 contents.rows.extend(value.map(|value| (key, value)));
@@ -121,7 +149,7 @@ impl Store for FileStore {
     fn lock(&self) -> BoxFuture<'_, Result<Box<dyn Send + Sync>, StoreError>> {
         self.blocking(|store| {
             let lock = store.lock_file()?;
-            if store.read()?.is_copy {
+            if store.read_valid()?.is_copy {
                 let detail = "the accounts of this host belong to its mesh; start the node with `shoal mesh up`";
                 return Err(Refusal::Conflict(detail.to_owned()).into());
             }
@@ -132,12 +160,13 @@ impl Store for FileStore {
     fn poll(&self) -> Option<Result<Rows, StoreError>> {
         let fingerprint =
             |it: fs::Metadata| [it.ino().into(), it.size().into(), it.ctime().into(), it.ctime_nsec().into()];
-        let current = Some(fs::metadata(self.folder.join(FILE)).map(fingerprint).unwrap_or_default());
+        let of_file = fs::metadata(self.folder.join(FILE)).map(fingerprint).unwrap_or_default();
+        let current = Some((of_file, self.is_in_mesh()));
         let mut polled = kernel::sync::locked(&self.polled);
         if *polled == current {
             return None;
         }
-        let contents = self.read();
+        let contents = self.read_valid();
         // A failed read is repeated, because its cause may be a lack of descriptors.
         *polled = current.filter(|_| contents.is_ok());
         Some(contents.map(|contents| contents.rows))

@@ -210,17 +210,24 @@ async fn keep_copy(identity: Identity, file: FileStore, unadopted: Option<StoreE
     }
 }
 
+/// Lets a new mesh adopt the users and projects that an earlier mesh has left on this host. Its
+/// empty table would otherwise replace the copy, which opens a registry on the host to all.
+pub(crate) fn prepare(config: &p2p::mesh::Config, data: &Path) {
+    let is_founder = config.intent == p2p::mesh::Intent::ResumeOrCreate
+        && matches!(config.dir.join("cluster.json").try_exists(), Ok(false));
+    if is_founder && let Err(error) = forget(data) {
+        warn!("{error}");
+    }
+}
+
 /// Turns the copy of a host that has left its mesh into accounts of its own, without credentials.
-/// The users and projects stay, so that a registry on the host does not become open to all.
 pub(crate) fn forget(data: &Path) -> Result<(), StoreError> {
     let file = FileStore::new(data);
     if !file.read()?.is_copy {
         return Ok(());
     }
     let _lock = file.lock_file()?;
-    let mut rows = file.read()?.rows;
-    rows.retain(|key, _| ["user/", "project/", "member/"].iter().any(|kept| key.starts_with(kept)));
-    file.replace(&Contents { is_copy: false, rows })
+    file.replace(&file.read()?.without_mesh())
 }
 
 #[cfg(test)]
@@ -234,5 +241,32 @@ mod tests {
         let row: ApiTokenRow = serde_json::from_str(text).unwrap();
         assert_eq!((row.role, row.expires_ms), (Role::Operator, 5));
         assert!(serde_json::to_string(&row).unwrap().contains(r#""new":[1]"#));
+    }
+
+    #[test]
+    fn only_a_founder_takes_the_users_and_projects_of_an_earlier_mesh() {
+        use p2p::mesh::{Config, Intent};
+        let data = tempfile::tempdir().unwrap();
+        let dir = data.path().join("mesh");
+        let file = FileStore::new(data.path());
+        let session_key = format!("{KEY_PREFIX}1");
+        let keys = ["member/shop/ann", "project/shop", "user/ann", "robot/ci", "token/1", session_key.as_str()];
+        let rows = |keys: &[&str]| keys.iter().map(|key| ((*key).to_owned(), serde_json::json!({}))).collect::<Rows>();
+        let prepared = |intent: Intent| {
+            let lock = file.lock_file().unwrap();
+            file.replace(&Contents { is_copy: true, rows: rows(&keys) }).unwrap();
+            drop(lock);
+            prepare(&Config { dir: dir.clone(), intent, ..Config::default() }, data.path());
+            let contents = file.read().unwrap();
+            (contents.is_copy, contents.rows)
+        };
+        assert_eq!(prepared(Intent::ResumeOrCreate), (false, rows(&keys[..3])));
+
+        let untouched = (true, rows(&keys));
+        assert_eq!(prepared(Intent::Join("token".to_owned())), untouched);
+        assert_eq!(prepared(Intent::Resume), untouched);
+        std::fs::create_dir(&dir).unwrap();
+        std::fs::write(dir.join("cluster.json"), "{}").unwrap();
+        assert_eq!(prepared(Intent::ResumeOrCreate), untouched, "a node with a membership resumes");
     }
 }

@@ -28,6 +28,7 @@ pub mod images;
 pub mod instances;
 mod intake;
 pub mod journal;
+mod leave;
 pub mod locks;
 pub mod network;
 mod notifications;
@@ -50,6 +51,7 @@ mod worker_calls;
 mod workers;
 
 pub use self::alerts::files::parse as parse_rules;
+pub use leave::{ForgetError, forget_mesh};
 pub use process::Process;
 
 use error::HostError;

@@ -61,6 +61,9 @@ impl Process {
     ) -> Result<Self, NodeError> {
         let clock = Clock::start();
         let observed = engine.roots().map(|roots| observe::Host::open(&roots)).transpose()?;
+        if let Some(roots) = engine.roots() {
+            crate::accounts::prepare(&options.mesh, &roots.data);
+        }
         let mesh = Mesh::start(options.mesh.clone()).await?;
         if mesh.joined() {
             refuse_double(&mesh, &options.mesh.name).await?;
@@ -225,20 +228,8 @@ impl Process {
         if let Some(folder) = engine.proxy_folder() {
             edge::proxy::stop(&folder).await;
         }
-        if let Err(error) = crate::registrations::store::forget(&self.folder) {
-            warn!("failed to delete the registrations: {error}");
-        }
-        if let Err(error) = crate::consul_dns::delegate(&*engine, None) {
-            warn!("{error}");
-        }
-        if let Err(error) = crate::locks::forget(&self.folder) {
-            warn!("failed to delete the log of locks: {error}");
-        }
-        if let Some(Err(error)) = engine.roots().map(|roots| crate::accounts::forget(&roots.data)) {
-            warn!("failed to delete the passwords of the mesh: {error}");
-        }
-        if let Err(error) = secrets::forget_keys(&self.folder) {
-            warn!("failed to delete the keys for secrets: {error}");
+        for failure in crate::forget_mesh(&self.folder, engine.roots().as_ref()) {
+            warn!("{failure}");
         }
         let removed = tokio::task::spawn_blocking(move || (clear(&*engine, &me), network::remove(&*engine))).await;
         if let Ok((cleared, unrouted)) = removed {

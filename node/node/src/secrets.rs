@@ -10,7 +10,7 @@ mod rows;
 
 pub(crate) use cipher::{LockedKeys, MeshKey};
 pub use error::SecretError;
-pub use keyring::forget_keys;
+pub(crate) use keyring::forget_keys;
 pub(crate) use rows::Record;
 
 use crate::host::traits::FileContent;

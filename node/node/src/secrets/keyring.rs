@@ -81,7 +81,7 @@ struct KeyFile {
 ///
 /// # Errors
 /// [`SecretError::WriteKeys`] if the file exists and cannot be deleted.
-pub fn forget_keys(folder: &Path) -> Result<(), SecretError> {
+pub(crate) fn forget_keys(folder: &Path) -> Result<(), SecretError> {
     let path = folder.join(FILE);
     absent(std::fs::remove_file(&path).and_then(|()| kernel::file::sync_folder(folder)))
         .map(drop)
