@@ -111,10 +111,7 @@ fn the_docker_cli_deploys_updates_and_removes_a_stack() {
     let spec = &api.get("/services/shop_web").json()["Spec"];
     assert!(api.post("/services/shop_web/update?version=1", spec).expect(500).body.contains("update out of sequence"));
 
-    // The secret and the network count as used until the scheduler has seen the service's removal.
-    eventually("the stack is removed", PATIENCE, || {
-        api.docker(["stack", "rm", "shop"]).run().status.success().then_some(())
-    });
+    swarm.docker("stack rm shop");
     assert_eq!(swarm.docker("service ls -q") + &swarm.docker("secret ls -q"), "");
     api.get("/networks/shop_default").expect(404);
 }

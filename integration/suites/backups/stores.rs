@@ -110,8 +110,7 @@ fn a_backup_goes_on_without_a_store_that_is_full_or_away() {
     for node in ["n2", "n3"] {
         let _ = shoal(home, &format!("node update --label-add shoal.backup-store=false {node}")).ok();
     }
-    let is_refused = || shoal(home, "volume backup data").run().stderr.contains("shoal.backup-store").then_some(());
-    eventually("no node is a store", PATIENCE, is_refused);
+    has(&messages(home, "volume backup data", false), "shoal.backup-store");
     assert_eq!(shoal(full, "volume restore data").ok(), "n2:data\n");
 }
 

@@ -297,7 +297,8 @@ mod tests {
     async fn a_stranger_gets_no_more_bytes_than_it_has_sent() {
         let network = Network::detached();
         let inputs = tokio::sync::mpsc::channel(1).0;
-        let handle = Handle { inputs, tasks: Default::default(), version: Default::default() };
+        let handle =
+            Handle { inputs, tasks: Default::default(), version: Default::default(), barrier: Default::default() };
         let catalog = Catalogs::default();
         let server = Server { port: Port::Hosts, catalog, network, handle, problems: Problems::default() };
         for (name, flags) in [("web.service.consul", [0x87, 0]), ("example.org", [0x81, 5])] {

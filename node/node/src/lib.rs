@@ -166,6 +166,7 @@ pub(crate) struct Handle {
     pub(crate) tasks: Spawner,
     /// Publishes [`Core::version`], so that a task can wait for the scheduler's state to change.
     pub(crate) version: watch::Sender<u64>,
+    pub(crate) barrier: cluster::tables::Barrier,
 }
 
 impl Handle {

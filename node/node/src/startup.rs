@@ -41,7 +41,8 @@ impl Startup {
     ) -> (Self, mpsc::Receiver<Input>) {
         let (inputs, receiver) = mpsc::channel(INPUTS_MAX);
         let tasks = Supervisor::default();
-        let handle = Handle { inputs, tasks: tasks.spawner(), version: Default::default() };
+        let handle =
+            Handle { inputs, tasks: tasks.spawner(), version: Default::default(), barrier: Default::default() };
         let me = NodeId::new(mesh.id());
         let network_changed = Arc::default();
         (

@@ -14,7 +14,7 @@ use service::{InstanceRow, NodeFacts, NodeId, NodeLiveness, NodePolicy, RolloutR
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use thiserror::Error;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 
 /// Capacity of the channel that carries the changes of all tables.
 const CHANGES_MAX: usize = 1_024;
@@ -45,11 +45,50 @@ pub const TABLES: [Table; 15] = [
 /// facts, because it trusts every node that it does not know as a worker.
 type HeldFacts = BTreeMap<NodeId, Key>;
 
+/// Lets a task wait until the table changes so far are in the scheduler's queue. A later query then
+/// sees them, unless [`follow`] was so far behind that it must read a table again.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Barrier {
+    /// The serial number of the latest request.
+    requested: watch::Sender<u64>,
+    /// The latest request that the changes of all tables have reached.
+    reached: watch::Sender<u64>,
+}
+
+impl Barrier {
+    /// Waits for the changes that the mesh has announced so far. Returns at once if [`follow`] does
+    /// not run.
+    pub(crate) async fn pass(&self) {
+        let mut serial = 0;
+        self.requested.send_modify(|requested| {
+            *requested += 1;
+            serial = *requested;
+        });
+        let mut reached = self.reached.subscribe();
+        let is_reached = async { reached.wait_for(|reached| *reached >= serial).await.is_ok() };
+        tokio::select! {
+            _ = is_reached => {}
+            () = self.requested.closed() => {}
+        }
+    }
+}
+
+/// A message from the watcher of one table.
+enum Notice {
+    Changed(Box<Change>),
+    /// All changes from before this request to the [`Barrier`] were sent.
+    Reached(u64),
+}
+
 /// Forwards changes of the replicated tables and of the mesh membership to the scheduler for as
 /// long as the node runs. Sends the full state first, and again whenever change notifications were
 /// missed.
 pub(crate) async fn follow(mesh: Mesh, handle: Handle) {
-    let (sender, mut changes) = mpsc::channel::<(Table, Change)>(CHANGES_MAX);
+    let (sender, mut changes) = mpsc::channel::<(Table, Notice)>(CHANGES_MAX);
+    let mut requested = handle.barrier.requested.subscribe();
+    // A request from just before the subscription needs an answer too.
+    requested.mark_changed();
+    let mut reached = BTreeMap::from(TABLES.map(|table| (table, 0)));
     let Ok(mut members) = mesh.watch_members().await else { return };
     let mut known = BTreeMap::new();
     let mut keys = KnownKeys::default();
@@ -61,7 +100,7 @@ pub(crate) async fn follow(mesh: Mesh, handle: Handle) {
         if !read_table(&mesh, &handle, &mut keys, &mut held, table).await {
             return;
         }
-        watchers.spawn(&table.to_string(), pass_on(mesh.clone(), table, receiver, sender.clone()));
+        watchers.spawn(&table.to_string(), pass_on(mesh.clone(), table, receiver, requested.clone(), sender.clone()));
     }
     handle.event(Event::TablesRead).await;
     let mut every = tokio::time::interval(MEMBERS_EVERY);
@@ -102,16 +141,12 @@ pub(crate) async fn follow(mesh: Mesh, handle: Handle) {
                 },
             },
             change = changes.recv() => match change {
-                Some((table, Change::Row(row))) => {
-                    keys.saw(&row);
-                    deliver(&mesh, &handle, &mut held, table, row).await;
+                Some((table, Notice::Changed(change))) => {
+                    apply(&mesh, &handle, &mut keys, &mut held, table, *change).await;
                 }
-                Some((table, Change::Gone(key))) => {
-                    keys.gone(&key);
-                    forget(&mesh, &handle, table, &key).await;
-                }
-                Some((table, Change::Lagged)) => {
-                    let _ = read_table(&mesh, &handle, &mut keys, &mut held, table).await;
+                Some((table, Notice::Reached(serial))) => {
+                    reached.insert(table, serial);
+                    handle.barrier.reached.send_replace(reached.values().copied().min().unwrap_or(serial));
                 }
                 None => return,
             },
@@ -135,24 +170,53 @@ pub(crate) async fn follow(mesh: Mesh, handle: Handle) {
     }
 }
 
+async fn apply(mesh: &Mesh, handle: &Handle, keys: &mut KnownKeys, held: &mut HeldFacts, table: Table, change: Change) {
+    match change {
+        Change::Row(row) => {
+            keys.saw(&row);
+            deliver(mesh, handle, held, table, row).await;
+        }
+        Change::Gone(key) => {
+            keys.gone(&key);
+            forget(mesh, handle, table, &key).await;
+        }
+        Change::Lagged => {
+            let _ = read_table(mesh, handle, keys, held, table).await;
+        }
+    }
+}
+
 /// Forwards a table's changes to `changes` until the mesh stops. If the subscription is dropped,
 /// subscribes again and sends [`Change::Lagged`], so that the receiver re-reads the whole table.
 async fn pass_on(
     mesh: Mesh,
     table: Table,
     mut receiver: mpsc::Receiver<Change>,
-    changes: mpsc::Sender<(Table, Change)>,
+    mut requested: watch::Receiver<u64>,
+    changes: mpsc::Sender<(Table, Notice)>,
 ) {
+    let changed = |change: Change| Notice::Changed(Box::new(change));
     loop {
-        while let Some(change) = receiver.recv().await {
-            if changes.send((table, change)).await.is_err() {
+        let notices: Vec<Notice> = tokio::select! {
+            change = receiver.recv() => match change {
+                Some(change) => vec![changed(change)],
+                None => {
+                    let Ok(again) = mesh.watch(table).await else { return };
+                    receiver = again;
+                    vec![changed(Change::Lagged)]
+                }
+            },
+            Ok(()) = requested.changed() => {
+                let serial = *requested.borrow_and_update();
+                let count = receiver.len();
+                let queued = std::iter::from_fn(|| receiver.try_recv().ok()).take(count);
+                queued.map(changed).chain([Notice::Reached(serial)]).collect()
+            }
+        };
+        for notice in notices {
+            if changes.send((table, notice)).await.is_err() {
                 return;
             }
-        }
-        let Ok(again) = mesh.watch(table).await else { return };
-        receiver = again;
-        if changes.send((table, Change::Lagged)).await.is_err() {
-            return;
         }
     }
 }
@@ -423,9 +487,42 @@ pub fn liveness(liveness: p2p::membership::Liveness) -> NodeLiveness {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
+    use crate::Input;
     use p2p::table::Body;
+
+    /// Checks [`HeldFacts`] on the mesh of a running member, which another test has started.
+    pub(crate) async fn assert_facts_wait_for_the_role(mesh: &Mesh) {
+        let (inputs, mut received) = mpsc::channel(8);
+        let tasks = Supervisor::default();
+        let handle =
+            Handle { inputs, tasks: tasks.spawner(), version: Default::default(), barrier: Barrier::default() };
+        let own_key = Key::owned(Table::NODE_FACTS, mesh.id(), "");
+        let published = async {
+            loop {
+                if let Some(row) = mesh.get(own_key.clone()).await.unwrap() {
+                    return row;
+                }
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+        };
+        let facts = tokio::time::timeout(Duration::from_secs(60), published).await.expect("the member has facts");
+
+        let stranger = p2p::NodeId(1);
+        let key = Key::owned(Table::NODE_FACTS, stranger, "");
+        let mut held = HeldFacts::new();
+        deliver(mesh, &handle, &mut held, Table::NODE_FACTS, Row { key, ..facts }).await;
+        assert!(received.try_recv().is_err(), "the facts of a node without a role are held back");
+
+        // The member stands in for a node whose role arrived after its facts.
+        let member = NodeId::new(mesh.id());
+        held.insert(member.clone(), own_key);
+        release(mesh, &handle, &mut held, &BTreeMap::from([(member.clone(), 1)])).await;
+        assert!(matches!(received.try_recv(), Ok(Input::Event(Event::Facts(node, _))) if node == member));
+        assert!(received.try_recv().is_err());
+        assert_eq!(held.into_keys().collect::<Vec<_>>(), [NodeId::new(stranger)]);
+    }
 
     fn row(table: Table, id: &str, deleted: bool) -> Row {
         let writer = p2p::NodeId(1);

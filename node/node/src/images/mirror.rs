@@ -136,9 +136,9 @@ pub(crate) async fn follow(context: Context) {
                 free
             };
             // Forget the push notification if the mirror job starts now, or if another node is
-            // responsible for it. Keep it if this node's previous run of the job is still in
-            // progress, so that the job runs again afterwards.
-            if free || (is_triggered && due != Some(0)) {
+            // responsible for it. Keep it while the job is still running on any node, because that
+            // run may have missed the push, and while this node has no turn, as during its startup.
+            if free || due.is_some_and(|at| at != 0) {
                 triggered.remove(&policy.id);
             }
             if free {
@@ -375,11 +375,10 @@ mod tests {
         tokio::time::timeout(Duration::from_secs(60), wait).await.expect("the condition holds within 60 s");
     }
 
-    #[tokio::test]
-    async fn removing_a_mirror_cancels_its_run() {
-        let folder = tempfile::tempdir().unwrap();
+    /// Returns the context of a lone node that settles after it has answered its first query.
+    async fn starting_node(folder: &std::path::Path) -> (Context, Arc<Idle>) {
         let config = p2p::mesh::Config {
-            dir: folder.path().join("mesh"),
+            dir: folder.join("mesh"),
             listen: vec!["127.0.0.1:0".to_owned()],
             ..p2p::mesh::Config::default()
         };
@@ -389,25 +388,62 @@ mod tests {
         let mut core = Core::new(Config { me: me.clone(), seed: 1 }, clock.now());
         let alive = Event::Member { node: me.clone(), liveness: NodeLiveness::Alive };
         let facts = Event::Facts(me.clone(), NodeFacts { v: 1, ..NodeFacts::default() });
-        for event in [alive, facts, Event::TablesRead, Event::ContainersListed] {
-            core.handle(clock.now(), event);
-        }
-        while core.poll_action().is_some() {}
+        let mut startup = vec![alive, facts, Event::TablesRead, Event::ContainersListed];
         let (inputs, mut receiver) = tokio::sync::mpsc::channel(16);
         tokio::spawn(async move {
             while let Some(input) = receiver.recv().await {
                 if let Input::Query(query) = input {
                     query(&core, clock.now());
+                    for event in std::mem::take(&mut startup) {
+                        core.handle(clock.now(), event);
+                    }
+                    while core.poll_action().is_some() {}
                 }
             }
         });
         let idle = Arc::new(Idle::default());
         let images: Arc<dyn Images> = Arc::<Idle>::clone(&idle);
-        let handle = Handle { inputs, tasks: Spawner::default(), version: Default::default() };
-        let secrets = Secrets::start(&mesh, folder.path()).await.unwrap();
+        let handle =
+            Handle { inputs, tasks: Spawner::default(), version: Default::default(), barrier: Default::default() };
+        let secrets = Secrets::start(&mesh, folder).await.unwrap();
         let site = String::new();
         let pushes = Pushes::new();
-        tokio::spawn(follow(Context { mesh: mesh.clone(), images, secrets, site, handle, clock, me, pushes }));
+        (Context { mesh, images, secrets, site, handle, clock, me, pushes }, idle)
+    }
+
+    #[tokio::test]
+    async fn a_push_during_startup_runs_the_mirror_once_the_node_has_settled() {
+        let folder = tempfile::tempdir().unwrap();
+        let (context, idle) = starting_node(folder.path()).await;
+        let policy = Policy {
+            v: 1,
+            id: "p".to_owned(),
+            name: "web".to_owned(),
+            from: "a.example:5000/shop/web".to_owned(),
+            to: "b.example:5000/shop/web".to_owned(),
+            every_ms: 3_600_000,
+            ..Policy::default()
+        };
+        let key = Key::global(Table::MIRROR_POLICY, "web");
+        context.mesh.put(key, Body::json(&policy).unwrap()).await.unwrap();
+        // The status of an earlier run puts the next scheduled run an hour ahead.
+        let state = State { v: 1, policy_id: policy.id, ..State::default() };
+        let key = Key::owned(Table::MIRROR_STATE, context.me.parse().unwrap(), &state.policy_id);
+        context.mesh.put(key, Body::json(&state).unwrap()).await.unwrap();
+        context.pushes.notify("shop/web");
+        tokio::spawn(follow(context.clone()));
+        eventually(|| idle.copying.load(Ordering::SeqCst) == 1).await;
+        // The runtime cannot shut down until the copy has ended.
+        context.mesh.delete(Key::global(Table::MIRROR_POLICY, "web"), None).await.unwrap();
+        eventually(|| idle.copying.load(Ordering::SeqCst) == 0).await;
+    }
+
+    #[tokio::test]
+    async fn removing_a_mirror_cancels_its_run() {
+        let folder = tempfile::tempdir().unwrap();
+        let (context, idle) = starting_node(folder.path()).await;
+        let mesh = context.mesh.clone();
+        tokio::spawn(follow(context));
         let policy = Policy { v: 1, id: "p".to_owned(), name: "web".to_owned(), every_ms: 1_000, ..Policy::default() };
         let key = Key::global(Table::MIRROR_POLICY, "web");
         mesh.put(key.clone(), Body::json(&policy).unwrap()).await.unwrap();

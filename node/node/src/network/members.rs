@@ -90,6 +90,9 @@ pub(super) struct Entry {
     member: network::Member,
     /// The time at which it joined.
     since_ms: Ms,
+    /// The instance that it belongs to. The scheduler can forget a removed instance first, and the
+    /// container must not count as one outside services then.
+    instance: Option<String>,
     /// Its description as a row, once that has been computed.
     described: Option<Arc<Member>>,
 }
@@ -118,7 +121,8 @@ impl Local {
             let id = member.attachment.container.clone();
             let stored = || published.iter().find(|own| own.container == id).map(|own| own.row.since_ms);
             let since_ms = before.get(&id).map(|entry| entry.since_ms).or_else(stored).unwrap_or(now);
-            self.0.insert(id, Entry { member, since_ms, described: None });
+            let instance = before.get(&id).and_then(|entry| entry.instance.clone());
+            self.0.insert(id, Entry { member, since_ms, instance, described: None });
         }
         Ok(Self(before))
     }
@@ -146,24 +150,32 @@ impl Local {
 
     /// Describes the containers as rows.
     pub(super) fn rows<'a>(&'a mut self, core: &'a Core, me: &'a NodeId) -> impl Iterator<Item = Arc<Member>> + 'a {
-        self.0.values_mut().map(move |Entry { member, since_ms, described }| {
-            Arc::clone(described.get_or_insert_with(|| Arc::new(describe(core, me, member, *since_ms))))
+        self.0.values_mut().map(move |Entry { member, since_ms, instance, described }| {
+            Arc::clone(described.get_or_insert_with(|| {
+                *instance = instance_of(core, me, member).or_else(|| instance.take());
+                Arc::new(describe(me, member, instance.clone(), *since_ms))
+            }))
         })
     }
 }
 
-fn describe(core: &Core, me: &NodeId, network::Member { name, attachment }: &network::Member, since_ms: Ms) -> Member {
+fn instance_of(core: &Core, me: &NodeId, network::Member { name, attachment }: &network::Member) -> Option<String> {
     // A starting instance has no container id in its row yet, and a container can be renamed.
     let by_name = name.rsplit('.').next().and_then(|id| core.instance(id)).filter(|row| row.container_name() == *name);
     let by_id =
         || core.instances().find(|row| row.node == *me && row.container.as_ref() == Some(&attachment.container));
+    by_name.or_else(by_id).map(|row| row.id.clone())
+}
+
+fn describe(me: &NodeId, member: &network::Member, instance: Option<String>, since_ms: Ms) -> Member {
+    let network::Member { name, attachment } = member;
     let row = MemberRow {
         v: 1,
         name: name.clone(),
         hostname: attachment.hostname.clone(),
         addresses: attachment.addresses.iter().map(ipnet::IpNet::addr).collect(),
         networks: attachment.memberships(),
-        instance: by_name.or_else(by_id).map(|row| row.id.clone()),
+        instance,
         since_ms,
     };
     let link =

@@ -34,8 +34,8 @@ use tokio::sync::mpsc;
 /// Replication to peers has a separate, much shorter timeout. If only replication times out, the
 /// write succeeds and reports its durability as `local`.
 const WRITE_WAIT_MS: u64 = 10_000;
-/// Maximum time that an operation waits for its write to become visible in the scheduler's state.
-/// This normally takes milliseconds.
+/// Maximum time that an operation waits for the effect of its write, once the scheduler has the
+/// write. The effect never appears if another write has replaced it.
 const VISIBLE_WITHIN: Duration = Duration::from_secs(1);
 const VISIBLE_POLL: Duration = Duration::from_millis(5);
 
@@ -307,10 +307,20 @@ impl Context {
         self.handle.query(query).await.ok_or_else(Problem::ending)
     }
 
-    /// Waits up to [`VISIBLE_WITHIN`] until `condition` holds for the scheduler's state, which lags
-    /// behind the writes to the table.
+    /// Waits until the scheduler has this node's writes so far, and then up to [`VISIBLE_WITHIN`]
+    /// until `condition` holds for its state.
     pub(super) async fn wait_until(&self, condition: impl Fn(&Core) -> bool + Clone + Send + 'static) {
-        let deadline = tokio::time::Instant::now() + VISIBLE_WITHIN;
+        self.wait_within(VISIBLE_WITHIN, condition).await;
+    }
+
+    /// Waits until the scheduler has this node's writes, then up to `limit` for `condition`.
+    pub(super) async fn wait_within(
+        &self,
+        limit: Duration,
+        condition: impl Fn(&Core) -> bool + Clone + Send + 'static,
+    ) {
+        self.handle.barrier.pass().await;
+        let deadline = tokio::time::Instant::now() + limit;
         while tokio::time::Instant::now() < deadline {
             let condition = condition.clone();
             if self.handle.query(move |core, _| condition(core)).await != Some(false) {

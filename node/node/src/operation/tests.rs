@@ -79,6 +79,7 @@ impl Bench {
         .unwrap();
         let Startup { options, mesh, handle, tasks, .. } = node;
         let version = handle.version.clone();
+        let barrier = handle.barrier.clone();
         let (outer, mut received) = mpsc::channel(1_024);
         let pushed = Arc::new(AtomicUsize::new(0));
         let counted = Arc::clone(&pushed);
@@ -94,7 +95,7 @@ impl Bench {
             catalog: Default::default(),
             registrations: crate::registrations::Registrations::new(Default::default(), crate::Clock::start(), None),
             mesh,
-            handle: Handle { inputs: outer, tasks: tasks.spawner(), version },
+            handle: Handle { inputs: outer, tasks: tasks.spawner(), version, barrier },
             worker,
             certificates: routes.certificates,
             journal: Arc::new(Journal::new(clock)),
@@ -188,6 +189,15 @@ async fn api_writes_reach_the_scheduler_only_through_the_table() {
     bench.call(request::ServiceRemove { name: "web".to_owned() }).await.unwrap();
     assert_eq!(bench.shown("web").await, None);
     assert_eq!(bench.pushed.load(Ordering::Relaxed), 0, "a row pushed in late would undo a newer one");
+}
+
+#[tokio::test]
+async fn a_write_is_visible_after_the_barrier() {
+    let bench = Bench::start().await;
+    bench.call(create(spec("a:1", 1))).await.unwrap();
+    bench.context.mesh.delete(Key::global(Table::SERVICE, "web"), None).await.unwrap();
+    bench.context.handle.barrier.pass().await;
+    assert!(bench.context.query(|core, _| core.service("web").is_none()).await.unwrap());
 }
 
 #[tokio::test]
