@@ -13,7 +13,7 @@ pub struct VolumeWait {
     /// The volume's name, or the path of a host folder.
     pub volume: String,
     pub cause: VolumeCause,
-    /// The node with a standby copy of the volume.
+    /// The node with a standby copy of the volume, once the data of the home counts as lost.
     pub standby: Option<NamedNode>,
 }
 

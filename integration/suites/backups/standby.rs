@@ -79,18 +79,15 @@ fn a_promoted_standby_serves_and_the_returning_home_only_keeps_its_data() {
     inside(home, "echo lost >> /data/rows").expect("the replica runs on");
     home.kill();
     let third = mesh.nodes.iter().find(|node| node.name != home.name && node.name != holder.name).expect("three nodes");
+    // Each node shows the hint once it counts the home as lost. Both nodes check that.
     for node in [holder, third] {
         eventually("the hint appears", PATIENCE, || explained(node).contains("shoal volume promote").then_some(()));
     }
-    let prompt = eventually("the command asks", PATIENCE, || {
-        Some(third.shoal(["volume", "promote", "log"]).run().expect_failure().stderr)
-            .filter(|text| text.contains("--force"))
-    });
+    let prompt = third.shoal(["volume", "promote", "log"]).run().expect_failure().stderr;
+    assert!(prompt.contains("--force"), "{prompt}");
     assert!(prompt.contains("gives up the writes from") && container(holder).is_none(), "{prompt}");
-    let promoted = eventually("the command promotes", PATIENCE, || {
-        Some(third.shoal(["volume", "promote", "--force", "log"]).run()).filter(|ran| ran.status.success())
-    });
-    assert_eq!(promoted.stdout, format!("{0}:data\n{0}:log\n", holder.name));
+    let promoted = third.shoal(["volume", "promote", "--force", "log"]).ok();
+    assert_eq!(promoted, format!("{0}:data\n{0}:log\n", holder.name));
     serves_the_copy(holder);
     assert!(third.shoal(["volume", "promote", "--force", "log"]).run().stderr.contains("nothing was changed"));
 

@@ -181,7 +181,9 @@ impl Core {
 
     fn wait(&self, known: &Known, slot: &Slot, volume: &str, cause: VolumeCause) -> VolumeWait {
         let home = slot.volume_number().and_then(|number| self.home(volume, number));
-        let standby = home.and_then(|home| self.standby_of(home)).map(|(row, _)| self.named(&row.node));
+        // A promotion is refused while the home is only suspect.
+        let lost = home.filter(|home| self.is_data_lost(home));
+        let standby = lost.and_then(|home| self.standby_of(home)).map(|(row, _)| self.named(&row.node));
         VolumeWait {
             service: known.row.spec.name.clone(),
             slot: slot.clone(),

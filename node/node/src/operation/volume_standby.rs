@@ -35,8 +35,11 @@ use tokio::time::{Instant, sleep, timeout};
 const CALLS: &str = "/shoal/volume-standby/1";
 /// Pause between two rounds of a task that has work, and least pause of one that has none.
 const ROUND: Duration = Duration::from_millis(250);
-/// Maximum time that a request to promote waits for the lease. Clients give up after 60 s.
-const LEASE_WITHIN: Duration = Duration::from_secs(30);
+/// Maximum time that a request to promote waits for the lease and for the verdict on a suspect
+/// node. Clients give up after 60 s.
+const PROMOTE_WITHIN: Duration = Duration::from_secs(30);
+/// Maximum time that a request to promote waits for the new home record from the holder.
+const RECORD_WITHIN: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -192,14 +195,20 @@ impl Operation for request::VolumePromote {
         let slot = replica.map(|replica| replica.checked_sub(1).and_then(|slot| u32::try_from(slot).ok()));
         let slot = slot.map(|slot| slot.ok_or_else(|| Problem::bad_request("replicas count from 1"))).transpose()?;
         let wanted = volume.clone();
-        let plan = move |core: &Core, now| core.promotion(&wanted, slot, now).map(|plan| (describe(core, &plan), plan));
-        let (view, plan) = match context.query(plan).await? {
-            Ok(planned) => planned,
-            Err(PromotionError::AlreadyPromoted { home }) => {
-                return Ok(VolumePromotion { volumes: vec![volume], node: home, gives_up: None });
+        let plan = move |core: &Core, now: service::Ms| {
+            core.promotion(&wanted, slot, now).map(|plan| (describe(core, &plan), plan))
+        };
+        let deadline = Instant::now() + PROMOTE_WITHIN;
+        let (view, plan) = loop {
+            match context.query(plan.clone()).await? {
+                Ok(planned) => break planned,
+                Err(PromotionError::Suspect { .. }) if Instant::now() < deadline => sleep(ROUND).await,
+                Err(PromotionError::AlreadyPromoted { home }) => {
+                    return Ok(VolumePromotion { volumes: vec![volume], node: home, gives_up: None });
+                }
+                Err(error @ PromotionError::NoCopy { .. }) => return Err(Problem::not_found(error)),
+                Err(error) => return Err(Problem::conflict(error)),
             }
-            Err(error @ PromotionError::NoCopy { .. }) => return Err(Problem::not_found(error)),
-            Err(error) => return Err(Problem::conflict(error)),
         };
         if dry_run {
             return Ok(view);
@@ -207,7 +216,6 @@ impl Operation for request::VolumePromote {
         context.audit(call, &format!("promote the standby of volume {volume} on {}", view.node)).await?;
         let slot = plan.holder.volumes.get(&volume).copied().unwrap_or_default();
         let request = Ask::Promote { volume: volume.clone(), slot, who: call.actor.who.clone() };
-        let deadline = Instant::now() + LEASE_WITHIN;
         loop {
             match ask(context, &plan.holder.node, request.clone()).await {
                 Ok(()) => break,
@@ -219,9 +227,9 @@ impl Operation for request::VolumePromote {
                 }
             }
         }
-        context
-            .wait_until(move |core| core.home(&volume, slot).is_some_and(|home| home.node == plan.holder.node))
-            .await;
+        let holder = plan.holder.node;
+        let has_arrived = move |core: &Core| core.home(&volume, slot).is_some_and(|home| home.node == holder);
+        context.wait_within(RECORD_WITHIN, has_arrived).await;
         Ok(view)
     }
 }

@@ -133,6 +133,20 @@ fn older_data_and_a_replaced_home_do_not_overwrite_a_copy() {
 }
 
 #[test]
+fn a_promotion_is_neither_suggested_nor_refused_while_a_node_is_suspect() {
+    let mut case = Case::new();
+    let third = case.third();
+    let plan = |case: &Case| case.core(third).promotion("data", None, case.sim.now);
+    let is_suggested = |case: &Case| case.core(third).volume_waits("web").iter().any(|wait| wait.standby.is_some());
+    case.set_liveness(case.home, NodeLiveness::Suspect);
+    assert!(matches!(plan(&case), Err(PromotionError::Suspect { .. })) && !is_suggested(&case));
+    case.set_liveness(case.home, NodeLiveness::Down);
+    assert!(plan(&case).is_ok());
+    case.set_liveness(case.holder, NodeLiveness::Suspect);
+    assert!(matches!(plan(&case), Err(PromotionError::Suspect { .. })));
+}
+
+#[test]
 fn an_automatic_promotion_needs_a_proven_bound() {
     let mut case = Case::new();
     let held = case.core(case.holder).own_standby_rows().next().unwrap().clone();

@@ -62,6 +62,9 @@ pub enum PromotionError {
          the host off"
     )]
     HostAnswers { home: String },
+    /// The home or the holder is suspect. Ask again once it is alive or down.
+    #[error("{node} is late to answer, but does not count as down yet")]
+    Suspect { node: String },
     #[error("the standby copy on {holder} lacks the replica's volume {volume}")]
     Incomplete { holder: String, volume: String },
     #[error("the replica cannot start on {holder}, which has the standby copy: {reason}")]
@@ -130,8 +133,18 @@ impl Core {
             (None, Some(row)) if row.is_promoted() => {
                 Err(PromotionError::AlreadyPromoted { home: self.name_of(&row.node) })
             }
-            (None, Some(row)) => Err(PromotionError::HomeIntact { volume, home: self.name_of(&row.node) }),
+            (None, Some(row)) => {
+                selected.iter().try_for_each(|row| self.check_not_suspect(&row.node))?;
+                Err(PromotionError::HomeIntact { volume, home: self.name_of(&row.node) })
+            }
             (None, None) => Err(PromotionError::NoCopy { volume }),
+        }
+    }
+
+    fn check_not_suspect(&self, node: &NodeId) -> Result<(), PromotionError> {
+        match self.nodes.get(node).is_some_and(|node| node.liveness == NodeLiveness::Suspect) {
+            true => Err(PromotionError::Suspect { node: self.name_of(node) }),
+            false => Ok(()),
         }
     }
 
@@ -153,6 +166,7 @@ impl Core {
         if let Some(volume) = needed.find(|volume| !holder.volumes.contains_key(*volume)) {
             return Err(PromotionError::Incomplete { holder: name, volume: volume.clone() });
         }
+        self.check_not_suspect(&holder.node)?;
         let unfit = match self.nodes.get(&holder.node).filter(|node| node.liveness == NodeLiveness::Alive) {
             None => Some("it does not answer".to_owned()),
             Some(node) => {

@@ -5,7 +5,7 @@
 //! deleted last, and the replica does not start before that.
 
 use super::ledger::Ledger;
-use super::{Declined, me, mirror_id, pause, publish, query, replace_home, row_key, stored_row, within};
+use super::{Declined, me, mirror_id, pause, publish, query, replace_home, row_key, stored_row};
 use crate::error::brief;
 use crate::journal::{self, Subject};
 use crate::operation::{Call, Context};
@@ -16,6 +16,7 @@ use service::{Ms, NodeId, StandbyCopy, StandbyOrigin, StandbyRow, VolumeHome};
 use std::sync::Arc;
 use std::time::Duration;
 use text::time::rfc3339;
+use tokio::time::timeout;
 
 /// Maximum time for a read or a write of the consensus group.
 const LEDGER_WITHIN: Duration = Duration::from_secs(5);
@@ -171,7 +172,11 @@ pub(super) async fn promote_by_hand(
         Some(home) if home.node == node && home.is_promoted() => Ok(None),
         _ => core.promotion(&volume, Some(slot), now).map(Some),
     });
-    if let Some(plan) = plan.await?.map_err(Declined::of)? {
+    let decline = |error: PromotionError| match error {
+        PromotionError::Suspect { .. } => Declined::Early(error.to_string()),
+        _ => Declined::of(error),
+    };
+    if let Some(plan) = plan.await?.map_err(decline)? {
         decide(context, &plan, &actor, false).await?;
     }
     for promotion in query(context, |core, _| core.unfinished_promotions()).await? {
@@ -200,7 +205,10 @@ async fn decide(context: &Context, plan: &Promotion, actor: &Actor, is_bounded: 
     let mut changes: Vec<_> = plan.homes.iter().map(|home| (home.clone(), promoted(home, &node, now))).collect();
     match &plan.lease {
         Some((service, _)) => {
-            changes = within(LEDGER_WITHIN, record(context, service, plan, changes, is_bounded)).await?
+            // Elections can take longer than one call to this node, so the caller asks again.
+            let late = |_| Declined::Early("the group for locks does not answer; see `shoal lock status`".to_owned());
+            changes =
+                timeout(LEDGER_WITHIN, record(context, service, plan, changes, is_bounded)).await.map_err(late)??;
         }
         None if is_bounded => return Err(Declined::of("the service has no lease")),
         None => {}
