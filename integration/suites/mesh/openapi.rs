@@ -31,8 +31,7 @@ pub(crate) fn are_as_described(node: &Node) {
     for kind in ["secret", "config"] {
         let _ = node.shoal([kind, "create", "web", "-"]).input("value").ok();
     }
-    // A full id on this node needs no answer from other nodes, which may be late on a busy machine.
-    let container = node.shoal(["create", IMAGE, "true"]).ok().trim().to_owned();
+    let _ = node.shoal(["create", "--name", "described", IMAGE, "true"]).ok();
     let _ = node.shoal(["project", "create", "described"]).ok();
     let mut responses = Vec::new();
     for (pattern, calls) in document["paths"].as_object().expect("calls by path") {
@@ -59,7 +58,7 @@ pub(crate) fn are_as_described(node: &Node) {
         let path = PARTS.iter().fold(pattern.clone(), |path, (part, name)| path.replace(part, name));
         let path = path.replace("{project}", "described");
         let path = match path.as_str() {
-            "/v1/containers/{id}" => format!("/v1/containers/{container}"),
+            "/v1/containers/{id}" => "/v1/containers/described".to_owned(),
             "/v1/network-check" => format!("{path}?from=web&to=web"),
             "/v1/observe/metrics" => format!("{path}?match=node_load1"),
             "/v1/observe/query" => format!("{path}?query=node_load1"),
@@ -74,7 +73,7 @@ pub(crate) fn are_as_described(node: &Node) {
         let body: Value = serde_json::from_str(&body).unwrap_or_else(|error| panic!("{path}: {error}: {body}"));
         responses.push(json!([path, schema, body]));
     }
-    let _ = node.shoal(["rm", &container]).ok();
+    let _ = node.shoal(["rm", "described"]).ok();
     let _ = node.shoal(["project", "rm", "described"]).ok();
     assert!(responses.len() >= 15, "{}", responses.len());
     let input = json!([document["components"], responses]).to_string();

@@ -43,11 +43,6 @@ impl<'a> Client<'a> {
             (status == 200 && check(&answer)).then_some(answer)
         })
     }
-
-    /// Sends a change. Repeats it while the node that has the container is late.
-    fn change(&self, method: &str, path: &str) -> (u16, Value) {
-        eventually(path, PATIENCE, || Some(self.send(method, path)).filter(|(status, _)| *status != 502))
-    }
 }
 
 /// Returns the texts at `pointer` in the items of a list, sorted.
@@ -108,19 +103,19 @@ fn containers_are_listed_and_changed(mesh: &Mesh, reader: &Client, operator: &Cl
 
     for (verb, status) in [("stop", "exited"), ("start", "running"), ("restart", "running")] {
         assert_eq!(reader.send("POST", &format!("containers/plain/{verb}")).0, 403);
-        let (code, answer) = operator.change("POST", &format!("containers/plain/{verb}"));
+        let (code, answer) = operator.send("POST", &format!("containers/plain/{verb}"));
         assert_eq!((code, &answer["node"]), (200, &"n2".into()), "{answer}");
         assert_eq!(n2.shoal(["inspect", "--format", "{{.State.Status}}", "plain"]).ok().trim(), status);
     }
     reader.until("containers/plain", |plain| plain["exits"][1]["code"] == 137);
     let instance = listed["containers"][0]["id"].as_str().expect("an id");
-    assert_eq!(operator.change("POST", &format!("containers/{instance}/start")).0, 409);
-    assert_eq!(operator.change("POST", "containers/absent/stop").0, 404);
+    assert_eq!(operator.send("POST", &format!("containers/{instance}/start")).0, 409);
+    assert_eq!(operator.send("POST", "containers/absent/stop").0, 404);
 
     let _ = n2.shoal(["rm", "-f", "plain"]).ok();
     reader.until("containers/plain", |plain| plain["status"] == "removed" && plain["exit_code"] == 137);
     reader.until("containers?node=n2", |all| each(&all["containers"], "/name").contains(&"plain"));
-    assert_eq!(operator.change("POST", "containers/plain/start").0, 409);
+    assert_eq!(operator.send("POST", "containers/plain/start").0, 409);
 }
 
 fn images_are_listed_and_removed(mesh: &Mesh, reader: &Client, operator: &Client) {
@@ -132,10 +127,10 @@ fn images_are_listed_and_removed(mesh: &Mesh, reader: &Client, operator: &Client
     let copy = &all["images"][0]["nodes"][1];
     assert!(copy["running"] == 1 && each(&copy["tags"], "").contains(&"localhost/spare:1"), "{all}");
     assert_eq!(reader.send("DELETE", "images?image=localhost/spare:1").0, 403);
-    let (code, answer) = operator.change("DELETE", "images?image=localhost/spare:1");
+    let (code, answer) = operator.send("DELETE", "images?image=localhost/spare:1");
     assert_eq!((code, each(&answer["nodes"], "")), (200, vec!["n2"]), "{answer}");
     assert!(!n2.shoal(["images"]).ok().contains("spare"));
-    assert_eq!(operator.change("DELETE", &format!("images?image={IMAGE}&node=n1")).0, 409, "a container uses it");
+    assert_eq!(operator.send("DELETE", &format!("images?image={IMAGE}&node=n1")).0, 409, "a container uses it");
 }
 
 fn actions_are_audited(mesh: &Mesh, operator: &Client) {

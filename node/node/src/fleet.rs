@@ -69,8 +69,11 @@ const TEXT_CHARS_MAX: usize = 500;
 pub(crate) trait Request: Clone + Serialize + DeserializeOwned + Send + Sync + 'static {
     /// The name of the request in the peer protocol.
     const KIND: &'static str;
-    /// True if the request changes the host. A slow node then gets more time to respond.
+    /// True if the request changes the host. The node then gets more time to complete it.
     const CHANGES: bool = false;
+    /// True if the caller cannot go on without the answer, and so waits longer for a silent node.
+    /// Lists and graphs leave such a node out instead.
+    const IS_ESSENTIAL: bool = Self::CHANGES;
     type Answer: Serialize + DeserializeOwned + Send + 'static;
 
     /// Returns the time after which the caller gives up on a peer, even on one that is working.
@@ -318,8 +321,8 @@ impl Fleet {
         self.ask_within(node, request, &link::Budget::default()).await
     }
 
-    /// Asks several nodes at once. A node that is down or silent delays the result by a few
-    /// seconds at most.
+    /// Asks several nodes at once. A silent node delays the result by a few seconds at most, or by
+    /// ten if the request is essential.
     pub(crate) async fn ask_all<R: Request>(
         &self,
         nodes: Vec<Node>,
@@ -362,7 +365,7 @@ impl Fleet {
             None => request.clone().answer(self, Caller::default()).await,
             Some(_) if node.is_down() => Err(FleetError::new(ErrorKind::Silent, "it is down")),
             Some((peer, process)) => {
-                link::ask(&process.mesh, peer, R::KIND, R::CHANGES, request.deadline(), request, budget).await
+                link::ask(&process.mesh, peer, R::KIND, R::IS_ESSENTIAL, request.deadline(), request, budget).await
             }
         }
     }

@@ -92,6 +92,40 @@ pub(crate) async fn list(fleet: &Fleet, nodes: Vec<Node>, request: &List) -> Res
     Ok(ContainersView { containers, answered_by: fleet.me().await?.name, warnings })
 }
 
+/// A [`List`] that looks for one container. Peers receive it as a plain [`List`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(transparent)]
+struct Lookup(List);
+
+impl Request for Lookup {
+    const KIND: &'static str = List::KIND;
+    const IS_ESSENTIAL: bool = true;
+    type Answer = Listed;
+
+    async fn answer(self, fleet: &Fleet, caller: Caller) -> Result<Listed, FleetError> {
+        self.0.answer(fleet, caller).await
+    }
+}
+
+/// The best match for a name or id prefix among the nodes that answered.
+#[derive(Debug)]
+pub(crate) struct Located {
+    pub(crate) node: Node,
+    pub(crate) container: ContainerView,
+    /// Names the nodes that gave no answer, if one of them could have a match that is as good.
+    pub(crate) doubt: Option<String>,
+}
+
+impl Located {
+    /// Returns the match for an action. Fails if the caller may have meant another container.
+    pub(crate) fn certain(self) -> Result<(Node, ContainerView), FleetError> {
+        match self.doubt {
+            Some(doubt) => Err(FleetError::new(ErrorKind::Silent, doubt)),
+            None => Ok((self.node, self.container)),
+        }
+    }
+}
+
 /// Finds the container with the name or id prefix `wanted`, on all nodes or on the node `on`. A
 /// removed container is found only if no existing one matches. Containers that `shows` rejects are
 /// ignored.
@@ -100,14 +134,14 @@ pub(crate) async fn locate(
     wanted: &str,
     on: Option<&str>,
     shows: &(dyn Fn(&ContainerView) -> bool + Sync),
-) -> Result<(Node, ContainerView), FleetError> {
-    let request = List { service: None, container: Some(wanted.to_owned()), removed: true };
+) -> Result<Located, FleetError> {
+    let request = Lookup(List { service: None, container: Some(wanted.to_owned()), removed: true });
     let nodes = fleet.nodes(on).await?;
     // A full id on this host is unambiguous, so no peer needs to be asked.
     if let Some(me) = nodes.iter().find(|node| node.peer.is_none() && wanted.len() == ID_DIGITS) {
         let mine = fleet.ask(me, &request).await?.containers.into_iter().find(|view| view.id == wanted);
-        if let Some(view) = mine.map(|view| placed(view, me)).filter(shows) {
-            return Ok((me.clone(), view));
+        if let Some(container) = mine.map(|view| placed(view, me)).filter(shows) {
+            return Ok(Located { node: me.clone(), container, doubt: None });
         }
     }
     let mut all = fleet.ask_all(nodes, &request).await?;
@@ -117,7 +151,7 @@ pub(crate) async fn locate(
     choose(wanted, all)
 }
 
-fn choose(wanted: &str, all: Answers<Listed>) -> Result<(Node, ContainerView), FleetError> {
+fn choose(wanted: &str, all: Answers<Listed>) -> Result<Located, FleetError> {
     let silent = all.warnings().join("; ");
     let mut found = Vec::new();
     for (node, listed) in all.answers {
@@ -142,7 +176,16 @@ fn choose(wanted: &str, all: Answers<Listed>) -> Result<(Node, ContainerView), F
         [(_, one), (_, other), ..] if rank(one) == rank(other) && (one.removed_ms.is_none() || one.name != wanted) => {
             Err(several())
         }
-        _ => Ok(found.swap_remove(0)),
+        _ => {
+            let (node, container) = found.swap_remove(0);
+            // Names and shorter prefixes are not unique across nodes.
+            let is_id = wanted.len() >= SHORT_ID_DIGITS && container.id.starts_with(wanted);
+            let doubt = (!is_id && !silent.is_empty()).then(|| {
+                let remedy = "give the full id, or the node with `node=`";
+                format!("{wanted} matches a container on {}, but may match others: {silent}; {remedy}", node.name)
+            });
+            Ok(Located { node, container, doubt })
+        }
     }
 }
 
@@ -179,6 +222,7 @@ pub(crate) struct Inspect {
 
 impl Request for Inspect {
     const KIND: &'static str = "container";
+    const IS_ESSENTIAL: bool = true;
     type Answer = ContainerDetails;
 
     async fn answer(self, fleet: &Fleet, caller: Caller) -> Result<ContainerDetails, FleetError> {
@@ -380,7 +424,8 @@ mod tests {
         let listed = Listed { containers: found.iter().map(view).collect(), warnings: Vec::new() };
         let failures = silent.then(|| (node.clone(), FleetError::new(ErrorKind::Silent, ""))).into_iter().collect();
         let all = Answers { answers: vec![(node, listed)], failures };
-        choose(wanted, all).map(|(_, view)| view.id.trim_end_matches('0').to_owned()).map_err(|error| error.kind)
+        let (_, view) = choose(wanted, all).and_then(Located::certain).map_err(|error| error.kind)?;
+        Ok(view.id.trim_end_matches('0').to_owned())
     }
 
     #[test]
@@ -390,6 +435,14 @@ mod tests {
         assert_eq!(chosen("db", &[("a", "db", None), ("b", "db", None)], false), Err(ErrorKind::Conflict));
         assert_eq!(chosen("db", &[], false), Err(ErrorKind::NotFound));
         assert_eq!(chosen("db", &[], true), Err(ErrorKind::Silent));
+    }
+
+    #[test]
+    fn only_an_id_is_certain_while_a_node_is_silent() {
+        let found = [("abc", "db", None)];
+        assert_eq!(chosen("db", &found, true), Err(ErrorKind::Silent));
+        assert_eq!(chosen("abc", &found, true), Err(ErrorKind::Silent));
+        assert_eq!(chosen("abc000000000", &found, true).unwrap(), "abc");
     }
 
     #[test]
@@ -403,7 +456,7 @@ mod tests {
             };
             let all =
                 Answers { answers: vec![answer("n1", id, name), answer("n2", &honest, "db")], failures: Vec::new() };
-            choose(&short, all).map(|(node, _)| node.name).map_err(|error| error.kind)
+            choose(&short, all).map(|found| found.node.name).map_err(|error| error.kind)
         };
         assert_eq!(against(&short, "x").unwrap(), "n2");
         assert_eq!(against(&"b".repeat(64), "x").unwrap(), "n2");

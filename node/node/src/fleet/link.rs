@@ -27,8 +27,8 @@ const ERROR: u8 = 3;
 const SILENCE: Duration = Duration::from_secs(1);
 /// The silence allowed to a node whose heartbeats arrive. It is more likely busy than frozen.
 const SILENCE_OF_LIVE_NODES: Duration = Duration::from_secs(3);
-/// The silence allowed during a change, whose outcome is unknown if the caller gives up.
-const SILENCE_OF_CHANGES: Duration = Duration::from_secs(10);
+/// The silence allowed during a request that fails as a whole if the caller gives up on the node.
+const SILENCE_MAX: Duration = Duration::from_secs(10);
 /// Interval between the frames that show that a node is still working.
 const WORKING_EVERY: Duration = Duration::from_millis(200);
 /// Maximum duration of a request, so that a peer cannot keep it open forever.
@@ -100,14 +100,14 @@ pub(super) async fn ask<T: DeserializeOwned + Send + 'static>(
     mesh: &Mesh,
     peer: &Member,
     kind: &str,
-    changes: bool,
+    is_essential: bool,
     deadline: Duration,
     request: &(impl Serialize + Sync),
     budget: &Budget,
 ) -> Result<T, FleetError> {
     let round_trip = Duration::from_micros(peer.rtt_us.unwrap_or(0)).min(SILENCE);
     let of_reads = if peer.liveness == Liveness::Alive { SILENCE_OF_LIVE_NODES } else { SILENCE };
-    let silence = if changes { SILENCE_OF_CHANGES } else { of_reads + 3 * round_trip };
+    let silence = if is_essential { SILENCE_MAX } else { of_reads + 3 * round_trip };
     let opened = timeout(silence, mesh.open(peer.id, PROTOCOL)).await.map_err(|_| silent())?;
     let mut stream = opened.map_err(|_| silent())?;
     let head = Head { kind: kind.to_owned(), sent_ms: super::now_ms(), offset_ms: peer.clock_offset_ms };
@@ -146,7 +146,7 @@ async fn read_answer(
 /// Reads the head and the body of a request.
 pub(super) async fn read_request(stream: &mut (impl AsyncRead + Unpin)) -> Result<(Head, Vec<u8>), FleetError> {
     let fits = |_, length| length <= REQUEST_BYTES_MAX;
-    let mut frame = async |wanted: u8| match read(stream, SILENCE_OF_CHANGES, fits).await? {
+    let mut frame = async |wanted: u8| match read(stream, SILENCE_MAX, fits).await? {
         (kind, bytes) if kind == wanted => Ok(bytes),
         _ => Err(FleetError::invalid("the request has an unexpected frame")),
     };

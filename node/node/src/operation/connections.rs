@@ -87,7 +87,7 @@ impl Context {
         if !call.rights.is_operator() {
             let replicas = Replicas::read(&self.fleet, &call).await?;
             let wanted = (request.id.as_str(), given(&request.node));
-            let (node, found) = replicas.locate(&self.fleet, &call, ProjectRole::Developer, wanted).await?;
+            let (node, found) = replicas.locate(&self.fleet, &call, ProjectRole::Developer, wanted).await?.certain()?;
             super::confine::check_exec(self, &call, &found.id).await?;
             (request.id, request.node) = (found.id, Some(node.id));
         }

@@ -2,7 +2,7 @@
 
 use super::context::{Call, FleetOperation, given};
 use super::ownership::Replicas;
-use crate::fleet::containers::{self, Change, List, REMOVED, Verb};
+use crate::fleet::containers::{self, Change, List, Located, REMOVED, Verb};
 use crate::fleet::images::{self, Remove};
 use crate::fleet::{ErrorKind, Fleet, networks};
 use access::ProjectRole;
@@ -30,12 +30,14 @@ impl FleetOperation for request::ContainerList {
 impl FleetOperation for request::ContainerGet {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<ContainerDetails, Problem> {
         let replicas = Replicas::read(fleet, call).await?;
-        let (node, found) = replicas.locate(fleet, call, ProjectRole::Viewer, (&self.id, given(&self.node))).await?;
+        let Located { node, container: found, doubt } =
+            replicas.locate(fleet, call, ProjectRole::Viewer, (&self.id, given(&self.node))).await?;
         let mut details = containers::inspect(fleet, &node, &found.id).await.map_err(|error| error.on(&node.name))?;
         // The developers of this service get the answer without redaction, so no label may name it.
         if !call.rights.projects.is_empty() && !call.rights.is_operator() {
             details.container.service = replicas.service(&found).map(str::to_owned);
         }
+        details.warnings.extend(doubt);
         details.answered_by = fleet.me().await?.name;
         Ok(details)
     }
@@ -67,7 +69,7 @@ async fn change(
     verb: Verb,
 ) -> Result<ContainerChange, Problem> {
     let replicas = Replicas::read(fleet, call).await?;
-    let (node, found) = replicas.locate(fleet, call, ProjectRole::Developer, (id, node)).await?;
+    let (node, found) = replicas.locate(fleet, call, ProjectRole::Developer, (id, node)).await?.certain()?;
     if found.status == REMOVED {
         return Err(Problem::conflict(format!("the container {} has been removed", found.name)));
     }

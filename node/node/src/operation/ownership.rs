@@ -3,7 +3,8 @@
 use super::context::{Call, Context, Principal};
 use super::networks;
 use super::services::view::lookup;
-use crate::fleet::{Fleet, Node, containers};
+use crate::fleet::Fleet;
+use crate::fleet::containers::{self, Located};
 use access::ProjectRole;
 use client::view::ContainerView;
 use client::{Problem, Request};
@@ -104,14 +105,14 @@ impl Replicas {
         call: &Call,
         role: ProjectRole,
         (wanted, node): (&str, Option<&str>),
-    ) -> Result<(Node, ContainerView), Problem> {
-        let (node, found) = containers::locate(fleet, wanted, node, &|view| self.shows(call, view)).await?;
+    ) -> Result<Located, Problem> {
+        let found = containers::locate(fleet, wanted, node, &|view| self.shows(call, view)).await?;
         // No project owns the empty name.
-        if !call.rights.allows(role, self.service(&found).unwrap_or_default()) {
-            let name = found.name;
+        if !call.rights.allows(role, self.service(&found.container).unwrap_or_default()) {
+            let name = found.container.name;
             return Err(Problem::forbidden(format!("{name} is not a replica in a project in which you are developer")));
         }
-        Ok((node, found))
+        Ok(found)
     }
 }
 
