@@ -149,7 +149,10 @@ impl Core {
         let why = failure.as_deref().unwrap_or("its move was cancelled");
         self.note("rebalance", &row.service, format!("{} stays: {why}", row.slot.task_name(&row.service)));
         self.rebalance.moving = None;
-        self.rebalance.not_before = now + RETRY_MS;
+        // A target must be back for `after_ms` before an automatic move, so a short pause suffices.
+        let is_target_out = target(&row).and_then(|to| self.nodes.get(to)).is_some_and(is_out);
+        let waits_for_target = failure.is_none() && is_target_out && !self.is_requested();
+        self.rebalance.not_before = now + if waits_for_target { QUIET_MS } else { RETRY_MS };
         row.rebalancing = false;
         row.handover.get_or_insert_default().failure = failure;
         self.put_if_changed(row);

@@ -220,6 +220,29 @@ fn replicas_spread_again_once_the_nodes_are_back_for_a_while() {
 }
 
 #[test]
+fn an_automatic_move_resumes_once_its_suspected_target_has_waited_again() {
+    let mut sim = in_an_outage(1, |spec| {
+        spec.rebalance.after_ms = 5_000;
+        spec.rebalance.max_moves_per_min = 60;
+    });
+    revive(&mut sim, 1);
+    let has_begun = (0..MINUTE_MS).any(|_| {
+        sim.run(1);
+        core(&sim).instances().any(|row| row.rebalancing)
+    });
+    assert!(has_begun);
+    let source = sim.cores[0].as_mut().unwrap();
+    // The source examines its move now, before the replacement can be ready.
+    source.rebalance.has_changed = true;
+    source.handle(sim.now, Event::Member { node: id(1), liveness: NodeLiveness::Suspect });
+    sim.run(1_500);
+    assert!(sim.notes.iter().any(|note| note.message.contains("its move was cancelled")));
+    sim.broadcast(|_| Event::Member { node: id(1), liveness: NodeLiveness::Alive });
+    sim.run(50_000);
+    assert!(sim.on_node(1) > 1, "{:?}", spread(&sim));
+}
+
+#[test]
 fn a_node_that_keeps_failing_gets_nothing() {
     let mut sim = in_an_outage(1, |_| {});
     let starts = sim.starts;
