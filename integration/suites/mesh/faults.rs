@@ -297,8 +297,11 @@ fn mesh_recovers_when_all_nodes_crash_or_lose_power() {
     mesh.serve("web", 8093, 3);
     let store = Store::new(&mesh);
     store.outlives_updates_crashes_and_its_host(&mesh);
-    // The previous step took one host down temporarily. Wait until the `web` service has recovered
-    // from that.
+    // With the class `hold`, the first node that restarts below does not replace the containers of
+    // the others, even if it declares them down.
+    mesh.set_partition_class("web", "hold");
+    // The store's checks took one host down temporarily. Wait until `web` has recovered from that.
+    eventually("every replica runs once", SLOW, || (everywhere(&mesh, "web") == 3).then_some(()));
     let _ = mesh.nodes[0].shoal(["service", "wait", "web"]).deadline(SLOW).ok();
     let _ = mesh.nodes[0].shoal(["kv", "put", "color", "blue"]).ok();
     let ids = || -> Vec<BTreeSet<String>> { mesh.nodes.iter().map(|node| here(node, "web")).collect() };
@@ -314,22 +317,15 @@ fn mesh_recovers_when_all_nodes_crash_or_lose_power() {
     for node in &mesh.nodes {
         let _ = mesh.answers(node, 8093);
     }
-    let began = Instant::now();
     std::thread::scope(|scope| {
         for node in &mesh.nodes {
             scope.spawn(|| node.up(None));
         }
     });
     mesh.all_alive();
-    // Require unchanged container IDs only if all nodes restarted within 3 seconds. With a slower
-    // restart, the first node to return may consider the others dead and legitimately replace their
-    // containers.
-    let quick = began.elapsed() < Duration::from_secs(3);
     let _ = mesh.nodes[2].shoal(["service", "wait", "web"]).deadline(SLOW).ok();
-    if !quick {
-        integration::skip("fast-restart");
-    }
-    assert!(!quick || ids() == before, "running containers must be adopted");
+    assert_eq!(ids(), before, "running containers must be adopted");
+    mesh.set_partition_class("web", "available");
 
     store.is_kept(&mesh, "after all nodes lost their process");
 

@@ -195,7 +195,11 @@ fn three_node_mesh_serves_and_survives_losing_two_nodes() {
     });
     last.kill();
     mesh.lan.cable(last.plug, false);
-    eventually("it is down", PATIENCE, || mesh.nodes[0].shoal(["node", "ls"]).ok().contains(" Down ").then_some(()));
+    // Each node has its own view of liveness, so ask the node that runs `node rm`.
+    eventually("it is down", PATIENCE, || {
+        let table = mesh.nodes[1].shoal(["node", "ls"]).ok();
+        table.lines().any(|line| line.contains(" n4 ") && line.contains(" Down ")).then_some(())
+    });
     assert_eq!(mesh.nodes[1].shoal(["node", "rm", "n4"]).ok().trim(), "n4");
     eventually("the node is no longer listed", PATIENCE, || {
         (!mesh.nodes[0].shoal(["node", "ls"]).ok().contains("n4")).then_some(())

@@ -29,12 +29,8 @@ const CLIENTS: usize = 9;
 const LATE_ONE_IN: usize = 3_000;
 /// Timeout of a request.
 const GIVE_UP: Duration = Duration::from_secs(10);
-/// The longest time that a node's shoal process can be dead before the other nodes may start
-/// replacing its containers.
-const AWAY_MAX: Duration = Duration::from_secs(2);
-/// How long the test keeps a node stopped after a graceful `mesh down`. This is longer than
-/// [`AWAY_MAX`], to show that the other nodes do not replace the containers of a node that shut
-/// down gracefully.
+/// How long the test keeps a node stopped after a graceful `mesh down`. The other nodes would
+/// replace the containers of a crashed node within this time.
 const AWAY: Duration = Duration::from_secs(5);
 /// Delay between two requests of a client.
 const PACE: Duration = Duration::from_millis(10);
@@ -262,36 +258,29 @@ fn updates_drains_and_restarts_lose_no_request() {
         expect_none_failed("drain", request_count, &failed);
         total += request_count;
 
+        let running = || -> Vec<String> { nodes.iter().map(|node| node.shoal(["ps", "-q"]).ok()).collect() };
+        let sum = |running: &[String]| running.iter().map(|ids| ids.split_whitespace().count()).sum::<usize>();
         // Kill one node's shoal process but not its containers. The containers must keep serving,
-        // and the restarted process must take them over rather than recreate them.
+        // and the restarted process must take them over rather than recreate them. With the class
+        // `hold`, the other nodes do not replace them, even if they declare the node down.
+        mesh.set_partition_class("web", "hold");
+        let before =
+            eventually("every replica runs once", PATIENCE, || Some(running()).filter(|ids| sum(ids) == REPLICAS));
         let (_, request_count, failed) = under_load(&mesh, &nodes, GIVE_UP, |_| {
-            let before = nodes[1].shoal(["ps", "-q"]).ok();
             let agent = nodes[1].agent();
-            let killed = Instant::now();
             kill(Pid::from_raw(agent), Signal::SIGKILL).expect("the process exists");
             eventually("the node's process is gone", PATIENCE, || {
                 (!std::path::Path::new(&format!("/proc/{agent}")).exists()).then_some(())
             });
             nodes[1].up(None);
             mesh.all_alive();
-            // Require unchanged container IDs only if the node restarted within `AWAY_MAX`. After a
-            // longer outage, the other nodes legitimately replace its containers.
-            let was_quick = killed.elapsed() < AWAY_MAX;
             let _ = first.shoal(["service", "wait", "web"]).deadline(slow).ok();
-            let after = nodes[1].shoal(["ps", "-q"]).ok();
-            if !was_quick {
-                integration::skip("fast-restart");
-            }
-            assert!(before == after || !was_quick, "a restarted node adopts what it finds: {before:?} {after:?}");
+            assert_eq!(before, running(), "a restarted node adopts what it finds");
         });
         expect_none_failed("agent restart", request_count, &failed);
         total += request_count;
+        mesh.set_partition_class("web", "available");
 
-        let running = || -> Vec<String> { nodes.iter().map(|node| node.shoal(["ps", "-q"]).ok()).collect() };
-        let sum = |running: &[String]| running.iter().map(|ids| ids.split_whitespace().count()).sum::<usize>();
-        // Wait until exactly `REPLICAS` containers run. If the restart above was slow, the other
-        // nodes started replacements, and the surplus containers must stop first.
-        eventually("every replica runs once", PATIENCE, || (sum(&running()) == REPLICAS).then_some(()));
         // Stop a node gracefully with `mesh down`, which notifies the other nodes. They must keep
         // routing requests to its containers, and must not replace those containers.
         let (_, request_count, failed) = under_load(&mesh, &nodes, GIVE_UP, |_| {

@@ -7,6 +7,7 @@ use serde_json::Value;
 use std::io::{Read, Write};
 use std::net::TcpListener;
 use std::path::Path;
+use std::time::Instant;
 
 /// Secrets that must never appear in a log: the value of an environment variable, and a registry
 /// password.
@@ -75,18 +76,23 @@ fn deploy_is_traceable_in_logs_and_secrets_are_not_logged() {
     first.up(None);
     let netns = first.host.netns_path();
     let socket = first.host.root().join("run/node.sock");
+    let oldest: Value = serde_json::from_str(kept.lines().next().expect("an event")).expect("it is JSON");
+    let header = format!("\nid: {}\nevent: ", oldest["id"].as_str().expect("a text"));
+    let wanted = header.clone();
     let served = at(&netns, move || {
         let mut stream = std::os::unix::net::UnixStream::connect(socket).expect("the node serves");
-        stream.set_read_timeout(Some(std::time::Duration::from_secs(2))).expect("the timeout can be set");
+        let limit = integration::scaled(PATIENCE);
+        stream.set_read_timeout(Some(limit)).expect("the timeout can be set");
         let _ = stream.write_all(b"GET /v1/events HTTP/1.1\r\nhost: x\r\nlast-event-id: 0\r\n\r\n");
+        let began = Instant::now();
         let mut text = String::new();
         let mut part = [0; 65_536];
-        while let Ok(read @ 1..) = stream.read(&mut part) {
+        // The stream never ends, and its keep-alive comments prevent a read from timing out.
+        while !text.contains(&wanted) && began.elapsed() < limit {
+            let Ok(read @ 1..) = stream.read(&mut part) else { break };
             text.push_str(&String::from_utf8_lossy(&part[..read]));
         }
         text
     });
-    let oldest: Value = serde_json::from_str(kept.lines().next().expect("an event")).expect("it is JSON");
-    let id = oldest["id"].as_str().expect("a text");
-    assert!(served.contains(&format!("\nid: {id}\nevent: ")), "{oldest} is served after the restart: {served}");
+    assert!(served.contains(&header), "{oldest} is served after the restart: {served}");
 }

@@ -164,12 +164,12 @@ fn mirror_survives_node_failure_network_outage_and_full_disk() {
     mesh.lan.cable(steward.plug, true);
     steward.up(None);
 
-    // Disconnect the destination mid-transfer, then reconnect it.
+    // Disconnect the source mid-transfer, then reconnect it.
     let before = near.sent();
     let four = push(first, &near, "v4", 12);
     begun(before);
     mesh.lan.cable(5, false);
-    unchanged("the tag on the disconnected registry", Duration::from_secs(3), || far.digest("v4"));
+    unchanged("the tag on the destination", Duration::from_secs(3), || far.digest("v4"));
     assert_eq!(far.digest("v4"), None);
     mesh.lan.cable(5, true);
     full_speed();

@@ -302,6 +302,19 @@ impl Mesh {
         assert!(made.status.success(), "{}: {}", made.stderr, self.nodes.iter().map(output).collect::<String>());
     }
 
+    /// Sets the partition class of a service, which keeps its containers, and waits until every
+    /// node knows the class.
+    pub(crate) fn set_partition_class(&self, name: &str, class: &str) {
+        let _ = self.nodes[0].shoal(["service", "update", "--detach", "--partition", class, name]).ok();
+        for node in &self.nodes {
+            eventually(&format!("{} knows that {name} has the class {class}", node.name), PATIENCE, || {
+                let views = node.json(&["service", "inspect", name]);
+                let known = views[0]["service"]["spec"]["partition"]["class"].as_str().unwrap_or("available");
+                (known == class).then_some(())
+            });
+        }
+    }
+
     /// Sends a request from the client through `node`. Returns the response body, or `None` on
     /// failure.
     pub(crate) fn ask(&self, node: &Node, port: u16) -> Option<String> {

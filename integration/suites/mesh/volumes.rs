@@ -1,6 +1,7 @@
 //! Tests the volumes of services: `volume prune` keeps them, they can be copied between nodes, and
 //! they move with their service when a node is drained.
 
+use crate::mesh::disks::api;
 use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE};
 use integration::{Scratch, eventually};
 use nix::sys::signal::{Signal, kill};
@@ -102,12 +103,19 @@ fn a_volume_is_kept_copied_and_moved_with_its_service() {
     // Remove the service. `volume prune --services` must then delete both its volume and the copy
     // that the move left on the original node.
     let _ = other.shoal(["service", "rm", "db"]).ok();
-    eventually("its containers are gone", PATIENCE, || database(&mesh).is_none().then_some(()));
-    let mut pruned = String::new();
-    eventually("both are pruned", PATIENCE, || {
-        pruned.push_str(&other.shoal(["volume", "prune", "--services", "-f"]).run().stdout);
-        let both = pruned.contains("data.moved-") && pruned.contains(&format!("{}:data\n", new.name));
-        both.then_some(())
+    // A container that has only stopped still prevents the removal of its volume.
+    let is_clear = |node: &Node| node.shoal(["ps", "-aq", "--filter", "label=shoal.service=db"]).ok().trim().is_empty();
+    eventually("its containers are gone", PATIENCE, || mesh.nodes.iter().all(is_clear).then_some(()));
+    eventually("both volumes are listed as unneeded", PATIENCE, || {
+        let listed = api(other, "volumes");
+        let volumes = listed["volumes"].as_array()?;
+        let is_unneeded = |node: &Node, prefix: &str| {
+            let mut own = volumes.iter().filter(|it| it["node_name"] == node.name && it["unneeded"].is_string());
+            own.any(|it| it["name"].as_str().is_some_and(|name| name.starts_with(prefix)))
+        };
+        (is_unneeded(home, "data.moved-") && is_unneeded(new, "data")).then_some(())
     });
+    let pruned = other.shoal(["volume", "prune", "--services", "-f"]).ok();
+    assert!(pruned.contains("data.moved-") && pruned.contains(&format!("{}:data\n", new.name)), "{pruned}");
     assert!(home.shoal(["volume", "ls", "-q"]).ok().contains("restored"), "user-created volumes must remain");
 }

@@ -86,9 +86,8 @@ impl Selection {
         if matches!(self, Self::Hermetic) {
             return vec!["root"];
         }
-        // Few hosts still have both cgroup versions, and no trusted registry has lazydocker. Two
-        // tests can check adoption only if a node restarts before its peers replace its containers.
-        let mut expected = vec!["hybrid-cgroups", "lazydocker", "fast-restart"];
+        // Few hosts still have both cgroup versions, and no trusted registry has lazydocker.
+        let mut expected = vec!["hybrid-cgroups", "lazydocker"];
         if shell::find("micromamba").is_none() {
             expected.extend(["docker-compose", "node", "traefik", "weed", "cosign"]);
         }
