@@ -37,6 +37,10 @@ const TIMED: &[&str] = &[
     "network::many_ports_are_published_in_one_go",
 ];
 
+/// Long hermetic suites that read no clock, and so cannot fail for lack of CPU time. They use the
+/// time that the integration tests leave idle.
+const BACKGROUND: &[&str] = &["scheduler:scheduler", "tests:sim", "tests:tidy"];
+
 /// Tests that take too long for each run. `cargo xtask soak slow` runs them.
 const SLOW: &[&str] = &[
     "vm::scopes_and_checkpoints_work_under_a_running_systemd",
@@ -123,7 +127,10 @@ impl Selection {
 
 /// Runs the selected tests of `suites`.
 pub(super) fn selected(suites: &[Suite], selection: &Selection) -> Result<Results> {
-    let hermetic = queue(hermetic_tests(suites, selection)?);
+    let mut hermetic = hermetic_tests(suites, selection)?;
+    let is_background = |test: &mut Test| selection.has_integration_tests() && BACKGROUND.contains(&&*test.suite);
+    let background = queue(hermetic.extract_if(.., is_background).collect());
+    let hermetic = queue(hermetic);
     let mut tests = if selection.has_integration_tests() { integration_tests(suites, selection)? } else { Vec::new() };
     let timed = queue(tests.extract_if(.., |test| TIMED.contains(&test.name.as_str())).collect());
     let leaks = queue(tests.extract_if(.., |test| test.name == LEAKS).collect());
@@ -142,13 +149,19 @@ pub(super) fn selected(suites: &[Suite], selection: &Selection) -> Result<Result
     let workers = std::env::var("RUST_TEST_THREADS").ok().and_then(|count| count.parse().ok());
     let workers = workers.unwrap_or(WORKERS).max(1);
     if selection.has_integration_tests() {
-        phases::run("integration tests", || run_workers(workers, MACHINES_MAX, &machines, &tests, &results));
+        phases::run("integration and background tests", || {
+            std::thread::scope(|scope| {
+                scope.spawn(|| drain(&background, &results));
+                run_workers(workers, MACHINES_MAX, &machines, &tests, &results);
+                drain(&background, &results);
+            });
+        });
     }
     Ok(results)
 }
 
 /// Returns the selected unit tests and doctests. They have the lowest priority, so they use only
-/// the CPU time that the tests in [`TIMED`] leave.
+/// the CPU time that the tests beside them leave.
 fn hermetic_tests(suites: &[Suite], selection: &Selection) -> Result<Vec<Test>> {
     let mut tests = Vec::from_iter(selection.has_doctests().then(compiled::doctests));
     for suite in suites.iter().filter(|suite| !suite.is_integration() && selection.has_hermetic(suite)) {
