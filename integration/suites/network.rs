@@ -392,12 +392,12 @@ fn reload_restores_a_flushed_ruleset() {
     assert!(flush_and_reload().is_some());
 
     let record = host.root().join("data/containers").join(&web.id).join("record.json");
-    let intact = std::fs::read(&record).expect("the container has a record");
     std::fs::write(&record, "{").expect("the test has permission");
     let answer = flush_and_reload();
     // The host's cleanup removes only the containers that it can list.
-    std::fs::write(&record, intact).expect("the test has permission");
+    let _ = host.shoal(["rm", "-f", &web.id]).ok();
     assert!(answer.is_some(), "a running container with an unreadable record gets its port back");
+    assert_eq!(ask(&client.netns_path(), address, 8080), None);
 }
 
 #[test]

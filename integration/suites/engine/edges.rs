@@ -122,6 +122,8 @@ fn damaged_or_oversized_record_does_not_block_its_name() {
     let _ = place.ok("rm -f giant");
     assert!(!place.host.root().join("data/containers").join(&id).exists());
     assert_eq!(place.ok("volume ls -q"), "", "the volume it had made is gone");
+    fs::write(place.host.root().join("data/containers/stray"), "").expect("the test has permission");
+    assert!(place.ok("network prune -f").contains("own"));
     let _ = place.ok("run -d --name giant -p 8080:80 BB sleep 1000");
 }
 

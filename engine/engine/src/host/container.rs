@@ -186,7 +186,8 @@ impl Engine {
         else {
             return Ok(Vec::new());
         };
-        Ok(entries.flatten().filter_map(|entry| entry.file_name().into_string().ok()).collect())
+        let folders = entries.flatten().filter(|entry| !entry.file_type().is_ok_and(|kind| kind.is_file()));
+        Ok(folders.filter_map(|entry| entry.file_name().into_string().ok()).collect())
     }
 
     /// Loads a container by its full id and checks its stored state against the live processes.

@@ -182,26 +182,30 @@ impl Engine {
         removed
     }
 
-    /// Removes a container with an unreadable record, releasing everything that can be found by its
-    /// id.
+    /// Kills and removes a container with an unreadable record, releasing everything that can be
+    /// found by its id.
     fn remove_damaged(&self, name: &str) -> Result<(), EngineError> {
         let id = self.resolve(name)?;
         let data = self.roots.container_data(&id);
         let step = || EngineError::io(format!("lock container {name}"));
         let _lock = super::lock_file(&data).map_err(step())?;
         let run = self.roots.container_run(&id);
-        if crate::host::monitor::lock::is_held(&run) {
+        let record = Box::new(crate::container::record::Record { id: id.clone(), ..Default::default() });
+        let state = State::created();
+        let container = Container { record, state, data: data.clone(), run, monitored: false, abandoned: false };
+        let killing = self.kill_at_once(&container);
+        if killing.is_some() {
+            self.settle(&container);
+        }
+        if crate::host::monitor::lock::is_held(&container.run) {
             return Err(EngineError::State {
                 name: name.to_owned(),
                 reason: format!(
                     "has unreadable files and is still running: kill its process (shoal-monitor {})",
-                    run.display()
+                    container.run.display()
                 ),
             });
         }
-        let record = Box::new(crate::container::record::Record { id: id.clone(), ..Default::default() });
-        let state = State::created();
-        let container = Container { record, state, data: data.clone(), run, monitored: false, abandoned: false };
         let given_back = self.release_resources(&container);
         let removed = self.rootfs_remove(&container);
         given_back.and(removed)?;
