@@ -313,7 +313,7 @@ impl Registry {
         }
         let reply = self.act(&route, &target, parts, &query, body).await;
         if reply.as_ref().is_err_and(|refusal| refusal.is_over_quota) {
-            self.refuse_push(&target).await;
+            self.refuse_push(&target);
         }
         reply
     }

@@ -6,7 +6,7 @@
 use crate::error::{Code, Refusal};
 use kernel::sync::locked;
 use oci::Digest;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
@@ -18,8 +18,8 @@ const PARTS_MAX: usize = 4096;
 /// Idle time after which a push loses its uploads and its space. Garbage collection removes its
 /// blobs.
 const ABANDONED_AFTER: Duration = Duration::from_secs(600);
-/// Idle time after which a refused push is taken back again. A client sends several layers at once,
-/// so some arrive after the refusal.
+/// Idle time after which a refused push is taken back. A client sends several layers at once. If
+/// the others vanished meanwhile, it would report their loss instead of the refusal.
 const REFUSED_AFTER: Duration = Duration::from_secs(10);
 
 /// The identity of a push.
@@ -35,10 +35,18 @@ pub(crate) struct Pusher {
 struct Push {
     /// The sizes of the blobs that no manifest has claimed yet.
     blobs: HashMap<Digest, u64>,
+    /// The blobs from before a refusal. They count for nothing, and wait to be taken back.
+    refused_blobs: HashSet<Digest>,
     /// The received bytes of each unfinished upload.
     uploads: HashMap<String, u64>,
     active: Instant,
     is_refused: bool,
+}
+
+impl Push {
+    fn parts(&self) -> usize {
+        self.blobs.len() + self.refused_blobs.len() + self.uploads.len()
+    }
 }
 
 /// The unfinished pushes.
@@ -49,14 +57,20 @@ impl Ledger {
     fn update(&self, pusher: &Pusher, change: impl FnOnce(&mut Push)) -> Result<(), Refusal> {
         let mut pushes = locked(&self.0);
         let is_full = match pushes.get(pusher) {
-            Some(push) => push.blobs.len() + push.uploads.len() >= PARTS_MAX,
+            Some(push) => push.parts() >= PARTS_MAX,
             None => pushes.keys().filter(|other| other.project == pusher.project).count() >= PUSHES_MAX,
         };
         if is_full {
             return Err(Refusal::new(Code::TooManyRequests, "the project has too many unfinished pushes"));
         }
         let active = Instant::now();
-        let new = || Push { blobs: HashMap::new(), uploads: HashMap::new(), active, is_refused: false };
+        let new = || Push {
+            blobs: HashMap::new(),
+            refused_blobs: HashSet::new(),
+            uploads: HashMap::new(),
+            active,
+            is_refused: false,
+        };
         let push = pushes.entry(pusher.clone()).or_insert_with(new);
         push.active = active;
         change(push);
@@ -101,9 +115,10 @@ impl Ledger {
         own.flat_map(|(_, push)| push.blobs.clone()).collect()
     }
 
-    /// Returns true if a push to `repository` relies on the blob.
+    /// Returns true if an unfinished push to `repository` has the blob.
     pub(crate) fn is_reserved(&self, repository: &str, digest: &Digest) -> bool {
-        locked(&self.0).iter().any(|(pusher, push)| pusher.repository == repository && push.blobs.contains_key(digest))
+        let has_blob = |push: &Push| push.blobs.contains_key(digest) || push.refused_blobs.contains(digest);
+        locked(&self.0).iter().any(|(pusher, push)| pusher.repository == repository && has_blob(push))
     }
 
     /// Forgets the blobs that a stored manifest has claimed.
@@ -112,18 +127,26 @@ impl Ledger {
             if other.repository == pusher.repository {
                 for digest in claimed {
                     push.blobs.remove(digest);
+                    push.refused_blobs.remove(digest);
                 }
             }
-            push.is_refused &= other != pusher;
-            push.is_refused || !push.blobs.is_empty() || !push.uploads.is_empty()
+            if other == pusher {
+                // Garbage collection removes the rest of an earlier, refused attempt.
+                push.is_refused = false;
+                push.refused_blobs.clear();
+            }
+            push.is_refused || push.parts() > 0
         });
     }
 
-    /// Marks a push as refused. Returns `false` if it already was.
+    /// Marks a push as refused, and frees its space. Returns `false` if it already was refused.
     pub(crate) fn refuse(&self, pusher: &Pusher) -> bool {
         let mut is_first = true;
         // A push that the ledger cannot take has nothing in it to take back.
-        let _ = self.update(pusher, |push| is_first = !std::mem::replace(&mut push.is_refused, true));
+        let _ = self.update(pusher, |push| {
+            is_first = !std::mem::replace(&mut push.is_refused, true);
+            push.refused_blobs.extend(push.blobs.drain().map(|(digest, _)| digest));
+        });
         is_first
     }
 
@@ -131,14 +154,15 @@ impl Ledger {
     pub(crate) fn take(&self, pusher: &Pusher) -> (Vec<Digest>, Vec<String>) {
         let mut pushes = locked(&self.0);
         let Some(push) = pushes.get_mut(pusher) else { return (Vec::new(), Vec::new()) };
-        (push.blobs.drain().map(|(digest, _)| digest).collect(), push.uploads.drain().map(|(id, _)| id).collect())
+        push.refused_blobs.extend(push.blobs.drain().map(|(digest, _)| digest));
+        (push.refused_blobs.drain().collect(), push.uploads.drain().map(|(id, _)| id).collect())
     }
 
     /// Forgets the pushes that have ended. Returns those that have left something to take back.
     pub(crate) fn expire(&self, now: Instant) -> Vec<Pusher> {
         let mut refused = Vec::new();
         locked(&self.0).retain(|pusher, push| {
-            let is_empty = push.blobs.is_empty() && push.uploads.is_empty();
+            let is_empty = push.parts() == 0;
             let idle = now.saturating_duration_since(push.active);
             if push.is_refused && idle >= REFUSED_AFTER && !is_empty {
                 refused.push(pusher.clone());
@@ -161,7 +185,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_late_layers_of_a_refused_push_are_taken_back() {
+    fn only_refused_and_abandoned_pushes_are_taken_back() {
         let ledger = Ledger::default();
         let address = IpAddr::from([10, 0, 0, 1]);
         let [refused, slow] =

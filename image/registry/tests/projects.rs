@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use std::io;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// The accounts and the host. The token `PROJECT-ANY` belongs to a developer of `PROJECT`.
 #[derive(Debug, Default)]
@@ -216,9 +216,13 @@ async fn a_push_over_the_quota_leaves_nothing_but_the_layers_of_others() {
     fixture.push("test-1", "test/a:1", &["{}", &kept]).await.unwrap();
     let used = fixture.registry.usage("test").await.unwrap();
     assert_eq!(used, 3002 + manifest(&["{}", &kept]).to_string().len() as u64);
+    let take_back = || fixture.registry.take_back_idle_pushes(Instant::now() + Duration::from_secs(10));
     // The first refusal comes at the end of a blob, the second within one, the third at a manifest.
     for last in [large.repeat(2), large.repeat(9), "m".repeat(3400)] {
         assert_eq!(fixture.push("test-2", "test/b:1", &["{}", &kept, &early, &last]).await, Err(403));
+        // docker checks each layer after its upload, and would report a loss instead of the quota.
+        assert_eq!(fixture.status("test-2", &format!("HEAD /v2/test/b/blobs/{}", digest(&early))).await, 200);
+        take_back().await;
         assert_eq!(fixture.ask("test-2", "GET /v2/_catalog", "").await.1, r#"{"repositories":["test/a"]}"#);
         fixture.registry.collect(false).await.unwrap();
         assert!(!fixture.store.has(&digest(&early)).unwrap() && fixture.store.has(&digest(&kept)).unwrap());
@@ -228,6 +232,7 @@ async fn a_push_over_the_quota_leaves_nothing_but_the_layers_of_others() {
     assert_eq!(fixture.ask("test-3", &upload, shared.clone()).await.0, 201);
     assert_eq!(fixture.status("test-4", &format!("HEAD /v2/test/a/blobs/{}", digest(&shared))).await, 200);
     assert_eq!(fixture.push("test-3", "test/a:2", &["{}", &large.repeat(2)]).await, Err(403));
+    take_back().await;
     fixture.put("test-4", "test/a", "3", manifest(&["{}", &shared])).await.unwrap();
     let events = fixture.world.events.lock().unwrap().clone();
     assert_eq!(events.iter().filter(|event| event.contains(" quota ")).count(), 2, "{events:?}");

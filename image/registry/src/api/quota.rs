@@ -14,6 +14,7 @@ use crate::ledger::Pusher;
 use access::registry::EventKind;
 use oci::Digest;
 use std::fs::File;
+use std::time::Instant;
 use text::quantity::show_memory;
 
 /// Unfinished pushes may take this many times the quota. Until an upload ends, it is unknown
@@ -131,18 +132,25 @@ impl Registry {
         }
     }
 
-    /// Reports a push that has exceeded its quota, and removes what it has stored.
-    pub(super) async fn refuse_push(&self, target: &Target<'_>) {
+    /// Reports a push that has exceeded its quota, and frees the space that it has reserved.
+    pub(super) fn refuse_push(&self, target: &Target<'_>) {
         let Some(Quota { pusher, .. }) = Quota::of(target) else { return };
         if self.ledger.refuse(&pusher) {
             let origin = Origin { user: &pusher.user, repository: target.repository, project: target.project.as_ref() };
             self.emit(EventKind::Quota, origin, Vec::new(), None);
         }
-        self.take_back(&pusher).await;
+    }
+
+    /// Removes the layers of the refused pushes, and the uploads of the abandoned ones, that have
+    /// been idle for long enough at `now`. The registry's upkeep calls it every second.
+    pub async fn take_back_idle_pushes(&self, now: Instant) {
+        for pusher in self.ledger.expire(now) {
+            self.take_back(&pusher).await;
+        }
     }
 
     /// Removes a push's uploads, and those of its blobs that no manifest and no other push needs.
-    pub(super) async fn take_back(&self, pusher: &Pusher) {
+    async fn take_back(&self, pusher: &Pusher) {
         let repository = pusher.repository.as_str();
         let (blobs, uploads) = self.ledger.take(pusher);
         let remove = || {

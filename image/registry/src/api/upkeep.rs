@@ -53,9 +53,7 @@ impl Registry {
     async fn follow_pushes(&self) {
         loop {
             tokio::time::sleep(TICK).await;
-            for pusher in self.ledger.expire(Instant::now()) {
-                self.take_back(&pusher).await;
-            }
+            self.take_back_idle_pushes(Instant::now()).await;
             self.webhooks.update(|project, name| self.project_of(project)?.settings.webhooks.remove(name));
         }
     }
