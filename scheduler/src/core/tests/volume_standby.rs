@@ -122,6 +122,25 @@ fn a_copy_is_removed_only_while_the_home_has_the_data() {
 }
 
 #[test]
+fn no_renewal_begins_until_all_volumes_of_a_replica_have_arrived() {
+    let mut spec = with_standby();
+    let mounts = &mut spec.template.container.mounts;
+    mounts.push(container::Mount { source: "log".to_owned(), target: "/log".to_owned(), ..mounts[0].clone() });
+    let mut sim = Sim::new(2, 1);
+    sim.put_service(spec, 1, None);
+    sim.run(10_000);
+    let log = sim.homes["log/0"].clone();
+    let home = index(&log.node);
+    let core = sim.cores[home].as_mut().unwrap();
+    let is_ready = |core: &Core| !core.is_in_transit(&core.renewals()[0].row);
+    assert!(is_ready(core));
+    let behind = VolumeHome { node: id(1 - home), moving_to: Some(id(home)), ..log };
+    core.handle(sim.now, Event::Home(Box::new(behind)));
+    assert_eq!(core.renewals()[0].row.volumes.len(), 1);
+    assert!(!is_ready(core));
+}
+
+#[test]
 fn older_data_and_a_replaced_home_do_not_overwrite_a_copy() {
     let mut case = Case::new();
     let check = |case: &Case, serial| case.core(case.holder).check_renewal(&case.row, case.origin(serial));

@@ -81,6 +81,19 @@ impl Core {
     #[must_use]
     pub fn is_in_transit(&self, row: &StandbyRow) -> bool {
         self.homes_in(row).any(|home| home.moving_to.is_some() || self.is_being_promoted(home))
+            || self.homes().any(|other| self.follows(other, row))
+    }
+
+    /// Returns true if `other` is still moving to the volumes of `row`, and a replica uses both.
+    /// The records of a move change one by one. A copy of only the first volumes would make the
+    /// whole group look older than its standby.
+    fn follows(&self, other: &VolumeHome, row: &StandbyRow) -> bool {
+        other.moving_to.as_ref() == Some(&row.home)
+            && self.services().any(|(stored, _)| {
+                let mounts = home::kept(&stored.spec, &stored.id, &Slot::Number(other.slot));
+                mounts.iter().any(|kept| kept.volume == other.volume)
+                    && mounts.iter().any(|kept| row.volumes.contains_key(&kept.volume))
+            })
     }
 
     /// Chooses the node for the next copy of the volumes in this node's `row`. The last target
