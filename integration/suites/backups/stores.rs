@@ -132,6 +132,10 @@ fn a_policy_keeps_its_credentials_and_leaves_manual_snapshots_alone() {
     });
     has(&shoal(node, "volume snapshots -q data").ok(), manual.trim());
 
+    // The recovery key is the only secret so far.
+    let keyless = shoal(node, "mesh backup -").input("").run().expect_code(2);
+    has(&keyless.stderr, "--passphrase-file");
+
     fs::write(node.host.root().join("s3"), "AWS_ACCESS_KEY_ID=a").unwrap();
     let _ = shoal(node, &format!("secret create s3 {}/s3", node.host.root().display())).ok();
     let _ = shoal(node, "service update --detach --backup-to s3:http://127.0.0.1:1/b --backup-credentials s3 db").ok();

@@ -9,6 +9,7 @@ use crate::remote::caller;
 use clap::Args;
 use client::view::{BACKUP_KEYS, BackupAsk, FileView, Restored};
 use client::{Binary, Client, ProblemKind, request};
+use p2p::table::Table;
 use serde_json::{Map, Value};
 use service::{BackupTarget, FileKind};
 use std::io::{IsTerminal, Read, Write};
@@ -57,8 +58,8 @@ struct FileKeys {
     /// [default: prompt if one is needed]
     #[arg(long, value_name = "FILE")]
     passphrase_file: Option<PathBuf>,
-    /// Do not back up or restore the encryption keys for secrets and configs; only a mesh that
-    /// already has the keys can then decrypt their values
+    /// Do not back up or restore the keys for secrets, configs, certificates and the recovery key;
+    /// only a mesh that already has the keys can then decrypt their values
     #[arg(long, conflicts_with = "passphrase_file")]
     without_keys: bool,
 }
@@ -80,7 +81,7 @@ pub(crate) fn restore(client: &Client, args: &Restore) -> Result<ExitCode, Error
 fn backup_to_file(client: &Client, file: &Path, args: &FileKeys) -> Result<(), Error> {
     let passphrase = match &args.passphrase_file {
         Some(file) => Some(read_passphrase(file)?),
-        None if args.without_keys || stored(client)?.is_empty() => None,
+        None if args.without_keys || !has_encrypted_values(client)? => None,
         None => Some(prompt_twice()?),
     };
     let Binary(bytes) = match passphrase {
@@ -132,6 +133,17 @@ fn restore_from_file(client: &Client, file: &Path, args: &FileKeys) -> Result<Ex
     Ok(if failures.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
+/// Returns true if the mesh has secrets or configs. Its own secrets count too, such as the recovery
+/// key and the keys of certificates, although `secret ls` does not list them.
+fn has_encrypted_values(client: &Client) -> Result<bool, Error> {
+    for table in [Table::SECRET, Table::CONFIG] {
+        if !client.call(&request::Rows { table: table.to_string(), prefix: None, watch: false })?.is_empty() {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
 /// Returns the mesh's secrets and configs.
 pub(super) fn stored(client: &Client) -> Result<Vec<(FileKind, FileView)>, Error> {
     let mut all = Vec::new();
@@ -161,7 +173,9 @@ fn read_passphrase(file: &Path) -> Result<String, Error> {
 
 fn prompt(question: &str) -> Result<String, Error> {
     if !std::io::stdin().is_terminal() {
-        let error = Error::new("the keys for secrets and configs need a passphrase, and stdin is not a terminal");
+        let error = Error::new(
+            "the keys for secrets, configs, certificates and backups need a passphrase, and stdin is not a terminal",
+        );
         return Err(error.hint("use --passphrase-file FILE, or omit the keys with --without-keys").code(2));
     }
     ask_hidden(question)

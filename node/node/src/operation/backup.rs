@@ -59,9 +59,24 @@ impl Operation for request::BackupWithKeys {
 
 impl Operation for request::Restore {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Restored, Problem> {
-        let restored = restore_document(context, call, self.body.0, |_| true).await?;
+        let mut restored = restore_document(context, call, self.body.0, |_| true).await?;
+        restored.warnings.extend(unreadable_own_secrets(context).await?);
         Ok(Restored { waiting: waiting_volumes(context).await?, ..restored })
     }
+}
+
+/// Returns a warning if this node cannot decrypt secrets that `secret ls` does not list.
+async fn unreadable_own_secrets(context: &Context) -> Result<Option<String>, Problem> {
+    let secrets = context.worker.secrets();
+    let records = secrets.list_internal("").await?.into_iter().filter(|record| !secrets.can_decrypt(record));
+    let names: Vec<String> = records.map(|record| record.name).collect();
+    Ok((!names.is_empty()).then(|| {
+        format!(
+            "this node has no key for the mesh's own secrets {}; restore a backup that has the keys, with its \
+             passphrase. Until then, earlier repositories open only with --key-file",
+            names.join(", ")
+        )
+    }))
 }
 
 /// Restores the wanted rows of a backup, and its missing consistent keys.
