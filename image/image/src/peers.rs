@@ -96,7 +96,7 @@ async fn fetch_with<E: From<PullError>>(
                 }
                 claims.check_layers(store).map_err(kept)?;
             }
-            return Ok(store.tag(reference, target).map_err(kept)?);
+            return Ok(store.tag_copy(reference, target).map_err(kept)?);
         }
         let Some(index) = manifest.index() else { break };
         let chosen = platform::select(index, &platform).ok_or_else(|| PullError::Platform {

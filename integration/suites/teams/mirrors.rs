@@ -239,3 +239,39 @@ fn the_cache_keeps_names_and_secrets_and_serves_while_the_origin_is_away() {
         pull("after", "base:1").contains(&next.1) && pull("after", &format!("base@{}", large.1)).contains(&large.1)
     );
 }
+
+mod shared {
+    use super::*;
+
+    #[test]
+    fn a_redeploy_without_the_registry_keeps_the_deployed_image() {
+        let mesh = Mesh::shared();
+        let _cleanup = mesh.cleanup(&["stack rm outage"]);
+        let node = &mesh.nodes[0];
+        let scratch = Scratch::new("outage");
+        let at = |root: &str| node.host.cmd(binaries::shoal()).arg("--root").arg(scratch.join(root));
+        let (registry, address) = serve(at("registry").args(["image", "serve"]));
+        let name = format!("{address}/outage/app:prod");
+        let file = scratch.join("compose.yaml");
+        let text = format!("services: {{app: {{image: '{name}', command: [x], deploy: {{replicas: 0}}}}}}");
+        std::fs::write(&file, text).expect("writable");
+        let deploy = || node.shoal(["stack", "deploy", "--detach", "outage", "-c"]).arg(&file);
+        let deployed = || {
+            let views = node.json(&["service", "inspect", "outage_app"]);
+            views[0]["service"]["spec"]["template"]["image"].as_str().expect("an image").to_owned()
+        };
+        let [old, new] = ["old", "new"].map(|name| image(&scratch, name, 1000));
+        push(at("client"), &old.0, &name);
+        node.shoal(["image", "copy", "-q", &format!("docker://{name}"), &format!("store:{name}")]).ok();
+        push(at("client"), &new.0, &name);
+        deploy().ok();
+        assert_eq!(deployed(), format!("{name}@{}", new.1));
+
+        drop(registry);
+        for command in [deploy(), node.shoal(["service", "update", "--detach", "--image", &name, "outage_app"])] {
+            let outcome = command.run().expect_success();
+            assert_eq!(deployed(), format!("{name}@{}", new.1));
+            assert!(outcome.stderr.contains(&format!("using the deployed digest, {}", new.1)), "{outcome:?}");
+        }
+    }
+}

@@ -18,6 +18,8 @@ const INDEX_DEPTH_MAX: usize = 4;
 /// The annotation of an index entry that holds the image's digest in the registry of its name, if
 /// compressing the layers for a push has changed it.
 const ANNOTATION_PUSHED: &str = "dev.shoal.pushed-digest";
+/// The annotation of an index entry that holds the time at which it got its name, in ms since 1970.
+const ANNOTATION_TAGGED: &str = "dev.shoal.tagged-ms";
 
 /// A stored image with its names, resolved to one platform.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -168,6 +170,23 @@ impl Store {
     /// `target` and its blobs must be in the store. For a multi-platform index, only one platform
     /// has to be present. If `name` includes a digest, it must be the digest of `target`.
     pub fn tag(&self, name: &Reference, target: &Descriptor) -> Result<(), StoreError> {
+        self.tag_at(name, target, name.digest().is_none().then(|| kernel::time::now() / 1_000_000))
+    }
+
+    /// Like [`Store::tag`], but records no time, because the name only repeats an earlier choice.
+    pub fn tag_copy(&self, name: &Reference, target: &Descriptor) -> Result<(), StoreError> {
+        self.tag_at(name, target, None)
+    }
+
+    /// Returns the digest of `name`, and the time at which it was last tagged, in ms since 1970.
+    /// The time is 0 if none was recorded.
+    pub fn tagged(&self, name: &Reference) -> Result<Option<(Digest, u64)>, StoreError> {
+        let time = |entry: &Descriptor| entry.annotations.get(ANNOTATION_TAGGED)?.parse::<u64>().ok();
+        Ok(lookup(&self.layout().index()?, name).map(|entry| (entry.digest, time(entry).unwrap_or(0))))
+    }
+
+    fn tag_at(&self, name: &Reference, target: &Descriptor, now_ms: Option<u64>) -> Result<(), StoreError> {
+        let time = now_ms.map(|ms| (ANNOTATION_TAGGED.to_owned(), ms.to_string()));
         pinned(name, &target.digest)?;
         self.require(target, 0, &mut HashSet::new())?;
         let text = name.to_string();
@@ -175,6 +194,7 @@ impl Store {
             let old = index.manifests.iter().position(|entry| entry.ref_name() == Some(text.as_str()));
             if let Some(old) = old {
                 if index.manifests[old].digest == target.digest {
+                    index.manifests[old].annotations.extend(time);
                     return Ok(());
                 }
                 if pushed_digest(&index.manifests[old]) == Some(target.digest) {
@@ -189,6 +209,7 @@ impl Store {
             index.manifests.retain(|entry| entry.digest != target.digest || entry.ref_name().is_some());
             let mut entry = bare(target);
             entry.annotations.insert(ANNOTATION_REF_NAME.to_owned(), text.clone());
+            entry.annotations.extend(time);
             index.manifests.push(entry);
             Ok(())
         })

@@ -52,7 +52,7 @@ fn tag_too(store: &Store, reference: &oci::Reference, target: &Descriptor) -> Re
     }
     let plain = reference.without_digest();
     match store.image(&plain) {
-        Ok(None) => store.tag(&plain, target).map_err(HostError::of),
+        Ok(None) => store.tag_copy(&plain, target).map_err(HostError::of),
         _ => Ok(()),
     }
 }
@@ -94,6 +94,17 @@ impl Host {
             .collect()
     }
 
+    /// Asks for the digest of a tag. With `asks_copies`, the copies at this site come first.
+    fn resolve_tag(&self, image: &str, asks_copies: bool) -> Result<Digest, HostError> {
+        let reference: oci::Reference = image.parse().map_err(HostError::of)?;
+        let mut options = self.pull_options()?;
+        options.limits = Limits { connect: RESOLVE_WITHIN, stall: RESOLVE_WITHIN, attempts: 1, ..options.limits };
+        options.config.replicas = self.replicas(&reference);
+        options.config.replicas.iter_mut().for_each(|replica| replica.resolves_tags = asks_copies);
+        let store = self.engine.images().map_err(HostError::of)?;
+        block_on(image::pull::resolve(&store, &reference, &options))?.map_err(HostError::of)
+    }
+
     /// Runs `request` with the copies at this site as the first sources. A copy may be behind, so
     /// it resolves a tag only in a second attempt, after the image's own registry was unreachable.
     fn nearby_first<T>(
@@ -122,12 +133,16 @@ impl Images for Host {
     }
 
     fn resolve(&self, image: &str) -> Result<Digest, HostError> {
+        self.resolve_tag(image, false)
+    }
+
+    fn resolve_nearby(&self, image: &str) -> Option<Digest> {
+        self.is_mirrored_nearby(image).then(|| self.resolve_tag(image, true).ok()).flatten()
+    }
+
+    fn tagged(&self, image: &str) -> Result<Option<(Digest, u64)>, HostError> {
         let reference: oci::Reference = image.parse().map_err(HostError::of)?;
-        let mut options = self.pull_options()?;
-        options.limits = Limits { connect: RESOLVE_WITHIN, stall: RESOLVE_WITHIN, attempts: 1, ..options.limits };
-        let store = self.engine.images().map_err(HostError::of)?;
-        let resolve = async |options: &PullOptions| image::pull::resolve(&store, &reference, options).await;
-        self.nearby_first(&reference, options, resolve)?.map_err(HostError::of)
+        self.engine.images().map_err(HostError::of)?.tagged(&reference).map_err(HostError::of)
     }
 
     fn check_public(&self, image: &str) -> Result<(), HostError> {

@@ -64,6 +64,14 @@ pub trait Images: Send + Sync + 'static {
     fn has_image(&self, image: &str) -> bool;
     /// Asks the registry for the current digest of an image tag, without downloading any layers.
     fn resolve(&self, image: &str) -> Result<Digest, HostError>;
+    /// Asks the copies at this site for the digest of a tag. They may be behind the registry.
+    fn resolve_nearby(&self, _image: &str) -> Option<Digest> {
+        None
+    }
+    /// Returns the digest that a name has in the host's store, and the time at which it was set.
+    fn tagged(&self, _image: &str) -> Result<Option<(Digest, u64)>, HostError> {
+        Ok(None)
+    }
     /// Fails unless the registry serves the image's manifest without credentials.
     fn check_public(&self, image: &str) -> Result<(), HostError>;
     /// Fetches an image from its registry. Unless it `is_trusted`, it must not get the content of

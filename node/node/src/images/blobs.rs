@@ -22,7 +22,7 @@ use thiserror::Error;
 use tracing::debug;
 
 /// The image transfer protocol. A request is a [`Want`] as JSON. The response is blob data, or a
-/// descriptor as JSON (empty if the peer lacks the image).
+/// descriptor or a digest with its time as JSON (empty if the peer lacks the image).
 pub const PROTOCOL: &str = "/shoal/blob/1";
 /// Timeout for a peer to answer whether it has an image.
 const FIND_WITHIN: Duration = Duration::from_secs(2);
@@ -50,6 +50,8 @@ pub enum Want {
         /// The image name, as written in the service.
         image: String,
     },
+    /// Requests the digest that an image name resolves to, and the time at which it was set.
+    Tagged { image: String },
     /// Requests a byte range of a blob.
     Part {
         digest: String,
@@ -80,6 +82,10 @@ pub(crate) async fn serve(mesh: &Mesh, handle: Handle, images: Arc<dyn Images>) 
                     Want::Image { image } => {
                         blocking(move || Ok(images.holds(&image).unwrap_or_default().into_bytes())).await
                     }
+                    Want::Tagged { image } => {
+                        let json = |tagged: (Digest, u64)| serde_json::json!(tagged).to_string().into_bytes();
+                        blocking(move || images.tagged(&image)).await.map(|tagged| tagged.map(json).unwrap_or_default())
+                    }
                     Want::Part { digest, offset, bytes } => {
                         blocking(move || images.blob(&digest, offset, bytes.min(PART_BYTES))).await
                     }
@@ -97,7 +103,7 @@ async fn is_assigned(handle: &Handle, images: Arc<dyn Images>, peer: p2p::NodeId
     let names = handle.query(move |core, _| core.open_assignments(&node).map(|own| own.image.clone()).collect());
     let names: BTreeSet<String> = names.await.unwrap_or_default();
     match want {
-        Want::Image { image } => names.contains(&image),
+        Want::Image { image } | Want::Tagged { image } => names.contains(&image),
         Want::Part { digest, .. } => {
             crate::spawn_blocking(move || super::entitled::has_blob(&*images, &names, &digest)).await.unwrap_or(false)
         }
@@ -197,10 +203,10 @@ pub(crate) enum Reach {
     Mesh,
 }
 
-/// Asks the live peers to resolve an image name. Returns the peers grouped by descriptor, and the
+/// Asks the live peers to resolve an image name. Returns the peers grouped by answer, and the
 /// number that did not answer.
-async fn find(mesh: &Mesh, image: &str, reach: Reach) -> Result<(BTreeMap<String, Vec<p2p::NodeId>>, usize), Error> {
-    let ask = serde_json::to_vec(&Want::Image { image: image.to_owned() }).expect("the value serializes to JSON");
+async fn find(mesh: &Mesh, want: &Want, reach: Reach) -> Result<(BTreeMap<String, Vec<p2p::NodeId>>, usize), Error> {
+    let ask = serde_json::to_vec(want).expect("the value serializes to JSON");
     let mut members = mesh.members().await?;
     let site = members.iter().find(|member| member.is_self).map(|member| member.site.clone());
     members.retain(|member| reach == Reach::Mesh || Some(&member.site) == site.as_ref());
@@ -227,11 +233,13 @@ async fn find(mesh: &Mesh, image: &str, reach: Reach) -> Result<(BTreeMap<String
     Ok((found, silent))
 }
 
-/// Asks all live peers to resolve an image name, and returns the most common OCI descriptor as
-/// JSON. Returns `None` if no peer has the image.
-pub(crate) async fn held(mesh: &Mesh, image: &str) -> Option<String> {
-    let (found, _) = find(mesh, image, Reach::Mesh).await.ok()?;
-    found.into_iter().max_by_key(|(_, peers)| peers.len()).map(|(target, _)| target)
+/// Returns the digests that the live peers have for an image name, each with the time at which it
+/// was set. The most common one is last.
+pub(crate) async fn tagged(mesh: &Mesh, image: &str) -> Result<Vec<(Digest, u64)>, Error> {
+    let (found, _) = find(mesh, &Want::Tagged { image: image.to_owned() }, Reach::Mesh).await?;
+    let mut found = Vec::from_iter(found);
+    found.sort_by_key(|(_, peers)| peers.len());
+    Ok(found.iter().filter_map(|(answer, _)| serde_json::from_str(answer).ok()).collect())
 }
 
 /// Returns true if the mesh has a member at another site than this node.
@@ -241,13 +249,14 @@ pub(crate) async fn has_other_sites(mesh: &Mesh) -> bool {
 
 /// Fetches an image from the peers that hold it.
 pub(crate) async fn fetch(mesh: &Mesh, images: &Arc<dyn Images>, image: &str, reach: Reach) -> Result<(), FetchError> {
-    let (mut found, mut silent) = find(mesh, image, reach).await?;
+    let want = Want::Image { image: image.to_owned() };
+    let (mut found, mut silent) = find(mesh, &want, reach).await?;
     for _ in 1..FIND_ROUNDS {
         if !found.is_empty() || silent == 0 {
             break;
         }
         tokio::time::sleep(FIND_AGAIN).await;
-        (found, silent) = find(mesh, image, reach).await?;
+        (found, silent) = find(mesh, &want, reach).await?;
     }
     // Peers may have different images under this name. Download the one that the most peers have.
     let Some((target, peers)) = found.into_iter().max_by_key(|(_, peers)| peers.len()) else {

@@ -1,7 +1,7 @@
 //! Resolves an image tag to a digest, so that all instances of a service run the same image.
 //!
-//! Asks the registry first, then the local store, then the peers. If all fail, the name is returned
-//! unchanged with a warning. No layers are fetched.
+//! The registry decides. If it fails, a service keeps its deployed digest, unless a node has set
+//! the tag since. A node's older tag would be a downgrade. No layers are fetched.
 
 use super::{blobs, hosted};
 use crate::blocking;
@@ -10,6 +10,8 @@ use crate::host::traits::Images;
 use client::view::PinView;
 use oci::{Digest, Reference};
 use p2p::Mesh;
+use service::history::RevisionOutcome;
+use service::{Ms, ServiceRow};
 use std::sync::Arc;
 use std::time::Duration;
 use thiserror::Error;
@@ -20,29 +22,94 @@ const REGISTRY_WITHIN: Duration = Duration::from_secs(4);
 /// from other nodes of the mesh.
 const NO_REGISTRY: &str = "localhost";
 
-/// Pins an image name to its digest, or returns it unchanged with a warning.
-pub(crate) async fn pin(mesh: &Mesh, images: &Arc<dyn Images>, image: &str) -> PinView {
-    match resolve(mesh, images, image).await {
-        Ok(image) => PinView { image, warning: None },
+/// The digest that a tag stands for.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Resolved {
+    /// `NAME:TAG@DIGEST`.
+    pub(crate) image: String,
+    /// True if this is a deployed digest, because no newer one is known.
+    pub(crate) is_kept: bool,
+    /// Names the digest that was taken in place of the registry's answer.
+    pub(crate) warning: Option<String>,
+}
+
+/// The digests that are known for a tag whose registry has failed.
+#[derive(Debug, Clone, Copy)]
+struct Known {
+    /// The digest that services have, and the time of its first deploy.
+    deployed: Option<(Digest, Ms)>,
+    /// The digest in the stores of the nodes, and the time at which it got the tag.
+    held: Option<(Digest, Ms)>,
+    /// The digest in this site's copy of the registry.
+    copied: Option<Digest>,
+}
+
+/// Pins an image name to its digest, or returns it unchanged with a warning. `rows` are the
+/// services that will get it.
+pub(crate) async fn pin(mesh: &Mesh, images: &Arc<dyn Images>, image: &str, rows: &[ServiceRow]) -> PinView {
+    match resolve(mesh, images, image, rows).await {
+        Ok(Resolved { image, warning, is_kept: _ }) => PinView { image, warning },
         Err(why) => PinView { image: image.to_owned(), warning: Some(warning(image, &why)) },
     }
 }
 
 /// Returns an image name with its digest. A name that is invalid or already pinned is returned
-/// unchanged. Fails with the registry's error if no node has the image either.
-pub(crate) async fn resolve(mesh: &Mesh, images: &Arc<dyn Images>, image: &str) -> Result<String, TagError> {
+/// unchanged. Fails with the registry's error if neither `rows` nor a node has the image.
+pub(crate) async fn resolve(
+    mesh: &Mesh,
+    images: &Arc<dyn Images>,
+    image: &str,
+    rows: &[ServiceRow],
+) -> Result<Resolved, TagError> {
+    let exact = |image| Resolved { image, is_kept: false, warning: None };
     let Some(reference) = image.parse::<Reference>().ok().filter(|reference| reference.digest().is_none()) else {
-        return Ok(image.to_owned());
+        return Ok(exact(image.to_owned()));
     };
-    let found = match hosted::find(mesh, image).await.ok().flatten() {
+    let found = match hosted::find(mesh, image).await.map_err(HostError::of)? {
         Some(hosted) => hosted.target.map(|target| target.digest).ok_or(TagError::NotPushed),
         None => registry(images, &reference, image).await,
     };
-    let digest = match found {
-        Ok(digest) => digest,
-        Err(why) => held(mesh, images, image).await.ok_or(why)?,
+    let why = match found {
+        Ok(digest) => return Ok(exact(pinned(&reference, digest))),
+        Err(why) => why,
     };
-    Ok(pinned(&reference, digest))
+    let deployed = deployed(&reference, rows);
+    let held = newest(mesh, images, image, deployed.map_or(0, |(_, since)| since)).await?;
+    let copied = nearby(images, image).await;
+    substitute(&reference, Known { deployed, held, copied }, &why).ok_or(why)
+}
+
+/// Returns the latest digest that `rows` have for a tag, and the time of its first deploy.
+fn deployed(tag: &Reference, rows: &[ServiceRow]) -> Option<(Digest, Ms)> {
+    let of = |row: &ServiceRow| {
+        let image = &row.spec.template.container.image;
+        let digest = *image.parse::<Reference>().ok().filter(|own| own.without_digest() == *tag)?.digest()?;
+        let first = row.revisions(RevisionOutcome::Unknown).into_iter().find(|revision| revision.image == *image);
+        Some((digest, first.map_or(row.updated_ms, |revision| revision.created_ms)))
+    };
+    rows.iter().filter_map(of).max_by_key(|(_, since)| *since)
+}
+
+/// Chooses a digest in place of the answer of a registry that has failed for the reason `why`.
+fn substitute(tag: &Reference, known: Known, why: &TagError) -> Option<Resolved> {
+    let Known { deployed, held, copied } = known;
+    let newer = held.filter(|(_, at)| deployed.is_none_or(|(_, since)| *at > since)).map(|(digest, _)| digest);
+    let (digest, source) = match (deployed, copied) {
+        (Some((digest, _)), _) if newer.is_none_or(|newer| newer == digest) => (digest, "the deployed digest"),
+        (None, Some(digest)) => (digest, "the digest in this site's copy of the registry"),
+        _ => (newer?, "the digest that a node has for this tag"),
+    };
+    let name = tag.familiar();
+    let other = copied.into_iter().chain(held.map(|(digest, _)| digest)).find(|other| *other != digest);
+    let choice = other.map(|other| {
+        format!("; another image here has this tag and may be older; to use it, name {}", pinned(tag, other))
+    });
+    // The nodes are the only source of an image without a registry.
+    let is_exact = matches!(why, TagError::NoRegistry) && held.is_some() && other.is_none();
+    let warning =
+        format!("failed to resolve image {name} ({why}); using {source}, {digest}{}", choice.unwrap_or_default());
+    let is_kept = deployed.is_some_and(|(own, _)| own == digest) && newer.is_none();
+    Some(Resolved { image: pinned(tag, digest), is_kept, warning: (!is_exact).then_some(warning) })
 }
 
 /// Returns true for `localhost/` images, which can only come from the mesh.
@@ -55,7 +122,7 @@ fn pinned(reference: &Reference, digest: Digest) -> String {
 }
 
 /// Returns the warning for a tag that was not resolved to a digest, worded like docker's.
-pub(crate) fn warning(image: &str, why: &TagError) -> String {
+fn warning(image: &str, why: &TagError) -> String {
     format!(
         "image {image} could not be accessed on a registry to record its digest, and no node of the mesh holds it. Each node \
          will access {image} independently, possibly leading to different nodes running different versions of the image ({why})"
@@ -89,21 +156,37 @@ pub(crate) async fn registry(images: &Arc<dyn Images>, reference: &Reference, im
     Ok(answer.map_err(|_| TagError::Late)??)
 }
 
-/// Returns the image's digest from the local store, or else the digest that most peers have.
-pub(crate) async fn held(mesh: &Mesh, images: &Arc<dyn Images>, image: &str) -> Option<Digest> {
-    let own = Arc::clone(images);
-    let name = image.to_owned();
-    let here = tokio::task::spawn_blocking(move || own.holds(&name)).await.ok().flatten();
-    let target = match here {
-        Some(target) => target,
-        None => blobs::held(mesh, image).await?,
-    };
-    digest_of(&target)
+/// Asks this site's copy of the registry.
+async fn nearby(images: &Arc<dyn Images>, image: &str) -> Option<Digest> {
+    let images = Arc::clone(images);
+    let image = image.to_owned();
+    tokio::time::timeout(REGISTRY_WITHIN, crate::spawn_blocking(move || images.resolve_nearby(&image)))
+        .await
+        .ok()?
+        .ok()?
 }
 
-/// Extracts the digest from an OCI descriptor in JSON form.
-fn digest_of(target: &str) -> Option<Digest> {
-    serde_json::from_str::<serde_json::Value>(target).ok()?["digest"].as_str()?.parse().ok()
+/// Returns the digest of a name in this node's store if it was set after `since`, and otherwise the
+/// one that any node has set last. The second value is that time.
+async fn newest(
+    mesh: &Mesh,
+    images: &Arc<dyn Images>,
+    image: &str,
+    since: Ms,
+) -> Result<Option<(Digest, Ms)>, HostError> {
+    let own = Arc::clone(images);
+    let name = image.to_owned();
+    let here = blocking(move || own.tagged(&name)).await?;
+    if here.is_some_and(|(_, at)| at > since) {
+        return Ok(here);
+    }
+    let peers = blobs::tagged(mesh, image).await.map_err(HostError::of)?;
+    Ok(peers.into_iter().chain(here).max_by_key(|(_, at)| *at))
+}
+
+/// Returns the digest that this node or its peers are known to have for an image.
+pub(crate) async fn held(mesh: &Mesh, images: &Arc<dyn Images>, image: &str) -> Option<Digest> {
+    newest(mesh, images, image, 0).await.ok()?.map(|(digest, _)| digest)
 }
 
 #[cfg(test)]
@@ -122,9 +205,37 @@ mod tests {
     }
 
     #[test]
-    fn digest_is_read_from_a_descriptor() {
-        let digest = Digest::sha256(b"x");
-        assert_eq!(digest_of(&format!(r#"{{"mediaType":"a/b","digest":"{digest}","size":1}}"#)), Some(digest));
-        assert_eq!(digest_of("{"), None);
+    fn a_failed_registry_never_brings_an_older_tag_back() {
+        let tag: Reference = "r.test/app:prod".parse().unwrap();
+        let [old, running, built] = [b"1", b"2", b"3"].map(|bytes| Digest::sha256(bytes));
+        let choose = |deployed, held, copied| substitute(&tag, Known { deployed, held, copied }, &TagError::Late);
+        for (deployed, held, copied, expected) in [
+            (Some((running, 20)), Some((old, 10)), None, running),
+            (Some((running, 20)), None, Some(old), running),
+            (Some((running, 20)), Some((built, 30)), Some(old), built),
+            (None, Some((old, 0)), None, old),
+            (None, Some((old, 10)), Some(running), running),
+        ] {
+            let Resolved { image, is_kept, warning } = choose(deployed, held, copied).unwrap();
+            assert_eq!(image, pinned(&tag, expected));
+            assert_eq!(is_kept, deployed == Some((expected, 20)));
+            let warning = warning.unwrap();
+            assert!(warning.contains("did not answer") && warning.contains(&expected.to_string()), "{warning}");
+        }
+        assert_eq!(choose(None, None, None), None);
+    }
+
+    #[test]
+    fn an_image_without_a_registry_warns_only_if_its_tag_is_not_taken() {
+        let tag: Reference = "localhost/app:1".parse().unwrap();
+        let [old, running] = [b"1", b"2"].map(|bytes| Digest::sha256(bytes));
+        let warns = |held| {
+            let known = Known { deployed: Some((running, 20)), held, copied: None };
+            substitute(&tag, known, &TagError::NoRegistry).unwrap().warning.is_some()
+        };
+        assert_eq!(
+            [Some((running, 10)), Some((old, 30)), Some((old, 10)), None].map(warns),
+            [false, false, true, true]
+        );
     }
 }

@@ -61,7 +61,8 @@ impl Operation for request::ServiceCreate {
         networks::check_local(context, &spec, &[]).await?;
         select_versions(context, &mut spec.template.files, &[]).await?;
         super::templates::check_service(context, &spec, &[]).await?;
-        let mut warnings = if self.resolve == Some(false) { Vec::new() } else { pinned(context, &mut spec).await };
+        let mut warnings =
+            if self.resolve == Some(false) { Vec::new() } else { pinned(context, &mut spec, None).await };
         warnings.extend(super::autoscale::check_change(context, &mut spec, None).await?);
         // Hold the admission lock, so that concurrent requests on this node do not choose the same
         // published port or address for different services.
@@ -110,7 +111,7 @@ impl Operation for request::ImagePin {
             return Err(Problem::bad_request("missing query parameter `image`"));
         }
         let image = &self.image;
-        Ok(pin_image(&context.mesh, &(context.worker.engine() as Arc<dyn Images>), image).await)
+        Ok(pin_image(&context.mesh, &(context.worker.engine() as Arc<dyn Images>), image, &[]).await)
     }
 }
 
@@ -173,8 +174,11 @@ impl Operation for request::ServiceUpdate {
         // Resolve the image tag to a digest again only if the update names a different image or the
         // `resolve` query parameter is set.
         let named = self.resolve == Some(true) || spec.template.container.image != before.spec.template.container.image;
-        let mut warnings =
-            if named && self.resolve != Some(false) { pinned(context, &mut spec).await } else { Vec::new() };
+        let mut warnings = if named && self.resolve != Some(false) {
+            pinned(context, &mut spec, Some(&before)).await
+        } else {
+            Vec::new()
+        };
         warnings.extend(super::autoscale::check_change(context, &mut spec, Some(&before.spec)).await?);
         networks::check_local(context, &spec, &before.spec.template.container.networks).await?;
         select_versions(context, &mut spec.template.files, &before.spec.template.files).await?;

@@ -179,16 +179,16 @@ async fn pin_images(
             Image::Use(image) => image,
             Image::Resolve { fallback } => {
                 if !pins.contains_key(tag) {
-                    pins.insert(tag.clone(), pin::resolve(&context.mesh, &images, tag).await);
+                    pins.insert(tag.clone(), pin::resolve(&context.mesh, &images, tag, deployed).await);
                 }
                 match &pins[tag] {
-                    Ok(image) => image.clone(),
-                    Err(cause) => fallback.ok_or_else(|| missing_image(tag, cause))?,
+                    Ok(pin) => fallback.filter(|_| pin.is_kept).unwrap_or_else(|| pin.image.clone()),
+                    Err(cause) => return Err(missing_image(tag, cause)),
                 }
             }
         };
     }
-    Ok(pins.iter().filter_map(|(tag, pin)| Some(pin::warning(tag, pin.as_ref().err()?))).collect())
+    Ok(pins.into_values().filter_map(|pin| pin.ok()?.warning).collect())
 }
 
 fn missing_image(tag: &str, cause: &pin::TagError) -> Problem {

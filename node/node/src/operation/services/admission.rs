@@ -9,7 +9,7 @@ use container::HostPort;
 use scheduler::core::Core;
 use scheduler::discovery::endpoint;
 use service::random::{Rng, mix};
-use service::{FileRef, GIVEN_PORTS, Ms, Node, NodeId, NodeLiveness, Port, PortMode, Service, ServiceSpec};
+use service::{FileRef, GIVEN_PORTS, Ms, Node, NodeId, NodeLiveness, Port, PortMode, Service, ServiceRow, ServiceSpec};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
@@ -59,9 +59,11 @@ pub(super) async fn check_class_change(
 }
 
 /// Pins a service's image to its digest. Returns any warning from resolving the tag.
-pub(super) async fn pinned(context: &Context, spec: &mut ServiceSpec) -> Vec<String> {
+pub(super) async fn pinned(context: &Context, spec: &mut ServiceSpec, before: Option<&ServiceRow>) -> Vec<String> {
+    let images: Arc<dyn Images> = context.worker.engine();
     let pin =
-        pin_image(&context.mesh, &(context.worker.engine() as Arc<dyn Images>), &spec.template.container.image).await;
+        pin_image(&context.mesh, &images, &spec.template.container.image, before.map_or(&[][..], std::slice::from_ref))
+            .await;
     spec.template.container.image = pin.image;
     pin.warning.into_iter().collect()
 }
