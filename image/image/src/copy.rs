@@ -14,13 +14,14 @@ pub(crate) use collection::Collection;
 pub(crate) use related::subject_tag;
 
 use crate::fetch;
-use crate::progress::{Event, Progress};
+use crate::progress::{Event, Progress, Silent};
 use crate::pull::{PullError, PullOptions};
 use crate::push::{PushError, PushOptions};
 use crate::remote;
 use crate::store::{Store, StoreError};
 use futures::StreamExt as _;
 use oci::Descriptor;
+use oci::config::{CONFIG_BYTES_MAX, ImageConfig};
 use oci::digest::Digest;
 use oci::manifest::{Manifest, media};
 use oci::platform::Platform;
@@ -193,6 +194,12 @@ pub enum CopyError {
     Pull(Box<PullError>),
     #[error(transparent)]
     Push(Box<PushError>),
+    /// A mirror has found no tag. A registry hides the repositories that a client may not read.
+    #[error(
+        "no tag in {place} matches; check the name and the patterns, and give a login that may read it \
+         (`shoal login`, or --src-secret for `mirror add`)"
+    )]
+    NoMatch { place: String },
     /// The source or destination cannot be used for this copy.
     #[error("{place}: {reason}")]
     Place { place: String, reason: String },
@@ -300,7 +307,7 @@ impl<'a> Transfer<'a> {
     /// Copies only the artifacts that refer to an image.
     pub(crate) async fn artifacts(&mut self, from: &Place) -> Result<(), CopyError> {
         let source = self.source(from).await?;
-        let top = source.top(self.options, self.options.all).await?;
+        let (top, _) = source.top(self.options, self.options.all).await?;
         self.follow(&source, &gather(&source, top).await?).await
     }
 
@@ -308,8 +315,11 @@ impl<'a> Transfer<'a> {
     pub(crate) async fn image(&mut self, from: &Place, to: &Place, tag: Option<&str>) -> Result<Digest, CopyError> {
         let relation = tag.filter(|tag| subject_tag(tag).is_some());
         let source = self.source(from).await?;
-        let top = source.top(self.options, self.options.all || relation.is_some()).await?;
+        let (top, is_chosen) = source.top(self.options, self.options.all || relation.is_some()).await?;
         to.takes(top.digest())?;
+        if !self.options.all && relation.is_none() && !is_chosen {
+            self.check_platform(&source, &top).await?;
+        }
         let mut sink = self.sink(to).await?;
         if let Some(sink) = &mut sink {
             sink.mounts_from(from);
@@ -331,6 +341,21 @@ impl<'a> Transfer<'a> {
         }
         self.finish(sink, &top).await?;
         Ok(*top.digest())
+    }
+
+    /// Fails if a platform was requested and the image's config names another one.
+    async fn check_platform(&self, source: &Source, top: &Manifest) -> Result<(), CopyError> {
+        let image = top.image().filter(|image| image.is_image() && image.config.size <= CONFIG_BYTES_MAX);
+        let (Some(wanted), Some(image)) = (&self.options.from.platform, image) else { return Ok(()) };
+        let _turn = self.batch.blobs.lock(&image.config.digest).await;
+        let refused = |reason: String| CopyError::Place { place: source.to_string(), reason };
+        let Some(file) = source.blob(&image.config, &Silent).await? else { return Ok(()) };
+        let config: ImageConfig = serde_json::from_reader(std::io::BufReader::new(file))
+            .map_err(|error| refused(format!("its config is invalid: {error}")))?;
+        match config.named_platform().filter(|own| wanted.rank(own).is_none()) {
+            Some(own) => Err(refused(format!("it has no image for {wanted}, only for {own}"))),
+            None => Ok(()),
+        }
     }
 
     /// Opens a destination. Returns `None` in a dry run if that would create files.
@@ -509,13 +534,13 @@ mod tests {
         for place in places {
             let to: Place = place.parse().unwrap();
             let from = Place::Store("t/base:1".to_owned());
-            let error = copy(&store, &from, &to, &CopyOptions::default(), &crate::progress::Silent).await.unwrap_err();
+            let error = copy(&store, &from, &to, &CopyOptions::default(), &Silent).await.unwrap_err();
             assert!(error.to_string().contains("another digest"), "{place}: {error}");
         }
         assert_eq!(std::fs::read_dir(dir.path().join("tmp")).unwrap().count(), 0);
         let place = format!("127.0.0.1:1/{lie}").parse().unwrap();
         let options = PushOptions::default();
-        let push = crate::push::push(&store, &target, &place, &options, &crate::progress::Silent);
+        let push = crate::push::push(&store, &target, &place, &options, &Silent);
         assert!(push.await.unwrap_err().to_string().contains("another digest"));
     }
 
@@ -532,7 +557,7 @@ mod tests {
             std::fs::write(&file, policy).unwrap();
             options.from.policy = Some(Policy::read(&file).unwrap());
             let to = Place::Dir(dir.path().join("out"));
-            copy(&store, &from.parse().unwrap(), &to, &options, &crate::progress::Silent).await.map(drop)
+            copy(&store, &from.parse().unwrap(), &to, &options, &Silent).await.map(drop)
         };
         let layout = dir.path().join("layout");
         let record = store.find("t/base:1").unwrap();

@@ -58,12 +58,19 @@ pub async fn mirror(
         })
     };
     let source = open(from, false)?;
+    let place = source.name();
     let destination = Listed { collection: open(to, true)?, tags: None, is_intact: false };
     let tags = Some(source.tags().await?.into_iter().collect());
     let source = Listed { collection: source, tags, is_intact: false };
     let run = &Run::new(store, options, progress);
     let entries = Mutex::default();
-    Ok(Pair { run, label: String::new(), source, destination, entries, followed: Mutex::default() }.mirror().await)
+    let pair = Pair { run, label: String::new(), source, destination, entries, followed: Mutex::default() };
+    matched(pair.mirror().await, place)
+}
+
+/// Fails if there is no outcome, which does not prove that both sides are equal.
+fn matched(outcomes: Outcomes, place: String) -> Result<Outcomes, CopyError> {
+    if outcomes.is_empty() { Err(CopyError::NoMatch { place }) } else { Ok(outcomes) }
 }
 
 /// Mirrors the repositories in `from` to those in `to`. The rules of `options` need `ledger`.
@@ -110,7 +117,7 @@ pub async fn mirror_registry(
         futures::stream::iter(names).map(one).buffer_unordered(REPOSITORIES_IN_FLIGHT_MAX).collect().await;
     let mut outcomes = results.into_iter().collect::<Result<Vec<_>, _>>()?.concat();
     outcomes.sort_by(|one, other| one.0.cmp(&other.0));
-    Ok(outcomes)
+    matched(outcomes, from.to_string())
 }
 
 fn join(scope: &Scope, name: &str) -> Result<oci::Reference, CopyError> {

@@ -96,6 +96,10 @@ pub struct Client(pub IpAddr);
 #[derive(Debug, Clone, Copy)]
 pub struct Encrypted;
 
+/// The request extension with the account of a client that the server has authenticated itself.
+#[derive(Debug, Clone)]
+pub struct Authenticated(pub super::accounts::Account);
+
 /// A function that recognizes the addresses of trusted proxies.
 struct Proxies(Box<dyn Fn(IpAddr) -> bool + Send + Sync>);
 

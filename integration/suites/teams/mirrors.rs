@@ -166,6 +166,53 @@ fn a_signed_image_pushed_at_the_office_verifies_and_runs_two_hops_away() {
 }
 
 #[test]
+fn a_mirror_fails_if_it_sees_nothing_or_only_another_platform() {
+    let scratch = Scratch::new("unseen");
+    let server = |args: &[&str]| shoal(&scratch.join("server"), args);
+    server(&["project", "create", "acme"]).ok();
+    let login = format!("acme/ci:{}", server(&["robot", "create", "--role", "developer", "acme/ci"]).ok().trim());
+    let (_source, from) = serve(server(&["image", "serve"]));
+    let (_destination, to) = serve(shoal(&scratch.join("far"), &["image", "serve"]));
+    let client = || shoal(&scratch.join("client"), &[]);
+    push(client().env("SHOAL_REGISTRY_CREDS", &login), archive(), &format!("{from}/acme/app:1"));
+    let mirror = || client().args(["image", "mirror", "-q"]).args([&from, &to].map(|host| format!("{host}/acme/*")));
+    let unseen = mirror().run().expect_failure();
+    assert!(unseen.stderr.contains("no tag in") && unseen.stderr.contains("login"), "{unseen:?}");
+    let other = mirror().args(["--src-creds", &login, "--only-platform", "linux/s390x"]).run().expect_failure();
+    assert!(other.stdout.contains("no image for linux/s390x"), "{other:?}");
+    assert_eq!(digest(curl(&to, "acme/app/manifests/1")), None);
+    let own = format!("linux/{}", std::env::consts::ARCH);
+    assert!(mirror().args(["--src-creds", &login, "--only-platform", &own]).ok().contains("copied"));
+}
+
+#[test]
+fn mirrors_use_the_registry_of_the_mesh_without_a_login_and_report_a_pattern_without_a_match() {
+    let mesh = Mesh::with(&[&[]]);
+    let node = &mesh.nodes[0];
+    let scratch = Scratch::new("own");
+    let at = |root: &str| node.host.cmd(binaries::shoal()).arg("--root").arg(scratch.join(root));
+    let (_outside, outside) = serve(at("outside").args(["image", "serve"]));
+    let pushed = image(&scratch, "app", 1000);
+    push(at("client"), &pushed.0, &format!("{outside}/old/app:1"));
+    node.shoal(["project", "create", "acme"]).ok();
+    node.shoal(["registry", "enable", "--plain-http", &node.address.to_string()]).ok();
+    let add = |name: &str, from: String, to: String| {
+        node.shoal(["image", "mirror", "add", name, "--every", "1s", "--tls-verify=false", &from, &to]).ok();
+    };
+    add("none", format!("{outside}/absent/*"), format!("{outside}/copy/*"));
+    eventually("the pattern without a match is a condition", PATIENCE, || {
+        node.shoal(["mesh", "doctor"]).run().stdout.contains("no tag in").then_some(())
+    });
+    add("in", format!("{outside}/old/*"), format!("{}/acme/*", node.address));
+    add("out", format!("{}/acme/*", node.address), format!("{outside}/new/*"));
+    let copy = || node.host.cmd("curl").args(["-s", &format!("http://{outside}/v2/new/app/manifests/1")]);
+    assert_eq!(eventually("the image has passed the private project", 2 * PATIENCE, || digest(copy())), pushed.1);
+    let url = format!("http://{}/v2/acme/app/tags/list", node.address);
+    let stranger = || node.host.cmd("curl").args(["-s", "--noproxy", "*", "-H", "authorization: Bearer guess", &url]);
+    eventually("other clients still need a login", PATIENCE, || (status(stranger()) == "401").then_some(()));
+}
+
+#[test]
 fn the_cache_keeps_names_and_secrets_and_serves_while_the_origin_is_away() {
     let scratch = Scratch::new("cache");
     let client = || shoal(&scratch.join("client"), &[]);

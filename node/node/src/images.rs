@@ -9,11 +9,16 @@ pub(crate) mod pin;
 use crate::host::traits::{Engine, Images};
 use crate::secrets::Secrets;
 use crate::startup::Startup;
+use image::remote::config::Loopback;
 use mirror::Pushes;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 /// Starts serving images and running mirrors. Returns the handle that wakes mirrors.
-pub(crate) async fn start(node: &mut Startup, secrets: Secrets) -> Result<Arc<Pushes>, p2p::mesh::Error> {
+pub(crate) async fn start(
+    node: &mut Startup,
+    secrets: Secrets,
+    loopback: Arc<OnceLock<Loopback>>,
+) -> Result<Arc<Pushes>, p2p::mesh::Error> {
     let images: Arc<dyn Images> = Arc::<dyn Engine>::clone(&node.engine);
     blobs::serve(&node.mesh, node.handle.clone(), Arc::clone(&images)).await?;
     let pushes = Pushes::new();
@@ -21,6 +26,7 @@ pub(crate) async fn start(node: &mut Startup, secrets: Secrets) -> Result<Arc<Pu
         mesh: node.mesh.clone(),
         images,
         secrets,
+        loopback,
         site: node.options.mesh.site.clone(),
         handle: node.handle.clone(),
         clock: node.clock,

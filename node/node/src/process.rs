@@ -74,8 +74,8 @@ impl Process {
         let secrets = secrets::start(&mut node).await?;
         let routes = routes::start(&mut node, secrets.clone()).await?;
         crate::workers::start(&mut node, secrets.clone(), routes.edge.clone()).await?;
-        let pushes = images::start(&mut node, secrets.clone()).await?;
         let registry = crate::registry::start(&mut node).await?;
+        let pushes = images::start(&mut node, secrets.clone(), Arc::clone(&registry.loopback)).await?;
         let locks = crate::locks::start(&mut node).await?;
         let templates = crate::templates::Templates::start(&node, locks.clone()).await;
         let worker =

@@ -57,6 +57,7 @@ const SLOW: &[&str] = &[
     // The simulator or a unit test checks these decisions, and other tests run their features.
     "mesh::faults::nodes_are_not_overcommitted_and_crash_loops_back_off",
     "mesh::faults::service_updated_on_both_sides_of_a_partition_converges",
+    "teams::mirrors::mirrors_use_the_registry_of_the_mesh_without_a_login_and_report_a_pattern_without_a_match",
     // These scenarios also run on XFS and with IPv4.
     "backups::postgres::snapshots_under_pgbench_recover_on_ext4",
     "mesh::networks::floating::an_ipv6_address_survives_a_stop_a_drain_a_freeze_a_cut_and_a_power_failure",

@@ -27,7 +27,7 @@ pub(crate) struct Args {
     /// Copy all platforms of a multi-platform image
     #[arg(short, long)]
     all: bool,
-    /// Platform to copy from a multi-platform image [default: the host's platform]
+    /// Platform to copy; an image without it fails [default: the host's platform]
     #[arg(long, value_name = "OS/ARCH[/VARIANT]", conflicts_with = "all")]
     platform: Option<Platform>,
     /// Also copy signatures, SBOMs and other artifacts that refer to the image

@@ -23,7 +23,7 @@ pub(crate) struct Args {
     /// Destination: HOST/NAME, HOST[/PROJECT]/*, oci:DIRECTORY, or dir:DIRECTORY
     #[arg(value_name = "DESTINATION")]
     destination: String,
-    /// Copy only this platform of multi-platform images [default: all platforms]
+    /// Copy only this platform; a tag without it fails [default: all platforms]
     #[arg(long, conflicts_with_all = ["delete", "two_way"])]
     only_platform: Option<Platform>,
     #[command(flatten)]

@@ -37,6 +37,14 @@ impl Collection {
         Ok(Some(Self::Registry(reference, Box::new(repository))))
     }
 
+    /// Returns the name for messages.
+    pub(crate) fn name(&self) -> String {
+        match self {
+            Self::Registry(reference, _) => reference.name(),
+            Self::Layout(path) | Self::Folders(path) => path.display().to_string(),
+        }
+    }
+
     pub(crate) async fn tags(&self) -> Result<Vec<String>, CopyError> {
         match self {
             Self::Registry(reference, repository) => {

@@ -134,8 +134,9 @@ impl Source {
     }
 
     /// Returns the manifest to copy. If `all` is set, this is the top-level manifest or
-    /// index. Otherwise it is the manifest for the requested platform.
-    pub(super) async fn top(&self, options: &CopyOptions, all: bool) -> Result<Manifest, CopyError> {
+    /// index. Otherwise it is the manifest for the requested platform. The second value is true if
+    /// an index has chosen it.
+    pub(super) async fn top(&self, options: &CopyOptions, all: bool) -> Result<(Manifest, bool), CopyError> {
         let mut manifest = match &self.kind {
             Kind::Registry { repository, reference } => {
                 let manifest = self.manifest(&reference.identifier(), None).await?;
@@ -148,8 +149,8 @@ impl Source {
             Kind::Layout { target, .. } => self.manifest(&target.digest.to_string(), Some(&target.media_type)).await?,
             Kind::Dir(_) => self.manifest("", None).await?,
         };
-        for _ in 0..super::DEPTH_MAX {
-            let Some(index) = manifest.index().filter(|_| !all) else { return Ok(manifest) };
+        for depth in 0..super::DEPTH_MAX {
+            let Some(index) = manifest.index().filter(|_| !all) else { return Ok((manifest, depth > 0)) };
             let wanted = platform(options);
             let child = crate::platform::select(index, &wanted).ok_or_else(|| {
                 place_error(

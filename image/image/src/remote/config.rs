@@ -43,6 +43,8 @@ pub struct Tls {
     pub authorities: Vec<PathBuf>,
     /// PEM files with the client certificate and its key.
     pub client: Option<(PathBuf, PathBuf)>,
+    /// Ignores `HTTP_PROXY` and the like.
+    pub skips_proxy: bool,
 }
 
 /// An error from loading or applying the registry configuration.
@@ -73,6 +75,15 @@ pub struct Config {
     pub is_direct: bool,
     /// Copies of the one repository that is read. They come before the configured mirrors.
     pub replicas: Vec<Replica>,
+    /// A registry that this process serves itself, and the way to it.
+    pub own: Option<(String, Loopback)>,
+}
+
+/// The loopback port of a registry, and the `Authorization` header that it trusts.
+#[derive(Debug, Clone)]
+pub struct Loopback {
+    pub port: u16,
+    pub authorization: String,
 }
 
 /// A repository nearby to which a mirror copies another one.
@@ -235,6 +246,15 @@ impl Config {
             && rule.blocked
         {
             return Err(ConfigError::Blocked { registry: full, path: path.clone() });
+        }
+        if let Some((_, own)) = self.own.as_ref().filter(|(name, _)| name == registry) {
+            return Ok(vec![Endpoint {
+                base: format!("http://127.0.0.1:{}/v2", own.port),
+                tls: Tls { skips_proxy: true, ..Tls::default() },
+                headers: vec![("authorization".to_owned(), own.authorization.clone())],
+                plain_fallback: false,
+                ..self.endpoint(registry, repository, false)?
+            }]);
         }
         // Precedence: the registry's `hosts.toml`, then `registries.conf`, then
         // `_default/hosts.toml`.

@@ -42,6 +42,9 @@ pub(crate) fn client(tls: &Tls, limits: Limits, sends: bool) -> Result<reqwest::
         // Disable HTTP/2. It would multiplex parallel range requests over one TCP connection and
         // remove their speed benefit. It also uses more CPU.
         .http1_only();
+    if tls.skips_proxy {
+        builder = builder.no_proxy();
+    }
     if !sends {
         builder = builder.read_timeout(limits.stall);
     }

@@ -4,7 +4,7 @@
 //! `scope` of a token request has no effect.
 
 use super::reply::{Reply, document, json, set, text};
-use super::{Client, Encrypted, Registry};
+use super::{Authenticated, Client, Encrypted, Registry};
 use crate::accounts::{Account, Accounts, Credentials, Project};
 use crate::error::{Code, Refusal};
 use crate::route::{self, Route};
@@ -86,11 +86,14 @@ impl Registry {
         };
         let header = text(&parts.headers, &AUTHORIZATION);
         let pair = header.and_then(basic);
-        if let Some(credentials) = credentials(header, pair.as_ref()) {
-            let Account { name, rights } = accounts.authenticate(credentials, visitor.address).await?;
-            visitor.user = Some(name);
-            visitor.rights = rights;
-        }
+        let Account { name, rights } =
+            match (parts.extensions.get::<Authenticated>(), credentials(header, pair.as_ref())) {
+                (Some(known), _) => known.0.clone(),
+                (None, Some(credentials)) => accounts.authenticate(credentials, visitor.address).await?,
+                (None, None) => return Ok(()),
+            };
+        visitor.user = Some(name);
+        visitor.rights = rights;
         Ok(())
     }
 

@@ -216,12 +216,13 @@ impl Images for Host {
     }
 
     fn mirror(&self, run: &MirrorRun<'_>, unwanted: &(dyn Fn() -> bool + Sync)) -> Result<Report, HostError> {
-        let MirrorRun { policy, logins, ledger } = run;
+        let MirrorRun { policy, logins, own, ledger } = run;
         let mut pull = PullOptions { all_platforms: true, ..self.pull_options()? };
         pull.config.insecure |= policy.insecure;
         pull.limits.bandwidth = policy.bandwidth;
         let mut push = pull.settings();
         [pull.identity.explicit, push.identity.explicit] = logins.clone();
+        [pull.config.own, push.config.own] = own.clone();
         let (from, to) = policy.scopes().map_err(HostError::of)?;
         let options = MirrorOptions {
             copy: CopyOptions { to: push, from: pull, all: true, referrers: policy.all },

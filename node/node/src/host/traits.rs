@@ -49,6 +49,8 @@ pub struct MirrorRun<'a> {
     pub policy: &'a Policy,
     /// The credentials for the source and the destination. `None` stands for the host's login.
     pub logins: [Option<image::remote::auth::Credentials>; 2],
+    /// For each of these sides, the way to the mesh's own registry in place of a login.
+    pub own: [Option<(String, image::remote::config::Loopback)>; 2],
     pub ledger: &'a dyn image::mirror::Ledger,
 }
 

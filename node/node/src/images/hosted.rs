@@ -43,9 +43,13 @@ impl Settings {
 
     /// Returns the repository of an image that has the registry's host name.
     pub(crate) fn repository_of(&self, image: &Reference) -> Option<String> {
-        let registry = image.registry().to_ascii_lowercase();
-        let is_own = registry.strip_prefix(&self.host).is_some_and(|port| matches!(port, "" | ":80" | ":443"));
-        is_own.then(|| image.repository().to_owned())
+        self.is_host(image.registry()).then(|| image.repository().to_owned())
+    }
+
+    /// Returns true if `registry`, as `HOST[:PORT]`, is this one.
+    pub(crate) fn is_host(&self, registry: &str) -> bool {
+        let registry = registry.to_ascii_lowercase();
+        registry.strip_prefix(&self.host).is_some_and(|port| matches!(port, "" | ":80" | ":443"))
     }
 }
 

@@ -11,6 +11,7 @@ use crate::host::traits::{Images, MirrorRun};
 use crate::journal::{self, Subject};
 use crate::secrets::Secrets;
 use crate::{Clock, Handle, blocking};
+use image::remote::config::Loopback;
 use p2p::Mesh;
 use p2p::table::{Body, Key, Table};
 use scheduler::core::Core;
@@ -18,7 +19,7 @@ use scheduler::mirror::{Policy, REPORT_INTERVAL_MS, Report, Seen, State, pause, 
 use service::{Ms, Node, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
 
@@ -70,6 +71,8 @@ pub(crate) struct Context {
     pub(crate) mesh: Mesh,
     pub(crate) images: Arc<dyn Images>,
     pub(crate) secrets: Secrets,
+    /// The way to the mesh's own registry.
+    pub(crate) loopback: Arc<OnceLock<Loopback>>,
     pub(crate) site: String,
     pub(crate) handle: Handle,
     pub(crate) clock: Clock,
@@ -249,10 +252,12 @@ async fn forget(
 /// Copies the images of a policy, until `unwanted` is set.
 async fn copy(context: &Context, policy: Policy, unwanted: Arc<AtomicBool>) -> Result<Report, HostError> {
     let logins = logins::read(&context.secrets, &policy).await.map_err(HostError::of)?;
+    let own = logins::own(&context.mesh, context.loopback.get(), &policy).await.map_err(HostError::of)?;
     let ledger = ledger::Rows::new(&context.mesh, &policy.id);
     let images = Arc::clone(&context.images);
     blocking(move || {
-        images.mirror(&MirrorRun { policy: &policy, logins, ledger: &ledger }, &|| unwanted.load(Ordering::Relaxed))
+        images
+            .mirror(&MirrorRun { policy: &policy, logins, own, ledger: &ledger }, &|| unwanted.load(Ordering::Relaxed))
     })
     .await
 }
@@ -408,7 +413,7 @@ mod tests {
         let secrets = Secrets::start(&mesh, folder).await.unwrap();
         let site = String::new();
         let pushes = Pushes::new();
-        (Context { mesh, images, secrets, site, handle, clock, me, pushes }, idle)
+        (Context { mesh, images, secrets, loopback: Arc::default(), site, handle, clock, me, pushes }, idle)
     }
 
     #[tokio::test]

@@ -56,7 +56,7 @@ impl Bench {
         let facts = NodeFacts { v: 1, name: "n1".to_owned(), ..NodeFacts::default() };
         let secrets = crate::secrets::start(&mut node).await.unwrap();
         let routes = crate::routes::start(&mut node, secrets.clone()).await.unwrap();
-        let pushes = crate::images::start(&mut node, secrets.clone()).await.unwrap();
+        let pushes = crate::images::start(&mut node, secrets.clone(), Arc::default()).await.unwrap();
         let locks = crate::locks::start(&mut node).await.unwrap();
         let templates = crate::templates::Templates::start(&node, locks.clone()).await;
         let backups = crate::backups::start(&mut node, secrets.clone()).await.unwrap();

@@ -4,6 +4,7 @@ use crate::Handle;
 use crate::error::brief;
 use crate::images::hosted::Settings;
 use image::Store;
+use image::remote::config::Loopback;
 use image::repositories::Storage;
 use kernel::sync::locked;
 use oci::{Digest, Reference};
@@ -14,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
 use std::ops::Deref;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use tokio::sync::{Notify, OnceCell, Semaphore, watch};
 
 /// The number of locks among which the repositories are divided.
@@ -33,6 +34,8 @@ pub(crate) struct Shared {
     pub(super) handle: Handle,
     pub(super) folder: PathBuf,
     disk: OnceCell<Disk>,
+    /// The way in for this node's mirrors, once the server listens.
+    pub(crate) loopback: Arc<OnceLock<Loopback>>,
     pub(super) settings: watch::Sender<Option<Settings>>,
     turns: [tokio::sync::Mutex<()>; STRIPES],
     /// The hash and the number of the rows that each repository's files reflect.
@@ -71,6 +74,7 @@ impl MeshRegistry {
             handle,
             folder,
             disk: OnceCell::new(),
+            loopback: Arc::default(),
             settings: watch::Sender::new(settings),
             turns: Default::default(),
             applied: Mutex::default(),

@@ -4,15 +4,18 @@
 
 use super::handle::MeshRegistry;
 use crate::streams::Peer;
-use ::registry::Registry;
-use ::registry::api::{Answer, Client};
+use ::registry::api::{Answer, Authenticated, Client};
 use ::registry::error::{Code, Refusal};
 use ::registry::route::{self, Route};
+use ::registry::{Account, Registry};
+use access::token::{self, Verifier};
+use access::{Rights, Role};
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::body::{Bytes, Incoming};
-use hyper::header::{CONTENT_TYPE, HeaderValue, LOCATION};
+use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue, LOCATION};
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
+use image::remote::config::Loopback;
 use p2p::membership::{Liveness, Member};
 use p2p::{Mesh, NodeId};
 use serve::{Limits, Listener};
@@ -80,6 +83,7 @@ pub(crate) async fn run(registry: MeshRegistry, served: Arc<Registry>, announce:
         registry.report_error("listen on a loopback port", listener.as_ref().err());
         match listener {
             Ok((port, listener)) => {
+                let _ = registry.loopback.set(Loopback { port, authorization: format!("Bearer {}", token::secret()) });
                 announce(port);
                 break listener;
             }
@@ -142,6 +146,10 @@ impl Server {
         // The proxy replaces this header, unless it comes from another proxy that it trusts.
         let client = request.headers().get("x-real-ip").and_then(|value| value.to_str().ok()?.parse::<IpAddr>().ok());
         request.extensions_mut().insert(Client(client.unwrap_or_else(|| Ipv4Addr::LOCALHOST.into())));
+        if self.is_from_this_process(&request) {
+            let account = Account { name: "mirror".to_owned(), rights: Rights::of(Role::Operator) };
+            request.extensions_mut().insert(Authenticated(account));
+        }
         let mut answer = self.served.answer(request).await;
         let location = answer.headers().get(LOCATION).and_then(|value| value.to_str().ok());
         let is_upload = |path: &&str| matches!(route::parse(&hyper::Method::PATCH, path), Ok(Route::Upload { .. }));
@@ -150,6 +158,12 @@ impl Server {
             answer.headers_mut().insert(LOCATION, location);
         }
         answer
+    }
+
+    fn is_from_this_process(&self, request: &Request<Incoming>) -> bool {
+        let given = request.headers().get(AUTHORIZATION).and_then(|value| value.to_str().ok());
+        let pair = given.zip(self.registry.loopback.get());
+        pair.is_some_and(|(given, own)| Verifier::of(given) == Verifier::of(&own.authorization))
     }
 
     /// Sends a request to `owner`, which authenticates it.

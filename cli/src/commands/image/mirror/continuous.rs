@@ -27,10 +27,12 @@ pub(crate) struct Add {
     destination: String,
     #[command(flatten)]
     selection: Selection,
-    /// Secret that holds USER:PASSWORD for the source [default: the login of each node]
+    /// Secret that holds USER:PASSWORD for the source [default: the login of each node; the
+    /// mesh's registry needs none]
     #[arg(long, value_name = "SECRET")]
     src_secret: Option<String>,
-    /// Secret that holds USER:PASSWORD for the destination [default: the login of each node]
+    /// Secret that holds USER:PASSWORD for the destination [default: the login of each node; the
+    /// mesh's registry needs none]
     #[arg(long, value_name = "SECRET")]
     dest_secret: Option<String>,
     /// Make the nodes of this site pull the destination's images from the source
