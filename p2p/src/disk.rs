@@ -6,7 +6,7 @@ pub mod store;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use kernel::file::{Durable, replace_private, sync_folder};
+use kernel::file::{replace_private, sync_folder};
 use libp2p::identity::ed25519;
 use serde::{Deserialize, Serialize};
 
@@ -149,7 +149,7 @@ impl Folder {
     /// Atomically and durably replaces a file, making it readable only by its owner.
     fn write(&self, name: &str, text: &str) -> Result<(), Error> {
         let path = self.dir.join(name);
-        replace_private(&path, text.as_bytes(), Durable::Named).map_err(|error| failed("write", &path, error))
+        replace_private(&path, text.as_bytes()).map_err(|error| failed("write", &path, error))
     }
 
     /// Loads this node's key. On first start, generates it with `fresh` and stores it with mode

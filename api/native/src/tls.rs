@@ -16,7 +16,6 @@ use client::{Problem, Request as _, request};
 use hyper::body::Incoming;
 use hyper::header::{AUTHORIZATION, CONNECTION, HeaderMap, HeaderValue, WWW_AUTHENTICATE};
 use hyper::{Request, Response};
-use kernel::file::Durable;
 use node::operation::tokens::{self, Credentials};
 use node::operation::{Context, Principal};
 use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair, PKCS_ECDSA_P256_SHA256};
@@ -122,7 +121,7 @@ fn stored(path: &Path, new: &rcgen::Certificate) -> std::io::Result<CertificateD
     let text = std::fs::read(path).unwrap_or_default();
     match x509_parser::pem::parse_x509_pem(&text) {
         Ok((_, old)) if signed_part(&old.contents) == signed_part(new.der()) => Ok(old.contents.into()),
-        _ => std::fs::write(path, new.pem()).map(|()| new.der().clone()),
+        _ => kernel::file::replace(path, new.pem().as_bytes()).map(|()| new.der().clone()),
     }
 }
 
@@ -145,7 +144,7 @@ fn key(folder: &Path) -> Result<KeyPair, TlsError> {
     let write = || {
         std::fs::create_dir_all(folder)?;
         // Write atomically: a truncated key would make every later start fail.
-        kernel::file::replace_private(&path, key.serialize_pem().as_bytes(), Durable::Named)
+        kernel::file::replace_private(&path, key.serialize_pem().as_bytes())
     };
     write().map_err(|error: std::io::Error| failed("write", error.to_string()))?;
     Ok(key)

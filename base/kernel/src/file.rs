@@ -1,12 +1,13 @@
 //! Atomic file replacement. Readers see either the old contents or the new contents.
 //!
 //! The new content is written to a [`Draft`], a hidden file in the same folder, which is then
-//! renamed over the old file.
+//! renamed over the old file. The file and its folder are synced, unless the caller gives a reason
+//! of the type [`Unsynced`].
 
 mod json;
 mod lock;
 
-pub use json::{DOCUMENT_BYTES_MAX, FileError, load, load_unsynced, read, save, sync};
+pub use json::{DOCUMENT_BYTES_MAX, FileError, load, load_unsynced, read, save, save_unsynced, sync};
 pub use lock::{flock, is_locked, open_lock, try_lock};
 
 use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
@@ -17,18 +18,21 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// The durability guarantee of a file replacement.
+/// The reason why a replacement need not survive a power failure. Unless a variant says otherwise,
+/// a power failure can then leave an empty file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Durable {
-    /// For a file that is deleted soon. Like `No`, but also avoids the write that ext4 and btrfs
-    /// start when a rename replaces a file.
-    Never,
-    /// No fsync. A power failure may leave an empty file.
-    No,
-    /// Syncs the file. A power failure leaves either the old file or the complete new one.
-    Yes,
-    /// Syncs the file and its directory, so the new file survives a power failure.
-    Named,
+pub enum Unsynced {
+    /// The content is about running processes, and means nothing after a reboot.
+    UntilReboot,
+    /// The loss only costs repeated work, or a few samples or log lines.
+    Dispensable,
+    /// The file is deleted soon. This also avoids the write that ext4 and btrfs start when a rename
+    /// replaces a file.
+    ShortLived,
+    /// The old content is valid too. The new content is synced, so one of the two stays whole.
+    OldSuffices,
+    /// The caller syncs the folder next. The new content is synced.
+    FolderFollows,
 }
 
 /// Name prefix of the temporary files used for atomic replacement.
@@ -84,22 +88,38 @@ impl Draft {
         &self.path
     }
 
-    /// Renames the temporary file to the target path, replacing any existing file.
+    /// Renames the temporary file to the target path, replacing any existing file. The new file
+    /// survives a power failure.
     ///
     /// # Errors
     /// Fails if syncing or renaming fails. The old file is then intact, unless only the final
     /// directory sync failed.
-    pub fn place(mut self, durable: Durable) -> io::Result<()> {
+    pub fn place(self) -> io::Result<()> {
+        let parent = folder(&self.target).to_owned();
+        self.place_unsynced(Unsynced::FolderFollows)?;
+        sync_folder(&parent)
+    }
+
+    /// Like [`Self::place`], but leaves out the syncs that `reason` makes needless.
+    ///
+    /// # Errors
+    /// Fails if syncing or renaming fails. The old file is then intact.
+    pub fn place_unsynced(mut self, reason: Unsynced) -> io::Result<()> {
         let exchange = || renameat2(AT_FDCWD, &self.path, AT_FDCWD, &self.target, RenameFlags::RENAME_EXCHANGE);
-        match durable {
+        match reason {
             // After the exchange, the draft's name holds the old file, which `drop` deletes.
-            Durable::Never if exchange().is_ok() => return Ok(()),
-            Durable::Never | Durable::No => {}
-            Durable::Yes | Durable::Named => self.file.sync_all()?,
+            Unsynced::ShortLived if exchange().is_ok() => return Ok(()),
+            Unsynced::ShortLived | Unsynced::UntilReboot | Unsynced::Dispensable => {}
+            Unsynced::OldSuffices | Unsynced::FolderFollows => self.file.sync_all()?,
         }
         std::fs::rename(&self.path, &self.target)?;
         self.is_placed = true;
-        if durable == Durable::Named { sync_folder(folder(&self.target)) } else { Ok(()) }
+        Ok(())
+    }
+
+    fn filled(mut self, bytes: &[u8]) -> io::Result<Self> {
+        self.file.write_all(bytes)?;
+        Ok(self)
     }
 }
 
@@ -111,25 +131,36 @@ impl Drop for Draft {
     }
 }
 
-/// Atomically replaces a file's contents with `bytes`.
+/// Atomically and durably replaces a file's contents with `bytes`.
 ///
 /// # Errors
 /// Fails if [`Draft::new`], the write or [`Draft::place`] fails.
-pub fn replace(path: &Path, bytes: &[u8], durable: Durable) -> io::Result<()> {
-    fill(Draft::new(path)?, bytes, durable)
+pub fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    Draft::new(path)?.filled(bytes)?.place()
 }
 
 /// Like [`replace`], but makes the file readable only by its owner.
 ///
 /// # Errors
 /// See [`replace`].
-pub fn replace_private(path: &Path, bytes: &[u8], durable: Durable) -> io::Result<()> {
-    fill(Draft::private(path)?, bytes, durable)
+pub fn replace_private(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    Draft::private(path)?.filled(bytes)?.place()
 }
 
-fn fill(mut draft: Draft, bytes: &[u8], durable: Durable) -> io::Result<()> {
-    draft.file.write_all(bytes)?;
-    draft.place(durable)
+/// Like [`replace`], but a power failure may undo it.
+///
+/// # Errors
+/// See [`replace`].
+pub fn replace_unsynced(path: &Path, bytes: &[u8], reason: Unsynced) -> io::Result<()> {
+    Draft::new(path)?.filled(bytes)?.place_unsynced(reason)
+}
+
+/// Like [`replace_private`], but a power failure may undo it.
+///
+/// # Errors
+/// See [`replace`].
+pub fn replace_private_unsynced(path: &Path, bytes: &[u8], reason: Unsynced) -> io::Result<()> {
+    Draft::private(path)?.filled(bytes)?.place_unsynced(reason)
 }
 
 /// Returns true if `error` says that the disk or the user's quota is full.
@@ -201,11 +232,10 @@ mod tests {
     fn a_file_is_replaced_and_no_draft_stays() {
         let scratch = tempfile::tempdir().unwrap();
         let path = scratch.path().join("state.json");
-        for (at, durable) in
-            [Durable::Never, Durable::No, Durable::Yes, Durable::Named, Durable::Never].iter().enumerate()
-        {
+        let reasons = [Unsynced::ShortLived, Unsynced::Dispensable, Unsynced::OldSuffices, Unsynced::ShortLived];
+        for (at, reason) in reasons.into_iter().enumerate() {
             let text = at.to_string();
-            replace(&path, text.as_bytes(), *durable).unwrap();
+            replace_unsynced(&path, text.as_bytes(), reason).unwrap();
             assert_eq!(std::fs::read_to_string(&path).unwrap(), text);
         }
         assert_eq!(std::fs::read_dir(scratch.path()).unwrap().count(), 1);
@@ -228,7 +258,7 @@ mod tests {
         let scratch = tempfile::tempdir().unwrap();
         let path = scratch.path().join("key");
         std::fs::write(&path, "old").unwrap();
-        replace_private(&path, b"secret", Durable::Yes).unwrap();
+        replace_private(&path, b"secret").unwrap();
         assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
     }
 

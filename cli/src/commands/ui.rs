@@ -5,7 +5,7 @@ use super::image::serve::stopped;
 use crate::commands::connection::{MEMBERSHIP, roots};
 use crate::error::Error;
 use access::Role;
-use kernel::file::Durable;
+use kernel::file::Unsynced;
 use native::standalone::{self, OneTimeKeys, Options};
 use std::io::{self, BufRead as _, ErrorKind, IsTerminal as _};
 use std::net::{IpAddr, SocketAddr, TcpListener};
@@ -167,7 +167,7 @@ fn new_key(folder: &Path, port: Option<u16>) -> Result<String, Error> {
 /// private file that redirects to the link.
 fn open_browser(page: &Path, link: &str) {
     let html = format!("<!doctype html><meta http-equiv=\"refresh\" content=\"0;url={link}\">\n");
-    let started = kernel::file::replace_private(page, html.as_bytes(), Durable::No).and_then(|()| {
+    let started = kernel::file::replace_private_unsynced(page, html.as_bytes(), Unsynced::UntilReboot).and_then(|()| {
         Command::new("xdg-open").arg(page).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn()
     });
     match started {

@@ -3,7 +3,6 @@
 use super::endpoint::Endpoint;
 use crate::error::Error;
 use client::remote::Trust;
-use kernel::file::Durable;
 use serde::{Deserialize, Serialize};
 use std::fs;
 use std::io::{self, Read};
@@ -84,7 +83,7 @@ impl Store {
         let written = match name {
             DEFAULT if !path.exists() => Ok(()),
             DEFAULT => fs::remove_file(&path),
-            _ => kernel::file::replace_private(&path, format!("{name}\n").as_bytes(), Durable::Named),
+            _ => kernel::file::replace_private(&path, format!("{name}\n").as_bytes()),
         };
         written.map_err(|error| Error::from(error).context(format!("failed to write {}", path.display())))
     }
@@ -111,7 +110,7 @@ impl Store {
         let text = serde_json::to_vec_pretty(context)?;
         let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(self.folder.join("contexts"));
         created
-            .and_then(|()| kernel::file::replace_private(&path, &text, Durable::Named))
+            .and_then(|()| kernel::file::replace_private(&path, &text))
             .map_err(|error| Error::from(error).context(format!("failed to write {}", path.display())))
     }
 

@@ -25,7 +25,7 @@ pub(crate) mod leftovers;
 use crate::source::Blobs;
 use crate::store::StoreError;
 use crate::store::layout::same_file;
-use kernel::file::{self, Durable, absent, sync_folder};
+use kernel::file::{self, absent, sync_folder};
 use oci::descriptor::Descriptor;
 use oci::digest::{Algorithm, Digest};
 use oci::manifest::Manifest;
@@ -534,10 +534,10 @@ fn make_folder(folder: &Path) -> io::Result<()> {
 
 /// Replaces a file atomically and durably, creating its directory if needed.
 pub(crate) fn write_atomic(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    match file::replace(path, bytes, Durable::Named) {
+    match file::replace(path, bytes) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             make_folder(path.parent().unwrap_or_else(|| Path::new("/")))?;
-            file::replace(path, bytes, Durable::Named)
+            file::replace(path, bytes)
         }
         other => other,
     }

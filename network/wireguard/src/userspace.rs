@@ -11,7 +11,7 @@ use crate::config::{Request, SOCKET, VERSION};
 use crate::process::PID_FILE;
 use crate::{Error, failed};
 use container::overlay::{Channel, TAP_DEVICE};
-use kernel::file::Durable;
+use kernel::file::Unsynced;
 use kernel::process::ProcessId;
 use kernel::seccomp::FileAccess;
 use nix::poll::PollFlags;
@@ -56,7 +56,8 @@ pub fn run(folder: &Path) -> Result<(), Error> {
 fn confine() -> io::Result<()> {
     let null = kernel::descriptor::open_null()?;
     kernel::process::daemonize()?;
-    kernel::file::save(&Path::new(".").join(PID_FILE), &ProcessId::own(), Durable::No).map_err(io::Error::other)?;
+    kernel::file::save_unsynced(&Path::new(".").join(PID_FILE), &ProcessId::own(), Unsynced::UntilReboot)
+        .map_err(io::Error::other)?;
     kernel::user::drop_privileges(USER, 0)?;
     kernel::seccomp::restrict_to_server(FileAccess::Read)?;
     kernel::descriptor::detach_streams(&null)

@@ -8,7 +8,7 @@
 use crate::store::{Store, StoreError};
 use access::directory::{Refusal, Rows, Write};
 use futures::future::BoxFuture;
-use kernel::file::{self, Durable};
+use kernel::file;
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::io;
@@ -93,8 +93,7 @@ impl FileStore {
     /// Replaces the file. The caller must hold [`Self::lock_file`].
     pub fn replace(&self, contents: &Contents) -> Result<(), StoreError> {
         let bytes = serde_json::to_vec(&Versioned { v: VERSION, contents }).expect("plain data with text keys");
-        file::replace_private(&self.folder.join(FILE), &bytes, Durable::Named)
-            .map_err(|error| self.failed("write", &error))
+        file::replace_private(&self.folder.join(FILE), &bytes).map_err(|error| self.failed("write", &error))
     }
 
     /// Waits for the lock of the file, and removes the drafts of killed writers.

@@ -4,7 +4,7 @@
 //! block a scrape, whatever happens to the process.
 
 use engine::Roots;
-use kernel::file::Durable;
+use kernel::file::Unsynced;
 use kernel::process::ProcessId;
 use std::io::{self, Read as _};
 use std::os::unix::fs::DirBuilderExt as _;
@@ -40,7 +40,7 @@ impl Report {
             // This may create the run directory, which must be private.
             let create = |folder| std::fs::DirBuilder::new().recursive(true).mode(0o700).create(folder);
             self.path.parent().map_or(Ok(()), create)?;
-            kernel::file::replace(&self.path, text.as_bytes(), Durable::No)?;
+            kernel::file::replace_unsynced(&self.path, text.as_bytes(), Unsynced::Dispensable)?;
             self.written = text;
         }
         Ok(())

@@ -8,7 +8,7 @@ use super::block::{self, BLOCK_BYTES_MAX};
 use super::origin::Origin;
 use super::{readable, words};
 use kernel::file::absent;
-use kernel::file::{Draft, Durable, sync_folder};
+use kernel::file::{Draft, Unsynced, sync_folder};
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -184,7 +184,7 @@ pub(super) fn write(folder: &Path, origin: &Origin, raw: &File, previous: &Segme
     }
     let index = serde_json::to_vec(&Index { origin: origin.clone(), frames })?;
     draft.file.write_all(&skippable(&[&index[..], &length(&index)?].concat())?)?;
-    draft.place(Durable::Yes)?;
+    draft.place_unsynced(Unsynced::FolderFollows)?;
     fs::rename(unnamed, segment.path(folder))?;
     sync_folder(folder).map(|()| segment)
 }

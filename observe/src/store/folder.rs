@@ -3,8 +3,8 @@
 use super::block::Builder;
 use super::plan::{Block, Source, State, Tier};
 use crate::metrics::track::{Track, Windows};
+use kernel::file;
 use kernel::file::absent;
-use kernel::file::{self, Durable};
 use std::fs::{self, DirBuilder};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
@@ -115,7 +115,7 @@ impl Folder {
         self.create()?;
         let prefix = format!("{}{}", source.prefix(), Block::prefix(tier, range));
         let path = self.0.join(file::unique_name(&prefix)).with_extension(state.extension());
-        builder.finish().and_then(|bytes| file::replace(&path, &bytes, Durable::Named)).map_err(failed("write", &path))
+        builder.finish().and_then(|bytes| file::replace(&path, &bytes)).map_err(failed("write", &path))
     }
 
     /// Deletes all files except those that `keep` accepts by name. Returns the bytes freed.

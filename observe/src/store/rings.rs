@@ -11,7 +11,7 @@ use crate::metrics::track::{Key, Sample, Windows, interval};
 use crate::series::{Labels, Millis};
 use engine::observe::{ContainerField, Field, Kept, Point};
 use engine::{Container, Engine, EngineError, ListCache};
-use kernel::file::Durable;
+use kernel::file::Unsynced;
 use kernel::sync::locked;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -48,7 +48,9 @@ impl Marks {
     pub(super) fn save(&self, folder: &Folder) -> Result<(), StoreError> {
         let path = folder.0.join(MARKS);
         let bytes = serde_json::to_vec(self).map_err(std::io::Error::from);
-        bytes.and_then(|bytes| kernel::file::replace(&path, &bytes, Durable::No)).map_err(failed("write", &path))
+        bytes
+            .and_then(|bytes| kernel::file::replace_unsynced(&path, &bytes, Unsynced::Dispensable))
+            .map_err(failed("write", &path))
     }
 }
 

@@ -470,7 +470,7 @@ pub(super) fn inherits(count: u32) -> Result<()> {
 /// Writes the pid file atomically. An existing symlink is replaced instead of followed, because
 /// other users may be able to write to the directory.
 pub fn write_pid_file(path: &Path, pid: i32) -> Result<()> {
-    kernel::file::replace(path, pid.to_string().as_bytes(), kernel::file::Durable::No)
+    kernel::file::replace_unsynced(path, pid.to_string().as_bytes(), kernel::file::Unsynced::UntilReboot)
         .during(|| format!("write the pid file {}", path.display()))
 }
 

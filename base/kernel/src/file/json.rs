@@ -1,6 +1,6 @@
 //! JSON files with atomic replacement and size-limited reads.
 
-use super::{Durable, is_full, replace};
+use super::{Unsynced, is_full, replace, replace_unsynced};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::fs;
@@ -46,14 +46,23 @@ impl FileError {
     }
 }
 
-/// Atomically replaces the file at `path` with `document` as JSON.
-pub fn save<T: Serialize>(path: &Path, document: &T, durable: Durable) -> Result<(), FileError> {
+/// Atomically and durably replaces the file at `path` with `document` as JSON.
+pub fn save<T: Serialize>(path: &Path, document: &T) -> Result<(), FileError> {
+    replace(path, &encode(path, document)?).map_err(FileError::io("write", path))
+}
+
+/// Like [`save`], but a power failure may undo it.
+pub fn save_unsynced<T: Serialize>(path: &Path, document: &T, reason: Unsynced) -> Result<(), FileError> {
+    replace_unsynced(path, &encode(path, document)?, reason).map_err(FileError::io("write", path))
+}
+
+fn encode<T: Serialize>(path: &Path, document: &T) -> Result<Vec<u8>, FileError> {
     let text = serde_json::to_vec(document).map_err(|source| FileError::Malformed { path: path.to_owned(), source })?;
     if text.len() as u64 > DOCUMENT_BYTES_MAX {
         // Refuse to write a file that is too large for `load` to read back.
         return Err(FileError::io("write", path)(io::Error::other(format!("larger than {DOCUMENT_BYTES_MAX} bytes"))));
     }
-    replace(path, &text, durable).map_err(FileError::io("write", path))
+    Ok(text)
 }
 
 /// Writes a file, or the entries of a directory, to the disk.

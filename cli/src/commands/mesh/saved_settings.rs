@@ -6,7 +6,6 @@ use super::acme_flags::AcmeFlags;
 use super::consul_flags::ConsulFlags;
 use crate::commands::connection::MEMBERSHIP;
 use crate::error::Error;
-use kernel::file::Durable;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -129,7 +128,7 @@ impl SavedSettings {
         self.unknown = Self::load(folder).map(|stored| stored.unknown).unwrap_or_default();
         let path = folder.join(FILE);
         let text = serde_json::to_vec_pretty(&self).map_err(std::io::Error::from);
-        text.and_then(|text| kernel::file::replace_private(&path, &text, Durable::Named))
+        text.and_then(|text| kernel::file::replace_private(&path, &text))
             .map_err(|error| Error::new(format!("write {}: {error}", path.display())))
     }
 }

@@ -6,7 +6,7 @@
 
 use super::command::Commands;
 use crate::error::Error;
-use kernel::file::{DOCUMENT_BYTES_MAX, Draft, Durable, absent};
+use kernel::file::{DOCUMENT_BYTES_MAX, Draft, absent};
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -176,10 +176,10 @@ impl Target {
             kernel::file::remove(&backup).map_err(failed)?;
             fs::hard_link(&self.path, &backup).or_else(|_| copy_whole(&self.path, &backup)).map_err(failed)?;
         } else if self.pair.command.is_some() {
-            kernel::file::replace(&hidden(&self.path, OWED), b"", Durable::No).map_err(failed)?;
+            kernel::file::replace(&hidden(&self.path, OWED), b"").map_err(failed)?;
         }
         // The rename may have happened despite an error, and no command would follow it.
-        draft.place(Durable::Named).map_err(failed).inspect_err(|_| drop(self.recover()))
+        draft.place().map_err(failed).inspect_err(|_| drop(self.recover()))
     }
 
     /// Takes the result of the command. After a failure, the old file comes back.
@@ -262,7 +262,7 @@ fn hidden(output: &Path, ending: &str) -> PathBuf {
 fn copy_whole(from: &Path, to: &Path) -> io::Result<()> {
     let draft = Draft::private(to)?;
     fs::copy(from, draft.path())?;
-    draft.place(Durable::Yes)
+    draft.place()
 }
 
 fn read_text(path: &Path) -> Result<String, Error> {

@@ -2,7 +2,7 @@
 
 use super::{Host, SECRET_BYTES_MAX, now_ms};
 use crate::{Error, ErrorKind, Key};
-use kernel::file::{self, Durable};
+use kernel::file;
 use std::path::PathBuf;
 
 const KEY: &str = "recovery-key";
@@ -51,7 +51,7 @@ impl Host {
         let path = self.folder.join(name);
         // The user has not seen a key that replaces a lost one.
         let stored = file::remove(&self.folder.join(SHOWN))
-            .and_then(|()| file::replace_private(&path, format!("{}\n", key.expose()).as_bytes(), Durable::Named))
+            .and_then(|()| file::replace_private(&path, format!("{}\n", key.expose()).as_bytes()))
             .and_then(|()| file::sync_folder(&self.engine.roots().data));
         stored.map_err(|error| Error::failed(format!("write {}", path.display()), &error))
     }

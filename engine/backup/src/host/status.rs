@@ -6,7 +6,7 @@
 use super::Host;
 use crate::{Error, ErrorKind};
 use engine::Container;
-use kernel::file::{self, Durable};
+use kernel::file;
 use serde::{Deserialize, Serialize};
 use service::{BackupHistory, BackupPolicy, BackupTarget};
 use std::collections::BTreeMap;
@@ -150,7 +150,7 @@ impl Host {
         keep_newest(&mut status.containers, CONTAINERS_MAX, |targets| {
             targets.values().map(|one| one.history.since_ms.max(one.history.failed_ms)).max().unwrap_or(0)
         });
-        file::save(&self.folder.join(FILE), &status, Durable::Yes).ok();
+        file::save(&self.folder.join(FILE), &status).ok();
         result
     }
 }

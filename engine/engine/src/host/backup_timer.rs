@@ -3,7 +3,7 @@
 //!
 //! It holds a version and a time in Unix milliseconds, as little-endian 64-bit words.
 
-use kernel::file::Durable;
+use kernel::file::Unsynced;
 use std::path::Path;
 
 const FILE: &str = "backup.due";
@@ -12,7 +12,7 @@ const VERSION: u64 = 1;
 /// Sets the time. A failure only makes the monitor start the command too early.
 pub fn set(run: &Path, time_ms: u64) {
     let words = [VERSION, time_ms].map(u64::to_le_bytes);
-    kernel::file::replace(&run.join(FILE), words.as_flattened(), Durable::No).ok();
+    kernel::file::replace_unsynced(&run.join(FILE), words.as_flattened(), Unsynced::UntilReboot).ok();
 }
 
 /// Returns the time, or 0 if none is set.

@@ -63,8 +63,8 @@ use crate::host::events;
 use crate::host::monitor::lock;
 use crate::host::record::{container_exists, is_recorded};
 use crate::roots::Roots;
+use kernel::file;
 use kernel::file::absent;
-use kernel::file::{self, Durable};
 use kernel::process::ProcessId;
 use kernel::time::now;
 use names::Names;
@@ -399,13 +399,13 @@ impl Engine {
 impl Locked {
     /// Writes `record.json` durably.
     pub fn save_record(&self) -> Result<(), EngineError> {
-        Ok(file::save(&self.container.data.join("record.json"), &self.container.record.sparse(), Durable::Named)?)
+        Ok(file::save(&self.container.data.join("record.json"), &self.container.record.sparse())?)
     }
 
     /// Writes `state.json`. Call this only while the container has no monitor process, because a
     /// monitor writes the same file.
     pub fn save_state(&self) -> Result<(), EngineError> {
-        Ok(self.container.state.save(&self.container.data, &self.container.run, Durable::Named)?)
+        Ok(self.container.state.save(&self.container.data, &self.container.run)?)
     }
 
     /// Returns true if the container's monitor or init process is alive.

@@ -7,7 +7,7 @@
 use crate::container::lease::{Phase, Term};
 use crate::roots::Roots;
 use kernel::deadline::SharedNumber;
-use kernel::file::{self, Durable, absent};
+use kernel::file::{self, Unsynced, absent};
 use kernel::time::since_boot;
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -50,7 +50,11 @@ impl Leases {
         if !path.try_exists()? {
             fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.folder)?;
             let line = format!("{}{}\n", heading()?, term.notice.as_millis());
-            file::replace_private(&path, &[&nanos(term.end).to_ne_bytes(), line.as_bytes()].concat(), Durable::Never)?;
+            file::replace_private_unsynced(
+                &path,
+                &[&nanos(term.end).to_ne_bytes(), line.as_bytes()].concat(),
+                Unsynced::ShortLived,
+            )?;
         }
         self.extend(name, term.end)
     }

@@ -1,7 +1,7 @@
 //! Loads and saves `record.json` and `state.json` in `data/containers/ID/`.
 
 use crate::container::record::{Record, State};
-use kernel::file::{self, Durable, FileError};
+use kernel::file::{self, FileError, Unsynced};
 use nix::fcntl::{Flock, FlockArg};
 use std::fs;
 use std::path::Path;
@@ -14,28 +14,30 @@ impl Record {
     pub fn load(path: &Path) -> Result<Box<Self>, FileError> {
         file::load_unsynced(path)
     }
-
-    /// Returns the durability for a file of this container. It is `usual` unless the container is
-    /// one-off, because `shoal boot` removes those after a power failure.
-    pub(crate) fn durable(&self, usual: Durable) -> Durable {
-        if self.is_ephemeral() { Durable::Never } else { usual }
-    }
 }
 
 impl State {
     /// Writes `state.json` in the directory `data`. If that disk is full, saves the state in the
     /// run directory instead. Otherwise an exited container would stay recorded as running, as if
     /// its monitor process had been killed.
-    pub fn save(&self, data: &Path, run: &Path, durable: Durable) -> Result<(), FileError> {
+    pub fn save(&self, data: &Path, run: &Path) -> Result<(), FileError> {
+        self.save_with(data, run, None)
+    }
+
+    /// Like [`Self::save`], but without syncs if there is a reason.
+    pub(crate) fn save_with(&self, data: &Path, run: &Path, reason: Option<Unsynced>) -> Result<(), FileError> {
         let unsaved = run.join(UNSAVED);
-        match file::save(&data.join("state.json"), self, durable) {
+        let path = data.join("state.json");
+        match reason.map_or_else(|| file::save(&path, self), |reason| file::save_unsynced(&path, self, reason)) {
             Ok(()) => {
                 if unsaved.exists() {
                     fs::remove_file(unsaved).ok();
                 }
                 Ok(())
             }
-            Err(error) if error.is_full() => file::save(&unsaved, self, Durable::No).map_err(|_| error),
+            Err(error) if error.is_full() => {
+                file::save_unsynced(&unsaved, self, Unsynced::UntilReboot).map_err(|_| error)
+            }
             Err(error) => Err(error),
         }
     }

@@ -8,7 +8,7 @@
 use crate::error::EngineError;
 use crate::host::userns::Holder;
 use crate::roots::Roots;
-use kernel::file::{self, Durable};
+use kernel::file::{self, Unsynced};
 use kernel::process::ProcessId;
 use nix::fcntl::FlockArg;
 use nix::sched::{CloneFlags, setns};
@@ -69,7 +69,7 @@ pub fn enter(roots: &Roots, monitor: &Path) -> Result<Vec<String>, EngineError> 
                 holder.map_self().map_err(step("map this user to root of a user namespace"))?;
             }
             let process = holder.stay().map_err(step("keep the user namespace"))?;
-            file::save(&path, &Record { version: RECORD_VERSION, boot_id, process }, Durable::No)?;
+            file::save_unsynced(&path, &Record { version: RECORD_VERSION, boot_id, process }, Unsynced::UntilReboot)?;
             process
         }
     };

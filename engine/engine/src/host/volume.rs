@@ -147,9 +147,12 @@ impl Volumes {
             fs::write(draft.join("volume.json"), serde_json::to_vec_pretty(volume)?)?;
             File::open(draft.join("volume.json"))?.sync_all()?;
             fill(&draft)?;
-            fs::rename(&draft, self.data.join(&volume.name))?;
             // The anonymous volume of a container reaches the disk with the container's record.
-            if volume.is_anonymous() && !volume.maker.is_empty() { Ok(()) } else { sync_folder(&self.data) }
+            let is_synced_later = volume.is_anonymous() && !volume.maker.is_empty();
+            let sync = |folder: &Path| if is_synced_later { Ok(()) } else { sync_folder(folder) };
+            sync(&draft)?;
+            fs::rename(&draft, self.data.join(&volume.name))?;
+            sync(&self.data)
         };
         let written = write();
         if written.is_err() {
@@ -239,8 +242,7 @@ impl Volumes {
     /// Replaces the record of an existing volume. The caller holds the volume's lock.
     fn rewrite(&self, volume: &Volume) -> Result<(), Error> {
         let path = self.data.join(&volume.name).join("volume.json");
-        kernel::file::save(&path, volume, kernel::file::Durable::Named)
-            .map_err(|error| Error::Record { path, reason: error.to_string() })
+        kernel::file::save(&path, volume).map_err(|error| Error::Record { path, reason: error.to_string() })
     }
 
     /// Unregisters `container` as a user, and unmounts the volume if it has no users left.

@@ -8,7 +8,7 @@ use crate::layer::write::Writer;
 use crate::store::layout::{LAYOUT_MARKER, blob_name};
 use crate::store::names::ANNOTATION_CONTAINERD_NAME;
 use crate::store::{ImageRecord, Layout, Store, StoreError};
-use kernel::file::{Draft, Durable};
+use kernel::file::Draft;
 use oci::descriptor::ANNOTATION_REF_NAME;
 use oci::manifest::{ImageIndex, media};
 use oci::{Descriptor, Digest, Reference};
@@ -113,7 +113,7 @@ pub fn save_layout(
         let mut copy = || -> io::Result<()> {
             let mut draft = Draft::new(&to)?;
             io::copy(&mut from, &mut draft.file)?;
-            draft.place(Durable::Named)
+            draft.place()
         };
         copy().map_err(StoreError::io("write the blob", &to))?;
     }

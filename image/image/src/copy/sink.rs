@@ -7,7 +7,7 @@ use crate::archive::Format;
 use crate::progress::{Event, Progress};
 use crate::remote::client::Repository;
 use crate::store::{Layout, Store, StoreError};
-use kernel::file::{Draft, Durable};
+use kernel::file::Draft;
 use oci::descriptor::{ANNOTATION_REF_NAME, Descriptor};
 use oci::digest::Digest;
 use oci::digest::Hasher;
@@ -273,7 +273,7 @@ impl Sink {
                     }
                 };
                 out.map_err(|source| self.store(source))?.flush().map_err(fail)?;
-                draft.map_or(Ok(()), |draft| draft.place(Durable::Named).map_err(fail))
+                draft.map_or(Ok(()), |draft| draft.place().map_err(fail))
             }
             Kind::Registry { .. } | Kind::Dir(_) => Ok(()),
         }
@@ -300,14 +300,14 @@ fn copy_verified(mut from: File, path: &Path, blob: &Descriptor) -> Result<(), C
             let message = format!("digest mismatch: got {found}, expected {}", blob.digest);
             return Err(io::Error::new(io::ErrorKind::InvalidData, message));
         }
-        draft.place(Durable::Named)
+        draft.place()
     };
     copy().map_err(fail)
 }
 
 fn write_new(path: &Path, bytes: &[u8]) -> Result<(), CopyError> {
     let fail = |source| CopyError::File { step: "write", path: path.to_owned(), source };
-    kernel::file::replace(path, bytes, Durable::Named).map_err(fail)
+    kernel::file::replace(path, bytes).map_err(fail)
 }
 
 fn unwritable(place: &str, source: StoreError) -> CopyError {

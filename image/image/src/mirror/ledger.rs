@@ -61,7 +61,7 @@ impl Ledger for LedgerFiles {
         Box::pin(async move {
             let Some(record) = record else { return absent(std::fs::remove_file(path)).map(drop) };
             std::fs::create_dir_all(&self.0)?;
-            kernel::file::replace(&path, &record, kernel::file::Durable::Named)
+            kernel::file::replace(&path, &record)
         })
     }
 }

@@ -5,7 +5,7 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use kernel::file::{Durable, absent};
+use kernel::file::absent;
 use serde_json::{Map, Value};
 use std::fmt;
 use std::io::Write as _;
@@ -337,7 +337,7 @@ impl AuthFile {
         let folder = self.path.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or_else(|| Path::new("."));
         std::fs::create_dir_all(folder).map_err(fail)?;
         let text = serde_json::to_string_pretty(document).expect("a JSON object always serializes");
-        kernel::file::replace_private(&self.path, text.as_bytes(), Durable::Named).map_err(fail)
+        kernel::file::replace_private(&self.path, text.as_bytes()).map_err(fail)
     }
 }
 

@@ -20,7 +20,7 @@ use crate::store::record::read_record;
 use crate::store::{BlobReader, Store, StoreError, TemporaryDir, layout};
 use crate::sys;
 use kernel::boot;
-use kernel::file::{self, Durable};
+use kernel::file::{self, Unsynced};
 use oci::digest::Hasher;
 use oci::{Descriptor, Digest};
 use std::fs::File;
@@ -465,7 +465,7 @@ fn settled(layer: LayerOnDisk) -> Option<LayerOnDisk> {
     // Record in `meta.json` that the layer is now synced. Ignore a failure, because the worst
     // outcome is an unnecessary rebuild after the next reboot.
     let raw = serde_json::to_vec(&settled).expect("layer metadata has only string keys");
-    let _ = file::replace(&meta_path, &raw, Durable::Yes);
+    let _ = file::replace_unsynced(&meta_path, &raw, Unsynced::OldSuffices);
     Some(LayerOnDisk { meta: settled, ..layer })
 }
 

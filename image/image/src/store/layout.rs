@@ -5,7 +5,7 @@
 
 use crate::store::{StoreError, spare};
 use crate::sys;
-use kernel::file::{self, Durable};
+use kernel::file;
 use oci::Digest;
 use oci::digest::{Algorithm, Hasher};
 use oci::manifest::{ImageIndex, MANIFEST_BYTES_MAX, Manifest};
@@ -191,7 +191,7 @@ impl Layout {
     /// Replaces a small file of the layout.
     pub(crate) fn replace(&self, name: &str, raw: &[u8]) -> Result<(), StoreError> {
         let path = self.path.join(name);
-        file::replace(&path, raw, Durable::Named).map_err(StoreError::io("write", &path))
+        file::replace(&path, raw).map_err(StoreError::io("write", &path))
     }
 
     /// Reads a small file of the layout, rejecting symlinks. Returns `None` if it does not exist.

@@ -10,7 +10,7 @@ use crate::store::layers::Form;
 use crate::store::overlay::{Overlay, is_mount_point, mount_overlay, or_empty, set_root, unmount};
 use crate::store::{ImageRecord, Store, StoreError, label, layout, mounts, stack};
 use crate::sys;
-use kernel::file::{self, Durable};
+use kernel::file;
 use oci::Digest;
 use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, MoveMountFlags};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -285,8 +285,11 @@ fn write_use(
     // Sync the record of which layers the container uses to disk. After a power loss, a corrupt
     // record would make garbage collection fail, and a lost record would let it delete those
     // layers. A one-off container does not outlive a power loss.
-    let durable = if request.ephemeral { Durable::Never } else { Durable::Named };
-    file::replace(&path, &raw, durable).map_err(StoreError::io("write", &path))
+    let written = match request.ephemeral {
+        true => file::replace_unsynced(&path, &raw, file::Unsynced::ShortLived),
+        false => file::replace(&path, &raw),
+    };
+    written.map_err(StoreError::io("write", &path))
 }
 
 /// Creates the overlay's upper directory with the owner, mode and mtime of the image's `/`.

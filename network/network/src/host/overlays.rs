@@ -7,7 +7,7 @@
 use super::Networks;
 use crate::{Attachment, Error, Overlays, Step};
 use container::overlay::{Memberships, NETWORK};
-use kernel::file::{self, Durable};
+use kernel::file::{self, Unsynced};
 use kernel::netlink::route::{self, Route, Via};
 use kernel::netlink::{Socket, link};
 use serde::{Deserialize, Serialize};
@@ -47,7 +47,7 @@ impl Networks {
     pub fn set_overlays(&self, overlays: Option<&Overlays>) -> Result<(), Error> {
         let path = self.overlays_file();
         let done = match overlays {
-            Some(overlays) => file::save(&path, overlays, Durable::No).map_err(io::Error::other),
+            Some(overlays) => file::save_unsynced(&path, overlays, Unsynced::UntilReboot).map_err(io::Error::other),
             None => file::remove(&path),
         };
         done.step(|| format!("write {}", path.display()))

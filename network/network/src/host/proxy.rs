@@ -7,7 +7,7 @@
 
 use super::reserve;
 use crate::PortMapping;
-use kernel::file::{self, Durable};
+use kernel::file::{self, Unsynced};
 use kernel::process::ProcessId;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -91,7 +91,7 @@ fn request_file(run: &Path, port: u16) -> PathBuf {
 
 fn save<T: Serialize>(path: &Path, content: &T) -> io::Result<()> {
     let document = Document { version: VERSION, writer: ProcessId::own(), content };
-    file::save(path, &document, Durable::No).map_err(io::Error::other)
+    file::save_unsynced(path, &document, Unsynced::UntilReboot).map_err(io::Error::other)
 }
 
 fn load<T: serde::de::DeserializeOwned>(path: &Path) -> Option<T> {

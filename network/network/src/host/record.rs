@@ -73,6 +73,7 @@ impl Networks {
             fs::create_dir(&draft)?;
             fs::write(draft.join("network.json"), serde_json::to_vec_pretty(&network)?)?;
             File::open(draft.join("network.json"))?.sync_all()?;
+            kernel::file::sync_folder(&draft)?;
             fs::rename(&draft, self.data.join(&request.name))?;
             kernel::file::sync_folder(&self.data)
         };

@@ -23,7 +23,7 @@ use crate::{Error, Network, Step, resolv};
 use forward::Forwarder;
 use ipnet::IpNet;
 use kernel::descriptor::{detach_streams, open_null};
-use kernel::file::Durable;
+use kernel::file::Unsynced;
 use kernel::process::ProcessId;
 use kernel::seccomp::FileAccess;
 use nix::fcntl::{Flock, FlockArg};
@@ -103,7 +103,7 @@ pub(crate) fn ensure(network: &Network, folder: &Path, upstream: Option<IpAddr>)
         Some(lock) => drop(lock),
     }
     let path = folder.join("resolver.json");
-    kernel::file::replace(&path, &serde_json::to_vec(&config).unwrap_or_default(), Durable::No)
+    kernel::file::replace_unsynced(&path, &serde_json::to_vec(&config).unwrap_or_default(), Unsynced::UntilReboot)
         .step(|| format!("write {}", path.display()))?;
     spawn(&program(), folder).step(what)
 }
@@ -295,7 +295,7 @@ fn serve_in_child(server: &mut Server, folder: &Path) -> io::Result<()> {
     // Container monitors wait for this process to exit, and then restart the resolver. Ignore a
     // write error, because the monitors then fall back to polling.
     if let Some(process) = ProcessId::of(child) {
-        kernel::file::save(&folder.join(PROCESS), &process, Durable::No).ok();
+        kernel::file::save_unsynced(&folder.join(PROCESS), &process, Unsynced::UntilReboot).ok();
     }
     detach_streams(&open_null()?)?;
     match waitpid(Pid::from_raw(child), None)? {
@@ -541,7 +541,8 @@ mod tests {
         child.stdin.as_mut().expect("a pipe").write_all(b"x").expect("cat reads");
         child.stdout.as_mut().expect("a pipe").read_exact(&mut [0]).expect("cat writes");
         let process = ProcessId::of(i32::try_from(child.id()).expect("a PID")).expect("cat runs");
-        kernel::file::save(&folder.join(PROCESS), &process, Durable::No).expect("the folder is writable");
+        kernel::file::save_unsynced(&folder.join(PROCESS), &process, Unsynced::UntilReboot)
+            .expect("the folder is writable");
 
         end_unless_it_runs(Path::new(&format!("/proc/{}/exe", process.pid)), &folder);
         assert!(process.alive());

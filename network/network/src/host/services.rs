@@ -7,7 +7,7 @@
 use super::Networks;
 use crate::{Error, ServicePorts, Step};
 use container::HostPort;
-use kernel::file::{self, Durable};
+use kernel::file::{self, Unsynced};
 use kernel::process::ProcessId;
 use serde::{Deserialize, Serialize};
 use std::io;
@@ -36,7 +36,7 @@ impl Networks {
     pub fn set_service_ports(&self, ports: &ServicePorts) -> Result<(), Error> {
         let entry = |(port, service): (&HostPort, &String)| Entry { port: *port, service: service.clone() };
         let document = Document { version: VERSION, node: ProcessId::own(), ports: ports.iter().map(entry).collect() };
-        let saved = file::save(&self.run.join(FILE), &document, Durable::No);
+        let saved = file::save_unsynced(&self.run.join(FILE), &document, Unsynced::UntilReboot);
         saved.map_err(io::Error::other).step(|| "write the ports of services".to_owned())
     }
 

@@ -5,7 +5,7 @@
 
 use crate::host::traits::Content;
 use ::engine::Engine;
-use kernel::file::{self, Durable};
+use kernel::file;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
@@ -66,7 +66,7 @@ impl Contents {
             self.folders.retain(|volume, _| self.volumes.contains_key(volume));
         }
         if self.volumes.insert(volume.to_owned(), content) != Some(content) || self.is_unsaved {
-            self.is_unsaved = file::save(&engine.roots().data.join(FILE), &*self, Durable::Yes).is_err();
+            self.is_unsaved = file::save(&engine.roots().data.join(FILE), &*self).is_err();
         }
     }
 }

@@ -7,7 +7,7 @@ use crate::fleet::forwarding::{Progress, Trouble};
 use crate::fleet::{Fleet, FleetError, Node, NodeProcess, Work, now_ms};
 use crate::secrets::{Record, Secrets};
 use crate::{outbound, recorder};
-use kernel::file::{self, Durable};
+use kernel::file::{self, Unsynced};
 use observe::Host;
 use observe::logs::{self, Search};
 use observe::metrics::QueryError;
@@ -242,7 +242,7 @@ impl Sender<'_> {
         let bytes = serde_json::to_vec(&self.cursor).expect("the value serializes to JSON");
         let write = move |_: &Host| {
             let folder = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(path.with_file_name(""));
-            let written = folder.and_then(|()| file::replace(&path, &bytes, Durable::Yes));
+            let written = folder.and_then(|()| file::replace_unsynced(&path, &bytes, Unsynced::OldSuffices));
             written.map_err(|error| failed("write", &path, &error))
         };
         self.fleet.blocking(Work::Forward, write).await

@@ -9,7 +9,7 @@
 //!
 //! A restarted node finds here all that it needs to go on, even for a replica of an old revision.
 
-use kernel::file::{Draft, Durable};
+use kernel::file::{Draft, Unsynced};
 use rustix::fs::{FallocateFlags, fallocate};
 use serde::{Deserialize, Serialize};
 use service::{FileRef, RENDERED_FOLDER};
@@ -62,7 +62,11 @@ impl RenderedFile {
         fs::create_dir_all(this.copies())?;
         fs::set_permissions(this.copies(), Permissions::from_mode(0o755))?;
         this.place(this.draft(&stored.file, bytes)?, bytes, rendered_ms)?;
-        kernel::file::replace_private(&path.with_extension("json"), &serde_json::to_vec(stored)?, Durable::No)
+        kernel::file::replace_private_unsynced(
+            &path.with_extension("json"),
+            &serde_json::to_vec(stored)?,
+            Unsynced::UntilReboot,
+        )
     }
 
     /// Returns the rendered configs in the folder of an instance.
@@ -101,7 +105,7 @@ impl RenderedFile {
         let rendered = UNIX_EPOCH + Duration::from_millis(rendered_ms);
         let mounted = self.reserve(bytes.len())?;
         draft.file.set_modified(rendered)?;
-        draft.place(Durable::No)?;
+        draft.place_unsynced(Unsynced::UntilReboot)?;
         overwrite(&mounted, bytes, rendered)
     }
 

@@ -6,7 +6,7 @@
 use super::{Part, Problems};
 use crate::routes::edge::{Edge, access_log};
 use engine::log::Stream;
-use kernel::file::Durable;
+use kernel::file::Unsynced;
 use observe::Host;
 use observe::logs::external::{Address, Record, Writer};
 use routes::Route;
@@ -85,7 +85,7 @@ impl Copier {
 }
 
 fn save(path: &Path, position: &str) -> io::Result<()> {
-    kernel::file::replace(path, position.as_bytes(), Durable::No).map_err(io::Error::other)
+    kernel::file::replace_unsynced(path, position.as_bytes(), Unsynced::Dispensable).map_err(io::Error::other)
 }
 
 /// Gives each line the time at which its request ended, and the service that it went to.

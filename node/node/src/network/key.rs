@@ -3,7 +3,7 @@
 
 use crate::host::traits::TUNNEL_FOLDER;
 use engine::Roots;
-use kernel::file::{self, Durable};
+use kernel::file::{self, Unsynced};
 use serde::{Deserialize, Serialize};
 use service::{Ms, TunnelFacts};
 use std::io;
@@ -46,7 +46,7 @@ impl Key {
     fn saved(self) -> Self {
         let save = |folder: &PathBuf| {
             std::fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
-            file::replace_private(&folder.join(FILE), &serde_json::to_vec(&self)?, Durable::No)
+            file::replace_private_unsynced(&folder.join(FILE), &serde_json::to_vec(&self)?, Unsynced::UntilReboot)
         };
         if let Some(Err(error)) = self.folder.as_ref().map(save) {
             tracing::warn!("failed to save the key of the tunnel: {error}");

@@ -6,7 +6,7 @@ use super::context::{Call, FleetOperation, durability_name};
 use crate::fleet::{Fleet, FleetError, Work};
 use client::view::{Done, Panel};
 use client::{Problem, request};
-use kernel::file::{self, Durable};
+use kernel::file;
 use nix::fcntl::FlockArg;
 use observe::Host;
 use p2p::table::{Body, Key, Row, Table};
@@ -142,7 +142,7 @@ fn change_file(folder: &Path, title: &str, panel: Option<Panel>) -> io::Result<(
     let mut panels = read_file(&path)?;
     panels.retain(|other| other.title != title);
     panels.extend(panel);
-    file::replace(&path, &serde_json::to_vec(&PanelFile { v: VERSION, panels })?, Durable::Named)
+    file::replace(&path, &serde_json::to_vec(&PanelFile { v: VERSION, panels })?)
 }
 
 #[cfg(test)]

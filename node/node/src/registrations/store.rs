@@ -3,7 +3,7 @@
 use super::Registrations;
 use catalog::registration::Registration;
 use catalog::registry::{Change, Registry, Stored};
-use kernel::file::{self, Durable};
+use kernel::file::{self, Unsynced};
 use p2p::Mesh;
 use p2p::table::{Body, Key, Table};
 use service::Ms;
@@ -119,7 +119,9 @@ fn write_files(folder: &Path, changes: &[Change]) -> io::Result<()> {
         let path = folder.join(format!("{}.json", &blake3::hash(key.as_bytes()).to_hex()[..32]));
         match (row, stored) {
             (None, _) => file::remove(&path)?,
-            (Some(_), Some(stored)) => file::replace_private(&path, &serde_json::to_vec(stored)?, Durable::Yes)?,
+            (Some(_), Some(stored)) => {
+                file::replace_private_unsynced(&path, &serde_json::to_vec(stored)?, Unsynced::FolderFollows)?
+            }
             (Some(_), None) => {}
         }
     }

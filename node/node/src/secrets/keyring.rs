@@ -11,7 +11,7 @@ use super::error::SecretError;
 use super::rows::{self, Record};
 use crate::calls;
 use kernel::file::absent;
-use kernel::file::{Durable, replace_private};
+use kernel::file::replace_private;
 use p2p::membership::{Liveness, Role};
 use p2p::mesh::{self, Refusal};
 use p2p::table::{Key, Table};
@@ -224,7 +224,7 @@ impl Keyring {
         }
         let file = KeyFile { v: FORMAT, keys: keys.by_id.values().cloned().collect(), own: keys.own.clone() };
         let bytes = serde_json::to_vec(&file).expect("the value serializes to JSON");
-        replace_private(&self.path, &bytes, Durable::Named)
+        replace_private(&self.path, &bytes)
             .map_err(|cause| SecretError::WriteKeys { path: self.path.clone(), cause })?;
         *self.lock() = keys;
         Ok(())

@@ -9,7 +9,7 @@ use super::types::{Config, HostConfig};
 use container::NetworkRef;
 use engine::container::record::Record;
 use engine::{Container, Engine, EngineError};
-use kernel::file::{self, Durable};
+use kernel::file::{self, Unsynced};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
@@ -72,8 +72,11 @@ impl Sent {
 
     /// Stores the settings with the container `id`.
     pub(crate) fn save(&self, engine: &Engine, id: &str, is_one_off: bool) -> Result<(), EngineError> {
-        let durable = if is_one_off { Durable::Never } else { Durable::Yes };
-        Ok(file::save(&engine.roots().container_data(id).join(FILE), self, durable)?)
+        let path = engine.roots().container_data(id).join(FILE);
+        match is_one_off {
+            true => Ok(file::save_unsynced(&path, self, Unsynced::ShortLived)?),
+            false => Ok(file::save(&path, self)?),
+        }
     }
 
     /// Returns `None` for a container that was not created through the Docker API.

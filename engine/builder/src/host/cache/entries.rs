@@ -13,7 +13,7 @@ use crate::host::locks::with_folder;
 use crate::record::Record;
 use image::Store;
 use image::store::built::Layer;
-use kernel::file::{self, Durable};
+use kernel::file::{self, Unsynced};
 use oci::Digest;
 use serde::{Deserialize, Serialize};
 use std::collections::HashSet;
@@ -76,7 +76,7 @@ impl Entries {
         let mut draft = with_folder(&path, || kernel::file::Draft::new(&path))?;
         draft.file.write_all(&serde_json::to_vec(entry)?)?;
         draft.file.set_modified(last_used)?;
-        draft.place(Durable::No)
+        draft.place_unsynced(Unsynced::Dispensable)
     }
 
     pub(super) fn insert(&self, entry: &Entry, last_used: SystemTime) -> Result<(), BuildError> {

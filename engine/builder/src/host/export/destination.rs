@@ -9,7 +9,7 @@ use crate::request::Output;
 use image::archive::{self, Format};
 use image::push::push_compressed;
 use image::{ImageRecord, Store};
-use kernel::file::{Draft, Durable};
+use kernel::file::Draft;
 use oci::reference::DEFAULT_TAG;
 use oci::{Descriptor, Reference};
 use std::collections::BTreeMap;
@@ -129,7 +129,7 @@ pub(super) fn file(
     let (file, draft) = open(path).map_err(BuildError::failed(action(path)))?;
     let mut out = BufWriter::with_capacity(BUFFER_BYTES, Cancellable { file, cancel });
     write(&mut out)?;
-    let placed = out.flush().and_then(|()| draft.map_or(Ok(()), |draft| draft.place(Durable::Named)));
+    let placed = out.flush().and_then(|()| draft.map_or(Ok(()), |draft| draft.place()));
     placed.map_err(BuildError::failed(action(path)))
 }
 

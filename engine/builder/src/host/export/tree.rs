@@ -8,7 +8,7 @@ use crate::host::files::{self, View};
 use crate::host::session::Session;
 use crate::request::Request;
 use image::layer::write::Writer;
-use kernel::file::{Durable, replace};
+use kernel::file::replace;
 use serde_json::Value;
 use std::collections::HashMap;
 use std::path::Path;
@@ -24,8 +24,7 @@ pub(super) fn directory(session: Session<'_>, results: &[Attested<'_>], path: &P
         files::write_directory(&view, &to, session.request.file_epoch()?, session.cancel)?;
         let subjects = subjects(session, &view, result)?;
         for one in &result.attestations {
-            replace(&to.join(one.file_name), &one.statement(&subjects), Durable::No)
-                .map_err(BuildError::failed(action(&to)))?;
+            replace(&to.join(one.file_name), &one.statement(&subjects)).map_err(BuildError::failed(action(&to)))?;
         }
     }
     Ok(())

@@ -3,7 +3,7 @@
 //! A file is the BLAKE3 hash of the rest, a version byte, and a value encoded with postcard. These
 //! files only save time: one that is missing, damaged or of another version counts as empty.
 
-use kernel::file::{self, Durable};
+use kernel::file::{self, Unsynced};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::fs;
@@ -38,7 +38,7 @@ fn try_write(path: &Path, value: &impl Serialize) -> io::Result<()> {
     let rest = postcard::to_extend(value, vec![VERSION]).map_err(|error| io::Error::other(error.to_string()))?;
     let folder = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
     fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
-    file::replace(path, &[blake3::hash(&rest).as_bytes(), &rest[..]].concat(), Durable::No)?;
+    file::replace_unsynced(path, &[blake3::hash(&rest).as_bytes(), &rest[..]].concat(), Unsynced::Dispensable)?;
     trim(folder)
 }
 

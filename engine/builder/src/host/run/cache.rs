@@ -4,7 +4,7 @@ use super::volumes::{mount_id, used_marker};
 use crate::error::BuildError;
 use engine::Engine;
 use engine::volume::{Error, Volume};
-use kernel::file::Durable;
+use kernel::file::Unsynced;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
@@ -71,7 +71,7 @@ fn noted_size(note: &Path, last_used: SystemTime, walk: impl FnOnce() -> u64) ->
     text.strip_prefix(&start).and_then(|rest| rest.strip_suffix('\n')?.parse().ok()).unwrap_or_else(|| {
         let size = walk();
         // Without the note, the next call walks again.
-        kernel::file::replace(note, format!("{start}{size}\n").as_bytes(), Durable::No).ok();
+        kernel::file::replace_unsynced(note, format!("{start}{size}\n").as_bytes(), Unsynced::Dispensable).ok();
         size
     })
 }

@@ -11,7 +11,7 @@ use crate::request::RunSettings;
 use image::Store;
 use image::remote::Limits;
 use image::store::TemporaryDir;
-use kernel::file::Durable;
+use kernel::file::Unsynced;
 use oci::Digest;
 use oci::digest::{Algorithm, Hasher};
 use reqwest::header::{AUTHORIZATION, ETAG, HeaderValue, IF_NONE_MATCH, LAST_MODIFIED};
@@ -181,7 +181,7 @@ impl Downloader {
         let Some(etag) = download.etag.clone() else { return fs::remove_file(path) };
         fs::create_dir_all(&self.records)?;
         let record = Record { version: RECORD_VERSION, etag, digest: download.digest };
-        kernel::file::replace(path, &serde_json::to_vec(&record)?, Durable::No)?;
+        kernel::file::replace_unsynced(path, &serde_json::to_vec(&record)?, Unsynced::Dispensable)?;
         let mut records: Vec<_> = fs::read_dir(&self.records)?.flatten().collect();
         if records.len() > RECORDS_MAX {
             records.sort_by_cached_key(|entry| entry.metadata().and_then(|metadata| metadata.modified()).ok());

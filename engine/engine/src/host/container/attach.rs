@@ -95,7 +95,7 @@ impl Engine {
     /// Sets the (rows, columns) that the terminal of the container `id` has when it starts, unless
     /// the starting command has a terminal of its own. The setting is lost at a reboot.
     pub fn set_initial_size(&self, id: &str, size: (u16, u16)) -> Result<(), EngineError> {
-        Ok(file::save(&self.streams_folder(id)?.join(INITIAL_SIZE), &size, file::Durable::No)?)
+        Ok(file::save_unsynced(&self.streams_folder(id)?.join(INITIAL_SIZE), &size, file::Unsynced::UntilReboot)?)
     }
 
     /// Returns the (rows, columns) with which a container's terminal starts, if they are known.

@@ -9,7 +9,7 @@ use crate::container::record::{RECORD_VERSION, Record, State};
 use crate::error::EngineError;
 use container::{ContainerConfig, MountKind, NamespaceMode};
 use image::store::label::Contexts;
-use kernel::file::{self, Durable};
+use kernel::file::{self, Unsynced};
 use kernel::random;
 use kernel::time::now;
 use network::Mode;
@@ -166,19 +166,22 @@ impl Engine {
         // the container's name, so that a failure leaves no name to release.
         record.argv()?;
         record.name = self.claim_name(&config.name, id)?;
-        let durable = record.durable(Durable::Named);
         // A missing state means "created". A one-off container starts at once, so it needs none.
         let save_state = |record: &Record| match record.is_ephemeral() {
             true => Ok(()),
-            false => file::save(&data.join("state.json"), &State::created(), Durable::Yes)
+            false => file::save_unsynced(&data.join("state.json"), &State::created(), Unsynced::FolderFollows)
                 .and_then(|()| self.names().sync(&record.name))
                 .and_then(|()| file::sync(&self.roots.data.join("containers"))),
+        };
+        let save_record = |record: &Record| match record.is_ephemeral() {
+            true => file::save_unsynced(&data.join("record.json"), &record.sparse(), Unsynced::ShortLived),
+            false => file::save(&data.join("record.json"), &record.sparse()),
         };
         let saved = self
             .anonymous_volumes(&mut record)
             .and_then(|()| stored.map_or(Ok(()), |stored| self.claim_image(&record, stored)))
             .and_then(|()| Ok(save_state(&record)?))
-            .and_then(|()| Ok(file::save(&data.join("record.json"), &record.sparse(), durable)?));
+            .and_then(|()| Ok(save_record(&record)?));
         if let Err(error) = saved {
             self.names().release(&record.name, id).ok();
             self.release_volumes(&record, true).ok();

@@ -56,17 +56,18 @@ impl Engine {
         happened(&format!("exec_create: {command}"), &[]);
         happened(&format!("exec_start: {command}"), &[]);
         let (folder, _held) = exec_folder(&container.run).map_err(EngineError::io("create the exec directory"))?;
-        let ended = kernel::file::save(&folder.join("process.json"), &process, kernel::file::Durable::No)
-            .map_err(EngineError::from)
-            .and_then(|()| {
-                if options.tty {
-                    self.exec_tty(container, &folder, options, &exec_id)
-                } else if options.detach {
-                    self.exec_detached(container, &folder, false, &exec_id).map(|()| 0)
-                } else {
-                    self.exec_pipes(container, &folder, options)
-                }
-            });
+        let ended =
+            kernel::file::save_unsynced(&folder.join("process.json"), &process, kernel::file::Unsynced::UntilReboot)
+                .map_err(EngineError::from)
+                .and_then(|()| {
+                    if options.tty {
+                        self.exec_tty(container, &folder, options, &exec_id)
+                    } else if options.detach {
+                        self.exec_detached(container, &folder, false, &exec_id).map(|()| 0)
+                    } else {
+                        self.exec_pipes(container, &folder, options)
+                    }
+                });
         let code = match ended {
             Ok(code) => Ok(code),
             // In a foreground exec without a terminal, the runtime has already printed its error to

@@ -14,7 +14,7 @@ use crate::monitor::protocol::{Reply, Request};
 use crate::monitor::{Join, PLAN_VERSION, Plan};
 use container::overlay::{Membership, Memberships, is_on_mesh_alone};
 use container::{ContainerConfig, LogConfig, Setting};
-use kernel::file::{self, Durable};
+use kernel::file::{self, Unsynced};
 use kernel::process::ProcessId;
 use kernel::trace;
 use network::host::netns;
@@ -210,8 +210,12 @@ impl Engine {
             // Set the terminal size up front so that the program sees it from the start.
             process.console_size = process.terminal.then(|| console_size(size));
         }
-        file::save(&run.join("config.json"), &spec, Durable::No)?;
-        file::save(&run.join("monitor.json"), &self.plan(container, streams, &attachments)?, Durable::No)?;
+        file::save_unsynced(&run.join("config.json"), &spec, Unsynced::UntilReboot)?;
+        file::save_unsynced(
+            &run.join("monitor.json"),
+            &self.plan(container, streams, &attachments)?,
+            Unsynced::UntilReboot,
+        )?;
         Ok(spec)
     }
 
@@ -380,7 +384,7 @@ impl Engine {
         container: &Container,
         attachments: &[Attachment],
     ) -> Result<(), EngineError> {
-        Ok(file::save(&container.data.join("network.json"), &attachments, Durable::No)?)
+        Ok(file::save_unsynced(&container.data.join("network.json"), &attachments, Unsynced::UntilReboot)?)
     }
 
     /// Returns the start of a command line that runs this program on the same directories.

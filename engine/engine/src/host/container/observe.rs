@@ -10,7 +10,7 @@ use crate::observe::ring::RING_BYTES_MAX;
 use crate::observe::schedule::Schedule;
 use crate::observe::{ContainerPoint, DESCRIPTION_VERSION, Description, HostPoint, Kept};
 use crate::observe::{SETTINGS_TABLE, Settings, Setup};
-use kernel::file::{self, Durable, FileError};
+use kernel::file::{self, FileError, Unsynced};
 use kernel::time::now;
 use std::fs;
 use std::io::ErrorKind;
@@ -185,7 +185,7 @@ impl Engine {
     /// Copies the ring of an exited container from its run directory to its data directory.
     pub(super) fn save_ring(container: &Container) {
         if let Ok(bytes) = file::read(&container.run.join(RING), RING_BYTES_MAX) {
-            kernel::file::replace(&container.data.join(RING), &bytes, Durable::No).ok();
+            kernel::file::replace_unsynced(&container.data.join(RING), &bytes, Unsynced::Dispensable).ok();
         }
     }
 

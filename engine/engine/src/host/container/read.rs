@@ -145,7 +145,7 @@ impl Engine {
 
     fn runtime_update(&self, container: &Container, resources: &oci::spec::LinuxResources) -> Result<(), EngineError> {
         let file = container.run.join("resources.json");
-        kernel::file::save(&file, resources, kernel::file::Durable::No)?;
+        kernel::file::save_unsynced(&file, resources, kernel::file::Unsynced::UntilReboot)?;
         let step = format!("update container {}", container.name());
         super::run_runtime(self.runtime_process()?.args(["update", "--resources"]).arg(&file).arg(container.id()), step)
     }
@@ -262,7 +262,7 @@ fn keep_for_restarts(container: &Container, changed: oci::spec::LinuxResources) 
     own.cpu = changed.cpu.or_else(|| own.cpu.take());
     own.pids = changed.pids.or_else(|| own.pids.take());
     own.block_io = changed.block_io.or_else(|| own.block_io.take());
-    Ok(kernel::file::save(&path, &spec, kernel::file::Durable::No)?)
+    Ok(kernel::file::save_unsynced(&path, &spec, kernel::file::Unsynced::UntilReboot)?)
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use crate::container::record::{State, Status};
 use crate::error::EngineError;
 use crate::host::record::{UNSAVED, is_recorded};
 use image::store::remove_tree;
-use kernel::file::{self, Durable, absent};
+use kernel::file::{self, Unsynced, absent};
 use network::Mode;
 use network::host::netns;
 use network::host::usernet;
@@ -41,7 +41,7 @@ impl Engine {
         keep(mounts::unpin(&container.run).map_err(EngineError::io("unmount volume subpaths")));
         let unsaved = || container.state.status != Status::Removing && container.run.join(UNSAVED).exists();
         if unsaved() {
-            container.state.save(&container.data, &container.run, Durable::Named).ok();
+            container.state.save(&container.data, &container.run).ok();
         }
         // If the data disk is full, the container's latest state exists only in its run directory.
         // Keep that directory until the state has been saved to the data disk.
@@ -224,8 +224,8 @@ impl Engine {
         let Container { state, data, run, .. } = &locked.container;
         let exited = state.status.is_active().then(|| State::load(data, run).ok()).flatten();
         locked.container.state.status = Status::Removing;
-        let durable = locked.container.record.durable(Durable::No);
-        match file::save(&locked.container.data.join("state.json"), &locked.container.state, durable) {
+        let reason = if locked.container.record.is_ephemeral() { Unsynced::ShortLived } else { Unsynced::Dispensable };
+        match file::save_unsynced(&locked.container.data.join("state.json"), &locked.container.state, reason) {
             // If the disk is too full to save the `Removing` status, remove the container anyway.
             // The user may be removing it to free space.
             Err(error) if error.is_full() => {}

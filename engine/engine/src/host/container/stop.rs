@@ -227,7 +227,7 @@ impl Engine {
         state.stopped_by_hand = true;
         state.exit_code = exit_code;
         state.finished = kernel::time::now();
-        state.save(&container.data, &container.run, kernel::file::Durable::Named)?;
+        state.save(&container.data, &container.run)?;
         Ok(())
     }
 
@@ -417,7 +417,7 @@ impl Engine {
             // dead, so save the status here.
             let status = if paused { Status::Paused } else { Status::Running };
             let state = State { status, ..container.state.clone() };
-            return Ok(state.save(&container.data, &container.run, kernel::file::Durable::No)?);
+            return Ok(state.save_with(&container.data, &container.run, Some(kernel::file::Unsynced::UntilReboot))?);
         }
         let speak = || EngineError::io(format!("send a request to the monitor of {}", container.name()));
         let mut client = Client::connect(&container.run).map_err(speak())?;

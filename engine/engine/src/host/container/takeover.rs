@@ -7,7 +7,6 @@
 use super::{Engine, Locked};
 use crate::container::record::{State, Status};
 use crate::error::EngineError;
-use kernel::file::Durable;
 use kernel::time::now;
 
 /// The exit code recorded for a container whose real exit code was lost because its monitor process
@@ -40,12 +39,12 @@ impl Engine {
             let again = state.backoff.after_exit(policy, LOST_CODE, ran_ms, state.stopped_by_hand).is_some();
             state.status = if again { Status::Restarting } else { Status::Exited };
             state.restart_count += u32::from(again);
-            state.save(&container.data, &container.run, Durable::Named)?;
+            state.save(&container.data, &container.run)?;
         }
         if self.has_lost_lease(&locked.container) {
             state.status = Status::Exited;
             crate::container::lease::ENDED.clone_into(&mut state.error);
-            state.save(&locked.container.data, &locked.container.run, Durable::Named)?;
+            state.save(&locked.container.data, &locked.container.run)?;
         }
         if state.status == Status::Exited {
             locked.container = self.load(locked.container.id())?;

@@ -3,7 +3,7 @@
 
 use super::Images;
 use crate::roots::Roots;
-use kernel::file::{Durable, replace};
+use kernel::file::replace;
 use oci::Digest;
 use std::collections::BTreeSet;
 
@@ -13,7 +13,7 @@ const FILE: &str = "service-images";
 /// Replaces the list.
 pub fn protect(roots: &Roots, names: &BTreeSet<String>) -> std::io::Result<()> {
     let lines: Vec<&str> = names.iter().map(String::as_str).collect();
-    replace(&roots.data.join(FILE), lines.join("\n").as_bytes(), Durable::Yes)
+    replace(&roots.data.join(FILE), lines.join("\n").as_bytes())
 }
 
 impl Images {

@@ -275,10 +275,10 @@ impl Monitor {
                 }
             }
             Action::Save(durable) => {
-                let durable = match durable {
-                    _ if self.plan.is_ephemeral => file::Durable::Never,
-                    Durable::No => file::Durable::No,
-                    Durable::Yes => file::Durable::Named,
+                let unsynced = match durable {
+                    _ if self.plan.is_ephemeral => Some(file::Unsynced::ShortLived),
+                    Durable::No => Some(file::Unsynced::UntilReboot),
+                    Durable::Yes => None,
                 };
                 let state = self.core.state();
                 if state.status.is_active() {
@@ -287,7 +287,7 @@ impl Monitor {
                 // The monitor's working directory (`.`) is the container's run directory. A failed
                 // save is not fatal, because connected clients still receive the exit code over the
                 // socket.
-                let saved = state.save(&self.plan.data, Path::new("."), durable);
+                let saved = state.save_with(&self.plan.data, Path::new("."), unsynced);
                 return saved.err().map(|error| Event::WriteFailed { message: error.to_string() });
             }
             Action::Emit { action, attributes } => self.event(&action, &attributes),

@@ -5,7 +5,7 @@
 
 use super::{FOLDER, RING, compaction, create_private, machine, ring};
 use crate::observe::{ContainerPoint, Description, Kept, Setup};
-use kernel::file::{self, Durable};
+use kernel::file::{self, Unsynced};
 use kernel::time::now;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -121,7 +121,7 @@ pub(crate) fn describe(folder: &Path, description: &Description) -> bool {
             folder.ancestors().nth(depth).map(create_private);
         }
     }
-    let is_saved = file::save(&folder.join(DESCRIPTION), description, Durable::No).is_ok();
+    let is_saved = file::save_unsynced(&folder.join(DESCRIPTION), description, Unsynced::Dispensable).is_ok();
     if !is_saved {
         fs::remove_dir(folder).ok();
     }

@@ -27,7 +27,7 @@ impl Writer {
             Some(bytes) => bytes,
             None => {
                 let bytes = earlier.and_then(usable).unwrap_or_else(|| header.to_vec());
-                kernel::file::replace(path, &bytes, file::Durable::No)?;
+                kernel::file::replace_unsynced(path, &bytes, file::Unsynced::UntilReboot)?;
                 bytes
             }
         };

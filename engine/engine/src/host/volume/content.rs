@@ -85,7 +85,7 @@ impl Volumes {
         let path = self.prepare(&volume)?;
         let is_empty = |entries: fs::ReadDir| entries.flatten().all(|entry| entry.file_name() == "lost+found");
         if fs::read_dir(&path).is_ok_and(is_empty) {
-            kernel::file::replace(&self.data.join(name).join(PARTIAL), b"", kernel::file::Durable::Yes)
+            kernel::file::replace(&self.data.join(name).join(PARTIAL), b"")
                 .step(|| format!("record the import into volume {name}"))?;
         }
         let unpacked = unpack::import(&path, &self.data.join(name), &mut input)
@@ -185,8 +185,7 @@ impl Volumes {
         self.write_new(&self.described(name, labels, &BTreeMap::new(), ""), |draft| {
             fs::write(draft.join(ARRIVED), mark)?;
             fs::rename(content, draft.join("_data"))?;
-            File::open(draft.join(ARRIVED))?.sync_all()?;
-            kernel::file::sync_folder(draft)
+            File::open(draft.join(ARRIVED))?.sync_all()
         })
     }
 
@@ -209,7 +208,7 @@ impl Volumes {
         let spare = self.markers.join(name);
         let done = match to {
             Some(to) if self.leaving(name).as_deref() == Some(to) => Ok(()),
-            Some(to) => kernel::file::replace(&path, to.as_bytes(), kernel::file::Durable::Named)
+            Some(to) => kernel::file::replace(&path, to.as_bytes())
                 .or_else(|_| fs::create_dir_all(&self.markers).and_then(|()| fs::write(&spare, to))),
             None => [&spare, &path].into_iter().filter(|marker| marker.exists()).try_for_each(fs::remove_file),
         };
@@ -262,7 +261,9 @@ impl Volumes {
         }
         let lock = self.lock(name)?;
         let new = self.dated_name(name, RETIRED)?;
-        fs::rename(self.data.join(name), self.data.join(&new)).step(|| format!("rename volume {name} to {new}"))?;
+        fs::rename(self.data.join(name), self.data.join(&new))
+            .and_then(|()| kernel::file::sync_folder(&self.data))
+            .step(|| format!("rename volume {name} to {new}"))?;
         // This marker exists only if the data disk could not store it.
         let _ = fs::rename(self.markers.join(name), self.markers.join(&new));
         drop(lock);

@@ -2,7 +2,7 @@
 
 use super::Volumes;
 use crate::volume::{Error, SUPERSEDED, Step, is_name};
-use kernel::file::{self, Durable, absent};
+use kernel::file::{self, absent};
 use std::fs;
 
 /// File in a volume's directory with the place of its data in the history of its standby copies.
@@ -22,7 +22,7 @@ impl Volumes {
     /// Stores a text with a volume, durably. The text is no part of the volume's content.
     pub fn set_standby_mark(&self, name: &str, mark: &str) -> Result<(), Error> {
         let path = self.data.join(self.find(name)?.name).join(MARK);
-        file::replace(&path, mark.as_bytes(), Durable::Yes).step(|| format!("mark volume {name}"))
+        file::replace(&path, mark.as_bytes()).step(|| format!("mark volume {name}"))
     }
 
     /// Renames a volume whose standby copy was promoted on the node `by`, and returns the new name.

@@ -5,7 +5,7 @@
 //! reason. Losing it only causes one extra attempt.
 
 use crate::sys;
-use kernel::file::{self, Durable};
+use kernel::file::{self, Unsynced};
 use kernel::sync::locked;
 use oci::Digest;
 use std::collections::{HashMap, HashSet};
@@ -139,7 +139,7 @@ fn write(folder: &Path, base: &str, failure: &Failure) -> std::io::Result<()> {
         }
     }
     let text = format!("{HEADER}\n{base}\n{}\n{}\n", failure.at, failure.reason);
-    file::replace(&folder.join(name(base)), text.as_bytes(), Durable::No)
+    file::replace_unsynced(&folder.join(name(base)), text.as_bytes(), Unsynced::Dispensable)
 }
 
 #[cfg(test)]

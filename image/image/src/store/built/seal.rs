@@ -13,7 +13,7 @@ use crate::store::layout::Turn;
 use crate::store::record::{layer_name, names, read_record};
 use crate::store::{Store, StoreError};
 use kernel::boot;
-use kernel::file::{self, Durable};
+use kernel::file::{self, Unsynced};
 use oci::digest::{Algorithm, Hasher};
 use oci::manifest::media;
 use oci::{Descriptor, Digest};
@@ -215,6 +215,6 @@ impl Store {
 fn mark_synced(tree: LayerOnDisk) -> LayerOnDisk {
     let meta = LayerMeta { boot: None, ..tree.meta };
     let raw = serde_json::to_vec(&meta).expect("layer metadata has only string keys");
-    let _ = file::replace(&tree.path.join("meta.json"), &raw, Durable::Yes);
+    let _ = file::replace_unsynced(&tree.path.join("meta.json"), &raw, Unsynced::OldSuffices);
     LayerOnDisk { meta, ..tree }
 }

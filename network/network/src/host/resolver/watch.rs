@@ -6,7 +6,7 @@
 use crate::names::Names;
 use crate::{DIRECTORY_FOLDER, DIRECTORY_VERSION, DirectoryFile, Member};
 use container::overlay::directory::Directory;
-use kernel::file::{Draft, Durable};
+use kernel::file::{Draft, Unsynced};
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify, WatchDescriptor};
 use std::collections::HashMap;
 use std::ffi::OsStr;
@@ -71,7 +71,7 @@ pub(crate) fn share(root: &Path, path: &Path, bytes: &[u8]) -> io::Result<()> {
     let mut draft = Draft::new(path)?;
     draft.file.set_permissions(fs::Permissions::from_mode(0o644))?;
     draft.file.write_all(bytes)?;
-    draft.place(Durable::No)
+    draft.place_unsynced(Unsynced::UntilReboot)
 }
 
 fn make_readable(folder: &Path) -> io::Result<()> {

@@ -73,7 +73,11 @@ impl Writer {
         }
         prune(&self.folder, now);
         let path = self.folder.join(format!("{now}{SUFFIX}"));
-        kernel::file::replace(&path, &line(now, &state.since(&State::default())), kernel::file::Durable::No)?;
+        kernel::file::replace_unsynced(
+            &path,
+            &line(now, &state.since(&State::default())),
+            kernel::file::Unsynced::Dispensable,
+        )?;
         let file = File::options().append(true).open(path)?;
         self.open = Some(OpenFile { file, start: now, last: now, bytes: 0 });
         Ok(())

@@ -1,7 +1,7 @@
 //! The snapshot and its patch, which together tell the proxy what to serve.
 
 use super::proxy::ProxyError;
-use kernel::file::{Draft, Durable, absent};
+use kernel::file::{Draft, Unsynced, absent};
 use routes::snapshot::{FILE, PATCH_FILE, Patch, Pool, Snapshot, VERSION};
 use routes::upstream::Endpoint;
 use serde::Serialize;
@@ -105,7 +105,7 @@ fn replace(folder: &Path, name: &str, content: &impl Serialize) -> Result<(), Pr
         // The file inherits the group of the directory, which is that of the unprivileged proxy.
         draft.file.set_permissions(std::fs::Permissions::from_mode(0o640))?;
         io::Write::write_all(&mut draft.file, &bytes)?;
-        draft.place(Durable::No)
+        draft.place_unsynced(Unsynced::UntilReboot)
     });
     written.map_err(|cause| ProxyError::Write { path, cause })
 }

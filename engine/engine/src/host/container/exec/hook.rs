@@ -4,7 +4,7 @@ use super::{Container, Engine, ExecOptions, exec_folder, read_pid};
 use crate::container::record::Status;
 use crate::error::EngineError;
 use crate::host::container::capture::time_limit;
-use kernel::file::{self, Durable};
+use kernel::file::{self, Unsynced};
 use kernel::process::{pidfd_open, send_signal};
 use nix::poll::PollFlags;
 use std::io::{self, PipeReader, Read};
@@ -59,7 +59,11 @@ impl Engine {
     ) -> Result<(Option<ExitStatus>, Vec<u8>), EngineError> {
         let spec = file::load(&container.run.join("config.json"))?;
         let options = ExecOptions { args: args.to_vec(), ..ExecOptions::default() };
-        file::save(&folder.join("process.json"), &self.exec_process(container, &spec, &options, None)?, Durable::No)?;
+        file::save_unsynced(
+            &folder.join("process.json"),
+            &self.exec_process(container, &spec, &options, None)?,
+            Unsynced::UntilReboot,
+        )?;
         let mut command = self.exec_command(container, folder)?;
         command.arg("--pid-file").arg(folder.join("pid")).arg(container.id());
         let mut run = move || {

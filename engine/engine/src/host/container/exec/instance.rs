@@ -12,7 +12,7 @@ use crate::host::monitor::client::Client;
 use crate::host::monitor::lock;
 use crate::monitor::protocol::{Reply, Request};
 use crate::roots::STREAMS_NAME_DIGITS;
-use kernel::file::{self, Durable};
+use kernel::file::{self, Unsynced};
 use kernel::process::ProcessId;
 use kernel::random;
 use serde::{Deserialize, Serialize};
@@ -172,7 +172,11 @@ impl Engine {
     }
 
     pub(super) fn save_instance(&self, instance: &ExecInstance) -> Result<(), EngineError> {
-        Ok(file::save(&self.instance_folder(instance).with_extension("json"), instance, Durable::No)?)
+        Ok(file::save_unsynced(
+            &self.instance_folder(instance).with_extension("json"),
+            instance,
+            Unsynced::UntilReboot,
+        )?)
     }
 }
 

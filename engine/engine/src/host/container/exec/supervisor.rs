@@ -13,7 +13,7 @@ use crate::host::container::takeover::LOST_CODE;
 use crate::host::monitor::connection::{Connection, Incoming};
 use crate::monitor::core::ClientId;
 use crate::monitor::protocol::{Kind, Reply, Request, SOCKET};
-use kernel::file::{self, Durable};
+use kernel::file::{self, Unsynced};
 use kernel::process::ProcessId;
 use nix::poll::{PollFd, PollFlags};
 use std::fs::{self, File};
@@ -83,7 +83,7 @@ impl Engine {
     ) -> Result<i32, EngineError> {
         let spec = file::load(&container.run.join("config.json"))?;
         let process = self.exec_process(container, &spec, &instance.options, instance.size)?;
-        file::save(&folder.join("process.json"), &process, Durable::No)?;
+        file::save_unsynced(&folder.join("process.json"), &process, Unsynced::UntilReboot)?;
         let mut command = self.exec_command(container, folder)?;
         command.current_dir(folder).args(["--detach", "--pid-file", "pid"]);
         let console = relay.connect(&mut command, instance).map_err(EngineError::io("create the command's streams"))?;

@@ -6,7 +6,7 @@
 
 use crate::host::cgroup;
 use crate::monitor::probe::{GROUP, PLAIN_V1, home, mark, marked};
-use kernel::file::{self, Durable, FileError};
+use kernel::file::{self, FileError, Unsynced};
 use kernel::process::ProcessId;
 use std::collections::BTreeSet;
 use std::fs;
@@ -82,7 +82,7 @@ impl ProbeScope {
             }
             Self::Marked(mark) => {
                 let config: serde_json::Value = file::load(Path::new("config.json"))?;
-                file::save(Path::new(DOCUMENT), &marked(config, argv, *mark), Durable::No)?;
+                file::save_unsynced(Path::new(DOCUMENT), &marked(config, argv, *mark), Unsynced::UntilReboot)?;
                 words(&["--process", DOCUMENT, id])
             }
         })
