@@ -101,7 +101,7 @@ impl Node {
         }
     }
 
-    fn token(&self, role: &str) -> String {
+    pub(crate) fn token(&self, role: &str) -> String {
         let output = self.shoal(["mesh", "token", "create", "--role", role]).ok();
         output.split_whitespace().last().expect("a token").to_owned()
     }

@@ -36,6 +36,7 @@ fn users_work_in_their_project_until_their_access_ends() {
     team.secrets_stay_on_members();
     team.a_recovery_revokes_everything();
     team.an_eviction_ends_sessions();
+    team.a_former_member_keeps_users_but_no_passwords();
     team.a_restore_undoes_no_revocation();
     team.a_damaged_copy_is_a_condition();
     let faults = team.faults.take();
@@ -289,10 +290,31 @@ impl Team {
         self.says(self.log_in("again", "root", 0, "new-password"), true, "Logged in");
     }
 
+    /// Waits until the copy of the accounts on a node has the row `key`, or lacks it.
+    fn await_copy(&self, node: usize, key: &str, is_present: bool) {
+        let file = self.node(node).host.root().join("data/accounts/accounts.json");
+        let holds = || (std::fs::read_to_string(&file).ok()?.contains(key) == is_present).then_some(());
+        self.check(soon(PATIENCE, holds).is_some(), format!("expected {is_present} for {key} in {}", file.display()));
+    }
+
     fn an_eviction_ends_sessions(&self) {
+        self.await_copy(1, "login/root", true);
         self.says(self.node(0).shoal("mesh evict --yes n2".split(' ')), true, "");
         let status = self.status(0, &self.token("again"), "GET /v1/session", "");
         self.check(status == "401", format!("a session whose key an evicted member has gets {status}"));
+    }
+
+    /// Without users, `image serve` on that host would be open to all.
+    fn a_former_member_keeps_users_but_no_passwords(&self) {
+        let former = self.node(1);
+        self.await_copy(1, "login/", false);
+        let _ = former.shoal(["mesh", "down"]).ok();
+        let data = former.host.root().join("data");
+        std::fs::rename(data.join("mesh"), data.join("mesh.old")).expect("the folder is writable");
+        former.up(Some(&self.node(0).token("worker")));
+        let has_note = || self.node(0).shoal(["mesh", "doctor"]).run().stdout.contains("other accounts").then_some(());
+        self.check(soon(PATIENCE, has_note).is_some(), "the accounts of an earlier mesh are no note".to_owned());
+        self.await_copy(1, "user/root", true);
     }
 
     fn a_restore_undoes_no_revocation(&self) {
@@ -314,11 +336,11 @@ impl Team {
 
     fn a_damaged_copy_is_a_condition(&self) {
         let node = self.node(0);
-        let has_condition = || {
-            std::fs::write(node.host.root().join("data/accounts/accounts.json"), "{").expect("the file is writable");
-            let _ = node.shoal("user update ben --disable".split(' ')).ok();
-            node.shoal(["mesh", "doctor"]).run().stdout.contains("accounts.json").then_some(())
-        };
+        // A write that is still under way would replace the damage.
+        self.await_copy(0, "member/test/ben", false);
+        std::fs::write(node.host.root().join("data/accounts/accounts.json"), "{").expect("the file is writable");
+        let _ = node.shoal("user update ben --disable".split(' ')).ok();
+        let has_condition = || node.shoal(["mesh", "doctor"]).run().stdout.contains("accounts.json").then_some(());
         self.check(soon(PATIENCE, has_condition).is_some(), "a damaged copy is no condition".to_owned());
     }
 }

@@ -29,14 +29,18 @@ pub struct Contents {
     pub rows: Rows,
 }
 
+/// Keeps only the users, the projects and their members. These admit nobody, but keep a registry
+/// from becoming open to all.
+pub fn drop_credentials(rows: &mut Rows) {
+    rows.retain(|key, _| ["user/", "project/", "member/"].iter().any(|kept| key.starts_with(kept)));
+}
+
 impl Contents {
-    /// Turns a copy into accounts of the host, without credentials. The users and projects stay, so
-    /// that a registry on the host does not become open to all.
+    /// Turns a copy into accounts of the host, [without credentials](drop_credentials).
     #[must_use]
     pub fn without_mesh(mut self) -> Self {
-        if self.is_copy {
-            self.rows.retain(|key, _| ["user/", "project/", "member/"].iter().any(|kept| key.starts_with(kept)));
-            self.is_copy = false;
+        if std::mem::take(&mut self.is_copy) {
+            drop_credentials(&mut self.rows);
         }
         self
     }

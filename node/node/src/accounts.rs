@@ -1,13 +1,14 @@
 //! Keeps the users and projects of a mesh in the table `account`, and finds API tokens.
 //!
 //! Only members get that table. A node that is alone in its mesh adopts the accounts of its host,
-//! and every member keeps a copy of the rows for the host's other processes.
+//! and every member keeps a copy of the rows for the host's other processes. A registry without
+//! accounts is open to all, so a change of mesh removes only the credentials from that copy.
 
 use crate::startup::Startup;
 use access::Role;
 use access::directory::{Directory, KEY_PREFIX, Refusal, Rows, Write};
 use futures::future::BoxFuture;
-use identity::file::{Contents, FileStore};
+use identity::file::{Contents, FileStore, drop_credentials};
 use identity::{ApiGrant, Identity, Store, StoreError};
 use p2p::Mesh;
 use p2p::admission::Revocation;
@@ -70,7 +71,13 @@ impl Store for MeshStore {
     fn load(&self) -> BoxFuture<'_, Result<Rows, StoreError>> {
         Box::pin(async {
             let rows = self.0.rows_with(Table::ACCOUNT, "", true).await.map_err(failed)?;
-            Ok(rows.into_iter().map(|row| (row.key.id, row.body.parse().unwrap_or_default())).collect())
+            let mut rows: Rows =
+                rows.into_iter().map(|row| (row.key.id, row.body.parse().unwrap_or_default())).collect();
+            // An evicted node would never learn of a revocation.
+            if self.0.get(Key::global(Table::REVOKED, self.0.id().to_string())).await.map_err(failed)?.is_some() {
+                drop_credentials(&mut rows);
+            }
+            Ok(rows)
         })
     }
 
@@ -127,6 +134,7 @@ pub(crate) async fn start(node: &mut Startup) -> Result<Identity, p2p::mesh::Err
     let identity = Identity::new(MeshStore(mesh.clone()));
     let mut accounts = mesh.watch(Table::ACCOUNT).await?;
     let mut api_tokens = mesh.watch(Table::API_TOKEN).await?;
+    let mut evictions = mesh.watch(Table::REVOKED).await?;
     let _ = identity.refresh().await;
     if let Some(file) = node.engine.roots().map(|roots| FileStore::new(&roots.data)) {
         let failure = adopt(&mesh, &identity, &file).await.err();
@@ -141,7 +149,12 @@ pub(crate) async fn start(node: &mut Startup) -> Result<Identity, p2p::mesh::Err
                 let key = Key::global(Table::ACCOUNT, key);
                 let _ = mesh.quarantine(key, "not an account that this version can read").await;
             }
-            if tokio::select! { change = accounts.recv() => change, change = api_tokens.recv() => change }.is_none() {
+            let change = tokio::select! {
+                change = accounts.recv() => change,
+                change = api_tokens.recv() => change,
+                change = evictions.recv() => change,
+            };
+            if change.is_none() {
                 return;
             }
             while accounts.try_recv().is_ok() {}
@@ -174,28 +187,42 @@ async fn adopt(mesh: &Mesh, identity: &Identity, file: &FileStore) -> Result<(),
     file.blocking(|file| file.replace(&Contents { is_copy: true, rows })).await
 }
 
-/// Writes each state of the directory to the host's file, unless that holds accounts of its own.
-/// The copy has no session keys. `unadopted` is the error of the adoption.
+/// Writes `rows` to the host's file, apart from the session keys. Without `rows`, removes the
+/// credentials from the file. Leaves the host's own accounts alone. Returns true if the file then
+/// has other accounts than the mesh.
+fn update_copy(file: &FileStore, rows: Option<Rows>) -> Result<bool, StoreError> {
+    let old = file.read()?;
+    if is_own(&old) {
+        return Ok(true);
+    }
+    let is_former = rows.is_none();
+    let mut rows = rows.unwrap_or_else(|| old.clone().without_mesh().rows);
+    rows.retain(|key, _| !key.starts_with(KEY_PREFIX));
+    let is_apart = is_former && !rows.is_empty();
+    if old.rows == rows {
+        return Ok(is_apart);
+    }
+    let _lock = file.lock_file()?;
+    if is_own(&file.read()?) {
+        return Ok(true);
+    }
+    file.replace(&Contents { is_copy: true, rows }).map(|()| is_apart)
+}
+
+/// Writes each state of the directory to the host's file. `unadopted` is the error of the adoption.
 async fn keep_copy(identity: Identity, file: FileStore, unadopted: Option<StoreError>, health: Health) {
     let symptom = |error: Option<&StoreError>| Symptom::Accounts {
         error: error.map(|error| crate::error::brief(&error.to_string())),
     };
     let mut changes = identity.watch();
+    let mut had_accounts = false;
     loop {
-        let mut rows = changes.borrow_and_update().rows().clone();
-        rows.retain(|key, _| !key.starts_with(KEY_PREFIX));
-        let copy = move |file: &FileStore| {
-            let old = file.read()?;
-            if is_own(&old) || old.rows == rows {
-                return Ok(is_own(&old));
-            }
-            let _lock = file.lock_file()?;
-            if is_own(&file.read()?) {
-                return Ok(true);
-            }
-            file.replace(&Contents { is_copy: true, rows }).map(|()| false)
-        };
-        match file.blocking(copy).await {
+        let directory = Arc::clone(&changes.borrow_and_update());
+        // Only a removal that this process has seen may empty the copy. Otherwise the table is that
+        // of a worker or of another mesh, or has not arrived yet.
+        had_accounts |= !directory.is_empty();
+        let rows = had_accounts.then(|| directory.rows().clone());
+        match file.blocking(move |file| update_copy(file, rows)).await {
             Ok(is_apart) => {
                 *kernel::sync::locked(&health) = is_apart.then(|| symptom(unadopted.as_ref()));
                 // The handle that this task holds keeps the channel open.
@@ -210,24 +237,31 @@ async fn keep_copy(identity: Identity, file: FileStore, unadopted: Option<StoreE
     }
 }
 
-/// Lets a new mesh adopt the users and projects that an earlier mesh has left on this host. Its
-/// empty table would otherwise replace the copy, which opens a registry on the host to all.
+/// Ends the credentials of an earlier mesh before the host enters a new one, whose membership would
+/// make them valid again. A founder adopts the users and projects that remain.
 pub(crate) fn prepare(config: &p2p::mesh::Config, data: &Path) {
-    let is_founder = config.intent == p2p::mesh::Intent::ResumeOrCreate
-        && matches!(config.dir.join("cluster.json").try_exists(), Ok(false));
-    if is_founder && let Err(error) = forget(data) {
+    if !matches!(config.dir.join("cluster.json").try_exists(), Ok(false)) {
+        return;
+    }
+    let is_founder = config.intent == p2p::mesh::Intent::ResumeOrCreate;
+    if let Err(error) = if is_founder { inherit(data) } else { forget(data) } {
         warn!("{error}");
     }
 }
 
-/// Turns the copy of a host that has left its mesh into accounts of its own, without credentials.
-pub(crate) fn forget(data: &Path) -> Result<(), StoreError> {
+/// Turns the copy into accounts of the host, without credentials.
+fn inherit(data: &Path) -> Result<(), StoreError> {
     let file = FileStore::new(data);
     if !file.read()?.is_copy {
         return Ok(());
     }
     let _lock = file.lock_file()?;
     file.replace(&file.read()?.without_mesh())
+}
+
+/// Removes the credentials from the copy. The rest stays until the host has other accounts.
+pub(crate) fn forget(data: &Path) -> Result<(), StoreError> {
+    update_copy(&FileStore::new(data), None).map(drop)
 }
 
 #[cfg(test)]
@@ -243,30 +277,62 @@ mod tests {
         assert!(serde_json::to_string(&row).unwrap().contains(r#""new":[1]"#));
     }
 
+    /// The rows of an earlier mesh. The first three hold no credentials.
+    const EARLIER: [&str; 6] = ["member/shop/ann", "project/shop", "user/ann", "login/ann", "robot/ci", "token/1"];
+
+    fn rows(keys: &[&str]) -> Rows {
+        keys.iter().map(|key| ((*key).to_owned(), serde_json::json!({}))).collect()
+    }
+
+    fn write(file: &FileStore, is_copy: bool) {
+        let _lock = file.lock_file().unwrap();
+        file.replace(&Contents { is_copy, rows: rows(&EARLIER) }).unwrap();
+    }
+
+    fn read(file: &FileStore) -> (bool, Rows) {
+        let contents = file.read().unwrap();
+        (contents.is_copy, contents.rows)
+    }
+
     #[test]
-    fn only_a_founder_takes_the_users_and_projects_of_an_earlier_mesh() {
+    fn credentials_end_before_the_next_mesh_and_only_a_founder_takes_the_users() {
         use p2p::mesh::{Config, Intent};
         let data = tempfile::tempdir().unwrap();
         let dir = data.path().join("mesh");
         let file = FileStore::new(data.path());
-        let session_key = format!("{KEY_PREFIX}1");
-        let keys = ["member/shop/ann", "project/shop", "user/ann", "robot/ci", "token/1", session_key.as_str()];
-        let rows = |keys: &[&str]| keys.iter().map(|key| ((*key).to_owned(), serde_json::json!({}))).collect::<Rows>();
         let prepared = |intent: Intent| {
-            let lock = file.lock_file().unwrap();
-            file.replace(&Contents { is_copy: true, rows: rows(&keys) }).unwrap();
-            drop(lock);
+            write(&file, true);
             prepare(&Config { dir: dir.clone(), intent, ..Config::default() }, data.path());
-            let contents = file.read().unwrap();
-            (contents.is_copy, contents.rows)
+            read(&file)
         };
-        assert_eq!(prepared(Intent::ResumeOrCreate), (false, rows(&keys[..3])));
+        assert_eq!(prepared(Intent::ResumeOrCreate), (false, rows(&EARLIER[..3])));
+        assert_eq!(prepared(Intent::Join("token".to_owned())), (true, rows(&EARLIER[..3])));
 
-        let untouched = (true, rows(&keys));
-        assert_eq!(prepared(Intent::Join("token".to_owned())), untouched);
-        assert_eq!(prepared(Intent::Resume), untouched);
         std::fs::create_dir(&dir).unwrap();
         std::fs::write(dir.join("cluster.json"), "{}").unwrap();
-        assert_eq!(prepared(Intent::ResumeOrCreate), untouched, "a node with a membership resumes");
+        for intent in [Intent::ResumeOrCreate, Intent::Resume, Intent::Join("token".to_owned())] {
+            assert_eq!(prepared(intent), (true, rows(&EARLIER)), "a node with a membership resumes");
+        }
+    }
+
+    #[test]
+    fn a_copy_keeps_its_users_until_the_mesh_has_accounts() {
+        let data = tempfile::tempdir().unwrap();
+        let file = FileStore::new(data.path());
+        assert_eq!(update_copy(&file, None), Ok(false));
+        assert!(!data.path().join("accounts").exists());
+
+        write(&file, true);
+        assert_eq!(update_copy(&file, None), Ok(true));
+        assert_eq!(read(&file), (true, rows(&EARLIER[..3])));
+        let session_key = format!("{KEY_PREFIX}1");
+        assert_eq!(update_copy(&file, Some(rows(&["user/bob", session_key.as_str()]))), Ok(false));
+        assert_eq!(read(&file), (true, rows(&["user/bob"])));
+
+        write(&file, false);
+        for new in [None, Some(rows(&["user/bob"]))] {
+            assert_eq!(update_copy(&file, new), Ok(true));
+            assert_eq!(read(&file), (false, rows(&EARLIER)), "the host's own accounts stay");
+        }
     }
 }

@@ -111,7 +111,7 @@ pub enum Symptom {
     /// This node failed in its latest use of the OIDC provider, or of an issuer of CI tokens.
     Oidc { issuer: String, error: String },
     /// This node cannot adopt or write its host's file of accounts. Without `error`, the host has
-    /// accounts of its own, which the mesh does not know.
+    /// accounts of its own or of an earlier mesh.
     Accounts { error: Option<String> },
     /// An NFS server does not answer. `volumes` lists its volumes that are mounted on this node.
     VolumeServer { server: std::net::SocketAddr, volumes: String },

@@ -155,9 +155,10 @@ impl Diagnosis<'_> {
             Symptom::Accounts { error: Some(error) } => about(node, Kind::AccountsFailing, &format!("{name}: {error}"))
                 .remedy("repair or remove that file, then restart the node: shoal mesh down; shoal mesh up --detach"),
             Symptom::Accounts { error: None } => {
-                about(node, Kind::AccountsFailing, &format!("`image serve` on {name} uses accounts of its own"))
+                about(node, Kind::AccountsFailing, &format!("`image serve` on {name} has other accounts than the mesh"))
                     .severity(Severity::Info)
-                    .remedy("to use those of the mesh, remove the folder data/accounts there, and restart the node")
+                    .remedy("remove the folder data/accounts there, and restart the node; on a worker, or in a mesh without \
+                         accounts, that opens the registry to all")
             }
             Symptom::Oidc { issuer, error } => {
                 Condition::new(Kind::OidcFailing, SubjectType::Mesh.named(issuer), &format!("{name}: {error}"))
