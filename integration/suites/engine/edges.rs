@@ -207,6 +207,19 @@ fn one_off_container_whose_files_a_power_failure_emptied_is_gone() {
 }
 
 #[test]
+fn running_container_whose_record_is_emptied_keeps_its_resources() {
+    let place = Place::new("emptied-running");
+    let _ = place.ok("network create own");
+    let id = place.ok("run -d --name box --network own -v notes:/notes BB sleep 1000");
+    fs::write(place.host.root().join("data/containers").join(&id).join("record.json"), "")
+        .expect("the test has permission");
+    let _ = (place.ok("system prune -f"), place.ok("volume prune -af"));
+    let kept = ["network inspect own", "volume inspect notes"].map(|line| place.run(line).status.success());
+    let _ = place.ok("rm -f box");
+    assert_eq!(kept, [true, true]);
+}
+
+#[test]
 fn slow_stop_or_export_does_not_block_other_commands() {
     let place = Place::new("locks");
     let _ = place.ok("run -d --name box BB sh -c 'trap \"echo told\" TERM; echo up; while :; do sleep 0.1; done'");

@@ -75,16 +75,6 @@ pub fn load<T: DeserializeOwned>(path: &Path) -> Result<T, FileError> {
     parse(path, &read(path, DOCUMENT_BYTES_MAX)?)
 }
 
-/// Like [`load`], but reports an empty file as missing. A power failure can empty a file that was
-/// saved without a sync.
-pub fn load_unsynced<T: DeserializeOwned>(path: &Path) -> Result<T, FileError> {
-    let bytes = read(path, DOCUMENT_BYTES_MAX)?;
-    if bytes.is_empty() {
-        return Err(FileError::io("read", path)(io::Error::new(io::ErrorKind::NotFound, "the file is empty")));
-    }
-    parse(path, &bytes)
-}
-
 fn parse<T: DeserializeOwned>(path: &Path, bytes: &[u8]) -> Result<T, FileError> {
     serde_json::from_slice(bytes).map_err(|source| FileError::Malformed { path: path.to_owned(), source })
 }

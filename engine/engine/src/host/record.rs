@@ -4,15 +4,21 @@ use crate::container::record::{Record, State};
 use kernel::file::{self, FileError, Unsynced};
 use nix::fcntl::{Flock, FlockArg};
 use std::fs;
+use std::io;
 use std::path::Path;
 
 /// Fallback state file in the container's in-memory run directory, used while the disk is full.
 pub const UNSAVED: &str = "unsaved-state.json";
 
 impl Record {
-    /// Reads `record.json`. An empty file counts as missing; see [`is_recorded`].
+    /// Reads `record.json`. An empty file is missing or malformed, as [`is_recorded`] decides.
     pub fn load(path: &Path) -> Result<Box<Self>, FileError> {
-        file::load_unsynced(path)
+        match file::load(path) {
+            Err(FileError::Malformed { .. }) if !path.parent().is_some_and(is_recorded) => {
+                Err(FileError::io("read", path)(io::Error::new(io::ErrorKind::NotFound, "the file is empty")))
+            }
+            loaded => loaded,
+        }
     }
 }
 
@@ -48,10 +54,13 @@ impl State {
     }
 }
 
-/// Returns true if a container's data directory has a `record.json` with content. A power failure
-/// can empty the record of a one-off container, which then counts as removed.
+/// Returns true if a container's data directory has a `record.json`. A power failure can empty the
+/// record of a one-off container, which then counts as removed. An empty record of a container that
+/// has started since the boot is damaged instead.
 pub fn is_recorded(folder: &Path) -> bool {
-    fs::metadata(folder.join("record.json")).is_ok_and(|file| file.len() > 0)
+    let is_of_this_boot = |state: State| kernel::boot::id() == Some(state.boot_id.as_str());
+    let has_started = || file::load::<State>(&folder.join("state.json")).is_ok_and(is_of_this_boot);
+    fs::metadata(folder.join("record.json")).is_ok_and(|file| file.len() > 0 || has_started())
 }
 
 /// Returns true if the data directory belongs to a container that exists or is being created, and

@@ -395,6 +395,27 @@ mod tests {
     }
 
     #[test]
+    fn an_emptied_record_counts_as_removed_only_after_a_reboot() {
+        let root = std::env::temp_dir().join(format!("shoal-emptied-record-{}", std::process::id()));
+        let roots = Roots::below(&root);
+        let engine = Engine::open_existing(&roots);
+        let folder = roots.container_data("aa");
+        fs::create_dir_all(&folder).unwrap();
+        fs::write(folder.join("record.json"), "").unwrap();
+        let start_in = |boot_id: &str| {
+            let state = State { status: Status::Running, boot_id: boot_id.to_owned(), ..State::created() };
+            file::save(&folder.join("state.json"), &state).unwrap();
+        };
+
+        start_in(kernel::boot::id().unwrap());
+        let refusal = engine.unused_networks().unwrap_err().to_string();
+        assert!(is_recorded(&folder) && refusal.contains("shoal rm -f aa"), "{refusal}");
+        start_in("earlier");
+        assert!(!is_recorded(&folder) && engine.all_or_fail().unwrap().is_empty());
+        fs::remove_dir_all(root).unwrap();
+    }
+
+    #[test]
     fn removal_succeeds_during_a_concurrent_sweep() {
         let data = std::env::temp_dir().join(format!("shoal-removed-{}", std::process::id()));
         for _ in 0..500 {
