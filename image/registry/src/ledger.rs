@@ -47,6 +47,10 @@ impl Push {
     fn parts(&self) -> usize {
         self.blobs.len() + self.refused_blobs.len() + self.uploads.len()
     }
+
+    fn give_up_blobs(&mut self) {
+        self.refused_blobs.extend(self.blobs.drain().map(|(digest, _)| digest));
+    }
 }
 
 /// The unfinished pushes.
@@ -130,10 +134,9 @@ impl Ledger {
                     push.refused_blobs.remove(digest);
                 }
             }
-            if other == pusher {
-                // Garbage collection removes the rest of an earlier, refused attempt.
-                push.is_refused = false;
-                push.refused_blobs.clear();
+            if other == pusher && std::mem::take(&mut push.is_refused) {
+                // These layers of the earlier, refused attempt have arrived after its refusal.
+                push.give_up_blobs();
             }
             push.is_refused || push.parts() > 0
         });
@@ -145,16 +148,21 @@ impl Ledger {
         // A push that the ledger cannot take has nothing in it to take back.
         let _ = self.update(pusher, |push| {
             is_first = !std::mem::replace(&mut push.is_refused, true);
-            push.refused_blobs.extend(push.blobs.drain().map(|(digest, _)| digest));
+            push.give_up_blobs();
         });
         is_first
     }
 
-    /// Empties a push, and returns its blobs and the ids of its uploads.
+    /// Removes the blobs and the uploads that are to be taken back from a push, and returns them.
     pub(crate) fn take(&self, pusher: &Pusher) -> (Vec<Digest>, Vec<String>) {
         let mut pushes = locked(&self.0);
         let Some(push) = pushes.get_mut(pusher) else { return (Vec::new(), Vec::new()) };
-        push.refused_blobs.extend(push.blobs.drain().map(|(digest, _)| digest));
+        if push.is_refused {
+            push.give_up_blobs();
+        } else if !push.refused_blobs.is_empty() {
+            // A manifest has followed the refusal, so all other parts belong to a later push.
+            return (push.refused_blobs.drain().collect(), Vec::new());
+        }
         (push.refused_blobs.drain().collect(), push.uploads.drain().map(|(id, _)| id).collect())
     }
 
@@ -164,7 +172,8 @@ impl Ledger {
         locked(&self.0).retain(|pusher, push| {
             let is_empty = push.parts() == 0;
             let idle = now.saturating_duration_since(push.active);
-            if push.is_refused && idle >= REFUSED_AFTER && !is_empty {
+            let has_refused_parts = if push.is_refused { !is_empty } else { !push.refused_blobs.is_empty() };
+            if has_refused_parts && idle >= REFUSED_AFTER {
                 refused.push(pusher.clone());
                 return true;
             }
@@ -202,5 +211,26 @@ mod tests {
         assert_eq!(ledger.take(&slow), (Vec::new(), vec!["upload".to_owned()]));
         assert_eq!(ledger.expire(Instant::now() + ABANDONED_AFTER), []);
         assert!(locked(&ledger.0).is_empty());
+    }
+
+    #[test]
+    fn a_good_push_after_a_refusal_keeps_only_its_own_blobs() {
+        let ledger = Ledger::default();
+        let address = IpAddr::from([10, 0, 0, 1]);
+        let pusher = Pusher { project: "p".into(), repository: "p/r".into(), user: "a".into(), address };
+        let [used, early, late, next] = ["used", "early", "late", "next"].map(|text| Digest::sha256(text.as_bytes()));
+        ledger.reserve(&pusher, used, 1).unwrap();
+        ledger.reserve(&pusher, early, 1).unwrap();
+        ledger.refuse(&pusher);
+        ledger.reserve(&pusher, late, 1).unwrap();
+        ledger.finish(&pusher, &[used]);
+        ledger.reserve(&pusher, next, 1).unwrap();
+        ledger.receive(&pusher, "upload", 1).unwrap();
+
+        assert_eq!(ledger.expire(Instant::now() + REFUSED_AFTER), std::slice::from_ref(&pusher));
+        let (blobs, uploads) = ledger.take(&pusher);
+        assert!(blobs.len() == 2 && blobs.contains(&early) && blobs.contains(&late) && uploads.is_empty());
+        assert_eq!(ledger.reserved("p"), [(next, 1)]);
+        assert_eq!(ledger.expire(Instant::now() + REFUSED_AFTER), []);
     }
 }
