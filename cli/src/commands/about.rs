@@ -168,9 +168,58 @@ mod tests {
         assert!(screen.lines().all(|line| line.chars().count() <= WIDTH), "{screen}");
     }
 
+    /// Returns the ids that the rules of an argument name. clap shows them only through `Debug`.
+    fn ids_in_rules(arg: &clap::Arg) -> Vec<String> {
+        let text = format!("{arg:?}");
+        let list = |field: &str| {
+            let (_, rest) = text.rsplit_once(&format!(", {field}: [")).expect("clap prints the field");
+            let (items, _) = rest.split_once(']').expect("the list ends");
+            items.split('"').skip(1).step_by(2).map(str::to_owned).collect::<Vec<_>>()
+        };
+        ["conflicts", "overrides", "requires", "r_unless"].into_iter().flat_map(list).collect()
+    }
+
+    /// Returns the names that a built command or its subcommands define twice, or use undefined.
+    fn faults(command: &clap::Command) -> Vec<String> {
+        let mut names = Vec::new();
+        let mut used = Vec::new();
+        for arg in command.get_arguments() {
+            names.push(format!("id {}", arg.get_id()));
+            let longs = arg.get_long().into_iter().chain(arg.get_all_aliases().unwrap_or_default());
+            names.extend(longs.map(|long| format!("--{long}")));
+            let shorts = arg.get_short().into_iter().chain(arg.get_all_short_aliases().unwrap_or_default());
+            names.extend(shorts.map(|short| format!("-{short}")));
+            used.extend(ids_in_rules(arg));
+        }
+        for below in command.get_subcommands() {
+            names.push(below.get_name().to_owned());
+            names.extend(below.get_all_aliases().map(str::to_owned));
+        }
+        let mut known = std::collections::BTreeSet::new();
+        let mut found = Vec::new();
+        for name in names {
+            found.extend(known.replace(name).map(|name| format!("duplicate {name}")));
+        }
+        for group in command.get_groups() {
+            known.insert(format!("id {}", group.get_id()));
+            used.extend(group.get_args().map(ToString::to_string));
+        }
+        found.extend(used.iter().filter(|id| !known.contains(&format!("id {id}"))).map(|id| format!("unknown {id}")));
+        found.extend(command.get_subcommands().flat_map(faults));
+        found.iter().map(|fault| format!("{} {fault}", command.get_name())).collect()
+    }
+
+    /// clap's own checks are debug assertions, which would slow every start of a debug build.
     #[test]
     fn clap_definitions_are_consistent() {
-        definition().debug_assert();
+        let check = |mut command: clap::Command| {
+            command.build();
+            faults(&command)
+        };
+        let first = clap::Arg::new("a").long("same").requires("absent");
+        let broken = clap::Command::new("broken").arg(first).arg(clap::Arg::new("b").long("same"));
+        assert_eq!(check(broken), ["broken duplicate --same", "broken unknown absent"]);
+        assert_eq!(check(definition()), [""; 0]);
     }
 
     #[test]

@@ -71,9 +71,11 @@ impl Files {
     /// Removes the files of an instance that has no container, if there are any.
     pub(super) fn remove(&self, instance: &str) {
         let path = self.folder.join(instance);
+        // A plain folder needs no unmount, and so no privileges.
+        let remove = || fs::remove_dir(&path).or_else(|_| detach(&path).and_then(|()| fs::remove_dir(&path)));
         if is_valid(instance)
             && path.exists()
-            && let Err(error) = kernel::file::absent(detach(&path).and_then(|()| fs::remove_dir(&path)))
+            && let Err(error) = kernel::file::absent(remove())
         {
             warn!("failed to remove {}: {error}", path.display());
         }

@@ -192,7 +192,6 @@ mod tests {
     use super::Host;
     use crate::host::rendered::INSTANCES_FOLDER;
     use ::engine::Roots;
-    use rustix::mount::{UnmountFlags, unmount};
     use std::fs;
 
     #[test]
@@ -208,11 +207,8 @@ mod tests {
         assert!(host.list_all("n1").unwrap().replicas.is_empty());
         assert!(files.exists(), "the unreadable container may own the files");
 
-        // A sweep unmounts first, which needs privileges. With them, a plain folder gives `EINVAL`.
-        if unmount(&files, UnmountFlags::DETACH) == Err(rustix::io::Errno::INVAL) {
-            fs::remove_dir_all(&container).unwrap();
-            assert!(host.list_all("n1").unwrap().replicas.is_empty());
-            assert!(!files.exists(), "files without a container are swept");
-        }
+        fs::remove_dir_all(&container).unwrap();
+        assert!(host.list_all("n1").unwrap().replicas.is_empty());
+        assert!(!files.exists(), "files without a container are swept");
     }
 }
