@@ -31,15 +31,15 @@ fn host_programs_keep_their_ports_and_port_53_can_be_published() {
         second.shoal(args.concat()).run().expect_success().stderr
     };
 
-    let _ = second.shoal(["service", "create", "-d", "--name=old", "--replicas=0", "-p", "8086:8000", IMAGE]).ok();
-    let _ = second.shoal(["service", "update", "-d", "--publish-rm", "8000", "old"]).ok();
+    let _ = first.shoal(["service", "create", "-d", "--name=old", "--replicas=0", "-p", "8086:8000", IMAGE]).ok();
+    let _ = first.shoal(["service", "update", "-d", "--publish-rm", "8000", "old"]).ok();
+    let _ = first.shoal(["run", "-d", "--name", "plain", "-p", "8086:8000", IMAGE]).args(SERVE).ok();
+    eventually("n2 knows that the service has given up its port", PATIENCE, || {
+        let views = second.shoal(["service", "inspect", "-o", "json", "old"]).run().stdout;
+        (serde_json::from_str::<serde_json::Value>(&views).ok()?[0]["service"]["generation"] == 2).then_some(())
+    });
 
     // dockerd 28.5.2 accepts a service on the port of a container. shoal refuses both orders.
-    eventually("a container gets the port that the service gave up", PATIENCE, || {
-        let _ = first.shoal(["rm", "-f", "plain"]).run();
-        let run = first.shoal(["run", "-d", "--name", "plain", "-p", "8086:8000", IMAGE]).args(SERVE).run();
-        run.status.success().then_some(())
-    });
     let output = second.shoal(["service", "create", "-d", "-p", "8086:8000", IMAGE]).run().expect_failure().stderr;
     assert!(output.contains("port 8086/tcp is held by container plain on n1"), "{output}");
     let warning = second.shoal(["service", "rollback", "-d", "old"]).run().expect_success().stderr;

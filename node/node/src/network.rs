@@ -36,7 +36,7 @@ const REQUESTS_MAX: usize = 256;
 /// The time that other nodes get to stop sending connections to an instance, after this node has.
 /// It matters only if the node is so busy that the scheduler's own delay has passed by then.
 const PEERS_WITHIN: Duration = Duration::from_millis(500);
-/// The longest time for which a busy task delays the stop of an instance.
+/// The longest time for which a busy task delays the stop of an instance, or a change of ports.
 const DRAINED_WITHIN: Duration = Duration::from_secs(5);
 
 /// A handle to the task that maintains the networks.
@@ -53,6 +53,11 @@ impl Network {
     pub(crate) async fn refresh(&self) {
         self.stale_rows.store(true, Ordering::SeqCst);
         self.updated().await;
+    }
+
+    /// Returns once this host's containers may publish the ports that services have given up.
+    pub(crate) async fn ports_released(&self) {
+        let _ = tokio::time::timeout(DRAINED_WITHIN, self.refresh()).await;
     }
 
     /// Returns once the instances that are stopping now get no new connections.

@@ -77,9 +77,7 @@ fn survives_its_holders(address: impl Fn(&Mesh) -> IpAddr) {
     let first = &mesh.nodes[0];
     serve(first, "web", &format!("--global -p {PUBLISHED}:{PORT}"));
     shoal(first, &format!("route add / -s web:{PORT}")).ok();
-    // The node needs a moment to notice its new IPv6 subnet.
-    let add = shoal(first, &format!("address add {address}"));
-    eventually("the address is added", PATIENCE, || add.run().status.success().then_some(()));
+    shoal(first, &format!("address add {address}")).ok();
     let await_successor = |former: &Node, within| {
         await_holder(&mesh, address, within, |node| node.name != former.name);
         await_answers(&mesh, address);

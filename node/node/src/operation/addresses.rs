@@ -11,9 +11,12 @@ use service::subnets::Ranges;
 use service::{FloatingAddress, LIST_MAX, Node, NodeId};
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// The most floating addresses of a mesh. Each costs ten heartbeats a second to each candidate.
 const ADDRESSES_MAX: usize = 256;
+/// The longest wait for a new subnet of this host to reach its facts, which follow every 2 s.
+const NOTICED_WITHIN: Duration = Duration::from_secs(15);
 
 fn view(core: &Core, address: FloatingAddress) -> AddressView {
     let name = |node: &Node| node.name().to_owned();
@@ -82,6 +85,15 @@ fn place(core: &Core, me: &NodeId, cluster: &str, address: &mut FloatingAddress)
     }
 }
 
+/// Waits until this node's facts have the subnet of `ip`, if the host has it.
+async fn await_lan(context: &Context, ip: IpAddr) {
+    if super::networks::inventory(context).await.addresses.iter().any(|own| own.contains(&ip)) {
+        let me = NodeId::new(context.id());
+        let has_lan = move |node: &Node| node.id == me && node.facts.lans.iter().any(|lan| lan.contains(&ip));
+        context.wait_within(NOTICED_WITHIN, move |core| core.nodes().any(&has_lan)).await;
+    }
+}
+
 impl Operation for request::AddressAdd {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<AddressView, Problem> {
         let token = hex::encode(kernel::random::bytes::<16>());
@@ -103,6 +115,7 @@ impl Operation for request::AddressAdd {
         if known.len() >= ADDRESSES_MAX {
             return Err(Problem::refused(format!("a mesh can have {ADDRESSES_MAX} floating addresses")));
         }
+        await_lan(context, ip).await;
         let me = NodeId::new(context.id());
         let cluster = context.mesh.cluster().to_string();
         let query = move |core: &Core, _| place(core, &me, &cluster, &mut address).map(|()| address);

@@ -383,12 +383,12 @@ pub(super) async fn restore(context: &Context, call: &Call, saved: &Row) -> Resu
 
 impl Operation for request::ServiceRemove {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
-        let name = match stored(context, &self.name).await {
-            Ok(stored) => stored.row.spec.name,
+        let (name, ports) = match stored(context, &self.name).await {
+            Ok(stored) => (stored.row.spec.name, stored.row.spec.ports),
             // The scheduler does not list a service whose record this version cannot parse. Look in
             // the replicated table directly, so that such a service can still be removed.
             Err(problem) => match context.mesh.get(Key::global(Table::SERVICE, &self.name)).await? {
-                Some(row) if !row.deleted => row.key.id,
+                Some(row) if !row.deleted => (row.key.id, Vec::new()),
                 _ => return Err(problem),
             },
         };
@@ -396,6 +396,9 @@ impl Operation for request::ServiceRemove {
         let written = context.delete(call, key).await?;
         let gone = name.clone();
         context.wait_until(move |core| core.service(&gone).is_none()).await;
+        if !ports.is_empty() {
+            context.network.ports_released().await;
+        }
         let rollout = Key::global(Table::ROLLOUT, &name);
         if context.mesh.get(rollout.clone()).await?.is_some() {
             let mesh = context.mesh.clone();
@@ -443,6 +446,9 @@ async fn write(
             None => false,
         })
         .await;
+    if before.is_some_and(|before| before.spec.ports.iter().any(|port| !row.spec.ports.contains(port))) {
+        context.network.ports_released().await;
+    }
     Ok(durability_name(written.durability))
 }
 
