@@ -81,6 +81,12 @@ impl Host {
         self.envs.iter().fold(command, |command, (name, value)| command.env(name, value))
     }
 
+    /// Waits until a program on this host listens on a TCP port.
+    pub fn await_listener(&self, port: u16, within: std::time::Duration) {
+        let sockets = self.cmd("ss").args(["-Hltn", "sport", "=", &format!(":{port}")]);
+        crate::eventually(&format!("port {port} is open"), within, || (!sockets.ok().trim().is_empty()).then_some(()));
+    }
+
     /// Returns a command that runs `shoal` on this host.
     pub fn shoal<S: AsRef<std::ffi::OsStr>>(&self, args: impl IntoIterator<Item = S>) -> Cmd {
         assert!(self.shoal.exists(), "{} is not built; run: cargo xtask build", self.shoal.display());

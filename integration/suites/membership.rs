@@ -196,9 +196,7 @@ fn used_expired_foreign_revoked_and_truncated_tokens_are_rejected() {
     let _ = joiner.up_with(&["--join", &once]).ok();
     refused(&late.up_with(&["--join", &once]), "already used");
     let brief = first.token(&["--ttl", "1ms"]);
-    eventually("the token has expired", PATIENCE, || {
-        late.up_with(&["--join", &brief]).run().stderr.contains("expired").then_some(())
-    });
+    refused(&late.up_with(&["--join", &brief]), "expired");
     let torn = &once[..once.len() - 3];
     refused(&late.up_with(&["--join", torn]), "its end is missing");
     // Joining must fail if the join token was issued by a different mesh.

@@ -140,7 +140,8 @@ fn the_clients_login_is_used_for_a_pull() {
     let mut registry = serve.command().stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("it starts");
     let push = rig.shoal(&format!("push -q --digestfile digest {IMAGE} 127.0.0.1:5000/private:1"));
     let login = rig.shoal("login -u me --password-stdin --authfile auth.json 127.0.0.1:5000").input("password");
-    eventually("the registry accepts the login", PATIENCE, || login.run().status.success().then_some(()));
+    rig.server.await_listener(5000, PATIENCE);
+    let _ = login.ok();
     let _ = push.run().expect_failure();
     let _ = push.env("REGISTRY_AUTH_FILE", "auth.json").ok();
     assert!(rig.read("digest").starts_with("sha256:"));

@@ -314,9 +314,8 @@ fn df_does_not_count_the_content_of_the_registry_as_reclaimable() {
     let project = Project::new("cache-registry", "");
     let _registry = Running::start(&project.shoal("image serve --listen 127.0.0.1:5000"));
     let _ = project.shoal("tag base 127.0.0.1:5000/base").ok();
-    eventually("the image is pushed", PATIENCE, || {
-        project.shoal("push 127.0.0.1:5000/base").run().status.success().then_some(())
-    });
+    project.host.await_listener(5000, PATIENCE);
+    let _ = project.shoal("push 127.0.0.1:5000/base").ok();
     let _ = project.shoal("image prune -af").ok();
     let table = project.shoal("system df --format {{.Type}}={{.Reclaimable}}").ok();
     assert!(table.starts_with("Images=0B (0%)"), "{table}");

@@ -316,9 +316,8 @@ fn missing_image_is_pulled_and_quiet_hides_the_progress() {
     // processes in its network namespace.
     let mut serve = serve.command().stdin(Stdio::null()).stdout(Stdio::null()).spawn().expect("shoal starts");
     let _ = place.ok("tag BB 127.0.0.1:5000/bb:1");
-    eventually("the push succeeds", PATIENCE, || {
-        place.run("push -q 127.0.0.1:5000/bb:1").status.success().then_some(())
-    });
+    place.host.await_listener(5000, PATIENCE);
+    let _ = place.ok("push -q 127.0.0.1:5000/bb:1");
     for (flags, is_reported) in [("--pull missing", true), ("-q", false)] {
         let _ = place.ok("rmi 127.0.0.1:5000/bb:1");
         let outcome = place.run(&format!("run --rm {flags} 127.0.0.1:5000/bb:1 echo hello")).expect_success();

@@ -170,10 +170,8 @@ fn containers_do_not_inherit_the_callers_umask_or_open_files() {
     let trap = "'trap \"exit 9\" 34; echo up; while :; do sleep 0.05; done'";
     let _ = place.ok(&format!("run -d --name rt --init BB sh -c {trap}"));
     is_up(&place, "rt");
-    eventually("the signal handler exits", PATIENCE, || {
-        let _ = place.run("kill -s RTMIN rt");
-        (place.state("rt", "ExitCode") == "9").then_some(())
-    });
+    let _ = place.ok("kill -s RTMIN rt");
+    eventually("the signal handler exits", PATIENCE, || (place.state("rt", "ExitCode") == "9").then_some(()));
     assert_eq!(place.run("run --rm --init BB sh -c 'kill -34 $$; sleep 100'").status.code(), Some(162));
     // Check that `ps` escapes the newline and the terminal escape sequence in a container's
     // command, so that the command fits on one line.

@@ -29,7 +29,7 @@ pub(crate) fn api(node: &Node, path: &str) -> Value {
 }
 
 /// Waits until `node` finds `text` in the facts of some node, or of none.
-fn await_facts(node: &Node, text: &str, is_present: bool) {
+pub(crate) fn await_facts(node: &Node, text: &str, is_present: bool) {
     eventually(&format!("{text} is in the facts: {is_present}"), PATIENCE, || {
         (api(node, "rows/node-facts").to_string().contains(text) == is_present).then_some(())
     });

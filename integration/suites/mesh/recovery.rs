@@ -121,8 +121,9 @@ fn a_move_that_cannot_succeed_stops_nothing() {
     expect_text(&refusal("service update -d --constraint-add node.name==n2 db"), "excludes node n1");
     let _ = refusal("service update --mount-add type=bind,src=/absent,dst=/absent,ro --update-deadline 3s db");
     eventually("the failed update forbids the move", PATIENCE, || {
-        refusal("node drain --move-volumes n1").contains("shoal service rollback db").then_some(())
+        refusal("node drain --dry-run --move-volumes n1").contains("shoal service rollback db").then_some(())
     });
+    expect_text(&refusal("node drain --move-volumes n1"), "shoal service rollback db");
     assert_eq!(container(home), running);
 }
 

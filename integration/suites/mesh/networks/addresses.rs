@@ -1,6 +1,7 @@
 //! Tests networks with their own subnets, and containers that join a network by hand.
 
 use super::{Container, Inbox, PORT, create_network, ip, parse, refused, serve, service, shoal};
+use crate::mesh::disks::await_facts;
 use crate::mesh::rig::{IMAGE, Mesh, PATIENCE, ask};
 use integration::eventually;
 use std::collections::BTreeSet;
@@ -67,11 +68,8 @@ fn a_local_network_leaves_an_overlay_alone_and_a_host_that_leaves_sends_nothing_
         shoal(second, &format!("network {change} local tool")).ok();
         tool.reach("far");
     }
-    eventually("n1 refuses the name of a network of n2", PATIENCE, || {
-        let error = shoal(first, "network create -d overlay local").run().stderr;
-        let _ = shoal(first, "network rm local").run();
-        error.contains("already exists on the host n2").then_some(())
-    });
+    await_facts(first, r#""local""#, true);
+    refused(first, "network create -d overlay local", "already exists on the host n2");
 
     let stays = Container::run(second, "--network mesh");
     let address = *stays.reach("far").first().expect("far has an IPv4 address");
