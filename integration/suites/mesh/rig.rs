@@ -364,11 +364,16 @@ pub(crate) fn ask(netns: &Path, address: impl Into<IpAddr>, port: u16) -> Option
 /// Sends a UDP datagram from the network namespace `netns` to `node:port` and returns the reply, or
 /// `None` if there is none within a second.
 pub(crate) fn ask_udp(netns: &Path, node: impl Into<IpAddr>, port: u16) -> Option<String> {
+    ask_udp_within(netns, node, port, Duration::from_secs(1))
+}
+
+/// Like [`ask_udp`], with another time limit. The datagram is sent only once.
+pub(crate) fn ask_udp_within(netns: &Path, node: impl Into<IpAddr>, port: u16, limit: Duration) -> Option<String> {
     let node = SocketAddr::new(node.into(), port);
     at(netns, move || {
         let any: SocketAddr = if node.is_ipv4() { ([0; 4], 0).into() } else { ([0u16; 8], 0).into() };
         let socket = UdpSocket::bind(any).ok()?;
-        socket.set_read_timeout(Some(Duration::from_secs(1))).ok()?;
+        socket.set_read_timeout(Some(limit)).ok()?;
         socket.connect(node).ok()?;
         socket.send(b"who").ok()?;
         let mut bytes = [0; 1024];

@@ -1,6 +1,6 @@
 //! Tests compose stacks and cross-node networking: DNS, UDP, IPv6 and MTU.
 
-use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE, addresses_in, ask, ask_udp, at};
+use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE, addresses_in, ask, ask_udp, ask_udp_within, at};
 use integration::{Host, Scratch, eventually};
 use std::collections::BTreeSet;
 use std::io::Write;
@@ -226,7 +226,7 @@ networks: {{front: {{}}, back: {{driver: overlay}}}}
                 // own host. Each request goes to one of three replicas at random, so six requests
                 // hit that case with a probability of about 91%.
                 for _ in 0..6 {
-                    let output = [ask(&client, address, 8086), ask_udp(&client, address, 8086)];
+                    let output = [ask(&client, address, 8086), ask_udp_within(&client, address, 8086, PATIENCE)];
                     let label = format!("{address} asked on {} from {}", node.name, client.display());
                     assert!(output.iter().all(Option::is_some), "{label}: {output:?}");
                 }

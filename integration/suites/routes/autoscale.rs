@@ -5,6 +5,7 @@ use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE, SERVE};
 use integration::{Outcome, eventually, pace, unchanged};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
@@ -40,7 +41,7 @@ fn await_replicas(mesh: &Mesh, count: usize) -> Vec<Pid> {
     eventually(&format!("{count} replicas run"), PATIENCE, || Some(replicas(mesh)).filter(|all| all.len() == count))
 }
 
-/// Stops the client when an assertion fails, so that the test ends.
+/// Stops the clients when an assertion fails, so that the test ends.
 struct Rate<'a>(&'a AtomicU64);
 
 impl Drop for Rate<'_> {
@@ -59,18 +60,22 @@ fn replicas_follow_a_tenfold_load_and_back_without_a_failed_request() {
     assert!(shoal(first, "service scale web=2").expect_failure().stderr.contains("is autoscaled"));
 
     let rps = AtomicU64::new(5);
+    // The clients share one schedule, so a slow response does not lower the rate.
+    let next = Mutex::new(Instant::now());
     let client = || {
         let mut failed = Vec::new();
         for node in mesh.nodes.iter().cycle() {
-            let began = Instant::now();
+            let mut due = next.lock().unwrap();
             let Some(pause) = 1_000_u64.checked_div(rps.load(Ordering::Relaxed)) else { break };
+            pace(due.saturating_duration_since(Instant::now()));
+            *due = Instant::now().max(*due + Duration::from_millis(pause));
+            drop(due);
             failed.extend(Some(get(&mesh, node)).filter(|response| !response.contains(" 200 ")));
-            pace(Duration::from_millis(pause).saturating_sub(began.elapsed()));
         }
         failed
     };
     let failed = std::thread::scope(|scope| {
-        let client = scope.spawn(client);
+        let clients = [(); 8].map(|()| scope.spawn(client));
         let rate = Rate(&rps);
         unchanged("the count under a low load", Duration::from_secs(1), || replicas(&mesh).len());
         rate.0.store(50, Ordering::Relaxed);
@@ -81,7 +86,7 @@ fn replicas_follow_a_tenfold_load_and_back_without_a_failed_request() {
         rate.0.store(5, Ordering::Relaxed);
         await_replicas(&mesh, 1);
         drop(rate);
-        client.join().unwrap()
+        clients.map(|client| client.join().unwrap()).concat()
     });
     assert_eq!(failed, [""; 0]);
     let events = std::fs::read_to_string(first.host.root().join("data/mesh/journal.jsonl")).unwrap();
