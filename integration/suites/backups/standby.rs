@@ -2,7 +2,7 @@
 
 use crate::mesh::disks::api;
 use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE};
-use integration::{eventually, soon};
+use integration::{Host, eventually, soon};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 fn container(node: &Node) -> Option<String> {
@@ -143,4 +143,35 @@ fn a_standby_survives_an_outdated_home_and_follows_a_drain() {
     let _ = holder.shoal(["service", "update", "--detach", "--standby-every", "0s", "db"]).ok();
     eventually("all copies are removed", PATIENCE, || mesh.nodes.iter().all(|node| mirrors(node) == 0).then_some(()));
     assert_eq!(container(holder), replica);
+}
+
+#[test]
+fn renewals_go_on_after_a_power_cut_and_with_a_further_volume() {
+    let mesh = Mesh::of(vec![(Host::new("node").with_disk(256), &[]), (Host::new("node"), &[])]);
+    let home = &mesh.nodes[0];
+    let run = |line: &str| home.shoal(line.split(' ')).deadline(2 * PATIENCE).ok();
+    // The volume `old` gets its home first, and joins the replica last.
+    let flags = "--stop-grace-period 0s --constraint node.name==n1";
+    let _ = run(&format!("service create --name first --wait {flags} --mount src=old,dst=/old {IMAGE} sleep 1000"));
+    let _ = run("service rm first");
+    let _ = run(&format!(
+        "service create --name db -d {flags} --standby-every 5s --mount src=data,dst=/data {IMAGE} sleep 1000"
+    ));
+    eventually("the replica runs", PATIENCE, || {
+        let text = explained(home);
+        assert!(!text.contains("is missing"), "{text}");
+        inside(home, "echo row > /data/rows")
+    });
+    let _ = run("service update -d --constraint-rm node.name==n1 db");
+    renewed(&mesh, home);
+    home.host.disk().flush();
+    renewed(&mesh, home);
+    home.host.power_off();
+    home.host.power_on();
+    home.up(None);
+    renewed(&mesh, home);
+
+    let _ = run("service update -d --mount-add src=old,dst=/old db");
+    eventually("the replica has both volumes", PATIENCE, || inside(home, "ls /old"));
+    renewed(&mesh, home);
 }

@@ -60,7 +60,7 @@ pub use spec::{
 pub use spec::{ErrorLimit, RolloutPolicy, RolloutStrategy};
 pub use spec::{OnChange, OnChangeError, RENDERED_FOLDER, Rendering};
 pub use spec::{PartitionClass, PartitionPolicy, StandbyPolicy};
-pub use standby::{Promotions, StandbyCopy, StandbyOrigin, StandbyRow};
+pub use standby::{Promotions, StandbyCopy, StandbyOrigin, StandbyOrigins, StandbyRow};
 pub use time::Ms;
 pub use timetable::{Timetable, TimetableError};
 pub use volume::{MoveFailure, ServiceChange, VolumeHome};

@@ -49,7 +49,7 @@ impl StandbyRow {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(extend("x-public" = true))]
 pub struct StandbyCopy {
-    pub origin: StandbyOrigin,
+    pub origins: StandbyOrigins,
     /// The copy has all writes up to this time, in Unix milliseconds by the holder's clock.
     pub as_of_ms: Ms,
     /// The time of `as_of_ms` in milliseconds since the holder's boot, which no clock change moves.
@@ -58,13 +58,16 @@ pub struct StandbyCopy {
     pub boot: String,
 }
 
-/// The place of a copy in the history of its home's data. The home also stores it with each volume,
-/// so that data from an older disk image is recognized.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+/// The origin of each volume of a copy. Each counts by itself, so volumes can join and leave.
+pub type StandbyOrigins = BTreeMap<String, StandbyOrigin>;
+
+/// The place of a copy in the history of one volume; a later one is greater. The home also stores
+/// it with the volume, so that data from an older disk image is recognized.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 pub struct StandbyOrigin {
     /// The `since_ms` of the volume's home record.
     pub since_ms: Ms,
-    /// The number of renewals that this home has begun.
+    /// The number of renewals of the volume that this home has begun.
     pub serial: u64,
 }
 

@@ -15,7 +15,7 @@ pub use returning::{Confirmation, Superseded, supersedes};
 use super::{Core, Known};
 use crate::home;
 use crate::relocate::{self, SlotWithData};
-use service::{InstanceRow, Ms, NodeId, NodeLiveness, Slot, StandbyCopy, StandbyRow, VolumeHome};
+use service::{InstanceRow, Ms, NodeId, NodeLiveness, Slot, StandbyCopy, StandbyOrigin, StandbyRow, VolumeHome};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The rows about standby copies, and their effects on instances.
@@ -71,7 +71,7 @@ impl Core {
     pub fn standby_of(&self, home: &VolumeHome) -> Option<(&StandbyRow, &StandbyCopy)> {
         let node = home.home()?;
         let copies = self.copies_of(home).filter(|(row, _)| row.node != *node);
-        copies.max_by_key(|(row, copy)| (self.is_alive(&row.node), is_current(row, copy, home), order(copy)))
+        copies.max_by_key(|(row, copy)| (self.is_alive(&row.node), is_current(row, copy, home), origin(copy, home)))
     }
 
     /// Returns all complete copies of a volume on members, also those from its earlier homes.
@@ -136,10 +136,10 @@ impl Core {
 
 /// Returns true if a copy was sent by the volume's present home.
 fn is_current(row: &StandbyRow, copy: &StandbyCopy, home: &VolumeHome) -> bool {
-    home.home() == Some(&row.home) && copy.origin.since_ms >= home.since_ms
+    home.home() == Some(&row.home) && origin(copy, home).since_ms >= home.since_ms
 }
 
-/// Orders copies by age, without comparing the clocks of their holders.
-fn order(copy: &StandbyCopy) -> (Ms, u64) {
-    (copy.origin.since_ms, copy.origin.serial)
+/// Orders the copies of a volume by age, without comparing the clocks of their holders.
+fn origin(copy: &StandbyCopy, home: &VolumeHome) -> StandbyOrigin {
+    copy.origins.get(&home.volume).copied().unwrap_or_default()
 }

@@ -58,6 +58,7 @@ const SLOW: &[&str] = &[
     "mesh::faults::nodes_are_not_overcommitted_and_crash_loops_back_off",
     "mesh::faults::service_updated_on_both_sides_of_a_partition_converges",
     "teams::mirrors::mirrors_use_the_registry_of_the_mesh_without_a_login_and_report_a_pattern_without_a_match",
+    "backups::standby::renewals_go_on_after_a_power_cut_and_with_a_further_volume",
     // These scenarios also run on XFS and with IPv4.
     "backups::postgres::snapshots_under_pgbench_recover_on_ext4",
     "mesh::networks::floating::an_ipv6_address_survives_a_stop_a_drain_a_freeze_a_cut_and_a_power_failure",

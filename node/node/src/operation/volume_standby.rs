@@ -24,7 +24,7 @@ use scheduler::core::Core;
 use scheduler::core::volume_standby::{Promotion, PromotionError};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use service::{NodeId, StandbyCopy, StandbyOrigin, StandbyRow, VolumeHome};
+use service::{NodeId, StandbyCopy, StandbyOrigins, StandbyRow, VolumeHome};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -45,7 +45,7 @@ const RECORD_WITHIN: Duration = Duration::from_secs(10);
 #[serde(rename_all = "lowercase")]
 enum Ask {
     /// The home is about to send a copy. The response is the [`StandbyCopy`] that it will be.
-    Begin { row: StandbyRow, origin: StandbyOrigin },
+    Begin { row: StandbyRow, origins: StandbyOrigins },
     /// The copy is complete.
     Commit { row: StandbyRow, copy: StandbyCopy },
     /// Promote the node's copy, on behalf of the user `who`.
@@ -101,7 +101,7 @@ async fn serve_and_hold(context: Arc<Context>) {
 
 async fn answer(context: &Arc<Context>, peer: &NodeId, ask: Ask) -> Result<Vec<u8>, serde_json::Error> {
     match ask {
-        Ask::Begin { row, origin } => serde_json::to_vec(&holder::begin(context, peer, row, origin).await),
+        Ask::Begin { row, origins } => serde_json::to_vec(&holder::begin(context, peer, row, origins).await),
         Ask::Commit { row, copy } => serde_json::to_vec(&holder::commit(context, peer, row, copy).await),
         Ask::Promote { volume, slot, who } => {
             let actor = Actor { who, from: format!("node {peer}") };

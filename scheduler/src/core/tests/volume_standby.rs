@@ -4,7 +4,7 @@ use super::homes::{restart, with_volume};
 use super::*;
 use crate::condition::Kind;
 use crate::core::volume_standby::{PromotionError, Refusals, promoted, supersedes};
-use service::{PartitionClass, PartitionPolicy, StandbyCopy, StandbyOrigin, StandbyPolicy, StandbyRow};
+use service::{PartitionClass, PartitionPolicy, StandbyCopy, StandbyOrigin, StandbyOrigins, StandbyPolicy, StandbyRow};
 
 fn with_standby() -> ServiceSpec {
     ServiceSpec { standby: Some(StandbyPolicy { every_ms: 5_000, max_loss_ms: None }), ..with_volume("a:1", 1) }
@@ -46,13 +46,13 @@ impl Case {
         self.send(&Event::VolumeStandby(row.node.clone(), row.key(), Some(Box::new(row))));
     }
 
-    fn origin(&self, serial: u64) -> StandbyOrigin {
-        StandbyOrigin { since_ms: self.sim.homes["data/0"].since_ms, serial }
+    fn origins(&self, serial: u64) -> StandbyOrigins {
+        [("data".to_owned(), StandbyOrigin { since_ms: self.sim.homes["data/0"].since_ms, serial })].into()
     }
 
     fn copy_to(&mut self, n: usize, serial: u64) {
         let copy =
-            StandbyCopy { origin: self.origin(serial), as_of_ms: self.sim.now, uptime_ms: 1_000, boot: "b".into() };
+            StandbyCopy { origins: self.origins(serial), as_of_ms: self.sim.now, uptime_ms: 1_000, boot: "b".into() };
         self.publish(StandbyRow { node: id(n), target: None, copy: Some(copy), ..self.row.clone() });
     }
 
@@ -122,28 +122,30 @@ fn a_copy_is_removed_only_while_the_home_has_the_data() {
 }
 
 #[test]
-fn no_renewal_begins_until_all_volumes_of_a_replica_have_arrived() {
+fn a_volume_that_joins_a_replica_does_not_make_it_older_than_its_standby() {
+    let mut case = Case::new();
+    let older = VolumeHome { volume: "log".to_owned(), since_ms: 1, ..case.sim.homes["data/0"].clone() };
+    case.send(&Event::Home(Box::new(older)));
     let mut spec = with_standby();
     let mounts = &mut spec.template.container.mounts;
     mounts.push(container::Mount { source: "log".to_owned(), target: "/log".to_owned(), ..mounts[0].clone() });
-    let mut sim = Sim::new(2, 1);
-    sim.put_service(spec, 1, None);
-    sim.run(10_000);
-    let log = sim.homes["log/0"].clone();
-    let home = index(&log.node);
-    let core = sim.cores[home].as_mut().unwrap();
-    let is_ready = |core: &Core| !core.is_in_transit(&core.renewals()[0].row);
-    assert!(is_ready(core));
-    let behind = VolumeHome { node: id(1 - home), moving_to: Some(id(home)), ..log };
-    core.handle(sim.now, Event::Home(Box::new(behind)));
-    assert_eq!(core.renewals()[0].row.volumes.len(), 1);
-    assert!(!is_ready(core));
+    case.sim.put_service(spec, 2, None);
+    case.sim.run(1_000);
+    let renewal = case.core(case.home).renewals().remove(0);
+    assert_eq!(renewal.first["log"], StandbyOrigin { since_ms: 1, serial: 0 });
+    let check = |serial| {
+        let mut origins = renewal.first.clone();
+        origins.extend(case.origins(serial));
+        case.core(case.holder).check_renewal(&renewal.row, &origins)
+    };
+    assert_eq!(check(3), Ok(()));
+    assert!(check(2).unwrap_err().to_string().contains("volume data on"));
 }
 
 #[test]
 fn older_data_and_a_replaced_home_do_not_overwrite_a_copy() {
     let mut case = Case::new();
-    let check = |case: &Case, serial| case.core(case.holder).check_renewal(&case.row, case.origin(serial));
+    let check = |case: &Case, serial| case.core(case.holder).check_renewal(&case.row, &case.origins(serial));
     assert_eq!((check(&case, 3), check(&case, 9)), (Ok(()), Ok(())));
     assert!(check(&case, 2).unwrap_err().to_string().contains("older than its standby"));
     case.set_liveness(case.home, NodeLiveness::Down);

@@ -1,6 +1,6 @@
 //! Decides whether a standby copy can, or may automatically, replace the data of its home.
 
-use super::{is_current, order};
+use super::{is_current, origin};
 use crate::core::Core;
 use crate::home;
 use crate::place::eligible;
@@ -227,7 +227,7 @@ impl Core {
             let done = self.homes_in(row).find(|home| self.is_promoted_from(row, home))?;
             let mut older: Vec<StandbyRow> =
                 self.own_standby_rows().filter(|own| self.is_promoted_from(own, done)).cloned().collect();
-            older.sort_by_key(|own| own.copy.as_ref().map(order));
+            older.sort_by_key(|own| own.copy.as_ref().map(|copy| origin(copy, done)));
             older.pop().filter(|newest| newest == row)?;
             let is_unchanged = |home: &&VolumeHome| {
                 let is_replaced = home.home().is_some_and(|node| *node == row.home && done.replaced(node).is_some());

@@ -1,11 +1,13 @@
 //! Chooses the holder of a standby copy, and decides which copies may be replaced or removed.
 
-use super::{Group, is_current, order};
+use super::{Group, is_current, origin};
 use crate::core::Core;
 use crate::home;
 use crate::place::allowed;
 use crate::relocate;
-use service::{Availability, Ms, Node, NodeId, NodeLiveness, Slot, StandbyOrigin, StandbyRow, VolumeHome};
+use service::{
+    Availability, Ms, Node, NodeId, NodeLiveness, Slot, StandbyOrigin, StandbyOrigins, StandbyRow, VolumeHome,
+};
 use std::collections::{BTreeMap, BTreeSet};
 use thiserror::Error;
 
@@ -21,8 +23,8 @@ pub struct Renewal {
     /// This node's row about them. It is new if the table has none.
     pub row: StandbyRow,
     pub every_ms: Ms,
-    /// The latest `since_ms` of their home records.
-    pub since_ms: Ms,
+    /// The origin that each volume has before its first renewal at this home.
+    pub first: StandbyOrigins,
     /// The images that the holder needs to start the replicas.
     pub images: BTreeSet<String>,
 }
@@ -69,10 +71,12 @@ impl Core {
             let node = self.me.clone();
             let home = self.me.clone();
             let new = StandbyRow { v: 1, node, home, volumes: group.volumes, target: None, copy: None, problem: None };
-            let since_ms = self.homes_in(&new).map(|home| home.since_ms).max()?;
+            let first_of =
+                |home: &VolumeHome| (home.volume.clone(), StandbyOrigin { since_ms: home.since_ms, serial: 0 });
+            let first: StandbyOrigins = self.homes_in(&new).map(first_of).collect();
             let stored = self.standbys.rows.get(&(self.me.clone(), new.key()));
             let row = stored.filter(|stored| stored.volumes == new.volumes).cloned().unwrap_or(new);
-            Some(Renewal { row, every_ms, since_ms, images })
+            (!first.is_empty()).then_some(Renewal { row, every_ms, first, images })
         };
         self.groups_at(&self.me).into_iter().filter_map(renewal).collect()
     }
@@ -81,19 +85,6 @@ impl Core {
     #[must_use]
     pub fn is_in_transit(&self, row: &StandbyRow) -> bool {
         self.homes_in(row).any(|home| home.moving_to.is_some() || self.is_being_promoted(home))
-            || self.homes().any(|other| self.follows(other, row))
-    }
-
-    /// Returns true if `other` is still moving to the volumes of `row`, and a replica uses both.
-    /// The records of a move change one by one. A copy of only the first volumes would make the
-    /// whole group look older than its standby.
-    fn follows(&self, other: &VolumeHome, row: &StandbyRow) -> bool {
-        other.moving_to.as_ref() == Some(&row.home)
-            && self.services().any(|(stored, _)| {
-                let mounts = home::kept(&stored.spec, &stored.id, &Slot::Number(other.slot));
-                mounts.iter().any(|kept| kept.volume == other.volume)
-                    && mounts.iter().any(|kept| row.volumes.contains_key(&kept.volume))
-            })
     }
 
     /// Chooses the node for the next copy of the volumes in this node's `row`. The last target
@@ -150,21 +141,22 @@ impl Core {
     }
 
     /// Checks that the node `row.home` may replace the standby copies of the volumes in `row`, with
-    /// data that has the given `origin`. Both the home and the holder check this.
+    /// data that has the given `origins`. Both the home and the holder check this.
     ///
     /// # Errors
     /// The reason why the data must not replace them.
-    pub fn check_renewal(&self, row: &StandbyRow, origin: StandbyOrigin) -> Result<(), RenewalError> {
+    pub fn check_renewal(&self, row: &StandbyRow, origins: &StandbyOrigins) -> Result<(), RenewalError> {
         let sender = self.name_of(&row.home);
         for (volume, slot) in &row.volumes {
             let home = self.home(volume, *slot).filter(|home| home.home() == Some(&row.home));
-            let home = home.filter(|home| home.since_ms <= origin.since_ms);
+            let offered = origins.get(volume).copied().unwrap_or_default();
+            let home = home.filter(|home| home.since_ms <= offered.since_ms);
             let Some(home) = home else { return Err(RenewalError::NotHome { sender, volume: volume.clone() }) };
             if self.missing_data(home).is_some() {
                 return Err(RenewalError::DataMissing { sender, volume: volume.clone() });
             }
             let mut copies = self.copies_of(home).filter(|(holder, copy)| is_current(holder, copy, home));
-            if let Some((holder, _)) = copies.find(|(_, copy)| order(copy) > (origin.since_ms, origin.serial)) {
+            if let Some((holder, _)) = copies.find(|(_, copy)| origin(copy, home) > offered) {
                 return Err(RenewalError::Older { sender, volume: volume.clone(), holder: self.name_of(&holder.node) });
             }
         }
@@ -199,7 +191,7 @@ impl Core {
         };
         let has_newer = |home: &VolumeHome| {
             self.copies_of(home).any(|(other, newer)| {
-                let is_newer = !is_current(row, copy, home) || order(newer) > order(copy);
+                let is_newer = !is_current(row, copy, home) || origin(newer, home) > origin(copy, home);
                 self.is_alive(&other.node) && is_current(other, newer, home) && is_newer
             })
         };

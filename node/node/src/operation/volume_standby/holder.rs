@@ -12,7 +12,7 @@ use crate::operation::{Call, Context};
 use p2p::mesh::Actor;
 use scheduler::core::Core;
 use scheduler::core::volume_standby::{Promotion, PromotionError, UnfinishedPromotion, promoted};
-use service::{Ms, NodeId, StandbyCopy, StandbyOrigin, StandbyRow, VolumeHome};
+use service::{Ms, NodeId, StandbyCopy, StandbyOrigins, StandbyRow, VolumeHome};
 use std::sync::Arc;
 use std::time::Duration;
 use text::time::rfc3339;
@@ -36,7 +36,7 @@ async fn accepted(
     context: &Context,
     peer: &NodeId,
     sent: StandbyRow,
-    origin: StandbyOrigin,
+    origins: StandbyOrigins,
 ) -> Result<StandbyRow, Declined> {
     let node = me(context);
     let home = peer.clone();
@@ -45,7 +45,7 @@ async fn accepted(
         return Err(Declined::of("the request names no volume of another node"));
     }
     let checked = row.clone();
-    query(context, move |core, _| core.check_renewal(&checked, origin)).await?.map_err(Declined::of)?;
+    query(context, move |core, _| core.check_renewal(&checked, &origins)).await?.map_err(Declined::of)?;
     Ok(row)
 }
 
@@ -54,15 +54,15 @@ pub(super) async fn begin(
     context: &Context,
     peer: &NodeId,
     sent: StandbyRow,
-    origin: StandbyOrigin,
+    origins: StandbyOrigins,
 ) -> Result<StandbyCopy, Declined> {
     let _turn = context.state.standbys.lock().await;
-    let row = accepted(context, peer, sent, origin).await?;
+    let row = accepted(context, peer, sent, origins.clone()).await?;
     if stored_row(context, &row).await?.is_none() {
         // The row lets this node find and remove a copy that is never completed.
         publish(context, &row).await?;
     }
-    Ok(StandbyCopy { origin, as_of_ms: context.clock.unix_ms(), uptime_ms: uptime_ms(), boot: boot().to_owned() })
+    Ok(StandbyCopy { origins, as_of_ms: context.clock.unix_ms(), uptime_ms: uptime_ms(), boot: boot().to_owned() })
 }
 
 /// Publishes a complete copy.
@@ -79,7 +79,7 @@ pub(super) async fn commit(
         context.volumes.drop_mirror(&me(context), &id).await.map_err(Declined::of)?;
         return Err(Declined::of("the copy was promoted or removed meanwhile"));
     }
-    let row = accepted(context, peer, sent, copy.origin).await?;
+    let row = accepted(context, peer, sent, copy.origins.clone()).await?;
     publish(context, &StandbyRow { copy: Some(copy), ..row }).await
 }
 

@@ -10,8 +10,8 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use scheduler::core::Core;
 use scheduler::core::volume_standby::{Refusals, Renewal};
-use service::{Ms, NodeId, StandbyCopy, StandbyOrigin, StandbyRow};
-use std::collections::BTreeMap;
+use service::{Ms, NodeId, StandbyCopy, StandbyOrigins, StandbyRow};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// Maximum number of renewals at a time. Each takes a thread, and one of its holder's transfers.
@@ -22,18 +22,25 @@ const RETRY_MS: Ms = 10_000;
 const REFUSALS_MAX: usize = 16;
 
 /// The last attempt to renew one copy.
-#[derive(Clone, Copy)]
 enum Attempt {
-    Running,
+    Running { volumes: BTreeSet<String> },
     Succeeded { began_ms: Ms },
     Failed { ended_ms: Ms },
+}
+
+impl Attempt {
+    /// Returns true while it copies one of the volumes in `row`. That may be for another row, if a
+    /// volume has joined or left the replica. Two such attempts would mix their serial numbers.
+    fn occupies(&self, row: &StandbyRow) -> bool {
+        matches!(self, Self::Running { volumes } if volumes.iter().any(|volume| row.volumes.contains_key(volume)))
+    }
 }
 
 /// Returns the time of the next attempt, or `None` while one runs.
 fn due_at(last: Option<&Attempt>, every_ms: Ms) -> Option<Ms> {
     match last {
         None => Some(0),
-        Some(Attempt::Running) => None,
+        Some(Attempt::Running { .. }) => None,
         Some(Attempt::Succeeded { began_ms }) => Some(began_ms.saturating_add(every_ms)),
         Some(Attempt::Failed { ended_ms }) => Some(ended_ms + every_ms.min(RETRY_MS)),
     }
@@ -51,15 +58,17 @@ pub(super) async fn run(context: Arc<Context>) {
     while let Some(renewals) = context.handle.query(wanted).await {
         let has_work = !renewals.is_empty();
         let is_wanted = |key: &String| renewals.iter().any(|(_, renewal)| renewal.row.key() == *key);
-        attempts.retain(|key, attempt| matches!(attempt, Attempt::Running) || is_wanted(key));
+        attempts.retain(|key, attempt| matches!(attempt, Attempt::Running { .. }) || is_wanted(key));
         let with_time = |(is_ready, renewal): (bool, Renewal)| {
             let at = due_at(attempts.get(&renewal.row.key()), renewal.every_ms)?;
-            (is_ready && at <= context.clock.now()).then_some((at, renewal))
+            let is_free = !attempts.values().any(|attempt| attempt.occupies(&renewal.row));
+            (is_ready && is_free && at <= context.clock.now()).then_some((at, renewal))
         };
         let mut due: Vec<(Ms, Renewal)> = renewals.into_iter().filter_map(with_time).collect();
         due.sort_by_key(|(at, _)| *at);
         for (_, renewal) in due.into_iter().take(RENEWALS_MAX - running.len()) {
-            attempts.insert(renewal.row.key(), Attempt::Running);
+            let volumes = renewal.row.volumes.keys().cloned().collect();
+            attempts.insert(renewal.row.key(), Attempt::Running { volumes });
             running.push(attempt(&context, renewal));
         }
         tokio::select! {
@@ -72,7 +81,11 @@ pub(super) async fn run(context: Arc<Context>) {
 /// Renews one copy, and publishes the result in this node's row.
 async fn attempt(context: &Arc<Context>, mut renewal: Renewal) -> (String, Attempt) {
     let began_ms = context.clock.now();
-    renewal.row.problem = renew(context, &mut renewal).await.err().map(|error| brief(&error.to_string()));
+    renewal.row.problem = match renew(context, &mut renewal).await {
+        Ok(()) => None,
+        Err(Declined::Early(_)) => return (renewal.row.key(), Attempt::Failed { ended_ms: context.clock.now() }),
+        Err(error) => Some(brief(&error.to_string())),
+    };
     let is_published = publish(context, &renewal.row).await.is_ok();
     let ended = match is_published && renewal.row.problem.is_none() {
         true => Attempt::Succeeded { began_ms },
@@ -83,10 +96,12 @@ async fn attempt(context: &Arc<Context>, mut renewal: Renewal) -> (String, Attem
 
 async fn renew(context: &Arc<Context>, renewal: &mut Renewal) -> Result<(), Declined> {
     let deadline_ms = context.clock.now().saturating_add(renewal.every_ms);
-    let origin = local_origin(context, renewal).await.map_err(Declined::of)?;
+    let origins = local_origins(context, renewal).await.map_err(Declined::of)?;
+    let origins = origins.ok_or_else(|| Declined::Early("the replica has not created its volumes yet".to_owned()))?;
     let row = renewal.row.clone();
-    query(context, move |core, _| core.check_renewal(&row, origin)).await?.map_err(Declined::of)?;
-    let (target, mut copy) = begin(context, &mut renewal.row, origin).await?;
+    let offered = origins.clone();
+    query(context, move |core, _| core.check_renewal(&row, &offered)).await?.map_err(Declined::of)?;
+    let (target, mut copy) = begin(context, &mut renewal.row, &origins).await?;
     let id = target.clone();
     let name = query(context, move |core, _| core.name_of(&id)).await?;
     let on_target = |error: &dyn std::fmt::Display| Declined::of(format!("{name}: {error}"));
@@ -96,11 +111,11 @@ async fn renew(context: &Arc<Context>, renewal: &mut Renewal) -> Result<(), Decl
         let _ = context.volumes.fetch(&target, image).await;
     }
     // The volumes get the new serial first, so that they are never behind their copy.
-    copy.origin = StandbyOrigin { serial: origin.serial.saturating_add(1), ..origin };
+    copy.origins = origins;
+    copy.origins.values_mut().for_each(|origin| origin.serial = origin.serial.saturating_add(1));
     let engine = context.worker.engine();
-    let row = renewal.row.clone();
-    let origin = copy.origin;
-    blocking(move || row.volumes.keys().try_for_each(|volume| engine.set_standby_origin(volume, origin)))
+    let origins = copy.origins.clone();
+    blocking(move || origins.iter().try_for_each(|(volume, origin)| engine.set_standby_origin(volume, *origin)))
         .await
         .map_err(Declined::of)?;
     let volumes = renewal.row.volumes.keys().cloned().collect();
@@ -114,21 +129,23 @@ async fn renew(context: &Arc<Context>, renewal: &mut Renewal) -> Result<(), Decl
     Ok(())
 }
 
-/// Returns the place of the local data in its history. Fails if a volume has lost its data.
-async fn local_origin(context: &Context, renewal: &Renewal) -> Result<StandbyOrigin, VolumeError> {
+/// Returns the place of each local volume in its history, or `None` if one is still to be created.
+/// Fails if a volume has lost its data.
+async fn local_origins(context: &Context, renewal: &Renewal) -> Result<Option<StandbyOrigins>, VolumeError> {
     let engine = context.worker.engine();
-    let volumes = renewal.row.volumes.clone();
-    let first = StandbyOrigin { since_ms: renewal.since_ms, serial: 0 };
+    let mut origins = renewal.first.clone();
     blocking(move || {
-        let mut origins = Vec::new();
-        for volume in volumes.into_keys() {
-            if engine.is_data_missing(&volume) || !engine.has_volume(&volume)? {
-                return Err(VolumeError::Missing { volume });
+        for (volume, origin) in &mut origins {
+            if engine.is_data_missing(volume) {
+                return Err(VolumeError::Missing { volume: volume.clone() });
             }
-            origins.push(engine.standby_origin(&volume)?.filter(|stored| stored.since_ms >= first.since_ms));
+            if !engine.has_volume(volume)? {
+                return Ok(None);
+            }
+            // A mark from an earlier time as the home is less than the first origin.
+            *origin = engine.standby_origin(volume)?.unwrap_or_default().max(*origin);
         }
-        let origins = origins.into_iter().map(|stored| stored.unwrap_or(first));
-        Ok(origins.min_by_key(|origin| (origin.since_ms, origin.serial)).unwrap_or(first))
+        Ok(Some(origins))
     })
     .await
 }
@@ -137,7 +154,7 @@ async fn local_origin(context: &Context, renewal: &Renewal) -> Result<StandbyOri
 async fn begin(
     context: &Arc<Context>,
     row: &mut StandbyRow,
-    origin: StandbyOrigin,
+    origins: &StandbyOrigins,
 ) -> Result<(NodeId, StandbyCopy), Declined> {
     let mut refusals = Refusals::new();
     loop {
@@ -155,7 +172,7 @@ async fn begin(
                 // After a reboot, this row tells the home which node to ask about a promotion.
                 row.target = Some(target.clone());
                 publish(context, row).await?;
-                ask(context, &target, Ask::Begin { row: row.clone(), origin }).await
+                ask(context, &target, Ask::Begin { row: row.clone(), origins: origins.clone() }).await
             }
             Err(declined) => Err(declined),
         };
