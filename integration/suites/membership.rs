@@ -608,6 +608,9 @@ fn invalid_row_is_quarantined_on_every_node() {
     assert_eq!(rows.len(), 1);
     rows[0] = rows[0].as_str().expect("hex").replacen("1212", "1206", 1).into();
     std::fs::write(&file, document.to_string()).expect("the directory is writable");
+    refused(&first.shoal(["mesh", "restore"]).arg(&file), "differs from its checksum");
+    document.as_object_mut().expect("the backup is an object").remove("checksum");
+    std::fs::write(&file, document.to_string()).expect("the directory is writable");
     let agents: Vec<_> = mesh.nodes.iter().map(Node::agent).collect();
     let _ = first.shoal(["mesh", "restore"]).arg(&file).ok();
     let began = Instant::now();

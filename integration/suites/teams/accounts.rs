@@ -328,7 +328,7 @@ impl Team {
         self.check(!shoal("project member ls test").ok().contains("ben"), "a removed member is back".to_owned());
 
         let new = Self { mesh: Mesh::of(vec![(Host::new("node"), &API)]), faults: RefCell::default() };
-        self.says(new.node(0).shoal(["mesh", "restore", "--without-keys"]).arg(&file), true, "");
+        self.says(new.node(0).shoal(["mesh", "restore", "--without-keys"]).arg(&file), true, "test/saved");
         self.says(new.node(0).shoal("project member ls test".split(' ')), true, "ben");
         self.says(new.log_in("root", "root", 0, "new-password"), true, "Logged in");
         self.check(new.status(0, robot.trim(), "GET /v1/session", "") == "401", "a token is back".to_owned());

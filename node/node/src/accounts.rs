@@ -122,12 +122,6 @@ pub(crate) async fn end_sessions(identity: &Identity) -> Result<Arc<Directory>, 
     identity.change(|directory| Ok(directory.session_keys().keys().map(delete).collect())).await
 }
 
-/// Returns true if a restore may write the row `key`. Like API tokens, other tokens do not return.
-pub(crate) fn is_restored(directory: &Directory, key: &str) -> bool {
-    let is_token = [KEY_PREFIX, "token/", "robot/", "ended/"].iter().any(|prefix| key.starts_with(prefix));
-    !is_token && !directory.rows().contains_key(key)
-}
-
 /// Loads the accounts, and starts following their changes.
 pub(crate) async fn start(node: &mut Startup) -> Result<Identity, p2p::mesh::Error> {
     let mesh = node.mesh.clone();

@@ -1,13 +1,14 @@
 //! Backup and restore. A restore is written in short time slices to keep the mesh task responsive.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
 use tokio::sync::oneshot;
 
 use super::Task;
-use crate::backup::{NOT_BACKED_UP, refused};
+use crate::backup::refused;
 use crate::mesh::{Actor, Error};
+use crate::table::schema::InBackup;
 use crate::table::{Row, Table, codec};
 
 /// Maximum time that the mesh task spends restoring backup rows before it handles other events. It
@@ -44,17 +45,23 @@ impl Restores {
 }
 
 impl Task {
-    /// Returns the encoded rows that belong in a backup.
-    pub(crate) fn backup(&self) -> Vec<Vec<u8>> {
-        let belongs = |packed: &[u8]| {
-            codec::head(packed).is_ok_and(|head| {
-                // The holder of a backup must not be able to sign sessions.
-                let is_key = head.table == Table::ACCOUNT && head.id.starts_with("key/");
-                !head.deleted && !is_key && head.version.owner().is_none() && !NOT_BACKED_UP.contains(&head.table)
-            })
-        };
-        let rows = self.node.replica().rows();
-        rows.all().filter(|(_, packed)| belongs(packed)).map(|(_, packed)| packed.to_vec()).collect()
+    /// Returns the encoded rows that belong in a backup, and a line for each table that has rows
+    /// and is left out.
+    pub(crate) fn backup(&self) -> (Vec<Vec<u8>>, Vec<String>) {
+        let mut saved = Vec::new();
+        let mut left_out = BTreeSet::new();
+        for (_, packed) in self.node.replica().rows().all() {
+            let Some(head) = codec::head(packed).ok().filter(|head| !head.deleted) else { continue };
+            // The holder of a backup must not be able to sign sessions.
+            let is_key = head.table == Table::ACCOUNT && head.id.starts_with("key/");
+            let in_backup = head.table.in_backup();
+            if let InBackup::LeftOut(text) = in_backup {
+                left_out.insert(text);
+            } else if in_backup.is_saved() && !is_key && head.version.owner().is_none() {
+                saved.push(packed.to_vec());
+            }
+        }
+        (saved, left_out.into_iter().map(str::to_owned).collect())
     }
 
     /// Queues the rows of a backup for restoring.
@@ -63,9 +70,7 @@ impl Task {
             drop(answer.send(Err(refused(format!("{RESTORES_MAX} restores are already in progress")))));
             return;
         }
-        // Write the homes of volumes and the networks first. Without them, a service would start
-        // on a new volume, or fail to start.
-        rows.sort_by_key(|row| ![Table::VOLUME_HOME, Table::NETWORK].contains(&row.key.table));
+        rows.sort_by_key(|row| row.key.table.in_backup());
         self.restores.waiting.push_back(Restoring { rows: rows.into_iter(), written: 0, actor, answer });
         self.restores.due.get_or_insert_with(Instant::now);
     }

@@ -395,25 +395,18 @@ impl Mesh {
     /// `shoal mesh backup`.
     pub async fn backup(&self) -> Result<Vec<u8>, Error> {
         let cluster = self.cluster;
-        let rows = self.query(|task| task.backup()).await?;
-        tokio::task::spawn_blocking(move || crate::backup::document(cluster, &rows)).await.map_err(|_| Error::Stopped)
+        let (rows, left_out) = self.query(|task| task.backup()).await?;
+        tokio::task::spawn_blocking(move || crate::backup::document(cluster, &rows, left_out))
+            .await
+            .map_err(|_| Error::Stopped)
     }
 
-    /// Applies a backup to the running cluster as ordinary writes and returns the number of rows
-    /// written. The whole document is validated first. `select` may change or reject each row. The
-    /// node keeps serving other requests meanwhile.
+    /// Applies rows from [`crate::backup::read`] to the running cluster as ordinary writes, and
+    /// returns the number of rows written. The node keeps serving other requests meanwhile.
     ///
     /// # Errors
-    /// [`Error::Refused`] when the document is not a backup.
-    pub async fn restore(
-        &self,
-        document: Vec<u8>,
-        actor: Actor,
-        select: impl FnMut(&mut Row) -> bool,
-    ) -> Result<usize, Error> {
-        let mut rows =
-            tokio::task::spawn_blocking(move || crate::backup::read(&document)).await.map_err(|_| Error::Stopped)??;
-        rows.retain_mut(select);
+    /// [`Error::Refused`] when a row cannot be written.
+    pub async fn restore(&self, rows: Vec<Row>, actor: Actor) -> Result<usize, Error> {
         let written = self.request(move |task, answer| task.restore(rows, actor, answer)).await??;
         self.request(Task::flush).await??;
         self.enqueue(|task| task.node.set_damage(task.clock.now(), None)).await?;

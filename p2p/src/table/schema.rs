@@ -1,4 +1,4 @@
-//! The list of known tables, with their numbers, names and write permissions.
+//! The list of known tables, with their numbers, names, write permissions and places in a backup.
 //!
 //! Rows of unknown tables are stored and forwarded unchanged.
 
@@ -16,6 +16,36 @@ pub enum Writer {
     Anyone,
 }
 
+/// The way in which a table's rows outlast the loss of the whole mesh. A restore writes the tables
+/// in the order of these variants.
+///
+/// A backup with rows that are not saved is refused, so a table that is saved must stay so.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum InBackup {
+    /// The rows name nodes. A restore from a repository gives their content to the new nodes.
+    Translated,
+    /// Every node must have the rows before it sees the services.
+    RestoredFirst,
+    Restored,
+    /// The rows start work: replicas, orders of certificates, or copies of images.
+    RestoredLast,
+    /// The rows describe the present nodes, and a new mesh makes its own.
+    Derived,
+    /// The rows are lost. The text names them and the reason, and completes "the backup lacks".
+    LeftOut(&'static str),
+}
+
+impl InBackup {
+    /// Returns `true` if a backup holds the rows.
+    #[must_use]
+    pub fn is_saved(self) -> bool {
+        match self {
+            Self::Translated | Self::RestoredFirst | Self::Restored | Self::RestoredLast => true,
+            Self::Derived | Self::LeftOut(_) => false,
+        }
+    }
+}
+
 /// The properties of a known table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Schema {
@@ -23,121 +53,134 @@ pub struct Schema {
     /// The name used in messages and paths.
     pub name: &'static str,
     pub writer: Writer,
+    pub in_backup: InBackup,
 }
 
 macro_rules! tables {
-    ($($(#[$doc:meta])* $constant:ident = $number:literal $name:literal $writer:ident;)*) => {
+    ($($(#[$doc:meta])* $constant:ident = $number:literal $name:literal $writer:ident => $saved:ident $(($why:literal))?;)*) => {
         impl Table {
             $($(#[$doc])* pub const $constant: Self = Self($number);)*
         }
         /// All known tables, sorted by number.
         pub const TABLES: &[Schema] = &[
-            $(Schema { table: Table::$constant, name: $name, writer: Writer::$writer },)*
+            $(Schema {
+                table: Table::$constant,
+                name: $name,
+                writer: Writer::$writer,
+                in_backup: InBackup::$saved $(($why))?,
+            },)*
         ];
     };
 }
 
+// The word after `=>` is a variant of `InBackup`.
 // The numbers 8, 10, 12, 19, 20, 24 and 27 are reserved.
 tables! {
     /// Each node's self-description, including its name, site, addresses and software version.
-    NODE = 1 "node" Owner;
+    NODE = 1 "node" Owner => Derived;
     /// Signed membership certificates, keyed by node id. They never expire.
-    CERTIFICATE = 2 "certificate" Anyone;
+    CERTIFICATE = 2 "certificate" Anyone => Derived;
     /// Signed revocations, keyed by node id. They are never removed.
-    REVOKED = 3 "revoked" Anyone;
+    REVOKED = 3 "revoked" Anyone => Derived;
     /// Reports about unresponsive nodes. The key is the id of the reporting node, a slash, and the
     /// id of the reported node.
-    WATCH = 4 "watch" Owner;
+    WATCH = 4 "watch" Owner => Derived;
     /// Each node's free and total CPU, memory and disk, and its used ports. A node publishes these
     /// to the other nodes of its site when they change significantly.
-    CAPACITY = 5 "capacity" Owner;
+    CAPACITY = 5 "capacity" Owner => Derived;
     /// The desired state of services.
-    SERVICE = 6 "service" Anyone;
+    SERVICE = 6 "service" Anyone => RestoredLast;
     /// The progress of service updates.
-    ROLLOUT = 7 "rollout" Anyone;
+    ROLLOUT = 7 "rollout" Anyone => RestoredFirst;
     /// The service replicas that run on each node, keyed by `NODE/INSTANCE`.
-    INSTANCE = 9 "instance" Owner;
+    INSTANCE = 9 "instance" Owner => Derived;
     /// Ingress routes: the names and ports under which services are published.
-    ROUTE = 11 "route" Anyone;
+    ROUTE = 11 "route" Anyone => RestoredLast;
     /// The image blobs that each node has in its local store.
-    BLOB_HOLDER = 13 "blob-holder" Owner;
+    BLOB_HOLDER = 13 "blob-holder" Owner => Derived;
     /// Policies that select which images to mirror, and where.
-    MIRROR_POLICY = 14 "mirror-policy" Anyone;
+    MIRROR_POLICY = 14 "mirror-policy" Anyone => RestoredLast;
     /// Each node's mirroring progress.
-    MIRROR_STATE = 15 "mirror-state" Owner;
+    MIRROR_STATE = 15 "mirror-state" Owner => Derived;
     /// Configuration objects.
-    CONFIG = 16 "config" Anyone;
+    CONFIG = 16 "config" Anyone => RestoredFirst;
     /// Secrets, encrypted for the nodes that may read them.
-    SECRET = 17 "secret" Anyone;
+    SECRET = 17 "secret" Anyone => RestoredFirst;
     /// A general-purpose key-value store for users.
-    KV = 18 "kv" Anyone;
+    KV = 18 "kv" Anyone => Restored;
     /// Join tokens, keyed by token id. The tokens' secrets are not stored.
-    TOKEN = 21 "token" Anyone;
+    TOKEN = 21 "token" Anyone =>
+        LeftOut("the join tokens, which admit nodes to one mesh only; `shoal mesh token create` makes new ones");
     /// The audit log. Each node has a ring buffer of entries, keyed by node id and buffer index.
-    AUDIT = 22 "audit" Owner;
+    AUDIT = 22 "audit" Owner =>
+        LeftOut("the audit log, which belongs to the nodes that wrote it");
     /// Writes that lost against a concurrent write.
-    CONFLICT = 23 "conflict" Anyone;
+    CONFLICT = 23 "conflict" Anyone =>
+        LeftOut("the writes that lost a conflict, because only the winning versions are saved");
     /// Availability and labels of nodes, set by operators.
-    NODE_POLICY = 25 "node-policy" Anyone;
+    NODE_POLICY = 25 "node-policy" Anyone => Translated;
     /// Checksums of deletion markers (tombstones), one per node and past period. They are
     /// garbage-collected once all nodes have published the same checksum for their period.
-    TOMBSTONES = 26 "tombstones" Owner;
+    TOMBSTONES = 26 "tombstones" Owner => Derived;
     /// A node's resources, architecture and labels, written by its scheduler.
-    NODE_FACTS = 28 "node-facts" Owner;
+    NODE_FACTS = 28 "node-facts" Owner => Derived;
     /// API tokens, keyed by token id. The tokens' secrets are not stored.
-    API_TOKEN = 29 "api-token" Anyone;
+    API_TOKEN = 29 "api-token" Anyone =>
+        LeftOut("the API tokens, which end with their mesh; `shoal mesh token create --api` makes new ones");
     /// Records which node holds the data of each service replica's local volume. The key is the
     /// volume name and the replica number.
-    VOLUME_HOME = 30 "volume-home" Anyone;
+    VOLUME_HOME = 30 "volume-home" Anyone => Translated;
     /// The problems that each node observes on its own host and on its paths to other nodes.
-    NODE_REPORT = 31 "node-report" Owner;
+    NODE_REPORT = 31 "node-report" Owner => Derived;
     /// Overlay networks, keyed by name. The row `/rotation` asks all nodes for new tunnel keys.
-    NETWORK = 32 "network" Anyone;
+    NETWORK = 32 "network" Anyone => RestoredFirst;
     /// The containers on overlay networks, keyed by `NODE/CONTAINER`.
-    NETWORK_MEMBER = 33 "network-member" Owner;
+    NETWORK_MEMBER = 33 "network-member" Owner => Derived;
     /// Floating addresses, keyed by address.
-    ADDRESS = 34 "address" Anyone;
+    ADDRESS = 34 "address" Anyone => Restored;
     /// The quotas of stacks, keyed by stack name.
-    QUOTA = 35 "quota" Anyone;
+    QUOTA = 35 "quota" Anyone => Restored;
     /// The current replica count of each autoscaled service, keyed by its name.
-    SCALE = 36 "scale" Anyone;
+    SCALE = 36 "scale" Anyone => RestoredLast;
     /// The releases of stacks, keyed by stack name. Their definitions are at `STACK/ID/PART`.
-    STACK = 37 "stack" Anyone;
+    STACK = 37 "stack" Anyone => RestoredLast;
     /// The latest request to rebalance the mesh.
-    REBALANCE = 38 "rebalance" Anyone;
+    REBALANCE = 38 "rebalance" Anyone => Derived;
     /// The saved panels of the web page, keyed by title.
-    PANEL = 39 "panel" Anyone;
+    PANEL = 39 "panel" Anyone => Restored;
     /// The files of alerting and recording rules, keyed by name.
-    ALERT_RULES = 40 "alert-rules" Anyone;
+    ALERT_RULES = 40 "alert-rules" Anyone => Restored;
     /// Pending and firing alerts, keyed by `FILE/GROUP/RULE/ALERT`.
-    ALERT = 41 "alert" Anyone;
+    ALERT = 41 "alert" Anyone => Derived;
     /// Silences and inhibition rules, keyed by `silence/ID` and `inhibition/NAME`.
-    MUTING = 42 "muting" Anyone;
+    MUTING = 42 "muting" Anyone => Restored;
     /// The log of notifications, the answers of receivers, and the alerts of other programs.
-    NOTIFICATION = 43 "notification" Anyone;
+    NOTIFICATION = 43 "notification" Anyone =>
+        LeftOut("the log of notifications and the alerts of other programs, which describe the past");
     /// The identity and the voters of the consensus group, so that every node can find it.
-    CONSENSUS = 44 "consensus" Anyone;
+    CONSENSUS = 44 "consensus" Anyone => Derived;
     /// The services and checks that are registered at each node through Consul's API or through
     /// Registrator's variables, keyed by `NODE/service/ID` or `NODE/check/ID`.
-    REGISTRATION = 45 "registration" Owner;
+    REGISTRATION = 45 "registration" Owner =>
+        LeftOut("the services and checks that are registered at a node; their programs must register again");
     /// The hosts without shoal that clients have added to Consul's catalog, keyed by name.
-    EXTERNAL_NODE = 46 "external-node" Anyone;
+    EXTERNAL_NODE = 46 "external-node" Anyone => Restored;
     /// The nodes that count for the partition class `majority`.
-    VOTERS = 47 "voters" Anyone;
+    VOTERS = 47 "voters" Anyone => Derived;
     /// The outcomes of each node's scheduled backups, and of its chores on repositories.
-    BACKUP_STATUS = 48 "backup-status" Owner;
+    BACKUP_STATUS = 48 "backup-status" Owner => Derived;
     /// The standby copies of volumes, and the state of their renewal.
-    VOLUME_STANDBY = 49 "volume-standby" Owner;
+    VOLUME_STANDBY = 49 "volume-standby" Owner => Derived;
     /// Users, projects and their credentials.
-    ACCOUNT = 50 "account" Anyone;
+    ACCOUNT = 50 "account" Anyone => Restored;
     /// The claims of each worker that members have accepted, keyed by `NODE`, and the instances
     /// that it was given, keyed by `NODE/INSTANCE`.
-    ASSIGNMENT = 51 "assignment" Anyone;
+    ASSIGNMENT = 51 "assignment" Anyone => Derived;
     /// The digests on which both sides of a mirror last agreed, keyed by `POLICY/REPOSITORY-HASH`.
-    MIRROR_LEDGER = 52 "mirror-ledger" Anyone;
+    MIRROR_LEDGER = 52 "mirror-ledger" Anyone => Restored;
     /// The settings of the mesh's registry, and its tags and manifests, keyed by `REPOSITORY:TAG`
     /// and `REPOSITORY:@DIGEST`.
-    REGISTRY = 53 "registry" Anyone;
+    REGISTRY = 53 "registry" Anyone => RestoredFirst;
 }
 
 /// The tables of which a member hands filtered copies to a worker.
@@ -162,6 +205,12 @@ impl Table {
     #[must_use]
     pub fn schema(self) -> Option<&'static Schema> {
         TABLES.binary_search_by_key(&self.0, |schema| schema.table.0).ok().map(|at| &TABLES[at])
+    }
+
+    /// Returns the table's place in a backup. The rows of a newer release's table are restored.
+    #[must_use]
+    pub fn in_backup(self) -> InBackup {
+        self.schema().map_or(InBackup::Restored, |schema| schema.in_backup)
     }
 
     /// Looks up a table by name.
@@ -263,5 +312,19 @@ mod tests {
         }
         assert_eq!(Table(999).schema(), None);
         assert_eq!(Table(0).schema(), None);
+    }
+
+    #[test]
+    fn no_backup_promises_rows_that_only_their_node_may_write() {
+        for Schema { table, writer, in_backup, name: _ } in TABLES {
+            assert!(!in_backup.is_saved() || (*writer == Writer::Anyone && !table.is_signed()), "{table}");
+        }
+    }
+
+    #[test]
+    fn the_tables_in_earlier_backups_stay_saved() {
+        for number in [6, 7, 11, 14, 16, 17, 18, 25, 30, 32, 34, 35, 36, 37, 39, 40, 42, 46, 50, 52, 53] {
+            assert!(Table(number).in_backup().is_saved(), "{}", Table(number));
+        }
     }
 }

@@ -150,6 +150,7 @@ fn poison(rig: &Rig, figures: &mut Figures) -> Result<()> {
     rows.retain(|row| row.as_str().is_some_and(|row| row.starts_with(&kv)));
     let row = rows.first_mut().ok_or("the key is not in the backup")?;
     *row = row.as_str().unwrap_or_default().replacen(&kv, &service, 1).into();
+    backup.as_object_mut().ok_or("the backup is no object")?.remove("checksum");
     let began = Instant::now();
     first.post("/v1/restore", &backup.to_string())?;
     let names = |node: &Node| {

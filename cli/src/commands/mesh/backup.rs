@@ -7,7 +7,7 @@ use crate::error::Error;
 use crate::output::file::{FOR_OWNER, write_file};
 use crate::remote::caller;
 use clap::Args;
-use client::view::{BACKUP_KEYS, BackupAsk, FileView, Restored};
+use client::view::{BACKUP_KEYS, BACKUP_LEFT_OUT, BackupAsk, FileView, Restored};
 use client::{Binary, Client, ProblemKind, request};
 use p2p::table::Table;
 use serde_json::{Map, Value};
@@ -18,6 +18,7 @@ use std::process::ExitCode;
 
 /// Maximum size of a passphrase file.
 const PASSPHRASE_BYTES_MAX: u64 = 64 << 10;
+const NOT_IN_A_FILE: &str = "all volumes and images, also those of the registry; `shoal mesh backup --to` stores them";
 
 /// Back up the whole mesh to a repository, or only its definitions to a file
 ///
@@ -91,6 +92,10 @@ fn backup_to_file(client: &Client, file: &Path, args: &FileKeys) -> Result<(), E
     let document: Map<String, Value> = serde_json::from_slice(&bytes).unwrap_or_default();
     if let Some(reason) = document.get(client::view::BACKUP_LACKS_CONSISTENT_KEYS).and_then(Value::as_str) {
         eprintln!("WARNING: the backup lacks the consistent keys: {}", builder::excerpt::printable(reason));
+    }
+    let left_out = document.get(BACKUP_LEFT_OUT).and_then(Value::as_array).into_iter().flatten();
+    for text in left_out.filter_map(Value::as_str).chain([NOT_IN_A_FILE]) {
+        eprintln!("left out: {}", builder::excerpt::printable(text));
     }
     if is_stdio(file) {
         std::io::stdout().write_all(&bytes)?;

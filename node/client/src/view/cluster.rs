@@ -241,10 +241,10 @@ pub struct Restored {
     /// One line for each volume whose data a replica waits for, with the next command.
     #[serde(default)]
     pub waiting: Vec<String>,
-    /// The warnings about the updates of services that still existed.
+    /// One line for each part that is left out or changed, and the warnings of updates.
     #[serde(default)]
     pub warnings: Vec<String>,
-    /// One line for each of those services whose update was refused.
+    /// One line for each part that was refused, such as the update of a service that exists.
     #[serde(default)]
     pub failures: Vec<String>,
 }

@@ -6,6 +6,8 @@ use std::collections::BTreeMap;
 
 /// The field of a backup's JSON document that holds the encrypted keys for secrets and configs.
 pub const BACKUP_KEYS: &str = "secret_keys";
+/// The field of a backup's JSON document with one line for each kind of rows that it lacks.
+pub const BACKUP_LEFT_OUT: &str = "left_out";
 
 /// A secret or config, without its value.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]

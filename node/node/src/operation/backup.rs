@@ -2,7 +2,12 @@
 //!
 //! A backup is the JSON document of [`p2p::Mesh::backup`]. With a passphrase, it also has the field
 //! [`BACKUP_KEYS`], which holds the encrypted keys for secrets and configs. If the mesh has
-//! consistent keys, they are in the field `consistent_keys`.
+//! consistent keys, they are in the field `consistent_keys`. A file also has a [`CHECKSUM`].
+
+mod accounts;
+mod jobs;
+
+pub(super) use accounts::Robots;
 
 use super::context::{Call, Context, Operation};
 use super::{lock_group, services};
@@ -10,30 +15,80 @@ use crate::journal::{self, Subject};
 use crate::secrets::LockedKeys;
 use client::view::{BACKUP_KEYS, BackupAsk, Done, Restored};
 use client::{Binary, Problem, request};
-use p2p::table::{Body as RowBody, Row, Table};
+use p2p::backup::Tables;
+use p2p::table::{Body as RowBody, Key, Row, Table};
 use scheduler::conflict::{LostVersion, settled};
 use scheduler::core::Core;
 use serde::Deserialize;
+use serde_json::{Map, Value};
 use service::stack::{ReleaseState, StackRow};
-use service::{Ms, ServiceRow};
-use std::collections::BTreeSet;
+use service::{Ms, Node, ServiceRow};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// The fields of a restore request that concern the keys. The client adds the passphrase to the
-/// backup's document.
+/// The field with the hash of the other fields. The backups of earlier builds lack it.
+const CHECKSUM: &str = "checksum";
+/// The fields that the hash leaves out. A client may remove the keys, whose encryption detects
+/// damage, and adds the passphrase.
+const UNHASHED: [&str; 3] = [CHECKSUM, BACKUP_KEYS, "passphrase"];
+
+/// The fields of a backup beside its rows.
 #[derive(Deserialize)]
-struct KeyFields {
-    cluster: Option<p2p::ClusterId>,
+struct Fields {
     secret_keys: Option<LockedKeys>,
     passphrase: Option<String>,
     #[serde(default)]
     consistent_keys: Vec<lock_group::SavedKey>,
 }
 
+/// A backup that has passed all checks.
+pub(super) struct Saved {
+    pub(super) tables: Tables,
+    pub(super) consistent_keys: Vec<locks::Command>,
+    secret_keys: Option<LockedKeys>,
+    passphrase: Option<String>,
+}
+
+fn checksum(document: &Map<String, Value>) -> Value {
+    let hashed: BTreeMap<_, _> = document.iter().filter(|(name, _)| !UNHASHED.contains(&name.as_str())).collect();
+    blake3::hash(&serde_json::to_vec(&hashed).expect("the value serializes to JSON")).to_hex().as_str().into()
+}
+
+/// Adds the keys and the checksum to a document.
+fn seal(document: &[u8], keys: Option<LockedKeys>) -> Vec<u8> {
+    let mut document: Map<String, Value> = serde_json::from_slice(document).expect("a backup is JSON");
+    let sum = checksum(&document);
+    document.insert(CHECKSUM.to_owned(), sum);
+    document.extend(keys.map(|keys| (BACKUP_KEYS.to_owned(), serde_json::json!(keys))));
+    Value::Object(document).to_string().into_bytes()
+}
+
+impl Saved {
+    pub(super) async fn read(document: Vec<u8>) -> Result<Self, Problem> {
+        crate::spawn_blocking(move || Self::parse(&document)).await.map_err(|_| Problem::ending())?
+    }
+
+    fn parse(document: &[u8]) -> Result<Self, Problem> {
+        let invalid = |error: serde_json::Error| Problem::refused(format!("not a backup: {error}"));
+        let fields: Map<String, Value> = serde_json::from_slice(document).map_err(invalid)?;
+        if fields.get(CHECKSUM).is_some_and(|sum| *sum != checksum(&fields)) {
+            return Err(Problem::refused(format!(
+                "the backup is damaged: its content differs from its checksum; use another copy, or remove its field \
+                 `{CHECKSUM}` if you have edited it"
+            )));
+        }
+        let Fields { secret_keys, passphrase, consistent_keys } =
+            serde_json::from_value(Value::Object(fields)).map_err(invalid)?;
+        let consistent_keys = lock_group::restoring(consistent_keys)?;
+        Ok(Self { tables: p2p::backup::read(document)?, consistent_keys, secret_keys, passphrase })
+    }
+}
+
 impl Operation for request::Backup {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Binary, Problem> {
         context.audit(call, "download a backup").await?;
-        Ok(Binary(lock_group::add_to_backup(context, context.mesh.backup().await?).await?))
+        let document = lock_group::add_to_backup(context, context.mesh.backup().await?).await?;
+        crate::spawn_blocking(move || Binary(seal(&document, None))).await.map_err(|_| Problem::ending())
     }
 }
 
@@ -45,12 +100,8 @@ impl Operation for request::BackupWithKeys {
         // written in between could be in the backup without its key.
         let document = lock_group::add_to_backup(context, context.mesh.backup().await?).await?;
         let keys = context.worker.secrets().export_keys(passphrase).await?;
-        let add_keys = move || {
-            let mut document: serde_json::Value = serde_json::from_slice(&document).expect("a backup is JSON");
-            document[BACKUP_KEYS] = serde_json::to_value(keys).expect("the value serializes to JSON");
-            document.to_string().into_bytes()
-        };
-        let document = crate::spawn_blocking(add_keys).await.map_err(|_| Problem::ending())?;
+        let sealed = crate::spawn_blocking(move || seal(&document, Some(keys)));
+        let document = sealed.await.map_err(|_| Problem::ending())?;
         let text = format!("{} made a backup that includes the keys for secrets", call.actor.who);
         journal::note("backup", Subject::Node(&context.mesh.id().to_string()), &text);
         Ok(Binary(document))
@@ -59,9 +110,23 @@ impl Operation for request::BackupWithKeys {
 
 impl Operation for request::Restore {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Restored, Problem> {
-        let mut restored = restore_document(context, call, self.body.0, |_| true).await?;
-        restored.warnings.extend(unreadable_own_secrets(context).await?);
-        Ok(Restored { waiting: waiting_volumes(context).await?, ..restored })
+        let Saved { tables, consistent_keys, secret_keys, passphrase } = Saved::read(self.body.0).await?;
+        // Import the encryption keys before restoring the tables. A wrong passphrase then fails the
+        // request before anything has changed.
+        if let Some(keys) = secret_keys {
+            context.worker.secrets().import_keys(keys, passphrase).await?;
+        }
+        let wanted = tables.rows.iter().map(|row| row.key.clone()).collect();
+        let (rows, mut warnings) = select_rows(context, tables, wanted, Robots::LeftOut).await?;
+        let restored = write_rows(context, call, rows, consistent_keys).await?;
+        warnings.extend(restored.warnings);
+        warnings.extend(unreadable_own_secrets(context).await?);
+        Ok(Restored {
+            waiting: waiting_volumes(context).await?,
+            warnings,
+            done: restored.done,
+            failures: restored.failures,
+        })
     }
 }
 
@@ -79,24 +144,79 @@ async fn unreadable_own_secrets(context: &Context) -> Result<Option<String>, Pro
     }))
 }
 
-/// Restores the wanted rows of a backup, and its missing consistent keys.
-pub(super) async fn restore_document(
+/// Returns the rows to write for the `wanted` keys, and a warning for each part that is left out or
+/// changed. It changes nothing.
+pub(super) async fn select_rows(
+    context: &Context,
+    tables: Tables,
+    mut wanted: BTreeSet<Key>,
+    robots: Robots,
+) -> Result<(Vec<Row>, Vec<String>), Problem> {
+    let Tables { cluster, mut rows, left_out } = tables;
+    let is_same_mesh = cluster == context.mesh.cluster();
+    let lost = left_out.iter().filter(|_| !is_same_mesh);
+    let mut warnings: Vec<String> = lost.map(|text| format!("the backup lacks {text}")).collect();
+    let current = super::users::current(&context.fleet).await?;
+    let saved = rows.iter().filter(|row| row.key.table == Table::ACCOUNT);
+    let saved: access::directory::Rows =
+        saved.map(|row| (row.key.id.clone(), row.body.parse().unwrap_or_default())).collect();
+    wanted.retain(|key| key.table != Table::ACCOUNT);
+    if !is_same_mesh || current.is_empty() {
+        let ids = accounts::select(saved, &current, robots, context.clock.unix_ms(), &mut warnings);
+        wanted.extend(ids.into_iter().map(|id| Key::global(Table::ACCOUNT, id)));
+    } else if !saved.is_empty() {
+        // The backup would undo their revocations.
+        warnings
+            .push(format!("the rows of the table {} were not restored: those of this mesh are newer", Table::ACCOUNT));
+    }
+    let results = hold_jobs(context, &rows, &mut wanted, &mut warnings).await?;
+    rows.retain(|row| wanted.contains(&row.key));
+    rows.extend(results);
+    Ok((rows, warnings))
+}
+
+/// Keeps jobs from running again. Removes one-off tasks from `wanted`, and returns the rows that
+/// replace the saved results of the jobs without a schedule.
+async fn hold_jobs(
+    context: &Context,
+    rows: &[Row],
+    wanted: &mut BTreeSet<Key>,
+    warnings: &mut Vec<String>,
+) -> Result<Vec<Row>, Problem> {
+    let query = |core: &Core, _| -> Vec<Node> { core.nodes().filter(|it| !core.is_gone(&it.id)).cloned().collect() };
+    let nodes = context.query(query).await?;
+    let mut results = Vec::new();
+    for row in rows.iter().filter(|row| row.key.table == Table::SERVICE) {
+        let Ok(saved) = row.body.parse::<ServiceRow>() else { continue };
+        let key = Key::global(Table::ROLLOUT, &row.key.id);
+        if saved.spec.is_one_off() {
+            wanted.remove(&row.key);
+            wanted.remove(&key);
+            continue;
+        }
+        let Some(job) = saved.accept().ok().filter(|_| saved.spec.runs_once()) else { continue };
+        let stays = context.mesh.get(row.key.clone()).await?.is_some_and(|held| held.body == row.body);
+        if wanted.contains(&row.key) && !stays {
+            let before = rows.iter().find(|row| row.key == key).and_then(|row| row.body.parse().ok());
+            let (held, warning) = jobs::hold(&(saved, job), before, &nodes, context.clock.unix_ms());
+            warnings.extend(warning);
+            wanted.remove(&key);
+            results.push(Row { key, body: RowBody::json(&held).expect("the value serializes to JSON"), ..row.clone() });
+        } else if context.mesh.get(key.clone()).await?.is_some() {
+            // The saved results would let the tasks that have ended since run again.
+            wanted.remove(&key);
+        }
+    }
+    Ok(results)
+}
+
+/// Writes rows of [`select_rows`], and the consistent keys that are missing.
+pub(super) async fn write_rows(
     context: &Context,
     call: &Call,
-    document: Vec<u8>,
-    is_wanted: impl Fn(&Row) -> bool + Send + Sync,
+    mut rows: Vec<Row>,
+    consistent_keys: Vec<locks::Command>,
 ) -> Result<Restored, Problem> {
-    let read = crate::spawn_blocking(move || (serde_json::from_slice::<KeyFields>(&document), document));
-    let (fields, document) = read.await.map_err(|_| Problem::ending())?;
-    let KeyFields { cluster, secret_keys, passphrase, consistent_keys } =
-        fields.map_err(|error| Problem::refused(format!("not a backup: {error}")))?;
-    let consistent_keys = crate::spawn_blocking(|| lock_group::restoring(consistent_keys));
-    let consistent_keys = consistent_keys.await.map_err(|_| Problem::ending())??;
-    // Import the encryption keys before restoring the tables. A wrong passphrase then fails the
-    // request before anything has changed.
-    if let Some(keys) = secret_keys {
-        context.worker.secrets().import_keys(keys, passphrase).await?;
-    }
     // A service that still exists gets its saved spec as an update. Writing the saved rows
     // would erase its history and lower its generation, so that old failures count against the
     // rollout. A scheduled job would lose the record of its runs since the backup.
@@ -106,28 +226,9 @@ pub(super) async fn restore_document(
     let existing = context.query(query).await?;
     let query = |core: &Core, _| -> Vec<LostVersion> { core.lost_versions().cloned().collect() };
     let lost = context.query(query).await?;
-    let accounts = super::users::current(&context.fleet).await?;
-    // The accounts of the same mesh are newer, and the backup would undo their revocations.
-    let is_newer = cluster == Some(context.mesh.cluster()) && !accounts.is_empty();
     let mut warnings = Vec::new();
     let mut updates = Vec::new();
-    let select = |row: &mut Row| {
-        let is_one_off = |saved: ServiceRow| saved.spec.is_one_off();
-        if !is_wanted(row) || (row.key.table == Table::SERVICE && row.body.parse().is_ok_and(is_one_off)) {
-            return false;
-        }
-        let is_account = row.key.table == Table::ACCOUNT;
-        if is_account && is_newer {
-            let warning =
-                format!("the rows of the table {} were not restored: those of this mesh are newer", Table::ACCOUNT);
-            if !warnings.contains(&warning) {
-                warnings.push(warning);
-            }
-            return false;
-        }
-        if is_account {
-            return crate::accounts::is_restored(&accounts, &row.key.id);
-        }
+    rows.retain_mut(|row| {
         let exists = existing.contains(row.key.id.as_str());
         if exists && row.key.table == Table::SERVICE {
             updates.push(row.clone());
@@ -137,8 +238,8 @@ pub(super) async fn restore_document(
             end_release(&mut row.body, context.clock.unix_ms());
         }
         !(exists && [Table::SERVICE, Table::SCALE, Table::ROLLOUT].contains(&row.key.table))
-    };
-    let mut count = context.mesh.restore(document, call.actor.clone(), select).await?;
+    });
+    let mut count = context.mesh.restore(rows, call.actor.clone()).await?;
     let mut failures = Vec::new();
     match lock_group::restore(context, consistent_keys).await {
         Ok(written) => count += written,
@@ -200,6 +301,22 @@ mod tests {
             "seen_alive": seen_alive,
         });
         RowBody::json(&row).unwrap()
+    }
+
+    #[test]
+    fn a_damaged_file_is_refused_and_an_earlier_one_needs_no_checksum() {
+        let plain = serde_json::json!({
+            "format": 1, "cluster": p2p::ClusterId(7), "rows": [],
+            "consistent_keys": [{"key": "colour", "value": "Ymx1ZQ==", "flags": 0}],
+        });
+        let plain = plain.to_string();
+        let sealed = String::from_utf8(seal(plain.as_bytes(), None)).unwrap();
+        let refusal = |text: &str| Saved::parse(text.as_bytes()).err().map(|problem| problem.detail);
+        let with_passphrase = sealed.replacen('{', r#"{"passphrase": "words","#, 1);
+        assert_eq!([&plain, &sealed, &with_passphrase].map(|text| refusal(text)), [None, None, None]);
+        for (before, after) in [("colour", "colous"), ("consistent_keys", "consistent_keyz")] {
+            assert!(refusal(&sealed.replace(before, after)).unwrap().contains("damaged"));
+        }
     }
 
     #[test]

@@ -1,7 +1,6 @@
 //! Operations that back up the whole mesh to a repository, and restore it from repositories.
 
 mod images;
-mod jobs;
 mod plan;
 mod replicas;
 mod restore;
@@ -31,6 +30,8 @@ const KEY_ROWS: &str = "name/backup:key:";
 const COPIED_AT_ONCE: usize = 3;
 /// Number of rows or volumes that a warning names.
 const NAMED_MAX: usize = 10;
+/// Number of rows that one request waits for, which keeps its message small.
+const AWAITED_AT_ONCE: usize = 10_000;
 
 /// The volumes of each member that answered.
 type Volumes = BTreeMap<NodeId, BTreeMap<String, Found>>;
@@ -104,11 +105,15 @@ async fn list_volumes(context: &Context, nodes: &[Node], warnings: &mut Vec<Stri
 
 /// Waits until the members that answered have the rows.
 async fn await_rows(context: &Context, found: &Volumes, keys: &[p2p::table::Key]) -> Result<(), Problem> {
-    let answers = futures::future::join_all(found.keys().map(|node| context.backups.await_rows(node, keys))).await;
-    for (node, answer) in found.keys().cloned().zip(answers) {
-        if let Err(error) = answer {
-            let name = context.query(move |core, _| core.name_of(&node)).await?;
-            return Err(Problem::unreachable(format!("failed to replicate to {name}: {error}; repeat the command")));
+    for keys in keys.chunks(AWAITED_AT_ONCE) {
+        let answers = futures::future::join_all(found.keys().map(|node| context.backups.await_rows(node, keys))).await;
+        for (node, answer) in found.keys().cloned().zip(answers) {
+            if let Err(error) = answer {
+                let name = context.query(move |core, _| core.name_of(&node)).await?;
+                return Err(Problem::unreachable(format!(
+                    "failed to replicate to {name}: {error}; repeat the command"
+                )));
+            }
         }
     }
     Ok(())

@@ -368,7 +368,11 @@ pub(super) async fn restore(context: &Context, call: &Call, saved: &Row) -> Resu
     let refused = |detail: String| Problem::refused(detail);
     let Stored { row: before, outcome, is_paused: _ } = stored(context, &saved.key.id).await?;
     let saved = saved.body.parse::<ServiceRow>().ok().filter(|row| row.spec.name == before.spec.name);
-    let saved = saved.ok_or_else(|| refused("its row in the backup is malformed".to_owned()))?;
+    let mut saved = saved.ok_or_else(|| refused("its row in the backup is malformed".to_owned()))?;
+    // As in an update, a service that stays autoscaled keeps its first count.
+    if saved.spec.autoscale.is_some() && before.spec.autoscale.is_some() {
+        saved.spec.mode = before.spec.mode;
+    }
     if saved.spec == before.spec {
         return Ok(None);
     }

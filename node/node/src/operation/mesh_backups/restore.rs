@@ -6,29 +6,26 @@
 
 use super::plan::{self, Facts, Plan, Step};
 use super::{
-    COPIED_AT_ONCE, Call, Context, Operation, Reporter, await_rows, destination, images, jobs, list_volumes, members,
+    COPIED_AT_ONCE, Call, Context, Operation, Reporter, await_rows, destination, images, list_volumes, members,
     problem, snapshots, some_of,
 };
 use crate::backups::Repository;
 use crate::backups::delegate::RestoreWork;
-use crate::backups::state::{SavedNode, State};
-use crate::operation::backup::restore_document;
+use crate::backups::state::SavedNode;
+use crate::operation::backup::{Robots, Saved, select_rows, write_rows};
 use backup::{Filter, SnapshotInfo};
 use client::view::{MeshReport, MeshRestoreAsk, NodePatch};
 use client::{Problem, request};
 use futures::StreamExt as _;
+use p2p::table::schema::InBackup;
 use p2p::table::{Body, Key, Row, Table};
 use scheduler::home;
-use service::{BackupTarget, Node, RolloutRow, ServiceRow, VolumeHome};
+use service::{BackupTarget, Node, ServiceRow, VolumeHome};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// Maximum number of targets of a request.
 const TARGETS_MAX: usize = 64;
-/// The tables that start replicas, or ask for certificates.
-const LAST: [Table; 5] = [Table::SERVICE, Table::SCALE, Table::ROLLOUT, Table::STACK, Table::ROUTE];
-/// The tables whose rows name the former nodes. The restore translates them.
-const TRANSLATED: [Table; 2] = [Table::VOLUME_HOME, Table::NODE_POLICY];
 
 /// Lists the snapshots, oldest first. Fails unless every folder and bucket can be read.
 async fn list(
@@ -176,24 +173,26 @@ impl Restore<'_> {
     }
 
     /// Returns the rows to write. Without `replace`, those are the ones that the mesh lacks.
-    async fn select(&mut self, rows: Vec<Row>, withheld: &BTreeSet<String>) -> Result<BTreeSet<Key>, Problem> {
+    async fn select(&mut self, rows: &[Row], withheld: &BTreeSet<String>) -> Result<BTreeSet<Key>, Problem> {
         let mut selected = BTreeSet::new();
         let mut differing = Vec::new();
         let placed: BTreeSet<Key> = self.facts.saved_homes.values().map(home_key).collect();
         for Row { key, body, .. } in rows {
             let is_withheld = key.table == Table::SERVICE && withheld.contains(&key.id);
-            if is_withheld || (TRANSLATED.contains(&key.table) && !placed.contains(&key)) {
+            let is_translated = key.table.in_backup() == InBackup::Translated && !placed.contains(key);
+            // Accounts have rules of their own.
+            if is_withheld || is_translated || key.table == Table::ACCOUNT {
                 continue;
             }
             match self.context.mesh.get(key.clone()).await? {
-                Some(held) if held.body == body || key.table == Table::VOLUME_HOME => {}
+                Some(held) if held.body == *body || key.table == Table::VOLUME_HOME => {}
                 // The scheduler changes these rows by itself.
                 Some(_) if !self.facts.replace && [Table::SCALE, Table::ROLLOUT, Table::STACK].contains(&key.table) => {
                 }
                 // The restore has just stored the recovery key anew.
                 Some(_) if key.table == Table::SECRET && key.id.starts_with(super::KEY_ROWS) => {}
                 Some(_) if !self.facts.replace => differing.push(key.to_string()),
-                _ => drop(selected.insert(key)),
+                _ => drop(selected.insert(key.clone())),
             }
         }
         if !differing.is_empty() {
@@ -206,61 +205,39 @@ impl Restore<'_> {
         Ok(selected)
     }
 
-    /// Gives each task of the selected jobs without a schedule a result. Returns the keys of these
-    /// rows, which replace the saved ones.
-    async fn hold_jobs(
-        &mut self,
-        mut saved: BTreeMap<Key, RolloutRow>,
-        selected: &BTreeSet<Key>,
-    ) -> Result<Vec<Key>, Problem> {
-        let mut keys = Vec::new();
-        for job in self.facts.services.iter().filter(|(row, _)| row.spec.runs_once()) {
-            let key = Key::global(Table::ROLLOUT, &job.0.spec.name);
-            if !selected.contains(&Key::global(Table::SERVICE, &job.0.spec.name)) {
-                continue;
-            }
-            let (row, warning) = jobs::hold(job, saved.remove(&key), &self.facts.nodes, self.context.clock.unix_ms());
-            self.out.report.warnings.extend(warning);
-            if !self.dry_run {
-                let body = Body::json(&row).expect("the value serializes to JSON");
-                self.context.put_if(self.out.call, key.clone(), body, |_| true).await?;
-            }
-            keys.push(key);
-        }
-        Ok(keys)
-    }
-
     /// Writes the rows: first those that services need, and then the services.
-    async fn definitions(&mut self, state: State, rows: Vec<Row>, withheld: &BTreeSet<String>) -> Result<(), Problem> {
+    async fn definitions(&mut self, saved: Saved, withheld: &BTreeSet<String>) -> Result<(), Problem> {
         let context = self.context;
-        let call = self.out.call;
-        let rollouts = rows.iter().filter(|row| row.key.table == Table::ROLLOUT);
-        let rollouts = rollouts.filter_map(|row| Some((row.key.clone(), row.body.parse().ok()?))).collect();
-        let mut selected = self.select(rows, withheld).await?;
-        let results = self.hold_jobs(rollouts, &selected).await?;
-        // With `replace`, the saved results of a job that stays would let its tasks run again.
-        let jobs = self.facts.services.iter().filter(|(row, _)| row.spec.runs_once());
-        for (row, _) in jobs {
-            selected.remove(&Key::global(Table::ROLLOUT, &row.spec.name));
-        }
-        let services = selected.iter().filter(|key| key.table == Table::SERVICE).count();
+        let wanted = self.select(&saved.tables.rows, withheld).await?;
+        let (rows, warnings) = select_rows(context, saved.tables, wanted, Robots::Restored).await?;
+        self.out.report.warnings.extend(warnings);
+        let services = rows.iter().filter(|row| row.key.table == Table::SERVICE).count();
+        let subject = format!("{services} services and {} other entries", rows.len() - services);
         if !self.dry_run {
-            let is_early = |row: &Row| selected.contains(&row.key) && !LAST.contains(&row.key.table);
-            let early = restore_document(context, call, state.document.clone(), is_early).await?;
-            self.out.report.warnings.extend(early.warnings);
+            let (late, early): (Vec<Row>, Vec<Row>) =
+                rows.into_iter().partition(|row| row.key.table.in_backup() == InBackup::RestoredLast);
+            let first = early.iter().filter(|row| row.key.table.in_backup() == InBackup::RestoredFirst);
+            let first: Vec<Key> = first.map(|row| row.key.clone()).collect();
+            self.write(early, saved.consistent_keys).await?;
             // A node that saw a service before the home of its volume would start it on a new one,
             // and would repeat a job whose results it lacks.
             let homes = context.mesh.rows_with(Table::VOLUME_HOME, "", true).await?;
-            let needed = selected.iter().filter(|key| [Table::SECRET, Table::NETWORK].contains(&key.table)).cloned();
-            let needed: Vec<Key> = needed.chain(homes.into_iter().map(|row| row.key)).chain(results).collect();
+            let mut needed: Vec<Key> = homes.into_iter().map(|row| row.key).collect();
+            for key in first {
+                // A service that exists does not get its saved rollout.
+                needed.extend(context.mesh.get(key).await?.map(|row| row.key));
+            }
             await_rows(context, &self.facts.found, &needed).await?;
-            let is_late = |row: &Row| selected.contains(&row.key) && LAST.contains(&row.key.table);
-            let restored = restore_document(context, call, state.document, is_late).await?;
-            self.out.report.warnings.extend(restored.warnings);
-            self.out.report.failures.extend(restored.failures);
+            self.write(late, Vec::new()).await?;
         }
-        let subject = format!("{services} services and {} other entries", selected.len() - services);
         self.out.step(subject, self.result(), None).await
+    }
+
+    async fn write(&mut self, rows: Vec<Row>, consistent_keys: Vec<locks::Command>) -> Result<(), Problem> {
+        let restored = write_rows(self.context, self.out.call, rows, consistent_keys).await?;
+        self.out.report.warnings.extend(restored.warnings);
+        self.out.report.failures.extend(restored.failures);
+        Ok(())
     }
 
     /// Reads the saved services and homes, and the present homes and volumes.
@@ -343,15 +320,13 @@ impl Operation for request::MeshRestore {
         let (state, staging) = loaded.map_err(|error| snapshots::advise(error, &snapshots, (at, None), &ask))?;
         let key = ask.key.as_ref().map(|key| backup::Key::new(&key.0));
         let keys = context.backups.unlock_state(&state, key.as_ref()).await.map_err(problem)?;
-        let document = state.document.clone();
-        let rows =
-            crate::spawn_blocking(move || p2p::backup::read(&document)).await.map_err(|_| Problem::ending())??;
+        let saved = Saved::read(state.document).await?;
         out.step(format!("state in {}", repositories[at].name), "read", Some(&snapshots[at])).await?;
         out.report.failures.extend(state.manifest.gaps.iter().map(|gap| format!("the backup lacks {gap}")));
         let facts =
             Facts { snapshots, saved_nodes: state.manifest.nodes.clone(), replace: ask.replace, ..Facts::default() };
         let mut restore = Restore { context, out, ask: &ask, dry_run, facts, repositories };
-        restore.learn(&rows).await?;
+        restore.learn(&saved.tables.rows).await?;
         let Restore { facts, out, .. } = &mut restore;
         let patches = relabel(&mut facts.nodes, &facts.saved_nodes, ask.replace, &mut out.report.warnings);
         let Plan { steps, waits, kept, mut withheld, warnings, failures } = plan::plan(facts);
@@ -368,7 +343,7 @@ impl Operation for request::MeshRestore {
             restore.out.step(format!("volume {place}"), "exists", None).await?;
         }
         withheld.extend(restore.volumes(steps).await?);
-        restore.definitions(state, rows, &withheld).await?;
+        restore.definitions(saved, &withheld).await?;
         if let Some(key) = key.filter(|_| !dry_run) {
             context.backups.install_key(&key, &call.actor).await.map_err(problem)?;
         }

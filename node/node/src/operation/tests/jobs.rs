@@ -56,3 +56,30 @@ async fn a_restore_repeats_no_task_and_keeps_the_log_of_a_job() {
     assert!(bench.shown(&task.name).await.is_none());
     assert_eq!(log().await, before);
 }
+
+#[tokio::test]
+async fn a_restored_global_job_does_not_run_on_the_new_nodes() {
+    let old = Bench::start().await;
+    old.call(create(ServiceSpec { mode: Mode::GlobalJob, ..ServiceSpec::new("job", "a:1") })).await.unwrap();
+    let body = old.call(request::Backup).await.unwrap();
+    let new = Bench::start().await;
+    new.eventually(async || new.context.handle.query(|core, _| core.nodes().count()).await == Some(1)).await;
+    let warnings = new.call(request::Restore { body }).await.unwrap().warnings;
+    assert!(warnings.iter().any(|line| line.contains("service update --force job")), "{warnings:?}");
+    let row = new.context.mesh.get(Key::global(Table::ROLLOUT, "job")).await.unwrap().unwrap();
+    let results: service::RolloutRow = row.body.parse().unwrap();
+    assert!(results.failed.contains(&service::Slot::Node(service::NodeId::new(new.context.id()))));
+}
+
+#[tokio::test]
+async fn a_restore_leaves_the_first_count_of_an_autoscaled_service_alone() {
+    let bench = Bench::start().await;
+    let autoscale = service::Autoscale { min: 1, max: 3, cpu_percent: Some(50), ..service::Autoscale::default() };
+    let scaled = |count| create(ServiceSpec { autoscale: Some(autoscale.clone()), ..spec("a:1", count) });
+    bench.call(scaled(1)).await.unwrap();
+    let body = bench.call(request::Backup).await.unwrap();
+    bench.call(request::ServiceRemove { name: "web".to_owned() }).await.unwrap();
+    bench.call(scaled(2)).await.unwrap();
+    assert!(bench.call(request::Restore { body }).await.unwrap().failures.is_empty());
+    assert_eq!(bench.shown("web").await.unwrap().spec.replicas(), Some(2));
+}
