@@ -36,6 +36,35 @@ services:
 }
 
 #[test]
+fn a_declared_name_never_leads_to_another_project() {
+    let service = |name: &str| format!("  {name}: {{<<: *idle, networks: [default, common]}}\n");
+    let app =
+        App::of_shoal("test", &format!("networks: {{common: {{external: true}}}}\nservices:\n{}", service("app")));
+    let alone = app.read("compose.yaml");
+    let both = alone.clone() + &service("db");
+    let finds = |name: &str| {
+        let output = app.sh("app", &format!("nslookup -type=a {name}. || true"));
+        output.lines().filter(|line| line.starts_with("Name:")).count()
+    };
+    let _ = app.host.shoal(["network", "create", "common"]).ok();
+    app.ok("up -d");
+    let id = app.ok("ps -q app");
+    app.write("compose.yaml", &both);
+    app.ok("-p prod up -d");
+    assert_eq!(finds("db"), 1, "the project does not declare the name yet");
+    app.ok("up -d");
+    assert_eq!(finds("db"), 1);
+    for command in ["stop db", "rm -f db"] {
+        app.ok(command);
+        assert_eq!(["db", "db.common", "prod-db-1"].map(finds), [0, 0, 1], "after {command}");
+    }
+    app.write("compose.yaml", &alone);
+    app.ok("up -d");
+    assert_eq!((finds("db"), app.ok("ps -q app")), (1, id), "the names change without a new container");
+    app.ok("-p prod down -t 0");
+}
+
+#[test]
 fn services_start_in_dependency_order_and_stop_in_reverse() {
     let app = App::new(
         "order",

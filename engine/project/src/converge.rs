@@ -91,6 +91,7 @@ pub(crate) fn run_with(
     }
     converger.check_paused()?;
     handle_orphans(session, &existing, options)?;
+    declare_names(session, &existing)?;
     let members = match resources.provide(session, graph, options.yes)? {
         resources::Effect::None if is_unchanged => {
             let kept = existing.iter().filter(|member| graph.contains(&member.service) && !member.is_one_off());
@@ -102,6 +103,17 @@ pub(crate) fn run_with(
         }
     };
     Ok(Converged { members, images })
+}
+
+/// Gives the existing containers the DNS names that the file declares now.
+fn declare_names(session: &Session, members: &[Member]) -> Result<(), Error> {
+    let list = session.files()?.project.declared_names();
+    for member in members.iter().filter(|_| !session.progress.dry_run) {
+        if member.container.record.config.annotations.get(container::DECLARED_NAMES) != Some(&list) {
+            unless_gone(session.engine.declare_names(member.id(), &list))?;
+        }
+    }
+    Ok(())
 }
 
 /// Removes the project's orphans if the user asked for that, and otherwise warns about them. See

@@ -82,6 +82,7 @@ impl<'a> Template<'a> {
         Self::locate_api_socket(session, service, &mut config)?;
         let image = images.get(service).cloned().unwrap_or_default();
         config.labels.extend(source.project.labels(service));
+        config.annotations.insert(container::DECLARED_NAMES.to_owned(), source.project.declared_names());
         config.labels.insert(labels::CONFIG_HASH.to_owned(), hash.clone());
         config.labels.insert(labels::IMAGE.to_owned(), image.id.clone());
         Ok(Self { session, service, config, files, image, hash })

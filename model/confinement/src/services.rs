@@ -104,7 +104,7 @@ fn check_labels(project: &str, labels: &BTreeMap<String, String>) -> Verdict {
     labels.iter().try_for_each(|(key, value)| match key.as_str() {
         STACK_LABEL => require_own(project, "labels", value),
         PROJECT_LABEL => require(value == project || value.is_empty(), "labels", format_args!("remove {key}")),
-        ONE_OFF_LABEL => Ok(()),
+        ONE_OFF_LABEL | container::DECLARED_NAMES => Ok(()),
         _ => {
             let is_reserved = RESERVED_LABELS.iter().any(|start| key.starts_with(start)) && !key.starts_with(SRV_LABEL);
             require(!is_reserved, "labels", format_args!("{key:?} is reserved; remove it"))

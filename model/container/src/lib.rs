@@ -54,6 +54,9 @@ pub use ulimit::Ulimit;
 /// The annotation that holds the backup policy of a container without a mesh, as JSON. It is not a
 /// label, because containers inherit labels from their images.
 pub const BACKUP_ANNOTATION: &str = "shoal.backup";
+/// The key of the DNS names that a compose file declares, separated by commas. It is an annotation
+/// of a project's containers, and a label of those services of a stack that share a network.
+pub const DECLARED_NAMES: &str = "shoal.declared-names";
 
 /// An error parsing a configuration value.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -532,6 +532,12 @@ impl ServiceSpec {
         self.labels.get(STACK_LABEL).map(String::as_str)
     }
 
+    /// Returns the DNS names that the service's stack has declared, whether they exist or not.
+    pub fn declared_names(&self) -> impl Iterator<Item = &str> {
+        let list = self.stack().and_then(|_| self.labels.get(container::DECLARED_NAMES));
+        list.into_iter().flat_map(|list| list.split(','))
+    }
+
     /// Returns the project to which nodes confine the service's templates, routes and catalog.
     #[must_use]
     pub fn project(&self) -> Option<&str> {

@@ -25,7 +25,7 @@ use container::overlay::Memberships;
 use container::{NetworkRef, Protocol};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::PathBuf;
@@ -182,6 +182,23 @@ pub fn split_link(text: &str) -> (&str, &str) {
     text.split_once(':').unwrap_or((text, text))
 }
 
+/// The compose project of a container.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Project {
+    pub name: String,
+    /// The DNS names in its file, in lower case. They never lead to a container outside it.
+    pub declared: BTreeSet<String>,
+}
+
+impl Project {
+    /// Returns the project of a container, if it has one.
+    pub fn of(config: &container::ContainerConfig) -> Option<Self> {
+        let list = config.annotations.get(container::DECLARED_NAMES).into_iter().flat_map(|list| list.split(','));
+        let name = config.labels.get("com.docker.compose.project")?.clone();
+        Some(Self { name, declared: list.map(str::to_owned).collect() })
+    }
+}
+
 /// A request to attach a container to a network.
 #[derive(Debug, Clone, Default)]
 pub struct Attach {
@@ -203,6 +220,7 @@ pub struct Attach {
     pub aliases: Vec<String>,
     /// Links to other containers, as `NAME[:ALIAS]`.
     pub links: Vec<String>,
+    pub project: Option<Project>,
     /// Domain name (`--domainname`).
     pub domain: String,
     /// Upstream DNS servers (`--dns`).
@@ -260,6 +278,8 @@ pub struct Attachment {
     /// `NAME.DOMAIN` first.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub domain: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub project: Option<Project>,
     /// The published ports.
     #[serde(default)]
     pub ports: Vec<PublishedPort>,

@@ -3,7 +3,8 @@
 //!
 //! A name is looked up among the aliases of the client's links, and then in this order:
 //!
-//! 1. The services and containers of the client's own stack.
+//! 1. The services and containers of the client's own stack or compose project. If its file
+//!    declares the name, only step 4 follows.
 //! 2. Containers on this host's own networks, starting with the resolver's.
 //! 3. The other services and containers on the client's overlay networks.
 //! 4. The upstream DNS servers. The caller performs this step.
@@ -14,8 +15,8 @@ mod view;
 
 use super::dns::{Answer, Code, Query, kind};
 use super::resolv::EMBEDDED;
-use super::{DEFAULT, Member, split_link};
-use container::overlay::NETWORK;
+use super::{DEFAULT, Member, Project, split_link};
+use container::overlay::{Memberships, NETWORK};
 use index::Index;
 use ipnet::IpNet;
 use std::collections::{BTreeSet, HashMap};
@@ -32,6 +33,9 @@ struct Entry {
     canonical: String,
     /// Its overlay networks, if this is the network `mesh`.
     overlays: BTreeSet<String>,
+    /// Its aliases and addresses on each of these.
+    memberships: Memberships,
+    project: Option<Project>,
     addresses: Vec<IpAddr>,
     /// The container's DNS domain. When the container looks up `NAME`, `NAME.DOMAIN` is tried
     /// first.
@@ -113,6 +117,8 @@ impl Names {
                 links: member.attachment.links.iter().map(|link| link.to_ascii_lowercase()).collect(),
                 canonical,
                 overlays: member.attachment.memberships().into_keys().collect(),
+                memberships: member.attachment.memberships(),
+                project: member.attachment.project.clone(),
                 addresses,
                 domain: member.attachment.domain.to_ascii_lowercase(),
                 outward: !member.attachment.gateways.is_empty(),
@@ -191,9 +197,14 @@ impl Names {
         }
         let name = query.name.as_str();
         let in_mesh = |reach| view.as_ref()?.addresses(name, reach);
-        let first = (self.linked(home, client, name))
+        let own = self.linked(home, client, name).or_else(|| self.in_project(home, client, name));
+        if own.is_none() && self.is_declared(home, client, name) {
+            return Outcome::Unknown;
+        }
+        let is_of_stack = || view.as_ref().is_some_and(|view| view.declares(name));
+        let first = own
             .or_else(|| in_mesh(Reach::Stack))
-            .or_else(|| self.on_this_host(home, client, name))
+            .or_else(|| self.on_this_host(home, client, name).filter(|_| !is_of_stack()))
             .or_else(|| in_mesh(Reach::Networks))
             .or_else(|| self.just_started(home, client, view.as_ref()?, name));
         let is_first = first.is_some();
@@ -227,6 +238,43 @@ impl Names {
             };
             let targets = links.filter(|(_, alias)| *alias == name).filter_map(|(target, _)| find(target));
             Some(targets.flatten().collect::<Vec<_>>()).filter(|addresses| !addresses.is_empty())
+        })
+    }
+
+    /// Returns the client's entry on each of its networks, if it is in a compose project.
+    fn in_projects<'a>(
+        &'a self,
+        home: &'a str,
+        client: IpAddr,
+    ) -> impl Iterator<Item = (&'a Zone, &'a Entry, &'a Project)> {
+        let container = self.clients.get(&(home.to_owned(), client));
+        self.networks(home, client).filter_map(move |zone| {
+            let own = zone.entries.get(container?)?;
+            Some((zone, own, own.project.as_ref()?))
+        })
+    }
+
+    /// Looks up `name` among the containers of the client's compose project.
+    fn in_project(&self, home: &str, client: IpAddr, name: &str) -> Option<Vec<IpAddr>> {
+        self.in_projects(home, client).find_map(|(zone, own, project)| {
+            let is_sibling = |other: &Entry| other.project.as_ref().is_some_and(|other| other.name == project.name);
+            if zone.directory.is_none() {
+                return zone.find(name, is_sibling);
+            }
+            own.overlays.iter().find_map(|network| {
+                let siblings = zone.entries.values().filter(|other| is_sibling(other));
+                let found: Vec<IpAddr> =
+                    siblings.filter_map(|other| other.on_overlay(network, name)).flatten().collect();
+                (!found.is_empty()).then_some(found)
+            })
+        })
+    }
+
+    /// Returns true if the client's compose file declares `name`, which may be `NAME.NETWORK`.
+    fn is_declared(&self, home: &str, client: IpAddr, name: &str) -> bool {
+        self.in_projects(home, client).any(|(_, own, project)| {
+            own.overlays.iter().any(|network| project.declared.contains(without_network(name, network)))
+                || project.declared.contains(name)
         })
     }
 
@@ -313,6 +361,21 @@ impl Names {
     }
 }
 
+/// Returns `NAME` for `NAME.NETWORK`, and any other name unchanged.
+fn without_network<'a>(name: &'a str, network: &str) -> &'a str {
+    name.strip_suffix(network.to_ascii_lowercase().as_str()).and_then(|rest| rest.strip_suffix('.')).unwrap_or(name)
+}
+
+impl Entry {
+    /// Returns its addresses on an overlay network, if it is called `name` there.
+    fn on_overlay(&self, network: &str, name: &str) -> Option<Vec<IpAddr>> {
+        let place = self.memberships.get(network)?;
+        let name = without_network(name, network);
+        let is_named = self.names.iter().chain(&place.aliases).any(|own| own.eq_ignore_ascii_case(name));
+        is_named.then(|| if place.ip.is_some() { place.addresses().collect() } else { self.addresses.clone() })
+    }
+}
+
 impl Zone {
     /// Returns the addresses of this network's containers that are called `name`, which may have
     /// the form `NAME` or `NAME.NETWORK`. Only containers for which the predicate `counts` returns
@@ -365,6 +428,7 @@ mod tests {
                 hostname: String::new(),
                 aliases: aliases.iter().map(|alias| (*alias).to_owned()).collect(),
                 domain: String::new(),
+                project: None,
                 ports: Vec::new(),
                 overlays: BTreeMap::new(),
                 warnings: Vec::new(),
@@ -423,6 +487,29 @@ mod tests {
         assert_eq!(addresses(resolve(&names, "10.0.0.3", "db", kind::A)), ["10.0.1.4"]);
         assert_eq!(resolve(&names, "10.0.0.2", "db", kind::A), Outcome::Unknown);
         assert_eq!(addresses(resolve(&names, "10.0.0.3", "web2", kind::A)), ["10.0.0.3"]);
+    }
+
+    #[test]
+    fn a_name_that_a_project_declares_never_leads_to_another_project() {
+        for is_overlay in [false, true] {
+            let mut names = Names::default();
+            *names.directory("front") = is_overlay.then(Index::default);
+            for (id, project, service) in [("2", "test", "app"), ("3", "test", "db"), ("4", "prod", "db")] {
+                let address = format!("10.0.0.{id}/24");
+                let mut member = member("front", id, &format!("{project}-{service}-1"), &[&address], &[service]);
+                member.attachment.project =
+                    Some(Project { name: project.to_owned(), declared: ["db".to_owned()].into() });
+                names.put("front", &member);
+            }
+            for name in ["db", "db.front"] {
+                assert_eq!(addresses(resolve(&names, "10.0.0.2", name, kind::A)), ["10.0.0.3"], "{name}");
+            }
+            names.remove("front", &"3".repeat(12));
+            for name in ["db", "db.front"] {
+                assert_eq!(resolve(&names, "10.0.0.2", name, kind::A), Outcome::Unknown, "{name}");
+            }
+            assert!(is_overlay || addresses(resolve(&names, "10.0.0.2", "prod-db-1", kind::A)) == ["10.0.0.4"]);
+        }
     }
 
     #[test]

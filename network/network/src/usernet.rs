@@ -132,6 +132,7 @@ pub fn attachment(container: &str, connected: Connected, ports: Vec<PublishedPor
         links: Vec::new(),
         hostname: String::new(),
         domain: String::new(),
+        project: None,
         ports,
         overlays: std::collections::BTreeMap::new(),
         warnings: Vec::new(),

@@ -208,6 +208,9 @@ pub fn directory(topology: &Topology<'_>, table: &RouteTable, endpoints: &BTreeM
             .map(domain)
             .filter(|domain| !domain.is_empty())
             .collect(),
+        declared: specs()
+            .flat_map(|spec| spec.declared_names().map(move |name| format!("{name}.{}", domain(spec))))
+            .collect(),
     }
 }
 

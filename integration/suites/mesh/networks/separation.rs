@@ -219,6 +219,29 @@ mod shared {
     use super::*;
 
     #[test]
+    fn the_name_of_a_removed_service_does_not_lead_to_another_stack() {
+        let mesh = Mesh::shared();
+        let _cleanup = mesh.cleanup(&["stack rm twin1", "stack rm twin2"]);
+        let first = &mesh.nodes[0];
+        create_network(&mesh.nodes, "twins", "");
+        let placement = "deploy: {placement: {constraints: [node.name==n1]}}";
+        let keys =
+            format!("image: '{IMAGE}', command: {SERVE:?}, stop_signal: KILL, networks: [default, twins], {placement}");
+        let file = format!("services: {{app: {{{keys}}}, db: {{{keys}}}}}\nnetworks: {{twins: {{external: true}}}}");
+        for stack in ["twin1", "twin2"] {
+            shoal(first, &format!("stack deploy --wait -c - {stack}")).input(file.clone()).ok();
+        }
+        let app = Container::replica(first, "twin1_app");
+        app.reach("db");
+        app.reach("db.twin2.mesh");
+        shoal(first, "service rm twin1_db").ok();
+        app.await_no_name("db.twin1.mesh");
+        for name in ["db", "tasks.db", "db.twins"] {
+            assert_eq!(app.resolve(name), BTreeSet::new(), "{name}");
+        }
+    }
+
+    #[test]
     fn an_internal_network_has_no_way_out_but_ports_and_routes_lead_into_every_network() {
         let mesh = Mesh::shared();
         let _cleanup =

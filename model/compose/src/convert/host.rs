@@ -6,6 +6,7 @@ use crate::Report;
 use crate::model::{FileReference, FileSource, Project, Service, ServiceNetwork};
 use container::{Amount, ContainerConfig, Endpoint, Mount, MountKind, NamespaceMode, NetworkRef, RestartPolicy};
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 
 impl Project {
     /// Returns the name of a service's container: `container_name`, or `PROJECT-SERVICE-NUMBER`.
@@ -15,6 +16,21 @@ impl Project {
         let known = self.services.get(service).or_else(|| self.disabled.get(service));
         let own = known.map(|service| service.container_name.clone()).filter(|name| !name.is_empty());
         own.unwrap_or_else(|| format!("{}-{service}-{number}", self.name))
+    }
+
+    /// Returns the DNS names of all services, also of inactive ones, as the value of
+    /// [`container::DECLARED_NAMES`].
+    #[must_use]
+    pub fn declared_names(&self) -> String {
+        let mut names = BTreeSet::new();
+        for (name, service) in self.services.iter().chain(&self.disabled) {
+            let aliases = service.networks.values().flatten().flat_map(|own| &own.aliases);
+            let own = aliases.chain([name, &service.hostname]).map(String::as_str);
+            let links = service.links.iter().filter_map(|link| link.split_once(':')).map(|(_, alias)| alias);
+            names.extend(own.chain(links).filter(|name| !name.is_empty()).map(str::to_ascii_lowercase));
+            names.insert(self.container_name(name, 1).to_ascii_lowercase());
+        }
+        Vec::from_iter(names).join(",")
     }
 
     /// Returns the configuration of container `number` of the service `name`, on one host.

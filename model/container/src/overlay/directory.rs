@@ -14,6 +14,9 @@ pub struct Directory {
     pub clients: BTreeMap<String, Client>,
     /// The DNS domains that belong to no stack. A service `my_app` without a stack has `my.mesh`.
     pub stackless: BTreeSet<String>,
+    /// The names that stacks declare, each with its stack's domain, as in `db.shop.mesh`.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub declared: BTreeSet<String>,
 }
 
 /// A container that sends queries.

@@ -92,6 +92,7 @@ impl Networks {
             links: request.links.clone(),
             hostname: request.hostname.clone(),
             domain: request.domain.clone(),
+            project: request.project.clone(),
             ports: Vec::new(),
             overlays: request.overlays.clone(),
             warnings: Vec::new(),

@@ -10,6 +10,7 @@ enum Key<'a> {
     Name { network: &'a str, name: &'a str },
     Client(&'a str),
     Stackless(&'a str),
+    Declared(&'a str),
 }
 
 #[derive(Debug, Clone, Default)]
@@ -61,6 +62,10 @@ impl Index {
         self.candidates(&Key::Stackless(domain)).any(|part| part.stackless.contains(domain))
     }
 
+    pub(super) fn is_declared(&self, name: &str) -> bool {
+        self.candidates(&Key::Declared(name)).any(|part| part.declared.contains(name))
+    }
+
     pub(super) fn networks(&self) -> impl Iterator<Item = &String> {
         self.networks.keys()
     }
@@ -73,7 +78,8 @@ impl Index {
 fn keys(part: &Directory) -> impl Iterator<Item = Key<'_>> {
     let names = part.zones.iter().flat_map(|(network, zone)| zone.names.keys().map(|name| Key::Name { network, name }));
     let clients = part.clients.keys().map(|container| Key::Client(container));
-    names.chain(clients).chain(part.stackless.iter().map(|domain| Key::Stackless(domain)))
+    let declared = part.declared.iter().map(|name| Key::Declared(name));
+    names.chain(clients).chain(declared).chain(part.stackless.iter().map(|domain| Key::Stackless(domain)))
 }
 
 fn hash(value: &impl Hash) -> u64 {

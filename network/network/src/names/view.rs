@@ -55,6 +55,11 @@ impl<'a> View<'a> {
         self.stack(domain) == self.stack(self.domain)
     }
 
+    /// Returns true if the client's stack declares `name`, which must then lead nowhere else.
+    pub(super) fn declares(&self, name: &str) -> bool {
+        self.directory.is_declared(&format!("{name}.{}", self.domain))
+    }
+
     fn stack<'b>(&self, domain: &'b str) -> &'b str {
         if domain.ends_with(MESH) && !self.directory.is_stackless(domain) { domain } else { "" }
     }
@@ -74,10 +79,13 @@ impl<'a> View<'a> {
                 Reach::Stack => {
                     get(&format!("{name}.{}", self.domain), None).or_else(|| get(name, Some(self.stack(self.domain))))
                 }
+                Reach::Networks | Reach::OtherStacks if self.declares(name) => None,
                 Reach::Networks if self.networks.is_none() && network != NETWORK && !is_full() => None,
                 Reach::Networks => {
                     let (short, last) = name.rsplit_once('.').unwrap_or_default();
-                    get(name, None).or_else(|| get(short, None).filter(|_| last.eq_ignore_ascii_case(network)))
+                    let short =
+                        if self.declares(short) { format!("{short}.{}", self.domain) } else { short.to_owned() };
+                    get(name, None).or_else(|| get(&short, None).filter(|_| last.eq_ignore_ascii_case(network)))
                 }
                 Reach::OtherStacks => find(name).filter(|(own, _)| spells_out_stack(name, own)),
             }?;
@@ -233,6 +241,24 @@ mod tests {
             .is_none())
         );
         assert!(ask(NETWORK, "blog.mesh", "shop_db", Reach::OtherStacks).is_some());
+    }
+
+    #[test]
+    fn a_name_that_a_stack_declares_never_leads_to_another_stack() {
+        let mut directory = directory();
+        directory.set("app", Some(Directory { declared: ["db.test.mesh".to_owned()].into(), ..Directory::default() }));
+        let networks = ["back".to_owned()].into();
+        let test = View::of_container(&directory, &networks, "test.mesh");
+        for name in ["db", "db.back", "tasks.db", "1.db"] {
+            assert_eq!(
+                [Reach::Stack, Reach::Networks].map(|reach| test.addresses(name, reach)),
+                [None, None],
+                "{name}"
+            );
+        }
+        assert_eq!(test.servers("_sql._tcp.db"), None);
+        assert!(test.addresses("db.shop.mesh", Reach::Networks).is_some());
+        assert!(View::of_container(&directory, &networks, "blog.mesh").addresses("db", Reach::Networks).is_some());
     }
 
     #[test]

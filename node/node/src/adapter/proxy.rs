@@ -72,6 +72,7 @@ impl Host {
         Ok(listed.containers)
     }
 
+    /// Adds the names of stopped containers, because docker compose records no declared names.
     fn add_stopped_siblings(&self, running: &mut [LocalContainer]) -> Result<(), HostError> {
         let all = self.proxy_containers(true)?;
         let ids: BTreeSet<String> = running.iter().map(|own| own.id.clone()).collect();
@@ -81,7 +82,7 @@ impl Host {
             let names =
                 aliases.chain([service, stopped.name.as_str()]).map(|name| (name.to_owned(), service.to_owned()));
             for own in running.iter_mut().filter(|own| compose_service(own).is_some_and(|(own, _)| own == project)) {
-                own.stopped_siblings.extend(names.clone());
+                own.declared_names.extend(names.clone());
             }
         }
         Ok(())
@@ -101,6 +102,7 @@ impl Host {
             Ok(Mode::Host) => Some(Ipv4Addr::LOCALHOST.into()),
             Ok(Mode::None | Mode::Networks(_)) | Err(_) => address(&attachments, preferred),
         };
+        let declared = network::Project::of(&record.config).into_iter().flat_map(|project| project.declared);
         let published = attachments.iter().flat_map(|attachment| &attachment.ports);
         let exposed = record.exposed().into_iter().filter(|(_, protocol)| *protocol == Protocol::Tcp);
         LocalContainer {
@@ -115,7 +117,7 @@ impl Host {
                 .flat_map(Attachment::memberships)
                 .map(|(name, own)| (name, own.aliases))
                 .collect(),
-            stopped_siblings: BTreeMap::new(),
+            declared_names: declared.map(|name| (name.clone(), name)).collect(),
             exposed: exposed.map(|(port, _)| port).collect(),
             published: published
                 .map(|port| HostPort { port: port.host_port, protocol: port.protocol, address: port.host_ip })

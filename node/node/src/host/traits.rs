@@ -398,9 +398,9 @@ pub struct LocalContainer {
     pub address: Option<IpAddr>,
     /// Its DNS aliases on each of its networks.
     pub networks: BTreeMap<String, Vec<String>>,
-    /// The DNS names of the stopped containers of its compose project, each with its service. Only
-    /// filled if a route on this host may name a server by its DNS name.
-    pub stopped_siblings: BTreeMap<String, String>,
+    /// The DNS names that its compose project declares, each with its service if that is known, or
+    /// else with itself.
+    pub declared_names: BTreeMap<String, String>,
     /// The TCP ports that it or its image exposes.
     pub exposed: BTreeSet<u16>,
     pub published: Vec<HostPort>,

@@ -167,6 +167,7 @@ fn entries(part: &Part) -> BTreeSet<String> {
         each("target", zones().flat_map(|(network, zone)| zone.targets.iter().map(move |target| (network, target)))),
         each("client", &directory.clients),
         each("stackless", &directory.stackless),
+        each("declared", &directory.declared),
         each("displaced", displaced),
     ];
     all.into_iter().flatten().collect()

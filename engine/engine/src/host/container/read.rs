@@ -68,6 +68,23 @@ impl Engine {
         cgroup::processes(&self.cgroup_of(&container.record))
     }
 
+    /// Replaces the annotation [`container::DECLARED_NAMES`]. It takes effect without a restart.
+    pub fn declare_names(&self, name: &str, list: &str) -> Result<(), EngineError> {
+        let mut locked = self.lock(name)?;
+        locked.container.record.config.annotations.insert(container::DECLARED_NAMES.to_owned(), list.to_owned());
+        let record = &locked.container.record;
+        let mut attachments = if locked.is_active() { self.attachments(&locked.container) } else { Vec::new() };
+        for attachment in attachments.iter_mut().filter(|attachment| attachment.has_names()) {
+            attachment.project = network::Project::of(&record.config);
+            self.networks().enrol(&record.name, attachment)?;
+        }
+        if !attachments.is_empty() {
+            self.save_attachments(&locked.container, &attachments)?;
+        }
+        // The record is last, so that the next `compose up` repeats an interrupted change.
+        locked.save_record()
+    }
+
     /// Renames a container.
     pub fn rename(&self, old: &str, new: &str) -> Result<(), EngineError> {
         let mut locked = self.lock(old)?;

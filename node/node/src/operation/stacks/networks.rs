@@ -7,9 +7,9 @@ use crate::operation::services::networks::{assign_all, missing_on_hosts, normali
 use client::Problem;
 use client::request::{NetworkCreate, NetworkRemove, StackDeploy};
 use client::view::{StackAction, StackChange, StackStep};
-use container::NetworkRef;
-use container::overlay::Overlay;
-use service::STACK_LABEL;
+use container::overlay::{NETWORK, Overlay};
+use container::{DECLARED_NAMES, NetworkRef};
+use service::{STACK_LABEL, ServiceSpec};
 use std::collections::BTreeSet;
 use std::mem::take;
 use std::sync::Arc;
@@ -40,10 +40,33 @@ pub(super) async fn prepare(context: &Context, stack: &mut StackDeploy) -> Resul
         )));
     }
     specs.iter_mut().for_each(|spec| normalize(spec, None, &known));
+    declare_names(&stack.name, &mut specs, &stack.body.networks);
     // Fixed addresses come first, so that no other service of the stack is given one of them.
     specs.sort_by_key(|spec| spec.fixed_addresses().next().is_none());
     stack.body.services = assign_all(context, specs, known).await?;
     Ok(warnings)
+}
+
+/// Gives the stack's DNS names to each service on a network that other stacks can share, so that
+/// those never answer for a service that is absent. Other services must not change with the list.
+fn declare_names(stack: &str, specs: &mut [ServiceSpec], created: &[Overlay]) {
+    let mut names = BTreeSet::new();
+    for spec in specs.iter() {
+        let aliases = spec.template.overlays.values().flat_map(|own| &own.aliases).chain(&spec.aliases);
+        let hostname = Some(&spec.template.container.hostname).filter(|name| service::check_alias(name).is_ok());
+        let further = aliases.chain(hostname).map(String::as_str);
+        names.extend(further.chain(spec.stack_and_name().map(|(_, inner)| inner)).map(str::to_ascii_lowercase));
+    }
+    let list = Vec::from_iter(names).join(",");
+    let prefix = format!("{stack}_");
+    let is_own = |name: &String| name.starts_with(&prefix) && created.iter().any(|network| network.name == *name);
+    for spec in specs {
+        let is_local = |network: &NetworkRef| matches!(network, NetworkRef::Named(name) if name != NETWORK);
+        let shares = spec.template.overlays.keys().any(|name| name != NETWORK && !is_own(name))
+            || spec.template.container.networks.iter().any(is_local);
+        spec.labels.remove(DECLARED_NAMES);
+        spec.labels.extend(shares.then(|| (DECLARED_NAMES.to_owned(), list.clone())));
+    }
 }
 
 /// Compares a network's definition with the existing network, which never changes. Fails if

@@ -74,6 +74,8 @@ pub(super) struct Service {
     pub(super) is_on_host: bool,
     /// Its name within the stack, and its DNS aliases.
     pub(super) aliases: Vec<String>,
+    /// The DNS names that its stack declares, if it shares a network.
+    pub(super) declared: Vec<String>,
     /// The networks through which other stacks know its aliases.
     pub(super) networks: BTreeSet<String>,
     /// `None` if it has none of Traefik's labels.
@@ -231,6 +233,7 @@ impl Service {
             project: spec.project().map(str::to_owned),
             is_on_host: container.networks.contains(&NetworkRef::Host),
             aliases: inner.map(str::to_owned).into_iter().chain(aliases).collect(),
+            declared: spec.declared_names().map(str::to_owned).collect(),
             networks: networks.into_keys().collect(),
             workload: has_labels.then(|| Workload { name: spec.name.clone(), labels, ports }),
             is_traefik: false,

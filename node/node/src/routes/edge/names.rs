@@ -86,9 +86,15 @@ impl<'a> Names<'a> {
             Some(_) => self.cluster.services.get(host).is_some_and(is_visible),
             None => self.exists(host),
         };
+        // Another stack must not answer in place of a removed service.
+        let declares =
+            |other: &Service| other.stack.as_deref() == stack && other.declared.iter().any(|name| name == host);
+        let absent =
+            || stack.filter(|_| self.cluster.services.values().any(declares)).map(|stack| format!("{stack}_{host}"));
         let is_short = !host.contains('.');
         neighbour()
             .or_else(|| in_stack(host, Some(stack?)))
+            .or_else(absent)
             .or_else(in_domain)
             .or_else(|| (is_short && is_full_name).then(|| host.to_owned()))
             .or_else(|| in_stack(host, stack).or_else(|| self.by_alias(host, is_shared)).filter(|_| is_short))
@@ -105,8 +111,8 @@ impl<'a> Names<'a> {
                 || shared.any(|(_, aliases)| other.name == host || aliases.iter().any(|alias| alias == host))
         };
         let found = self.containers.iter().copied().filter(answers).min_by_key(|other| !is_sibling(other));
-        match (project(own), own.stopped_siblings.get(host)) {
-            // Another project must not answer in place of a stopped container.
+        match (project(own), own.declared_names.get(host)) {
+            // Another project must not answer in place of a stopped or absent container.
             (Some(project), Some(service)) if !found.is_some_and(is_sibling) => {
                 let name = format!("{project}_{service}");
                 Some(if self.cluster.services.contains_key(&name) { format!("{name}{LOCAL}") } else { name })

@@ -164,6 +164,8 @@ fn a_short_host_leaves_its_stack_only_through_a_shared_network() {
         both.services.get_mut(name).unwrap().networks.insert("sso".to_owned());
     }
     assert_eq!(resolve(&both, "auth").as_deref(), Some("prod_auth"));
+    both.services.get_mut("test_web").unwrap().declared.push("auth".to_owned());
+    assert_eq!(resolve(&both, "auth").as_deref(), Some("test_auth"), "its own service is absent");
 }
 
 #[test]
@@ -172,7 +174,7 @@ fn another_project_does_not_answer_for_a_stopped_container() {
     let mut web = container("shop", "web", 1, &[RULE, address, ("traefik.http.routers.shop.middlewares", "login")]);
     let shared = LocalContainer { name: "auth".to_owned(), ..container("other", "sso", 3, &[]) };
     assert_eq!(derive(&Cluster::default(), &[shared.clone(), web.clone()]).1[0], "auth:9091 auth");
-    web.stopped_siblings.insert("auth".to_owned(), "auth".to_owned());
+    web.declared_names.insert("auth".to_owned(), "auth".to_owned());
     assert_eq!(derive(&cluster("sso", "auth"), &[shared, web]).1, ["shop_auth:9091", "shop_web:80 shop-web-1"]);
 }
 
