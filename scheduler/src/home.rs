@@ -6,9 +6,13 @@
 
 use crate::placeholder::fill_for_slot;
 use container::{Mount, MountKind};
-use service::{Ms, NodeId, ServiceChange, ServiceSpec, Slot, VolumeHome};
+use service::{Ms, Node, NodeId, ServiceChange, ServiceSpec, Slot, VolumeHome};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
+
+/// The variables that stay in the name of a volume until it has a node.
+const NODE_VARIABLES: [&str; 4] =
+    ["{{.Node.ID}}", "{{.Node.Hostname}}", "{{.Node.Platform.OS}}", "{{.Node.Platform.Architecture}}"];
 
 /// A mount whose data may be stored on one node only, which would tie the replica to that node.
 ///
@@ -46,6 +50,34 @@ pub fn kept<'a>(spec: &'a ServiceSpec, service_id: &str, slot: &Slot) -> Vec<Per
             Some(PersistentMount { volume, mount })
         })
         .collect()
+}
+
+/// Returns the local, named volumes of a global service. They have no homes.
+#[must_use]
+pub fn global_volumes(spec: &ServiceSpec, service_id: &str) -> BTreeSet<String> {
+    if spec.replicas().is_some() {
+        return BTreeSet::new();
+    }
+    let kept = kept(spec, service_id, &Slot::Number(0)).into_iter();
+    let local = kept.filter(|kept| kept.mount.kind == MountKind::Volume && kept.mount.driver_options.is_empty());
+    // The slot of a global replica is the id of its node.
+    let slot = Slot::Node(NodeId::new(NODE_VARIABLES[0]));
+    local.filter_map(|kept| fill_for_slot(&kept.mount.source, spec, service_id, &slot)).collect()
+}
+
+/// Returns the name that a volume has on a node.
+#[must_use]
+pub fn name_on(volume: &str, node: &Node) -> String {
+    fill_node(volume, [node.id.as_str(), node.name(), &node.facts.os, &node.facts.arch])
+}
+
+/// Puts a node's id, name, operating system and architecture into the name of a volume.
+#[must_use]
+pub fn fill_node(volume: &str, values: [&str; 4]) -> String {
+    if !volume.contains("{{") {
+        return volume.to_owned();
+    }
+    NODE_VARIABLES.iter().zip(values).fold(volume.to_owned(), |name, (variable, value)| name.replace(variable, value))
 }
 
 /// The result of a node's attempt to claim a volume before starting a container.

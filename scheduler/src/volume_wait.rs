@@ -1,7 +1,7 @@
 //! The reasons why a replica waits for a volume, each with its remedy.
 
 use crate::place::filter::Obstacle;
-use service::{Ms, NodeId, Slot, VolumeFacts};
+use service::{MissingData, NodeId, Slot, VolumeFacts};
 use std::fmt;
 use text::quantity::show_memory;
 
@@ -28,8 +28,8 @@ pub enum VolumeCause {
     HomeUnfit { home: NamedNode, obstacle: Obstacle },
     /// The home is no member of this mesh. `copies` are the unused volumes of that name.
     HomeGone { copies: Vec<VolumeCopy> },
-    /// The home is alive, but the volume's folder is absent or empty there.
-    DataMissing { home: NamedNode, since_ms: Ms, copies: Vec<VolumeCopy> },
+    /// The home is alive, but the volume has lost its data there.
+    DataMissing { home: NamedNode, data: MissingData, copies: Vec<VolumeCopy> },
     /// The volume is being copied to another node.
     Moving { home: NamedNode, to: NamedNode },
     /// Another volume of the replica has a different home.
@@ -99,8 +99,12 @@ impl VolumeWait {
             VolumeCause::HomeGone { copies } => {
                 format!("{task} waits for its volume {volume}, whose node is no longer a member{}", found(copies))
             }
-            VolumeCause::DataMissing { home, copies, .. } => {
-                format!("{task} waits: the data of its volume {volume} is missing on node {home}{}", found(copies))
+            VolumeCause::DataMissing { home, data, copies } => {
+                format!(
+                    "{task} waits: the data of its volume {volume} is missing on node {home}: {}{}",
+                    data.reason,
+                    found(copies)
+                )
             }
             VolumeCause::Moving { home, to } => {
                 format!("{task} waits: its volume {volume} is being moved from {home} to {to}")
@@ -168,11 +172,17 @@ impl VolumeWait {
             VolumeCause::HomeGone { copies } => {
                 format!("{promote}{}{}, or {start_empty}", use_copy(copies), restore("NODE"))
             }
-            VolumeCause::DataMissing { home, copies, .. } => format!(
-                "mount the disk with the data on {home} (the replica then starts by itself), {promote}{}{}, or {start_empty}",
-                use_copy(copies),
-                restore(&home.name)
-            ),
+            VolumeCause::DataMissing { home, data, copies } => {
+                let give_up = match data.has_folder {
+                    true => format!("give the data up and use the volume as it is ({})", adopt(&home.name)),
+                    false => start_empty,
+                };
+                format!(
+                    "mount the disk with the data on {home} (the replica then starts by itself), {promote}{}{}, or {give_up}",
+                    use_copy(copies),
+                    restore(&home.name)
+                )
+            }
             VolumeCause::Moving { home, .. } => {
                 format!("wait for the copy, or cancel it (`shoal node activate {home}`)")
             }

@@ -129,12 +129,15 @@ pub(crate) struct Copy {
     at: HostFlag,
 }
 
-/// Start the replicas that wait for a lost volume with another copy of that volume
+/// Give up the lost data of a volume, and use another copy or its present content instead
 #[derive(Debug, Args)]
 pub(crate) struct Adopt {
     /// Number of the replica that gets the copy, if several replicas had their own volume
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     replica: Option<u32>,
+    /// Never again count an empty folder as a loss, because the volume's program empties it
+    #[arg(long)]
+    may_be_empty: bool,
     /// Copy to use: a volume, or the absolute path of a host folder
     #[arg(value_name = "[NODE:]VOLUME", value_parser = mesh::place)]
     volume: mesh::Place,

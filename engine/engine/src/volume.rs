@@ -1,5 +1,6 @@
 //! Volume records, driver options and errors. I/O is in `host/volume`.
 
+pub mod identity;
 pub(crate) mod local;
 pub(crate) mod options;
 
@@ -25,6 +26,8 @@ pub const MOVED_AT: &str = "shoal.moved-at";
 /// The label key set on the data of a former home after a standby copy was promoted. The value is
 /// the name of the new home. No `volume prune` removes such a volume.
 pub const SUPERSEDED: &str = "shoal.superseded-by";
+/// The label key of a volume whose program empties it, so that an empty folder is no loss of data.
+pub const MAY_BE_EMPTY: &str = "shoal.may-be-empty";
 /// The infix used to rename the old local copy of a volume that has moved to another node, as in
 /// `data.moved-2026-12-20`.
 pub const RETIRED: &str = ".moved-";
@@ -56,6 +59,10 @@ impl Volume {
     /// Returns true if the volume was created without a name.
     pub fn is_anonymous(&self) -> bool {
         self.labels.contains_key(ANONYMOUS)
+    }
+
+    pub(crate) fn may_be_empty(&self) -> bool {
+        self.labels.get(MAY_BE_EMPTY).is_some_and(|value| value != "false")
     }
 
     /// Returns true if `volume prune` must keep the volume, because it belongs to a cluster service

@@ -157,9 +157,9 @@ fn renewals_go_on_after_a_power_cut_and_with_a_further_volume() {
     let _ = run(&format!(
         "service create --name db -d {flags} --standby-every 5s --mount src=data,dst=/data {IMAGE} sleep 1000"
     ));
+    let mut first_deploy = String::new();
     eventually("the replica runs", PATIENCE, || {
-        let text = explained(home);
-        assert!(!text.contains("is missing"), "{text}");
+        first_deploy += &explained(home);
         inside(home, "echo row > /data/rows")
     });
     let _ = run("service update -d --constraint-rm node.name==n1 db");
@@ -174,4 +174,41 @@ fn renewals_go_on_after_a_power_cut_and_with_a_further_volume() {
     let _ = run("service update -d --mount-add src=old,dst=/old db");
     eventually("the replica has both volumes", PATIENCE, || inside(home, "ls /old"));
     renewed(&mesh, home);
+    assert!(!first_deploy.contains("is missing"), "{first_deploy}");
+}
+
+fn doctor(node: &Node) -> String {
+    node.shoal(["mesh", "doctor"]).run().stdout
+}
+
+/// Waits until `mesh doctor` reports `text`, and returns its output.
+fn reported(node: &Node, text: &str) -> String {
+    let found = soon(PATIENCE, || Some(doctor(node)).filter(|report| report.contains(text)));
+    found.unwrap_or_else(|| panic!("{} does not report {text}: {}", node.name, doctor(node)))
+}
+
+#[test]
+fn an_emptied_volume_does_not_empty_its_standby() {
+    let mesh = Mesh::with(&[&[], &[]]);
+    let (home, holder) = service(&mesh, "");
+    let run = |line: &str| holder.shoal(line.split(' ')).ok();
+    inside(home, "rm /data/rows").expect("the replica runs");
+    let report = reported(holder, "its folder was emptied");
+    assert!(report.contains("shoal service scale db=0") && report.contains("shoal volume promote data"), "{report}");
+    inside(home, "echo new > /data/rows").expect("the replica runs on");
+    let _ = run("service scale db=0");
+    eventually("the replica stops", PATIENCE, || container(home).is_none().then_some(()));
+    let _ = run("volume promote --force data");
+    let _ = run("service scale --detach db=1");
+    serves_the_copy(holder);
+    kept_aside(home);
+    renewed(&mesh, holder);
+
+    // This time the volume is emptied on purpose.
+    inside(holder, "rm /data/rows").expect("the replica runs");
+    let adopt = format!("volume adopt {}:data", holder.name);
+    reported(holder, &adopt);
+    let _ = run(&adopt);
+    assert!(!doctor(holder).contains("volume-missing"), "{}", doctor(holder));
+    renewed(&mesh, holder);
 }

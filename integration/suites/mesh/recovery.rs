@@ -197,7 +197,11 @@ fn a_failed_import_does_not_end_the_wait_for_a_volume() {
     let root = node.host.root();
     let data = root.join("data/volumes/data/_data");
     eventually("the node has seen the data", PATIENCE, || {
-        fs::read_to_string(root.join("data/service-volumes.json")).ok()?.to_lowercase().contains("filled").then_some(())
+        fs::read_to_string(root.join("data/volume-identities/data"))
+            .ok()?
+            .to_lowercase()
+            .contains("filled")
+            .then_some(())
     });
     node.kill();
     eventually("the host is off", PATIENCE, || container(node).is_none().then_some(()));
@@ -232,4 +236,53 @@ fn commands_check_the_volume_of_a_running_replica_first() {
     assert_eq!(container(node), running);
     let _ = shoal(node, "volume adopt n1:typo").run().expect_failure();
     expect_text(&shoal(node, "mesh leave --yes").run().expect_success().stderr, "only data on this node: data");
+}
+
+#[test]
+fn volumes_that_a_container_has_created_again_are_not_taken_for_the_lost_ones() {
+    let mesh = Mesh::with(&[&[]]);
+    let node = &mesh.nodes[0];
+    let script = format!("touch /data/{ROW}; exec sleep 1000");
+    for flags in
+        ["--name db --mount src=db-{{.Node.Hostname}},dst=/data", "--name agent --global --mount src=spool,dst=/data"]
+    {
+        let create = format!("service create --wait --stop-grace-period 0s {flags} {IMAGE} sh -c");
+        let _ = shoal(node, &create).arg(&script).ok();
+    }
+    let root = node.host.root();
+    let is_known = |name: &&str| {
+        fs::read_to_string(root.join("data/volume-identities").join(name)).is_ok_and(|text| text.contains("filled"))
+    };
+    // The node checks its volumes every two seconds.
+    let _ = integration::soon(PATIENCE, || ["db-n1", "spool"].iter().all(is_known).then_some(()));
+    node.kill();
+    eventually("the host is off", PATIENCE, || container(node).is_none().then_some(()));
+    fs::rename(root.join("data/volumes"), root.join("data/unmounted")).expect("the folder exists");
+    let _ = shoal(node, &format!("run --rm -v db-n1:/a -v spool:/b {IMAGE} touch /a/other /b/other")).ok();
+    node.up(None);
+    expect_wait(node, "volume db-n1 is missing on node n1");
+    eventually("the volume of the global service is missing", PATIENCE, || {
+        shoal(node, "mesh doctor").run().stdout.contains("shoal volume adopt n1:spool").then_some(())
+    });
+    assert_eq!(shoal(node, "ps -q").ok().trim(), "");
+
+    let _ = shoal(node, "volume adopt n1:db-n1").ok();
+    expect_text(&files(node), "other");
+    let _ = shoal(node, "volume adopt n1:spool").ok();
+    eventually("both replicas run", 2 * PATIENCE, || (shoal(node, "ps -q").ok().lines().count() == 2).then_some(()));
+}
+
+#[test]
+fn a_node_does_not_start_below_the_mount_point_of_its_data() {
+    let host = Host::new("node");
+    let data = host.root().join("data");
+    let _ = fs::remove_dir_all(&data);
+    let disk = integration::Disk::new(&data, 96);
+    let up = || host.shoal(["mesh", "up", "--detach", "--listen", "127.0.0.1:4700"]).deadline(PATIENCE).run();
+    let _ = up().expect_success();
+    let _ = host.shoal(["mesh", "down"]).deadline(PATIENCE).ok();
+    drop(disk);
+    let refused = up();
+    let _ = host.shoal(["mesh", "down"]).deadline(PATIENCE).run();
+    expect_text(&refused.expect_failure().stderr, "is not mounted");
 }

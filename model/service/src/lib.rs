@@ -34,8 +34,8 @@ pub use instance::{FailureKind, InstanceRow, OomKills, Phase, Slot, SlotError, S
 pub use level::Level;
 pub use member::MemberRow;
 pub use node::{
-    Absence, AbsenceKind, Availability, Node, NodeFacts, NodeLiveness, NodePolicy, OverlayFacts, Path, PathTrouble,
-    ProxyFacts, TunnelFacts, VolumeFacts, image_key, short_digest,
+    Absence, AbsenceKind, Availability, MissingData, Node, NodeFacts, NodeLiveness, NodePolicy, OverlayFacts, Path,
+    PathTrouble, ProxyFacts, TunnelFacts, VolumeFacts, image_key, short_digest,
 };
 pub use node_id::NodeId;
 pub use partition::{InstanceLease, VotersRow};

@@ -148,10 +148,10 @@ pub struct NodeFacts {
     /// on it until then.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volumes: Option<BTreeMap<String, VolumeFacts>>,
-    /// The volumes and host folders that have their home on this node but whose data is absent,
-    /// each with the Unix time in milliseconds at which the node noticed.
+    /// The volumes and host folders of this node's replicas that have lost their data, by the names
+    /// that they have on this node.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub missing_volumes: BTreeMap<String, Ms>,
+    pub missing_volumes: BTreeMap<String, MissingData>,
     /// The node's announcement of a planned stop or reboot. Cleared when its shoal process starts
     /// again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -208,6 +208,17 @@ pub struct ProxyFacts {
     /// them.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub endpoints: BTreeSet<routes::upstream::Endpoint>,
+}
+
+/// The loss of a volume's data, as its node reports it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
+pub struct MissingData {
+    /// The time at which the node noticed, in Unix milliseconds.
+    pub since_ms: Ms,
+    pub reason: String,
+    /// True if the volume exists, so that an operator can adopt its present content.
+    pub has_folder: bool,
 }
 
 /// The size and modification time of a node's copy of a volume. They are measured only when several

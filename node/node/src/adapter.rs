@@ -4,7 +4,6 @@
 //! Images, volumes and networking are in submodules.
 
 mod cleanups;
-mod contents;
 pub(crate) mod exec;
 mod files;
 mod images;
@@ -25,7 +24,6 @@ use ::network::host::{foreign_routes, host_addresses};
 use cleanups::Cleanups;
 use container::overlay::NETWORK;
 use container::{ContainerConfig, Mount};
-use contents::Contents;
 use files::Files;
 use image::pull::PullOptions;
 use image::remote::Settings;
@@ -51,7 +49,8 @@ pub struct Host {
     tunnel: Mutex<wireguard::Tunnel>,
     /// Names of the volumes that contained data when [`traits::Engine::inventory`] was last called.
     filled: Mutex<BTreeSet<String>>,
-    contents: Mutex<Contents>,
+    /// The argument of the last call to [`traits::Volumes::allow_emptying`].
+    may_be_empty: Mutex<BTreeSet<String>>,
     cleanups: Cleanups,
     files: Files,
     tracker: Arc<Tracker>,
@@ -77,7 +76,7 @@ impl Host {
     fn open_with(roots: &Roots, environment: fn(&str) -> Option<String>) -> Result<Self, HostError> {
         let engine = Engine::open(roots).map_err(HostError::of)?;
         let host = Self {
-            contents: Mutex::new(Contents::load(&engine)),
+            may_be_empty: Mutex::default(),
             engine,
             roots: roots.clone(),
             environment,

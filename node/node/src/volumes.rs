@@ -16,7 +16,7 @@ use super::blocking;
 use super::calls::{self, CallError};
 use super::error::HostError;
 use super::streams::Peer;
-use crate::host::traits::{self, MirrorId, MirrorJob, MirrorPass, VolumeStatus};
+use crate::host::traits::{self, ContentAdoption, MirrorId, MirrorJob, MirrorPass, VolumeStatus};
 use crate::startup::Startup;
 use client::view::CopyState;
 use fetches::{Fetches, ImageState};
@@ -77,6 +77,8 @@ enum Ask {
         /// The id of the copy operation that created the volume.
         copy: String,
     },
+    /// Take the present content of a volume for its data. The response is true for a change.
+    Adopt(ContentAdoption),
     /// Open a TCP port for a single volume transfer.
     Listen,
     /// Return the [`VolumeStatus`] for the planned transfer `copy`.
@@ -388,6 +390,7 @@ impl Volumes {
                 }
                 serde_json::to_vec(&blocking(move || engine.discard_arrival(&volume, Some(&copy))).await?)
             }
+            Ask::Adopt(adoption) => serde_json::to_vec(&blocking(move || engine.adopt_content(&adoption)).await?),
             Ask::Copy(copy) => serde_json::to_vec(&self.copies.ask(self, copy)?),
             Ask::Copies => serde_json::to_vec(&self.copies.all()),
             Ask::Status { volume, copy } => {
@@ -455,6 +458,11 @@ impl Volumes {
     /// Asks a node to fetch an image. Repeat the request to get the result.
     pub(crate) async fn fetch(&self, node: &NodeId, image: &str) -> Result<ImageState, VolumeError> {
         self.ask(node, Ask::Fetch { image: image.to_owned() }).await
+    }
+
+    /// Has a node take the present content of a volume for its data. Returns true for a change.
+    pub(crate) async fn adopt(&self, node: &NodeId, adoption: ContentAdoption) -> Result<bool, VolumeError> {
+        self.ask(node, Ask::Adopt(adoption)).await
     }
 
     /// Removes a volume of a node.

@@ -16,6 +16,7 @@ mod services;
 mod sharing;
 mod stacks;
 mod standby;
+mod volumes;
 
 use super::Core;
 use crate::condition::report::{FINDINGS_MAX, Finding, Observation, Report};

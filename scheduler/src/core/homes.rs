@@ -6,6 +6,7 @@
 //! changes, an instance on the wrong node is stopped.
 
 use super::{Action, Core, Known};
+use crate::condition::{TEXT_CHARS_MAX, one_line};
 use crate::home::{self, PersistentMount};
 use crate::place::{Used, allowed, eligible, filter::Obstacle};
 use crate::volume_wait::{NamedNode, VolumeCause, VolumeCopy, VolumeWait};
@@ -83,8 +84,15 @@ impl Core {
 
     pub(super) fn missing_data(&self, row: &VolumeHome) -> Option<VolumeCause> {
         let home = self.nodes.get(row.home()?).filter(|node| node.liveness == NodeLiveness::Alive)?;
-        let since_ms = *home.facts.missing_volumes.get(&row.volume)?;
-        Some(VolumeCause::DataMissing { home: self.named(&home.id), since_ms, copies: self.unused_copies(&row.volume) })
+        let mut data = home.facts.missing_volumes.get(&home::name_on(&row.volume, home))?.clone();
+        data.reason = one_line(&data.reason, TEXT_CHARS_MAX);
+        Some(VolumeCause::DataMissing { home: self.named(&home.id), data, copies: self.unused_copies(&row.volume) })
+    }
+
+    /// Returns the name that a volume has on a node. Its variables stay if the node is unknown.
+    #[must_use]
+    pub fn volume_on(&self, volume: &str, node: &NodeId) -> String {
+        self.nodes.get(node).map_or_else(|| volume.to_owned(), |node| home::name_on(volume, node))
     }
 
     /// Returns the members' non-empty volumes of this name that belong to no replica.
@@ -187,7 +195,7 @@ impl Core {
         VolumeWait {
             service: known.row.spec.name.clone(),
             slot: slot.clone(),
-            volume: volume.to_owned(),
+            volume: home.map_or_else(|| volume.to_owned(), |home| self.volume_on(volume, &home.node)),
             cause,
             standby,
         }

@@ -74,6 +74,13 @@ impl Core {
         copies.max_by_key(|(row, copy)| (self.is_alive(&row.node), is_current(row, copy, home), origin(copy, home)))
     }
 
+    /// Returns the origin of the newest copy that the present home has sent.
+    #[must_use]
+    pub fn newest_origin(&self, home: &VolumeHome) -> Option<StandbyOrigin> {
+        let current = self.copies_of(home).filter(|(row, copy)| is_current(row, copy, home));
+        current.map(|(_, copy)| origin(copy, home)).max()
+    }
+
     /// Returns all complete copies of a volume on members, also those from its earlier homes.
     fn copies_of<'a>(&'a self, home: &VolumeHome) -> impl Iterator<Item = (&'a StandbyRow, &'a StandbyCopy)> {
         let rows = self.standby_rows().filter(|row| self.is_about(row, home) && !self.is_gone(&row.node));

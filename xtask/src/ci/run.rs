@@ -59,6 +59,9 @@ const SLOW: &[&str] = &[
     "mesh::faults::service_updated_on_both_sides_of_a_partition_converges",
     "teams::mirrors::mirrors_use_the_registry_of_the_mesh_without_a_login_and_report_a_pattern_without_a_match",
     "backups::standby::renewals_go_on_after_a_power_cut_and_with_a_further_volume",
+    "backups::standby::an_emptied_volume_does_not_empty_its_standby",
+    "mesh::recovery::volumes_that_a_container_has_created_again_are_not_taken_for_the_lost_ones",
+    "mesh::recovery::a_node_does_not_start_below_the_mount_point_of_its_data",
     // These scenarios also run on XFS and with IPv4.
     "backups::postgres::snapshots_under_pgbench_recover_on_ext4",
     "mesh::networks::floating::an_ipv6_address_survives_a_stop_a_drain_a_freeze_a_cut_and_a_power_failure",

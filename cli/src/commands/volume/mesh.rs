@@ -2,7 +2,7 @@
 
 use super::{Adopt, Copy, Export, Import};
 use crate::commands::Global;
-use crate::commands::connection::local_client;
+use crate::commands::connection::{has_joined, local_client, roots};
 use crate::commands::container::open;
 use crate::error::Error;
 use crate::output::file::{FOR_OWNER, write_file};
@@ -45,7 +45,13 @@ impl Place {
 
     /// Returns the request that gives this volume to the replicas that wait for it.
     fn adoption(&self) -> request::HomeAdopt {
-        request::HomeAdopt { volume: self.volume.clone(), node: Some(self.node_or_self()), replica: None, force: false }
+        request::HomeAdopt {
+            volume: self.volume.clone(),
+            node: Some(self.node_or_self()),
+            replica: None,
+            force: false,
+            may_be_empty: false,
+        }
     }
 }
 
@@ -373,14 +379,25 @@ pub(crate) fn import(global: &Global, import: &Import) -> Result<(), Error> {
     Ok(())
 }
 
-/// Makes a node the home of a lost volume.
+/// Makes a node the home of a lost volume, or accepts the present content of a volume.
 pub(crate) fn adopt(global: &Global, adopt: &Adopt) -> Result<(), Error> {
-    let request = request::HomeAdopt { replica: adopt.replica.map(u64::from), force: true, ..adopt.volume.adoption() };
-    let done = adopt.at.client(global)?.call(&request)?;
-    if done.count == Some(0) {
-        eprintln!("nothing was changed: {} already belongs to a replica", done.subject);
+    let Adopt { replica, may_be_empty, volume: place, at } = adopt;
+    let may_be_empty = *may_be_empty;
+    let (subject, has_changed) = if at.is_here() && place.node.is_none() && !has_joined(&roots(global)?) {
+        let volumes = open(global)?.volumes();
+        let name = volumes.find(&place.volume)?.name;
+        let has_changed = volumes.adopt(&name, may_be_empty)?;
+        (name, has_changed)
+    } else {
+        let request =
+            request::HomeAdopt { replica: replica.map(u64::from), force: true, may_be_empty, ..place.adoption() };
+        let done = at.client(global)?.call(&request)?;
+        (done.subject, done.count != Some(0))
+    };
+    if !has_changed {
+        eprintln!("nothing was changed: {subject} has its data");
     }
-    println!("{}", done.subject);
+    println!("{subject}");
     Ok(())
 }
 

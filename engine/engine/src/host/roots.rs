@@ -1,16 +1,52 @@
 //! Selects the calling user's data, run and configuration paths, and keeps the directories private.
 
 use crate::roots::Roots;
+use crate::volume::identity::is_unmounted;
 use kernel::user::rootless;
+use std::ffi::OsString;
 use std::fs;
 use std::io;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 /// The system-wide configuration file.
 const SYSTEM_CONFIG: &str = "/etc/shoal/config.toml";
+/// The file beside the configuration that holds the mount point of the data directory's disk.
+const DATA_MOUNT: &str = "data-mount";
+
+/// The data directory lies on another disk than before, because that one is not mounted.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the disk at {} with the data directory {} is not mounted; mount it, or remove {} to go on without its data",
+    mount.display(), data.display(), record.display()
+)]
+pub struct DataUnmounted {
+    mount: PathBuf,
+    data: PathBuf,
+    record: PathBuf,
+}
 
 impl Roots {
+    /// Fails if the data directory had a disk of its own at the last call, which is not mounted.
+    pub fn check_data_disk(&self) -> Result<(), DataUnmounted> {
+        let record = self.config.with_file_name(DATA_MOUNT);
+        let Some(now) = mount_point(&self.data) else { return Ok(()) };
+        match fs::read(&record).ok().map(|bytes| PathBuf::from(OsString::from_vec(bytes))) {
+            Some(mount) if is_unmounted(&mount, &now) => {
+                return Err(DataUnmounted { mount, data: self.data.clone(), record });
+            }
+            Some(mount) if mount == now => {}
+            None if record.parent().and_then(mount_point).as_ref() == Some(&now) => {}
+            // The configuration may be read-only. The check then never fails.
+            _ => {
+                let created = record.parent().map_or(Ok(()), fs::create_dir_all);
+                created.and_then(|()| kernel::file::replace(&record, now.as_os_str().as_bytes())).ok();
+            }
+        }
+        Ok(())
+    }
+
     /// Returns the default paths: system-wide for root, XDG directories for other users.
     pub fn default_for_user() -> Self {
         let var = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
@@ -63,6 +99,14 @@ impl Roots {
             closed.ok();
         }
     }
+}
+
+/// Returns the mount point of the file system that has `path`, or its nearest existing parent.
+pub(crate) fn mount_point(path: &Path) -> Option<PathBuf> {
+    let real = path.ancestors().find_map(|part| part.canonicalize().ok())?;
+    let device = |part: &Path| fs::metadata(part).ok().map(|found| found.dev());
+    let own = device(&real)?;
+    real.ancestors().take_while(|part| device(part) == Some(own)).last().map(Path::to_owned)
 }
 
 /// Returns the directory under `/tmp` to use if `XDG_RUNTIME_DIR` is unset. Check its owner before

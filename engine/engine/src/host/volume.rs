@@ -5,6 +5,7 @@
 
 mod content;
 mod hold;
+mod identity;
 pub mod local;
 mod mount;
 mod nfs;
@@ -46,6 +47,7 @@ pub struct Volumes {
     containers: PathBuf,
     /// The directory for the move markers that a full or read-only data disk cannot store.
     markers: PathBuf,
+    identities: PathBuf,
 }
 
 impl Volumes {
@@ -55,6 +57,7 @@ impl Volumes {
             data: roots.data.join("volumes"),
             containers: roots.data.join("containers"),
             markers: roots.run.join("leaving-volumes"),
+            identities: roots.data.join("volume-identities"),
         }
     }
 
@@ -400,6 +403,7 @@ impl Volumes {
         };
         let sync = |()| if self.is_one_off(&volume) { Ok(()) } else { sync_folder(&self.data) };
         removed.and_then(sync).step(|| format!("remove volume {name}"))?;
+        self.forget_identity(name)?;
         drop(lock);
         Ok(volume)
     }

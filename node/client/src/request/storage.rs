@@ -21,7 +21,7 @@ endpoints! {
     KvDelete(key): Developer[key] DELETE "/v1/kv/{*key}" => Done;
 
     /// Use a node's copy of a volume whose home is gone; with `force`, also if it is down or lacks
-    /// the data
+    /// the data. On the home itself, take the present content for the data
     HomeAdopt(volume): Developer[volume] POST "/v1/volume-homes/{*volume}" => Done, {
         /// Restrict to this node: name, id or id prefix
         node: Option<String>,
@@ -29,6 +29,8 @@ endpoints! {
         replica: Option<u64>,
         /// Also replace a home that is down or lacks the data
         force: bool,
+        /// Never again count an empty folder as a loss of data
+        may_be_empty: bool,
     };
 
     /// Record that a volume was removed from a node

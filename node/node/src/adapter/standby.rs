@@ -2,7 +2,7 @@
 
 use super::Host;
 use crate::error::HostError;
-use crate::host::traits::{self, Content};
+use crate::host::traits;
 use service::StandbyOrigin;
 
 /// The start of a volume's mark, `1 SINCE_MS SERIAL`.
@@ -27,8 +27,6 @@ impl traits::StandbyVolumes for Host {
         if self.engine.running_with(volume).map_err(HostError::of)?.is_some() {
             return Ok(None);
         }
-        // The volume may be empty when it moves back.
-        kernel::sync::locked(&self.contents).record(&self.engine, volume, Content::Empty);
         self.engine.volumes().supersede(volume, by).map(Some).map_err(HostError::of)
     }
 }

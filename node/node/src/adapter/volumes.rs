@@ -4,15 +4,17 @@
 mod mirrors;
 
 use super::Host;
-use super::contents;
 use crate::error::HostError;
-use crate::host::traits::{self, Content, MirrorId, MirrorJob, MirrorSeen, VolumeStatus};
+use crate::host::traits::{
+    self, ContentAdoption, Integrity, MirrorId, MirrorJob, MirrorSeen, StandbyVolumes as _, VolumeStatus,
+};
 use crate::volumes::moves::MOVE;
 use crate::volumes::protocol::{Arrival, Control, SILENCE_MAX, Transfer};
 use ::engine::host::volume::Volumes;
 use ::engine::volume::{ANONYMOUS, MOVED, MOVED_AT, SERVICE};
 use ::engine::{Engine, EngineError};
 use container::{Mount, MountKind};
+use kernel::sync::locked;
 use scheduler::workload::{InstanceConfig, VolumeSeen};
 use service::VolumeFacts;
 use snapshot::mirror::{Sent, receivable_bytes};
@@ -244,16 +246,29 @@ impl traits::Volumes for Host {
         seen(&self.engine).map_err(HostError::of)
     }
 
-    fn is_data_missing(&self, volume: &str) -> bool {
-        let is_missing = contents::Contents::is_missing(&self.contents, &self.engine, volume);
-        if is_missing {
-            self.filled.lock().expect("the lock is not poisoned").remove(volume);
+    fn integrity(&self, volume: &str) -> Integrity {
+        let may_be_empty = locked(&self.may_be_empty).contains(volume);
+        let found = self.engine.volumes().check_allowing(volume, may_be_empty);
+        if matches!(found, Integrity::Lost(_)) {
+            locked(&self.filled).remove(volume);
         }
-        is_missing
+        found
     }
 
-    fn expect_new_volume(&self, volume: &str) {
-        self.contents.lock().expect("the lock is not poisoned").record(&self.engine, volume, Content::Absent);
+    fn allow_emptying(&self, volumes: BTreeSet<String>) {
+        *locked(&self.may_be_empty) = volumes;
+    }
+
+    fn expect_new_volume(&self, volume: &str) -> Result<(), HostError> {
+        self.engine.volumes().announce(volume).map_err(HostError::of)
+    }
+
+    fn adopt_content(&self, adoption: &ContentAdoption) -> Result<bool, HostError> {
+        let ContentAdoption { volume, may_be_empty, origin } = adoption;
+        let has_changed = self.engine.volumes().adopt(volume, *may_be_empty).map_err(HostError::of)?;
+        let mark = self.standby_origin(volume)?;
+        let Some(newer) = origin.filter(|origin| Some(*origin) > mark) else { return Ok(has_changed) };
+        self.set_standby_origin(volume, newer).map(|()| true)
     }
 
     fn volume_status(&self, volume: &str, copy: &str) -> VolumeStatus {
@@ -267,7 +282,7 @@ impl traits::Volumes for Host {
         let data = &engine.roots().data;
         let space = rustix::fs::statvfs(data.join("volumes")).or_else(|_| rustix::fs::statvfs(data));
         VolumeStatus {
-            content: contents::inspect(engine, volume).0,
+            content: volumes.content(volume),
             bytes: found.as_ref().map_or(0, |found| volumes.usage(found, Instant::now() + INSPECT_EACH).bytes),
             is_mount: found.is_some_and(|found| volumes.is_elsewhere(&found)),
             is_taken,
@@ -283,8 +298,9 @@ impl traits::Volumes for Host {
     }
 
     fn remove_volume(&self, volume: &str) -> Result<(), HostError> {
-        match self.engine.volumes().remove(volume) {
-            Err(::engine::volume::Error::NotFound { .. }) => Ok(()),
+        let volumes = self.engine.volumes();
+        match volumes.remove(volume) {
+            Err(::engine::volume::Error::NotFound { .. }) => volumes.forget_identity(volume).map_err(HostError::of),
             other => other.map(drop).map_err(HostError::of),
         }
     }
@@ -302,8 +318,6 @@ impl traits::Volumes for Host {
     }
 
     fn retire_volume(&self, volume: &str, to: &str) -> Result<String, HostError> {
-        // The volume may be empty when it moves back.
-        self.contents.lock().expect("the lock is not poisoned").record(&self.engine, volume, Content::Empty);
         self.engine.volumes().retire(volume, to).map_err(HostError::of)
     }
 

@@ -2,9 +2,9 @@
 
 use crate::error::{HostError, StartError};
 use crate::host::traits::{
-    Containers, ContainersChanged, Engine, FileContent, Images, Listing, LocalContainer, Member, MirrorId, MirrorJob,
-    MirrorSeen, Network, PlainContainer, Proxy, ReadPart, Registrator, Running, Settings, Term, TunnelConfig,
-    TunnelStatus, VolumeStatus, Volumes,
+    Containers, ContainersChanged, ContentAdoption, Engine, FileContent, Images, Integrity, Listing, LocalContainer,
+    Member, MirrorId, MirrorJob, MirrorSeen, Network, PlainContainer, Proxy, ReadPart, Registrator, Running, Settings,
+    Term, TunnelConfig, TunnelStatus, VolumeStatus, Volumes,
 };
 use container::{ContainerConfig, Mount};
 use ipnet::{Ipv4Net, Ipv6Net};
@@ -186,10 +186,16 @@ impl Volumes for Idle {
     fn volumes(&self) -> Result<Vec<VolumeSeen>, HostError> {
         Ok(Vec::new())
     }
-    fn is_data_missing(&self, _: &str) -> bool {
-        false
+    fn integrity(&self, _: &str) -> Integrity {
+        Integrity::Intact
     }
-    fn expect_new_volume(&self, _: &str) {}
+    fn allow_emptying(&self, _: BTreeSet<String>) {}
+    fn expect_new_volume(&self, _: &str) -> Result<(), HostError> {
+        Ok(())
+    }
+    fn adopt_content(&self, _: &ContentAdoption) -> Result<bool, HostError> {
+        Ok(false)
+    }
     fn volume_status(&self, _: &str, _: &str) -> VolumeStatus {
         VolumeStatus::default()
     }

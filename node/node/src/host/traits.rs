@@ -9,6 +9,7 @@ pub use catalog::registrator::Settings;
 use container::overlay::Overlay;
 use container::{ContainerConfig, HostPort, Mount};
 pub use engine::container::lease::Term;
+pub use engine::volume::identity::{Content, DataLoss, Integrity};
 use futures::future::BoxFuture;
 use ipnet::{Ipv4Net, Ipv6Net};
 pub use network::Member;
@@ -169,10 +170,18 @@ pub trait Volumes: Send + Sync + 'static {
     /// Returns the volumes of this host. Measures them for a few seconds at most, so the size of a
     /// large volume may be a lower bound.
     fn volumes(&self) -> Result<Vec<VolumeSeen>, HostError>;
+    /// Returns whether a volume or host folder still has its data.
+    fn integrity(&self, volume: &str) -> Integrity;
     /// Returns true if a volume or host folder that has its home here has lost its data.
-    fn is_data_missing(&self, volume: &str) -> bool;
+    fn is_data_missing(&self, volume: &str) -> bool {
+        self.integrity(volume).loss().is_some()
+    }
+    /// Names the intact volumes that lose no data if their folder is emptied. Does not block.
+    fn allow_emptying(&self, volumes: BTreeSet<String>);
     /// Records that a volume has no data yet, so that its absence is no loss.
-    fn expect_new_volume(&self, volume: &str);
+    fn expect_new_volume(&self, volume: &str) -> Result<(), HostError>;
+    /// Takes the present content of a volume for its data. Returns false if that changes nothing.
+    fn adopt_content(&self, adoption: &ContentAdoption) -> Result<bool, HostError>;
     /// Describes a volume or host folder. `copy` is the id of a planned transfer to this host.
     fn volume_status(&self, volume: &str, copy: &str) -> VolumeStatus;
     /// Returns whether this host has a volume.
@@ -218,6 +227,16 @@ pub trait Volumes: Send + Sync + 'static {
     /// Serves one request of the volume protocol on a stream, see
     /// [`protocol`](crate::volumes::protocol).
     fn serve_volume(&self, stream: UnixStream);
+}
+
+/// The argument of [`Volumes::adopt_content`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ContentAdoption {
+    pub volume: String,
+    /// True if an empty folder is never again a loss.
+    pub may_be_empty: bool,
+    /// The origin of the newest standby copy. The content counts as at least that new.
+    pub origin: Option<service::StandbyOrigin>,
 }
 
 /// Identifies a mirror on the node that stores it.
@@ -279,16 +298,6 @@ pub trait StandbyVolumes: Send + Sync + 'static {
     /// Renames a volume whose copy was promoted on the node `by`, and returns the new name. Returns
     /// `None` while a container runs with it.
     fn supersede_volume(&self, volume: &str, by: &str) -> Result<Option<String>, HostError>;
-}
-
-/// The state of a volume's folder, ordered by the amount of data.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Content {
-    #[default]
-    Absent,
-    Empty,
-    Filled,
 }
 
 /// The facts that decide whether a volume can move from or to a host.

@@ -6,7 +6,7 @@
 mod prepare;
 
 use crate::error::{HostError, StartError};
-use crate::host::traits::{Engine, Images, Listing, Volumes};
+use crate::host::traits::{DataLoss, Engine, Images, Listing, Volumes};
 use crate::images::blobs::{self, FetchError};
 use crate::registry::MeshRegistry;
 use crate::secrets::Secrets;
@@ -272,6 +272,14 @@ impl Worker {
     /// node owns one of them.
     async fn claim_homes(&self, request: &Arc<InstanceConfig>) -> Result<bool, VolumeError> {
         let InstanceRow { slot, service_id, .. } = &request.instance;
+        let volumes: Arc<dyn Volumes> = self.engine();
+        for volume in home::global_volumes(&request.service.spec, service_id) {
+            let volume = request.filled(&volume).map_err(HostError::from)?;
+            // An emptied folder is still the right place for new data.
+            if homes::integrity(&volumes, &volume).await?.known_loss().is_some_and(|loss| loss != DataLoss::Emptied) {
+                return Err(VolumeError::Missing { volume });
+            }
+        }
         let Some(number) = &slot.volume_number() else { return Ok(true) };
         // Claim all volumes with the same timestamp. The earliest claim wins, so if two nodes start
         // this replica at once, one node gets all of its volumes.
@@ -283,8 +291,8 @@ impl Worker {
             if !blocking(move || engine.keeps(&wanted, &mount)).await? {
                 continue;
             }
-            let engine: Arc<dyn Volumes> = self.engine();
-            if !homes::claim(&self.mesh, &engine, &kept.volume, *number, now).await? {
+            let name = request.filled(&kept.volume).map_err(HostError::from)?;
+            if !homes::claim(&self.mesh, &volumes, &kept.volume, &name, *number, now).await? {
                 return Ok(false);
             }
         }

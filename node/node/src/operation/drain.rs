@@ -136,6 +136,7 @@ fn taken(node: &str, volume: &str) -> String {
 /// Describes a volume at its home, or returns an error if the home cannot send it.
 async fn status_at_source(context: &Context, source: &NodeId, volume: &str) -> Result<VolumeStatus, Problem> {
     let reason = match context.volumes.status(source, volume, source).await {
+        Ok(_) if volume.contains("{{") => "its name has a variable of the node".to_owned(),
         Ok(status) if status.content == Content::Absent => "its data is missing on its node".to_owned(),
         Ok(status) if status.is_mount => "it mounts a file system of its own".to_owned(),
         Ok(status) => return Ok(status),

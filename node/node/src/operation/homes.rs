@@ -5,15 +5,19 @@
 use super::context::{Call, Context, Operation, durability_name, given};
 use super::nodes;
 use super::services::view;
-use crate::host::traits::Content;
+use crate::host::traits::{Content, ContentAdoption};
 use crate::journal::{self, Subject};
 use client::view::{Done, ServiceView};
 use client::{Problem, request};
 use p2p::table::{Body as RowBody, Key, Row, Table};
 use scheduler::core::Core;
 use scheduler::home;
-use service::{NodeId, ServiceChange, VolumeHome};
+use service::{NodeId, ServiceChange, StandbyOrigin, VolumeHome};
 use std::sync::Arc;
+use std::time::Duration;
+
+/// Maximum time that an adoption waits until the home no longer reports the data as missing.
+const REPORT_WITHIN: Duration = Duration::from_secs(10);
 
 fn key(row: &VolumeHome) -> Key {
     Key::global(Table::VOLUME_HOME, VolumeHome::key(&row.volume, row.slot))
@@ -85,50 +89,73 @@ fn new_volume_warning(core: &Core, service: &str, row: &VolumeHome) -> String {
     parts.join("; ")
 }
 
-/// Makes a node the home of a volume that it has a copy of. The count is 0 if no replica needs it.
+/// Makes a node's copy of a volume the data of the replicas that need it. The count is 0 if none
+/// does.
 impl Operation for request::HomeAdopt {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
         let volume = self.volume.as_str();
         let node = nodes::find(context, given(&self.node).unwrap_or("self")).await?;
         let request = self.clone();
         let id = node.id.clone();
-        let rows = context.query(move |core, _| adopted_rows(core, &request, &id)).await??;
+        let Adoption { is_known, own, lost } = context.query(move |core, _| adoption(core, &request, &id)).await??;
         let subject = format!("{}:{volume}", node.name);
-        let status = context.volumes.status(&node.id, volume, &node.id).await;
-        if !rows.is_empty() && status.map_err(|error| error.on(&node.name))?.content == Content::Absent {
+        let is_used = own.is_some() || !lost.is_empty();
+        if !is_used && !self.force {
+            return Ok(Done { subject, durability: None, count: Some(0) });
+        }
+        let status = context.volumes.status(&node.id, volume, &node.id).await.map_err(|error| error.on(&node.name))?;
+        if is_used && status.content == Content::Absent {
             return Err(Problem::not_found(format!("there is no volume {subject}; `shoal volume ls` lists them")));
         }
-        let count = Some(rows.len());
+        let origin = own.as_ref().and_then(|(_, origin)| *origin);
+        let content = ContentAdoption { volume: volume.to_owned(), may_be_empty: self.may_be_empty, origin };
+        let has_changed = context.volumes.adopt(&node.id, content).await.map_err(|error| error.on(&node.name))?;
+        if has_changed {
+            context.audit(call, &format!("adopt the present content of volume {subject}")).await?;
+        } else if !is_known {
+            return Err(Problem::not_found(format!(
+                "no such replica has had a volume {volume}; see `shoal volume ls`"
+            )));
+        }
+        let count = Some(lost.len().max(usize::from(has_changed && self.force)));
         let mut durability = None;
-        for row in rows {
+        for row in lost {
             let adopted = home::adopt(&row, &node.id, context.clock.unix_ms());
             let body = RowBody::json(&adopted).expect("the value serializes to JSON");
-
             let is_unchanged = move |get: &dyn Fn(&Key) -> Option<Row>| is_still(&row, get);
             let written = context.put_if(call, key(&adopted), body, is_unchanged).await?;
             durability = Some(durability_name(written.durability));
-            journal::note(
-                "volume",
-                Subject::Volume(volume),
-                &format!("adopted on {} by {}", node.name, call.actor.who),
-            );
+        }
+        if count != Some(0) {
+            let text = format!("adopted on {} by {}", node.name, call.actor.who);
+            journal::note("volume", Subject::Volume(volume), &text);
+        }
+        if let Some((row, _)) = own {
+            context.wait_within(REPORT_WITHIN, move |core| !core.is_data_lost(&row)).await;
         }
         Ok(Done { subject, durability, count })
     }
 }
 
-/// Returns the records that change if `node` adopts a volume.
-fn adopted_rows(core: &Core, request: &request::HomeAdopt, node: &NodeId) -> Result<Vec<VolumeHome>, Problem> {
+/// The records that a request to adopt a volume on a node is about.
+struct Adoption {
+    /// False if the volume has no record, as that of a global service or of a container.
+    is_known: bool,
+    /// A record that names the node already, and the origin of its standby copy.
+    own: Option<(VolumeHome, Option<StandbyOrigin>)>,
+    /// The records that change.
+    lost: Vec<VolumeHome>,
+}
+
+fn adoption(core: &Core, request: &request::HomeAdopt, node: &NodeId) -> Result<Adoption, Problem> {
     let volume = &request.volume;
     let is_selected = |row: &&VolumeHome| {
-        row.volume == *volume && request.replica.is_none_or(|replica| replica == u64::from(row.slot) + 1)
+        core.volume_on(&row.volume, node) == *volume
+            && request.replica.is_none_or(|replica| replica == u64::from(row.slot) + 1)
     };
     let selected: Vec<&VolumeHome> = core.homes().filter(is_selected).collect();
-    if request.force && selected.is_empty() {
-        return Err(Problem::not_found(format!("no such replica has had a volume {volume}; see `shoal volume ls`")));
-    }
-    if selected.iter().any(|row| row.home() == Some(node)) {
-        return Ok(Vec::new());
+    if let Some(&row) = selected.iter().find(|row| row.home() == Some(node)) {
+        return Ok(Adoption { is_known: true, own: Some((row.clone(), core.newest_origin(row))), lost: Vec::new() });
     }
     let is_lost = |row: &&VolumeHome| match request.force {
         true => row.home().is_none() || core.is_data_lost(row),
@@ -148,7 +175,7 @@ fn adopted_rows(core: &Core, request: &request::HomeAdopt, node: &NodeId) -> Res
             core.name_of(node)
         )));
     }
-    Ok(lost)
+    Ok(Adoption { is_known: !selected.is_empty(), own: None, lost })
 }
 
 /// Records in the replicated table that a volume no longer exists on the given node.

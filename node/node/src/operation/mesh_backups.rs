@@ -17,8 +17,9 @@ use client::{Problem, request};
 use container::MountKind;
 use futures::StreamExt as _;
 use p2p::table::Table;
-use replicas::{Homes, name_on};
+use replicas::Homes;
 use scheduler::core::Core;
+use scheduler::home::{global_volumes, name_on};
 use service::{BackupTarget, Node, NodeId, NodeLiveness, Phase, ServiceRow};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -189,7 +190,7 @@ fn works(core: &Core, found: &Volumes, report: &mut MeshReport) -> Vec<Work> {
         }
     }
     for (at, (row, _)) in services.iter().enumerate() {
-        for volume in replicas::global_volumes(row) {
+        for volume in global_volumes(&row.spec, &row.id) {
             for node in nodes.keys().copied().filter(|node| !core.is_gone(node)) {
                 let volume = name(&volume, node);
                 if has(node, &volume) {

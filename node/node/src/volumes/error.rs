@@ -25,6 +25,9 @@ pub(crate) enum VolumeError {
     /// The volume has its home on this node, but its data is not there.
     #[error("the data of volume {volume} is missing on its node")]
     Missing { volume: String },
+    /// The name of the volume has a variable of its node.
+    #[error("volume {volume} would have another name on another node, so it can have no standby")]
+    NamedAfterNode { volume: String },
     /// A replica must start with a new volume, but this node has old data under that name.
     #[error("volume {volume} has old data on this node: remove it, or use it with `shoal volume adopt`")]
     Stale { volume: String },

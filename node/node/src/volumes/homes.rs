@@ -2,7 +2,7 @@
 //! each service volume.
 
 use super::VolumeError;
-use crate::host::traits::{self, Content};
+use crate::host::traits::{self, Content, Integrity};
 use crate::{blocking, worker_calls};
 use p2p::Mesh;
 use p2p::mesh::Error;
@@ -13,11 +13,12 @@ use std::sync::Arc;
 
 /// Registers this node as the owner of `volume` for replica number `slot`, unless the volume
 /// already has an owner. Returns true if this node is the owner, that fact is stored on its disk,
-/// and the volume has not lost its data.
+/// and the volume has not lost its data. `name` is `volume` without the variables of the node.
 pub(crate) async fn claim(
     mesh: &Mesh,
     engine: &Arc<dyn traits::Volumes>,
     volume: &str,
+    name: &str,
     slot: u32,
     now: Ms,
 ) -> Result<bool, VolumeError> {
@@ -30,7 +31,7 @@ pub(crate) async fn claim(
     let row = match home::claim(before.clone(), volume, slot, &me, now) {
         Claim::Refused => return Ok(false),
         Claim::Write(row) => row,
-        Claim::Held if !is_data_missing(engine, volume).await? => return Ok(true),
+        Claim::Held if !is_data_missing(engine, name).await? => return Ok(true),
         Claim::Held => {
             let Some(row) = before.clone() else { return Ok(false) };
             let Some(node) = gone_to(mesh, engine, volume, row.since_ms).await? else { return Ok(false) };
@@ -45,19 +46,19 @@ pub(crate) async fn claim(
         // Set aside any copy that a cancelled move left on this node, so that the service does not
         // start with stale data.
         let engine = Arc::clone(engine);
-        let volume = volume.to_owned();
-        blocking(move || engine.discard_arrival(&volume, None)).await?;
+        let name = name.to_owned();
+        blocking(move || engine.discard_arrival(&name, None)).await?;
     }
     if homes(rows).any(|(_, home)| home.volume == volume && home.home() == Some(&me)) {
         // The replica would create the volume, and so hide that another replica's data is missing.
-        if is_data_missing(engine, volume).await? {
-            return Err(VolumeError::Missing { volume: volume.to_owned() });
+        if is_data_missing(engine, name).await? {
+            return Err(VolumeError::Missing { volume: name.to_owned() });
         }
     } else {
         // A host folder is prepared by the operator, so only an abandoned one counts as old.
         let is_abandoned =
             |row: &VolumeHome| row.left.contains(&me) || (row.given_up.is_some() && !volume.starts_with('/'));
-        prepare_new(Arc::clone(engine), volume.to_owned(), before.as_ref().is_some_and(is_abandoned)).await?;
+        prepare_new(Arc::clone(engine), name.to_owned(), before.as_ref().is_some_and(is_abandoned)).await?;
     }
     if worker_calls::is_worker(mesh).await? {
         // A member writes the row. The caller tries again, and then finds its copy.
@@ -80,17 +81,21 @@ async fn prepare_new(engine: Arc<dyn traits::Volumes>, volume: String, must_be_e
         if must_be_empty && engine.volume_status(&volume, "").content == Content::Filled {
             return Err(VolumeError::Stale { volume });
         }
-        engine.expect_new_volume(&volume);
-        Ok(())
+        Ok(engine.expect_new_volume(&volume)?)
     })
     .await
 }
 
 /// Returns true if a volume that has its home on this node has lost its data.
 pub(crate) async fn is_data_missing(engine: &Arc<dyn traits::Volumes>, volume: &str) -> Result<bool, VolumeError> {
+    Ok(integrity(engine, volume).await?.loss().is_some())
+}
+
+/// Returns whether a volume of this node still has its data.
+pub(crate) async fn integrity(engine: &Arc<dyn traits::Volumes>, volume: &str) -> Result<Integrity, VolumeError> {
     let engine = Arc::clone(engine);
     let volume = volume.to_owned();
-    blocking(move || Ok(engine.is_data_missing(&volume))).await
+    blocking(move || Ok(engine.integrity(&volume))).await
 }
 
 /// Returns true if any of the ownership records in `rows` says that `volume` is stored on `node` or

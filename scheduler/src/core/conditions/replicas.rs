@@ -107,8 +107,8 @@ impl Diagnosis<'_> {
     }
 
     pub(super) fn volume(&self, wait: &VolumeWait) -> Condition {
-        let (kind, since_ms) = match wait.cause {
-            VolumeCause::DataMissing { since_ms, .. } => (Kind::VolumeMissing, since_ms),
+        let (kind, since_ms) = match &wait.cause {
+            VolumeCause::DataMissing { data, .. } => (Kind::VolumeMissing, data.since_ms),
             VolumeCause::HomeGone { .. } => (Kind::VolumeMissing, self.now),
             VolumeCause::Moving { .. } => (Kind::VolumeMoving, self.now),
             _ => (Kind::VolumeUnavailable, self.now),

@@ -67,6 +67,7 @@ impl Diagnosis<'_> {
         let name = &known.row.spec.name;
         let mut found = self.of_replicas(known);
         self.add_partition(known, &mut found);
+        self.add_missing_data(known, &mut found);
         if let Some(update) = self.update(known) {
             // A failed update quotes the failure of its replicas.
             let is_quoted = |each: &&mut Condition| {

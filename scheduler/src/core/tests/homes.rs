@@ -408,14 +408,20 @@ fn a_replica_waits_while_its_home_lacks_the_data() {
     let mut sim = Sim::new(3, 1);
     let home = settled(&mut sim);
     let facts = any_core(&sim).nodes[&id(home)].facts.clone();
-    let missing = NodeFacts { missing_volumes: [("data".to_owned(), 7)].into(), ..facts.clone() };
+    let data = service::MissingData { since_ms: 7, reason: "its folder was emptied".to_owned(), has_folder: true };
+    let missing = NodeFacts { missing_volumes: [("data".to_owned(), data)].into(), ..facts.clone() };
     sim.broadcast(|_| Event::Facts(id(home), missing.clone()));
     sim.run(5_000);
+    let conditions = any_core(&sim).service_conditions("web", sim.now);
+    let is_named =
+        |it: &crate::condition::Condition| it.cause.contains("emptied") && it.remedy.contains("volume adopt");
+    assert!(conditions.iter().any(is_named), "{conditions:?}");
     let (node, instance) = sim.running.keys().next().cloned().expect("a running replica keeps its mount");
     sim.at(sim.now, Due::Ended(node, instance, Some(1)));
     sim.run(30_000);
     assert!(sim.running.is_empty());
-    assert!(matches!(any_core(&sim).volume_waits("web")[0].cause, VolumeCause::DataMissing { since_ms: 7, .. }));
+    let waits = any_core(&sim).volume_waits("web");
+    assert!(matches!(&waits[0].cause, VolumeCause::DataMissing { data, .. } if data.since_ms == 7));
     sim.broadcast(|_| Event::Facts(id(home), facts.clone()));
     sim.run(10_000);
     assert_eq!((sim.on_node(home), any_core(&sim).volume_waits("web").len()), (1, 0));

@@ -4,7 +4,7 @@ use super::{is_current, origin};
 use crate::core::Core;
 use crate::home;
 use crate::place::eligible;
-use service::{Ms, NodeId, NodeLiveness, StandbyCopy, StandbyRow, VolumeHome};
+use service::{Ms, NodeId, NodeLiveness, Phase, StandbyCopy, StandbyRow, VolumeHome};
 use std::time::Duration;
 use text::quantity::show_duration;
 use thiserror::Error;
@@ -62,6 +62,10 @@ pub enum PromotionError {
          the host off"
     )]
     HostAnswers { home: String },
+    #[error(
+        "{service} still runs on the volume that has lost its data; stop it first: shoal service scale {service}=0"
+    )]
+    StillRuns { service: String },
     /// The home or the holder is suspect. Ask again once it is alive or down.
     #[error("{node} is late to answer, but does not count as down yet")]
     Suspect { node: String },
@@ -160,6 +164,12 @@ impl Core {
         // Only a lease stops the containers of a host that runs without its node.
         if !self.is_data_lost(home) && (slots.is_empty() || !specs().all(service::ServiceSpec::is_single)) {
             return Err(PromotionError::HostAnswers { home: self.name_of(&home.node) });
+        }
+        // Such a replica would renew its lease for ever.
+        let mut instances = slots.iter().flat_map(|slot| self.instances_of(slot.service_id));
+        let running = instances.find(|row| row.node == home.node && row.lease.is_some() && row.phase == Phase::Running);
+        if let Some(row) = running.filter(|_| self.missing_data(home).is_some()) {
+            return Err(PromotionError::StillRuns { service: row.service.clone() });
         }
         let name = self.name_of(&holder.node);
         let mut needed = slots.iter().filter(|slot| slot.service.spec.standby.is_some()).flat_map(|slot| &slot.volumes);

@@ -52,8 +52,9 @@ pub enum RenewalError {
     #[error("{sender} misses the data of volume {volume}")]
     DataMissing { sender: String, volume: String },
     #[error(
-        "volume {volume} on {sender} is older than its standby on {holder}, which is kept; to use that, switch \
-         {sender} off and run `shoal volume promote {volume}`; to discard it, turn the standby off and on"
+        "volume {volume} on {sender} is older than its standby on {holder}, which is kept; to give up the copy: shoal \
+         volume adopt {sender}:{volume}; to give up all writes on {sender} since the copy, switch {sender} off and run \
+         `shoal volume promote {volume}`"
     )]
     Older { sender: String, volume: String, holder: String },
 }

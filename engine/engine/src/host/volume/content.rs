@@ -92,7 +92,8 @@ impl Volumes {
             .step(|| format!("unpack the archive into volume {name}"));
         self.unmount_unused(&volume)?;
         unpacked?;
-        self.remove_marker(name, PARTIAL)
+        self.remove_marker(name, PARTIAL)?;
+        self.renew_identity(name)
     }
 
     /// Removes the staging directory that a killed import left in a volume's `folder`.
@@ -169,6 +170,7 @@ impl Volumes {
             // `fsync` for each file.
             nix::unistd::syncfs(File::open(draft)?).map_err(io::Error::from)
         })?;
+        self.renew_identity(name)?;
         Ok(volume)
     }
 
@@ -186,7 +188,8 @@ impl Volumes {
             fs::write(draft.join(ARRIVED), mark)?;
             fs::rename(content, draft.join("_data"))?;
             File::open(draft.join(ARRIVED))?.sync_all()
-        })
+        })?;
+        self.renew_identity(name)
     }
 
     /// Returns the directory for this host's copies of other hosts' volumes.
@@ -264,6 +267,7 @@ impl Volumes {
         fs::rename(self.data.join(name), self.data.join(&new))
             .and_then(|()| kernel::file::sync_folder(&self.data))
             .step(|| format!("rename volume {name} to {new}"))?;
+        self.forget_identity(name)?;
         // This marker exists only if the data disk could not store it.
         let _ = fs::rename(self.markers.join(name), self.markers.join(&new));
         drop(lock);

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 impl Volumes {
     /// Mounts the volume if its driver options require it, and returns its host path.
     pub fn prepare(&self, volume: &Volume) -> Result<PathBuf, Error> {
+        self.check_before_use(volume);
         let path = self.path(volume);
         match options::parse(&volume.options)? {
             Source::Folder => {}

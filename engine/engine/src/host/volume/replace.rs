@@ -19,7 +19,8 @@ impl Volumes {
         check_name(name)?;
         self.sweep()?;
         let volume = self.described(name, labels, &BTreeMap::new(), "");
-        self.write_new(&volume, |draft| fill(&draft.join("_data"))).map(|()| volume)
+        self.write_new(&volume, |draft| fill(&draft.join("_data")))?;
+        self.renew_identity(name).map(|()| volume)
     }
 
     /// Fails if the content of a volume is not a folder of ours, or is being transferred.
@@ -52,6 +53,7 @@ impl Volumes {
         renameat2(AT_FDCWD, &ours.join("_data"), AT_FDCWD, &theirs.join("_data"), RenameFlags::RENAME_EXCHANGE)
             .map_err(io::Error::from)
             .and_then(|()| [&ours, &theirs].into_iter().try_for_each(|folder| kernel::file::sync_folder(folder)))
-            .step(|| format!("exchange the content of the volumes {name} and {other}"))
+            .step(|| format!("exchange the content of the volumes {name} and {other}"))?;
+        [name, other].into_iter().try_for_each(|name| self.renew_identity(name))
     }
 }

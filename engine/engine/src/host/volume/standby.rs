@@ -36,6 +36,7 @@ impl Volumes {
         fs::rename(self.data.join(name), self.data.join(&new))
             .and_then(|()| file::sync_folder(&self.data))
             .step(|| format!("rename volume {name} to {new}"))?;
+        self.forget_identity(name)?;
         drop(lock);
         self.set_leaving(&new, None)?;
         Ok(new)

@@ -61,7 +61,16 @@ pub(super) fn send(
         Control::Done => return Ok(Sent::default()),
         word => return Err(format!("protocol error: unexpected answer {word:?}").into()),
     }
-    let capture = &mut |has: &dyn Fn(usize, &snapshot::Entry) -> bool| Ok(held.capture(has)?);
+    let capture = &mut |has: &dyn Fn(usize, &snapshot::Entry) -> bool| -> Result<snapshot::Moment, mirror::Error> {
+        let moment = held.capture(has)?;
+        // The first pass can take long, and a volume may have been emptied meanwhile.
+        for name in job.id.volumes.iter().filter(|_| pass == Pass::Moment) {
+            if let Some(loss) = volumes.check(name).loss() {
+                return Err(mirror::Error::Caller(format!("the data of volume {name} is missing: {loss}").into()));
+            }
+        }
+        Ok(moment)
+    };
     let source =
         mirror::Source { trees: &held.trees, has_reflinks: pass != Pass::Stopped && held.has_reflinks(), capture };
     Ok(mirror::send(&stream, source, pass, progress)?)
@@ -241,6 +250,8 @@ mod tests {
         assert_eq!(read("data"), "new");
 
         let as_of_ms = transfer(&from, &to, &id, MirrorPass::Standby).unwrap().as_of_ms.unwrap();
+        std::fs::remove_file(file(&from, "data")).unwrap();
+        assert!(transfer(&from, &to, &id, MirrorPass::Standby).unwrap_err().contains("emptied"));
         discard(&to.volumes(), &id, true).unwrap();
         assert!(install_standby(&to.volumes(), &id).unwrap_err().to_string().contains("content of its own"));
         id.volumes.iter().for_each(|name| drop(to.volumes().remove(name).unwrap()));

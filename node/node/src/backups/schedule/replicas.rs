@@ -130,7 +130,7 @@ impl Facts {
                 activity: activity(instances.iter().copied().filter(|it| it.node == found.node)),
                 is_spare,
             });
-            replica.volumes.insert(with_node(core, &found.volume, &found.node));
+            replica.volumes.insert(core.volume_on(&found.volume, &found.node));
             replica.changed_ms = replica.changed_ms.max(found.since_ms);
             if found.is_moving {
                 replica.activity = Activity::Moving;
@@ -163,17 +163,6 @@ fn locate(core: &Core, row: &ServiceRow, mount: &Mount, slot: &Slot) -> Option<L
 /// Returns true if the options of a volume name a network file system.
 fn is_shared(mount: &Mount) -> bool {
     mount.driver_options.iter().any(|option| ["type=nfs", "type=nfs4", "type=cifs"].contains(&option.as_str()))
-}
-
-/// Expands the variables that [`fill_for_slot`] leaves in the name of a volume.
-fn with_node(core: &Core, volume: &str, id: &NodeId) -> String {
-    let node = volume.contains("{{").then(|| core.nodes().find(|node| node.id == *id)).flatten();
-    let Some(node) = node else { return volume.to_owned() };
-    volume
-        .replace("{{.Node.ID}}", id.as_str())
-        .replace("{{.Node.Hostname}}", &node.facts.name)
-        .replace("{{.Node.Platform.OS}}", &node.facts.os)
-        .replace("{{.Node.Platform.Architecture}}", &node.facts.arch)
 }
 
 fn activity<'a>(instances: impl Iterator<Item = &'a InstanceRow>) -> Activity {

@@ -63,9 +63,14 @@ async fn save(context: &Context, Backup { replica, target, key: _ }: &Backup) ->
     let engine = Arc::clone(&context.volumes);
     let volumes = replica.volumes.clone();
     let has_home = replica.slot.is_some();
-    let missing = move || volumes.into_iter().find(|volume| has_home && engine.is_data_missing(volume));
-    if let Some(volume) = crate::spawn_blocking(missing).await.map_err(|error| failed("check the volumes", error))? {
-        return Err(Error::new(ErrorKind::NotFound, format!("the data of volume {volume} is missing")));
+    let loss_of = move |volume: String| {
+        let found = engine.integrity(&volume);
+        let loss = if has_home { found.loss() } else { found.known_loss() };
+        Some(format!("the data of volume {volume} is missing: {}", loss?))
+    };
+    let missing = crate::spawn_blocking(move || volumes.into_iter().find_map(loss_of)).await;
+    if let Some(message) = missing.map_err(|error| failed("check the volumes", error))? {
+        return Err(Error::new(ErrorKind::NotFound, message));
     }
     let hook = |command: &Vec<String>| {
         let container = replica.container().filter(|_| !command.is_empty())?;

@@ -36,6 +36,7 @@ impl Worker {
                 home::kept(&config.service.spec, &row.service_id, &row.slot).into_iter().map(|kept| kept.volume);
             volumes
                 .filter(|volume| core.home(volume, slot).is_some_and(|home| home.home() == Some(&row.node)))
+                .map(|volume| core.volume_on(&volume, &row.node))
                 .collect()
         };
         let volumes = self.handle.query(at_home).await?;

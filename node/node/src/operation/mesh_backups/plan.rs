@@ -2,11 +2,12 @@
 //!
 //! Replicas that share a volume form a group, and all volumes of a group go to one node.
 
-use super::replicas::{self, Homes, Replica, former_name_on, name_on};
+use super::replicas::{self, Homes, Replica, former_name_on};
 use crate::backups::delegate::Found;
 use crate::backups::state::SavedNode;
 use backup::SnapshotInfo;
 use scheduler::home::{self, Claim};
+use scheduler::home::{global_volumes, name_on};
 use scheduler::place::{Used, allowed, check_resources, filter::NoFit};
 use service::{Availability, Node, NodeId, Service, ServiceRow, VolumeHome};
 use std::collections::{BTreeMap, BTreeSet};
@@ -93,7 +94,7 @@ pub(super) fn plan(facts: &Facts) -> Plan {
                 row.spec.name
             ));
         }
-        replicas::global_volumes(row).iter().for_each(|volume| planner.add_global(service, volume));
+        global_volumes(&row.spec, &row.id).iter().for_each(|volume| planner.add_global(service, volume));
     }
     planner.plan
 }

@@ -2,15 +2,9 @@
 //! no I/O.
 
 use crate::backups::state::SavedNode;
-use container::MountKind;
 use scheduler::home;
-use scheduler::placeholder::fill_for_slot;
-use service::{Node, NodeId, Service, ServiceRow, Slot, VolumeHome};
+use service::{Service, ServiceRow, Slot, VolumeHome};
 use std::collections::{BTreeMap, BTreeSet};
-
-/// The variables that stay in the name of a volume until it has a node.
-const NODE_VARIABLES: [&str; 4] =
-    ["{{.Node.ID}}", "{{.Node.Hostname}}", "{{.Node.Platform.OS}}", "{{.Node.Platform.Architecture}}"];
 
 /// The rows of the homes, by volume and slot.
 pub(super) type Homes = BTreeMap<(String, u32), VolumeHome>;
@@ -48,25 +42,7 @@ pub(super) fn all(services: &[(ServiceRow, Service)], homes: &Homes) -> Vec<Repl
     all
 }
 
-/// Returns the local, named volumes of a global service. They have no rows.
-pub(super) fn global_volumes(row: &ServiceRow) -> BTreeSet<String> {
-    let kept = home::kept(&row.spec, &row.id, &Slot::Number(0)).into_iter().filter(|_| row.spec.replicas().is_none());
-    let local = kept.filter(|kept| kept.mount.kind == MountKind::Volume && kept.mount.driver_options.is_empty());
-    // The slot of a global replica is the id of its node.
-    let slot = Slot::Node(NodeId::new(NODE_VARIABLES[0]));
-    local.filter_map(|kept| fill_for_slot(&kept.mount.source, &row.spec, &row.id, &slot)).collect()
-}
-
-/// Returns the name that a volume has on a node.
-pub(super) fn name_on(volume: &str, node: &Node) -> String {
-    fill(volume, [node.id.as_str(), node.name(), &node.facts.os, &node.facts.arch])
-}
-
 /// Returns the name that a volume had on a node of the backup.
 pub(super) fn former_name_on(volume: &str, node: &SavedNode) -> String {
-    fill(volume, [node.id.as_str(), &node.name, &node.os, &node.arch])
-}
-
-fn fill(volume: &str, values: [&str; 4]) -> String {
-    NODE_VARIABLES.iter().zip(values).fold(volume.to_owned(), |name, (variable, value)| name.replace(variable, value))
+    home::fill_node(volume, [node.id.as_str(), &node.name, &node.os, &node.arch])
 }

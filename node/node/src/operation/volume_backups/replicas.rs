@@ -4,7 +4,7 @@ use super::{Context, other};
 use backup::{Error, Owner};
 use scheduler::core::Core;
 use scheduler::home;
-use service::{Availability, BackupPolicy, Node, NodeId, NodeLiveness, Slot};
+use service::{Availability, BackupPolicy, Node, NodeId, NodeLiveness, Slot, VolumeHome};
 
 /// A replica that has, or once had, a home for a volume.
 #[derive(Debug, Clone)]
@@ -21,11 +21,21 @@ pub(super) struct Replica {
 
 #[derive(Debug, Clone)]
 pub(super) struct Held {
+    /// The name at its recorded home.
     pub(super) volume: String,
+    /// The name on this node. It differs only if the name has a variable of the node.
+    pub(super) local: String,
     /// The volume's home, unless that node is dead or the copy was abandoned.
     pub(super) home: Option<NodeId>,
     /// True if the volume has no living home, or the home lacks the data.
     pub(super) is_lost: bool,
+}
+
+impl Held {
+    /// Returns true if `name` is the volume, or would replace it on this node.
+    fn is_called(&self, name: &str) -> bool {
+        self.volume == name || (self.is_lost && self.local == name)
+    }
 }
 
 impl Replica {
@@ -39,7 +49,11 @@ impl Replica {
     }
 
     pub(super) fn has_lost(&self, volume: &str) -> bool {
-        self.volumes.iter().any(|held| held.volume == volume && held.is_lost)
+        self.lost(volume).is_some()
+    }
+
+    pub(super) fn lost(&self, volume: &str) -> Option<&Held> {
+        self.volumes.iter().find(|held| held.is_lost && held.is_called(volume))
     }
 
     /// Returns the living node that is the home of any of its volumes.
@@ -50,15 +64,17 @@ impl Replica {
 
 pub(super) async fn with(context: &Context, volume: &str) -> Result<Vec<Replica>, Error> {
     let volume = volume.to_owned();
-    context.query(move |core, _| find(core, &volume)).await.map_err(other)
+    let me = NodeId::new(context.id());
+    context.query(move |core, _| find(core, &volume, &me)).await.map_err(other)
 }
 
-fn find(core: &Core, volume: &str) -> Vec<Replica> {
+fn find(core: &Core, volume: &str, me: &NodeId) -> Vec<Replica> {
     let mut replicas = Vec::new();
-    for slot in core.homes().filter(|row| row.volume == volume).map(|row| row.slot) {
+    for record in core.homes().filter(|row| held(core, row, me).is_called(volume)) {
+        let slot = record.slot;
         for (row, service) in core.services() {
             let kept = home::kept(&row.spec, &row.id, &Slot::Number(slot));
-            if !kept.iter().any(|kept| kept.volume == volume) {
+            if !kept.iter().any(|kept| kept.volume == record.volume) {
                 continue;
             }
             let suits = |node: &&Node| {
@@ -71,7 +87,7 @@ fn find(core: &Core, volume: &str) -> Vec<Replica> {
                 service: row.spec.name.clone(),
                 slot,
                 policy: row.spec.backup.clone(),
-                volumes: kept.iter().filter_map(|kept| held(core, &kept.volume, slot)).collect(),
+                volumes: kept.iter().filter_map(|kept| Some(held(core, core.home(&kept.volume, slot)?, me))).collect(),
                 suitable: core.nodes().filter(suits).map(|node| node.id.clone()).collect(),
             });
         }
@@ -79,9 +95,13 @@ fn find(core: &Core, volume: &str) -> Vec<Replica> {
     replicas
 }
 
-fn held(core: &Core, volume: &str, slot: u32) -> Option<Held> {
-    let row = core.home(volume, slot)?;
+fn held(core: &Core, row: &VolumeHome, me: &NodeId) -> Held {
     let is_lost = row.home().is_none() || core.is_data_lost(row);
     let is_alive = |id: &NodeId| core.nodes().any(|node| node.id == *id && node.liveness == NodeLiveness::Alive);
-    Some(Held { volume: volume.to_owned(), home: row.home().filter(|id| !is_lost || is_alive(id)).cloned(), is_lost })
+    Held {
+        volume: core.volume_on(&row.volume, &row.node),
+        local: core.volume_on(&row.volume, me),
+        home: row.home().filter(|id| !is_lost || is_alive(id)).cloned(),
+        is_lost,
+    }
 }

@@ -136,6 +136,7 @@ async fn plan(
     let others = snapshot.volumes.keys().filter(|volume| name == ask.volume && *volume != name && is_lost(volume));
     let mut steps = Vec::new();
     for (volume, name) in others.map(|volume| (volume.as_str(), volume.as_str())).chain([(ask.volume.as_str(), name)]) {
+        let name = receivers.iter().find_map(|replica| replica.lost(name)).map_or(name, |held| held.local.as_str());
         let found = content(context, name).await?;
         if found == Content::Filled && !ask.replace {
             let message = format!(
@@ -279,10 +280,11 @@ async fn hand_over(
     let node = &context.backups.name;
     let name = replica.name();
     let (restored, rest): (Vec<_>, Vec<_>) =
-        replica.volumes.iter().partition(|held| steps.iter().any(|step| step.name == held.volume));
-    for volume in restored.iter().filter(|held| held.is_lost).map(|held| &held.volume) {
+        replica.volumes.iter().partition(|held| steps.iter().any(|step| step.name == held.local));
+    for volume in restored.iter().filter(|held| held.is_lost).map(|held| &held.local) {
         let replica = Some(u64::from(replica.slot) + 1);
-        let adopt = request::HomeAdopt { volume: volume.clone(), node: None, replica, force: true };
+        let adopt =
+            request::HomeAdopt { volume: volume.clone(), node: None, replica, force: true, may_be_empty: false };
         let adopted = adopt.run(context, &Call::of_controller(who)).await;
         adopted
             .map_err(|error| other(format!("restored {node}:{volume}, but failed to give it to {name}: {error}")))?;
@@ -312,7 +314,12 @@ mod tests {
     use super::*;
 
     fn replica(slot: u32, home: Option<&str>) -> Replica {
-        let held = Held { volume: "data".to_owned(), home: home.map(NodeId::from), is_lost: home.is_none() };
+        let held = Held {
+            volume: "data".to_owned(),
+            local: "data".to_owned(),
+            home: home.map(NodeId::from),
+            is_lost: home.is_none(),
+        };
         Replica { service: "db".to_owned(), slot, policy: None, volumes: vec![held], suitable: Vec::new() }
     }
 

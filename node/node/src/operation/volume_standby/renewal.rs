@@ -136,6 +136,9 @@ async fn local_origins(context: &Context, renewal: &Renewal) -> Result<Option<St
     let mut origins = renewal.first.clone();
     blocking(move || {
         for (volume, origin) in &mut origins {
+            if volume.contains("{{") {
+                return Err(VolumeError::NamedAfterNode { volume: volume.clone() });
+            }
             if engine.is_data_missing(volume) {
                 return Err(VolumeError::Missing { volume: volume.clone() });
             }

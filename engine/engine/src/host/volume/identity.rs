@@ -1,0 +1,203 @@
+//! Remembers the identities of volumes and host folders, and so notices when one loses its data.
+//!
+//! The files in `data/volume-identities` lie outside of the volumes and of the replicated table, so
+//! they survive the loss of either. A volume has one from its first [check](Volumes::check) on. An
+//! absolute path in place of a volume's name stands for a host folder.
+
+use super::Volumes;
+use crate::host::roots::mount_point;
+use crate::volume::identity::{self, Content, Identity, Integrity, VERSION};
+use crate::volume::{Error, MAY_BE_EMPTY, Step, Volume, is_name};
+use kernel::file::{self, absent};
+use std::fs::{self, DirEntry};
+use std::io;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
+
+impl Volumes {
+    /// Returns whether a volume still has the data that it had at the last check. Ask this before
+    /// a copy of the volume replaces an older one.
+    pub fn check(&self, name: &str) -> Integrity {
+        self.check_allowing(name, false)
+    }
+
+    /// Like [`Self::check`]. With `may_be_empty`, the volume counts as if it had the label
+    /// [`MAY_BE_EMPTY`].
+    pub fn check_allowing(&self, name: &str, may_be_empty: bool) -> Integrity {
+        let known = file::load::<Identity>(&self.identity_file(name)).ok().filter(|known| known.version == VERSION);
+        let volume = self.find(name).ok();
+        let may_be_empty = may_be_empty || volume.as_ref().is_some_and(Volume::may_be_empty);
+        let (integrity, next) = identity::compare(known.as_ref(), self.identify(name, volume.as_ref()), may_be_empty);
+        if let Some(next) = next.filter(|next| Some(next) != known.as_ref()) {
+            // A full disk must not hide the answer. The next check repeats the write.
+            self.store_identity(name, &next).ok();
+        }
+        integrity
+    }
+
+    /// Records that a volume has no data yet, so that its absence is no loss.
+    pub fn announce(&self, name: &str) -> Result<(), Error> {
+        self.store_identity(name, &Identity { version: VERSION, ..Identity::default() })
+    }
+
+    /// Takes the present content of a volume for its data. With `may_be_empty`, also sets the label
+    /// [`MAY_BE_EMPTY`]. Returns false if that changes nothing.
+    pub fn adopt(&self, name: &str, may_be_empty: bool) -> Result<bool, Error> {
+        let is_lost = matches!(self.check(name), Integrity::Lost(_));
+        let needs_label = may_be_empty && !self.find(name)?.may_be_empty();
+        if needs_label {
+            self.label(name, MAY_BE_EMPTY, "true")?;
+        }
+        if is_lost {
+            self.renew_identity(name)?;
+        }
+        Ok(is_lost || needs_label)
+    }
+
+    /// Forgets the identity of a volume that was removed or renamed on purpose.
+    pub fn forget_identity(&self, name: &str) -> Result<(), Error> {
+        let path = self.identity_file(name);
+        if !path.exists() {
+            return Ok(());
+        }
+        let removed = file::remove(&path).and_then(|()| file::sync_folder(&self.identities));
+        removed.step(|| format!("forget the identity of volume {name}"))
+    }
+
+    /// Remembers the content that was just put into a volume on purpose.
+    pub(super) fn renew_identity(&self, name: &str) -> Result<(), Error> {
+        self.forget_identity(name)?;
+        self.check(name);
+        Ok(())
+    }
+
+    /// Checks a volume that has an identity, before a container can fill it again.
+    pub(super) fn check_before_use(&self, volume: &Volume) {
+        if !volume.is_anonymous() && self.identity_file(&volume.name).exists() {
+            self.check(&volume.name);
+        }
+    }
+
+    /// Reads the top folder of a volume.
+    pub fn content(&self, name: &str) -> Content {
+        match self.find(name).ok() {
+            Some(volume) if self.is_elsewhere(&volume) => Content::Empty,
+            volume => self.folder(name, volume.as_ref()).map_or(Content::Absent, |path| read_top(&path, |_| true)),
+        }
+    }
+
+    fn folder(&self, name: &str, volume: Option<&Volume>) -> Option<PathBuf> {
+        volume.map(|volume| self.path(volume)).or_else(|| name.starts_with('/').then(|| name.into()))
+    }
+
+    fn identify(&self, name: &str, volume: Option<&Volume>) -> Identity {
+        let nothing = Identity { version: VERSION, ..Identity::default() };
+        // Such a volume is mounted only while it is used, and the mount fails without its disk.
+        if volume.is_some_and(|volume| self.is_elsewhere(volume)) {
+            return Identity { content: Content::Empty, ..nothing };
+        }
+        let Some(path) = self.folder(name, volume) else { return nothing };
+        let content = read_top(&path, is_data);
+        let folder = fs::metadata(&path).ok().map(|found| {
+            let age = found.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+            (found.ino(), age.and_then(|age| age.as_nanos().try_into().ok()))
+        });
+        Identity {
+            content: if self.is_partial(name) { content.min(Content::Empty) } else { content },
+            created: volume.filter(|volume| volume.options.is_empty()).map(|volume| volume.created),
+            mount: mount_point(&path),
+            folder,
+            ..nothing
+        }
+    }
+
+    fn identity_file(&self, name: &str) -> PathBuf {
+        match is_name(name) {
+            true => self.identities.join(name),
+            false => self.identities.join(format!("@{:016x}", text::hash::fnv64(name.bytes()))),
+        }
+    }
+
+    fn store_identity(&self, name: &str, identity: &Identity) -> Result<(), Error> {
+        let write = || -> io::Result<()> {
+            if absent(fs::metadata(&self.identities))?.is_none() {
+                fs::create_dir_all(&self.identities)?;
+                self.identities.parent().map_or(Ok(()), file::sync_folder)?;
+            }
+            file::replace(&self.identity_file(name), &serde_json::to_vec(identity)?)
+        };
+        write().step(|| format!("store the identity of volume {name}"))
+    }
+}
+
+/// Returns the content of a folder in which only the entries for which `counts` holds matter.
+fn read_top(path: &Path, counts: fn(&DirEntry) -> bool) -> Content {
+    let has_entry = |entries: fs::ReadDir| entries.flatten().any(|it| it.file_name() != "lost+found" && counts(&it));
+    match fs::read_dir(path).map(has_entry) {
+        Ok(true) => Content::Filled,
+        Ok(false) => Content::Empty,
+        Err(error) if matches!(error.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::NotADirectory) => {
+            Content::Filled
+        }
+        Err(_) => Content::Absent,
+    }
+}
+
+/// Returns false for the files that a program removes when it stops.
+fn is_data(entry: &DirEntry) -> bool {
+    let is_channel = entry.file_type().is_ok_and(|kind| kind.is_socket() || kind.is_fifo());
+    !is_channel && entry.path().extension().is_none_or(|ending| ending != "pid" && ending != "lock")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::tests::{make, scratch};
+    use super::*;
+    use crate::volume::identity::DataLoss;
+
+    #[test]
+    fn an_emptied_volume_stays_lost_until_its_content_is_adopted() {
+        let (root, volumes) = scratch("emptied");
+        assert_eq!(volumes.check("data"), Integrity::Unknown);
+        volumes.announce("data").unwrap();
+        assert_eq!(volumes.check("data"), Integrity::Pending);
+        let volume = make(&volumes, "data");
+        let put = |name: &str| fs::write(volumes.path(&volume).join(name), "one").unwrap();
+        let take = |name: &str| fs::remove_file(volumes.path(&volume).join(name)).unwrap();
+        for (name, is_loss) in [("server.pid", false), ("rows", true)] {
+            put(name);
+            assert_eq!(volumes.check("data"), Integrity::Intact);
+            take(name);
+            // A container starts, and fills the volume again.
+            volumes.prepare(&volume).unwrap();
+            put(name);
+            assert_eq!(volumes.check("data").loss(), is_loss.then_some(DataLoss::Emptied));
+            take(name);
+        }
+        assert_eq!([(); 2].map(|()| volumes.adopt("data", true).unwrap()), [true, false]);
+        put("rows");
+        assert_eq!(volumes.check("data"), Integrity::Intact);
+        take("rows");
+        assert_eq!(volumes.check("data"), Integrity::Intact, "it has the label");
+        fs::remove_dir_all(root).unwrap();
+    }
+
+    #[test]
+    fn a_new_volume_does_not_pass_for_a_vanished_one() {
+        let (root, volumes) = scratch("vanished");
+        let create = || fs::write(volumes.path(&make(&volumes, "data")).join("rows"), "one").unwrap();
+        create();
+        assert_eq!(volumes.check("data"), Integrity::Intact);
+        let tar = volumes.export("data", Vec::new()).unwrap();
+        fs::rename(root.join("data/volumes"), root.join("unmounted")).unwrap();
+        assert_eq!(volumes.check("data").loss(), Some(DataLoss::Absent));
+        create();
+        assert_eq!(volumes.check("data").loss(), Some(DataLoss::Replaced));
+        volumes.import("data", tar.as_slice()).unwrap();
+        assert_eq!(volumes.check("data"), Integrity::Intact);
+        volumes.remove("data").unwrap();
+        assert_eq!(volumes.check("data"), Integrity::Unknown);
+        fs::remove_dir_all(root).unwrap();
+    }
+}
