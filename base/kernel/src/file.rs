@@ -218,6 +218,13 @@ pub fn absent<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
+/// Returns true if `error` proves that nothing exists at a path, which may come from a user. After
+/// any other error, such as `EIO` or `EMFILE`, the file may well exist.
+pub fn is_missing(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory | io::ErrorKind::InvalidInput)
+        || error.raw_os_error() == Some(nix::errno::Errno::ENAMETOOLONG as i32)
+}
+
 /// Removes a file. Succeeds if it does not exist.
 pub fn remove(path: &Path) -> io::Result<()> {
     absent(std::fs::remove_file(path)).map(drop)

@@ -117,9 +117,11 @@ impl Policy {
     pub fn of_host(env: impl Fn(&str) -> Option<String>) -> Result<Option<Self>, PolicyError> {
         let home =
             env("XDG_CONFIG_HOME").map(PathBuf::from).or_else(|| env("HOME").map(|h| Path::new(&h).join(".config")));
-        let own = home.map(|home| home.join("containers/policy.json"));
+        // `HOME` may be that of another user.
+        let own = home.filter(|home| home.join("containers").is_dir()).map(|home| home.join("containers/policy.json"));
         let host = PathBuf::from("/etc/containers/policy.json");
-        own.into_iter().chain([host]).find(|path| path.exists()).map(|path| Self::read(&path)).transpose()
+        let found = own.into_iter().chain([host]).find(|path| path.try_exists().unwrap_or(true));
+        found.map(|path| Self::read(&path)).transpose()
     }
 
     /// Returns the policy rule that applies to an image, and the name of that rule's scope.

@@ -55,8 +55,8 @@ impl ApiTokenRow {
         let row: Self = mesh.get(Key::global(Table::API_TOKEN, id)).await.ok()??.body.parse().ok()?;
         let is_expired = row.expires_ms != 0 && identity::now_ms() >= row.expires_ms;
         let revoked = mesh.get(Key::global(Table::REVOKED, row.node.clone())).await.ok()?;
-        let revocation = revoked.and_then(|row| Revocation::from_bytes(&row.body.0).ok());
-        (row.v == 1 && !is_expired && revocation.is_none_or(|revocation| revocation.left)).then_some(row)
+        let is_evicted = revoked.is_some_and(|row| !Revocation::from_bytes(&row.body.0).is_ok_and(|own| own.left));
+        (row.v == 1 && !is_expired && !is_evicted).then_some(row)
     }
 }
 

@@ -61,10 +61,12 @@ fn one(engine: &Engine, name: &str, args: &ContainerArgs, kind: Option<&str>) ->
     {
         return crate::commands::image::show::document(&store, &image);
     }
-    if kind.is_none_or(|kind| kind == "volume")
-        && let Ok(volume) = engine.volumes().find(name)
-    {
-        return Ok(docker::document::volume::inspect(&engine.volumes(), &volume));
+    if kind.is_none_or(|kind| kind == "volume") {
+        match engine.volumes().find(name) {
+            Ok(volume) => return Ok(docker::document::volume::inspect(&engine.volumes(), &volume)),
+            Err(engine::volume::Error::NotFound { .. }) => {}
+            Err(error) => return Err(Error::from(error)),
+        }
     }
     Err(Error::new(format!("no such object: {name}")))
 }

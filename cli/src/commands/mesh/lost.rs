@@ -10,9 +10,16 @@ use std::collections::BTreeSet;
 /// Returns the service volumes stored only on `node`, according to the mesh's records and, if it is
 /// reachable, the node itself.
 pub(crate) fn volumes(client: &Client, node: &str) -> Result<Vec<String>, Error> {
-    // If the node cannot be looked up, report no volumes. The lookup fails for a member that has
-    // never published its description, and such a member cannot have run any services.
-    let Ok(view) = client.call(&request::NodeGet { node: node.to_owned() }) else { return Ok(Vec::new()) };
+    let view = match client.call(&request::NodeGet { node: node.to_owned() }) {
+        Ok(view) => view,
+        // A member that has never published its description cannot have run any services.
+        Err(error) if error.status() == Some(404) => return Ok(Vec::new()),
+        // The node must stay removable from a mesh that is in trouble.
+        Err(error) => {
+            eprintln!("WARNING: failed to find out which volumes only {node} has: {error}");
+            return Ok(Vec::new());
+        }
+    };
     let mut names: BTreeSet<String> = view.volumes.into_keys().collect();
     if let Ok(listed) = client.call(&request::VolumeList { node: Some(view.id.to_string()) }) {
         let needed =

@@ -107,7 +107,7 @@ impl SavedSettings {
     /// member.
     pub(super) fn load(folder: &Path) -> Result<Self, Error> {
         let path = folder.join(FILE);
-        if !is_member(folder) || !path.exists() {
+        if !is_member(folder) || matches!(path.try_exists(), Ok(false)) {
             return Ok(Self::default());
         }
         let failed = |reason: String| {

@@ -69,7 +69,13 @@ pub(crate) fn place(text: &str) -> Result<Place, String> {
 
 /// Returns the volumes of all nodes, or `None` if the request to the local node fails.
 pub(super) fn all(global: &Global) -> Option<VolumesView> {
-    local_client(global).ok()?.call(&request::VolumeList::default()).ok()
+    let answer = local_client(global).ok()?.call(&request::VolumeList::default());
+    if let Err(error) = &answer
+        && error.status().is_some_and(|status| status >= 500)
+    {
+        eprintln!("shoal: warning: failed to list the volumes of other nodes: {error}");
+    }
+    answer.ok()
 }
 
 const COLUMNS: [Column; 8] = [

@@ -181,12 +181,11 @@ impl Engine {
     /// Returns all container ids in arbitrary order.
     pub fn ids(&self) -> Result<Vec<String>, EngineError> {
         let folder = self.roots.data.join("containers");
-        let Some(entries) =
-            absent(fs::read_dir(&folder)).map_err(EngineError::io(format!("read {}", folder.display())))?
-        else {
+        let entries = fs::read_dir(&folder).and_then(Iterator::collect::<std::io::Result<Vec<_>>>);
+        let Some(entries) = absent(entries).map_err(EngineError::io(format!("read {}", folder.display())))? else {
             return Ok(Vec::new());
         };
-        let folders = entries.flatten().filter(|entry| !entry.file_type().is_ok_and(|kind| kind.is_file()));
+        let folders = entries.into_iter().filter(|entry| !entry.file_type().is_ok_and(|kind| kind.is_file()));
         Ok(folders.filter_map(|entry| entry.file_name().into_string().ok()).collect())
     }
 

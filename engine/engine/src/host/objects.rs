@@ -42,7 +42,17 @@ impl Engine {
     pub fn prune_networks(&self, filter: &PruneFilter) -> Result<Vec<String>, EngineError> {
         let wanted =
             self.unused_networks()?.into_iter().filter(|network| filter.fits(&network.labels, network.created));
-        Ok(wanted.filter_map(|network| self.remove_network(&network.name).ok()).map(|network| network.name).collect())
+        let mut removed = Vec::new();
+        for network in wanted {
+            match self.remove_network(&network.name) {
+                Ok(network) => removed.push(network.name),
+                Err(
+                    network::Error::InUse { .. } | network::Error::NotFound { .. } | network::Error::Predefined { .. },
+                ) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(removed)
     }
 
     /// Creates a volume, or finds the existing one with that name, and records the event. An empty

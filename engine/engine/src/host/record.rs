@@ -56,11 +56,15 @@ impl State {
 
 /// Returns true if a container's data directory has a `record.json`. A power failure can empty the
 /// record of a one-off container, which then counts as removed. An empty record of a container that
-/// has started since the boot is damaged instead.
+/// has started since the boot is damaged instead. A record that cannot be accessed counts as
+/// present, because callers delete what has none.
 pub fn is_recorded(folder: &Path) -> bool {
     let is_of_this_boot = |state: State| kernel::boot::id() == Some(state.boot_id.as_str());
     let has_started = || file::load::<State>(&folder.join("state.json")).is_ok_and(is_of_this_boot);
-    fs::metadata(folder.join("record.json")).is_ok_and(|file| file.len() > 0 || has_started())
+    match fs::metadata(folder.join("record.json")) {
+        Ok(record) => record.len() > 0 || has_started(),
+        Err(error) => !file::is_missing(&error),
+    }
 }
 
 /// Returns true if the data directory belongs to a container that exists or is being created, and
@@ -69,6 +73,8 @@ pub fn container_exists(folder: &Path) -> bool {
     if is_recorded(folder) {
         return true;
     }
-    let Ok(lock) = fs::File::open(folder.join("lock")) else { return false };
-    Flock::lock(lock, FlockArg::LockExclusiveNonblock).is_err()
+    match fs::File::open(folder.join("lock")) {
+        Ok(lock) => Flock::lock(lock, FlockArg::LockExclusiveNonblock).is_err(),
+        Err(error) => !file::is_missing(&error),
+    }
 }

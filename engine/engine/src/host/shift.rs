@@ -68,11 +68,9 @@ impl Maps<'_> {
         let mut listing = nix::dir::Dir::from_fd(folder.try_clone()?)?;
         // Read the whole directory before changing any entry. On overlayfs, chown triggers a
         // copy-up, and that would modify the directory while we iterate over it.
-        let names: Vec<std::ffi::CString> = listing
-            .iter()
-            .filter_map(|entry| entry.ok().map(|entry| entry.file_name().to_owned()))
-            .filter(|name| !matches!(name.to_bytes(), b"." | b".."))
-            .collect();
+        let names = listing.iter().map(|entry| entry.map(|entry| entry.file_name().to_owned()));
+        let mut names = names.collect::<Result<Vec<_>, _>>()?;
+        names.retain(|name| !matches!(name.to_bytes(), b"." | b".."));
         names.iter().try_for_each(|name| self.node(folder.as_fd(), name, depth))
     }
 }

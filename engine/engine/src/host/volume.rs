@@ -24,7 +24,7 @@ use crate::roots::Roots;
 use crate::volume::options::{self, Source};
 use crate::volume::{ANONYMOUS, Error, Step, VERSION, Volume, check_name, is_name};
 use image::store::{clear_tree, label, remove_tree};
-use kernel::file::{absent, is_full, sync_folder};
+use kernel::file::{absent, is_full, is_missing, sync_folder};
 use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, Flock, FlockArg, OFlag, RenameFlags, renameat2};
 use std::collections::BTreeMap;
@@ -316,9 +316,12 @@ impl Volumes {
     /// Returns the ids of the existing containers that use a volume.
     pub fn users(&self, name: &str) -> Result<Vec<String>, Error> {
         let folder = self.data.join(name).join("users");
-        let Ok(entries) = fs::read_dir(&folder) else { return Ok(Vec::new()) };
+        let entries = match fs::read_dir(&folder).and_then(Iterator::collect::<io::Result<Vec<_>>>) {
+            Err(error) if is_missing(&error) => return Ok(Vec::new()),
+            entries => entries.step(|| format!("list {}", folder.display()))?,
+        };
         let mut users: Vec<String> = entries
-            .flatten()
+            .into_iter()
             .filter_map(|entry| entry.file_name().into_string().ok())
             .filter(|id| container_exists(&self.containers.join(id)))
             .collect();

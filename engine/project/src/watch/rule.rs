@@ -142,8 +142,11 @@ fn dockerignore(service: &Service) -> Result<Option<(PathBuf, Ignore)>, Error> {
     let Some(build) = &service.build else { return Ok(None) };
     let context = resolve(Path::new(&build.context));
     for name in [format!("{}.dockerignore", build.dockerfile), ".dockerignore".to_owned()] {
-        if let Ok(text) = std::fs::read_to_string(context.join(&name)) {
-            return Ok(Some((context, Ignore::parse(&name, &text)?)));
+        let path = context.join(&name);
+        match std::fs::read(&path) {
+            Ok(text) => return Ok(Some((context, Ignore::parse(&name, &String::from_utf8_lossy(&text))?))),
+            Err(_) if !path.exists() => {}
+            Err(error) => return Err(Error::new(format!("failed to read {}: {error}", path.display()))),
         }
     }
     Ok(None)

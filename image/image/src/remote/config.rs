@@ -148,17 +148,19 @@ impl Config {
         }
         let own = home.map(|home| home.join("containers/registries.conf")).filter(|path| path.exists());
         let main = own.unwrap_or_else(|| "/etc/containers/registries.conf".into());
-        if main.exists() {
+        if main.try_exists().unwrap_or(true) {
             config.read(&main)?;
         }
         let folder = main.with_extension("conf.d");
-        if let Ok(entries) = std::fs::read_dir(&folder) {
-            let mut paths: Vec<_> = entries.flatten().map(|entry| entry.path()).collect();
-            paths.retain(|path| path.extension().is_some_and(|e| e == "conf"));
-            paths.sort();
-            for path in paths {
-                config.read(&path)?;
-            }
+        let entries = match std::fs::read_dir(&folder).and_then(Iterator::collect::<std::io::Result<Vec<_>>>) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(config),
+            entries => entries.map_err(|source| ConfigError::Read { path: folder, source })?,
+        };
+        let mut paths: Vec<_> = entries.iter().map(std::fs::DirEntry::path).collect();
+        paths.retain(|path| path.extension().is_some_and(|e| e == "conf"));
+        paths.sort();
+        for path in paths {
+            config.read(&path)?;
         }
         Ok(config)
     }

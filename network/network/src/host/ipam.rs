@@ -127,7 +127,9 @@ impl Leases {
             Some(holder) if holder == container => return Ok(true),
             // This IP address is leased to a container that no longer exists, since its directory
             // is gone. Delete the stale lease.
-            Some(holder) if !holder.is_empty() && !self.containers.join(&holder).exists() => self.remove(address)?,
+            Some(holder) if !holder.is_empty() && !self.containers.join(&holder).try_exists()? => {
+                self.remove(address)?
+            }
             Some(_) => return Ok(false),
             None => {}
         }

@@ -107,7 +107,8 @@ impl Engine {
         let base = super::images::image_of_record(&store, &container.record).map_err(failed)?;
         let mut config = store.config(&base).map_err(failed)?;
         let draft = store.draft().map_err(failed)?;
-        let copied = upper.exists().then(|| draft.copy_changes(&upper)).transpose();
+        let has_changes = upper.try_exists().map_err(EngineError::io(format!("read {}", upper.display())))?;
+        let copied = has_changes.then(|| draft.copy_changes(&upper)).transpose();
         // A removal, as after the exit of a `--rm` container, may have deleted a part of the files.
         drop(self.lock(container.id())?);
         copied.map_err(failed)?;

@@ -124,11 +124,11 @@ impl Engine {
         }
         let begun = request.dir.join(SHIFTING);
         let done = request.dir.join(SHIFTED);
-        if done.exists() {
+        let io = |error| EngineError::io(step())(error);
+        if done.try_exists().map_err(io)? {
             return plain();
         }
-        let io = |error| EngineError::io(step())(error);
-        if begun.exists() {
+        if begun.try_exists().map_err(io)? {
             // An earlier attempt to chown the whole rootfs for the user namespace was interrupted.
             // The container has never run, so its writable layer holds no user data. Discard the
             // layer and start over.

@@ -44,6 +44,9 @@ impl Engine {
         if let Some(slot) = slots.of(container) {
             return Ok(slot);
         }
+        // The container's files belong to the index that it has, even if that cannot be read now.
+        let own = container.data.join(slots.kind);
+        kernel::file::absent(fs::read(&own)).map_err(EngineError::io(format!("read {}", own.display())))?;
         let folder = self.roots.data.join(slots.kind);
         let step = || EngineError::io(format!("claim one of the {} below {}", slots.what, folder.display()));
         fs::create_dir_all(&folder).map_err(step())?;
@@ -63,7 +66,7 @@ impl Engine {
                 }
                 Err(error) => return Err(step()(error)),
             }
-            fs::write(container.data.join(slots.kind), slot.to_string()).map_err(step())?;
+            fs::write(&own, slot.to_string()).map_err(step())?;
             return Ok(slot);
         }
         Err(EngineError::Invalid(format!(

@@ -3,7 +3,8 @@
 
 use super::Images;
 use crate::roots::Roots;
-use kernel::file::replace;
+use image::StoreError;
+use kernel::file::{absent, replace};
 use oci::Digest;
 use std::collections::BTreeSet;
 
@@ -18,8 +19,19 @@ pub fn protect(roots: &Roots, names: &BTreeSet<String>) -> std::io::Result<()> {
 
 impl Images {
     /// Returns the ids of the listed images that are in the store.
-    pub(super) fn protected(&self) -> BTreeSet<Digest> {
-        let text = std::fs::read_to_string(self.roots.data.join(FILE)).unwrap_or_default();
-        text.lines().filter_map(|name| self.store.find(name).ok()).map(|image| image.id).collect()
+    pub(super) fn protected(&self) -> Result<BTreeSet<Digest>, StoreError> {
+        let path = self.roots.data.join(FILE);
+        let text =
+            absent(std::fs::read_to_string(&path)).map_err(|source| StoreError::Io { step: "read", path, source })?;
+        let mut ids = BTreeSet::new();
+        for name in text.unwrap_or_default().lines() {
+            match self.store.find(name) {
+                Ok(image) => ids.extend([image.id]),
+                Err(error @ StoreError::Io { .. }) => return Err(error),
+                // The store has no usable image of this name.
+                Err(_) => {}
+            }
+        }
+        Ok(ids)
     }
 }

@@ -93,7 +93,7 @@ impl Images {
         let options = image::gc::Options { retained: true, ..Default::default() };
         let mut removed = Vec::new();
         let mut bytes = 0;
-        let protected = self.protected();
+        let protected = self.protected()?;
         for (image, _) in self.list(filter)? {
             if (all || is_dangling(&image)) && !protected.contains(&image.id) && self.store.users(&image)?.is_empty() {
                 match self.store.forget_seen(&image) {

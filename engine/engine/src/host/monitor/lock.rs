@@ -23,9 +23,13 @@ pub fn take(run: &Path) -> io::Result<Option<File>> {
     Ok(kernel::file::try_lock(&file)?.then_some(file))
 }
 
-/// Returns true if a monitor holds the lock in the run directory `run`.
+/// Returns true if a monitor holds the lock in the run directory `run`, or if the check fails:
+/// callers clean up after a container whose lock is free.
 pub fn is_held(run: &Path) -> bool {
-    File::open(run.join(LOCK)).is_ok_and(|file| kernel::file::is_locked(&file).unwrap_or(false))
+    match File::open(run.join(LOCK)) {
+        Ok(file) => kernel::file::is_locked(&file).unwrap_or(true),
+        Err(error) => !kernel::file::is_missing(&error),
+    }
 }
 
 /// Waits for the lock to be released. Returns false on timeout.
@@ -59,6 +63,9 @@ mod tests {
         drop(inherited);
         assert!(!is_held(&scratch));
         assert!(await_free(&scratch, Duration::ZERO) && take(&scratch).unwrap().is_some());
+        std::fs::remove_file(scratch.join(LOCK)).unwrap();
+        std::os::unix::fs::symlink(LOCK, scratch.join(LOCK)).unwrap();
+        assert!(is_held(&scratch), "a lock that cannot be opened may be held");
         std::fs::remove_dir_all(&scratch).unwrap();
     }
 }

@@ -72,6 +72,19 @@ fn prune_keeps_the_volumes_of_services() {
 }
 
 #[test]
+fn volume_is_kept_if_its_users_cannot_be_read() {
+    let (root, volumes) = scratch("unreadable-users");
+    volumes.acquire(&make(&volumes, "data"), "c1").expect("writable");
+    for path in [root.join("data/containers/c1"), root.join("data/volumes/data/users")] {
+        fs::remove_dir_all(&path).expect("removable");
+        // A link to itself fails every access, also for root.
+        std::os::unix::fs::symlink(&path, &path).expect("writable");
+        assert!(volumes.remove("data").is_err(), "{}", path.display());
+    }
+    fs::remove_dir_all(root).expect("removable");
+}
+
+#[test]
 fn container_without_a_record_counts_as_user_only_while_locked() {
     let (root, volumes) = scratch("pinned");
     let volume = make(&volumes, "data");

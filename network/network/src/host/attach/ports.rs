@@ -144,7 +144,7 @@ impl Networks {
         let Some(target) = self.port_target(firewall, element)? else { return Ok(true) };
         let holder = self.holder_of(target)?;
         let gone = match &holder {
-            Some(id) => *id == attachment.container || !self.containers.join(id).exists(),
+            Some(id) => *id == attachment.container || matches!(self.containers.join(id).try_exists(), Ok(false)),
             None => self.ours(target)?,
         };
         if gone {

@@ -49,9 +49,8 @@ impl Objects {
             let records = context.worker.secrets().list(kind).await?;
             objects.add(&kind.to_string(), records.iter().map(|record| record.name.as_str()));
         }
-        // A mesh that has never used the consensus group has no such keys.
         let keys = request::ConsistentList { prefix: Some(project.to_owned()), stale: true };
-        let keys = Operation::run(keys, context, call).await.unwrap_or_default();
+        let keys = Operation::run(keys, context, call).await?;
         objects.add("consistent key", keys.iter().map(|view| view.key.as_str()));
         let volumes = Operation::run(request::VolumeList::default(), context, call).await?;
         objects.add("volume", volumes.volumes.iter().map(|view| view.volume.name.as_str()));
