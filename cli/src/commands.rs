@@ -454,6 +454,7 @@ const MESH: &[Command] = &[
         "Replace tunnel keys, the internal authority, ACME accounts and certificates; list the secrets to change",
     ),
     Command::group("conflicts", "Inspect and resolve conflicts between concurrent writes", CONFLICTS),
+    command!("acknowledge", mesh::acknowledge(&mesh::Acknowledge)),
     command!("audit", mesh::audit::run(&mesh::audit::Audit)),
     command!("backup", mesh::backup::backup(&mesh::backup::Backup)),
     command!("restore", mesh::backup::restore(&mesh::backup::Restore)),

@@ -91,6 +91,7 @@ pub enum SubjectType {
     Forward,
     Receiver,
     Rule,
+    Loss,
     #[serde(other)]
     Mesh,
 }
@@ -128,6 +129,7 @@ pub enum Kind {
     PathUnknown,
     AddressUnheld,
     AddressFailing,
+    DataLost,
     VolumeMissing,
     VolumeUnavailable,
     VolumeServerAway,

@@ -160,6 +160,8 @@ pub enum Event {
     HomeGone(String),
     /// A node's row about a standby copy was written under this key; `None` if it was removed.
     VolumeStandby(NodeId, String, Option<Box<service::StandbyRow>>),
+    /// The loss of data with this name was recorded; `None` if it was acknowledged.
+    Loss(String, Option<Box<service::LossRow>>),
     /// No standby copy has replaced the volumes of the local instance with this id, so it may
     /// start.
     HomeConfirmed(String),
@@ -540,6 +542,7 @@ impl Core {
             Event::ProxiesRead(names, readings) => names.iter().for_each(|name| self.proxies_read(name, &readings)),
             Event::Home(row) => self.home_changed(*row),
             Event::HomeGone(key) => self.home_gone(&key),
+            Event::Loss(name, row) => self.loss_changed(name, row),
             Event::VolumeStandby(node, key, row) => self.volume_standby_changed(node, key, row.map(|row| *row)),
             Event::HomeConfirmed(id) => self.home_confirmed(&id),
             Event::Quota(stack, quota) => self.quota_changed(stack, quota),

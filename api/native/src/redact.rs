@@ -42,6 +42,7 @@ impl Schemas {
             "node-policy": generator.subschema_for::<NodePolicy>(),
             "volume-home": generator.subschema_for::<VolumeHome>(),
             "volume-standby": generator.subschema_for::<service::StandbyRow>(),
+            "loss": generator.subschema_for::<service::LossRow>(),
             "address": generator.subschema_for::<FloatingAddress>(),
             "audit": public_fields(&["at_ms", "who", "from", "what"]),
             "kv": {MARK: "all"},

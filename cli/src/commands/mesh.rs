@@ -55,6 +55,20 @@ pub(crate) struct Down {
     at: HostFlag,
 }
 
+/// Acknowledge losses of data, which ends their conditions and alerts
+#[derive(Debug, Args)]
+pub(crate) struct Acknowledge {
+    /// Names of the losses, as `shoal mesh doctor` shows them
+    #[arg(required = true, value_name = "LOSS")]
+    losses: Vec<String>,
+}
+
+pub(crate) fn acknowledge(client: &Client, args: &Acknowledge) -> Result<(), Error> {
+    crate::output::each(&args.losses, |name| {
+        Ok(Some(client.call(&request::LossAcknowledge { name: name.to_owned() })?.subject))
+    })
+}
+
 /// Permanently remove a node from the mesh
 #[derive(Debug, Args)]
 pub(crate) struct Evict {

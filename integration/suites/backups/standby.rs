@@ -117,9 +117,22 @@ fn a_standby_takes_over_by_itself_after_the_lease_has_ended() {
     mesh.lan.cable(home.plug, false);
     serves_the_copy(holder);
     assert_eq!(container(home), None, "two replicas run");
+    let report = reported(holder, "data-lost");
+    assert!(report.contains("the writes from") && report.contains("data.superseded-"), "{report}");
     mesh.lan.cable(home.plug, true);
-    kept_aside(home);
+    let kept = kept_aside(home);
     assert_eq!(container(home), None);
+
+    // The other nodes know the loss, and protect the only copy of its writes.
+    let report = reported(home, "shoal mesh acknowledge ");
+    let loss = report.split("shoal mesh acknowledge ").nth(1).and_then(|rest| rest.split_whitespace().next());
+    let loss = loss.expect("the hint names the loss");
+    eventually("the alert fires", PATIENCE, || home.shoal(["alert", "ls"]).ok().contains("DataLost").then_some(()));
+    let view = api(home, "volumes");
+    let old = view["volumes"].as_array().and_then(|all| all.iter().find(|volume| volume["name"] == *kept));
+    assert_eq!(old.expect("the old data is listed")["loss"], loss);
+    let _ = home.shoal(["mesh", "acknowledge", loss]).ok();
+    assert!(!doctor(home).contains("data-lost"), "{}", doctor(home));
 }
 
 #[test]

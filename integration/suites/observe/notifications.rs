@@ -240,3 +240,32 @@ fn the_power_cut_of_each_host_is_mailed_in_time() {
     }
     assert!(worst <= GOAL_SECONDS, "the slowest mail took {worst:.1} s");
 }
+
+#[test]
+fn a_promotion_is_mailed_and_outlasts_the_node_that_made_it() {
+    let mesh = Mesh::new();
+    let [n1, n2, n3] = &mesh.nodes[..] else { panic!("three nodes") };
+    let inbox = Inbox::start(&mesh);
+    let run = |node: &Node, line: &str| node.shoal(line.split(' ')).deadline(2 * PATIENCE).ok();
+    let _ = alert(n3, &format!("receiver add hook http://{}/hook --group-wait 0s", mesh.client_address)).ok();
+    let flags = "--stop-grace-period 0s --standby-every 1s --constraint node.name==n1 --mount src=data,dst=/data";
+    let _ = run(n1, &format!("service create --name db --wait {flags} {IMAGE} sleep 1000"));
+    let _ = run(n1, "service update -d --constraint-rm node.name==n1 --constraint-add node.name!=n3 db");
+    eventually("n2 has the standby", PATIENCE, || run(n2, "volume ls").contains("n2, ").then_some(()));
+    mesh.lan.cable(n1.plug, false);
+    n1.kill();
+    eventually("the home counts as lost", PATIENCE, || {
+        n2.shoal(["service", "explain", "db"]).run().stdout.contains("shoal volume promote").then_some(())
+    });
+    let _ = run(n2, "volume promote --force data");
+    let message = inbox.wait("/hook", "DataLost").to_string();
+    for text in ["the writes from", "data.superseded-", "shoal mesh acknowledge data/"] {
+        assert!(message.contains(text), "{text:?} is missing in {message}");
+    }
+    let is_reported = || n3.shoal(["mesh", "doctor"]).run().stdout.contains("data-lost").then_some(());
+    eventually("n3 knows the loss", PATIENCE, is_reported);
+    n2.kill();
+    n3.kill();
+    n3.up(None);
+    eventually("n3 still knows the loss", PATIENCE, is_reported);
+}

@@ -6,6 +6,7 @@ mod address;
 mod disk;
 mod instance;
 mod level;
+mod loss;
 mod member;
 mod node;
 mod node_id;
@@ -32,6 +33,7 @@ pub use address::FloatingAddress;
 pub use disk::{DiskFault, DiskFaultKind, TableDamage, TableRepair};
 pub use instance::{FailureKind, InstanceRow, OomKills, Phase, Slot, SlotError, Standby};
 pub use level::Level;
+pub use loss::LossRow;
 pub use member::MemberRow;
 pub use node::{
     Absence, AbsenceKind, Availability, MissingData, Node, NodeFacts, NodeLiveness, NodePolicy, OverlayFacts, Path,

@@ -125,8 +125,8 @@ impl Visible for Condition {
     /// A problem of a node or of another object is only named, and only if it affects the caller.
     fn restrict(&mut self, rights: &Rights) -> bool {
         let is_own = |subject: &scheduler::condition::Subject| {
-            use SubjectType::{Route, Service, Stack, Volume};
-            matches!(subject.of_type, Service | Stack | Volume | Route) && rights.sees(&subject.name)
+            use SubjectType::{Loss, Route, Service, Stack, Volume};
+            matches!(subject.of_type, Service | Stack | Volume | Route | Loss) && rights.sees(&subject.name)
         };
         let is_node = |of_type| matches!(of_type, SubjectType::Node | SubjectType::Path);
         let Self { kind, severity: _, subject, cause, since_ms: _, remedy, affects, caused_by } = self;
@@ -310,7 +310,8 @@ impl Visible for view::VolumesView {
 
 impl Visible for view::VolumeView {
     fn restrict(&mut self, rights: &Rights) -> bool {
-        let Self { node: _, node_name: _, volume, slots: _, unneeded, standby: _, backups } = self;
+        let Self { node: _, node_name: _, volume, slots: _, unneeded, loss, standby: _, backups } = self;
+        loss.iter_mut().filter(|name| !rights.sees(name)).for_each(|name| FOREIGN.clone_into(name));
         backups.retain(|backup| rights.sees(&backup.service));
         if !volume.service.is_empty() && !rights.sees(&volume.service) {
             volume.service.clear();

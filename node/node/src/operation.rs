@@ -30,6 +30,7 @@ mod kv;
 mod leases;
 mod lock_group;
 mod locks;
+mod losses;
 pub mod member_api;
 mod mesh;
 mod mesh_backups;

@@ -181,6 +181,8 @@ tables! {
     /// The settings of the mesh's registry, and its tags and manifests, keyed by `REPOSITORY:TAG`
     /// and `REPOSITORY:@DIGEST`.
     REGISTRY = 53 "registry" Anyone => RestoredFirst;
+    /// The losses of data that nobody has acknowledged yet, keyed by `OBJECT/ID`.
+    LOSS = 54 "loss" Anyone => Restored;
 }
 
 /// The tables of which a member hands filtered copies to a worker.
@@ -265,6 +267,7 @@ impl Table {
                     | Self::ALERT
                     | Self::ASSIGNMENT
                     | Self::CONSENSUS
+                    | Self::LOSS
                     | Self::MIRROR_LEDGER
                     | Self::NOTIFICATION
                     | Self::ROLLOUT

@@ -5,6 +5,7 @@
 //! its services.
 
 mod findings;
+mod losses;
 mod nodes;
 mod partition;
 mod paths;
@@ -36,6 +37,7 @@ const NAMES_MAX: usize = 5;
 #[derive(Debug, Default)]
 pub(super) struct Health {
     reports: BTreeMap<NodeId, Report>,
+    losses: BTreeMap<String, service::LossRow>,
     observation: Observation,
     observed_ms: Option<Ms>,
     /// True if a report or the observation has changed since the last round.
@@ -196,6 +198,7 @@ impl<'a> Diagnosis<'a> {
             diagnosis.examine_service(name);
         }
         diagnosis.examine_findings();
+        diagnosis.examine_losses();
         diagnosis.finish()
     }
 

@@ -39,7 +39,7 @@ export default function Volumes({ mesh }) {
       <${Filter} label="Filter volumes" />
       ${mesh && html`<${Select} label="All nodes" name="node" values=${data?.volumes.map((view) => view.node_name) ?? []} />`}
     <//>
-    <${Conditions} conditions=${conditions.filter(({ kind, subject }) => subject.type === "volume" || ABOUT_BACKUPS.test(kind))} />
+    <${Conditions} conditions=${conditions.filter(({ kind, subject }) => ["volume", "loss"].includes(subject.type) || ABOUT_BACKUPS.test(kind))} />
     ${silent.length > 0 && html`<${Notice} tone="warn">${silent}<//>`}
     <div class="card">${listing(list, (rows) => volumeTable(rows, homes, conditions, mesh))}</div>
     ${mesh && html`<${Unreachable} homes=${homes} standbys=${data?.standbys ?? []} />`}`;
@@ -54,14 +54,14 @@ export default function Volumes({ mesh }) {
 const volumeTable = (views, homes, conditions, mesh) =>
   table("Volumes", views, ({ node, name }) => `${node} ${name}`, [
     ["Name", ({ name }) => (/^[0-9a-f]{64}$/.test(name) ? html`<span title=${name}>${name.slice(0, 12)}</span><small>anonymous</small>` : name)],
-    ["State", (view) => html`${badge(volumeStatus(view, homes))}<small>${view.unneeded}</small>`],
+    ["State", (view) => html`${badge(volumeStatus(view, homes))}<small>${view.loss ? `may be the only copy, see ${view.loss}` : view.unneeded}</small>`],
     mesh && ["Node", (view) => view.node_name],
     ["Used by", (view) => user(view, mesh)],
     ["Size", ({ bytes: size = 0, whole }) => `${whole ? "" : "over "}${bytes(size)}`, "number"],
     ["Last used", ({ running, used_ms }) => (running ? "now" : used_ms ? ago(used_ms) : "never"), "number optional"],
     views.some((view) => view.backups) && ["Last backup", ({ backups }) => (backups ? lastBackup(backups) : "–")],
     views.some((view) => view.standby) && ["Standby", ({ standby }) => standbyCopy(standby, conditions)],
-    actionColumn((view) => !view.containers && remove(view, mesh), ""),
+    actionColumn((view) => !view.containers && !view.loss && remove(view, mesh), ""),
   ]);
 
 /**
@@ -69,9 +69,11 @@ const volumeTable = (views, homes, conditions, mesh) =>
  * @param {Home[]} homes
  * @returns {import("../parts/status.js").Status}
  */
-function volumeStatus({ name, node, running, unneeded, slots, containers, service }, homes) {
+function volumeStatus({ name, node, running, unneeded, slots, containers, service, loss, superseded_by }, homes) {
   if (homes.some((home) => home.moving_to && home.volume === name && home.node === node)) return ["warn", "moving"];
+  if (loss) return ["warn", "lost writes"];
   if (running) return ["good", "in use"];
+  if (superseded_by) return ["idle", "superseded"];
   if (unneeded) return ["warn", "not needed"];
   return ["idle", slots?.length || containers || service ? "idle" : "unused"];
 }

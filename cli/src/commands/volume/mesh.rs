@@ -118,7 +118,7 @@ fn row(view: &VolumeView) -> Value {
         "Standby": match (&view.standby, &volume.superseded_by) {
             (Some(standby), _) => standby_cell(standby),
             (None, Some(node)) => format!("promoted on {node}; this is the old data"),
-            (None, None) => String::new(),
+            (None, None) => view.loss.as_ref().map(|loss| format!("old data of the loss {loss}")).unwrap_or_default(),
         },
     })
 }

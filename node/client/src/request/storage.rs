@@ -47,6 +47,9 @@ endpoints! {
         dry_run: bool,
     };
 
+    /// Acknowledge a loss of data, which ends its condition and its alert
+    LossAcknowledge(name): Developer[name] DELETE "/v1/losses/{*name}" => Done;
+
     /// List mirror policies with their status
     MirrorList: Reader GET "/v1/mirrors" => Vec<MirrorView>;
 

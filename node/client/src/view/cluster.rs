@@ -225,6 +225,9 @@ pub struct VolumeView {
     /// The reason why the volume can be removed. Absent if the volume may still be needed.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub unneeded: Option<String>,
+    /// The name of an unacknowledged loss, if this volume may be the only copy of its data.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub loss: Option<String>,
     /// The newest standby copy, if this node is the volume's home.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub standby: Option<super::VolumeStandby>,

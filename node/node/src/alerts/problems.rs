@@ -176,7 +176,7 @@ fn delay(problem: &Problem, all: &[Problem], members: &Members, now: Millis) -> 
             return None;
         }
         Kind::JobFailed | Kind::UpdateFailed | Kind::ReleaseFailed | Kind::OutOfMemory => 0,
-        Kind::BackupFailed | Kind::BackupDamaged => 0,
+        Kind::BackupFailed | Kind::BackupDamaged | Kind::DataLost => 0,
         // The replicas of a host that returns are about to start again.
         Kind::ReplicaFailing if culprit.as_ref().is_some_and(|culprit| culprit.has_vanished) => 2 * MINUTE,
         Kind::ReplicaFailing => 5 * SECOND,

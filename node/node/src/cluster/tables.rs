@@ -23,12 +23,13 @@ const MEMBERS_EVERY: Duration = Duration::from_secs(5);
 
 /// The replicated tables that the scheduler reads, in the order in which they are loaded. Volume
 /// locations are loaded before instances, because they restrict where an instance may run.
-pub const TABLES: [Table; 15] = [
+pub const TABLES: [Table; 16] = [
     Table::ASSIGNMENT,
     Table::NODE_FACTS,
     Table::NODE_POLICY,
     Table::VOLUME_HOME,
     Table::VOLUME_STANDBY,
+    Table::LOSS,
     Table::QUOTA,
     Table::SCALE,
     Table::SERVICE,
@@ -407,6 +408,7 @@ pub fn event(table: Table, row: &Row) -> Result<Option<Event>, EventError> {
             }
             Event::VolumeStandby(owner(), standby.key(), Some(standby))
         }
+        Table::LOSS => Event::Loss(row.key.id.clone(), Some(row.body.parse()?)),
         Table::CONFLICT => match lost_version(row)? {
             Some(version) => Event::Conflict(Box::new(version)),
             None => return Ok(None),
@@ -468,6 +470,7 @@ pub fn gone(table: Table, key: &Key) -> Option<Event> {
         Table::STACK => Some(Event::Stack(key.id.clone(), None)),
         Table::REBALANCE if key.id == service::RebalanceRow::KEY => Some(Event::Rebalance(None)),
         Table::VOTERS if key.id == service::VotersRow::KEY => Some(Event::Voters(None)),
+        Table::LOSS => Some(Event::Loss(key.id.clone(), None)),
         Table::VOLUME_HOME => Some(Event::HomeGone(key.id.clone())),
         Table::VOLUME_STANDBY => Some(Event::VolumeStandby(NodeId::new(key.owner()?), key.rest().to_owned(), None)),
         Table::INSTANCE => Some(Event::InstanceGone { node: NodeId::new(key.owner()?), id: key.rest().to_owned() }),

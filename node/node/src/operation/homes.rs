@@ -3,8 +3,8 @@
 //! removed.
 
 use super::context::{Call, Context, Operation, durability_name, given};
-use super::nodes;
 use super::services::view;
+use super::{losses, nodes};
 use crate::host::traits::{Content, ContentAdoption};
 use crate::journal::{self, Subject};
 use client::view::{Done, ServiceView};
@@ -12,7 +12,7 @@ use client::{Problem, request};
 use p2p::table::{Body as RowBody, Key, Row, Table};
 use scheduler::core::Core;
 use scheduler::home;
-use service::{NodeId, ServiceChange, StandbyOrigin, VolumeHome};
+use service::{LossRow, Ms, NodeId, ServiceChange, StandbyOrigin, VolumeHome};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,6 +27,20 @@ fn key(row: &VolumeHome) -> Key {
 /// table.
 fn is_still(row: &VolumeHome, get: &dyn Fn(&Key) -> Option<Row>) -> bool {
     get(&key(row)).and_then(|found| found.body.parse::<VolumeHome>().ok()).as_ref() == Some(row)
+}
+
+/// Records that `event` gives up the data of the home in `row`, or its writes since `from_ms`.
+async fn record_loss(context: &Context, row: &VolumeHome, event: String, from_ms: Option<Ms>) -> Result<(), Problem> {
+    let row = row.clone();
+    let at_ms = context.clock.unix_ms();
+    let describe = move |core: &Core, _| {
+        let volume = core.volume_on(&row.volume, &row.node);
+        let cause = format!("{event}; its former home {} keeps what is left of the old data", core.name_of(&row.node));
+        let identity = format!("{} {} {}", row.node, row.since_ms, from_ms.unwrap_or_default());
+        let loss = LossRow::new(&volume, &identity, cause, at_ms);
+        LossRow { from_ms, keeper: Some(row.node), volumes: [volume].into(), ..loss }
+    };
+    losses::record(context, &context.query(describe).await?).await
 }
 
 /// Abandons a service's volumes whose home is down, is gone or lacks the data, so that the
@@ -54,6 +68,7 @@ impl Operation for request::ServiceNewVolumes {
             if self.dry_run {
                 continue;
             }
+            record_loss(context, &row, "all its data was given up for a new, empty volume".to_owned(), None).await?;
             let key = key(&row);
             let body = RowBody::json(&home::give_up(&row, change.clone())).expect("the value serializes to JSON");
             let is_unchanged = move |get: &dyn Fn(&Key) -> Option<Row>| is_still(&row, get);
@@ -93,48 +108,65 @@ fn new_volume_warning(core: &Core, service: &str, row: &VolumeHome) -> String {
 /// does.
 impl Operation for request::HomeAdopt {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
-        let volume = self.volume.as_str();
-        let node = nodes::find(context, given(&self.node).unwrap_or("self")).await?;
-        let request = self.clone();
-        let id = node.id.clone();
-        let Adoption { is_known, own, lost } = context.query(move |core, _| adoption(core, &request, &id)).await??;
-        let subject = format!("{}:{volume}", node.name);
-        let is_used = own.is_some() || !lost.is_empty();
-        if !is_used && !self.force {
-            return Ok(Done { subject, durability: None, count: Some(0) });
-        }
-        let status = context.volumes.status(&node.id, volume, &node.id).await.map_err(|error| error.on(&node.name))?;
-        if is_used && status.content == Content::Absent {
-            return Err(Problem::not_found(format!("there is no volume {subject}; `shoal volume ls` lists them")));
-        }
-        let origin = own.as_ref().and_then(|(_, origin)| *origin);
-        let content = ContentAdoption { volume: volume.to_owned(), may_be_empty: self.may_be_empty, origin };
-        let has_changed = context.volumes.adopt(&node.id, content).await.map_err(|error| error.on(&node.name))?;
-        if has_changed {
-            context.audit(call, &format!("adopt the present content of volume {subject}")).await?;
-        } else if !is_known {
-            return Err(Problem::not_found(format!(
-                "no such replica has had a volume {volume}; see `shoal volume ls`"
-            )));
-        }
-        let count = Some(lost.len().max(usize::from(has_changed && self.force)));
-        let mut durability = None;
-        for row in lost {
-            let adopted = home::adopt(&row, &node.id, context.clock.unix_ms());
-            let body = RowBody::json(&adopted).expect("the value serializes to JSON");
-            let is_unchanged = move |get: &dyn Fn(&Key) -> Option<Row>| is_still(&row, get);
-            let written = context.put_if(call, key(&adopted), body, is_unchanged).await?;
-            durability = Some(durability_name(written.durability));
-        }
-        if count != Some(0) {
-            let text = format!("adopted on {} by {}", node.name, call.actor.who);
-            journal::note("volume", Subject::Volume(volume), &text);
-        }
-        if let Some((row, _)) = own {
-            context.wait_within(REPORT_WITHIN, move |core| !core.is_data_lost(&row)).await;
-        }
-        Ok(Done { subject, durability, count })
+        adopt(context, call, self, None).await
     }
+}
+
+/// Carries out an adoption. `as_of_ms` is the time of the backup that the copy was restored from.
+pub(super) async fn adopt(
+    context: &Context,
+    call: &Call,
+    request: request::HomeAdopt,
+    as_of_ms: Option<Ms>,
+) -> Result<Done, Problem> {
+    let volume = request.volume.as_str();
+    let node = nodes::find(context, given(&request.node).unwrap_or("self")).await?;
+    let wanted = request.clone();
+    let id = node.id.clone();
+    let Adoption { is_known, own, lost } = context.query(move |core, _| adoption(core, &wanted, &id)).await??;
+    let subject = format!("{}:{volume}", node.name);
+    let is_used = own.is_some() || !lost.is_empty();
+    if !is_used && !request.force {
+        return Ok(Done { subject, durability: None, count: Some(0) });
+    }
+    let status = context.volumes.status(&node.id, volume, &node.id).await.map_err(|error| error.on(&node.name))?;
+    if is_used && status.content == Content::Absent {
+        return Err(Problem::not_found(format!("there is no volume {subject}; `shoal volume ls` lists them")));
+    }
+    let origin = own.as_ref().and_then(|(_, origin)| *origin);
+    let content = ContentAdoption { volume: volume.to_owned(), may_be_empty: request.may_be_empty, origin };
+    let has_changed = context.volumes.adopt(&node.id, content).await.map_err(|error| error.on(&node.name))?;
+    if has_changed {
+        context.audit(call, &format!("adopt the present content of volume {subject}")).await?;
+    } else if !is_known {
+        return Err(Problem::not_found(format!("no such replica has had a volume {volume}; see `shoal volume ls`")));
+    }
+    let restored = own.as_ref().map(|(row, _)| row).filter(|_| as_of_ms.is_some());
+    // A record without a home has given its data up before.
+    if let Some(row) = restored.or_else(|| lost.iter().find(|row| row.home().is_some())) {
+        let event = match as_of_ms {
+            Some(_) => format!("a backup was restored as {subject}"),
+            None => format!("the copy {subject} was adopted, and any writes that it lacks were given up"),
+        };
+        record_loss(context, row, event, as_of_ms).await?;
+    }
+    let count = Some(lost.len().max(usize::from(has_changed && request.force)));
+    let mut durability = None;
+    for row in lost {
+        let adopted = home::adopt(&row, &node.id, context.clock.unix_ms());
+        let body = RowBody::json(&adopted).expect("the value serializes to JSON");
+        let is_unchanged = move |get: &dyn Fn(&Key) -> Option<Row>| is_still(&row, get);
+        let written = context.put_if(call, key(&adopted), body, is_unchanged).await?;
+        durability = Some(durability_name(written.durability));
+    }
+    if count != Some(0) {
+        let text = format!("adopted on {} by {}", node.name, call.actor.who);
+        journal::note("volume", Subject::Volume(volume), &text);
+    }
+    if let Some((row, _)) = own {
+        context.wait_within(REPORT_WITHIN, move |core| !core.is_data_lost(&row)).await;
+    }
+    Ok(Done { subject, durability, count })
 }
 
 /// The records that a request to adopt a volume on a node is about.

@@ -1,6 +1,7 @@
 //! Operations on the consensus group itself, and its part of a backup.
 
 use super::context::{Call, Context, Operation};
+use super::losses;
 use crate::locks::{Consistency, problem};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -9,6 +10,7 @@ use consensus::RecoveryOptions;
 use futures::{StreamExt as _, TryStreamExt as _};
 use locks::{Command, Content, GroupStatus, KeyOperation, Outcome, RecoveredGroup, State, Verb};
 use serde::{Deserialize, Serialize};
+use service::LossRow;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -34,6 +36,12 @@ impl Operation for request::LockRecover {
         let recovered = recovery.await.map_err(|_| Problem::ending())?.map_err(problem)?;
         let RecoveredGroup { generation, source, .. } = &recovered;
         context.audit(call, &format!("recover the group for locks as generation {generation} from {source}")).await?;
+        let cause = format!(
+            "the group for locks was recovered from {source}; any writes to consistent keys that only other voters had are given up"
+        );
+        // No project can own this name.
+        losses::record(context, &LossRow::new("_locks", &generation.to_string(), cause, context.clock.unix_ms()))
+            .await?;
         Ok(recovered)
     }
 }

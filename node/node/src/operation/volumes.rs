@@ -11,7 +11,7 @@ use client::{Problem, request};
 use container::MountKind;
 use p2p::table::Table;
 use scheduler::workload::VolumeSeen;
-use service::{NodeId, ServiceRow, VolumeHome};
+use service::{LossRow, NodeId, ServiceRow, VolumeHome};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
 
@@ -30,6 +30,7 @@ impl Operation for request::VolumeList {
         let name = |node: &NodeId| names.get(node).cloned().unwrap_or_else(|| node.to_string());
         let mut standbys = context.query(|core, _| standbys(core)).await?;
         standbys.retain(|(home, _), _| self.node.is_none() || selected.contains(home));
+        let losses: Vec<LossRow> = context.query(|core, _| core.losses().cloned().collect()).await?;
         let backups = context.backups.statuses().await;
         let mut view = VolumesView::default();
         for (node, answer) in context.volumes.list(selected).await {
@@ -38,11 +39,14 @@ impl Operation for request::VolumeList {
                 Ok(volumes) => view.volumes.extend(volumes.into_iter().map(|volume| {
                     let is_home = |row: &&VolumeHome| row.home() == Some(&node) && row.volume == volume.name;
                     let holds = |it: &&BackupStatus| it.node == name(&node) && it.volumes.contains(&volume.name);
+                    let slots: Vec<u32> = homes.iter().filter(is_home).map(|row| row.slot).collect();
+                    let loss = losses.iter().find(|loss| slots.is_empty() && loss.is_kept_in(&node, &volume.name));
                     VolumeView {
                         backups: backups.iter().filter(holds).cloned().collect(),
                         node_name: name(&node),
-                        slots: homes.iter().filter(is_home).map(|row| row.slot).collect(),
-                        unneeded: unneeded(&volume, &users, &names),
+                        slots,
+                        loss: loss.map(|loss| loss.name.clone()),
+                        unneeded: unneeded(&volume, &users, &names).filter(|_| loss.is_none()),
                         standby: standbys.remove(&(node.clone(), volume.name.clone())),
                         node: node.to_string(),
                         volume,
@@ -66,6 +70,7 @@ impl FleetOperation for request::VolumeList {
             node_name: node.name.clone(),
             volume,
             slots: Vec::new(),
+            loss: None,
             unneeded: None,
             standby: None,
             backups: Vec::new(),

@@ -277,3 +277,27 @@ fn a_late_failing_or_missing_copy_is_a_condition() {
     case.send(&Event::VolumeStandby(id(case.holder), case.row.key(), None));
     assert_eq!(case.kinds(), [Kind::StandbyMissing]);
 }
+
+#[test]
+fn a_promotion_is_a_condition_until_it_is_acknowledged() {
+    let mut case = Case::new();
+    case.set_liveness(case.home, NodeLiveness::Down);
+    case.promote();
+    let loss = case.core(case.holder).unfinished_promotions().remove(0).loss;
+    assert!(loss.is_kept_in(&id(case.home), "data") && loss.is_kept_in(&id(case.home), "data.superseded-2026-12-20"));
+    assert!(!loss.is_kept_in(&id(case.holder), "data") && !loss.is_kept_in(&id(case.home), "data2"));
+    let lost = |case: &Case| {
+        let conditions = case.core(case.third()).recent_conditions(case.sim.now);
+        conditions.roots().find(|each| each.kind == Kind::DataLost && each.is_problem()).cloned()
+    };
+    case.send(&Event::Loss(loss.name.clone(), Some(Box::new(loss.clone()))));
+    case.send(&Event::ServiceGone("web".to_owned()));
+    let condition = lost(&case).unwrap();
+    assert!(
+        condition.cause.contains("the writes from") && condition.cause.contains("data.superseded-"),
+        "{condition:?}"
+    );
+    assert!(condition.remedy.ends_with(&format!("shoal mesh acknowledge {}", loss.name)));
+    case.send(&Event::Loss(loss.name, None));
+    assert_eq!(lost(&case), None);
+}

@@ -4,7 +4,7 @@ use super::{is_current, origin};
 use crate::core::Core;
 use crate::home;
 use crate::place::eligible;
-use service::{Ms, NodeId, NodeLiveness, Phase, StandbyCopy, StandbyRow, VolumeHome};
+use service::{LossRow, Ms, NodeId, NodeLiveness, Phase, StandbyCopy, StandbyRow, VolumeHome};
 use std::time::Duration;
 use text::quantity::show_duration;
 use thiserror::Error;
@@ -39,6 +39,8 @@ pub struct UnfinishedPromotion {
     pub older: Vec<StandbyRow>,
     /// The records that a crash has left with the former home.
     pub unchanged: Vec<VolumeHome>,
+    /// The writes that the promotion gives up.
+    pub loss: LossRow,
 }
 
 /// The reason why a standby copy cannot be promoted.
@@ -230,6 +232,29 @@ impl Core {
         home.node == self.me && home.is_promoted() && row.copy.is_some() && self.is_about(row, home)
     }
 
+    /// Describes the writes that were given up when the copy in `row` became the home `done`.
+    fn loss_of(&self, row: &StandbyRow, done: &VolumeHome) -> Option<LossRow> {
+        let from_ms = row.copy.as_ref()?.as_of_ms;
+        let replaced = done.promotions.iter().flat_map(|all| &all.replaced).max_by_key(|(_, since_ms)| **since_ms);
+        let keeper = replaced.map_or(&row.home, |(node, _)| node);
+        let former = self.name_of(keeper);
+        let kept: Vec<String> = row.volumes.keys().map(|volume| format!("{volume}.superseded-DATE")).collect();
+        let cause = format!(
+            "the standby on {} was promoted; when {former} is connected, it keeps the old data and all its later \
+             writes as {} (see `shoal volume ls`)",
+            self.name_of(&row.node),
+            kept.join(", ")
+        );
+        let loss =
+            LossRow::new(row.volumes.keys().next()?, &format!("{keeper} {from_ms}"), cause, done.since_ms.max(from_ms));
+        Some(LossRow {
+            from_ms: Some(from_ms),
+            keeper: Some(keeper.clone()),
+            volumes: row.volumes.keys().cloned().collect(),
+            ..loss
+        })
+    }
+
     /// Returns this node's copies that must become volumes, because they were promoted.
     #[must_use]
     pub fn unfinished_promotions(&self) -> Vec<UnfinishedPromotion> {
@@ -247,6 +272,7 @@ impl Core {
                 row: row.clone(),
                 older,
                 unchanged: self.homes().filter(is_unchanged).cloned().collect(),
+                loss: self.loss_of(row, done)?,
             })
         };
         self.own_standby_rows().filter_map(unfinished).collect()

@@ -4,11 +4,12 @@
 //! last one is complete, so the replica never starts with a part of its data.
 
 use super::replicas::{self, Replica};
-use super::{Call, Context, Operation as _, other, snapshots, view};
+use super::{Call, Context, other, snapshots, view};
 use crate::backups::{Listing, Repository, blames_repository, unexpected};
 use crate::host::traits::Content;
 use crate::journal::{self, Subject};
 use crate::operation::backup_jobs::Job;
+use crate::operation::homes;
 use backup::{Action, Error, ErrorKind, Outcome, SnapshotInfo};
 use client::view::{BackupStatus, VolumeRestoreAsk};
 use client::{Problem, request};
@@ -264,7 +265,7 @@ pub(super) async fn run(context: &Arc<Context>, who: &str, ask: VolumeRestoreAsk
         ));
     }
     for replica in &receivers {
-        hand_over(context, who, replica, &steps, job).await?;
+        hand_over(context, who, replica, &steps, snapshot.time_ms, job).await?;
     }
     Ok(())
 }
@@ -275,6 +276,7 @@ async fn hand_over(
     who: &str,
     replica: &Replica,
     steps: &[Step],
+    as_of_ms: service::Ms,
     job: &Job,
 ) -> Result<(), Error> {
     let node = &context.backups.name;
@@ -285,7 +287,7 @@ async fn hand_over(
         let replica = Some(u64::from(replica.slot) + 1);
         let adopt =
             request::HomeAdopt { volume: volume.clone(), node: None, replica, force: true, may_be_empty: false };
-        let adopted = adopt.run(context, &Call::of_controller(who)).await;
+        let adopted = homes::adopt(context, &Call::of_controller(who), adopt, Some(as_of_ms)).await;
         adopted
             .map_err(|error| other(format!("restored {node}:{volume}, but failed to give it to {name}: {error}")))?;
     }

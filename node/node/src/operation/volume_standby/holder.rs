@@ -2,13 +2,13 @@
 //!
 //! A promotion is decided by its first home record, or by the [`Ledger`] for a `single` service.
 //! All later steps follow from the records, so they are repeated after a crash. The holder's row is
-//! deleted last, and the replica does not start before that.
+//! deleted last, after the loss is recorded, and the replica does not start before that.
 
 use super::ledger::Ledger;
 use super::{Declined, me, mirror_id, pause, publish, query, replace_home, row_key, stored_row};
 use crate::error::brief;
 use crate::journal::{self, Subject};
-use crate::operation::{Call, Context};
+use crate::operation::{Call, Context, losses};
 use p2p::mesh::Actor;
 use scheduler::core::Core;
 use scheduler::core::volume_standby::{Promotion, PromotionError, UnfinishedPromotion, promoted};
@@ -249,7 +249,7 @@ async fn record(
 
 /// Turns a promoted copy into volumes.
 async fn finish(context: &Context, promotion: UnfinishedPromotion) -> Result<(), Declined> {
-    let UnfinishedPromotion { row, older, unchanged } = promotion;
+    let UnfinishedPromotion { row, older, unchanged, loss } = promotion;
     let actor = Call::of_controller("standby").actor;
     for home in &unchanged {
         replace_home(context, &actor, home, &promoted(home, &row.node, context.clock.unix_ms())).await?;
@@ -259,5 +259,6 @@ async fn finish(context: &Context, promotion: UnfinishedPromotion) -> Result<(),
     }
     context.volumes.cut_off(&row.home);
     context.volumes.install_mirror(&row.node, &mirror_id(&row)).await.map_err(Declined::of)?;
+    losses::record(context, &loss).await.map_err(Declined::of)?;
     remove(context, &row).await
 }

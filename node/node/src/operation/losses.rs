@@ -1,0 +1,32 @@
+//! Records the events that give up data, and takes their acknowledgements.
+
+use super::context::{Call, Context, Operation, durability_name};
+use client::view::Done;
+use client::{Problem, request};
+use p2p::table::{Body, Key, Table};
+use service::LossRow;
+use std::sync::Arc;
+
+/// Makes a loss a condition and an alert. Call this before the step that cannot be repeated after a
+/// crash, so that no loss goes unreported.
+pub(super) async fn record(context: &Context, loss: &LossRow) -> Result<(), Problem> {
+    let body = Body::json(loss).expect("the value serializes to JSON");
+    let key = Key::global(Table::LOSS, loss.name.clone());
+    let mesh = context.mesh.clone();
+    context.confirm(Box::pin(async move { mesh.put(key, body).await })).await?;
+    context.handle.barrier.pass().await;
+    Ok(())
+}
+
+impl Operation for request::LossAcknowledge {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
+        let name = self.name;
+        let key = Key::global(Table::LOSS, name.clone());
+        if context.mesh.get(key.clone()).await?.is_none_or(|row| row.deleted) {
+            return Err(Problem::not_found(format!("no such loss: {name}; `shoal mesh doctor` lists the open ones")));
+        }
+        let written = context.delete(call, key).await?;
+        context.handle.barrier.pass().await;
+        Ok(Done { subject: name, durability: Some(durability_name(written.durability)), count: None })
+    }
+}

@@ -1,0 +1,46 @@
+//! The conditions of past losses of data. Each lasts until an operator acknowledges it.
+
+use super::Diagnosis;
+use crate::condition::{Condition, Kind, SubjectType};
+use crate::core::Core;
+use service::{LossRow, Ms};
+use text::time::rfc3339;
+
+fn time(at_ms: Ms) -> String {
+    format!("{}Z", rfc3339(at_ms.saturating_mul(1_000_000)).get(..19).unwrap_or_default())
+}
+
+fn describe(loss: &LossRow) -> Condition {
+    let LossRow { name, cause, from_ms, at_ms, .. } = loss;
+    let cause = match from_ms {
+        Some(from_ms) => {
+            format!("the writes from {} to {} are given up: {cause}", time(*from_ms), time(at_ms.saturating_add(999)))
+        }
+        None => format!("at {}, {cause}", time(*at_ms)),
+    };
+    Condition::new(Kind::DataLost, SubjectType::Loss.named(name), &cause)
+        .remedy(&format!("recover what you need, then: shoal mesh acknowledge {name}"))
+        .since(*at_ms)
+}
+
+impl Core {
+    /// Returns the losses of data that nobody has acknowledged.
+    pub fn losses(&self) -> impl Iterator<Item = &LossRow> {
+        self.health.losses.values()
+    }
+
+    pub(in crate::core) fn loss_changed(&mut self, name: String, row: Option<Box<LossRow>>) {
+        self.version += 1;
+        match row {
+            Some(row) => drop(self.health.losses.insert(name, *row)),
+            None => drop(self.health.losses.remove(&name)),
+        }
+    }
+}
+
+impl Diagnosis<'_> {
+    /// A loss affects no service, because the services work again.
+    pub(super) fn examine_losses(&mut self) {
+        self.found.extend(self.core.losses().map(describe));
+    }
+}
