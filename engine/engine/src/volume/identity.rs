@@ -40,6 +40,8 @@ pub enum DataLoss {
     Replaced,
     #[error("its folder was emptied")]
     Emptied,
+    #[error("its identity cannot be read from the data directory")]
+    Unreadable,
 }
 
 impl Integrity {

@@ -6,9 +6,9 @@
 
 use super::Volumes;
 use crate::host::roots::mount_point;
-use crate::volume::identity::{self, Content, Identity, Integrity, VERSION};
+use crate::volume::identity::{self, Content, DataLoss, Identity, Integrity, VERSION};
 use crate::volume::{Error, MAY_BE_EMPTY, Step, Volume, is_name};
-use kernel::file::{self, absent};
+use kernel::file::{self, FileError, absent};
 use std::fs::{self, DirEntry};
 use std::io;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
@@ -25,7 +25,12 @@ impl Volumes {
     /// Like [`Self::check`]. With `may_be_empty`, the volume counts as if it had the label
     /// [`MAY_BE_EMPTY`].
     pub fn check_allowing(&self, name: &str, may_be_empty: bool) -> Integrity {
-        let known = file::load::<Identity>(&self.identity_file(name)).ok().filter(|known| known.version == VERSION);
+        let known = match file::load::<Identity>(&self.identity_file(name)) {
+            Ok(known) => Some(known).filter(|known| known.version == VERSION),
+            Err(error) if error.is_missing() || matches!(error, FileError::Malformed { .. }) => None,
+            // A new identity would hide a loss.
+            Err(_) => return Integrity::Lost(DataLoss::Unreadable),
+        };
         let volume = self.find(name).ok();
         let may_be_empty = may_be_empty || volume.as_ref().is_some_and(Volume::may_be_empty);
         let (integrity, next) = identity::compare(known.as_ref(), self.identify(name, volume.as_ref()), may_be_empty);
@@ -133,8 +138,16 @@ impl Volumes {
 
 /// Returns the content of a folder in which only the entries for which `counts` holds matter.
 fn read_top(path: &Path, counts: fn(&DirEntry) -> bool) -> Content {
-    let has_entry = |entries: fs::ReadDir| entries.flatten().any(|it| it.file_name() != "lost+found" && counts(&it));
-    match fs::read_dir(path).map(has_entry) {
+    let has_entry = |entries: fs::ReadDir| -> io::Result<bool> {
+        for entry in entries {
+            let entry = entry?;
+            if entry.file_name() != "lost+found" && counts(&entry) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    };
+    match fs::read_dir(path).and_then(has_entry) {
         Ok(true) => Content::Filled,
         Ok(false) => Content::Empty,
         Err(error) if matches!(error.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::NotADirectory) => {
@@ -154,7 +167,6 @@ fn is_data(entry: &DirEntry) -> bool {
 mod tests {
     use super::super::tests::{make, scratch};
     use super::*;
-    use crate::volume::identity::DataLoss;
 
     #[test]
     fn an_emptied_volume_stays_lost_until_its_content_is_adopted() {
