@@ -2,7 +2,8 @@
 //!
 //! All progress is in the stack's row, so any node can continue a release. The row names one node
 //! as the driver, because two nodes that create a job at the same time would run it twice. Another
-//! node claims the release when the driver is down. Every step may be repeated.
+//! node claims the release when the driver is down, but only on a side with a majority. Every step
+//! may be repeated.
 
 use crate::steward::PATIENCE_MS;
 use service::stack::{Dependency, Milestone, StackRow};
@@ -40,6 +41,17 @@ pub struct Standing {
     pub deadline_ms: Option<Ms>,
 }
 
+/// The standing of a node's side of the mesh.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Majority {
+    /// More than half of the voters answer, and the node has had time to receive their rows.
+    Present,
+    /// Voters are suspect, or have only just returned. This state lasts for seconds.
+    Unsure,
+    /// At least half of the voters are down.
+    Absent,
+}
+
 /// The inputs of [`Driver::decide`] besides the stack's row.
 #[derive(Debug, Clone)]
 pub struct Facts {
@@ -47,6 +59,7 @@ pub struct Facts {
     /// This node's turn to claim the release, or `None` if it may not act at present.
     pub rank: Option<usize>,
     pub driver_is_alive: bool,
+    pub majority: Majority,
     /// The services whose step is done. Only the driver needs them.
     pub services: BTreeMap<String, Standing>,
 }
@@ -118,7 +131,7 @@ impl Driver {
         self.acts_at = None;
         self.failed_since.clear();
         self.unready_since.clear();
-        let Some(rank) = facts.rank.filter(|_| !facts.driver_is_alive) else {
+        let Some(rank) = facts.rank.filter(|_| !facts.driver_is_alive && facts.majority == Majority::Present) else {
             self.orphaned_since = None;
             return None;
         };

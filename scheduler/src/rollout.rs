@@ -10,6 +10,9 @@ use std::collections::{BTreeMap, BTreeSet};
 /// next replica. If the new version crashes on startup, this wait keeps it from taking down a
 /// second replica. The update's `monitor` setting is used instead if it is shorter.
 pub const SETTLE_MS: Ms = 1_000;
+/// The message of a rollout that runs again after it has completed. Its success is final, so it is
+/// never rolled back automatically.
+pub(crate) const CATCHING_UP: &str = "replacing the replicas that missed the update";
 
 /// The next actions of a rolling update.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -110,8 +113,10 @@ pub fn step(facts: &Facts<'_>) -> Step {
     if !running {
         // No rollout is running, but some instances are outdated or the stored rollout is for
         // another revision. Start a new rollout.
+        let has_succeeded = !facts.rolled_back && rollout.is_some_and(|row| row.state == RolloutState::Completed);
+        let message = if has_succeeded { CATCHING_UP.to_owned() } else { String::new() };
         let state = if facts.rolled_back { RolloutState::RollbackStarted } else { RolloutState::Updating };
-        return Step { state: Some((state, String::new())), ..Step::default() };
+        return Step { state: Some((state, message)), ..Step::default() };
     }
     if state == RolloutState::AwaitingPromotion {
         // `crate::trial` decides the steps before the promotion, so the update has been promoted.
@@ -358,6 +363,13 @@ mod tests {
         assert_eq!(case.step().state, Some((RolloutState::Updating, String::new())));
         case.rolled_back = true;
         assert_eq!(case.step().state, Some((RolloutState::RollbackStarted, String::new())));
+    }
+
+    #[test]
+    fn an_update_that_runs_again_after_its_success_is_marked() {
+        let mut case = Case::new(1, 2);
+        case.state = RolloutState::Completed;
+        assert_eq!(case.step().state, Some((RolloutState::Updating, CATCHING_UP.to_owned())));
     }
 
     #[test]

@@ -92,6 +92,8 @@ pub enum RolloutFailure {
     NoFit,
     /// The canaries failed too many requests.
     ErrorRatio,
+    /// The update failed on a side without a majority. It may have succeeded on another side.
+    NoMajority,
     /// A reason written by a newer version of shoal that this version does not recognize.
     #[serde(other)]
     Other,

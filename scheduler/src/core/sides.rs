@@ -4,12 +4,14 @@
 //! side therefore gains nothing from nodes that join it. A node that has left is no voter.
 
 use super::{Action, Core, Known};
-use crate::release::{Stage, Standing};
-use service::{Ms, Node, NodeId, NodeLiveness, PartitionClass, VotersRow};
+use crate::release::{Majority, Stage, Standing};
+use service::{FailureAction, Ms, Node, NodeId, NodeLiveness, PartitionClass, VotersRow};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of recorded voters, which keeps their row below the size limit of rows.
 const VOTERS_MAX: usize = 4_000;
+/// The time in which a node that has regained the majority receives the rows that it has missed.
+const REGAIN_MS: Ms = 5_000;
 
 /// This node's side of the mesh.
 #[derive(Debug, Default)]
@@ -22,6 +24,8 @@ pub(super) struct Side {
     pub(super) present: usize,
     /// The time since which at least half of the voters are down, and not only suspect.
     pub(super) minority_since: Option<Ms>,
+    /// The time from which this node may act on its latest majority.
+    decides_from: Ms,
 }
 
 impl Side {
@@ -58,6 +62,9 @@ impl Core {
             voters.iter().copied().chain(joined).take(VOTERS_MAX).map(|node| node.id.clone()).collect::<BTreeSet<_>>()
         });
 
+        if !self.side.is_majority() {
+            self.side.decides_from = self.now + if count > 1 { REGAIN_MS } else { 0 };
+        }
         self.side.voters = count;
         self.side.present = present;
         self.side.minority_since =
@@ -67,6 +74,30 @@ impl Core {
             self.actions.push_back(Action::PutVoters(row.clone()));
             self.voters_changed(Some(row));
         }
+    }
+
+    /// Says whether this node may take a release over, or undo a change by itself.
+    #[must_use]
+    pub fn majority(&self, now: Ms) -> Majority {
+        match self.side.minority_since {
+            Some(_) => Majority::Absent,
+            None if self.side.is_majority() && now >= self.side.decides_from => Majority::Present,
+            None => Majority::Unsure,
+        }
+    }
+
+    /// Returns the name of a node that may miss a change, if there is one.
+    #[must_use]
+    pub fn unreachable_node(&self) -> Option<&str> {
+        self.nodes().find(|node| !matches!(node.liveness, NodeLiveness::Alive | NodeLiveness::Left)).map(Node::name)
+    }
+
+    /// Returns true if a majority knows the service's update, and may roll it back without this
+    /// side. This side must then not report its success.
+    pub(super) fn may_be_overruled(&self, known: &Known) -> bool {
+        known.row.spec.update.failure_action == FailureAction::Rollback
+            && 2 * self.side.present < self.side.voters
+            && 2 * known.row.seen_alive as usize > self.side.voters
     }
 
     /// Returns true if this side must start no instance of the service.

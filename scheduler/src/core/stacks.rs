@@ -16,14 +16,20 @@ impl Core {
     /// Returns the facts from which this node decides the next step of the release in `row`.
     #[must_use]
     pub fn release_facts(&self, row: &StackRow, now: Ms) -> Facts {
-        let driver = self.nodes.get(&row.driver).filter(|node| !node.away && self.is_trusted(&node.id));
         Facts {
             me: self.me.clone(),
             rank: self.rank_for(&row.name).filter(|_| self.settled() && !self.retired),
-            driver_is_alive: driver
-                .is_some_and(|node| matches!(node.liveness, NodeLiveness::Alive | NodeLiveness::Suspect)),
+            driver_is_alive: self.has_live_driver(row),
+            majority: self.majority(now),
             services: if row.driver == self.me { self.standings(row, now) } else { BTreeMap::new() },
         }
+    }
+
+    /// Returns true unless the node that carries out the release in `row` is down or gone.
+    #[must_use]
+    pub fn has_live_driver(&self, row: &StackRow) -> bool {
+        let driver = self.nodes.get(&row.driver).filter(|node| !node.away && self.is_trusted(&node.id));
+        driver.is_some_and(|node| matches!(node.liveness, NodeLiveness::Alive | NodeLiveness::Suspect))
     }
 
     /// Returns the state of each service whose step of the release in `row` is done.

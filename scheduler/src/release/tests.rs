@@ -18,7 +18,7 @@ fn standing(stage: Stage) -> Standing {
 
 fn facts(services: &[(&str, Stage)]) -> Facts {
     let services = services.iter().map(|(name, stage)| ((*name).to_owned(), standing(*stage))).collect();
-    Facts { me: "n0".into(), rank: Some(0), driver_is_alive: true, services }
+    Facts { me: "n0".into(), rank: Some(0), driver_is_alive: true, majority: Majority::Present, services }
 }
 
 /// Returns the decision after `facts` have held for `ms`.
@@ -68,7 +68,15 @@ fn only_a_release_without_stages_prunes_before_its_success() {
     assert_eq!(after(0, &row, &starting), Some(Action::Prune));
 }
 
-const NODES: usize = 4;
+#[test]
+fn only_a_side_with_a_majority_takes_a_release_over() {
+    let row = stack(json!({"db": {}}));
+    let claim =
+        |majority| after(60_000, &row, &Facts { me: "n1".into(), driver_is_alive: false, majority, ..facts(&[]) });
+    assert_eq!([Majority::Absent, Majority::Unsure, Majority::Present].map(claim), [None, None, Some(Action::Claim)]);
+}
+
+const NODES: usize = 5;
 const TICK_MS: Ms = 100;
 /// Every fault begins before this time.
 const FAULTS_MS: Ms = 12_000;
@@ -159,6 +167,11 @@ impl Model {
             me: format!("n{me}").into(),
             rank: Some((0..me).filter(|node| is_alive(*node)).count()),
             driver_is_alive: (0..NODES).any(|node| row.driver.as_str() == format!("n{node}") && is_alive(node)),
+            majority: if 2 * (0..NODES).filter(|node| is_alive(*node)).count() > NODES {
+                Majority::Present
+            } else {
+                Majority::Absent
+            },
             services: applied.map(|(name, at)| (name.clone(), standing(self.stage(name, *at)))).collect(),
         }
     }
@@ -191,9 +204,8 @@ impl Model {
             if has_acted || now.is_multiple_of(500) {
                 self.broadcast(me);
             }
-            let others_live = (0..NODES).filter(|node| self.dead[*node].end <= now).count() > 2;
             let is_driver = self.tables[me].row.driver.as_str() == format!("n{me}");
-            if now < FAULTS_MS && is_driver && others_live && self.draw(if has_acted { 4 } else { 60 }) == 0 {
+            if now < FAULTS_MS && is_driver && self.can_lose_node() && self.draw(if has_acted { 4 } else { 60 }) == 0 {
                 self.die(me);
             }
         }
@@ -206,6 +218,11 @@ impl Model {
                 self.messages.push((at, to, self.tables[me].clone()));
             }
         }
+    }
+
+    /// Returns true if a majority outlives another death.
+    fn can_lose_node(&self) -> bool {
+        2 * (self.dead.iter().filter(|span| span.end <= self.now).count() - 1) > NODES
     }
 
     fn die(&mut self, me: usize) {
@@ -223,7 +240,7 @@ impl Model {
                     self.write(me, name);
                 }
                 // The node may die between the services' rows and the stack's row.
-                if now < FAULTS_MS && me == 0 && self.draw(4) == 0 {
+                if now < FAULTS_MS && me == 0 && self.can_lose_node() && self.draw(4) == 0 {
                     self.broadcast(me);
                     return self.die(me);
                 }
@@ -255,7 +272,7 @@ impl Model {
 }
 
 #[test]
-fn a_release_ends_in_order_whichever_nodes_die() {
+fn a_release_ends_in_order_whichever_minority_dies() {
     let mut drivers = BTreeSet::new();
     for seed in 0..200 {
         let mut model = Model::new(seed);

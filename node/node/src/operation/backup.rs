@@ -170,6 +170,7 @@ pub(super) async fn select_rows(
             .push(format!("the rows of the table {} were not restored: those of this mesh are newer", Table::ACCOUNT));
     }
     let results = hold_jobs(context, &rows, &mut wanted, &mut warnings).await?;
+    super::quotas::check_restore(context, &rows, &wanted).await?;
     rows.retain(|row| wanted.contains(&row.key));
     rows.extend(results);
     Ok((rows, warnings))

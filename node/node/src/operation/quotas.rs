@@ -8,11 +8,11 @@ use super::context::{Call, Context, Operation, durability_name};
 use access::directory::Project;
 use client::view::{Done, QuotaView};
 use client::{Problem, request};
-use p2p::table::{Body, Key, Table};
+use p2p::table::{Body, Key, Row, Table};
 use scheduler::core::{Core, Event};
 use scheduler::quota::{Usage, excess};
-use service::{Quota, QuotaRow, Service, ServiceError, ServiceSpec};
-use std::collections::BTreeMap;
+use service::{Quota, QuotaRow, Service, ServiceError, ServiceRow, ServiceSpec};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tokio::sync::MutexGuard;
 
@@ -89,6 +89,25 @@ pub(super) async fn check_release(
     let services = services.map_err(Problem::refused)?;
     check_project(context, project, services.clone(), removed.clone()).await?;
     check(context, stack, services, removed, new_quota).await
+}
+
+/// Fails if the `wanted` services of a backup would take a stack beyond its quota. A stack whose
+/// quota is in the backup too returns as it was.
+pub(super) async fn check_restore(context: &Context, saved: &[Row], wanted: &BTreeSet<Key>) -> Result<(), Problem> {
+    let mut stacks: BTreeMap<String, Vec<Service>> = BTreeMap::new();
+    for row in saved.iter().filter(|row| row.key.table == Table::SERVICE && wanted.contains(&row.key)) {
+        let Some(service) = row.body.parse::<ServiceRow>().ok().and_then(|row| row.accept().ok()) else { continue };
+        // A restore runs no job again.
+        if let Some(stack) = service.spec.stack().filter(|_| !service.spec.runs_once()).map(str::to_owned) {
+            stacks.entry(stack).or_default().push(service);
+        }
+    }
+    for (stack, services) in stacks {
+        if !saved.iter().any(|row| row.key.table == Table::QUOTA && row.key.id == stack) {
+            check(context, &stack, services, Vec::new(), None).await?;
+        }
+    }
+    Ok(())
 }
 
 /// Returns the project that owns `name` with its quota, if that limits its services.

@@ -21,7 +21,11 @@ impl Diagnosis<'_> {
                 self.outvoted(known)
             }),
         };
-        let Some(mut condition) = condition else { return };
+        let awaits_majority = || {
+            self.core.current_rollout(known).filter(|rollout| rollout.state.is_running())?;
+            self.outvoted(known).filter(|_| self.core.may_be_overruled(known))
+        };
+        let Some(mut condition) = condition.or_else(awaits_majority) else { return };
         let kinds = [Kind::ReplicaMissing, Kind::ReplicaStarting, Kind::ReplicaNotReady];
         for effect in found.iter_mut().filter(|each| kinds.contains(&each.kind) && each.caused_by.is_none()) {
             condition.severity = condition.severity.max(effect.severity);
@@ -46,7 +50,7 @@ impl Diagnosis<'_> {
         let side = &self.core.side;
         let since = side.minority_since?;
         let effect = match known.service.spec.partition.stop_after_ms {
-            _ if known.service.spec.is_single() => "its update waits".to_owned(),
+            _ if known.service.spec.partition.class != PartitionClass::Majority => "its update waits".to_owned(),
             Some(delay_ms) => {
                 format!("it starts no instance, and stops all after {}", show_duration(Duration::from_millis(delay_ms)))
             }

@@ -11,11 +11,27 @@ impl Diagnosis<'_> {
         for row in self.core.stacks() {
             let is_waiting = |name: &&str| row.steps.get(*name).is_some_and(|step| step.generation.is_none());
             let failed = row.current.failed_service.as_deref();
-            let Some(mut condition) = of_stack(row) else { continue };
+            let Some(mut condition) = self.orphaned(row).or_else(|| of_stack(row)) else { continue };
             let affected = services.iter().copied().filter(|name| is_waiting(name) || failed == Some(*name));
             condition.affects = affected.map(str::to_owned).collect();
             self.found.push(condition);
         }
+    }
+
+    /// Reports a release with work left that no node of this side may take over.
+    fn orphaned(&self, row: &StackRow) -> Option<Condition> {
+        let has_work = row.current.staged || row.steps.values().any(|step| step.generation.is_none());
+        let is_orphan = row.is_running() && has_work && !self.core.has_live_driver(row);
+        let since = self.core.side.minority_since.filter(|_| is_orphan)?;
+        let name = &row.name;
+        let node = self.core.name_of(&row.driver);
+        let cause = format!(
+            "release {} waits for its node {node}, because this side of the mesh has no majority to take it over",
+            row.current.number
+        );
+        let remedy = format!("bring {node} back, or continue on this side: shoal stack deploy -c FILE {name}");
+        let condition = Condition::new(Kind::Releasing, SubjectType::Stack.named(name), &cause);
+        Some(condition.severity(Severity::Warning).remedy(&remedy).since(since))
     }
 }
 

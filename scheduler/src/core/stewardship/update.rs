@@ -2,7 +2,8 @@
 
 use super::{Snapshot, Wake};
 use crate::core::{Action, Core, Known};
-use crate::rollout;
+use crate::release::Majority;
+use crate::rollout::{self, Step};
 use crate::trial::{self, Review, meter::Verdict};
 use service::history::RevisionOutcome;
 use service::{InstanceRow, Ms, NodeLiveness, RolloutFailure, RolloutRow, RolloutState, Slot};
@@ -23,6 +24,8 @@ const RETURN_MS: u64 = 3_000;
 /// If no node can run a replica for this long, a rolling update stops waiting for that replica and
 /// continues with the others.
 const HOPELESS_MS: u64 = 2_000;
+/// Delay before a failure is judged again, while this node cannot tell whether it has a majority.
+const UNSURE_MS: u64 = 500;
 
 impl Core {
     /// Advances the service's rollout if it is this node's turn, but not before `conflict_until`.
@@ -114,6 +117,9 @@ impl Core {
         };
         let is_reverted = matches!(verdict, Some(Verdict::Failing(_)));
         let failure = if is_reverted { Some(RolloutFailure::ErrorRatio) } else { failures.kind };
+        let is_settled = |slot: &Slot| slots[slot].current.iter().any(|row| settled.contains(&row.id));
+        let is_updated = open_trial.is_none() && wanted.iter().all(|slot| hopeless.contains(slot) || is_settled(slot));
+        let step = self.permitted(known, step, is_updated && !settled.is_empty(), wake);
         let unseen = rollout.is_none_or(|row| row.revision != known.service.revision);
         if unseen && step.state.is_some() {
             // The service's current revision has no rollout record yet. The node that updated the
@@ -130,13 +136,59 @@ impl Core {
                 return Vec::new();
             }
         }
-        if progress.is_some() {
+        if progress.is_some() || rollout.is_some_and(|row| row.failure == Some(RolloutFailure::NoMajority)) {
             let settled_at = live().filter_map(|row| self.stable_at(row, settle_ms));
             for at in settled_at.chain([monitored_at, delay_at]).filter(|at| *at > now) {
                 wake.at(at);
             }
         }
         self.apply(known, rollout, step, failure)
+    }
+
+    /// Returns the part of `step` that this side of the mesh may decide. `is_updated` is true if
+    /// all replicas run the new revision.
+    fn permitted(&self, known: &Known, step: Step, is_updated: bool, wake: &mut Wake) -> Step {
+        let enter = |state, message: String| Step { state: Some((state, message)), ..Step::default() };
+        let rollout = self.current_rollout(known);
+        let paused = rollout.filter(|row| row.state == RolloutState::Paused);
+        if is_updated && paused.is_some_and(|row| row.failure == Some(RolloutFailure::NoMajority)) {
+            return enter(RolloutState::Completed, String::new());
+        }
+        let Some((state, message)) = step.state.clone() else { return step };
+        if state == RolloutState::Completed && self.may_be_overruled(known) {
+            return Step::default();
+        }
+        if (step.roll_back || state == RolloutState::Paused) && self.majority(self.now) == Majority::Unsure {
+            wake.at(self.now + UNSURE_MS);
+            return Step::default();
+        }
+        match step.roll_back.then(|| self.rollback_obstacle(known)).flatten() {
+            None => step,
+            Some(_) if paused.is_some() => Step::default(),
+            Some(obstacle) => enter(RolloutState::Paused, format!("not rolled back, because {obstacle}: {message}")),
+        }
+    }
+
+    /// Returns the reason why a failed update must not be rolled back without an operator.
+    fn rollback_obstacle(&self, known: &Known) -> Option<String> {
+        if self.majority(self.now) != Majority::Present {
+            return Some("this side of the mesh has no majority".to_owned());
+        }
+        if self.current_rollout(known).is_some_and(|row| row.message == rollout::CATCHING_UP) {
+            return Some("it has succeeded on the other replicas".to_owned());
+        }
+        let mut spec = known.row.restored(rollout::automatic_target(&known.row)?, RevisionOutcome::Failed, 0).spec;
+        spec.keep_scale(&known.service.spec);
+        if let Some(node) = self.unreachable_node().filter(|_| spec.is_single() && !known.row.spec.is_single()) {
+            return Some(format!("it cannot become single while {node} is unreachable"));
+        }
+        let earlier = [spec.accept().ok()?];
+        let spec = &earlier[0].spec;
+        let of_stack = spec.stack().and_then(|stack| self.check_quota(stack, &earlier, &[], None).err());
+        let of_project = self
+            .project_quota(&spec.name)
+            .and_then(|(project, limits)| self.check_project_quota((project.as_str(), limits), &earlier, &[]).err());
+        of_stack.or(of_project).map(|error| error.reason)
     }
 
     /// Returns true if a rolling update should skip a slot without an instance, either because it
@@ -161,7 +213,7 @@ impl Core {
         &mut self,
         known: &Known,
         rollout: Option<&RolloutRow>,
-        step: rollout::Step,
+        step: Step,
         failure: Option<RolloutFailure>,
     ) -> Vec<Slot> {
         let name = known.row.spec.name.clone();
@@ -196,6 +248,7 @@ impl Core {
                 failure: match state {
                     RolloutState::Updating | RolloutState::AwaitingPromotion | RolloutState::Completed => None,
                     RolloutState::RollbackCompleted => rollout.and_then(|row| row.failure),
+                    RolloutState::Paused if self.side.minority_since.is_some() => Some(RolloutFailure::NoMajority),
                     RolloutState::Paused | RolloutState::RollbackStarted | RolloutState::RollbackPaused => failure,
                 },
                 started_ms: rollout.map_or(self.now, |row| row.started_ms),

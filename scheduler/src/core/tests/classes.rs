@@ -139,3 +139,62 @@ fn a_smaller_side_fails_neither_an_update_nor_a_release() {
         assert_eq!((standings["web"].stage, standings["web"].deadline_ms), (Stage::Pending, None));
     }
 }
+
+/// Runs `before`, and begins an update to `image` that asks for a rollback if it fails.
+fn updating(before: ServiceSpec, image: &str) -> Sim {
+    let mut sim = Sim::new(3, 1);
+    sim.put_service(before.clone(), 1, None);
+    sim.run(15_000);
+    grant(&mut sim, &Earlier::default());
+    let mut next = ServiceSpec { labels: before.labels.clone(), update_deadline_ms: Some(20_000), ..spec(image, 1) };
+    next.update.failure_action = FailureAction::Rollback;
+    sim.put_service(next, 2, Some(before));
+    sim
+}
+
+#[track_caller]
+fn assert_not_rolled_back(sim: &Sim, reason: &str) {
+    let rollout = core(sim, 0).rollout("web").unwrap();
+    assert_eq!((rollout.state, core(sim, 0).service("web").unwrap().0.generation), (RolloutState::Paused, 2));
+    assert!(rollout.message.contains(reason), "{}", rollout.message);
+}
+
+#[test]
+fn only_a_side_with_a_majority_rolls_an_update_back() {
+    let mut sim = updating(spec("a:1", 1), "crash:2");
+    cut(&mut sim, 1);
+    sim.run(30_000);
+    assert_not_rolled_back(&sim, "no majority");
+    assert_eq!(core(&sim, 1).rollout("web").unwrap().state, RolloutState::RollbackCompleted);
+}
+
+#[test]
+fn the_pause_of_a_smaller_side_does_not_outlast_the_success_of_the_update() {
+    let mut sim = updating(spec("a:1", 1), "a:2");
+    sim.run(30_000);
+    let failure = Some(service::RolloutFailure::NoMajority);
+    let paused = RolloutRow { state: RolloutState::Paused, failure, ..core(&sim, 0).rollout("web").unwrap().clone() };
+    sim.broadcast(|_| Event::Rollout("web".to_owned(), paused.clone()));
+    sim.run(5_000);
+    assert_eq!(core(&sim, 0).rollout("web").unwrap().state, RolloutState::Completed);
+}
+
+#[test]
+fn an_automatic_rollback_to_single_needs_every_node() {
+    let mut sim = updating(of_class(PartitionClass::Single, 1), "crash:2");
+    sim.broadcast(|_| Event::Member { node: id(3), liveness: NodeLiveness::Down });
+    sim.run(60_000);
+    assert_not_rolled_back(&sim, "cannot become single");
+}
+
+#[test]
+fn an_automatic_rollback_keeps_to_the_quota_of_the_stack() {
+    let mut before = spec("a:1", 1);
+    before.labels.insert(service::STACK_LABEL.to_owned(), "shop".to_owned());
+    before.template.container.resources.reservations.memory_bytes = 2 << 30;
+    let mut sim = updating(before, "crash:2");
+    let quota = service::Quota { memory_bytes: Some(1 << 30), ..service::Quota::default() };
+    sim.broadcast(|_| Event::Quota("shop".to_owned(), Some(quota)));
+    sim.run(60_000);
+    assert_not_rolled_back(&sim, "would exceed its quota");
+}

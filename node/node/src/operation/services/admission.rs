@@ -46,10 +46,7 @@ pub(super) async fn check_class_change(
     if before.is_single() || !spec.is_single() {
         return Ok(());
     }
-    let query = |core: &Core, _| {
-        let mut silent = core.nodes().filter(|node| !matches!(node.liveness, NodeLiveness::Alive | NodeLiveness::Left));
-        silent.next().map(|node| node.name().to_owned())
-    };
+    let query = |core: &Core, _| core.unreachable_node().map(str::to_owned);
     let Some(node) = context.query(query).await? else { return Ok(()) };
     Err(Problem::conflict(format!(
         "service {} cannot become single while {node} is unreachable, because it may run there without a lease; \

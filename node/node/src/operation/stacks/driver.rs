@@ -14,7 +14,7 @@ use client::{Problem, ProblemKind};
 use p2p::mesh::Change;
 use p2p::table::Table;
 use scheduler::condition::one_line;
-use scheduler::release::{Action, Driver};
+use scheduler::release::{Action, Driver, Majority};
 use service::stack::{OnFailure, ReleaseState, StackRow};
 use service::{Ms, NodeId, ServiceRow, ServiceSpec};
 use std::collections::BTreeSet;
@@ -242,7 +242,14 @@ async fn fail(
     end(context, row, ReleaseState::Failed, &message);
     row.current.failed_service = Some(service);
     if row.current.on_failure == OnFailure::Rollback {
-        match Box::pin(release::revert(context, call, row)).await {
+        let reverted = match context.query(|core, now| core.majority(now)).await? {
+            Majority::Present => Box::pin(release::revert(context, call, row)).await,
+            Majority::Unsure => Err(Problem::new(ProblemKind::Unavailable, "no majority", &message)),
+            Majority::Absent => Err(Problem::conflict(
+                "this side of the mesh has no majority, and another side may have continued the release",
+            )),
+        };
+        match reverted {
             Ok(next) => *row = next,
             Err(problem) if problem.kind == ProblemKind::Unavailable => return Err(problem),
             Err(problem) => {

@@ -103,6 +103,19 @@ async fn a_restored_release_does_not_continue() {
 }
 
 #[tokio::test]
+async fn a_restore_keeps_to_the_quota_of_a_stack() {
+    let bench = Bench::start().await;
+    bench.call(deploy(&[("web", "a:1", 3)], json!({}))).await.unwrap();
+    let body = bench.call(request::Backup).await.unwrap();
+    bench.call(deploy(&[("api", "a:1", 0)], json!({}))).await.unwrap();
+    let quota = service::Quota { replicas: Some(2), ..Default::default() };
+    bench.call(request::QuotaSet { stack: "shop".into(), body: quota }).await.unwrap();
+    let problem = bench.call(request::Restore { body }).await.unwrap_err();
+    assert!(problem.detail.contains("would exceed its quota"), "{problem}");
+    assert!(bench.shown("web").await.is_none());
+}
+
+#[tokio::test]
 async fn a_refused_release_stores_no_quota() {
     let bench = Bench::start().await;
     bench.call(create(spec("a:1", 0))).await.unwrap();
