@@ -52,7 +52,12 @@ pub enum Action {
         after: Option<Hook>,
     },
     /// Stores a folder that does not change meanwhile as `/mesh`. Ends with `Outcome::Saved`.
-    BackUpMesh { folder: PathBuf },
+    BackUpMesh {
+        folder: PathBuf,
+        /// The id of an earlier snapshot of the mesh. Each symbolic link in `folder` stands for the
+        /// file with its path in that snapshot, which is not read again.
+        parent: Option<String>,
+    },
     /// Adds those of the generated `keys` that do not open the repository yet. Ends with
     /// `Outcome::KeysAdded`.
     AddKeys { keys: Vec<Key> },
@@ -71,7 +76,12 @@ pub enum Action {
         replace: bool,
     },
     /// Restores `/mesh` into a folder that is empty or missing. Ends with `Outcome::Restored`.
-    RestoreMesh { snapshot: Option<String>, folder: PathBuf },
+    RestoreMesh {
+        snapshot: Option<String>,
+        folder: PathBuf,
+        /// Leaves the folders in `/mesh` empty, and only checks that the repository has their data.
+        is_shallow: bool,
+    },
     /// Removes the matching snapshots that `keep` does not keep. Ends with `Outcome::Forgotten`.
     ///
     /// `keep` applies to each group: the mesh, a slot of a service, or a set of volumes on a host.

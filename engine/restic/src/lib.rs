@@ -112,7 +112,9 @@ fn act(repository: &Repository, request: &Request) -> Result<Outcome, Error> {
             let hooks = save::Hooks { before: before.as_ref(), after: after.as_ref() };
             Outcome::Saved(save::volumes(repository, request, &roots.into(), volumes, owner.clone(), hooks)?)
         }
-        Action::BackUpMesh { folder } => Outcome::Saved(save::mesh(repository, request, folder)?),
+        Action::BackUpMesh { folder, parent } => {
+            Outcome::Saved(save::mesh(repository, request, folder, parent.as_deref())?)
+        }
         Action::AddKeys { keys } => repository.add_keys(keys).map(|()| Outcome::KeysAdded)?,
         Action::List { filter } => {
             Outcome::Snapshots(snapshots::list_and_warn(repository, filter)?.into_iter().map(|it| it.info).collect())
@@ -121,8 +123,8 @@ fn act(repository: &Repository, request: &Request) -> Result<Outcome, Error> {
             let destination = restore::Destination { name, labels: labels.as_ref(), replace: *replace };
             Outcome::Restored(restore::volume(repository, snapshot.as_deref(), volume, &roots.into(), destination)?)
         }
-        Action::RestoreMesh { snapshot, folder } => {
-            Outcome::Restored(restore::mesh(repository, snapshot.as_deref(), folder)?)
+        Action::RestoreMesh { snapshot, folder, is_shallow } => {
+            Outcome::Restored(restore::mesh(repository, snapshot.as_deref(), folder, *is_shallow)?)
         }
         Action::Forget { filter, keep, prune } => {
             Outcome::Forgotten(retention::forget(repository, filter, *keep, *prune)?)

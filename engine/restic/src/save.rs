@@ -87,17 +87,30 @@ pub(crate) fn mesh(
     repository: &Repository,
     Request { host, run, .. }: &Request,
     folder: &Path,
+    parent: Option<&str>,
 ) -> Result<Saved, Error> {
     let time_ms = kernel::time::now() / 1_000_000;
     let tree = Tree::new(folder).map_err(other)?;
     let entries = tree.list().map_err(other)?;
     let info = SnapshotInfo { time_ms, host: host.clone(), run: run.clone(), mesh: true, ..SnapshotInfo::default() };
-    let draft = Draft::begin(repository, info, vec![Path::new("/").join(MESH)])?;
-    let is_file = |entry: &Entry| entry.kind == snapshot::Kind::File;
-    let total = entries.iter().filter(|entry| is_file(entry)).map(|entry| entry.stamp.size).sum();
-    let items = entries.into_iter().map(move |entry| {
-        let vanished = || Error::new(ErrorKind::Other, format!("{} has vanished", entry.relative_path().display()));
-        let file = is_file(&entry).then(|| tree.open_file(&entry).map_err(other)?.ok_or_else(vanished)).transpose()?;
+    let root = Path::new("/").join(MESH);
+    let mut draft = Draft::begin(repository, info, vec![root.clone()])?;
+    if parent.is_some() {
+        let earlier = snapshots::find(repository, &Filter { mesh: true, ..Filter::default() }, parent)?;
+        draft.parent = Arc::new(Parent::load(&draft.indexed, &earlier)?);
+        draft.previous = Some(earlier.info.id);
+    }
+    let total = size(entries.iter().filter(|entry| entry.kind == snapshot::Kind::File));
+    let known = Arc::clone(&draft.parent);
+    let items = entries.into_iter().map(move |entry: Entry| -> Result<Item, Error> {
+        let missing = || Error::new(ErrorKind::NotFound, format!("{} is missing", entry.relative_path().display()));
+        if matches!(entry.kind, snapshot::Kind::Symlink { .. }) {
+            // With its former stamp, the file counts as unchanged.
+            let stamp = *known.stamp(&root, &entry).ok_or_else(missing)?;
+            return Ok((0, Entry { kind: snapshot::Kind::File, mode: 0o600, links: 1, stamp, ..entry }, None));
+        }
+        let is_file = entry.kind == snapshot::Kind::File;
+        let file = is_file.then(|| tree.open_file(&entry).map_err(other)?.ok_or_else(missing)).transpose()?;
         Ok((0, entry, file))
     });
     draft.finish(total, items, Duration::ZERO)

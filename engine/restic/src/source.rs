@@ -42,7 +42,7 @@ impl Parent {
         Ok(Self { id: Some(snapshot.info.id.clone()), stamps })
     }
 
-    fn stamp(&self, root: &Path, entry: &Entry) -> Option<&Stamp> {
+    pub(crate) fn stamp(&self, root: &Path, entry: &Entry) -> Option<&Stamp> {
         self.stamps.get(&[root.as_os_str().as_bytes(), b"/", &entry.path].concat())
     }
 

@@ -135,6 +135,35 @@ fn only_changed_and_racy_files_are_read_again() {
 }
 
 #[test]
+fn a_state_takes_the_linked_files_from_its_parent() {
+    let bench = Bench::new();
+    let folder = bench.file("data", "");
+    fs::create_dir(folder.join("images")).unwrap();
+    bench.write("tables", 10);
+    let layer = bench.write("images/layer", 5000);
+    let save = |parent: Option<&Saved>| {
+        let parent = parent.map(|saved| saved.snapshot.id.clone());
+        let outcome = bench.run(Action::BackUpMesh { folder: folder.clone(), parent });
+        outcome.ok().and_then(|outcome| if let Outcome::Saved(saved) = outcome { Some(saved) } else { None })
+    };
+    let first = save(None).unwrap();
+    fs::remove_file(folder.join("images/layer")).unwrap();
+    std::os::unix::fs::symlink("parent", folder.join("images/layer")).unwrap();
+    assert_eq!(save(None), None, "a link without a parent makes no snapshot");
+    let second = save(Some(&first)).unwrap();
+    let tables = bench.write("tables", 10);
+    let third = save(Some(&second)).unwrap();
+    assert_eq!((first.read_bytes, third.read_bytes), (5010, 10));
+    for (name, is_shallow) in [("whole", false), ("shallow", true)] {
+        let folder = bench.scratch.path().join(name);
+        let snapshot = Some(third.snapshot.id.clone());
+        bench.run(Action::RestoreMesh { snapshot, folder: folder.clone(), is_shallow }).unwrap();
+        assert_eq!(fs::read(folder.join("tables")).unwrap(), tables);
+        assert_eq!(fs::read(folder.join("images/layer")).ok().as_ref(), (!is_shallow).then_some(&layer));
+    }
+}
+
+#[test]
 fn a_backup_after_damage_is_whole() {
     let bench = Bench::new();
     let files = ["a", "b"].map(|name| bench.write(name, 50_000));
@@ -324,7 +353,10 @@ fn a_hostile_tree_writes_nothing_outside() {
             indexed.archive(&options, &Forged(tree), rustic_core::repofile::SnapshotFile::default(), &["/".into()]);
         let root = Node { subtree: Some(file.unwrap().tree), ..node("root", NodeType::Dir) };
         let folder = tempfile::tempdir_in(bench.scratch.path()).unwrap();
-        assert!(crate::unpack::unpack(&repository.indexed().unwrap(), &repository.job, &root, folder.path()).is_err());
+        assert!(
+            crate::unpack::unpack(&repository.indexed().unwrap(), &repository.job, &root, folder.path(), false)
+                .is_err()
+        );
         assert_eq!(fs::read_dir(&outside).unwrap().count(), 0);
     }
 }

@@ -50,8 +50,9 @@ fn failed<E: Into<io::Error>>(node: &Node) -> impl FnOnce(E) -> Error {
     move |error| Error::failed(format!("restore {:?}", node.name), &error.into())
 }
 
-/// Gives the directory `path` the content and the metadata of the directory `root`.
-pub(crate) fn unpack(indexed: &Indexed, job: &Job, root: &Node, path: &Path) -> Result<(), Error> {
+/// Gives the directory `path` the content and the metadata of the directory `root`. With
+/// `is_shallow`, the directories in it stay empty.
+pub(crate) fn unpack(indexed: &Indexed, job: &Job, root: &Node, path: &Path, is_shallow: bool) -> Result<(), Error> {
     let tree =
         root.subtree.filter(|_| root.is_dir()).ok_or_else(|| damage(format!("{:?} is no directory", root.name)))?;
     // Each level holds a descriptor, and a volume may be deeper than the usual limit of 1,024.
@@ -71,7 +72,7 @@ pub(crate) fn unpack(indexed: &Indexed, job: &Job, root: &Node, path: &Path) -> 
             });
         }
         let mut walker = Walker { indexed, job, top: top.clone(), open: Vec::new(), links: HashMap::new(), pieces };
-        let walked = walk(indexed, tree, |depth, path, node| walker.visit(depth, path, node).map(|()| true));
+        let walked = walk(indexed, tree, |depth, path, node| walker.visit(depth, path, node).map(|()| !is_shallow));
         let _ = walked.and_then(|()| walker.leave(0)).map_err(|error| job.fail(error));
     });
     job.check()?;

@@ -5,6 +5,8 @@ use crate::operator::postgres;
 use integration::{Cmd, Host, Scratch, eventually};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use serde_json::{Value, json};
+use sha2::{Digest as _, Sha256};
 use std::fs;
 use std::io::{BufRead, BufReader};
 use std::path::Path;
@@ -138,6 +140,133 @@ fn three_new_hosts_serve_the_guest_book_with_its_rows() {
     assert_eq!(guests(&new, &root, ""), rows);
     assert_eq!(shoal(&new.nodes[2], "kv get colour").ok().trim(), "blue");
     assert_eq!(shoal(&new.nodes[2], "volume recovery-key").ok(), key);
+}
+
+/// Nothing in this name tells that it leads to the mesh.
+const REGISTRY: &str = "registry.example.com";
+
+/// Returns a mesh whose hosts reach [`REGISTRY`] at their own proxy.
+fn mesh_with_a_name(files: &Scratch, count: usize) -> Mesh {
+    let host =
+        || Host::new("node").with_private_files(&[files.path()]).with_env("no_proxy", "*").with_env("NO_PROXY", "*");
+    let mesh = Mesh::of((0..count).map(|_| (host(), &[][..])).collect());
+    for node in &mesh.nodes {
+        let insecure = format!("[[registry]]\nlocation = \"{REGISTRY}:80\"\ninsecure = true\n");
+        fs::write(node.host.root().join("registries.conf"), insecure).unwrap();
+        let line = format!("\n{} {REGISTRY}\n", node.address);
+        let _ = node.host.cmd("tee").args(["-a", "/etc/hosts"]).input(line).ok();
+    }
+    mesh
+}
+
+/// Waits until the registry answers the robot's request for `/v2/PATH`.
+fn await_registry(node: &Node, login: &str, path: &str) {
+    let curl = node.host.cmd("curl").args(["-sfm", "10", "-u", login]).arg(format!("http://{REGISTRY}/v2/{path}"));
+    eventually(&format!("the registry serves /v2/{path}"), SLOW, || curl.run().status.success().then_some(()));
+}
+
+/// Enables the registry, logs `node` in, and runs a service from it. Returns the robot's login.
+fn serve_from_the_registry(node: &Node) -> String {
+    let _ = shoal(node, "project create shop").ok();
+    let token = shoal(node, "robot create shop/ci --role developer").ok().trim().to_owned();
+    let login = format!("shop/ci:{token}");
+    let _ = shoal(node, &format!("registry enable --plain-http {REGISTRY}")).ok();
+    await_registry(node, &login, "");
+    let _ = shoal(node, &format!("login -u shop/ci --password-stdin {REGISTRY}:80")).input(token).ok();
+    let _ = shoal(node, &format!("push -q {} {REGISTRY}:80/shop/api:1", rig::IMAGE)).ok();
+    let create = format!("service create --name web --stop-grace-period 0s --wait {REGISTRY}:80/shop/api:1");
+    let _ = shoal(node, &create).args(["sh", "-c", "echo serving; exec sleep 999"]).ok();
+    login
+}
+
+/// Pushes the image `shop/spare:1`, which no service uses.
+fn push_spare(node: &Node, files: &Path) {
+    let archive = format!("oci-archive:{}", rig::noise(files, "localhost/spare:1", 2).display());
+    let _ = shoal(node, "image copy -q").arg(archive).arg(format!("docker://{REGISTRY}:80/shop/spare:1")).ok();
+}
+
+/// Downloads all blobs of `shop/spare:1` through the registry's route.
+fn pull_spare(node: &Node, login: &str) {
+    await_registry(node, login, "");
+    let copy = format!("image copy -q --src-creds {login} docker://{REGISTRY}:80/shop/spare:1 oci:/mnt/spare:1");
+    let _ = shoal(node, &copy).ok();
+}
+
+#[test]
+fn the_registry_returns_with_its_images_and_robots() {
+    let files = Scratch::new("whole-mesh");
+    let old = mesh_with_a_name(&files, 1);
+    let login = serve_from_the_registry(&old.nodes[0]);
+    let _ = shoal(&old.nodes[0], "mesh backup --to /mnt/repository").ok();
+    // The second snapshot takes the blobs of the service from the first.
+    push_spare(&old.nodes[0], files.path());
+    let saved = back_up(&old.nodes[0], files.path());
+    old.nodes.iter().for_each(Node::kill);
+    drop(old);
+
+    let new = mesh_with_a_name(&files, 1);
+    let node = &new.nodes[0];
+    let restored = restore_command(node, files.path()).run().expect_success();
+    await_logs(node, "web", &["serving"]);
+    pull_spare(node, &login);
+    assert!(saved.contains("shop/spare: included") && saved.contains("left out: the audit log"), "{saved}");
+    assert!(restored.stderr.contains("valid again: shop/ci"), "{restored:?}");
+}
+
+/// Gives `node` the image `localhost/multi:1`, which is the test image for amd64 and for arm64.
+fn load_two_platforms(node: &Node, folder: &Path) {
+    const INDEX: &str = "application/vnd.oci.image.index.v1+json";
+    fs::create_dir(folder).unwrap();
+    let _ = Cmd::new("tar").arg("-xf").arg(rig::archive()).folder(folder).ok();
+    let path = |blob: &Value| folder.join("blobs").join(blob["digest"].as_str().unwrap().replace(':', "/"));
+    let read = |path: &Path| -> Value { serde_json::from_slice(&fs::read(path).unwrap()).unwrap() };
+    let put = |kind: &Value, document: &Value| {
+        let text = document.to_string();
+        let digest = format!("sha256:{}", hex::encode(Sha256::digest(text.as_bytes())));
+        let blob = json!({"mediaType": kind, "digest": digest, "size": text.len()});
+        fs::write(path(&blob), text).unwrap();
+        blob
+    };
+    let base = read(&folder.join("index.json"))["manifests"][0].clone();
+    let platforms = ["amd64", "arm64"].map(|architecture| {
+        let mut manifest = read(&path(&base));
+        let mut config = read(&path(&manifest["config"]));
+        config["architecture"] = architecture.into();
+        manifest["config"] = put(&manifest["config"]["mediaType"], &config);
+        let mut entry = put(&base["mediaType"], &manifest);
+        entry["platform"] = json!({"os": "linux", "architecture": architecture});
+        entry
+    });
+    let mut index = put(&json!(INDEX), &json!({"schemaVersion": 2, "mediaType": INDEX, "manifests": platforms}));
+    index["annotations"] = json!({"org.opencontainers.image.ref.name": "1"});
+    fs::write(folder.join("index.json"), json!({"schemaVersion": 2, "manifests": [index]}).to_string()).unwrap();
+    let layout = format!("oci:{}:1", folder.display());
+    let _ = shoal(node, "image copy -q --all").arg(layout).arg("store:localhost/multi:1").ok();
+}
+
+#[test]
+fn a_member_backs_up_the_blobs_and_platforms_that_only_others_have() {
+    let files = Scratch::new("whole-mesh");
+    let old = mesh_with_a_name(&files, 3);
+    let [first, second, _] = &old.nodes[..] else { panic!("three nodes") };
+    let login = serve_from_the_registry(first);
+    push_spare(first, files.path());
+    load_two_platforms(first, &files.join("multi"));
+    let _ = shoal(first, "service create -d --name multi --replicas 0 localhost/multi:1 sleep 999").ok();
+    eventually("n2 knows the service", PATIENCE, || shoal(second, "service ls").ok().contains("multi").then_some(()));
+    back_up(second, files.path());
+    old.nodes.iter().for_each(Node::kill);
+    drop(old);
+
+    let new = mesh_with_a_name(&files, 2);
+    let [first, second] = &new.nodes[..] else { panic!("two nodes") };
+    let _ = restore_command(first, files.path()).ok();
+    let _ = shoal(first, "image copy -q --platform linux/arm64 store:localhost/multi:1 oci:/mnt/arm:1").ok();
+    await_logs(first, "web", &["serving"]);
+    // Each member fetches the manifests by itself. The restore has made the second copy of blobs.
+    await_registry(second, &login, "shop/spare/manifests/1");
+    first.kill();
+    pull_spare(second, &login);
 }
 
 /// Each replica writes its number once, and logs what it finds.

@@ -4,6 +4,7 @@
 //! turns the target `mesh` into the repositories of other nodes.
 
 mod choice;
+pub(crate) mod content;
 pub(crate) mod delegate;
 mod keys;
 mod loan;

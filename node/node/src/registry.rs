@@ -14,9 +14,11 @@ pub(crate) mod peers;
 mod protocol;
 pub(crate) mod pull;
 pub(crate) mod replica;
+pub(crate) mod saved;
 pub(crate) mod server;
 
 pub(crate) use handle::MeshRegistry;
+pub(crate) use protocol::READS;
 
 use crate::images::hosted;
 use crate::startup::Startup;

@@ -63,6 +63,7 @@ const SLOW: &[&str] = &[
     "mesh::recovery::volumes_that_a_container_has_created_again_are_not_taken_for_the_lost_ones",
     "mesh::recovery::a_node_does_not_start_below_the_mount_point_of_its_data",
     "observe::notifications::a_promotion_is_mailed_and_outlasts_the_node_that_made_it",
+    "backups::whole_mesh::a_member_backs_up_the_blobs_and_platforms_that_only_others_have",
     // These scenarios also run on XFS and with IPv4.
     "backups::postgres::snapshots_under_pgbench_recover_on_ext4",
     "mesh::networks::floating::an_ipv6_address_survives_a_stop_a_drain_a_freeze_a_cut_and_a_power_failure",

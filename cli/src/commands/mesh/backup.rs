@@ -22,9 +22,9 @@ const NOT_IN_A_FILE: &str = "all volumes and images, also those of the registry;
 
 /// Back up the whole mesh to a repository, or only its definitions to a file
 ///
-/// A repository gets the definitions, secrets, certificates, the images that are in no registry,
-/// and the volumes of all services. A file gets no images and no volumes. A bucket needs
-/// AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
+/// A repository gets the definitions, secrets, certificates, the mesh's registry, the images that
+/// are in no registry, and the volumes of all services. A file gets no images and no volumes. A
+/// bucket needs AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
 #[derive(Debug, Args)]
 pub(crate) struct Backup {
     /// Path of the backup file (`-` for stdout)

@@ -2,20 +2,23 @@
 //!
 //! A snapshot has the backup document `tables.json`, the [`Manifest`] `manifest.json`, and the OCI
 //! layout `images`. The keys for secrets are encrypted with the recovery keys before they reach the
-//! staging folder, so a crash leaves none readable.
+//! staging folder, so a crash leaves none readable. The blobs that the newest snapshot has are
+//! neither fetched nor read again.
 
+use super::content::Content;
 use super::{Backups, Destination, OnEvent, Repository, failed, unexpected};
 use crate::secrets::{LockedKeys, MeshKey};
 use backup::{Action, Error, ErrorKind, Filter, Key, Outcome, Retention, SnapshotInfo};
 use image::store::Layout;
-use oci::{Descriptor, Digest};
+use oci::{Descriptor, Digest, Platform};
 use serde::{Deserialize, Serialize};
 use service::NodeId;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 /// Format version of [`Manifest`].
 const FORMAT: u32 = 1;
@@ -32,16 +35,38 @@ const LOCKS_MAX: usize = 32;
 const KEEP: Retention = Retention { last: 10, hourly: 24, daily: 14, weekly: 8, monthly: 12, yearly: 0 };
 
 /// The parts of the state that are not in the backup document.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Manifest {
     v: u32,
+    /// The members that are not workers.
     pub(crate) nodes: Vec<SavedNode>,
+    /// The workers, with the labels that operators gave them.
+    #[serde(default)]
+    pub(crate) workers: Vec<SavedNode>,
     /// The images in the layout, by the names that the services use.
     pub(crate) images: BTreeMap<String, Descriptor>,
+    /// The saved platforms of those images that are indexes.
+    #[serde(default)]
+    pub(crate) platforms: BTreeMap<String, Vec<Platform>>,
+    /// The images of services that are left to a registry outside the mesh.
+    #[serde(default)]
+    pub(crate) outside: BTreeSet<String>,
+    /// The blobs that each repository of the mesh's registry lists. Its manifests have rows.
+    #[serde(default)]
+    pub(crate) registry: BTreeMap<String, BTreeSet<Digest>>,
+    /// All blobs in the layout. Earlier builds did not list them.
+    #[serde(default)]
+    pub(crate) blobs: BTreeSet<Digest>,
     /// The keys for secrets, once for each recovery key.
     pub(crate) keys: Vec<LockedKeys>,
     /// One line for each part that the snapshot lacks.
     pub(crate) gaps: Vec<String>,
+}
+
+impl Manifest {
+    pub(crate) fn new(nodes: Vec<SavedNode>, workers: Vec<SavedNode>) -> Self {
+        Self { v: FORMAT, nodes, workers, ..Self::default() }
+    }
 }
 
 /// A member at the time of a backup.
@@ -64,6 +89,29 @@ pub(crate) struct State {
     pub(crate) manifest: Manifest,
 }
 
+/// The result of storing the state in a repository.
+#[derive(Debug)]
+pub(crate) struct StoredState {
+    pub(crate) snapshot: SnapshotInfo,
+    /// False if the newest snapshot was equal.
+    pub(crate) is_new: bool,
+    /// One line for each part that the snapshot lacks.
+    pub(crate) gaps: Vec<String>,
+}
+
+/// The newest snapshot of the state, and its blobs.
+struct Parent {
+    snapshot: SnapshotInfo,
+    blobs: BTreeSet<Digest>,
+}
+
+/// The part of a snapshot to read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Extent {
+    Documents,
+    WithImages,
+}
+
 /// A private folder that is removed when it is dropped, or else at the next start of the node.
 #[derive(Debug)]
 pub(crate) struct Staging(PathBuf);
@@ -75,27 +123,25 @@ impl Drop for Staging {
 }
 
 impl Staging {
-    /// Opens a blob of the images.
-    pub(crate) fn blob(&self, digest: &Digest) -> Result<File, image::StoreError> {
-        Layout::open(&self.0.join(IMAGES))?.open_blob(digest)
+    /// Opens the images of a snapshot that was read with them.
+    pub(crate) fn images(&self) -> Result<Layout, image::StoreError> {
+        Layout::open(&self.0.join(IMAGES))
     }
 
-    fn write(&self, state: &State, roots: &engine::Roots) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+    /// Writes the documents, and a link for each blob that the parent has.
+    fn write(
+        &self,
+        state: &State,
+        layout: &Layout,
+        inherited: &BTreeSet<Digest>,
+    ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
         fs::write(self.0.join(TABLES), &state.document)?;
         fs::write(self.0.join(MANIFEST), serde_json::to_vec(&state.manifest)?)?;
-        let layout = Layout::create(&self.0.join(IMAGES))?;
-        let store = engine::Engine::open(roots)?.images()?.leased();
+        for digest in state.manifest.blobs.intersection(inherited) {
+            std::os::unix::fs::symlink("parent", layout.blob_path(digest))?;
+        }
         let mut entries = Vec::new();
         for (name, target) in &state.manifest.images {
-            let record = store.record(target, &oci::platform::Platform::host())?;
-            let manifest = store.manifest(&record.manifest.digest, None)?;
-            for blob in [target, &record.manifest].into_iter().chain(manifest.children()) {
-                let path = layout.blob_path(&blob.digest);
-                // A link saves the copy. The layers of a build are no files.
-                if !path.exists() && fs::hard_link(store.layout().blob_path(&blob.digest), &path).is_err() {
-                    io::copy(&mut store.stream_blob(&blob.digest)?.0, &mut File::create(&path)?)?;
-                }
-            }
             let mut entry = target.clone();
             entry.annotations = [(oci::descriptor::ANNOTATION_REF_NAME.to_owned(), name.clone())].into();
             entries.push(entry);
@@ -132,9 +178,10 @@ fn fingerprint(state: &State) -> String {
         rows.sort_by(|a, b| a.as_str().cmp(&b.as_str()));
     }
     // The encryption of the keys is random, and a new key changes a row anyway.
-    let Manifest { v, nodes, images, keys: _, gaps } = &state.manifest;
+    let Manifest { v, nodes, workers, images, platforms: _, outside, registry, blobs, keys: _, gaps } = &state.manifest;
     let images: Vec<_> = images.iter().map(|(name, target)| (name, target.digest)).collect();
-    let all = serde_json::to_vec(&(document, v, nodes, images, gaps)).expect("the value serializes to JSON");
+    let all = (document, v, nodes, workers, images, outside, registry, blobs, gaps);
+    let all = serde_json::to_vec(&all).expect("the value serializes to JSON");
     blake3::hash(&all).to_hex()[..16].to_owned()
 }
 
@@ -146,17 +193,11 @@ pub(super) fn sweep(roots: &engine::Roots) {
 impl Backups {
     /// Completes a backup document. Call it after the document was made, so that it includes the
     /// key of every secret there.
-    pub(crate) async fn state(
-        &self,
-        document: Vec<u8>,
-        nodes: Vec<SavedNode>,
-        images: BTreeMap<String, Descriptor>,
-        mut gaps: Vec<String>,
-    ) -> Result<State, Error> {
+    pub(crate) async fn state(&self, document: Vec<u8>, mut manifest: Manifest) -> Result<State, Error> {
         let recovery = self.keys().await?.into_iter().chain(self.host_key()).collect();
-        let locked = self.secrets.export_for_recovery(recovery, &mut gaps).await;
-        let keys = locked.map_err(|error| failed("export the keys for secrets", error))?;
-        Ok(State { document, manifest: Manifest { v: FORMAT, nodes, images, keys, gaps } })
+        let locked = self.secrets.export_for_recovery(recovery, &mut manifest.gaps).await;
+        manifest.keys = locked.map_err(|error| failed("export the keys for secrets", error))?;
+        Ok(State { document, manifest })
     }
 
     /// Decrypts the keys for secrets with the given recovery key, or with one of this mesh.
@@ -190,38 +231,90 @@ impl Backups {
     }
 
     /// Stores the state unless the newest snapshot is equal, and forgets old snapshots of the
-    /// state. Returns the snapshot, and true if it is new.
+    /// state.
     pub(crate) async fn save_state(
         &self,
         repository: &Repository,
-        state: State,
+        state: &State,
+        content: &Content,
         on_event: &OnEvent,
-    ) -> Result<(SnapshotInfo, bool), Error> {
+    ) -> Result<StoredState, Error> {
         let filter = Filter { mesh: true, ..Filter::default() };
-        let hashed = crate::spawn_blocking(move || (fingerprint(&state), state)).await;
-        let (run, state) = hashed.map_err(|error| failed("hash the state", error))?;
-        let newest =
-            self.list(repository.clone(), filter.clone(), on_event).await.1.ok().and_then(|mut list| list.pop());
-        if let Some(newest) = newest.filter(|newest| newest.run.as_ref() == Some(&run)) {
-            return Ok((newest, false));
+        let newest = match self.list(repository.clone(), filter.clone(), on_event).await.1 {
+            Ok(mut list) => list.pop(),
+            Err(error) if error.kind == ErrorKind::Unreachable => return Err(error),
+            // The backup creates or repairs the repository, or reports why it cannot.
+            Err(_) => None,
+        };
+        let mut stored = None;
+        if let Some(snapshot) = newest {
+            let attempt = async {
+                let blobs = self.load_state(repository, &snapshot.id, Extent::Documents).await?.0.manifest.blobs;
+                self.save_after(repository, state.clone(), content, Some(Parent { snapshot, blobs }), on_event).await
+            };
+            match attempt.await {
+                Err(error) if matches!(error.kind, ErrorKind::Damaged | ErrorKind::NotFound | ErrorKind::Other) => {
+                    let warning = format!("failed to build on the newest state, so all is stored anew: {error}");
+                    on_event(&repository.name, backup::Event::Warning(warning));
+                }
+                outcome => stored = Some(outcome?),
+            }
         }
-        let staging = self.staging()?;
-        let roots = self.roots()?.clone();
-        let written = crate::spawn_blocking(move || staging.write(&state, &roots).map(|()| staging)).await;
-        let staging =
-            written.map_err(Into::into).flatten().map_err(|error| Error::failed("stage the state", &*error))?;
-        let action = Action::BackUpMesh { folder: staging.0.clone() };
-        let (_, saved) = self.save(repository.clone(), action, &run, on_event).await?;
-        if let Err(error) = self.run(repository, Action::Forget { filter, keep: KEEP, prune: false }, on_event).await {
+        let stored = match stored {
+            Some(stored) => stored,
+            None => self.save_after(repository, state.clone(), content, None, on_event).await?,
+        };
+        if stored.is_new
+            && let Err(error) =
+                self.run(repository, Action::Forget { filter, keep: KEEP, prune: false }, on_event).await
+        {
             on_event(&repository.name, backup::Event::Warning(format!("old snapshots of the state remain: {error}")));
         }
-        Ok((saved.snapshot, true))
+        Ok(stored)
     }
 
-    /// Reads a snapshot of the state. The folder holds its images.
-    pub(crate) async fn load_state(&self, repository: &Repository, snapshot: &str) -> Result<(State, Staging), Error> {
+    async fn save_after(
+        &self,
+        repository: &Repository,
+        mut state: State,
+        content: &Content,
+        parent: Option<Parent>,
+        on_event: &OnEvent,
+    ) -> Result<StoredState, Error> {
+        const STEP: &str = "stage the state";
+        let (parent, inherited) = parent.map(|parent| (parent.snapshot, parent.blobs)).unzip();
+        let inherited = inherited.unwrap_or_default();
         let staging = self.staging()?;
-        let action = Action::RestoreMesh { snapshot: Some(snapshot.to_owned()), folder: staging.0.join("mesh") };
+        let path = staging.0.join(IMAGES);
+        let layout = crate::spawn_blocking(move || Layout::create(&path)).await.map_err(|error| failed(STEP, error))?;
+        let layout = Arc::new(layout.map_err(|error| Error::failed(STEP, &error))?);
+        state.manifest.blobs = content.stage(&self.mesh, &layout, &inherited, &mut state.manifest.gaps).await;
+        let gaps = state.manifest.gaps.clone();
+        let hashed = crate::spawn_blocking(move || (fingerprint(&state), state)).await;
+        let (run, state) = hashed.map_err(|error| failed("hash the state", error))?;
+        if let Some(snapshot) = parent.clone().filter(|parent| parent.run.as_ref() == Some(&run)) {
+            return Ok(StoredState { snapshot, is_new: false, gaps });
+        }
+        let written = crate::spawn_blocking(move || staging.write(&state, &layout, &inherited).map(|()| staging)).await;
+        let staging = written.map_err(Into::into).flatten().map_err(|error| Error::failed(STEP, &*error))?;
+        let action = Action::BackUpMesh { folder: staging.0.clone(), parent: parent.map(|parent| parent.id) };
+        let (_, saved) = self.save(repository.clone(), action, &run, on_event).await?;
+        Ok(StoredState { snapshot: saved.snapshot, is_new: true, gaps })
+    }
+
+    /// Reads a snapshot of the state. Fails if the repository lacks any of its data.
+    pub(crate) async fn load_state(
+        &self,
+        repository: &Repository,
+        snapshot: &str,
+        extent: Extent,
+    ) -> Result<(State, Staging), Error> {
+        let staging = self.staging()?;
+        let action = Action::RestoreMesh {
+            snapshot: Some(snapshot.to_owned()),
+            folder: staging.0.join("mesh"),
+            is_shallow: extent == Extent::Documents,
+        };
         let Outcome::Restored(_) = self.run(repository, action, &super::quiet()).await? else {
             return Err(unexpected());
         };
@@ -246,7 +339,7 @@ mod tests {
     fn the_fingerprint_ignores_the_order_of_rows_only() {
         let of = |document: &str, gaps: &[&str]| {
             let gaps = gaps.iter().map(|gap| (*gap).to_owned()).collect();
-            let manifest = Manifest { v: FORMAT, nodes: Vec::new(), images: BTreeMap::new(), keys: Vec::new(), gaps };
+            let manifest = Manifest { gaps, ..Manifest::default() };
             fingerprint(&State { document: document.into(), manifest })
         };
         let first = of(r#"{"rows": ["a", "b"]}"#, &[]);
@@ -254,5 +347,12 @@ mod tests {
         assert_ne!(first, of(r#"{"rows": ["a", "c"]}"#, &[]));
         assert_ne!(first, of(r#"{"rows": ["a", "b"], "consistent_keys": []}"#, &[]));
         assert_ne!(first, of(r#"{"rows": ["a", "b"]}"#, &["an image"]));
+    }
+
+    #[test]
+    fn the_manifest_of_an_earlier_build_is_read() {
+        let earlier =
+            r#"{"v":1,"nodes":[{"id":"a","name":"n1","site":"","labels":{}}],"images":{},"keys":[],"gaps":[]}"#;
+        assert!(serde_json::from_str::<Manifest>(earlier).unwrap().blobs.is_empty());
     }
 }

@@ -8,6 +8,8 @@ use crate::error::{HolderError, HostError};
 use crate::host::traits::Images;
 use crate::{Handle, blocking, calls};
 use futures::future::BoxFuture;
+use image::Store;
+use image::store::Layout;
 use oci::Digest;
 use p2p::Mesh;
 use p2p::membership::{Liveness, Member, Role};
@@ -247,8 +249,8 @@ pub(crate) async fn has_other_sites(mesh: &Mesh) -> bool {
     mesh.members().await.is_ok_and(|members| members.windows(2).any(|pair| pair[0].site != pair[1].site))
 }
 
-/// Fetches an image from the peers that hold it.
-pub(crate) async fn fetch(mesh: &Mesh, images: &Arc<dyn Images>, image: &str, reach: Reach) -> Result<(), FetchError> {
+/// Returns the descriptor of an image as JSON, and the peers that hold it.
+pub(crate) async fn locate(mesh: &Mesh, image: &str, reach: Reach) -> Result<(String, Vec<p2p::NodeId>), FetchError> {
     let want = Want::Image { image: image.to_owned() };
     let (mut found, mut silent) = find(mesh, &want, reach).await?;
     for _ in 1..FIND_ROUNDS {
@@ -258,10 +260,25 @@ pub(crate) async fn fetch(mesh: &Mesh, images: &Arc<dyn Images>, image: &str, re
         tokio::time::sleep(FIND_AGAIN).await;
         (found, silent) = find(mesh, &want, reach).await?;
     }
-    // Peers may have different images under this name. Download the one that the most peers have.
-    let Some((target, peers)) = found.into_iter().max_by_key(|(_, peers)| peers.len()) else {
-        return Err(if silent > 0 { FetchError::Silent { count: silent } } else { FetchError::NotHeld });
-    };
+    // Peers may have different images under this name. Take the one that the most peers have.
+    let common = found.into_iter().max_by_key(|(_, peers)| peers.len());
+    common.ok_or(if silent > 0 { FetchError::Silent { count: silent } } else { FetchError::NotHeld })
+}
+
+/// Copies a blob of a backup into a store, and protects it for as long as that handle lives.
+pub(crate) fn import(store: &Store, from: &Layout, digest: &Digest) -> std::io::Result<()> {
+    store.hold(digest).map_err(std::io::Error::other)?;
+    if !store.has(digest).map_err(std::io::Error::other)? {
+        let mut ingest = store.ingest(Some(*digest), None).map_err(std::io::Error::other)?;
+        std::io::copy(&mut from.open_blob(digest).map_err(std::io::Error::other)?, &mut ingest)?;
+        ingest.commit().map_err(std::io::Error::other)?;
+    }
+    Ok(())
+}
+
+/// Fetches an image from the peers that hold it.
+pub(crate) async fn fetch(mesh: &Mesh, images: &Arc<dyn Images>, image: &str, reach: Reach) -> Result<(), FetchError> {
+    let (target, peers) = locate(mesh, image, reach).await?;
     debug!(image, holders = peers.len(), "fetching the image from other nodes");
     let holders = Holders::new(mesh, PROTOCOL, peers);
     let images = Arc::clone(images);

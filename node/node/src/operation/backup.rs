@@ -117,9 +117,11 @@ impl Operation for request::Restore {
             context.worker.secrets().import_keys(keys, passphrase).await?;
         }
         let wanted = tables.rows.iter().map(|row| row.key.clone()).collect();
+        let repositories = crate::registry::saved::manifests(&tables.rows).into_keys().collect();
         let (rows, mut warnings) = select_rows(context, tables, wanted, Robots::LeftOut).await?;
         let restored = write_rows(context, call, rows, consistent_keys).await?;
         warnings.extend(restored.warnings);
+        warnings.extend(complete_registry(context, repositories).await);
         warnings.extend(unreadable_own_secrets(context).await?);
         Ok(Restored {
             waiting: waiting_volumes(context).await?,
@@ -128,6 +130,18 @@ impl Operation for request::Restore {
             failures: restored.failures,
         })
     }
+}
+
+/// Lets the registry serve its restored rows. Returns a line for each repository that lacks content
+/// or copies.
+pub(super) async fn complete_registry(context: &Context, repositories: Vec<String>) -> Vec<String> {
+    let mut lines = Vec::new();
+    for repository in repositories {
+        if let Err(error) = context.registry.complete(&repository).await {
+            lines.push(format!("registry repository {repository} is incomplete, so its pulls may fail: {error}"));
+        }
+    }
+    lines
 }
 
 /// Returns a warning if this node cannot decrypt secrets that `secret ls` does not list.

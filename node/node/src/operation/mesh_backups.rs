@@ -3,13 +3,15 @@
 mod images;
 mod plan;
 mod replicas;
+mod repositories;
 mod restore;
 mod snapshots;
 
 use super::context::{Call, Context, Operation};
 use super::lock_group;
+use crate::backups::content::Content;
 use crate::backups::delegate::{BackupWork, Found};
-use crate::backups::state::{SavedNode, State};
+use crate::backups::state::{Manifest, SavedNode, State};
 use crate::backups::{Destination, OnEvent, Repository, quiet};
 use backup::{Credentials, Error, ErrorKind, Hook, Key, Owner, SnapshotInfo};
 use client::view::{BACKUP_LACKS_CONSISTENT_KEYS, Confidential, MeshReport, MeshStep};
@@ -60,9 +62,14 @@ fn problem(error: Error) -> Problem {
     }
 }
 
+/// Returns the members and the workers.
+fn all_nodes(core: &Core) -> Vec<Node> {
+    core.nodes().filter(|node| !core.is_gone(&node.id)).cloned().collect()
+}
+
 /// Returns the members that are not workers.
 fn members(core: &Core) -> Vec<Node> {
-    core.nodes().filter(|node| !core.is_gone(&node.id) && core.is_trusted(&node.id)).cloned().collect()
+    all_nodes(core).into_iter().filter(|node| core.is_trusted(&node.id)).collect()
 }
 
 /// Returns a target with the caller's credentials, or else with those of a policy that names it.
@@ -120,39 +127,62 @@ async fn await_rows(context: &Context, found: &Volumes, keys: &[p2p::table::Key]
     Ok(())
 }
 
+/// The state of the mesh, before its images are read.
+struct Gathered {
+    state: State,
+    content: Content,
+    /// The rows that no backup holds.
+    left_out: Vec<String>,
+}
+
+fn saved_node(node: &Node) -> SavedNode {
+    SavedNode {
+        id: node.id.clone(),
+        name: node.name().to_owned(),
+        site: node.facts.site.clone(),
+        os: node.facts.os.clone(),
+        arch: node.facts.arch.clone(),
+        // The labels that a worker claims must not return as those of an operator.
+        labels: if node.is_worker {
+            node.policy.labels.clone()
+        } else {
+            crate::merged_labels(&node.facts, &node.policy)
+        },
+    }
+}
+
 impl Context {
-    async fn gather_state(&self) -> Result<State, Problem> {
+    async fn gather_state(&self) -> Result<Gathered, Problem> {
         // The key is a row of the state.
         self.backups.keys().await.map_err(problem)?;
         let document = lock_group::add_to_backup(self, self.mesh.backup().await?).await?;
-        let nodes = self.query(|core, _| members(core)).await?;
-        let mut gaps = Vec::new();
-        let images = images::without_registry(self, &nodes, &mut gaps).await?;
         let read = crate::spawn_blocking(move || {
             let fields: serde_json::Value = serde_json::from_slice(&document).unwrap_or_default();
-            (fields[BACKUP_LACKS_CONSISTENT_KEYS].as_str().map(str::to_owned), document)
+            let reason = fields[BACKUP_LACKS_CONSISTENT_KEYS].as_str().map(str::to_owned);
+            (reason, p2p::backup::read(&document), document)
         });
-        let (reason, document) = read.await.map_err(|_| Problem::ending())?;
-        gaps.extend(reason.map(|reason| format!("the consistent keys: {reason}")));
-        let saved = |node: &Node| SavedNode {
-            id: node.id.clone(),
-            name: node.name().to_owned(),
-            site: node.facts.site.clone(),
-            os: node.facts.os.clone(),
-            arch: node.facts.arch.clone(),
-            labels: crate::merged_labels(&node.facts, &node.policy),
-        };
-        self.backups.state(document, nodes.iter().map(saved).collect(), images, gaps).await.map_err(problem)
+        let (reason, tables, document) = read.await.map_err(|_| Problem::ending())?;
+        let tables = tables?;
+        let nodes = self.query(|core, _| all_nodes(core)).await?;
+        let saved = |is_worker: bool| nodes.iter().filter(|node| node.is_worker == is_worker).map(saved_node).collect();
+        let mut manifest = Manifest::new(saved(false), saved(true));
+        manifest.gaps.extend(reason.map(|reason| format!("the consistent keys: {reason}")));
+        let mut content = Content::default();
+        images::add(self, &nodes, &mut manifest, &mut content).await?;
+        repositories::add(self, &tables.rows, &mut manifest, &mut content).await?;
+        let state = self.backups.state(document, manifest).await.map_err(problem)?;
+        Ok(Gathered { state, content, left_out: tables.left_out })
     }
 
     /// Stores the state of the mesh in a repository, unless it is unchanged. Returns true if it
     /// made a snapshot.
     pub(crate) async fn back_up_state(&self, repository: &Repository, on_event: &OnEvent) -> Result<bool, Error> {
-        let state = self.gather_state().await.map_err(|problem| Error::new(ErrorKind::Other, problem.detail))?;
-        for gap in &state.manifest.gaps {
+        let gathered = self.gather_state().await.map_err(|problem| Error::new(ErrorKind::Other, problem.detail))?;
+        let stored = self.backups.save_state(repository, &gathered.state, &gathered.content, on_event).await?;
+        for gap in &stored.gaps {
             on_event(&repository.name, backup::Event::Warning(format!("the backup of the state lacks {gap}")));
         }
-        Ok(self.backups.save_state(repository, state, on_event).await?.1)
+        Ok(stored.is_new)
     }
 }
 
@@ -282,15 +312,17 @@ async fn back_up_volumes(context: &Context, to: &Destination, out: &mut Reporter
 }
 
 async fn back_up_states(context: &Context, to: &Destination, out: &mut Reporter<'_>) -> Result<(), Problem> {
-    let state = context.gather_state().await?;
-    out.report.failures.extend(state.manifest.gaps.iter().map(|gap| format!("the backup lacks {gap}")));
+    let Gathered { state, content, left_out } = context.gather_state().await?;
+    let on_event = quiet();
     let mut is_saved = false;
+    let mut gaps = BTreeSet::new();
     let mut errors = Vec::new();
     for repository in context.backups.state_repositories(to).await.map_err(problem)? {
-        match context.backups.save_state(&repository, state.clone(), &quiet()).await {
-            Ok((snapshot, is_new)) => {
-                let result = if is_new { "backed up" } else { "unchanged" };
-                out.step(format!("state in {}", repository.name), result, Some(&snapshot)).await?;
+        match context.backups.save_state(&repository, &state, &content, &on_event).await {
+            Ok(stored) => {
+                let result = if stored.is_new { "backed up" } else { "unchanged" };
+                out.step(format!("state in {}", repository.name), result, Some(&stored.snapshot)).await?;
+                gaps.extend(stored.gaps);
                 is_saved = true;
             }
             Err(error) => errors.push(format!("failed to back up the state to {}: {error}", repository.name)),
@@ -301,8 +333,16 @@ async fn back_up_states(context: &Context, to: &Destination, out: &mut Reporter<
         return Err(Problem::failed(errors.join("; ")));
     }
     out.report.failures.extend(errors);
-    for image in state.manifest.images.keys() {
-        out.step(format!("image {image}"), "included", None).await?;
+    out.report.failures.extend(gaps.iter().map(|gap| format!("the backup lacks {gap}")));
+    for part in &content.parts {
+        let is_whole = !gaps.iter().any(|gap: &String| gap.contains(&format!("{}: ", part.name)));
+        out.step(part.name.clone(), if is_whole { "included" } else { "incomplete" }, None).await?;
+    }
+    for image in &state.manifest.outside {
+        out.step(format!("image {image}"), "left to its registry", None).await?;
+    }
+    for text in &left_out {
+        out.step("left out".to_owned(), text, None).await?;
     }
     Ok(())
 }

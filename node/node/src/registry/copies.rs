@@ -108,7 +108,7 @@ impl MeshRegistry {
     }
 
     /// Counts the copies of all that a repository [`needs`].
-    async fn survey(&self, repository: &str) -> io::Result<Census> {
+    pub(super) async fn survey(&self, repository: &str) -> io::Result<Census> {
         let name = ::registry::route::name(repository).map_err(io::Error::other)?;
         self.count(repository, self.on_disk(move |storage| needs(storage, &name)).await?, false).await
     }

@@ -10,7 +10,7 @@ use std::io;
 use std::time::Duration;
 
 /// The protocol of a [`Read`]. An [`Order`] waits for reads, so the two must not share a limit.
-pub(super) const READS: &str = "/shoal/registry-read/1";
+pub(crate) const READS: &str = "/shoal/registry-read/1";
 /// The protocol of an [`Order`].
 pub(super) const ORDERS: &str = "/shoal/registry-order/1";
 /// Maximum number of digests or rows in one request.

@@ -1,36 +1,114 @@
-//! Selects the images that a backup of the mesh must hold, and restores them.
+//! Selects the images of services that a backup of the mesh must hold, and restores them.
 
-use super::{Context, Reporter};
-use crate::backups::state::Staging;
+use super::{Context, Reporter, some_of};
+use crate::backups::content::{Blob, Content, Part};
+use crate::backups::state::Manifest;
 use crate::error::HostError;
 use crate::host::traits::Images;
-use crate::images::{blobs, pin};
+use crate::images::blobs::{self, Holders, PART_BYTES};
+use crate::images::{hosted, pin};
 use client::Problem;
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
-use oci::{Descriptor, Digest, Reference};
-use service::Node;
+use image::Store;
+use image::store::Layout;
+use oci::manifest::{MANIFEST_BYTES_MAX, media};
+use oci::{Descriptor, Digest, Platform, Reference};
+use scheduler::core::Core;
+use service::{Node, Phase};
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// Number of registries that are asked at once.
 const ASKED_AT_ONCE: usize = 8;
-/// Size of one read from a blob.
-const PART_BYTES: u64 = 1 << 20;
+/// Maximum number of manifests of one image.
+const MANIFESTS_MAX: usize = 256;
+/// Maximum time for the lookup of a registry's name.
+const LOOKUP_WITHIN: Duration = Duration::from_secs(4);
 
-/// Returns true if the registry of an image is lost together with the members.
-fn is_on_members(image: &Reference, nodes: &[Node]) -> bool {
+/// The names and addresses that are lost together with the mesh.
+#[derive(Debug)]
+struct OwnHosts {
+    /// The names of the nodes, and the patterns of the routes.
+    names: Vec<String>,
+    /// The addresses of the nodes, and the floating ones.
+    addresses: BTreeSet<IpAddr>,
+}
+
+/// The place from which a restored service gets its image.
+#[derive(Debug)]
+enum Source {
+    OwnRegistry,
+    Outside,
+    Backup(Box<Gathered>),
+}
+
+/// An image with all platforms that the members have.
+#[derive(Debug)]
+struct Gathered {
+    target: Descriptor,
+    blobs: BTreeMap<Digest, Blob>,
+    platforms: Vec<Platform>,
+    /// The architectures of the index that no member has sent.
+    lacking: BTreeSet<String>,
+}
+
+impl OwnHosts {
+    async fn read(context: &Context, nodes: &[Node]) -> Result<Self, Problem> {
+        let mut names: Vec<String> = nodes.iter().map(|node| node.name().to_owned()).collect();
+        let mut addresses: BTreeSet<IpAddr> =
+            nodes.iter().flat_map(|node| &node.facts.host_addresses).copied().collect();
+        let routes = crate::routes::edge::rows::read(&context.mesh).await?.routes;
+        names.extend(routes.iter().flat_map(|route| route.rule.hosts()));
+        let floating = crate::network::rows::addresses(&context.mesh).await?;
+        addresses.extend(floating.iter().map(|address| address.ip));
+        Ok(Self { names, addresses })
+    }
+
+    fn has_address(&self, ip: IpAddr) -> bool {
+        ip.is_loopback() || self.addresses.contains(&ip)
+    }
+
+    fn has_name(&self, host: &str) -> bool {
+        host.parse().is_ok_and(|ip| self.has_address(ip))
+            || ["localhost", "mesh"].contains(&host.rsplit('.').next().unwrap_or(host))
+            || self.names.iter().any(|pattern| access::directory::covers_host(pattern, host))
+    }
+
+    /// Returns true if the registry of an image is on the mesh's hosts.
+    async fn serve(&self, image: &Reference) -> bool {
+        let host = host_of(image);
+        if self.has_name(&host) {
+            return true;
+        }
+        let found = tokio::time::timeout(LOOKUP_WITHIN, tokio::net::lookup_host((host, 443))).await;
+        found.is_ok_and(|found| found.is_ok_and(|mut all| all.any(|address| self.has_address(address.ip()))))
+    }
+}
+
+fn host_of(image: &Reference) -> String {
     let registry = image.registry();
     let host = registry.rsplit_once(':').filter(|_| !registry.ends_with(']')).map_or(registry, |(host, _)| host);
-    match host.trim_matches(['[', ']']).parse::<std::net::IpAddr>() {
-        Ok(ip) => ip.is_loopback() || nodes.iter().any(|node| node.facts.host_addresses.contains(&ip)),
-        Err(_) => {
-            let is_local = ["localhost", "mesh"].contains(&host.rsplit('.').next().unwrap_or(host));
-            is_local || nodes.iter().any(|node| node.name() == host)
+    host.trim_matches(['[', ']']).to_ascii_lowercase()
+}
+
+/// Returns the image of each service, and those that its replicas still run, as during a canary.
+/// Each has the architectures on which it runs.
+fn used(core: &Core) -> BTreeMap<String, BTreeSet<String>> {
+    let architectures: BTreeMap<_, _> = core.nodes().map(|node| (&node.id, &node.facts.arch)).collect();
+    let mut used: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+    for (row, _) in core.services().filter(|(row, _)| !row.spec.is_one_off()) {
+        used.entry(row.spec.template.container.image.clone()).or_default();
+        for instance in core.instances_of(&row.id).filter(|instance| instance.phase == Phase::Running) {
+            let architecture = architectures.get(&instance.node).map(|arch| String::clone(arch));
+            used.entry(instance.image.clone()).or_default().extend(architecture);
         }
     }
+    used
 }
 
 async fn held(images: &Arc<dyn Images>, image: &str) -> Option<Descriptor> {
@@ -39,90 +117,229 @@ async fn held(images: &Arc<dyn Images>, image: &str) -> Option<Descriptor> {
     serde_json::from_str(&crate::spawn_blocking(move || images.holds(&image)).await.ok()??).ok()
 }
 
-/// Returns `None` if a registry has the image. Otherwise brings the image to this node.
-async fn select(context: &Context, nodes: &[Node], image: &str) -> Result<Option<Descriptor>, String> {
-    let images: Arc<dyn Images> = context.worker.engine();
-    let reference: Reference = image.parse().map_err(|_| "its name is invalid")?;
-    if !is_on_members(&reference, nodes)
-        && let Ok(digest) = pin::registry(&images, &reference, image).await
-    {
-        let used = match reference.digest() {
-            Some(pinned) => Some(*pinned),
-            None => pin::held(&context.mesh, &images, image).await,
-        };
-        if used.is_none_or(|used| used == digest) {
-            return Ok(None);
-        }
-    }
-    if held(&images, image).await.is_none() {
-        blobs::fetch(&context.mesh, &images, image, blobs::Reach::Mesh)
-            .await
-            .map_err(|error| format!("no registry has it, and {error}"))?;
-    }
-    held(&images, image).await.map(Some).ok_or_else(|| "it was removed meanwhile".to_owned())
+async fn host_store(context: &Context) -> Result<Store, HostError> {
+    let roots = context.backups.roots().map_err(HostError::of)?.clone();
+    crate::blocking(move || engine::Engine::open_existing(&roots).images().map_err(HostError::of)).await
 }
 
-/// Returns the images of the services that no outside registry is known to have. Adds those that
-/// no node has either to `gaps`.
-pub(super) async fn without_registry(
+/// Reads a manifest from this node's store, or else from a peer.
+async fn read_manifest(
     context: &Context,
-    nodes: &[Node],
-    gaps: &mut Vec<String>,
-) -> Result<BTreeMap<String, Descriptor>, Problem> {
-    let used = context.query(|core, _| -> BTreeSet<String> {
-        let specs = core.services().map(|(row, _)| &row.spec).filter(|spec| !spec.is_one_off());
-        specs.map(|spec| spec.template.container.image.clone()).collect()
-    });
-    let check = |image: String| async move { (select(context, nodes, &image).await, image) };
-    let selected: Vec<_> = futures::stream::iter(used.await?).map(check).buffered(ASKED_AT_ONCE).collect().await;
-    let mut images = BTreeMap::new();
-    for (target, image) in selected {
-        match target {
-            Ok(target) => images.extend(target.map(|target| (image, target))),
-            Err(cause) => gaps.push(format!("image {image}: {cause}")),
+    store: &Store,
+    peers: &[p2p::NodeId],
+    wanted: &Descriptor,
+) -> Option<oci::manifest::Manifest> {
+    let digest = wanted.digest;
+    let store = store.clone();
+    let declared = Some(wanted.media_type.clone()).filter(|text| !text.is_empty());
+    let own = declared.clone();
+    if let Ok(Ok(manifest)) = crate::spawn_blocking(move || store.manifest(&digest, own.as_deref())).await {
+        return Some(manifest);
+    }
+    let holders = Holders::new(&context.mesh, blobs::PROTOCOL, peers.to_vec());
+    let size = wanted.size.min(MANIFEST_BYTES_MAX);
+    let mut raw = Vec::new();
+    while (raw.len() as u64) < size {
+        let offset = raw.len() as u64;
+        raw.extend(holders.read(digest, offset..size).await.ok()?);
+    }
+    let manifest = oci::manifest::Manifest::parse_with(raw, declared.as_deref(), digest.algorithm()).ok()?;
+    (*manifest.digest() == digest).then_some(manifest)
+}
+
+/// Lists the blobs of an image. A store that has the manifest of a platform has its layers too.
+async fn gather(context: &Context, store: &Store, target: Descriptor, peers: &[p2p::NodeId]) -> Option<Gathered> {
+    let mut next = vec![target.clone()];
+    let mut image = Gathered { target, blobs: BTreeMap::new(), platforms: Vec::new(), lacking: BTreeSet::new() };
+    let entry = |blob: &Descriptor| (blob.digest, Blob { size: blob.size, holders: peers.to_vec() });
+    let mut has_layers = false;
+    for _ in 0..MANIFESTS_MAX {
+        let Some(wanted) = next.pop() else { return has_layers.then_some(image) };
+        // Attestations have the platform `unknown/unknown`.
+        let platform = wanted.platform.clone().filter(|it| it.os != "unknown" && wanted.digest != image.target.digest);
+        let Some(manifest) = read_manifest(context, store, peers, &wanted).await else {
+            image.lacking.extend(platform.map(|platform| platform.architecture));
+            continue;
+        };
+        image.platforms.extend(platform);
+        image.blobs.extend([entry(&wanted)]);
+        if manifest.index().is_some() {
+            next.extend(manifest.children().filter(|child| media::is_document(&child.media_type)).cloned());
+        } else {
+            image.blobs.extend(manifest.children().map(entry));
+            has_layers = true;
         }
     }
-    Ok(images)
+    None
+}
+
+async fn select(context: &Context, own: &OwnHosts, store: &Store, image: &str) -> Result<Source, String> {
+    let images: Arc<dyn Images> = context.worker.engine();
+    let reference: Reference = image.parse().map_err(|_| "its name is invalid")?;
+    match hosted::find(&context.mesh, image).await.map_err(|error| error.to_string())? {
+        Some(hosted) if hosted.target.is_some() => return Ok(Source::OwnRegistry),
+        Some(_) => {}
+        None => {
+            if !own.serve(&reference).await
+                && let Ok(digest) = pin::registry(&images, &reference, image).await
+            {
+                let used = match reference.digest() {
+                    Some(pinned) => Some(*pinned),
+                    None => pin::held(&context.mesh, &images, image).await,
+                };
+                if used.is_none_or(|used| used == digest) {
+                    return Ok(Source::Outside);
+                }
+            }
+        }
+    }
+    let locate = || blobs::locate(&context.mesh, image, blobs::Reach::Mesh);
+    let (target, peers) = match held(&images, image).await {
+        Some(target) if !media::is_index(&target.media_type) => (target, Vec::new()),
+        // Peers may have further platforms. The caller reports a missing one that replicas need.
+        Some(target) => (target, locate().await.map(|(_, peers)| peers).unwrap_or_default()),
+        None => {
+            let (target, peers) = locate().await.map_err(|error| format!("no registry has it, and {error}"))?;
+            (serde_json::from_str::<Descriptor>(&target).map_err(|error| error.to_string())?, peers)
+        }
+    };
+    let gathered = gather(context, store, target, &peers).await.ok_or("no member has sent its manifest")?;
+    Ok(Source::Backup(Box::new(gathered)))
+}
+
+/// Adds the images of the services that no registry is known to have. Those that no member has
+/// either become gaps.
+pub(super) async fn add(
+    context: &Context,
+    nodes: &[Node],
+    manifest: &mut Manifest,
+    content: &mut Content,
+) -> Result<(), Problem> {
+    let own = &OwnHosts::read(context, nodes).await?;
+    let store = host_store(context).await.map_err(Problem::failed)?;
+    content.stores.push(store.clone());
+    let store = &store;
+    let wanted = context.query(|core, _| used(core)).await?;
+    let check = |(image, needed): (String, BTreeSet<String>)| async move {
+        (select(context, own, store, &image).await, image, needed)
+    };
+    let selected: Vec<_> = futures::stream::iter(wanted).map(check).buffered(ASKED_AT_ONCE).collect().await;
+    for (source, image, mut needed) in selected {
+        match source {
+            Ok(Source::OwnRegistry) => {}
+            Ok(Source::Outside) => drop(manifest.outside.insert(image)),
+            Ok(Source::Backup(gathered)) => {
+                let Gathered { target, blobs, platforms, lacking } = *gathered;
+                needed.retain(|arch| lacking.contains(arch) && platforms.iter().all(|it| it.architecture != *arch));
+                let gaps = needed.iter().map(|arch| format!("image {image} for {arch}: no live member has it"));
+                manifest.gaps.extend(gaps);
+                content.parts.push(Part { name: format!("image {image}"), protocol: blobs::PROTOCOL, blobs });
+                manifest.platforms.extend((!platforms.is_empty()).then(|| (image.clone(), platforms)));
+                manifest.images.insert(image, target);
+            }
+            Err(cause) => manifest.gaps.push(format!("image {image}: {cause}")),
+        }
+    }
+    Ok(())
 }
 
 /// Stores an image as one from a peer, which verifies its blobs and applies the signature policy.
-fn load(images: &dyn Images, staging: &Staging, image: &str, target: &Descriptor) -> Result<(), HostError> {
+/// The other platforms of an index are stored too, because the other nodes fetch theirs from here.
+fn load(images: &dyn Images, store: &Store, from: &Layout, image: &str, target: &Descriptor) -> Result<(), HostError> {
+    let is_index = media::is_index(&target.media_type);
+    let mut next = Vec::from_iter(is_index.then(|| target.clone()));
+    let mut seen = BTreeSet::new();
+    while let Some(blob) = next.pop() {
+        if seen.insert(blob.digest) && from.find_blob(&blob.digest).map_err(HostError::of)?.is_some() {
+            blobs::import(store, from, &blob.digest).map_err(HostError::of)?;
+            if media::is_document(&blob.media_type) {
+                let manifest = store.manifest(&blob.digest, Some(&blob.media_type)).map_err(HostError::of)?;
+                next.extend(manifest.children().cloned());
+            }
+        }
+    }
     let part = |digest: Digest, range: Range<u64>| {
         let mut bytes = vec![0; usize::try_from((range.end - range.start).min(PART_BYTES)).map_err(HostError::of)?];
-        staging.blob(&digest).map_err(HostError::of)?.read_exact_at(&mut bytes, range.start).map_err(HostError::of)?;
+        from.open_blob(&digest)
+            .map_err(HostError::of)?
+            .read_exact_at(&mut bytes, range.start)
+            .map_err(HostError::of)?;
         Ok(bytes)
     };
     let read = |digest, range| -> BoxFuture<'_, Result<Vec<u8>, HostError>> {
         Box::pin(std::future::ready(part(digest, range)))
     };
-    images.fetch(image, &serde_json::to_string(target).map_err(HostError::of)?, &read, true)
+    match images.fetch(image, &serde_json::to_string(target).map_err(HostError::of)?, &read, true) {
+        // The backup lacks this host's platform. The name needs only a whole one.
+        Err(HostError::Engine { .. }) if is_index => {
+            store.tag(&image.parse::<Reference>().map_err(HostError::of)?, target).map_err(HostError::of)
+        }
+        outcome => outcome,
+    }
 }
 
-/// Loads the images that this node lacks. The other nodes fetch them from here.
+/// Warns of the nodes that can run no saved platform of an image, and of the images that their
+/// registries do not serve.
+pub(super) async fn warnings(context: &Context, manifest: &Manifest, nodes: &[Node]) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for (image, platforms) in &manifest.platforms {
+        let others = nodes.iter().filter(|node| platforms.iter().all(|it| it.architecture != node.facts.arch));
+        let others: Vec<String> = others.map(|node| format!("{} ({})", node.name(), node.facts.arch)).collect();
+        warnings.extend(
+            (!others.is_empty())
+                .then(|| format!("the backup has image {image} for no platform of {}", some_of(&others))),
+        );
+    }
+    let images: Arc<dyn Images> = context.worker.engine();
+    let images = &images;
+    let ask = |image: String| async move {
+        let reference: Reference = image.parse().ok()?;
+        let error = pin::registry(images, &reference, &image).await.err()?;
+        Some(format!(
+            "image {image} is not in the backup, and its registry does not serve it here: {error}; if it is private, \
+             run `shoal login {}` on each node",
+            reference.registry()
+        ))
+    };
+    let answers: Vec<_> =
+        futures::stream::iter(manifest.outside.clone()).map(ask).buffered(ASKED_AT_ONCE).collect().await;
+    warnings.extend(answers.into_iter().flatten());
+    warnings
+}
+
+/// Loads the images that this node lacks. The other nodes fetch them from here. A dry run has no
+/// layout.
 pub(super) async fn restore(
     context: &Context,
-    saved: &BTreeMap<String, Descriptor>,
-    staging: Staging,
-    dry_run: bool,
+    manifest: &Manifest,
+    layout: Option<&Arc<Layout>>,
+    replace: bool,
     out: &mut Reporter<'_>,
 ) -> Result<(), Problem> {
     let images: Arc<dyn Images> = context.worker.engine();
-    let staging = Arc::new(staging);
-    for (image, target) in saved {
-        let result = if held(&images, image).await.is_some() {
+    for (image, target) in &manifest.images {
+        let present = held(&images, image).await.map(|own| own.digest);
+        // This node may lack some platforms of an index.
+        let is_whole = present == Some(target.digest) && !media::is_index(&target.media_type);
+        let differs = present.is_some_and(|digest| digest != target.digest);
+        let result = if differs && !replace {
+            out.report.warnings.push(format!("image {image} differs from the backup and is kept; --replace resets it"));
             "exists"
-        } else if dry_run {
-            "would be restored"
-        } else {
+        } else if is_whole {
+            "exists"
+        } else if let Some(layout) = layout {
+            let store = host_store(context).await.map_err(Problem::failed)?;
             let images = Arc::clone(&images);
-            let staging = Arc::clone(&staging);
+            let layout = Arc::clone(layout);
             let name = image.clone();
             let target = target.clone();
-            if let Err(error) = crate::blocking(move || load(&*images, &staging, &name, &target)).await {
+            if let Err(error) = crate::blocking(move || load(&*images, &store, &layout, &name, &target)).await {
                 out.report.failures.push(format!("failed to restore image {image}: {error}"));
                 continue;
             }
             "restored"
+        } else {
+            "would be restored"
         };
         out.step(format!("image {image}"), result, None).await?;
     }
@@ -134,16 +351,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_registry_on_a_member_does_not_count() {
-        let mut node = Node::default();
-        node.facts.name = "n1".to_owned();
-        node.facts.host_addresses.insert([10, 0, 0, 1].into());
-        let is_lost = |image: &str| is_on_members(&image.parse().unwrap(), std::slice::from_ref(&node));
-        assert!(
-            ["localhost/a", "127.0.0.1:5000/a", "[::1]:5000/a", "10.0.0.1:5000/a", "n1:5000/a"]
-                .into_iter()
-                .all(is_lost)
-        );
-        assert!(!["nginx", "10.0.0.2:5000/a", "ghcr.io/a/b"].into_iter().any(is_lost));
+    fn a_registry_on_a_member_or_behind_a_route_does_not_count() {
+        let names = ["n1", "images.example.com", "*.apps.example.com"].map(str::to_owned).into();
+        let own = OwnHosts { names, addresses: [IpAddr::from([10, 0, 0, 1])].into() };
+        let is_lost = |image: &str| own.has_name(&host_of(&image.parse().unwrap()));
+        for image in ["localhost/a", "127.0.0.1:5000/a", "[::1]:5000/a", "10.0.0.1:5000/a", "n1:5000/a"] {
+            assert!(is_lost(image), "{image}");
+        }
+        assert!(is_lost("images.example.com/a") && is_lost("hub.apps.example.com/a"));
+        assert!(!["nginx", "10.0.0.2:5000/a", "ghcr.io/a/b", "example.com/a"].into_iter().any(is_lost));
     }
 }

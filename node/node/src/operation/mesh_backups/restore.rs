@@ -6,13 +6,13 @@
 
 use super::plan::{self, Facts, Plan, Step};
 use super::{
-    COPIED_AT_ONCE, Call, Context, Operation, Reporter, await_rows, destination, images, list_volumes, members,
-    problem, snapshots, some_of,
+    COPIED_AT_ONCE, Call, Context, Operation, Reporter, all_nodes, await_rows, destination, images, list_volumes,
+    problem, repositories, snapshots, some_of,
 };
 use crate::backups::Repository;
 use crate::backups::delegate::RestoreWork;
-use crate::backups::state::SavedNode;
-use crate::operation::backup::{Robots, Saved, select_rows, write_rows};
+use crate::backups::state::{Extent, SavedNode};
+use crate::operation::backup::{Robots, Saved, complete_registry, select_rows, write_rows};
 use backup::{Filter, SnapshotInfo};
 use client::view::{MeshReport, MeshRestoreAsk, NodePatch};
 use client::{Problem, request};
@@ -208,6 +208,7 @@ impl Restore<'_> {
     /// Writes the rows: first those that services need, and then the services.
     async fn definitions(&mut self, saved: Saved, withheld: &BTreeSet<String>) -> Result<(), Problem> {
         let context = self.context;
+        let in_registry = crate::registry::saved::manifests(&saved.tables.rows).into_keys().collect();
         let wanted = self.select(&saved.tables.rows, withheld).await?;
         let (rows, warnings) = select_rows(context, saved.tables, wanted, Robots::Restored).await?;
         self.out.report.warnings.extend(warnings);
@@ -219,6 +220,7 @@ impl Restore<'_> {
             let first = early.iter().filter(|row| row.key.table.in_backup() == InBackup::RestoredFirst);
             let first: Vec<Key> = first.map(|row| row.key.clone()).collect();
             self.write(early, saved.consistent_keys).await?;
+            self.out.report.failures.extend(complete_registry(context, in_registry).await);
             // A node that saw a service before the home of its volume would start it on a new one,
             // and would repeat a job whose results it lacks.
             let homes = context.mesh.rows_with(Table::VOLUME_HOME, "", true).await?;
@@ -240,8 +242,8 @@ impl Restore<'_> {
         Ok(())
     }
 
-    /// Reads the saved services and homes, and the present homes and volumes.
-    async fn learn(&mut self, rows: &[Row]) -> Result<(), Problem> {
+    /// Reads the saved services and homes, and the present homes and volumes. Returns the workers.
+    async fn learn(&mut self, rows: &[Row]) -> Result<Vec<Node>, Problem> {
         let Self { context, out, facts, .. } = self;
         for row in rows.iter().filter(|row| row.key.table == Table::SERVICE) {
             let service = row.body.parse::<ServiceRow>().ok().and_then(|row| Some((row.accept().ok()?, row)));
@@ -255,9 +257,11 @@ impl Restore<'_> {
         }
         facts.saved_homes = by_key(parsed(rows, Table::VOLUME_HOME));
         facts.homes = by_key(parsed(&context.mesh.rows_with(Table::VOLUME_HOME, "", true).await?, Table::VOLUME_HOME));
-        facts.nodes = context.query(|core, _| members(core)).await?;
+        let nodes = context.query(|core, _| all_nodes(core)).await?;
+        let (workers, members): (Vec<Node>, Vec<Node>) = nodes.into_iter().partition(|node| node.is_worker);
+        facts.nodes = members;
         facts.found = list_volumes(context, &facts.nodes, &mut out.report.warnings).await;
-        Ok(())
+        Ok(workers)
     }
 
     /// Restores the labels, and makes the replicas wait for their volumes.
@@ -311,24 +315,33 @@ impl Operation for request::MeshRestore {
         }
         let _only = call.while_connected(context.state.mesh_restore.lock()).await?;
         let mut out = Reporter { call, report: MeshReport::default() };
-        let (repositories, snapshots): (Vec<_>, Vec<_>) = list(context, &ask, &mut out).await?.into_iter().unzip();
+        let (sources, snapshots): (Vec<_>, Vec<_>) = list(context, &ask, &mut out).await?.into_iter().unzip();
         let Some(at) = snapshots.iter().rposition(|snapshot| snapshot.mesh) else {
             let hint = "`shoal volume restore` restores single volumes";
             return Err(Problem::not_found(format!("found no snapshot of the state of a mesh; {hint}")));
         };
-        let loaded = call.while_connected(context.backups.load_state(&repositories[at], &snapshots[at].id)).await?;
+        let extent = if dry_run { Extent::Documents } else { Extent::WithImages };
+        let loaded = call.while_connected(context.backups.load_state(&sources[at], &snapshots[at].id, extent)).await?;
         let (state, staging) = loaded.map_err(|error| snapshots::advise(error, &snapshots, (at, None), &ask))?;
         let key = ask.key.as_ref().map(|key| backup::Key::new(&key.0));
         let keys = context.backups.unlock_state(&state, key.as_ref()).await.map_err(problem)?;
         let saved = Saved::read(state.document).await?;
-        out.step(format!("state in {}", repositories[at].name), "read", Some(&snapshots[at])).await?;
-        out.report.failures.extend(state.manifest.gaps.iter().map(|gap| format!("the backup lacks {gap}")));
-        let facts =
-            Facts { snapshots, saved_nodes: state.manifest.nodes.clone(), replace: ask.replace, ..Facts::default() };
-        let mut restore = Restore { context, out, ask: &ask, dry_run, facts, repositories };
-        restore.learn(&saved.tables.rows).await?;
+        out.step(format!("state in {}", sources[at].name), "read", Some(&snapshots[at])).await?;
+        let mut manifest = state.manifest;
+        if dry_run {
+            // A real restore asks the members, which may still have that content.
+            let gaps = repositories::without_content(&manifest, &saved.tables.rows);
+            manifest.gaps.extend(gaps);
+        }
+        out.report.failures.extend(manifest.gaps.iter().map(|gap| format!("the backup lacks {gap}")));
+        let facts = Facts { snapshots, saved_nodes: manifest.nodes.clone(), replace: ask.replace, ..Facts::default() };
+        let mut restore = Restore { context, out, ask: &ask, dry_run, facts, repositories: sources };
+        let mut workers = restore.learn(&saved.tables.rows).await?;
         let Restore { facts, out, .. } = &mut restore;
-        let patches = relabel(&mut facts.nodes, &facts.saved_nodes, ask.replace, &mut out.report.warnings);
+        let mut patches = relabel(&mut facts.nodes, &facts.saved_nodes, ask.replace, &mut out.report.warnings);
+        patches.extend(relabel(&mut workers, &manifest.workers, ask.replace, &mut out.report.warnings));
+        let nodes: Vec<Node> = facts.nodes.iter().cloned().chain(workers).collect();
+        out.report.warnings.extend(images::warnings(context, &manifest, &nodes).await);
         let Plan { steps, waits, kept, mut withheld, warnings, failures } = plan::plan(facts);
         out.report.warnings.extend(warnings);
         out.report.failures.extend(failures);
@@ -338,7 +351,11 @@ impl Operation for request::MeshRestore {
             context.worker.secrets().add_keys(keys).await?;
         }
         restore.prepare(patches, &waits).await?;
-        images::restore(context, &state.manifest.images, staging, dry_run, &mut restore.out).await?;
+        let layout = (!dry_run).then(|| staging.images()).transpose().map_err(Problem::failed)?.map(Arc::new);
+        images::restore(context, &manifest, layout.as_ref(), ask.replace, &mut restore.out).await?;
+        let rows = &saved.tables.rows;
+        let _protected = repositories::restore(context, &manifest, rows, layout.as_ref(), &mut restore.out).await?;
+        drop(staging);
         for place in kept {
             restore.out.step(format!("volume {place}"), "exists", None).await?;
         }

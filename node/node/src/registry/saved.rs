@@ -1,0 +1,92 @@
+//! Lists the content that a backup of the registry's rows needs, and takes it back.
+
+use super::content;
+use super::copies::{Census, Held, add_needs};
+use super::handle::MeshRegistry;
+use crate::images::blobs;
+use crate::images::hosted::{self, Entry};
+use image::Store;
+use image::repositories::Storage;
+use image::store::Layout;
+use oci::{Descriptor, Digest};
+use p2p::table::{Row, Table};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::sync::Arc;
+
+/// The manifests of one repository.
+pub(crate) type Manifests = BTreeMap<Digest, Descriptor>;
+
+/// Returns the manifests that the rows of a backup name, by repository.
+pub(crate) fn manifests(rows: &[Row]) -> BTreeMap<String, Manifests> {
+    let mut all: BTreeMap<String, Manifests> = BTreeMap::new();
+    for row in rows.iter().filter(|row| row.key.table == Table::REGISTRY) {
+        if let Some(repository) = hosted::repository_in(&row.key) {
+            // An unreadable row still names its repository, whose next refresh reports it.
+            let entry = row.body.parse::<Entry>().ok();
+            all.entry(repository.to_owned()).or_default().extend(entry.map(|it| (it.digest, it.descriptor())));
+        }
+    }
+    all
+}
+
+impl MeshRegistry {
+    /// Returns a handle to this member's store. Garbage collection spares the blobs that it holds.
+    pub(crate) async fn leased_store(&self) -> io::Result<Store> {
+        Ok(self.disk().await?.store.leased())
+    }
+
+    /// Returns the blobs of `manifests` with their holders, and the manifests that no live member
+    /// has. The others are in this member's store afterwards.
+    pub(crate) async fn inventory(&self, repository: &str, manifests: Manifests) -> io::Result<(Census, Vec<Digest>)> {
+        let name = ::registry::route::name(repository).map_err(io::Error::other)?;
+        self.refresh(repository).await?;
+        let needs = move |storage: &Storage| -> io::Result<(Census, Vec<Digest>)> {
+            let mut census = Census::new();
+            let mut lost = Vec::new();
+            for descriptor in manifests.values() {
+                match content::manifest(storage, descriptor)? {
+                    Some(manifest) => add_needs(&mut census, storage, &name, &manifest)?,
+                    None => lost.push(descriptor.digest),
+                }
+            }
+            Ok((census, lost))
+        };
+        let (census, lost) = self.on_disk(needs).await?;
+        Ok((self.count(repository, census, false).await?, lost))
+    }
+
+    /// Copies the `manifests` of a backup into `store`, and those `listed` blobs that no live
+    /// member has. Keep `store` until the rows are written.
+    pub(crate) async fn import(
+        &self,
+        store: &Store,
+        from: &Arc<Layout>,
+        repository: &str,
+        manifests: Vec<Digest>,
+        listed: &BTreeSet<Digest>,
+    ) -> io::Result<()> {
+        let name = ::registry::route::name(repository).map_err(io::Error::other)?;
+        let wanted: Census = listed.iter().map(|digest| (*digest, Held::default())).collect();
+        let mut missing = self.count(repository, wanted, true).await?;
+        missing.retain(|_, held| held.holders.is_empty());
+        let store = store.clone();
+        let from = Arc::clone(from);
+        let import = move |storage: &Storage| -> io::Result<()> {
+            for digest in missing.keys() {
+                blobs::import(&store, &from, digest)?;
+                storage.record_blob(&name, digest)?;
+            }
+            manifests.iter().try_for_each(|digest| blobs::import(&store, &from, digest))
+        };
+        self.on_disk(import).await
+    }
+
+    /// Applies the restored rows of a repository, and makes the second copy of its blobs. Fails if
+    /// no live member has one of them.
+    pub(crate) async fn complete(&self, repository: &str) -> io::Result<()> {
+        self.refresh(repository).await?;
+        let census = self.survey(repository).await?;
+        self.spread_all(repository, census).await?.pop().map_or(Ok(()), Err)
+    }
+}
