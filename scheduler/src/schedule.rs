@@ -223,12 +223,13 @@ pub fn request_run(schedule: &Schedule, log: &mut RunLog, now: Ms) -> Result<Run
 
 /// Pauses or resumes a job. The times of a pause are not caught up. Resuming also takes back a
 /// cursor that a wrong clock has moved into the future.
+///
+/// `log` may be outdated. So the cursor changes even if it seems to be in that state already, and
+/// its epoch is the time, which exceeds the epochs of the changes that this node has missed.
 pub fn set_paused(log: &mut RunLog, paused: bool, now: Ms) {
     let cursor = &mut log.cursor;
-    if paused == cursor.paused && cursor.planned_ms <= now.saturating_add(ON_TIME_MS) {
-        return;
-    }
-    *cursor = service::RunCursor { epoch: cursor.epoch.saturating_add(1), paused, planned_ms: now };
+    let planned_ms = if paused || cursor.paused { now } else { cursor.planned_ms.min(now) };
+    *cursor = service::RunCursor { epoch: cursor.epoch.saturating_add(1).max(now), paused, planned_ms };
 }
 
 #[cfg(test)]

@@ -157,7 +157,7 @@ pub struct Run {
 /// The point up to which a job's triggers are used up. Of two versions, the greater one wins.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 pub struct RunCursor {
-    /// Incremented whenever a user pauses or resumes the job.
+    /// Raised to the time, in ms since 1970, whenever a user pauses or resumes the job.
     pub epoch: u64,
     /// True if the job's triggers start no runs.
     pub paused: bool,

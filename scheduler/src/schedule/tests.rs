@@ -110,6 +110,20 @@ fn a_pause_is_not_caught_up_and_permits_runs_on_request() {
 }
 
 #[test]
+fn a_pause_of_an_outdated_log_wins_against_earlier_changes() {
+    for was_paused in [false, true] {
+        let mut outdated = RunLog::new(0);
+        set_paused(&mut outdated, was_paused, MINUTE);
+        let mut current = outdated.clone();
+        set_paused(&mut current, true, 2 * MINUTE);
+        set_paused(&mut current, false, 3 * MINUTE);
+        set_paused(&mut outdated, true, 4 * MINUTE);
+        current.merge(&outdated);
+        assert!(current.cursor.paused);
+    }
+}
+
+#[test]
 fn the_history_is_bounded_and_a_forgotten_run_stays_over() {
     let mut job = Job::new(|schedule| schedule.history = 5);
     for minute in (10..=500).step_by(10) {
