@@ -1,6 +1,6 @@
 //! The arguments and results of the methods of [`Mesh`](crate::Mesh).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::path::PathBuf;
 use std::pin::Pin;
@@ -39,6 +39,10 @@ pub struct StoreStatus {
     pub damage: Option<Damage>,
     /// `true` until a peer or a backup has replaced the lost rows.
     pub is_incomplete: bool,
+    /// `true` until the node has compared its table with that of another member since its start.
+    pub is_behind: bool,
+    /// The nodes whose containers this node knows only from the copies on its disk.
+    pub remembered: BTreeSet<NodeId>,
 }
 
 /// The reason why the table on disk is behind the table in memory.

@@ -4,7 +4,7 @@
 //! [`Node`] consumes [`Input`]s and emits [`Output`]s. It is deterministic and does no I/O, so the
 //! real network task and the simulator drive the same code.
 
-mod damage;
+mod catch_up;
 pub mod event;
 pub mod gossip;
 pub mod links;
@@ -15,14 +15,14 @@ pub mod rules;
 mod workers;
 pub mod write;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crate::id::NodeId;
 use crate::membership::Role;
 use crate::membership::view::{Verdict, View};
 use crate::node::event::Alarm;
 use crate::table::tombstone::ClosedPeriod;
-use crate::table::{Body, Damage, Key, Position, Replica, Row, Table, Version, rows};
+use crate::table::{Body, Damage, Key, Position, Replica, Row, Rows, Table, Version, codec, rows};
 use crate::wire::Message;
 use links::Link;
 use write::Pending;
@@ -112,6 +112,14 @@ pub struct Node {
     is_writable: bool,
     /// Set while rows that were lost from the disk have not been fetched again.
     damage: Option<Damage>,
+    /// See [`Node::is_behind`].
+    is_behind: bool,
+    /// True from the discovery that the table is behind a peer's horizon until it has caught up.
+    is_replacing: bool,
+    /// The rows that are read but never sent. None of their keys is in `replica`.
+    unconfirmed: Rows,
+    /// The rows of other nodes that [`Node::save_copies`] has yet to save.
+    unsaved_copies: BTreeSet<Position>,
     writes: BTreeMap<u64, Pending>,
     next_write: u64,
     next_ack: u64,
@@ -160,8 +168,18 @@ impl Node {
         let mut replica = Replica::new(setup.id, setup.facts.site.clone(), setup.epoch);
         let view = View::new(setup.id, setup.facts.site.clone());
         let mut unread = 0u64;
+        let mut unconfirmed = Rows::default();
+        let leaf = setup.chain.first().and_then(|bytes| crate::admission::Certificate::from_bytes(bytes).ok());
+        let role = leaf.map_or(Role::Worker, |leaf| leaf.role);
+        // A worker never sends the copies that it was handed, and a member tells it which are gone.
+        let is_copied = |table: Table| catch_up::COPIED.contains(&table) && table.is_synced_with(role);
         for packed in disk {
-            unread += u64::from(replica.load(&packed).is_err());
+            match codec::head(&packed) {
+                Ok(head) if is_copied(head.table) && head.version.owner() != Some(setup.id) => {
+                    unconfirmed.merge(&head, &packed);
+                }
+                _ => unread += u64::from(replica.load(&packed).is_err()),
+            }
         }
         let rng = Rng(setup.seed ^ setup.id.0);
         let mut node = Self {
@@ -185,6 +203,10 @@ impl Node {
             durable: 0,
             is_writable: true,
             damage: None,
+            is_behind: false,
+            is_replacing: false,
+            unconfirmed,
+            unsaved_copies: BTreeSet::new(),
             writes: BTreeMap::new(),
             next_write: 0,
             next_ack: 0,
@@ -224,6 +246,8 @@ impl Node {
                 node.learn(now, &row);
             }
         }
+        node.setup.facts.horizon = node.facts(node.setup.id).map(|facts| facts.horizon).unwrap_or_default();
+        node.is_behind = !node.is_only_member();
         node.audits = node.next_audit();
         if unread > 0 {
             node.alarm(
@@ -448,11 +472,13 @@ impl Node {
         }
         self.part(now);
         self.check_isolation(now);
+        self.review_catch_up();
         if now.ms >= self.tombstones_at {
             self.tombstones_at = now.ms + TOMBSTONES_MS;
             self.forget_tombstones(now);
             self.forget_verdicts(now);
             self.settle_name(now);
+            self.save_copies();
         }
     }
 

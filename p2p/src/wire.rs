@@ -120,6 +120,10 @@ pub struct Hello {
     pub your_epoch: u64,
     /// The sender's site: a named group of nearby nodes, such as a datacenter.
     pub site: String,
+    /// The last day whose tombstones the sender has dropped. It follows the other fields, and is 0
+    /// if it is absent.
+    #[serde(skip)]
+    pub collected: u32,
 }
 
 /// A heartbeat with timestamps for measuring round-trip time and clock offset. Most heartbeats use
@@ -314,7 +318,7 @@ impl Message {
         }
         let out = vec![self.kind()];
         match self {
-            Self::Hello(hello) => with(out, hello),
+            Self::Hello(hello) => with(out, &(hello, hello.collected)),
             Self::Beat(beat) => with(out, beat),
             Self::Ask | Self::Alive | Self::Unknown(_) => out,
             Self::Push { until, ack, rows } => with_checksums(with(out, &(until, ack, rows)), rows),
@@ -340,7 +344,11 @@ impl Message {
             postcard::take_from_bytes(body).map(|(value, _)| value).map_err(|_| WireError::Malformed(kind))
         }
         Ok(match kind {
-            1 => Self::Hello(read(kind, body)?),
+            1 => {
+                let (hello, rest): (Hello, _) =
+                    postcard::take_from_bytes(body).map_err(|_| WireError::Malformed(kind))?;
+                Self::Hello(Hello { collected: read(kind, rest).unwrap_or(0), ..hello })
+            }
             2 => Self::Beat(read(kind, body)?),
             3 => Self::Ask,
             4 => {
@@ -447,6 +455,7 @@ mod tests {
                 epoch: 7,
                 your_epoch: 8,
                 site: "eu".into(),
+                collected: 20_000,
             }),
             Message::Beat(Beat { instance: 1, epoch: 2, seq: 3, sent_ms: 4, echo_ms: 5, held_ms: 6 }),
             Message::Ask,

@@ -7,6 +7,7 @@ pub mod figures;
 pub mod inject;
 pub mod monitor;
 pub mod net;
+pub mod old_image;
 pub mod placing;
 pub mod random;
 pub mod scale;

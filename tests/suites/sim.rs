@@ -3,7 +3,7 @@
 use p2p::membership::Liveness;
 use p2p::table::{Key, Table};
 use tests::sim::net::Profile;
-use tests::sim::{Fault, World, checks, classes, inject, monitor, random, services};
+use tests::sim::{Fault, World, checks, classes, inject, monitor, old_image, random, services};
 
 /// Number of random mesh simulations. Use `cargo xtask sim --seeds N` to run more.
 const SEEDS: u64 = 200;
@@ -11,6 +11,8 @@ const SEEDS: u64 = 200;
 const SERVICE_SEEDS: u64 = 10;
 /// Number of random simulations of a newly started mesh.
 const YOUNG_SEEDS: u64 = 40;
+/// Number of random simulations with old disk images.
+const IMAGE_SEEDS: u64 = 20;
 /// Number of random simulations of scheduled jobs.
 const SCHEDULE_SEEDS: u64 = 4;
 /// Number of random simulations of the partition classes.
@@ -120,6 +122,13 @@ fn deleted_rows_stay_deleted_after_a_month_offline() {
     let tombstones: usize =
         world.machines.iter().filter_map(|m| m.node.as_ref()).map(|n| n.replica().rows().tombstones()).sum();
     assert_eq!(tombstones, 0);
+}
+
+#[test]
+fn old_disk_images_bring_nothing_back_and_long_outages_lose_nothing() {
+    for seed in 1..=IMAGE_SEEDS {
+        old_image::history(seed, None).unwrap_or_else(|broken| panic!("seed {seed}: {broken}"));
+    }
 }
 
 /// Checks that at most 3 of 100 three-second process pauses cause a node to be declared down. Such

@@ -15,6 +15,7 @@ use super::{Liveness, Role};
 use crate::id::NodeId;
 use crate::table::codec::{Reader, put_varint};
 use crate::table::row::Body;
+use crate::table::tombstone::Horizon;
 
 /// Maximum interval between two checks of the failure detector.
 pub const TICK_MS: u64 = 500;
@@ -62,9 +63,12 @@ pub struct Facts {
     /// the node that has this flag set renames itself.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub name_is_new: bool,
-    /// `true` while the node's table may lack rows that were lost from its disk.
+    /// `true` while the node's table may lack rows, because they were lost or are being replaced.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_incomplete: bool,
+    /// The node sets this field from its stored row.
+    #[serde(default, skip_serializing_if = "Horizon::is_unset")]
+    pub horizon: Horizon,
     pub site: String,
     /// The node's public key, as hex.
     #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -658,6 +662,7 @@ mod tests {
             name: "n".into(),
             name_is_new: false,
             is_incomplete: false,
+            horizon: Default::default(),
             site: site.into(),
             key: String::new(),
             addresses: vec![],

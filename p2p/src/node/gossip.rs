@@ -86,7 +86,7 @@ impl Node {
                 self.report_to(peer);
                 let answers = sync::on_sums(self.replica.rows(), &sums, extent);
                 self.answer(peer, answers);
-                self.check_repair(now, peer, &sums);
+                self.compare_sums(now, peer, &sums);
             }
             Message::Spans(spans) => {
                 let answers = sync::on_spans(self.replica.rows(), &spans, extent);
@@ -323,7 +323,12 @@ impl Node {
     }
 
     pub(super) fn send_root(&mut self, peer: NodeId) {
-        let root = sync::root(self.replica.rows(), self.extent(peer));
+        // A peer does not answer a digest that equals its own, but a node that is behind needs to
+        // hear that. An empty digest always gets the peer's sums.
+        let root = match self.is_behind && self.role(peer).is_trusted() {
+            true => Message::Root(Sum::default(), Sum::default()),
+            false => sync::root(self.replica.rows(), self.extent(peer)),
+        };
         self.count("repair_rounds", 1);
         self.send_linked(peer, root);
     }
@@ -350,7 +355,7 @@ impl Node {
                 link.catch_up = None;
             }
             self.ripple_wait = RIPPLE_MS;
-            self.end_repair(now, peer);
+            self.caught_up(now, peer);
             return;
         };
         let free_at = self.compare_at.saturating_sub((COMPARES - 1) * COMPARE_MS);

@@ -174,6 +174,7 @@ impl Node {
             epoch: self.replica.epoch(),
             your_epoch: self.epoch_of(peer),
             site: self.setup.facts.site.clone(),
+            collected: self.setup.facts.horizon.collected,
         };
         self.out.push_back(Output::Send(peer, Message::Hello(hello)));
     }
@@ -293,6 +294,9 @@ impl Node {
         // otherwise force a disk write and a broadcast with every handshake.
         if hello.your_epoch > self.replica.epoch() && leaf.role.is_trusted() {
             self.bump(now, hello.your_epoch, false);
+        }
+        if hello.collected > self.setup.facts.horizon.agreed && leaf.role.min(self.role(self.setup.id)).is_trusted() {
+            self.replace_old_rows(now, peer, hello.collected);
         }
         if let Some((subject, verdict, of)) = self.view.record_message(peer, now.ms) {
             self.say(now, subject, verdict, of);

@@ -1,6 +1,7 @@
 //! Saves accepted rows of the replicated table to disk and notifies watchers. Also garbage-collects
 //! tombstones and obsolete failure reports.
 
+use super::catch_up::COPIED;
 use super::{Node, Now, Output, links};
 use crate::id::NodeId;
 use crate::membership::Liveness;
@@ -33,8 +34,13 @@ impl Node {
             Version::Owned { owner, .. } => Some(owner),
             Version::Shared { .. } => None,
         };
-        if self.is_kept(row.key.table, owner) {
+        self.unconfirmed.remove(at);
+        // The stored horizon stays as old as the stored rows, so that a restart replaces them too.
+        let is_early = self.is_replacing && row.key.table == Table::NODE && owner == Some(self.setup.id);
+        if self.is_kept(row.key.table, owner) && !is_early {
             self.unsaved.insert(at, Some(codec::encode(row)));
+        } else if COPIED.contains(&row.key.table) {
+            self.unsaved_copies.insert(at);
         }
         self.changes += 1;
         self.recent.push_back((self.changes, at));
@@ -50,6 +56,7 @@ impl Node {
     /// Rows without an owner and this node's own rows are saved, except in a few memory-only
     /// tables. Of other nodes' rows, only the `node` and `audit` tables are saved. Audit rows are
     /// included because they could not be fetched again from a node that has been evicted.
+    /// [`Node::save_copies`] adds some more with a delay.
     pub(super) fn is_kept(&self, table: Table, owner: Option<NodeId>) -> bool {
         if matches!(table, Table::BLOB_HOLDER | Table::CAPACITY) {
             return false;
@@ -95,8 +102,9 @@ impl Node {
 
     /// Garbage-collects tombstones, grouped by the period of the deletion. This node publishes a
     /// digest of its tombstones for each past period. It drops a period's tombstones once all
-    /// members have published the same digest.
+    /// members have published the same digest, and those of a day once all have also agreed on it.
     pub(super) fn forget_tombstones(&mut self, now: Now) {
+        self.reopen_disputed();
         let held: Vec<(u32, rows::Sum)> = self.replica.rows().closed_periods(now.unix_ms).take(CLOSING_MAX).collect();
         // Publish the digest of a period's tombstones (deletion markers) only after those
         // tombstones are saved on the local disk. The digest allows peers to discard their copies.
@@ -127,10 +135,16 @@ impl Node {
             let _ = self.put(now, Key::owned(Table::TOMBSTONES, me, ""), Some(body));
         }
         self.name_blockers(now, &held);
+        let mut horizon = self.setup.facts.horizon;
         for (period, sum) in closed {
             let mut others = self.view.peers().keys().filter(|node| **node != me);
-            let agreed = others.all(|node| self.has_confirmed(*node, period, sum)) || self.may_follow_members(period);
-            if agreed {
+            let is_confirmed = others.all(|node| self.has_confirmed(*node, period, sum));
+            let day = if tombstone::is_day(period) && self.role(me).is_trusted() { period } else { 0 };
+            if is_confirmed {
+                horizon.agreed = horizon.agreed.max(day);
+            }
+            if (is_confirmed && self.have_all_agreed(day)) || self.may_follow_members(period) {
+                horizon.collected = horizon.collected.max(day);
                 let keys = self.replica.drop_tombstones(period);
                 self.count("tombstones_dropped", keys.len() as u64);
                 self.forgotten(keys);
@@ -141,6 +155,26 @@ impl Node {
                 }
             }
         }
+        if std::mem::replace(&mut self.setup.facts.horizon, horizon) != horizon {
+            self.write_facts(now);
+        }
+    }
+
+    /// Returns `true` if every member has published that it agrees on `day`.
+    fn have_all_agreed(&self, day: u32) -> bool {
+        self.view.peers().iter().all(|(node, peer)| self.is_worker(*node) || peer.facts.horizon.agreed >= day)
+    }
+
+    /// Accepts the tombstones of a dropped period again if a member holds another set of them. That
+    /// member can drop its set only once all have it.
+    fn reopen_disputed(&mut self) {
+        let is_member = |node: NodeId| self.role(node).min(self.role(self.setup.id)).is_trusted();
+        let published = self.published.iter().filter(|(node, _)| is_member(**node)).flat_map(|(_, periods)| periods);
+        let is_disputed = |closed: &&ClosedPeriod| {
+            !closed.dropped && self.dropped.get(&closed.period).is_some_and(|(print, _)| *print != closed.print)
+        };
+        let disputed: Vec<u32> = published.filter(is_disputed).map(|closed| closed.period).collect();
+        self.dropped.retain(|period, _| !disputed.contains(period));
     }
 
     /// Returns `true` if `node` has all the tombstones of `period`, or does not need them.

@@ -132,7 +132,12 @@ impl Node {
     /// never hides rows owned by a node that is down.
     #[must_use]
     pub fn get(&self, key: &Key) -> Option<Row> {
-        self.replica.rows().get(key).filter(|row| !row.deleted)
+        self.row(key).filter(|row| !row.deleted)
+    }
+
+    /// Returns the row for `key`, even if it is a tombstone or unconfirmed.
+    pub(super) fn row(&self, key: &Key) -> Option<Row> {
+        self.replica.rows().get(key).or_else(|| self.unconfirmed.get(key))
     }
 
     /// Returns a table's non-deleted rows whose id starts with `prefix`, in key order. Rows owned
@@ -144,6 +149,7 @@ impl Node {
             .replica
             .rows()
             .table(table)
+            .chain(self.unconfirmed.table(table))
             .filter(|(_, head)| !head.deleted && head.id.starts_with(prefix))
             .filter(|(_, head)| match head.version {
                 codec::VersionHead::Owned(owner, ..) if !include_down && table != Table::NODE => {

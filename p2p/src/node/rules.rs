@@ -321,6 +321,7 @@ impl Node {
         self.forget_names(subject);
         let gone = self.replica.evict(subject);
         self.forgotten(gone);
+        self.forget_unconfirmed(|owner| owner == Some(subject));
         self.published.remove(&subject);
         if let Some(turned) = self.view.remove(subject) {
             self.turned(now, turned);

@@ -11,6 +11,7 @@ use crate::table::row::{BODY_MAX, Version};
 use crate::table::{codec, tombstone};
 use crate::wire::{FRAME_MAX, Hello};
 
+mod catch_up;
 mod workers;
 
 use workers::with_a_worker;
@@ -40,6 +41,7 @@ fn node(n: u8, role: Role) -> Node {
         name: format!("n{n}"),
         name_is_new: true,
         is_incomplete: false,
+        horizon: Default::default(),
         site: "s".into(),
         key: String::new(),
         addresses: vec![],
@@ -207,7 +209,7 @@ fn a_certificate_counts_only_when_its_issuer_may_admit() {
 
 fn hello(chain: Vec<Vec<u8>>) -> Message {
     let cluster = cluster();
-    Message::Hello(Hello { cluster, chain, instance: 9, epoch: 1, your_epoch: 0, site: "s".into() })
+    Message::Hello(Hello { cluster, chain, instance: 9, epoch: 1, your_epoch: 0, site: "s".into(), collected: 0 })
 }
 
 #[test]
@@ -663,6 +665,7 @@ fn a_peer_cannot_force_an_epoch_near_overflow() {
         epoch: 1,
         your_epoch: u64::MAX - 1,
         site: "s".into(),
+        collected: 0,
     };
     lab.of(1).handle(now, Input::Message(id(2), Message::Hello(hello)));
     assert_eq!(lab.nodes[&id(1)].replica().epoch(), 1);
@@ -682,7 +685,15 @@ fn the_alarm_names_the_epoch_that_is_impossible() {
     let mut lab = Lab::new(&[1, 2]);
     let now = lab.now;
     let chain = vec![certificate(2, Role::Operator, 200)];
-    let hello = Hello { cluster: cluster(), chain, instance: 2, epoch: u64::MAX, your_epoch: 1, site: "s".into() };
+    let hello = Hello {
+        cluster: cluster(),
+        chain,
+        instance: 2,
+        epoch: u64::MAX,
+        your_epoch: 1,
+        site: "s".into(),
+        collected: 0,
+    };
     lab.of(1).handle(now, Input::Message(id(2), Message::Hello(hello)));
     assert!(lab.of(1).alarms().any(|alarm| alarm.text.contains(&format!("epoch ({})", u64::MAX))));
 }
@@ -868,7 +879,7 @@ fn a_worker_cannot_raise_a_nodes_epoch() {
     let now = lab.now;
     let cluster = cluster();
     let chain = vec![certificate(2, Role::Worker, 200)];
-    let hello = Hello { cluster, chain, instance: 2, epoch: 1, your_epoch: 7, site: "s".into() };
+    let hello = Hello { cluster, chain, instance: 2, epoch: 1, your_epoch: 7, site: "s".into(), collected: 0 };
     lab.of(1).handle(now, Input::Message(id(2), Message::Hello(hello)));
     assert_eq!(lab.of(1).replica().epoch(), 1);
 }

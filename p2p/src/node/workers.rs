@@ -9,7 +9,7 @@ use crate::id::NodeId;
 use crate::membership::Role;
 use crate::sync;
 use crate::table::schema::{HANDED, REPORTED};
-use crate::table::{Body, Key, Row, Table, Version, codec, rows};
+use crate::table::{Body, Key, Row, Table, Version, codec};
 
 /// Maximum size of the rows in which a worker describes its host.
 const FACTS_BYTES_MAX: usize = 64 << 10;
@@ -32,7 +32,7 @@ impl Node {
             return head.id == peer.to_string() && is_derived && !is_late;
         }
         let is_own = head.version.owner() == Some(peer) && row.key.owner() == Some(peer);
-        let is_held = self.replica.rows().packed(rows::position(&row.key)).is_some();
+        let is_held = self.row(&row.key).is_some();
         let is_single = head.id == peer.to_string();
         let is_small = head.body.len() <= ROW_BYTES_MAX;
         let is_allowed = || match head.table {

@@ -52,11 +52,11 @@ impl Node {
             return Err(Refusal::Writer { key: key.to_string(), writer: self.setup.id });
         }
         let name = self.rng.next_u64();
-        let first = self.replica.rows().get(&key).is_none();
-        let signed = body.as_ref().filter(|_| first).and_then(|body| signed_version(key.table, &body.0));
+        let held = self.row(&key);
+        let signed = body.as_ref().filter(|_| held.is_none()).and_then(|body| signed_version(key.table, &body.0));
         let stand = match (signed, body) {
             (Some(version), Some(body)) => self.replica.write_as(key, body, version)?,
-            (_, body) => self.replica.write(key, body, unix_ms, name)?,
+            (_, body) => self.replica.write_over(held, key, body, unix_ms, name)?,
         };
         self.spread(now, &stand)
     }

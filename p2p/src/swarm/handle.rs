@@ -358,6 +358,8 @@ impl Mesh {
             fault: task.storage.fault.clone(),
             damage: task.storage.found_damage,
             is_incomplete: task.node.damage().is_some(),
+            is_behind: task.node.is_behind(),
+            remembered: task.node.remembered(),
         })
         .await
     }

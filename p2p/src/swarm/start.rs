@@ -498,6 +498,7 @@ async fn task(
         // down, the other node keeps it.
         name_is_new: true,
         is_incomplete: false,
+        horizon: Default::default(),
         site,
         key: hex::encode(public),
         addresses: address::advertised(&config.advertise, &listening, &address::Bridges::here()),

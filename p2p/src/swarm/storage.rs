@@ -136,6 +136,8 @@ impl Task {
 
     /// Flushes the store and saves the bootstrap addresses.
     pub(super) async fn close(&mut self) {
+        self.node.save_copies();
+        self.act();
         self.close_store().await;
         self.remember();
         self.storage.saved().await;

@@ -121,8 +121,22 @@ impl Replica {
     /// # Errors
     /// See [`Refusal`].
     pub fn write(&mut self, key: Key, body: Option<Body>, unix_ms: u64, id: u64) -> Result<Vec<Row>, Refusal> {
+        self.write_over(self.rows.get(&key), key, body, unix_ms, id)
+    }
+
+    /// Like [`Replica::write`], but succeeds the row `held`, which need not be in this replica.
+    ///
+    /// # Errors
+    /// See [`Refusal`].
+    pub fn write_over(
+        &mut self,
+        held: Option<Row>,
+        key: Key,
+        body: Option<Body>,
+        unix_ms: u64,
+        id: u64,
+    ) -> Result<Vec<Row>, Refusal> {
         self.check_local(&key, body.as_ref())?;
-        let held = self.rows.get(&key);
         if body.is_none() && held.as_ref().is_none_or(|row| row.deleted) {
             return Err(Refusal::Missing { key: key.to_string() });
         }

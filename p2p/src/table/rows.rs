@@ -221,7 +221,11 @@ impl Rows {
                 return (at, Merged::Unchanged);
             }
             let held = codec::head(&entry.packed).expect("stored rows were validated on insertion");
-            let (stands, concurrent) = judge(&held.version, &incoming.version, || packed.cmp(&*entry.packed));
+            let (stands, concurrent) = match () {
+                () if tombstone::is_recreated(incoming, &held) => (true, false),
+                () if tombstone::is_recreated(&held, incoming) => (false, false),
+                () => judge(&held.version, &incoming.version, || packed.cmp(&*entry.packed)),
+            };
             // Concurrent writes with identical content do not conflict.
             let concurrent = concurrent && (held.deleted, held.body) != (incoming.deleted, incoming.body);
             match (stands, concurrent) {

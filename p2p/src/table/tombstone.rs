@@ -5,11 +5,15 @@
 //! kept as long as a member is offline, so that its stale data cannot bring deleted rows back.
 //!
 //! A period is a day, so that a disk restored from a recent snapshot brings nothing back either.
+//! An older snapshot is recognised by its [`Horizon`].
+//!
 //! The rows of containers are deleted most often, and have periods of five minutes. Only their
 //! owner stores them on disk. When it starts, it checks them against its containers and services.
 //! Alerts have such periods too, because each evaluation checks them.
 
-use super::codec::{Reader, put_varint};
+use serde::{Deserialize, Serialize};
+
+use super::codec::{Head, Reader, VersionHead, put_varint};
 use super::row::{Body, Table};
 
 /// Milliseconds per day.
@@ -34,6 +38,61 @@ pub fn body(table: Table, time_ms: u64) -> Body {
 #[must_use]
 pub fn period_of(body: &[u8]) -> u32 {
     Reader::new(body).varint().ok().and_then(|period| u32::try_from(period).ok()).unwrap_or(0)
+}
+
+/// Returns `true` if `period` is a day.
+#[must_use]
+pub fn is_day(period: u32) -> bool {
+    period < FIRST_SHORT
+}
+
+/// The progress of the collection on one node, in days since 1970.
+///
+/// A member collects a day only after all members have agreed on it. No table is therefore behind
+/// the horizon of another, however long it was switched off or cut off, unless it is new or was put
+/// back in time. A node cannot agree without the others, so an old table stays behind.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Horizon {
+    /// The last day for which the node has seen that all members have its tombstones.
+    pub agreed: u32,
+    /// The last day whose tombstones the node has dropped.
+    pub collected: u32,
+}
+
+impl Horizon {
+    /// Returns `true` if the node has not agreed on any day.
+    #[must_use]
+    pub fn is_unset(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+/// Returns the time at which a shared row was written, or an earlier one.
+#[must_use]
+pub fn written_ms(head: &Head<'_>) -> u64 {
+    match head.version {
+        VersionHead::Owned(..) => 0,
+        // The dates of claims count down.
+        VersionHead::Shared(_, time_ms @ 1.., ..) if matches!(head.table, Table::ALERT | Table::VOLUME_HOME) => {
+            time_ms.max(super::earlier_first(time_ms))
+        }
+        VersionHead::Shared(_, time_ms, ..) => time_ms,
+    }
+}
+
+/// Returns `true` if `row` was created anew after its writer had dropped `tombstone`. It has fewer
+/// edits than the tombstone, but must not lose against a copy that another node still holds.
+#[must_use]
+pub fn is_recreated(row: &Head<'_>, tombstone: &Head<'_>) -> bool {
+    let (VersionHead::Shared(_, _, _, id, ancestors), VersionHead::Shared(..)) = (row.version, tombstone.version)
+    else {
+        return false;
+    };
+    let is_related = || {
+        let earlier = ancestors.chunks_exact(8).filter_map(|chunk| chunk.try_into().ok()).map(u64::from_be_bytes);
+        earlier.chain([id]).any(|write| tombstone.version.descends_from(write))
+    };
+    tombstone.deleted && !row.deleted && is_closed(period_of(tombstone.body), written_ms(row)) && !is_related()
 }
 
 /// A node's published digest of one past period's tombstones.

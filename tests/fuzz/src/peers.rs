@@ -45,6 +45,7 @@ fn linked(role: Role) -> &'static (Node, NodeId) {
             name: "n1".into(),
             name_is_new: false,
             is_incomplete: false,
+            horizon: Default::default(),
             site: "s".into(),
             key: String::new(),
             addresses: vec![],
@@ -60,7 +61,15 @@ fn linked(role: Role) -> &'static (Node, NodeId) {
         let now = Now { ms: 1_000, unix_ms: UNIX_MS };
         let mut node = Node::new(setup, [], now);
         node.handle(now, Input::Connected(peer));
-        let hello = Hello { cluster, chain: chain(2, role), instance: 2, epoch: 1, your_epoch: 1, site: "s".into() };
+        let hello = Hello {
+            cluster,
+            chain: chain(2, role),
+            instance: 2,
+            epoch: 1,
+            your_epoch: 1,
+            site: "s".into(),
+            collected: 0,
+        };
         node.handle(now, Input::Message(peer, Message::Hello(hello)));
         while node.poll_output().is_some() {}
         assert!(node.is_linked(peer));

@@ -8,7 +8,7 @@ use p2p::table::{Key, Table};
 
 use super::net::Profile;
 use super::world::{Bug, Fault, World};
-use super::{checks, random, services};
+use super::{checks, old_image, random, services};
 
 /// Number of random seeds within which an injected bug must be detected.
 const SEEDS: u64 = 40;
@@ -38,6 +38,7 @@ const fn class(
 pub const CLASSES: &[Class] = &[
     class("forgotten-tombstone", Bug::ForgetsTombstones, &["S7"], deleted_past_a_machine_that_was_off),
     class("resurrected-row", Bug::Resurrects, &["S7"], deleted_and_all_started_anew),
+    class("merged-old-image", Bug::IgnoresHorizon, &["S15"], |bug| old_image::history(1, bug)),
     class("wrong-winner", Bug::KeepsItsOwn, &["S3"], written_on_both_sides_of_a_cut),
     class("lost-concurrent-write", Bug::ForgetsConflicts, &["S10"], written_on_both_sides_of_a_cut),
     class("forged-owner", Bug::ForgesOwner, &["S2"], random_history),

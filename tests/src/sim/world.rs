@@ -335,6 +335,7 @@ impl World {
             // time.
             name_is_new: start > 1,
             is_incomplete: false,
+            horizon: Default::default(),
             site: site.to_owned(),
             key: String::new(),
             addresses: Vec::new(),
@@ -443,6 +444,9 @@ impl World {
                     if let (Some(bug), Message::Push { rows, .. } | Message::Rows(rows)) = (self.bug, &mut message) {
                         let own = self.machines[to].id;
                         rows.retain(|packed| bug.takes(to, own, packed));
+                    }
+                    if let (Some(Bug::IgnoresHorizon), Message::Hello(hello)) = (self.bug, &mut message) {
+                        hello.collected = 0;
                     }
                     self.handle(to, Input::Message(id, message));
                 } else {
@@ -605,7 +609,7 @@ impl World {
         if bug == Some(Bug::ForgesOwner) && at == 0 {
             let nobody = NodeId(1);
             rows.push(codec::encode(&Row {
-                key: Key::owned(Table::INSTANCE, nobody, "forged"),
+                key: Key::owned(Table::AUDIT, nobody, "forged"),
                 version: Version::Owned { owner: nobody, epoch: 1, seq: 1 },
                 deleted: false,
                 body: Body(vec![1]),

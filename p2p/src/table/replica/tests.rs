@@ -371,3 +371,20 @@ proptest::proptest! {
         }
     }
 }
+
+#[test]
+fn a_dropped_tombstone_does_not_delete_a_row_that_was_created_anew() {
+    let later = UNIX_MS + 2 * tombstone::DAY_MS;
+    for (table, dated) in [(Table::SERVICE, later), (Table::ALERT, super::super::earlier_first(later))] {
+        let key = Key::global(table, "x");
+        let mut returning = replica(1);
+        returning.write(key.clone(), Some(Body(vec![1])), UNIX_MS, 1).unwrap();
+        let deletion = codec::encode(&returning.write(key.clone(), None, UNIX_MS, 2).unwrap()[0]);
+        let mut other = replica(2);
+        let anew = codec::encode(&other.write(key.clone(), Some(Body(vec![2])), dated, 3).unwrap()[0]);
+        other.merge(&deletion).unwrap();
+        returning.merge(&anew).unwrap();
+        assert!(!other.rows().get(&key).unwrap().deleted);
+        assert_eq!((returning.rows().root(), conflicts(&other)), (other.rows().root(), 0));
+    }
+}

@@ -23,6 +23,8 @@ pub enum Bug {
     Deaf,
     /// Tombstones are not written to disk, so deleted rows return on restart.
     Resurrects,
+    /// Nodes do not learn which tombstones their peers have collected.
+    IgnoresHorizon,
     /// Every container is started a second time.
     StartsTwice,
     /// No container is ever started.

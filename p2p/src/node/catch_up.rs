@@ -1,0 +1,181 @@
+//! Decides when a table has caught up with a peer: after a start, after it lost rows on disk, and
+//! after its host returned from an old disk image. The table sync fetches the rows.
+//!
+//! Until then, some rows are *unconfirmed*. This node reads them like any other row, but sends them
+//! to nobody, and the first version from a peer replaces them. There are two kinds:
+//!
+//! - The saved copies of other nodes' rows in [`COPIED`]. They tell a node that starts alone which
+//!   containers ran elsewhere.
+//! - The old shared rows of a table that is behind a peer's [`Horizon`]. Their tombstones may be
+//!   gone, so those that the peer lacks were deleted.
+
+use std::collections::BTreeSet;
+
+use super::{Node, Now, Output};
+use crate::admission::Certificate;
+use crate::id::NodeId;
+use crate::table::codec::{self, Head};
+use crate::table::schema::TABLES;
+use crate::table::tombstone::{self, Horizon};
+use crate::table::{Class, Damage, Key, Position, Sum, Table};
+
+/// The tables of which a node saves the other nodes' rows every few seconds.
+pub(super) const COPIED: [Table; 4] = [Table::NODE_FACTS, Table::INSTANCE, Table::NETWORK_MEMBER, Table::REGISTRATION];
+/// A table has caught up after it was synced with a peer for this long. In a large and busy mesh,
+/// two tables may never be equal.
+const SYNCED_MS: u64 = 10_000;
+
+impl Node {
+    /// Returns true until this node has compared its table with that of another member since its
+    /// start. The only member of a mesh is never behind.
+    #[must_use]
+    pub fn is_behind(&self) -> bool {
+        self.is_behind
+    }
+
+    /// Returns the nodes whose containers this node knows only from the copies on its disk.
+    #[must_use]
+    pub fn remembered(&self) -> BTreeSet<NodeId> {
+        self.unconfirmed.table(Table::NODE_FACTS).filter_map(|(_, head)| head.version.owner()).collect()
+    }
+
+    /// Returns the damage that has not been repaired yet.
+    #[must_use]
+    pub fn damage(&self) -> Option<Damage> {
+        self.damage
+    }
+
+    /// Marks the table as damaged or as complete, and tells the peers.
+    pub fn set_damage(&mut self, now: Now, damage: Option<Damage>) {
+        if std::mem::replace(&mut self.damage, damage) != damage {
+            // The lost rows may have named the members that are gone, so a repair ends the wait.
+            self.is_behind &= damage.is_some() || self.is_replacing;
+            self.announce_completeness(now);
+        }
+    }
+
+    fn announce_completeness(&mut self, now: Now) {
+        self.setup.facts.is_incomplete = self.damage.is_some() || self.is_replacing;
+        self.write_facts(now);
+    }
+
+    /// Returns true if no other node can have written to the shared tables. A node that has just
+    /// joined knows its issuer only from its certificate chain.
+    pub(super) fn is_only_member(&self) -> bool {
+        let chain = self.setup.chain.iter().filter_map(|bytes| Certificate::from_bytes(bytes).ok());
+        let mut known = self.view.peers().keys().copied().chain(chain.map(|certificate| certificate.node()));
+        known.all(|node| node == self.setup.id || self.is_worker(node) || self.replica.is_evicted(node))
+    }
+
+    /// Returns true if `node` is a member with a complete table.
+    fn is_source(&self, node: NodeId) -> bool {
+        self.role(node).is_trusted() && self.facts(node).is_some_and(|facts| !facts.is_incomplete)
+    }
+
+    /// Ends the wait for an equal table if none can come.
+    pub(super) fn review_catch_up(&mut self) {
+        if !self.is_behind || self.is_replacing {
+            return;
+        }
+        let mut lasting = self.links.iter().filter(|(_, link)| link.heard_ms >= link.since_ms + SYNCED_MS);
+        let has_synced = lasting.any(|(peer, _)| self.is_source(*peer));
+        self.is_behind = !has_synced && !self.is_only_member();
+    }
+
+    /// Checks whether a peer has the same shared rows, nodes and instances. The other tables change
+    /// too often.
+    pub(super) fn compare_sums(&mut self, now: Now, peer: NodeId, sums: &[(u16, Sum)]) {
+        if self.damage.is_none() && !self.is_behind {
+            return;
+        }
+        let role = self.role(self.setup.id);
+        let matters = |table: &Table| {
+            table.is_synced_with(role) && (!table.is_owned() || matches!(*table, Table::NODE | Table::INSTANCE))
+        };
+        let is_equal = |table: Table| {
+            let class = Class::of(table, false);
+            let theirs = sums.iter().find(|(other, _)| *other == class.0).map(|(_, sum)| *sum);
+            theirs.unwrap_or_default() == self.replica.rows().sum(class)
+        };
+        if TABLES.iter().map(|schema| schema.table).filter(matters).all(is_equal) {
+            self.caught_up(now, peer);
+        } else if self.is_behind && self.is_source(peer) {
+            self.ripple_at.get_or_insert(now.ms + self.ripple_wait);
+        }
+    }
+
+    /// Records that this node has all rows of `peer`, which counts if that table is complete.
+    pub(super) fn caught_up(&mut self, now: Now, peer: NodeId) {
+        let is_source = self.is_source(peer);
+        // If every member has lost some rows, no better copy exists. A node that lost the whole
+        // file cannot tell, because it may not know all members.
+        let has_no_source =
+            || self.role(peer).is_trusted() && !self.view.peers().keys().any(|node| self.is_source(*node));
+        if self.damage.is_some_and(|damage| is_source || (damage == Damage::Rows && has_no_source())) {
+            self.set_damage(now, None);
+        }
+        if !is_source {
+            return;
+        }
+        self.is_behind = false;
+        let remembered = self.remembered();
+        self.forget_unconfirmed(|owner| owner.is_none_or(|owner| !remembered.contains(&owner)));
+        if std::mem::take(&mut self.is_replacing) {
+            // One commit deletes the old rows and stores the new horizon.
+            self.announce_completeness(now);
+        }
+    }
+
+    /// Removes the unconfirmed rows whose owner is `doomed`. Shared rows have no owner.
+    pub(super) fn forget_unconfirmed(&mut self, doomed: impl Fn(Option<NodeId>) -> bool) {
+        let is_doomed = |packed: &[u8]| codec::head(packed).is_ok_and(|head| doomed(head.version.owner()));
+        let positions: Vec<Position> =
+            self.unconfirmed.all().filter(|(_, packed)| is_doomed(packed)).map(|(at, _)| at).collect();
+        let keys = positions.into_iter().filter_map(|at| self.unconfirmed.remove(at)).map(|row| row.key).collect();
+        self.forgotten(keys);
+    }
+
+    /// Begins to replace the shared rows whose tombstones `peer` may have collected. Younger rows
+    /// are merged as after a partition. This precedes the first row that is sent to `peer`.
+    pub(super) fn replace_old_rows(&mut self, now: Now, peer: NodeId, collected: u32) {
+        let is_old = |head: &Head<'_>| {
+            let is_shared = head.version.owner().is_none() && head.site.is_none() && !head.table.is_signed();
+            is_shared && !tombstone::is_closed(collected, tombstone::written_ms(head))
+        };
+        let mut keys: Vec<Key> = Vec::new();
+        for (_, packed) in self.replica.rows().all() {
+            if let Some(head) = codec::head(packed).ok().filter(is_old) {
+                self.unconfirmed.merge(&head, packed);
+                keys.push(head.to_row().key);
+            }
+        }
+        for key in &keys {
+            self.replica.forget(key);
+        }
+        if !keys.is_empty() {
+            let text = "this node's table was older than the deletions that the mesh remembers, as after a return to \
+                        an old disk image; it takes the rows of the other members, and drops those that they lack";
+            self.alarm(now, "outdated", text.to_owned());
+        }
+        // The other peers may be as old as this node was, and must learn of its new horizon.
+        let others: Vec<NodeId> = self.links.keys().copied().filter(|other| *other != peer).collect();
+        for other in others {
+            self.out.push_back(Output::Hangup(other, "this node replaces its outdated rows".to_owned()));
+            self.disconnected(now, other);
+        }
+        self.is_behind = true;
+        self.is_replacing = true;
+        self.setup.facts.horizon = Horizon { agreed: collected, collected };
+        self.announce_completeness(now);
+    }
+
+    /// Saves the copies of other nodes' rows that have changed since the last call.
+    pub fn save_copies(&mut self) {
+        for at in std::mem::take(&mut self.unsaved_copies) {
+            let rows = self.replica.rows();
+            let is_live = rows.head(at).is_some_and(|head| !head.deleted);
+            self.unsaved.insert(at, rows.packed(at).filter(|_| is_live).map(<[u8]>::to_vec));
+        }
+        self.flush_store();
+    }
+}

@@ -1,0 +1,77 @@
+//! Nodes that start from their disks. `tests/src/sim/old_image.rs` has the old disk images.
+
+use super::*;
+
+/// Restarts node `n` from the rows that it has stored, without any connection.
+fn restart(lab: &mut Lab, n: u8, disk: BTreeMap<Position, Vec<u8>>) {
+    let setup = Setup { epoch: 2, ..lab.of(n).setup().clone() };
+    let now = lab.now;
+    lab.nodes.insert(id(n), Node::new(setup, disk.into_values(), now));
+}
+
+fn disk_of(node: &mut Node) -> BTreeMap<Position, Vec<u8>> {
+    node.save_copies();
+    node.store_again(&[]);
+    let stored = std::iter::from_fn(|| node.poll_output()).filter_map(|output| match output {
+        Output::Store(_, rows) => Some(rows),
+        _ => None,
+    });
+    stored.flatten().filter_map(|(at, packed)| Some((at, packed?))).collect()
+}
+
+#[test]
+fn a_restarted_node_reads_the_saved_rows_of_a_peer_until_it_has_compared_and_never_sends_them() {
+    let mut lab = Lab::new(&[1, 2]);
+    let now = lab.now;
+    let instance = Key::owned(Table::INSTANCE, id(2), "web");
+    for key in [Key::owned(Table::NODE_FACTS, id(2), ""), instance.clone()] {
+        lab.of(2).put(now, key, Some(Body(vec![1]))).unwrap();
+    }
+    lab.pass(100, |_, _, _| true);
+    let disk = disk_of(lab.of(1));
+    restart(&mut lab, 1, disk);
+    lab.of(2).handle(now, Input::Disconnected(id(1)));
+    lab.of(2).replica.forget(&instance);
+    (0..200).for_each(|_| lab.pass(100, |_, _, _| false));
+    assert!(lab.of(1).is_behind() && lab.of(1).get(&instance).is_some());
+    assert_eq!(lab.of(1).remembered(), BTreeSet::from([id(2)]));
+
+    let now = lab.now;
+    lab.of(1).handle(now, Input::Connected(id(2)));
+    lab.of(2).handle(now, Input::Connected(id(1)));
+    (0..20).for_each(|_| lab.pass(100, |_, _, _| true));
+    assert!(!lab.of(1).is_behind() && lab.of(1).remembered().is_empty());
+    assert_eq!([1, 2].map(|n| lab.of(n).get(&instance)), [None, None]);
+}
+
+#[test]
+fn a_node_is_not_behind_once_all_other_members_are_evicted() {
+    let mut lab = Lab::new(&[1, 2]);
+    let disk = disk_of(lab.of(1));
+    restart(&mut lab, 1, disk);
+    assert!(lab.of(1).is_behind());
+    let now = lab.now;
+    let _ = lab.of(1).absorb(now, id(9), &revocation_row(2, 1)).unwrap();
+    lab.pass(100, |_, _, _| false);
+    assert!(!lab.of(1).is_behind());
+}
+
+#[test]
+fn a_part_of_the_tombstones_that_the_others_have_dropped_is_dropped_too() {
+    let mut lab = Lab::new(&[1, 2]);
+    let now = lab.now;
+    let tombstones = ["a", "b"].map(|name| {
+        let key = Key::owned(Table::INSTANCE, id(1), name);
+        lab.of(1).put(now, key.clone(), Some(Body(vec![1]))).unwrap();
+        codec::encode(&lab.of(1).put(now, key, None).unwrap().0)
+    });
+    lab.now.unix_ms += 2 * tombstone::SHORT_MS;
+    let collect = |lab: &mut Lab| {
+        (0..160).for_each(|_| lab.pass(500, |_, _, _| true));
+        [1, 2].map(|n| lab.of(n).replica().rows().tombstones())
+    };
+    assert_eq!(collect(&mut lab), [0, 0]);
+    lab.of(1).dropped.clear();
+    lab.of(1).replica.load(&tombstones[0]).unwrap();
+    assert_eq!(collect(&mut lab), [0, 0]);
+}
