@@ -17,6 +17,7 @@ mod load;
 mod logs;
 mod mirrors;
 mod networks;
+mod old_state;
 mod openapi;
 mod options;
 mod paths;

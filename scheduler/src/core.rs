@@ -216,6 +216,14 @@ pub enum Event {
     /// This node's table lacks rows that were lost from its disk (`true`, before any row), or is
     /// complete again (`false`).
     Repairing(bool),
+    /// The comparison of this node's table with those of its peers has made progress. The first
+    /// such event follows the members and precedes the rows. Without any, the table is current.
+    CatchUp {
+        /// True until the table has equalled that of another member.
+        is_behind: bool,
+        /// The nodes whose rows come only from the copies on this node's disk.
+        remembered: BTreeSet<NodeId>,
+    },
     /// A container could not be stopped; it still runs.
     StopFailed {
         /// The instance id.
@@ -526,6 +534,7 @@ impl Core {
                     self.watches.entry(name.clone()).or_default().changed_at = self.now;
                 }
                 self.touch(&name);
+                self.row_written(&name);
                 self.rollouts.insert(name.clone(), row);
                 self.rescale_for_rollout(&name);
             }
@@ -558,6 +567,7 @@ impl Core {
             Event::ContainersListed => self.containers_listed(),
             Event::TablesRead => self.tables_read(),
             Event::Repairing(is_pending) => self.repair_changed(is_pending),
+            Event::CatchUp { is_behind, remembered } => self.catch_up_changed(is_behind, &remembered),
             Event::StopFailed { id, message } => self.stop_failed(&id, &message),
             Event::Retire => self.retire(),
             Event::Stay => {
@@ -683,6 +693,7 @@ impl Core {
     fn service_changed(&mut self, row: ServiceRow) {
         let name = row.spec.name.clone();
         self.touch(&name);
+        self.row_written(&name);
         match row.accept() {
             Ok(service) => {
                 self.unreadable.remove(&name);

@@ -38,7 +38,7 @@ impl Presence {
             NodeLiveness::Suspect => Self::Doubtful,
             // The peer has just come back after being down. It may have restarted and lost its
             // containers.
-            NodeLiveness::Alive if node.doubtful => Self::Doubtful,
+            NodeLiveness::Alive if node.doubtful || node.is_remembered => Self::Doubtful,
             NodeLiveness::Alive => Self::Ready,
         }
     }

@@ -91,9 +91,9 @@ fn a_promoted_standby_serves_and_the_returning_home_only_keeps_its_data() {
     serves_the_copy(holder);
     assert!(third.shoal(["volume", "promote", "--force", "log"]).run().stderr.contains("nothing was changed"));
 
-    // The home boots with its old table, and reaches no other node.
+    // The home boots with its old table, and reaches no other node. It starts nothing for 20 s.
     home.up(None);
-    let waits = soon(PATIENCE, || {
+    let waits = soon(2 * PATIENCE, || {
         assert_eq!(container(home), None, "the former home serves its old data");
         explained(home).contains("confirms that it has the current data").then_some(())
     });

@@ -34,8 +34,11 @@ fn replicas_spread_again_after_all_hosts_were_off() {
     );
     wait_for_containers(&mesh.nodes, 1);
     mesh.nodes.iter().for_each(Node::kill);
+    // The kernel of a host that is off does not answer either.
+    mesh.lan.cable(2, false);
     mesh.nodes[0].up(None);
     wait_for_containers(&mesh.nodes[..1], 2);
+    mesh.lan.cable(2, true);
     mesh.nodes[1].up(None);
     wait_for_containers(&mesh.nodes, 1);
 }

@@ -341,6 +341,9 @@ pub struct Node {
     /// True while the node's shoal process is stopped as planned and its host still answers pings.
     /// Its containers are then assumed to be running.
     pub away: bool,
+    /// True if the node's facts and instances come only from the copies on the local disk, because
+    /// no running node has had them since the local one started.
+    pub is_remembered: bool,
     /// True if the node has the role `worker`.
     pub is_worker: bool,
 }

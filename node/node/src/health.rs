@@ -37,6 +37,8 @@ const ROUND_EVERY: Duration = Duration::from_secs(2);
 const CLOCK_SKEW_MS_MAX: u64 = 1_000;
 /// The mesh repeats the alarm about a cloned key every minute while the clone runs.
 const CLONE_ALARM_MS: Ms = 180_000;
+/// An outdated table is replaced within seconds. Its condition lasts until an alert has been sent.
+const OUTDATED_ALARM_MS: Ms = 3_600_000;
 /// With less free space a pull is likely to fail. A small disk must keep a tenth free instead.
 const FREE_BYTES_MIN: u64 = 1 << 30;
 
@@ -204,6 +206,9 @@ fn consul_api(process: &crate::fleet::NodeProcess) -> Option<Symptom> {
 fn membership(status: &Status, members: &[Member], now: Ms) -> Vec<Symptom> {
     let alarms = status.alarms.iter().filter_map(|alarm| match alarm.kind.as_str() {
         "alone" => Some(Symptom::Alone { text: brief(&alarm.text) }),
+        "outdated" if now < alarm.at_ms + OUTDATED_ALARM_MS => {
+            Some(Symptom::TableOutdated { text: brief(&alarm.text) })
+        }
         "cloned-key" if now < alarm.at_ms + CLONE_ALARM_MS => Some(Symptom::Cloned { text: brief(&alarm.text) }),
         _ => None,
     });

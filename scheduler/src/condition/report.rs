@@ -48,6 +48,8 @@ pub enum Symptom {
     Cloned { text: String },
     /// This node has found none of the other members since its start.
     Alone { text: String },
+    /// This node has started from a table that was older than the collected tombstones.
+    TableOutdated { text: String },
     /// The data directory is running out of bytes or inodes.
     DiskLow { inodes: bool },
     /// Forwarding, the packet filter or the resolver could not be set up.

@@ -4,6 +4,9 @@
 //! This module computes [`Node::away`](service::Node::away) from a node's announcement, its
 //! liveness and network probes. Instances on such a node are not replaced and still receive
 //! traffic.
+//!
+//! A node that [is only remembered](service::Node::is_remembered) counts as if it had announced its
+//! stop, because nobody who could have heard the announcement is running.
 
 use super::{Core, Known};
 use crate::place::eligible;
@@ -17,6 +20,8 @@ use std::collections::BTreeMap;
 /// The time is counted from when the node stopped responding or from when this node started
 /// probing, whichever is later.
 const UNPROBED_MS: Ms = 3_000;
+/// Replaces [`UNPROBED_MS`] for a remembered node, whose tunnel this node has yet to set up.
+const REMEMBERED_UNPROBED_MS: Ms = 10_000;
 /// Grace period for a node whose shoal process has restarted after a planned stop. The membership
 /// protocol may still report the node as down, so its instances are protected from replacement for
 /// this long.
@@ -47,12 +52,14 @@ impl Core {
     pub(super) fn review_absence(&mut self, id: &NodeId) {
         let now = self.now;
         let probes_since = self.settled_since().unwrap_or(now);
+        let is_probing = self.settled();
         self.absences.due.remove(id);
         let Some(node) = self.nodes.get_mut(id) else {
             self.absences.returned.remove(id);
             return;
         };
-        let announced = node.announces(AbsenceKind::Process);
+        let is_presumed = node.is_remembered && is_probing && !node.announces(AbsenceKind::Reboot);
+        let announced = is_presumed || node.announces(AbsenceKind::Process);
         let missed = matches!(node.liveness, NodeLiveness::Suspect | NodeLiveness::Down);
         if announced || !missed {
             self.absences.returned.remove(id);
@@ -65,6 +72,7 @@ impl Core {
             // short while, so that the node's instances are not replaced in the meantime.
             _ if !announced && node.away => *self.absences.returned.entry(id.clone()).or_insert(now) + RETURN_MS,
             _ if !announced => 0,
+            Path::Unknown if is_presumed => probes_since + REMEMBERED_UNPROBED_MS,
             Path::Unknown => node.silent_since_ms.max(probes_since) + UNPROBED_MS,
             Path::Good | Path::SmallOnly => Ms::MAX,
         };
@@ -84,6 +92,9 @@ impl Core {
         }
         let name = node.name().to_owned();
         self.all_dirty();
+        if is_presumed {
+            return;
+        }
         if is_lost {
             self.count_down();
             let text =

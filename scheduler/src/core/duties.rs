@@ -436,6 +436,9 @@ impl Core {
                     self.stop(id, "its service was changed before it started");
                     return;
                 };
+                if self.waits_for_table(&known) {
+                    return;
+                }
                 if row.standby.is_some() {
                     return self.drive_standby(row, &known);
                 }

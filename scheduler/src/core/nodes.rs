@@ -79,8 +79,9 @@ impl Core {
                 self.stale_until.insert(node.clone(), now + STALE_MS_MAX);
             }
             self.review_absence(&node);
-            let is_away = self.nodes.get(&node).is_some_and(|known| known.away);
-            if liveness == NodeLiveness::Down && before.is_some() && !is_away {
+            // A remembered node did not fail just now, and must not slow down a cold start.
+            let is_expected = self.nodes.get(&node).is_some_and(|known| known.away || known.is_remembered);
+            if liveness == NodeLiveness::Down && before.is_some() && !is_expected {
                 self.count_down();
             }
             self.all_dirty();

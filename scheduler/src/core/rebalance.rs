@@ -319,11 +319,11 @@ impl Core {
     }
 }
 
-/// Returns true if a node is silent or about to reboot. A node without facts is out too: no node
-/// stores the facts of another, so it has not run since all reachable nodes restarted.
+/// Returns true if a node is silent or about to reboot. A node without current facts is out too:
+/// it has not run since all reachable nodes restarted.
 fn is_out(node: &Node) -> bool {
     match node.liveness {
-        NodeLiveness::Alive => node.facts.v == 0 || node.announces(AbsenceKind::Reboot),
+        NodeLiveness::Alive => node.facts.v == 0 || node.is_remembered || node.announces(AbsenceKind::Reboot),
         NodeLiveness::Suspect | NodeLiveness::Down => true,
         NodeLiveness::Left => false,
     }

@@ -51,8 +51,10 @@ impl Core {
         let is_first_record = recorded.is_empty();
         let voters = if is_first_record { members().collect() } else { recorded };
         let count = voters.len();
-        let present = voters.iter().filter(|node| node.liveness == NodeLiveness::Alive || node.away).count();
-        let down = voters.iter().filter(|node| node.liveness == NodeLiveness::Down && !node.away).count();
+        // A remembered node may be running on the other side.
+        let is_stopped = |node: &Node| node.away && !node.is_remembered;
+        let present = voters.iter().filter(|node| node.liveness == NodeLiveness::Alive || is_stopped(node)).count();
+        let down = voters.iter().filter(|node| node.liveness == NodeLiveness::Down && !is_stopped(node)).count();
 
         let is_majority_class = |known: &Known| known.service.spec.partition.class == PartitionClass::Majority;
         let is_needed = self.side.recorded.is_some() || self.services.values().any(|known| is_majority_class(known));

@@ -1,22 +1,33 @@
 //! Delays decisions after startup, so that state that has not arrived yet is not mistaken for
 //! missing state.
 //!
-//! A node manages its own instances once it has loaded its tables and listed its containers
-//! ([`Core::ready`]). It places instances and routes traffic once it has also heard from the other
-//! nodes ([`Core::settled`]).
+//! A node watches its own instances once it has loaded its tables and listed its containers
+//! ([`Core::ready`]). Everything else that acts by itself waits for one of two states:
+//!
+//! - [`Core::settled`] for work that keeps services alive. A node that reaches nobody gets there
+//!   too, after [`ALONE_WAIT_MS`].
+//! - [`Core::is_current`] for work that cannot be taken back, such as a deletion. It needs another
+//!   member, and so do jobs.
 
-use super::{Core, Event};
+use super::{Core, Event, Known};
 use crate::workload::Observed;
-use service::{InstanceRow, Ms, Node, NodeLiveness, Phase};
+use service::{AbsenceKind, InstanceRow, Ms, Node, NodeId, NodeLiveness, Phase};
+use std::collections::BTreeSet;
 
+/// Time after which a starting node that reaches no member trusts the table on its own disk. It
+/// allows for a network that comes up late.
+pub(super) const ALONE_WAIT_MS: Ms = 20_000;
+/// Further wait of a node that reaches its first member late. The other members follow in this
+/// time, and must not count as lost.
+const RECONNECT_MS: Ms = 2_000;
 /// Maximum time that a starting node waits to receive the state of the other live nodes. After
 /// that, it schedules instances and routes traffic anyway.
 const SETTLE_MS_MAX: Ms = 3_000;
 /// Extra wait at startup after every live node's `NodeFacts` have arrived, because those nodes'
 /// instance records may still be in transit.
 const SETTLE_MS: Ms = 250;
-/// The time in which a node that has settled fetches the rows that it has missed.
-const CATCH_UP_MS: Ms = 5_000;
+/// The time in which a node that has settled finds out which of the others are down.
+const LISTEN_MS: Ms = 5_000;
 
 /// Grace period before removing a service container that has no instance record. If the record was
 /// lost from the local disk, other nodes can replicate it back in this time. For a running
@@ -43,8 +54,14 @@ pub(super) struct Startup {
     /// Time at which this node finished waiting for the other nodes' state and began to schedule
     /// instances and route traffic.
     settled_since: Option<Ms>,
-    /// Time from which this node's tables count as current.
-    current_from: Option<Ms>,
+    /// Time from which this node knows the liveness of the others.
+    listened_from: Option<Ms>,
+    /// True while the table has not been compared with that of another member.
+    pub(super) is_behind: bool,
+    /// Time before which this node starts nothing, because its table is or was behind.
+    held_until: Ms,
+    /// The services whose rows were written since this node started, while its table is behind.
+    written: BTreeSet<String>,
     /// Time at which to re-check the startup timeouts.
     pub(super) wake: Option<Ms>,
 }
@@ -64,11 +81,56 @@ impl Core {
         self.startup.settled_since.is_some()
     }
 
-    /// Returns true once this node has had time to fetch the rows that it missed while it was down.
-    /// [`Self::settled`] does not say so, because the facts on the node's own disk satisfy it.
+    /// Returns true once this node has settled and has had time to notice the nodes that are down.
+    /// A starting node takes all members for alive.
     #[must_use]
-    pub fn has_current_rows(&self) -> bool {
-        self.startup.current_from.is_some_and(|at| self.now >= at)
+    pub fn knows_liveness(&self) -> bool {
+        self.startup.listened_from.is_some_and(|at| self.now >= at)
+    }
+
+    /// Returns true if this node has reason to think its table current: the table is complete, and
+    /// has equalled that of another member since the start, if there is one.
+    #[must_use]
+    pub fn is_current(&self) -> bool {
+        self.knows_liveness() && !self.startup.is_behind && !self.repair.is_pending
+    }
+
+    pub(super) fn catch_up_changed(&mut self, is_behind: bool, remembered: &BTreeSet<NodeId>) {
+        if !self.settled() {
+            self.startup.held_until = match is_behind {
+                true => self.begun + ALONE_WAIT_MS,
+                false if self.now < self.begun + SETTLE_MS_MAX => 0,
+                false => self.startup.held_until.min(self.now + RECONNECT_MS),
+            };
+        }
+        self.startup.is_behind = is_behind;
+        if !is_behind {
+            self.startup.written.clear();
+        }
+        let mut changed = Vec::new();
+        for node in self.nodes.values_mut().filter(|node| node.is_remembered != remembered.contains(&node.id)) {
+            node.is_remembered = !node.is_remembered;
+            node.away &= node.announces(AbsenceKind::Process);
+            changed.push(node.id.clone());
+        }
+        changed.iter().for_each(|node| self.review_absence(node));
+        self.all_dirty();
+    }
+
+    /// Records that a row of a service has changed. While the table is behind, this node writes no
+    /// row of a job by itself, so the change shows that somebody still wants the job.
+    pub(super) fn row_written(&mut self, service: &str) {
+        if self.startup.is_behind && self.startup.tables_read {
+            self.startup.written.insert(service.to_owned());
+        }
+    }
+
+    /// Returns true if no instance of the service may start, because it may have been removed.
+    pub(super) fn waits_for_table(&self, known: &Known) -> bool {
+        let spec = &known.service.spec;
+        let is_job = spec.mode.is_job() || spec.schedule.is_some();
+        self.now < self.startup.held_until
+            || (is_job && self.startup.is_behind && !self.startup.written.contains(&spec.name))
     }
 
     /// Returns the time at which this node finished starting up and began to schedule instances and
@@ -128,7 +190,7 @@ impl Core {
     /// Removes the containers that still have no instance record at the end of their grace period.
     fn check_unknown_containers(&mut self) {
         let is_reachable_peer =
-            |node: &Node| node.id != self.me && node.liveness == NodeLiveness::Alive && node.facts.v != 0;
+            |node: &Node| node.id != self.me && node.liveness == NodeLiveness::Alive && has_reported(node);
         // After a repair, no record can still arrive, even if the node is alone.
         let mut sources = self.nodes.values().filter(|node| !node.is_worker);
         let has_source = self.repair.paused_until.is_some() || sources.any(is_reachable_peer);
@@ -191,7 +253,7 @@ impl Core {
             .filter(|node| node.id != self.me && matches!(node.liveness, NodeLiveness::Alive | NodeLiveness::Suspect))
             .peekable();
         let alone = others.peek().is_none();
-        let has_all_facts = others.all(|node| node.facts.v != 0);
+        let has_all_facts = others.all(has_reported);
         if has_all_facts {
             self.startup.all_facts_since.get_or_insert(self.now);
         } else {
@@ -199,14 +261,28 @@ impl Core {
         }
         let latest = self.begun + SETTLE_MS_MAX;
         let at = self.startup.all_facts_since.map_or(latest, |since| latest.min(since + SETTLE_MS));
-        if alone || self.now >= at {
-            self.startup.settled_since = Some(self.now);
-            self.startup.current_from = Some(if alone { self.now } else { self.now + CATCH_UP_MS });
-            self.all_dirty();
-        } else {
+        let at = self.startup.held_until.max(if alone { 0 } else { at });
+        if self.now < at {
             self.startup.wake = Some(self.startup.wake.map_or(at, |wake| wake.min(at)));
+            return;
+        }
+        self.startup.settled_since = Some(self.now);
+        self.startup.listened_from = Some(if alone { self.now } else { self.now + LISTEN_MS });
+        let remembered: Vec<NodeId> =
+            self.nodes().filter(|node| node.is_remembered).map(|node| node.id.clone()).collect();
+        remembered.iter().for_each(|node| self.review_absence(node));
+        self.all_dirty();
+        if self.startup.is_behind {
+            let text = "this node has reached no other member: it starts the services in its own table, but no job";
+            let me = self.me.clone();
+            self.note("alone", &me, text.to_owned());
         }
     }
+}
+
+/// Returns true if the node's facts have arrived since this node started.
+fn has_reported(node: &Node) -> bool {
+    node.facts.v != 0 && !node.is_remembered
 }
 
 fn runs(seen: &Observed) -> bool {

@@ -109,7 +109,7 @@ impl Core {
     /// fallback.
     pub(super) fn steward(&mut self, known: &Known, forecast: &mut Option<Forecast>) {
         let name = &known.row.spec.name;
-        if self.retired || self.unreadable.contains(name) {
+        if self.retired || self.unreadable.contains(name) || self.waits_for_table(known) {
             return;
         }
         if self.must_not_update(known) {

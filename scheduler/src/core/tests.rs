@@ -19,6 +19,7 @@ mod releases;
 mod scale;
 mod sharing;
 mod spread;
+mod startup;
 mod trials;
 mod volume_standby;
 mod workers;

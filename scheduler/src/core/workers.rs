@@ -82,13 +82,6 @@ impl Core {
         known.row.generation >= assignment.generation && known.row.specs().any(is_whole)
     }
 
-    /// Returns true if a missing row means that it was deleted, and not that it is on its way.
-    #[must_use]
-    pub fn is_informed(&self) -> bool {
-        let is_alone = self.trusted().all(|node| node.id == self.me);
-        self.settled() && !self.repair.is_pending && (is_alone || self.has_current_rows())
-    }
-
     /// Records a node's role, and checks the rows that arrived before it was known.
     pub(super) fn worker_seen(&mut self, node: &NodeId) {
         if self.is_worker(node) {

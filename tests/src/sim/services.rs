@@ -75,6 +75,8 @@ struct Worker {
     members_at: u64,
     /// `true` once the node has published its `NodeFacts` since its last start.
     has_published: bool,
+    /// The last progress of the table that the scheduler has got.
+    catch_up: Option<Event>,
 }
 
 /// A simulated cluster with a scheduler on every machine.
@@ -221,6 +223,7 @@ impl Services {
             if self.world.is_stalled(at) {
                 continue;
             }
+            self.catch_up(at);
             if self.workers[at].core.is_some() && self.workers[at].members_at <= now {
                 self.workers[at].members_at = now + MEMBERS_MS;
                 self.members(at);
@@ -246,8 +249,10 @@ impl Services {
         let worker = &mut self.workers[at];
         worker.core = Some(Core::new(Config { me, seed: self.seed ^ (worker.start << 8) ^ at as u64 }, now));
         (worker.known, worker.members_at) = (BTreeMap::new(), now + MEMBERS_MS);
+        worker.catch_up = None;
         let start = worker.start;
         self.members(at);
+        self.catch_up(at);
         for table in tables::TABLES {
             let node = self.world.machines[at].node.as_ref();
             for row in node.map(|node| node.rows(table, "", true)).unwrap_or_default() {
@@ -262,6 +267,14 @@ impl Services {
         let now = self.world.now_ms();
         if let Some(core) = &mut self.workers[at].core {
             core.handle(now, event);
+        }
+    }
+
+    fn catch_up(&mut self, at: usize) {
+        let Some(node) = &self.world.machines[at].node else { return };
+        let progress = tables::catch_up(node.is_behind(), &node.remembered());
+        if self.workers[at].catch_up.replace(progress.clone()).as_ref() != Some(&progress) {
+            self.notify(at, progress);
         }
     }
 

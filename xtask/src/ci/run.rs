@@ -57,6 +57,9 @@ const SLOW: &[&str] = &[
     // The simulator or a unit test checks these decisions, and other tests run their features.
     "mesh::faults::nodes_are_not_overcommitted_and_crash_loops_back_off",
     "mesh::faults::service_updated_on_both_sides_of_a_partition_converges",
+    "mesh::old_state::an_old_disk_image_brings_nothing_back",
+    "mesh::old_state::a_node_that_boots_alone_waits_with_services_and_runs_no_job",
+    "mesh::old_state::a_node_that_restarts_alone_keeps_the_replicas_of_stopped_nodes",
     "teams::mirrors::mirrors_use_the_registry_of_the_mesh_without_a_login_and_report_a_pattern_without_a_match",
     "backups::standby::renewals_go_on_after_a_power_cut_and_with_a_further_volume",
     "backups::standby::an_emptied_volume_does_not_empty_its_standby",

@@ -17,7 +17,7 @@ use crate::host::traits::Volumes;
 use futures::future::BoxFuture;
 use p2p::Mesh;
 use p2p::table::{Body, Key, Row, Table};
-use plan::{Plan, Task};
+use plan::{Chore, Plan, Task};
 use replicas::Facts;
 use scheduler::condition::report::Symptom;
 use service::NodeId;
@@ -88,7 +88,7 @@ pub(crate) async fn run(context: Context) {
     let mut versions = handle.version.subscribe();
     let mut started = BTreeMap::new();
     while let Some(plan) = read(mesh, handle).await {
-        if plan.facts.is_current {
+        if plan.facts.knows_liveness {
             round(&context, &plan, &mut started).await;
             if plan.is_idle() {
                 let _ = tokio::time::timeout(IDLE_MAX, versions.changed()).await;
@@ -102,7 +102,9 @@ async fn round(context: &Arc<Context>, plan: &Plan, started: &mut BTreeMap<Strin
     let backups = &context.backups;
     let steps = plan.steps(&backups.me);
     started.retain(|key, started| steps.own.contains(key) && !started.is_over(plan.statuses.get(key)));
-    for task in steps.due {
+    // An outdated table must neither choose the snapshots to delete, nor become the newest backup.
+    let may_run = |task: &Task| plan.facts.is_current || !matches!(task, Task::Chore(Chore::State | Chore::Prune, _));
+    for task in steps.due.into_iter().filter(may_run) {
         let key = task.key();
         let running = started.values().filter(|started| started.ended.is_none()).map(|started| &started.task);
         if !started.contains_key(&key) && task.fits(running) {

@@ -33,7 +33,7 @@ pub(super) async fn run(context: Arc<Context>) {
         let me = NodeId::new(context.id());
         let state = move |core: &Core, _| {
             let name = core.nodes().find(|node| node.id == me).map(|node| node.name().to_owned());
-            (!core.is_trusted(&me), name.filter(|_| core.ready() && core.has_current_rows()))
+            (!core.is_trusted(&me), name.filter(|_| core.settled()))
         };
         match context.handle.query(state).await {
             None => return,

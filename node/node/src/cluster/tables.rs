@@ -20,6 +20,9 @@ use tokio::sync::{mpsc, watch};
 const CHANGES_MAX: usize = 1_024;
 /// Interval at which the full member list is re-read, in case a change notification was lost.
 const MEMBERS_EVERY: Duration = Duration::from_secs(5);
+/// Intervals at which the progress of the table is read, while it is behind and otherwise.
+const BEHIND_EVERY: Duration = Duration::from_millis(100);
+const CURRENT_EVERY: Duration = Duration::from_secs(1);
 
 /// The replicated tables that the scheduler reads, in the order in which they are loaded. Volume
 /// locations are loaded before instances, because they restrict where an instance may run.
@@ -96,6 +99,10 @@ pub(crate) async fn follow(mesh: Mesh, handle: Handle) {
     let mut held = HeldFacts::new();
     let mut watchers = Supervisor::default();
     read_members(&mesh, &handle, &mut known).await;
+    let Ok(status) = mesh.store_status().await else { return };
+    let progress = catch_up(status.is_behind, &status.remembered);
+    handle.event(progress.clone()).await;
+    watchers.spawn("catch-up", follow_catch_up(mesh.clone(), handle.clone(), progress));
     for table in TABLES {
         let Ok(receiver) = mesh.watch(table).await else { return };
         if !read_table(&mesh, &handle, &mut keys, &mut held, table).await {
@@ -168,6 +175,25 @@ pub(crate) async fn follow(mesh: Mesh, handle: Handle) {
                 }
             }
         }
+    }
+}
+
+/// Returns the event for the progress of this node's table.
+#[must_use]
+pub fn catch_up(is_behind: bool, remembered: &BTreeSet<p2p::NodeId>) -> Event {
+    Event::CatchUp { is_behind, remembered: remembered.iter().copied().map(NodeId::new).collect() }
+}
+
+/// Sends each change of the table's progress, after the rows that have caused it.
+async fn follow_catch_up(mesh: Mesh, handle: Handle, mut sent: Event) {
+    while let Ok(status) = mesh.store_status().await {
+        let progress = catch_up(status.is_behind, &status.remembered);
+        if progress != sent {
+            handle.barrier.pass().await;
+            handle.event(progress.clone()).await;
+            sent = progress;
+        }
+        tokio::time::sleep(if status.is_behind { BEHIND_EVERY } else { CURRENT_EVERY }).await;
     }
 }
 

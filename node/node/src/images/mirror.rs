@@ -120,13 +120,14 @@ pub(crate) async fn follow(context: Context) {
                 of_policy.retain(|node, _| core.is_trusted(node));
                 // Compute when this node should run the mirror job. It runs at once if an image was
                 // just pushed and this node is responsible for the job. Otherwise it follows the
-                // schedule. A node that has just started (`core.settled()` is false) runs nothing,
-                // because it does not know yet whether another node is running the job.
+                // schedule. A node whose table may be outdated runs nothing, because the policy
+                // may be gone, or another node may be running the job.
                 let places = |node: &&Node| core.is_trusted(&node.id);
-                if is_triggered && core.settled() && runs_on_push(&of, &me, core.nodes().filter(places), &of_policy) {
+                if is_triggered && core.is_current() && runs_on_push(&of, &me, core.nodes().filter(places), &of_policy)
+                {
                     return Some(0);
                 }
-                core.settled().then(|| turn(&of, &me, core.nodes().filter(places), &of_policy, known)).flatten()
+                core.is_current().then(|| turn(&of, &me, core.nodes().filter(places), &of_policy, known)).flatten()
             };
             let Some(due) = context.handle.query(query).await else { return };
             let unwanted = Arc::new(AtomicBool::new(false));

@@ -66,7 +66,7 @@ pub(crate) fn sends_copies(core: &Core) -> bool {
 /// Returns the current values, or `None` if other nodes store them.
 pub(super) async fn gauges(process: &NodeProcess, certificates: &Certificates, now: Millis) -> Option<Vec<Gauge>> {
     let query = |core: &Core, now| {
-        let is_writer = core.has_current_rows() && core.rank_for(SUBJECT).is_some_and(|rank| rank < WRITERS);
+        let is_writer = core.knows_liveness() && core.rank_for(SUBJECT).is_some_and(|rank| rank < WRITERS);
         is_writer.then(|| of_scheduler(core, now))
     };
     let mut gauges = process.handle.query(query).await??;

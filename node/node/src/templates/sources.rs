@@ -159,7 +159,7 @@ impl Sources {
 
     async fn has_rows(&self) -> Result<bool, Problem> {
         if !self.has_rows.load(Ordering::Relaxed)
-            && self.handle.query(|core, _| core.ready() && core.has_current_rows()).await == Some(true)
+            && self.handle.query(|core, _| core.settled()).await == Some(true)
             && !self.mesh.store_status().await?.is_incomplete
         {
             self.has_rows.store(true, Ordering::Relaxed);

@@ -65,6 +65,9 @@ pub(super) fn copy_id(volume: &str, source: &NodeId) -> String {
 /// Watches the replicated table for requests to move volumes off this node and carries them out,
 /// until the node stops.
 pub(crate) async fn follow(context: Context) {
+    // A move may have been cancelled or finished while this node was down.
+    let mut versions = context.handle.version.subscribe();
+    while context.handle.query(|core, _| core.settled()).await == Some(false) && versions.changed().await.is_ok() {}
     let mesh = &context.volumes.mesh;
     let Ok(mut changes) = mesh.watch(Table::VOLUME_HOME).await else { return };
     // Start with `true`, so that the first iteration cleans up any volume move that was interrupted

@@ -48,6 +48,9 @@ impl Diagnosis<'_> {
             Symptom::Cloned { text } => Condition::new(Kind::NodeCloned, mesh, text)
                 .remedy("switch the copy off; evict the node only if its key was stolen"),
             Symptom::Alone { text } => about(node, Kind::NodeAlone, text).remedy("details: shoal mesh status"),
+            Symptom::TableOutdated { text } => about(node, Kind::TableDamaged, text).remedy(&format!(
+                "the volumes on {name} may be as old: compare them with their backups (shoal volume snapshots NAME)"
+            )),
             Symptom::DiskLow { inodes } => {
                 let resource = if *inodes { "inodes" } else { "space" };
                 about(node, Kind::DiskLow, &format!("the data directory of {name} is running out of {resource}"))

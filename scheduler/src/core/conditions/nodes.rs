@@ -2,8 +2,12 @@
 
 use super::{Diagnosis, listed};
 use crate::condition::{Condition, Kind, Severity, SubjectType};
-use service::{AbsenceKind, DiskFaultKind, Node, NodeLiveness};
+use crate::core::startup::ALONE_WAIT_MS;
+use service::{AbsenceKind, DiskFaultKind, Ms, Node, NodeLiveness};
 use std::collections::{BTreeMap, BTreeSet};
+
+/// A table that is behind for this long after the start is a condition.
+const BEHIND_MS: Ms = 10_000;
 
 impl Diagnosis<'_> {
     pub(super) fn examine_nodes(&mut self) {
@@ -16,6 +20,9 @@ impl Diagnosis<'_> {
                 self.found.push(fault);
             } else if self.findings_of(node).is_none() && gets_reports {
                 self.found.push(unreported(node));
+            }
+            if node.id == self.core.me && self.core.startup.is_behind && self.now >= self.core.begun + BEHIND_MS {
+                self.found.push(behind(node));
             }
             self.found.extend(table_repair(node));
             self.found.extend(self.core.refused_claim(node).map(|claim| refused_claim(node, &claim)));
@@ -67,6 +74,19 @@ fn disk_fault(node: &Node) -> Option<Condition> {
     };
     let cause = format!("{name} cannot write to its disk and takes no new replicas: {}", fault.message);
     Some(about(node, kind, &cause).remedy(&remedy).since(fault.since_ms))
+}
+
+fn behind(node: &Node) -> Condition {
+    let cause = format!(
+        "{} has not compared its table with another member since its start: it starts services only after {} s, and \
+         runs no job, mirror or retention",
+        node.name(),
+        ALONE_WAIT_MS / 1_000
+    );
+    about(node, Kind::NodeAlone, &cause).remedy(
+        "start another member; if all others are gone for good: shoal mesh evict NAME; to run a scheduled job \
+         anyway: shoal job resume NAME",
+    )
 }
 
 fn table_repair(node: &Node) -> Option<Condition> {

@@ -132,12 +132,12 @@ fn an_old_crash_is_no_problem_for_a_node_that_starts() {
     restart(&mut sim, other);
     sim.run(1_000);
     let core = sim.cores[other].as_ref().unwrap();
-    assert!(core.settled() && !core.has_current_rows());
+    assert!(core.settled() && !core.is_current());
     assert!(core.instances().any(|row| row.works() && row.attempt == 1));
     assert_eq!(core.causes("web", sim.now), []);
     let core = sim.cores[other].as_mut().unwrap();
     core.handle(sim.now + 5_000, Event::Tick);
-    assert!(core.has_current_rows());
+    assert!(core.is_current());
 }
 
 #[test]

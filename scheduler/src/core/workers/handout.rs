@@ -45,7 +45,8 @@ impl Core {
     /// Returns the rows for the worker `node`, or `None` if this node may lack some of them.
     #[must_use]
     pub fn handout(&self, node: &NodeId) -> Option<Handout> {
-        let worker = self.workers.by_id.get(node).filter(|_| self.is_trusted(&self.me) && self.is_informed())?;
+        let has_rows = self.is_trusted(&self.me) && self.settled() && !self.repair.is_pending;
+        let worker = self.workers.by_id.get(node).filter(|_| has_rows)?;
         let mut revisions: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
         for Assignment { service_id, revision, .. } in worker.assignments.values() {
             revisions.entry(service_id.clone()).or_default().insert(revision.clone());

@@ -24,7 +24,7 @@ const KEY_CHARS: usize = 64;
 impl Core {
     pub(in crate::core) fn review_workers(&mut self) {
         let is_due = self.workers.has_news || self.now >= self.workers.review_at;
-        if self.workers.by_id.is_empty() || !is_due || !self.is_informed() || self.retired {
+        if self.workers.by_id.is_empty() || !is_due || self.repair.is_pending || self.retired {
             return;
         }
         self.workers.has_news = false;

@@ -15,6 +15,8 @@ pub(super) struct Facts {
     pub(super) uncovered: BTreeMap<String, BTreeSet<String>>,
     /// The members, each with true if it is alive.
     pub(super) members: BTreeMap<NodeId, bool>,
+    /// False while this node has just started, and takes all members for alive.
+    pub(super) knows_liveness: bool,
     /// False while this node may lack rows that were written when it was down.
     pub(super) is_current: bool,
 }
@@ -67,7 +69,8 @@ impl Replica {
 
 impl Facts {
     pub(super) fn of(core: &Core) -> Self {
-        let mut facts = Self { is_current: core.has_current_rows(), ..Self::default() };
+        let mut facts =
+            Self { knows_liveness: core.knows_liveness(), is_current: core.is_current(), ..Self::default() };
         let mut services = core.services().filter(|(row, _)| row.spec.backup.is_some()).peekable();
         if services.peek().is_none() {
             return facts;

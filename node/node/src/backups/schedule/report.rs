@@ -61,7 +61,7 @@ impl Plan {
     }
 
     fn overdue(&self, backup: &Backup, status: &Status) -> Option<Ms> {
-        backup.replica.policy.overdue(&status.history(), self.now).filter(|_| self.facts.is_current)
+        backup.replica.policy.overdue(&status.history(), self.now).filter(|_| self.facts.knows_liveness)
     }
 
     fn fault(&self, backup: &Backup, status: &Status) -> Option<Fault> {

@@ -38,7 +38,7 @@ impl World {
     fn plan(&self, node: &str, now: Ms) -> Plan {
         let replicas = self.replicas.clone();
         let members = self.members.clone();
-        let facts = Facts { replicas, members, is_current: true, ..Facts::default() };
+        let facts = Facts { replicas, members, knows_liveness: true, is_current: true, ..Facts::default() };
         let rows = self.rows.iter().map(|((node, key), status)| (node.clone(), key.clone(), status.clone()));
         Plan::new(facts, Statuses::new(rows.collect(), &node.into(), now), now)
     }

@@ -90,6 +90,10 @@ async fn save(context: &Context, Backup { replica, target, key: _ }: &Backup) ->
 
 /// Removes the snapshots of the replica that its policy does not keep.
 async fn forget(backups: &Backups, backup: &Backup, repository: &Repository) -> Result<(), Error> {
+    // The policy may have changed while this node was down.
+    if backups.handle.query(|core, _| core.is_current()).await != Some(true) {
+        return Ok(());
+    }
     let replica = &backup.replica;
     let host = replica.slot.is_none().then(|| backups.name.clone());
     let filter = Filter { service: Some(replica.service.clone()), slot: replica.slot, host, ..Filter::default() };

@@ -138,7 +138,7 @@ pub(in crate::operation) fn start(context: &Arc<Context>, tasks: &mut Supervisor
 
 async fn follow_rank(context: &Context, is_first: &AtomicBool) {
     while let Some(rank) =
-        context.handle.query(|core, _| core.rank_for("retention").filter(|_| core.is_informed())).await
+        context.handle.query(|core, _| core.rank_for("retention").filter(|_| core.is_current())).await
     {
         is_first.store(rank == Some(0), Ordering::Relaxed);
         tokio::time::sleep(RANK_EVERY).await;

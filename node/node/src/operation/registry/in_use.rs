@@ -16,7 +16,7 @@ pub(super) async fn images(context: &Context) -> io::Result<InUse> {
         return Err(io::Error::other(format!("the services of {} are unknown; start or evict that node", away.name)));
     }
     let running = |core: &Core, _| {
-        core.is_informed()
+        core.is_current()
             .then(|| Vec::from_iter(core.instances().filter(|row| !row.phase.ended()).map(|row| row.image.clone())))
     };
     let images = context.handle.query(running).await.flatten();

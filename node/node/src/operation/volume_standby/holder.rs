@@ -94,7 +94,7 @@ struct Work {
 
 fn work(core: &Core, now: Ms) -> Work {
     // A node that has just started may not know yet that a home is back, or has lost its data.
-    let is_current = core.has_current_rows();
+    let is_current = core.is_current();
     let held = core.own_standby_rows().filter(|row| is_current && !row.is_of_home());
     Work {
         unfinished: core.unfinished_promotions(),

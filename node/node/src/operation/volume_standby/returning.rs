@@ -24,7 +24,7 @@ const ASKED_MAX: usize = 16;
 /// Does both jobs for as long as the node runs.
 pub(super) async fn run(context: Arc<Context>) {
     let mut changes = context.handle.version.subscribe();
-    let work = |core: &Core, _| (core.confirmations(), core.superseded_volumes(), core.has_current_rows());
+    let work = |core: &Core, _| (core.confirmations(), core.superseded_volumes(), core.is_current());
     let mut done: Vec<Superseded> = Vec::new();
     while let Some((confirmations, mut superseded, is_current)) = context.handle.query(work).await {
         done.retain(|volume| superseded.contains(volume));

@@ -1,0 +1,75 @@
+//! Tests of a node that starts and reaches no other.
+
+use super::*;
+use crate::core::startup::ALONE_WAIT_MS;
+
+/// Restarts node 0 of two without its containers, and stops the process of the other. The disk has
+/// the row `service`, and copies of the other's rows.
+fn start_alone(sim: &mut Sim, service: ServiceRow) {
+    let old = sim.cores[1].take().unwrap();
+    sim.running.retain(|(node, _), _| *node == 1);
+    sim.cores[0] = Some(Core::new(Config { me: id(0), seed: 2 }, sim.now));
+    let mut events = Vec::from([0, 1].map(|n| Event::Member { node: id(n), liveness: NodeLiveness::Alive }));
+    events.push(Event::CatchUp { is_behind: true, remembered: [id(1)].into() });
+    events.extend(old.nodes().map(|node| Event::Facts(node.id.clone(), node.facts.clone())));
+    events.push(Event::Service(Box::new(service)));
+    events.extend(old.instances().map(|row| Event::Instance(Box::new(row.clone()))));
+    events.extend([Event::TablesRead, Event::ContainersListed]);
+    events.push(Event::Member { node: id(1), liveness: NodeLiveness::Down });
+    events.into_iter().for_each(|event| sim.broadcast(|_| event.clone()));
+}
+
+/// Returns two nodes with the service `web`, and its row.
+fn serving(replicas: u32) -> (Sim, ServiceRow) {
+    let mut sim = Sim::new(2, 1);
+    sim.put_service(spec("a:1", replicas), 1, None);
+    sim.run(10_000);
+    let row = sim.cores[0].as_ref().unwrap().service("web").unwrap().0.clone();
+    (sim, row)
+}
+
+#[test]
+fn a_service_that_was_removed_does_not_start_while_the_network_is_late() {
+    let (mut sim, row) = serving(2);
+    start_alone(&mut sim, row);
+    sim.run(12_000);
+    sim.broadcast(|_| Event::ServiceGone("web".to_owned()));
+    sim.broadcast(|_| Event::CatchUp { is_behind: false, remembered: BTreeSet::new() });
+    sim.run(10_000);
+    assert_eq!(sim.starts, 2);
+    assert!(sim.cores[0].as_ref().unwrap().is_current());
+}
+
+#[test]
+fn the_replicas_of_a_remembered_node_keep_their_slots_while_its_host_answers() {
+    let (mut sim, row) = serving(2);
+    start_alone(&mut sim, row);
+    sim.run(ALONE_WAIT_MS - 1);
+    assert_eq!(sim.on_node(0), 0);
+    sim.run(5_000);
+    sim.broadcast(|_| Event::Path(id(1), Path::Good));
+    sim.run(60_000);
+    let core = sim.cores[0].as_ref().unwrap();
+    assert!(core.settled() && !core.is_current() && core.nodes[&id(1)].away);
+    assert_eq!((sim.on_node(0), core.side.present), (1, 1));
+    sim.broadcast(|_| Event::Path(id(1), Path::Silent));
+    sim.run(10_000);
+    assert_eq!(sim.on_node(0), 2);
+}
+
+#[test]
+fn a_job_waits_for_a_member_or_for_an_operator() {
+    for is_changed in [false, true] {
+        let (mut sim, mut row) = serving(0);
+        row.spec = ServiceSpec { mode: Mode::ReplicatedJob { completions: 1, max_concurrent: 1 }, ..spec("job:1", 0) };
+        start_alone(&mut sim, row.clone());
+        sim.run(600_000);
+        assert_eq!(sim.starts, 0);
+        sim.broadcast(|_| match is_changed {
+            true => Event::Service(Box::new(row.clone())),
+            false => Event::CatchUp { is_behind: false, remembered: BTreeSet::new() },
+        });
+        sim.run(60_000);
+        assert_eq!(sim.starts, 1);
+    }
+}
