@@ -163,6 +163,11 @@ impl Node {
         rows
     }
 
+    /// Returns every row that this node reads in its encoded form, including tombstones.
+    pub fn packed_rows(&self) -> impl Iterator<Item = &[u8]> {
+        self.replica.rows().all().chain(self.unconfirmed.all()).map(|(_, packed)| packed)
+    }
+
     pub(super) fn own_rows(&self, table: Table) -> Vec<Row> {
         let me = self.setup.id;
         let mine = |head: &codec::Head<'_>| head.version.owner() == Some(me);

@@ -50,7 +50,7 @@ impl Task {
     pub(crate) fn backup(&self) -> (Vec<Vec<u8>>, Vec<String>) {
         let mut saved = Vec::new();
         let mut left_out = BTreeSet::new();
-        for (_, packed) in self.node.replica().rows().all() {
+        for packed in self.node.packed_rows() {
             let Some(head) = codec::head(packed).ok().filter(|head| !head.deleted) else { continue };
             // The holder of a backup must not be able to sign sessions.
             let is_key = head.table == Table::ACCOUNT && head.id.starts_with("key/");

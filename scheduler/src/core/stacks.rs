@@ -18,7 +18,8 @@ impl Core {
     pub fn release_facts(&self, row: &StackRow, now: Ms) -> Facts {
         Facts {
             me: self.me.clone(),
-            rank: self.rank_for(&row.name).filter(|_| self.settled() && !self.retired),
+            // Another node may have finished a release that this one finds on its disk.
+            rank: self.rank_for(&row.name).filter(|_| self.settled() && !self.startup.is_behind && !self.retired),
             driver_is_alive: self.has_live_driver(row),
             majority: self.majority(now),
             services: if row.driver == self.me { self.standings(row, now) } else { BTreeMap::new() },
