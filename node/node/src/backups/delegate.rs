@@ -38,6 +38,8 @@ const ROW_POLL: Duration = Duration::from_millis(50);
 enum Ask {
     /// Returns the [`Found`] of each volume.
     List,
+    /// Returns the number of bytes that new volumes can take.
+    FreeBytes,
     /// Returns once the node has these rows, given by table number and id.
     Await(Vec<(u16, String)>),
     /// Returns [`Stored`]. Without a repository, the node chooses the stores.
@@ -118,6 +120,11 @@ impl Backups {
         self.ask_briefly(node, Ask::List).await
     }
 
+    /// Returns the space that a node has for new volumes.
+    pub(crate) async fn free_bytes_on(&self, node: &NodeId) -> Result<u64, Error> {
+        self.ask_briefly(node, Ask::FreeBytes).await
+    }
+
     /// Waits until a node has some version of each of the rows.
     pub(crate) async fn await_rows(&self, node: &NodeId, keys: &[Key]) -> Result<(), Error> {
         self.ask_briefly(node, Ask::Await(keys.iter().map(|key| (key.table.0, key.id.clone())).collect())).await
@@ -170,6 +177,7 @@ impl Backups {
     async fn perform(&self, ask: Ask) -> Result<Value, Error> {
         let answer = match ask {
             Ask::List => serde_json::to_value(self.volumes_here().await?),
+            Ask::FreeBytes => serde_json::to_value(self.free_bytes_here().await?),
             Ask::Await(rows) => {
                 for (table, id) in rows {
                     while self.mesh.get(Key::global(Table(table), &id)).await.is_ok_and(|row| row.is_none()) {
@@ -192,6 +200,14 @@ impl Backups {
             list_volumes(&roots).map_err(|error| Error::failed("list the volumes", &error))
         });
         found.await.map_err(|error| failed("list the volumes", error))?
+    }
+
+    async fn free_bytes_here(&self) -> Result<u64, Error> {
+        const STEP: &str = "measure the free space";
+        let data = self.roots()?.data.clone();
+        let measure = move || rustix::fs::statvfs(data.join("volumes")).or_else(|_| rustix::fs::statvfs(&data));
+        let space = crate::spawn_blocking(measure).await.map_err(|error| failed(STEP, error))?;
+        Ok(snapshot::mirror::receivable_bytes(&space.map_err(|error| failed(STEP, error))?))
     }
 
     async fn back_up_here(

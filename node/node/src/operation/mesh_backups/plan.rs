@@ -11,6 +11,7 @@ use scheduler::home::{global_volumes, name_on};
 use scheduler::place::{Used, allowed, check_resources, filter::NoFit};
 use service::{Availability, Node, NodeId, Service, ServiceRow, VolumeHome};
 use std::collections::{BTreeMap, BTreeSet};
+use text::quantity::show_total;
 
 /// The home of a volume whose node is unknown. It keeps the replica from starting.
 const NO_NODE: &str = "00000000000000000000000000000000";
@@ -27,6 +28,8 @@ pub(super) struct Facts {
     pub(super) nodes: Vec<Node>,
     /// The volumes of each member that answered.
     pub(super) found: BTreeMap<NodeId, BTreeMap<String, Found>>,
+    /// The space for new volumes on each member that has measured it.
+    pub(super) free_bytes: BTreeMap<NodeId, u64>,
     pub(super) homes: Homes,
     pub(super) replace: bool,
 }
@@ -74,8 +77,8 @@ struct Planner<'a> {
     plan: Plan,
     /// The volumes that have a place.
     taken: BTreeSet<(NodeId, String)>,
-    /// The replicas and the bytes that each node gets.
-    load: BTreeMap<NodeId, (Used, u64)>,
+    /// The replicas that each node gets, and the indexes of the snapshots that it must hold.
+    load: BTreeMap<NodeId, (Used, BTreeSet<usize>)>,
 }
 
 pub(super) fn plan(facts: &Facts) -> Plan {
@@ -95,6 +98,17 @@ pub(super) fn plan(facts: &Facts) -> Plan {
             ));
         }
         global_volumes(&row.spec, &row.id).iter().for_each(|volume| planner.add_global(service, volume));
+    }
+    for node in &facts.nodes {
+        let needed = planner.bytes_on(node, &[]);
+        if let Some(free) = facts.free_bytes.get(&node.id).filter(|free| **free < needed) {
+            planner.plan.warnings.push(format!(
+                "{} has {} free, and its volumes need up to {}; if they fail, free space and repeat the command",
+                node.name(),
+                show_total(*free),
+                show_total(needed)
+            ));
+        }
     }
     planner.plan
 }
@@ -211,23 +225,48 @@ impl Facts {
 }
 
 impl<'a> Planner<'a> {
+    /// Returns the size of the snapshots that a node gets, together with the `further` ones.
+    fn bytes_on(&self, node: &Node, further: &[usize]) -> u64 {
+        let planned = self.load.get(&node.id).into_iter().flat_map(|(_, snapshots)| snapshots);
+        let all: BTreeSet<usize> = planned.chain(further).copied().collect();
+        all.into_iter().fold(0, |sum: u64, at| sum.saturating_add(self.facts.snapshots[at].bytes))
+    }
+
+    /// Counts the planned replicas of a service in the group of `node`, such as its site, for each
+    /// of its preferences. Each preference subdivides the groups of the one before it.
+    fn neighbours(&self, (row, service): &(ServiceRow, Service), node: &Node) -> Vec<u32> {
+        let mut group: Vec<&Node> = self.facts.nodes.iter().collect();
+        let mut counts = Vec::new();
+        for preference in &service.preferences {
+            group.retain(|other| preference.value(other) == preference.value(node));
+            let replicas = group.iter().filter_map(|other| self.load.get(&other.id)?.0.per_service.get(&row.id));
+            counts.push(replicas.sum::<u32>());
+        }
+        counts
+    }
+
     fn choose(&self, group: &Group) -> Option<&'a Node> {
         let facts = self.facts;
         let volumes = || group.parts.keys().map(|(_, volume)| volume);
         let is_free = |node: &Node| !volumes().any(|it| self.taken.contains(&(node.id.clone(), name_on(it, node))));
         let sources: Vec<_> =
             group.parts.keys().filter_map(|key| Some((&key.1, facts.source(group, key)?.0))).collect();
-        let nothing = (Used::default(), 0);
+        let snapshots: Vec<usize> = sources.iter().map(|(_, snapshot)| *snapshot).collect();
+        let nothing = Used::default();
         let cost = |node: &&'a Node| {
-            let (used, bytes) = self.load.get(&node.id).unwrap_or(&nothing);
+            let used = self.load.get(&node.id).map_or(&nothing, |(used, _)| used);
+            let bytes = self.bytes_on(node, &snapshots);
             let services = || group.replicas.iter().map(|replica| &facts.services[replica.service]);
             (
                 !sources.iter().any(|(volume, snapshot)| facts.is_restored(node, volume, *snapshot)),
+                // A sparse file may take less than its size, so this excludes no node.
+                facts.free_bytes.get(&node.id).is_some_and(|free| *free < bytes),
                 !facts.was_on(group, node),
                 volumes().any(|volume| facts.has_data(node, volume)),
                 services().any(|(row, service)| check_resources(service, &row.id, node, used).is_err()),
+                services().flat_map(|service| self.neighbours(service, node)).collect::<Vec<u32>>(),
                 services().filter_map(|(row, _)| used.per_service.get(&row.id)).sum::<u32>(),
-                (used.instances(), *bytes, node.name()),
+                (used.instances(), bytes, node.name()),
             )
         };
         facts.nodes.iter().filter(|node| facts.suits(group, node) && is_free(node)).min_by_key(cost)
@@ -307,8 +346,7 @@ impl<'a> Planner<'a> {
         homes: Vec<VolumeHome>,
         unguarded: Vec<String>,
     ) {
-        let bytes = &mut self.load.entry(node.id.clone()).or_default().1;
-        *bytes = bytes.saturating_add(self.facts.snapshots[source.0].bytes);
+        self.load.entry(node.id.clone()).or_default().1.extend((!is_done).then_some(source.0));
         let name = name_on(volume, node);
         let node_name = node.name().to_owned();
         self.taken.insert((node.id.clone(), name.clone()));

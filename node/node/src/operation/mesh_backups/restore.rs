@@ -261,6 +261,14 @@ impl Restore<'_> {
         let (workers, members): (Vec<Node>, Vec<Node>) = nodes.into_iter().partition(|node| node.is_worker);
         facts.nodes = members;
         facts.found = list_volumes(context, &facts.nodes, &mut out.report.warnings).await;
+        for node in facts.nodes.iter().filter(|node| facts.found.contains_key(&node.id)) {
+            match context.backups.free_bytes_on(&node.id).await {
+                Ok(bytes) => drop(facts.free_bytes.insert(node.id.clone(), bytes)),
+                Err(error) => {
+                    out.report.warnings.push(format!("the free space of {} is unknown: {error}", node.name()))
+                }
+            }
+        }
         Ok(workers)
     }
 

@@ -87,6 +87,31 @@ fn groups_spread_and_sharers_stay_together() {
 }
 
 #[test]
+fn replicas_spread_over_the_sites_that_their_service_prefers() {
+    let mut facts = Facts::on(&["a", "b", "c"]).service("db", &["data"], &["n1", "n2"], &[]);
+    for (node, site) in facts.nodes.iter_mut().zip(["east", "east", "west"]) {
+        node.facts.site = site.to_owned();
+    }
+    assert_eq!(facts.steps(), ["a:data s0", "b:data s1"]);
+    let (row, service) = &mut facts.services[0];
+    row.spec.placement.preferences = vec!["node.site".to_owned()];
+    *service = row.spec.clone().accept().unwrap();
+    assert_eq!(facts.steps(), ["a:data s0", "c:data s1"]);
+}
+
+#[test]
+fn a_volume_goes_to_a_node_with_enough_space() {
+    let mut facts = Facts::on(&["n1", "n2"]).service("db", &["data", "log"], &["n1"], &[]);
+    facts.snapshots[0].bytes = 100;
+    facts.free_bytes = [("new-n1".into(), 99), ("new-n2".into(), 100)].into();
+    assert_eq!(facts.steps(), ["n2:data s0", "n2:log s0"]);
+    assert!(plan(&facts).warnings.is_empty(), "a snapshot counts once");
+    facts.free_bytes.insert("new-n2".into(), 99);
+    assert_eq!(facts.steps(), ["n1:data s0", "n1:log s0"]);
+    assert!(plan(&facts).warnings[0].starts_with("n1 has "));
+}
+
+#[test]
 fn each_volume_that_is_not_restored_has_a_cause_and_a_row_that_waits() {
     let fails = |facts: Facts, cause: &str| {
         let plan = plan(&facts);
