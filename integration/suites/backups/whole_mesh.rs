@@ -255,6 +255,14 @@ fn a_member_backs_up_the_blobs_and_platforms_that_only_others_have() {
     let _ = shoal(first, "service create -d --name multi --replicas 0 localhost/multi:1 sleep 999").ok();
     eventually("n2 knows the service", PATIENCE, || shoal(second, "service ls").ok().contains("multi").then_some(()));
     back_up(second, files.path());
+    let verify = shoal(second, "volume verify --from /mnt/repository");
+    let verified = verify.ok();
+    // The copy for the restore is made, so the next state may lack an image.
+    let _ = shoal(second, "service create -d --name lost --replicas 0 localhost/absent:1").ok();
+    let _ = shoal(second, "mesh backup --to /mnt/repository").run().expect_code(1);
+    let refusal = verify.run().expect_code(1).stderr;
+    assert!(refusal.contains("lacks image localhost/absent:1"), "{refusal}");
+    assert!(verified.contains("restores on empty hosts"), "{verified}");
     old.nodes.iter().for_each(Node::kill);
     drop(old);
 

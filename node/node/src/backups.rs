@@ -226,7 +226,7 @@ impl Backups {
         Ok(listing)
     }
 
-    async fn list(
+    pub(crate) async fn list(
         &self,
         repository: Repository,
         filter: Filter,

@@ -35,9 +35,16 @@ const IDLE_MAX: Duration = Duration::from_secs(60);
 /// A task whose outcome could not be stored is still due. It is not repeated within this time.
 const REPEAT_AFTER: Duration = Duration::from_secs(600);
 
-/// Stores the state of the mesh in a repository if it has changed, and then returns true.
+/// Stores the state of the mesh in a repository if it has changed.
 pub(crate) type StoreState =
-    Box<dyn Fn(super::Repository) -> BoxFuture<'static, Result<bool, backup::Error>> + Send + Sync>;
+    Box<dyn Fn(super::Repository) -> BoxFuture<'static, Result<StateOutcome, backup::Error>> + Send + Sync>;
+
+/// The result of a [`StoreState`].
+pub(crate) struct StateOutcome {
+    pub(crate) is_new: bool,
+    /// The parts that a restore onto empty hosts would lack, unless its plan has failed.
+    pub(crate) failures: Result<Vec<String>, backup::Error>,
+}
 
 /// The handles that tasks need.
 pub(crate) struct Context {

@@ -99,6 +99,17 @@ pub(crate) struct StoredState {
     pub(crate) gaps: Vec<String>,
 }
 
+/// The plan of a restore onto empty hosts.
+#[derive(Debug)]
+pub(crate) struct Rehearsal {
+    /// The snapshot of the state.
+    pub(crate) snapshot: SnapshotInfo,
+    /// One line for each part that the backup should restore, and does not.
+    pub(crate) failures: Vec<String>,
+    /// One line for each other volume that would not return. No policy has put it here.
+    pub(crate) unprotected: Vec<String>,
+}
+
 /// The newest snapshot of the state, and its blobs.
 struct Parent {
     snapshot: SnapshotInfo,

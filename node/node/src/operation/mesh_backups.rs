@@ -2,6 +2,7 @@
 
 mod images;
 mod plan;
+mod rehearsal;
 mod replicas;
 mod repositories;
 mod restore;
@@ -11,6 +12,7 @@ use super::context::{Call, Context, Operation};
 use super::lock_group;
 use crate::backups::content::Content;
 use crate::backups::delegate::{BackupWork, Found};
+use crate::backups::schedule::StateOutcome;
 use crate::backups::state::{Manifest, SavedNode, State};
 use crate::backups::{Destination, OnEvent, Repository, quiet};
 use backup::{Credentials, Error, ErrorKind, Hook, Key, Owner, SnapshotInfo};
@@ -174,15 +176,17 @@ impl Context {
         Ok(Gathered { state, content, left_out: tables.left_out })
     }
 
-    /// Stores the state of the mesh in a repository, unless it is unchanged. Returns true if it
-    /// made a snapshot.
-    pub(crate) async fn back_up_state(&self, repository: &Repository, on_event: &OnEvent) -> Result<bool, Error> {
+    /// Stores the state of the mesh in a repository, unless it is unchanged, and plans its restore.
+    pub(crate) async fn back_up_state(
+        &self,
+        repository: &Repository,
+        on_event: &OnEvent,
+    ) -> Result<StateOutcome, Error> {
         let gathered = self.gather_state().await.map_err(|problem| Error::new(ErrorKind::Other, problem.detail))?;
         let stored = self.backups.save_state(repository, &gathered.state, &gathered.content, on_event).await?;
-        for gap in &stored.gaps {
-            on_event(&repository.name, backup::Event::Warning(format!("the backup of the state lacks {gap}")));
-        }
-        Ok(stored.is_new)
+        let rehearsal = self.rehearse_restore(std::slice::from_ref(repository), None).await;
+        let failures = rehearsal.map(|rehearsal| rehearsal.map(|it| it.failures).unwrap_or_default());
+        Ok(StateOutcome { is_new: stored.is_new, failures })
     }
 }
 
@@ -204,7 +208,11 @@ fn works(core: &Core, found: &Volumes, report: &mut MeshReport) -> Vec<Work> {
     let mut wanted: BTreeMap<(usize, Option<u32>, &NodeId), Vec<String>> = BTreeMap::new();
     let has = |node: &NodeId, volume: &str| found.get(node).is_some_and(|volumes| volumes.contains_key(volume));
     let mut fail = |node: &NodeId, volume: &str, task: &str| {
-        let cause = if found.contains_key(node) { "the volume is missing" } else { "its node does not answer" };
+        let cause = match found.contains_key(node) {
+            true => "the volume is missing",
+            false if core.is_trusted(node) => "its node does not answer",
+            false => "its node is a worker; move the replica to a member",
+        };
         report.failures.push(format!("failed to back up {}:{volume} of {task}: {cause}", core.name_of(node)));
     };
     for replica in replicas::all(&services, &homes) {
@@ -322,6 +330,9 @@ async fn back_up_states(context: &Context, to: &Destination, out: &mut Reporter<
             Ok(stored) => {
                 let result = if stored.is_new { "backed up" } else { "unchanged" };
                 out.step(format!("state in {}", repository.name), result, Some(&stored.snapshot)).await?;
+                if stored.gaps.is_empty() {
+                    context.backups.count_state(&repository).await;
+                }
                 gaps.extend(stored.gaps);
                 is_saved = true;
             }

@@ -10,6 +10,7 @@ mod restore;
 use super::backup_jobs::Job;
 use super::context::{Call, Context, Operation, given};
 use super::nodes;
+use crate::backups::state::Rehearsal;
 use crate::backups::{Destination, Listing, Repository};
 use backup::{Credentials, Error, ErrorKind, Filter, Key, SnapshotInfo};
 use client::view::{BackupJob, Confidential, RecoveryKeys, Repositories, SnapshotView, SnapshotsAsk};
@@ -190,6 +191,7 @@ async fn list(context: &Context, ask: SnapshotsAsk, job: &Job) -> Result<(), Err
 
 async fn verify(context: &Context, selection: Repositories, job: &Job) -> Result<(), Error> {
     let mut count = 0;
+    let mut sound = Vec::new();
     for source in sources(context, &selection, job).await? {
         let each = context.backups.verify(&source, 0, 1, &job.on_event()).await?;
         each.silent
@@ -197,7 +199,7 @@ async fn verify(context: &Context, selection: Repositories, job: &Job) -> Result
             .for_each(|(node, cause)| job.warn(format!("failed to verify the backups on {node}: {cause}")));
         for (repository, result) in each.results {
             context.backups.count_verification(&repository, result.as_ref().err()).await;
-            let name = repository.name;
+            let name = &repository.name;
             match result {
                 Err(error) if error.kind == ErrorKind::NoRepository && selection.targets.is_empty() => continue,
                 Err(error) => job.fail(format!("failed to verify {name}: {error}")),
@@ -207,12 +209,31 @@ async fn verify(context: &Context, selection: Repositories, job: &Job) -> Result
                     if found.repaired > 0 {
                         job.warn(format!("{name}: {} damaged files were repaired; check its disk", found.repaired));
                     }
+                    sound.push(repository.clone());
                 }
             }
             count += 1;
         }
     }
-    if count == 0 { Err(other("no repository was found; `shoal volume backup` makes one")) } else { Ok(()) }
+    if count == 0 {
+        return Err(other("no repository was found; `shoal volume backup` makes one"));
+    }
+    let key = selection.key.as_ref().map(|key| Key::new(&key.0));
+    match context.rehearse_restore(&sound, key.as_ref()).await {
+        Ok(Some(Rehearsal { snapshot, failures, unprotected })) => {
+            let result = match failures.len() + unprotected.len() {
+                0 => "restores on empty hosts".to_owned(),
+                parts => format!("a restore onto empty hosts would lack {parts} parts"),
+            };
+            job.note(format!("state of the mesh in snapshot {}: {result}", snapshot.short_id()));
+            unprotected.iter().for_each(|line| job.warn(line));
+            failures.iter().for_each(|line| job.fail(line));
+        }
+        Ok(None) if sound.is_empty() => {}
+        Ok(None) => job.warn("found no state of the mesh, so only volumes can be restored; see `shoal mesh backup`"),
+        Err(error) => job.fail(format!("failed to plan a restore of the mesh: {error}")),
+    }
+    Ok(())
 }
 
 fn view(repository: &Repository, snapshot: &SnapshotInfo) -> SnapshotView {

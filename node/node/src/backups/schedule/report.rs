@@ -98,9 +98,16 @@ impl Plan {
 
     fn chore_fault(&self, chore: Chore, used: &Used) -> Option<Fault> {
         let failure = self.statuses.get(&chore.key(&used.place.name))?.failure.as_ref()?;
-        let mut verify = format!("shoal volume verify --from {}", used.target);
+        let mut target = used.target.to_string();
         if let (BackupTarget::Directory(_), Some((node, _))) = (&used.target, used.place.name.split_once(':')) {
-            verify += &format!(" on {node}");
+            target += &format!(" on {node}");
+        }
+        let verify = format!("shoal volume verify --from {target}");
+        if failure.kind == FailureKind::Incomplete {
+            let cause = format!("a restore onto empty hosts would fail: {}", failure.error);
+            let remedy = format!("correct that, then run: shoal mesh backup --to {target}");
+            // The first attempt may meet a node that restarts, and is repeated after a minute.
+            return (failure.count > 1).then_some((Kind::BackupIncomplete, cause, remedy));
         }
         if failure.kind == FailureKind::Damaged {
             let remedy = format!("check its disk and make new backups, then: {verify}");

@@ -61,6 +61,8 @@ pub(super) enum FailureKind {
     /// A snapshot exists, but in too few repositories.
     CopiesMissing,
     Damaged,
+    /// The state is stored, but its restore would lack a part.
+    Incomplete,
     #[default]
     #[serde(other)]
     Other,

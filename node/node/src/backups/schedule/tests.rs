@@ -219,6 +219,26 @@ fn damage_is_reported_until_a_verification_passes() {
 }
 
 #[test]
+fn a_state_that_does_not_restore_is_repeated_and_reported() {
+    let mut world = World::new();
+    world.backed_up(success(HOUR, &["n2"]), HOUR);
+    let key = || Chore::State.key("n2");
+    for (now, kinds) in [(HOUR, vec![]), (HOUR + MINUTE, vec![Kind::BackupIncomplete])] {
+        assert!(world.chores("n2", now).contains(&Chore::State));
+        world.record(
+            "n2",
+            key(),
+            Attempt { failure: failure(FailureKind::Incomplete).failure, ..success(now, &[]) },
+            now,
+        );
+        assert_eq!(world.kinds(now), kinds);
+    }
+    let now = HOUR + 2 * MINUTE;
+    world.record("n1", key(), success(now, &[]), now);
+    assert_eq!(world.kinds(now), []);
+}
+
+#[test]
 fn two_backups_run_at_once_but_not_of_one_replica() {
     let mut world = World::new();
     let first = world.replicas[0].clone();

@@ -2,7 +2,7 @@
 
 use super::plan::{Backup, Chore, Task, Used};
 use super::status::{Attempt, ERROR_CHARS_MAX, FailureKind, Place, Status, Success};
-use super::{Context, read};
+use super::{Context, StateOutcome, read};
 use crate::backups::{Backups, Copies, Repository, failed, quiet, unexpected};
 use crate::journal::{self, Subject};
 use backup::{Action, Error, ErrorKind, Filter, Hook, Outcome, Owner, Retention};
@@ -112,13 +112,14 @@ async fn do_chore(context: &Context, chore: Chore, used: &Used, before: &Status)
     let subject = Subject::Node(context.backups.me.as_str());
     // A failed round is repeated, so that a clean part does not hide a damaged one.
     let round = before.success.as_ref().map_or(0, |success| success.count);
-    match chore_outcome(context, chore, used, round).await {
+    let mut flaw = None;
+    match chore_outcome(context, chore, used, round, &mut flaw).await {
         Ok(news) => {
             if let Some(news) = news {
                 journal::note(EVENT, subject, &format!("{name}: {news}"));
             }
             let success = Success { at_ms, duration_ms: elapsed_ms(began), ..Success::default() };
-            Attempt { success: Some(success), failure: None }
+            Attempt { success: Some(success), failure: flaw }
         }
         Err(error) => {
             journal::fault(EVENT, subject, &format!("{name}: failed to {}: {error}", chore.step()));
@@ -133,14 +134,24 @@ fn is_damage(error: &Error) -> bool {
     matches!(error.kind, ErrorKind::Damaged | ErrorKind::NoRepository)
 }
 
-/// Returns the text of an event, if there is news.
-async fn chore_outcome(context: &Context, chore: Chore, used: &Used, round: u64) -> Result<Option<String>, Error> {
+/// Returns the text of an event, if there is news. Sets `flaw` if the result is not good enough.
+async fn chore_outcome(
+    context: &Context,
+    chore: Chore,
+    used: &Used,
+    round: u64,
+    flaw: &mut Option<(FailureKind, String)>,
+) -> Result<Option<String>, Error> {
     let backups = &context.backups;
     let destination = backups.destination(&used.target, used.credentials.as_deref()).await?;
     let repository = backups.own_repository(&destination).await?;
     let action = match chore {
         Chore::State => {
-            let is_new = (context.store_state)(repository).await?;
+            let StateOutcome { is_new, failures } = (context.store_state)(repository).await?;
+            *flaw = match failures {
+                Ok(failures) => (!failures.is_empty()).then(|| (FailureKind::Incomplete, failures.join("; "))),
+                Err(error) => Some((FailureKind::Other, format!("failed to read it back: {error}"))),
+            };
             return Ok(is_new.then(|| "stored the state of the mesh".to_owned()));
         }
         Chore::Verify => Action::Verify { round, parts: VERIFIED_PARTS },
@@ -202,8 +213,17 @@ impl Backups {
         }
     }
 
+    /// Counts a complete state that a command has stored in a repository.
+    pub(crate) async fn count_state(&self, repository: &Repository) {
+        self.count_chore(Chore::State, repository, None).await;
+    }
+
     /// Counts a manual verification of all data of a repository.
     pub(crate) async fn count_verification(&self, repository: &Repository, error: Option<&Error>) {
+        self.count_chore(Chore::Verify, repository, error).await;
+    }
+
+    async fn count_chore(&self, chore: Chore, repository: &Repository, error: Option<&Error>) {
         let plan = read(&self.mesh, &self.handle).await;
         let Some(plan) = plan.filter(|plan| plan.repositories.contains_key(&repository.name)) else { return };
         let attempt = match error {
@@ -211,6 +231,6 @@ impl Backups {
             Some(error) if is_damage(error) => failure(FailureKind::Damaged, error),
             Some(_) => return,
         };
-        self.record(&Chore::Verify.key(&repository.name), attempt).await;
+        self.record(&chore.key(&repository.name), attempt).await;
     }
 }

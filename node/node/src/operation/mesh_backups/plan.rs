@@ -9,7 +9,7 @@ use backup::SnapshotInfo;
 use scheduler::home::{self, Claim};
 use scheduler::home::{global_volumes, name_on};
 use scheduler::place::{Used, allowed, check_resources, filter::NoFit};
-use service::{Availability, Node, NodeId, Service, ServiceRow, VolumeHome};
+use service::{Availability, Node, NodeFacts, NodeId, Service, ServiceRow, VolumeHome};
 use std::collections::{BTreeMap, BTreeSet};
 use text::quantity::show_total;
 
@@ -44,7 +44,18 @@ pub(super) struct Plan {
     /// The global services that would start without their data.
     pub(super) withheld: BTreeSet<String>,
     pub(super) warnings: Vec<String>,
-    pub(super) failures: Vec<String>,
+    pub(super) failures: Vec<Failure>,
+}
+
+/// A volume that is not restored.
+#[derive(Debug)]
+pub(super) struct Failure {
+    /// A replica such as `db.1`, or a global service.
+    pub(super) owner: String,
+    /// The name may have variables of the node.
+    pub(super) volume: String,
+    /// The effect, the cause and the remedy.
+    pub(super) text: String,
 }
 
 /// One volume to restore.
@@ -114,6 +125,17 @@ pub(super) fn plan(facts: &Facts) -> Plan {
 }
 
 impl Facts {
+    /// Replaces the mesh with empty hosts that are like the saved nodes, apart from their ids.
+    pub(super) fn use_empty_hosts(&mut self) {
+        let host = |saved: &SavedNode| {
+            let SavedNode { id, name, site, os, arch, labels } = saved.clone();
+            let facts = NodeFacts { name, site, os, arch, labels, ..NodeFacts::default() };
+            Node { id: NodeId::new(format!("new-{id}")), facts, ..Node::default() }
+        };
+        self.nodes = self.saved_nodes.iter().map(host).collect();
+        self.found = self.nodes.iter().map(|node| (node.id.clone(), BTreeMap::new())).collect();
+    }
+
     fn node(&self, id: &NodeId) -> Option<&Node> {
         self.nodes.iter().find(|node| node.id == *id)
     }
@@ -272,6 +294,10 @@ impl<'a> Planner<'a> {
         facts.nodes.iter().filter(|node| facts.suits(group, node) && is_free(node)).min_by_key(cost)
     }
 
+    fn fail(&mut self, owner: &str, volume: &str, text: String) {
+        self.plan.failures.push(Failure { owner: owner.to_owned(), volume: volume.to_owned(), text });
+    }
+
     fn add_group(&mut self, group: &Group) {
         let facts = self.facts;
         let node = facts.home_of(group).or_else(|| self.choose(group));
@@ -281,7 +307,8 @@ impl<'a> Planner<'a> {
             if let Err(cause) = self.add_part(group, key, rows, node) {
                 let replica = &group.replicas[0];
                 let task = format!("{}.{}", facts.services[replica.service].0.spec.name, u64::from(replica.slot) + 1);
-                self.plan.failures.push(format!("{} of {task} is not restored, so the replica waits: {cause}", key.1));
+                let text = format!("{} of {task} is not restored, so the replica waits: {cause}", key.1);
+                self.fail(&task, &key.1, text);
             }
         }
         let Some(node) = node else { return };
@@ -367,10 +394,11 @@ impl<'a> Planner<'a> {
             self.plan.withheld.insert(name.clone());
             let (host, empty) =
                 facts.nodes.first().map(|node| (node.name(), name_on(volume, node))).unwrap_or_default();
-            return self.plan.failures.push(format!(
+            let text = format!(
                 "global service {name} is not restored: its volume {volume} has no backup; to start it without the \
                  data, run `shoal volume create {empty}` on {host} and repeat the command"
-            ));
+            );
+            return self.fail(name, volume, text);
         }
         let nodes = facts.nodes.iter().filter(|node| facts.accepts(service, node));
         let namesakes: Vec<_> = nodes.map(|node| (node, sources.remove(node.name()))).collect();
@@ -390,7 +418,7 @@ impl<'a> Planner<'a> {
         for host in sources.keys() {
             let failure =
                 format!("{host}:{volume} of global service {name} is not restored: no node is left to take it");
-            self.plan.failures.push(failure);
+            self.fail(name, volume, failure);
         }
     }
 }

@@ -105,6 +105,22 @@ fn by_key(homes: impl Iterator<Item = VolumeHome>) -> super::Homes {
     homes.map(|row| ((row.volume.clone(), row.slot), row)).collect()
 }
 
+/// Adds the services of a backup and the homes of their volumes to `facts`.
+pub(super) fn read_services(facts: &mut Facts, rows: &[Row]) -> Result<(), Problem> {
+    for row in rows.iter().filter(|row| row.key.table == Table::SERVICE) {
+        let service = row.body.parse::<ServiceRow>().ok().and_then(|row| Some((row.accept().ok()?, row)));
+        let (service, row) = service.ok_or_else(|| {
+            Problem::refused(format!(
+                "this version of shoal cannot read service {} of the backup; upgrade it",
+                row.key.id
+            ))
+        })?;
+        facts.services.extend((!row.spec.is_one_off()).then_some((row, service)));
+    }
+    facts.saved_homes = by_key(parsed(rows, Table::VOLUME_HOME));
+    Ok(())
+}
+
 fn home_key(row: &VolumeHome) -> Key {
     Key::global(Table::VOLUME_HOME, VolumeHome::key(&row.volume, row.slot))
 }
@@ -245,17 +261,7 @@ impl Restore<'_> {
     /// Reads the saved services and homes, and the present homes and volumes. Returns the workers.
     async fn learn(&mut self, rows: &[Row]) -> Result<Vec<Node>, Problem> {
         let Self { context, out, facts, .. } = self;
-        for row in rows.iter().filter(|row| row.key.table == Table::SERVICE) {
-            let service = row.body.parse::<ServiceRow>().ok().and_then(|row| Some((row.accept().ok()?, row)));
-            let (service, row) = service.ok_or_else(|| {
-                Problem::refused(format!(
-                    "this version of shoal cannot read service {} of the backup; upgrade it",
-                    row.key.id
-                ))
-            })?;
-            facts.services.extend((!row.spec.is_one_off()).then_some((row, service)));
-        }
-        facts.saved_homes = by_key(parsed(rows, Table::VOLUME_HOME));
+        read_services(facts, rows)?;
         facts.homes = by_key(parsed(&context.mesh.rows_with(Table::VOLUME_HOME, "", true).await?, Table::VOLUME_HOME));
         let nodes = context.query(|core, _| all_nodes(core)).await?;
         let (workers, members): (Vec<Node>, Vec<Node>) = nodes.into_iter().partition(|node| node.is_worker);
@@ -352,7 +358,7 @@ impl Operation for request::MeshRestore {
         out.report.warnings.extend(images::warnings(context, &manifest, &nodes).await);
         let Plan { steps, waits, kept, mut withheld, warnings, failures } = plan::plan(facts);
         out.report.warnings.extend(warnings);
-        out.report.failures.extend(failures);
+        out.report.failures.extend(failures.into_iter().map(|failure| failure.text));
         if !dry_run {
             let replacing = if ask.replace { ", replacing its data," } else { "" };
             context.audit(call, &format!("restore the mesh{replacing} from {}", ask.from.join(", "))).await?;

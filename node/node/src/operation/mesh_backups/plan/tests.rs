@@ -115,7 +115,7 @@ fn a_volume_goes_to_a_node_with_enough_space() {
 fn each_volume_that_is_not_restored_has_a_cause_and_a_row_that_waits() {
     let fails = |facts: Facts, cause: &str| {
         let plan = plan(&facts);
-        assert!(plan.failures.len() == 1 && plan.failures[0].contains(cause), "{:?}", plan.failures);
+        assert!(plan.failures.len() == 1 && plan.failures[0].text.contains(cause), "{:?}", plan.failures);
         assert_eq!(plan.waits.len(), facts.saved_homes.len());
     };
     let database = || Facts::on(&["n1"]).service("db", &["data"], &["n1"], &[]);
@@ -127,6 +127,16 @@ fn each_volume_that_is_not_restored_has_a_cause_and_a_row_that_waits() {
     assert_eq!(Facts { replace: true, ..database().holding("n1", "data", Found::Data) }.steps(), ["n1:data s0"]);
     let newer = Facts { saved_homes: Homes::new(), ..database() };
     assert_eq!((newer.steps().len(), plan(&newer).waits.len()), (1, 1), "the state is older than the replica");
+}
+
+#[test]
+fn empty_hosts_have_the_former_names_but_not_the_former_ids() {
+    let facts = Facts::on(&[]).service("db", &["data"], &["n2"], &["node.hostname == n2"]);
+    let mut facts = facts.service("pinned", &["files"], &["n1"], &["node.id == old-n1"]);
+    facts.use_empty_hosts();
+    assert_eq!(facts.steps(), ["n2:data s0"]);
+    let failures: Vec<_> = plan(&facts).failures.into_iter().map(|it| format!("{} {}", it.owner, it.volume)).collect();
+    assert_eq!(failures, ["pinned.1 files"]);
 }
 
 #[test]
