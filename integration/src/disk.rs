@@ -88,6 +88,14 @@ impl Disk {
         let _ = Cmd::new("fsfreeze").arg("--unfreeze").arg(self.path()).attempt();
     }
 
+    /// Makes ext4 find an error, after which it takes no more writes. That cannot be undone.
+    pub fn make_read_only(&self) {
+        let _ = Cmd::new("mount").args(["-o", "remount,errors=remount-ro"]).arg(self.path()).ok();
+        let device = Cmd::new("findmnt").args(["-no", "SOURCE"]).arg(self.path()).ok();
+        let trigger = format!("/sys/fs/ext4/{}/trigger_fs_error", device.trim().trim_start_matches("/dev/"));
+        fs::write(trigger, "a test").expect("root may write the file");
+    }
+
     /// Discards all changes that were not flushed. I/O fails until [`Self::remount`].
     #[expect(unsafe_code, reason = "no library wraps this request")]
     pub(crate) fn shut_down(&self) {

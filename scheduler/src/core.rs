@@ -14,6 +14,7 @@ pub mod conditions;
 mod conflicts;
 mod duties;
 mod fallback;
+mod fitness;
 mod homes;
 mod images;
 pub mod jobs;
@@ -368,6 +369,8 @@ struct LocalInstance {
     health: Option<HealthStatus>,
     /// True once the engine has reported a container for the instance.
     seen: bool,
+    /// See [`RunDetails::has_exited`](crate::workload::RunDetails::has_exited).
+    has_exited: bool,
     /// True once this node has tried to register itself as the owner of the instance's volumes.
     claimed: bool,
     lease: leases::LocalLease,
@@ -680,7 +683,8 @@ impl Core {
                 NodeEffect::Lost
             }
             Some(node) => {
-                match standing(service, &self.host_for(node, service, &row.service_id, &row.slot), self.now) {
+                let effect = standing(service, &self.host_for(node, service, &row.service_id, &row.slot), self.now);
+                match self.effect_of_failure(service, node, row).map_or(effect, |other| other.max(effect)) {
                     NodeEffect::Good if row.rebalancing && row.revision == service.revision => NodeEffect::Leaving,
                     effect => effect,
                 }

@@ -5,13 +5,13 @@ use crate::place::{allowed, filter::Obstacle};
 use service::{AbsenceKind, Availability, InstanceRow, Ms, Node, NodeLiveness, Phase, Service, ServiceRow, Slot};
 use std::collections::BTreeMap;
 
-/// The effect of a node's state on the instances that it runs.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// The effect of a node's state on the instances that it runs, from the weakest to the strongest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum NodeEffect {
     /// The instances can stay on the node and need no replacement.
     Good,
-    /// The instances still run but must move, because of a drain, a reboot or a violated
-    /// constraint.
+    /// The instances still run but must move, because of a drain, a reboot, a failed disk or a
+    /// violated constraint.
     Leaving,
     /// The instances are considered dead and are replaced.
     Lost,

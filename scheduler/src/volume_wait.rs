@@ -1,7 +1,7 @@
 //! The reasons why a replica waits for a volume, each with its remedy.
 
 use crate::place::filter::Obstacle;
-use service::{MissingData, NodeId, Slot, VolumeFacts};
+use service::{DiskFaultKind, MissingData, NodeId, Slot, VolumeFacts};
 use std::fmt;
 use text::quantity::show_memory;
 
@@ -24,6 +24,8 @@ pub enum VolumeCause {
     HomeDown { home: NamedNode, obstacle: Obstacle, reboots: bool },
     /// The home's host answers, but its node process is stopped.
     HomeStopped { home: NamedNode },
+    /// The home is alive, but the disk of its volumes has failed. A stalled one cannot be copied.
+    HomeFailed { home: NamedNode, is_stalled: bool },
     /// The home is alive but does not accept the replica.
     HomeUnfit { home: NamedNode, obstacle: Obstacle },
     /// The home is no member of this mesh. `copies` are the unused volumes of that name.
@@ -63,6 +65,7 @@ impl VolumeWait {
         match &self.cause {
             VolumeCause::HomeDown { home, .. }
             | VolumeCause::HomeStopped { home }
+            | VolumeCause::HomeFailed { home, .. }
             | VolumeCause::HomeUnfit { home, .. }
             | VolumeCause::DataMissing { home, .. }
             | VolumeCause::Moving { home, .. }
@@ -88,6 +91,7 @@ impl VolumeWait {
             VolumeCause::HomeDown { home, obstacle, reboots } => {
                 format!("{} and is {obstacle}{}", at(home), if *reboots { " for a reboot" } else { "" })
             }
+            VolumeCause::HomeFailed { home, .. } => format!("{} on a failed disk", at(home)),
             VolumeCause::HomeStopped { home } => format!("{} but whose node process is stopped", at(home)),
             VolumeCause::HomeUnfit { home, obstacle } => match obstacle {
                 Obstacle::Leaving | Obstacle::Draining | Obstacle::Paused => format!("{} and is {obstacle}", at(home)),
@@ -143,16 +147,20 @@ impl VolumeWait {
         let promote = self.standby.as_ref().map_or_else(String::new, |holder| {
             format!("use the standby on {holder}, which lacks the last writes (`shoal volume promote {volume}`), ")
         });
+        let start_elsewhere = || {
+            let command = match volume.starts_with('/') {
+                true => format!("then {}", adopt("NODE")),
+                false => format!("`shoal volume restore {volume}`; for another copy, {}", adopt("NODE")),
+            };
+            format!("{promote}restore a backup on another node ({command}), or {start_empty}")
+        };
         match &self.cause {
-            VolumeCause::HomeDown { home, .. } => {
-                let command = match volume.starts_with('/') {
-                    true => format!("then {}", adopt("NODE")),
-                    false => format!("`shoal volume restore {volume}`; for another copy, {}", adopt("NODE")),
-                };
-                format!(
-                    "wait until {home} is back, {promote}restore a backup on another node ({command}), or {start_empty}"
-                )
-            }
+            VolumeCause::HomeDown { home, .. } => format!("wait until {home} is back, {}", start_elsewhere()),
+            VolumeCause::HomeFailed { home, is_stalled: false } if !volume.starts_with('/') => format!(
+                "move the volume without a loss (`shoal node drain --move-volumes {home}`), {}",
+                start_elsewhere()
+            ),
+            VolumeCause::HomeFailed { home, .. } => format!("repair the disk of {home}, {}", start_elsewhere()),
             VolumeCause::HomeStopped { .. } => "start it there (`shoal mesh up`), or switch the host off".to_owned(),
             VolumeCause::HomeUnfit { home, obstacle } => match obstacle {
                 Obstacle::Leaving => format!("it starts there again when {home} is back"),
@@ -160,6 +168,7 @@ impl VolumeWait {
                     "make it active again (`shoal node activate {home}`), or move the volume (`shoal node drain \
                      --move-volumes {home}`)"
                 ),
+                Obstacle::Disk(DiskFaultKind::Stalled) => format!("wait for the disk of {home}, and check it (dmesg)"),
                 Obstacle::Disk(_) => {
                     format!("make the disk writable, or move the volume (`shoal node drain --move-volumes {home}`)")
                 }

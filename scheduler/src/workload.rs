@@ -63,6 +63,8 @@ pub struct RunDetails {
     /// See [`InstanceRow::listening`].
     pub listening: Option<BTreeSet<u16>>,
     pub paused: bool,
+    /// True if the container's process has exited, but its monitor has not recorded that.
+    pub has_exited: bool,
 }
 
 /// The inputs for creating the container of a local instance.

@@ -211,7 +211,11 @@ fn settle(file: &File) -> io::Result<Stamp> {
     next_data(file, 0)?;
     fs::seek(file, SeekFrom::Start(0))?;
     if matches!(filesystem, EXT4 | XFS) {
-        kernel::descriptor::write_back(file.as_fd())?;
+        match kernel::descriptor::write_back(file.as_fd()) {
+            // After an error, ext4 keeps its dirty pages readable, and takes no further write.
+            Err(error) if error.kind() == io::ErrorKind::ReadOnlyFilesystem => {}
+            written => written?,
+        }
     } else if let Err(errno) = fs::fdatasync(file) {
         // A file system that cannot be written has no such operation.
         if !matches!(errno, Errno::INVAL | Errno::ROFS) {

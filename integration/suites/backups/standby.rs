@@ -1,6 +1,6 @@
 //! Standby copies on three nodes: their promotion, and the return of the former home.
 
-use crate::mesh::disks::api;
+use crate::mesh::disks::{api, freeze};
 use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE};
 use integration::{Host, eventually, soon};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -133,6 +133,18 @@ fn a_standby_takes_over_by_itself_after_the_lease_has_ended() {
     assert_eq!(old.expect("the old data is listed")["loss"], loss);
     let _ = home.shoal(["mesh", "acknowledge", loss]).ok();
     assert!(!doctor(home).contains("data-lost"), "{}", doctor(home));
+}
+
+#[test]
+fn a_standby_takes_over_from_a_home_whose_disk_hangs() {
+    let mesh = Mesh::of((0..3).map(|_| (Host::new("node").with_disk(256), &[][..])).collect());
+    let (home, holder) = service(&mesh, "--partition single --lease 10s --standby-max-loss 5m");
+    let thaw = freeze(home);
+    eventually("the standby's node runs the replica", 4 * PATIENCE, || container(holder));
+    serves_the_copy(holder);
+    drop(thaw);
+    kept_aside(home);
+    assert_eq!(container(home), None);
 }
 
 #[test]

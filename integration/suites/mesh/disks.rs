@@ -35,6 +35,21 @@ pub(crate) fn await_facts(node: &Node, text: &str, is_present: bool) {
     });
 }
 
+/// Thaws a disk before the nodes are stopped, even if the test fails.
+pub(crate) struct Thaw<'a>(&'a Host);
+
+impl Drop for Thaw<'_> {
+    fn drop(&mut self) {
+        self.0.disk().thaw();
+    }
+}
+
+/// Freezes the node's disk until the result is dropped.
+pub(crate) fn freeze(node: &Node) -> Thaw<'_> {
+    node.host.disk().freeze();
+    Thaw(&node.host)
+}
+
 fn containers(node: &Node) -> String {
     node.shoal(["ps", "-q"]).ok().trim().to_owned()
 }
@@ -66,19 +81,11 @@ fn an_update_avoids_a_node_that_cannot_write_its_table() {
 
 #[test]
 fn a_replica_that_ends_on_a_stalled_disk_gets_no_traffic() {
-    /// Thaws the disk before the nodes are stopped, even if the test fails.
-    struct Thaw<'a>(&'a Host);
-    impl Drop for Thaw<'_> {
-        fn drop(&mut self) {
-            self.0.disk().thaw();
-        }
-    }
     let mesh = mesh_with_disk();
     let [good, stalled] = &mesh.nodes[..] else { panic!("two nodes") };
     serve(&mesh);
     let pid = stalled.shoal(["inspect", "--format", "{{.State.Pid}}", &containers(stalled)]).ok();
-    let thaw = Thaw(&stalled.host);
-    stalled.host.disk().freeze();
+    let thaw = freeze(stalled);
     let _ = Cmd::new("kill").args(["-KILL", pid.trim()]).ok();
     await_only_answers(&mesh, "marker0");
     await_facts(good, "\"stalled\"", true);
@@ -89,6 +96,50 @@ fn a_replica_that_ends_on_a_stalled_disk_gets_no_traffic() {
     mesh.all_alive();
     drop(thaw);
     await_facts(good, "disk_fault", false);
+}
+
+#[test]
+fn replicas_and_an_update_leave_a_disk_that_hangs_just_before_they_are_placed() {
+    let mesh = mesh_with_disk();
+    let [good, hung] = &mesh.nodes[..] else { panic!("two nodes") };
+    let run = |node: &Node, line: &str| node.shoal(line.split(' ')).deadline(2 * PATIENCE).ok();
+    serve(&mesh);
+    let _ = run(hung, "network create -d overlay old");
+    let thaw = freeze(hung);
+    let _ = run(good, &format!("service create -d --name new --replicas 2 --stop-grace-period 0s {IMAGE} sleep 1000"));
+    let _ = run(good, "service update -d --env-add VERSION=two --update-monitor 100ms web");
+    eventually("all replicas run on the good node", 3 * PATIENCE, || {
+        let is_updating = api(good, "rows/rollout").to_string().contains("\"updating\"");
+        (containers(good).lines().count() == 4 && !is_updating).then_some(())
+    });
+    await_only_answers(&mesh, " two ");
+
+    let created = hung.shoal(["network", "create", "-d", "overlay", "new"]).deadline(2 * PATIENCE).run();
+    assert!(created.status.success() && created.stderr.contains("cannot use it yet"), "{}", created.stderr);
+    let _ = run(hung, "network rm old");
+    drop(thaw);
+    await_facts(good, "disk_fault", false);
+    eventually("the node stops its former replicas", PATIENCE, || containers(hung).is_empty().then_some(()));
+}
+
+#[test]
+fn a_drain_moves_a_volume_off_a_read_only_disk() {
+    let mesh = mesh_with_disk();
+    let [good, broken] = &mesh.nodes[..] else { panic!("two nodes") };
+    let run = |line: &str| good.shoal(line.split(' ')).deadline(3 * PATIENCE).ok();
+    let inside = |node: &Node, script: &str| {
+        let ran = node.shoal(["exec", &containers(node), "sh", "-c", script]).run();
+        ran.status.success().then_some(ran.stdout)
+    };
+    let flags = "--stop-grace-period 0s --constraint node.name==n2 --mount src=data,dst=/data";
+    let _ = run(&format!("service create --name db --wait {flags} {IMAGE} sleep 1000"));
+    let _ = run("service update --wait --update-monitor 100ms --constraint-rm node.name==n2 db");
+    inside(broken, "echo row > /data/rows").expect("the replica runs");
+    broken.host.disk().flush();
+    broken.host.disk().make_read_only();
+    await_facts(good, "disk_fault", true);
+    let _ = run("node drain --move-volumes --wait n2");
+    assert_eq!(eventually("the replica has moved", PATIENCE, || inside(good, "cat /data/rows")), "row\n");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! The disk faults and table repairs that a node publishes in its facts.
+//! The disk faults and table repairs that a node publishes in its facts, and its fitness to serve.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -13,6 +13,32 @@ pub struct DiskFault {
     pub message: String,
     /// The start of the fault in Unix milliseconds, by the node's clock.
     pub since_ms: u64,
+    /// The effect of the fault, as the node judges it.
+    #[serde(default)]
+    pub fitness: NodeFitness,
+}
+
+/// A node's fitness to serve, from best to worst. Placement, leases, promotions and floating
+/// addresses all follow it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum NodeFitness {
+    #[default]
+    Fit,
+    /// A disk is full or slow, or its fault is new. The node keeps its work, and gets no more.
+    Impaired,
+    /// A disk takes no writes any more. The node hands over all that another node can take.
+    Failed,
+    /// The failed disk has the volumes, so their data also counts as lost.
+    VolumesFailed,
+}
+
+impl NodeFitness {
+    /// Returns true if the node hands its work over.
+    #[must_use]
+    pub fn has_failed(self) -> bool {
+        self >= Self::Failed
+    }
 }
 
 /// The kind of a [`DiskFault`].

@@ -30,7 +30,7 @@ mod volume;
 mod worker;
 
 pub use address::FloatingAddress;
-pub use disk::{DiskFault, DiskFaultKind, TableDamage, TableRepair};
+pub use disk::{DiskFault, DiskFaultKind, NodeFitness, TableDamage, TableRepair};
 pub use instance::{FailureKind, InstanceRow, OomKills, Phase, Slot, SlotError, Standby};
 pub use level::Level;
 pub use loss::LossRow;

@@ -1,6 +1,6 @@
 //! The rows of the tables `node-facts` and `node-policy`, and the scheduler's view of a node.
 
-use crate::disk::{DiskFault, TableRepair};
+use crate::disk::{DiskFault, DiskFaultKind, NodeFitness, TableRepair};
 use crate::node_id::NodeId;
 use crate::time::Ms;
 use container::{Amount, DeviceCatalog};
@@ -365,6 +365,23 @@ impl Node {
     #[must_use]
     pub fn disk_fault(&self) -> Option<&DiskFault> {
         self.facts.disk_fault.as_ref()
+    }
+
+    /// Returns the node's fitness to serve. A node that is down cannot report a repair, so its disk
+    /// no longer counts as failed.
+    #[must_use]
+    pub fn fitness(&self) -> NodeFitness {
+        match (self.disk_fault(), self.liveness) {
+            (None, _) => NodeFitness::Fit,
+            (Some(_), NodeLiveness::Down | NodeLiveness::Left) => NodeFitness::Impaired,
+            (Some(fault), NodeLiveness::Alive | NodeLiveness::Suspect) => fault.fitness.max(NodeFitness::Impaired),
+        }
+    }
+
+    /// Returns true if a write to the node's disk has not finished for a while.
+    #[must_use]
+    pub fn is_stalled(&self) -> bool {
+        self.disk_fault().is_some_and(|fault| fault.kind == DiskFaultKind::Stalled)
     }
 
     /// Returns whether the node's host answers pings over the overlay network. If so, its

@@ -240,10 +240,12 @@ impl Core {
                 container,
                 health,
                 addresses,
-                details: RunDetails { oom_kills, listening, paused },
+                details: RunDetails { oom_kills, listening, paused, has_exited },
             } => {
                 own.start_sent = true;
                 own.running_since.get_or_insert(now);
+                own.has_exited = has_exited;
+                self.own_dirty.extend(has_exited.then(|| row.service.clone()));
                 if own.stop_sent && row.phase == Phase::Stopping {
                     return;
                 }
@@ -385,6 +387,7 @@ impl Core {
                 self.stop(id, &reason);
             }
             self.drive(id);
+            self.release_from_failed_disk(id);
         }
         self.prune(mine);
     }
@@ -516,7 +519,7 @@ impl Core {
         if is_outdated && known.service.spec.mode.is_job() {
             return Some("the job was started again".to_owned());
         }
-        if let Some(reason) = self.away(&known, row) {
+        if let Some(reason) = self.away(&known, row).or_else(|| self.yields_to_standby(&known, row)) {
             let task = row.slot.task_name(&row.service);
             self.note("volume", &row.service, format!("{task} stops on this node, and its data here stays: {reason}"));
             return Some(reason);

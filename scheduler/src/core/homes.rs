@@ -12,8 +12,8 @@ use crate::place::{Used, allowed, eligible, filter::Obstacle};
 use crate::volume_wait::{NamedNode, VolumeCause, VolumeCopy, VolumeWait};
 use container::MountKind;
 use service::{
-    AbsenceKind, InstanceRow, Node, NodeId, NodeLiveness, Phase, Service, ServiceChange, ServiceRow, Slot, VolumeFacts,
-    VolumeHome,
+    AbsenceKind, InstanceRow, Node, NodeFitness, NodeId, NodeLiveness, Phase, Service, ServiceChange, ServiceRow, Slot,
+    VolumeFacts, VolumeHome,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -68,12 +68,16 @@ impl Core {
         (0..service.spec.replicas().unwrap_or(0)).flat_map(of_slot).collect()
     }
 
-    /// Returns true if the volume's home is down, has left the mesh or lacks the data. A host that
-    /// still answers network probes does not count as down, because its containers may still be
-    /// using the volume.
+    /// Returns true if the volume's home is down, has left the mesh, lacks the data or has it on a
+    /// failed disk. A host that still answers network probes does not count as down, because its
+    /// containers may still be using the volume.
     #[must_use]
     pub fn is_data_lost(&self, row: &VolumeHome) -> bool {
-        row.home().is_some_and(|home| self.nodes.get(home).is_none_or(is_lost)) || self.missing_data(row).is_some()
+        row.home().is_some_and(|home| self.has_lost_volumes(home)) || self.missing_data(row).is_some()
+    }
+
+    fn has_lost_volumes(&self, node: &NodeId) -> bool {
+        self.nodes.get(node).is_none_or(|node| is_lost(node) || node.fitness() == NodeFitness::VolumesFailed)
     }
 
     /// Returns true if the node has left this mesh or was never a member.
@@ -238,7 +242,7 @@ impl Core {
                 (Some(node), Some((other, first))) if node != other => {
                     // The volumes of a lost node are restored one by one, which is no split.
                     let mut homes = [(other, first), (node, volume)].into_iter();
-                    if let Some((home, volume)) = homes.find(|(home, _)| self.nodes.get(*home).is_none_or(is_lost)) {
+                    if let Some((home, volume)) = homes.find(|(home, _)| self.has_lost_volumes(home)) {
                         return nowhere(volume, self.cause_at_home(home, volume, Obstacle::Down));
                     }
                     let other_volume = volume.to_owned();
@@ -355,6 +359,9 @@ impl Core {
         match obstacle {
             _ if node.away || (node.liveness == NodeLiveness::Down && node.answers()) => {
                 VolumeCause::HomeStopped { home }
+            }
+            _ if node.fitness() == NodeFitness::VolumesFailed => {
+                VolumeCause::HomeFailed { home, is_stalled: node.is_stalled() }
             }
             Obstacle::Down | Obstacle::Suspect | Obstacle::Unknown => {
                 VolumeCause::HomeDown { home, obstacle, reboots: node.announces(AbsenceKind::Reboot) }

@@ -20,6 +20,8 @@ const RECHECK_MS: Ms = 1_000;
 #[derive(Debug, Clone, Default)]
 pub(super) struct LocalLease {
     is_requested: bool,
+    /// True if the renewals have stopped before the instance has ended.
+    is_given_up: bool,
     /// The token, the earlier instances and the time of the grant, until the instance may start.
     grant: Option<(u64, Earlier, Ms)>,
     /// True from the moment at which the engine may have created a container.
@@ -118,6 +120,15 @@ impl Core {
         if local.is_requested {
             let is_dead = exit_code.is_some() || !local.may_have_container;
             self.actions.push_back(Action::EndLease { id: id.to_owned(), is_dead });
+        }
+    }
+
+    /// Stops renewing the lease of a local instance that may never end. The guard then kills its
+    /// container before the lease runs out.
+    pub(super) fn give_up_lease(&mut self, id: &str) {
+        let Some(local) = self.own.get_mut(id).map(|own| &mut own.lease) else { return };
+        if local.is_requested && !std::mem::replace(&mut local.is_given_up, true) {
+            self.actions.push_back(Action::EndLease { id: id.to_owned(), is_dead: false });
         }
     }
 

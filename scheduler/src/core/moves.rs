@@ -144,7 +144,14 @@ impl Core {
             && !self.instances_of(&row.service_id).any(|other| other.id != row.id && other.works())
     }
 
-    fn has_home(&self, service: &Service, service_id: &str, slot: &Slot, test: impl Fn(&VolumeHome) -> bool) -> bool {
+    /// Returns true if the record of one of a replica's volumes passes `test`.
+    pub(super) fn has_home(
+        &self,
+        service: &Service,
+        service_id: &str,
+        slot: &Slot,
+        test: impl Fn(&VolumeHome) -> bool,
+    ) -> bool {
         let kept = home::kept(&service.spec, service_id, slot);
         kept.iter().filter_map(|kept| self.home(&kept.volume, slot.volume_number()?)).any(test)
     }

@@ -94,9 +94,10 @@ impl Core {
     pub(super) fn facts_arrived(&mut self, node: NodeId, mut facts: NodeFacts) {
         if node == self.me && !self.ready() {
             // These are this node's own `NodeFacts`, loaded from disk at startup. They may still
-            // announce the planned stop that preceded this start. Remove the announcement, because
-            // the node is running again.
+            // announce the planned stop or the disk fault that preceded this start. Remove both,
+            // because the node is running again.
             facts.absence = None;
+            facts.disk_fault = None;
         }
         if let Some(known) = self.unnamed.facts.get_mut(&node) {
             *known = facts;

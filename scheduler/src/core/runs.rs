@@ -250,6 +250,7 @@ impl Core {
             Some(node) if node.liveness == NodeLiveness::Down => {
                 node.silent_since_ms.saturating_add(known.service.spec.replace_after_ms().max(SILENCE_MS))
             }
+            Some(node) if self.effect_of_failure(&known.service, node, row) == Some(NodeEffect::Lost) => 0,
             Some(node) if node.liveness != NodeLiveness::Left => Ms::MAX,
             _ if self.standing_of(&known.service, row) == NodeEffect::Lost => 0,
             _ => self.begun + super::LISTEN_FIRST_MS,

@@ -49,6 +49,10 @@ struct Sim {
     starts: usize,
     /// Records of which node stores each volume. All simulated nodes share this one map.
     homes: BTreeMap<String, VolumeHome>,
+    /// The node whose engine finishes no start and no stop.
+    hung: Option<usize>,
+    /// The instances whose leases are no longer renewed.
+    ended_leases: Vec<String>,
 }
 
 fn id(n: usize) -> NodeId {
@@ -75,6 +79,8 @@ impl Sim {
             calls: BTreeMap::new(),
             starts: 0,
             homes: BTreeMap::new(),
+            hung: None,
+            ended_leases: Vec::new(),
         };
         for n in 0..count {
             let facts = NodeFacts {
@@ -241,7 +247,9 @@ impl Sim {
             Action::PutRebalance(row) => self.spread(n, || Event::Rebalance(Some(row))),
             Action::PutVoters(row) => self.spread(n, || Event::Voters(Some(row.clone()))),
             Action::PutWorkerRow(key, row) => self.spread(n, || Event::WorkerRow(key.clone(), row.clone())),
-            Action::HoldLease(_) | Action::EndLease { .. } => {}
+            Action::HoldLease(_) => {}
+            Action::EndLease { id, .. } => self.ended_leases.push(id),
+            Action::Prepare(..) | Action::Start(..) | Action::Stop { .. } if self.hung == Some(n) => {}
             Action::PutService(row) => self.spread(n, || Event::Service(row.clone())),
             Action::Settle(_, settlement) => self.broadcast(|_| Event::Service(Box::new(settlement.row.clone()))),
             Action::Reserve(to, reserve) => {

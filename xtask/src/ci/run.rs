@@ -67,6 +67,9 @@ const SLOW: &[&str] = &[
     "mesh::recovery::a_node_does_not_start_below_the_mount_point_of_its_data",
     "observe::notifications::a_promotion_is_mailed_and_outlasts_the_node_that_made_it",
     "backups::whole_mesh::a_member_backs_up_the_blobs_and_platforms_that_only_others_have",
+    "backups::standby::a_standby_takes_over_from_a_home_whose_disk_hangs",
+    "mesh::disks::replicas_and_an_update_leave_a_disk_that_hangs_just_before_they_are_placed",
+    "mesh::disks::a_drain_moves_a_volume_off_a_read_only_disk",
     // These scenarios also run on XFS and with IPv4.
     "backups::postgres::snapshots_under_pgbench_recover_on_ext4",
     "mesh::networks::floating::an_ipv6_address_survives_a_stop_a_drain_a_freeze_a_cut_and_a_power_failure",

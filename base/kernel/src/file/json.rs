@@ -40,6 +40,11 @@ impl FileError {
         matches!(self, Self::Io { source, .. } if is_full(source))
     }
 
+    /// Returns whether the file system is read-only.
+    pub fn is_read_only(&self) -> bool {
+        matches!(self, Self::Io { source, .. } if source.kind() == io::ErrorKind::ReadOnlyFilesystem)
+    }
+
     /// Returns whether the file does not exist.
     pub fn is_missing(&self) -> bool {
         matches!(self, Self::Io { source, .. } if source.kind() == io::ErrorKind::NotFound)

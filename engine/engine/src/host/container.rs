@@ -424,7 +424,12 @@ fn is_file_name(name: &str) -> bool {
 }
 
 fn lock_file(folder: &Path) -> io::Result<Flock<fs::File>> {
-    let file = fs::OpenOptions::new().read(true).write(true).open(folder.join("lock"))?;
+    let path = folder.join("lock");
+    let file = match fs::OpenOptions::new().read(true).write(true).open(&path) {
+        // The containers on a read-only disk must stop, so that their volumes can leave it.
+        Err(error) if error.kind() == io::ErrorKind::ReadOnlyFilesystem => fs::File::open(&path)?,
+        opened => opened?,
+    };
     kernel::file::flock(file, FlockArg::LockExclusive)
 }
 

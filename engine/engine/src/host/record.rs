@@ -7,7 +7,7 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
-/// Fallback state file in the container's in-memory run directory, used while the disk is full.
+/// Fallback state file in the container's in-memory run directory, for a full or read-only disk.
 pub const UNSAVED: &str = "unsaved-state.json";
 
 impl Record {
@@ -23,9 +23,9 @@ impl Record {
 }
 
 impl State {
-    /// Writes `state.json` in the directory `data`. If that disk is full, saves the state in the
-    /// run directory instead. Otherwise an exited container would stay recorded as running, as if
-    /// its monitor process had been killed.
+    /// Writes `state.json` in the directory `data`. If that disk is full or read-only, saves the
+    /// state in the run directory instead. Otherwise an exited container would stay recorded as
+    /// running, as if its monitor process had been killed.
     pub fn save(&self, data: &Path, run: &Path) -> Result<(), FileError> {
         self.save_with(data, run, None)
     }
@@ -41,7 +41,7 @@ impl State {
                 }
                 Ok(())
             }
-            Err(error) if error.is_full() => {
+            Err(error) if error.is_full() || error.is_read_only() => {
                 file::save_unsynced(&unsaved, self, Unsynced::UntilReboot).map_err(|_| error)
             }
             Err(error) => Err(error),

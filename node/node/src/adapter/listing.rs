@@ -118,11 +118,12 @@ impl Host {
 
     fn running_state(&self, container: &Container, ports: Option<Ports>) -> Observed {
         let state = &container.state;
+        let has_exited = !state.process.alive();
         Observed::Running {
             container: container.id().to_owned(),
             health: match state.health.as_ref().map(|health| health.status) {
                 // On a stalled disk, the monitor cannot record the exit. Keep traffic away.
-                _ if !state.process.alive() => HealthStatus::Starting,
+                _ if has_exited => HealthStatus::Starting,
                 None if ports.as_ref().is_some_and(Ports::is_starting) => HealthStatus::Starting,
                 None => HealthStatus::None,
                 Some(status) => status,
@@ -132,6 +133,7 @@ impl Host {
                 oom_kills: if state.oom_killed { self.engine.reading(container).oom_kills.max(1) } else { 0 },
                 listening: ports.and_then(|ports| ports.tcp).filter(|open| open.len() <= PORTS_MAX),
                 paused: state.status == Status::Paused,
+                has_exited,
             },
         }
     }

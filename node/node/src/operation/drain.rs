@@ -135,6 +135,16 @@ fn taken(node: &str, volume: &str) -> String {
 
 /// Describes a volume at its home, or returns an error if the home cannot send it.
 async fn status_at_source(context: &Context, source: &NodeId, volume: &str) -> Result<VolumeStatus, Problem> {
+    let id = source.clone();
+    let hangs = move |core: &Core, _| {
+        let node = core.nodes().find(|node| node.id == id && node.is_stalled() && node.fitness().has_failed())?;
+        Some(node.name().to_owned())
+    };
+    if let Some(name) = context.query(hangs).await? {
+        let reason =
+            format!("the disk of {name} hangs; `shoal service explain SERVICE` names the ways to start without it");
+        return Err(refused(&format!("volume {volume} cannot move: {reason}")));
+    }
     let reason = match context.volumes.status(source, volume, source).await {
         Ok(_) if volume.contains("{{") => "its name has a variable of the node".to_owned(),
         Ok(status) if status.content == Content::Absent => "its data is missing on its node".to_owned(),

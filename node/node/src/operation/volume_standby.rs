@@ -36,7 +36,7 @@ const CALLS: &str = "/shoal/volume-standby/1";
 /// Pause between two rounds of a task that has work, and least pause of one that has none.
 const ROUND: Duration = Duration::from_millis(250);
 /// Maximum time that a request to promote waits for the lease and for the verdict on a suspect
-/// node. Clients give up after 60 s.
+/// node or a stalled disk. Clients give up after 60 s.
 const PROMOTE_WITHIN: Duration = Duration::from_secs(30);
 /// Maximum time that a request to promote waits for the new home record from the holder.
 const RECORD_WITHIN: Duration = Duration::from_secs(10);
@@ -202,7 +202,7 @@ impl Operation for request::VolumePromote {
         let (view, plan) = loop {
             match context.query(plan.clone()).await? {
                 Ok(planned) => break planned,
-                Err(PromotionError::Suspect { .. }) if Instant::now() < deadline => sleep(ROUND).await,
+                Err(error) if error.is_undecided() && Instant::now() < deadline => sleep(ROUND).await,
                 Err(PromotionError::AlreadyPromoted { home }) => {
                     return Ok(VolumePromotion { volumes: vec![volume], node: home, gives_up: None });
                 }

@@ -2,6 +2,7 @@
 
 use super::{Diagnosis, listed};
 use crate::condition::{Condition, Kind, Severity, SubjectType};
+use crate::core::Core;
 use crate::core::startup::ALONE_WAIT_MS;
 use service::{AbsenceKind, DiskFaultKind, Ms, Node, NodeLiveness};
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,7 +16,7 @@ impl Diagnosis<'_> {
         let is_alone = !members.iter().any(|node| node.id != self.core.me && node.liveness == NodeLiveness::Alive);
         let gets_reports = !self.core.is_worker(&self.core.me);
         for node in &members {
-            if let Some(fault) = silence(node, is_alone).or_else(|| disk_fault(node)) {
+            if let Some(fault) = silence(node, is_alone).or_else(|| disk_fault(self.core, node)) {
                 self.node_faults.insert(&node.id, fault.clone());
                 self.found.push(fault);
             } else if self.findings_of(node).is_none() && gets_reports {
@@ -64,15 +65,23 @@ fn silence(node: &Node, is_alone: bool) -> Option<Condition> {
     Some(condition.since(node.silent_since_ms))
 }
 
-fn disk_fault(node: &Node) -> Option<Condition> {
+fn disk_fault(core: &Core, node: &Node) -> Option<Condition> {
     let fault = node.disk_fault()?;
     let name = node.name();
-    let repair = format!("check the disk of {name} (dmesg), or move its work: shoal node drain --move-volumes {name}");
-    let (kind, remedy) = match fault.kind {
+    let check = format!("check the disk of {name} (dmesg)");
+    let (kind, mut remedy) = match fault.kind {
         DiskFaultKind::Full => (Kind::DiskFull, free_space(node)),
-        _ => (Kind::DiskFailing, repair),
+        DiskFaultKind::Stalled => (Kind::DiskFailing, check),
+        DiskFaultKind::ReadOnly | DiskFaultKind::Failing => {
+            (Kind::DiskFailing, format!("{check}, or move its work: shoal node drain --move-volumes {name}"))
+        }
     };
-    let cause = format!("{name} cannot write to its disk and takes no new replicas: {}", fault.message);
+    let mut lost = core.homes().filter(|home| home.node == node.id && core.is_on_failed_disk(home));
+    if let Some(home) = lost.find(|home| core.promotion_of(home, core.now).is_ok()) {
+        remedy += &format!("; to use a standby, which lacks the last writes: shoal volume promote {}", home.volume);
+    }
+    let effect = if node.fitness().has_failed() { "hands its work over" } else { "takes no new replicas" };
+    let cause = format!("{name} cannot write to its disk and {effect}: {}", fault.message);
     Some(about(node, kind, &cause).remedy(&remedy).since(fault.since_ms))
 }
 

@@ -261,7 +261,9 @@ impl Diagnosis<'_> {
             false => (Severity::Unknown, "gets traffic, but nothing checks or restarts it"),
         };
         let condition = about(known, Kind::ReplicaImpaired, &format!("{} {effect}", self.located(row)));
-        Some(condition.severity(severity).remedy(&fault.remedy).caused_by(Some(fault)))
+        let lost = self.core.lost_volumes(&known.row.spec.name).into_iter().find(|wait| wait.slot == row.slot);
+        let remedy = lost.map_or_else(|| fault.remedy.clone(), |wait| wait.remedy());
+        Some(condition.severity(severity).remedy(&remedy).caused_by(Some(fault)))
     }
 
     /// Reports a serving instance that some nodes cannot reach. Their clients fail if they reach no
@@ -303,6 +305,10 @@ impl Diagnosis<'_> {
             return Some(about(known, Kind::ConstraintViolated, &cause).remedy(remedy));
         }
         let cause = format!("{} cannot leave its node: {}", self.located(row), wait.filter(DrainWait::is_blocked)?);
+        if node.fitness().has_failed() {
+            let condition = about(known, Kind::DrainBlocked, &cause).remedy("remove that cause, or repair the disk");
+            return Some(condition.caused_by(self.node_faults.get(&node.id)));
+        }
         Some(
             about(known, Kind::DrainBlocked, &cause)
                 .remedy(&format!("remove that cause, or: shoal node activate {name}")),

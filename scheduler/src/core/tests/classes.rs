@@ -20,7 +20,7 @@ fn reports(sim: &Sim, n: usize, kind: Kind) -> bool {
 }
 
 /// Grants the lease to each instance that waits for one.
-fn grant(sim: &mut Sim, earlier: &Earlier) {
+pub(super) fn grant(sim: &mut Sim, earlier: &Earlier) {
     let waiting = core(sim, 0).instances().filter(|row| row.lease.is_some() && row.phase < Phase::Running);
     for row in waiting.cloned().collect::<Vec<_>>() {
         let news = News::Granted { token: 7, earlier: earlier.clone() };

@@ -102,7 +102,12 @@ fn a_full_disk_under_a_database_is_critical_on_every_node() {
     let mut sim = Sim::serving(with_volume("a:1", 1));
     let (home, _) = sim.first_instance();
     let mut facts = sim.cores[home].as_ref().unwrap().nodes[&id(home)].facts.clone();
-    facts.disk_fault = Some(DiskFault { kind: DiskFaultKind::Full, message: "\x1b[2Jfull".to_owned(), since_ms: 1 });
+    facts.disk_fault = Some(DiskFault {
+        kind: DiskFaultKind::Full,
+        message: "\x1b[2Jfull".to_owned(),
+        since_ms: 1,
+        fitness: service::NodeFitness::Impaired,
+    });
     sim.broadcast(|_| Event::Facts(id(home), facts.clone()));
     let found = sim.diagnose(&[(home, Symptom::DiskLow { inodes: false })]);
     assert_eq!(found, [format!("critical disk-full n{home} [web]")]);

@@ -1,12 +1,76 @@
 //! Tests of nodes whose disk takes no writes or has lost rows.
 
 use super::*;
-use service::{DiskFault, DiskFaultKind};
+use service::{DiskFault, DiskFaultKind, NodeFitness};
+
+fn publish(sim: &mut Sim, n: usize, fault: Option<(DiskFaultKind, NodeFitness)>) {
+    let mut facts = sim.cores[n].as_ref().unwrap().nodes[&id(n)].facts.clone();
+    facts.disk_fault = fault.map(|(kind, fitness)| DiskFault { kind, message: String::new(), since_ms: 0, fitness });
+    sim.broadcast(|_| Event::Facts(id(n), facts.clone()));
+}
 
 fn set_fault(sim: &mut Sim, n: usize, kind: Option<DiskFaultKind>) {
-    let mut facts = sim.cores[n].as_ref().unwrap().nodes[&id(n)].facts.clone();
-    facts.disk_fault = kind.map(|kind| DiskFault { kind, message: String::new(), since_ms: 0 });
-    sim.broadcast(|_| Event::Facts(id(n), facts.clone()));
+    publish(sim, n, kind.map(|kind| (kind, NodeFitness::Impaired)));
+}
+
+/// Gives a node a stalled disk with that effect, or a good disk, and lets the mesh react.
+pub(super) fn set_fitness(sim: &mut Sim, n: usize, fitness: NodeFitness) {
+    publish(sim, n, (fitness != NodeFitness::Fit).then_some((DiskFaultKind::Stalled, fitness)));
+    sim.run(20_000);
+}
+
+#[test]
+fn a_replica_that_never_starts_on_a_failed_disk_goes_elsewhere() {
+    let mut sim = Sim::new(3, 1);
+    sim.hung = Some(2);
+    sim.put_service(spec("a:1", 3), 1, None);
+    sim.run(10_000);
+    assert_eq!(sim.count("a:1"), 2);
+    set_fitness(&mut sim, 2, NodeFitness::Failed);
+    assert_eq!(sim.slots(), numbers(3));
+}
+
+#[test]
+fn an_update_does_not_wait_for_a_stop_on_a_failed_disk() {
+    let mut sim = Sim::new(3, 1);
+    sim.put_service(spec("a:1", 3), 1, None);
+    sim.run(10_000);
+    sim.hung = Some(2);
+    sim.put_service(spec("a:2", 3), 2, Some(spec("a:1", 3)));
+    sim.run(30_000);
+    assert!(sim.count("a:2") < 3);
+    set_fitness(&mut sim, 2, NodeFitness::Failed);
+    sim.run(30_000);
+    assert_eq!(sim.count("a:2"), 3);
+    assert_eq!(sim.cores[0].as_ref().unwrap().rollout("web").unwrap().state, RolloutState::Completed);
+}
+
+#[test]
+fn nothing_stops_if_all_disks_have_failed() {
+    let mut sim = Sim::new(3, 1);
+    sim.put_service(spec("a:1", 3), 1, None);
+    sim.run(10_000);
+    for fitness in [NodeFitness::Impaired, NodeFitness::VolumesFailed] {
+        (0..3).for_each(|n| set_fitness(&mut sim, n, fitness));
+    }
+    assert_eq!((sim.starts, sim.slots()), (3, numbers(3)));
+}
+
+#[test]
+fn a_replica_whose_exit_a_failed_disk_hides_counts_as_ended() {
+    let mut sim = Sim::new(1, 1);
+    sim.put_service(spec("a:1", 1), 1, None);
+    sim.run(10_000);
+    let instance = sim.running.keys().next().unwrap().1.clone();
+    let details = crate::workload::RunDetails { has_exited: true, ..Default::default() };
+    let health = HealthStatus::Starting;
+    let seen = Observed::Running { container: format!("c{instance}"), health, addresses: vec![], details };
+    sim.broadcast(|_| Event::Container { id: instance.clone(), seen: seen.clone() });
+    let phase = |sim: &Sim| sim.cores[0].as_ref().unwrap().instances[&instance].phase;
+    set_fitness(&mut sim, 0, NodeFitness::Impaired);
+    assert_eq!(phase(&sim), Phase::Running, "a slow disk still yields the exit code");
+    set_fitness(&mut sim, 0, NodeFitness::Failed);
+    assert_eq!(phase(&sim), Phase::Failed);
 }
 
 #[test]

@@ -1,10 +1,13 @@
 //! Tests the choice, removal and promotion of standby copies, and the return of a replaced home.
 
+use super::disks::set_fitness;
 use super::homes::{restart, with_volume};
 use super::*;
 use crate::condition::Kind;
 use crate::core::volume_standby::{PromotionError, Refusals, promoted, supersedes};
-use service::{PartitionClass, PartitionPolicy, StandbyCopy, StandbyOrigin, StandbyOrigins, StandbyPolicy, StandbyRow};
+use service::{
+    NodeFitness, PartitionClass, PartitionPolicy, StandbyCopy, StandbyOrigin, StandbyOrigins, StandbyPolicy, StandbyRow,
+};
 
 fn with_standby() -> ServiceSpec {
     ServiceSpec { standby: Some(StandbyPolicy { every_ms: 5_000, max_loss_ms: None }), ..with_volume("a:1", 1) }
@@ -20,9 +23,21 @@ struct Case {
 
 impl Case {
     fn new() -> Self {
+        Self::of(with_standby())
+    }
+
+    fn of(spec: ServiceSpec) -> Self {
         let mut sim = Sim::new(4, 1);
-        sim.put_service(with_standby(), 1, None);
+        let needs_lease = spec.is_single();
+        sim.put_service(spec, 1, None);
         sim.run(10_000);
+        if needs_lease {
+            super::classes::grant(&mut sim, &crate::lease::Earlier::default());
+            for each in sim.cores.iter().flatten().flat_map(Core::confirmations).collect::<Vec<_>>() {
+                sim.broadcast(|_| Event::HomeConfirmed(each.instance.clone()));
+            }
+            sim.run(5_000);
+        }
         let home = index(&sim.homes["data/0"].node);
         let row = sim.cores[home].as_ref().unwrap().renewals().remove(0).row;
         let mut case = Self { sim, home, holder: 0, row };
@@ -165,6 +180,24 @@ fn a_promotion_is_neither_suggested_nor_refused_while_a_node_is_suspect() {
     assert!(plan(&case).is_ok());
     case.set_liveness(case.holder, NodeLiveness::Suspect);
     assert!(matches!(plan(&case), Err(PromotionError::Suspect { .. })));
+}
+
+#[test]
+fn a_home_gives_up_its_lease_only_if_its_volumes_have_failed_and_the_standby_can_take_over() {
+    let mut case = Case::of(ServiceSpec { partition: PartitionPolicy::of(PartitionClass::Single), ..with_standby() });
+    let plan = |case: &Case| case.core(case.third()).promotion("data", None, case.sim.now);
+    case.sim.hung = Some(case.home);
+    for fitness in [NodeFitness::Impaired, NodeFitness::Failed] {
+        set_fitness(&mut case.sim, case.home, fitness);
+        assert!(matches!(plan(&case), Err(PromotionError::HomeStalled { .. })));
+    }
+    set_fitness(&mut case.sim, case.holder, NodeFitness::Impaired);
+    set_fitness(&mut case.sim, case.home, NodeFitness::VolumesFailed);
+    assert!(matches!(plan(&case), Err(PromotionError::Unfit { .. })));
+    assert!(case.sim.ended_leases.is_empty());
+    set_fitness(&mut case.sim, case.holder, NodeFitness::Fit);
+    assert_eq!(case.sim.ended_leases.len(), 1, "the stop never ends");
+    assert!(plan(&case).is_ok());
 }
 
 #[test]

@@ -68,6 +68,12 @@ pub enum PromotionError {
         "{service} still runs on the volume that has lost its data; stop it first: shoal service scale {service}=0"
     )]
     StillRuns { service: String },
+    /// Ask again once the disk has continued or counts as failed.
+    #[error(
+        "a disk of {home} is stalled, but its volumes do not count as failed; wait, or switch the host off and repeat \
+         this command"
+    )]
+    HomeStalled { home: String },
     /// The home or the holder is suspect. Ask again once it is alive or down.
     #[error("{node} is late to answer, but does not count as down yet")]
     Suspect { node: String },
@@ -75,6 +81,14 @@ pub enum PromotionError {
     Incomplete { holder: String, volume: String },
     #[error("the replica cannot start on {holder}, which has the standby copy: {reason}")]
     Unfit { holder: String, reason: String },
+}
+
+impl PromotionError {
+    /// Returns true if the answer is likely to change within seconds.
+    #[must_use]
+    pub fn is_undecided(&self) -> bool {
+        matches!(self, Self::Suspect { .. } | Self::HomeStalled { .. })
+    }
 }
 
 /// The reason why the loss of an automatic promotion is not proven to be within its bound.
@@ -141,7 +155,10 @@ impl Core {
             }
             (None, Some(row)) => {
                 selected.iter().try_for_each(|row| self.check_not_suspect(&row.node))?;
-                Err(PromotionError::HomeIntact { volume, home: self.name_of(&row.node) })
+                match selected.iter().find(|row| self.is_stalled(&row.node)) {
+                    Some(row) => Err(PromotionError::HomeStalled { home: self.name_of(&row.node) }),
+                    None => Err(PromotionError::HomeIntact { volume, home: self.name_of(&row.node) }),
+                }
             }
             (None, None) => Err(PromotionError::NoCopy { volume }),
         }
@@ -158,7 +175,11 @@ impl Core {
         self.nodes.get(node).is_none_or(|node| matches!(node.liveness, NodeLiveness::Down | NodeLiveness::Left))
     }
 
-    fn promotion_of(&self, home: &VolumeHome, now: Ms) -> Result<Promotion, PromotionError> {
+    fn is_stalled(&self, node: &NodeId) -> bool {
+        self.nodes.get(node).is_some_and(service::Node::is_stalled)
+    }
+
+    pub(in crate::core) fn promotion_of(&self, home: &VolumeHome, now: Ms) -> Result<Promotion, PromotionError> {
         let (holder, copy) =
             self.standby_of(home).ok_or_else(|| PromotionError::NoCopy { volume: home.volume.clone() })?;
         let slots = self.group_of(home).map(|group| group.slots).unwrap_or_default();
@@ -170,7 +191,7 @@ impl Core {
         // Such a replica would renew its lease for ever.
         let mut instances = slots.iter().flat_map(|slot| self.instances_of(slot.service_id));
         let running = instances.find(|row| row.node == home.node && row.lease.is_some() && row.phase == Phase::Running);
-        if let Some(row) = running.filter(|_| self.missing_data(home).is_some()) {
+        if let Some(row) = running.filter(|_| self.missing_data(home).is_some() && !self.is_on_failed_disk(home)) {
             return Err(PromotionError::StillRuns { service: row.service.clone() });
         }
         let name = self.name_of(&holder.node);
@@ -218,6 +239,10 @@ impl Core {
     pub fn automatic_promotion(&self, row: &StandbyRow, now: Ms) -> Option<Result<Promotion, PromotionError>> {
         row.copy.as_ref()?;
         let home = self.homes_in(row).find(|home| self.is_data_lost(home) || self.is_down(&home.node))?;
+        if home.moving_to.is_some() && self.is_on_failed_disk(home) && !self.is_stalled(&home.node) {
+            // The move loses nothing, and is given up if the disk cannot be read.
+            return None;
+        }
         self.group_of(home)?.slots.iter().find_map(|slot| slot.service.spec.standby?.max_loss_ms)?;
         (self.standby_of(home)?.0 == row).then(|| self.promotion_of(home, now))
     }

@@ -102,6 +102,7 @@ impl Core {
             let is_back_soon = node.liveness != NodeLiveness::Left && now < node.silent_since_ms + HOLDER_DOWN_MS;
             (node.liveness == NodeLiveness::Alive || is_back_soon)
                 && node.policy.availability != Availability::Drain
+                && !node.fitness().has_failed()
                 && group.slots.iter().all(|slot| allowed(slot.service, node).is_ok())
                 && refusal(node).is_none()
         };

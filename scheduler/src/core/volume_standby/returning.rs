@@ -7,7 +7,7 @@
 //! - The former home renames its volume, and keeps it.
 
 use crate::core::{Core, Known};
-use service::{InstanceRow, Ms, NodeId, Phase, VolumeHome};
+use service::{InstanceRow, Ms, NodeFitness, NodeId, Phase, VolumeHome};
 use std::collections::BTreeSet;
 
 /// The progress of the confirmation that a local instance needs before it starts.
@@ -200,6 +200,8 @@ impl Core {
             let is_due = self.is_intact(home) && !is_used(&home.volume);
             is_due.then(|| Superseded { volume: home.volume.clone(), since_ms, by: self.name_of(&home.node) })
         };
-        self.homes().filter_map(superseded).collect()
+        // The rename is tried only once.
+        let can_rename = self.nodes.get(&self.me).is_none_or(|node| node.fitness() == NodeFitness::Fit);
+        self.homes().filter(|_| can_rename).filter_map(superseded).collect()
     }
 }

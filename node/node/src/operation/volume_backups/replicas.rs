@@ -80,6 +80,7 @@ fn find(core: &Core, volume: &str, me: &NodeId) -> Vec<Replica> {
             let suits = |node: &&Node| {
                 node.liveness == NodeLiveness::Alive
                     && node.policy.availability == Availability::Active
+                    && !node.fitness().has_failed()
                     && core.is_trusted(&node.id)
                     && service.constraints.iter().all(|constraint| constraint.holds(node))
             };
@@ -97,7 +98,8 @@ fn find(core: &Core, volume: &str, me: &NodeId) -> Vec<Replica> {
 
 fn held(core: &Core, row: &VolumeHome, me: &NodeId) -> Held {
     let is_lost = row.home().is_none() || core.is_data_lost(row);
-    let is_alive = |id: &NodeId| core.nodes().any(|node| node.id == *id && node.liveness == NodeLiveness::Alive);
+    let can_restore = |node: &Node| node.liveness == NodeLiveness::Alive && !node.fitness().has_failed();
+    let is_alive = |id: &NodeId| core.nodes().any(|node| node.id == *id && can_restore(node));
     Held {
         volume: core.volume_on(&row.volume, &row.node),
         local: core.volume_on(&row.volume, me),

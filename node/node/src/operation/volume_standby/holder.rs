@@ -172,9 +172,9 @@ pub(super) async fn promote_by_hand(
         Some(home) if home.node == node && home.is_promoted() => Ok(None),
         _ => core.promotion(&volume, Some(slot), now).map(Some),
     });
-    let decline = |error: PromotionError| match error {
-        PromotionError::Suspect { .. } => Declined::Early(error.to_string()),
-        _ => Declined::of(error),
+    let decline = |error: PromotionError| match error.is_undecided() {
+        true => Declined::Early(error.to_string()),
+        false => Declined::of(error),
     };
     if let Some(plan) = plan.await?.map_err(decline)? {
         decide(context, &plan, &actor, false).await?;
