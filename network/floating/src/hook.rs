@@ -15,10 +15,17 @@ const POLL: Duration = Duration::from_millis(20);
 pub(crate) struct Hook {
     /// True if the last run was told that this host has the address.
     has_reported_holding: bool,
+    /// True if another host may have run `take` since.
+    is_outdated: bool,
     running: Option<Receiver<Result<(), String>>>,
 }
 
 impl Hook {
+    /// Makes a holder run `take` again.
+    pub(crate) fn repeat(&mut self) {
+        self.is_outdated = true;
+    }
+
     /// Starts `PROGRAM take ADDRESS` or `PROGRAM release ADDRESS` if `is_holder` has changed.
     /// Returns the error of a `take` that has ended.
     pub(crate) fn follow(&mut self, program: &Path, address: IpAddr, is_holder: bool) -> Option<String> {
@@ -27,7 +34,8 @@ impl Hook {
             self.running = None;
             return result.err().filter(|_| self.has_reported_holding);
         }
-        if is_holder != std::mem::replace(&mut self.has_reported_holding, is_holder) {
+        let repeats = std::mem::take(&mut self.is_outdated) && is_holder;
+        if is_holder != std::mem::replace(&mut self.has_reported_holding, is_holder) || repeats {
             let mut command = Command::new(program);
             command.arg(if is_holder { "take" } else { "release" }).arg(address.to_string());
             let (result, running) = channel();

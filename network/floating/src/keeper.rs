@@ -44,6 +44,9 @@ pub struct Address {
     pub peers: Vec<Ipv4Addr>,
     /// The addresses of all nodes that may hold it. An evicted node still knows the token.
     pub senders: BTreeSet<Ipv4Addr>,
+    /// The hosts that are cut off from the mesh, and from which this node may take the address
+    /// although they still answer for it.
+    pub cut_off: BTreeSet<Ipv4Addr>,
     /// The program that tells a cloud where the address is.
     pub hook: Option<PathBuf>,
 }
@@ -163,7 +166,7 @@ fn configure(host: &mut Host, seats: &mut Vec<Seat>, addresses: Vec<Address>) {
     }
     for address in addresses {
         match seats.iter_mut().find(|seat| seat.address.ip == address.ip) {
-            Some(seat) => seat.address = address,
+            Some(seat) => seat.update(address),
             None => {
                 let election = Election::new(host.now(), leased.iter().any(|own| own.address == address.ip));
                 seats.push(Seat::new(address, election));
@@ -191,6 +194,9 @@ fn receive(host: &Host, seats: &mut [Seat]) -> bool {
             .filter(|seat| seat.address.token == heartbeat.token && seat.address.senders.contains(sender.ip()))
         {
             is_urgent |= seat.election.heard(host.now(), heartbeat);
+            if heartbeat.is_holder && seat.election.is_holder() {
+                seat.hook.repeat();
+            }
             seat.holder = if heartbeat.is_holder { Some(from) } else { seat.holder.filter(|holder| *holder != from) };
         }
     }
@@ -208,6 +214,8 @@ struct Seat {
     holder: Option<SocketAddr>,
     /// The machine that last claimed the address.
     claimant: link::Mac,
+    /// The MAC addresses of the hosts in [`Address::cut_off`] that have answered.
+    cut_off: BTreeMap<Ipv4Addr, link::Mac>,
     hook: Hook,
     /// The last failure, and the time until which it keeps this node from holding the address.
     fault: Option<(String, Ms)>,
@@ -215,8 +223,26 @@ struct Seat {
 
 impl Seat {
     fn new(address: Address, election: Election) -> Self {
-        let hook = Hook::default();
-        Self { address, election, lan: None, link_at: 0, holder: None, claimant: [0; 6], hook, fault: None }
+        Self {
+            address,
+            election,
+            lan: None,
+            link_at: 0,
+            holder: None,
+            claimant: [0; 6],
+            cut_off: BTreeMap::new(),
+            hook: Hook::default(),
+            fault: None,
+        }
+    }
+
+    fn update(&mut self, address: Address) {
+        if !address.cut_off.is_subset(&self.address.cut_off) {
+            // A host that no longer hears the holder runs its own hook.
+            self.hook.repeat();
+        }
+        self.cut_off.retain(|host, _| address.cut_off.contains(host));
+        self.address = address;
     }
 
     fn state(&self) -> State {
@@ -227,13 +253,24 @@ impl Seat {
     }
 
     fn read_claims(&mut self, now: Ms) {
-        for (claimed, mac) in self.lan.iter().flat_map(Lan::claims) {
-            if claimed == self.address.ip && self.address.hook.is_none() {
-                self.claimant = mac;
-                self.election.claimed(now);
-            } else {
-                self.election.witnessed(now);
-            }
+        for (claimed, mac) in self.lan.as_ref().map(Lan::claims).unwrap_or_default() {
+            self.record_claim(now, claimed, mac);
+        }
+    }
+
+    fn record_claim(&mut self, now: Ms, claimed: IpAddr, mac: link::Mac) {
+        if let IpAddr::V4(host) = claimed
+            && self.address.cut_off.contains(&host)
+        {
+            self.cut_off.insert(host, mac);
+        }
+        // A holder must notice every claim, because the LAN follows it.
+        let is_void = !self.election.is_holder() && self.cut_off.values().any(|known| *known == mac);
+        if claimed == self.address.ip && self.address.hook.is_none() && !is_void {
+            self.claimant = mac;
+            self.election.claimed(now);
+        } else {
+            self.election.witnessed(now);
         }
     }
 
@@ -296,7 +333,10 @@ impl Seat {
             }
             (Action::Release, Some(lan)) => route::address_remove(&mut host.netlink, lan.link.index, ip.into())?,
             (Action::Announce, Some(lan)) => lan.announce(ip),
-            (Action::Probe, Some(lan)) => lan.probe(ip),
+            (Action::Probe, Some(lan)) => {
+                self.address.cut_off.iter().for_each(|other| lan.greet(*other));
+                lan.probe(ip);
+            }
             (Action::AskWitnesses, Some(lan)) => lan.gateways.iter().chain(peers).for_each(|other| lan.greet(*other)),
         }
         Ok(())
@@ -316,5 +356,39 @@ impl Seat {
         if let Some(program) = self.address.hook {
             self.hook.finish(program, self.address.ip);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_address_is_taken_only_from_a_host_that_is_cut_off() {
+        let ip = IpAddr::from([10, 0, 0, 100]);
+        let peer = Ipv4Addr::new(10, 0, 0, 2);
+        let own = Own { rank: 1, fitness: Fitness::Fit, is_candidate: true, expects_witness: true, can_probe: true };
+        let takes = |cut_off: BTreeSet<Ipv4Addr>, owner: link::Mac| {
+            let address = Address {
+                ip,
+                token: 1,
+                rank: 1,
+                fitness: Fitness::Fit,
+                is_candidate: true,
+                peers: vec![peer],
+                senders: BTreeSet::new(),
+                cut_off,
+                hook: None,
+            };
+            let mut seat = Seat::new(address, Election::new(0, false));
+            (1..100).map(|tick| tick * TICK_MS).any(|now| {
+                seat.record_claim(now, peer.into(), [2; 6]);
+                seat.record_claim(now, ip, owner);
+                seat.election.tick(now, own).contains(&Action::Take)
+            })
+        };
+        assert!(takes(BTreeSet::from([peer]), [2; 6]));
+        assert!(!takes(BTreeSet::from([peer]), [3; 6]), "another machine has it");
+        assert!(!takes(BTreeSet::new(), [2; 6]), "the holder is only late");
     }
 }

@@ -1,6 +1,6 @@
 //! Tests floating addresses: their holder, its successor after a fault, and their settings.
 
-use super::{PORT, addresses_of, ip, parse, refused, serve, shoal};
+use super::{PORT, addresses_of, disconnect, ip, parse, reconnect, refused, serve, shoal};
 use crate::mesh::disks::api;
 use crate::mesh::rig::{Mesh, Node, PATIENCE, ask, at};
 use integration::{Cmd, Scratch, eventually, soon};
@@ -119,6 +119,23 @@ fn an_ipv4_address_survives_a_stop_a_drain_a_freeze_a_cut_and_a_power_failure() 
 #[test]
 fn an_ipv6_address_survives_a_stop_a_drain_a_freeze_a_cut_and_a_power_failure() {
     survives_its_holders(|_| parse("2001:db8::100"));
+}
+
+#[test]
+fn an_address_follows_its_service_off_a_host_that_only_its_clients_reach() {
+    let mesh = Mesh::new();
+    let address = on_lan(&mesh, 100);
+    let first = &mesh.nodes[0];
+    let has_replica = |node: &Node| !shoal(node, "ps -q").ok().trim().is_empty();
+    serve(first, "db", &format!("--partition single --lease 6s -p {PUBLISHED}:{PORT}"));
+    shoal(first, &format!("route add / -s db:{PORT}")).ok();
+    shoal(first, &format!("address add {address} --service db")).ok();
+    settle(&mesh, address);
+    let former = await_holder(&mesh, address, PATIENCE, has_replica);
+    mesh.nodes.iter().filter(|node| node.name != former.name).for_each(|peer| disconnect(&former.host, peer.address));
+    await_holder(&mesh, address, 2 * PATIENCE, |node| node.name != former.name && has_replica(node));
+    await_answers(&mesh, address);
+    reconnect(&former.host);
 }
 
 #[test]

@@ -5,9 +5,10 @@ use crate::error::brief;
 use floating::{Address, Fitness, State};
 use scheduler::condition::report::Symptom;
 use scheduler::core::Core;
+use scheduler::release::Majority;
 use service::random::mix;
-use service::{Availability, FloatingAddress, Node, NodeId, NodeLiveness};
-use std::collections::BTreeMap;
+use service::{Availability, FloatingAddress, Ms, Node, NodeId, NodeLiveness};
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -15,6 +16,8 @@ use tokio::sync::Notify;
 
 /// The number of nodes that exchange heartbeats for one address.
 const CANDIDATES_MAX: usize = 5;
+/// The number of nodes that are down whose hosts each probe also greets.
+const CUT_OFF_MAX: usize = 16;
 
 fn rank(address: &FloatingAddress, node: &Node) -> u64 {
     mix(&address.ip.to_string(), &node.id)
@@ -25,8 +28,8 @@ fn fitness(core: &Core, address: &FloatingAddress, node: &Node) -> Fitness {
         let mut instances = core.service(name).into_iter().flat_map(|(row, _)| core.instances_of(&row.id));
         instances.any(|row| row.node == node.id && row.works())
     };
-    let is_fit = node.policy.availability != Availability::Drain && address.service.as_ref().is_none_or(serves);
-    if is_fit { Fitness::Fit } else { Fitness::LastResort }
+    let can_serve = node.policy.availability != Availability::Drain && !node.fitness().has_failed();
+    if can_serve && address.service.as_ref().is_none_or(serves) { Fitness::Fit } else { Fitness::LastResort }
 }
 
 /// Returns the nodes that compete for an address, the best first. Nodes that are down fill the
@@ -56,8 +59,28 @@ fn hosts(node: &Node) -> impl Iterator<Item = Ipv4Addr> {
     node.facts.host_addresses.iter().filter_map(dotted).chain(node.facts.overlay.map(|claim| claim.underlay))
 }
 
+/// Returns the hosts from which this side of the mesh may take an address. Only one side can have
+/// that right, or two would take the address from each other in turns.
+fn cut_off(core: &Core, address: &FloatingAddress, now: Ms) -> BTreeSet<Ipv4Addr> {
+    let has_majority = core.majority(now) == Majority::Present;
+    let is_alive = |id: &NodeId| core.nodes().any(|node| node.id == *id && node.liveness == NodeLiveness::Alive);
+    let may_take = match address.service.as_ref().and_then(|name| core.service(name)) {
+        None => has_majority,
+        Some((row, service)) => {
+            let is_sole = service.spec.is_single() && service.spec.replicas() == Some(1);
+            (is_sole || has_majority) && core.instances_of(&row.id).any(|own| own.works() && is_alive(&own.node))
+        }
+    };
+    // A node that was stopped on purpose has handed the address over, or still serves it.
+    let is_silent = |node: &&Node| node.liveness == NodeLiveness::Down && node.facts.absence.is_none();
+    let mut nodes: Vec<&Node> =
+        core.trusted().filter(is_silent).filter(|node| may_take && address.allows(node)).collect();
+    nodes.sort_by_key(|node| !node.facts.floating.contains(&address.ip));
+    nodes.into_iter().filter_map(|node| host(node, address.ip)).take(CUT_OFF_MAX).collect()
+}
+
 /// Returns this node's part in the election of each address that it may hold.
-pub(super) fn plan(core: &Core, me: &NodeId, addresses: &[FloatingAddress]) -> Vec<Address> {
+pub(super) fn plan(core: &Core, me: &NodeId, addresses: &[FloatingAddress], now: Ms) -> Vec<Address> {
     let Some(own) = core.trusted().find(|node| node.id == *me) else { return Vec::new() };
     let part = |address: &FloatingAddress| {
         let mut nodes = candidates(core, address);
@@ -70,8 +93,9 @@ pub(super) fn plan(core: &Core, me: &NodeId, addresses: &[FloatingAddress]) -> V
             rank: rank(address, own),
             fitness: fitness(core, address, own),
             is_candidate,
-            peers: std::collections::BTreeSet::from_iter(peers).into_iter().collect(),
+            peers: BTreeSet::from_iter(peers).into_iter().collect(),
             senders: core.trusted().filter(|node| address.allows(node)).flat_map(hosts).collect(),
+            cut_off: cut_off(core, address, now),
             hook: address.hook.as_ref().map(Into::into),
         })
     };

@@ -353,7 +353,8 @@ impl DataPath {
         };
         let version = *context.handle.version.borrow();
         let basis = Basis { version, ways: Arc::clone(&carriers.ways), routed: routes.plan.open_endpoints.clone() };
-        let review = move |core: &Core, inputs: &Inputs, _: &mut Memory| review_mesh(core, inputs, own);
+        let now = context.clock.now();
+        let review = move |core: &Core, inputs: &Inputs, _: &mut Memory| review_mesh(core, inputs, own, now);
         let (addresses, findings) = self.query(context, carriers, review).await?;
         self.findings = findings;
         if self.routed_on.as_ref() != Some(&basis) {
@@ -573,7 +574,7 @@ fn plan(
 }
 
 /// Returns the floating addresses, and the symptoms that the mesh's state shows.
-fn review_mesh(core: &Core, inputs: &Inputs, own: OverlayFacts) -> (Vec<floating::Address>, Vec<Symptom>) {
+fn review_mesh(core: &Core, inputs: &Inputs, own: OverlayFacts, now: Ms) -> (Vec<floating::Address>, Vec<Symptom>) {
     let Inputs { me, rows, range, .. } = inputs;
     let alive = core.trusted().filter(|node| node.liveness == NodeLiveness::Alive);
     let mut outside =
@@ -587,7 +588,7 @@ fn review_mesh(core: &Core, inputs: &Inputs, own: OverlayFacts) -> (Vec<floating
     });
     let errors = error.iter().map(|error| Symptom::Network { error: brief(error) });
     let findings = errors.chain(addresses::symptoms(core, &rows.addresses)).collect();
-    (addresses::plan(core, me, &rows.addresses), findings)
+    (addresses::plan(core, me, &rows.addresses, now), findings)
 }
 
 /// Closes connections to containers that no longer exist. This runs in a background task, because
