@@ -110,6 +110,7 @@ pub enum Kind {
     DiskFull,
     DiskFailing,
     DiskLow,
+    InventoryFailing,
     TableDamaged,
     LocksSplit,
     LocksNoMajority,

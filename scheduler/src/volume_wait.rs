@@ -172,7 +172,8 @@ impl VolumeWait {
                 Obstacle::Disk(_) => {
                     format!("make the disk writable, or move the volume (`shoal node drain --move-volumes {home}`)")
                 }
-                Obstacle::Refused | Obstacle::VolumesUnlisted => "retrying".to_owned(),
+                Obstacle::Refused => "retrying".to_owned(),
+                Obstacle::VolumesUnlisted => "retrying; if this lasts, `shoal mesh doctor` gives the cause".to_owned(),
                 _ => format!(
                     "free resources there, change the service's requirements, or move the volume (`shoal node drain \
                      --move-volumes {home}`)"

@@ -100,22 +100,25 @@ impl InstanceConfig {
     }
 }
 
-/// The images, networks, volumes and addresses present on a host.
+/// The images, networks, volumes and addresses present on a host. A part that could not be listed
+/// is empty or `None`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Inventory {
     /// Digests of the named images in the host's store.
     pub images: Vec<String>,
     /// The names of those images.
     pub image_names: Vec<String>,
-    pub networks: Vec<String>,
+    pub networks: Option<Vec<String>>,
     /// GPUs and other CDI devices.
     pub devices: container::DeviceCatalog,
     /// Named volumes whose data exists on this host alone.
-    pub volumes: Vec<String>,
+    pub volumes: Option<Vec<String>>,
     /// Addresses of the host's interfaces, without link-local ones and those of container bridges.
-    pub addresses: BTreeSet<IpNet>,
+    pub addresses: Option<BTreeSet<IpNet>>,
     /// The destinations of the host's routes outside the mesh, each with its interface.
     pub routes: Vec<(IpNet, String)>,
+    /// A message for each part that could not be listed.
+    pub errors: Vec<String>,
 }
 
 /// A volume of one host, as reported by the host's engine.

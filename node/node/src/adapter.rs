@@ -153,21 +153,33 @@ impl traits::Engine for Host {
         Some(self.roots.clone())
     }
 
-    fn inventory(&self) -> Result<Inventory, HostError> {
-        let index = self.engine.images().map_err(HostError::of)?.layout().index().map_err(HostError::of)?;
-        let networks = self.engine.networks().list().map_err(HostError::of)?;
-        let bridge = networks.iter().find(|network| network.name == NETWORK).map_or("", |network| &network.bridge);
-        Ok(Inventory {
-            routes: foreign_routes(bridge).map_err(HostError::of)?,
-            images: index.manifests.iter().map(|entry| entry.digest.to_string()).collect(),
-            image_names: index.manifests.iter().filter_map(|entry| entry.ref_name()).map(str::to_owned).collect(),
-            networks: networks.into_iter().map(|network| network.name).collect(),
-            volumes: volumes::with_data(&self.engine, &mut self.filled.lock().expect("the lock is not poisoned"))
-                .map_err(HostError::of)?,
+    fn inventory(&self) -> Inventory {
+        let mut errors = Vec::new();
+        let images = self.engine.images().map_err(HostError::of);
+        let index = images.and_then(|images| images.layout().index().map_err(HostError::of));
+        let manifests = listed("images", index, &mut errors).map(|index| index.manifests).unwrap_or_default();
+        let networks = listed("networks", self.engine.networks().list(), &mut errors);
+        let routes = networks.as_ref().and_then(|networks| {
+            let bridge = networks.iter().find(|network| network.name == NETWORK).map_or("", |network| &network.bridge);
+            listed("routes", foreign_routes(bridge), &mut errors)
+        });
+        let volumes = volumes::with_data(&self.engine, &mut self.filled.lock().expect("the lock is not poisoned"));
+        Inventory {
+            routes: routes.unwrap_or_default(),
+            images: manifests.iter().map(|entry| entry.digest.to_string()).collect(),
+            image_names: manifests.iter().filter_map(|entry| entry.ref_name()).map(str::to_owned).collect(),
+            networks: networks.map(|networks| networks.into_iter().map(|network| network.name).collect()),
+            volumes: listed("volumes", volumes, &mut errors),
             devices: engine::host::cdi::registry().catalog(),
-            addresses: host_addresses().map_err(HostError::of)?,
-        })
+            addresses: listed("addresses", host_addresses(), &mut errors),
+            errors,
+        }
     }
+}
+
+/// Returns one part of the inventory, or adds its failure to `errors`.
+fn listed<T>(part: &str, result: Result<T, impl std::fmt::Display>, errors: &mut Vec<String>) -> Option<T> {
+    result.map_err(|error| errors.push(format!("failed to list its {part}: {error}"))).ok()
 }
 
 impl Containers for Host {
@@ -274,4 +286,21 @@ impl Containers for Host {
 fn host_cpu_nanos() -> u64 {
     let cpus = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     u64::try_from(cpus).unwrap_or(1).saturating_mul(text::quantity::CPU_NANOS)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn volumes_are_listed_although_the_images_are_not() {
+        let root = tempfile::tempdir().unwrap();
+        let roots = Roots::below(root.path());
+        let host = Host::open_with(&roots, |_| None).unwrap();
+        host.engine.images().unwrap();
+        std::fs::write(roots.data.join("images/index.json"), "{").unwrap();
+        let Inventory { volumes, errors, .. } = traits::Engine::inventory(&host);
+        assert_eq!(volumes, Some(Vec::new()));
+        assert!(errors[0].starts_with("failed to list its images: "), "{errors:?}");
+    }
 }

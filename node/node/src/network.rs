@@ -38,6 +38,8 @@ const REQUESTS_MAX: usize = 256;
 const PEERS_WITHIN: Duration = Duration::from_millis(500);
 /// The longest time for which a busy task delays the stop of an instance, or a change of ports.
 const DRAINED_WITHIN: Duration = Duration::from_secs(5);
+/// The longest time for which a hung disk delays a change of networks. Clients give up after 60 s.
+const REFRESHED_WITHIN: Duration = Duration::from_secs(20);
 
 /// A handle to the task that maintains the networks.
 #[derive(Debug, Clone)]
@@ -49,10 +51,18 @@ pub(crate) struct Network {
 }
 
 impl Network {
-    /// Returns once the engine knows the networks that are in the table now.
-    pub(crate) async fn refresh(&self) {
+    /// Waits until the engine knows the networks that are in the table now. Otherwise returns the
+    /// reason why it does not.
+    pub(crate) async fn refresh(&self) -> Option<String> {
         self.stale_rows.store(true, Ordering::SeqCst);
-        self.updated().await;
+        let mut state = self.state.clone();
+        let mirrored = async {
+            self.updated().await;
+            let _ = state.wait_for(|state| !state.is_mirroring).await;
+        };
+        let is_late = tokio::time::timeout(REFRESHED_WITHIN, mirrored).await.is_err();
+        let error = self.state.borrow().mirror_error.clone();
+        error.or_else(|| is_late.then(|| "the node is busy".to_owned()))
     }
 
     /// Returns once this host's containers may publish the ports that services have given up.

@@ -349,7 +349,7 @@ pub(crate) mod tests {
         let engine: Arc<dyn Engine> = Arc::<Idle>::clone(&idle);
         let process = Process::start(options(folder.path()), None, engine, journal()).await.unwrap();
         let pulled = Inventory { images: vec!["sha256:0123".to_owned()], ..Inventory::default() };
-        *idle.inventory.lock().unwrap() = Some(pulled);
+        *idle.inventory.lock().unwrap() = pulled;
         let key = Key::owned(Table::NODE_FACTS, process.context.mesh.id(), "");
         let is_listed = async || {
             let row = process.context.mesh.get(key.clone()).await.unwrap().unwrap();
@@ -375,8 +375,9 @@ pub(crate) mod tests {
         // The node's tasks run on the thread of this test.
         let _log = tracing::subscriber::set_default(tracing_subscriber::registry().with(journal.layer()));
         let engine = Arc::new(Idle::default());
+        let cause = "failed to list its images: the index is damaged";
+        engine.inventory.lock().unwrap().errors.push(cause.to_owned());
         let process = Process::start(options(folder.path()), None, engine, Arc::clone(&journal)).await.unwrap();
-        let cause = "volumes and addresses: an idle engine does nothing";
         let journaled = async {
             while !journal.read(1).await.iter().any(|entry| entry.data.contains(cause)) {
                 tokio::time::sleep(Duration::from_millis(20)).await;

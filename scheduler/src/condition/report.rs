@@ -52,6 +52,8 @@ pub enum Symptom {
     TableOutdated { text: String },
     /// The data directory is running out of bytes or inodes.
     DiskLow { inodes: bool },
+    /// The engine fails to list some of the host's images, networks, volumes or addresses.
+    Inventory { error: String },
     /// Forwarding, the packet filter or the resolver could not be set up.
     Network { error: String },
     /// The proxy does not serve the current routes, which lead to `services`.
@@ -159,6 +161,8 @@ impl Symptom {
             Self::Path { .. } => 3_000,
             // An election takes a moment.
             Self::Holders { .. } => 3_000,
+            // One listing can fail because of a concurrent removal.
+            Self::Inventory { .. } => 3_000,
             // These occur briefly while a proxy or a container starts.
             Self::Proxy { .. } | Self::RouteNoBackend { .. } | Self::ClockSkew { .. } => 1_000,
             _ => 0,

@@ -27,8 +27,8 @@ pub(crate) struct Idle {
     /// Number of mirror runs in progress.
     pub(crate) copying: AtomicUsize,
     /// The value that `inventory` returns. Tests set it to simulate the host's images, networks and
-    /// volumes. Without a value, `inventory` fails.
-    pub(crate) inventory: Mutex<Option<Inventory>>,
+    /// volumes.
+    pub(crate) inventory: Mutex<Inventory>,
 }
 
 fn cannot<T>() -> Result<T, HostError> {
@@ -40,8 +40,8 @@ impl Engine for Idle {
         None
     }
 
-    fn inventory(&self) -> Result<Inventory, HostError> {
-        self.inventory.lock().unwrap().clone().map_or_else(cannot, Ok)
+    fn inventory(&self) -> Inventory {
+        self.inventory.lock().unwrap().clone()
     }
 }
 

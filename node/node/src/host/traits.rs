@@ -40,7 +40,7 @@ pub const TUNNEL_FOLDER: &str = "tunnel";
 pub trait Engine: Images + Containers + Volumes + StandbyVolumes + Network + Proxy + Registrator {
     /// Returns the host's images, networks, volumes and addresses. Must be cheap, because it is
     /// called every few seconds.
-    fn inventory(&self) -> Result<Inventory, HostError>;
+    fn inventory(&self) -> Inventory;
     /// Returns the engine's directories, or `None` if this engine keeps no metrics and logs.
     fn roots(&self) -> Option<engine::Roots>;
 }

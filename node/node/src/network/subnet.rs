@@ -101,9 +101,7 @@ pub(super) async fn claim(
     let candidates = candidates(of_mesh.or(options.range).unwrap_or(DEFAULT_RANGE), me, &taken);
     let candidates: Vec<_> = candidates.into_iter().map(|subnet| (subnet, subnet6(&cluster, subnet))).collect();
     // The periodic refresh tries again, and reports a failure.
-    if let Ok(inventory) = inventory(engine).await {
-        apply_inventory(facts, inventory);
-    }
+    apply_inventory(facts, inventory(engine).await);
     let engine = Arc::clone(engine);
     match blocking(move || engine.claim(&candidates)).await {
         Ok(Some((subnet, since_ms))) => {
@@ -127,26 +125,32 @@ const VOLUMES_MAX: usize = 512;
 pub(super) const ADDRESSES_MAX: usize = 64;
 
 /// Returns the engine's list of images, networks, volumes and addresses of this host.
-pub(super) async fn inventory(engine: &Arc<dyn Engine>) -> Result<Inventory, HostError> {
+pub(super) async fn inventory(engine: &Arc<dyn Engine>) -> Inventory {
     let engine = Arc::clone(engine);
-    blocking(move || engine.inventory()).await
+    let listed = crate::spawn_blocking(move || engine.inventory()).await;
+    listed
+        .unwrap_or_else(|error| Inventory { errors: vec![HostError::from(error).to_string()], ..Inventory::default() })
 }
 
 /// Copies the host's current images, networks, volumes and addresses into `facts`, the record that
-/// this node publishes about itself.
+/// this node publishes about itself. Networks, volumes and addresses that are unknown stay.
 pub(super) fn apply_inventory(facts: &mut NodeFacts, inventory: Inventory) {
     let digests = inventory.images.iter().map(|digest| short_digest(digest));
     let names = inventory.image_names.iter().map(|name| image_key(name));
-    let images: BTreeSet<String> = digests.chain(names).take(IMAGES_MAX).collect();
-    let networks = Some(inventory.networks.into_iter().collect());
+    facts.images = digests.chain(names).take(IMAGES_MAX).collect();
+    facts.devices = inventory.devices;
+    if let Some(networks) = inventory.networks {
+        facts.networks = Some(networks.into_iter().collect());
+    }
+    if let Some(addresses) = inventory.addresses {
+        facts.host_addresses = addresses.iter().map(IpNet::addr).take(ADDRESSES_MAX).collect();
+        facts.lans = addresses.iter().map(IpNet::trunc).take(ADDRESSES_MAX).collect();
+    }
+    let Some(volumes) = inventory.volumes else { return };
     // Keep the volume sizes that were measured earlier. They should still be accurate: a volume is
     // measured only while several nodes have a copy of it, and no service may use the volume during
     // that time.
     let known = |name: &String| facts.volumes.as_ref().and_then(|known| known.get(name)).cloned().unwrap_or_default();
-    let volumes = inventory.volumes.into_iter().take(VOLUMES_MAX).map(|name| (name.clone(), known(&name)));
-    let volumes = Some(volumes.collect());
-    let addresses: BTreeSet<IpAddr> = inventory.addresses.iter().map(IpNet::addr).take(ADDRESSES_MAX).collect();
-    let lans = inventory.addresses.iter().map(IpNet::trunc).take(ADDRESSES_MAX).collect();
-    (facts.images, facts.networks, facts.devices) = (images, networks, inventory.devices);
-    (facts.volumes, facts.host_addresses, facts.lans) = (volumes, addresses, lans);
+    let volumes = volumes.into_iter().take(VOLUMES_MAX).map(|name| (name.clone(), known(&name))).collect();
+    facts.volumes = Some(volumes);
 }

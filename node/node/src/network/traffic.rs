@@ -29,6 +29,7 @@ use futures::FutureExt as _;
 use ipnet::{IpNet, Ipv4Net};
 use network::host::Reply;
 use p2p::Mesh;
+use p2p::mesh::STALL_AFTER;
 use scheduler::condition::report::Symptom;
 use scheduler::core::Core;
 use scheduler::discovery::parts::Parts;
@@ -42,7 +43,8 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
-use tokio::time::Instant;
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, timeout};
 
 /// Debounce delay, so that a burst of scheduler events causes only one update of the kernel's
 /// network configuration.
@@ -54,8 +56,6 @@ const BURST: u32 = 8;
 /// Interval for polling the host's state and rechecking the network configuration, even if no
 /// change was signalled.
 const POLL_EVERY: Duration = Duration::from_secs(2);
-/// The start of the journal's entry for a failure of [`inventory`].
-const NO_INVENTORY: &str = "failed to list this host's images, networks, volumes and addresses";
 /// Interval at which all local containers are read, because a killed command reports no change.
 const RELOAD_EVERY: Duration = Duration::from_secs(30);
 /// Interval of the reviews while the path to a live peer is broken.
@@ -72,6 +72,10 @@ pub(super) struct State {
     pub(super) applied: Option<Arc<Traffic>>,
     /// The last time at which an instance stopped getting new connections.
     pub(super) withdrawn: Option<Instant>,
+    /// True while the engine's list of networks is being written.
+    pub(super) is_mirroring: bool,
+    /// The reason why the engine does not know the current networks.
+    pub(super) mirror_error: Option<String>,
 }
 
 /// The state and node components used by [`follow`], the task that maintains container networking.
@@ -135,6 +139,8 @@ pub(super) async fn follow(
             tunnels,
             applied: data_path.applied.clone(),
             withdrawn: data_path.withdrawn,
+            is_mirroring: data_path.mirroring.is_some(),
+            mirror_error: data_path.mirror_error.clone(),
         });
         for done in waiting.drain(..) {
             let _ = done.send(());
@@ -150,10 +156,9 @@ pub(super) async fn follow(
                 let HostState { unanswered, inventory, underlay, is_forwarding_off } = host_state;
                 data_path.is_forwarding_off = is_forwarding_off;
                 record_error(&context, unanswered, &mut data_path.resolver_error);
-                let unlisted = inventory.as_ref().err().map(|error| format!("{NO_INVENTORY}: {error}"));
+                let unlisted = Some(inventory.errors.join("; ")).filter(|text| !text.is_empty());
                 record_error(&context, unlisted, &mut data_path.inventory_error);
-                let inventory = inventory.ok();
-                data_path.host_routes = inventory.iter().flat_map(|inventory| inventory.routes.clone()).collect();
+                data_path.host_routes.clone_from(&inventory.routes);
                 let moved = refresh(&mut context, inventory, underlay).await;
                 poll_host = begin_poll(&context);
                 if moved {
@@ -182,8 +187,7 @@ struct DataPath {
     resolver_error: Option<String>,
     /// The reason why the engine does not know the current networks.
     mirror_error: Option<String>,
-    /// The reason why the host's inventory is unknown or out of date. Traffic still flows, so it is
-    /// journaled, but is no symptom.
+    /// The reason why a part of the host's inventory is unknown or out of date.
     inventory_error: Option<String>,
     /// The symptoms that the last update has found in the mesh's state.
     findings: Vec<Symptom>,
@@ -193,6 +197,8 @@ struct DataPath {
     rows: Arc<Rows>,
     /// The networks that the engine knows.
     mirrored: Option<Vec<Overlay>>,
+    /// The unfinished write of those networks. Traffic must follow the mesh while a disk hangs.
+    mirroring: Option<JoinHandle<Result<Vec<Overlay>, HostError>>>,
     memory: Memory,
     /// The time at which all local containers were read, or `None` if that is due.
     reloaded: Option<Instant>,
@@ -252,7 +258,8 @@ impl DataPath {
                 .collect(),
         });
         let errors = errors.map(|error| Symptom::Network { error: brief(error) });
-        errors.chain(ports).chain(self.overlaps(context)).chain(self.findings.iter().cloned()).collect()
+        let unlisted = self.inventory_error.iter().map(|error| Symptom::Inventory { error: brief(error) });
+        errors.chain(unlisted).chain(ports).chain(self.overlaps(context)).chain(self.findings.iter().cloned()).collect()
     }
 
     /// Returns a symptom for each subnet of the mesh that overlaps a route of this host.
@@ -277,12 +284,22 @@ impl DataPath {
             self.rows = Arc::new(rows);
             self.routed_on = None;
         }
-        if self.mirrored.as_ref() != Some(&self.rows.overlays) {
+        while self.mirrored.as_ref() != Some(&self.rows.overlays) {
+            self.mirrored = None;
+            let limit = if self.mirroring.is_some() { Duration::ZERO } else { STALL_AFTER };
             let engine = Arc::clone(&context.engine);
             let rows = Arc::clone(&self.rows);
-            let written = blocking(move || engine.set_overlays(Some(&rows.overlays))).await;
-            self.mirrored = written.is_ok().then(|| self.rows.overlays.clone());
-            record_error(context, written.err().map(|error| error.to_string()), &mut self.mirror_error);
+            let write = move || engine.set_overlays(Some(&rows.overlays)).map(|()| rows.overlays.clone());
+            let running = self.mirroring.get_or_insert_with(|| crate::spawn_blocking(write));
+            let Ok(ended) = timeout(limit, running).await else {
+                let error = "the disk has not finished writing the list of networks".to_owned();
+                return record_error(context, Some(error), &mut self.mirror_error);
+            };
+            self.mirroring = None;
+            let written = ended.unwrap_or_else(|error| Err(error.into()));
+            record_error(context, written.as_ref().err().map(ToString::to_string), &mut self.mirror_error);
+            let Ok(overlays) = written else { return };
+            self.mirrored = Some(overlays);
         }
     }
 
@@ -608,7 +625,7 @@ fn sweep(context: &Context) {
 struct HostState {
     /// The error message if this node's DNS resolver could not be started.
     unanswered: Option<String>,
-    inventory: Result<Inventory, HostError>,
+    inventory: Inventory,
     underlay: Option<Ipv4Addr>,
     is_forwarding_off: bool,
 }
@@ -646,10 +663,8 @@ fn record_error(context: &Context, error: Option<String>, last: &mut Option<Stri
 /// Updates this node's description with its images, networks, volumes and addresses.
 /// Also switches to a new container subnet if another node claimed the current one first. Returns
 /// true if the subnet changed.
-async fn refresh(context: &mut Context, inventory: Option<Inventory>, underlay: Option<Ipv4Addr>) -> bool {
-    if let Some(inventory) = inventory {
-        apply_inventory(&mut context.facts, inventory);
-    }
+async fn refresh(context: &mut Context, inventory: Inventory, underlay: Option<Ipv4Addr>) -> bool {
+    apply_inventory(&mut context.facts, inventory);
     measure_disputed(context).await;
     let mut moved = false;
     if let Some(own) = context.facts.overlay {

@@ -87,7 +87,7 @@ fn place(core: &Core, me: &NodeId, cluster: &str, address: &mut FloatingAddress)
 
 /// Waits until this node's facts have the subnet of `ip`, if the host has it.
 async fn await_lan(context: &Context, ip: IpAddr) {
-    if super::networks::inventory(context).await.addresses.iter().any(|own| own.contains(&ip)) {
+    if super::networks::inventory(context).await.addresses.iter().flatten().any(|own| own.contains(&ip)) {
         let me = NodeId::new(context.id());
         let has_lan = move |node: &Node| node.id == me && node.facts.lans.iter().any(|lan| lan.contains(&ip));
         context.wait_within(NOTICED_WITHIN, move |core| core.nodes().any(&has_lan)).await;

@@ -43,10 +43,10 @@ pub(super) fn find<'a>(overlays: &'a [Overlay], wanted: &str) -> Option<&'a Over
     })
 }
 
-/// Returns this host's inventory, which is empty if the engine fails to list it.
+/// Returns this host's inventory.
 pub(super) async fn inventory(context: &Context) -> Inventory {
     let engine = context.worker.engine();
-    crate::blocking(move || engine.inventory()).await.unwrap_or_default()
+    crate::spawn_blocking(move || engine.inventory()).await.unwrap_or_default()
 }
 
 /// Returns `NAME on NODE` for a container outside services, unless its node has left.
@@ -93,13 +93,17 @@ impl Operation for request::NetworkCreate {
         let inventory = inventory(context).await;
         let admission = context.state.admission.lock().await;
         super::confine::check_network(context, call, &network).await?;
-        let warnings = check_new(context, &network, &overlays(context).await?, &inventory).await?;
+        let mut warnings = check_new(context, &network, &overlays(context).await?, &inventory).await?;
         let key = Key::global(Table::NETWORK, &network.name);
         let body = RowBody::json(&network).expect("the value serializes to JSON");
         let own = key.clone();
         context.put_if(call, key, body, move |get| get(&own).is_none_or(|row| row.deleted)).await?;
         drop(admission);
-        context.network.refresh().await;
+        if let Some(reason) = context.network.refresh().await {
+            warnings.push(format!(
+                "the network exists, but this host cannot use it yet: {reason}; see `shoal mesh doctor`"
+            ));
+        }
         Ok(NetworkView { network, services: Vec::new(), containers: Vec::new(), warnings })
     }
 }
@@ -117,7 +121,7 @@ pub(super) async fn check_new(
     if PREDEFINED.contains(&name.as_str()) {
         return Err(Problem::forbidden(format!("{name} is a pre-defined network and cannot be created")));
     }
-    if others.iter().any(|other| other.name == *name) || inventory.networks.contains(name) {
+    if others.iter().any(|other| other.name == *name) || inventory.networks.iter().any(|own| own.contains(name)) {
         return Err(Problem::conflict(format!("network with name {name} already exists")));
     }
     let wanted = name.clone();
@@ -144,7 +148,10 @@ pub(super) async fn check_new(
             return Err(Problem::conflict(failed(reason)));
         }
     }
-    Ok(network.warnings().collect())
+    let unchecked = (inventory.networks.is_none() && !inventory.errors.is_empty()).then(|| {
+        format!("network {name} may clash with a network or route of this host, which {}", inventory.errors.join("; "))
+    });
+    Ok(network.warnings().chain(unchecked).collect())
 }
 
 /// Returns the subnets that a new network must not overlap, each with its owner.

@@ -57,6 +57,9 @@ impl Diagnosis<'_> {
                     .remedy(&free_space(node))
                     .caused_by(fault)
             }
+            Symptom::Inventory { error } => about(node, Kind::InventoryFailing, &format!("{name} {error}"))
+                .remedy(&format!("correct that on {name}; the node keeps trying"))
+                .caused_by(fault),
             Symptom::Network { error } => {
                 let local = self.core.instances().filter(|row| row.node == node.id && row.works());
                 self.failing(about(node, Kind::NetworkFailing, error), local.map(|row| &row.service))
