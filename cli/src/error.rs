@@ -159,6 +159,10 @@ impl Error {
                 plain.hint("the socket belongs to another user: run this as that user, or use the node's TLS API")
             }
             ClientError::Connect { .. } => plain.hint("start one with `shoal mesh up --detach`; one host is enough"),
+            ClientError::Unanswered { .. } => match error.resume_hint() {
+                Some(hint) => plain.hint(hint),
+                None => plain.hint("to find the cause, run `shoal mesh doctor` on the node's host"),
+            },
             ClientError::Unfinished => {
                 plain.hint("the change may be incomplete; check `shoal mesh status` and repeat the command")
             }

@@ -81,9 +81,11 @@ impl From<ClientError> for ApiError {
             ClientError::Refused { status, detail } => {
                 Self::new(StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR), detail)
             }
-            ClientError::Io(_) | ClientError::Json(_) | ClientError::NotUpgraded | ClientError::Unfinished => {
-                Self::internal(&error)
-            }
+            ClientError::Io(_)
+            | ClientError::Json(_)
+            | ClientError::NotUpgraded
+            | ClientError::Unfinished
+            | ClientError::Unanswered { .. } => Self::internal(&error),
         }
     }
 }

@@ -8,6 +8,7 @@ use crate::local::{Client, ClientError};
 use crate::request;
 use crate::view::{MemberView, ServiceView};
 use engine::Roots;
+use kernel::process::ProcessId;
 use p2p::membership::Liveness;
 use scheduler::condition::{Condition, Kind};
 use serde::Serialize;
@@ -23,6 +24,8 @@ const PORT: u16 = 4700;
 const DIALS_MAX: usize = 16;
 /// Timeout for connecting to a member's port.
 const DIAL: Duration = Duration::from_secs(2);
+/// A node that takes longer to list the members, which it has in memory, is frozen.
+const ANSWER_WITHIN: Duration = Duration::from_secs(20);
 /// Minimum free disk space. With less, a pull is likely to fail.
 const FREE_BYTES_MIN: u64 = 1 << 30;
 /// Lowest acceptable hard limit on open files. The node needs three file descriptors per container,
@@ -58,11 +61,12 @@ pub struct Diagnosis {
 /// Checks this host and its mesh. If no node answers, looks for the reason instead.
 pub fn diagnose(client: &Client, roots: &Roots) -> Result<Diagnosis, ClientError> {
     let mut checks = host();
-    let members = match client.call(&request::Members) {
+    let members = match client.clone().with_timeout(ANSWER_WITHIN).call(&request::Members) {
         Ok(members) => members,
         Err(error) => {
             match error {
                 ClientError::Json(_) => checks.push(other_build(roots)),
+                ClientError::Unanswered { process, .. } => checks.push(frozen(&error, process)),
                 _ => checks.extend(without_node(roots)),
             }
             return Ok(Diagnosis { checks, conditions: Vec::new() });
@@ -101,6 +105,19 @@ fn other_build(roots: &Roots) -> Check {
         }
         Err(state) => bad(format!("{WHAT}; {state}"), state.next_steps().join("; then ")),
     }
+}
+
+/// Reports a node that runs, but does not answer.
+fn frozen(error: &ClientError, process: Option<ProcessId>) -> Check {
+    let restart = |process: ProcessId| {
+        format!(
+            "check the host's load and disks; if this lasts, restart the node, which keeps its containers: \
+             kill -KILL {}; shoal mesh up --detach",
+            process.pid
+        )
+    };
+    let hint = error.resume_hint().or_else(|| process.map(restart));
+    bad(error.to_string(), hint.as_deref().unwrap_or("run this command on the node's host"))
 }
 
 /// Looks for reasons why no node runs. A running node checks the disk itself, so that this command

@@ -6,6 +6,8 @@ use crate::remote::{self, Target};
 use crate::view::{Done, FileChange, FileCreate, FileView, ServiceView};
 use crate::{request, socket};
 use hyper::{Response, StatusCode};
+use kernel::process::ProcessId;
+use nix::sys::socket::{getsockopt, sockopt};
 use serde::de::DeserializeOwned;
 use serve::blocking::Body;
 use service::{FileKind, ServiceRow, ServiceSpec};
@@ -37,7 +39,13 @@ pub enum ClientError {
     /// The connection failed or timed out during the request.
     #[error(transparent)]
     Io(#[from] std::io::Error),
-
+    /// The node took the connection, but sent no response in time. `process` is that of a local
+    /// node.
+    #[error(
+        "the node has not answered for {timeout:.0?}{}",
+        if *is_change { "; the change may still take effect" } else { "" }
+    )]
+    Unanswered { timeout: Duration, is_change: bool, process: Option<ProcessId> },
     /// The body is not the expected JSON document.
     #[error("failed to parse the node's response: {0}")]
     Json(#[source] serde_json::Error),
@@ -53,6 +61,12 @@ impl ClientError {
     /// Returns the status code if the node refused the request.
     pub fn status(&self) -> Option<u16> {
         if let Self::Refused { status, .. } = self { Some(*status) } else { None }
+    }
+
+    /// Returns the way to continue a local node that has not answered because it is suspended.
+    pub fn resume_hint(&self) -> Option<String> {
+        let Self::Unanswered { process: Some(process), .. } = self else { return None };
+        process.is_stopped().then(|| format!("its process is suspended; continue it: kill -CONT {}", process.pid))
     }
 
     /// Reads a problem document. Its own status applies if the response has none.
@@ -184,7 +198,16 @@ impl Client {
         if let Address::Tls(target, user) = &self.address {
             target.address(&mut request, user.as_deref()).map_err(std::io::Error::other)?;
         }
-        let response = serve::blocking::send(socket, request, Some(self.timeout))?;
+        let is_change = !request.method().is_safe();
+        let is_local = matches!(self.address, Address::Socket(_));
+        let peer = getsockopt(&socket, sockopt::PeerCredentials).ok().filter(|_| is_local);
+        let response = match serve::blocking::send(socket, request, Some(self.timeout)) {
+            Err(error) if error.kind() == std::io::ErrorKind::TimedOut => {
+                let process = peer.and_then(|peer| ProcessId::of(peer.pid()));
+                return Err(ClientError::Unanswered { timeout: self.timeout, is_change, process });
+            }
+            sent => sent?,
+        };
         let status = response.status();
         if status.is_success() || status == StatusCode::SWITCHING_PROTOCOLS {
             return Ok(response);
@@ -333,6 +356,17 @@ mod tests {
         assert!(matches!(result, Err(ClientError::Unfinished)), "{result:?}");
         assert_eq!(reports, 1);
         drop(node.join());
+    }
+
+    #[test]
+    fn a_node_that_never_answers_is_named_and_may_still_make_the_change() {
+        let folder = tempfile::tempdir().unwrap();
+        let socket = folder.path().join("node.sock");
+        let _listener = std::os::unix::net::UnixListener::bind(&socket).unwrap();
+        let client = Client::new(socket).with_timeout(Duration::from_millis(50));
+        let error = client.call(&request::NetworkRemove { name: "back".to_owned() }).unwrap_err();
+        assert_eq!(error.to_string(), "the node has not answered for 50ms; the change may still take effect");
+        assert!(matches!(error, ClientError::Unanswered { process: Some(node), .. } if node == ProcessId::own()));
     }
 
     #[test]
