@@ -26,6 +26,7 @@ use crate::identity::GroupId;
 use crate::machine::Latest;
 use crate::message::{ANSWER_WITHIN, Ask, Reply, Report, Request, check, encode};
 use crate::peers::{PROBE_WITHIN, Peers};
+use crate::routes::Routes;
 use crate::voter::Voter;
 use crate::{Disk, Error, Host, Member, NodeId, Record};
 
@@ -78,7 +79,11 @@ impl Group {
     pub fn new(me: NodeId, host: Arc<dyn Host>, disk: Arc<dyn Disk>) -> Self {
         Self(Arc::new(Node {
             me,
-            peers: Arc::new(Peers { host, known: watch::Sender::default() }),
+            peers: Arc::new(Peers {
+                routes: Routes::new(me, Arc::clone(&host)),
+                host,
+                known: watch::Sender::default(),
+            }),
             disk,
             local: Arc::default(),
             local_changed: Notify::new(),
@@ -119,7 +124,14 @@ impl Group {
 
     /// Answers a call from `from`, which the caller has authenticated as a member.
     pub async fn answer(&self, from: NodeId, request: &[u8]) -> Vec<u8> {
-        match postcard::from_bytes(request) {
+        let (from, request) = match postcard::from_bytes::<Request>(request) {
+            Ok(Request::Relay(relayed)) if relayed.to == self.0.me => {
+                (relayed.from, postcard::from_bytes::<Request>(&relayed.request))
+            }
+            Ok(Request::Relay(relayed)) if relayed.from == from => return self.0.peers.routes.pass_on(relayed).await,
+            request => (from, request),
+        };
+        match request {
             Ok(request) => encode(&self.0.serve(from, request).await),
             Err(_) => encode(&Reply::Known(Vec::new())),
         }
@@ -285,6 +297,9 @@ impl Node {
                 async { self.voter_of(group)?.on_follow(after, may_wait).await }.await
             }
             Request::Fetch { group, chunk } => async { self.voter_of(group)?.on_fetch(chunk).await }.await,
+            Request::Ping => Some(Reply::Done(true)),
+            // A route has at most one relay.
+            Request::Relay(_) => None,
         };
         reply.unwrap_or_else(|| Reply::Known(self.peers.known.borrow().all()))
     }

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 
 use futures::future::BoxFuture;
 use redb::Database;
+use serde::{Deserialize, Serialize};
 
 use crate::{NodeId, Record};
 
@@ -14,13 +15,15 @@ use crate::{NodeId, Record};
 const CACHE_BYTES: usize = 1 << 20;
 
 /// A class of calls with limits of its own, so that clients cannot delay a heartbeat.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Lane {
     Raft,
     Client,
     /// Renewals and reads, which must not wait behind writes.
     Lease,
     Follow,
+    /// Tests of routes, which pile up at the relays while a node is dead.
+    Ping,
 }
 
 /// A node that may vote: an admitted node that is not a worker.

@@ -181,6 +181,11 @@ impl Known {
     pub(crate) fn all(&self) -> Vec<Record> {
         self.0.values().cloned().collect()
     }
+
+    /// Returns the nodes that have a seat.
+    pub(crate) fn nodes(&self) -> BTreeSet<NodeId> {
+        self.0.values().flat_map(Record::seats).map(|seat| seat.node).collect()
+    }
 }
 
 /// Returns true if the seats that pass `test` are a majority of `voters`.

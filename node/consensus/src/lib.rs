@@ -17,6 +17,7 @@ mod identity;
 mod machine;
 mod message;
 mod peers;
+mod routes;
 mod store;
 #[cfg(test)]
 mod tests;

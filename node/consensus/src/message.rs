@@ -63,6 +63,21 @@ pub(crate) enum Request {
         group: GroupId,
         chunk: u64,
     },
+    /// Asks for any answer.
+    Ping,
+    Relay(Relayed),
+}
+
+/// A request that travels through a third node.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Relayed {
+    pub(crate) from: NodeId,
+    pub(crate) to: NodeId,
+    pub(crate) lane: Lane,
+    /// The time for which the sender waits.
+    pub(crate) within: Duration,
+    /// An encoded [`Request`].
+    pub(crate) request: Vec<u8>,
 }
 
 impl Request {

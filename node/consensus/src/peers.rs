@@ -7,7 +7,8 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use crate::identity::Known;
-use crate::message::{Reply, Report, Request, encode};
+use crate::message::{Reply, Report, Request};
+use crate::routes::Routes;
 use crate::{Host, NodeId, Record};
 
 /// The time that a node has for its report.
@@ -16,6 +17,7 @@ pub(crate) const PROBE_WITHIN: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(crate) struct Peers {
     pub(crate) host: Arc<dyn Host>,
+    pub(crate) routes: Routes,
     pub(crate) known: watch::Sender<Known>,
 }
 
@@ -28,7 +30,8 @@ impl Peers {
 
     /// Calls another node, and learns of the groups in its answer.
     pub(crate) async fn call(&self, node: NodeId, request: Request, within: Duration) -> Option<Reply> {
-        let answer = timeout(within, self.host.call(node, request.lane(), encode(&request))).await.ok()??;
+        let seats = self.known.borrow().nodes();
+        let answer = timeout(within, self.routes.call(node, request, within, seats)).await.ok()??;
         let reply = postcard::from_bytes(&answer).ok()?;
         if let Reply::Known(known) | Reply::Report(Report { known, .. }) = &reply {
             self.learn(known.iter().cloned());

@@ -31,7 +31,7 @@ pub(crate) async fn start(node: &mut Startup) -> Result<Locks, p2p::mesh::Error>
     let changes = mesh.watch(Table::CONSENSUS).await?;
     learn_all(&mesh, &locks).await?;
     locks.load().await;
-    for lane in [Lane::Raft, Lane::Client, Lane::Lease, Lane::Follow] {
+    for lane in [Lane::Raft, Lane::Client, Lane::Lease, Lane::Follow, Lane::Ping] {
         mesh.serve(protocol(lane), handler(mesh.clone(), locks.clone())).await?;
     }
     node.tasks.spawn("consensus", locks.clone().run());
@@ -77,6 +77,7 @@ fn protocol(lane: Lane) -> &'static str {
         Lane::Client => "/shoal/consensus-client/1",
         Lane::Lease => "/shoal/consensus-lease/1",
         Lane::Follow => "/shoal/consensus-follow/1",
+        Lane::Ping => "/shoal/consensus-ping/1",
     }
 }
 

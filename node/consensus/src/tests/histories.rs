@@ -179,13 +179,14 @@ impl Run {
             let other = self.below(self.size);
             let victim =
                 (0..self.size).find(leads).filter(|_| self.below(3) > 0).unwrap_or_else(|| self.below(self.size));
-            match self.below(7) {
+            match self.below(8) {
                 0 => self.world.crash(victim),
                 1 => (0..self.size).for_each(|node| self.world.crash(node)),
                 2 => self.world.isolate(&[victim]),
                 3 => self.world.isolate(&[victim, other]),
                 4 => self.world.lock().nodes[victim].paused_until = Instant::now() + seconds(4),
                 5 => self.world.lock().nodes[victim].disk.set_broken(true),
+                6 => self.world.lock().broken_links = [(victim, other)].into(),
                 _ => self.world.lock().loss = 0.1,
             }
             self.pause(5_000).await;
@@ -195,6 +196,7 @@ impl Run {
 
     async fn heal(&self) {
         self.world.isolate(&[]);
+        self.world.lock().broken_links.clear();
         self.world.lock().loss = 0.01;
         for node in 0..self.size {
             self.world.lock().nodes[node].disk.set_broken(false);

@@ -204,6 +204,30 @@ async fn requests_outlast_several_failed_elections_while_a_majority_answers() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn one_broken_link_to_the_leader_delays_no_renewal_and_causes_no_trouble() {
+    let (world, voters) = formed(4, 3).await;
+    let lease = claim("a", SessionId([1; 16]), seconds(90)).1;
+    for node in [voters[1], spare(&voters)] {
+        let group = world.group(node);
+        acquire(&group, 1).await.unwrap();
+        world.lock().broken_links = [(node, voters[0])].into();
+        for _ in 0..30 {
+            assert_eq!(timeout(seconds(1), group.renew(&lease)).await, Ok(Ok(true)));
+            sleep(seconds(1)).await;
+        }
+        put(&group, "k", 2).await.unwrap();
+        assert_eq!(get(&group, Linearizable, "k").await, Ok(Some(2)));
+        for other in 0..4 {
+            assert_eq!(world.group(other).troubles().await, []);
+            assert_eq!(world.voters(other, 3).await[0], voters[0]);
+        }
+    }
+    world.lock().broken_links.clear();
+    world.crash(voters[2]);
+    put(&world.group(spare(&voters)), "k", 3).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_member_that_misses_its_first_invitation_votes_within_seconds() {
     let (world, _) = formed(2, 1).await;
     world.lock().broken_links = [(0, 2), (1, 2)].into();

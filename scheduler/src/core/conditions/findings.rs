@@ -34,6 +34,11 @@ impl Diagnosis<'_> {
         Some(self.describe(me, &finding.symptom)?.since(finding.since_ms))
     }
 
+    /// Returns true if a node misses a voter, which only a leader with a majority reports.
+    fn has_leader_of_locks(&self) -> bool {
+        self.findings().iter().any(|(_, finding)| matches!(finding.symptom, Symptom::LocksVoterMissing { .. }))
+    }
+
     fn describe(&self, node: &Node, symptom: &Symptom) -> Option<Condition> {
         let name = node.name();
         let fault = self.node_faults.get(&node.id);
@@ -90,6 +95,8 @@ impl Diagnosis<'_> {
             Symptom::LocksSplit { text } => Condition::new(Kind::LocksSplit, mesh, text)
                 .severity(Severity::Critical)
                 .remedy("continue with the more advanced one: shoal lock recover"),
+            // That voter is cut off from a group that works, and a recovery would split the group.
+            Symptom::LocksNoMajority { .. } if self.has_leader_of_locks() => return None,
             Symptom::LocksNoMajority { text } => Condition::new(Kind::LocksNoMajority, mesh, text)
                 .severity(Severity::Critical)
                 .remedy("bring the missing voters back; if they are lost for good: shoal lock recover"),

@@ -165,6 +165,15 @@ fn a_service_with_a_dot_in_its_name_is_reported() {
 }
 
 #[test]
+fn a_voter_that_is_cut_off_from_a_working_group_does_not_call_for_a_recovery() {
+    let mut sim = Sim::serving(spec("a:1", 3));
+    let cut_off = (0, Symptom::LocksNoMajority { text: "no leader".to_owned() });
+    let leader = (1, Symptom::LocksVoterMissing { text: "missing: n0".to_owned() });
+    assert_eq!(sim.diagnose(std::slice::from_ref(&cut_off)), ["critical locks-no-majority mesh []"]);
+    assert_eq!(sim.diagnose(&[cut_off, leader]), ["warning locks-voter-missing mesh []"]);
+}
+
+#[test]
 fn an_evicted_node_reports_only_its_eviction() {
     let mut sim = Sim::serving(spec("a:1", 3));
     sim.kill(1);
