@@ -66,6 +66,8 @@ pub(crate) enum Request {
     /// Asks for any answer.
     Ping,
     Relay(Relayed),
+    /// Tells the owner of a seat that its log lacks entries which it has acknowledged.
+    Dismiss(Seat),
 }
 
 /// A request that travels through a third node.

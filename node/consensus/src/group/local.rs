@@ -122,6 +122,18 @@ impl Turn {
         Ok(Some(seat))
     }
 
+    /// Retires `seat`, which may also have forgotten a vote. The node then joins with a new one.
+    async fn dismiss(&mut self, seat: Seat) -> Result<(), LocalError> {
+        if let Some((_, Standing { seat: own, part: Part::Active { record, .. } })) = self.open()
+            && own == seat
+        {
+            self.stop_voter().await;
+            self.set_part(Part::Retired(record)).await?;
+            tracing::warn!("the log of locks was rolled back, so this node does not vote until it has a new copy");
+        }
+        Ok(())
+    }
+
     async fn load(&mut self) -> Result<(), LocalError> {
         let opened = Store::open(Arc::clone(&self.node.disk)).await?;
         // The store of another node was copied here, or is left from an earlier mesh.
@@ -228,6 +240,10 @@ impl Node {
     pub(crate) async fn on_join(self: &Arc<Self>, record: Record, since: u64) -> Option<Reply> {
         self.peers.learn([record.clone()]);
         self.with_seat(move |turn| Box::pin(turn.join(record, since))).await?.map(Reply::Seat)
+    }
+
+    pub(crate) async fn on_dismiss(self: &Arc<Self>, seat: Seat) -> Option<Reply> {
+        self.with_seat(move |turn| Box::pin(turn.dismiss(seat))).await.map(|()| Reply::NoSeat)
     }
 
     /// Answers a message for a seat that does not run here.

@@ -160,6 +160,26 @@ async fn a_voter_that_lost_its_disk_votes_only_after_it_has_a_new_copy() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_voter_whose_disk_was_rolled_back_gives_up_its_seat() {
+    let (world, voters) = formed(3, 3).await;
+    let [leader, forgetful, _] = voters[..] else { unreachable!() };
+    let seat = || world.group(forgetful).0.voter().map(|voter| voter.seat);
+    let former = seat().unwrap();
+    let disk = world.lock().nodes[forgetful].disk.clone();
+    let image = disk.crash(100);
+    disk.set_broken(false);
+    put(&world.group(leader), "k", 2).await.unwrap();
+    sleep(seconds(2)).await;
+    world.crash(forgetful);
+    world.lock().nodes[forgetful].disk = image;
+    world.start(forgetful).await;
+    eventually("it has a new seat", seconds(30), async || seat().filter(|seat| *seat != former)).await;
+    world.voters(leader, 3).await;
+    world.crash(leader);
+    assert_eq!(get(&world.group(forgetful), Linearizable, "k").await, Ok(Some(2)));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_failing_disk_is_reported_until_it_works_again() {
     let (world, voters) = formed(3, 3).await;
     let group = world.group(voters[0]);

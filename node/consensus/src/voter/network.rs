@@ -36,6 +36,8 @@ pub(super) struct Contacts {
     pub(super) answers: Mutex<BTreeMap<Seat, Instant>>,
     /// The seats whose node has lost or discarded the log.
     pub(super) gone: Mutex<BTreeSet<Seat>>,
+    /// The latest term in which each seat has acknowledged entries, and the highest index of those.
+    pub(super) acknowledged: Mutex<BTreeMap<Seat, (u64, u64)>>,
 }
 
 impl Contacts {
@@ -75,6 +77,18 @@ impl Link {
         Some(reply)
     }
 
+    /// Returns true if the seat has confirmed in `term` that its disk has the entry at `index`.
+    fn has_acknowledged(&self, term: u64, index: u64) -> bool {
+        let latest = locked(&self.network.contacts.acknowledged).get(&self.to).copied();
+        latest.is_some_and(|(latest, highest)| latest == term && index <= highest)
+    }
+
+    fn note_acknowledged(&self, term: u64, index: u64) {
+        let mut acknowledged = locked(&self.network.contacts.acknowledged);
+        let latest = acknowledged.entry(self.to).or_default();
+        *latest = (term, index).max(*latest);
+    }
+
     fn note_answer(&self, is_accepted: bool) {
         if is_accepted {
             locked(&self.network.contacts.answers).insert(self.to, Instant::now());
@@ -93,12 +107,24 @@ impl RaftNetwork<Types> for Link {
         request: AppendEntriesRequest<Types>,
         option: RPCOption,
     ) -> Called<AppendEntriesResponse<Seat>> {
-        let is_first = request.prev_log_id.is_none();
+        let term = request.vote.leader_id().term;
+        let previous = request.prev_log_id.map(|id| id.index);
+        let last = request.entries.last().map(|entry| entry.log_id.index).or(previous);
+        // Only an acknowledgement from before the request proves that a conflict is a loss.
+        let must_match = previous.is_some_and(|index| self.has_acknowledged(term, index));
         match self.send(RaftMessage::Append(request), &option).await {
             // No follower of ours sends these two, and openraft would panic.
             Some(Reply::Appended(AppendEntriesResponse::PartialSuccess(_))) => Err(no_answer().into()),
-            Some(Reply::Appended(AppendEntriesResponse::Conflict)) if is_first => Err(no_answer().into()),
+            Some(Reply::Appended(AppendEntriesResponse::Conflict)) if previous.is_none() => Err(no_answer().into()),
+            // Its disk was rolled back. openraft would count on the lost entries, or panic.
+            Some(Reply::Appended(AppendEntriesResponse::Conflict)) if must_match => {
+                self.network.peers.call(self.to.node, Request::Dismiss(self.to), option.hard_ttl()).await;
+                Err(no_answer().into())
+            }
             Some(Reply::Appended(response)) => {
+                if let (AppendEntriesResponse::Success, Some(index)) = (&response, last) {
+                    self.note_acknowledged(term, index);
+                }
                 self.note_answer(!matches!(response, AppendEntriesResponse::HigherVote(_)));
                 Ok(response)
             }

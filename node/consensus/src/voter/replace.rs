@@ -145,6 +145,7 @@ impl Voter {
         exclusions.failed.retain(|_, (since, pause)| since.elapsed() < *pause + EXCLUDE_FOR);
         exclusions.expected.retain(|seat, _| seats.contains(seat));
         locked(&self.contacts.answers).retain(|seat, _| seats.contains(seat));
+        locked(&self.contacts.acknowledged).retain(|seat, _| seats.contains(seat));
         locked(&self.contacts.gone).retain(|seat| seats.contains(seat));
         for seat in &seats {
             exclusions.expected.entry(*seat).or_insert_with(Instant::now);
