@@ -137,9 +137,9 @@ pub(crate) enum Reply {
     },
     /// The log no longer has the entries.
     Purged,
-    /// A part of the snapshot at `index`. The part after the last one is empty.
+    /// A part of the snapshot `id`. The part after the last one is empty.
     Chunk {
-        index: u64,
+        id: String,
         bytes: Vec<u8>,
     },
 }

@@ -42,6 +42,8 @@ pub(crate) enum StoreError {
     Database(Box<redb::Error>),
     #[error("it is damaged")]
     Damaged,
+    #[error("the snapshot from the leader differs from its checksum")]
+    Transfer,
     #[error("its format is {0}, and this release supports {FORMAT}")]
     Format(u32),
     #[error("it belongs to another seat by now")]
@@ -133,7 +135,8 @@ impl Store {
             put_meta(&write, Meta::Standing, &standing)?;
             vote.map(|vote| put_meta(&write, Meta::Vote, &vote)).transpose()?;
             if let Some(machine) = snapshot {
-                put_snapshot(&write, &snapshot_meta(&machine), &encode(&machine))?;
+                let (meta, bytes) = encode_snapshot(&machine);
+                put_snapshot(&write, &meta, &bytes)?;
             }
             write.commit().map_err(any)?;
             Ok(Self { database, seat: standing.seat })
@@ -286,13 +289,22 @@ impl Store {
     }
 }
 
-pub(crate) fn snapshot_meta(machine: &Machine) -> SnapshotMeta {
-    // The encoding is deterministic, so two snapshots at one index have equal bytes.
-    let snapshot_id = machine.index().to_string();
-    SnapshotMeta { last_log_id: machine.applied, last_membership: machine.membership.clone(), snapshot_id }
+/// Returns the description and the bytes of a snapshot. Its id ends with their checksum.
+pub(crate) fn encode_snapshot(machine: &Machine) -> (SnapshotMeta, Vec<u8>) {
+    let bytes = encode(machine);
+    let snapshot_id = format!("{}-{}", machine.index(), blake3::hash(&bytes));
+    (SnapshotMeta { last_log_id: machine.applied, last_membership: machine.membership.clone(), snapshot_id }, bytes)
 }
 
-pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, StoreError> {
+/// Parses a snapshot that has arrived in parts. The ids of earlier builds have no checksum.
+pub(crate) fn decode_snapshot(id: &str, bytes: &[u8]) -> Result<Machine, StoreError> {
+    match id.split_once('-') {
+        Some((_, checksum)) if checksum != blake3::hash(bytes).to_hex().as_str() => Err(StoreError::Transfer),
+        _ => decode(bytes),
+    }
+}
+
+fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, StoreError> {
     postcard::from_bytes(bytes).map_err(|_| StoreError::Damaged)
 }
 

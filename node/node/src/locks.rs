@@ -76,7 +76,7 @@ fn protocol(lane: Lane) -> &'static str {
         Lane::Raft => "/shoal/consensus/1",
         Lane::Client => "/shoal/consensus-client/1",
         Lane::Lease => "/shoal/consensus-lease/1",
-        Lane::Follow => "/shoal/consensus-follow/1",
+        Lane::Follow => "/shoal/consensus-follow/2",
         Lane::Ping => "/shoal/consensus-ping/1",
     }
 }

@@ -14,8 +14,9 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::Node;
 use crate::identity::GroupId;
-use crate::machine::{Machine, Replica};
+use crate::machine::Replica;
 use crate::message::{Reply, Request, SNAPSHOT_BYTES_MAX};
+use crate::store::decode_snapshot;
 use crate::voter::Voter;
 use crate::{NodeId, Record};
 
@@ -184,11 +185,11 @@ impl Node {
     /// Downloads a voter's snapshot.
     async fn fetch(self: &Arc<Self>, source: NodeId, group: GroupId) -> Option<Replica> {
         let mut snapshot = Vec::new();
-        let mut first_index = None;
+        let mut first_id = None;
         for chunk in 0.. {
             let reply = self.call(source, Request::Fetch { group, chunk }, ANSWER_WITHIN).await?;
-            let Reply::Chunk { index, bytes } = reply else { return None };
-            if *first_index.get_or_insert(index) != index || snapshot.len() > SNAPSHOT_BYTES_MAX {
+            let Reply::Chunk { id, bytes } = reply else { return None };
+            if *first_id.get_or_insert_with(|| id.clone()) != id || snapshot.len() > SNAPSHOT_BYTES_MAX {
                 return None;
             }
             if bytes.is_empty() {
@@ -196,7 +197,8 @@ impl Node {
             }
             snapshot.extend(bytes);
         }
-        let parse = move || postcard::from_bytes::<Machine>(&snapshot).ok();
+        let id: String = first_id?;
+        let parse = move || decode_snapshot(&id, &snapshot).ok();
         tokio::task::spawn_blocking(parse).await.ok()?.filter(|machine| machine.group == group).map(Replica::new)
     }
 }
@@ -216,6 +218,6 @@ impl Voter {
 
     pub(crate) async fn on_fetch(&self, chunk: u64) -> Option<Reply> {
         let (meta, bytes) = self.storage.store.snapshot(chunk..chunk.saturating_add(1)).await.ok()??;
-        Some(Reply::Chunk { index: meta.last_log_id?.index, bytes })
+        Some(Reply::Chunk { id: meta.snapshot_id, bytes })
     }
 }

@@ -12,10 +12,10 @@ use openraft::storage::{LogFlushed, RaftLogStorage, RaftStateMachine};
 use openraft::{AnyError, LogState, RaftLogReader, RaftSnapshotBuilder, Snapshot, StorageError, StorageIOError, Vote};
 use tokio::sync::watch;
 
-use super::{Meta, SnapshotMeta, Store, StoreError, decode, snapshot_meta};
+use super::{Meta, SnapshotMeta, Store, StoreError, decode_snapshot, encode_snapshot};
 use crate::identity::{GroupId, LogEntry, LogId, Membership, Seat, Types};
-use crate::machine::{Latest, Machine, Replica};
-use crate::message::{CHUNK_BYTES, encode};
+use crate::machine::{Latest, Replica};
+use crate::message::CHUNK_BYTES;
 
 /// The time that a purge waits for its snapshot to reach the disk.
 const SNAPSHOT_WITHIN: Duration = Duration::from_secs(60);
@@ -199,7 +199,8 @@ impl RaftStateMachine<Types> for Storage {
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: Box<Cursor<Vec<u8>>>) -> Stored<()> {
         let bytes = snapshot.into_inner();
-        let parse = move || decode::<Machine>(&bytes).map(|machine| (machine, bytes));
+        let id = meta.snapshot_id.clone();
+        let parse = move || decode_snapshot(&id, &bytes).map(|machine| (machine, bytes));
         let (machine, bytes) = tokio::task::spawn_blocking(parse).await.map_err(StoreError::from)??;
         self.save(meta, bytes).await?;
         self.progress.installed.store(machine.index(), Ordering::SeqCst);
@@ -221,7 +222,7 @@ impl RaftSnapshotBuilder<Types> for Storage {
         let serialize = move || {
             // A clone takes less time than the encoding, and new entries wait for the lock.
             let machine = replica.read().clone();
-            (snapshot_meta(&machine), encode(&machine))
+            encode_snapshot(&machine)
         };
         let (meta, bytes) = tokio::task::spawn_blocking(serialize).await.map_err(StoreError::from)?;
         let bytes = self.save(&meta, bytes).await?;
@@ -235,6 +236,7 @@ mod tests {
     use tempfile::TempDir;
 
     use super::*;
+    use crate::machine::Machine;
     use crate::store::{Part, Standing};
     use crate::{NodeId, Record};
 
@@ -269,8 +271,19 @@ mod tests {
         let id = |index| LogId { index, ..LogId::default() };
         storage.store.append(vec![LogEntry { log_id: id(1), payload: openraft::EntryPayload::Blank }]).await.unwrap();
         let machine = Machine { applied: Some(id(5)), ..Machine::default() };
-        storage.install_snapshot(&snapshot_meta(&machine), Box::new(Cursor::new(encode(&machine)))).await.unwrap();
+        let (meta, bytes) = encode_snapshot(&machine);
+        storage.install_snapshot(&meta, Box::new(Cursor::new(bytes))).await.unwrap();
         assert!(storage.applied_entries(0, 5).await.unwrap().is_none());
+    }
+
+    #[tokio::test]
+    async fn a_snapshot_that_changed_on_its_way_is_not_installed() {
+        let (_folder, mut storage, _) = Builder.build().await.unwrap();
+        let machine = Machine { applied: Some(LogId { index: 5, ..LogId::default() }), ..Machine::default() };
+        let (meta, _) = encode_snapshot(&machine);
+        let (_, changed) = encode_snapshot(&Machine { fence: Some(Duration::ZERO), ..machine });
+        assert!(storage.install_snapshot(&meta, Box::new(Cursor::new(changed))).await.is_err());
+        assert!(storage.get_current_snapshot().await.unwrap().is_none());
     }
 
     #[tokio::test(start_paused = true)]
