@@ -1,13 +1,14 @@
 //! The log, the vote and the snapshot in a redb database (format `consensus.redb/1`).
 //!
-//! Each value is postcard's encoding after a checksum. All I/O runs on the blocking pool.
+//! Each value is postcard's encoding after a checksum. All I/O runs on the blocking pool, and each
+//! write is synced.
 
 pub(crate) mod raft;
 
 use std::ops::Range;
 use std::sync::Arc;
 
-use redb::{Database, Durability, ReadableDatabase as _, ReadableTable, TableDefinition, WriteTransaction};
+use redb::{Database, ReadableDatabase as _, ReadableTable, TableDefinition, WriteTransaction};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -149,21 +150,12 @@ impl Store {
     }
 
     pub(crate) async fn set(&self, key: Meta, value: impl Serialize + Send + 'static) -> Result<(), StoreError> {
-        self.write(Durability::Immediate, move |write| put_meta(write, key, &value)).await
-    }
-
-    /// Like [`Self::set`], but the value is durable only after the next durable write.
-    pub(crate) async fn set_lazily(&self, key: Meta, value: LogId) -> Result<(), StoreError> {
-        self.write(Durability::None, move |write| put_meta(write, key, &value)).await
-    }
-
-    pub(crate) async fn flush(&self) -> Result<(), StoreError> {
-        self.set(Meta::Format, FORMAT).await
+        self.write(move |write| put_meta(write, key, &value)).await
     }
 
     /// Returns the number of bytes that it wrote.
     pub(crate) async fn append(&self, entries: Vec<LogEntry>) -> Result<usize, StoreError> {
-        self.write(Durability::Immediate, move |write| {
+        self.write(move |write| {
             let mut log = write.open_table(LOG).map_err(any)?;
             let mut size = 0;
             for entry in entries {
@@ -178,7 +170,7 @@ impl Store {
 
     /// Removes a range of entries. `purged` is the last one, if they are the oldest.
     pub(crate) async fn remove(&self, range: Range<u64>, purged: Option<LogId>) -> Result<(), StoreError> {
-        self.write(Durability::Immediate, move |write| {
+        self.write(move |write| {
             write.open_table(LOG).map_err(any)?.retain_in(range, |_, _| false).map_err(any)?;
             purged.map_or(Ok(()), |purged| put_meta(write, Meta::Purged, &purged))
         })
@@ -222,7 +214,7 @@ impl Store {
 
     /// Stores a snapshot unless a later one is stored, and hands the bytes back.
     pub(crate) async fn save_snapshot(&self, meta: SnapshotMeta, bytes: Vec<u8>) -> Result<Vec<u8>, StoreError> {
-        self.write(Durability::Immediate, move |write| {
+        self.write(move |write| {
             let stored: Option<SnapshotMeta> = get(&write.open_table(META).map_err(any)?, Meta::Snapshot as u64)?;
             if stored.is_none_or(|stored| stored.last_log_id <= meta.last_log_id) {
                 put_snapshot(write, &meta, &bytes)?;
@@ -268,13 +260,11 @@ impl Store {
 
     async fn write<T: Send + 'static>(
         &self,
-        durability: Durability,
         work: impl FnOnce(&WriteTransaction) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, StoreError> {
         let store = self.clone();
         let write = move || {
-            let mut write = store.database.begin_write().map_err(any)?;
-            write.set_durability(durability).map_err(any)?;
+            let write = store.database.begin_write().map_err(any)?;
             store.check_seat(&write.open_table(META).map_err(any)?)?;
             let result = work(&write)?;
             write.commit().map_err(any)?;

@@ -52,7 +52,7 @@ const SNAPSHOT_ENTRIES: u64 = if cfg!(test) { 40 } else { 2048 };
 const SNAPSHOT_LOG_BYTES: usize = 64 << 20;
 /// The number of entries that stay after a snapshot, for followers that are slightly behind.
 const KEPT_ENTRIES: u64 = SNAPSHOT_ENTRIES / 32;
-/// The interval at which a voter syncs its commit index and checks the size of its log.
+/// The interval at which a voter checks the size of its log.
 const TIDY_EVERY: Duration = Duration::from_secs(1);
 /// The number of requests of following nodes that a voter holds. The mesh serves 64 at once.
 const HELD_REQUESTS_MAX: usize = 48;
@@ -159,7 +159,7 @@ impl Voter {
     pub(crate) async fn run(&self) -> End {
         tokio::select! {
             end = self.take_roles() => end,
-            error = self.tidy() => End::Failed(error),
+            end = self.tidy() => end,
             error = self.failure() => End::Failed(LocalError::Raft(error)),
         }
     }
@@ -334,17 +334,11 @@ impl Voter {
         !has_voted && self.leader().is_none()
     }
 
-    async fn tidy(&self) -> LocalError {
-        let progress = &self.storage.progress;
+    async fn tidy(&self) -> End {
         loop {
             sleep(TIDY_EVERY).await;
-            if progress.log_bytes.load(Ordering::Relaxed) > SNAPSHOT_LOG_BYTES {
+            if self.storage.progress.log_bytes.load(Ordering::Relaxed) > SNAPSHOT_LOG_BYTES {
                 let _ = self.raft.trigger().snapshot().await;
-            }
-            if progress.is_dirty.swap(false, Ordering::Relaxed)
-                && let Err(error) = self.storage.store.flush().await
-            {
-                return error.into();
             }
         }
     }

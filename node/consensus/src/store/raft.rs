@@ -4,7 +4,7 @@ use std::fmt::Debug;
 use std::io::Cursor;
 use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use locks::Outcome;
@@ -47,8 +47,6 @@ pub(crate) struct Progress {
     installed: AtomicU64,
     /// The size of the entries that were appended since the last snapshot.
     pub(crate) log_bytes: AtomicUsize,
-    /// The commit index has changed since the last flush.
-    pub(crate) is_dirty: AtomicBool,
 }
 
 impl Storage {
@@ -133,11 +131,10 @@ impl RaftLogStorage<Types> for Storage {
         Ok(self.store.get(Meta::Vote).await?)
     }
 
-    /// Only stale reads after a restart depend on the commit index, so it needs no sync of its own.
+    /// openraft calls this before it applies the entries, so no read goes back after a crash.
     async fn save_committed(&mut self, committed: Option<LogId>) -> Stored<()> {
         if let Some(committed) = committed {
-            self.store.set_lazily(Meta::Committed, committed).await?;
-            self.progress.is_dirty.store(true, Ordering::Relaxed);
+            self.store.set(Meta::Committed, committed).await?;
         }
         Ok(())
     }

@@ -180,6 +180,16 @@ async fn a_voter_whose_disk_was_rolled_back_gives_up_its_seat() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_stale_read_does_not_go_back_after_a_crash() {
+    let (world, voters) = formed(3, 3).await;
+    put(&world.group(voters[0]), "k", 2).await.unwrap();
+    world.crash(voters[0]);
+    world.isolate(&voters[..1]);
+    world.start(voters[0]).await;
+    assert_eq!(get(&world.group(voters[0]), Stale, "k").await, Ok(Some(2)));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_failing_disk_is_reported_until_it_works_again() {
     let (world, voters) = formed(3, 3).await;
     let group = world.group(voters[0]);
