@@ -10,6 +10,9 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
+/// The `libc` crate lacks this constant.
+pub(crate) const F_SETSIG: i32 = 10;
+
 /// The root directory, credentials and limits of a program that [`chroot`] starts.
 #[derive(Debug, Clone)]
 pub struct Chroot {
@@ -53,8 +56,6 @@ pub fn no_new_privileges(command: &mut Command) {
 ///
 /// It also restores the default for SIGCHLD in this process, which can then wait for the child.
 pub fn lead_group_until_closed(command: &mut Command, reader: OwnedFd) {
-    /// The `libc` crate lacks this constant.
-    const F_SETSIG: i32 = 10;
     let work = move || {
         let pipe = reader.as_raw_fd();
         // SAFETY: these calls take only integers.

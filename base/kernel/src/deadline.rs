@@ -23,6 +23,18 @@ pub fn lock_memory() -> io::Result<()> {
     checked(unsafe { libc::mlockall(libc::MCL_CURRENT | libc::MCL_FUTURE) })
 }
 
+/// Makes the kernel send SIGCONT to this process when the other end of `socket` is closed, which
+/// resumes it after SIGSTOP. See `F_SETSIG(2const)`.
+pub fn resume_when_closed(socket: BorrowedFd<'_>) -> io::Result<()> {
+    let socket = socket.as_raw_fd();
+    // SAFETY: these calls take only integers.
+    unsafe {
+        checked(libc::fcntl(socket, libc::F_SETOWN, libc::getpid()))?;
+        checked(libc::fcntl(socket, crate::child::F_SETSIG, libc::SIGCONT))?;
+        checked(libc::fcntl(socket, libc::F_SETFL, libc::O_ASYNC))
+    }
+}
+
 /// The first eight bytes of a file, as a number that several processes share through memory.
 #[derive(Debug)]
 pub struct SharedNumber(*mut u64);

@@ -108,7 +108,9 @@ fn a_container_outlives_neither_its_lease_nor_those_who_enforce_it() {
     frozen.await_exit("137", ENDED);
     place.refused("start frozen", 1, ENDED);
 
+    // The monitor is stopped, so only the kernel can wake it.
     let unguarded = Leased::start(&place, "unguarded", Duration::ZERO);
+    signal(unguarded.monitor, Signal::SIGSTOP);
     signal(unguarded.guard, Signal::SIGKILL);
     unguarded.await_death();
     unguarded.await_exit("137", "the guard of its lease was killed");

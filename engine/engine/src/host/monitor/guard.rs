@@ -2,7 +2,8 @@
 //!
 //! The monitor cannot do this, because it writes logs and waits for the runtime. The guard has its
 //! memory locked, and waits only for its timer and for a socket to the monitor. Each of the two
-//! kills the container when the other dies. The timer also resumes a guard that was stopped.
+//! kills the container when the other dies. The timer also resumes a guard that was stopped,
+//! and the guard's death resumes a monitor that was stopped.
 //!
 //! The guard starts between the runtime's `create` and `start`, so the container's program never
 //! runs without it. Its name does not contain `shoal`, so `pkill -9 shoal` leaves it to do its job.
@@ -12,7 +13,7 @@ use crate::container::lease::Phase;
 use crate::host::cgroup;
 use crate::host::lease::Lease;
 use crate::monitor::Plan;
-use kernel::deadline::{Alarm, lock_memory};
+use kernel::deadline::{Alarm, lock_memory, resume_when_closed};
 use kernel::process::{pidfd_open, pidfd_send_signal, send_signal};
 use nix::poll::PollFlags;
 use nix::sys::signal::SigSet;
@@ -66,6 +67,7 @@ impl Guard {
         if answer != READY {
             return Err(io::Error::other(if answer.is_empty() { "it has exited".to_owned() } else { answer }));
         }
+        resume_when_closed(ours.as_fd())?;
         Ok(Self { process, _socket: ours, cgroup: cgroup::actual(&plan.cgroup, &plan.id, child.process.pid) })
     }
 
