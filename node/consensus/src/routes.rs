@@ -70,12 +70,15 @@ impl Routes {
     ) -> Option<Vec<u8>> {
         let call = Call { to, lane: request.lane(), within, request: encode(&request) };
         let relays: Vec<_> = seats.iter().copied().filter(|node| ![self.me, to].contains(node)).collect();
-        // A voter holds the request of a following node, which turns to the next voter by itself.
-        if call.lane == Lane::Follow || relays.is_empty() || !seats.contains(&to) {
+        if relays.is_empty() || !seats.contains(&to) {
             return self.send(&call, None).await;
         }
         let route = self.route(to, &seats);
         let first = route.relay();
+        // A voter holds the request of a following node, so its silence says nothing.
+        if call.lane == Lane::Follow {
+            return self.send(&call, first).await;
+        }
         let again = async {
             // A relayed call searches at once, so that the direct route is used when it is back.
             if first.is_none() {
