@@ -127,7 +127,7 @@ impl From<Problem> for Error {
             ProblemKind::Forbidden => Self::denied(problem),
             ProblemKind::Refused => Self::bad_request(problem),
             // Consul's clients retry after a 500.
-            ProblemKind::Unreachable | ProblemKind::Unavailable => Self::new(500, problem),
+            ProblemKind::TooEarly | ProblemKind::Unreachable | ProblemKind::Unavailable => Self::new(500, problem),
             kind => Self::new(kind as u16, problem),
         }
     }

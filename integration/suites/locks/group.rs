@@ -57,7 +57,8 @@ fn the_group_replaces_a_voter_and_recovers_from_the_loss_of_its_majority() {
     let backup = scratch.join("backup");
     let _ = first.shoal(["mesh", "backup", "--without-keys"]).arg(&backup).ok();
 
-    let _ = first.shoal(["lock", "recover", "--yes", "--wait", "1s"]).ok();
+    let _ = first.shoal(["lock", "recover", "--yes", "--wait", "3s"]).ok();
+    let _ = first.shoal(["lock", "a", "--timeout", "20s", "--", "true"]).ok();
     eventually("the pause after the recovery ends", PATIENCE, || {
         status(first).filter(|status| status["leader"].is_string() && status["fence_seconds"].is_null())
     });

@@ -51,7 +51,7 @@ pub fn problem(error: Error) -> Problem {
             Problem::new(ProblemKind::Unavailable, "the outcome is unknown", error)
         }
         Error::Unavailable { .. } => Problem::new(ProblemKind::Unavailable, "no majority", error),
-        Error::Fenced { .. } => Problem::new(ProblemKind::Unavailable, "a recovery is in progress", error),
+        Error::Fenced { .. } => Problem::new(ProblemKind::TooEarly, "a recovery is in progress", error),
         Error::Worker => Problem::forbidden(error),
         Error::Refused(_) => Problem::conflict(error),
     }

@@ -2,8 +2,9 @@
 
 use super::schedule::Schedule;
 use crate::error::Error;
+use builder::excerpt::printable;
 use client::view::{LockClaim, LockHolder, LockView};
-use client::{Client, ClientError, request};
+use client::{Client, ClientError, ProblemKind, request};
 use kernel::time::since_boot;
 use std::io::PipeReader;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -29,8 +30,12 @@ pub(super) struct Holder {
 /// The end of the wait for a lock.
 #[derive(Debug)]
 pub(super) enum Waited {
-    Acquired { token: u64, schedule: Schedule },
-    Held(LockView),
+    Acquired {
+        token: u64,
+        schedule: Schedule,
+    },
+    /// The lock is not free, for this reason.
+    Held(String),
 }
 
 /// The results of the thread that renews a lock.
@@ -65,7 +70,7 @@ impl Holder {
 
     /// Waits for the lock. A failure of the first request is final, so that a mesh without a
     /// majority is reported at once. Later ones are retried, because nodes restart.
-    pub(super) fn acquire(&self, patience: Option<Duration>, waits: impl FnOnce(&LockView)) -> Result<Waited, Error> {
+    pub(super) fn acquire(&self, patience: Option<Duration>, waits: impl FnOnce(&str)) -> Result<Waited, Error> {
         let end = patience.map_or(Duration::MAX, |patience| since_boot().saturating_add(patience));
         let mut waits = Some(waits);
         let mut answered: Option<Duration> = None;
@@ -74,7 +79,7 @@ impl Holder {
             let attempt = self.attempt(wait);
             let now = since_boot();
             match attempt {
-                Ok(Some(Waited::Held(lock))) if now < end => waits.take().into_iter().for_each(|waits| waits(&lock)),
+                Ok(Some(Waited::Held(why))) if now < end => waits.take().into_iter().for_each(|waits| waits(&why)),
                 Ok(Some(waited)) => return Ok(waited),
                 Ok(None) if now < end => {}
                 Err(_) if now < end && answered.is_some_and(|then| now < then + OUTAGE_MAX) => {
@@ -92,9 +97,17 @@ impl Holder {
     fn attempt(&self, wait: Option<Duration>) -> Result<Option<Waited>, ClientError> {
         let wait_ms = wait.and_then(|wait| wait.as_millis().try_into().ok());
         let request = request::LockAcquire { name: self.name.clone(), wait_ms, body: self.claim.clone() };
-        let attempt = self.client.call(&request)?;
+        let attempt = match self.client.call(&request) {
+            // After a recovery, a former holder may still have any lock.
+            Err(error) if error.status() == Some(ProblemKind::TooEarly as u16) => {
+                std::thread::sleep(wait.unwrap_or_default().min(RETRY));
+                return Ok(Some(Waited::Held(error.to_string())));
+            }
+            attempt => attempt?,
+        };
         if !attempt.acquired {
-            return Ok(Some(Waited::Held(attempt.lock)));
+            let LockView { name, holder, node, .. } = &attempt.lock;
+            return Ok(Some(Waited::Held(printable(&format!("lock {name} is held by {holder} on {node}")))));
         }
         // The grant may be old, because a repeated claim gets the token of the first one.
         match self.renew(&self.client) {

@@ -5,11 +5,9 @@ use super::job::{Job, Tether};
 use super::schedule::Schedule;
 use crate::error::Error;
 use crate::remote::caller::SESSION_VARIABLE;
-use builder::excerpt::printable;
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use client::Client;
-use client::view::LockView;
 use kernel::deadline::Alarm;
 use kernel::time::since_boot;
 use nix::poll::{PollFd, PollFlags};
@@ -76,13 +74,12 @@ fn lock_and_run(client: &Client, run: Run) -> Result<ExitCode, Error> {
     // The arguments may contain secrets, and readers see the description.
     let file = std::path::Path::new(program).file_name().unwrap_or(program).to_string_lossy();
     let holder = Holder::new(client, name, format!("{file:.48} (pid {})", std::process::id()), ttl);
-    let held = |lock: &LockView| printable(&format!("lock {} is held by {} on {}", lock.name, lock.holder, lock.node));
     let patience = no_wait.then_some(0).or(timeout).map(Duration::from_millis);
-    let waited = holder.acquire(patience, |lock| eprintln!("{}; waiting", held(lock)));
+    let waited = holder.acquire(patience, |why| eprintln!("{why}; waiting"));
     let (token, schedule) =
         match waited.map_err(|error| error.context(format!("failed to take lock {}", holder.name)))? {
             Waited::Acquired { token, schedule } => (token, schedule),
-            Waited::Held(lock) => return Ok(Error::new(held(&lock)).code(HELD).report()),
+            Waited::Held(why) => return Ok(Error::new(why).code(HELD).report()),
         };
     let mut command = Command::new(program);
     command.args(arguments).env("SHOAL_FENCING_TOKEN", token.to_string());

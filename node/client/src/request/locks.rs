@@ -17,7 +17,7 @@ endpoints! {
     /// Take a lock
     ///
     /// Renew the lock before you rely on it, and count its TTL from when you sent the renewal.
-    /// Repeating the request with one `id` is safe.
+    /// Repeating the request with one `id` is safe. Fails with 425 just after a recovery.
     LockAcquire(name): Developer[name] POST "/v1/locks/{*name}" (LockClaim) => LockAttempt, {
         /// Wait this long for a lock that is held, at most 30,000
         wait_ms: Option<u64>,
