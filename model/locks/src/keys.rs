@@ -8,6 +8,9 @@ use serde::{Deserialize, Serialize};
 use crate::SessionId;
 use crate::limits::MAX_TOMBSTONES;
 
+/// The prefix of the keys that only nodes write.
+pub const NODE_KEYS: &str = "shoal/";
+
 /// The value of a key, with Consul's metadata.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {

@@ -18,7 +18,7 @@ pub use command::{
     Command, Content, FailedOperation, KeyOperation, Outcome, Refusal, RequestId, TransactionResult, Verb,
 };
 pub use group::{GroupStatus, RecoveredGroup, VoterRole, VoterStatus};
-pub use keys::Entry;
+pub use keys::{Entry, NODE_KEYS};
 pub use session::{Behavior, Claim, Lease, Lock, LockKind, LockName, NODE_CHECK, Session, SessionConfig, SessionId};
 pub use state::State;
 pub use timers::Timers;

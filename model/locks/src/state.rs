@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::keys::Keys;
+use crate::keys::{Keys, NODE_KEYS};
 use crate::limits::{
     ENTRY_OVERHEAD, MAX_KEYS, MAX_LOCK_DELAY, MAX_REMEMBERED, MAX_REMEMBERED_OUTCOME, MAX_SESSIONS, MIN_LOCK_DELAY,
 };
@@ -89,9 +89,11 @@ impl State {
         self.keys.get(key)
     }
 
-    /// Returns the keys that start with `prefix`, in order.
+    /// Returns the keys that start with `prefix`, in order. Those below [`NODE_KEYS`] need a prefix
+    /// that begins with it, so that a client can export or delete all of its keys.
     pub fn list<'a>(&'a self, prefix: &str) -> impl Iterator<Item = (&'a String, &'a Entry)> {
-        self.keys.list(prefix)
+        let is_for_nodes = prefix.starts_with(NODE_KEYS);
+        self.keys.list(prefix).filter(move |(key, _)| is_for_nodes || !key.starts_with(NODE_KEYS))
     }
 
     /// Returns a number of at least 1 that grows whenever the key is written or deleted.

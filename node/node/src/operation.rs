@@ -56,6 +56,7 @@ mod release_drivers;
 mod routes;
 mod routine_audit;
 mod secrets;
+mod service_keys;
 mod services;
 mod silences;
 mod sites;

@@ -6,7 +6,7 @@ pub(super) use checks::end_failed_sessions;
 
 use super::context::{Call, Context, Operation, Principal};
 use crate::locks::{Consistency, problem};
-use ::locks::{Command, Content, KeyOperation, Lease, Outcome, Refusal, Session, SessionId, State, Verb};
+use ::locks::{Command, Content, KeyOperation, Lease, NODE_KEYS, Outcome, Refusal, Session, SessionId, State, Verb};
 use access::ProjectRole;
 use client::view::{ConsistentKeyView, Done};
 use client::{Binary, Problem, Request as _, request};
@@ -18,12 +18,23 @@ pub(super) fn consistency(stale: bool) -> Consistency {
     if stale { Consistency::Stale } else { Consistency::Linearizable }
 }
 
+/// Fails for a key of the nodes. Changing one could repeat a job's run, or lose a promotion.
+fn check_writable(key: &str) -> Result<(), Problem> {
+    if key.starts_with(NODE_KEYS) {
+        return Err(Problem::forbidden(format!("only nodes change the keys below {NODE_KEYS}; use another prefix")));
+    }
+    Ok(())
+}
+
 impl Principal {
     /// Fails unless the caller may do `operations` with every key that they can affect.
     pub fn check_keys(&self, operations: &[KeyOperation]) -> Result<(), Problem> {
         operations.iter().try_for_each(|KeyOperation { key, verb }| {
             let role = if verb.writes() { ProjectRole::Developer } else { ProjectRole::Viewer };
             client::permission::require(&self.rights, role, key)?;
+            if verb.writes() {
+                check_writable(key)?;
+            }
             // No project owns the empty name.
             let is_too_short = matches!(verb, Verb::DeleteTree | Verb::GetTree)
                 && !self.rights.allows(role, "")
@@ -187,6 +198,7 @@ impl Operation for request::ConsistentGet {
 
 impl Operation for request::ConsistentPut {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
+        check_writable(&self.key)?;
         let content = Content { value: self.body.0, flags: 0 };
         let verb = match self.over {
             Some(version) => Verb::Cas(content, version),
@@ -198,6 +210,7 @@ impl Operation for request::ConsistentPut {
 
 impl Operation for request::ConsistentDelete {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
+        check_writable(&self.key)?;
         let exists = |state: &State| state.get(&self.key).is_some();
         if !context.locks.read(Consistency::Linearizable, exists).await.map_err(problem)? {
             return Err(no_key(&self.key));

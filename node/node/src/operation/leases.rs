@@ -127,7 +127,7 @@ impl Claimant {
         let value = stored.as_ref().map(|entry| entry.value.as_slice());
         let recorded = self.need.task.as_ref().and_then(|task| Starts::record(value, &self.need.instance, task));
         let Some((value, earlier)) = recorded else {
-            return Ok(Reply::Failed(format!("failed to read the key {key}; upgrade this node, or delete the key")));
+            return Ok(Reply::Failed(format!("failed to read the key {key}; upgrade this node")));
         };
         let verb = Verb::Cas(Content { value, flags: 0 }, stored.map_or(0, |entry| entry.modify_index));
         Ok(match locks.apply(Command::Key(KeyOperation { key, verb })).await? {

@@ -83,3 +83,35 @@ async fn a_restore_leaves_the_first_count_of_an_autoscaled_service_alone() {
     assert!(bench.call(request::Restore { body }).await.unwrap().failures.is_empty());
     assert_eq!(bench.shown("web").await.unwrap().spec.replicas(), Some(2));
 }
+
+#[tokio::test]
+async fn the_keys_of_a_service_are_safe_from_clients_and_go_after_it() {
+    use crate::operation::service_keys::{promotions, sweep};
+    use ::locks::{Command, Content, KeyOperation, NODE_KEYS, State, Verb};
+
+    let bench = Bench::start().await;
+    let context = &bench.context;
+    let command = |key: &str, verb| Command::Key(KeyOperation { key: key.to_owned(), verb });
+    let count = async || {
+        let count = |state: &State| state.list(NODE_KEYS).count();
+        context.locks.read(crate::locks::Consistency::Linearizable, count).await.unwrap()
+    };
+    bench.call(create(spec("a:1", 0))).await.unwrap();
+    let starts = scheduler::lease::Starts::key("web");
+    for key in [&starts, &promotions("web")] {
+        context.locks.apply(command(key, Verb::Set(Content::default()))).await.unwrap();
+    }
+    let client = operator("me");
+    assert!(context.change_store(&client, command(&starts, Verb::Delete)).await.is_err());
+    assert!(context.change_store(&client, command(NODE_KEYS, Verb::DeleteTree)).await.is_err());
+    assert!(bench.call(request::ConsistentDelete { key: starts, over: None }).await.is_err());
+    context.change_store(&client, command("", Verb::DeleteTree)).await.unwrap();
+    let none = sweep(context, &Default::default()).await.unwrap();
+    assert_eq!((none.len(), count().await), (0, 2));
+
+    bench.call(request::ServiceRemove { name: "web".to_owned() }).await.unwrap();
+    let unused = sweep(context, &none).await.unwrap();
+    assert_eq!(count().await, 2);
+    sweep(context, &unused).await.unwrap();
+    assert_eq!(count().await, 0);
+}

@@ -7,7 +7,7 @@
 
 use super::Declined;
 use crate::locks::Consistency;
-use crate::operation::Context;
+use crate::operation::{Context, service_keys};
 use locks::{Command, Content, KeyOperation, LockKind, LockName, Outcome, State, Verb};
 use scheduler::core::volume_standby::supersedes;
 use serde::{Deserialize, Serialize};
@@ -35,7 +35,7 @@ pub(super) struct Ledger {
 
 impl Ledger {
     pub(super) async fn read(context: &Context, service: &str) -> Result<Self, Declined> {
-        let key = format!("shoal/promotions/{service}");
+        let key = service_keys::promotions(service);
         let lock = LockName { kind: LockKind::Service, name: service.to_owned() };
         let read = |state: &State| (state.get(&key).cloned(), state.lock(&lock).map(|lock| lock.claim.holder.clone()));
         let (entry, lease_holder) = context.locks.read(Consistency::Linearizable, read).await.map_err(unavailable)?;

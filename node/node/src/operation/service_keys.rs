@@ -1,0 +1,77 @@
+//! The consistent keys that the nodes keep for a `single` service, and their deletion after it.
+//!
+//! The leader of the group deletes them. A removal alone would not do: it needs no majority, and
+//! can lose against a change on the other side of a partition.
+
+use super::context::Context;
+use crate::locks::Consistency;
+use locks::{Command, KeyOperation, LockKind, LockName, NODE_KEYS, State, Verb};
+use p2p::table::{Key, Table};
+use scheduler::core::Core;
+use scheduler::lease::Starts;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The pause between two sweeps. The row of a new service reaches the leader well within it.
+const SWEEP_EVERY: Duration = Duration::from_secs(30);
+
+/// The keys of services that do not exist, each with its version.
+type Unused = BTreeMap<String, u64>;
+
+/// Returns the key that orders the starts of a service and the promotions of its standby.
+pub(super) fn promotions(service: &str) -> String {
+    format!("{NODE_KEYS}promotions/{service}")
+}
+
+/// Returns the name of the service that a key belongs to.
+fn service_of(key: &str) -> Option<&str> {
+    let (_, name) = key.rsplit_once('/')?;
+    (key == Starts::key(name) || key == promotions(name)).then_some(name)
+}
+
+/// Sweeps while this node leads the group.
+pub(super) async fn run(context: Arc<Context>) {
+    loop {
+        context.locks.until_leader().await;
+        let mut unused = Unused::new();
+        while context.locks.is_leader() {
+            // A failure only delays the deletion, and the group reports its own problems.
+            unused = sweep(&context, &unused).await.unwrap_or_default();
+            tokio::time::sleep(SWEEP_EVERY).await;
+        }
+    }
+}
+
+/// Deletes the unused keys that were unused `before` too, and returns the others. It does nothing
+/// while a node is unreachable, because that node may still have the service.
+pub(super) async fn sweep(context: &Context, before: &Unused) -> Option<Unused> {
+    let without_lease = |state: &State| {
+        let mut keys = Vec::new();
+        for (key, entry) in state.list(NODE_KEYS) {
+            let Some(name) = service_of(key) else { continue };
+            let lease = LockName { kind: LockKind::Service, name: name.to_owned() };
+            if state.lock(&lease).is_none() {
+                keys.push((lease.name, key.clone(), entry.modify_index));
+            }
+        }
+        keys
+    };
+    let keys = context.locks.read(Consistency::Stale, without_lease).await.ok()?;
+    let is_partitioned = context.query(|core: &Core, _| core.unreachable_node().is_some()).await.ok()?;
+    if is_partitioned || context.mesh.store_status().await.ok()?.is_incomplete {
+        return None;
+    }
+    let mut unused = Unused::new();
+    for (service, key, version) in keys {
+        if context.mesh.get(Key::global(Table::SERVICE, &service)).await.ok()?.is_some() {
+            continue;
+        }
+        if before.get(&key) == Some(&version) {
+            context.locks.apply(Command::Key(KeyOperation { key, verb: Verb::DeleteCas(version) })).await.ok()?;
+        } else {
+            unused.insert(key, version);
+        }
+    }
+    Some(unused)
+}
