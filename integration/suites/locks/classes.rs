@@ -173,3 +173,18 @@ fn a_single_replica_outlasts_a_broken_link_to_the_leader() {
     assert_eq!((terms(&records).len(), replicas(home, "db")), (1, 1));
     let _ = home.shoal(["lock", "a", "--", "true"]).ok();
 }
+
+#[test]
+fn a_name_that_an_unreachable_node_knows_cannot_be_created_as_single() {
+    let mesh = Mesh::new();
+    let [first, _, third] = &mesh.nodes[..] else { panic!("three nodes") };
+    let create = |flags: &str| first.shoal(format!("service create --detach {flags} {IMAGE} sleep 1000").split(' '));
+    let _ = create("--name db --replicas 0").ok();
+    mesh.lan.cable(third.plug, false);
+    eventually("the third node is missed", PATIENCE, || (first.json(&["mesh", "status"])["alive"] == 2).then_some(()));
+    let _ = first.shoal(["service", "rm", "db"]).ok();
+    let refusal = create("--name db --partition single").run().expect_code(5).stderr;
+    assert!(refusal.contains("cannot become single"), "{refusal}");
+    let warning = create("--name other --partition single").run().expect_success().stderr;
+    assert!(warning.contains("is unreachable"), "{warning}");
+}

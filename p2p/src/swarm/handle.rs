@@ -194,6 +194,11 @@ impl Mesh {
         self.query(move |task| task.node.get(&key)).await
     }
 
+    /// Returns `true` if the row for `key` was deleted, for as long as its tombstone is kept.
+    pub async fn was_deleted(&self, key: Key) -> Result<bool, Error> {
+        self.query(move |task| task.node.replica().rows().get(&key).is_some_and(|row| row.deleted)).await
+    }
+
     /// Returns a table's rows in key order. Omits deleted rows and rows owned by nodes that are
     /// down.
     pub async fn rows(&self, table: Table) -> Result<Vec<Row>, Error> {

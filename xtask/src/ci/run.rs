@@ -71,6 +71,7 @@ const SLOW: &[&str] = &[
     "mesh::disks::replicas_and_an_update_leave_a_disk_that_hangs_just_before_they_are_placed",
     "mesh::disks::a_drain_moves_a_volume_off_a_read_only_disk",
     "locks::classes::a_single_replica_outlasts_a_broken_link_to_the_leader",
+    "locks::classes::a_name_that_an_unreachable_node_knows_cannot_be_created_as_single",
     // These scenarios also run on XFS and with IPv4.
     "backups::postgres::snapshots_under_pgbench_recover_on_ext4",
     "mesh::networks::floating::an_ipv6_address_survives_a_stop_a_drain_a_freeze_a_cut_and_a_power_failure",

@@ -186,6 +186,13 @@ pub(super) async fn select_rows(
     let results = hold_jobs(context, &rows, &mut wanted, &mut warnings).await?;
     super::quotas::check_restore(context, &rows, &wanted).await?;
     rows.retain(|row| wanted.contains(&row.key));
+    for row in &rows {
+        if row.key.table == Table::SERVICE
+            && let Ok(saved) = row.body.parse::<ServiceRow>()
+        {
+            warnings.extend(services::admission::check_new_single(context, &saved.spec).await?);
+        }
+    }
     rows.extend(results);
     Ok((rows, warnings))
 }

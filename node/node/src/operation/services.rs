@@ -3,7 +3,7 @@
 //! Service specs are stored in a replicated table that any node can write to. A service's status is
 //! computed from the records that the nodes publish about its instances.
 
-mod admission;
+pub(super) mod admission;
 mod instances;
 pub(super) mod networks;
 pub(super) mod promotion;
@@ -72,6 +72,7 @@ impl Operation for request::ServiceCreate {
         warnings.extend(held_ports(context, &spec, &[]).await?);
         warnings.extend(spec.order_warning());
         let service = spec.clone().accept_new().map_err(Problem::refused)?;
+        warnings.extend(admission::check_new_single(context, &spec).await?);
         admission::check_constraints(context, &service).await?;
         let _quota = super::quotas::admit(context, call, &service).await?;
         warnings.extend(schedule::check(context, call, &spec, None).await?);

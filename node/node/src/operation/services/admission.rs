@@ -6,6 +6,7 @@ use crate::instances::requests;
 use crate::operation::context::Context;
 use client::Problem;
 use container::HostPort;
+use p2p::table::{Key, Table};
 use scheduler::core::Core;
 use scheduler::discovery::endpoint;
 use service::random::{Rng, mix};
@@ -46,13 +47,36 @@ pub(super) async fn check_class_change(
     if before.is_single() || !spec.is_single() {
         return Ok(());
     }
-    let query = |core: &Core, _| core.unreachable_node().map(str::to_owned);
-    let Some(node) = context.query(query).await? else { return Ok(()) };
-    Err(Problem::conflict(format!(
-        "service {} cannot become single while {node} is unreachable, because it may run there without a lease; \
-         bring the node back, or remove it with `shoal node rm {node}`",
-        spec.name
-    )))
+    unreachable_node(context).await?.map_or(Ok(()), |node| Err(may_run_without_lease(&spec.name, &node)))
+}
+
+/// Refuses a new `single` service if an unreachable node may have missed the removal of an earlier
+/// one of its name. For any other name it returns a warning, because each side can create services.
+pub(in crate::operation) async fn check_new_single(
+    context: &Context,
+    spec: &ServiceSpec,
+) -> Result<Option<String>, Problem> {
+    let name = &spec.name;
+    let key = Key::global(Table::SERVICE, name);
+    if !spec.is_single() || context.mesh.get(key.clone()).await?.is_some() {
+        return Ok(None);
+    }
+    let Some(node) = unreachable_node(context).await? else { return Ok(None) };
+    if context.mesh.was_deleted(key).await? {
+        return Err(may_run_without_lease(name, &node));
+    }
+    Ok(Some(format!("{node} is unreachable; if it has another service {name}, that one can run without the lease")))
+}
+
+async fn unreachable_node(context: &Context) -> Result<Option<String>, Problem> {
+    context.query(|core: &Core, _| core.unreachable_node().map(str::to_owned)).await
+}
+
+fn may_run_without_lease(service: &str, node: &str) -> Problem {
+    Problem::conflict(format!(
+        "service {service} cannot become single while {node} is unreachable, because it may run there without a \
+         lease; bring the node back, or remove it with `shoal node rm {node}`"
+    ))
 }
 
 /// Pins a service's image to its digest. Returns any warning from resolving the tag.
