@@ -114,7 +114,10 @@ volumes: {{data: {{}}}}
         let is_stopped = node.json(&["service", "ps", "slow"]).to_string().contains("passed the deadline");
         (is_stopped && node.shoal(["job", "inspect", "slow"]).ok().contains("timed-out")).then_some(())
     });
-    let _ = node.shoal(["job", "rm", "slow"]).ok();
+    let _ = create(node, "next", &["--after", "slow"], "true").ok();
+    let warning = node.shoal(["job", "rm", "slow"]).run().expect_success().stderr;
+    assert!(warning.contains("job next runs after slow"), "{warning}");
+    let _ = node.shoal(["job", "rm", "next"]).ok();
 
     let task = node.shoal(["service", "run", "etl_web", "sh", "-c", "echo $WORD; echo oh >&2; exit 7"]);
     let outcome = task.deadline(PATIENCE).run().expect_code(7);

@@ -2,6 +2,7 @@
 
 use super::list::{get, next_times};
 use crate::commands::Global;
+use crate::commands::service::change::remove_each;
 use crate::commands::service::create::Create as ServiceFlags;
 use crate::error::Error;
 use crate::output::listing::{Form, print_document};
@@ -188,7 +189,9 @@ pub(crate) fn resume(client: &Client, names: &Names) -> Result<(), Error> {
 }
 
 pub(crate) fn rm(client: &Client, names: &Names) -> Result<(), Error> {
-    each(&names.jobs, |name| Ok(client.call(&request::ServiceRemove { name: get(client, name)?.name })?.subject))
+    remove_each(client, &names.jobs, |name| {
+        Ok(client.call(&request::ServiceRemove { name: get(client, name)?.name })?.subject)
+    })
 }
 
 fn hide_if_not_for_jobs(arg: clap::Arg) -> clap::Arg {

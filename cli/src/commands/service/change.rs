@@ -327,13 +327,35 @@ pub(crate) fn restart(client: &Client, restart: &Restart) -> Result<(), Error> {
 
 /// Removes services, continuing with the rest if one fails.
 pub(crate) fn rm(client: &Client, rm: &Rm) -> Result<(), Error> {
-    each(&rm.services, |name| {
+    remove_each(client, &rm.services, |name| {
         let name = name.to_owned();
         if rm.dry_run {
             return Ok(client.call(&request::ServiceGet { name })?.service.spec.name);
         }
         Ok(client.call(&request::ServiceRemove { name })?.subject)
     })
+}
+
+/// Runs `remove`, which returns the name of a service, for each of `names`. Then warns of the
+/// remaining jobs that run after a removed one.
+pub(crate) fn remove_each(
+    client: &Client,
+    names: &[String],
+    remove: impl Fn(&str) -> Result<String, Error>,
+) -> Result<(), Error> {
+    let jobs = client.call(&request::JobList)?;
+    let mut removed = Vec::new();
+    let result = each(names, |name| remove(name).inspect(|name| removed.push(name.clone())));
+    for job in jobs.iter().filter(|job| !removed.contains(&job.name)) {
+        if let Some(other) = job.schedule.after.iter().find(|other| removed.contains(*other)) {
+            let name = &job.name;
+            crate::output::warn(&[format!(
+                "job {name} runs after {other}, and will not start without it; give it another trigger with \
+                 `shoal job update`, or remove it with `shoal job rm {name}`"
+            )]);
+        }
+    }
+    result
 }
 
 #[cfg(test)]
