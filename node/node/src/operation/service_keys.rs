@@ -59,7 +59,8 @@ pub(super) async fn sweep(context: &Context, before: &Unused) -> Option<Unused> 
     };
     let keys = context.locks.read(Consistency::Stale, without_lease).await.ok()?;
     let is_partitioned = context.query(|core: &Core, _| core.unreachable_node().is_some()).await.ok()?;
-    if is_partitioned || context.mesh.store_status().await.ok()?.is_incomplete {
+    let table = context.mesh.store_status().await.ok()?;
+    if is_partitioned || table.is_incomplete || table.is_behind {
         return None;
     }
     let mut unused = Unused::new();
