@@ -1,5 +1,6 @@
 //! The error of every request.
 
+use engine::volume::identity::DataLoss;
 use serde::{Deserialize, Serialize};
 use std::io;
 
@@ -27,6 +28,8 @@ pub enum ErrorKind {
     Exists,
     /// A running container uses the volume.
     InUse,
+    /// A volume has lost its data, so its snapshot would displace better ones.
+    DataLost,
     /// A hook failed.
     Hook,
     Cancelled,
@@ -55,6 +58,12 @@ impl Error {
         Self::new(ErrorKind::Other, format!("failed to {step}: {}", text::error::chain(cause)))
     }
 
+    /// Returns the refusal to back up a volume of `host` that has lost its data.
+    pub fn data_lost(volume: &str, host: &str, loss: &DataLoss) -> Self {
+        let remedy = remedy_for_loss(volume, loss);
+        Self::new(ErrorKind::DataLost, format!("the data of volume {volume} is missing: {loss}; on {host}, {remedy}"))
+    }
+
     /// Classifies an error of a target's file system.
     pub fn of_store(step: impl std::fmt::Display, cause: &io::Error) -> Self {
         let kind = match cause.kind() {
@@ -65,5 +74,18 @@ impl Error {
             _ => ErrorKind::Other,
         };
         Self { kind, ..Self::failed(step, cause) }
+    }
+}
+
+/// Returns the ways to end the loss of a volume's data.
+pub(crate) fn remedy_for_loss(volume: &str, loss: &DataLoss) -> String {
+    let restore = format!("run `shoal volume restore --replace {volume}`");
+    let adopt = format!("accept its present content with `shoal volume adopt {volume}`");
+    match loss {
+        DataLoss::Absent => restore,
+        DataLoss::Unmounted { .. } => format!("mount the disk, or {restore}"),
+        DataLoss::Replaced => format!("{restore}, or {adopt}"),
+        DataLoss::Emptied => format!("{restore}, or {adopt} (add --may-be-empty if its program empties it)"),
+        DataLoss::Unreadable => "check the disk of the data directory".to_owned(),
     }
 }

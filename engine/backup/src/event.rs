@@ -90,6 +90,8 @@ pub struct VolumeInfo {
     pub labels: BTreeMap<String, String>,
     /// The driver's options. A restore does not apply them: it makes a plain local volume.
     pub options: BTreeMap<String, String>,
+    /// True if no file of the volume had any content.
+    pub is_empty: bool,
 }
 
 /// The result of a backup.

@@ -85,8 +85,7 @@ impl Host {
         let mut users = Vec::new();
         for name in named {
             self.engine.volumes().find(name)?;
-            // A container may have been removed meanwhile.
-            users.extend(self.engine.volumes().users(name)?.iter().filter_map(|id| self.engine.find(id).ok()));
+            users.extend(users_of(&self.engine, name)?);
         }
         let mut users: Vec<_> = users.into_iter().map(|user| (policy_of(&user), user)).collect();
         users.sort_by_key(|(policy, user)| (policy.is_none(), user.record.created));
@@ -263,6 +262,14 @@ impl Host {
         let locked = self.open_lock(name).and_then(|file| file.lock().map(|()| file));
         locked.map_err(|error| Error::failed(format!("take a lock in {}", self.folder.display()), &error))
     }
+}
+
+/// Returns the containers that use a volume. Fails if one is unreadable, because a backup would
+/// miss its other volumes and its hooks.
+pub fn users_of(engine: &Engine, volume: &str) -> Result<Vec<Container>, engine::EngineError> {
+    let loaded = engine.volumes().users(volume)?.into_iter().map(|id| engine.load(&id));
+    // A container may have been removed meanwhile.
+    loaded.filter(|user| !matches!(user, Err(engine::EngineError::NoSuchContainer { .. }))).collect()
 }
 
 fn read_credentials(path: &str) -> Result<Credentials, Error> {

@@ -86,7 +86,7 @@ pub enum Action {
     ///
     /// `keep` applies to each group: the mesh, a slot of a service, or a set of volumes on a host.
     /// The manual snapshots of a slot have a group for each set of volumes. The newest snapshot of
-    /// each volume in a group always stays.
+    /// each volume in a group always stays, and so does the newest one in which it has data.
     Forget {
         filter: Filter,
         keep: Retention,
@@ -155,17 +155,20 @@ pub struct Filter {
     pub mesh: bool,
     /// Selects only the snapshots that no policy made.
     pub manual: bool,
+    /// Selects only the snapshots from this Unix time on.
+    pub since_ms: u64,
 }
 
 impl Filter {
     /// Returns true if the snapshot meets every condition that is set.
     pub fn matches(&self, snapshot: &SnapshotInfo) -> bool {
-        let Self { service, slot, volume, host, mesh, manual } = self;
+        let Self { service, slot, volume, host, mesh, manual, since_ms } = self;
         let owner = snapshot.owner.as_ref();
         let wanted = service.clone().map(|service| Owner { service, slot: *slot, is_manual: *manual });
         wanted.is_none_or(|wanted| owner == Some(&wanted))
             && volume.as_ref().is_none_or(|volume| snapshot.volumes.contains_key(volume))
             && host.as_ref().is_none_or(|host| snapshot.host == *host)
+            && snapshot.time_ms >= *since_ms
             && (!mesh || snapshot.mesh)
             && (!manual || owner.is_none_or(|owner| owner.is_manual))
     }

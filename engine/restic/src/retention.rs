@@ -42,7 +42,8 @@ fn expired(snapshots: &[SnapshotInfo], keep: Retention) -> Vec<SnapshotInfo> {
         let mut volumes = BTreeSet::new();
         for (position, snapshot) in (0..).zip(group) {
             let known = volumes.len();
-            volumes.extend(snapshot.volumes.keys());
+            // A volume counts once when it first appears, and once when it first has data.
+            volumes.extend(snapshot.volumes.iter().flat_map(|(name, it)| [(name, false), (name, !it.is_empty)]));
             let mut is_kept = position < last.max(1) || volumes.len() > known;
             for ((left, latest), period) in rules.iter_mut().zip(periods(snapshot.time_ms)) {
                 if *left > 0 && latest.replace(period) != Some(period) {
@@ -164,6 +165,15 @@ mod tests {
         assert_eq!(selected(Some(0), false), [true, false]);
         assert_eq!(selected(Some(0), true), [false, true]);
         assert_eq!(selected(None, false), [false, false], "a container has the name of the service");
+    }
+
+    #[test]
+    fn empty_snapshots_do_not_displace_the_last_one_with_data() {
+        let mut all = [0, 1, 2, 3, 4].map(|hour| snapshot(hour, "a", None, "data"));
+        for volume in all[2..].iter_mut().flat_map(|it| it.volumes.values_mut()) {
+            volume.is_empty = true;
+        }
+        assert_eq!(kept(&all, Retention { last: 2, ..Retention::default() }), [1, 3, 4]);
     }
 
     #[test]

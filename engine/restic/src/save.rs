@@ -47,9 +47,14 @@ pub(crate) fn volumes(
         return Err(Error::new(ErrorKind::Invalid, "no volume was named"));
     }
     let engine = Engine::open(roots).map_err(other)?;
+    // A hook may put files into a volume that was emptied.
+    names.iter().try_for_each(|name| check_data(&engine, name, host))?;
     let held = engine.hold_volumes(&names).map_err(crate::restore::engine_error)?;
     let definition = |volume: &engine::volume::Volume| {
-        (volume.name.clone(), VolumeInfo { labels: volume.labels.clone(), options: volume.options.clone() })
+        (
+            volume.name.clone(),
+            VolumeInfo { labels: volume.labels.clone(), options: volume.options.clone(), is_empty: false },
+        )
     };
     let volumes = held.volumes.iter().map(definition).collect();
     let info = SnapshotInfo { host: host.clone(), run: run.clone(), owner, volumes, ..SnapshotInfo::default() };
@@ -66,7 +71,7 @@ pub(crate) fn volumes(
         let moment = run_hook(&engine, "before", hooks.before).and_then(|()| draft.capture(&held));
         (moment, run_hook(&engine, "after", hooks.after))
     });
-    let saved = moment.and_then(|moment| draft.second_pass(moment));
+    let saved = moment.and_then(|moment| draft.second_pass(&engine, moment));
     if let (Err(_), Err(error)) = (&saved, &after) {
         repository.job.warn(error.to_string());
     }
@@ -75,6 +80,11 @@ pub(crate) fn volumes(
         Error::new(error.kind, format!("{error}; snapshot {} was saved", saved.snapshot.short_id()))
     })?;
     Ok(saved)
+}
+
+/// Fails if a volume has lost its data. Its snapshots would push the good ones out.
+fn check_data(engine: &Engine, volume: &str, host: &str) -> Result<(), Error> {
+    engine.volumes().check(volume).loss().map_or(Ok(()), |loss| Err(Error::data_lost(volume, host, &loss)))
 }
 
 fn run_hook(engine: &Engine, name: &str, hook: Option<&Hook>) -> Result<(), Error> {
@@ -207,7 +217,14 @@ impl<'a> Draft<'a> {
         held.capture(has).map_err(other).and_then(|moment| job.check().map(|()| moment))
     }
 
-    fn second_pass(mut self, mut moment: Moment) -> Result<Saved, Error> {
+    fn second_pass(mut self, engine: &Engine, mut moment: Moment) -> Result<Saved, Error> {
+        for ((name, volume), root) in self.info.volumes.iter_mut().zip(&moment.roots) {
+            volume.is_empty = !root.iter().any(|it| it.entry.kind == snapshot::Kind::File && it.entry.stamp.size > 0);
+            // A moment with data is always stored, because the hook `after` may have deleted it.
+            if volume.is_empty {
+                check_data(engine, name, &self.info.host)?;
+            }
+        }
         self.info.time_ms = moment.began_ms;
         let roots = std::mem::take(&mut moment.roots);
         let staged = roots.iter().flatten().filter(|captured| matches!(captured.content, Content::Staged(_)));

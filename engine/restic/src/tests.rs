@@ -164,6 +164,23 @@ fn a_state_takes_the_linked_files_from_its_parent() {
 }
 
 #[test]
+fn an_emptied_volume_is_backed_up_only_once_it_is_adopted() {
+    let bench = Bench::new();
+    bench.write("rows", 10);
+    let good = bench.back_up().snapshot;
+    fs::remove_file(bench.file("data", "rows")).unwrap();
+    assert_eq!(bench.run(bench.backup_action()).unwrap_err().kind, ErrorKind::DataLost);
+    Volumes::new(&bench.roots()).adopt("data", false).unwrap();
+    let empty = [(); 2].map(|()| bench.back_up().snapshot);
+    let forget = |filter: Filter| match bench.run(Action::Forget { filter, keep: Retention::default(), prune: false }) {
+        Ok(Outcome::Forgotten(forgotten)) => forgotten.removed.into_iter().map(|it| it.id).collect::<Vec<_>>(),
+        other => panic!("{other:?}"),
+    };
+    assert!(forget(Filter { since_ms: empty[1].time_ms, ..Filter::default() }).is_empty());
+    assert_eq!(forget(Filter::default()), [empty[0].id.as_str()], "{} has the data", good.id);
+}
+
+#[test]
 fn a_backup_after_damage_is_whole() {
     let bench = Bench::new();
     let files = ["a", "b"].map(|name| bench.write(name, 50_000));

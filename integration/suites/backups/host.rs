@@ -154,3 +154,25 @@ fn a_missed_backup_is_made_at_the_start_and_damage_is_reported() {
     bench.ok("volume verify");
     assert!(!bench.cmd("system doctor").run().stdout.contains(&format!("in {}", repo.display())));
 }
+
+#[test]
+fn an_emptied_volume_does_not_displace_its_snapshots() {
+    let bench = Bench::new();
+    bench.ok("volume recovery-key");
+    bench.compose("{schedule: '@yearly', to: ./repo}");
+    bench.ok("compose up -d");
+    bench.ok("compose exec db cp /bin/busybox /data/rows");
+    let good = bench.ok("volume backup app_data");
+    bench.ok("compose exec db rm /data/rows");
+    // The program starts over with files of its own.
+    bench.ok("compose restart");
+    bench.ok("compose exec db cp /bin/busybox /data/new");
+    bench.refused("volume backup app_data --keep-last 1", "shoal volume restore --replace app_data");
+    let doctor = bench.cmd("system doctor").run().expect_code(1);
+    assert!(doctor.stdout.contains("shoal volume adopt app_data"), "{}", doctor.stdout);
+
+    bench.ok("compose exec db rm /data/new");
+    bench.ok("volume adopt app_data");
+    let empty = bench.ok("volume backup app_data --keep-last 1");
+    assert_eq!(bench.ok("volume snapshots -q"), format!("{good}\n{empty}"));
+}

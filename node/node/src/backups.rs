@@ -23,7 +23,7 @@ use futures::StreamExt as _;
 use kernel::sync::locked;
 use p2p::Mesh;
 use service::NodeId;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt::Display;
 use std::sync::atomic::AtomicU32;
 use std::sync::{Arc, Mutex};
@@ -114,7 +114,7 @@ pub(crate) fn blames_repository(error: &Error) -> bool {
     match error.kind {
         Kind::WrongKey | Kind::NoRepository | Kind::Full | Kind::Damaged | Kind::Unreachable => true,
         Kind::Denied | Kind::Busy | Kind::NotFound | Kind::Invalid | Kind::Other => true,
-        Kind::Exists | Kind::InUse | Kind::Hook | Kind::Cancelled => false,
+        Kind::Exists | Kind::InUse | Kind::DataLost | Kind::Hook | Kind::Cancelled => false,
     }
 }
 
@@ -238,6 +238,15 @@ impl Backups {
             Err(error) => Err(error),
         };
         (repository, list)
+    }
+
+    /// Returns the time of the last loss of one of these volumes that nobody has acknowledged, or
+    /// 0. The retention leaves the earlier snapshots alone, because they may hold the lost data.
+    pub(crate) async fn last_loss_ms(&self, volumes: BTreeSet<String>) -> u64 {
+        let last = self.handle.query(move |core, _| {
+            core.losses().filter(|loss| !loss.volumes.is_disjoint(&volumes)).map(|loss| loss.at_ms).max().unwrap_or(0)
+        });
+        last.await.unwrap_or(u64::MAX)
     }
 
     /// Applies a retention to each repository of a target.

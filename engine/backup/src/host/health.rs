@@ -2,6 +2,7 @@
 
 use super::status::Attempts;
 use super::{Host, now_ms, volumes_of};
+use crate::error::remedy_for_loss;
 use crate::{Error, ErrorKind};
 use engine::Container;
 use service::{BackupPolicy, BackupTarget};
@@ -49,13 +50,19 @@ impl Error {
 }
 
 impl Host {
-    /// Checks the policies of all containers, the last verifications and the key. It reads only
-    /// local files.
+    /// Checks the policies of all containers, their volumes, the last verifications and the key.
+    /// It reads no repository.
     pub fn report(&self) -> Report {
         let mut report = Report::default();
         let mut status = self.status();
         let mut planned = BTreeSet::new();
-        for container in self.engine.all().unwrap_or_default().0.iter().rev() {
+        let mut volumes = BTreeSet::new();
+        let (containers, damaged) = self.engine.all().unwrap_or_else(|error| (Vec::new(), vec![error.to_string()]));
+        report.problems.extend(damaged.first().filter(|_| !status.repositories.is_empty()).map(|reason| Problem {
+            cause: format!("a container is unreadable, and gets no backups if it has a policy: {reason}"),
+            remedy: "find it with `shoal ps -a`, and create it again".to_owned(),
+        }));
+        for container in containers.iter().rev() {
             let policy = BackupPolicy::of_container(&container.record.config).unwrap_or_else(|error| {
                 report.problems.push(Problem {
                     cause: format!(
@@ -68,10 +75,17 @@ impl Host {
                 None
             });
             let Some(policy) = policy else { continue };
+            volumes.extend(volumes_of(container, &policy));
             for target in &policy.to {
                 planned.insert(target.clone());
                 judge(container, &policy, target, status.attempts(container, target), &mut report);
             }
+        }
+        for volume in &volumes {
+            report.problems.extend(self.engine.volumes().check(volume).known_loss().map(|loss| Problem {
+                cause: format!("volume {volume} gets no backups, because its data is missing: {loss}"),
+                remedy: remedy_for_loss(volume, &loss),
+            }));
         }
         for (target, repository) in status.repositories.iter().filter(|(target, _)| planned.contains(*target)) {
             report.problems.extend(repository.was_lost.then(|| Problem {

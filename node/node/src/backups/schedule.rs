@@ -13,7 +13,6 @@ mod work;
 
 use super::Backups;
 use crate::Handle;
-use crate::host::traits::Volumes;
 use futures::future::BoxFuture;
 use p2p::Mesh;
 use p2p::table::{Body, Key, Row, Table};
@@ -49,7 +48,6 @@ pub(crate) struct StateOutcome {
 /// The handles that tasks need.
 pub(crate) struct Context {
     pub(crate) backups: Backups,
-    pub(crate) volumes: Arc<dyn Volumes>,
     pub(crate) store_state: StoreState,
 }
 

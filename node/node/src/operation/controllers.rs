@@ -32,7 +32,6 @@ pub(crate) fn start(context: &Arc<Context>, tasks: &mut Supervisor) {
 fn backup_schedule(context: Arc<Context>) -> schedule::Context {
     schedule::Context {
         backups: context.backups.clone(),
-        volumes: context.worker.engine(),
         store_state: Box::new(move |repository| {
             let context = Arc::clone(&context);
             Box::pin(async move { context.back_up_state(&repository, &quiet()).await })

@@ -3,7 +3,7 @@
 use super::plan::{Backup, Chore, Task, Used};
 use super::status::{Attempt, ERROR_CHARS_MAX, FailureKind, Place, Status, Success};
 use super::{Context, StateOutcome, read};
-use crate::backups::{Backups, Copies, Repository, failed, quiet, unexpected};
+use crate::backups::{Backups, Copies, Repository, quiet, unexpected};
 use crate::journal::{self, Subject};
 use backup::{Action, Error, ErrorKind, Filter, Hook, Outcome, Owner, Retention};
 use scheduler::condition::one_line;
@@ -59,19 +59,6 @@ async fn back_up(context: &Context, backup: &Backup) -> Attempt {
 }
 
 async fn save(context: &Context, Backup { replica, target, key: _ }: &Backup) -> Result<Copies, Error> {
-    // Snapshots of a volume that has lost its data would push the good ones out.
-    let engine = Arc::clone(&context.volumes);
-    let volumes = replica.volumes.clone();
-    let has_home = replica.slot.is_some();
-    let loss_of = move |volume: String| {
-        let found = engine.integrity(&volume);
-        let loss = if has_home { found.loss() } else { found.known_loss() };
-        Some(format!("the data of volume {volume} is missing: {}", loss?))
-    };
-    let missing = crate::spawn_blocking(move || volumes.into_iter().find_map(loss_of)).await;
-    if let Some(message) = missing.map_err(|error| failed("check the volumes", error))? {
-        return Err(Error::new(ErrorKind::NotFound, message));
-    }
     let hook = |command: &Vec<String>| {
         let container = replica.container().filter(|_| !command.is_empty())?;
         Some(Hook { container: container.clone(), command: command.clone() })
@@ -96,7 +83,9 @@ async fn forget(backups: &Backups, backup: &Backup, repository: &Repository) -> 
     }
     let replica = &backup.replica;
     let host = replica.slot.is_none().then(|| backups.name.clone());
-    let filter = Filter { service: Some(replica.service.clone()), slot: replica.slot, host, ..Filter::default() };
+    let since_ms = backups.last_loss_ms(replica.volumes.clone()).await;
+    let filter =
+        Filter { service: Some(replica.service.clone()), slot: replica.slot, host, since_ms, ..Filter::default() };
     let action = Action::Forget { filter, keep: replica.policy.retention(), prune: false };
     match backups.run(repository, action, &quiet()).await {
         // The next backup removes them.

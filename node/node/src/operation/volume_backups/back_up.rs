@@ -11,7 +11,7 @@ use client::view::VolumeBackupAsk;
 use container::MountKind;
 use engine::Engine;
 use service::{BackupPolicy, BackupTarget, NodeId};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// The containers of this host that use some volumes.
@@ -42,13 +42,13 @@ pub(super) async fn node_with(context: &Context, volume: &str) -> Result<NodeId,
 
 fn users(engine: &Engine, volumes: &[String]) -> Result<Users, Error> {
     let mut users = Users::default();
-    let mut ids = BTreeSet::new();
+    let mut containers = BTreeMap::new();
     for volume in volumes {
         engine.volumes().find(volume).map_err(|error| other(format!("{error}; `shoal volume ls` lists them")))?;
-        ids.extend(engine.volumes().users(volume).map_err(other)?);
+        let found = backup::host::users_of(engine, volume).map_err(other)?;
+        containers.extend(found.into_iter().map(|user| (user.record.id.clone(), user)));
     }
-    // A container may have been removed meanwhile.
-    for container in ids.iter().filter_map(|id| engine.load(id).ok()) {
+    for container in containers.into_values() {
         let config = &container.record.config;
         let mounts = config.mounts.iter().filter(|it| it.kind == MountKind::Volume && !it.anonymous && !it.read_only);
         users.volumes.extend(mounts.map(|mount| mount.source.clone()).filter(|name| !name.is_empty()));
@@ -171,7 +171,8 @@ async fn write(
         return Ok(());
     };
     let snapshot = &saved.snapshot;
-    let filter = Filter { volume: ask.volumes.first().cloned(), manual: true, ..Filter::default() };
+    let since_ms = context.backups.last_loss_ms(snapshot.volumes.keys().cloned().collect()).await;
+    let filter = Filter { volume: ask.volumes.first().cloned(), manual: true, since_ms, ..Filter::default() };
     let filter = match snapshot.owner.clone() {
         Some(Owner { service, slot, is_manual: _ }) => Filter { service: Some(service), slot, ..filter },
         None => Filter { host: Some(snapshot.host.clone()), ..filter },
