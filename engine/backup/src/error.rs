@@ -12,6 +12,8 @@ pub enum ErrorKind {
     WrongKey,
     /// The target holds no repository. Only a backup creates one.
     NoRepository,
+    /// The target had a repository, and now lacks it or its disk.
+    Vanished,
     /// The target has no space left.
     Full,
     /// Files of the repository are missing or corrupt.

@@ -15,7 +15,7 @@ mod status;
 pub use health::{Problem, Report};
 
 use crate::{Action, Cancel, Credentials, Error, ErrorKind, Event, Filter, Forgotten, Hook, Key, Outcome, Request};
-use crate::{Restored, Saved, SnapshotInfo, Verified};
+use crate::{Identity, Restored, Saved, SnapshotInfo, Verified};
 use engine::{Container, Engine};
 use service::{BackupPolicy, BackupTarget, Retention};
 use std::collections::BTreeSet;
@@ -207,11 +207,7 @@ impl Host {
     pub fn verify(&self, target: &BackupTarget, on_event: OnEvent<'_>) -> Result<Verified, Error> {
         let verified = self.check(target, 0, 1, on_event);
         if self.uses_own_key() && self.has_used(target) {
-            self.update(|status| {
-                let repository = status.repository(target, 0);
-                repository.verified(now_ms(), verified.as_ref().err());
-                repository.was_lost &= verified.is_err();
-            });
+            self.update(|status| status.repository(target, 0).verified(now_ms(), verified.as_ref().err()));
         }
         verified
     }
@@ -231,7 +227,8 @@ impl Host {
         let has_key = key.is_some();
         // Any key finds out that a target is empty.
         let request = Request::new(target.to_string().parse()?, key.unwrap_or_else(Key::generate), action);
-        let request = Request { credentials: self.credentials_for(target)?, ..request };
+        let identities = Some(Identity::folder(self.engine.roots()));
+        let request = Request { credentials: self.credentials_for(target)?, identities, ..request };
         crate::run(&request, &Cancel::default(), on_event).map_err(|error| match error.kind {
             ErrorKind::WrongKey if !has_key => {
                 Error::new(error.kind, format!("failed to open {target}: this host has no recovery key"))

@@ -7,6 +7,7 @@
 mod error;
 mod event;
 pub mod host;
+mod identity;
 mod process;
 mod request;
 pub mod store;
@@ -14,6 +15,7 @@ mod target;
 
 pub use error::{Error, ErrorKind};
 pub use event::{Event, Forgotten, Message, Outcome, Phase, Restored, Saved, SnapshotInfo, Verified, VolumeInfo};
+pub use identity::Identity;
 pub use process::{Cancel, program, run};
 pub use request::{Action, Filter, Hook, Owner, Request, Roots, VERSION};
 pub use service::Retention;

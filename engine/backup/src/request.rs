@@ -24,6 +24,8 @@ pub struct Request {
     pub host: String,
     /// The id that the copies of one backup share. A new snapshot gets it as the tag `run=ID`.
     pub run: Option<String>,
+    /// The [folder of identities](crate::Identity::folder) against which the target is checked.
+    pub identities: Option<PathBuf>,
     /// The request fails if the target moves no byte for this long.
     pub timeout_ms: u64,
     pub action: Action,
@@ -33,11 +35,21 @@ impl Request {
     /// Makes a request in the name of this host, without credentials.
     pub fn new(target: Target, key: Key, action: Action) -> Self {
         let host = kernel::machine::hostname();
-        Self { version: VERSION, target, key, credentials: None, host, run: None, timeout_ms: TIMEOUT_MS, action }
+        Self {
+            version: VERSION,
+            target,
+            key,
+            credentials: None,
+            host,
+            run: None,
+            identities: None,
+            timeout_ms: TIMEOUT_MS,
+            action,
+        }
     }
 }
 
-/// The work of a request. The two backups create the repository if the target is empty.
+/// The work of a request. The two backups create the repository if the target never had one.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Action {

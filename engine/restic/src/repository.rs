@@ -4,7 +4,7 @@ use crate::backend::{Backend, our_id};
 use crate::cipher::Cipher;
 use crate::job::Job;
 use backup::store::{Id, Kind, Name};
-use backup::{Error, ErrorKind, Event, Key, Request};
+use backup::{Error, ErrorKind, Event, Identity, Key, Request};
 use bytes::Bytes;
 use rustic_core::repofile::{BlobType, Node, Tree};
 use rustic_core::{
@@ -51,7 +51,14 @@ fn wrong_key() -> Error {
 impl Repository {
     pub(crate) fn open(request: &Request, job: &Arc<Job>, may_create: bool) -> Result<Self, Error> {
         let backend = Arc::new(Backend::new(request, job)?);
-        if backend.files(Kind::Config)?.is_empty() {
+        let identity = request.identities.as_ref().map(|folder| Identity::load(folder, &request.target)).transpose()?;
+        let has_config = !backend.files(Kind::Config)?.is_empty();
+        if let Some(identity) = identity.clone() {
+            let has_repository = has_config || !backend.files(Kind::Index)?.is_empty();
+            // The target's disk may hang.
+            backend.call(move |_| identity.check(has_repository))?;
+        }
+        if !has_config {
             create(&backend, &request.key, may_create)?;
         }
         let config = backend.fetch(Name::CONFIG, None)?.unwrap_or_default();
@@ -67,6 +74,12 @@ impl Repository {
         let repository = Self { backend, cipher, job: job.clone(), opened };
         if may_create && repository.backend.files(Kind::Key)?.is_empty() {
             repository.add_key_file(&request.key)?;
+        }
+        // A full data directory is no reason to go without a backup.
+        if let Some(identity) = identity.filter(|_| may_create)
+            && let Err(error) = repository.backend.call(move |_| identity.remember())
+        {
+            job.warn(error.message);
         }
         Ok(repository)
     }

@@ -181,6 +181,19 @@ fn an_emptied_volume_is_backed_up_only_once_it_is_adopted() {
 }
 
 #[test]
+fn a_repository_that_has_vanished_is_not_created_again() {
+    let bench = Bench::new();
+    let identities = Some(backup::Identity::folder(&bench.roots()));
+    let request = Request { identities, ..bench.request(bench.backup_action()) };
+    execute(&request).unwrap();
+    fs::remove_file(bench.path().join("config")).unwrap();
+    execute(&request).unwrap();
+    fs::remove_dir_all(bench.path()).unwrap();
+    assert_eq!(execute(&request).unwrap_err().kind, ErrorKind::Vanished);
+    assert!(!bench.path().exists());
+}
+
+#[test]
 fn a_backup_after_damage_is_whole() {
     let bench = Bench::new();
     let files = ["a", "b"].map(|name| bench.write(name, 50_000));

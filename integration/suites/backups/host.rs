@@ -1,7 +1,7 @@
 //! Backups on one host without a node: the commands, and the schedule of a compose file.
 
 use integration::image::Builder;
-use integration::{Cmd, Host, Outcome, Scratch, eventually};
+use integration::{Cmd, Disk, Host, Outcome, Scratch, eventually};
 use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 
@@ -143,14 +143,17 @@ fn a_missed_backup_is_made_at_the_start_and_damage_is_reported() {
     let doctor = bench.await_doctor("the verification of the backups");
     assert!(doctor.stdout.contains("shoal volume verify --from"), "{}", doctor.stdout);
 
-    // An unmounted disk looks like this.
     std::fs::remove_dir_all(&repo).expect("the repository exists");
     let path = bench.0.root().join("data/backups/status.json");
     let mut status: serde_json::Value = serde_json::from_slice(&std::fs::read(&path).expect("readable")).expect("JSON");
     status["containers"]["db"] = history;
     bench.write("data/backups/status.json", &status.to_string());
     bench.ok(&format!("container backup {id}"));
-    bench.await_doctor("were gone");
+    let doctor = bench.await_doctor("its repository has vanished");
+    assert!(!repo.exists());
+    let record = doctor.stdout.split("`rm ").nth(1).and_then(|rest| rest.split('`').next()).expect("it has a hint");
+    std::fs::remove_file(record).expect("the hint names a file");
+    bench.ok("volume backup data");
     bench.ok("volume verify");
     assert!(!bench.cmd("system doctor").run().stdout.contains(&format!("in {}", repo.display())));
 }
@@ -175,4 +178,15 @@ fn an_emptied_volume_does_not_displace_its_snapshots() {
     bench.ok("volume adopt app_data");
     let empty = bench.ok("volume backup app_data --keep-last 1");
     assert_eq!(bench.ok("volume snapshots -q"), format!("{good}\n{empty}"));
+}
+
+#[test]
+fn no_repository_appears_below_the_mount_point_of_its_disk() {
+    let bench = Bench::new();
+    bench.ok("volume create data");
+    let disk = Disk::new(&bench.0.root().join("disk"), 32);
+    bench.ok("volume backup data --to ./disk/repo");
+    drop(disk);
+    bench.refused("volume backup data --to ./disk/repo", "disk is not mounted");
+    assert!(!bench.0.root().join("disk/repo").exists());
 }

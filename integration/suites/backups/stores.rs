@@ -112,6 +112,11 @@ fn a_backup_goes_on_without_a_store_that_is_full_or_away() {
     }
     has(&messages(home, "volume backup data", false), "shoal.backup-store");
     assert_eq!(shoal(full, "volume restore data").ok(), "n2:data\n");
+
+    drop(disk);
+    let _ = shoal(home, "node update --label-add shoal.backup-store=true n2").ok();
+    has(&messages(home, "volume backup data", false), "backup-store is not mounted");
+    assert!(!store(full).join("config").exists());
 }
 
 #[test]

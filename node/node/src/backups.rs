@@ -112,7 +112,7 @@ pub(crate) fn unexpected() -> Error {
 pub(crate) fn blames_repository(error: &Error) -> bool {
     use ErrorKind as Kind;
     match error.kind {
-        Kind::WrongKey | Kind::NoRepository | Kind::Full | Kind::Damaged | Kind::Unreachable => true,
+        Kind::WrongKey | Kind::NoRepository | Kind::Vanished | Kind::Full | Kind::Damaged | Kind::Unreachable => true,
         Kind::Denied | Kind::Busy | Kind::NotFound | Kind::Invalid | Kind::Other => true,
         Kind::Exists | Kind::InUse | Kind::DataLost | Kind::Hook | Kind::Cancelled => false,
     }

@@ -88,12 +88,6 @@ impl Host {
             }));
         }
         for (target, repository) in status.repositories.iter().filter(|(target, _)| planned.contains(*target)) {
-            report.problems.extend(repository.was_lost.then(|| Problem {
-                cause: format!("the earlier snapshots in {target} were gone, so a backup created a new repository"),
-                remedy: format!(
-                    "check that its disk is mounted; `shoal volume verify --from {target}` ends this warning"
-                ),
-            }));
             report.problems.extend(repository.verify_error.as_ref().map(|error| Problem {
                 cause: format!("the verification of the backups in {target} failed: {error}"),
                 remedy: remedy(error, &format!("shoal volume verify --from {target}")),

@@ -2,7 +2,7 @@
 
 use super::status::{Attempts, shortened};
 use super::{Host, Plan, now_ms, policy_of, read_credentials, volumes_of};
-use crate::{Error, Event, Filter, Owner};
+use crate::{Error, Filter, Owner};
 use container::HealthStatus;
 use engine::Container;
 use engine::container::record::Status;
@@ -50,13 +50,8 @@ impl Host {
             return Some(began_ms + NOT_READY_MS);
         }
         if is_due(&attempts) {
-            let mut on_event = |event| {
-                if event == Event::Created && self.has_used(target) {
-                    self.update(|status| status.repository(target, 0).was_lost = true);
-                }
-            };
             let saved = self.with_credentials_of(&policy, target).and_then(|host| {
-                host.save(&plan(&container, &policy), Some(owner(&container)), target, &mut on_event).map(|_| host)
+                host.save(&plan(&container, &policy), Some(owner(&container)), target, &mut drop).map(|_| host)
             });
             match &saved {
                 Ok(_) => attempts.succeed(began_ms),

@@ -51,8 +51,6 @@ pub(super) struct Repository {
     /// The file with the credentials of the last scheduled backup.
     pub(super) credentials: Option<String>,
     pub(super) pruned_ms: u64,
-    /// True if a scheduled backup had to create the repository again.
-    pub(super) was_lost: bool,
     /// The end of the last verification, whatever its outcome.
     verified_ms: Option<u64>,
     /// Number of successful verifications, which selects the part of the data that the next reads.

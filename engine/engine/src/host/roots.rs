@@ -102,7 +102,7 @@ impl Roots {
 }
 
 /// Returns the mount point of the file system that has `path`, or its nearest existing parent.
-pub(crate) fn mount_point(path: &Path) -> Option<PathBuf> {
+pub fn mount_point(path: &Path) -> Option<PathBuf> {
     let real = path.ancestors().find_map(|part| part.canonicalize().ok())?;
     let device = |part: &Path| fs::metadata(part).ok().map(|found| found.dev());
     let own = device(&real)?;

@@ -77,7 +77,7 @@ pub(crate) struct Identity {
 }
 
 /// Returns true if a folder that was on the mount `before` now lies on a file system above that.
-pub(crate) fn is_unmounted(before: &Path, now: &Path) -> bool {
+pub fn is_unmounted(before: &Path, now: &Path) -> bool {
     before != now && before.starts_with(now)
 }
 

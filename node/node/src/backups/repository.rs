@@ -3,7 +3,7 @@
 use super::choice::Candidate;
 use super::loan::{LoanId, NO_LOAN};
 use super::{Backups, failed};
-use backup::{Action, Cancel, Credentials, Error, ErrorKind, Event, Key, Outcome, Request, Target};
+use backup::{Action, Cancel, Credentials, Error, ErrorKind, Event, Identity, Key, Outcome, Request, Target};
 use kernel::sync::locked;
 use serde::{Deserialize, Serialize};
 use service::{BackupTarget, FileKind, NodeId};
@@ -195,7 +195,8 @@ impl Backups {
             None => target.to_string().parse()?,
         };
         let request = Request::new(target, key.clone(), action);
-        Ok(Request { credentials: credentials.clone(), host: self.name.clone(), ..request })
+        let identities = self.roots.as_ref().map(Identity::folder);
+        Ok(Request { credentials: credentials.clone(), host: self.name.clone(), identities, ..request })
     }
 
     async fn spawn(&self, repository: &Repository, mut request: Request, on_event: &OnEvent) -> Result<Outcome, Error> {
@@ -203,6 +204,8 @@ impl Backups {
         let relay = peer.map(|node| self.relay(node, repository.loan.unwrap_or(NO_LOAN))).transpose()?;
         if let Some(relay) = &relay {
             request.target = Target::Socket { path: relay.path.clone(), name: repository.name.clone() };
+            // The node that has the folder checks it.
+            request.identities = None;
         }
         let cancel = Cancel::default();
         let _cancels = cancel.on_drop();

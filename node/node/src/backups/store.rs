@@ -10,7 +10,7 @@ use crate::streams::Peer;
 use crate::volumes::link::{self, TransferPort};
 use crate::volumes::with_thread;
 use backup::store::CONNECTIONS_MAX;
-use backup::{Error, ErrorKind};
+use backup::{Error, ErrorKind, Identity, Target};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use p2p::membership::{Liveness, Member, Role};
@@ -21,7 +21,7 @@ use serve::Stream;
 use service::NodeId;
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -99,6 +99,19 @@ impl Drop for Relay {
     }
 }
 
+/// Returns true if a store has a repository. Fails if it had one that has vanished.
+fn has_repository(folder: &Path, identities: &Path) -> Result<bool, Error> {
+    let identity = Identity::load(identities, &Target::Directory(folder.to_owned()))?;
+    let has = |name: &str| folder.join(name).try_exists().map_err(|error| Error::of_store("read the folder", &error));
+    let has_config = has("config")?;
+    // A backup writes a lost configuration again.
+    identity.check(has_config || has("index")?)?;
+    if has_config && let Err(error) = identity.remember() {
+        tracing::warn!("{error}");
+    }
+    Ok(has_config)
+}
+
 impl Backups {
     /// Returns the path of this node's repository.
     pub(super) fn folder(&self) -> Result<PathBuf, Error> {
@@ -161,14 +174,20 @@ impl Backups {
         if let Ok(Err(error)) = with_thread(stream, serve).await {
             tracing::debug!("a stream to the backup store ended: {error}");
         }
+        if loan == NO_LOAN {
+            // This remembers a repository that the stream has created.
+            let _ = self.own_status().await;
+        }
     }
 
     async fn own_status(&self) -> Result<Status, Error> {
         let folder = self.folder()?;
         let path = folder.display().to_string();
-        let found = crate::spawn_blocking(move || folder.join("config").try_exists()).await;
-        let found = found.map_err(io::Error::other).flatten();
-        Ok(Status { has_repository: found.map_err(|error| failed(format!("read {path}"), error))?, path })
+        let identities = Identity::folder(self.roots()?);
+        let found = crate::spawn_blocking(move || has_repository(&folder, &identities)).await;
+        let found = found.map_err(|error| failed(format!("read {path}"), error))?;
+        let exists = found.map_err(|error| Error::new(error.kind, format!("failed to use {path}: {error}")))?;
+        Ok(Status { path, has_repository: exists })
     }
 
     /// Asks a node about its repository.

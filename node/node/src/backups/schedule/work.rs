@@ -120,7 +120,7 @@ async fn do_chore(context: &Context, chore: Chore, used: &Used, before: &Status)
 
 /// Returns true if a verification found that snapshots are lost.
 fn is_damage(error: &Error) -> bool {
-    matches!(error.kind, ErrorKind::Damaged | ErrorKind::NoRepository)
+    matches!(error.kind, ErrorKind::Damaged | ErrorKind::NoRepository | ErrorKind::Vanished)
 }
 
 /// Returns the text of an event, if there is news. Sets `flaw` if the result is not good enough.
