@@ -67,6 +67,12 @@ pub struct SnapshotInfo {
     /// The id that the copies of one backup share.
     #[serde(default)]
     pub run: Option<String>,
+    /// The id of the snapshot that the host took for its newest when it made this one.
+    #[serde(default)]
+    pub parent: Option<String>,
+    /// The id of the host's boot.
+    #[serde(default)]
+    pub boot: Option<String>,
     pub volumes: BTreeMap<String, VolumeInfo>,
     /// True if the snapshot holds the state of a mesh.
     pub mesh: bool,

@@ -173,9 +173,14 @@ impl Host {
     }
 
     /// Lists the snapshots of volumes, or only those that hold `volume`, oldest first.
-    pub fn snapshots(&self, volume: Option<&str>, target: &BackupTarget) -> Result<Vec<SnapshotInfo>, Error> {
+    pub fn snapshots(
+        &self,
+        volume: Option<&str>,
+        target: &BackupTarget,
+        on_event: OnEvent<'_>,
+    ) -> Result<Vec<SnapshotInfo>, Error> {
         let filter = Filter { volume: volume.map(str::to_owned), ..Filter::default() };
-        match self.run(target, Action::List { filter }, &mut drop)? {
+        match self.run(target, Action::List { filter }, on_event)? {
             Outcome::Snapshots(all) => Ok(all.into_iter().filter(|snapshot| !snapshot.volumes.is_empty()).collect()),
             other => Err(unexpected(&other)),
         }

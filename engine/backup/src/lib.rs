@@ -4,6 +4,7 @@
 //! it to [`run`], which blocks until the program ends. The key and the credentials travel on the
 //! program's standard input.
 
+mod choice;
 mod error;
 mod event;
 pub mod host;
@@ -13,6 +14,7 @@ mod request;
 pub mod store;
 mod target;
 
+pub use choice::choose;
 pub use error::{Error, ErrorKind};
 pub use event::{Event, Forgotten, Message, Outcome, Phase, Restored, Saved, SnapshotInfo, Verified, VolumeInfo};
 pub use identity::Identity;

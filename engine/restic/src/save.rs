@@ -57,7 +57,8 @@ pub(crate) fn volumes(
         )
     };
     let volumes = held.volumes.iter().map(definition).collect();
-    let info = SnapshotInfo { host: host.clone(), run: run.clone(), owner, volumes, ..SnapshotInfo::default() };
+    let boot = kernel::boot::id().map(str::to_owned);
+    let info = SnapshotInfo { host: host.clone(), run: run.clone(), owner, boot, volumes, ..SnapshotInfo::default() };
     let paths = names.iter().map(|name| Path::new("/").join(VOLUMES).join(name)).collect();
     let mut draft = Draft::begin(repository, info, paths)?;
     if !held.has_reflinks() {
@@ -154,10 +155,12 @@ impl<'a> Draft<'a> {
         let indexed = repository.indexed()?;
         let shared =
             |other: &&Snapshot| info.volumes.keys().filter(|name| other.info.volumes.contains_key(*name)).count();
-        let best = earlier.iter().filter(|other| shared(other) > 0).max_by_key(shared);
+        let related = earlier.iter().filter(|other| shared(other) > 0);
+        let previous = related.clone().max_by_key(shared).map(|other| other.info.id.clone());
+        // After a power failure, a file can have new content and its old times.
+        let best = related.filter(|other| other.info.boot == info.boot).max_by_key(shared);
         // Without a whole parent, all files are read.
         let parent = best.and_then(|best| Parent::load(&indexed, best).ok()).unwrap_or_default();
-        let previous = parent.id.clone();
         Ok(Self { repository, lock, indexed, info, paths, parent: Arc::new(parent), previous, read_bytes: 0 })
     }
 

@@ -21,6 +21,7 @@ const MANUAL: &str = "manual";
 #[serde(default)]
 struct Description {
     version: u32,
+    boot: Option<String>,
     volumes: BTreeMap<String, VolumeInfo>,
 }
 
@@ -32,11 +33,13 @@ pub(crate) struct Snapshot {
 
 /// Writes the time, the host and the content of `info` into `file`.
 pub(crate) fn describe(file: &mut SnapshotFile, info: &SnapshotInfo) {
-    let SnapshotInfo { id: _, time_ms, host, owner, run, volumes, mesh, bytes: _, added_bytes: _ } = info;
+    let SnapshotInfo { id: _, time_ms, host, owner, run, parent: _, boot, volumes, mesh, bytes: _, added_bytes: _ } =
+        info;
     file.time = Timestamp::from_millisecond(time_ms.cast_signed()).unwrap_or_default().to_zoned(TimeZone::UTC);
     file.hostname.clone_from(host);
     file.program_version = concat!("shoal ", env!("CARGO_PKG_VERSION")).to_owned();
-    file.description = serde_json::to_string(&Description { version: VERSION, volumes: volumes.clone() }).ok();
+    file.description =
+        serde_json::to_string(&Description { version: VERSION, boot: boot.clone(), volumes: volumes.clone() }).ok();
     let tags = [
         Some("shoal".to_owned()),
         run.as_ref().map(|run| format!("run={run}")),
@@ -54,7 +57,8 @@ pub(crate) fn describe(file: &mut SnapshotFile, info: &SnapshotInfo) {
 pub(crate) fn info(file: &SnapshotFile) -> SnapshotInfo {
     let values = |prefix: &'static str| file.tags.iter().filter_map(move |tag| tag.strip_prefix(prefix));
     let description = file.description.as_deref().and_then(|text| serde_json::from_str::<Description>(text).ok());
-    let mut described = description.filter(|found| found.version == VERSION).unwrap_or_default().volumes;
+    let Description { version: _, boot, volumes: mut described } =
+        description.filter(|found| found.version == VERSION).unwrap_or_default();
     let slot = values("slot=").find_map(|slot| slot.parse().ok());
     let is_manual = file.tags.contains(MANUAL);
     SnapshotInfo {
@@ -63,6 +67,8 @@ pub(crate) fn info(file: &SnapshotFile) -> SnapshotInfo {
         host: file.hostname.clone(),
         owner: values("service=").next().map(|service| Owner { service: service.to_owned(), slot, is_manual }),
         run: values("run=").next().map(str::to_owned),
+        parent: file.parent.as_ref().map(|id| our_id(id).to_string()),
+        boot,
         volumes: values("volume=").map(|name| (name.to_owned(), described.remove(name).unwrap_or_default())).collect(),
         mesh: file.tags.contains(MESH),
         bytes: file.summary.as_ref().map_or(0, |summary| summary.total_bytes_processed),

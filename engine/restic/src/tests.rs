@@ -194,6 +194,23 @@ fn a_repository_that_has_vanished_is_not_created_again() {
 }
 
 #[test]
+fn the_first_backup_after_a_boot_reads_every_file() {
+    let bench = Bench::new();
+    bench.write("rows", 100);
+    bench.settle();
+    let first = bench.back_up().snapshot;
+    let repository = bench.open();
+    let mut file = repository.opened.get_all_snapshots().unwrap().remove(0);
+    crate::snapshots::describe(&mut file, &backup::SnapshotInfo { boot: Some("earlier".into()), ..first });
+    fs::remove_file(&bench.stored(Kind::Snapshot)[0]).unwrap();
+    file.id = Default::default();
+    let earlier = repository.backend.add(Kind::Snapshot, repository.cipher.seal_json(&file).unwrap()).unwrap();
+    let second = bench.back_up();
+    assert_eq!((second.read_bytes, second.snapshot.parent), (100, Some(earlier.1.to_string())));
+    assert_eq!(bench.back_up().read_bytes, 0);
+}
+
+#[test]
 fn a_backup_after_damage_is_whole() {
     let bench = Bench::new();
     let files = ["a", "b"].map(|name| bench.write(name, 50_000));

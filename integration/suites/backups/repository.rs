@@ -142,6 +142,27 @@ fn restic_checks_and_restores_a_directory() {
 }
 
 #[test]
+fn a_restore_takes_no_snapshot_of_another_host_or_of_the_future() {
+    let bench = Bench::new();
+    let target = format!("{}/repository", bench.0.root().display());
+    bench.sh("echo own > rows");
+    let own = bench.shoal(&format!("volume backup data --to {target}")).ok();
+    let other = bench.0.root().join("volumes/data");
+    fs::create_dir_all(&other).and_then(|()| fs::write(other.join("rows"), "other\n")).expect("it is writable");
+    let add = || bench.restic(&target, "backup --tag shoal --tag volume=data volumes/data");
+    let restore = bench.shoal(&format!("volume restore data --replace --from {target}"));
+
+    let _ = add().args(["--host", "other"]).ok();
+    let restored = restore.run().expect_success();
+    assert_eq!(fs::read_to_string(bench.content("data").join("rows")).expect("it is back"), "own\n");
+    assert!(restored.stderr.contains(own.trim()) && restored.stderr.contains("that of other"), "{restored:?}");
+
+    let _ = add().args(["--time", "2099-01-01 00:00:00"]).ok();
+    let last = bench.shoal(&format!("volume backup data --to {target}")).ok();
+    Bench::refused(&restore, &format!("--snapshot {}", last.trim()));
+}
+
+#[test]
 fn restic_checks_and_restores_a_bucket() {
     if !binaries::has_client("weed") {
         return skip("weed");

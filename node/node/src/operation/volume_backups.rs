@@ -173,6 +173,7 @@ async fn snapshots(
     for (place, cause) in &listing.silent {
         job.warn(format!("skipped {place}: {cause}"));
     }
+    listing.corrupt.iter().for_each(|line| job.warn(line));
     // A policy's target has no repository before its first backup.
     if let Some(name) = listing.absent.first().filter(|_| !selection.targets.is_empty()) {
         return Err(Error::new(ErrorKind::NoRepository, format!("there is no repository in {name}")));

@@ -97,7 +97,7 @@ type Found = (Vec<(BackupTarget, SnapshotInfo)>, Vec<Error>);
 fn find(host: &Host, source: &Source, volume: Option<&str>) -> Result<Found, Error> {
     let (mut found, mut errors) = Found::default();
     for target in sources(host, source)? {
-        match host.snapshots(volume, &target) {
+        match with_progress(&target, |show| host.snapshots(volume, &target, show)) {
             Ok(all) => found.extend(all.into_iter().map(|snapshot| (target.clone(), snapshot))),
             // The first backup of a policy is still to come.
             Err(error)
@@ -139,7 +139,7 @@ pub(super) fn restore(global: &Global, args: &Restore) -> Result<ExitCode, Error
     Ok(ExitCode::SUCCESS)
 }
 
-/// Returns the snapshot that `--snapshot` names, or else the newest one.
+/// Returns the snapshot that `--snapshot` names, or else the newest one of this host.
 fn choose(host: &Host, args: &Restore) -> Result<(BackupTarget, SnapshotInfo), Error> {
     let Restore { volume, snapshot: wanted, .. } = args;
     let (mut found, errors) = find(host, &args.source, Some(volume))?;
@@ -151,6 +151,16 @@ fn choose(host: &Host, args: &Restore) -> Result<(BackupTarget, SnapshotInfo), E
     let hint = format!("list them with `shoal volume snapshots {volume}`");
     if let Some(id) = wanted.as_ref().filter(|_| found.iter().any(|(_, other)| other.id != found[0].1.id)) {
         return Err(Error::new(format!("the IDs of several snapshots begin with {id}")).hint(hint));
+    }
+    if wanted.is_none() && !found.is_empty() {
+        let all: Vec<&SnapshotInfo> = found.iter().map(|(_, snapshot)| snapshot).collect();
+        let replaces = args.replace && args.into.as_ref().is_none_or(|place| place.volume == *volume);
+        let now_ms = kernel::time::now() / 1_000_000;
+        let (at, warning) = backup::choose(&all, &kernel::machine::hostname(), replaces, now_ms).map_err(failed)?;
+        if let Some(warning) = warning {
+            eprintln!("WARNING: {}", builder::excerpt::printable(&warning));
+        }
+        return Ok(found.swap_remove(at));
     }
     found.into_iter().max_by_key(|(_, snapshot)| snapshot.time_ms).ok_or_else(|| match wanted {
         Some(id) => Error::new(format!("no snapshot {id} holds the volume {volume}")).hint(hint),

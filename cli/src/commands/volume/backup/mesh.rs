@@ -60,7 +60,22 @@ fn info(view: &SnapshotView) -> (String, SnapshotInfo) {
     let SnapshotView { id, repository, time_ms, host, service, slot, volumes, mesh, bytes, added_bytes } = view.clone();
     let owner = service.map(|service| Owner { service, slot, is_manual: false });
     let volumes = volumes.into_iter().map(|name| (name, VolumeInfo::default())).collect();
-    (printable(&repository), SnapshotInfo { id, time_ms, host, owner, run: None, volumes, mesh, bytes, added_bytes })
+    (
+        printable(&repository),
+        SnapshotInfo {
+            id,
+            time_ms,
+            host,
+            owner,
+            run: None,
+            parent: None,
+            boot: None,
+            volumes,
+            mesh,
+            bytes,
+            added_bytes,
+        },
+    )
 }
 
 pub(super) fn backup(client: &Client, args: &Backup) -> Result<ExitCode, Error> {
@@ -110,7 +125,12 @@ pub(super) fn restore(client: &Client, args: &Restore) -> Result<ExitCode, Error
     let job = follow(client, &request::VolumeRestore { body })?;
     for (repository, snapshot) in job.snapshots.iter().map(info) {
         let age = crate::output::ago(snapshot.time_ms).to_lowercase();
-        eprintln!("restored snapshot {} of {} ({age}) from {repository}", snapshot.short_id(), output::time(&snapshot));
+        let host = printable(&snapshot.host);
+        eprintln!(
+            "restored snapshot {} of {} ({age}) from {repository}, made on {host}",
+            snapshot.short_id(),
+            output::time(&snapshot)
+        );
     }
     job.volumes.iter().for_each(|volume| println!("{}", printable(volume)));
     Ok(finish(&job))

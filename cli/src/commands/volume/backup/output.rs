@@ -90,7 +90,13 @@ pub(crate) fn forgotten(target: &str, forgotten: &Forgotten) {
 pub(crate) fn restored(name: &str, restored: &Restored) {
     let Restored { snapshot, bytes, previous } = restored;
     let age = ago(snapshot.time_ms).to_lowercase();
-    eprintln!("restored {} from snapshot {} of {} ({age})", show_total(*bytes), snapshot.short_id(), time(snapshot));
+    let host = printable(&snapshot.host);
+    eprintln!(
+        "restored {} from snapshot {} of {} ({age}), made on {host}",
+        show_total(*bytes),
+        snapshot.short_id(),
+        time(snapshot)
+    );
     if let Some(previous) = previous {
         eprintln!("the replaced data is now in the volume {previous}; remove it with `shoal volume rm`");
     }

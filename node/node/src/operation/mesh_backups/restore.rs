@@ -357,6 +357,8 @@ impl Operation for request::MeshRestore {
         let nodes: Vec<Node> = facts.nodes.iter().cloned().chain(workers).collect();
         out.report.warnings.extend(images::warnings(context, &manifest, &nodes).await);
         let Plan { steps, waits, kept, mut withheld, warnings, failures } = plan::plan(facts);
+        let used: BTreeSet<usize> = steps.iter().map(|step| step.source.0).chain([at]).collect();
+        snapshots::check_dates(&facts.snapshots, &used, &ask, context.clock.unix_ms())?;
         out.report.warnings.extend(warnings);
         out.report.failures.extend(failures.into_iter().map(|failure| failure.text));
         if !dry_run {

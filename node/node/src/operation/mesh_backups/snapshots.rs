@@ -32,6 +32,23 @@ pub(super) fn command(ask: &MeshRestoreAsk, wanted: &SnapshotInfo, unwanted: &st
     format!("shoal mesh restore --from {}{key}{replace} --snapshot {}", ask.from.join(" --from "), ids.join(","))
 }
 
+/// Fails if one of the `used` snapshots may be the newest only by a wrong clock.
+pub(super) fn check_dates(
+    all: &[SnapshotInfo],
+    used: &BTreeSet<usize>,
+    ask: &MeshRestoreAsk,
+    now_ms: u64,
+) -> Result<(), Problem> {
+    let all: Vec<&SnapshotInfo> = all.iter().collect();
+    let implied = used.iter().map(|at| all[*at]).filter(|it| !chosen(ask).any(|start| it.id.starts_with(start)));
+    let last: Vec<&SnapshotInfo> = implied.filter_map(|it| it.misdated(&all, now_ms)).collect();
+    let Some((first, others)) = last.split_first() else { return Ok(()) };
+    let command = others.iter().fold(command(ask, first, ""), |command, other| command + "," + other.short_id());
+    Err(Problem::refused(format!(
+        "a clock is or was wrong, so the dates do not tell the newest snapshots; take those that were made last: {command}"
+    )))
+}
+
 /// Adds the next command to the error of a damaged snapshot. `volume` is `None` for the state.
 pub(super) fn advise(
     mut error: Error,
@@ -77,6 +94,8 @@ mod tests {
         let advice = |part| advise(Error::new(ErrorKind::Damaged, "bad"), &all, part, &ask).detail;
         assert!(advice((2, Some("data"))).ends_with("shoal mesh restore --from /r --snapshot b,aaaaaaaa"));
         assert!(advice((1, None)).contains("no older one"));
+        let ahead = [all[1].clone(), SnapshotInfo { time_ms: u64::MAX, ..all[2].clone() }];
+        assert!(check_dates(&ahead, &[0, 1].into(), &ask, 9).unwrap_err().detail.ends_with("--snapshot b,cccccccc"));
         let mut listed = all.map(|it| ((), it));
         ask.snapshot = Some("b,aaaaaaaa".to_owned());
         prefer(&mut listed, &ask).unwrap();

@@ -92,6 +92,32 @@ fn select(snapshots: &[&SnapshotInfo], ask: &VolumeRestoreAsk, receivers: &[Repl
     Ok(newest)
 }
 
+/// Like [`select`], but takes neither a snapshot with a wrong date, nor one of another host in
+/// place of the data of `node`. Also returns a warning.
+fn choose(
+    snapshots: &[&SnapshotInfo],
+    ask: &VolumeRestoreAsk,
+    receivers: &[Replica],
+    node: &str,
+    now_ms: u64,
+) -> Result<(usize, Option<String>), Error> {
+    if ask.snapshot.is_some() || snapshots.is_empty() {
+        return Ok((select(snapshots, ask, receivers)?, None));
+    }
+    let has_slot = |snapshot: &SnapshotInfo| snapshot.owner.as_ref().is_some_and(|owner| owner.slot.is_some());
+    let replaces = ask.replace && ask.name.as_ref().is_none_or(|name| name.is_empty() || *name == ask.volume);
+    if receivers.is_empty() && !snapshots.iter().copied().any(has_slot) {
+        return backup::choose(snapshots, node, replaces, now_ms);
+    }
+    let at = select(snapshots, ask, receivers)?;
+    snapshots[at].check_date(snapshots, now_ms)?;
+    // The snapshots of a replica are its own, wherever it ran.
+    if replaces && (receivers.is_empty() || !has_slot(snapshots[at])) {
+        snapshots[at].check_host(node)?;
+    }
+    Ok((at, None))
+}
+
 /// Keeps the replicas whose data the snapshot holds. A snapshot of one replica may go to another
 /// if only that one waits.
 fn narrow(receivers: &mut Vec<Replica>, snapshot: &SnapshotInfo) -> Result<(), Error> {
@@ -240,7 +266,12 @@ pub(super) async fn run(context: &Arc<Context>, who: &str, ask: VolumeRestoreAsk
         snapshots(context, &ask.from, Some(ask.volume.clone()), job).await?;
     let replicas = replicas::with(context, name).await?;
     let mut receivers = receivers(&replicas, name, &me);
-    let chosen = &listing[select(&listing.iter().map(|(_, it)| it).collect::<Vec<_>>(), &ask, &receivers)?];
+    let all: Vec<&SnapshotInfo> = listing.iter().map(|(_, it)| it).collect();
+    let (at, warning) = choose(&all, &ask, &receivers, node, context.clock.unix_ms())?;
+    if let Some(warning) = warning {
+        job.warn(warning);
+    }
+    let chosen = &listing[at];
     narrow(&mut receivers, &chosen.1)?;
     if ask.snapshot.is_none() && ask.from.targets.is_empty() && !silent.is_empty() {
         check_newest(&chosen.1, &receivers, &known)?;
@@ -337,6 +368,19 @@ mod tests {
             select(&[&own, &stray], &VolumeRestoreAsk::default(), &[replica(0, None)]).ok()
         };
         assert_eq!((pick("n1"), pick("n2")), (Some(1), None));
+    }
+
+    #[test]
+    fn only_a_replica_has_its_data_replaced_by_the_snapshot_of_another_node() {
+        let of_replica = SnapshotInfo { host: "n2".to_owned(), ..snapshot("a", 0) };
+        let of_container = SnapshotInfo { owner: None, ..of_replica.clone() };
+        let ahead = SnapshotInfo { time_ms: u64::MAX, ..of_replica.clone() };
+        let ask = VolumeRestoreAsk { replace: true, ..VolumeRestoreAsk::default() };
+        let passes =
+            |snapshot: &SnapshotInfo, receivers: &[Replica]| choose(&[snapshot], &ask, receivers, "n1", 0).is_ok();
+        let here = [replica(0, Some("n1"))];
+        assert!(passes(&of_replica, &here) && !passes(&of_container, &here) && !passes(&ahead, &here));
+        assert!(!passes(&of_replica, &[]) && !passes(&of_container, &[]));
     }
 
     #[test]
