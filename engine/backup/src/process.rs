@@ -1,10 +1,10 @@
 //! Runs `shoal-backup` as a child process.
 
-use crate::{Error, ErrorKind, Event, Message, Outcome, Request};
+use crate::{Action, Error, ErrorKind, Event, Hook, Message, Outcome, Phase, Request};
 use kernel::sync::locked;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::process::CommandExt;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex};
@@ -25,7 +25,7 @@ struct Children {
 
 impl Cancel {
     /// Makes [`run`] fail with `ErrorKind::Cancelled`, now and in later calls. The child first
-    /// thaws the containers, runs the hook `after` and removes its lock.
+    /// ends the hook `before`, thaws the containers, runs the hook `after` and removes its lock.
     pub fn cancel(&self) {
         let mut children = locked(&self.0);
         children.is_cancelled = true;
@@ -76,11 +76,27 @@ pub fn run(request: &Request, cancel: &Cancel, mut on_event: impl FnMut(Event)) 
     command.env("TZ", "UTC0");
     kernel::child::end_with_thread(&mut command);
     let mut child = command.spawn().map_err(|error| Error::failed("start shoal-backup", &error))?;
-    let answer = converse(&mut child, request, cancel, &mut on_event);
+    let mut is_capturing = false;
+    let answer = converse(&mut child, request, cancel, &mut |event| {
+        if let Event::Progress { phase, .. } = &event {
+            is_capturing = *phase == Phase::Capturing;
+        }
+        on_event(event);
+    });
     if answer.is_err() {
         let _ = kernel::process::send_signal(child.id().cast_signed(), libc::SIGTERM);
     }
-    let status = child.wait().map_or_else(|error| error.to_string(), |status| status.to_string());
+    let status = child.wait();
+    // A child that was killed between the hooks has not undone the work of `before`.
+    if is_capturing
+        && status.as_ref().is_ok_and(|status| status.signal().is_some())
+        && let Action::BackUp { roots, after: Some(Hook { container, command }), .. } = &request.action
+        && let Err(error) =
+            engine::Engine::open_existing(&roots.into()).run_hook(container, "after", command, &|| false)
+    {
+        on_event(Event::Warning(text::error::chain(&error)));
+    }
+    let status = status.map_or_else(|error| error.to_string(), |status| status.to_string());
     match answer {
         Ok(Some(result)) => result,
         _ if cancel.is_cancelled() => Err(Error::new(ErrorKind::Cancelled, "the request was cancelled")),

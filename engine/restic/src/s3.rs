@@ -50,6 +50,17 @@ fn element(body: &[u8], name: &str) -> Option<String> {
     Some(value.chars().filter(|letter| !letter.is_control()).take(200).collect())
 }
 
+/// Rewrites a listing for `rusty_s3`, which accepts only Amazon's namespace, and only owners that
+/// have an id. The parser skips an element with an unknown name.
+fn as_from_amazon(body: &[u8]) -> String {
+    let text = String::from_utf8_lossy(body);
+    let root = text.split_once("<ListBucketResult").and_then(|(_, rest)| rest.split_once('>'));
+    let Some((attributes, content)) = root else { return text.to_string() };
+    let end = if attributes.ends_with('/') { "/>" } else { ">" };
+    let content = content.replace("<Owner", "<Unused").replace("</Owner", "</Unused");
+    format!("<ListBucketResult xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\"{end}{content}")
+}
+
 fn refusal(status: StatusCode, body: &[u8]) -> Error {
     let code = element(body, "Code").unwrap_or_default();
     let (kind, hint) = match status.as_u16() {
@@ -147,7 +158,7 @@ impl S3 {
         action.with_prefix(format!("{}{start}", self.prefix));
         for _ in 0..PAGES_MAX {
             let (_, body) = self.send("list the bucket", || self.client.get(action.sign(SIGNED_FOR)))?;
-            let page = ListObjectsV2::parse_response(&String::from_utf8_lossy(&body))
+            let page = ListObjectsV2::parse_response(&as_from_amazon(&body))
                 .map_err(|error| Error::failed("read the listing of the bucket", &error))?;
             for object in &page.contents {
                 found(object.key.strip_prefix(&self.prefix).unwrap_or(&object.key), object.size.unwrap_or(0))?;
@@ -256,6 +267,19 @@ mod tests {
     fn amazon_names_its_region() {
         let hosts = ["s3.eu-west-1.amazonaws.com", "s3-us-west-2.amazonaws.com", "s3.amazonaws.com", "localhost"];
         assert_eq!(hosts.map(region_of), [Some("eu-west-1"), Some("us-west-2"), None, None]);
+    }
+
+    #[test]
+    fn a_listing_may_have_any_namespace_and_any_owner() {
+        let parse = |text: &str| ListObjectsV2::parse_response(&as_from_amazon(text.as_bytes()));
+        for namespace in ["", " xmlns=\"http://doc.s3.amazonaws.com/2006-03-01\""] {
+            let object = "<Contents><Key>a</Key><Owner><DisplayName>b</DisplayName></Owner><Size>7</Size></Contents>";
+            let page =
+                parse(&format!("<?xml version=\"1.0\"?><ListBucketResult{namespace}>{object}</ListBucketResult>"));
+            let found: Vec<_> = page.unwrap().contents.into_iter().map(|it| (it.key, it.size)).collect();
+            assert_eq!(found, [("a".to_owned(), Some(7))]);
+        }
+        assert!(parse("<html></html>").is_err(), "another document is no empty listing");
     }
 
     #[test]

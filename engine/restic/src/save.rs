@@ -69,8 +69,9 @@ pub(crate) fn volumes(
         if let Err(error) = repository.job.check() {
             return (Err(error), Ok(()));
         }
-        let moment = run_hook(&engine, "before", hooks.before).and_then(|()| draft.capture(&held));
-        (moment, run_hook(&engine, "after", hooks.after))
+        let has_failed = || repository.job.check().is_err();
+        let moment = run_hook(&engine, "before", hooks.before, &has_failed).and_then(|()| draft.capture(&held));
+        (moment, run_hook(&engine, "after", hooks.after, &|| false))
     });
     let saved = moment.and_then(|moment| draft.second_pass(&engine, moment));
     if let (Err(_), Err(error)) = (&saved, &after) {
@@ -88,9 +89,9 @@ fn check_data(engine: &Engine, volume: &str, host: &str) -> Result<(), Error> {
     engine.volumes().check(volume).loss().map_or(Ok(()), |loss| Err(Error::data_lost(volume, host, &loss)))
 }
 
-fn run_hook(engine: &Engine, name: &str, hook: Option<&Hook>) -> Result<(), Error> {
+fn run_hook(engine: &Engine, name: &str, hook: Option<&Hook>, is_cancelled: &dyn Fn() -> bool) -> Result<(), Error> {
     let Some(Hook { container, command }) = hook else { return Ok(()) };
-    let ran = engine.run_hook(container, name, command);
+    let ran = engine.run_hook(container, name, command, is_cancelled);
     ran.map_err(|error: EngineError| Error::new(ErrorKind::Hook, text::error::chain(&error)))
 }
 

@@ -126,6 +126,7 @@ fn a_missed_backup_is_made_at_the_start_and_damage_is_reported() {
     let bench = Bench::new();
     let repo = bench.0.root().join("repo");
     let policy = format!(r#"shoal.backup={{"schedule":"@daily","to":["{}"]}}"#, repo.display());
+    bench.refused(&format!("create --network none --annotation {policy} {IMAGE} true"), "nothing to back up");
     let id =
         bench.ok(&format!("create --name db --network none --annotation {policy} -v data:/data {IMAGE} sleep 1000"));
     let history = serde_json::json!({repo.display().to_string(): {"history": {"since_ms": 1}}});

@@ -121,6 +121,25 @@ impl Drop for Backup {
     }
 }
 
+#[test]
+fn the_hook_after_runs_at_once_if_a_backup_is_cancelled_or_killed() {
+    let host = with_image(Host::new("moment-cancel"));
+    run(&host, "-v data:/data", "probe pause");
+    let mark = content(&host, "data").join("prepared");
+    let hooks = ["--before", ": > /data/prepared; sleep 1000", "--after", "rm /data/prepared"];
+    for signal in [Signal::SIGTERM, Signal::SIGKILL] {
+        let mut command = backup(&host, "repo").arg("data").args(hooks).command();
+        let mut running = Backup(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap(), None);
+        eventually("`before` runs", PATIENCE, || mark.exists().then_some(()));
+        let child = Cmd::new("pgrep").args(["-x", "shoal-backup", "-P", &running.0.id().to_string()]).ok();
+        running.1 = child.trim().parse().ok();
+        running.signal(signal);
+        let status = eventually("the command ends", PATIENCE, || running.0.try_wait().unwrap());
+        running.1 = None;
+        assert!(!status.success() && !mark.exists(), "{signal}");
+    }
+}
+
 /// A container whose volume takes long enough to list that a test can catch its freeze.
 struct Slow {
     host: Host,

@@ -19,13 +19,21 @@ const TIMEOUT: Duration = Duration::from_secs(3600);
 const OUTPUT_BYTES_MAX: usize = 1024;
 /// The time for the runtime to exit after its process was killed.
 const KILL_PATIENCE: Duration = Duration::from_secs(2);
+/// The interval at which a running hook is checked for a cancellation.
+const POLL: Duration = Duration::from_millis(250);
 /// Reads after the exit. They empty the pipe, but do not go on for a process in the background.
 const LAST_READS_MAX: usize = 16;
 
 impl Engine {
-    /// Runs a hook as the container's user, and kills it after a timeout. `name` stands for it in
-    /// errors. An empty command does nothing.
-    pub fn run_hook(&self, container: &str, name: &str, command: &[String]) -> Result<(), EngineError> {
+    /// Runs a hook as the container's user, and kills it after a timeout or once `is_cancelled`.
+    /// `name` stands for it in errors. An empty command does nothing.
+    pub fn run_hook(
+        &self,
+        container: &str,
+        name: &str,
+        command: &[String],
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> Result<(), EngineError> {
         if command.is_empty() {
             return Ok(());
         }
@@ -37,12 +45,13 @@ impl Engine {
             return Err(failed(format!("the container is {}", container.state.status.as_str())));
         }
         let (folder, _held) = exec_folder(&container.run).map_err(|error| failed(error.to_string()))?;
-        let ended = self.exec_hook(&container, &folder, command, timeout);
+        let ended = self.exec_hook(&container, &folder, command, timeout, is_cancelled);
         std::fs::remove_dir_all(&folder).ok();
         let (status, output) = ended.map_err(|error| failed(error.to_string()))?;
         let cause = match status {
             Some(status) if status.success() => return Ok(()),
             Some(status) => format!("it exited with code {}", status.code().unwrap_or(255)),
+            None if is_cancelled() => "it was cancelled".to_owned(),
             None => format!("it was killed after {timeout:?}"),
         };
         // The container chooses the output, which ends up on terminals and in alerts.
@@ -56,6 +65,7 @@ impl Engine {
         folder: &Path,
         args: &[String],
         timeout: Duration,
+        is_cancelled: &dyn Fn() -> bool,
     ) -> Result<(Option<ExitStatus>, Vec<u8>), EngineError> {
         let spec = file::load(&container.run.join("config.json"))?;
         let options = ExecOptions { args: args.to_vec(), ..ExecOptions::default() };
@@ -70,7 +80,7 @@ impl Engine {
             let (output, input) = io::pipe()?;
             let mut child = command.stdin(Stdio::null()).stdout(input.try_clone()?).stderr(input).spawn()?;
             // `command` keeps the pipe open, so a read never meets its end.
-            let watched = watch(&child, &output, timeout);
+            let watched = watch(&child, &output, timeout, is_cancelled);
             let status = child.try_wait()?;
             if status.is_none() {
                 kill(&mut child, folder)?;
@@ -81,16 +91,21 @@ impl Engine {
     }
 }
 
-/// Returns the end of the output when the process has exited or the time is up.
-fn watch(child: &Child, mut output: &PipeReader, timeout: Duration) -> io::Result<Vec<u8>> {
+/// Returns the end of the output when the process has exited, is cancelled or has run out of time.
+fn watch(
+    child: &Child,
+    mut output: &PipeReader,
+    timeout: Duration,
+    is_cancelled: &dyn Fn() -> bool,
+) -> io::Result<Vec<u8>> {
     let exited = pidfd_open(child.id().cast_signed())?;
     let began = Instant::now();
     let mut last_reads = 0;
     let mut tail = Vec::new();
     let mut block = vec![0; 64 << 10];
-    while let Some(left) = timeout.checked_sub(began.elapsed()) {
+    while let Some(left) = timeout.checked_sub(began.elapsed()).filter(|_| !is_cancelled()) {
         let sources = [(output.as_fd(), PollFlags::POLLIN, false), (exited.as_fd(), PollFlags::POLLIN, true)];
-        let ready = kernel::poll::ready(&sources, Some(left))?;
+        let ready = kernel::poll::ready(&sources, Some(left.min(POLL)))?;
         if ready.contains(&false) {
             let count = output.read(&mut block)?;
             tail.extend_from_slice(&block[..count]);
