@@ -9,7 +9,8 @@ use text::quantity::{show_duration, show_total};
 pub(crate) fn cell(backups: &[BackupStatus]) -> String {
     let Some(last_ms) = backups.iter().map(|backup| backup.last_ms).min() else { return String::new() };
     let problem = backups.iter().find_map(problem).map(|word| format!(" ({word})"));
-    last_ms.map_or_else(|| "never".to_owned(), ago) + &problem.unwrap_or_default()
+    // Snapshots may exist from before the policy, or from a former mesh.
+    last_ms.map_or_else(|| "pending".to_owned(), ago) + &problem.unwrap_or_default()
 }
 
 fn problem(backup: &BackupStatus) -> Option<&'static str> {

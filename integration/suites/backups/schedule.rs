@@ -117,3 +117,30 @@ fn jobs_global_services_and_stopped_replicas_are_backed_up_too() {
     }
     shows(node, &["service", "explain", "agent"], &format!("its backups leave out the host path {root}/config"));
 }
+
+#[test]
+fn the_last_backup_is_known_to_the_new_home_after_a_move() {
+    let mesh = Mesh::new();
+    let line = |node: &Node, line: &str| node.shoal(line.split(' ')).deadline(3 * PATIENCE).ok();
+    mesh.nodes[1..].iter().for_each(Node::load_image);
+    let mounts = "--mount type=volume,source=data,target=/data --mount type=volume,source=log,target=/log";
+    let flags = "--backup @yearly --stop-grace-period 0s --wait";
+    line(&mesh.nodes[0], &format!("service create --name db {mounts} {flags} {IMAGE} sleep 1000"));
+    let status = |node: &Node| get(node, "services/db")["backups"][0].clone();
+    let name =
+        eventually("the replica has a home", PATIENCE, || status(&mesh.nodes[0])["node"].as_str().map(str::to_owned));
+    let home = mesh.nodes.iter().find(|node| node.name == name).unwrap();
+    let other = mesh.nodes.iter().find(|node| node.name != name).unwrap();
+    line(home, "volume backup data");
+    eventually("the backup counts", PATIENCE, || status(other)["last_ms"].as_u64());
+
+    line(home, &format!("node drain --move-volumes {name}"));
+    let is_moved = |status: &Value| status["node"] != name.as_str() && status["volumes"][1] == "log";
+    let moved = eventually("the volumes have moved", 2 * PATIENCE, || Some(status(other)).filter(is_moved));
+    assert!(moved["last_ms"].is_u64(), "{moved}");
+    let successor = mesh.nodes.iter().find(|node| moved["node"] == node.name.as_str()).unwrap();
+    eventually("two nodes have the history", PATIENCE, || {
+        let has_history = |row: &&Value| row.to_string().contains("/backup/db/") && row["body"]["success"].is_object();
+        (get(successor, "rows/backup-status").as_array()?.iter().filter(has_history).count() == 2).then_some(())
+    });
+}

@@ -63,6 +63,7 @@ const SLOW: &[&str] = &[
     "teams::mirrors::mirrors_use_the_registry_of_the_mesh_without_a_login_and_report_a_pattern_without_a_match",
     "backups::standby::renewals_go_on_after_a_power_cut_and_with_a_further_volume",
     "backups::standby::an_emptied_volume_does_not_empty_its_standby",
+    "backups::schedule::the_last_backup_is_known_to_the_new_home_after_a_move",
     "mesh::recovery::volumes_that_a_container_has_created_again_are_not_taken_for_the_lost_ones",
     "mesh::recovery::a_node_does_not_start_below_the_mount_point_of_its_data",
     "observe::notifications::a_promotion_is_mailed_and_outlasts_the_node_that_made_it",

@@ -90,7 +90,7 @@ function lastBackup(backups) {
   const oldest = Math.min(...backups.map(({ last_ms }) => last_ms ?? 0));
   const problem = backups.some(({ error }) => error) ? "failing" : backups.some(({ is_overdue }) => is_overdue) && "overdue";
   const targets = new Set(backups.map(({ target }) => target));
-  return html`${oldest ? ago(oldest) : "never"} ${problem && badge(["warn", problem])}<small>to ${[...targets].join(", ")}</small>`;
+  return html`${oldest ? ago(oldest) : "pending"} ${problem && badge(["warn", problem])}<small>to ${[...targets].join(", ")}</small>`;
 }
 
 /**

@@ -25,7 +25,7 @@ export const RESOURCE_VIEWS = [
   ["/routes", "Routes", "store_app:8000"],
   ["/certificates", "Certificates", "store.localhost"],
   ["/networks", "Networks", "store_default"],
-  ["/volumes", "Volumes", /store_data.*never\s*to mesh/s],
+  ["/volumes", "Volumes", /store_data.*pending\s*to mesh/s],
   ["/secrets", "Secrets and configs", "store_password"],
 ];
 

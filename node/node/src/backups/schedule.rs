@@ -120,10 +120,11 @@ async fn round(context: &Arc<Context>, plan: &Plan, started: &mut BTreeMap<Strin
         }
     }
     // The next round repeats a write that fails.
-    let new = Status::new(plan.now);
-    let changes = steps.obsolete.iter().map(|key| (key, None)).chain(steps.new.iter().map(|key| (key, Some(&new))));
-    for (key, status) in changes {
-        let _ = backups.write_status(key, status).await;
+    for key in &steps.obsolete {
+        let _ = backups.write_status(key, None).await;
+    }
+    for (key, status) in &steps.new {
+        let _ = backups.write_status(key, Some(status)).await;
     }
 }
 

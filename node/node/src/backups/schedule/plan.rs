@@ -16,6 +16,9 @@ const STATE_MS: (Ms, Ms) = (5 * MINUTE_MS, HOUR_MS);
 const PRUNE_MS: Ms = 24 * HOUR_MS;
 /// The longest delay after a failed chore. The first is a minute, and each failure doubles it.
 const RETRY_MS_MAX: Ms = 6 * HOUR_MS;
+/// The volumes of a replica change their home one by one, and its tasks have other keys meanwhile.
+/// The rows of a service therefore stay for this long after a change.
+const SETTLE_MS: Ms = 10 * MINUTE_MS;
 /// The numbers of backups and of chores that a node runs at once. Each needs a process.
 const AT_ONCE: usize = 2;
 
@@ -27,7 +30,7 @@ pub(super) struct Backup {
     pub(super) target: BackupTarget,
 }
 
-/// A repository that holds recent backups.
+/// A repository that holds backups of a policy.
 #[derive(Debug, Clone)]
 pub(super) struct Used {
     pub(super) place: Place,
@@ -68,8 +71,8 @@ pub(crate) struct Plan {
 pub(super) struct Steps {
     /// The keys of the tasks that this node may run. It cancels all others.
     pub(super) own: BTreeSet<String>,
-    /// The keys of its tasks that have no status yet.
-    pub(super) new: Vec<String>,
+    /// The rows to write for the tasks that are new to this node.
+    pub(super) new: Vec<(String, Status)>,
     /// The keys of the rows to delete.
     pub(super) obsolete: Vec<String>,
     /// The tasks to run, the longest due first.
@@ -229,9 +232,13 @@ impl Plan {
             }
             steps.own.insert(key.clone());
             let Some(status) = self.statuses.get(&key) else {
-                steps.new.push(key);
+                steps.new.push((key, Status::new(self.now)));
                 continue;
             };
+            // The row of a former home leaves the mesh with it.
+            if matches!(task, Task::Backup(_)) && !self.statuses.has_own_row(&key) {
+                steps.new.push((key, status.clone()));
+            }
             let due_ms = match &task {
                 Task::Backup(backup) => self.due_ms(backup, status),
                 Task::Chore(chore, used) => chore.due_ms(used, status),
@@ -240,8 +247,15 @@ impl Plan {
         }
         due.sort_by_key(|(due_ms, _)| *due_ms);
         steps.due = due.into_iter().map(|(_, task)| task).collect();
-        steps.obsolete = self.statuses.obsolete(|key| all.contains(key));
+        steps.obsolete = self.statuses.obsolete(|key| all.contains(key) || self.may_return(key));
         steps
+    }
+
+    /// Returns true if the backup with this key may be missing only while volumes change homes.
+    fn may_return(&self, key: &str) -> bool {
+        let service = key.strip_prefix("backup/").and_then(|rest| rest.rsplit_once('/')).map(|(service, _)| service);
+        let mut replicas = self.facts.replicas.iter().filter(|replica| Some(replica.service.as_str()) == service);
+        replicas.any(|it| it.activity == Activity::Moving || self.now.saturating_sub(it.changed_ms) < SETTLE_MS)
     }
 }
 

@@ -10,8 +10,6 @@ use std::collections::BTreeMap;
 const VERSION: u32 = 1;
 /// A time further ahead comes from a wrong clock, and must not postpone a backup.
 const AHEAD_MS_MAX: Ms = 5 * 60_000;
-/// A repository counts as in use for this long after it got its last copy.
-const USED_MS: Ms = 30 * 24 * 3_600_000;
 /// Maximum number of repositories in one row.
 const PLACES_MAX: usize = 8;
 /// Maximum length of an error in a row.
@@ -39,7 +37,7 @@ pub(super) struct Success {
     pub(super) duration_ms: Ms,
     pub(super) frozen_ms: Ms,
     pub(super) bytes: u64,
-    /// The repositories in use, the most recent first.
+    /// The repositories that have got copies, the most recent first.
     pub(super) places: Vec<Place>,
     /// The reason why old snapshots could not be removed afterwards.
     pub(super) retention_error: Option<String>,
@@ -93,8 +91,7 @@ impl Success {
     fn following(mut self, before: Option<&Self>) -> Self {
         self.count = before.map_or(0, |before| before.count).saturating_add(1);
         for place in before.into_iter().flat_map(|before| &before.places) {
-            let is_recent = self.at_ms.saturating_sub(place.used_ms) < USED_MS;
-            if is_recent && self.places.len() < PLACES_MAX && self.places.iter().all(|new| new.name != place.name) {
+            if self.places.len() < PLACES_MAX && self.places.iter().all(|new| new.name != place.name) {
                 self.places.push(place.clone());
             }
         }
@@ -189,6 +186,10 @@ impl Statuses {
 
     pub(super) fn get(&self, key: &str) -> Option<&Status> {
         self.merged.get(key)
+    }
+
+    pub(super) fn has_own_row(&self, key: &str) -> bool {
+        self.own.contains_key(key)
     }
 
     /// Returns the keys of this node's rows that are outdated, or whose task no longer exists.

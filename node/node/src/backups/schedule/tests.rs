@@ -47,7 +47,7 @@ impl World {
     fn due(&mut self, node: &str, now: Ms) -> Vec<Task> {
         let steps = self.plan(node, now).steps(&node.into());
         self.rows.retain(|(writer, key), _| writer.as_str() != node || !steps.obsolete.contains(key));
-        self.rows.extend(steps.new.into_iter().map(|key| ((node.into(), key), Status::new(now))));
+        self.rows.extend(steps.new.into_iter().map(|(key, status)| ((node.into(), key), status)));
         self.plan(node, now).steps(&node.into()).due
     }
 
@@ -139,6 +139,36 @@ fn the_history_follows_a_volume_and_obsolete_rows_go() {
     assert_eq!(writers(&mut world), ["n2"]);
     world.replicas.clear();
     assert!(writers(&mut world).is_empty());
+}
+
+#[test]
+fn the_history_outlasts_a_move_of_two_volumes_and_the_former_home() {
+    let mut world = World::new();
+    world.replicas[0].volumes.insert("log".to_owned());
+    world.backed_up(success(HOUR, &[]), HOUR);
+    let now = HOUR + 30 * MINUTE;
+    let before = world.replicas[0].clone();
+    let after = Replica { home: "n2".into(), changed_ms: now, ..before.clone() };
+    let part = |replica: &Replica, name: &str| Replica { volumes: [name.to_owned()].into(), ..replica.clone() };
+    for replicas in [vec![part(&after, "data"), part(&before, "log")], vec![after]] {
+        world.replicas = replicas;
+        for node in ["n1", "n2"] {
+            world.due(node, now);
+        }
+    }
+    world.rows.retain(|(node, _), _| node.as_str() != "n1");
+    assert_eq!(world.plan("n3", now).views()[0].last_ms, Some(HOUR));
+    world.due("n2", now + 10 * MINUTE);
+    assert_eq!(world.rows.len(), 1);
+}
+
+#[test]
+fn a_store_without_new_copies_is_still_verified() {
+    let mut world = World::new();
+    world.backed_up(success(HOUR, &["n2"]), HOUR);
+    let now = 1_000 * HOUR;
+    world.backed_up(success(now, &["n3"]), now);
+    assert!(world.chores("n2", now).contains(&Chore::Verify));
 }
 
 #[test]
