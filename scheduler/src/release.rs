@@ -69,6 +69,8 @@ pub struct Facts {
 pub enum Action {
     /// Name this node as the driver.
     Claim,
+    /// Store the networks, secrets, configs and quota.
+    Prepare,
     /// Create or update these services, and record their generations.
     Apply(Vec<String>),
     /// Remove the obsolete services and networks.
@@ -141,6 +143,9 @@ impl Driver {
 
     /// Returns the cause for each service that has failed for good or has missed its deadline.
     fn failures<'a>(&mut self, now: Ms, services: &'a BTreeMap<String, Standing>) -> BTreeMap<&'a str, String> {
+        // A step that is taken again starts with new timers.
+        self.failed_since.retain(|name, _| services.contains_key(name));
+        self.unready_since.retain(|name, _| services.contains_key(name));
         let mut failures = BTreeMap::new();
         for (name, Standing { stage, detail, deadline_ms }) in services {
             let failed_ms = lasted(&mut self.failed_since, name, *stage == Stage::Failed, now);
@@ -166,6 +171,9 @@ fn lasted(since: &mut BTreeMap<String, Ms>, name: &str, holds: bool, now: Ms) ->
 }
 
 fn next(row: &StackRow, services: &BTreeMap<String, Standing>, failures: &BTreeMap<&str, String>) -> Option<Action> {
+    if row.prepares {
+        return Some(Action::Prepare);
+    }
     let waiting = || row.steps.iter().filter(|(_, step)| step.generation.is_none());
     if row.prunes && !row.current.staged && waiting().next().is_none() {
         return Some(Action::Prune);

@@ -5,6 +5,8 @@ mod show;
 
 use crate::commands::container::flags::pair;
 use crate::commands::service::wait::{Wait, wait_for};
+use crate::commands::stack::file::check_size;
+use crate::commands::stack::release::follow;
 use crate::error::Error;
 use crate::output::each;
 use crate::output::listing::{Inspection, Output};
@@ -158,13 +160,7 @@ fn update(kind: FileKind, client: &Client, update: &Update) -> Result<(), Error>
     labels.retain(|key, _| !label_rm.contains(key));
     labels.extend(label_add.iter().map(|label| pair(label)));
     let body = FileUpdate { labels: Some(labels), data };
-    let request = request::SecretUpdate {
-        name: name.clone(),
-        generation: Some(generation),
-        dry_run: *dry_run,
-        skip_stack: None,
-        body,
-    };
+    let request = request::SecretUpdate { name: name.clone(), generation: Some(generation), dry_run: *dry_run, body };
     let change = client.update_file(kind, request)?;
     change.warnings.iter().for_each(|warning| eprintln!("WARNING: {warning}"));
     if !change.failures.is_empty() {
@@ -177,6 +173,7 @@ fn update(kind: FileKind, client: &Client, update: &Update) -> Result<(), Error>
         return Ok(());
     }
     println!("{name}");
+    change.releases.iter().try_for_each(|(stack, release)| follow(client, stack, release, wait))?;
     wait_for(client, &change.updated_services, wait)
 }
 
@@ -197,13 +194,4 @@ fn read_value(kind: FileKind, file: &Path) -> Result<Vec<u8>, Error> {
     }
     check_size(kind, &format!("from {source}"), &value)?;
     Ok(value)
-}
-
-/// Fails if `value` is too large. `described` identifies the value in the message.
-pub(super) fn check_size(kind: FileKind, described: &str, value: &[u8]) -> Result<(), Error> {
-    if value.len() <= kind.bytes_max() {
-        return Ok(());
-    }
-    let error = Error::new(format!("the {kind} {described} is larger than {} KiB", kind.bytes_max() / 1024));
-    Err(error.hint("put large files into the image or a volume"))
 }

@@ -41,7 +41,7 @@ enum ResolveImage {
 enum Reaction {
     /// Change no further service
     Stop,
-    /// Restore the last release that succeeded; jobs are neither undone nor run again
+    /// Undo the changes of the release; jobs are neither undone nor run again
     Rollback,
 }
 

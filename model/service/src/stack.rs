@@ -3,8 +3,10 @@
 //! The row names the services of a release, but lacks their specs. Those are in the release's
 //! definition, which has rows of its own and never changes.
 
+mod merge;
+
 use crate::node_id::NodeId;
-use crate::spec::{ServiceSpec, check_name};
+use crate::spec::{FileKind, ServiceSpec, check_name};
 use crate::time::Ms;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -14,6 +16,8 @@ use thiserror::Error;
 
 /// Number of releases that a stack keeps.
 pub const RELEASES_MAX: usize = 10;
+/// Number of rotated secrets and configs that a stack remembers, which keeps its row small.
+const ROTATIONS_MAX: usize = 64;
 
 /// The releases of one stack.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,9 +40,36 @@ pub struct StackRow {
     /// True until the current release has removed `obsolete` and the networks that it lacks.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub prunes: bool,
+    /// True until the current release has stored its networks, secrets, configs and quota, which
+    /// are its first changes.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub prepares: bool,
+    /// The earlier state of the objects that the current release changes, if it may be rolled back
+    /// automatically.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub undo: Option<DefinitionRef>,
+    /// The latest rotation of each secret and config, oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub rotations: Vec<Rotation>,
 }
 
-/// One deploy or rollback of a stack.
+/// One version of a secret or config.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FileVersion {
+    pub kind: FileKind,
+    pub name: String,
+    pub version: String,
+}
+
+/// A value that a secret or config got outside a deploy. The rollback of a deploy keeps it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Rotation {
+    /// The number of the last release that was to give the value to the services.
+    pub release: u64,
+    pub file: FileVersion,
+}
+
+/// One change of a stack.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(extend("x-public" = true))]
 pub struct StackRelease {
@@ -52,6 +83,8 @@ pub struct StackRelease {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ended_ms: Option<Ms>,
     pub state: ReleaseState,
+    #[serde(default)]
+    pub origin: ReleaseOrigin,
     /// The cause of a failure, or a remark on a success.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub message: String,
@@ -67,7 +100,7 @@ pub struct StackRelease {
     /// The number of the restored release, if this is a rollback.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restores: Option<u64>,
-    /// True if the failure of the release before caused this rollback.
+    /// True if no operator has asked for this rollback.
     #[serde(default)]
     pub automatic: bool,
     /// The number of services in the definition.
@@ -108,6 +141,19 @@ pub enum ReleaseState {
     Replaced,
 }
 
+/// The kind of change that began a release.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum ReleaseOrigin {
+    /// A deploy or a rollback of the stack.
+    #[default]
+    Deploy,
+    /// A new value of a secret or config.
+    Rotation,
+    /// Changes of single services, as `docker stack deploy` and `service update` make them.
+    Direct,
+}
+
 /// The reaction to a failed release.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
@@ -115,7 +161,7 @@ pub enum OnFailure {
     /// Change no further service.
     #[default]
     Stop,
-    /// Restore the last release that succeeded. Jobs are neither undone nor run again.
+    /// Undo the changes of the release. Jobs are neither undone nor run again.
     Rollback,
 }
 
@@ -130,9 +176,13 @@ pub struct ReleaseStep {
     /// True if the service did not exist before the release.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_new: bool,
-    /// True for a job in a rollback. It stays as it is, and only passes on its dependencies.
+    /// True if the service stays as it is and only passes on its dependencies, as a job does in a
+    /// rollback.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_skipped: bool,
+    /// True once this release, or an unfinished one that it has replaced, has taken the step.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub was_taken: bool,
     /// The lowest counter of forced updates after the step. It runs a failed job again, and a step
     /// that is repeated does not raise it twice.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -178,7 +228,53 @@ pub enum DependencyError {
     Cycle(Vec<String>),
 }
 
+impl FileVersion {
+    /// Returns true if both are versions of one secret or config.
+    #[must_use]
+    pub fn is_same_file(&self, other: &Self) -> bool {
+        self.kind == other.kind && self.name == other.name
+    }
+
+    /// Returns true if `spec` uses another version of the secret or config.
+    #[must_use]
+    pub fn is_lacking_in(&self, spec: &ServiceSpec) -> bool {
+        spec.template.files.iter().any(|file| file.refers_to(self.kind, &self.name) && file.version != self.version)
+    }
+
+    /// Makes `spec` use this version wherever it uses the secret or config.
+    pub fn apply_to(&self, spec: &mut ServiceSpec) {
+        for file in spec.template.files.iter_mut().filter(|file| file.refers_to(self.kind, &self.name)) {
+            file.version.clone_from(&self.version);
+        }
+    }
+}
+
+impl StackRelease {
+    /// Returns true for a deploy or a rollback that an operator has asked for.
+    fn is_command(&self) -> bool {
+        self.origin == ReleaseOrigin::Deploy && !self.automatic
+    }
+}
+
 impl StackRow {
+    /// Returns a row whose only release is `current`, without steps.
+    #[must_use]
+    pub fn new(name: &str, current: StackRelease, driver: NodeId) -> Self {
+        Self {
+            v: 1,
+            name: name.to_owned(),
+            past: Vec::new(),
+            current,
+            driver,
+            steps: BTreeMap::new(),
+            obsolete: BTreeSet::new(),
+            prunes: false,
+            prepares: false,
+            undo: None,
+            rotations: Vec::new(),
+        }
+    }
+
     /// Returns all releases, oldest first.
     pub fn releases(&self) -> impl DoubleEndedIterator<Item = &StackRelease> {
         self.past.iter().chain([&self.current])
@@ -194,6 +290,38 @@ impl StackRow {
     #[must_use]
     pub fn is_running(&self) -> bool {
         self.current.state == ReleaseState::Running
+    }
+
+    /// Returns the last deploy or rollback that an operator has asked for.
+    #[must_use]
+    pub fn command(&self) -> Option<&StackRelease> {
+        self.releases().rfind(|release| release.is_command())
+    }
+
+    /// Returns the automatic rollback that followed the failure of [`Self::command`].
+    #[must_use]
+    pub fn undoing(&self) -> Option<&StackRelease> {
+        let failed = self.command().filter(|command| command.state == ReleaseState::Failed)?;
+        self.releases().find(|release| release.automatic && release.number > failed.number)
+    }
+
+    /// Makes the current release take all its steps again, in their order.
+    pub fn restart_steps(&mut self) {
+        self.steps.values_mut().for_each(|step| step.generation = None);
+    }
+
+    /// Records that the current release gives the new value `file` to the services.
+    pub fn add_rotation(&mut self, file: FileVersion) {
+        self.rotations.retain(|earlier| !earlier.file.is_same_file(&file));
+        if self.rotations.len() >= ROTATIONS_MAX {
+            self.rotations.remove(0);
+        }
+        self.rotations.push(Rotation { release: self.current.number, file });
+    }
+
+    /// Returns the values that the release `number` and later ones have rotated.
+    pub fn rotated_since(&self, number: u64) -> impl Iterator<Item = &FileVersion> {
+        self.rotations.iter().filter(move |rotation| rotation.release >= number).map(|rotation| &rotation.file)
     }
 
     /// Returns the release that a rollback restores by default: the last earlier one that
@@ -215,6 +343,7 @@ impl StackRow {
         self.current.ended_ms = Some(now);
         self.obsolete.clear();
         self.prunes = false;
+        self.prepares = false;
         if state == ReleaseState::Succeeded {
             self.steps.clear();
         }
@@ -222,10 +351,15 @@ impl StackRow {
 
     /// Makes this row the successor of `before`, whose releases become its history.
     pub fn follow(&mut self, mut before: Self) {
+        self.current.number = before.current.number.saturating_add(1);
         if before.is_running() {
             before.end(ReleaseState::Replaced, String::new(), self.current.created_ms);
+            // Some services may still lack these values.
+            for rotation in before.rotations.iter_mut().filter(|it| it.release == before.current.number) {
+                rotation.release = self.current.number;
+            }
         }
-        self.current.number = before.current.number.saturating_add(1);
+        self.rotations = before.rotations;
         self.past = before.past;
         self.past.push(before.current);
         while self.past.len() >= RELEASES_MAX && self.drop_oldest() {}

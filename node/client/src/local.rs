@@ -265,10 +265,10 @@ impl Client {
 
     /// Changes a secret or config. Both take the same parameters.
     pub fn update_file(&self, kind: FileKind, update: request::SecretUpdate) -> Result<FileChange, ClientError> {
-        let request::SecretUpdate { name, generation, dry_run, skip_stack, body } = update;
+        let request::SecretUpdate { name, generation, dry_run, body } = update;
         match kind {
-            FileKind::Secret => self.call(&request::SecretUpdate { name, generation, dry_run, skip_stack, body }),
-            FileKind::Config => self.call(&request::ConfigUpdate { name, generation, dry_run, skip_stack, body }),
+            FileKind::Secret => self.call(&request::SecretUpdate { name, generation, dry_run, body }),
+            FileKind::Config => self.call(&request::ConfigUpdate { name, generation, dry_run, body }),
         }
     }
 

@@ -11,7 +11,7 @@ mod rows;
 pub(crate) use cipher::{LockedKeys, MeshKey};
 pub use error::SecretError;
 pub(crate) use keyring::forget_keys;
-pub(crate) use rows::Record;
+pub(crate) use rows::{FileState, Record};
 
 use crate::host::traits::FileContent;
 use crate::startup::Startup;
@@ -21,6 +21,7 @@ use p2p::Mesh;
 use p2p::mesh::{self, Actor, Change, Durability};
 use p2p::table::{Body, Key, Row, Table};
 use scheduler::workload::InstanceConfig;
+use service::stack::FileVersion;
 use service::{FileKind, FileRef};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -28,8 +29,6 @@ use std::time::Duration;
 use tokio::sync::mpsc::Receiver;
 use tracing::warn;
 
-/// Maximum number of key ids in a record. Older keys are fetched only when a version needs them.
-const RECORD_KEYS_MAX: usize = 8;
 /// Minimum length of an id prefix that selects a record.
 const PREFIX_MIN: usize = 4;
 /// First delay between attempts to get missing rows or keys.
@@ -302,12 +301,8 @@ impl Secrets {
         let mut parts = Vec::new();
         if let Some(value) = edit.value {
             let key = self.keyring.current().await?;
-            record.keys.retain(|id| *id != key.id());
-            record.keys.insert(0, key.id());
-            record.keys.truncate(RECORD_KEYS_MAX);
-            let bodies = rows::split(&key.encrypt(&rows::context(kind, name, &record.version), value));
-            let keys = (0..).map(|index| rows::part_key(kind, name, &record.version, index));
-            parts.extend(keys.zip(bodies));
+            record.use_key(key.id());
+            parts = encrypted_parts(&key, kind, name, &record.version, value);
         }
         let part_keys: Vec<Key> = parts.iter().map(|(key, _)| key.clone()).collect();
         let written = self.write_rows(edit, &record, parts, actor).await;
@@ -318,6 +313,43 @@ impl Secrets {
             self.delete_parts(part_keys).await;
         }
         Ok((record, written?))
+    }
+
+    /// Writes a version that a release names. It has no effect until [`Self::select`].
+    pub(crate) async fn write_version(&self, file: &FileVersion, value: &[u8]) -> Result<(), SecretError> {
+        let key = self.keyring.current().await?;
+        for (part, body) in encrypted_parts(&key, file.kind, &file.name, &file.version, value) {
+            self.mesh.put(part, body).await?;
+        }
+        Ok(())
+    }
+
+    /// Deletes a version that was never selected.
+    pub(crate) async fn delete_version(&self, file: &FileVersion) {
+        let mut parts = self.part_keys(file.kind, &file.name).await.unwrap_or_default();
+        parts.retain(|part| rows::version_of(part) == Some(file.version.as_str()));
+        self.delete_parts(parts).await;
+    }
+
+    /// Makes a stored version the current one. Fails if the record differs from `before`.
+    pub(crate) async fn select(
+        &self,
+        state: &FileState,
+        before: Option<&Record>,
+        now_ms: u64,
+        actor: &Actor,
+    ) -> Result<Record, SecretError> {
+        let FileVersion { kind, ref name, ref version } = state.file;
+        let missing = || SecretError::NoVersion { kind, name: name.clone(), version: version.clone() };
+        let part = self.mesh.get(rows::part_key(kind, name, version, 0)).await?.ok_or_else(missing)?;
+        let key_id = rows::parse_part(&part.body.0).and_then(|(_, bytes)| cipher::key_id(bytes));
+        let labels = state.labels.clone();
+        let edit = Edit { kind, name, before, labels, value: None, templated: state.templated, now_ms };
+        let mut record = edit.record()?;
+        record.version.clone_from(version);
+        record.use_key(key_id.ok_or_else(|| SecretError::Damaged { kind, name: name.clone() })?.to_owned());
+        self.write_rows(&edit, &record, Vec::new(), actor).await?;
+        Ok(record)
     }
 
     async fn write_rows(
@@ -416,6 +448,12 @@ impl Secrets {
         let keys = crate::spawn_blocking(move || locked.unlock(&passphrase)).await.map_err(|_| mesh::Error::Stopped)?;
         self.keyring.import(keys?).await
     }
+}
+
+/// Returns the rows of one version.
+fn encrypted_parts(key: &MeshKey, kind: FileKind, name: &str, version: &str, value: &[u8]) -> Vec<(Key, Vec<u8>)> {
+    let bodies = rows::split(&key.encrypt(&rows::context(kind, name, version), value));
+    (0..).map(|index| rows::part_key(kind, name, version, index)).zip(bodies).collect()
 }
 
 #[cfg(test)]

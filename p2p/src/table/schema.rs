@@ -274,7 +274,6 @@ impl Table {
                     | Self::REBALANCE
                     | Self::REGISTRY
                     | Self::VOTERS
-                    | Self::STACK
                     | Self::SCALE
                     | Self::TOKEN
             )

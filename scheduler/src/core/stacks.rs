@@ -40,7 +40,7 @@ impl Core {
         for (name, step) in &row.steps {
             let Some(generation) = step.generation else { continue };
             let standing = match self.services.get(name) {
-                _ if step.is_skipped => standing(Stage::Ready, "skipped: a rollback runs no job".to_owned()),
+                _ if step.is_skipped => standing(Stage::Ready, "stays as it is".to_owned()),
                 None => standing(Stage::Failed, "the service was removed".to_owned()),
                 Some(known) if known.row.generation < generation => {
                     unready(known, Stage::Pending, "this node has not received the change".to_owned())

@@ -248,6 +248,7 @@ impl Model {
                     self.tables[me].row.steps.get_mut(name).unwrap().generation = Some(1);
                 }
             }
+            Action::Prepare => self.tables[me].row.prepares = false,
             Action::Prune => {
                 self.has_pruned = true;
                 self.tables[me].row.prunes = false;

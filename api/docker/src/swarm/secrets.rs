@@ -77,13 +77,8 @@ pub(super) fn update(kind: FileKind, context: &Context, request: &mut Request) -
     let FileSpec { name, labels, data, driver, templating } = request.json()?;
     let view = find_file(&client, kind, request.name())?;
     check_version(request, &kind.to_string(), view.generation)?;
-    let update = |body| SecretUpdate {
-        name: view.name.clone(),
-        generation: Some(view.generation),
-        dry_run: false,
-        skip_stack: None,
-        body,
-    };
+    let update =
+        |body| SecretUpdate { name: view.name.clone(), generation: Some(view.generation), dry_run: false, body };
     // `docker stack deploy` sends the value again. The node never returns a secret's value, so ask
     // it whether storing the given one would change anything.
     let is_new_value = || {

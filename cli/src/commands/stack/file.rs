@@ -2,7 +2,6 @@
 
 use crate::commands::compose_files::{ProjectFlags, load_with};
 use crate::commands::container::flags::read;
-use crate::commands::secret::check_size;
 use crate::error::Error;
 use crate::remote::caller;
 use compose::Options;
@@ -64,4 +63,13 @@ pub(super) fn value(kind: FileKind, name: &str, path: &Path) -> Result<Vec<u8>, 
         .map_err(|error| Error::from(error).context(format!("failed to read {kind} {name}")))?;
     check_size(kind, name, &value)?;
     Ok(value)
+}
+
+/// Fails if `value` is too large. `described` identifies the value in the message.
+pub(crate) fn check_size(kind: FileKind, described: &str, value: &[u8]) -> Result<(), Error> {
+    if value.len() <= kind.bytes_max() {
+        return Ok(());
+    }
+    let error = Error::new(format!("the {kind} {described} is larger than {} KiB", kind.bytes_max() / 1024));
+    Err(error.hint("put large files into the image or a volume"))
 }

@@ -66,7 +66,7 @@ pub(crate) fn rollback(client: &Client, rollback: &Rollback) -> Result<(), Error
 
 /// Waits for a release and for the rollback that its failure causes, unless the flags disable
 /// waiting. Fails with exit code 1 if the release does not succeed, and 4 on timeout.
-pub(super) fn follow(client: &Client, stack: &str, release: &StackRelease, wait: &Wait) -> Result<(), Error> {
+pub(crate) fn follow(client: &Client, stack: &str, release: &StackRelease, wait: &Wait) -> Result<(), Error> {
     if wait.detach || wait.wait == Some(false) {
         return Ok(());
     }
@@ -98,7 +98,12 @@ pub(super) fn follow(client: &Client, stack: &str, release: &StackRelease, wait:
             let (rollback, _) = watch.until_end(&rollback)?;
             let target = rollback.restores.unwrap_or_default();
             let outcome = match rollback.state {
-                ReleaseState::Succeeded => format!("rolled back to release {target}; jobs were not undone"),
+                ReleaseState::Succeeded if rollback.message.is_empty() => {
+                    format!("rolled back to release {target}; jobs were not undone")
+                }
+                ReleaseState::Succeeded => {
+                    format!("rolled back to release {target}, but {}; jobs were not undone", rollback.message)
+                }
                 ReleaseState::Failed => format!("the rollback to release {target} failed too: {}", rollback.message),
                 ReleaseState::Running => format!("the rollback to release {target} awaits a promotion"),
                 ReleaseState::Replaced => "another release replaced the rollback".to_owned(),

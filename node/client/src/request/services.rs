@@ -149,8 +149,6 @@ endpoints! {
         generation: Option<u64>,
         /// Return the result without changing anything
         dry_run: bool,
-        /// Do not update the services of this stack; the caller deploys them next
-        skip_stack: Option<String>,
     } where example: r#"{"data": "aGVsbG8="}"#;
 
     /// Remove an unused secret
@@ -177,8 +175,6 @@ endpoints! {
         generation: Option<u64>,
         /// Return the result without changing anything
         dry_run: bool,
-        /// Do not update the services of this stack; the caller deploys them next
-        skip_stack: Option<String>,
     } where example: r#"{"data": "aGVsbG8="}"#;
 
     /// Remove an unused config
@@ -218,9 +214,9 @@ endpoints! {
 
     /// Create or update the services, networks, secrets and configs of a stack
     ///
-    /// Ports, networks, images, secrets and configs are checked before the first change. The whole
-    /// release is stored before the first service changes, and continues without the caller. With
-    /// `depends_on`, or with `on_failure` set to `rollback`, the request returns at that point.
+    /// Ports, networks, images, secrets and configs are checked first. The whole release is stored
+    /// before anything changes, and continues without the caller. With `depends_on`, or with
+    /// `on_failure` set to `rollback`, the request returns at that point.
     StackDeploy(name): Developer[name, body] PUT "/v1/stacks/{name}" (StackDefinition) => StackChange, {
         /// Remove the stack's services and networks that the definition lacks
         prune: bool,

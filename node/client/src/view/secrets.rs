@@ -2,6 +2,7 @@
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use service::stack::StackRelease;
 use std::collections::BTreeMap;
 
 /// The field of a backup's JSON document that holds the encrypted keys for secrets and configs.
@@ -40,9 +41,13 @@ pub struct FileChange {
     pub file: FileView,
     /// False if the value and the labels were already as requested.
     pub changed: bool,
-    /// The services whose rolling update to the current version has started.
+    /// The services outside stacks whose rolling update to the current version has started. A dry
+    /// run also lists the services of stacks.
     pub updated_services: Vec<String>,
-    /// A message for each service that could not be updated and keeps its version.
+    /// The release that updates the services of each stack, by the name of the stack.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub releases: BTreeMap<String, StackRelease>,
+    /// A message for each service or stack that could not be updated and keeps its version.
     pub failures: Vec<String>,
     /// Warnings about the updates of the services.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

@@ -72,11 +72,6 @@ impl Call {
             () = progress.closed() => Err(Problem::failed("the caller has disconnected")),
         }
     }
-
-    /// Returns the same authorization for steps that the caller need not see.
-    pub(super) fn without_progress(&self) -> Self {
-        Self { progress: None, ..self.clone() }
-    }
 }
 
 fn event(kind: &'static str, data: &impl Serialize) -> (&'static str, String) {

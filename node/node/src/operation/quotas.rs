@@ -80,10 +80,8 @@ pub(super) async fn check_release(
     new_quota: Option<Quota>,
 ) -> Result<(), Problem> {
     let project = of_project(context, stack);
-    match new_quota {
-        Some(quota) => check_limits(quota)?,
-        None if project.is_none() && stored(context, stack).await?.is_none() => return Ok(()),
-        None => {}
+    if new_quota.is_none() && project.is_none() && stored(context, stack).await?.is_none() {
+        return Ok(());
     }
     let services: Result<Vec<Service>, _> = specs.into_iter().map(ServiceSpec::accept).collect();
     let services = services.map_err(Problem::refused)?;
@@ -183,7 +181,7 @@ async fn check(
 }
 
 /// Fails if a quota limits nothing.
-fn check_limits(quota: Quota) -> Result<(), Problem> {
+pub(super) fn check_limits(quota: Quota) -> Result<(), Problem> {
     if quota == Quota::default() {
         return Err(Problem::refused("a quota needs a limit for cpus, memory or replicas"));
     }

@@ -1,19 +1,16 @@
-//! Operations for secrets and configs.
+//! Operations for secrets and configs. `stacks::rotation` gives a new value to their services.
 
 use super::context::{Call, Context, Operation, durability_name};
-use super::services;
-use crate::secrets::{Edit, Record, SecretError, Secrets};
+use crate::secrets::{Edit, FileState, Record, SecretError, Secrets};
 use base64::Engine as _;
-use client::request::{self, SecretUpdate, ServiceUpdate};
+use client::request::{self, SecretUpdate};
 use client::view::{Done, FileChange, FileCreate, FileUpdate, FileView};
-use client::{Binary, Problem, ProblemKind};
+use client::{Binary, Problem};
 use scheduler::core::Core;
-use service::{FileKind, FileRef, RolloutState, STACK_LABEL, ServiceRow, ServiceSpec};
-use std::collections::BTreeSet;
+use service::stack::FileVersion;
+use service::{FileKind, FileRef, Ms, RolloutState, ServiceRow, ServiceSpec};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-
-/// Maximum number of attempts to update a service that other requests change at the same time.
-const ATTEMPTS_MAX: usize = 3;
 
 /// A service with a revision that refers to a secret or config.
 struct Consumer {
@@ -40,7 +37,7 @@ impl Consumer {
 
 /// Implements the operations that secrets and configs have in common.
 macro_rules! file_operations {
-    ($kind:ident: $list:ident, $get:ident, $create:ident, $update:ident, $remove:ident) => {
+    ($kind:ident: $list:ident, $get:ident, $create:ident, $remove:ident) => {
         impl Operation for request::$list {
             async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<FileView>, Problem> {
                 list(context, FileKind::$kind).await
@@ -59,14 +56,6 @@ macro_rules! file_operations {
             }
         }
 
-        impl Operation for request::$update {
-            async fn run(self, context: &Arc<Context>, call: &Call) -> Result<FileChange, Problem> {
-                let Self { name, generation, dry_run, skip_stack, body } = self;
-                let request = SecretUpdate { name, generation, dry_run, skip_stack, body };
-                update(context, call, FileKind::$kind, request).await
-            }
-        }
-
         impl Operation for request::$remove {
             async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
                 remove(context, call, FileKind::$kind, &self.name, self.dry_run).await
@@ -75,8 +64,8 @@ macro_rules! file_operations {
     };
 }
 
-file_operations!(Secret: SecretList, SecretGet, SecretCreate, SecretUpdate, SecretRemove);
-file_operations!(Config: ConfigList, ConfigGet, ConfigCreate, ConfigUpdate, ConfigRemove);
+file_operations!(Secret: SecretList, SecretGet, SecretCreate, SecretRemove);
+file_operations!(Config: ConfigList, ConfigGet, ConfigCreate, ConfigRemove);
 
 pub(super) async fn list(context: &Context, kind: FileKind) -> Result<Vec<FileView>, Problem> {
     let records = store(context).list(kind).await?;
@@ -121,25 +110,19 @@ pub(super) async fn create(
         now_ms: context.clock.unix_ms(),
     };
     let (record, durability) = apply(context, call, &edit, dry_run).await?;
-    let file = view(context, kind, record, &[]);
-    let change = FileChange {
-        file,
-        changed: true,
-        updated_services: Vec::new(),
-        failures: Vec::new(),
-        warnings: Vec::new(),
-        durability,
-    };
-    Ok(change)
+    Ok(change(view(context, kind, record, &[]), true, durability))
 }
 
+/// Stores a new value or new labels, and changes no service. The templates of the stack `deployed`
+/// are not checked, because its deploy replaces them.
 pub(super) async fn update(
-    context: &Arc<Context>,
+    context: &Context,
     call: &Call,
     kind: FileKind,
     update: SecretUpdate,
+    deployed: Option<&str>,
 ) -> Result<FileChange, Problem> {
-    let SecretUpdate { name, generation, dry_run, skip_stack, body: FileUpdate { labels, data } } = update;
+    let SecretUpdate { name, generation, dry_run, body: FileUpdate { labels, data } } = update;
     let given = data.as_deref().map(decode).transpose()?;
     store(context).check_access().await?;
     let before = store(context).find(kind, &name).await?;
@@ -156,7 +139,7 @@ pub(super) async fn update(
     };
     if let Some(value) = value {
         super::confine::check_file_users(context, call, kind, &before.name).await?;
-        check_templates(context, kind, &before.name, value, skip_stack.as_ref()).await?;
+        check_templates(context, kind, &before.name, value, deployed).await?;
     }
     let labels = labels.unwrap_or_else(|| before.labels.clone());
     let changed = value.is_some() || labels != before.labels;
@@ -171,25 +154,47 @@ pub(super) async fn update(
     };
     let (record, durability) =
         if changed { apply(context, call, &edit, dry_run).await? } else { (before.clone(), None) };
-    // Update the services that use this secret or config even if its value is unchanged. An earlier
-    // request may have stored the value and been interrupted before it updated them.
-    let Updates { updated_services, failures, warnings } = if given.is_some() {
-        update_services(context, call, kind, &record, skip_stack.as_ref(), dry_run).await?
-    } else {
-        Default::default()
-    };
-    let consumers = consumers(context).await?;
     if value.is_some() && !dry_run {
-        // Delete old versions of the value that no service uses. Keep the version that was just
-        // replaced, because another node may have created a service with it that we have not seen
-        // yet.
-        let mut needed = versions_in_specs(&consumers);
-        needed.extend(context.query(|core, _| versions_in_releases(core)).await?);
-        needed.extend([record.version.clone(), before.version.clone()]);
-        store(context).prune(kind, &record.name, &needed, edit.now_ms).await;
+        prune(context, kind, &record, &before).await?;
     }
-    let file = view(context, kind, record, &consumers);
-    Ok(FileChange { file, changed, updated_services, failures, warnings, durability })
+    Ok(change(view(context, kind, record, &consumers(context).await?), changed, durability))
+}
+
+/// Gives a secret or config the state that a release names. Returns the time of its last change.
+pub(super) async fn select(context: &Context, call: &Call, state: &FileState) -> Result<Ms, Problem> {
+    let FileVersion { kind, ref name, version: _ } = state.file;
+    let before = store(context).get(kind, name).await?;
+    if let Some(record) = before.as_ref().filter(|record| record.state(kind) == *state) {
+        return Ok(record.updated_ms);
+    }
+    let record = store(context).select(state, before.as_ref(), context.clock.unix_ms(), &call.actor).await?;
+    if let Some(before) = &before {
+        prune(context, kind, &record, before).await?;
+    }
+    Ok(record.updated_ms)
+}
+
+/// Deletes the old versions that nothing uses. The version of `before` stays, because another node
+/// may have created a service with it that this node has not seen yet.
+async fn prune(context: &Context, kind: FileKind, record: &Record, before: &Record) -> Result<(), Problem> {
+    let mut needed = versions_in_specs(&consumers(context).await?);
+    needed.extend(context.query(|core, _| versions_in_releases(core)).await?);
+    needed.extend([record.version.clone(), before.version.clone()]);
+    store(context).prune(kind, &record.name, &needed, record.updated_ms).await;
+    Ok(())
+}
+
+/// Returns a change that has reached no service.
+fn change(file: FileView, changed: bool, durability: Option<String>) -> FileChange {
+    FileChange {
+        file,
+        changed,
+        updated_services: Vec::new(),
+        releases: BTreeMap::new(),
+        failures: Vec::new(),
+        warnings: Vec::new(),
+        durability,
+    }
 }
 
 pub(super) async fn remove(
@@ -227,7 +232,7 @@ fn store(context: &Context) -> &Secrets {
     context.worker.secrets()
 }
 
-fn decode(data: &str) -> Result<Vec<u8>, Problem> {
+pub(super) fn decode(data: &str) -> Result<Vec<u8>, Problem> {
     base64::engine::general_purpose::STANDARD.decode(data).map_err(|_| Problem::bad_request("`data` is not base64"))
 }
 
@@ -251,87 +256,15 @@ async fn check_templates(
     kind: FileKind,
     name: &str,
     value: &[u8],
-    skipped: Option<&String>,
+    skipped: Option<&str>,
 ) -> Result<(), Problem> {
     for Consumer { row: ServiceRow { spec, .. }, .. } in consumers(context).await? {
-        let is_skipped = skipped.is_some() && spec.labels.get(STACK_LABEL) == skipped;
+        let is_skipped = skipped.is_some() && spec.stack() == skipped;
         for file in spec.template.files.iter().filter(|file| !is_skipped && file.refers_to(kind, name)) {
             super::templates::check(&spec.name, file, value).await?;
         }
     }
     Ok(())
-}
-
-/// The results of [`update_services`], as [`FileChange`] reports them.
-#[derive(Default)]
-struct Updates {
-    updated_services: Vec<String>,
-    failures: Vec<String>,
-    warnings: Vec<String>,
-}
-
-/// Starts a rolling update of each service that uses an outdated version of the secret or config
-/// `record`.
-async fn update_services(
-    context: &Arc<Context>,
-    call: &Call,
-    kind: FileKind,
-    record: &Record,
-    skipped: Option<&String>,
-    dry_run: bool,
-) -> Result<Updates, Problem> {
-    let is_outdated = |file: &FileRef| file.refers_to(kind, &record.name) && file.version != record.version;
-
-    let mut updates = Updates::default();
-    for Consumer { row: ServiceRow { spec, .. }, .. } in consumers(context).await? {
-        if !spec.template.files.iter().any(is_outdated)
-            || spec.is_one_off()
-            || (skipped.is_some() && spec.labels.get(STACK_LABEL) == skipped)
-        {
-            continue;
-        }
-        let done = if dry_run { Ok(Vec::new()) } else { update_service(context, call, &spec.name, kind, record).await };
-        match done {
-            Ok(warnings) => {
-                updates.updated_services.push(spec.name);
-                updates.warnings.extend(warnings);
-            }
-            Err(problem) => {
-                let detail = if call.rights.sees(&spec.name) { &problem.detail } else { "ask an operator" };
-                updates.failures.push(format!("failed to update service {}: {detail}", call.shown(&spec.name)));
-            }
-        }
-    }
-    Ok(updates)
-}
-
-/// Updates one service to the current version of the secret or config `record`.
-/// Returns the warnings about the update.
-async fn update_service(
-    context: &Arc<Context>,
-    call: &Call,
-    service: &str,
-    kind: FileKind,
-    record: &Record,
-) -> Result<Vec<String>, Problem> {
-    let mut attempts = 1;
-    loop {
-        let ServiceRow { mut spec, generation, .. } = services::view::find(context, service).await?.service;
-        for file in spec.template.files.iter_mut().filter(|file| file.refers_to(kind, &record.name)) {
-            file.version.clone_from(&record.version);
-        }
-        let request = ServiceUpdate {
-            name: service.to_owned(),
-            generation: Some(generation),
-            dry_run: false,
-            resolve: None,
-            body: spec,
-        };
-        match request.run(context, call).await {
-            Err(problem) if problem.kind == ProblemKind::Conflict && attempts < ATTEMPTS_MAX => attempts += 1,
-            done => return done.map(|view| view.warnings),
-        }
-    }
 }
 
 /// Returns the versions that services use or can be rolled back to.
@@ -343,7 +276,8 @@ fn versions_in_specs(consumers: &[Consumer]) -> BTreeSet<String> {
 /// Returns the versions that stacks are about to use or can be rolled back to.
 fn versions_in_releases(core: &Core) -> BTreeSet<String> {
     let releases = core.stacks().flat_map(|stack| stack.releases());
-    releases.flat_map(|release| release.definition.versions.iter().cloned()).collect()
+    let undos = core.stacks().filter_map(|stack| stack.undo.as_ref());
+    releases.map(|release| &release.definition).chain(undos).flat_map(|it| it.versions.iter().cloned()).collect()
 }
 
 async fn consumers(context: &Context) -> Result<Vec<Consumer>, Problem> {

@@ -26,6 +26,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use view::{find, find_id, lookup};
 
+/// A request that changes one service. Its [`Operation`] also records the change as a release of
+/// the service's stack.
+pub(super) trait ServiceWrite: client::Request {
+    /// Changes the service, and records no release.
+    fn apply(self, context: &Arc<Context>, call: &Call)
+    -> impl Future<Output = Result<Self::Response, Problem>> + Send;
+}
+
 impl Operation for request::ServiceList {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<ServiceView>, Problem> {
         let cluster = context.mesh.cluster().to_string();
@@ -44,8 +52,8 @@ impl Operation for request::ServiceGet {
     }
 }
 
-impl Operation for request::ServiceCreate {
-    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<ServiceView, Problem> {
+impl ServiceWrite for request::ServiceCreate {
+    async fn apply(self, context: &Arc<Context>, call: &Call) -> Result<ServiceView, Problem> {
         let mut spec = self.body;
         networks::classify(context, &mut spec, None).await?;
         confine::admit_service(context, call, &mut spec, None).await?;
@@ -135,8 +143,8 @@ async fn stored(context: &Context, wanted: &str) -> Result<Stored, Problem> {
 }
 
 /// Updates a service, and returns its view with the warnings about the change.
-impl Operation for request::ServiceUpdate {
-    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<ServiceView, Problem> {
+impl ServiceWrite for request::ServiceUpdate {
+    async fn apply(self, context: &Arc<Context>, call: &Call) -> Result<ServiceView, Problem> {
         let mut spec = self.body;
         let Stored { row: before, outcome, is_paused } = stored(context, &self.name).await?;
         if spec.name != before.spec.name {
@@ -214,8 +222,8 @@ impl Operation for request::ServiceHistory {
     }
 }
 
-impl Operation for request::ServiceRollback {
-    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<ServiceView, Problem> {
+impl ServiceWrite for request::ServiceRollback {
+    async fn apply(self, context: &Arc<Context>, call: &Call) -> Result<ServiceView, Problem> {
         let Stored { row: before, outcome, is_paused: _ } = stored(context, &self.name).await?;
         let number = self.revision;
         let current = before.clone();
@@ -386,8 +394,8 @@ pub(super) async fn restore(context: &Context, call: &Call, saved: &Row) -> Resu
     commit(context, call, change, state, Vec::new()).await.map(Some)
 }
 
-impl Operation for request::ServiceRemove {
-    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
+impl ServiceWrite for request::ServiceRemove {
+    async fn apply(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
         let (name, ports) = match stored(context, &self.name).await {
             Ok(stored) => (stored.row.spec.name, stored.row.spec.ports),
             // The scheduler does not list a service whose record this version cannot parse. Look in

@@ -1,19 +1,27 @@
 //! Operations that plan, deploy and remove stacks.
 //!
 //! A stack is the set of services, networks, secrets and configs with the same stack label. Each
-//! step is the operation for a single object, with its checks and its audit entry. A deploy
-//! stores a release first, and [`driver`] then changes the services.
+//! step is the operation for a single object, with its checks and its audit entry. Every change of
+//! a stack is a release: a [`deploy`], a rollback, a [`rotation`] or a [`direct`] change of one
+//! service. The release is stored first, and [`driver`] then carries it out.
 
+mod deploy;
+mod direct;
 pub(super) mod driver;
 mod files;
+mod merge;
 mod networks;
 mod plan;
 mod release;
+mod rotation;
+mod start;
 mod store;
+mod undo;
 mod upload;
 
 use super::context::{Call, Context, Operation};
-use super::{confine, quotas, secrets};
+use super::services::ServiceWrite as _;
+use super::{confine, secrets};
 use crate::host::traits::Images;
 use crate::images::pin;
 use access::ProjectRole;
@@ -22,9 +30,6 @@ use client::view::{FileView, ServiceView, StackAction, StackChange, StackStep};
 use client::{Problem, ProblemKind};
 use networks::Unused;
 use plan::{Image, Step};
-use release::Draft;
-use scheduler::release::Driver;
-use service::stack::{OnFailure, ReleaseState, StackRelease};
 use service::{FileKind, STACK_LABEL, ServiceRow, ServiceSpec};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -38,8 +43,7 @@ impl Operation for StackDeploy {
         }
         let stages = service::stack::stages(&self.body.services, &self.body.depends_on).map_err(Problem::refused)?;
         let stages: BTreeMap<String, usize> = stages.into_iter().map(|(name, at)| (name.to_owned(), at)).collect();
-        let driver = context.state.releases.of(&self.name);
-        let mut driver = driver.lock().await;
+        let mut driver = if self.dry_run { None } else { Some(start::turn(context, &self.name).await?.0) };
         let deployed = services(context, &self.name).await?;
         check_owner(call, &self.name, deployed.iter().map(|row| row.spec.name.as_str()))?;
         confine::admit_stack(context, call, (&self.name, &mut self.body), &deployed).await?;
@@ -51,14 +55,8 @@ impl Operation for StackDeploy {
         confine::recheck_stack(call, &self.name, &self.body.services)?;
         warnings.extend(pin_images(context, &mut self, &deployed).await?);
         self.body.services.sort_by_key(|spec| stages.get(&spec.name).copied());
-        if !self.dry_run {
-            Box::pin(deploy(context, &call.without_progress(), &self, None, &mut StackChange::default())).await?;
-        }
         let mut change = StackChange::default();
-        // This report also fails if the caller has disconnected during the checks.
-        record(call, &mut change, None, warnings).await?;
-        let driver = (!self.dry_run).then_some(&mut *driver);
-        let deployed = Box::pin(deploy(context, call, &self, driver, &mut change)).await;
+        let deployed = Box::pin(deploy::run(context, call, &self, driver.as_deref_mut(), warnings, &mut change)).await;
         finish(deployed, change, !self.dry_run && !self.progress)
     }
 }
@@ -198,105 +196,10 @@ fn missing_image(tag: &str, cause: &pin::TagError) -> Problem {
     ))
 }
 
-/// Stores the networks, secrets and configs, and then releases the services with their current
-/// versions. Without a `driver`, this is a dry run.
-async fn deploy(
-    context: &Arc<Context>,
-    call: &Call,
-    stack: &StackDeploy,
-    driver: Option<&mut Driver>,
-    change: &mut StackChange,
-) -> Result<(), Problem> {
-    let dry_run = driver.is_none();
-    networks::create(context, call, &stack.body.networks, dry_run, change).await?;
-    let mut specs = stack.body.services.clone();
-    for file in &stack.body.files {
-        let mut warnings = Vec::new();
-        let stored = files::store(context, call, &stack.name, file, dry_run, &mut warnings).await;
-        // A change that fails for one service still has the warnings of the others.
-        record(call, change, None, warnings).await?;
-        let (action, current) = stored?;
-        let references = specs.iter_mut().flat_map(|spec| &mut spec.template.files);
-        for reference in references.filter(|reference| reference.refers_to(file.kind, &file.name)) {
-            reference.version.clone_from(&current.version);
-            reference.templated = current.templated;
-        }
-        let step = StackStep { kind: Some(file.kind), ..StackStep::new(action, current.name) };
-        record(call, change, Some(step), Vec::new()).await?;
-    }
-    let depends_on = stack.body.depends_on.clone();
-    let definition = Definition { v: 1, services: specs, networks: stack.body.networks.clone(), depends_on };
-    release_services(context, call, stack, &definition, driver, change).await
-}
-
-/// Stores the release of `definition`. If it has no stages, also changes its services.
-async fn release_services(
-    context: &Arc<Context>,
-    call: &Call,
-    stack: &StackDeploy,
-    definition: &Definition,
-    driver: Option<&mut Driver>,
-    change: &mut StackChange,
-) -> Result<(), Problem> {
-    let on_failure = stack.body.on_failure;
-    let staged = on_failure == OnFailure::Rollback || definition.depends_on.values().any(|other| !other.is_empty());
-    let first = release::first(context.clock.unix_ms());
-    let current = StackRelease { on_failure, staged, definition: definition.reference(&first.id), ..first };
-    let obsolete = |deployed: &[ServiceRow]| stack.prune.then(|| release::names(deployed));
-    let mut draft = Draft::new(context, &stack.name, current, definition, obsolete).await?;
-    let before = Stored::read(context, &stack.name).await?;
-    draft.follow(context, before.as_ref().map(|before| &before.row)).await?;
-    if let Some(before) = before.as_ref().filter(|_| !stack.dry_run) {
-        draft.check_jobs(context, &before.row).await?;
-    }
-    draft.check_specs(context).await?;
-    draft.check_quota(context, stack.body.quota).await?;
-    let warnings = if staged && driver.is_some() { rehearse(context, call, &draft.steps).await? } else { Vec::new() };
-    set_quota(context, call, stack, driver.is_none(), change).await?;
-    let Some(driver) = driver else { return draft.report(context, call, definition, change).await };
-
-    let current = &draft.row.current;
-    let is_released = |last: &StackRelease| {
-        last.state == ReleaseState::Succeeded && last.definition.digest == current.definition.digest
-    };
-    if current.changes.is_empty() && before.as_ref().is_some_and(|before| is_released(&before.row.current)) {
-        draft.row.prunes = false;
-        draft.report(context, call, definition, change).await?;
-        let unused = Unused { stack: &stack.name, wanted: release::networks_of(definition), replaced: &[] };
-        return if stack.prune { networks::remove(context, call, unused, false, change).await } else { Ok(()) };
-    }
-    definition.write(context, &stack.name, &current.id).await?;
-    let mut stored = Stored::begin(context, call, draft.row.clone(), before.as_ref()).await?;
-    *driver = Driver::begin(&stored.row);
-    change.release = Some(stored.row.current.clone());
-    if !staged {
-        return driver::advance(context, call, driver, &mut stored, change).await;
-    }
-    draft.report(context, call, definition, change).await?;
-    record(call, change, None, warnings).await
-}
-
-/// Stores the quota of a deploy, if it has one.
-async fn set_quota(
-    context: &Context,
-    call: &Call,
-    stack: &StackDeploy,
-    dry_run: bool,
-    change: &mut StackChange,
-) -> Result<(), Problem> {
-    let Some(quota) = stack.body.quota else { return Ok(()) };
-    let action = match quotas::stored(context, &stack.name).await? {
-        None => StackAction::Create,
-        Some(stored) if stored == quota => StackAction::Unchanged,
-        Some(_) => StackAction::Update,
-    };
-    if action != StackAction::Unchanged && !call.rights.allows(ProjectRole::Administrator, &stack.name) {
-        return Err(Problem::forbidden(format!("the quota of stack {} needs an administrator", stack.name)));
-    }
-    if !dry_run && action != StackAction::Unchanged {
-        quotas::store(context, call, &stack.name, quota).await?;
-    }
-    record(call, change, Some(StackStep::new(action, format!("quota {}", stack.name))), Vec::new()).await
+/// Returns true if `stack` is the name of a stack that the caller may release. A label can hold any
+/// text.
+fn may_release(call: &Call, stack: &str) -> bool {
+    service::check_name(stack).is_ok() && call.rights.allows(ProjectRole::Developer, stack)
 }
 
 /// Tries `steps` without changing anything, so that a migration does not run for a release whose
@@ -335,13 +238,13 @@ async fn write(context: &Arc<Context>, call: &Call, step: Step, dry_run: bool) -
     let call = &call.for_checked_release();
     let resolve = Some(false);
     match step {
-        Step::Create(spec) => ServiceCreate { dry_run, resolve, body: *spec }.run(context, call).await.map(Some),
+        Step::Create(spec) => ServiceCreate { dry_run, resolve, body: *spec }.apply(context, call).await.map(Some),
         Step::Update(spec, generation) => {
             let name = spec.name.clone();
             let request = ServiceUpdate { name, generation: Some(generation), dry_run, resolve, body: *spec };
-            request.run(context, call).await.map(Some)
+            request.apply(context, call).await.map(Some)
         }
-        Step::Remove(name) if !dry_run => ServiceRemove { name }.run(context, call).await.map(|_| None),
+        Step::Remove(name) if !dry_run => ServiceRemove { name }.apply(context, call).await.map(|_| None),
         Step::Keep(_) | Step::Remove(_) => Ok(None),
     }
 }

@@ -7,6 +7,7 @@
 use p2p::table::{Key, Row, Table};
 use serde::{Deserialize, Serialize};
 use service::FileKind;
+use service::stack::FileVersion;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Format version of records and parts.
@@ -20,6 +21,8 @@ const TIME_DIGITS: usize = 12;
 /// Minimum age of a version before it is deleted. A younger one may belong to a concurrent update
 /// whose record has not arrived yet.
 const KEEP_MS: u64 = 60_000;
+/// Maximum number of key ids in a record. Older keys are fetched only when a version needs them.
+const RECORD_KEYS_MAX: usize = 8;
 
 /// The description of a secret or config. It contains nothing that is derived from the value.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,7 +48,27 @@ pub(crate) struct Record {
     pub(crate) extra: BTreeMap<String, serde_json::Value>,
 }
 
+/// The parts of a [`Record`] that a release of its stack sets.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct FileState {
+    pub(crate) file: FileVersion,
+    pub(crate) labels: BTreeMap<String, String>,
+    pub(crate) templated: bool,
+}
+
 impl Record {
+    pub(crate) fn state(&self, kind: FileKind) -> FileState {
+        let file = FileVersion { kind, name: self.name.clone(), version: self.version.clone() };
+        FileState { file, labels: self.labels.clone(), templated: self.templated }
+    }
+
+    /// Names the key that encrypts the current version.
+    pub(super) fn use_key(&mut self, id: String) {
+        self.keys.retain(|other| *other != id);
+        self.keys.insert(0, id);
+        self.keys.truncate(RECORD_KEYS_MAX);
+    }
+
     /// Parses a row. Returns `None` if it is malformed or has a newer format, or if the record's
     /// name does not match the row's key.
     pub(super) fn parse(row: &Row) -> Option<Self> {
@@ -100,10 +123,15 @@ pub(super) fn parse_part(body: &[u8]) -> Option<(usize, &[u8])> {
     }
 }
 
+/// Returns the version to which the part with this key belongs.
+pub(super) fn version_of(part: &Key) -> Option<&str> {
+    part.id.split('/').nth(2)
+}
+
 /// Returns true if the part with this key may be deleted: its version is old enough and not in
 /// `needed`.
 pub(super) fn is_obsolete(part: &Key, needed: &BTreeSet<String>, now_ms: u64) -> bool {
-    let Some(version) = part.id.split('/').nth(2) else { return false };
+    let Some(version) = version_of(part) else { return false };
     let created_ms = version.get(..TIME_DIGITS).and_then(|digits| u64::from_str_radix(digits, 16).ok());
     !needed.contains(version) && created_ms.is_some_and(|created_ms| created_ms + KEEP_MS <= now_ms)
 }

@@ -2,7 +2,7 @@
 
 use super::{Diagnosis, listed};
 use crate::condition::{Condition, Kind, Severity, SubjectType};
-use service::stack::{ReleaseState, StackRelease, StackRow};
+use service::stack::{ReleaseOrigin, ReleaseState, StackRelease, StackRow};
 use std::collections::BTreeSet;
 
 impl Diagnosis<'_> {
@@ -39,7 +39,7 @@ impl Diagnosis<'_> {
 /// unchanged: its services all change at once, and have conditions of their own.
 fn of_stack(row: &StackRow) -> Option<Condition> {
     let name = &row.name;
-    let StackRelease { number, message, .. } = &row.current;
+    let number = &row.current.number;
     let about = |kind, cause: &str| {
         Condition::new(kind, SubjectType::Stack.named(name), cause)
             .since(row.current.ended_ms.unwrap_or(row.current.created_ms))
@@ -47,6 +47,21 @@ fn of_stack(row: &StackRow) -> Option<Condition> {
     };
     let waiting = || row.steps.iter().filter(|(_, step)| step.generation.is_none());
     let held = || listed(waiting().map(|(name, _)| name.as_str()));
+    let failed = |release: &StackRelease, rest: &str| {
+        let StackRelease { number, message, .. } = release;
+        let again = if release.origin == ReleaseOrigin::Rotation { "repeat the update" } else { "deploy again" };
+        let target = row.past.iter().rfind(|past| past.number < *number && past.state == ReleaseState::Succeeded);
+        let target = release.restores.or_else(|| target.map(|past| past.number));
+        let back = target.map(|target| format!("; or go back: shoal stack rollback --to {target} {name}"));
+        about(Kind::ReleaseFailed, &format!("release {number} failed{rest}: {message}"))
+            .since(release.ended_ms.unwrap_or(release.created_ms))
+            .remedy(&format!("correct the cause and {again}{}", back.unwrap_or_default()))
+    };
+    // Neither a rotation nor a change of one service finishes a deploy that has failed.
+    let unfinished = row.command().filter(|it| it.state == ReleaseState::Failed && it.staged && it.number < *number);
+    if let Some(release) = unfinished.filter(|_| row.undoing().is_none() && row.current.state != ReleaseState::Failed) {
+        return Some(failed(release, ""));
+    }
     match row.current.state {
         ReleaseState::Running if row.current.staged => {
             let awaited = waiting().flat_map(|(_, step)| step.depends_on.keys());
@@ -59,12 +74,10 @@ fn of_stack(row: &StackRow) -> Option<Condition> {
         }
         ReleaseState::Failed if waiting().next().is_some() || row.current.staged => {
             let rest = waiting().next().map(|_| format!(" before it changed {}", held())).unwrap_or_default();
-            let back = row.rollback_target().map(|_| format!("; or go back: shoal stack rollback {name}"));
-            let remedy = format!("correct the cause and deploy again{}", back.unwrap_or_default());
-            Some(about(Kind::ReleaseFailed, &format!("release {number} failed{rest}: {message}")).remedy(&remedy))
+            Some(failed(&row.current, &rest))
         }
         ReleaseState::Succeeded if row.current.automatic => {
-            let StackRelease { number, message, .. } = row.past.last()?;
+            let StackRelease { number, message, .. } = row.past.last().filter(|it| it.state == ReleaseState::Failed)?;
             let cause = format!("release {number} failed and was rolled back: {message}");
             Some(about(Kind::RolledBack, &cause).severity(Severity::Info))
         }

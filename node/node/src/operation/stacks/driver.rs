@@ -6,35 +6,41 @@
 use super::networks::{self, Unused};
 use super::plan::{self, Step};
 use super::store::{self, Definition, Stored};
-use super::{apply, is_in, record, release, write};
+use super::{apply, is_in, merge, record, release, rotation, start, undo, write};
 use crate::operation::context::{Call, Context, Operation};
-use client::request::{ServiceRemove, ServiceRollback};
+use crate::operation::services::ServiceWrite as _;
+use crate::operation::{quotas, secrets};
+use client::request::{QuotaRemove, ServiceRemove, ServiceRollback};
 use client::view::{StackAction, StackChange, StackStep};
 use client::{Problem, ProblemKind};
 use p2p::mesh::Change;
 use p2p::table::Table;
 use scheduler::condition::one_line;
 use scheduler::release::{Action, Driver, Majority};
-use service::stack::{OnFailure, ReleaseState, StackRow};
-use service::{Ms, NodeId, ServiceRow, ServiceSpec};
+use service::stack::{OnFailure, ReleaseOrigin, ReleaseState, StackRow};
+use service::{Ms, NodeId, Quota, ServiceRow, ServiceSpec};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::MissedTickBehavior;
-use tracing::{debug, info};
+use tracing::{debug, info, warn};
 
 /// The interval at which a running release is examined.
 const ROUND_EVERY: Duration = Duration::from_millis(250);
 /// Maximum number of attempts to change a service that others change at the same time.
 const ATTEMPTS_MAX: usize = 3;
 const RETRY_AFTER: Duration = Duration::from_millis(100);
-/// A release fails if its definition has not arrived this long after its start.
+/// A release fails if its definition has not arrived this long after it was written.
 const DEFINITION_WITHIN_MS: Ms = 60_000;
 /// Maximum length of a release's message, which quotes the output of containers.
 const MESSAGE_CHARS_MAX: usize = 1_000;
+const NO_MAJORITY: &str = "this side of the mesh has no majority, and another side may have continued the release";
 
 /// Continues the running releases of all stacks, until the mesh stops.
 pub(in crate::operation) async fn run(context: Arc<Context>) {
+    if let Err(error) = start::serve(&context).await {
+        return warn!("failed to answer the questions of other nodes about releases: {error}");
+    }
     let is_stack = |id: &String| !id.contains('/');
     let mut rounds = tokio::time::interval(ROUND_EVERY);
     rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -43,10 +49,18 @@ pub(in crate::operation) async fn run(context: Arc<Context>) {
         let Ok(mut changes) = context.mesh.watch(Table::STACK).await else { return };
         let Ok(rows) = context.mesh.rows(Table::STACK).await else { return };
         active.extend(rows.into_iter().map(|row| row.key.id).filter(is_stack));
+        let Ok(mut conflicts) = context.mesh.watch(Table::CONFLICT).await else { return };
+        let Ok(rows) = context.mesh.rows(Table::CONFLICT).await else { return };
+        active.extend(rows.iter().filter_map(merge::stack_of));
         loop {
             tokio::select! {
                 change = changes.recv() => match change {
                     Some(Change::Row(row)) => active.extend(Some(row.key.id).filter(is_stack)),
+                    Some(Change::Gone(_)) => {}
+                    Some(Change::Lagged) | None => break,
+                },
+                change = conflicts.recv() => match change {
+                    Some(Change::Row(row)) => active.extend(merge::stack_of(&row)),
                     Some(Change::Gone(_)) => {}
                     Some(Change::Lagged) | None => break,
                 },
@@ -66,11 +80,15 @@ pub(in crate::operation) async fn run(context: Arc<Context>) {
 pub(in crate::operation) async fn round(context: &Arc<Context>, stack: &str) -> bool {
     let driver = context.state.releases.of(stack);
     let Ok(mut driver) = driver.try_lock() else { return true };
+    let call = Call::of_controller("releases");
+    let merged = Box::pin(merge::resolve(context, &call, stack, &mut driver)).await;
+    if !merged.inspect_err(|problem| debug!(stack, %problem, "failed to merge the releases")).unwrap_or(false) {
+        return true;
+    }
     let Some(mut stored) = Stored::read(context, stack).await.ok().flatten().filter(|it| it.row.is_running()) else {
         *driver = Driver::default();
         return false;
     };
-    let call = Call::of_controller("releases");
     if let Err(problem) = Box::pin(advance(context, &call, &mut driver, &mut stored, &mut StackChange::default())).await
     {
         debug!(stack, %problem, "a step of the release failed");
@@ -95,16 +113,80 @@ pub(super) async fn advance(
                 info!(stack = stored.row.name, release = stored.row.current.number, "taking over the release");
                 stored.row.driver = NodeId::new(context.id());
             }
+            Action::Prepare => {
+                prepare(context, call, stored, change).await?;
+                continue;
+            }
             Action::Apply(names) => apply_all(context, call, stored, &names, change).await?,
             Action::Prune => prune(context, call, stored, change).await?,
-            Action::Succeed(remark) => end(context, &mut stored.row, ReleaseState::Succeeded, &remark),
+            Action::Succeed(remark) => {
+                let remark = if remark.is_empty() { stored.row.current.message.clone() } else { remark };
+                end(context, &mut stored.row, ReleaseState::Succeeded, &remark);
+            }
             Action::Fail { service, cause } => {
-                fail(context, call, &mut stored.row, service, &cause).await?;
+                fail(context, &mut stored.row, Some(service), &cause).await?;
                 *driver = Driver::begin(&stored.row);
             }
         }
         stored.save(context).await?;
     }
+}
+
+/// Stores the networks, secrets, configs and quota of the release. If one is refused, stores the
+/// failure and returns the refusal.
+pub(super) async fn prepare(
+    context: &Arc<Context>,
+    call: &Call,
+    stored: &mut Stored,
+    change: &mut StackChange,
+) -> Result<(), Problem> {
+    let definition = definition(context, stored).await?;
+    check_current(context, stored).await?;
+    let outcome = Box::pin(store_objects(context, call, &stored.row, &definition)).await;
+    match &outcome {
+        Ok(_) => stored.row.prepares = false,
+        Err(problem) if problem.kind == ProblemKind::Unavailable => return Err(problem.clone()),
+        Err(problem) => fail(context, &mut stored.row, None, &problem.detail).await?,
+    }
+    stored.save(context).await?;
+    record(call, change, None, outcome?).await
+}
+
+/// Does the work of [`prepare`], and returns warnings. A new value also updates the services
+/// outside the stack that use it.
+async fn store_objects(
+    context: &Arc<Context>,
+    call: &Call,
+    row: &StackRow,
+    definition: &Definition,
+) -> Result<Vec<String>, Problem> {
+    networks::create(context, call, &definition.networks).await?;
+    let stored = quotas::stored(context, &row.name).await?.unwrap_or_default();
+    match definition.quota.filter(|quota| *quota != stored) {
+        Some(quota) if quota == Quota::default() => {
+            QuotaRemove { stack: row.name.clone() }.run(context, call).await?;
+        }
+        Some(quota) => quotas::store(context, call, &row.name, quota).await?,
+        None => {}
+    }
+    let mut warnings = Vec::new();
+    for state in &definition.files {
+        // An earlier attempt may have stored the value, and died before it updated those services.
+        if secrets::select(context, call, state).await? < row.current.created_ms {
+            continue;
+        }
+        let updates = rotation::update_users(context, call, &state.file, Some(&row.name), false).await?;
+        if !updates.failures.is_empty() {
+            return Err(Problem::failed(format!(
+                "{}; {1} {2} has the new value, and `shoal {1} update {2} FILE` gives it to the remaining services",
+                updates.failures.join("; "),
+                state.file.kind,
+                state.file.name
+            )));
+        }
+        warnings.extend(updates.warnings);
+    }
+    Ok(warnings)
 }
 
 /// Changes the services `names`. If one is refused, stores the failure and returns the refusal.
@@ -125,7 +207,7 @@ async fn apply_all(
             Ok(outcome) => outcome,
             Err(problem) if problem.kind == ProblemKind::Unavailable => return Err(problem),
             Err(problem) => {
-                fail(context, call, &mut stored.row, name.clone(), &problem.detail).await?;
+                fail(context, &mut stored.row, Some(name.clone()), &problem.detail).await?;
                 stored.save(context).await?;
                 return Err(Problem { detail: format!("{name}: {problem}"), ..problem });
             }
@@ -133,14 +215,16 @@ async fn apply_all(
         // A removal of the stack through another node may have missed the new service, or lost
         // against the update.
         if action != StackAction::Unchanged && !store::exists(context, &stored.row.name).await? {
-            ServiceRemove { name }.run(context, call).await?;
+            ServiceRemove { name }.apply(context, call).await?;
             return check_current(context, stored).await;
         }
-        stored.row.steps.entry(name.clone()).or_default().generation = Some(generation);
+        let step = stored.row.steps.entry(name.clone()).or_default();
+        step.generation = Some(generation);
+        step.was_taken = true;
         record(call, change, Some(StackStep::new(action, name)), warnings).await?;
     }
     match left.first() {
-        Some(name) => fail(context, call, &mut stored.row, (*name).clone(), "the definition lacks it").await,
+        Some(name) => fail(context, &mut stored.row, Some((*name).clone()), "the definition lacks it").await,
         None => Ok(()),
     }
 }
@@ -164,13 +248,12 @@ async fn settle(context: &Arc<Context>, call: &Call, row: &StackRow, spec: Servi
         && let Some(number) = plan::revision_of(&spec, &deployed)
     {
         let request = ServiceRollback { name: spec.name.clone(), revision: Some(number), dry_run: false };
-        request.run(context, &call.for_checked_release()).await?;
+        request.apply(context, &call.for_checked_release()).await?;
     }
     let mut attempts = 1;
     loop {
         let deployed = deployed(context, &row.name, &spec.name).await?;
-        let wanted = with_rotated_files(context, row, spec.clone()).await?;
-        let step = plan::step(wanted, deployed.as_ref(), terms.force)?;
+        let step = plan::step(wanted(row, &spec, deployed.as_ref())?, deployed.as_ref(), terms.force)?;
         let action = step.action();
         match write(context, call, step, false).await {
             Err(problem) if problem.kind == ProblemKind::Conflict && attempts < ATTEMPTS_MAX => attempts += 1,
@@ -190,18 +273,14 @@ async fn settle(context: &Arc<Context>, call: &Call, row: &StackRow, spec: Servi
     }
 }
 
-/// Returns `spec` with the current version of each secret and config that has changed since the
-/// release began. A rollback keeps the versions of its target.
-async fn with_rotated_files(context: &Context, row: &StackRow, mut spec: ServiceSpec) -> Result<ServiceSpec, Problem> {
-    if row.current.restores.is_some() {
-        return Ok(spec);
+/// Returns the spec that a service gets from the release. A rotation changes only the versions of
+/// secrets and configs, even if the service has changed since it began.
+fn wanted(row: &StackRow, spec: &ServiceSpec, deployed: Option<&ServiceRow>) -> Result<ServiceSpec, Problem> {
+    if row.current.origin != ReleaseOrigin::Rotation {
+        return Ok(spec.clone());
     }
-    for file in &mut spec.template.files {
-        let record = context.worker.secrets().get(file.kind, &file.source).await?;
-        if let Some(record) = record.filter(|record| record.updated_ms >= row.current.created_ms) {
-            file.version = record.version;
-        }
-    }
+    let mut spec = deployed.ok_or_else(|| Problem::not_found("the service was removed"))?.spec.clone();
+    row.rotated_since(row.current.number).for_each(|file| file.apply_to(&mut spec));
     Ok(spec)
 }
 
@@ -231,32 +310,29 @@ async fn prune(
 }
 
 /// Ends the release as failed, and follows it with a rollback if it asks for one.
-async fn fail(
-    context: &Arc<Context>,
-    call: &Call,
-    row: &mut StackRow,
-    service: String,
-    cause: &str,
-) -> Result<(), Problem> {
-    let message = format!("{service}: {cause}");
-    end(context, row, ReleaseState::Failed, &message);
-    row.current.failed_service = Some(service);
-    if row.current.on_failure == OnFailure::Rollback {
-        let reverted = match context.query(|core, now| core.majority(now)).await? {
-            Majority::Present => Box::pin(release::revert(context, call, row)).await,
-            Majority::Unsure => Err(Problem::new(ProblemKind::Unavailable, "no majority", &message)),
-            Majority::Absent => Err(Problem::conflict(
-                "this side of the mesh has no majority, and another side may have continued the release",
-            )),
-        };
-        match reverted {
-            Ok(next) => *row = next,
-            Err(problem) if problem.kind == ProblemKind::Unavailable => return Err(problem),
-            Err(problem) => {
-                row.current.message += &one_line(&format!("; not rolled back: {problem}"), MESSAGE_CHARS_MAX);
-            }
-        }
+async fn fail(context: &Context, row: &mut StackRow, service: Option<String>, cause: &str) -> Result<(), Problem> {
+    let message = service.as_ref().map_or_else(|| cause.to_owned(), |service| format!("{service}: {cause}"));
+    let rolls_back = row.current.on_failure == OnFailure::Rollback;
+    let majority = context.query(|core, now| core.majority(now)).await?;
+    if rolls_back && majority == Majority::Unsure {
+        return Err(Problem::new(ProblemKind::Unavailable, "no majority", message));
     }
+    end(context, row, ReleaseState::Failed, &message);
+    row.current.failed_service = service;
+    let remark = match majority {
+        Majority::Absent if rolls_back => format!("not rolled back: {NO_MAJORITY}"),
+        Majority::Absent => NO_MAJORITY.to_owned(),
+        _ if !rolls_back => return Ok(()),
+        Majority::Present | Majority::Unsure => match Box::pin(undo::revert(context, row)).await {
+            Ok(next) => {
+                *row = next;
+                return Ok(());
+            }
+            Err(problem) if problem.kind == ProblemKind::Unavailable => return Err(problem),
+            Err(problem) => format!("not rolled back: {problem}"),
+        },
+    };
+    row.current.message += &one_line(&format!("; {remark}"), MESSAGE_CHARS_MAX);
     Ok(())
 }
 
@@ -272,7 +348,7 @@ async fn definition(context: &Context, stored: &mut Stored) -> Result<Definition
         return Ok(definition);
     }
     let problem = release::lost(current.number);
-    if context.clock.unix_ms() >= current.created_ms.saturating_add(DEFINITION_WITHIN_MS) {
+    if store::is_older(&current.definition.id, DEFINITION_WITHIN_MS, context.clock.unix_ms()) {
         end(context, &mut stored.row, ReleaseState::Failed, &problem.detail);
         stored.save(context).await?;
     }

@@ -1,31 +1,98 @@
-//! Stores the secrets and configs of a stack.
+//! Compares the secrets and configs of a deploy with the stored ones, and stores their new values.
+//!
+//! A new value is a version that nothing uses until the release selects it. A deploy that is
+//! refused therefore changes no secret.
 
 use crate::operation::context::{Call, Context};
 use crate::operation::secrets;
+use crate::secrets::FileState;
 use client::Problem;
-use client::request::SecretUpdate;
-use client::view::{FileCreate, FileDefinition, FileUpdate, FileView, StackAction};
-use service::STACK_LABEL;
-use std::sync::Arc;
+use client::request::{SecretUpdate, StackDeploy};
+use client::view::{FileCreate, FileDefinition, FileUpdate, FileView, StackAction, StackStep};
+use service::stack::FileVersion;
+use service::{STACK_LABEL, ServiceSpec};
 
-/// Creates a secret or config of `stack`, or updates it if its value or labels differ. After a dry
-/// run with a new value, the result names a version that was never stored.
-///
-/// A new value updates the services outside the stack at once. The caller updates the stack's own
-/// services, so that their instances are replaced only once.
+/// The secrets and configs of a deploy. It has no `Debug`, because it holds values.
+#[derive(Default)]
+pub(super) struct Files {
+    pub(super) steps: Vec<StackStep>,
+    /// Those that belong to the stack, as the release leaves them.
+    pub(super) own: Vec<FileState>,
+    /// The versions that are not stored yet, with their values.
+    values: Vec<(FileVersion, Vec<u8>)>,
+}
+
+impl Files {
+    /// Checks the secrets and configs of `stack`, and names a version in each reference of `specs`.
+    pub(super) async fn plan(
+        context: &Context,
+        call: &Call,
+        stack: &StackDeploy,
+        specs: &mut [ServiceSpec],
+    ) -> Result<Self, Problem> {
+        let mut files = Self::default();
+        for given in &stack.body.files {
+            let kind = given.kind;
+            let existing = secrets::list(context, kind).await?.into_iter().find(|view| view.name == given.name);
+            let stored = existing.as_ref().map(|view| view.version.clone());
+            let (action, view) = compare(context, call, &stack.name, given, existing).await?;
+            let FileView { name, version, labels, templated, .. } = view;
+            let references = specs.iter_mut().flat_map(|spec| &mut spec.template.files);
+            for reference in references.filter(|reference| reference.refers_to(kind, &name)) {
+                reference.version.clone_from(&version);
+                reference.templated = templated;
+            }
+            files.steps.push(StackStep { kind: Some(kind), ..StackStep::new(action, name.clone()) });
+            let Some(data) = given.data.as_ref().filter(|_| labels.get(STACK_LABEL) == Some(&stack.name)) else {
+                continue;
+            };
+            let file = FileVersion { kind, name, version };
+            if stored.as_ref() != Some(&file.version) {
+                files.values.push((file.clone(), secrets::decode(data)?));
+            }
+            files.own.push(FileState { file, labels, templated });
+        }
+        // A client of the API need not declare the secrets and configs that exist.
+        for spec in specs {
+            for reference in &mut spec.template.files {
+                if reference.version.is_empty()
+                    && let Some(record) = context.worker.secrets().get(reference.kind, &reference.source).await?
+                {
+                    reference.version = record.version;
+                    reference.templated = record.templated;
+                }
+            }
+        }
+        Ok(files)
+    }
+
+    pub(super) async fn store_values(&self, context: &Context) -> Result<(), Problem> {
+        for (file, value) in &self.values {
+            context.worker.secrets().write_version(file, value).await?;
+        }
+        Ok(())
+    }
+
+    /// Takes [`Self::store_values`] back.
+    pub(super) async fn delete_values(&self, context: &Context) {
+        for (file, _) in &self.values {
+            context.worker.secrets().delete_version(file).await;
+        }
+    }
+}
+
+/// Returns the action for one secret or config of `stack`, and its state afterwards.
 ///
 /// A secret or config that does not belong to the stack is never changed. It is accepted if it is
 /// declared as external or has the same value.
-pub(super) async fn store(
-    context: &Arc<Context>,
+async fn compare(
+    context: &Context,
     call: &Call,
     stack: &str,
     file: &FileDefinition,
-    dry_run: bool,
-    warnings: &mut Vec<String>,
+    existing: Option<FileView>,
 ) -> Result<(StackAction, FileView), Problem> {
     let FileDefinition { kind, name, labels, data, templated } = file;
-    let existing = secrets::list(context, *kind).await?.into_iter().find(|view| view.name == *name);
     let Some(data) = data else {
         let missing = format!("external {kind} {name} does not exist; create it: shoal {kind} create {name} FILE");
         return Ok((StackAction::Unchanged, existing.ok_or_else(|| Problem::refused(missing))?));
@@ -34,7 +101,7 @@ pub(super) async fn store(
     labels.insert(STACK_LABEL.to_owned(), stack.to_owned());
     let Some(existing) = existing else {
         let body = FileCreate { name: name.clone(), labels, data: data.clone(), templated: *templated };
-        return Ok((StackAction::Create, secrets::create(context, call, *kind, body, dry_run).await?.file));
+        return Ok((StackAction::Create, secrets::create(context, call, *kind, body, true).await?.file));
     };
     if existing.templated != *templated {
         return Err(Problem::refused(format!(
@@ -42,29 +109,14 @@ pub(super) async fn store(
         )));
     }
     let is_ours = existing.labels.get(STACK_LABEL) == labels.get(STACK_LABEL);
-    let request = |dry_run| {
-        let body = FileUpdate { labels: is_ours.then(|| labels.clone()), data: Some(data.clone()) };
-        SecretUpdate { name: name.clone(), generation: None, dry_run, skip_stack: Some(stack.to_owned()), body }
-    };
-    // A real update has an effect even with the same value: services that were rolled back to an
-    // older version would get the current one.
-    let mut change = secrets::update(context, call, *kind, request(true)).await?;
-    if !change.changed {
-        return Ok((StackAction::Unchanged, change.file));
-    }
-    if !is_ours {
+    let body = FileUpdate { labels: is_ours.then_some(labels), data: Some(data.clone()) };
+    let request = SecretUpdate { name: name.clone(), generation: None, dry_run: true, body };
+    let change = secrets::update(context, call, *kind, request, Some(stack)).await?;
+    if change.changed && !is_ours {
         return Err(Problem::refused(format!(
             "{kind} {name} exists with another value and does not belong to stack {stack}; mark it as \
              `external: true`, or remove it: shoal {kind} rm {name}"
         )));
     }
-    if !dry_run {
-        change = secrets::update(context, call, *kind, request(false)).await?;
-    }
-    warnings.extend(change.warnings);
-    if !change.failures.is_empty() {
-        let advice = format!("{kind} {name} has the new value; repeat the command to update the remaining services");
-        return Err(Problem::failed(format!("{}; {advice}", change.failures.join("; "))));
-    }
-    Ok((StackAction::Update, change.file))
+    Ok((if change.changed { StackAction::Update } else { StackAction::Unchanged }, change.file))
 }

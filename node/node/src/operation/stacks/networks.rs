@@ -97,22 +97,22 @@ fn compare(wanted: &Overlay, existing: &Overlay, stack: &str) -> Result<Option<S
     Ok(first(&minor).map(|key| format!("{}; to apply the file's setting, {remedy}", differs(key))))
 }
 
-/// Creates those of `networks` that do not exist. [`prepare`] has returned their warnings.
-pub(super) async fn create(
-    context: &Arc<Context>,
-    call: &Call,
-    networks: &[Overlay],
-    dry_run: bool,
-    change: &mut StackChange,
-) -> Result<(), Problem> {
+/// Returns the steps that [`create`] would take.
+pub(super) async fn plan(context: &Context, networks: &[Overlay]) -> Result<Vec<StackStep>, Problem> {
     let existing = overlays(context).await?;
-    for network in networks {
+    let step_of = |network: &Overlay| {
         let exists = existing.iter().any(|other| other.name == network.name);
-        if !exists && !dry_run {
+        step(if exists { StackAction::Unchanged } else { StackAction::Create }, network.name.clone())
+    };
+    Ok(networks.iter().map(step_of).collect())
+}
+
+/// Creates those of `networks` that do not exist. [`prepare`] has returned their warnings.
+pub(super) async fn create(context: &Arc<Context>, call: &Call, networks: &[Overlay]) -> Result<(), Problem> {
+    for (network, step) in networks.iter().zip(plan(context, networks).await?) {
+        if step.action == StackAction::Create {
             NetworkCreate { body: network.clone() }.run(context, call).await?;
         }
-        let action = if exists { StackAction::Unchanged } else { StackAction::Create };
-        record(call, change, Some(step(action, network.name.clone())), Vec::new()).await?;
     }
     Ok(())
 }

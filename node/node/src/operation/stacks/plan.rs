@@ -50,16 +50,23 @@ pub(super) fn step(mut spec: ServiceSpec, deployed: Option<&ServiceRow>, force: 
 /// Returns the number of the latest earlier revision of `row` that has the container of `spec`.
 /// Returns `None` if the service has that container now.
 pub(super) fn revision_of(spec: &ServiceSpec, row: &ServiceRow) -> Option<u64> {
-    let matches = |other: &ServiceSpec| {
-        let mut spec = spec.clone();
-        inherit(&mut spec, other);
-        spec.revision() == other.revision()
-    };
-    if matches(&row.spec) {
+    if has_container(&row.spec, spec) {
         return None;
     }
     let mut numbers = row.revisions(RevisionOutcome::Unknown).into_iter().map(|revision| revision.number);
-    numbers.rfind(|number| row.rollback_target(Some(*number)).is_ok_and(|earlier| matches(&earlier.spec)))
+    numbers.rfind(|number| row.rollback_target(Some(*number)).is_ok_and(|earlier| has_container(&earlier.spec, spec)))
+}
+
+/// Returns true if a change from `deployed` to `spec` would replace no instance.
+pub(super) fn has_container(deployed: &ServiceSpec, spec: &ServiceSpec) -> bool {
+    let mut spec = spec.clone();
+    inherit(&mut spec, deployed);
+    spec.revision() == deployed.revision()
+}
+
+/// Returns true if the step that leads from the `deployed` service to `spec` changes nothing.
+pub(super) fn keeps(spec: &ServiceSpec, deployed: Option<&ServiceRow>, force: Option<u64>) -> bool {
+    matches!(step(spec.clone(), deployed, force), Ok(Step::Keep(_)))
 }
 
 /// Copies the parts that a compose file cannot contain, such as assigned ports and the counter of

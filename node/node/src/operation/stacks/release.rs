@@ -1,9 +1,9 @@
-//! Builds the release of a deploy or a rollback, and shows the releases of a stack.
+//! Builds releases, rolls a stack back on request, and shows the releases of a stack.
 
 use super::networks::{self, Unused};
 use super::plan::{self, Step};
 use super::store::{self, Definition, Stored};
-use super::{check_owner, check_ports, record, services};
+use super::{check_owner, check_ports, record, services, start};
 use crate::operation::context::{Call, Context, Operation};
 use client::Problem;
 use client::request::{StackGet, StackList, StackRollback};
@@ -11,13 +11,15 @@ use client::view::{StackAction, StackChange, StackStep, StackView};
 use scheduler::condition::one_line;
 use scheduler::core::Core;
 use scheduler::release::{Driver, Stage, is_met};
-use service::stack::{ReleaseState, ReleaseStep, StackRelease, StackRow};
-use service::{Ms, NodeId, ServiceRow};
+use service::stack::{ReleaseOrigin, ReleaseState, ReleaseStep, StackRelease, StackRow};
+use service::{Ms, NodeId, STACK_LABEL, ServiceRow};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// Maximum number of services that the summary of a release names.
 const NAMES_MAX: usize = 5;
+/// Maximum length of a summary to which later changes are added.
+const SUMMARY_CHARS_MAX: usize = 500;
 /// Maximum length of the line about a service, which quotes the output of containers.
 const LINE_CHARS_MAX: usize = 1_000;
 
@@ -49,8 +51,9 @@ impl Draft {
             let is_skipped = current.restores.is_some() && spec.runs_once();
             let force = row.filter(|_| failed.contains(name)).map(|row| row.spec.template.force.saturating_add(1));
             steps.push(if is_skipped { Step::Keep(name.clone()) } else { plan::step(spec.clone(), row, force)? });
-            let depends_on = definition.depends_on.get(name).cloned().unwrap_or_default();
-            let step = ReleaseStep { depends_on, generation: None, is_new: row.is_none(), is_skipped, force };
+            let depends_on = definition.dependencies(name);
+            let is_new = row.is_none();
+            let step = ReleaseStep { depends_on, generation: None, is_new, is_skipped, was_taken: false, force };
             if terms.insert(name.clone(), step).is_some() {
                 return Err(Problem::refused(format!("service {name} is defined twice")));
             }
@@ -62,27 +65,8 @@ impl Draft {
         steps.extend(obsolete.iter().cloned().map(Step::Remove));
         current.services = terms.len();
         current.changes = summary(stack, &steps);
-        let driver = NodeId::new(context.id());
-        let name = stack.to_owned();
-        let row = StackRow { v: 1, name, past: Vec::new(), current, driver, steps: terms, obsolete, prunes };
-        Ok(Self { row, steps })
-    }
-
-    /// Puts the releases of `before` into the history. A running one has succeeded if all its
-    /// services are ready by now.
-    pub(super) async fn follow(&mut self, context: &Context, before: Option<&StackRow>) -> Result<(), Problem> {
-        if let Some(mut before) = before.cloned() {
-            let ended_ms = self.row.current.created_ms;
-            let query = move |core: &Core, now| {
-                let ready = core.standings(&before, now).into_values().filter(|it| it.stage == Stage::Ready).count();
-                if before.is_running() && !before.prunes && ready == before.steps.len() {
-                    before.end(ReleaseState::Succeeded, String::new(), ended_ms);
-                }
-                before
-            };
-            self.row.follow(context.query(query).await?);
-        }
-        store::fit(&mut self.row)
+        let row = StackRow::new(stack, current, NodeId::new(context.id()));
+        Ok(Self { row: StackRow { steps: terms, obsolete, prunes, prepares: true, ..row }, steps })
     }
 
     /// Fails if a service of the release is invalid, lacks the route that its autoscaling needs, or
@@ -154,7 +138,7 @@ impl Draft {
         change: &mut StackChange,
     ) -> Result<(), Problem> {
         for step in &self.steps {
-            let after = definition.depends_on.get(step.name()).cloned().unwrap_or_default();
+            let after = definition.dependencies(step.name());
             let step = StackStep { after, ..StackStep::new(step.action(), step.name().to_owned()) };
             record(call, change, Some(step), Vec::new()).await?;
         }
@@ -167,75 +151,150 @@ impl Draft {
     }
 }
 
+/// Returns `row`, in which a running release has succeeded if all its services are ready by now.
+pub(super) async fn concluded(context: &Context, row: Option<&StackRow>) -> Result<Option<StackRow>, Problem> {
+    let Some(mut row) = row.cloned() else { return Ok(None) };
+    let ended_ms = context.clock.unix_ms();
+    let query = move |core: &Core, now| {
+        let ready = core.standings(&row, now).into_values().filter(|it| it.stage == Stage::Ready).count();
+        if row.is_running() && !row.prepares && !row.prunes && ready == row.steps.len() {
+            row.end(ReleaseState::Succeeded, String::new(), ended_ms);
+        }
+        Some(row)
+    };
+    context.query(query).await
+}
+
+/// Puts the releases of `before` into the history of `row`.
+pub(super) async fn follow(context: &Context, row: &mut StackRow, before: Option<&StackRow>) -> Result<(), Problem> {
+    if let Some(before) = concluded(context, before).await? {
+        row.follow(before);
+    }
+    store::fit(row)
+}
+
+/// Returns the definition of a release.
+pub(super) async fn read(context: &Context, stack: &str, release: &StackRelease) -> Result<Definition, Problem> {
+    Definition::read(context, stack, &release.definition).await?.ok_or_else(|| lost(release.number))
+}
+
+/// Returns the services and networks that `stack` has now, without an order.
+pub(super) async fn snapshot(context: &Context, stack: &str) -> Result<Definition, Problem> {
+    let mut networks = crate::operation::networks::overlays(context).await?;
+    networks.retain(|network| network.labels.get(STACK_LABEL).is_some_and(|owner| owner == stack));
+    let deployed = services(context, stack).await?;
+    let services = deployed.into_iter().map(|row| row.spec).filter(|spec| !spec.is_one_off()).collect();
+    Ok(Definition { v: 1, services, networks, depends_on: BTreeMap::new(), files: Vec::new(), quota: None })
+}
+
+/// Returns the row and the definition to which a rotation or a change of one service is added.
+/// They are those of the running release if it `joins` that. Otherwise they describe the stack as
+/// it is, in a new release without steps.
+pub(super) async fn open(
+    context: &Context,
+    stack: &str,
+    before: Option<&StackRow>,
+    origin: ReleaseOrigin,
+    joins: bool,
+) -> Result<(StackRow, Definition), Problem> {
+    let mut depends_on = BTreeMap::new();
+    if let Some(before) = before {
+        let last = read(context, stack, &before.current).await?;
+        if joins {
+            return Ok((before.clone(), last));
+        }
+        depends_on = last.depends_on;
+    }
+    let current = StackRelease { origin, staged: origin == ReleaseOrigin::Rotation, ..first(context.clock.unix_ms()) };
+    let mut row = StackRow::new(stack, current, NodeId::new(context.id()));
+    follow(context, &mut row, before).await?;
+    Ok((row, Definition { depends_on, ..snapshot(context, stack).await? }))
+}
+
+/// Stores `definition` for the current release of `row`, and adds `change` to its summary.
+pub(super) async fn amend(
+    context: &Context,
+    row: &mut StackRow,
+    definition: &Definition,
+    change: &str,
+) -> Result<(), Problem> {
+    let current = &mut row.current;
+    let separator = if current.changes.is_empty() { "" } else { ", " };
+    current.changes = one_line(&format!("{}{separator}{change}", current.changes), SUMMARY_CHARS_MAX);
+    current.services = definition.services.len();
+    current.definition = definition.write(context, &row.name).await?;
+    store::fit(row)
+}
+
 impl Operation for StackRollback {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<StackChange, Problem> {
         let Self { name, to, prune, dry_run, progress: _ } = self;
-        let driver = context.state.releases.of(&name);
-        let mut driver = driver.lock().await;
-        let before = Stored::read(context, &name).await?.ok_or_else(|| no_releases(&name))?;
+        let (mut driver, before) = start::turn(context, &name).await?;
+        let before = before.ok_or_else(|| no_releases(&name))?;
         let target = match to {
             Some(number) => before.row.releases().find(|release| release.number == number),
             None => before.row.rollback_target(),
         };
         let target = target.ok_or_else(|| no_target(&before.row, to))?;
+        let mut definition = Definition { files: Vec::new(), quota: None, ..read(context, &name, target).await? };
+        let mut history = before.row.clone();
+        let mut warnings = keep_rotations(&mut history, target.number, &mut definition);
         let obsolete = |deployed: &[ServiceRow]| prune.then(|| names(deployed));
-        let (mut draft, definition) = restore(context, &name, target, obsolete).await?;
+        let mut draft = restore(context, &name, target.number, &definition, obsolete).await?;
         check_owner(call, &name, draft.steps.iter().map(Step::name))?;
         let deployed = services(context, &name).await?;
         crate::operation::confine::check_rollback(context, call, (&name, &definition.services), &deployed).await?;
         draft.check_specs(context).await?;
         draft.check_quota(context, None).await?;
-        draft.follow(context, Some(&before.row)).await?;
+        follow(context, &mut draft.row, Some(&history)).await?;
 
         let mut change = StackChange::default();
-        let mut warnings = Vec::new();
         if target.state != ReleaseState::Succeeded {
             warnings.push(format!("release {} is not known to work (state: {})", target.number, target.state));
         }
         let jobs = draft.row.steps.iter().filter(|(_, step)| step.is_skipped);
         warnings.extend(jobs.map(|(job, _)| format!("job {job} is neither undone nor run again")));
         record(call, &mut change, None, warnings).await?;
-        networks::create(context, call, &definition.networks, dry_run, &mut change).await?;
+        let networks = networks::plan(context, &definition.networks).await?;
         if !dry_run {
-            let stored = Stored::begin(context, call, draft.row.clone(), Some(&before)).await?;
+            draft.row.current.definition = definition.write(context, &name).await?;
+            let stored = start::begin(context, call, draft.row.clone(), Some(&before)).await?;
             *driver = Driver::begin(&stored.row);
             change.release = Some(stored.row.current);
+        }
+        for step in networks {
+            record(call, &mut change, Some(step), Vec::new()).await?;
         }
         draft.report(context, call, &definition, &mut change).await?;
         Ok(change)
     }
 }
 
-/// Returns the row in which a rollback follows the failed release of `row`. The rollback removes
-/// the services that the failed release created, except its jobs.
-pub(super) async fn revert(context: &Arc<Context>, call: &Call, row: &StackRow) -> Result<StackRow, Problem> {
-    let target = row.rollback_target().ok_or_else(|| Problem::conflict("no earlier release succeeded"))?;
-    let is_created = |service: &&ServiceRow| {
-        !service.spec.runs_once() && row.steps.get(&service.spec.name).is_some_and(|step| step.is_new)
-    };
-    let obsolete =
-        |deployed: &[ServiceRow]| Some(names(deployed.iter().filter(is_created))).filter(|it| !it.is_empty());
-    let (mut draft, definition) = restore(context, &row.name, target, obsolete).await?;
-    let failed = Definition::read(context, &row.name, &row.current.definition).await?;
-    let failed = failed.ok_or_else(|| lost(row.current.number))?.services;
-    if !definition.services.iter().all(|earlier| failed.iter().any(|spec| confinement::may_return(spec, earlier))) {
-        return Err(Problem::forbidden(format!("release {} is not confined; ask an operator", target.number)));
+/// Gives the definition of the release `target` the values that were rotated since, and returns a
+/// warning for each. If only rotations follow that release, the rollback is meant to undo them.
+fn keep_rotations(row: &mut StackRow, target: u64, definition: &mut Definition) -> Vec<String> {
+    if row.releases().all(|release| release.number <= target || release.origin == ReleaseOrigin::Rotation) {
+        row.rotations.retain(|rotation| rotation.release <= target);
     }
-    draft.row.current.automatic = true;
-    draft.follow(context, Some(row)).await?;
-    networks::create(context, call, &definition.networks, false, &mut StackChange::default()).await?;
-    Ok(draft.row)
+    let mut warnings = Vec::new();
+    for file in row.rotated_since(target.saturating_add(1)) {
+        if definition.services.iter().any(|spec| !spec.runs_once() && file.is_lacking_in(spec)) {
+            warnings.push(format!("{0} {1} keeps the value that `shoal {0} update` gave it", file.kind, file.name));
+        }
+        definition.rotate(file);
+    }
+    warnings
 }
 
-/// Plans a rollback to `target`, and checks that its secrets, configs and ports are available.
-async fn restore(
+/// Plans a rollback to the release `number`, and checks that the secrets, configs and ports of its
+/// `definition` are available. The caller stores the definition.
+pub(super) async fn restore(
     context: &Context,
     stack: &str,
-    target: &StackRelease,
+    number: u64,
+    definition: &Definition,
     obsolete: impl FnOnce(&[ServiceRow]) -> Option<BTreeSet<String>>,
-) -> Result<(Draft, Definition), Problem> {
-    let number = target.number;
-    let definition = Definition::read(context, stack, &target.definition).await?.ok_or_else(|| lost(number))?;
+) -> Result<Draft, Problem> {
     for spec in definition.services.iter().filter(|spec| !spec.runs_once()) {
         for file in &spec.template.files {
             if !context.worker.secrets().has_version(file).await? {
@@ -245,13 +304,8 @@ async fn restore(
         }
     }
     check_ports(context, stack, &definition.services).await?;
-    let current = StackRelease {
-        staged: true,
-        restores: Some(number),
-        definition: target.definition.clone(),
-        ..first(context.clock.unix_ms())
-    };
-    Ok((Draft::new(context, stack, current, &definition, obsolete).await?, definition))
+    let current = StackRelease { staged: true, restores: Some(number), ..first(context.clock.unix_ms()) };
+    Draft::new(context, stack, current, definition, obsolete).await
 }
 
 impl Operation for StackList {
@@ -321,18 +375,18 @@ async fn failed_jobs(context: &Context, definition: &Definition) -> Result<BTree
 
 /// Names the changes, such as `update web, create worker and 3 more`.
 fn summary(stack: &str, steps: &[Step]) -> String {
-    let prefix = format!("{stack}_");
     let changed = || steps.iter().filter(|step| step.action() != StackAction::Unchanged);
-    let describe = |step: &Step| {
-        format!("{:?}", step.action()).to_lowercase()
-            + " "
-            + step.name().strip_prefix(&prefix).unwrap_or_else(|| step.name())
-    };
-    let named = changed().take(NAMES_MAX).map(describe).collect::<Vec<_>>().join(", ");
+    let named = changed().take(NAMES_MAX).map(|step| describe(stack, step.action(), step.name()));
+    let named = named.collect::<Vec<_>>().join(", ");
     match changed().count().saturating_sub(NAMES_MAX) {
         0 => named,
         rest => format!("{named} and {rest} more"),
     }
+}
+
+/// Names one change, such as `update web`.
+pub(super) fn describe(stack: &str, action: StackAction, service: &str) -> String {
+    format!("{action:?}").to_lowercase() + " " + service.strip_prefix(&format!("{stack}_")).unwrap_or(service)
 }
 
 fn no_releases(stack: &str) -> Problem {

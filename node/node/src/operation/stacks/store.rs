@@ -5,15 +5,16 @@
 
 use crate::operation::context::{Call, Context};
 use crate::operation::services::Lookup;
-use client::{Problem, ProblemKind};
+use crate::secrets::FileState;
+use client::Problem;
 use container::overlay::Overlay;
 use flate2::Compression;
 use flate2::read::{DeflateDecoder, DeflateEncoder};
 use p2p::table::row::BODY_MAX;
 use p2p::table::{Body, Key, Row, Table};
 use serde::{Deserialize, Serialize};
-use service::stack::{DefinitionRef, Dependencies, StackRow};
-use service::{Ms, ServiceSpec};
+use service::stack::{DefinitionRef, Dependencies, FileVersion, StackRow};
+use service::{Ms, Quota, ServiceSpec};
 use std::collections::BTreeMap;
 use std::io::Read as _;
 
@@ -37,6 +38,12 @@ pub(super) struct Definition {
     pub(super) services: Vec<ServiceSpec>,
     pub(super) networks: Vec<Overlay>,
     pub(super) depends_on: BTreeMap<String, Dependencies>,
+    /// The stack's own secrets and configs, if the release sets them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) files: Vec<FileState>,
+    /// The stack's quota, if the release sets it. One without limits removes the quota.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) quota: Option<Quota>,
 }
 
 /// A stack's row, with the bytes that the next write expects to replace.
@@ -56,37 +63,32 @@ impl Stored {
         Ok(Some(Self { row: row.ok_or_else(unreadable)?, body }))
     }
 
-    /// Writes a new release on behalf of an operator, unless the row differs from `before`.
-    pub(super) async fn begin(
+    /// Writes `row`, unless the stored row differs from `before`. Without a `call`, the write has
+    /// no audit entry, and a concurrent deploy or removal wins.
+    pub(super) async fn write(
         context: &Context,
-        call: &Call,
+        call: Option<&Call>,
         row: StackRow,
         before: Option<&Self>,
     ) -> Result<Self, Problem> {
         let body = encode(&row);
-        let check = holds(&row.name, before.map(|before| before.body.clone()));
-        context.put_if(call, key(&row.name), body.clone(), check).await.map_err(|problem| match problem.kind {
-            ProblemKind::Conflict => Problem::conflict(format!(
-                "failed to begin a release of stack {0}: another release changed the stack at the same moment; see \
-                 `shoal stack history {0}`, and try again",
-                row.name
-            )),
-            _ => problem,
-        })?;
-        if let Some(before) = before {
-            collect(context, &before.row, &row).await?;
+        let stored = Self { body: body.clone(), row };
+        let check = holds(&stored.row.name, before.map(|before| before.body.clone()));
+        let key = key(&stored.row.name);
+        if let Some(call) = call {
+            context.put_if(call, key, body, check).await?;
+        } else {
+            let mesh = context.mesh.clone();
+            context.confirm(Box::pin(async move { mesh.yield_if(key, body, check).await })).await?;
         }
-        Ok(Self { row, body })
+        Ok(stored)
     }
 
-    /// Writes the changes that the driver has made to `row`. A concurrent deploy or removal wins.
+    /// Writes the changes that the driver has made to `row`.
     pub(super) async fn save(&mut self, context: &Context) -> Result<(), Problem> {
-        let body = encode(&self.row);
-        let check = holds(&self.row.name, Some(self.body.clone()));
-        let key = key(&self.row.name);
-        let mesh = context.mesh.clone();
-        self.body = body.clone();
-        context.confirm(Box::pin(async move { mesh.yield_if(key, body, check).await })).await.map(drop)
+        let saved = Self::write(context, None, self.row.clone(), Some(&*self)).await?;
+        self.body = saved.body;
+        Ok(())
     }
 
     /// Returns true unless somebody else has written or removed the row.
@@ -96,17 +98,26 @@ impl Stored {
 }
 
 impl Definition {
-    /// Returns the reference under which the release `id` would store the definition.
-    pub(super) fn reference(&self, id: &str) -> DefinitionRef {
-        let files = self.services.iter().flat_map(|spec| &spec.template.files);
-        DefinitionRef {
-            id: id.to_owned(),
-            digest: blake3::hash(&self.json()).to_hex().to_string(),
-            versions: files.map(|file| file.version.clone()).collect(),
-        }
+    /// Returns the services that the service `name` waits for. Some may have been removed since.
+    pub(super) fn dependencies(&self, name: &str) -> Dependencies {
+        let mut dependencies = self.depends_on.get(name).cloned().unwrap_or_default();
+        dependencies.retain(|other, _| self.services.iter().any(|spec| spec.name == *other));
+        dependencies
     }
 
-    pub(super) async fn write(&self, context: &Context, stack: &str, id: &str) -> Result<(), Problem> {
+    /// Gives the new value `file` to all services but the jobs that run once.
+    pub(super) fn rotate(&mut self, file: &FileVersion) {
+        self.services.iter_mut().filter(|spec| !spec.runs_once()).for_each(|spec| file.apply_to(spec));
+        self.files.iter_mut().filter(|own| own.file.is_same_file(file)).for_each(|own| own.file.clone_from(file));
+    }
+
+    pub(super) fn digest(&self) -> String {
+        blake3::hash(&self.json()).to_hex().to_string()
+    }
+
+    /// Stores the definition under a new id.
+    pub(super) async fn write(&self, context: &Context, stack: &str) -> Result<DefinitionRef, Problem> {
+        let id = new_id(context.clock.unix_ms());
         let mut packed = Vec::new();
         let json = self.json();
         DeflateEncoder::new(&json[..], Compression::default()).read_to_end(&mut packed).expect("memory is readable");
@@ -116,7 +127,9 @@ impl Definition {
             let mesh = context.mesh.clone();
             context.confirm(Box::pin(async move { mesh.put(key, body).await })).await?;
         }
-        Ok(())
+        let used = self.services.iter().flat_map(|spec| &spec.template.files).map(|file| file.version.clone());
+        let versions = used.chain(self.files.iter().map(|own| own.file.version.clone())).collect();
+        Ok(DefinitionRef { id, digest: self.digest(), versions })
     }
 
     /// Returns a stored definition, or `None` if this node lacks a piece or cannot read it.
@@ -135,9 +148,15 @@ impl Definition {
     }
 }
 
-/// Generates the id of a release.
+/// Generates the id of a release or a definition.
 pub(super) fn new_id(now: Ms) -> String {
     format!("{now:0TIME_DIGITS$x}{}", &kernel::random::new_id()[..8])
+}
+
+/// Returns true if `id` was generated at least `age_ms` before `now`.
+pub(super) fn is_older(id: &str, age_ms: Ms, now: Ms) -> bool {
+    let created_ms = id.get(..TIME_DIGITS).and_then(|digits| Ms::from_str_radix(digits, 16).ok());
+    created_ms.is_none_or(|created_ms| created_ms + age_ms <= now)
 }
 
 /// Drops old releases until the row fits the table. Fails if the current release alone does not.
@@ -164,15 +183,16 @@ pub(super) async fn remove(context: &Context, call: &Call, stack: &str) -> Resul
     delete_parts(context, stack, |_| true).await
 }
 
-/// Deletes the definitions that `row` no longer refers to.
-async fn collect(context: &Context, before: &StackRow, row: &StackRow) -> Result<(), Problem> {
-    let refers = |row: &StackRow, id: &str| row.releases().any(|release| release.definition.id == id);
-    let now = context.clock.unix_ms();
-    let is_old = |id: &str| {
-        let created_ms = id.get(..TIME_DIGITS).and_then(|digits| Ms::from_str_radix(digits, 16).ok());
-        created_ms.is_none_or(|created_ms| created_ms + ORPHAN_MS <= now)
+/// Deletes the definitions that `row` no longer refers to, if it begins a new release. Otherwise
+/// the node that carries the release out may still need the definition of `before`.
+pub(super) async fn collect(context: &Context, before: Option<&Stored>, row: &StackRow) -> Result<(), Problem> {
+    let Some(before) = before.map(|it| &it.row).filter(|it| it.current.id != row.current.id) else { return Ok(()) };
+    let refers = |row: &StackRow, id: &str| {
+        row.releases().map(|release| &release.definition).chain(&row.undo).any(|place| place.id == id)
     };
-    delete_parts(context, &row.name, |id| !refers(row, id) && (refers(before, id) || is_old(id))).await
+    let now = context.clock.unix_ms();
+    delete_parts(context, &row.name, |id| !refers(row, id) && (refers(before, id) || is_older(id, ORPHAN_MS, now)))
+        .await
 }
 
 async fn delete_parts(context: &Context, stack: &str, is_obsolete: impl Fn(&str) -> bool) -> Result<(), Problem> {

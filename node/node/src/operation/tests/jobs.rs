@@ -24,7 +24,7 @@ async fn a_task_mounts_the_volume_of_its_service_and_ignores_a_changed_config() 
     assert_eq!(bench.start_task(web).await.template.container.mounts[0].source, "web-1");
 
     let body = from_value(json!({"data": "Yg=="})).unwrap();
-    let change = request::ConfigUpdate { name: "key".into(), generation: None, dry_run: false, skip_stack: None, body };
+    let change = request::ConfigUpdate { name: "key".into(), generation: None, dry_run: false, body };
     assert_eq!(bench.call(change).await.unwrap().updated_services, ["web"]);
 }
 

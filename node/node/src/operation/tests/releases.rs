@@ -3,7 +3,9 @@
 use super::*;
 use crate::operation::stacks::driver::round;
 use serde_json::{from_value, json};
+use service::stack::ReleaseState::Succeeded;
 use service::stack::{RELEASES_MAX, ReleaseState};
+use service::{FileKind, FileRef};
 
 fn deploy(services: &[(&str, &str, u32)], more: Value) -> request::StackDeploy {
     let each =
@@ -24,6 +26,41 @@ impl Bench {
 
     async fn stack_rows(&self) -> usize {
         self.context.mesh.rows(Table::STACK).await.unwrap().len()
+    }
+
+    async fn end_releases(&self) {
+        self.eventually(async || !round(&self.context, "shop").await).await;
+    }
+
+    /// Takes the steps up to the job `name`, and records its task in the list `done` or `failed`.
+    async fn run_job(&self, name: &str, list: &str) {
+        round(&self.context, "shop").await;
+        let job = self.shown(name).await.unwrap();
+        let mut results = json!({
+            "v": 1, "service_id": job.id, "revision": job.spec.revision(), "generation": job.generation,
+            "state": service::RolloutState::Completed, "started_ms": 0, "changed_ms": 0,
+        });
+        results[list] = json!([service::Slot::Number(0)]);
+        self.context.mesh.put(Key::global(Table::ROLLOUT, name), RowBody::json(&results).unwrap()).await.unwrap();
+    }
+
+    /// Gives the secret `key` a value, and returns its version.
+    async fn rotate(&self, data: &str) -> String {
+        let body = from_value(json!({"data": data})).unwrap();
+        let request = request::SecretUpdate { name: "key".into(), generation: None, dry_run: false, body };
+        let change = self.call(request).await.unwrap();
+        assert_eq!(change.failures, [""; 0]);
+        change.file.version
+    }
+
+    async fn key_of(&self, service: &str) -> String {
+        self.shown(service).await.unwrap().spec.template.files[0].version.clone()
+    }
+
+    async fn roll_back(&self, to: Option<u64>) {
+        let request = request::StackRollback { name: "shop".into(), to, prune: false, dry_run: false, progress: false };
+        self.call(request).await.unwrap();
+        self.end_releases().await;
     }
 }
 
@@ -116,12 +153,18 @@ async fn a_restore_keeps_to_the_quota_of_a_stack() {
 }
 
 #[tokio::test]
-async fn a_refused_release_stores_no_quota() {
+async fn a_refused_release_stores_no_quota_secret_or_network() {
     let bench = Bench::start().await;
     bench.call(create(spec("a:1", 0))).await.unwrap();
-    let request = deploy(&[("web", "a:1", 0)], json!({"on_failure": "rollback", "quota": {"replicas": 5}}));
-    assert_eq!(bench.call(request).await.unwrap_err().kind, ProblemKind::Conflict);
+    let more = json!({
+        "on_failure": "rollback", "quota": {"replicas": 5}, "networks": [{"name": "shop_back"}],
+        "files": [{"kind": "secret", "name": "shop_key", "data": "YQ=="}],
+    });
+    assert_eq!(bench.call(deploy(&[("web", "a:1", 0)], more)).await.unwrap_err().kind, ProblemKind::Conflict);
     assert!(bench.call(request::QuotaList).await.unwrap().is_empty());
+    for table in [Table::SECRET, Table::NETWORK] {
+        assert!(bench.context.mesh.rows(table).await.unwrap().iter().all(|row| !row.key.id.contains("shop_")));
+    }
 }
 
 #[tokio::test]
@@ -133,14 +176,7 @@ async fn a_failed_job_runs_again_even_if_no_service_waits_for_it() {
         request::StackDeploy { dry_run, ..request }
     };
     bench.call(request(false)).await.unwrap();
-    round(&bench.context, "shop").await;
-    let job = bench.shown("seed").await.unwrap();
-    let results = json!({
-        "v": 1, "service_id": job.id, "revision": job.spec.revision(), "generation": 1, "message": "",
-        "state": service::RolloutState::Completed, "started_ms": 0, "changed_ms": 0,
-        "failed": [service::Slot::Number(0)],
-    });
-    bench.context.mesh.put(Key::global(Table::ROLLOUT, "seed"), RowBody::json(&results).unwrap()).await.unwrap();
+    bench.run_job("seed", "failed").await;
     let action = async || bench.call(request(true)).await.unwrap().steps[0].action;
     bench.eventually(async || action().await == client::view::StackAction::Update).await;
 }
@@ -189,28 +225,108 @@ async fn a_sleeping_service_without_a_route_is_refused_before_any_service_change
 }
 
 #[tokio::test]
-async fn a_waiting_deploy_uses_a_rotated_secret_and_a_rollback_does_not() {
+async fn a_waiting_deploy_uses_a_rotated_secret_and_only_the_rollback_of_a_rotation_undoes_it() {
     let bench = Bench::start().await;
     let body = from_value(json!({"name": "key", "data": "YQ=="})).unwrap();
-    let old = bench.call(request::SecretCreate { dry_run: false, body }).await.unwrap().file.version;
-    let mut request = deploy(&[("web", "a:1", 0)], json!({"on_failure": "rollback"}));
-    let file = json!({"kind": service::FileKind::Secret, "source": "key", "version": old});
-    request.body.services[0].template.files = vec![from_value(file).unwrap()];
-    bench.call(request).await.unwrap();
-    let rotate = async |data: &str| {
-        let body = from_value(json!({"data": data})).unwrap();
-        let request =
-            request::SecretUpdate { name: "key".into(), generation: None, dry_run: false, skip_stack: None, body };
-        bench.call(request).await.unwrap().file.version
+    bench.call(request::SecretCreate { dry_run: false, body }).await.unwrap();
+    let request = |image: &str| {
+        let mut request = deploy(&[("web", image, 0)], json!({"on_failure": "rollback"}));
+        request.body.services[0].template.files = vec![FileRef::new(FileKind::Secret, "key")];
+        request
     };
-    let new = rotate("Yg==").await;
-    round(&bench.context, "shop").await;
-    assert_eq!(bench.shown("web").await.unwrap().spec.template.files[0].version, new);
+    bench.call(request("a:1")).await.unwrap();
+    let second = bench.rotate("Yg==").await;
+    bench.end_releases().await;
+    assert_eq!((bench.key_of("web").await, bench.release_states().await), (second.clone(), vec![Succeeded]));
 
-    let rollback =
-        request::StackRollback { name: "shop".into(), to: Some(1), prune: false, dry_run: false, progress: false };
-    bench.call(rollback).await.unwrap();
-    rotate("Yw==").await;
-    round(&bench.context, "shop").await;
-    assert_eq!(bench.shown("web").await.unwrap().spec.template.files[0].version, old);
+    bench.rotate("Yw==").await;
+    bench.end_releases().await;
+    bench.roll_back(None).await;
+    assert_eq!(bench.key_of("web").await, second);
+
+    bench.call(request("a:2")).await.unwrap();
+    bench.end_releases().await;
+    let fourth = bench.rotate("ZA==").await;
+    bench.end_releases().await;
+    bench.roll_back(Some(1)).await;
+    assert_eq!(bench.shown("web").await.unwrap().spec.template.container.image, "a:1");
+    assert_eq!(bench.key_of("web").await, fourth);
+}
+
+/// Returns a deploy in which `web` waits for the job `migrate`, and that for `api`. All three use
+/// the stack's secret `key`, whose value is `data`.
+fn migration(image: &str, data: &str) -> request::StackDeploy {
+    let more = json!({
+        "on_failure": "rollback", "files": [{"kind": "secret", "name": "key", "data": data}],
+        "depends_on": {"migrate": {"api": {}}, "web": {"migrate": {"condition": "completed"}}},
+    });
+    let mut request = deploy(&[("migrate", image, 1), ("api", image, 0), ("web", image, 0)], more);
+    request.body.services[0].mode = Mode::ReplicatedJob { completions: 1, max_concurrent: 0 };
+    for spec in &mut request.body.services {
+        spec.template.files = vec![FileRef::new(FileKind::Secret, "key")];
+    }
+    request
+}
+
+/// Deploys [`migration`], and gives its job the result `list`.
+async fn migrate(bench: &Bench, image: &str, data: &str, list: &str) {
+    bench.call(migration(image, data)).await.unwrap();
+    let has_job = async || {
+        round(&bench.context, "shop").await;
+        bench.shown("migrate").await.is_some_and(|job| job.spec.template.container.image == image)
+    };
+    bench.eventually(has_job).await;
+    bench.run_job("migrate", list).await;
+    bench.end_releases().await;
+}
+
+#[tokio::test]
+async fn a_rotation_is_a_release_and_neither_it_nor_the_next_deploy_repeats_a_job() {
+    let bench = Bench::start().await;
+    migrate(&bench, "a:1", "YQ==", "done").await;
+    let rotated = bench.rotate("Yg==").await;
+    bench.end_releases().await;
+    assert_eq!(bench.release_states().await, [Succeeded; 2]);
+    assert_eq!([bench.key_of("api").await, bench.key_of("web").await], [rotated.as_str(); 2]);
+    bench.call(migration("a:1", "Yg==")).await.unwrap();
+    bench.end_releases().await;
+    assert_eq!(bench.shown("migrate").await.unwrap().generation, 1);
+}
+
+#[tokio::test]
+async fn an_automatic_rollback_undoes_only_what_its_release_has_changed() {
+    let bench = Bench::start().await;
+    migrate(&bench, "a:1", "YQ==", "done").await;
+    let rotated = bench.rotate("Yg==").await;
+    bench.end_releases().await;
+    let mut web = bench.shown("web").await.unwrap().spec;
+    web.template.force += 1;
+    let untouched = bench.call(update(web)).await.unwrap().service.generation;
+
+    migrate(&bench, "a:2", "Yw==", "failed").await;
+    assert_eq!(bench.release_states().await, [Succeeded, Succeeded, ReleaseState::Failed, Succeeded]);
+    assert_eq!(bench.shown("web").await.unwrap().generation, untouched);
+    assert_eq!(bench.shown("api").await.unwrap().spec.template.container.image, "a:1");
+    let current = bench.call(request::SecretGet { name: "key".into() }).await.unwrap().version;
+    assert_eq!([bench.key_of("api").await, bench.key_of("web").await, current], [rotated.as_str(); 3]);
+}
+
+#[tokio::test]
+async fn changes_of_single_services_share_a_release_until_one_changes_again() {
+    let bench = Bench::start().await;
+    let member = |name: &str, image: &str, replicas| {
+        let labels = [(service::STACK_LABEL.to_owned(), "shop".to_owned())].into();
+        ServiceSpec { name: name.to_owned(), labels, ..spec(image, replicas) }
+    };
+    for name in ["db", "web"] {
+        bench.call(create(member(name, "a:1", 0))).await.unwrap();
+    }
+    bench.call(update(member("db", "a:1", 1))).await.unwrap();
+    bench.call(update(member("web", "a:2", 0))).await.unwrap();
+    let releases = bench.call(request::StackGet { name: "shop".into() }).await.unwrap().releases;
+    assert_eq!(Vec::from_iter(releases.iter().map(|it| it.changes.as_str())), ["create db, create web", "update web"]);
+    for name in ["db", "web"] {
+        bench.call(request::ServiceRemove { name: name.into() }).await.unwrap();
+    }
+    assert_eq!(bench.stack_rows().await, 0);
 }

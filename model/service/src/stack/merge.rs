@@ -1,0 +1,129 @@
+//! Merges two versions of a stack's row that were written concurrently.
+//!
+//! The table keeps the version with more writes, which may be that of a side that failed the
+//! release and rolled it back. The rules here override that choice, so that a success is final.
+
+use super::{FileVersion, ReleaseState, StackRelease, StackRow};
+
+impl StackRow {
+    /// Returns the row that replaces this one, which the table has preferred to `lost`. The flag is
+    /// true if the version that gives way has rolled services back, so that the current release
+    /// must be applied again.
+    #[must_use]
+    pub fn merged(&self, lost: &Self) -> (Self, bool) {
+        let Some(shared) = self.last_shared(lost) else { return (self.clone(), false) };
+        let (winner, loser) = if lost.outranks(self, shared) { (lost, self) } else { (self, lost) };
+        let mut row = winner.clone();
+        for release in &mut row.past {
+            if let Some(twin) = loser.releases().find(|twin| twin.id == release.id && has_succeeded(twin)) {
+                release.clone_from(twin);
+            }
+        }
+        let was_undone = loser.undoing().is_some_and(|undoing| undoing.number > shared)
+            && row.undoing().is_none()
+            && row.current.state != ReleaseState::Failed;
+        if was_undone && row.is_running() {
+            row.prepares = true;
+            row.restart_steps();
+        }
+        (row, was_undone)
+    }
+
+    /// Returns the rotations of `other` that this row lacks, unless an operator has undone them.
+    #[must_use]
+    pub fn missed_rotations(&self, other: &Self) -> Vec<FileVersion> {
+        let rollback = self.releases().rfind(|release| release.is_command() && release.restores.is_some());
+        let later = other.rotated_since(rollback.map_or(0, |release| release.number));
+        later.filter(|file| self.rotations.iter().all(|own| own.file != **file)).cloned().collect()
+    }
+
+    /// Returns the number of the last release that both rows have, unless one of them has dropped
+    /// its successor. The other row is then an old copy.
+    fn last_shared(&self, other: &Self) -> Option<u64> {
+        let shared = self.releases().rfind(|own| other.releases().any(|theirs| theirs.id == own.id))?.number;
+        let continues =
+            |row: &Self| row.current.number == shared || row.releases().any(|it| it.number == shared.saturating_add(1));
+        (continues(self) && continues(other)).then_some(shared)
+    }
+
+    /// Returns true if this version must replace `other`. Both have the release `shared`.
+    fn outranks(&self, other: &Self, shared: u64) -> bool {
+        let is_new = |release: &&StackRelease| release.number > shared && release.is_command();
+        let has_command = |row: &Self| row.releases().any(|release| is_new(&release));
+        let has_success = |row: &Self| row.releases().filter(is_new).any(has_succeeded);
+        let progress = |row: &Self| (row.command().is_some_and(has_succeeded), row.undoing().is_some());
+        match (has_command(self), has_command(other)) {
+            // A release that loses before it has changed anything was refused.
+            (true, _) if self.prepares && is_new(&&self.current) && !has_success(self) => false,
+            (true, true) => has_success(self) && !has_success(other),
+            (true, false) => true,
+            (false, true) => false,
+            (false, false) => progress(self) > progress(other),
+        }
+    }
+}
+
+fn has_succeeded(release: &StackRelease) -> bool {
+    release.state == ReleaseState::Succeeded
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ReleaseState::{Failed, Running, Succeeded};
+
+    /// Returns a row with these releases. An id that begins with `undo` is an automatic rollback.
+    fn row(releases: &[(&str, ReleaseState)]) -> StackRow {
+        let release = |(number, (id, state)): (u64, &(&str, ReleaseState))| StackRelease {
+            number,
+            id: (*id).to_owned(),
+            state: *state,
+            automatic: id.starts_with("undo"),
+            ..StackRelease::default()
+        };
+        let mut past: Vec<StackRelease> = (1..).zip(releases).map(release).collect();
+        let current = past.pop().unwrap();
+        StackRow { past, ..StackRow::new("shop", current, "n1".into()) }
+    }
+
+    #[test]
+    fn a_success_beats_a_rollback_whichever_the_table_has_kept() {
+        let undone = row(&[("a", Succeeded), ("b", Failed), ("undo", Succeeded)]);
+        let same_release = row(&[("a", Succeeded), ("b", Succeeded)]);
+        let later_deploy = row(&[("a", Succeeded), ("b", Failed), ("c", Succeeded)]);
+        for success in [same_release, later_deploy] {
+            assert_eq!(undone.merged(&success), (success.clone(), true));
+            assert_eq!(success.merged(&undone), (success.clone(), true));
+        }
+    }
+
+    #[test]
+    fn a_later_command_replaces_a_release_that_goes_on_elsewhere_and_keeps_its_success() {
+        let later = row(&[("a", ReleaseState::Replaced), ("b", Running)]);
+        assert_eq!(row(&[("a", Running)]).merged(&later), (later.clone(), false));
+        assert_eq!(row(&[("a", Succeeded)]).merged(&later).0, row(&[("a", Succeeded), ("b", Running)]));
+    }
+
+    #[test]
+    fn a_rotation_outlasts_its_row_but_not_its_rollback() {
+        let file = FileVersion { kind: crate::FileKind::Secret, name: "key".to_owned(), version: "2".to_owned() };
+        let mut rotated = row(&[("a", Running)]);
+        rotated.add_rotation(file.clone());
+        let mut other = row(&[("a", Succeeded), ("b", Succeeded)]);
+        assert_eq!(other.missed_rotations(&rotated), [file]);
+        other.current.restores = Some(1);
+        assert!(other.missed_rotations(&rotated).is_empty());
+    }
+
+    #[test]
+    fn neither_a_refused_release_nor_an_old_copy_returns() {
+        let stands = row(&[("a", Running)]);
+        let refused = StackRow { prepares: true, ..row(&[("a", ReleaseState::Replaced), ("b", Running)]) };
+        assert_eq!(stands.merged(&refused), (stands.clone(), false));
+
+        let mut stands = row(&[("a", Succeeded), ("b", Failed), ("undo", Failed), ("c", Running)]);
+        stands.past.truncate(1);
+        let old = row(&[("a", Succeeded), ("b", Failed), ("undo", Failed)]);
+        assert_eq!(stands.merged(&old), (stands.clone(), false));
+    }
+}

@@ -1,0 +1,200 @@
+//! Turns a deploy into a release. Nothing changes before the mesh has accepted that release.
+
+use super::files::Files;
+use super::networks::{self, Unused};
+use super::plan::{self, Step};
+use super::release::{self, Draft};
+use super::store::{Definition, Stored};
+use super::{driver, record, rehearse, services, start, undo};
+use crate::operation::context::{Call, Context};
+use crate::operation::quotas;
+use access::ProjectRole;
+use client::request::StackDeploy;
+use client::view::{StackAction, StackChange, StackStep};
+use client::{Problem, ProblemKind};
+use scheduler::core::Core;
+use scheduler::release::Driver;
+use service::stack::{OnFailure, ReleaseState, StackRelease, StackRow};
+use service::{ServiceRow, ServiceSpec};
+use std::sync::Arc;
+
+/// A deploy that has passed its checks.
+struct Checked {
+    definition: Definition,
+    draft: Draft,
+    files: Files,
+    /// The steps for networks, secrets, configs and the quota.
+    objects: Vec<StackStep>,
+}
+
+/// Releases `stack`, whose earlier checks have given `warnings`. Without a `driver`, this is a dry
+/// run. A release without stages also changes its services before this returns.
+pub(super) async fn run(
+    context: &Arc<Context>,
+    call: &Call,
+    stack: &StackDeploy,
+    driver: Option<&mut Driver>,
+    warnings: Vec<String>,
+    change: &mut StackChange,
+) -> Result<(), Problem> {
+    let before = Stored::read(context, &stack.name).await?;
+    let mut checked = Box::pin(Checked::new(context, call, stack, before.as_ref().map(|it| &it.row))).await?;
+    let is_released = before.as_ref().is_some_and(|before| checked.repeats(&before.row.current));
+    let Some(driver) = driver.filter(|_| !is_released) else {
+        record(call, change, None, warnings).await?;
+        checked.report_objects(call, change).await?;
+        let prunes_networks = stack.prune && !stack.dry_run;
+        checked.draft.row.prunes &= stack.dry_run;
+        checked.draft.report(context, call, &checked.definition, change).await?;
+        let unused = Unused { stack: &stack.name, wanted: release::networks_of(&checked.definition), replaced: &[] };
+        return if prunes_networks { networks::remove(context, call, unused, false, change).await } else { Ok(()) };
+    };
+
+    let begun = Box::pin(checked.begin(context, call, before.as_ref(), warnings, change)).await;
+    // After an error of the disk, the release may have been stored.
+    if begun.as_ref().is_err_and(|problem| problem.kind != ProblemKind::Unavailable) {
+        checked.files.delete_values(context).await;
+    }
+    let mut stored = begun?;
+    *driver = Driver::begin(&stored.row);
+    change.release = Some(stored.row.current.clone());
+    Box::pin(driver::prepare(context, call, &mut stored, change)).await?;
+    checked.report_objects(call, change).await?;
+    if stored.row.current.staged {
+        return checked.draft.report(context, call, &checked.definition, change).await;
+    }
+    Box::pin(driver::advance(context, call, driver, &mut stored, change)).await
+}
+
+impl Checked {
+    async fn new(
+        context: &Context,
+        call: &Call,
+        stack: &StackDeploy,
+        before: Option<&StackRow>,
+    ) -> Result<Self, Problem> {
+        let body = &stack.body;
+        let mut specs = body.services.clone();
+        let files = Files::plan(context, call, stack, &mut specs).await?;
+        let mut objects = networks::plan(context, &body.networks).await?;
+        objects.extend(files.steps.iter().cloned());
+        if let Some(before) = before {
+            keep_finished_jobs(context, before, &mut specs).await?;
+        }
+        let definition = Definition {
+            v: 1,
+            services: specs,
+            networks: body.networks.clone(),
+            depends_on: body.depends_on.clone(),
+            files: files.own.clone(),
+            quota: body.quota,
+        };
+        let on_failure = body.on_failure;
+        let staged = on_failure == OnFailure::Rollback || body.depends_on.values().any(|other| !other.is_empty());
+        let current = StackRelease { on_failure, staged, ..release::first(context.clock.unix_ms()) };
+        let obsolete = |deployed: &[ServiceRow]| stack.prune.then(|| release::names(deployed));
+        let mut draft = Draft::new(context, &stack.name, current, &definition, obsolete).await?;
+        release::follow(context, &mut draft.row, before).await?;
+        if let Some(before) = before.filter(|_| !stack.dry_run) {
+            start::check_turn(context, before).await?;
+            draft.check_jobs(context, before).await?;
+        }
+        draft.check_specs(context).await?;
+        objects.extend(quota_step(context, call, stack).await?);
+        draft.check_quota(context, body.quota).await?;
+        Ok(Self { definition, draft, files, objects })
+    }
+
+    /// Returns true if the deploy changes nothing, and the release `last` has succeeded with it.
+    fn repeats(&self, last: &StackRelease) -> bool {
+        last.state == ReleaseState::Succeeded
+            && self.draft.row.current.changes.is_empty()
+            && self.objects.iter().all(|step| step.action == StackAction::Unchanged)
+            && last.definition.digest == self.definition.digest()
+    }
+
+    /// Stores the release, with the values and the definitions that it names.
+    async fn begin(
+        &self,
+        context: &Arc<Context>,
+        call: &Call,
+        before: Option<&Stored>,
+        mut warnings: Vec<String>,
+        change: &mut StackChange,
+    ) -> Result<Stored, Problem> {
+        let mut row = self.draft.row.clone();
+        self.files.store_values(context).await?;
+        if row.current.staged {
+            warnings.extend(rehearse(context, call, &self.without_new_networks()).await?);
+        }
+        // This report also fails if the caller has disconnected during the checks.
+        record(call, change, None, warnings).await?;
+        if let Some(before) = before.filter(|_| row.current.on_failure == OnFailure::Rollback) {
+            let earlier = undo::baseline(context, &mut row, &self.draft.steps, &self.definition, &before.row).await?;
+            row.undo = Some(earlier.write(context, &row.name).await?);
+        }
+        row.current.definition = self.definition.write(context, &row.name).await?;
+        start::begin(context, call, row, before).await
+    }
+
+    /// Returns the steps of the services, without the networks that do not exist yet. Their
+    /// addresses have been checked.
+    fn without_new_networks(&self) -> Vec<Step> {
+        let is_new = |name: &String| {
+            self.objects.iter().any(|step| step.is_network && step.action == StackAction::Create && step.name == *name)
+        };
+        let mut steps = self.draft.steps.clone();
+        for step in &mut steps {
+            if let Step::Create(spec) | Step::Update(spec, _) = step {
+                spec.template.overlays.retain(|name, _| !is_new(name));
+                spec.virtual_addresses.clear();
+            }
+        }
+        steps
+    }
+
+    async fn report_objects(&self, call: &Call, change: &mut StackChange) -> Result<(), Problem> {
+        for step in &self.objects {
+            record(call, change, Some(step.clone()), Vec::new()).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Leaves a finished job as it is, if it differs from its spec only by values that were rotated.
+async fn keep_finished_jobs(context: &Context, row: &StackRow, specs: &mut [ServiceSpec]) -> Result<(), Problem> {
+    if row.rotations.is_empty() {
+        return Ok(());
+    }
+    let deployed = services(context, &row.name).await?;
+    for spec in specs {
+        let Some(job) = deployed.iter().find(|it| it.spec.name == spec.name && spec.runs_once()) else { continue };
+        let mut kept = spec.clone();
+        for (file, earlier) in kept.template.files.iter_mut().zip(&job.spec.template.files) {
+            if row.rotations.iter().any(|rotation| rotation.file.version == file.version) {
+                file.version.clone_from(&earlier.version);
+            }
+        }
+        let name = spec.name.clone();
+        let is_finished = move |core: &Core, _| core.job_status(&name).is_some_and(|it| it.completed == it.total);
+        if plan::has_container(&job.spec, &kept) && context.query(is_finished).await? {
+            *spec = kept;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the step for the quota of a deploy, if it has one.
+async fn quota_step(context: &Context, call: &Call, stack: &StackDeploy) -> Result<Option<StackStep>, Problem> {
+    let Some(quota) = stack.body.quota else { return Ok(None) };
+    quotas::check_limits(quota)?;
+    let action = match quotas::stored(context, &stack.name).await? {
+        None => StackAction::Create,
+        Some(stored) if stored == quota => StackAction::Unchanged,
+        Some(_) => StackAction::Update,
+    };
+    if action != StackAction::Unchanged && !call.rights.allows(ProjectRole::Administrator, &stack.name) {
+        return Err(Problem::forbidden(format!("the quota of stack {} needs an administrator", stack.name)));
+    }
+    Ok(Some(StackStep::new(action, format!("quota {}", stack.name))))
+}

@@ -1,0 +1,160 @@
+//! The operations that change one service, and record the change as a release of its stack.
+//!
+//! `docker stack deploy` sends such changes one by one, so they join one release while it runs.
+//! Scaling and restarting a service are no releases.
+
+use super::store::{self, Stored};
+use super::{may_release, release, services, start};
+use crate::operation::context::{Call, Context, Operation};
+use crate::operation::services::ServiceWrite as _;
+use crate::operation::services::view::lookup;
+use client::request::{ServiceCreate, ServiceRemove, ServiceRollback, ServiceUpdate};
+use client::view::{Done, ServiceView, StackAction};
+use client::{Problem, ProblemKind};
+use scheduler::release::Driver;
+use service::stack::{ReleaseOrigin, ReleaseStep, StackRow};
+use service::{NodeId, ServiceRow, ServiceSpec};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use tracing::warn;
+
+/// Maximum number of attempts to write a stack's row that another node writes at the same time.
+const ATTEMPTS_MAX: usize = 3;
+
+impl Operation for ServiceCreate {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<ServiceView, Problem> {
+        let view = Box::pin(self.apply(context, call)).await?;
+        Ok(recorded(context, call, None, view).await)
+    }
+}
+
+impl Operation for ServiceUpdate {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<ServiceView, Problem> {
+        let before = spec_in_stack(context, self.name.clone()).await?;
+        let view = Box::pin(self.apply(context, call)).await?;
+        Ok(recorded(context, call, before.as_ref(), view).await)
+    }
+}
+
+impl Operation for ServiceRollback {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<ServiceView, Problem> {
+        let before = spec_in_stack(context, self.name.clone()).await?;
+        let view = Box::pin(self.apply(context, call)).await?;
+        Ok(recorded(context, call, before.as_ref(), view).await)
+    }
+}
+
+impl Operation for ServiceRemove {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
+        let before = spec_in_stack(context, self.name.clone()).await?;
+        let done = Box::pin(self.apply(context, call)).await?;
+        for warning in record_all(context, call, before.as_ref(), None).await {
+            warn!("{warning}");
+        }
+        Ok(done)
+    }
+}
+
+/// Returns the spec of a service, if it is in a stack.
+async fn spec_in_stack(context: &Context, wanted: String) -> Result<Option<ServiceSpec>, Problem> {
+    context
+        .query(move |core, _| {
+            lookup(core, &wanted).ok().map(|(row, _)| &row.spec).filter(|it| it.stack().is_some()).cloned()
+        })
+        .await
+}
+
+/// Records the change from `before` to `view`, unless that was a dry run.
+async fn recorded(context: &Context, call: &Call, before: Option<&ServiceSpec>, mut view: ServiceView) -> ServiceView {
+    if view.durability.is_some() && !before.is_some_and(|before| is_scaled_or_restarted(before, &view.service.spec)) {
+        let warnings = record_all(context, call, before, Some(&view.service)).await;
+        view.warnings.extend(warnings);
+    }
+    view
+}
+
+fn is_scaled_or_restarted(before: &ServiceSpec, after: &ServiceSpec) -> bool {
+    let mut after = after.clone();
+    if before.replicas().is_some() && after.replicas().is_some() {
+        after.mode = before.mode;
+    }
+    after.template.force = before.template.force;
+    after.docker_spelling.clone_from(&before.docker_spelling);
+    after == *before
+}
+
+/// Records a change in the stack that the service had before it, and in the one that it has now.
+/// The change has happened, so a failure is only a warning.
+async fn record_all(
+    context: &Context,
+    call: &Call,
+    before: Option<&ServiceSpec>,
+    after: Option<&ServiceRow>,
+) -> Vec<String> {
+    let specs = [before, after.map(|row| &row.spec)];
+    let Some(ServiceSpec { name, .. }) = specs.into_iter().flatten().next().filter(|spec| !spec.is_one_off()) else {
+        return Vec::new();
+    };
+    let mut stacks: BTreeSet<&str> = specs.into_iter().flatten().filter_map(ServiceSpec::stack).collect();
+    stacks.retain(|stack| may_release(call, stack));
+    let mut warnings = Vec::new();
+    for stack in stacks {
+        let after = after.filter(|row| row.spec.stack() == Some(stack));
+        let action = match (before.filter(|spec| spec.stack() == Some(stack)), after) {
+            (_, None) => StackAction::Remove,
+            (None, Some(_)) => StackAction::Create,
+            (Some(_), Some(_)) => StackAction::Update,
+        };
+        for attempt in 1..=ATTEMPTS_MAX {
+            match Box::pin(record(context, call, stack, (action, name), after)).await {
+                Err(problem) if problem.kind == ProblemKind::Conflict && attempt < ATTEMPTS_MAX => continue,
+                Err(problem) => {
+                    warnings.push(format!("failed to record the change in the releases of stack {stack}: {problem}"))
+                }
+                Ok(()) => {}
+            }
+            break;
+        }
+    }
+    warnings
+}
+
+/// Records the change of the service `name`, which has left it as `after`.
+async fn record(
+    context: &Context,
+    call: &Call,
+    stack: &str,
+    (action, name): (StackAction, &str),
+    after: Option<&ServiceRow>,
+) -> Result<(), Problem> {
+    let (mut driver, before) = start::turn(context, stack).await?;
+    let last = before.as_ref().map(|it| &it.row);
+    // `docker stack rm` removes the services one by one.
+    if after.is_none() && last.and_then(StackRow::command).is_none() {
+        let deployed = services(context, stack).await?;
+        if release::names(&deployed).is_empty() {
+            return store::remove(context, call, stack).await;
+        }
+    }
+    let running = last.filter(|row| row.is_running());
+    let is_direct = running.is_none_or(|row| row.current.origin == ReleaseOrigin::Direct);
+    let step = running.and_then(|row| row.steps.get(name));
+    // The running release will replace the change, or fail because of the removal.
+    if !is_direct && step.is_some_and(|step| after.is_none() || (step.generation.is_none() && !step.is_skipped)) {
+        return Ok(());
+    }
+    let joins = running.is_some() && (!is_direct || step.is_none());
+    let (mut row, mut definition) = release::open(context, stack, last, ReleaseOrigin::Direct, joins).await?;
+    definition.services.retain(|spec| spec.name != name);
+    definition.services.extend(after.map(|row| row.spec.clone()));
+    if is_direct {
+        let step = after.map(|row| ReleaseStep { generation: Some(row.generation), ..ReleaseStep::default() });
+        row.steps.extend(step.map(|step| (name.to_owned(), step)));
+        row.driver = NodeId::new(context.id());
+        // The wait of a new driver keeps the release open for the next change.
+        *driver = Driver::default();
+    }
+    release::amend(context, &mut row, &definition, &release::describe(stack, action, name)).await?;
+    let stored = Stored::write(context, None, row, before.as_ref()).await?;
+    store::collect(context, before.as_ref(), &stored.row).await
+}

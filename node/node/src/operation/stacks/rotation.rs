@@ -1,0 +1,235 @@
+//! Gives the new value of a secret or config to the services that use it.
+//!
+//! The services of a stack get it from a release, in the stack's order. If a release is running,
+//! the value becomes a part of it, so that a rotation neither waits for a deploy nor interrupts it.
+
+use super::plan::{self, Step};
+use super::store::{Definition, Stored};
+use super::{may_release, rehearse, release, services, start};
+use crate::operation::context::{Call, Context, Operation};
+use crate::operation::secrets;
+use crate::operation::services::{ServiceWrite as _, view};
+use client::request::{ConfigUpdate, SecretUpdate, ServiceUpdate};
+use client::view::FileChange;
+use client::{Problem, ProblemKind};
+use scheduler::core::Core;
+use scheduler::release::Driver;
+use service::stack::{FileVersion, ReleaseOrigin, ReleaseStep, StackRelease, StackRow};
+use service::{FileKind, NodeId, ServiceRow, ServiceSpec};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// Maximum number of attempts to change a service or a stack that others change at the same time.
+const ATTEMPTS_MAX: usize = 3;
+
+/// The results of [`update_users`], as [`FileChange`] reports them.
+#[derive(Default)]
+pub(super) struct Updates {
+    updated_services: Vec<String>,
+    releases: BTreeMap<String, StackRelease>,
+    pub(super) failures: Vec<String>,
+    pub(super) warnings: Vec<String>,
+}
+
+impl Operation for SecretUpdate {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<FileChange, Problem> {
+        Box::pin(update(context, call, FileKind::Secret, self)).await
+    }
+}
+
+impl Operation for ConfigUpdate {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<FileChange, Problem> {
+        let Self { name, generation, dry_run, body } = self;
+        Box::pin(update(context, call, FileKind::Config, SecretUpdate { name, generation, dry_run, body })).await
+    }
+}
+
+async fn update(
+    context: &Arc<Context>,
+    call: &Call,
+    kind: FileKind,
+    request: SecretUpdate,
+) -> Result<FileChange, Problem> {
+    let dry_run = request.dry_run;
+    let has_value = request.body.data.is_some();
+    let change = secrets::update(context, call, kind, request, None).await?;
+    // A value that is unchanged counts too. An earlier request may have stored it, and died before
+    // it updated the services.
+    if !has_value {
+        return Ok(change);
+    }
+    let file = FileVersion { kind, name: change.file.name.clone(), version: change.file.version.clone() };
+    let Updates { updated_services, releases, failures, warnings } =
+        update_users(context, call, &file, None, dry_run).await?;
+    Ok(FileChange { updated_services, releases, failures, warnings, ..change })
+}
+
+/// Gives `file` to all services that use another version of it, except in the stack `skipped`.
+pub(super) async fn update_users(
+    context: &Arc<Context>,
+    call: &Call,
+    file: &FileVersion,
+    skipped: Option<&str>,
+    dry_run: bool,
+) -> Result<Updates, Problem> {
+    let mut stacks = waiting_stacks(context, file).await?;
+    let wanted = file.clone();
+    let query = move |core: &Core, _| -> Vec<(String, Option<String>)> {
+        let users = core.services().map(|(row, _)| &row.spec).filter(|it| !it.is_one_off() && wanted.is_lacking_in(it));
+        users.map(|spec| (spec.name.clone(), spec.stack().map(str::to_owned))).collect()
+    };
+    let mut updates = Updates::default();
+    for (name, stack) in context.query(query).await? {
+        if let Some(stack) = stack.filter(|stack| may_release(call, stack)) {
+            stacks.insert(stack);
+            continue;
+        }
+        let done = if dry_run { Ok(Vec::new()) } else { Box::pin(update_service(context, call, &name, file)).await };
+        match done {
+            Ok(warnings) => {
+                updates.updated_services.push(name);
+                updates.warnings.extend(warnings);
+            }
+            Err(problem) => {
+                let detail = if call.rights.sees(&name) { &problem.detail } else { "ask an operator" };
+                updates.failures.push(format!("failed to update service {}: {detail}", call.shown(&name)));
+            }
+        }
+    }
+    stacks.retain(|stack| may_release(call, stack) && Some(stack.as_str()) != skipped);
+    for stack in stacks {
+        for attempt in 1..=ATTEMPTS_MAX {
+            let update = async {
+                let (mut driver, before) = start::turn(context, &stack).await?;
+                update_stack(context, call, &stack, (&mut *driver, before), file, dry_run).await
+            };
+            match Box::pin(update).await {
+                Err(problem) if problem.kind == ProblemKind::Conflict && attempt < ATTEMPTS_MAX => continue,
+                Err(problem) => updates.failures.push(format!("failed to update stack {stack}: {problem}")),
+                Ok(Updates { updated_services, releases, warnings, failures: _ }) => {
+                    updates.updated_services.extend(updated_services);
+                    updates.releases.extend(releases);
+                    updates.warnings.extend(warnings);
+                }
+            }
+            break;
+        }
+    }
+    Ok(updates)
+}
+
+/// Returns the stacks whose running release names another version than `file`.
+async fn waiting_stacks(context: &Context, file: &FileVersion) -> Result<BTreeSet<String>, Problem> {
+    context.handle.barrier.pass().await;
+    let query = |core: &Core, _| -> Vec<StackRow> { core.stacks().filter(|row| row.is_running()).cloned().collect() };
+    let mut stacks = BTreeSet::new();
+    for row in context.query(query).await? {
+        let definition = Definition::read(context, &row.name, &row.current.definition).await?;
+        if definition.is_some_and(|it| it.services.iter().any(|spec| file.is_lacking_in(spec))) {
+            stacks.insert(row.name);
+        }
+    }
+    Ok(stacks)
+}
+
+/// Updates a service outside the stacks, and returns the warnings about its update.
+async fn update_service(
+    context: &Arc<Context>,
+    call: &Call,
+    name: &str,
+    file: &FileVersion,
+) -> Result<Vec<String>, Problem> {
+    let mut attempts = 1;
+    loop {
+        let ServiceRow { spec: mut body, generation, .. } = view::find(context, name).await?.service;
+        file.apply_to(&mut body);
+        let name = name.to_owned();
+        let request = ServiceUpdate { name, generation: Some(generation), dry_run: false, resolve: None, body };
+        match request.apply(context, call).await {
+            Err(problem) if problem.kind == ProblemKind::Conflict && attempts < ATTEMPTS_MAX => attempts += 1,
+            done => return done.map(|view| view.warnings),
+        }
+    }
+}
+
+/// Stores the release that gives `file` to the services of `stack`, which the caller has locked.
+pub(super) async fn update_stack(
+    context: &Arc<Context>,
+    call: &Call,
+    stack: &str,
+    (driver, before): (&mut Driver, Option<Stored>),
+    file: &FileVersion,
+    dry_run: bool,
+) -> Result<Updates, Problem> {
+    let last = release::concluded(context, before.as_ref().map(|it| &it.row)).await?;
+    let joins = last.as_ref().is_some_and(|row| row.is_running() && row.current.origin != ReleaseOrigin::Direct);
+    let (mut row, mut definition) =
+        release::open(context, stack, last.as_ref(), ReleaseOrigin::Rotation, joins).await?;
+    let deployed = services(context, stack).await?;
+    let (steps, jobs) = include(&mut row, &mut definition, &deployed, file)?;
+    // A rotation that reaches only jobs is recorded too, so that the next deploy does not run them.
+    if steps.is_empty() && (jobs.is_empty() || row.rotations.iter().any(|known| known.file == *file)) {
+        return Ok(Updates::default());
+    }
+    let warning = |job: &String| format!("job {job} does not run again, and gets the new value with its next change");
+    let mut warnings: Vec<String> = jobs.iter().map(warning).collect();
+    if dry_run {
+        let updated_services = steps.iter().map(|step| step.name().to_owned()).collect();
+        return Ok(Updates { updated_services, warnings, ..Updates::default() });
+    }
+    warnings.extend(rehearse(context, call, &steps).await?);
+    let me = NodeId::new(context.id());
+    let copy = row.clone();
+    if !context.query(move |core, _| core.has_live_driver(&copy)).await? {
+        row.driver.clone_from(&me);
+    }
+    row.restart_steps();
+    row.add_rotation(file.clone());
+    release::amend(context, &mut row, &definition, &format!("rotate {} {}", file.kind, file.name)).await?;
+    let row = start::begin(context, call, row, before.as_ref()).await?.row;
+    if row.driver == me {
+        *driver = Driver::begin(&row);
+    }
+    Ok(Updates { releases: BTreeMap::from([(row.name, row.current)]), warnings, ..Updates::default() })
+}
+
+/// Adds `file` to the release in `row` and to its `definition`. Returns the steps of the services
+/// that get it, and the names of the jobs that do not, because the release would not run them.
+fn include(
+    row: &mut StackRow,
+    definition: &mut Definition,
+    deployed: &[ServiceRow],
+    file: &FileVersion,
+) -> Result<(Vec<Step>, Vec<String>), Problem> {
+    for ServiceRow { spec, .. } in deployed {
+        let is_known = row.obsolete.contains(&spec.name) || definition.services.iter().any(|it| it.name == spec.name);
+        if !is_known && !spec.is_one_off() && file.is_lacking_in(spec) {
+            definition.services.push(spec.clone());
+        }
+    }
+    for ServiceSpec { name, .. } in &definition.services {
+        let skipped = ReleaseStep { depends_on: definition.dependencies(name), is_skipped: true, ..Default::default() };
+        row.steps.entry(name.clone()).or_insert(skipped);
+    }
+    let mut steps = Vec::new();
+    let mut jobs = Vec::new();
+    for spec in &mut definition.services {
+        let Some(step) = row.steps.get_mut(&spec.name) else { continue };
+        let running = deployed.iter().find(|it| it.spec.name == spec.name);
+        let is_behind = running.is_some_and(|it| file.is_lacking_in(&it.spec));
+        let waits = step.generation.is_none() && !step.is_skipped;
+        if let Some(running) = running.filter(|_| !waits) {
+            // The step is taken again, and must not undo a change of the count.
+            spec.mode = running.spec.mode;
+        }
+        if spec.runs_once() && (!waits || plan::keeps(spec, running, step.force)) {
+            jobs.extend(is_behind.then(|| spec.name.clone()));
+        } else if is_behind || file.is_lacking_in(spec) {
+            file.apply_to(spec);
+            step.is_skipped = false;
+            steps.push(plan::step(spec.clone(), running, step.force)?);
+        }
+    }
+    definition.rotate(file);
+    Ok((steps, jobs))
+}

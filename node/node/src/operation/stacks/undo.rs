@@ -1,0 +1,169 @@
+//! The automatic rollback, which undoes only what the failed release has changed.
+//!
+//! A deploy stores the earlier state of the objects that it is going to change: its baseline. The
+//! rollback takes the stack as it is, and restores those whose step was taken.
+
+use super::plan::{self, Step};
+use super::store::Definition;
+use super::{release, services};
+use crate::operation::context::Context;
+use crate::operation::quotas;
+use crate::secrets::FileState;
+use client::Problem;
+use scheduler::core::Core;
+use service::history::RevisionOutcome;
+use service::stack::{ReleaseState, StackRow};
+use service::{ServiceRow, ServiceSpec};
+use std::collections::BTreeSet;
+
+/// Returns the baseline of the release in `row`, which follows `before` and will take `steps`.
+///
+/// A release adopts the changes of a running one that it replaces, and the paused updates of its
+/// services. Its rollback undoes those too.
+pub(super) async fn baseline(
+    context: &Context,
+    row: &mut StackRow,
+    steps: &[Step],
+    definition: &Definition,
+    before: &StackRow,
+) -> Result<Definition, Problem> {
+    let was_replaced = row.past.last().is_some_and(|last| last.state == ReleaseState::Replaced);
+    let adopted = if was_replaced { stored_baseline(context, before).await? } else { None };
+    let mut base = release::snapshot(context, &row.name).await?;
+    for spec in std::mem::take(&mut base.services) {
+        let Some(step) = row.steps.get_mut(&spec.name).filter(|_| !spec.runs_once()) else { continue };
+        if let Some((adopted, earlier)) = adopted.as_ref().zip(before.steps.get(&spec.name))
+            && earlier.was_taken
+            && (earlier.is_new || find(adopted, &spec.name).is_some())
+        {
+            step.was_taken = true;
+            step.is_new = earlier.is_new;
+            base.services.extend(find(adopted, &spec.name).cloned());
+        } else if let Some(healthy) = before_paused_update(context, spec.name.clone()).await? {
+            base.services.push(ServiceSpec { mode: spec.mode, ..healthy });
+        } else if steps.iter().any(|step| matches!(step, Step::Update(new, _) if new.name == spec.name)) {
+            base.services.push(spec);
+        }
+    }
+    for own in &definition.files {
+        let stored = current_state(context, own).await?;
+        let earlier = adopted.as_ref().and_then(|it| it.files.iter().find(|it| it.file.is_same_file(&own.file)));
+        base.files.extend(earlier.cloned().or(stored).filter(|state| state != own));
+    }
+    let stored = quotas::stored(context, &row.name).await?.unwrap_or_default();
+    let earlier = adopted.and_then(|it| it.quota).unwrap_or(stored);
+    base.quota = definition.quota.is_some_and(|quota| quota != earlier).then_some(earlier);
+    Ok(base)
+}
+
+/// Returns the row in which a rollback follows the failed release of `row`. The rollback removes
+/// the services that the failed release created, and leaves all jobs that run once as they are.
+pub(super) async fn revert(context: &Context, row: &StackRow) -> Result<StackRow, Problem> {
+    let stack = &row.name;
+    let target = row.rollback_target().ok_or_else(|| Problem::conflict("no earlier release succeeded"))?;
+    let failed = release::read(context, stack, &row.current).await?;
+    let base = stored_baseline(context, row).await?.ok_or_else(|| release::lost(row.current.number))?;
+    let mut definition = other_objects(context, stack, &base, &failed).await?;
+    let mut undone = BTreeSet::new();
+    let mut created = BTreeSet::new();
+    for deployed in services(context, stack).await? {
+        let spec = &deployed.spec;
+        // A driver may have died between a step and its record.
+        let has_failed_spec = find(&failed, &spec.name).is_some_and(|new| plan::keeps(new, Some(&deployed), None));
+        let step = row.steps.get(&spec.name).filter(|step| (step.was_taken || has_failed_spec) && !spec.runs_once());
+        match (step, find(&base, &spec.name)) {
+            (Some(step), _) if step.is_new => {
+                created.insert(spec.name.clone());
+            }
+            (Some(_), Some(earlier)) if !confinement::may_return(spec, earlier) => {
+                return Err(Problem::forbidden(format!("release {} is not confined; ask an operator", target.number)));
+            }
+            (Some(_), Some(earlier)) => {
+                undone.insert(spec.name.clone());
+                definition.services.push(earlier.clone());
+            }
+            _ if spec.is_one_off() => {}
+            _ => definition.services.push(spec.clone()),
+        }
+    }
+    row.rotated_since(row.current.number).for_each(|file| definition.rotate(file));
+
+    let obsolete = |_: &[ServiceRow]| Some(created).filter(|names| !names.is_empty());
+    let draft = release::restore(context, stack, target.number, &definition, obsolete).await?;
+    draft.check_quota(context, definition.quota).await?;
+    let mut next = draft.row;
+    for step in &draft.steps {
+        if let Step::Keep(name) = step
+            && let Some(terms) = next.steps.get_mut(name).filter(|_| !undone.contains(name))
+        {
+            terms.is_skipped = true;
+        }
+    }
+    if let Some(mut restored) = Definition::read(context, stack, &target.definition).await? {
+        row.rotated_since(target.number).for_each(|file| restored.rotate(file));
+        next.current.message = remark(&definition, &restored);
+    }
+    next.current.automatic = true;
+    next.current.definition = definition.write(context, stack).await?;
+    release::follow(context, &mut next, Some(row)).await?;
+    Ok(next)
+}
+
+/// Returns the definition of a rollback without its services. It restores those secrets, configs
+/// and the quota of `base` that are still as the `failed` release left them.
+async fn other_objects(
+    context: &Context,
+    stack: &str,
+    base: &Definition,
+    failed: &Definition,
+) -> Result<Definition, Problem> {
+    let mut files = Vec::new();
+    for earlier in &base.files {
+        let state = current_state(context, earlier).await?;
+        files.extend(state.is_some_and(|state| failed.files.contains(&state)).then(|| earlier.clone()));
+    }
+    let stored = quotas::stored(context, stack).await?;
+    Ok(Definition {
+        v: 1,
+        services: Vec::new(),
+        networks: base.networks.clone(),
+        depends_on: failed.depends_on.clone(),
+        files,
+        quota: base.quota.filter(|_| stored == failed.quota),
+    })
+}
+
+/// Names the services that a rollback leaves with another container than the `restored` release.
+fn remark(rollback: &Definition, restored: &Definition) -> String {
+    let differs = |spec: &&ServiceSpec| {
+        !spec.runs_once() && find(restored, &spec.name).is_some_and(|earlier| !plan::has_container(spec, earlier))
+    };
+    match rollback.services.iter().find(differs) {
+        Some(spec) => format!("some changes since then are not from the failed release and stay, as in {}", spec.name),
+        None => String::new(),
+    }
+}
+
+/// Returns the last healthy spec of a service whose update has failed and is paused.
+async fn before_paused_update(context: &Context, name: String) -> Result<Option<ServiceSpec>, Problem> {
+    let query = move |core: &Core, _| {
+        let has_failed = core.is_paused(&name) && core.outcome(&name) == RevisionOutcome::Failed;
+        Some(core.service(&name).filter(|_| has_failed)?.0.rollback_target(None).ok()?.spec)
+    };
+    context.query(query).await
+}
+
+async fn stored_baseline(context: &Context, row: &StackRow) -> Result<Option<Definition>, Problem> {
+    let Some(place) = &row.undo else { return Ok(None) };
+    Definition::read(context, &row.name, place).await
+}
+
+/// Returns the state that the secret or config of `state` has now.
+async fn current_state(context: &Context, state: &FileState) -> Result<Option<FileState>, Problem> {
+    let record = context.worker.secrets().get(state.file.kind, &state.file.name).await?;
+    Ok(record.map(|record| record.state(state.file.kind)))
+}
+
+fn find<'a>(definition: &'a Definition, name: &str) -> Option<&'a ServiceSpec> {
+    definition.services.iter().find(|spec| spec.name == name)
+}
