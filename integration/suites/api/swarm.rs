@@ -87,6 +87,7 @@ fn the_docker_cli_deploys_updates_and_removes_a_stack() {
     deploy();
     deploy();
     assert_eq!(swarm.stored("shop_web")["service"]["generation"], 1, "the second deploy changes nothing");
+    assert_eq!(swarm.shoal("stack history --format {{.Changes}} shop"), "create web\n");
 
     // Without `--detach`, the command returns once both tasks run.
     swarm.docker("service scale shop_web=2");
@@ -114,6 +115,7 @@ fn the_docker_cli_deploys_updates_and_removes_a_stack() {
     swarm.docker("stack rm shop");
     assert_eq!(swarm.docker("service ls -q") + &swarm.docker("secret ls -q"), "");
     api.get("/networks/shop_default").expect(404);
+    assert!(api.host.shoal(["stack", "history", "shop"]).run().expect_failure().stderr.contains("has no releases"));
 }
 
 /// The expected output is that of dockerd 28.5.2.

@@ -1,5 +1,8 @@
 //! Tests that a stack is released as a unit: in order, without its node, and back again.
 
+mod partitions;
+mod rotations;
+
 use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE, ask};
 use integration::image::Builder;
 use integration::{Cmd, Outcome, Scratch, eventually};
