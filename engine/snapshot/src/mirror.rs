@@ -61,5 +61,10 @@ impl<T, E: Into<io::Error>> At<T> for Result<T, E> {
     }
 }
 
+/// Unlike [`Path::exists`], this does not take a failed read for absence.
+fn exists(path: &Path) -> Result<bool, Error> {
+    path.try_exists().at("read", path)
+}
+
 #[cfg(test)]
 mod tests;

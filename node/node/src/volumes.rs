@@ -394,8 +394,7 @@ impl Volumes {
             Ask::Copy(copy) => serde_json::to_vec(&self.copies.ask(self, copy)?),
             Ask::Copies => serde_json::to_vec(&self.copies.all()),
             Ask::Status { volume, copy } => {
-                let status = crate::spawn_blocking(move || engine.volume_status(&volume, &copy)).await;
-                serde_json::to_vec(&status.map_err(HostError::from)?)
+                serde_json::to_vec(&blocking(move || engine.volume_status(&volume, &copy)).await?)
             }
             Ask::Fetch { image } => serde_json::to_vec(&self.fetches.poll(&self.tasks, image).await),
             Ask::Mirrors => serde_json::to_vec(&blocking(move || Ok::<_, HostError>(engine.mirrors())).await?),

@@ -6,7 +6,7 @@
 
 use super::blocks::{self, BLOCK_BYTES, Reader, Sum, Sums, is_large};
 use super::listing::FileId;
-use super::{At, Error};
+use super::{At, Error, exists};
 use kernel::file::{absent, remove};
 use std::collections::HashSet;
 use std::fs::{self, File, OpenOptions};
@@ -88,7 +88,8 @@ impl Files {
 
     /// Returns the inode that holds the file after the next commit.
     pub(super) fn upcoming(&self, id: FileId) -> PathBuf {
-        Some(self.pending(id, "")).filter(|path| path.exists()).unwrap_or_else(|| self.committed(id))
+        // In doubt, a link to the pending file fails. One to the committed file has old content.
+        Some(self.pending(id, "")).filter(|path| exists(path).unwrap_or(true)).unwrap_or_else(|| self.committed(id))
     }
 
     fn pending(&self, id: FileId, extension: &str) -> PathBuf {
@@ -97,12 +98,13 @@ impl Files {
 
     fn committed_sums(&self, id: FileId) -> Result<Option<Sums>, Error> {
         let path = self.committed(id);
-        if self.can_patch(id) { read_sums(&path.with_extension(SUMS)) } else { Ok(None) }
+        if self.can_patch(id)? { read_sums(&path.with_extension(SUMS)) } else { Ok(None) }
     }
 
-    fn can_patch(&self, id: FileId) -> bool {
+    fn can_patch(&self, id: FileId) -> Result<bool, Error> {
         let path = self.committed(id);
-        fs::metadata(&path).is_ok_and(|found| is_large(found.len())) && path.with_extension(SUMS).exists()
+        let found = absent(fs::metadata(&path)).at("read", &path)?;
+        Ok(found.is_some_and(|found| is_large(found.len())) && exists(&path.with_extension(SUMS))?)
     }
 
     /// Returns the checksums of the newest version of a large file.
@@ -140,7 +142,7 @@ impl Files {
     /// Starts to receive a new version of a file.
     pub(super) fn begin(&self, id: FileId, size: u64) -> Result<Draft<'_>, Error> {
         self.expect_space(0, 1)?;
-        let is_patch = is_large(size) && self.can_patch(id);
+        let is_patch = is_large(size) && self.can_patch(id)?;
         let (kind, other) = if is_patch { (PATCH, "") } else { ("", PATCH) };
         let path = self.pending(id, kind);
         let sums_path = self.pending(id, SUMS);
@@ -148,7 +150,7 @@ impl Files {
         sums.split_off(&blocks::count(size));
         let create = || {
             remove(&self.pending(id, other))?;
-            if !is_large(size) || !sums_path.exists() {
+            if !is_large(size) || !sums_path.try_exists()? {
                 remove(&sums_path).and_then(|()| remove(&path))?;
             }
             let file = open(&path)?;

@@ -9,7 +9,7 @@
 
 use super::listing::{self, FileId, Node, Summary};
 use super::pending::{self, Files};
-use super::{At, Error, VERSION, build};
+use super::{At, Error, VERSION, build, exists};
 use kernel::file::{absent, sync_folder};
 use std::collections::HashSet;
 use std::fs::{self, DirBuilder, File};
@@ -44,13 +44,16 @@ impl Mirror {
     /// Opens the mirror at `path` for a transfer of `roots` trees, or creates it. The next commit
     /// stores `about` in the summary.
     pub fn create(path: &Path, roots: usize, about: serde_json::Value) -> Result<Self, Error> {
-        if path.join(INSTALLING).exists() {
+        if exists(&path.join(INSTALLING))? {
             Self::discard(path)?;
         }
         DirBuilder::new().recursive(true).mode(0o700).create(path).at("create", path)?;
-        let lock = lock(path, LOCK_WITHIN)?.filter(|_| !path.join(INSTALLING).exists()).ok_or(Error::Busy)?;
+        let lock = lock(path, LOCK_WITHIN)?.ok_or(Error::Busy)?;
+        if exists(&path.join(INSTALLING))? {
+            return Err(Error::Busy);
+        }
         let files = Files::new(path)?;
-        if !path.join(LISTING).exists() {
+        if !exists(&path.join(LISTING))? {
             let summary = Summary { v: VERSION, about: about.clone(), roots, as_of_ms: None, is_kept: false, bytes: 0 };
             listing::save(&path.join(LISTING), &summary, &[])?;
             path.ancestors().skip(1).take(2).try_for_each(sync_folder).at("sync", path)?;
@@ -73,6 +76,11 @@ impl Mirror {
         Ok(next.unwrap_or_else(|| listing::load(&path.join(LISTING))).at("read the mirror", path)?.0)
     }
 
+    /// Returns true if the mirror at `path` is kept, or if its listing cannot be read.
+    pub fn may_be_kept(path: &Path) -> bool {
+        Self::inspect(path).map_or_else(|_| exists(&path.join(LISTING)).unwrap_or(true), |found| found.is_kept)
+    }
+
     /// Returns the paths and summaries of the readable mirrors in `folder`.
     pub fn list(folder: &Path) -> Vec<(PathBuf, Summary)> {
         let paths = fs::read_dir(folder).into_iter().flatten().flatten().map(|found| found.path());
@@ -90,8 +98,8 @@ impl Mirror {
     pub fn sweep(folder: &Path, idle: Duration) -> Result<(), Error> {
         for path in fs::read_dir(folder).into_iter().flatten().flatten().map(|found| found.path()) {
             let age = fs::metadata(&path).and_then(|found| found.modified()).ok().and_then(|time| time.elapsed().ok());
-            let is_kept = || Self::inspect(&path).map_or_else(|_| path.join(LISTING).exists(), |found| found.is_kept);
-            let is_abandoned = path.extension().is_some() || (age.is_some_and(|age| age >= idle) && !is_kept());
+            let is_abandoned =
+                path.extension().is_some() || (age.is_some_and(|age| age >= idle) && !Self::may_be_kept(&path));
             if is_abandoned && let Ok(Some(_lock)) = lock(&path, Duration::ZERO) {
                 remove(&path)?;
             }
@@ -106,7 +114,7 @@ impl Mirror {
 
     /// Reads the listing, and completes a commit that a crash has interrupted.
     pub(super) fn load(&mut self) -> Result<(), Error> {
-        let is_interrupted = self.path.join(NEXT).exists();
+        let is_interrupted = exists(&self.path.join(NEXT))?;
         let path = self.path.join(if is_interrupted { NEXT } else { LISTING });
         self.nodes = listing::load(&path).and_then(|(_, nodes)| nodes.collect()).at("read", &path)?;
         if is_interrupted { self.apply(&HashSet::new()) } else { Ok(()) }
@@ -123,7 +131,7 @@ impl Mirror {
         self.files.prepare(changed, others(&nodes).saturating_sub(others(&self.nodes)))?;
         // The trees come first, so that a listing which cannot be built is never committed.
         let trees = self.path.join(TREES);
-        let is_stale = self.path.join(STALE).exists() || !trees.exists();
+        let is_stale = exists(&self.path.join(STALE))? || !trees.exists();
         self.mark(STALE)?;
         if is_stale {
             absent(fs::remove_dir_all(&trees)).and_then(|_| fs::create_dir(&trees)).at("empty", &trees)?;
@@ -170,7 +178,7 @@ impl Mirror {
         }
         let trees = self.path.join(TREES);
         let tree = |root: &usize| trees.join(root.to_string());
-        if self.path.join(STALE).exists() || !roots.iter().all(|root| tree(root).exists()) {
+        if exists(&self.path.join(STALE))? || !roots.iter().all(|root| tree(root).exists()) {
             self.mark(STALE)?;
             absent(fs::remove_dir_all(&trees)).and_then(|_| fs::create_dir(&trees)).at("empty", &trees)?;
             self.nodes.retain(|node| roots.contains(&node.root));

@@ -276,6 +276,8 @@ fn a_sweep_removes_abandoned_mirrors_but_no_standby() {
         Mirror::sweep(&rig.0.join("mirrors"), Duration::ZERO).unwrap();
         assert_eq!(Mirror::list(&rig.0.join("mirrors")).len(), left);
     }
+    rig.sh("echo unreadable > mirrors/m/listing");
+    assert!(Mirror::may_be_kept(&rig.mirror()) && !Mirror::may_be_kept(&rig.0.join("mirrors/none")));
 }
 
 #[test]

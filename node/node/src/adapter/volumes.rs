@@ -42,8 +42,8 @@ type Failure = Box<dyn std::error::Error + Send + Sync>;
 /// volume that this host received in a move that was then cancelled.
 const GIVEN_UP: &str = "another node";
 
-fn arrival(volumes: &Volumes, name: &str) -> Option<Arrival> {
-    serde_json::from_str(&volumes.arrived(name)?).ok()
+fn arrival(volumes: &Volumes, name: &str) -> Result<Option<Arrival>, ::engine::volume::Error> {
+    Ok(volumes.arrived(name)?.and_then(|mark| serde_json::from_str(&mark).ok()))
 }
 
 /// Fails if `mount` names a volume of this host that stands for one of its folders or devices. The
@@ -75,7 +75,11 @@ pub(super) fn with_data(engine: &Engine, before: &mut BTreeSet<String>) -> Resul
     let volumes = engine.volumes();
     before.retain(|name| volumes.find(name).is_ok());
     before.extend(volumes.with_data()?);
-    before.retain(|name| arrival(&volumes, name).is_none_or(|arrival| !arrival.copy.starts_with(MOVE)));
+    for name in before.clone() {
+        if arrival(&volumes, &name)?.is_some_and(|arrival| arrival.copy.starts_with(MOVE)) {
+            before.remove(&name);
+        }
+    }
     Ok(before.iter().cloned().collect())
 }
 
@@ -83,7 +87,7 @@ pub(super) fn with_data(engine: &Engine, before: &mut BTreeSet<String>) -> Resul
 /// [`traits::Volumes::discard_arrival`].
 fn discard_arrival(engine: &Engine, volume: &str, copy: Option<&str>) -> Result<(), EngineError> {
     let volumes = engine.volumes();
-    match (arrival(&volumes, volume), copy) {
+    match (arrival(&volumes, volume)?, copy) {
         (Some(arrival), Some(copy)) if arrival.copy == copy => volumes.remove(volume).map(drop)?,
         (Some(arrival), None) if arrival.copy.starts_with(MOVE) => volumes.retire(volume, GIVEN_UP).map(drop)?,
         _ => {}
@@ -271,23 +275,25 @@ impl traits::Volumes for Host {
         self.set_standby_origin(volume, newer).map(|()| true)
     }
 
-    fn volume_status(&self, volume: &str, copy: &str) -> VolumeStatus {
+    fn volume_status(&self, volume: &str, copy: &str) -> Result<VolumeStatus, HostError> {
         let engine = &self.engine;
         let volumes = engine.volumes();
+        let content = volumes.content(volume).map_err(HostError::of)?;
         let found = volumes.find(volume).ok();
-        let is_taken = found.as_ref().is_some_and(|found| match arrival(&volumes, volume) {
+        let mark = arrival(&volumes, volume).map_err(HostError::of)?;
+        let is_taken = found.as_ref().is_some_and(|found| match mark {
             Some(arrival) => arrival.copy != copy,
             None => !volumes.is_unused(found).unwrap_or(false),
         });
         let data = &engine.roots().data;
         let space = rustix::fs::statvfs(data.join("volumes")).or_else(|_| rustix::fs::statvfs(data));
-        VolumeStatus {
-            content: volumes.content(volume),
+        Ok(VolumeStatus {
+            content,
             bytes: found.as_ref().map_or(0, |found| volumes.usage(found, Instant::now() + INSPECT_EACH).bytes),
             is_mount: found.is_some_and(|found| volumes.is_elsewhere(&found)),
             is_taken,
             free_bytes: space.map_or(0, |space| receivable_bytes(&space)),
-        }
+        })
     }
 
     fn has_volume(&self, volume: &str) -> Result<bool, HostError> {

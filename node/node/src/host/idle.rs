@@ -196,8 +196,8 @@ impl Volumes for Idle {
     fn adopt_content(&self, _: &ContentAdoption) -> Result<bool, HostError> {
         Ok(false)
     }
-    fn volume_status(&self, _: &str, _: &str) -> VolumeStatus {
-        VolumeStatus::default()
+    fn volume_status(&self, _: &str, _: &str) -> Result<VolumeStatus, HostError> {
+        Ok(VolumeStatus::default())
     }
     fn has_volume(&self, _: &str) -> Result<bool, HostError> {
         Ok(false)

@@ -183,7 +183,7 @@ pub trait Volumes: Send + Sync + 'static {
     /// Takes the present content of a volume for its data. Returns false if that changes nothing.
     fn adopt_content(&self, adoption: &ContentAdoption) -> Result<bool, HostError>;
     /// Describes a volume or host folder. `copy` is the id of a planned transfer to this host.
-    fn volume_status(&self, volume: &str, copy: &str) -> VolumeStatus;
+    fn volume_status(&self, volume: &str, copy: &str) -> Result<VolumeStatus, HostError>;
     /// Returns whether this host has a volume.
     fn has_volume(&self, volume: &str) -> Result<bool, HostError>;
     /// Removes a volume that no container uses. Succeeds if the volume does not exist.

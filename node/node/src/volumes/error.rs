@@ -40,6 +40,9 @@ pub(crate) enum VolumeError {
     /// The record of which node owns the volume could not be written to the replicated table.
     #[error("failed to write the home of volume {volume}: {source}")]
     Home { volume: String, source: mesh::Error },
+    /// This version cannot parse the record of a volume's home.
+    #[error("failed to read the home of volume {key}: {source}; upgrade this node")]
+    Unreadable { key: String, source: serde_json::Error },
     /// The node could not open a dedicated port for the transfer.
     #[error("failed to open a port for the copy: {cause}")]
     Port { cause: Cause },

@@ -24,10 +24,9 @@ pub(crate) async fn claim(
 ) -> Result<bool, VolumeError> {
     let key = Key::global(Table::VOLUME_HOME, VolumeHome::key(volume, slot));
     let me = NodeId::new(mesh.id());
-    let stands = mesh.get(key.clone()).await?;
     let failed = |source| VolumeError::Home { volume: volume.to_owned(), source };
     let read = |row: Option<Row>| row.and_then(|row| row.body.parse::<VolumeHome>().ok());
-    let before = read(stands);
+    let before = stored(mesh, key.clone()).await?;
     let row = match home::claim(before.clone(), volume, slot, &me, now) {
         Claim::Refused => return Ok(false),
         Claim::Write(row) => row,
@@ -76,9 +75,16 @@ pub(crate) async fn claim(
     }
 }
 
+/// Returns the record with this key. Fails if it is unreadable, because it may name any node.
+pub(crate) async fn stored(mesh: &Mesh, key: Key) -> Result<Option<VolumeHome>, VolumeError> {
+    let Some(row) = mesh.get(key).await?.filter(|row| !row.deleted) else { return Ok(None) };
+    let home = row.body.parse::<VolumeHome>();
+    home.map(Some).map_err(|source| VolumeError::Unreadable { key: row.key.id.clone(), source })
+}
+
 async fn prepare_new(engine: Arc<dyn traits::Volumes>, volume: String, must_be_empty: bool) -> Result<(), VolumeError> {
     blocking(move || {
-        if must_be_empty && engine.volume_status(&volume, "").content == Content::Filled {
+        if must_be_empty && engine.volume_status(&volume, "")?.content == Content::Filled {
             return Err(VolumeError::Stale { volume });
         }
         Ok(engine.expect_new_volume(&volume)?)
@@ -99,10 +105,13 @@ pub(crate) async fn integrity(engine: &Arc<dyn traits::Volumes>, volume: &str) -
 }
 
 /// Returns true if any of the ownership records in `rows` says that `volume` is stored on `node` or
-/// is being moved there.
+/// is being moved there. An unreadable record of the volume may say so.
 pub(super) fn is_named(rows: Vec<Row>, volume: &str, node: &NodeId) -> bool {
     let names = |home: &VolumeHome| home.node == *node || home.moving_to.as_ref() == Some(node);
-    homes(rows).any(|(_, home)| home.volume == volume && names(&home))
+    let mut of_volume = rows
+        .into_iter()
+        .filter(|row| !row.deleted && row.key.id.rsplit_once('/').is_some_and(|(name, _)| name == volume));
+    of_volume.any(|row| row.body.parse::<VolumeHome>().ok().is_none_or(|home| names(&home)))
 }
 
 /// Parses table rows into [`VolumeHome`] records, skipping deleted and invalid rows. Returns each

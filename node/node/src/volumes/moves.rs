@@ -459,6 +459,13 @@ mod tests {
     }
 
     #[test]
+    fn an_unreadable_record_may_name_this_node() {
+        let there = row("data", 0, "n2", None);
+        let unreadable = Row { body: Body::from(b"{}".to_vec()), ..there.clone() };
+        assert_eq!([there, unreadable].map(|row| is_named(vec![row], "data", &"me".into())), [false, true]);
+    }
+
+    #[test]
     fn volume_has_moved_when_its_rows_name_only_other_nodes() {
         let moved = |rows: &[Row]| has_moved(rows.to_vec(), "data", &"me".into());
         let there = row("data", 0, "n2", None);

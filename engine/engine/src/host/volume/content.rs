@@ -199,8 +199,12 @@ impl Volumes {
 
     /// For a volume received from another host, returns the identifier that [`Self::install`]
     /// stored with it. Returns `None` once the volume has been used.
-    pub fn arrived(&self, name: &str) -> Option<String> {
-        fs::read_to_string(self.data.join(name).join(ARRIVED)).ok()
+    pub fn arrived(&self, name: &str) -> Result<Option<String>, Error> {
+        if !is_name(name) {
+            return Ok(None);
+        }
+        let path = self.data.join(name).join(ARRIVED);
+        absent(fs::read_to_string(&path)).step(|| format!("read {}", path.display()))
     }
 
     /// Marks a volume as moving to the node `to`, so that no container starts with it. `None`
@@ -220,9 +224,14 @@ impl Volumes {
 
     /// Returns the node that a volume's content is being moved to.
     pub fn leaving(&self, name: &str) -> Option<String> {
-        fs::read_to_string(self.data.join(name).join(LEAVING))
-            .or_else(|_| fs::read_to_string(self.markers.join(name)))
-            .ok()
+        self.read_leaving(name).ok().flatten()
+    }
+
+    fn read_leaving(&self, name: &str) -> io::Result<Option<String>> {
+        match absent(fs::read_to_string(self.data.join(name).join(LEAVING))) {
+            Ok(Some(to)) => Ok(Some(to)),
+            other => absent(fs::read_to_string(self.markers.join(name)))?.map_or(other, |to| Ok(Some(to))),
+        }
     }
 
     /// Returns the time since which a volume has been marked as moving without a break.
@@ -241,7 +250,7 @@ impl Volumes {
     /// Deletes the marker file that flags a volume as newly received from another node. Fails if
     /// the volume is being moved to another node.
     fn begin_change(&self, name: &str) -> Result<(), Error> {
-        if let Some(to) = self.leaving(name) {
+        if let Some(to) = self.read_leaving(name).step(|| format!("read the move marker of volume {name}"))? {
             return Err(Error::Leaving { name: name.to_owned(), to });
         }
         self.remove_marker(name, ARRIVED)
@@ -415,6 +424,10 @@ mod tests {
         volumes.set_leaving("data", Some("n2")).expect("writable");
         assert!(matches!(volumes.acquire(&volume, "c1"), Err(Error::Leaving { to, .. }) if to == "n2"));
         volumes.set_leaving("data", None).expect("writable");
+        let unreadable = root.join("data/volumes/data").join(LEAVING);
+        fs::create_dir(&unreadable).expect("writable");
+        assert!(matches!(volumes.acquire(&volume, "c1"), Err(Error::Io { .. })));
+        fs::remove_dir(unreadable).expect("removable");
         volumes.acquire(&volume, "c1").expect("it stays");
         let old = volumes.retire("data", "n2").expect("renamed");
         assert!(old.starts_with("data.moved-2"), "{old}");
@@ -472,9 +485,9 @@ mod tests {
         let (root, volumes) = scratch("arrived");
         let tar = volumes.export(&make(&volumes, "data").name, Vec::new()).expect("readable");
         let copy = volumes.install("copy", &BTreeMap::new(), "7 abc", tar.as_slice()).expect("unpacked");
-        assert_eq!(volumes.arrived("copy").as_deref(), Some("7 abc"));
+        assert_eq!(volumes.arrived("copy").unwrap().as_deref(), Some("7 abc"));
         volumes.acquire(&copy, "c1").expect("writable");
-        assert_eq!(volumes.arrived("copy"), None);
+        assert_eq!(volumes.arrived("copy").unwrap(), None);
         fs::remove_dir_all(root).expect("removable");
     }
 

@@ -85,11 +85,16 @@ impl Volumes {
     }
 
     /// Reads the top folder of a volume.
-    pub fn content(&self, name: &str) -> Content {
-        match self.find(name).ok() {
-            Some(volume) if self.is_elsewhere(&volume) => Content::Empty,
-            volume => self.folder(name, volume.as_ref()).map_or(Content::Absent, |path| read_top(&path, |_| true)),
+    pub fn content(&self, name: &str) -> Result<Content, Error> {
+        let volume = match self.find(name) {
+            Err(Error::NotFound { .. }) => None,
+            found => Some(found?),
+        };
+        if volume.as_ref().is_some_and(|volume| self.is_elsewhere(volume)) {
+            return Ok(Content::Empty);
         }
+        let Some(path) = self.folder(name, volume.as_ref()) else { return Ok(Content::Absent) };
+        read_top(&path, |_| true).step(|| format!("read {}", path.display()))
     }
 
     fn folder(&self, name: &str, volume: Option<&Volume>) -> Option<PathBuf> {
@@ -103,7 +108,8 @@ impl Volumes {
             return Identity { content: Content::Empty, ..nothing };
         }
         let Some(path) = self.folder(name, volume) else { return nothing };
-        let content = read_top(&path, is_data);
+        // Data that cannot be read must not replace a copy either.
+        let content = read_top(&path, is_data).unwrap_or(Content::Absent);
         let folder = fs::metadata(&path).ok().map(|found| {
             let age = found.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
             (found.ino(), age.and_then(|age| age.as_nanos().try_into().ok()))
@@ -137,7 +143,7 @@ impl Volumes {
 }
 
 /// Returns the content of a folder in which only the entries for which `counts` holds matter.
-fn read_top(path: &Path, counts: fn(&DirEntry) -> bool) -> Content {
+fn read_top(path: &Path, counts: fn(&DirEntry) -> bool) -> io::Result<Content> {
     let has_entry = |entries: fs::ReadDir| -> io::Result<bool> {
         for entry in entries {
             let entry = entry?;
@@ -148,12 +154,13 @@ fn read_top(path: &Path, counts: fn(&DirEntry) -> bool) -> Content {
         Ok(false)
     };
     match fs::read_dir(path).and_then(has_entry) {
-        Ok(true) => Content::Filled,
-        Ok(false) => Content::Empty,
+        Ok(true) => Ok(Content::Filled),
+        Ok(false) => Ok(Content::Empty),
         Err(error) if matches!(error.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::NotADirectory) => {
-            Content::Filled
+            Ok(Content::Filled)
         }
-        Err(_) => Content::Absent,
+        Err(error) if file::is_missing(&error) => Ok(Content::Absent),
+        Err(error) => Err(error),
     }
 }
 

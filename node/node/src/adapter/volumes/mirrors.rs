@@ -131,7 +131,7 @@ pub(super) fn receive(
 fn missing(volumes: &Volumes, id: &MirrorId, marks: &[Arrival]) -> Result<Vec<usize>, Failure> {
     let mut missing = Vec::new();
     for (index, (name, mark)) in names(id).into_iter().zip(marks).enumerate() {
-        if arrival(volumes, name).as_ref() != Some(mark) {
+        if arrival(volumes, name)?.as_ref() != Some(mark) {
             expect_replaceable(volumes, name, mark)?;
             missing.push(index);
         }
@@ -140,7 +140,7 @@ fn missing(volumes: &Volumes, id: &MirrorId, marks: &[Arrival]) -> Result<Vec<us
 }
 
 fn expect_replaceable(volumes: &Volumes, name: &str, mark: &Arrival) -> Result<(), Failure> {
-    let is_replaceable = match (volumes.find(name), arrival(volumes, name)) {
+    let is_replaceable = match (volumes.find(name), arrival(volumes, name)?) {
         (Err(::engine::volume::Error::NotFound { .. }), _) => true,
         _ if volumes.is_importing(name) => false,
         (_, Some(earlier)) => earlier.copy == mark.copy,
@@ -173,7 +173,8 @@ pub(super) fn install_standby(volumes: &Volumes, id: &MirrorId) -> Result<u64, F
     // Like the copy of a move, the volumes count only once their home names this node.
     let copy = format!("{MOVE}standby-of/{}", id.source);
     let Some(mirror) = Mirror::open(&path(volumes, id))? else {
-        let mut moments = names(id).into_iter().map(|name| arrival(volumes, name).filter(|mark| mark.copy == copy));
+        let mut moments =
+            names(id).into_iter().map(|name| arrival(volumes, name).ok().flatten().filter(|mark| mark.copy == copy));
         let first = moments.next().flatten().filter(|first| moments.all(|other| other.as_ref() == Some(first)));
         return Ok(first.ok_or("this node has no copy of the volumes")?.sum.bytes);
     };
@@ -192,7 +193,7 @@ pub(super) fn list(volumes: &Volumes) -> Vec<MirrorSeen> {
 
 pub(super) fn discard(volumes: &Volumes, id: &MirrorId, keep_standby: bool) -> Result<(), Failure> {
     let path = path(volumes, id);
-    if keep_standby && Mirror::inspect(&path).is_ok_and(|found| found.is_kept) {
+    if keep_standby && Mirror::may_be_kept(&path) {
         return Ok(());
     }
     Ok(Mirror::discard(&path)?)

@@ -192,8 +192,8 @@ async fn decide(context: &Context, plan: &Promotion, actor: &Actor, is_bounded: 
     let id = mirror_id(&plan.holder);
     if plan.holder.node != node || !mirrors.iter().any(|mirror| mirror.id == id && mirror.as_of_ms.is_some()) {
         return Err(Declined::of(
-            "the copy is missing on its node; if a move has made it a volume there: shoal volume adopt; otherwise use \
-             a backup: shoal volume restore",
+            "the copy is missing or unreadable on its node; if a move has made it a volume there: shoal volume adopt; \
+             otherwise use a backup: shoal volume restore",
         ));
     }
     for volume in &id.volumes {

@@ -7,6 +7,7 @@ use crate::blocking;
 use crate::error::HostError;
 use crate::journal::{self, Subject};
 use crate::operation::{Call, Context};
+use crate::volumes::homes::stored;
 use futures::StreamExt as _;
 use p2p::table::{Key, Table};
 use scheduler::core::volume_standby::{Confirmation, Superseded, supersedes};
@@ -64,8 +65,7 @@ pub(super) async fn homes(context: &Context, keys: Vec<String>) -> Result<Vec<Vo
     let _turn = context.state.standbys.lock().await;
     let mut homes = Vec::new();
     for key in keys.into_iter().take(LIST_MAX) {
-        let row = context.mesh.get(Key::global(Table::VOLUME_HOME, key)).await.map_err(Declined::of)?;
-        homes.extend(row.and_then(|row| row.body.parse::<VolumeHome>().ok()));
+        homes.extend(stored(&context.mesh, Key::global(Table::VOLUME_HOME, key)).await.map_err(Declined::of)?);
     }
     // The scheduler still knows a promotion that the asking node's record has just overwritten.
     let known: Vec<(String, u32)> = homes.iter().map(|home| (home.volume.clone(), home.slot)).collect();
