@@ -108,6 +108,7 @@ pub fn claim(stands: Option<VolumeHome>, volume: &str, slot: u32, me: &NodeId, n
             left: BTreeSet::new(),
             given_up: None,
             since_ms: now,
+            moved_from: BTreeMap::new(),
             promotions: None,
             extra: BTreeMap::new(),
         }));
@@ -122,6 +123,7 @@ pub fn claim(stands: Option<VolumeHome>, volume: &str, slot: u32, me: &NodeId, n
             // volume. Any such copy here is gone, because the scheduler does not place the replica
             // on a node that still has one.
             row.left.remove(me);
+            row.moved_from.clear();
             Claim::Write(Box::new(row))
         }
     }
@@ -146,7 +148,18 @@ pub fn adopt(row: &VolumeHome, node: &NodeId, now: Ms) -> VolumeHome {
     let mut row = VolumeHome { moving_to: None, move_failure: None, given_up: None, since_ms, ..row.clone() };
     row.left.insert(std::mem::replace(&mut row.node, node.clone()));
     row.left.remove(node);
+    row.moved_from.clear();
     row
+}
+
+/// Returns a copy of `row` after its data has moved to `node`.
+#[must_use]
+pub fn moved(row: &VolumeHome, node: &NodeId, now: Ms) -> VolumeHome {
+    let since_ms = row.next_since(now);
+    let mut next = VolumeHome { node: node.clone(), moving_to: None, is_copying: false, since_ms, ..row.clone() };
+    next.left.remove(node);
+    next.moved_from.insert(row.node.clone(), row.since_ms);
+    next
 }
 
 /// Returns the volume's ownership record as it should be after `node` deleted its copy of the

@@ -44,6 +44,9 @@ pub struct VolumeHome {
     /// Time at which `node` became the volume's owner, in Unix milliseconds by the writing node's
     /// clock.
     pub since_ms: Ms,
+    /// The homes that the present data was moved from, each with the `since_ms` that it had.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub moved_from: BTreeMap<NodeId, Ms>,
     /// Present if a standby copy has ever replaced the home.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub promotions: Option<crate::standby::Promotions>,

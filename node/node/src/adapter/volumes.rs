@@ -344,8 +344,8 @@ impl traits::Volumes for Host {
         mirrors::list(&self.engine.volumes())
     }
 
-    fn install_mirror(&self, id: &MirrorId) -> Result<u64, HostError> {
-        mirrors::install_standby(&self.engine.volumes(), id).map_err(flat)
+    fn install_mirror(&self, id: &MirrorId) -> Result<(), HostError> {
+        mirrors::install_standby(&self.engine, id).map_err(flat)
     }
 
     fn drop_mirror(&self, id: &MirrorId, keep_standby: bool) -> Result<(), HostError> {

@@ -234,7 +234,7 @@ impl Volumes for Idle {
     fn mirrors(&self) -> Vec<MirrorSeen> {
         Vec::new()
     }
-    fn install_mirror(&self, _: &MirrorId) -> Result<service::Ms, HostError> {
+    fn install_mirror(&self, _: &MirrorId) -> Result<(), HostError> {
         cannot()
     }
     fn drop_mirror(&self, _: &MirrorId, _: bool) -> Result<(), HostError> {

@@ -218,8 +218,8 @@ pub trait Volumes: Send + Sync + 'static {
     ) -> Result<snapshot::mirror::Sent, HostError>;
     /// Returns the mirrors that this host stores.
     fn mirrors(&self) -> Vec<MirrorSeen>;
-    /// Turns a complete mirror into volumes, and returns its moment.
-    fn install_mirror(&self, id: &MirrorId) -> Result<service::Ms, HostError>;
+    /// Turns a complete mirror into volumes, and renames other volumes of their names.
+    fn install_mirror(&self, id: &MirrorId) -> Result<(), HostError>;
     /// Removes a mirror, unless it is a standby and `keep_standby` is set.
     fn drop_mirror(&self, id: &MirrorId, keep_standby: bool) -> Result<(), HostError>;
     /// Removes the mirrors of moves and copies that were never finished.

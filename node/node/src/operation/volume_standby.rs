@@ -38,6 +38,9 @@ const ROUND: Duration = Duration::from_millis(250);
 /// Maximum time that a request to promote waits for the lease and for the verdict on a suspect
 /// node or a stalled disk. Clients give up after 60 s.
 const PROMOTE_WITHIN: Duration = Duration::from_secs(30);
+/// Maximum time that a request to promote waits for this node's probes to miss the home's host.
+/// Another node may have advised the promotion already.
+const PROBES_WITHIN: Duration = Duration::from_secs(10);
 /// Maximum time that a request to promote waits for the new home record from the holder.
 const RECORD_WITHIN: Duration = Duration::from_secs(10);
 
@@ -64,6 +67,10 @@ enum Declined {
     /// The step succeeds later, without a change by an operator.
     #[error("{0}")]
     Early(String),
+    /// The holder refuses what the asking node allows. Each probes the home by itself, so their
+    /// verdicts can be seconds apart.
+    #[error("{0}")]
+    Disputed(String),
     #[error("{0}")]
     Failed(String),
 }
@@ -198,11 +205,13 @@ impl Operation for request::VolumePromote {
         let plan = move |core: &Core, now: service::Ms| {
             core.promotion(&wanted, slot, now).map(|plan| (describe(core, &plan), plan))
         };
-        let deadline = Instant::now() + PROMOTE_WITHIN;
+        let began = Instant::now();
+        let deadline = began + PROMOTE_WITHIN;
         let (view, plan) = loop {
             match context.query(plan.clone()).await? {
                 Ok(planned) => break planned,
                 Err(error) if error.is_undecided() && Instant::now() < deadline => sleep(ROUND).await,
+                Err(PromotionError::HostAnswers { .. }) if began.elapsed() < PROBES_WITHIN => sleep(ROUND).await,
                 Err(PromotionError::AlreadyPromoted { home }) => {
                     return Ok(VolumePromotion { volumes: vec![volume], node: home, gives_up: None });
                 }
@@ -219,7 +228,7 @@ impl Operation for request::VolumePromote {
         loop {
             match ask(context, &plan.holder.node, request.clone()).await {
                 Ok(()) => break,
-                Err(Declined::Early(_)) if Instant::now() < deadline => sleep(ROUND).await,
+                Err(Declined::Early(_) | Declined::Disputed(_)) if Instant::now() < deadline => sleep(ROUND).await,
                 Err(Declined::Early(reason)) => return Err(Problem::new(ProblemKind::TooEarly, "try again", reason)),
                 Err(error) => {
                     let text = format!("failed to promote the standby of volume {volume} on {}: {error}", view.node);

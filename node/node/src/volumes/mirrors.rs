@@ -49,10 +49,10 @@ impl Volumes {
         self.ask(node, Ask::Mirrors).await
     }
 
-    /// Turns the last complete moment of a mirror on `node` into volumes there, and returns that
-    /// moment. The mirror is gone afterwards. The call can be repeated until a container has used
-    /// one of the volumes. It fails if `node` has a volume of the same name with content.
-    pub(crate) async fn install_mirror(&self, node: &NodeId, id: &MirrorId) -> Result<Ms, VolumeError> {
+    /// Turns the last complete moment of a mirror on `node` into volumes there, and removes the
+    /// mirror. Other volumes of these names are renamed, unless they are in use. The call can be
+    /// repeated.
+    pub(crate) async fn install_mirror(&self, node: &NodeId, id: &MirrorId) -> Result<(), VolumeError> {
         self.ask(node, Ask::InstallMirror(id.clone())).await
     }
 

@@ -377,12 +377,10 @@ async fn write(
 /// Returns the volume's ownership record updated for a completed move to node `to`, or for a
 /// cancelled move if `to` is `None`.
 fn arrived(home: &VolumeHome, to: Option<&NodeId>, now: u64) -> VolumeHome {
-    let mut home = VolumeHome { moving_to: None, is_copying: false, ..home.clone() };
-    if let Some(to) = to {
-        (home.node, home.since_ms) = (to.clone(), home.next_since(now));
-        home.left.remove(to);
+    match to {
+        Some(to) => scheduler::home::moved(home, to, now),
+        None => VolumeHome { moving_to: None, is_copying: false, ..home.clone() },
     }
-    home
 }
 
 /// Cleans up volumes that are still locked although no transfer is in progress, for example after a

@@ -65,6 +65,14 @@ impl Diagnosis<'_> {
             return Some(about(home, Kind::StandbyNotPromoted, &cause).remedy(&remedy));
         }
         let at = core.name_of(&home.node);
+        if let Some(problem) = core.installation_problem(home) {
+            let cause = format!("{at} failed to turn its promoted standby into volumes: {problem}");
+            let remedy = format!(
+                "correct that, and the next attempt follows by itself; to give up the copy and start without its \
+                 data: shoal volume rm {at}:{volume}"
+            );
+            return Some(about(home, Kind::StandbyNotPromoted, &cause).severity(Severity::Critical).remedy(&remedy));
+        }
         let problem = core.renewal_of(home).and_then(|row| row.problem.as_ref());
         let repair = "correct that; the next attempt follows by itself, and shoal volume ls shows the copy";
         let Some((holder, copy)) = standby else {

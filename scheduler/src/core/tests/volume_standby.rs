@@ -261,6 +261,57 @@ fn a_replaced_home_gets_no_traffic_and_keeps_its_data_aside() {
 }
 
 #[test]
+fn every_node_keeps_a_promotion_against_a_move_by_the_replaced_home() {
+    let mut case = Case::new();
+    let target = id(case.third());
+    let moved = crate::home::moved(&case.sim.homes["data/0"], &target, case.sim.now);
+    case.set_liveness(case.home, NodeLiveness::Down);
+    let after = case.promote();
+    case.send(&Event::Home(Box::new(moved.clone())));
+    assert_eq!(case.core(case.third()).outdated_homes(), [(moved.clone(), after.clone())]);
+    assert!(!supersedes(&after, &crate::home::moved(&after, &target, 0)), "the new home may move its data");
+    assert!(!supersedes(&after, &promoted(&moved, &id(case.home), 0)), "the later of two promotions wins");
+}
+
+#[test]
+fn the_promotion_of_a_copy_from_an_earlier_home_is_completed_after_a_crash() {
+    let mut case = Case::new();
+    case.send(&Event::VolumeStandby(id(case.holder), case.row.key(), None));
+    case.row.volumes.insert("log".to_owned(), 0);
+    case.copy_to(case.holder, 3);
+    let data = crate::home::moved(&case.sim.homes["data/0"], &id(case.third()), 0);
+    let log = VolumeHome { volume: "log".to_owned(), ..data.clone() };
+    for home in [log.clone(), promoted(&data, &id(case.holder), 0)] {
+        case.send(&Event::Home(Box::new(home)));
+    }
+    assert_eq!(case.core(case.holder).unfinished_promotions().remove(0).unchanged, [log]);
+}
+
+#[test]
+fn a_promoted_copy_that_cannot_be_installed_is_a_condition() {
+    let mut case = Case::new();
+    case.set_liveness(case.home, NodeLiveness::Down);
+    case.promote();
+    assert!(!case.kinds().contains(&Kind::StandbyNotPromoted));
+    let row = case.core(case.holder).unfinished_promotions().remove(0).row;
+    case.publish(StandbyRow { problem: Some("another volume data is in use there".to_owned()), ..row });
+    assert!(case.kinds().contains(&Kind::StandbyNotPromoted), "{:?}", case.kinds());
+}
+
+#[test]
+fn a_copy_goes_with_its_removed_volume_even_if_a_former_home_has_old_data() {
+    let mut case = Case::new();
+    let before = case.sim.homes["data/0"].clone();
+    let change = service::ServiceChange { service_id: "other".to_owned(), generation: 1 };
+    case.send(&Event::Home(Box::new(crate::home::give_up(&before, change))));
+    assert!(case.core(case.holder).obsolete_standbys().is_empty(), "only a new volume replaces the copy");
+    let home = id(case.third());
+    let removed = crate::home::without(&promoted(&before, &home, 0), &home).unwrap();
+    case.send(&Event::Home(Box::new(removed)));
+    assert_eq!(case.core(case.holder).obsolete_standbys().len(), 1);
+}
+
+#[test]
 fn a_home_that_fails_while_it_moves_to_the_holder_is_replaced() {
     let mut case = Case::new();
     let moving = VolumeHome { moving_to: Some(id(case.holder)), is_copying: true, ..case.sim.homes["data/0"].clone() };

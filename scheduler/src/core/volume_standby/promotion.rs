@@ -136,6 +136,11 @@ pub fn promoted(row: &VolumeHome, holder: &NodeId, now: Ms) -> VolumeHome {
     next
 }
 
+/// Returns the home that the latest promotion of a volume has replaced.
+fn last_replaced(home: &VolumeHome) -> Option<&NodeId> {
+    home.promotions.as_ref()?.replaced.iter().max_by_key(|(_, since_ms)| **since_ms).map(|(node, _)| node)
+}
+
 impl Core {
     /// Plans the promotion of a volume's standby copy. `slot` selects one of several replicas.
     ///
@@ -253,15 +258,19 @@ impl Core {
         self.own_standby_rows().any(|row| self.is_promoted_from(row, home))
     }
 
+    /// Returns the reason why the new home of a volume has failed to install its copy.
+    pub(in crate::core) fn installation_problem(&self, home: &VolumeHome) -> Option<&str> {
+        self.standby_rows().filter(|row| self.is_promoted_from(row, home)).find_map(|row| row.problem.as_deref())
+    }
+
     fn is_promoted_from(&self, row: &StandbyRow, home: &VolumeHome) -> bool {
-        home.node == self.me && home.is_promoted() && row.copy.is_some() && self.is_about(row, home)
+        home.node == row.node && home.is_promoted() && row.copy.is_some() && self.is_about(row, home)
     }
 
     /// Describes the writes that were given up when the copy in `row` became the home `done`.
     fn loss_of(&self, row: &StandbyRow, done: &VolumeHome) -> Option<LossRow> {
         let from_ms = row.copy.as_ref()?.as_of_ms;
-        let replaced = done.promotions.iter().flat_map(|all| &all.replaced).max_by_key(|(_, since_ms)| **since_ms);
-        let keeper = replaced.map_or(&row.home, |(node, _)| node);
+        let keeper = last_replaced(done)?;
         let former = self.name_of(keeper);
         let kept: Vec<String> = row.volumes.keys().map(|volume| format!("{volume}.superseded-DATE")).collect();
         let cause = format!(
@@ -289,10 +298,10 @@ impl Core {
                 self.own_standby_rows().filter(|own| self.is_promoted_from(own, done)).cloned().collect();
             older.sort_by_key(|own| own.copy.as_ref().map(|copy| origin(copy, done)));
             older.pop().filter(|newest| newest == row)?;
-            let is_unchanged = |home: &&VolumeHome| {
-                let is_replaced = home.home().is_some_and(|node| *node == row.home && done.replaced(node).is_some());
-                is_replaced && row.volumes.contains_key(&home.volume)
-            };
+            // The copy may be from an earlier home than the one that it has replaced.
+            let former = last_replaced(done)?;
+            let is_unchanged =
+                |home: &&VolumeHome| home.home() == Some(former) && row.volumes.contains_key(&home.volume);
             Some(UnfinishedPromotion {
                 row: row.clone(),
                 older,

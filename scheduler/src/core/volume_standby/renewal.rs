@@ -181,7 +181,9 @@ impl Core {
 
     /// A copy is removed only while the home is known to have the data, or after `volume rm`.
     fn is_copy_obsolete(&self, row: &StandbyRow) -> bool {
-        let homes: Vec<&VolumeHome> = self.homes_in(row).collect();
+        // `volume rm` leaves a record without a home if a former home still has old data.
+        let is_removed = |home: &VolumeHome| home.home().is_none() && home.given_up.is_none();
+        let homes: Vec<&VolumeHome> = self.homes_in(row).filter(|home| !is_removed(home)).collect();
         let is_safe =
             |home: &&VolumeHome| self.is_intact(home) && home.moving_to.is_none() && !self.is_being_promoted(home);
         if !homes.iter().all(is_safe) {

@@ -56,10 +56,13 @@ pub struct Superseded {
     pub by: String,
 }
 
-/// Returns true if `later` records a promotion that has replaced the home in `mine`.
+/// Returns true if `later` records a promotion that has replaced the home in `mine`, or a home
+/// that has since moved its data there.
 #[must_use]
 pub fn supersedes(later: &VolumeHome, mine: &VolumeHome) -> bool {
-    (&later.volume, later.slot) == (&mine.volume, mine.slot) && later.replaced(&mine.node) == Some(mine.since_ms)
+    let mut homes = mine.moved_from.iter().chain([(&mine.node, &mine.since_ms)]);
+    (&later.volume, later.slot) == (&mine.volume, mine.slot)
+        && homes.any(|(node, since_ms)| later.replaced(node) == Some(*since_ms))
 }
 
 impl Core {
@@ -165,8 +168,8 @@ impl Core {
     pub(in crate::core) fn rejects_home(&mut self, row: &VolumeHome) -> bool {
         let key = VolumeHome::key(&row.volume, row.slot);
         let last_ms = |home: &VolumeHome| home.promotions.as_ref().map(|all| all.last_ms);
-        // The former home may also have moved its data. Only the present home can tell such a
-        // record from that of a new volume, because it would have seen the removal of the old one.
+        // That side may also have adopted other data. Only the present home can tell such a record
+        // from that of a new volume, because it would have seen the removal of the old one.
         let is_unaware = |known: &VolumeHome| known.home() == Some(&self.me) && last_ms(row) < last_ms(known);
         let is_outdated =
             self.home(&row.volume, row.slot).is_some_and(|known| supersedes(known, row) || is_unaware(known));

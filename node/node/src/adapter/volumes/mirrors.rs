@@ -6,6 +6,7 @@ use crate::volumes::moves::MOVE;
 use crate::volumes::protocol::{Arrival, Control, MirrorRequest, Sum, Transfer};
 use ::engine::Engine;
 use ::engine::host::volume::Volumes;
+use ::engine::volume::SERVICE;
 use serde::{Deserialize, Serialize};
 use snapshot::mirror::{self, Mirror, Pass, Sent};
 use std::collections::BTreeMap;
@@ -139,14 +140,17 @@ fn missing(volumes: &Volumes, id: &MirrorId, marks: &[Arrival]) -> Result<Vec<us
     Ok(missing)
 }
 
-fn expect_replaceable(volumes: &Volumes, name: &str, mark: &Arrival) -> Result<(), Failure> {
-    let is_replaceable = match (volumes.find(name), arrival(volumes, name)?) {
+fn is_replaceable(volumes: &Volumes, name: &str, mark: &Arrival) -> Result<bool, Failure> {
+    Ok(match (volumes.find(name), arrival(volumes, name)?) {
         (Err(::engine::volume::Error::NotFound { .. }), _) => true,
         _ if volumes.is_importing(name) => false,
         (_, Some(earlier)) => earlier.copy == mark.copy,
         (found, None) => volumes.is_unused(&found?)?,
-    };
-    if is_replaceable {
+    })
+}
+
+fn expect_replaceable(volumes: &Volumes, name: &str, mark: &Arrival) -> Result<(), Failure> {
+    if is_replaceable(volumes, name, mark)? {
         return Ok(());
     }
     Err(format!("there is a volume {name} already, with content of its own: choose another name").into())
@@ -168,19 +172,39 @@ fn install(volumes: &Volumes, mirror: Mirror, marks: &[Arrival]) -> Result<(), F
     })?)
 }
 
-/// Installs a standby, and returns its moment.
-pub(super) fn install_standby(volumes: &Volumes, id: &MirrorId) -> Result<u64, Failure> {
+/// Installs a promoted standby. The promotion is decided, so a volume in its way gets another name.
+pub(super) fn install_standby(engine: &Engine, id: &MirrorId) -> Result<(), Failure> {
+    let volumes = &engine.volumes();
     // Like the copy of a move, the volumes count only once their home names this node.
     let copy = format!("{MOVE}standby-of/{}", id.source);
     let Some(mirror) = Mirror::open(&path(volumes, id))? else {
-        let mut moments =
-            names(id).into_iter().map(|name| arrival(volumes, name).ok().flatten().filter(|mark| mark.copy == copy));
-        let first = moments.next().flatten().filter(|first| moments.all(|other| other.as_ref() == Some(first)));
-        return Ok(first.ok_or("this node has no copy of the volumes")?.sum.bytes);
+        for name in names(id) {
+            let is_installed = match arrival(volumes, name)? {
+                Some(mark) => mark.copy == copy,
+                // A container has used the volume since an earlier attempt.
+                None => volumes.find(name).is_ok_and(|volume| volume.labels.contains_key(SERVICE)),
+            };
+            if !is_installed {
+                return Err(format!("the node has no copy of volume {name}; is its disk mounted?").into());
+            }
+        }
+        return Ok(());
     };
     let as_of_ms = mirror.summary().as_of_ms.ok_or(mirror::Error::Incomplete)?;
     let mark = Arrival { copy, sum: Sum { bytes: as_of_ms, digest: "moment".to_owned() } };
-    install(volumes, mirror, &vec![mark; names(id).len()]).map(|()| as_of_ms)
+    for name in names(id) {
+        if is_replaceable(volumes, name, &mark)? {
+            continue;
+        }
+        if volumes.is_importing(name) || engine.running_with(name)?.is_some() {
+            return Err(
+                format!("another volume {name} is in use there; once its containers stop, it is renamed").into()
+            );
+        }
+        let kept = volumes.supersede(name, "this node")?;
+        tracing::warn!("volume {name} is kept as {kept}, because a promoted standby takes its name");
+    }
+    install(volumes, mirror, &vec![mark; names(id).len()])
 }
 
 pub(super) fn list(volumes: &Volumes) -> Vec<MirrorSeen> {
@@ -228,7 +252,7 @@ mod tests {
             std::fs::write(file(&from, name), name).unwrap();
         }
         transfer(&from, &to, &id, MirrorPass::Live).unwrap();
-        assert!(install_standby(&to.volumes(), &id).unwrap_err().to_string().contains("no complete moment"));
+        assert!(install_standby(&to, &id).unwrap_err().to_string().contains("no complete moment"));
         assert!(to.volumes().list().unwrap().is_empty());
 
         let last =
@@ -250,13 +274,15 @@ mod tests {
         transfer(&from, &to, &id, last("1")).unwrap();
         assert_eq!(read("data"), "new");
 
-        let as_of_ms = transfer(&from, &to, &id, MirrorPass::Standby).unwrap().as_of_ms.unwrap();
+        assert!(transfer(&from, &to, &id, MirrorPass::Standby).unwrap().as_of_ms.is_some());
         std::fs::remove_file(file(&from, "data")).unwrap();
         assert!(transfer(&from, &to, &id, MirrorPass::Standby).unwrap_err().contains("emptied"));
         discard(&to.volumes(), &id, true).unwrap();
-        assert!(install_standby(&to.volumes(), &id).unwrap_err().to_string().contains("content of its own"));
-        id.volumes.iter().for_each(|name| drop(to.volumes().remove(name).unwrap()));
-        assert_eq!([(); 2].map(|()| install_standby(&to.volumes(), &id).unwrap()), [as_of_ms; 2]);
-        assert_eq!(read("data"), "new");
+        std::fs::write(file(&to, "data"), "namesake").unwrap();
+        for _ in 0..2 {
+            install_standby(&to, &id).unwrap();
+        }
+        let aside = to.volumes().list().unwrap().into_iter().find(|volume| volume.name.starts_with("data.superseded-"));
+        assert_eq!([read("data"), read(&aside.unwrap().name)], ["new", "namesake"]);
     }
 }

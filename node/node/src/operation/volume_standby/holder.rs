@@ -95,10 +95,14 @@ struct Work {
 fn work(core: &Core, now: Ms) -> Work {
     // A node that has just started may not know yet that a home is back, or has lost its data.
     let is_current = core.is_current();
-    let held = core.own_standby_rows().filter(|row| is_current && !row.is_of_home());
+    let unfinished = core.unfinished_promotions();
+    let is_held =
+        |row: &&StandbyRow| is_current && !row.is_of_home() && unfinished.iter().all(|each| each.row != **row);
+    let copies =
+        core.own_standby_rows().filter(is_held).map(|row| (row.clone(), core.automatic_promotion(row, now))).collect();
     Work {
-        unfinished: core.unfinished_promotions(),
-        copies: held.map(|row| (row.clone(), core.automatic_promotion(row, now))).collect(),
+        unfinished,
+        copies,
         obsolete: if is_current { core.obsolete_standbys() } else { Vec::new() },
         has_rows: core.own_standby_rows().next().is_some(),
     }
@@ -174,7 +178,7 @@ pub(super) async fn promote_by_hand(
     });
     let decline = |error: PromotionError| match error.is_undecided() {
         true => Declined::Early(error.to_string()),
-        false => Declined::of(error),
+        false => Declined::Disputed(error.to_string()),
     };
     if let Some(plan) = plan.await?.map_err(decline)? {
         decide(context, &plan, &actor, false).await?;
@@ -212,6 +216,12 @@ async fn decide(context: &Context, plan: &Promotion, actor: &Actor, is_bounded: 
         }
         None if is_bounded => return Err(Declined::of("the service has no lease")),
         None => {}
+    }
+    if changes.iter().any(|(_, after)| after.node != node) {
+        for (before, after) in &changes {
+            replace_home(context, actor, before, after).await?;
+        }
+        return Err(Declined::of("another copy was promoted before; see `shoal volume ls`"));
     }
     for (before, after) in &changes {
         replace_home(context, actor, before, after).await?;
@@ -258,7 +268,11 @@ async fn finish(context: &Context, promotion: UnfinishedPromotion) -> Result<(),
         remove(context, row).await?;
     }
     context.volumes.cut_off(&row.home);
-    context.volumes.install_mirror(&row.node, &mirror_id(&row)).await.map_err(Declined::of)?;
+    let installed = context.volumes.install_mirror(&row.node, &mirror_id(&row)).await.map_err(Declined::of);
+    if let Err(error) = installed {
+        publish(context, &StandbyRow { problem: Some(brief(&error.to_string())), ..row }).await?;
+        return Err(error);
+    }
     losses::record(context, &loss).await.map_err(Declined::of)?;
     remove(context, &row).await
 }
