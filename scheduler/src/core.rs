@@ -338,6 +338,8 @@ struct Pending {
 /// State of a local instance that is kept only in memory and is not replicated.
 #[derive(Debug, Clone, Default)]
 struct LocalInstance {
+    /// The volumes of the instance. They stay known after its service is removed.
+    volumes: Option<BTreeSet<String>>,
     /// Time at which to send the stop signal. The signal is delayed so that other nodes can first
     /// stop routing traffic to the instance.
     stop_at: Option<Ms>,

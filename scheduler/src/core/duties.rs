@@ -3,7 +3,7 @@
 //! Only the node that runs an instance starts it, stops it and writes its record. Each node decides
 //! from the replicated tables which of its own instances are no longer needed.
 
-use super::homes::Affinity;
+use super::homes::{Affinity, volume_names};
 use super::readiness::{self, NOT_CHECKED};
 use super::{Action, Core, HISTORY_MAX, Known, LocalInstance, standby};
 use crate::place::{Used, admit, choose_devices};
@@ -102,6 +102,9 @@ impl Core {
         let has_former = self.instances_named(&service.spec.name).filter(here).any(|row| !ends_first(row));
         if has_former && service.spec.excludes_overlap() {
             return Err("the slot's last instance has not ended yet".to_owned());
+        }
+        if self.has_removed_user(&known, &reserve.slot) {
+            return Err("an instance of a removed service still uses the volume".to_owned());
         }
         let host_ports = service
             .spec
@@ -409,6 +412,9 @@ impl Core {
         let own = self.own.entry(id.to_owned()).or_default();
         let grace_ms = known.as_ref().and_then(|known| known.service.spec.template.container.stop_grace_ms);
         own.grace_ms = grace_ms.or(own.grace_ms);
+        if own.volumes.is_none() {
+            own.volumes = known.as_ref().map(|known| volume_names(known, &row.slot));
+        }
         match row.phase {
             Phase::Stopping => {
                 let at = *own.stop_at.get_or_insert(now);

@@ -453,6 +453,22 @@ impl Core {
             .or_else(|| lacks_volume_list(&view).then_some(Obstacle::VolumesUnlisted))
     }
 
+    /// Returns true if a local instance of a removed service may still use a volume of a replica.
+    pub(super) fn has_removed_user(&self, known: &Known, slot: &Slot) -> bool {
+        let wanted = volume_names(known, slot);
+        let is_removed = |row: &InstanceRow| {
+            let is_listed = self.services.get(&row.service).is_some_and(|now| now.row.id == row.service_id);
+            !is_listed && row.service_id != known.row.id && !self.is_unreadable(&row.service)
+        };
+        !wanted.is_empty()
+            && self.own.iter().any(|(id, own)| {
+                // The service of an instance that has just been reserved may be on its way.
+                own.reserved_with.is_none()
+                    && own.volumes.as_ref().is_none_or(|volumes| !volumes.is_disjoint(&wanted))
+                    && self.instance(id).is_some_and(|row| !row.phase.ended() && is_removed(row))
+            })
+    }
+
     /// Records that a local instance's volumes are stored on this node, unless their location is
     /// already recorded. The record can be missing if it was removed while the instance ran.
     pub(super) fn claim_homes(&mut self, row: &InstanceRow) {
@@ -489,6 +505,12 @@ fn is_lost(node: &Node) -> bool {
 
 fn kept<'a>(known: &'a Known, slot: &Slot) -> Vec<PersistentMount<'a>> {
     home::kept(&known.row.spec, &known.row.id, slot)
+}
+
+/// Returns the names of a replica's volumes and writable host folders, also in a global service.
+pub(super) fn volume_names(known: &Known, slot: &Slot) -> BTreeSet<String> {
+    let names = kept(known, slot).into_iter().map(|kept| kept.volume);
+    names.chain(home::global_volumes(&known.row.spec, &known.row.id)).collect()
 }
 
 /// Returns true if a node has described itself, but has failed to list its volumes. Any of them may

@@ -126,13 +126,13 @@ fn the_home_outlives_the_service() {
 
 #[test]
 fn recreated_service_waits_for_the_old_instance_to_release_the_volume() {
-    for seed in 0..20 {
+    for (seed, name) in (0..20).flat_map(|seed| [(seed, "web"), (seed, "renamed")]) {
         let mut sim = Sim::new(3, seed);
         let home = settled(&mut sim);
         let old = sim.running.keys().next().cloned().unwrap();
         // Remove the service and recreate it immediately, while the old container is still running.
         sim.broadcast(|_| Event::ServiceGone("web".to_owned()));
-        sim.put_service_as("sid2", with_volume("a:1", 1), 1, None);
+        sim.put_service_as("sid2", ServiceSpec { name: name.to_owned(), ..with_volume("a:1", 1) }, 1, None);
         for _ in 0..300 {
             sim.run(100);
             let others = sim.running.keys().filter(|key| **key != old).count();
