@@ -100,6 +100,11 @@ pub enum Error {
         /// The destination of the move or copy.
         to: String,
     },
+    /// An import has ended while it moved its files into the volume.
+    #[error(
+        "an interrupted import has left a mix of old and new files in volume {name}; repeat the import, or accept the mix: shoal volume adopt {name}"
+    )]
+    Mixed { name: String },
     /// The server of an NFS volume does not answer.
     #[error("failed to mount volume {name}: the NFS server {server} does not answer: {source}")]
     ServerAway { name: String, server: std::net::SocketAddr, source: io::Error },

@@ -222,6 +222,9 @@ impl Volumes {
         if self.is_importing(&volume.name) {
             return Err(content::importing(&volume.name));
         }
+        if self.is_mixed(&volume.name) {
+            return Err(Error::Mixed { name: volume.name.clone() });
+        }
         self.begin_use(&volume.name)?;
         let folder = self.data.join(&volume.name).join("users");
         fs::create_dir_all(&folder)

@@ -40,6 +40,8 @@ pub enum DataLoss {
     Replaced,
     #[error("its folder was emptied")]
     Emptied,
+    #[error("an interrupted import has left a mix of old and new files, until it is repeated")]
+    Mixed,
     #[error("its identity cannot be read from the data directory")]
     Unreadable,
 }

@@ -114,6 +114,11 @@ impl Volumes {
         is_name(name) && self.data.join(name).join(PARTIAL).exists()
     }
 
+    /// Returns true if an import was killed, or has failed, between its first and its last rename.
+    pub(super) fn is_mixed(&self, name: &str) -> bool {
+        is_name(name) && self.data.join(name).join(unpack::MIXED).exists() && !self.is_importing(name)
+    }
+
     /// Like [`Self::import`], but creates the volume if it does not exist. A new volume appears
     /// only when it is complete, because a service may be waiting to start with it.
     pub fn import_or_create(&self, name: &str, input: impl Read + Send) -> Result<(), Error> {
@@ -256,7 +261,7 @@ impl Volumes {
         self.remove_marker(name, ARRIVED)
     }
 
-    fn remove_marker(&self, name: &str, marker: &str) -> Result<(), Error> {
+    pub(super) fn remove_marker(&self, name: &str, marker: &str) -> Result<(), Error> {
         let folder = self.data.join(name);
         let removed = fs::remove_file(folder.join(marker)).and_then(|()| kernel::file::sync_folder(&folder));
         kernel::file::absent(removed).map(drop).step(|| format!("record that volume {name} is used"))

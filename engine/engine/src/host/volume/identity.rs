@@ -4,7 +4,7 @@
 //! they survive the loss of either. A volume has one from its first [check](Volumes::check) on. An
 //! absolute path in place of a volume's name stands for a host folder.
 
-use super::Volumes;
+use super::{Volumes, unpack};
 use crate::host::roots::mount_point;
 use crate::volume::identity::{self, Content, DataLoss, Identity, Integrity, VERSION};
 use crate::volume::{Error, MAY_BE_EMPTY, Step, Volume, is_name};
@@ -25,6 +25,9 @@ impl Volumes {
     /// Like [`Self::check`]. With `may_be_empty`, the volume counts as if it had the label
     /// [`MAY_BE_EMPTY`].
     pub fn check_allowing(&self, name: &str, may_be_empty: bool) -> Integrity {
+        if self.is_mixed(name) {
+            return Integrity::Lost(DataLoss::Mixed);
+        }
         let known = match file::load::<Identity>(&self.identity_file(name)) {
             Ok(known) => Some(known).filter(|known| known.version == VERSION),
             Err(error) if error.is_missing() || matches!(error, FileError::Malformed { .. }) => None,
@@ -72,6 +75,9 @@ impl Volumes {
 
     /// Remembers the content that was just put into a volume on purpose.
     pub(super) fn renew_identity(&self, name: &str) -> Result<(), Error> {
+        if is_name(name) {
+            self.remove_marker(name, unpack::MIXED)?;
+        }
         self.forget_identity(name)?;
         self.check(name);
         Ok(())
@@ -199,6 +205,28 @@ mod tests {
         assert_eq!(volumes.check("data"), Integrity::Intact);
         take("rows");
         assert_eq!(volumes.check("data"), Integrity::Intact, "it has the label");
+        fs::remove_dir_all(root).unwrap();
+    }
+
+    #[test]
+    fn a_half_merged_volume_is_unusable_until_it_is_imported_again_or_adopted() {
+        let (root, volumes) = scratch("mixed");
+        let volume = make(&volumes, "data");
+        let good = volumes.export("data", Vec::new()).unwrap();
+        assert!(volumes.import("data", &good[..0]).is_err());
+        assert_eq!(volumes.check("data"), Integrity::Intact, "no file was renamed");
+        for is_adopted in [false, true] {
+            // The step that removes the marker is left out, as after a kill.
+            unpack::import(&volumes.path(&volume), &volumes.data.join("data"), &mut good.as_slice()).unwrap();
+            assert_eq!(volumes.check("data").loss(), Some(DataLoss::Mixed));
+            assert!(matches!(volumes.acquire(&volume, "c1"), Err(Error::Mixed { .. })));
+            match is_adopted {
+                true => assert!(volumes.adopt("data", false).unwrap()),
+                false => volumes.import("data", good.as_slice()).unwrap(),
+            }
+            assert_eq!(volumes.check("data"), Integrity::Intact);
+        }
+        volumes.acquire(&volume, "c1").unwrap();
         fs::remove_dir_all(root).unwrap();
     }
 

@@ -2,7 +2,8 @@
 //!
 //! A volume that is in use or is a mount cannot be swapped for a copy. An import therefore unpacks
 //! the whole archive into a staging directory on the volume's file system, and then renames the
-//! entries into place. A bad archive or a full disk fails before the first rename.
+//! entries into place. A bad archive or a full disk fails before the first rename. The marker
+//! [`MIXED`] tells of an import that has not got past its last rename.
 
 use crate::host::copy::{self, DIRECTORY, Merge};
 use crate::host::rootfs::Rootfs;
@@ -24,6 +25,8 @@ use std::path::{Path, PathBuf};
 pub(super) const TAR_BLOCK_BYTES: usize = 512;
 /// Name of the staging directory of an import.
 pub(super) const STAGING: &str = ".shoal-import";
+/// Name of the marker file in a volume that may hold a part of an archive.
+pub(super) const MIXED: &str = "mixed";
 /// Maximum depth to which directories are merged. Each level holds two descriptors.
 const DEPTH_MAX: usize = 500;
 
@@ -37,13 +40,13 @@ pub(super) fn import(content: &Path, folder: &Path, input: &mut (dyn Read + Send
     // containers' sight, unless the volume is on another mount.
     mkdir(&inside, Mode::S_IRWXU)?;
     let staging = if fs::rename(&inside, &outside).is_ok() { outside } else { inside };
-    let imported = import_through(&staging, content, input);
+    let imported = import_through(&staging, content, &folder.join(MIXED), input);
     let removed = remove_tree(&staging);
     imported.and(removed)?;
     Ok(syncfs(fs::File::open(content)?)?)
 }
 
-fn import_through(staging: &Path, content: &Path, input: &mut (dyn Read + Send)) -> io::Result<()> {
+fn import_through(staging: &Path, content: &Path, marker: &Path, input: &mut (dyn Read + Send)) -> io::Result<()> {
     let from = open(staging, DIRECTORY, Mode::empty())?;
     let extractor = unpack(from.try_clone()?, input)?;
     // A power failure must not replace old files with empty ones.
@@ -53,6 +56,7 @@ fn import_through(staging: &Path, content: &Path, input: &mut (dyn Read + Send))
         implied.insert(fstat(&from)?.st_ino);
     }
     let mover = Mover { volume: Rootfs::open(content)?, implied };
+    kernel::file::replace(marker, b"")?;
     mover.directory(&from, &fs::File::open(content)?.into(), Path::new("")).map_err(|error| {
         io::Error::new(error.kind(), format!("{error}; the volume may now hold a part of the archive"))
     })
