@@ -2,8 +2,7 @@
 
 use super::{Engine, Locked};
 use crate::error::EngineError;
-use crate::volume::Error;
-use std::collections::BTreeMap;
+use crate::volume::{Error, SERVICE};
 use std::io;
 use std::path::Path;
 
@@ -18,7 +17,10 @@ impl Engine {
         let volumes = self.volumes();
         volumes.check_exchangeable(name)?;
         drop(self.lock_stopped_users(name)?);
-        let other = volumes.create_filled(&volumes.replaced_name(name)?, &BTreeMap::new(), fill)?.name;
+        // This label keeps `volume prune` from the former data of a service.
+        let mut labels = volumes.find(name)?.labels;
+        labels.retain(|key, _| key == SERVICE);
+        let other = volumes.create_filled(&volumes.replaced_name(name)?, &labels, fill)?.name;
         let locked = self.lock_stopped_users(name).inspect_err(|_| drop(volumes.remove(&other)))?;
         let stopped: Vec<_> = locked.iter().map(|locked| locked.container.id().to_owned()).collect();
         volumes.exchange(name, &other, &stopped)?;

@@ -9,11 +9,11 @@ use crate::backups::{Listing, Repository, blames_repository, unexpected};
 use crate::host::traits::Content;
 use crate::journal::{self, Subject};
 use crate::operation::backup_jobs::Job;
-use crate::operation::homes;
+use crate::operation::{homes, losses};
 use backup::{Action, Error, ErrorKind, Outcome, SnapshotInfo};
 use client::view::{BackupStatus, VolumeRestoreAsk};
 use client::{Problem, request};
-use service::NodeId;
+use service::{LossRow, Ms, NodeId};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -27,6 +27,8 @@ struct Step {
     replace: bool,
     /// True once this job has put data into the volume.
     is_written: bool,
+    /// The volume that has the replaced data.
+    previous: Option<String>,
 }
 
 /// Returns the home of the replica that has the volume, or else a node that can run the replica.
@@ -173,7 +175,14 @@ async fn plan(
             return Err(Error::new(ErrorKind::Exists, message));
         }
         let replace = ask.replace || found == Content::Empty;
-        steps.push(Step { volume: volume.to_owned(), name: name.to_owned(), found, replace, is_written: false });
+        steps.push(Step {
+            volume: volume.to_owned(),
+            name: name.to_owned(),
+            found,
+            replace,
+            is_written: false,
+            previous: None,
+        });
     }
     Ok(steps)
 }
@@ -202,6 +211,7 @@ async fn restore(
                 discard(context, &previous).await;
             } else {
                 job.note(format!("the replaced data is now in the volume {}:{previous}", context.backups.name));
+                step.previous = Some(previous);
             }
         }
         step.is_written = true;
@@ -289,6 +299,12 @@ pub(super) async fn run(context: &Arc<Context>, who: &str, ask: VolumeRestoreAsk
     for step in &steps {
         let message = format!("restored on {node} from snapshot {} by {who}", snapshot.short_id());
         journal::note("volume", Subject::Volume(&step.name), &message);
+        if let Some(loss) = replaced_data(step, &receivers, &me, snapshot.time_ms, context.clock.unix_ms()) {
+            let failed = |error: Problem| {
+                other(format!("restored {node}:{}, but failed to record the loss: {error}", step.name))
+            };
+            losses::record(context, &loss).await.map_err(failed)?;
+        }
     }
     if receivers.is_empty() && !replicas.is_empty() {
         job.warn(format!(
@@ -301,13 +317,23 @@ pub(super) async fn run(context: &Arc<Context>, who: &str, ask: VolumeRestoreAsk
     Ok(())
 }
 
+/// Describes the writes that a step has given up, if it has replaced the intact data of a replica.
+fn replaced_data(step: &Step, receivers: &[Replica], me: &NodeId, from_ms: Ms, now: Ms) -> Option<LossRow> {
+    let previous = step.previous.as_ref()?;
+    receivers.iter().flat_map(|replica| &replica.volumes).find(|held| held.local == step.name && !held.is_lost)?;
+    let cause =
+        format!("a backup has replaced the volume; its former data is kept as {previous} (see `shoal volume ls`)");
+    let loss = LossRow::new(&step.name, &format!("{me} {now}"), cause, now.max(from_ms));
+    Some(LossRow { from_ms: Some(from_ms), keeper: Some(me.clone()), volumes: [previous.clone()].into(), ..loss })
+}
+
 /// Makes this node the home of the restored volumes that the replica had lost.
 async fn hand_over(
     context: &Arc<Context>,
     who: &str,
     replica: &Replica,
     steps: &[Step],
-    as_of_ms: service::Ms,
+    as_of_ms: Ms,
     job: &Job,
 ) -> Result<(), Error> {
     let node = &context.backups.name;
@@ -395,6 +421,18 @@ mod tests {
         };
         assert!(!passes("mesh", 1, 0));
         assert!(passes("mesh", 0, 0) && passes("mesh", 1, 1) && passes("/mnt", 1, 0));
+    }
+
+    #[test]
+    fn replacing_the_intact_data_of_a_replica_is_a_loss() {
+        let me = NodeId::from("n1");
+        let name = "data".to_owned();
+        let previous = Some("data.replaced-1".to_owned());
+        let step =
+            Step { volume: name.clone(), name, found: Content::Filled, replace: true, is_written: true, previous };
+        let loss = |receivers: &[Replica]| replaced_data(&step, receivers, &me, 1, 2);
+        assert!(loss(&[replica(0, Some("n1"))]).unwrap().is_kept_in(&me, "data.replaced-1"));
+        assert_eq!([loss(&[]), loss(&[replica(0, None)])], [None, None], "an adoption records the second one");
     }
 
     #[test]
