@@ -59,6 +59,10 @@ fn a_worker_runs_its_service_and_has_no_power() {
     let _ = shoal(member, "route add / -s web:8000").ok();
     eventually("the route leads to the worker", PATIENCE, || ask(&mesh.client.netns_path(), member.address, 80));
     assert!(shoal(member, "volume ls").ok().contains("data"));
+    for line in ["volume rm n1:data", "volume export n1:data", "volume promote --force data"] {
+        let refusal = shoal(worker, line).run().expect_failure().stderr;
+        assert!(refusal.contains("worker") && refusal.contains("member"), "{line}: {refusal}");
+    }
 
     let _ = shoal(member, "secret update own -").input("second").ok();
     assert_eq!(inside(member, "cat /run/secrets/own /data/file"), "secondkept");

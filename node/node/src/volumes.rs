@@ -411,8 +411,16 @@ impl Volumes {
             let answer = self.do_here(ask).await?.and_then(|answer| serde_json::from_slice(&answer));
             return Ok(answer.map_err(HostError::of)?);
         }
-        let peer = node.parse::<p2p::NodeId>().map_err(CallError::from)?;
+        let peer = self.peer(node).await?;
         Ok(calls::call(&self.mesh, peer, CALLS, &ask).await?)
+    }
+
+    /// Returns the peer to ask about another node's volumes. Fails on a worker, which none answers.
+    async fn peer(&self, node: &NodeId) -> Result<p2p::NodeId, VolumeError> {
+        if crate::worker_calls::is_worker(&self.mesh).await? {
+            return Err(VolumeError::Worker);
+        }
+        Ok(node.parse::<p2p::NodeId>().map_err(CallError::from)?)
     }
 
     /// Connects an API client's stream to the node that has the volume.
@@ -420,11 +428,7 @@ impl Volumes {
         if *node == NodeId::new(self.mesh.id()) {
             return take(Arc::clone(&self.engine), Arc::new(Semaphore::new(1)), client).await;
         }
-        let opened = match node.parse::<p2p::NodeId>() {
-            Ok(peer) => link::open(&self.mesh, peer).await,
-            Err(error) => Err(CallError::from(error).into()),
-        };
-        match opened {
+        match self.link(node).await {
             Ok(mut stream) => drop(tokio::io::copy_bidirectional(&mut client, &mut stream).await),
             Err(reason) => {
                 let failed = protocol::Control::Failed(format!("failed to reach the volume's node: {reason}"));

@@ -45,7 +45,7 @@ endpoints! {
         replica: Option<u64>,
         /// Only return the period of writes that would be given up
         dry_run: bool,
-    };
+    } where needs_member: true;
 
     /// Acknowledge a loss of data, which ends its condition and its alert
     LossAcknowledge(name): Developer[name] DELETE "/v1/losses/{*name}" => Done;

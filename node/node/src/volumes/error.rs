@@ -50,6 +50,11 @@ pub(crate) enum VolumeError {
     /// valid only between different nodes.
     #[error("a node cannot open a transfer port for itself")]
     Itself,
+    /// This node is a worker, and the request is for another node.
+    #[error(
+        "a worker has no access to the volumes of other nodes; use a member, and `shoal volume export` for a worker's data"
+    )]
+    Worker,
     /// An operation on the local host failed.
     #[error(transparent)]
     Host(#[from] HostError),

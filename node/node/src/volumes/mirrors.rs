@@ -110,7 +110,8 @@ impl Volumes {
 
     /// Opens a connection for a transfer to another node.
     pub(super) async fn link(&self, to: &NodeId) -> Result<Box<dyn Stream>, VolumeError> {
-        link::open(&self.mesh, to.parse::<p2p::NodeId>().map_err(crate::calls::CallError::from)?).await
+        let peer = self.peer(to).await?;
+        link::open(&self.mesh, peer).await
     }
 }
 
