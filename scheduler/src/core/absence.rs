@@ -11,7 +11,7 @@
 use super::{Core, Known};
 use crate::place::eligible;
 use service::{AbsenceKind, Ms, NodeId, NodeLiveness, Path};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Time for which the containers of a node are assumed to keep running after the node's shoal
 /// process has made a planned stop. After this time, a network probe must confirm that the host is
@@ -36,12 +36,20 @@ pub(super) struct Absences {
     returned: BTreeMap<NodeId, Ms>,
     /// For each node, the time at which to recompute `Node::away` if no event arrives first.
     due: BTreeMap<NodeId, Ms>,
+    /// Nodes that have announced a stop or a reboot, and have not been seen alive without that
+    /// announcement since. A node withdraws it before the membership protocol reports its return.
+    awaited: BTreeSet<NodeId>,
 }
 
 impl Absences {
     /// Returns the time at which the next timer expires.
     pub(super) fn wake(&self) -> Option<Ms> {
         self.due.values().copied().min()
+    }
+
+    /// Returns true if the node is in a planned absence, and so will return with its data.
+    pub(super) fn awaits(&self, node: &NodeId) -> bool {
+        self.awaited.contains(node)
     }
 }
 
@@ -56,8 +64,18 @@ impl Core {
         self.absences.due.remove(id);
         let Some(node) = self.nodes.get_mut(id) else {
             self.absences.returned.remove(id);
+            self.absences.awaited.remove(id);
             return;
         };
+        match (node.liveness, node.facts.absence) {
+            (NodeLiveness::Left, _) | (NodeLiveness::Alive, None) => {
+                self.absences.awaited.remove(id);
+            }
+            (_, Some(_)) => {
+                self.absences.awaited.insert(id.clone());
+            }
+            (NodeLiveness::Suspect | NodeLiveness::Down, None) => {}
+        }
         let is_presumed = node.is_remembered && is_probing && !node.announces(AbsenceKind::Reboot);
         let announced = is_presumed || node.announces(AbsenceKind::Process);
         let missed = matches!(node.liveness, NodeLiveness::Suspect | NodeLiveness::Down);

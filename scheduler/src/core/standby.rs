@@ -3,10 +3,12 @@
 //! 1. The steward places the successor as if its predecessor had ended, and reserves it on standby.
 //! 2. The successor's node fetches the image, checks host paths, secrets and configs, and marks the
 //!    instance as prepared. If that fails, the instance fails and the predecessor keeps running.
+//!    The home of a volume with a standby copy first has other nodes confirm that it is the home.
 //! 3. The steward stops the predecessor.
 //! 4. The successor's node starts the container when it sees that the predecessor has ended.
 
 use super::stewardship::Wake;
+use super::volume_standby::HomeCheck;
 use super::{Action, Core, Known};
 use crate::place::{Used, eligible};
 use crate::presence::Presence;
@@ -123,12 +125,16 @@ impl Core {
     /// Prepares a local standby instance, and ends its standby once its predecessors have ended.
     pub(super) fn drive_standby(&mut self, mut row: InstanceRow, known: &Known) {
         if row.standby == Some(Standby::Preparing) {
-            if !std::mem::replace(&mut self.own.entry(row.id.clone()).or_default().prepare_sent, true) {
+            if self.is_home_confirmed(known, &row)
+                && !std::mem::replace(&mut self.own.entry(row.id.clone()).or_default().prepare_sent, true)
+            {
                 row.phase = Phase::Preparing;
                 self.put_if_changed(row.clone());
                 self.actions.push_back(Action::Prepare(Box::new(row), Box::new(known.service.clone())));
             }
         } else if self.settled() && self.predecessors(known, &row.slot).is_empty() {
+            // Only a confirmation under the lease rules out a promotion.
+            self.own.entry(row.id.clone()).or_default().home_check = HomeCheck::NotAsked;
             row.standby = None;
             self.put_if_changed(row);
         } else {

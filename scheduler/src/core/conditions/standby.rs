@@ -47,7 +47,9 @@ impl Diagnosis<'_> {
             "reconnect the nodes; if the standby was not promoted: shoal service update --standby-every 0s {name}"
         );
         let condition = super::services::about(known, Kind::HomeUnconfirmed, &cause);
-        Some(condition.severity(Severity::Critical).remedy(&remedy).since(since_ms))
+        // The predecessor of an instance on standby still serves.
+        let severity = if row.standby.is_some() { Severity::Warning } else { Severity::Critical };
+        Some(condition.severity(severity).remedy(&remedy).since(since_ms))
     }
 
     fn standby(&self, known: &Known, policy: StandbyPolicy, home: &VolumeHome) -> Option<Condition> {

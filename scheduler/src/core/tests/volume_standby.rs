@@ -6,11 +6,17 @@ use super::*;
 use crate::condition::Kind;
 use crate::core::volume_standby::{PromotionError, Refusals, promoted, supersedes};
 use service::{
-    NodeFitness, PartitionClass, PartitionPolicy, StandbyCopy, StandbyOrigin, StandbyOrigins, StandbyPolicy, StandbyRow,
+    Absence, AbsenceKind, NodeFitness, PartitionClass, PartitionPolicy, StandbyCopy, StandbyOrigin, StandbyOrigins,
+    StandbyPolicy, StandbyRow,
 };
 
 fn with_standby() -> ServiceSpec {
     ServiceSpec { standby: Some(StandbyPolicy { every_ms: 5_000, max_loss_ms: None }), ..with_volume("a:1", 1) }
+}
+
+fn with_max_loss() -> ServiceSpec {
+    let standby = Some(StandbyPolicy { every_ms: 5_000, max_loss_ms: Some(30_300) });
+    ServiceSpec { standby, partition: PartitionPolicy::of(PartitionClass::Single), ..with_standby() }
 }
 
 /// A mesh whose service runs on `home`, with a copy on `holder`.
@@ -211,9 +217,7 @@ fn an_automatic_promotion_needs_a_proven_bound() {
     case.sim.run(1_000);
     assert!(due(&case).is_none(), "the service sets no bound");
     assert!(case.core(case.holder).volume_waits("web")[0].remedy().contains("shoal volume promote data"));
-    let standby = Some(StandbyPolicy { every_ms: 5_000, max_loss_ms: Some(30_300) });
-    let partition = PartitionPolicy::of(PartitionClass::Single);
-    case.sim.put_service(ServiceSpec { standby, partition, ..with_standby() }, 2, None);
+    case.sim.put_service(with_max_loss(), 2, None);
     case.sim.run(1_000);
     assert!(due(&case).unwrap().check_loss("b", 2_000).unwrap_err().to_string().contains("without a lease"));
     let old = case.core(case.holder).instances().next().unwrap().id.clone();
@@ -384,4 +388,46 @@ fn a_promotion_is_a_condition_until_it_is_acknowledged() {
     assert!(condition.remedy.ends_with(&format!("shoal mesh acknowledge {}", loss.name)));
     case.send(&Event::Loss(loss.name, None));
     assert_eq!(lost(&case), None);
+}
+
+#[test]
+fn a_home_that_has_announced_its_return_is_not_replaced_automatically() {
+    for kind in [AbsenceKind::Process, AbsenceKind::Reboot] {
+        let mut case = Case::new();
+        let home = id(case.home);
+        let facts = case.core(case.home).nodes().find(|node| node.id == home).unwrap().facts.clone();
+        let absence = Some(Absence { kind, since_ms: 0 });
+        case.send(&Event::Facts(home.clone(), NodeFacts { absence, ..facts.clone() }));
+        case.sim.kill(case.home);
+        case.sim.put_service(with_max_loss(), 2, None);
+        case.sim.run(10_000);
+        let old = case.core(case.holder).instances().next().unwrap().id.clone();
+        case.send(&Event::InstanceGone { node: home.clone(), id: old });
+        let loss = |case: &Case| {
+            let core = case.core(case.holder);
+            let due = core.automatic_promotion(core.own_standby_rows().next().unwrap(), case.sim.now);
+            due.unwrap().unwrap().check_loss("b", 2_000)
+        };
+        assert!(loss(&case).unwrap_err().to_string().contains("announced its return"));
+        case.send(&Event::Facts(home, facts));
+        assert!(loss(&case).is_err(), "the home runs again, but does not count as alive yet");
+        case.set_liveness(case.home, NodeLiveness::Alive);
+        case.set_liveness(case.home, NodeLiveness::Down);
+        assert_eq!(loss(&case), Ok(()), "the announcement does not cover a later crash");
+    }
+}
+
+#[test]
+fn an_update_stops_nothing_before_its_successor_is_confirmed() {
+    let mut case = Case::new();
+    let mut next = with_standby();
+    next.template.container.image = "a:2".to_owned();
+    case.sim.put_service(next, 2, Some(with_standby()));
+    for old in [1, 0] {
+        case.sim.run(10_000);
+        assert_eq!((case.sim.count("a:1"), case.sim.count("a:2")), (old, 0));
+        case.send(&Event::HomeConfirmed(case.core(case.home).confirmations().remove(0).instance));
+    }
+    case.sim.run(5_000);
+    assert_eq!(case.sim.count("a:2"), 1);
 }

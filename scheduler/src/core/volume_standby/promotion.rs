@@ -219,6 +219,10 @@ impl Core {
         let homes: Vec<VolumeHome> = self.homes().filter(is_replaced).cloned().collect();
         let has_no_lease = |row: &service::InstanceRow| row.lease.is_none() && !row.phase.ended();
         let obstacle = match slots.len() {
+            _ if self.absences.awaits(&home.node) => Some("the home has announced its return, and has newer writes"),
+            _ if self.nodes.get(&home.node).is_some_and(|node| node.facts.v == 0 || node.is_remembered) => {
+                Some("no running node knows whether the home has announced its return")
+            }
             2.. => Some("another replica uses the volume too, and the lease does not stop it"),
             _ if slots.iter().flat_map(|slot| self.instances_of(slot.service_id)).any(has_no_lease) => {
                 Some("an instance without a lease may still run")
