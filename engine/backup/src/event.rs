@@ -53,6 +53,8 @@ pub enum Outcome {
     Forgotten(Forgotten),
     Verified(Verified),
     KeysAdded,
+    /// The number of snapshots that were copied.
+    Copied(usize),
 }
 
 /// A snapshot in a repository.

@@ -49,7 +49,7 @@ impl Request {
     }
 }
 
-/// The work of a request. The two backups create the repository if the target never had one.
+/// The work of a request. The backups and a copy create the repository if the target never had one.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Action {
@@ -70,6 +70,9 @@ pub enum Action {
         /// file with its path in that snapshot, which is not read again.
         parent: Option<String>,
     },
+    /// Copies the matching snapshots that the target lacks from the repository in the folder
+    /// `from`, which one of `keys` opens. Ends with `Outcome::Copied`.
+    Copy { from: PathBuf, keys: Vec<Key>, filter: Filter },
     /// Adds those of the generated `keys` that do not open the repository yet. Ends with
     /// `Outcome::KeysAdded`.
     AddKeys { keys: Vec<Key> },

@@ -5,6 +5,7 @@
 
 mod backend;
 mod cipher;
+mod copy;
 mod job;
 mod lock;
 mod node;
@@ -92,6 +93,7 @@ fn supervise(request: Request) -> Result<Outcome, Error> {
 fn execute(request: &Request, job: &Arc<Job>) -> Result<Outcome, Error> {
     let (verb, may_create) = match request.action {
         Action::BackUp { .. } | Action::BackUpMesh { .. } => ("back up to", true),
+        Action::Copy { .. } => ("copy snapshots to", true),
         Action::AddKeys { .. } => ("add a key to", false),
         Action::List { .. } => ("list the snapshots in", false),
         Action::Restore { .. } | Action::RestoreMesh { .. } => ("restore from", false),
@@ -115,6 +117,7 @@ fn act(repository: &Repository, request: &Request) -> Result<Outcome, Error> {
         Action::BackUpMesh { folder, parent } => {
             Outcome::Saved(save::mesh(repository, request, folder, parent.as_deref())?)
         }
+        Action::Copy { from, keys, filter } => Outcome::Copied(copy::copy(repository, request, from, keys, filter)?),
         Action::AddKeys { keys } => repository.add_keys(keys).map(|()| Outcome::KeysAdded)?,
         Action::List { filter } => {
             Outcome::Snapshots(snapshots::list_and_warn(repository, filter)?.into_iter().map(|it| it.info).collect())

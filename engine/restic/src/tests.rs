@@ -407,3 +407,25 @@ fn a_hostile_tree_writes_nothing_outside() {
         assert_eq!(fs::read_dir(&outside).unwrap().count(), 0);
     }
 }
+
+#[test]
+fn snapshots_are_copied_once_and_restore_without_their_source() {
+    let old = Bench::new();
+    let mut times = Vec::new();
+    let mut bytes = Vec::new();
+    for _ in 0..2 {
+        bytes = old.write("file", 300_000);
+        times.push(old.back_up().snapshot.time_ms);
+    }
+    let new = Bench::new();
+    let keys = vec![new.key.clone(), old.key.clone()];
+    let copy = Action::Copy { from: old.path(), keys, filter: Filter::default() };
+    assert_eq!(new.run(copy.clone()), Ok(Outcome::Copied(2)));
+    assert_eq!(new.run(copy), Ok(Outcome::Copied(0)));
+    drop(old);
+    let Ok(Outcome::Snapshots(list)) = new.run(Action::List { filter: Filter::default() }) else { panic!("no list") };
+    assert_eq!(list.iter().map(|snapshot| snapshot.time_ms).collect::<Vec<_>>(), times);
+    new.run(VERIFY).unwrap();
+    new.restore("again", false).unwrap();
+    assert!(fs::read(new.file("again", "file")).unwrap() == bytes);
+}
