@@ -440,7 +440,7 @@ const MIGRATE: &[Command] = &[
 const MESH: &[Command] = &[
     command!("up", mesh::up::run(mesh::up::Up)).with_log_of_its_own(),
     command!("join", mesh::up::join(mesh::up::Join)).with_log_of_its_own(),
-    command!("leave", mesh::leave(&mesh::Confirm)).about("Leave the mesh permanently and stop the node"),
+    command!("leave", mesh::leave(&mesh::Leave)),
     command!("down", mesh::down(&mesh::Down)),
     command!("status", mesh::status::status(&mesh::status::Status)),
     command!("members", mesh::status::members(&Output)).about("List mesh members and their status"),

@@ -31,6 +31,7 @@ pub(crate) mod conditions;
 pub(crate) mod file;
 pub(crate) mod format;
 pub(crate) mod listing;
+pub(crate) mod plan;
 pub(crate) mod prompt;
 pub(crate) mod table;
 

@@ -12,6 +12,7 @@ pub mod causes;
 mod changes;
 pub mod conditions;
 mod conflicts;
+mod disruption;
 mod duties;
 mod fallback;
 mod fitness;

@@ -104,6 +104,7 @@ pub fn claim(stands: Option<VolumeHome>, volume: &str, slot: u32, me: &NodeId, n
             node: me.clone(),
             moving_to: None,
             is_copying: false,
+            needs_no_drain: false,
             move_failure: None,
             left: BTreeSet::new(),
             given_up: None,

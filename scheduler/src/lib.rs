@@ -9,6 +9,7 @@ pub mod condition;
 pub mod conflict;
 pub mod core;
 pub mod discovery;
+pub mod disruption;
 pub mod exec;
 pub mod fairness;
 pub mod generic_resource;

@@ -5,7 +5,6 @@ pub(super) mod audit;
 pub(super) mod backup;
 mod consul_flags;
 pub(super) mod doctor;
-pub(crate) mod lost;
 pub(super) mod rebalance;
 pub(super) mod recovery;
 mod repository;
@@ -17,11 +16,13 @@ pub(super) mod up;
 use crate::commands::Global;
 use crate::commands::connection::{HostFlag, roots};
 use crate::error::Error;
+use crate::output::plan::{self, Consent};
 use crate::output::prompt::confirmed;
 use crate::remote::caller;
 use clap::Args;
 use client::{Client, request};
 use kernel::process::ProcessId;
+use scheduler::disruption::DisruptionPlan;
 use std::time::{Duration, Instant};
 
 /// Time allowed for a node to close its connections, save its copy of the replicated table and
@@ -41,18 +42,31 @@ pub(crate) struct Confirm {
     yes: bool,
 }
 
+/// Leave the mesh permanently and stop the node
+#[derive(Debug, Args)]
+pub(crate) struct Leave {
+    /// Print what would be handed over, stop or be lost, and change nothing
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    confirm: Confirm,
+}
+
 /// Stop the node process; its containers keep running and it remains a mesh member
 #[derive(Debug, Args)]
 pub(crate) struct Down {
-    /// Prepare for a host reboot by moving replicas to other nodes; replicas with volumes are
-    /// stopped until this node returns
+    /// Prepare for a host reboot by moving replicas to other nodes; replicas whose volumes cannot
+    /// fail over are stopped until this node returns
     #[arg(long)]
     reboot: bool,
     /// Also stop the HTTP proxy of this host, which frees its ports; works on a stopped node too
     #[arg(long)]
     stop_proxy: bool,
+    /// Print what would be handed over, stop or be lost, and change nothing
+    #[arg(long)]
+    dry_run: bool,
     #[command(flatten)]
-    at: HostFlag,
+    confirm: Confirm,
 }
 
 /// Acknowledge losses of data, which ends their conditions and alerts
@@ -84,6 +98,9 @@ pub(crate) struct Evict {
     /// Evict all nodes that the compromised node could have admitted, except those in --keep
     #[arg(long, requires = "compromised")]
     evict_others: bool,
+    /// Print what would be handed over, stop or be lost, and change nothing
+    #[arg(long)]
+    dry_run: bool,
     #[command(flatten)]
     confirm: Confirm,
 }
@@ -94,21 +111,26 @@ fn check_state(global: &Global) -> Result<(), Error> {
         .map_err(|state| state.next_steps().into_iter().fold(Error::new(state.to_string()), Error::hint))
 }
 
-pub(super) fn leave(global: &Global, confirm: &Confirm) -> Result<(), Error> {
-    if confirm.at.is_here() {
+pub(super) fn leave(global: &Global, Leave { dry_run, confirm: Confirm { at, yes } }: &Leave) -> Result<(), Error> {
+    let question = "This node will leave the mesh permanently and its services will move to other nodes. Continue?";
+    if at.is_here() {
         check_state(global)?;
+        if !runs(global)? {
+            eprintln!(
+                "WARNING: the node is not running, so nothing is handed over, and its volumes and backups are lost \
+                 to the mesh; to avoid that, start it first: shoal mesh up --detach"
+            );
+            return if *dry_run { Ok(()) } else { confirmed(question, *yes).and_then(|()| forget(global)) };
+        }
     }
-    let volumes = lost::volumes(&confirm.at.client(global)?, "self")?;
-    lost::warning("this node", &volumes).iter().for_each(|warning| eprintln!("WARNING: {warning}"));
-    confirmed(
-        "This node will leave the mesh permanently and its services will move to other nodes. Continue?",
-        confirm.yes,
-    )?;
-    let left = end(global, &confirm.at, &request::Leave, ENDS_WITHIN);
-    match left {
-        Err(_) if confirm.at.is_here() && !runs(global)? => forget(global),
-        _ => left,
+    let plan = at.client(global)?.call(&request::Leave { dry_run: true, confirm: false })?;
+    if *dry_run {
+        println!("{}", plan::preview(&plan));
+        return Ok(());
     }
+    plan::follow(&plan, Consent { question, always_asks: true, yes: *yes }, |confirm| {
+        end(global, at, &request::Leave { dry_run: false, confirm }, ENDS_WITHIN)
+    })
 }
 
 /// Returns `true` if the local node may be running. The node counts as stopped only if its API
@@ -149,15 +171,25 @@ pub(super) fn down(global: &Global, down: &Down) -> Result<(), Error> {
         true => (ENDS_WITHIN + MOVES_WITHIN, "the host can be restarted"),
         false => (ENDS_WITHIN, "its containers keep running"),
     };
-    let node = || down.at.client(global).and_then(|client| node_process(&client)).ok().flatten();
-    if down.stop_proxy && (!down.at.is_here() || node().is_some_and(|node| caller::is_carried_by(node.pid))) {
+    let Confirm { at, yes } = &down.confirm;
+    let node = || at.client(global).and_then(|client| node_process(&client)).ok().flatten();
+    if down.stop_proxy && (!at.is_here() || node().is_some_and(|node| caller::is_carried_by(node.pid))) {
         return Err(Error::new("--stop-proxy works only on this host").hint("run the command on the node's host"));
     }
     if !down.stop_proxy || runs(global)? {
-        end(global, &down.at, &request::Down { reboot: down.reboot }, within)?;
-        eprintln!("the node process has stopped, and {then}; start it again: shoal mesh up");
+        let request = |dry_run, confirm| request::Down { reboot: down.reboot, dry_run, confirm };
+        let plan = at.client(global)?.call(&request(true, false))?;
+        if down.dry_run {
+            println!("{}", plan::preview(&plan));
+        } else {
+            let consent = Consent { question: "Stop the node anyway?", always_asks: false, yes: *yes };
+            plan::follow(&plan, consent, |confirm| end(global, at, &request(false, confirm), within))?;
+            eprintln!("the node process has stopped, and {then}; start it again: shoal mesh up");
+        }
     }
-    if down.stop_proxy {
+    if down.stop_proxy && down.dry_run {
+        println!("WARNING: the HTTP routes stop answering on this host");
+    } else if down.stop_proxy {
         let folder = roots(global)?.run.join(node::host::traits::PROXY_FOLDER);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         match runtime.block_on(node::routes::edge::stop_proxy(&folder)) {
@@ -170,10 +202,15 @@ pub(super) fn down(global: &Global, down: &Down) -> Result<(), Error> {
 
 /// Asks the node to shut down, then waits for its process to exit. Waiting ensures that the node's
 /// database and ports are free when this function returns.
-fn end(global: &Global, at: &HostFlag, request: &impl client::Request, within: Duration) -> Result<(), Error> {
+fn end(
+    global: &Global,
+    at: &HostFlag,
+    request: &impl client::Request<Response = DisruptionPlan>,
+    within: Duration,
+) -> Result<DisruptionPlan, Error> {
     let client = at.client(global)?;
     let process = node_process(&client)?;
-    client.call(request)?;
+    let done = client.call_with_handover(request)?;
     let deadline = Instant::now() + within;
     while let Some(process) = process.filter(|process| process.alive()) {
         // A node that carries this command's connection removes its socket and then waits for us.
@@ -186,7 +223,7 @@ fn end(global: &Global, at: &HostFlag, request: &impl client::Request, within: D
         }
         std::thread::sleep(Duration::from_millis(20));
     }
-    Ok(())
+    Ok(done)
 }
 
 pub(super) fn evict(global: &Global, evict: &Evict) -> Result<(), Error> {
@@ -194,20 +231,29 @@ pub(super) fn evict(global: &Global, evict: &Evict) -> Result<(), Error> {
     if evict.compromised {
         return recovery::evict(&client, evict);
     }
-    lost::warn_of_secrets(&client, &evict.node);
-    let lost = lost::warning(&evict.node, &lost::volumes(&client, &evict.node)?);
-    if let Some(lost) = &lost {
-        eprintln!("{lost}");
+    let plan = client.call(&request::Evict { node: evict.node.clone(), dry_run: true, confirm: false })?;
+    if evict.dry_run {
+        println!("{}", plan::preview(&plan));
+        return Ok(());
     }
-    let question = match lost {
-        Some(_) => format!("{} will be evicted permanently and these volumes will be lost. Continue?", evict.node),
-        None => format!("{} will be evicted permanently and tokens it issued will stop working. Continue?", evict.node),
-    };
-    confirmed(&question, evict.confirm.yes)?;
-    let done = client.call(&request::Evict { node: evict.node.clone() })?;
-    println!("{}", done.subject);
-    eprintln!("If the host was stolen or broken into, also run: shoal mesh evict --compromised {}", done.subject);
+    remove(&client, &plan, &evict.node, evict.confirm.yes, true)?;
+    println!("{}", plan.subject);
+    eprintln!("If the host was stolen or broken into, also run: shoal mesh evict --compromised {}", plan.subject);
     Ok(())
+}
+
+/// Evicts the node `name` as `plan` describes. Without `always_asks`, only harm needs consent.
+pub(super) fn remove(
+    client: &Client,
+    plan: &DisruptionPlan,
+    name: &str,
+    yes: bool,
+    always_asks: bool,
+) -> Result<(), Error> {
+    let question = format!("{name} will be evicted permanently and tokens it issued will stop working. Continue?");
+    plan::follow(plan, Consent { question: &question, always_asks, yes }, |confirm| {
+        Ok(client.call_with_handover(&request::Evict { node: plan.subject.clone(), dry_run: false, confirm })?)
+    })
 }
 
 /// Returns the process that listens on the node's socket.

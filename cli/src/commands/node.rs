@@ -2,12 +2,11 @@
 
 pub(crate) mod drain;
 
-use crate::commands::mesh::lost;
+use crate::commands::mesh;
 use crate::commands::service::list::{Filters, print_instances};
 use crate::error::Error;
 use crate::output::listing::{Entry, Inspection, Output, absent, status};
-use crate::output::prompt::confirmed;
-use crate::output::{conditions, each};
+use crate::output::{conditions, each, plan};
 use clap::{Args, ValueEnum};
 use client::view::{HostCapacity, InstanceView, NodePatch, NodeView};
 use client::{Client, request};
@@ -68,10 +67,10 @@ pub(crate) struct Rm {
     /// Also remove nodes that are still alive
     #[arg(short, long)]
     force: bool,
-    /// Do not prompt for confirmation, even if volumes will be lost
+    /// Do not prompt for confirmation, even if services stop or data is lost
     #[arg(short, long)]
     yes: bool,
-    /// Show what would be removed without removing it
+    /// Print what would be handed over, stop or be lost, and change nothing
     #[arg(long)]
     dry_run: bool,
 }
@@ -185,18 +184,11 @@ pub(crate) fn rm(client: &Client, rm: &Rm) -> Result<(), Error> {
             let hint = format!("on that node: shoal mesh leave; if you cannot access it: shoal node rm --force {node}");
             return Err(Error::new(format!("node {} is not down and can't be removed", view.name)).hint(hint));
         }
-        lost::warn_of_secrets(client, &view.id);
-        if let Some(lost) = lost::warning(&view.name, &lost::volumes(client, &view.id)?) {
-            eprintln!("{lost}");
-            if !rm.dry_run {
-                let question =
-                    format!("{} will be evicted permanently and these volumes will be lost. Continue?", view.name);
-                confirmed(&question, rm.yes)?;
-            }
+        let plan = client.call(&request::Evict { node: view.id.to_string(), dry_run: true, confirm: false })?;
+        if rm.dry_run {
+            return Ok(format!("{} would be removed\n{}", view.name, plan::preview(&plan)));
         }
-        if !rm.dry_run {
-            client.call(&request::Evict { node: view.id.to_string() })?;
-        }
+        mesh::remove(client, &plan, &view.name, rm.yes, false)?;
         Ok(view.name)
     })
 }

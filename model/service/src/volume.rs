@@ -26,6 +26,10 @@ pub struct VolumeHome {
     /// home clears it to stop the replica. It means nothing without `moving_to`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_copying: bool,
+    /// True if the move precedes a stop or a removal of the home. Any other move ends when the home
+    /// is not drained. It means nothing without `moving_to`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub needs_no_drain: bool,
     /// The failure of the latest move. The next change of the node's availability clears it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub move_failure: Option<MoveFailure>,

@@ -22,6 +22,8 @@ const ANSWER_BYTES_MAX: u64 = 256 << 20;
 const LINE_BYTES_MAX: u64 = 1 << 20;
 /// Socket read and write timeout. Most requests take milliseconds, but an eviction takes seconds.
 const TIMEOUT: Duration = Duration::from_secs(60);
+/// The timeout of a request in which a node hands its volumes, backups and blobs over.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(6 * 3_600);
 
 /// Maximum number of attempts for a change that conflicts with concurrent changes.
 const CHANGES_MAX: u32 = 5;
@@ -142,6 +144,11 @@ impl Client {
     /// Sends a request and returns its response.
     pub fn call<R: Request>(&self, request: &R) -> Result<R::Response, ClientError> {
         self.call_as(request)
+    }
+
+    /// Like [`Self::call`], for a request that waits until a node has handed its duties over.
+    pub fn call_with_handover<R: Request>(&self, request: &R) -> Result<R::Response, ClientError> {
+        self.clone().with_timeout(HANDOVER_TIMEOUT).call(request)
     }
 
     /// Like [`Self::call`], but parses the response as `T`. A JSON value keeps the fields that only

@@ -91,6 +91,7 @@ impl Names for view::StackDefinition {
 
 crate::visible! {
     crate::Binary,
+    scheduler::disruption::DisruptionPlan,
     service::history::RevisionSummary,
     view::AuthorityView,
     view::ProjectView: name,

@@ -210,16 +210,17 @@ impl Group {
         }
     }
 
-    /// Hands this node's vote to another node before it leaves the mesh. Returns false if the node
-    /// is still a voter.
-    pub async fn resign(&self) -> bool {
-        let node = &self.0;
-        let members = node.members().await;
-        if node.voter().is_none() || members.iter().all(|member| member.id == node.me) {
-            return true;
-        }
-        let resign = async {
-            while let Ok(reply) = node.ask(Ask::Leave).await {
+    /// Returns the voters, as far as this node knows without asking. Without a group, or with
+    /// several, there are none.
+    pub fn voters(&self) -> Vec<NodeId> {
+        self.0.record().iter().flat_map(|record| &record.voters).map(|seat| seat.node).collect()
+    }
+
+    /// Has the group do without the vote of `node`, which is about to go. Returns false if that
+    /// node may still be a voter.
+    pub async fn dismiss(&self, node: NodeId) -> bool {
+        let dismiss = async {
+            while let Ok(reply) = self.0.ask(Ask::Dismiss(node)).await {
                 if matches!(reply, Reply::Done(true)) {
                     return true;
                 }
@@ -227,7 +228,7 @@ impl Group {
             }
             false
         };
-        timeout(LEAVE_WITHIN, resign).await.unwrap_or(false)
+        timeout(LEAVE_WITHIN, dismiss).await.unwrap_or(false)
     }
 }
 
@@ -291,7 +292,7 @@ impl Node {
             },
             Request::Leader { group, ask } => {
                 let voter = self.voter_of(group).filter(|_| self.record().is_some());
-                async { voter?.on_ask(from, ask).await }.await
+                async { voter?.on_ask(ask).await }.await
             }
             Request::Follow { group, after, may_wait } => {
                 async { self.voter_of(group)?.on_follow(after, may_wait).await }.await

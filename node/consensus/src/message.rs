@@ -107,8 +107,8 @@ pub(crate) enum Ask {
     Renew(Lease),
     /// Asks for a position that covers all acknowledged writes.
     ReadPosition,
-    /// Asks to be replaced as a voter. The answer is true once that is done.
-    Leave,
+    /// Asks that a node be replaced as a voter. The answer is true once that is done.
+    Dismiss(NodeId),
 }
 
 #[derive(Debug, Serialize, Deserialize)]

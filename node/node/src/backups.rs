@@ -6,6 +6,7 @@
 mod choice;
 pub(crate) mod content;
 pub(crate) mod delegate;
+mod handover;
 mod keys;
 mod loan;
 mod repository;
@@ -57,6 +58,8 @@ struct Shared {
     creating_key: tokio::sync::Mutex<()>,
     /// The repositories that have all keys of the mesh, each with the number of those keys.
     keyed: Mutex<VecDeque<(String, usize)>>,
+    /// The reason why this node's store, which takes no backups, was not copied to the others.
+    handover_error: Mutex<Option<String>>,
 }
 
 /// The result of a backup that made at least one copy.
@@ -306,5 +309,6 @@ pub(crate) async fn start(node: &mut Startup, secrets: Secrets) -> Result<Backup
     backups.roots.iter().for_each(state::sweep);
     backups.serve(&mut node.tasks).await?;
     backups.serve_delegates(&mut node.tasks).await?;
+    node.defer("backup handover", handover::follow(backups.clone()));
     Ok(backups)
 }

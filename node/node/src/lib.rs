@@ -190,7 +190,7 @@ impl Handle {
     }
 }
 
-/// The kind of shutdown requested through the API.
+/// The kind of shutdown that the API or a signal has requested.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum End {
     /// The process exits. The node stays a member, and its containers keep serving.
@@ -198,6 +198,8 @@ pub(crate) enum End {
     /// The process exits for a reboot once its replicas have moved or stopped. The node stays a
     /// member.
     Reboot,
+    /// Like `Reboot`, but the host already shuts down, and no command has handed anything over.
+    Shutdown,
     /// The node has left the mesh.
     Left,
 }

@@ -19,6 +19,7 @@ mod connections;
 mod consistent;
 mod context;
 pub(crate) mod controllers;
+pub(crate) mod disruption;
 mod drain;
 mod errors;
 mod feed;

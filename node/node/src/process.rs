@@ -7,7 +7,7 @@ use crate::cluster::{self, absence, writer};
 use crate::error::HostError;
 use crate::host::traits::Engine;
 use crate::journal::Journal;
-use crate::operation::Context;
+use crate::operation::{Context, disruption};
 use crate::routes::{self, edge};
 use crate::startup::Startup;
 use crate::{
@@ -176,7 +176,7 @@ impl Process {
         tokio::select! {
             () = stop => Ok(match absence::of_signal().await {
                 AbsenceKind::Process => End::Down,
-                AbsenceKind::Reboot => End::Reboot,
+                AbsenceKind::Reboot => End::Shutdown,
             }),
             end = self.ended.recv() => Ok(end.unwrap_or(End::Down)),
             exit = self.tasks.exited() => {
@@ -197,10 +197,16 @@ impl Process {
     async fn end(mut self, end: Option<End>) {
         let Context { mesh, handle, clock, worker, socket, state, network, .. } = &*self.context;
         let engine = worker.engine();
-        network.hand_over(matches!(end, Some(End::Reboot | End::Left))).await;
+        network.hand_over(matches!(end, Some(End::Reboot | End::Shutdown | End::Left))).await;
         match end {
             Some(End::Down) => absence::announce(mesh, handle, *clock, AbsenceKind::Process).await,
             Some(End::Reboot) => absence::announce(mesh, handle, *clock, AbsenceKind::Reboot).await,
+            // The announcement does not wait for the handover, because the host may stop at any
+            // moment, and no standby must take that for a crash.
+            Some(End::Shutdown) => {
+                let announced = absence::announce(mesh, handle, *clock, AbsenceKind::Reboot);
+                tokio::join!(announced, disruption::before_shutdown(&self.context));
+            }
             // Do not announce the shutdown to peers. Either the node has already left the mesh, or
             // a task has failed and the announcement might not work.
             Some(End::Left) | None => {}
@@ -209,7 +215,7 @@ impl Process {
             // Flush the scheduler's queued writes before stopping the tasks.
             let _ = tokio::time::timeout(SETTLE_WITHIN, self.writer.settled()).await;
         }
-        if let Some(roots) = engine.roots().filter(|_| end == Some(End::Reboot)) {
+        if let Some(roots) = engine.roots().filter(|_| matches!(end, Some(End::Reboot | End::Shutdown))) {
             fleet::backfill::save(roots).await;
         }
         // A command whose connection this node carries waits until the socket is gone.

@@ -130,6 +130,8 @@ pub enum Symptom {
     ClockSkew { peer: NodeId },
     /// A backup, a repository or the recovery key has a problem. Every node reads it from the rows.
     Backup { kind: Kind, subject: Subject, cause: String, remedy: String },
+    /// The node's store takes no backups, and its snapshots could not be copied to other stores.
+    StoreNotCopied { error: String },
     /// A symptom of a newer release.
     #[serde(other)]
     Other,

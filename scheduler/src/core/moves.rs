@@ -6,33 +6,25 @@ use super::{Core, Known};
 use crate::home;
 use crate::place::Placer;
 use crate::relocate::SlotWithData;
-use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
 use service::{Availability, InstanceRow, Node, NodeId, NodeLiveness, Phase, Service, Slot, VolumeHome};
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The predicted effect of a drain on one instance.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(extend("x-public" = true))]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Move {
     /// Name of the instance, such as `web.1`.
     pub instance: String,
     /// Name of the node that would take the instance. Among equally suitable nodes the drain may
     /// choose another one.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub to: Option<String>,
     /// The reason why no node would take the instance.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub why: Option<String>,
     /// Name of the instance's service.
-    #[serde(default)]
     pub service: String,
     /// True if the instance keeps running until a replacement is ready.
-    #[serde(default)]
     pub awaits_replacement: bool,
     /// True if the drain leaves the service without a serving replica, at least for a while.
-    #[serde(default)]
     pub interrupts_service: bool,
 }
 

@@ -81,6 +81,6 @@ pub(super) fn remove(context: &Context, request: &mut Request) -> Result<Respons
         (view.is_self, "a node cannot remove itself: run \"shoal mesh leave\" on it"),
         (is_up && !request.flag("force"), &format!("node {} is not down and can't be removed", view.id)),
     ])?;
-    client.call(&Evict { node: view.id.to_string() })?;
+    client.call_with_handover(&Evict { node: view.id.to_string(), dry_run: false, confirm: request.flag("force") })?;
     Ok(Response::empty(StatusCode::OK))
 }

@@ -1,9 +1,11 @@
 // The actions that change a node.
 
-import { request, useQuery } from "../lib/api.js";
+import { request } from "../lib/api.js";
 import { shoal } from "../lib/command.js";
 import { html } from "../lib/html.js";
+import { url } from "../lib/router.js";
 import { action, difference, lines, pair, repeated } from "./action.js";
+import { Effects } from "./effects.js";
 
 /**
  * @param {Api.NodeView} node
@@ -35,7 +37,9 @@ export function availabilityAction(node) {
     "Drain",
     {
       title: `Drain ${name}`,
-      explanation: html`<${Moves} node=${node} />`,
+      explanation: "The node's tasks move to other nodes, and it gets no new ones.",
+      preview: ({ volumes }) =>
+        html`<${Effects} path=${url(`/v1/nodes/${encodeURIComponent(node.id)}/drain-plan`, { volumes })} />`,
       fields: volumes.length
         ? [{ name: "volumes", label: `Volumes on this node: ${volumes.join(", ")}`, options, value: "move" }]
         : [],
@@ -45,18 +49,6 @@ export function availabilityAction(node) {
     },
     "small",
   );
-}
-
-/** Tells where a drain would move the node's tasks. @param {{node: Api.NodeView}} props */
-function Moves({ node }) {
-  /** @type {Api.Move[]} */
-  const moves = useQuery(`/v1/nodes/${encodeURIComponent(node.id)}/moves`, Infinity).data ?? [];
-  const interrupted = new Set(moves.filter((move) => move.interrupts_service).map((move) => move.service));
-  return html`<p>The node's tasks move to other nodes, and it gets no new ones.</p>
-    ${moves.map(
-      ({ instance, to, why }) => html`<p><b>${instance}</b> ${to ? `moves to ${to}` : `cannot move: ${why}`}</p>`,
-    )}
-    ${[...interrupted].map((service) => html`<p>Service <b>${service}</b> will be unavailable.</p>`)}`;
 }
 
 /** @param {Api.NodeView} node */

@@ -3,8 +3,10 @@
 import { request, withoutQueries } from "../lib/api.js";
 import { shoal } from "../lib/command.js";
 import { shortImage } from "../lib/format.js";
+import { html } from "../lib/html.js";
 import { go, serviceUrl, url } from "../lib/router.js";
 import { action, difference, lines, repeated } from "./action.js";
+import { Effects } from "./effects.js";
 
 /** @param {string} name */
 const path = (name) => `/v1/services/${encodeURIComponent(name)}`;
@@ -112,6 +114,7 @@ export function serviceActions({ service: { spec, generation }, rollback, rollou
       title: `Remove ${name}`,
       owner: name,
       explanation: "All replicas stop. Their volumes and logs stay.",
+      preview: () => html`<${Effects} path=${`${path(name)}/removal-plan`} />`,
       danger: true,
       command: () => shoal("service", "rm", name),
       run: () =>

@@ -150,7 +150,7 @@ fn has_encrypted_values(client: &Client) -> Result<bool, Error> {
 }
 
 /// Returns the mesh's secrets and configs.
-pub(super) fn stored(client: &Client) -> Result<Vec<(FileKind, FileView)>, Error> {
+fn stored(client: &Client) -> Result<Vec<(FileKind, FileView)>, Error> {
     let mut all = Vec::new();
     for kind in FileKind::ALL {
         all.extend(client.list_files(kind)?.into_iter().map(|view| (kind, view)));

@@ -1,8 +1,9 @@
 //! `shoal mesh evict --compromised` and `shoal mesh rotate-keys`.
 
-use super::{Confirm, Evict, lost};
+use super::{Confirm, Evict};
 use crate::commands::Global;
 use crate::error::Error;
+use crate::output::plan::announce;
 use crate::output::prompt::confirmed;
 use client::view::{CertifiedNode, KeyRotation, Recovery, RecoveryRequest};
 use client::{Client, request};
@@ -22,10 +23,9 @@ pub(super) fn evict(client: &Client, args: &Evict) -> Result<(), Error> {
         );
     }
     eprint!("{}", list("To be evicted permanently", evicted(&plan).map(describe)));
-    for id in evicted(&plan).map(|node| node.id.to_string()) {
-        if let Some(warning) = lost::warning(&id, &lost::volumes(client, &id)?) {
-            eprintln!("{warning}");
-        }
+    announce(&plan.effects);
+    if args.dry_run {
+        return Ok(());
     }
     confirmed("All tokens and passwords will be revoked, and the keys replaced. Continue?", args.confirm.yes)?;
     let done = client.call(&request::EvictCompromised { node: plan.node.id.to_string(), dry_run: false, body })?;

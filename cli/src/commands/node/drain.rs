@@ -3,12 +3,13 @@
 use super::{Names, would};
 use crate::commands::service::wait::{Wait, wait_for};
 use crate::error::Error;
-use crate::output::each;
+use crate::output::{each, plan};
 use clap::Args;
 use client::view::{CopyState, NodePatch, NodeView, VolumesAtDrain};
 use client::{Client, request};
 use p2p::table::Table;
-use scheduler::core::moves::Move;
+use scheduler::condition::SubjectType;
+use scheduler::disruption::{DisruptionPlan, Effect, EffectKind};
 use service::{Availability, MoveFailure, VolumeHome};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{IsTerminal, Write};
@@ -77,17 +78,21 @@ fn drain(client: &Client, args: &Drain, patch: &NodePatch) -> Result<(), Error> 
     let mut restarting = BTreeSet::new();
     each(&args.names.nodes, |node| {
         let node = client.call(&request::NodeGet { node: node.to_owned() })?;
+        let mut volumes = args.volumes.choice();
+        let mut plan = predict(client, &node.id, volumes)?;
         if args.names.dry_run {
-            return preview(client, &node, patch, args.volumes.choice());
+            return Ok([would(&node, patch), vec![plan::preview(&plan)]].concat().join("\n"));
         }
-        let used: Vec<String> = used_volumes(&node).collect();
-        let volumes = match args.volumes.choice() {
-            None if !used.is_empty() => Some(ask(&node.name, &used)?),
-            choice => choice,
-        };
-        let moves = start(client, &node, NodePatch { volumes, ..patch.clone() })?;
-        let stopped = moves.into_iter().filter(|step| step.interrupts_service && step.to.is_some());
-        restarting.extend(stopped.map(|step| step.service));
+        let is_undecided = |effect: &&Effect| effect.is_harm() && effect.subject.of_type == SubjectType::Volume;
+        let undecided: Vec<&str> = plan.effects.iter().filter(is_undecided).map(|it| it.text.as_str()).collect();
+        if !undecided.is_empty() {
+            volumes = Some(ask(&node.name, &undecided.join("; "))?);
+            plan = predict(client, &node.id, volumes)?;
+        }
+        plan::announce(&plan.effects);
+        client.call(&request::NodePatch { node: node.id.to_string(), body: NodePatch { volumes, ..patch.clone() } })?;
+        let interrupted = plan.effects.into_iter().filter(|effect| effect.kind == EffectKind::Interruption);
+        restarting.extend(interrupted.map(|effect| effect.subject.name));
         if volumes == Some(VolumesAtDrain::Move) {
             restarting.extend(follow_volumes(client, &node, &mut progress)?);
         }
@@ -132,65 +137,8 @@ impl Progress {
     }
 }
 
-fn predict(client: &Client, node: &str, volumes: Option<VolumesAtDrain>) -> Result<Vec<Move>, Error> {
-    let volumes = volumes.filter(|choice| *choice == VolumesAtDrain::Move);
-    Ok(client.call(&request::NodeMoves { node: node.to_owned(), volumes })?)
-}
-
-/// Returns the text of `--dry-run`. Fails if the drain would be refused.
-fn preview(
-    client: &Client,
-    node: &NodeView,
-    patch: &NodePatch,
-    volumes: Option<VolumesAtDrain>,
-) -> Result<String, Error> {
-    let moves = predict(client, &node.id, volumes)?;
-    let describe = |step: &Move| {
-        let instance = &step.instance;
-        let why = step.why.as_deref().unwrap_or_default();
-        match (&step.to, step.awaits_replacement) {
-            (Some(to), true) => format!("{instance} would move to {to}"),
-            (Some(to), false) => format!("{instance} would stop, then move to {to}"),
-            (None, true) => format!("{instance} would stay, and the drain would wait: {why}"),
-            (None, false) => format!("{instance} would stop and start nowhere else: {why}"),
-        }
-    };
-    let mut effects: Vec<String> = moves.iter().map(describe).collect();
-    effects.extend(moves.iter().filter_map(|step| outage(step, "would")).collect::<BTreeSet<_>>());
-    if volumes.is_none() {
-        let advice = "is the only data of its services: pass --move-volumes or --leave-volumes";
-        effects.extend(used_volumes(node).map(|volume| format!("volume {volume} {advice}")));
-    }
-    let mut lines = would(node, patch);
-    lines.extend(effects.iter().map(|effect| format!("{}: {effect}", node.name)));
-    Ok(lines.join("\n"))
-}
-
-fn outage(step: &Move, verb: &str) -> Option<String> {
-    let period = match &step.to {
-        Some(to) => format!("while it switches to {to}"),
-        None if step.awaits_replacement => "while it is replaced".to_owned(),
-        None => "until the node is active again".to_owned(),
-    };
-    step.interrupts_service.then(|| format!("service {} {verb} be unavailable {period}", step.service))
-}
-
-/// Warns of the drain's effects and starts it.
-fn start(client: &Client, node: &NodeView, patch: NodePatch) -> Result<Vec<Move>, Error> {
-    let moves = predict(client, &node.id, patch.volumes)?;
-    let mut warned = BTreeSet::new();
-    for warning in moves.iter().flat_map(|step| [outage(step, "will"), blockage(step)]).flatten() {
-        if warned.insert(warning.clone()) {
-            eprintln!("{}: {warning}", node.name);
-        }
-    }
-    client.call(&request::NodePatch { node: node.id.to_string(), body: patch })?;
-    Ok(moves)
-}
-
-fn blockage(step: &Move) -> Option<String> {
-    let why = step.why.as_ref().filter(|_| step.awaits_replacement)?;
-    Some(format!("{} keeps running here until it is replaced: {why}", step.instance))
+fn predict(client: &Client, node: &str, volumes: Option<VolumesAtDrain>) -> Result<DisruptionPlan, Error> {
+    Ok(client.call(&request::NodeDrainPlan { node: node.to_owned(), volumes })?)
 }
 
 /// Waits until the node's volumes have moved, and returns the services that use them. The moves
@@ -279,29 +227,22 @@ fn wait_until_empty(client: &Client, node: &str, progress: &mut Progress) -> Res
         }
         let names: Vec<String> = instances.into_iter().map(|view| view.name).collect();
         let mut states = vec![format!("still there: {}", names.join(", "))];
-        states.extend(predict(client, node, None)?.iter().filter_map(blockage));
+        let effects = predict(client, node, None)?.effects.into_iter();
+        states.extend(effects.filter(|effect| effect.kind == EffectKind::Wait).map(|effect| effect.text));
         progress.wait(node, &states.join("; "), &hint)?;
     }
 }
 
-/// Lists the node's volumes that are in use by services. Each is formatted as `VOLUME (REPLICAS)`,
-/// such as `data (db.1)`.
-fn used_volumes(view: &NodeView) -> impl Iterator<Item = String> {
-    let used = view.volumes.iter().filter(|(_, tasks)| !tasks.is_empty());
-    used.map(|(volume, tasks)| format!("{volume} ({})", tasks.join(", ")))
-}
-
 /// Prompts whether to move or leave the volumes. Fails if stdin is not a terminal.
-fn ask(node: &str, used: &[String]) -> Result<VolumesAtDrain, Error> {
-    let text = format!("services have their only data on {node}: {}", used.join(", "));
+fn ask(node: &str, text: &str) -> Result<VolumesAtDrain, Error> {
     if !std::io::stdin().is_terminal() {
         return Err(Error::new(text).hint(
-            "--move-volumes copies it to other nodes and starts them there; --leave-volumes stops them until the node is active again",
+            "--move-volumes copies the data to other nodes and starts the replicas there; --leave-volumes stops them until the node is active again",
         ));
     }
     eprintln!("{text}");
     eprint!(
-        "Move it to other nodes, or leave it and stop these services until {node} is active again? [move/leave/N] "
+        "Move the data to other nodes, or leave it and stop these services until {node} is active again? [move/leave/N] "
     );
     std::io::stderr().flush()?;
     let mut line = String::new();

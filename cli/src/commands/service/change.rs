@@ -9,8 +9,8 @@ use super::options::{Shared, parse_env, parse_mount, parse_ports, words};
 use super::wait::{Wait, wait_for};
 use crate::commands::container::flags::pair;
 use crate::error::Error;
-use crate::output::each;
 use crate::output::listing::{Form, print_document};
+use crate::output::{each, plan};
 use clap::Args;
 use client::{Client, request};
 use docker::document::catalog::Catalog;
@@ -329,9 +329,14 @@ pub(crate) fn restart(client: &Client, restart: &Restart) -> Result<(), Error> {
 pub(crate) fn rm(client: &Client, rm: &Rm) -> Result<(), Error> {
     remove_each(client, &rm.services, |name| {
         let name = name.to_owned();
+        let plan = client.call(&request::ServiceRemovalPlan { name: name.clone() });
         if rm.dry_run {
-            return Ok(client.call(&request::ServiceGet { name })?.service.spec.name);
+            let plan = plan?;
+            eprintln!("{}", plan::preview(&plan));
+            return Ok(plan.subject);
         }
+        // A service that the node cannot read has no plan, and can still be removed.
+        plan::announce(plan.iter().flat_map(|plan| &plan.effects));
         Ok(client.call(&request::ServiceRemove { name })?.subject)
     })
 }

@@ -9,8 +9,8 @@ use crate::view::{
 };
 use p2p::mesh::Resolve;
 use scheduler::condition::Condition;
-use scheduler::core::moves::Move;
 use scheduler::core::rebalance::RebalancePlan;
+use scheduler::disruption::DisruptionPlan;
 use serde_json::Value;
 
 endpoints! {
@@ -34,8 +34,13 @@ endpoints! {
     /// List sites with latency and resources
     Sites: Reader GET "/v1/sites" => Vec<SiteView> where needs_member: false;
 
-    /// Evict a node permanently
-    Evict(node): Operator DELETE "/v1/members/{node}" => Done;
+    /// Evict a node permanently, after it has handed its duties over
+    Evict(node): Operator DELETE "/v1/members/{node}" => DisruptionPlan, {
+        /// Return the plan and change nothing
+        dry_run: bool,
+        /// Accept the outages and losses in the plan; otherwise they fail the request with 422
+        confirm: bool,
+    } where needs_member: true;
 
     /// Evict a compromised node, revoke all tokens and rotate the keys
     EvictCompromised(node): Operator POST "/v1/members/{node}/compromised" (RecoveryRequest) => Recovery, {
@@ -46,13 +51,22 @@ endpoints! {
     /// Replace the keys that all members share
     RotateKeys: Operator POST "/v1/key-rotation" => KeyRotation where for_page: false;
 
-    /// Leave the mesh and stop this node
-    Leave: Operator POST "/v1/leave" => Done where for_page: false;
+    /// Hand this node's duties over, leave the mesh and stop the node
+    Leave: Operator POST "/v1/leave" => DisruptionPlan, {
+        /// Return the plan and change nothing
+        dry_run: bool,
+        /// Accept the outages and losses in the plan; otherwise they fail the request with 422
+        confirm: bool,
+    } where for_page: false;
 
     /// Stop this node; it stays a member. reboot=1 moves its replicas first
-    Down: Operator POST "/v1/down" => Done, {
-        /// Move the replicas to other nodes first; those with a volume stop and wait
+    Down: Operator POST "/v1/down" => DisruptionPlan, {
+        /// Move the replicas to other nodes first; those whose volumes stay here stop and wait
         reboot: bool,
+        /// Return the plan and change nothing
+        dry_run: bool,
+        /// Accept the outages and losses in the plan; otherwise they fail the request with 422
+        confirm: bool,
     } where for_page: false;
 
     /// List admission tokens, without their secrets
@@ -123,9 +137,9 @@ endpoints! {
     /// Stop the running rebalance, and the automatic moves that are due
     RebalanceStop: Operator DELETE "/v1/rebalance" => RebalancePlan;
 
-    /// Preview where a drain would move a node's instances
-    NodeMoves(node): Reader GET "/v1/nodes/{node}/moves" => Vec<Move>, {
-        /// `move` or `leave` (default) the volumes of services
+    /// Preview the effects of draining a node
+    NodeDrainPlan(node): Reader GET "/v1/nodes/{node}/drain-plan" => DisruptionPlan, {
+        /// `move` or `leave` the volumes of services
         volumes: Option<VolumesAtDrain>,
     };
 }

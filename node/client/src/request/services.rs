@@ -8,6 +8,7 @@ use crate::view::{
     ProjectFiles, RoutesView, ServiceView, StackChange, StackDefinition, StackView, TaskCreate, UploadedStack,
 };
 use scheduler::core::runs::RunView;
+use scheduler::disruption::DisruptionPlan;
 use service::ServiceSpec;
 use service::history::RevisionSummary;
 
@@ -47,6 +48,9 @@ endpoints! {
 
     /// Remove a service and its instances
     ServiceRemove(name): Developer[name] DELETE "/v1/services/{name}" => Done;
+
+    /// Preview the effects of removing a service
+    ServiceRemovalPlan(name): Viewer[name] GET "/v1/services/{name}/removal-plan" => DisruptionPlan;
 
     /// Roll a service back to its last healthy revision
     ServiceRollback(name): Developer[name] POST "/v1/services/{name}/rollback" => ServiceView, {

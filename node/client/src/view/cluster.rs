@@ -269,8 +269,8 @@ pub struct NodePatch {
     /// The new availability.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub availability: Option<service::Availability>,
-    /// Specifies what a drain does with service volumes that are stored only on this node. By
-    /// default they stay on the node.
+    /// Specifies what a drain does with service volumes that are stored only on this node. A
+    /// drain without it is refused if replicas use such volumes.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub volumes: Option<VolumesAtDrain>,
     /// Labels to add.

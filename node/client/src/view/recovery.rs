@@ -22,6 +22,9 @@ pub struct Recovery {
     pub suspects: Vec<CertifiedNode>,
     /// The nodes that stay in the mesh.
     pub remaining: Vec<CertifiedNode>,
+    /// In a dry run, the effects of losing these nodes. Nothing is handed over from them.
+    #[serde(default)]
+    pub effects: Vec<scheduler::disruption::Effect>,
     /// The number of join tokens that were revoked.
     pub join_tokens: usize,
     /// The number of API tokens that were revoked.

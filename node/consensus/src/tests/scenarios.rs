@@ -115,7 +115,9 @@ async fn the_group_grows_over_sites_and_shrinks_when_voters_leave() {
     let mut count = 5;
     for next in [5, 3, 3, 1, 1] {
         let leader = world.voters(members[0], count).await[0];
-        assert!(world.group(leader).resign().await);
+        // In an eviction, another member asks.
+        let asking = if count == 3 { members[members.len() - 1] } else { leader };
+        assert!(world.group(asking).dismiss(NodeId(leader as u64)).await);
         members.retain(|node| *node != leader);
         world.remove(leader, members[0]);
         world.crash(leader);

@@ -8,7 +8,6 @@ use locks::{Command, KeyOperation, Outcome, State, Timers, Verb};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{End, Voter};
-use crate::NodeId;
 use crate::identity::Proposal;
 use crate::message::{ANSWER_WITHIN, Ask, Reply, check};
 
@@ -43,12 +42,12 @@ impl Voter {
     }
 
     /// Returns `None` if this voter does not lead, or if the result is unknown.
-    pub(crate) async fn on_ask(&self, from: NodeId, ask: Ask) -> Option<Reply> {
+    pub(crate) async fn on_ask(&self, ask: Ask) -> Option<Reply> {
         self.led_term().and_then(|_| self.leader())?;
-        timeout(ANSWER_WITHIN, self.answer(from, ask)).await.ok()?
+        timeout(ANSWER_WITHIN, self.answer(ask)).await.ok()?
     }
 
-    async fn answer(&self, from: NodeId, ask: Ask) -> Option<Reply> {
+    async fn answer(&self, ask: Ask) -> Option<Reply> {
         match ask {
             Ask::Apply(request, command) => {
                 if let Err(refusal) = check(&command) {
@@ -66,7 +65,7 @@ impl Voter {
                 self.with_timers(term, |timers, state, now| timers.renew(state, &lease, now)).map(Reply::Done)
             }
             Ask::ReadPosition => self.confirm().await.map(|(index, _)| Reply::Position(self.group.position(index))),
-            Ask::Leave => Some(Reply::Done(self.let_leave(from))),
+            Ask::Dismiss(node) => Some(Reply::Done(self.let_leave(node))),
         }
     }
 

@@ -10,7 +10,7 @@ use service::{Availability, Node, NodeId, NodeLiveness};
 /// such nodes are stores.
 pub(super) const LABEL: &str = "shoal.backup-store";
 /// The number of copies that a backup gets if the mesh has enough stores.
-const COPIES: usize = 2;
+pub(super) const COPIES: usize = 2;
 
 /// The facts about a member that decide whether it stores backups.
 #[derive(Debug, Clone)]

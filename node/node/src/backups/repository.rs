@@ -134,7 +134,7 @@ impl Backups {
         run: Option<&str>,
         on_event: &OnEvent,
     ) -> Result<Outcome, Error> {
-        let writes = matches!(action, Action::BackUp { .. } | Action::BackUpMesh { .. });
+        let writes = matches!(action, Action::BackUp { .. } | Action::BackUpMesh { .. } | Action::Copy { .. });
         let mut error = Error::new(ErrorKind::WrongKey, "this mesh has no recovery key yet; give one with --key-file");
         let mut tried = Vec::new();
         loop {

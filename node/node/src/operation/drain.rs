@@ -196,12 +196,14 @@ async fn mirrored_bytes(context: &Context, source: &NodeId, step: &Step) -> u64 
 
 /// Starts the moves in `plan` by writing each target node into the volume's replicated location
 /// record. `node` sees the change and transfers the data. If `plan` is `None`, cancels all moves
-/// away from `node`. Always clears the failures of earlier moves.
+/// away from `node`. Always clears the failures of earlier moves. Only with `needs_no_drain` do
+/// the moves in `plan` happen on a node that is not drained.
 pub(super) async fn write(
     context: &Context,
     call: &Call,
     node: &NodeId,
     plan: Option<&Targets>,
+    needs_no_drain: bool,
 ) -> Result<(), Problem> {
     let rows = context.mesh.rows_with(Table::VOLUME_HOME, "", true).await?;
     for row in rows.into_iter().filter(|row| !row.deleted) {
@@ -210,11 +212,13 @@ pub(super) async fn write(
             Some(plan) => plan.get(&home.volume).cloned().or_else(|| home.moving_to.clone()),
             None => None,
         };
-        if home.home() != Some(node) || (home.moving_to == to && home.move_failure.is_none()) {
+        let needs_no_drain = needs_no_drain && plan.is_some_and(|plan| plan.contains_key(&home.volume));
+        let is_current = home.moving_to == to && home.needs_no_drain == needs_no_drain && home.move_failure.is_none();
+        if home.home() != Some(node) || is_current {
             continue;
         }
         let is_copying = if home.moving_to == to { home.is_copying } else { to.is_some() };
-        let body = Body::json(&VolumeHome { moving_to: to, is_copying, move_failure: None, ..home })
+        let body = Body::json(&VolumeHome { moving_to: to, is_copying, needs_no_drain, move_failure: None, ..home })
             .expect("the value serializes to JSON");
         let key = row.key.clone();
         let actor = call.actor.clone();

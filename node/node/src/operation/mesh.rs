@@ -1,6 +1,7 @@
 //! Operations for the mesh itself: status, members, tokens, conflicts and leaving.
 
 use super::context::{Call, Context, Operation};
+use super::disruption::{self, Step};
 use super::{kv, services, tokens};
 use crate::End;
 use crate::cluster::naming::is_called;
@@ -13,6 +14,7 @@ use p2p::mesh::{Alarm, Conflict, Error, Resolve, TokenOptions};
 use p2p::table::{Key, Row, Table};
 use scheduler::condition::Condition;
 use scheduler::core::{Core, Event};
+use scheduler::disruption::{Departure, DisruptionPlan};
 use serde_json::Value;
 use service::{Absence, NodeId, Path};
 use std::collections::{BTreeMap, BTreeSet};
@@ -80,7 +82,7 @@ impl Operation for request::Members {
 }
 
 impl Operation for request::Evict {
-    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<DisruptionPlan, Problem> {
         let wanted = self.node;
         let members = context.mesh.members().await?;
 
@@ -91,8 +93,18 @@ impl Operation for request::Evict {
             [] => return Err(Problem::not_found(format!("no node {wanted}; `shoal mesh members` lists them"))),
             _ => return Err(Problem::conflict(format!("{} nodes are called {wanted}; give the id", found.len()))),
         };
-        remove_member(context, node, &call.actor).await?;
-        Ok(Done { subject: node.to_string(), durability: None, count: None })
+        // The eviction itself checks this too, but only after the handovers.
+        if node == context.id() {
+            return Err(Problem::refused("a node cannot evict itself; use `shoal mesh leave`"));
+        }
+        let step = Step { node, departure: Departure::Removal, is_trusted: true };
+        let mut plan = disruption::plan(context, call, step).await?;
+        if !self.dry_run {
+            plan.check(self.confirm)?;
+            plan.hand_over(context, call, self.confirm).await?;
+            remove_member(context, node, &call.actor).await?;
+        }
+        Ok(plan.view())
     }
 }
 
@@ -124,7 +136,14 @@ pub(super) async fn remove_member(
 }
 
 impl Operation for request::Leave {
-    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<DisruptionPlan, Problem> {
+        let step = Step { node: context.id(), departure: Departure::Removal, is_trusted: true };
+        let mut plan = disruption::plan(context, call, step).await?;
+        if self.dry_run {
+            return Ok(plan.view());
+        }
+        plan.check(self.confirm)?;
+        plan.hand_over(context, call, self.confirm).await?;
         // Leave the mesh in a separate task, so that a client disconnect cannot cancel the
         // operation halfway. The node would otherwise have stopped accepting containers but still
         // be a member.
@@ -132,17 +151,16 @@ impl Operation for request::Leave {
         let actor = call.actor.clone();
         let tasks = context.handle.tasks.clone();
         let left = tasks.run("leave", async move { leave_now(&context, actor).await }).await;
-        left.unwrap_or_else(|_| Err(Problem::ending()))
+        left.unwrap_or_else(|_| Err(Problem::ending())).map(|()| plan.view())
     }
 }
 
-async fn leave_now(context: &Context, actor: p2p::mesh::Actor) -> Result<Done, Problem> {
-    let subject = context.mesh.id().to_string();
+async fn leave_now(context: &Context, actor: p2p::mesh::Actor) -> Result<(), Problem> {
     context.handle.event(Event::Retire).await;
     // Wait for this node's containers to stop before leaving, because other nodes start
     // replacements once it has left. Give up at the deadline, so that a stuck container cannot keep
     // the node from leaving.
-    let me = NodeId::new(&subject);
+    let me = NodeId::new(context.id());
     let deadline = tokio::time::Instant::now() + RETIRE_WITHIN;
     while tokio::time::Instant::now() < deadline {
         let node = me.clone();
@@ -155,9 +173,6 @@ async fn leave_now(context: &Context, actor: p2p::mesh::Actor) -> Result<Done, P
         }
         tokio::time::sleep(RETIRE_POLL).await;
     }
-    if !context.locks.resign().await {
-        tracing::warn!("this node leaves as a voter of the group for locks; see `shoal lock status` on another node");
-    }
     if let Err(error) = context.mesh.leave(actor).await {
         // Leaving failed, so the node is still a member. Tell the scheduler to accept service
         // instances again.
@@ -165,11 +180,19 @@ async fn leave_now(context: &Context, actor: p2p::mesh::Actor) -> Result<Done, P
         return Err(error.into());
     }
     context.end(End::Left);
-    Ok(Done { subject, durability: None, count: None })
+    Ok(())
 }
 
 impl Operation for request::Down {
-    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<DisruptionPlan, Problem> {
+        let departure = if self.reboot { Departure::Reboot } else { Departure::Stop };
+        let mut plan =
+            disruption::plan(context, call, Step { node: context.id(), departure, is_trusted: true }).await?;
+        if self.dry_run {
+            return Ok(plan.view());
+        }
+        plan.check(self.confirm)?;
+        plan.hand_over(context, call, self.confirm).await?;
         context.audit(call, if self.reboot { "stop the node for a reboot" } else { "stop the node" }).await?;
         journal::note(
             "down",
@@ -177,7 +200,7 @@ impl Operation for request::Down {
             &format!("asked for by {}", call.actor.who),
         );
         context.end(if self.reboot { End::Reboot } else { End::Down });
-        Ok(Done { subject: context.socket.display().to_string(), durability: None, count: None })
+        Ok(plan.view())
     }
 }
 

@@ -1,15 +1,16 @@
 //! Operations that list nodes and change their labels and availability.
 
 use super::context::{Call, Context, Operation, durability_name};
-use super::drain;
+use super::{disruption, drain};
 use crate::cluster::{capacity, naming, policy};
 use crate::merged_labels;
 use client::view::{Done, NodeView, VolumesAtDrain};
 use client::{Problem, request};
 use container::Amount;
 use p2p::table::{Body as RowBody, Key, Row};
+use scheduler::condition::SubjectType;
 use scheduler::core::Core;
-use scheduler::core::moves::Move;
+use scheduler::disruption::{Departure, DisruptionPlan, Effect, EffectKind};
 use service::{Availability, Node, NodeId, NodePolicy};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,17 +27,28 @@ impl Operation for request::NodeGet {
     }
 }
 
-/// Returns where the instances of a node would go if the node were drained.
-impl Operation for request::NodeMoves {
-    async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<Move>, Problem> {
-        let id = find(context, &self.node).await?.id;
+impl Operation for request::NodeDrainPlan {
+    async fn run(self, context: &Arc<Context>, _: &Call) -> Result<DisruptionPlan, Problem> {
+        let node = find(context, &self.node).await?;
         let targets = match self.volumes {
-            Some(VolumesAtDrain::Move) => drain::plan(context, &id, false).await?,
+            Some(VolumesAtDrain::Move) => drain::plan(context, &node.id, false).await?,
             Some(VolumesAtDrain::Leave) | None => drain::Targets::new(),
         };
-        let moves = context.query(move |core, _| core.moves(&id, &targets)).await?;
-        Ok(moves)
+        let mut effects = disruption::effects(context, &node.id, Departure::Drain, &targets).await?;
+        if self.volumes.is_none() {
+            effects.extend(undecided_volumes(&node));
+        }
+        Ok(DisruptionPlan::new(node.id.to_string(), effects))
     }
+}
+
+/// Returns the harm of a drain that does not say what happens to the node's volumes.
+fn undecided_volumes(node: &NodeView) -> Vec<Effect> {
+    let harm = |(volume, replicas): (&String, &Vec<String>)| {
+        let text = format!("volume {volume} ({}) is on {}, and its replicas stop", replicas.join(", "), node.name);
+        Effect::new(EffectKind::Outage, SubjectType::Volume.named(volume), &text)
+    };
+    node.volumes.iter().filter(|(_, replicas)| !replicas.is_empty()).map(harm).collect()
 }
 
 impl Operation for request::NodePatch {
@@ -53,6 +65,10 @@ impl Operation for request::NodePatch {
         let drains = request.availability == Some(Availability::Drain);
         if request.volumes.is_some() && !drains {
             return Err(Problem::bad_request("volumes: only valid when availability is set to `drain`"));
+        }
+        if drains && request.volumes.is_none() {
+            let advice = "run `shoal node drain` with --move-volumes or --leave-volumes (API: `volumes`)";
+            disruption::refuse_harm(undecided_volumes(&node).iter(), advice)?;
         }
         // Plan the volume moves before writing anything. If no node can take a volume, the request
         // then fails without having changed the node.
@@ -86,7 +102,7 @@ impl Operation for request::NodePatch {
                 Ok(())
             };
             // A drained node stops a replica with a volume, unless it knows that the volume moves.
-            drain::write(context, call, &node.id, plan.as_ref()).await?;
+            drain::write(context, call, &node.id, plan.as_ref(), false).await?;
             durability = Some(write(context, call, policy::availability_key(&node.id), set).await?);
         }
         let policy = policy::read(&context.mesh, &node.id).await.1.unwrap_or_default();

@@ -1,6 +1,7 @@
 //! Operations for the recovery from a stolen or compromised node. Each can be repeated safely.
 
 use super::context::{Call, Context, Operation};
+use super::disruption::{self, Step};
 use super::users::store_problem;
 use super::{member_api, mesh};
 use crate::cluster::naming::is_called;
@@ -13,6 +14,7 @@ use p2p::admission::{Certificate, REVOKED_SUFFIX, TokenRow};
 use p2p::membership::{Liveness, Role};
 use p2p::mesh::Actor;
 use p2p::table::{Row, Table};
+use scheduler::disruption::Departure;
 use service::FileKind;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -40,8 +42,14 @@ impl Operation for request::EvictCompromised {
             let detail = format!("{} is this node or a kept one; evict it from a node that you trust", stolen.name);
             return Err(Problem::refused(detail));
         }
-        let plan = roster.plan(stolen, &trusted);
+        let mut plan = roster.plan(stolen, &trusted);
         if self.dry_run {
+            let mut nodes: Vec<NodeId> = plan.suspects.iter().chain([&plan.node]).map(|node| node.id).collect();
+            nodes.retain(|node| !roster.revoked.contains(node));
+            for node in nodes {
+                let step = Step { node, departure: Departure::Removal, is_trusted: false };
+                plan.effects.extend(disruption::plan(context, call, step).await?.view().effects);
+            }
             return Ok(plan);
         }
         if !plan.suspects.is_empty() && !request.evict_others {
@@ -227,6 +235,15 @@ impl Roster {
         let ids = p2p::suspects::of(node.id, &self.certificates, &self.token_issuers, trusted);
         let others = self.nodes.iter().filter(|other| other.id != node.id && !self.revoked.contains(&other.id));
         let (suspects, remaining) = others.cloned().partition(|other| ids.contains(&other.id));
-        Recovery { node, suspects, remaining, join_tokens: 0, api_tokens: 0, credentials: 0, rotation: None }
+        Recovery {
+            node,
+            suspects,
+            remaining,
+            effects: Vec::new(),
+            join_tokens: 0,
+            api_tokens: 0,
+            credentials: 0,
+            rotation: None,
+        }
     }
 }

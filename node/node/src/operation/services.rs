@@ -7,6 +7,7 @@ pub(super) mod admission;
 mod instances;
 pub(super) mod networks;
 pub(super) mod promotion;
+mod removal;
 pub(super) mod schedule;
 pub(super) mod view;
 
@@ -84,6 +85,7 @@ impl ServiceWrite for request::ServiceCreate {
         admission::check_constraints(context, &service).await?;
         let _quota = super::quotas::admit(context, call, &service).await?;
         warnings.extend(schedule::check(context, call, &spec, None).await?);
+        warnings.extend(effects(context, &service, None).await?);
         let now = context.clock.unix_ms();
         let rng = Rng::new(now ^ mix(&context.mesh.id().to_string(), &name));
         let id = context.query(move |core: &Core, _| free_id(core, rng, now)).await?;
@@ -305,8 +307,7 @@ async fn commit(
     let _quota = super::quotas::admit(context, call, service).await?;
     warnings.extend(schedule::check(context, call, &row.spec, Some(before)).await?);
     warnings.extend(promotion::warning(before, row));
-    let next = service.clone();
-    warnings.extend(context.handle.query(move |core: &Core, _| core.downtime_warning(&next, state)).await.flatten());
+    warnings.extend(effects(context, service, state).await?);
     if dry_run {
         let row = row.clone();
         let service = service.clone();
@@ -351,6 +352,13 @@ async fn commit(
     }
     let durability = write(context, call, row, Some(before)).await?;
     written(context, &name, durability, warnings).await
+}
+
+/// Returns the warnings about the effects of a change to `next`, whose rollout begins in `state`.
+async fn effects(context: &Context, next: &Service, state: Option<RolloutState>) -> Result<Vec<String>, Problem> {
+    let next = next.clone();
+    let effects = context.query(move |core, _| core.change_effects(&next, state)).await?;
+    Ok(effects.into_iter().map(|effect| effect.text).collect())
 }
 
 /// Applies the service spec that lost write conflict `id` as a new update of that service. Returns

@@ -243,6 +243,26 @@ async fn dry_run_of_giving_up_a_volume_is_not_journaled() {
 }
 
 #[tokio::test]
+async fn the_node_refuses_harm_that_its_caller_has_not_confirmed() {
+    let bench = Bench::start().await;
+    let node = bench.context.id().to_string();
+    let home = serde_json::json!({"v": 1, "volume": "data", "slot": 0, "node": node, "since_ms": 0});
+    bench.context.mesh.put(Key::global(Table::VOLUME_HOME, "data/0"), RowBody::json(&home).unwrap()).await.unwrap();
+    let mut web = spec("a:1", 1);
+    let mount = r#"{"kind": "volume", "source": "data", "target": "/data"}"#;
+    web.template.container.mounts.push(serde_json::from_str(mount).unwrap());
+    bench.call(create(web)).await.unwrap();
+    bench.eventually(async || nodes::find(&bench.context, "n1").await.is_ok()).await;
+    assert!(bench.call(request::Leave { dry_run: true, confirm: false }).await.unwrap().has_harm());
+    let refusal = bench.call(request::Leave::default()).await.unwrap_err().detail;
+    assert!(refusal.contains("volume data has its only data on n1"), "{refusal}");
+    let refusal = bench.call(patch(serde_json::json!({"availability": "drain"}))).await.unwrap_err().detail;
+    assert!(refusal.contains("volume data (web.1)"), "{refusal}");
+    bench.call(patch(serde_json::json!({"availability": "drain", "volumes": "leave"}))).await.unwrap();
+    assert!(!bench.call(request::Down { dry_run: true, ..Default::default() }).await.unwrap().has_harm());
+}
+
+#[tokio::test]
 async fn a_service_whose_row_is_not_understood_can_be_removed() {
     let bench = Bench::start().await;
     let row = serde_json::json!({

@@ -16,7 +16,7 @@ use crate::calls::{self, CallError};
 use crate::host::traits::MirrorId;
 use client::view::{LostWrites, VolumePromotion};
 use client::{Problem, ProblemKind, request};
-use p2p::membership::Role;
+use p2p::membership::{Liveness, Role};
 use p2p::mesh::{Actor, Handler, Refusal};
 use p2p::supervisor::Supervisor;
 use p2p::table::{Body, Key, Row, Table};
@@ -219,6 +219,9 @@ impl Operation for request::VolumePromote {
                 Err(error) => return Err(Problem::conflict(error)),
             }
         };
+        if plan.lease.is_some() {
+            check_voters(context).await?;
+        }
         if dry_run {
             return Ok(view);
         }
@@ -241,6 +244,20 @@ impl Operation for request::VolumePromote {
         context.wait_within(RECORD_WITHIN, has_arrived).await;
         Ok(view)
     }
+}
+
+/// Fails if too many voters are down for the group for locks to record a promotion.
+async fn check_voters(context: &Context) -> Result<(), Problem> {
+    let voters = context.locks.voters();
+    let members = context.mesh.members().await?;
+    let is_up = |id: u64| members.iter().any(|member| member.id.0 == id && member.liveness != Liveness::Down);
+    if voters.is_empty() || 2 * voters.iter().filter(|voter| is_up(voter.0)).count() > voters.len() {
+        return Ok(());
+    }
+    Err(Problem::refused(
+        "the promotion of a `single` replica needs the group for locks, which has no majority; bring its voters back \
+         (`shoal lock status`), or if they are switched off for good, run `shoal lock recover` and repeat this command",
+    ))
 }
 
 fn describe(core: &Core, plan: &Promotion) -> VolumePromotion {

@@ -190,6 +190,33 @@ impl MeshRegistry {
         Ok(outcomes.into_iter().filter_map(Result::err).collect())
     }
 
+    /// Copies the blobs of `member` until enough of the other members hold them. Fails if one of
+    /// them stays on that member alone.
+    pub(crate) async fn hand_over(&self, member: NodeId) -> io::Result<()> {
+        let mut others = self.live_members().await?;
+        others.retain(|other| *other != member);
+        for repository in self.repositories().await? {
+            let mut census = self.survey(&repository).await?;
+            census.retain(|_, held| held.holders.contains(&member));
+            for (digest, mut held) in census {
+                others.sort_by_cached_key(|other| rank(&digest, *other));
+                let mut cause = io::Error::other("no other member is alive");
+                for other in &others {
+                    if held.holders.len() <= COPIES && !held.holders.contains(other) {
+                        match self.copy_to(*other, Some(repository.as_str()), digest, &held).await {
+                            Ok(()) => held.holders.push(*other),
+                            Err(error) => cause = error,
+                        }
+                    }
+                }
+                if held.holders.len() == 1 {
+                    return Err(io::Error::other(format!("no other member took {digest}: {cause}")));
+                }
+            }
+        }
+        Ok(())
+    }
+
     /// Drops this node's surplus copies and the content that no repository needs. Returns the
     /// number of the removed blobs and their bytes.
     pub(super) async fn collect(&self) -> io::Result<(usize, u64)> {

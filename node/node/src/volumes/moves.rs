@@ -164,7 +164,8 @@ impl Mover {
                 return Ok(());
             }
         }
-        if let Some(since) = self.undrained_since {
+        let needs_drain = !rows().any(|home| home.moving_to.is_some() && home.needs_no_drain);
+        if let Some(since) = self.undrained_since.filter(|_| needs_drain) {
             return if since.elapsed() < ROWS_WITHIN { Ok(()) } else { cancel(context, group).await };
         }
         let target = name_of_living(context, &route.to).await?;

@@ -151,6 +151,8 @@ impl Diagnosis<'_> {
                 let service = (subject.of_type == SubjectType::Service).then_some(&subject.name);
                 self.failing(condition, service).severity(Severity::Warning)
             }
+            Symptom::StoreNotCopied { error } => about(node, Kind::BackupCopiesMissing, error)
+                .remedy("correct that; the node tries again each minute, and keeps its snapshots meanwhile"),
             Symptom::Forward { name: target, error } => {
                 Condition::new(Kind::ForwardFailing, SubjectType::Forward.named(target), &format!("{name}: {error}"))
                     .remedy("repair the target or add it again; details: shoal forward ls")

@@ -1,0 +1,13 @@
+// The plan of a disruptive action.
+
+import { useQuery } from "../lib/api.js";
+import { html } from "../lib/html.js";
+
+/** Lists the effects in the plan at `path`. @param {{path: string}} props */
+export function Effects({ path }) {
+  /** @type {Api.Effect[]} */
+  const effects = useQuery(path, Infinity).data?.effects ?? [];
+  return html`${effects.map(({ kind, text }) =>
+    ["detail", "handover"].includes(kind) ? html`<p>${text}</p>` : html`<p><b>${text}</b></p>`,
+  )}`;
+}

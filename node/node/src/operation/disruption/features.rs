@@ -1,0 +1,148 @@
+//! The effects of a node's departure on the features that the scheduler does not know.
+
+use super::{Case, answers};
+use crate::locks::Consistency;
+use crate::network::addresses::candidates;
+use client::Problem;
+use scheduler::condition::SubjectType;
+use scheduler::core::Core;
+use scheduler::disruption::{Departure, Effect, EffectKind};
+use service::{FileKind, FloatingAddress, Node, NodeId, NodeLiveness};
+
+/// Maximum number of names in one effect, whose text has a limit.
+const NAMES_MAX: usize = 10;
+
+/// The fate of the node's vote in the group for locks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Vote {
+    Stays,
+    /// It is taken from the node first, but the group has a majority without it.
+    Spare,
+    /// It is taken from the node first, because the group would lose its majority.
+    Needed,
+}
+
+/// Decides on the vote. A node that will return keeps it, unless others need it meanwhile.
+pub(super) async fn vote(case: &Case<'_>) -> Result<(Vote, Option<Effect>), Problem> {
+    let voters: Vec<u64> = case.context.locks.voters().into_iter().map(|voter| voter.0).collect();
+    if voters.is_empty() || case.others.is_empty() || case.is_worker {
+        return Ok((Vote::Stays, None));
+    }
+    let name = &case.name;
+    let remaining = case.others.iter().filter(|other| answers(other) && voters.contains(&other.id.0)).count();
+    let has_vote = voters.contains(&case.node.0);
+    let keeps_majority = 2 * remaining > voters.len();
+    let is_needed = has_vote && !keeps_majority && 2 * (remaining + 1) > voters.len();
+    let handover = case.effect(EffectKind::Handover, &format!("{name} gives up its vote for locks"));
+    if case.departure != Departure::Removal {
+        let is_passed_on = is_needed && case.has_heir() && has_other_users(case).await?;
+        return Ok(if is_passed_on { (Vote::Needed, Some(handover)) } else { (Vote::Stays, None) });
+    }
+    let text = format!(
+        "the group for locks has no majority without {name}, so locks and `single` services stop until other voters \
+         return, or until `shoal lock recover`"
+    );
+    // The node may be about to get a vote, so it is dismissed even if it has none.
+    Ok(match (case.has_heir(), is_needed) {
+        (true, true) => (Vote::Needed, Some(handover)),
+        (true, false) => (Vote::Spare, has_vote.then_some(handover)),
+        (false, true) => (Vote::Stays, Some(case.effect(EffectKind::Outage, &text))),
+        (false, false) => (Vote::Stays, (!keeps_majority).then(|| case.effect(EffectKind::Warning, &text))),
+    })
+}
+
+/// Returns true if a `single` service exists, or another node has a session or a lock.
+async fn has_other_users(case: &Case<'_>) -> Result<bool, Problem> {
+    if case.context.query(|core, _| core.services().any(|(row, _)| row.spec.is_single())).await? {
+        return Ok(true);
+    }
+    let is_used = |state: &locks::State| {
+        state.sessions().any(|session| session.config.node != case.name)
+            || state.locks().any(|(_, lock)| lock.claim.node != case.name)
+    };
+    // A voter that cannot read its own copy gives the group no majority either.
+    Ok(case.context.locks.read(Consistency::Stale, is_used).await.unwrap_or(false))
+}
+
+/// Returns the effect on the blobs of the mesh's registry. A handover means that they are copied.
+pub(super) async fn blobs(case: &Case<'_>) -> Option<Effect> {
+    let registry = &case.context.registry;
+    let name = &case.name;
+    if case.is_worker || case.others.is_empty() || matches!(registry.load_settings().await, Ok(None)) {
+        return None;
+    }
+    let census = match registry.survey_all().await {
+        Ok(census) => census,
+        Err(error) => {
+            let text = format!("blobs of the registry may be lost with {name}: failed to count their copies: {error}");
+            return Some(case.effect(EffectKind::Loss, &text));
+        }
+    };
+    if case.has_heir() {
+        let count = census.values().filter(|held| held.holders.contains(&case.node)).count();
+        let text = format!("the {count} blobs of the registry on {name} are copied to other members");
+        return (count > 0).then(|| case.effect(EffectKind::Handover, &text));
+    }
+    let count = census.values().filter(|held| held.holders.iter().all(|holder| *holder == case.node)).count();
+    let text = format!("{count} blobs of the registry are on no other running member, and may be lost with {name}");
+    (count > 0).then(|| case.effect(EffectKind::Loss, &text))
+}
+
+/// Returns the effect on the node's store of backups. A handover means that it is copied.
+pub(super) async fn backups(case: &Case<'_>) -> Option<Effect> {
+    let backups = &case.context.backups;
+    let name = &case.name;
+    if case.is_worker || !backups.may_have_store(&NodeId::new(case.node), name).await {
+        return None;
+    }
+    let is_self = case.node == case.context.id();
+    if is_self && case.can_hand_over && backups.has_other_store().await {
+        let text = format!("the backups in the store of {name} are copied to other stores");
+        return Some(case.effect(EffectKind::Handover, &text));
+    }
+    let advice = match (is_self, case.can_hand_over) {
+        (true, _) => "; no other store can take them, so keep its folder `backup-store` and the recovery key",
+        (false, true) => "; `shoal mesh leave` on that node copies them first",
+        (false, false) => "",
+    };
+    let text = format!("{name} takes its store of backups along, with the snapshots that no other store has{advice}");
+    Some(case.effect(EffectKind::Loss, &text))
+}
+
+/// Names the secrets and configs that an evicted node could read.
+pub(super) async fn secrets(case: &Case<'_>) -> Result<Vec<Effect>, Problem> {
+    let name = &case.name;
+    if case.is_worker {
+        let text = format!("{name} is a worker. It could read the secrets of the services that it was given.");
+        return Ok(vec![case.effect(EffectKind::Warning, &text)]);
+    }
+    let mut effects = Vec::new();
+    for kind in FileKind::ALL {
+        let names: Vec<String> =
+            case.context.worker.secrets().list(kind).await?.into_iter().map(|record| record.name).collect();
+        for names in names.chunks(NAMES_MAX) {
+            let advice = format!("If you do not trust it, replace them afterwards: shoal {kind} update NAME FILE");
+            let text = format!("{name} could read these {kind}s: {}. {advice}", names.join(", "));
+            effects.push(case.effect(EffectKind::Warning, &text));
+        }
+    }
+    Ok(effects)
+}
+
+/// Returns the effect on a floating address, if `node` holds it.
+pub(super) fn address(core: &Core, address: &FloatingAddress, node: &NodeId, departure: Departure) -> Option<Effect> {
+    let ip = address.ip;
+    let runs = |each: &Node| each.liveness == NodeLiveness::Alive && each.facts.absence.is_none();
+    let holder = core.trusted().find(|each| each.id == *node && each.facts.floating.contains(&ip))?;
+    if holder.liveness == NodeLiveness::Down {
+        return None;
+    }
+    let has_heir = candidates(core, address).into_iter().any(|other| other.id != *node && runs(other));
+    let (kind, result) = match departure {
+        _ if has_heir => (EffectKind::Detail, "moves to another node"),
+        Departure::Drain => (EffectKind::Detail, "stays, because no other node can take it"),
+        Departure::Stop => (EffectKind::Warning, "stays for only ten minutes, and no other node can take it"),
+        Departure::Reboot | Departure::Removal => (EffectKind::Outage, "stops answering: no other node can take it"),
+    };
+    Some(Effect::new(kind, SubjectType::Address.named(&ip.to_string()), &format!("the floating address {ip} {result}")))
+}

@@ -1,0 +1,104 @@
+//! Moves volumes to the nodes of their standby copies, and waits until their replicas run there.
+
+use crate::operation::context::{Call, Context};
+use crate::operation::drain::{self, Targets};
+use client::ProblemKind;
+use scheduler::core::Core;
+use service::{NodeId, Phase};
+use std::time::Duration;
+use text::quantity::show_duration;
+use tokio::time::{Instant, sleep};
+
+/// Maximum time for a replica to start on its new home.
+const START_WITHIN: Duration = Duration::from_secs(60);
+const POLL_EVERY: Duration = Duration::from_millis(50);
+/// Number of attempts to start the moves. The home changes the records of those that have begun.
+const WRITES_MAX: usize = 3;
+
+/// The state of a handover.
+enum Progress {
+    Done,
+    /// The text says what has not happened yet.
+    Pending(String),
+    Failed(String),
+}
+
+/// Moves the volumes in `targets` away from `node`. The moves continue after `limit`.
+pub(super) async fn hand_over(
+    context: &Context,
+    call: &Call,
+    node: &NodeId,
+    targets: &Targets,
+    limit: Duration,
+) -> Result<(), String> {
+    if targets.is_empty() {
+        return Ok(());
+    }
+    let began = Instant::now();
+    // The records change one by one. The home waits until the first needs no drain, so that it
+    // finds all volumes of a replica moving.
+    for needs_no_drain in [false, true] {
+        let mut written = Ok(());
+        for _ in 0..WRITES_MAX {
+            written = drain::write(context, call, node, Some(targets), needs_no_drain).await;
+            if !written.as_ref().is_err_and(|problem| problem.kind == ProblemKind::Conflict) {
+                break;
+            }
+        }
+        written.map_err(|problem| format!("failed to start the move of the volumes: {problem}"))?;
+    }
+    context.handle.barrier.pass().await;
+    wait(context, node, targets, limit, moves).await?;
+    // The new home may need this node to confirm that it has the current data.
+    wait(context, node, targets, limit.saturating_sub(began.elapsed()).min(START_WITHIN), starts).await
+}
+
+async fn wait(
+    context: &Context,
+    node: &NodeId,
+    targets: &Targets,
+    limit: Duration,
+    progress: fn(&Core, &NodeId, &Targets) -> Progress,
+) -> Result<(), String> {
+    let deadline = Instant::now() + limit;
+    loop {
+        let node = node.clone();
+        let targets = targets.clone();
+        let state = context.query(move |core, _| progress(core, &node, &targets)).await;
+        match state.map_err(|problem| problem.detail)? {
+            Progress::Done => return Ok(()),
+            Progress::Failed(cause) => return Err(cause),
+            Progress::Pending(text) if Instant::now() >= deadline => {
+                return Err(format!("{text} within {}", show_duration(Duration::from_secs(limit.as_secs()))));
+            }
+            Progress::Pending(_) => sleep(POLL_EVERY).await,
+        }
+    }
+}
+
+fn moves(core: &Core, node: &NodeId, targets: &Targets) -> Progress {
+    let remaining = core.homes().filter(|home| home.home() == Some(node) && targets.contains_key(&home.volume));
+    // A failure counts once the other moves have ended.
+    let Some(home) = remaining.max_by_key(|home| home.moving_to.is_some()) else { return Progress::Done };
+    let volume = &home.volume;
+    match (&home.moving_to, &home.move_failure) {
+        (Some(to), _) => Progress::Pending(format!("volume {volume} has not arrived on {}", core.name_of(to))),
+        (None, Some(failure)) => {
+            Progress::Failed(format!("failed to move volume {volume} to {}: {}", failure.to, failure.message))
+        }
+        (None, None) => Progress::Failed(format!("the move of volume {volume} was cancelled")),
+    }
+}
+
+fn starts(core: &Core, _: &NodeId, targets: &Targets) -> Progress {
+    for (volume, to) in targets {
+        for slot in core.slots_with_data(to).iter().filter(|slot| slot.volumes.contains(volume)) {
+            let spec = &slot.service.spec;
+            let runs = core.instances_of(slot.service_id).any(|row| row.node == *to && row.phase == Phase::Running);
+            if spec.standby.is_some() && !spec.mode.is_job() && !runs {
+                return Progress::Pending(format!("service {} has not started on {}", spec.name, core.name_of(to)));
+            }
+        }
+    }
+    Progress::Done
+}

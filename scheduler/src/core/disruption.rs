@@ -1,0 +1,284 @@
+//! Predicts the effects of a disruptive command on replicas, volumes and standby copies.
+
+use super::moves::Move;
+use super::{Core, Known};
+use crate::condition::SubjectType;
+use crate::disruption::{Departure, Effect, EffectKind};
+use crate::relocate::{self, SlotWithData};
+use service::{Availability, InstanceRow, Node, NodeId, NodeLiveness, RolloutState, Service, Slot, VolumeHome};
+use std::collections::{BTreeMap, BTreeSet};
+
+fn of_service(kind: EffectKind, service: &str, text: &str) -> Effect {
+    Effect::new(kind, SubjectType::Service.named(service), text)
+}
+
+fn of_volume(kind: EffectKind, volume: &str, text: &str) -> Effect {
+    Effect::new(kind, SubjectType::Volume.named(volume), text)
+}
+
+/// Returns true if the containers of a node are assumed to run.
+fn runs_containers(node: &Node) -> bool {
+    matches!(node.liveness, NodeLiveness::Alive | NodeLiveness::Suspect) || node.away
+}
+
+impl Core {
+    /// Returns the volumes that move to the nodes of their standby copies before `node` departs.
+    ///
+    /// A node that will return hands over only the replicas that ask for an automatic failover, and
+    /// none that a drain has left on it.
+    #[must_use]
+    pub fn volume_handovers(&self, node: &NodeId, departure: Departure) -> BTreeMap<String, NodeId> {
+        let is_removal = departure == Departure::Removal;
+        let can_send = |home: &&Node| {
+            matches!(home.liveness, NodeLiveness::Alive | NodeLiveness::Suspect)
+                && (is_removal || home.policy.availability != Availability::Drain)
+        };
+        let mut targets = BTreeMap::new();
+        if self.nodes.get(node).filter(can_send).is_none() {
+            return targets;
+        }
+        let is_wanted = |slot: &SlotWithData<'_>| {
+            slot.service.spec.standby.is_some_and(|standby| is_removal || standby.max_loss_ms.is_some())
+        };
+        // After a failed update, the replica would start on the target with the failed revision.
+        let is_stuck = |slot: &SlotWithData<'_>| {
+            let name = &slot.service.spec.name;
+            self.is_paused(name) || self.homes_away(name).any(|home| home.node == *node)
+        };
+        let slots = self.slots_with_data(node);
+        let mut used = self.used.clone();
+        for group in relocate::groups(&slots) {
+            let group: Vec<SlotWithData<'_>> = group.into_iter().cloned().collect();
+            if group.iter().any(is_wanted) && !group.iter().any(is_stuck) {
+                let holder = group.iter().find_map(|slot| self.nodes.get(slot.standby?));
+                targets.extend(relocate::plan(&group, holder.into_iter(), &mut used, |_, _| None).unwrap_or_default());
+            }
+        }
+        targets
+    }
+
+    /// Returns the effects of the departure of `node`, apart from [`Self::volume_losses`].
+    /// `targets` maps the volumes that move first to their new nodes.
+    #[must_use]
+    pub fn departure_effects(
+        &self,
+        node: &NodeId,
+        departure: Departure,
+        targets: &BTreeMap<String, NodeId>,
+    ) -> Vec<Effect> {
+        let handover = |(volume, to): (&String, &NodeId)| {
+            let text = format!("volume {volume} moves to {}, with all its writes", self.name_of(to));
+            of_volume(EffectKind::Handover, volume, &text)
+        };
+        let mut effects: Vec<Effect> = targets.iter().map(handover).collect();
+        // Without its node process, nothing renews the lease of a `single` instance.
+        let is_affected = |service: &str| {
+            departure != Departure::Stop || self.service(service).is_some_and(|(row, _)| row.spec.is_single())
+        };
+        if self.nodes.get(node).is_some_and(runs_containers)
+            && self.instances().any(|row| row.node == *node && is_affected(&row.service))
+        {
+            let mut moves = self.moves(node, targets);
+            moves.retain(|step| is_affected(&step.service));
+            effects.extend(moves.iter().map(|step| fate(step, departure)));
+            let services = moves.chunk_by(|one, other| one.service == other.service);
+            effects.extend(services.filter_map(|same| self.unavailability(node, departure, same)));
+        }
+        effects.extend(self.homes().filter_map(|home| self.loss_of_standby(home, node, departure)));
+        if departure == Departure::Reboot {
+            effects.extend(self.loss_of_majority(node));
+        }
+        effects.dedup();
+        effects
+    }
+
+    /// Returns the outage of the service whose instances on `node` have the outcomes `moves`.
+    fn unavailability(&self, node: &NodeId, departure: Departure, moves: &[Move]) -> Option<Effect> {
+        let first = moves.first()?;
+        let known = self.services.get(&first.service).filter(|known| !known.service.spec.mode.is_job())?;
+        let serves = |row: &&InstanceRow| row.works() && self.nodes.get(&row.node).is_some_and(runs_containers);
+        let serving: Vec<&InstanceRow> = self.instances_of(&known.row.id).filter(serves).collect();
+        let is_last = !serving.is_empty() && serving.iter().all(|row| row.node == *node);
+        let to = moves.iter().find_map(|step| step.to.as_ref());
+        let stops_unreplaced = match departure {
+            Departure::Drain => false,
+            Departure::Reboot => to.is_none(),
+            Departure::Stop | Departure::Removal => true,
+        };
+        if !(moves.iter().any(|step| step.interrupts_service) || (is_last && stops_unreplaced)) {
+            return None;
+        }
+        let name = self.name_of(node);
+        let why = first.why.as_deref().unwrap_or_default();
+        let (kind, period) = match (to, departure) {
+            (Some(to), _) => (EffectKind::Interruption, format!("while it switches to {to}")),
+            (None, Departure::Drain) if first.awaits_replacement => {
+                (EffectKind::Warning, "while it is replaced".to_owned())
+            }
+            (None, Departure::Drain) => (EffectKind::Outage, format!("until {name} is active again")),
+            (None, Departure::Stop) => {
+                (EffectKind::Outage, format!("from the end of its lease until {name} is back: {why}"))
+            }
+            (None, Departure::Reboot) => (EffectKind::Outage, format!("until {name} is back: {why}")),
+            (None, Departure::Removal) => (EffectKind::Outage, format!("without {name}: {why}")),
+        };
+        Some(of_service(kind, &first.service, &format!("service {} will be unavailable {period}", first.service)))
+    }
+
+    /// Returns the effect on the volume `home`, if `node` has its standby copy.
+    fn loss_of_standby(&self, home: &VolumeHome, node: &NodeId, departure: Departure) -> Option<Effect> {
+        self.standby_of(home).filter(|(holder, _)| holder.node == *node)?;
+        let volume = &home.volume;
+        let (kind, result) = match departure {
+            Departure::Removal if self.is_data_lost(home) => {
+                (EffectKind::Loss, format!("loses its last copy; to use that first: shoal volume promote {volume}"))
+            }
+            Departure::Removal | Departure::Drain => {
+                (EffectKind::Warning, "needs another node for its standby copy".to_owned())
+            }
+            Departure::Stop | Departure::Reboot => {
+                (EffectKind::Detail, format!("has no standby until {} is back", self.name_of(node)))
+            }
+        };
+        Some(of_volume(kind, volume, &format!("volume {volume} {result}")))
+    }
+
+    /// Returns the outages of the services that stop without a majority, if that needs `node`.
+    fn loss_of_majority(&self, node: &NodeId) -> Vec<Effect> {
+        let others = self.side.present.saturating_sub(1);
+        let is_needed = others > 0 && 2 * others <= self.side.voters && 2 * self.side.present > self.side.voters;
+        if !is_needed || !self.is_trusted(node) {
+            return Vec::new();
+        }
+        let stopping = self.services().filter(|(row, _)| row.spec.partition.stop_after_ms.is_some());
+        let outage = |name: &str| {
+            let text = format!("service {name} will be unavailable until the mesh has a majority again");
+            of_service(EffectKind::Outage, name, &text)
+        };
+        stopping.map(|(row, _)| outage(&row.spec.name)).collect()
+    }
+
+    /// Returns the losses of data if `node` is removed. `listed` are the needed volumes that the
+    /// node itself lists, and `targets` the volumes that move first.
+    #[must_use]
+    pub fn volume_losses(
+        &self,
+        node: &NodeId,
+        mut listed: BTreeSet<String>,
+        targets: &BTreeMap<String, NodeId>,
+    ) -> Vec<Effect> {
+        let name = self.name_of(node);
+        let advice = match self.nodes.get(node).is_some_and(|node| node.liveness == NodeLiveness::Alive) {
+            true => format!("; to keep it, first run: shoal node drain --move-volumes {name}"),
+            false => String::new(),
+        };
+        let homes = self.homes().filter(|home| home.home() == Some(node));
+        let homes: BTreeMap<&String, &VolumeHome> = homes.map(|home| (&home.volume, home)).collect();
+        listed.extend(homes.keys().map(|volume| (*volume).clone()));
+        let loss = |volume: &String| {
+            let text = match homes.get(volume).and_then(|home| self.standby_of(home)) {
+                Some((holder, _)) => {
+                    format!("volume {volume} loses the data since its standby copy on {}", self.name_of(&holder.node))
+                }
+                None => format!("volume {volume} has its only data on {name}, and is lost to the mesh"),
+            };
+            of_volume(EffectKind::Loss, volume, &(text + &advice))
+        };
+        listed.iter().filter(|volume| !targets.contains_key(*volume)).map(loss).collect()
+    }
+
+    /// Returns the effects of creating the service `next`, or of changing a service to it. `state`
+    /// is the first state of the change's rollout, if it starts one.
+    #[must_use]
+    pub fn change_effects(&self, next: &Service, state: Option<RolloutState>) -> Vec<Effect> {
+        let name = &next.spec.name;
+        let known = self.services.get(name);
+        let unconfirmed = known.filter(|_| state.is_some() && next.spec.standby.is_some());
+        let texts = [
+            (EffectKind::Warning, self.single_voter_warning(next)),
+            (EffectKind::Wait, unconfirmed.and_then(|known| self.unconfirmed_warning(known))),
+            (EffectKind::Interruption, self.downtime_warning(next, state)),
+        ];
+        texts.into_iter().filter_map(|(kind, text)| Some(of_service(kind, name, &text?))).collect()
+    }
+
+    fn present_members(&self) -> impl Iterator<Item = &Node> {
+        self.trusted().filter(|node| !self.is_gone(&node.id))
+    }
+
+    /// Warns if `next` newly relies on a failover that a mesh of two cannot always make.
+    fn single_voter_warning(&self, next: &Service) -> Option<String> {
+        let spec = &next.spec;
+        let is_known =
+            |(row, _): (&service::ServiceRow, &Service)| row.spec.is_single() && row.spec.standby == spec.standby;
+        let is_new = spec.is_single() && !self.service(&spec.name).is_some_and(is_known);
+        (is_new && self.present_members().count() == 2).then(|| {
+            format!(
+                "a mesh of two has one voter for locks; if that node fails, service {} stops on either node, and \
+                 starts again only when the voter is back or after `shoal lock recover`; add a third member",
+                spec.name
+            )
+        })
+    }
+
+    /// Warns if too few nodes answer to confirm the home of a volume with a standby.
+    fn unconfirmed_warning(&self, known: &Known) -> Option<String> {
+        let is_alive = |node: &&Node| node.liveness == NodeLiveness::Alive;
+        if 2 * self.present_members().filter(is_alive).count() > self.present_members().count() {
+            return None;
+        }
+        self.homes_of_service(known).into_iter().find_map(|home| {
+            let holder = self.nodes.get(&self.standby_of(home)?.0.node).filter(|holder| !is_alive(holder))?;
+            Some(format!(
+                "service {} keeps its running instance until {} answers, which has the standby of volume {}",
+                known.row.spec.name,
+                holder.name(),
+                home.volume
+            ))
+        })
+    }
+
+    fn homes_of_service(&self, known: &Known) -> Vec<&VolumeHome> {
+        let slots = 0..known.service.spec.replicas().unwrap_or(0);
+        slots.flat_map(|slot| self.homes_of_slot(known, &Slot::Number(slot))).collect()
+    }
+
+    /// Returns the effects of removing a service.
+    #[must_use]
+    pub fn removal_effects(&self, name: &str) -> Vec<Effect> {
+        let Some(known) = self.services.get(name) else { return Vec::new() };
+        let mut effects = Vec::new();
+        for row in self.instances_of(&known.row.id).filter(|row| !row.phase.ended()) {
+            let text = format!("{} stops on {}", row.slot.task_name(name), self.name_of(&row.node));
+            effects.push(of_service(EffectKind::Detail, name, &text));
+        }
+        for home in self.homes_of_service(known).into_iter().filter(|home| home.home().is_some()) {
+            let volume = &home.volume;
+            let text = format!("volume {volume} stays on {}", self.name_of(&home.node));
+            effects.push(of_volume(EffectKind::Detail, volume, &text));
+        }
+        let spec = &known.service.spec;
+        let copies = [("standby copies", spec.standby.is_some()), ("scheduled backups", spec.backup.is_some())];
+        for (copies, _) in copies.into_iter().filter(|(_, exist)| *exist) {
+            effects.push(of_service(EffectKind::Warning, name, &format!("the {copies} of service {name} end")));
+        }
+        effects
+    }
+}
+
+/// Describes the outcome for one instance.
+fn fate(step: &Move, departure: Departure) -> Effect {
+    let instance = &step.instance;
+    let why = step.why.as_deref().unwrap_or_default();
+    let (kind, text) = match (&step.to, step.awaits_replacement, departure) {
+        (Some(to), true, Departure::Drain | Departure::Reboot) => {
+            (EffectKind::Detail, format!("{instance} moves to {to}"))
+        }
+        (Some(to), ..) => (EffectKind::Detail, format!("{instance} stops, then starts on {to}")),
+        (None, true, Departure::Drain) => {
+            (EffectKind::Wait, format!("{instance} keeps running here until it is replaced: {why}"))
+        }
+        (None, ..) => (EffectKind::Detail, format!("{instance} stops, and starts nowhere else: {why}")),
+    };
+    of_service(kind, &step.service, &text)
+}

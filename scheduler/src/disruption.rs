@@ -1,0 +1,91 @@
+//! The plan of a disruptive command: its effects on everything that the mesh runs or keeps.
+//!
+//! [`Core`](crate::core::Core) predicts the effects on replicas, volumes and standby copies. The
+//! operation `disruption` of the crate `node` adds those of the other features, and carries the
+//! handovers out. `docs/reference/disruptions.md` describes the plans for users.
+
+use crate::condition::{Subject, TEXT_CHARS_MAX, one_line};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+/// The way in which a node stops to work for the mesh.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Departure {
+    /// Only the node process stops, for a while.
+    Stop,
+    /// The host stops, for a while.
+    Reboot,
+    /// The node runs on without replicas.
+    Drain,
+    /// The node leaves the mesh or is evicted.
+    Removal,
+}
+
+/// The class of an [`Effect`], in rising order of its weight.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum EffectKind {
+    /// An ordinary consequence. Only a dry run shows it.
+    Detail,
+    /// The command first gives something to another node.
+    Handover,
+    /// Nothing stops now, but the operator should know.
+    Warning,
+    /// The change does not finish until an obstacle is gone.
+    Wait,
+    /// A service is unavailable, and comes back by itself.
+    Interruption,
+    /// Something stops until the node returns, or until an operator acts.
+    Outage,
+    /// Data is lost to the mesh.
+    Loss,
+}
+
+/// One effect of a disruptive command.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
+pub struct Effect {
+    pub kind: EffectKind,
+    pub subject: Subject,
+    /// One line that stands alone.
+    pub text: String,
+}
+
+impl Effect {
+    /// Creates an effect. The text may quote other nodes.
+    #[must_use]
+    pub fn new(kind: EffectKind, subject: Subject, text: &str) -> Self {
+        Self { kind, subject, text: one_line(text, TEXT_CHARS_MAX) }
+    }
+
+    /// Returns true if the effect needs the operator's confirmation.
+    #[must_use]
+    pub fn is_harm(&self) -> bool {
+        self.kind >= EffectKind::Outage
+    }
+}
+
+/// The effects of a disruptive command.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
+pub struct DisruptionPlan {
+    /// The id of the node, or the name of the service.
+    pub subject: String,
+    /// The effects, the heaviest last.
+    pub effects: Vec<Effect>,
+}
+
+impl DisruptionPlan {
+    /// Creates a plan, and puts its effects in order.
+    #[must_use]
+    pub fn new(subject: String, mut effects: Vec<Effect>) -> Self {
+        effects.sort_by_key(|effect| effect.kind);
+        Self { subject, effects }
+    }
+
+    /// Returns true if the command needs the operator's confirmation.
+    #[must_use]
+    pub fn has_harm(&self) -> bool {
+        self.effects.iter().any(Effect::is_harm)
+    }
+}
