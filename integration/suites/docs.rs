@@ -57,7 +57,7 @@ impl Drop for Hosts {
     fn drop(&mut self) {
         for host in &self.0 {
             if host.root().join("run/node.sock").exists() {
-                let _ = host.shoal(["mesh", "down"]).deadline(Duration::from_secs(40)).attempt();
+                let _ = host.shoal(["mesh", "down", "--yes"]).deadline(Duration::from_secs(40)).attempt();
             }
         }
     }

@@ -235,7 +235,7 @@ fn commands_check_the_volume_of_a_running_replica_first() {
     expect_text(&restart.expect_code(code).stderr, "missing");
     assert_eq!(container(node), running);
     let _ = shoal(node, "volume adopt n1:typo").run().expect_failure();
-    expect_text(&shoal(node, "mesh leave --yes").run().expect_success().stderr, "only data on this node: data");
+    expect_text(&shoal(node, "mesh leave --yes").run().expect_success().stderr, "data has its only data on n1");
 }
 
 #[test]

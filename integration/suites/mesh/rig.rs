@@ -180,7 +180,7 @@ impl Drop for Node {
     fn drop(&mut self) {
         // Stop the node first, so that it does not restart the containers that `Host::drop`
         // removes.
-        let _ = self.host.shoal(["mesh", "down"]).deadline(Duration::from_secs(40)).attempt();
+        let _ = self.host.shoal(["mesh", "down", "--yes"]).deadline(Duration::from_secs(40)).attempt();
     }
 }
 
