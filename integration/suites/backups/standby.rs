@@ -1,5 +1,7 @@
 //! Standby copies on three nodes: their promotion, and the return of the former home.
 
+mod planned;
+
 use crate::mesh::disks::{api, freeze};
 use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE};
 use integration::{Host, eventually, soon};

@@ -173,3 +173,34 @@ fn every_key_opens_the_repositories_after_a_partition() {
         assert_eq!(restic(folder.path(), key.trim()).args(["list", "snapshots"]).ok().lines().count(), 3);
     }
 }
+
+/// Returns three nodes. Only the store of n2 has a backup of the volume `data` of n1.
+fn mesh_with_one_copy() -> Mesh {
+    let mut mesh = Mesh::with(&[&[], &[]]);
+    let _ = shoal(&mesh.nodes[0], &format!("run --rm -v data:/data {IMAGE} cp /bin/busybox /data")).ok();
+    let _ = shoal(&mesh.nodes[0], "volume backup data").ok();
+    let host = Host::new("node");
+    let address = mesh.lan.plug(&host);
+    mesh.join(host, address, &[]);
+    mesh.all_alive();
+    mesh
+}
+
+#[test]
+fn a_store_that_leaves_hands_its_snapshots_over() {
+    let mesh = mesh_with_one_copy();
+    let output = messages(&mesh.nodes[1], "mesh leave --yes", true);
+    has(&shoal(&mesh.nodes[0], "volume snapshots --format {{.Target}}").run().stdout, "n3:");
+    has(&output, "are copied to other stores");
+    let _ = shoal(&mesh.nodes[0], "volume restore data --replace").ok();
+    assert!(mesh.nodes[0].host.root().join("data/volumes/data/_data/busybox").exists());
+}
+
+#[test]
+fn a_drained_store_copies_its_snapshots() {
+    let mesh = mesh_with_one_copy();
+    let _ = shoal(&mesh.nodes[0], "node drain n2").ok();
+    eventually("the new store has the snapshot", 2 * PATIENCE, || {
+        shoal(&mesh.nodes[0], "volume snapshots --format {{.Target}}").run().stdout.contains("n3:").then_some(())
+    });
+}

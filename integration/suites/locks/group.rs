@@ -1,8 +1,9 @@
 //! The consensus group on real nodes: its formation, the loss of voters, and its recovery.
 
 use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE};
-use integration::{Scratch, eventually};
+use integration::{Scratch, eventually, unchanged};
 use serde_json::Value;
+use std::time::Duration;
 
 fn status(node: &Node) -> Option<Value> {
     serde_json::from_str(&node.shoal(["lock", "status", "-o", "json"]).run().stdout).ok()
@@ -73,4 +74,37 @@ fn the_group_replaces_a_voter_and_recovers_from_the_loss_of_its_majority() {
     let _ = first.shoal(["mesh", "leave", "--yes"]).ok();
     voters(second, 1);
     assert_eq!(succeeds(fourth, &["kv", "--consistent", "get", "color"]), "blue");
+}
+
+/// Checks that a `single` replica on `home` outlasts `disruption` and a whole lease after it.
+fn keeps_single_replica(home: &Node, disruption: impl FnOnce()) {
+    home.load_image();
+    let create = format!("service create --name db --partition single --constraint node.name=={}", home.name);
+    let _ = home.shoal(create.split(' ')).args([IMAGE, "sleep", "1000"]).deadline(2 * PATIENCE).ok();
+    let replica = || succeeds(home, &["ps", "-q", "--filter", "label=shoal.service=db"]);
+    let before = replica();
+    disruption();
+    unchanged("the replica keeps its lease", Duration::from_secs(20), replica);
+    assert_eq!(replica(), before);
+    succeeds(home, &["kv", "--consistent", "put", "color", "blue"]);
+}
+
+#[test]
+fn the_removal_of_two_running_voters_keeps_the_majority() {
+    let mesh = Mesh::new();
+    let last = &mesh.nodes[2];
+    keeps_single_replica(last, || {
+        voters(last, 3);
+        let _ = last.shoal(["node", "rm", "--force", "--yes", "n1", "n2"]).deadline(2 * PATIENCE).ok();
+    });
+}
+
+#[test]
+fn the_only_voter_passes_its_vote_on_before_it_stops() {
+    let mesh = Mesh::with(&[&[], &[]]);
+    let [voter, other] = &mesh.nodes[..] else { panic!("two nodes") };
+    keeps_single_replica(other, || {
+        assert_eq!(voters(other, 1), ["n1"]);
+        succeeds(voter, &["mesh", "down"]);
+    });
 }

@@ -231,3 +231,29 @@ fn pushes_survive_a_lost_member_and_retention_spares_what_services_need() {
     let _ = shoal(first, "registry disable").ok();
     assert_eq!(shoal(first, "route ls -q").ok().trim(), "");
 }
+
+#[test]
+fn a_member_that_leaves_hands_its_blobs_over() {
+    let mesh = Mesh::new();
+    let first = &mesh.nodes[0];
+    let _ = shoal(first, "project create test").ok();
+    let client =
+        Client { mesh: &mesh, token: shoal(first, "robot create test/ci --role developer").ok().trim().to_owned() };
+    let _ = shoal(first, &format!("registry enable {HOST}")).ok();
+    for node in 0..3 {
+        let answers = || (client.send(node, "GET", "/v2/", b"").status == 200).then_some(());
+        eventually(&format!("node {node} answers"), PATIENCE, answers);
+    }
+    await_links(&mesh.nodes);
+    let (base, blobs) = test_image();
+    client.push_images(&base, &blobs);
+    let before = copies(&status(first));
+    let leaving = if before[1] > before[2] { 1 } else { 2 };
+    let output = shoal(&mesh.nodes[leaving], "mesh leave --yes").run().expect_success().stderr;
+    // The other survivor fails before a repair could copy anything.
+    mesh.nodes[3 - leaving].kill();
+    for part in base["layers"].as_array().unwrap().iter().chain([&base["config"]]) {
+        client.expect(200, 0, "GET", &format!("/v2/test/api/blobs/{}", part["digest"].as_str().unwrap()), b"");
+    }
+    assert!(output.contains("blobs of the registry"), "{output}");
+}

@@ -1,5 +1,7 @@
 //! Tests the choice, removal and promotion of standby copies, and the return of a replaced home.
 
+mod plans;
+
 use super::disks::set_fitness;
 use super::homes::{restart, with_volume};
 use super::*;

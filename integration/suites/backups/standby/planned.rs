@@ -1,0 +1,157 @@
+//! Planned stops and updates of a replica with a standby lose no write and stop nothing unasked.
+
+use super::{container, explained, inside};
+use crate::mesh::disks::api;
+use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE};
+use integration::{Cmd, Scratch, eventually, soon, unchanged};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use std::os::unix::fs::PermissionsExt as _;
+use std::time::Duration;
+
+const FAILS_OVER: &str = "--partition single --standby-max-loss 10m";
+
+fn shoal(node: &Node, line: &str) -> Cmd {
+    node.shoal(line.split_whitespace()).deadline(3 * PATIENCE)
+}
+
+/// Creates the service `db`, whose standby is not renewed during a test. Returns its warnings.
+fn create(mesh: &Mesh, flags: &str) -> String {
+    mesh.nodes.iter().for_each(Node::load_image);
+    let line = format!(
+        "service create --name db --detach --stop-grace-period 100ms --standby-every 5m --mount \
+         type=volume,source=data,target=/data --mount type=volume,source=log,target=/log {flags} {IMAGE} sleep 1000"
+    );
+    shoal(&mesh.nodes[0], &line).run().expect_success().stderr
+}
+
+/// Waits for the standby, and then makes a write that it lacks. Returns the home and the holder.
+fn write_after_the_copy(mesh: &Mesh) -> (&Node, &Node) {
+    let home = eventually("the replica runs", PATIENCE, || mesh.nodes.iter().find(|it| inside(it, "true").is_some()));
+    let holder = soon(2 * PATIENCE, || {
+        let view = api(home, "volumes");
+        let is_own = |volume: &&serde_json::Value| volume["name"] == "data" && volume["node_name"] == *home.name;
+        let name = view["volumes"].as_array()?.iter().find(is_own)?["standby"]["node"].clone();
+        mesh.nodes.iter().find(|node| name == *node.name)
+    });
+    let holder = holder.unwrap_or_else(|| panic!("there is no standby: {}", explained(home)));
+    inside(home, "echo row > /data/rows; echo line > /log/lines").expect("the replica runs");
+    (home, holder)
+}
+
+#[track_caller]
+fn has_the_write(node: &Node) {
+    let read = soon(2 * PATIENCE, || inside(node, "cat /data/rows /log/lines; true"));
+    assert_eq!(read.as_deref(), Some("row\nline\n"), "{}", explained(node));
+}
+
+fn terminate(node: &Node) {
+    kill(Pid::from_raw(node.agent()), Signal::SIGTERM).expect("the process exists");
+    let socket = node.host.root().join("run/node.sock");
+    eventually("the node has stopped", 3 * PATIENCE, || (!socket.exists()).then_some(()));
+}
+
+#[test]
+fn a_reboot_hands_the_replica_over_with_all_its_writes() {
+    let mesh = Mesh::new();
+    create(&mesh, FAILS_OVER);
+    let (home, holder) = write_after_the_copy(&mesh);
+    let output = shoal(home, "mesh down --reboot").run().expect_success().stderr;
+    has_the_write(holder);
+    assert!(output.contains(&format!("volume data moves to {}", holder.name)), "{output}");
+}
+
+#[test]
+fn a_stop_and_a_removal_hand_the_replica_over_too() {
+    let mesh = Mesh::new();
+    create(&mesh, FAILS_OVER);
+    let (first, second) = write_after_the_copy(&mesh);
+    let _ = shoal(first, "mesh down").ok();
+    has_the_write(second);
+    first.up(None);
+    mesh.all_alive();
+
+    inside(second, "rm /data/rows /log/lines").expect("the replica runs");
+    let (_, third) = write_after_the_copy(&mesh);
+    let remove = format!("node rm --force {}", second.name);
+    eventually("the other node knows the standby", PATIENCE, || {
+        shoal(third, &format!("{remove} --dry-run")).ok().contains("volume data moves to").then_some(())
+    });
+    let _ = shoal(third, &remove).ok();
+    has_the_write(third);
+}
+
+#[test]
+fn the_shutdown_of_a_host_hands_the_replica_over() {
+    let programs = Scratch::new("systemctl");
+    let program = programs.join("systemctl");
+    std::fs::write(&program, "#!/bin/sh\necho stopping\n").expect("the folder is writable");
+    std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o755)).expect("the file exists");
+    let path = format!("{}:{}", programs.path().display(), std::env::var("PATH").expect("it is set"));
+    let mesh = Mesh::new();
+    for node in &mesh.nodes {
+        let _ = shoal(node, "mesh down").ok();
+        let _ = shoal(node, "mesh up --detach").env("PATH", &path).ok();
+        mesh.all_alive();
+    }
+    create(&mesh, FAILS_OVER);
+    let (home, holder) = write_after_the_copy(&mesh);
+    terminate(home);
+    home.kill();
+    has_the_write(holder);
+}
+
+#[test]
+fn a_standby_waits_for_a_home_whose_process_was_stopped() {
+    let mesh = Mesh::new();
+    create(&mesh, FAILS_OVER);
+    let (home, holder) = write_after_the_copy(&mesh);
+    terminate(home);
+    eventually("the standby says why it waits", 2 * PATIENCE, || {
+        assert_eq!(container(holder), None, "the standby was promoted");
+        explained(holder).contains("announced its return").then_some(())
+    });
+    unchanged("the standby outwaits the lease", Duration::from_secs(20), || container(holder));
+    assert_eq!(container(holder), None);
+    home.up(None);
+    has_the_write(home);
+}
+
+#[test]
+fn an_update_keeps_the_replica_while_the_only_other_node_is_off() {
+    let mesh = Mesh::with(&[&[], &[]]);
+    create(&mesh, "");
+    let (home, holder) = write_after_the_copy(&mesh);
+    let running = container(home);
+    holder.kill();
+    eventually("the holder is down", PATIENCE, || (home.json(&["mesh", "status"])["down"] == 1).then_some(()));
+    let warnings = shoal(home, "service update --force --detach db").run().expect_success().stderr;
+    eventually("the update waits", PATIENCE, || {
+        explained(home).contains("confirms that it has the current data").then_some(())
+    });
+    assert_eq!(container(home), running, "the replica was stopped");
+    assert!(warnings.contains(&format!("until {} answers", holder.name)), "{warnings}");
+
+    let plan = shoal(home, "mesh down --reboot").run().expect_failure().stderr;
+    assert!(plan.contains("service db will be unavailable") && plan.contains("--yes"), "{plan}");
+    holder.up(None);
+    eventually("the update ends", 2 * PATIENCE, || container(home).filter(|new| Some(new) != running.as_ref()));
+    has_the_write(home);
+}
+
+#[test]
+fn a_mesh_of_two_says_that_it_needs_its_only_voter() {
+    let mesh = Mesh::with(&[&[], &[]]);
+    let [voter, other] = &mesh.nodes[..] else { panic!("two nodes") };
+    let _ = shoal(voter, "node pause n2").ok();
+    let warnings = create(&mesh, FAILS_OVER);
+    assert!(warnings.contains("a mesh of two has one voter"), "{warnings}");
+    eventually("the replica runs", PATIENCE, || container(voter));
+    let _ = shoal(voter, "node activate n2").ok();
+    write_after_the_copy(&mesh);
+    mesh.lan.cable(voter.plug, false);
+    voter.kill();
+    eventually("the hint appears", 2 * PATIENCE, || explained(other).contains("shoal volume promote").then_some(()));
+    let refusal = shoal(other, "volume promote --force data").run().expect_failure().stderr;
+    assert!(refusal.contains("shoal lock recover"), "{refusal}");
+}

@@ -1,0 +1,62 @@
+//! Tests the plans of disruptive commands.
+
+use super::*;
+use crate::disruption::{Departure, Effect, EffectKind};
+
+fn harms(effects: Vec<Effect>) -> Vec<String> {
+    effects.into_iter().filter(Effect::is_harm).map(|effect| effect.text).collect()
+}
+
+#[test]
+fn a_removal_hands_volumes_to_a_live_standby_and_otherwise_names_the_loss() {
+    let mut case = Case::new();
+    let home = id(case.home);
+    let plan = |case: &Case| {
+        let core = case.core(case.third());
+        let targets = core.volume_handovers(&home, Departure::Removal);
+        let effects = core.departure_effects(&home, Departure::Removal, &targets);
+        (harms([effects, core.volume_losses(&home, BTreeSet::new(), &targets)].concat()), targets)
+    };
+    assert_eq!(plan(&case), (Vec::new(), BTreeMap::from([("data".to_owned(), id(case.holder))])));
+    case.set_liveness(case.holder, NodeLiveness::Down);
+    let (harms, targets) = plan(&case);
+    assert!(targets.is_empty() && harms[0].contains("service web will be unavailable"), "{harms:?}");
+    assert!(harms[1].contains("loses the data since its standby copy"), "{harms:?}");
+}
+
+#[test]
+fn a_node_that_returns_hands_over_only_what_asks_for_a_failover() {
+    let mut case = Case::new();
+    let home = id(case.home);
+    let none = BTreeMap::new();
+    let core = case.core(case.home);
+    assert_eq!(core.volume_handovers(&home, Departure::Reboot), none);
+    assert_eq!(core.departure_effects(&home, Departure::Stop, &none), []);
+    assert_eq!(harms(core.departure_effects(&home, Departure::Reboot, &none)).len(), 1);
+    case.sim.put_service(with_max_loss(), 2, None);
+    case.sim.run(1);
+    assert_eq!(case.core(case.home).volume_handovers(&home, Departure::Stop).len(), 1);
+    assert_eq!(harms(case.core(case.home).departure_effects(&home, Departure::Stop, &none)).len(), 1);
+}
+
+#[test]
+fn the_removal_of_a_holder_is_a_loss_once_the_home_is_lost() {
+    let mut case = Case::new();
+    let kinds = |case: &Case| -> Vec<EffectKind> {
+        let effects = case.core(case.third()).departure_effects(&id(case.holder), Departure::Removal, &BTreeMap::new());
+        effects.iter().map(|effect| effect.kind).collect()
+    };
+    assert_eq!(kinds(&case), [EffectKind::Warning]);
+    case.set_liveness(case.home, NodeLiveness::Down);
+    assert_eq!(kinds(&case), [EffectKind::Loss]);
+}
+
+#[test]
+fn only_a_mesh_of_two_warns_of_its_single_voter() {
+    for (members, count) in [(1, 0), (2, 1), (3, 0)] {
+        let mut sim = Sim::new(members, 1);
+        sim.run(1_000);
+        let effects = sim.cores[0].as_ref().unwrap().change_effects(&with_max_loss().accept().unwrap(), None);
+        assert_eq!(effects.len(), count, "{effects:?}");
+    }
+}
