@@ -10,7 +10,7 @@ use backup::store::{Kind, Name, Range};
 use backup::{Error, ErrorKind, Filter, Key, Phase, Request, SnapshotInfo, Target};
 use rustic_core::repofile::{BlobType, IndexBlob, SnapshotFile};
 use rustic_core::{DataId, TreeId};
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::path::Path;
 
 /// The size from which the copied blobs of one type are written as a pack.
@@ -28,12 +28,16 @@ pub(crate) fn copy(
     let source = open(target, request, from, keys)?;
     let _reading = Lock::take(&source, Mode::Shared, PATIENCE)?;
     let lock = Lock::take(target, Mode::Shared, PATIENCE)?;
-    let present: HashSet<String> = snapshots::list(target, filter)?.iter().map(|it| identity(&it.info)).collect();
+    // The id that each backup has in the target.
+    let mut present: HashMap<String, String> =
+        snapshots::list(target, filter)?.into_iter().map(|it| (identity(&it.info), it.info.id)).collect();
+    let identities: HashMap<String, String> =
+        snapshots::list(&source, filter)?.into_iter().map(|it| (it.info.id.clone(), identity(&it.info))).collect();
     let is_missing = |file: &SnapshotFile| {
         let info = snapshots::info(file);
-        file.tags.contains("shoal") && filter.matches(&info) && !present.contains(&identity(&info))
+        file.tags.contains("shoal") && filter.matches(&info) && !present.contains_key(&identity(&info))
     };
-    let files = source.opened.get_matching_snapshots(is_missing).map_err(damaged)?;
+    let mut files = source.opened.get_matching_snapshots(is_missing).map_err(damaged)?;
     let indexed = source.indexed()?;
     let mut copier = Copier {
         source: &source,
@@ -55,16 +59,22 @@ pub(crate) fn copy(
     let indexed = target.indexed()?;
     let mut whole = HashSet::new();
     let count = files.len();
-    for file in files {
+    files.sort_by_key(|file| file.time.timestamp());
+    // A parent comes first whatever its date, because its child needs its new id.
+    while let Some(at) = files.iter().position(|file| files.iter().all(|other| file.parent != Some(other.id))) {
+        let file = files.remove(at);
         if let Err(error) = verify::check_tree(&indexed, file.tree, &mut whole) {
             failure = failure.or(Some(error));
             continue;
         }
-        let file = SnapshotFile { id: SnapshotFile::default().id, parent: None, parents: Vec::new(), ..file };
+        let info = snapshots::info(&file);
+        let parent = info.parent.as_ref().and_then(|id| present.get(identities.get(id)?)?.parse().ok());
+        let file = SnapshotFile { id: SnapshotFile::default().id, parent, parents: Vec::new(), ..file };
         lock.confirm()?;
         let name = target.backend.add(Kind::Snapshot, target.cipher.seal_json(&file)?)?;
         // If the write stalled, a prune may have taken the lock and missed the snapshot.
         lock.confirm().inspect_err(|_| target.backend.discard(name))?;
+        present.insert(identity(&info), name.1.to_string());
     }
     failure.map_or(Ok(count), Err)
 }

@@ -425,6 +425,7 @@ fn snapshots_are_copied_once_and_restore_without_their_source() {
     drop(old);
     let Ok(Outcome::Snapshots(list)) = new.run(Action::List { filter: Filter::default() }) else { panic!("no list") };
     assert_eq!(list.iter().map(|snapshot| snapshot.time_ms).collect::<Vec<_>>(), times);
+    assert_eq!(list[1].parent.as_ref(), Some(&list[0].id));
     new.run(VERIFY).unwrap();
     new.restore("again", false).unwrap();
     assert!(fs::read(new.file("again", "file")).unwrap() == bytes);
