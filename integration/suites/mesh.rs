@@ -29,6 +29,7 @@ mod secrets;
 mod services;
 mod sharing;
 mod spread;
+mod stack_plans;
 mod stack_releases;
 mod stacks;
 mod trust;

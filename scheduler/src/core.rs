@@ -35,6 +35,7 @@ mod scale;
 mod sharing;
 mod sides;
 mod sources;
+mod spare;
 mod spread;
 mod stacks;
 mod standby;

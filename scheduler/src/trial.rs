@@ -14,8 +14,10 @@ use service::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Without `auto_promote`, the lack of a verdict is reported after waiting this long.
-const UNJUDGED_MS: Ms = 60_000;
+/// Begins the message of an update that awaits its promotion without a passing verdict.
+const UNPROVEN: &str = "not known to work: ";
+/// Takes the place of [`UNPROVEN`] once the automatic promotion is due.
+pub(crate) const BLOCKED: &str = "not known to work, so it is not promoted automatically: ";
 
 /// The inputs that only the steward has, because only it reads the counters of the proxies.
 #[derive(Debug)]
@@ -25,10 +27,17 @@ pub struct Review<'a> {
     pub waited_ms: Ms,
 }
 
-/// Returns the waiting time after which the update is promoted, or the obstacle is reported.
-#[must_use]
-pub fn review_after_ms(row: &ServiceRow) -> Ms {
-    row.spec.rollout.auto_promote_ms.unwrap_or(UNJUDGED_MS)
+/// Returns the commands that end the wait of an update. `message` is that of its rollout. Only a
+/// passing verdict recommends the promotion.
+pub(crate) fn remedy(row: &ServiceRow, message: &str) -> String {
+    let name = &row.spec.name;
+    let promote = format!("shoal service promote {name}");
+    let abort = format!("abort it: shoal service rollback {name}");
+    if message.is_empty() && row.spec.rollout.error_limit().is_some() {
+        format!("finish it: {promote}; or {abort}")
+    } else {
+        format!("do not promote it untested; {abort}; or, after a test of your own: {promote}")
+    }
 }
 
 /// Returns true if the replica gets a candidate before the promotion.
@@ -66,24 +75,24 @@ pub fn step(row: &ServiceRow, facts: &Facts<'_>, review: Option<&Review<'_>>) ->
     let is_ready = facts.wanted.iter().map(|slot| &facts.slots[slot]).all(|view| {
         view.current.iter().chain(&view.leaving).any(|own| own.revision == facts.service.revision && own.works())
     });
+    let is_due = row.spec.rollout.auto_promote_ms.is_some_and(|delay_ms| review.waited_ms >= delay_ms);
+    let lead = if is_due { BLOCKED } else { UNPROVEN };
+    let message = match review.verdict {
+        _ if facts.wanted.is_empty() => format!("{lead}the service has no replicas"),
+        Verdict::Unknown(reason) => format!("{lead}{reason}"),
+        Verdict::Failing(_) => format!("{lead}the canary fails too many requests"),
+        Verdict::Passing => String::new(),
+    };
     match (rollout.state == RolloutState::AwaitingPromotion, is_ready) {
-        (false, true) if facts.monitored => return enter(RolloutState::AwaitingPromotion, ""),
+        (false, true) if facts.monitored => return enter(RolloutState::AwaitingPromotion, &message),
         (false, _) => return place,
         (true, false) => return enter(RolloutState::Updating, ""),
         (true, true) => {}
     }
-    let is_due = review.waited_ms >= review_after_ms(row);
-    let obstacle = match review.verdict {
-        _ if !is_due => "",
-        _ if facts.wanted.is_empty() => "the service has no replicas",
-        Verdict::Unknown(reason) => reason,
-        Verdict::Passing | Verdict::Failing(_) => "",
-    };
-    let may_promote = row.spec.rollout.auto_promote_ms.is_some() && *review.verdict == Verdict::Passing;
-    if is_due && may_promote && obstacle.is_empty() && facts.monitored {
+    if is_due && message.is_empty() && facts.monitored {
         return Step { promote: true, ..enter(RolloutState::Updating, "") };
     }
-    if obstacle == rollout.message { place } else { enter(RolloutState::AwaitingPromotion, obstacle) }
+    if message == rollout.message { place } else { enter(RolloutState::AwaitingPromotion, &message) }
 }
 
 /// Returns true if an instance of the service gets no traffic, even if no other instance does.

@@ -90,9 +90,13 @@ mod shared {
             stderr.contains("shoal service promote staged_api") && stderr.contains("after the promotion"),
             "{stderr}"
         );
+        // No route leads to the canary.
+        assert!(stderr.contains("nothing will judge the canary of service staged_api"), "{stderr}");
+        assert!(stderr.contains("do not promote it untested") && !stderr.contains("finish it"), "{stderr}");
         let is_web_updated = || shoal(node, "service inspect staged_web").stdout.contains("1002");
         assert!(!is_web_updated());
-        let _ = shoal(node, "service promote -d staged_api").expect_success();
+        let stderr = shoal(node, "service promote -d staged_api").expect_success().stderr;
+        assert!(stderr.contains("is not known to work"), "{stderr}");
         eventually("the release updates web", PATIENCE, || is_web_updated().then_some(()));
     }
 }

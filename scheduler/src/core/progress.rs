@@ -135,10 +135,17 @@ impl Core {
                 row.failure != Some(FailureKind::MissingSource) || self.lacks_source_everywhere(known, &row.slot)
             })
             .collect();
+        // Waiting for the deadline cannot help if no node may ever take the additional instance.
+        let has_deadline = known.service.spec.update_deadline().is_some();
+        let rollout = self.current_rollout(known).filter(|_| has_deadline && !progress.unplaced.is_empty());
+        let no_place = rollout.and_then(|rollout| self.lacks_spare_place(&known.row, &known.service, rollout.state));
+        let unplaced = progress.unplaced.keys().filter(|_| no_place.is_some());
         let (kind, cause) = if let Some(row) = failed.first() {
             let cause = format!("{} failed on {}: {}", row.slot.task_name(name), self.name_of(&row.node), reason(row));
             let log = row.last_log.as_ref().map_or_else(String::new, |line| format!("{LAST_LOG}{line}"));
             (RolloutFailure::InstanceFailed, cause + &log)
+        } else if let Some(cause) = &no_place {
+            (RolloutFailure::NoFit, cause.clone())
         } else if let Some(slot) = progress.overdue.first() {
             let deadline =
                 show_duration(Duration::from_millis(known.service.spec.update_deadline().unwrap_or_default()));
@@ -148,7 +155,7 @@ impl Core {
             return Failures::default();
         };
         Failures {
-            slots: failed.iter().map(|row| &row.slot).chain(&progress.overdue).cloned().collect(),
+            slots: failed.iter().map(|row| &row.slot).chain(&progress.overdue).chain(unplaced).cloned().collect(),
             kind: Some(kind),
             cause: cause.chars().take(CAUSE_CHARS_MAX).collect(),
         }

@@ -117,7 +117,10 @@ impl Core {
         };
         match rollout {
             Some(rollout) if rollout.state == RolloutState::AwaitingPromotion => {
-                standing(Stage::Pending, format!("awaits its promotion: shoal service promote {}", spec.name))
+                let message = &rollout.message;
+                let doubt = if message.is_empty() { String::new() } else { format!(", but is {message}") };
+                let remedy = crate::trial::remedy(&known.row, message);
+                standing(Stage::Pending, format!("awaits its promotion{doubt} ({remedy})"))
             }
             Some(rollout) if rollout.state.is_running() => standing(Stage::Pending, format!("updating, {progress}")),
             _ if ready == slots.len() => standing(Stage::Ready, progress),

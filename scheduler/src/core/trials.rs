@@ -6,8 +6,8 @@ use super::leaving::MUST_LEAVE;
 use super::stewardship::Wake;
 use super::{Core, Known};
 use crate::reconcile::{NodeEffect, SlotView};
+use crate::trial::has_candidate;
 use crate::trial::meter::{Canary, Meter, Readings, Verdict};
-use crate::trial::{has_candidate, review_after_ms};
 use service::{InstanceRow, Ms, Phase, RolloutState, RolloutStrategy, Slot, Trial, TrialStage};
 
 /// The time for which old instances keep running after a blue-green promotion. A node that saw them
@@ -67,7 +67,7 @@ impl Core {
     pub(super) fn waited_ms(&self, known: &Known, wake: &mut Wake) -> Ms {
         let progress = self.watches.get(&known.row.spec.name).and_then(|watch| watch.progress.as_ref());
         let Some(since) = progress.and_then(|progress| progress.awaiting_since) else { return 0 };
-        let due_at = since.saturating_add(review_after_ms(&known.row));
+        let due_at = since.saturating_add(known.row.spec.rollout.auto_promote_ms.unwrap_or_default());
         if due_at > self.now {
             wake.at(due_at);
         }

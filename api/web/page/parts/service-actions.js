@@ -86,11 +86,13 @@ export function serviceActions({ service: { spec, generation }, rollback, rollou
         {
           title: `Promote the update of ${name}`,
           owner: name,
-          explanation: `The image ${shortImage(template.image)} takes over all traffic, and the old replicas stop.`,
+          explanation:
+            (rollout.message ? `The update is ${rollout.message}. ` : "") +
+            `The image ${shortImage(template.image)} takes over all traffic, and the old replicas stop.`,
           command: () => shoal("service", "promote", name),
           run: () => request("POST", `${path(name)}/promote`),
         },
-        "primary",
+        rollout.message ? "" : "primary",
       ),
     count !== null &&
       !spec.autoscale &&

@@ -4,6 +4,7 @@
 //! computed from the records that the nodes publish about its instances.
 
 pub(super) mod admission;
+pub(super) mod forecast;
 mod instances;
 pub(super) mod networks;
 pub(super) mod promotion;
@@ -306,6 +307,7 @@ async fn commit(
     admission::check_constraints(context, service).await?;
     let _quota = super::quotas::admit(context, call, service).await?;
     warnings.extend(schedule::check(context, call, &row.spec, Some(before)).await?);
+    warnings.extend(forecast::of_rollout(context, before, row, state).await?);
     warnings.extend(promotion::warning(before, row));
     warnings.extend(effects(context, service, state).await?);
     if dry_run {

@@ -4,6 +4,7 @@ use super::Diagnosis;
 use crate::condition::{Condition, Kind, Severity, SubjectType};
 use crate::conflict::LostVersion;
 use crate::core::Known;
+use crate::trial;
 use service::{InstanceRow, Ms, NodeLiveness, Phase, RolloutState, check_new_name};
 use std::time::Duration;
 use text::quantity::{show_duration, show_memory};
@@ -29,22 +30,21 @@ pub(super) fn read_logs(known: &Known) -> String {
     format!("read its output: shoal service logs {}", known.row.spec.name)
 }
 
-/// Describes an update that awaits its promotion. `obstacle` may say why it cannot be judged.
-fn awaiting(known: &Known, obstacle: &str) -> Condition {
+/// Describes an update that awaits its promotion. `message` may say why it is not known to work.
+fn awaiting(known: &Known, message: &str) -> Condition {
     let spec = &known.row.spec;
-    let name = &spec.name;
     let update = format!("the {} update", spec.rollout.strategy);
     let delay = spec.rollout.auto_promote_ms.map(|delay_ms| show_duration(Duration::from_millis(delay_ms)));
     let info = |cause: String| about(known, Kind::AwaitingPromotion, &cause).severity(Severity::Info);
-    let condition = match (delay, obstacle) {
+    let condition = match (delay, message) {
         (None, "") => info(format!("{update} awaits its promotion")),
-        (None, _) => info(format!("{update} awaits its promotion, and has not been judged: {obstacle}")),
         (Some(delay), "") => info(format!("{update} is promoted once it has waited for {delay}")),
-        (Some(_), _) => {
-            about(known, Kind::PromotionBlocked, &format!("{update} is not promoted automatically: {obstacle}"))
+        _ if message.starts_with(trial::BLOCKED) => {
+            about(known, Kind::PromotionBlocked, &format!("{update} is {message}"))
         }
+        _ => info(format!("{update} awaits its promotion, but is {message}")),
     };
-    condition.remedy(&format!("finish it: shoal service promote {name}; or abort it: shoal service rollback {name}"))
+    condition.remedy(&trial::remedy(&known.row, message))
 }
 
 impl Diagnosis<'_> {

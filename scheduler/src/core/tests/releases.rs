@@ -91,6 +91,44 @@ fn a_constraint_that_no_node_meets_stops_nothing() {
 }
 
 #[test]
+fn start_first_fails_at_once_if_the_limit_for_each_node_leaves_no_place() {
+    for (replicas, state) in [(2, RolloutState::Completed), (3, RolloutState::Paused)] {
+        let limited = |image| {
+            let mut spec = spec(image, replicas);
+            spec.placement.max_replicas_per_node = 1;
+            spec.update.order = UpdateOrder::StartFirst;
+            spec
+        };
+        let mut sim = serving(limited("a:1"));
+        let core = observer(&sim);
+        let row = core.service("web").unwrap().0.updated(limited("a:2"), core.outcome("web"), sim.now);
+        let predicted = core.lacks_spare_place(&row, &limited("a:2").accept().unwrap(), RolloutState::Updating);
+        sim.broadcast(|_| Event::Service(Box::new(row.clone())));
+        sim.run(60_000);
+        assert_eq!((rollout(&sim).state, sim.running.len()), (state, replicas as usize));
+        assert_eq!(predicted.is_some(), state == RolloutState::Paused);
+        assert!(rollout(&sim).message.starts_with(&predicted.unwrap_or_default()), "{:?}", rollout(&sim));
+    }
+}
+
+#[test]
+fn start_first_without_free_memory_is_announced() {
+    for (replicas, is_announced) in [(5, false), (6, true)] {
+        let large = |image| {
+            let mut spec = spec(image, replicas);
+            spec.template.container.resources.reservations.memory_bytes = 2 << 30;
+            spec.update.order = UpdateOrder::StartFirst;
+            spec
+        };
+        let sim = serving(large("a:1"));
+        let core = observer(&sim);
+        let row = core.service("web").unwrap().0.updated(large("a:2"), core.outcome("web"), sim.now);
+        let warning = core.spare_place_warning(&row, &large("a:2").accept().unwrap(), RolloutState::Updating);
+        assert_eq!(warning.is_some_and(|text| text.contains("short of memory")), is_announced);
+    }
+}
+
+#[test]
 fn a_successor_takes_over_the_resources_of_its_predecessor() {
     for parallelism in [0, 1, 2] {
         let mut first = spec("a:1", 6);

@@ -185,6 +185,25 @@ fn a_canary_is_promoted_only_with_enough_good_answers() {
 }
 
 #[test]
+fn only_a_passing_verdict_recommends_the_promotion() {
+    for auto_promote_ms in [None, Some(3_600_000)] {
+        let mut sim = updating(1, policy(RolloutStrategy::Canary, auto_promote_ms), NEW);
+        let remedy = |sim: &Sim| {
+            let conditions = observer(sim).service_conditions("web", sim.now);
+            conditions.iter().find(|each| each.kind == Kind::AwaitingPromotion).map(|each| each.remedy.clone())
+        };
+        let step = |_| {
+            sim.run(100);
+            remedy(&sim)
+        };
+        let first = (0..300).find_map(step).unwrap();
+        assert!(first.starts_with("do not promote it untested"), "{first}");
+        report(&mut sim, 3, [20, 0, 0]);
+        assert!(remedy(&sim).unwrap().starts_with("finish it: shoal service promote web"));
+    }
+}
+
+#[test]
 fn a_canary_with_too_many_errors_is_reverted() {
     let mut sim = updating(1, policy(RolloutStrategy::Canary, None), NEW);
     sim.run(20_000);

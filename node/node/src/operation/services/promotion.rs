@@ -5,7 +5,9 @@ use super::{Change, commit};
 use crate::operation::context::{Call, Context, Operation};
 use client::view::{NodeStats, ServiceView};
 use client::{Problem, request};
+use routes::route::Kind;
 use scheduler::core::{Core, Cursor, Event};
+use scheduler::trial::meter::Readings;
 use service::{ServiceRow, TrialStage};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -29,10 +31,12 @@ impl Operation for request::ServicePromote {
             if !core.awaits_promotion(name) {
                 return Err(refused(&format!("its new replicas are not ready; run `shoal service wait {name}` first")));
             }
-            Ok((before.clone(), row, service.clone()))
+            let doubt = core.rollout(name).map(|rollout| &rollout.message).filter(|message| !message.is_empty());
+            let warnings = Vec::from_iter(doubt.map(|doubt| format!("the update of service {name} is {doubt}")));
+            Ok((before.clone(), row, service.clone(), warnings))
         };
-        let (before, row, service) = context.query(query).await??;
-        commit(context, call, Change { before: &before, row: &row, service: &service, dry_run }, None, Vec::new()).await
+        let (before, row, service, warnings) = context.query(query).await??;
+        commit(context, call, Change { before: &before, row: &row, service: &service, dry_run }, None, warnings).await
     }
 }
 
@@ -63,15 +67,29 @@ pub(crate) async fn read_proxies(context: Arc<Context>) {
         if !own.is_empty()
             && let Ok(all) = (request::ProxyStats { node: None }).run(&context, &call).await
         {
-            // A node without routes has neither statistics nor an error.
-            let reading = |NodeStats { node, stats, error }| (node, error.is_none().then(|| stats.unwrap_or_default()));
-            context.handle.event(Event::ProxiesRead(own, all.into_iter().map(reading).collect())).await;
+            let readings = http_readings(&context, all);
+            context.handle.event(Event::ProxiesRead(own, readings)).await;
         }
         tokio::time::sleep(READ_EVERY).await;
         if trials.services.is_empty() && changes.changed().await.is_err() {
             return;
         }
     }
+}
+
+/// Leaves out the TCP routes, because a connection does not show whether its requests failed.
+fn http_readings(context: &Context, all: Vec<NodeStats>) -> Readings {
+    let state = context.edge.state();
+    let routes = state.iter().flat_map(|state| &state.plan.routes);
+    let tcp: BTreeSet<&String> = routes.filter(|route| route.kind == Kind::Tcp).map(|route| &route.name).collect();
+    let mut readings = Readings::new();
+    for NodeStats { node, stats, error } in all {
+        // A node without routes has neither statistics nor an error.
+        let mut stats = stats.unwrap_or_default();
+        stats.routes.retain(|route| !tcp.contains(&route.name));
+        readings.insert(node, error.is_none().then_some(stats));
+    }
+    readings
 }
 
 /// The services whose canaries are judged by their requests.

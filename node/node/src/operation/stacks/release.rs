@@ -5,6 +5,7 @@ use super::plan::{self, Step};
 use super::store::{self, Definition, Stored};
 use super::{check_owner, check_ports, record, services, start};
 use crate::operation::context::{Call, Context, Operation};
+use crate::operation::services::forecast;
 use client::Problem;
 use client::request::{StackGet, StackList, StackRollback};
 use client::view::{StackAction, StackChange, StackStep, StackView};
@@ -69,8 +70,8 @@ impl Draft {
         Ok(Self { row: StackRow { steps: terms, obsolete, prunes, prepares: true, ..row }, steps })
     }
 
-    /// Fails if a service of the release is invalid, lacks the route that its autoscaling needs, or
-    /// has a new schedule that can never fire.
+    /// Fails if a service of the release is invalid, lacks the route that its autoscaling needs,
+    /// has no place for its update, or has a new schedule that can never fire.
     pub(super) async fn check_specs(&self, context: &Context) -> Result<(), Problem> {
         let mut specs = Vec::new();
         for step in &self.steps {
@@ -85,6 +86,7 @@ impl Draft {
             for spec in &mut specs {
                 let before = deployed.iter().find(|row| row.spec.name == spec.name).map(|row| &row.spec);
                 crate::operation::autoscale::check_change(context, spec, before).await?;
+                forecast::of_update(context, spec).await?;
             }
         }
         crate::operation::services::schedule::check_release(context, specs).await
@@ -141,6 +143,16 @@ impl Draft {
             let after = definition.dependencies(step.name());
             let step = StackStep { after, ..StackStep::new(step.action(), step.name().to_owned()) };
             record(call, change, Some(step), Vec::new()).await?;
+        }
+        // A release that is carried out gets its warnings from the changes of its services.
+        let planned: &[Step] = if change.release.is_none() { &self.steps } else { &[] };
+        for step in planned {
+            let Step::Update(spec, _) = step else { continue };
+            let mut warnings = Vec::from_iter(forecast::lower_count(context, spec).await?);
+            if self.row.current.restores.is_none() {
+                warnings.extend(forecast::of_update(context, spec).await?);
+            }
+            record(call, change, None, warnings).await?;
         }
         if self.row.prunes {
             let replaced: Vec<String> = self.steps.iter().map(|step| step.name().to_owned()).collect();

@@ -85,6 +85,18 @@ async fn a_staged_release_is_stored_first_and_ends_with_a_new_deploy_or_its_stac
 }
 
 #[tokio::test]
+async fn a_plan_names_a_count_that_will_fall() {
+    let bench = Bench::start().await;
+    bench.call(deploy(&[("web", "a:1", 1)], json!({}))).await.unwrap();
+    let mut scaled = bench.shown("web").await.unwrap().spec;
+    scaled.mode = Mode::Replicated { replicas: 4 };
+    bench.call(update(scaled)).await.unwrap();
+    let plan = request::StackDeploy { dry_run: true, ..deploy(&[("web", "a:1", 1)], json!({})) };
+    let warnings = bench.call(plan).await.unwrap().warnings;
+    assert!(warnings.iter().any(|text| text.contains("web will fall from 4 to 1 replicas")), "{warnings:?}");
+}
+
+#[tokio::test]
 async fn a_cycle_is_refused_before_anything_is_stored() {
     let bench = Bench::start().await;
     let cyclic = json!({"depends_on": {"web": {"db": {}}, "db": {"web": {}}}});

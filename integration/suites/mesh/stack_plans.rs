@@ -1,0 +1,32 @@
+//! Tests what `stack plan` and `stack deploy` say about a release that will not go well.
+
+mod shared {
+    use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE};
+    use integration::Outcome;
+
+    /// Runs `stack VERB` for the stack `planned`, whose service may have `limit` replicas.
+    fn stack(node: &Node, verb: &str, version: u32, limit: u32) -> Outcome {
+        let file = format!(
+            "services:\n  web:\n    image: {IMAGE}\n    command: [sleep, '100{version}']\n    stop_grace_period: 0s\n    \
+             deploy:\n      update_config: {{order: start-first}}\n      \
+             placement: {{constraints: [node.name==n1], max_replicas_per_node: {limit}}}\n"
+        );
+        node.shoal(["stack", verb, "-c", "-", "planned"]).input(file).deadline(3 * PATIENCE).run()
+    }
+
+    #[test]
+    fn a_plan_names_a_falling_count_and_an_update_without_a_place() {
+        let mesh = Mesh::shared();
+        let _cleanup = mesh.cleanup(&["stack rm planned"]);
+        let node = &mesh.nodes[0];
+        let _ = stack(node, "deploy", 1, 2).expect_success();
+        for verb in ["plan", "deploy"] {
+            let stderr = stack(node, verb, 2, 1).expect_failure().stderr;
+            assert!(stderr.contains("planned_web has no free place for start-first"), "{verb}: {stderr}");
+        }
+        let _ = stack(node, "plan", 1, 2).expect_code(0);
+        node.shoal(["service", "scale", "--detach", "planned_web=2"]).ok();
+        let stderr = stack(node, "plan", 1, 2).expect_code(10).stderr;
+        assert!(stderr.contains("planned_web will fall from 2 to 1 replicas"), "{stderr}");
+    }
+}
