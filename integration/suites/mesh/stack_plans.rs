@@ -1,8 +1,33 @@
 //! Tests what `stack plan` and `stack deploy` say about a release that will not go well.
 
+use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE};
+use integration::Outcome;
+use std::time::Duration;
+
+#[test]
+fn a_deploy_ends_at_a_crash_loop_with_its_count_and_its_error() {
+    let mesh = Mesh::with(&[&[]]);
+    let node = &mesh.nodes[0];
+    let command = "[sh, -c, 'echo FATAL no password; echo shut down; exit 1']";
+    // The command waits for the services of the first stack, and for the release of the second.
+    let deploy = |stack: &str, more: &str| {
+        let file = format!("services:\n  db: {{image: '{IMAGE}', command: {command}}}\n{more}");
+        let args = ["stack", "deploy", "--wait-timeout", "100s", "-c", "-", stack];
+        node.shoal(args).input(file).deadline(Duration::from_secs(150))
+    };
+    let web = format!("  web: {{image: '{IMAGE}', depends_on: {{db: {{condition: service_healthy}}}}}}\n");
+    let deploys = [deploy("plain", ""), deploy("staged", &web)];
+    let outcomes = std::thread::scope(|scope| {
+        deploys.map(|deploy| scope.spawn(move || deploy.run())).map(|run| run.join().expect("the deploy ends"))
+    });
+    for outcome in outcomes {
+        let stderr = outcome.expect_code(1).stderr;
+        assert!(stderr.contains("failed 6 times") && stderr.contains("FATAL no password"), "{stderr}");
+    }
+}
+
 mod shared {
-    use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE};
-    use integration::Outcome;
+    use super::*;
 
     /// Runs `stack VERB` for the stack `planned`, whose service may have `limit` replicas.
     fn stack(node: &Node, verb: &str, version: u32, limit: u32) -> Outcome {

@@ -51,6 +51,7 @@ pub struct Progress {
     paused_since: Option<Instant>,
     hopeless_since: Option<Instant>,
     blocked_since: Option<Instant>,
+    first_poll: Option<Instant>,
 }
 
 impl Progress {
@@ -73,6 +74,7 @@ impl Progress {
 
     fn verdict(&mut self, view: &ServiceView, now: Instant) -> Result<Verdict, Stuck> {
         let name = &self.name;
+        let waited_ms = now.duration_since(*self.first_poll.get_or_insert(now)).as_millis();
         let lasts_for = |since: &mut Option<Instant>, time| now.duration_since(*since.get_or_insert(now)) >= time;
         let lasts = |since: &mut Option<Instant>| lasts_for(since, STEADY);
         match view.job {
@@ -145,6 +147,12 @@ impl Progress {
         }
         if state.is_some_and(RolloutState::is_running) {
             (self.converged_since, self.begun) = (None, true);
+        } else if let Some(cause) = view.causes.iter().find(|it| it.crash_loop && u128::from(it.age_ms) < waited_ms) {
+            // The cause of a crash from before this wait may have been removed since.
+            return Err(Stuck {
+                message: format!("{name} keeps crashing, and is still restarted: {cause}"),
+                hint: format!("for details, run: shoal service logs {name}"),
+            });
         } else if !is_done(view) {
             self.converged_since = None;
         } else if lasts_for(&mut self.converged_since, steady(view)) {
@@ -280,6 +288,23 @@ mod tests {
         assert!(verdict.is_ok(), "it may have been pushed a moment ago");
         let error = progress.update(&missing, at(602_200)).1.expect_err("no attempt can help");
         assert!(format!("{error:?}").contains("no such tag"), "{error:?}");
+    }
+
+    #[test]
+    fn a_crash_loop_stops_waiting_once_it_crashes_during_the_wait() {
+        let mut progress = Progress::new("web");
+        let begun = Instant::now();
+        let crashed = |age_ms: u64| {
+            view(
+                0,
+                None,
+                json!([{"text": "exit code 1", "count": 6, "node": "n1", "age_ms": age_ms, "crash_loop": true}]),
+            )
+        };
+        assert!(progress.update(&crashed(100), begun).1.is_ok());
+        assert!(progress.update(&crashed(20_100), begun + Duration::from_secs(20)).1.is_ok());
+        let stuck = progress.update(&crashed(100), begun + Duration::from_secs(60)).1.unwrap_err();
+        assert!(stuck.to_string().contains("keeps crashing") && stuck.hint.ends_with("service logs web"), "{stuck}");
     }
 
     #[test]

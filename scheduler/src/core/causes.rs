@@ -3,7 +3,7 @@
 //! Each distinct cause is reported once, with a count and whether a retry can help. Causes that no
 //! longer apply are omitted.
 
-use super::{Core, Known};
+use super::{Core, HISTORY_MAX, Known};
 use crate::condition::{LAST_LOG, one_line};
 use crate::health::{FORGET_AFTER_MS, Next, after_end};
 use crate::place::{Used, allowed, check_resources, eligible, lacks_network};
@@ -11,11 +11,22 @@ use crate::reconcile::wanted;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use service::{FailureKind, InstanceRow, Ms, Node, NodeLiveness, Phase, Port, PortMode, ServiceRow, Slot};
+use std::cell::LazyCell;
 use std::collections::BTreeMap;
 use std::fmt;
 
 /// Maximum length of the log line in the row of a failed instance.
 const LOG_CHARS_MAX: usize = 200;
+/// Words that mark the line in which a program says why it ends.
+const ERROR_WORDS: [&str; 5] = ["fatal", "panic", "error", "exception", "emerg"];
+/// A replica is in a crash loop once its restart delay has grown to this. The delay doubles, so the
+/// replica has then crashed for about as long.
+const LOOP_DELAY_MS: Ms = 30_000;
+/// The least number of crashes in a loop, for a restart policy that begins with a long delay.
+const LOOP_CRASHES_MIN: u32 = 3;
+/// Crashes are no loop for this long after a start in the stack, because a program may exit until
+/// its database is up.
+const LOOP_GRACE_MS: Ms = 20_000;
 
 /// A reason why a service does not run as requested.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -35,6 +46,9 @@ pub struct Cause {
     /// True if the problem is permanent, so retrying cannot fix it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub hopeless: bool,
+    /// True if a replica keeps crashing. It is still restarted, but waiting for it has no use.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub crash_loop: bool,
     /// The last line that the container of the latest failure printed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_log: Option<String>,
@@ -107,9 +121,18 @@ impl Core {
             let open = self.open_slots(known);
             let empty: Vec<&Slot> = open.iter().filter(|slot| !finished.contains(slot) && !runs(slot)).collect();
             let hopeless = empty.iter().any(|slot| !self.can_ever_fit(known, slot));
-            Cause { text, count: empty.len().max(1), node: None, age_ms: 0, hopeless, last_log: None }
+            Cause {
+                text,
+                count: empty.len().max(1),
+                node: None,
+                age_ms: 0,
+                hopeless,
+                crash_loop: false,
+                last_log: None,
+            }
         });
         let mut failures: BTreeMap<String, Cause> = BTreeMap::new();
+        let grace_until = LazyCell::new(|| self.last_start_around(known, now).saturating_add(LOOP_GRACE_MS));
         for last in slots.iter().filter_map(|slot| self.last_end(known, slot)) {
             if !matches!(last.phase, Phase::Failed | Phase::Complete) || self.is_overcome(known, last, now) {
                 continue;
@@ -118,13 +141,17 @@ impl Core {
             let alike =
                 |row: &&InstanceRow| row.slot == last.slot && row.revision == last.revision && reason(row) == text;
             let count = self.instances_of(&known.row.id).filter(|row| row.phase.ended()).filter(alike).count();
+            // A node keeps only its last instances, but each has the number of failures before it.
+            let count = if count < HISTORY_MAX { count } else { count.max(last.attempt as usize + 1) };
             let age_ms = now.saturating_sub(last.changed_ms);
             let node = self.nodes.get(&last.node).map_or(last.node.as_str(), Node::name).to_owned();
             let hopeless = self.is_hopeless(known, last);
-            let first = Cause { text: text.clone(), count: 0, node: None, age_ms, hopeless, last_log: None };
+            let first =
+                Cause { text: text.clone(), count: 0, node: None, age_ms, hopeless, crash_loop: false, last_log: None };
             let cause = failures.entry(text).or_insert(first);
             cause.count += count;
             cause.hopeless |= hopeless;
+            cause.crash_loop |= keeps_crashing(known, last) && last.created_ms >= *grace_until;
             if cause.node.is_none() || age_ms < cause.age_ms {
                 (cause.node, cause.age_ms) = (Some(node), age_ms);
                 cause.last_log.clone_from(&last.last_log);
@@ -133,6 +160,25 @@ impl Core {
         let mut failures: Vec<Cause> = failures.into_values().collect();
         failures.sort_by_key(|cause| cause.age_ms);
         unplaced.into_iter().chain(failures).collect()
+    }
+
+    /// Returns the last time at which the service or its stack changed, another service of the
+    /// stack started an instance, or a job of the stack ran. Retries do not count.
+    fn last_start_around(&self, known: &Known, now: Ms) -> Ms {
+        let mut last_ms = known.row.updated_ms;
+        let Some(stack) = known.row.spec.stack() else { return last_ms };
+        last_ms = last_ms.max(self.stacks.get(stack).map_or(0, |row| row.current.created_ms));
+        for other in self.services.values() {
+            let spec = &other.row.spec;
+            if spec.stack() != Some(stack) || spec.schedule.is_some() || other.row.id == known.row.id {
+                continue;
+            }
+            for row in self.instances_of(&other.row.id).filter(|row| row.attempt == 0) {
+                let is_under_way = row.phase < Phase::Running || (spec.mode.is_job() && row.phase == Phase::Running);
+                last_ms = last_ms.max(if is_under_way { now } else { row.changed_ms });
+            }
+        }
+        last_ms
     }
 
     /// Returns the instance that exited most recently in this replica slot, considering only the
@@ -207,6 +253,27 @@ impl Core {
         };
         self.nodes().filter(is_choice).any(fits)
     }
+}
+
+/// Returns true if the exit of `last` has raised the restart delay to that of a crash loop. A spec
+/// with its own limit of attempts or of time has no loop.
+fn keeps_crashing(known: &Known, last: &InstanceRow) -> bool {
+    let spec = &known.service.spec;
+    let policy = spec.restart_policy();
+    let Next::After { wait_ms, attempt } = after_end(&policy, last) else { return false };
+    let has_own_limit = policy.max_attempts != 0 || spec.update_deadline_ms.is_some();
+    !has_own_limit && last.exit_code.is_some() && wait_ms >= LOOP_DELAY_MS && attempt >= LOOP_CRASHES_MIN
+}
+
+/// Returns the last of a program's `lines` that is not blank. An error before that line is put in
+/// front of it, because many programs log their shutdown after its cause.
+#[must_use]
+pub fn log_excerpt(lines: &[String]) -> Option<String> {
+    let is_error = |line: &&str| ERROR_WORDS.iter().any(|word| line.to_lowercase().contains(word));
+    let mut newest_first = lines.iter().rev().map(|line| line.trim()).filter(|line| !line.is_empty());
+    let last = newest_first.next()?;
+    let error = newest_first.find(is_error).filter(|_| !is_error(&last));
+    Some(error.map_or_else(|| last.to_owned(), |error| format!("{error} … {last}")))
 }
 
 /// Returns the reason why an instance ended. The instance id and the container id in the text are

@@ -136,7 +136,7 @@ impl Core {
     /// Describes a service whose instances fail or find no node.
     fn troubled(&self, known: &Known, stage: Stage, now: Ms) -> Option<Standing> {
         let causes = self.causes(&known.row.spec.name, now);
-        match causes.iter().find(|cause| cause.hopeless) {
+        match causes.iter().find(|cause| cause.hopeless || cause.crash_loop) {
             Some(cause) => Some(standing(Stage::Failed, cause.to_string())),
             None => causes.first().map(|cause| unready(known, stage, cause.to_string())),
         }

@@ -56,6 +56,7 @@ const SLOW: &[&str] = &[
     "operator::faults_and_commands_lose_no_write_and_hide_no_outage",
     // The simulator or a unit test checks these decisions, and other tests run their features.
     "mesh::faults::nodes_are_not_overcommitted_and_crash_loops_back_off",
+    "mesh::stack_plans::a_deploy_ends_at_a_crash_loop_with_its_count_and_its_error",
     "mesh::faults::service_updated_on_both_sides_of_a_partition_converges",
     "mesh::old_state::an_old_disk_image_brings_nothing_back",
     "mesh::old_state::a_node_that_boots_alone_waits_with_services_and_runs_no_job",

@@ -590,13 +590,13 @@ impl Worker {
         self.obtain(image).await
     }
 
-    /// Returns the last line of an instance's output that is not blank. The report of its exit
-    /// waits for the result, so a slow disk gives `None`.
+    /// Returns the end of an instance's output. The report of its exit waits for the result, so a
+    /// slow disk gives `None`.
     async fn last_log(&self, id: &str) -> Option<String> {
         const WITHIN: Duration = Duration::from_millis(500);
-        let query = LogQuery { tail: 5, since: None, times: false, after: None };
+        let query = LogQuery { tail: 10, since: None, times: false, after: None };
         let part = tokio::time::timeout(WITHIN, self.logs(id, query)).await.ok()?.ok()?;
-        part.lines.into_iter().rfind(|line| !line.trim().is_empty())
+        scheduler::core::causes::log_excerpt(&part.lines)
     }
 
     /// Gets an image from the first that has it: the peers at this site, this site's copy of its

@@ -115,6 +115,38 @@ fn failing_replacement_backs_off_without_blocking_other_slots() {
 }
 
 #[test]
+fn a_crash_loop_counts_all_crashes_and_begins_after_the_starts_of_its_stack() {
+    let of_stack = |name: &str, image| {
+        let labels = [(service::STACK_LABEL.to_owned(), "shop".to_owned())].into();
+        ServiceSpec { name: name.to_owned(), labels, ..spec(image, 1) }
+    };
+    let cause = |sim: &Sim| sim.cores[0].as_ref().unwrap().causes("web", sim.now).remove(0);
+    for has_late_database in [false, true] {
+        let mut sim = Sim::new(1, 1);
+        sim.run(10_000);
+        sim.put_service(of_stack("web", "crash:1"), 1, None);
+        sim.run(25_000);
+        assert!(!cause(&sim).crash_loop);
+        if has_late_database {
+            sim.put_service_as("db", of_stack("db", "a:1"), 1, None);
+        }
+        sim.run(25_000);
+        assert_eq!((cause(&sim).count, cause(&sim).crash_loop), (6, !has_late_database));
+        sim.run(30_000);
+        assert_eq!((cause(&sim).count, cause(&sim).crash_loop), (7, true));
+    }
+}
+
+#[test]
+fn the_excerpt_of_a_log_has_the_error_before_a_shutdown() {
+    let excerpt = |text: &str| crate::core::causes::log_excerpt(&Vec::from_iter(text.lines().map(str::to_owned)));
+    assert_eq!(excerpt("up\nFATAL: no key\nHINT: add it\nshut down\n \n").unwrap(), "FATAL: no key … shut down");
+    assert_eq!(excerpt("error: first\nerror: second").unwrap(), "error: second");
+    assert_eq!(excerpt("one\ntwo").unwrap(), "two");
+    assert_eq!(excerpt(" "), None);
+}
+
+#[test]
 fn cause_is_reported_once_with_a_count_until_resolved() {
     let mut sim = Sim::new(3, 1);
     let causes = |sim: &Sim| sim.cores[0].as_ref().unwrap().causes("web", sim.now);
