@@ -84,7 +84,7 @@ pub(crate) struct Plan {
 pub(crate) struct Config {
     #[command(flatten)]
     file: File,
-    /// Name of the stack [default: the `name` in the compose file]
+    /// Name of the stack [default: the `name` in the compose file, or stack]
     stack: Option<String>,
 }
 
@@ -202,7 +202,7 @@ fn change<R: client::Request<Response = StackChange>>(
 }
 
 pub(crate) fn config(_global: &Global, config: &Config) -> Result<(), Error> {
-    print!("{}", yaml::to_string(&config.file.read(config.stack.as_deref())?.services)?);
+    print!("{}", yaml::to_string(&config.file.preview(config.stack.as_deref())?.services)?);
     Ok(())
 }
 

@@ -53,5 +53,7 @@ mod shared {
         node.shoal(["service", "scale", "--detach", "planned_web=2"]).ok();
         let stderr = stack(node, "plan", 1, 2).expect_code(10).stderr;
         assert!(stderr.contains("planned_web will fall from 2 to 1 replicas"), "{stderr}");
+        let unnamed = node.shoal(["stack", "config", "-c", "-"]).input("services: {web: {image: a}}").ok();
+        assert!(unnamed.contains("stack_web"), "{unnamed}");
     }
 }

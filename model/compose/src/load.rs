@@ -74,7 +74,7 @@ fn project_name(
     let in_file = in_file.map(|name| variable::expand(name, &Place::default(), &lookup, &mut Report::default()));
     let given = options.name.clone().or_else(|| lookup("COMPOSE_PROJECT_NAME")).filter(|name| !name.is_empty());
     if options.any_name {
-        return options.name.clone().or(in_file).unwrap_or_default();
+        return options.name.clone().or(in_file).or_else(|| options.default_name.clone()).unwrap_or_default();
     }
     let name = given.unwrap_or_else(|| {
         let of_folder = || normalize_name(&folder.file_name().unwrap_or_default().to_string_lossy());

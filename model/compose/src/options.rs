@@ -38,6 +38,8 @@ pub struct Options {
     /// If true, the project name is not validated. `stack deploy` sets this, because stack names
     /// follow other rules, which it checks itself.
     pub any_name: bool,
+    /// With `any_name`, the name of a project that has no other.
+    pub default_name: Option<String>,
     /// `--env-file`. Defaults to `COMPOSE_ENV_FILES`, then to `.env` in the project directory.
     pub env_files: Vec<PathBuf>,
     /// `--profile`. Defaults to `COMPOSE_PROFILES`. The profile `*` enables every service.

@@ -40,9 +40,17 @@ impl File {
 
     /// Reads the stack and prints its warnings. `name` overrides the name in the files.
     pub(super) fn read(&self, name: Option<&str>) -> Result<Stack, Error> {
-        let options = self.options(name)?;
+        Self::load(&self.options(name)?)
+    }
+
+    /// Like [`Self::read`], for a stack that is only shown and so needs no name of its own.
+    pub(super) fn preview(&self, name: Option<&str>) -> Result<Stack, Error> {
+        Self::load(&Options { default_name: Some("stack".to_owned()), ..self.options(name)? })
+    }
+
+    fn load(options: &Options) -> Result<Stack, Error> {
         let (folder, mut stack) =
-            load_with(&options, |project, report| (project.folder.clone(), Stack::new(project, report)))?;
+            load_with(options, |project, report| (project.folder.clone(), Stack::new(project, report)))?;
         for spec in &mut stack.services {
             let container = &mut spec.template.container;
             let profile = container.seccomp_file();
