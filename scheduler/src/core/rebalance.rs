@@ -174,7 +174,10 @@ impl Core {
             || self.pending.values().any(|pending| pending.service_id == row.service_id && pending.slot == row.slot);
         let fits = match is_reserved {
             true => eligible(&known.service, to).is_ok(),
-            false => self.obstacle(known, &to.id, &self.used, &BTreeSet::new()).is_none(),
+            false => {
+                let shared = self.used_with_grants(known, &self.used);
+                self.obstacle(known, &to.id, shared.as_ref().unwrap_or(&self.used), &BTreeSet::new()).is_none()
+            }
         };
         is_wanted && fits && row.revision == known.service.revision && layout::pinned(&known.service.spec).is_none()
     }

@@ -94,6 +94,8 @@ impl Core {
         let known = self.services.get(name).filter(|known| reserves(&known.service.spec));
         let slots = known.filter(|_| !self.unreadable.contains(name)).map(|known| self.claimed_slots(known));
         self.sharing.blocked.remove(name);
+        // A move of a replica may have computed the round from the earlier claims.
+        self.sharing.round.take();
         match slots.filter(|slots| !slots.is_empty()) {
             Some(slots) => self.sharing.claims.insert(name.to_owned(), slots),
             None => self.sharing.claims.remove(name),

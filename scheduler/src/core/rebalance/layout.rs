@@ -178,6 +178,8 @@ impl<'a> Layout<'a> {
             Goal::Service => known.service.preferences.len() + 1,
             Goal::Totals => usize::MAX,
         };
+        let shared = self.core.used_with_grants(known, &self.used);
+        let used = shared.as_ref().unwrap_or(&self.used);
         let mut reason = Reason::Even;
         for source in sources {
             let is_lower = |load: &&Load<'_>| load.without(source).take(counts).lt(source.without(source).take(counts));
@@ -188,7 +190,7 @@ impl<'a> Layout<'a> {
                     *at == source.node.id && is_allowed(row, &node.id) && self.is_free_for(known, &row.slot, &node.id)
                 };
                 let Some(replica) = replicas.placed.iter().rposition(is_candidate) else { continue };
-                match self.admit(known, node) {
+                match Self::admit(known, node, used) {
                     Ok(()) => return Ok((replica, node)),
                     Err(obstacle) if reason == Reason::Even => {
                         reason = Reason::Blocked(node.name().to_owned(), obstacle);
@@ -204,13 +206,13 @@ impl<'a> Layout<'a> {
         matches!(self.core.affinity(known, slot), Affinity::Free(but) if !but.contains_key(node))
     }
 
-    fn admit(&self, known: &Known, node: &Node) -> Result<(), Obstacle> {
+    fn admit(known: &Known, node: &Node, used: &BTreeMap<NodeId, Used>) -> Result<(), Obstacle> {
         // Clients would fail on a node whose containers they cannot reach.
         if node.liveness == NodeLiveness::Alive && (node.doubtful || node.path.trouble().is_some()) {
             return Err(Obstacle::Suspect);
         }
         let nothing = Used::default();
-        admit(&known.service, &known.row.id, node, self.used.get(&node.id).unwrap_or(&nothing))
+        admit(&known.service, &known.row.id, node, used.get(&node.id).unwrap_or(&nothing))
     }
 
     fn loads(&self, replicas: &Replicas<'a>) -> Vec<Load<'a>> {

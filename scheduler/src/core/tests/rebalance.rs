@@ -147,6 +147,27 @@ fn random_meshes_settle_and_a_second_request_moves_nothing() {
 }
 
 #[test]
+fn no_move_takes_the_capacity_that_a_waiting_service_was_granted() {
+    let mut sim = piled_up(2, 1, |sim| {
+        deploy(sim, "web", 2, |spec| spec.template.container.resources.reservations.memory_bytes = 1 << 30);
+    });
+    assert_eq!(core(&sim).rebalance_plan().moves.len(), 1);
+    deploy(&mut sim, "db", 1, |spec| {
+        spec.priority = "90".parse().unwrap();
+        spec.placement.constraints = vec!["node.name==n1".into()];
+        spec.template.container.image = "crash:1".to_owned();
+        spec.template.container.resources.reservations.memory_bytes = 4 << 30;
+    });
+    // The database is in its restart delay now.
+    sim.run(45_000);
+    request(&mut sim, RebalanceState::Running);
+    sim.run(10_000);
+    let plan = core(&sim).rebalance_plan();
+    assert!(is_completed(&sim) && plan.moves.is_empty(), "{plan:?}");
+    assert!(plan.stays.iter().any(|stay| stay.service == "web" && stay.reason.contains("short of memory")), "{plan:?}");
+}
+
+#[test]
 fn each_service_that_stays_has_a_reason() {
     let mut sim = piled_up(2, 1, |sim| {
         let source = "data".to_owned();
