@@ -17,6 +17,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use text::quantity::show_duration;
 
+/// The reason in a row that only records a hindrance, before the service's first step.
+pub(crate) const FIRST_COUNT: &str = "it started with this count";
 /// A load within this many percent of the target changes nothing.
 const TOLERANCE_PERCENT: u128 = 10;
 /// Silence becomes a hindrance after this many rounds, so that a restart of a node causes none.
@@ -151,7 +153,7 @@ impl Facts {
             _ if replicas != self.replicas => reason,
             Some(row) if row.replicas == 0 && self.settings.min == 0 => "an update woke it".to_owned(),
             Some(_) => "its limits were changed".to_owned(),
-            None if hindrance.is_some() => "it started with this count".to_owned(),
+            None if hindrance.is_some() => FIRST_COUNT.to_owned(),
             None => return None,
         };
         let service_id = self.service_id.clone();

@@ -4,7 +4,7 @@
 //! user wrote it.
 
 use super::{Core, Known};
-use crate::autoscale::Facts;
+use crate::autoscale::{FIRST_COUNT, Facts};
 use crate::reconcile::NodeEffect;
 use crate::trial::is_withheld;
 use service::{InstanceRow, Mode, Ms, Node, NodeId, NodeLiveness, Phase, ScaleRow, Service, ServiceRow, Slot};
@@ -99,10 +99,8 @@ impl Core {
     pub(super) fn scale_changed(&mut self, name: String, row: Option<ScaleRow>) {
         let before = self.scales.remove(&name);
         if let Some(row) = row {
-            // A first row that only records a hindrance changes no count, so it starts no cooldown.
-            let count = self.services.get(&name).and_then(|known| known.service.spec.replicas());
-            let is_step = before.is_some() || row.hindrance.is_none() || count != Some(row.replicas);
-            let changed_at = if is_step { self.now } else { 0 };
+            // A row that only records a hindrance has changed no count, so it starts no cooldown.
+            let changed_at = if row.reason == FIRST_COUNT { 0 } else { self.now };
             let same = before.filter(|old| old.row.replicas == row.replicas && old.row.service_id == row.service_id);
             self.scales.insert(name.clone(), Scale { row, since: same.map_or(changed_at, |old| old.since) });
         }

@@ -39,7 +39,12 @@ fn a_row_that_only_records_a_hindrance_starts_no_cooldown() {
     let core = sim.cores[0].as_mut().unwrap();
     let hindered = Decision { replicas: 1, reason: String::new(), hindrance: Some(service::Hindrance::NoRoute) };
     let row = core.scale_facts("web", false).unwrap().row_after(hindered, 0);
+    let cleared = row.clone().map(|row| ScaleRow { hindrance: None, ..row });
     core.handle(15_000, Event::Scale("web".to_owned(), row));
+    assert_eq!(core.scale_facts("web", true).unwrap().since, 0);
+    // A node may first see the row after the hindrance has ended.
+    core.handle(15_000, Event::Scale("web".to_owned(), None));
+    core.handle(15_000, Event::Scale("web".to_owned(), cleared));
     assert_eq!(core.scale_facts("web", true).unwrap().since, 0);
     core.handle(16_000, count(2, None));
     assert_eq!(core.scale_facts("web", true).unwrap().since, 16_000);
