@@ -32,7 +32,9 @@ pub fn standing(service: &Service, node: &Node, now: Ms) -> NodeEffect {
     }
     let moved = node.policy.availability == Availability::Drain
         || node.announces(AbsenceKind::Reboot)
-        || (node.facts.v != 0 && matches!(allowed(service, node), Err(Obstacle::Constraint(_) | Obstacle::Worker(_))));
+        || (node.facts.v != 0
+            && !node.policy.is_unreadable
+            && matches!(allowed(service, node), Err(Obstacle::Constraint(_) | Obstacle::Worker(_))));
     if moved { NodeEffect::Leaving } else { NodeEffect::Good }
 }
 

@@ -69,6 +69,9 @@ pub struct NodePolicy {
     /// Keys of the node's own labels that operators have removed.
     #[serde(default)]
     pub hidden_labels: Vec<String>,
+    /// True if this node cannot parse a row of the policy, so that labels may be missing.
+    #[serde(skip)]
+    pub is_unreadable: bool,
     /// Unknown fields written by a newer version, preserved unchanged.
     #[serde(flatten)]
     pub extra: BTreeMap<String, serde_json::Value>,

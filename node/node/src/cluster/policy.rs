@@ -5,8 +5,8 @@
 //! node cannot conflict with a concurrent label change.
 
 use p2p::Mesh;
-use p2p::table::{Key, Row, Table};
-use service::{NodeId, NodePolicy};
+use p2p::table::{Body, Key, Table};
+use service::{Availability, NodeId, NodePolicy};
 
 /// Suffix appended to a node id to form the table key under which the node's labels are stored.
 const LABELS: &str = "/labels";
@@ -28,40 +28,50 @@ pub(crate) fn subject(id: &str) -> (&str, bool) {
 }
 
 /// Combines a node's separately stored availability and labels into one policy. Returns `None` if
-/// neither is stored.
+/// neither is stored. A node with an unreadable row is at least paused.
 pub(crate) fn joined(availability: Option<NodePolicy>, labels: Option<NodePolicy>) -> Option<NodePolicy> {
-    match (availability, labels) {
+    let mut policy = match (availability, labels) {
         (Some(first), Some(second)) => {
-            Some(NodePolicy { labels: second.labels, hidden_labels: second.hidden_labels, ..first })
+            let is_unreadable = first.is_unreadable || second.is_unreadable;
+            NodePolicy { labels: second.labels, hidden_labels: second.hidden_labels, is_unreadable, ..first }
         }
-        (first, second) => first.or(second),
+        (first, second) => first.or(second)?,
+    };
+    if policy.is_unreadable {
+        policy.availability = policy.availability.max(Availability::Pause);
     }
+    Some(policy)
 }
 
 /// Reads a node's availability and labels from the replicated table and combines them. `id` may be
-/// `NODE` or `NODE/labels`. An entry that cannot be parsed is quarantined and treated as missing.
+/// `NODE` or `NODE/labels`. A row that cannot be parsed is quarantined.
 pub(crate) async fn read(mesh: &Mesh, id: &str) -> (NodeId, Option<NodePolicy>) {
     let node = subject(id).0;
     let mut stored = [None, None];
     for (key, stored) in [availability_key(node), labels_key(node)].into_iter().zip(&mut stored) {
-        match mesh.get(key).await.ok().flatten().as_ref().map(parse) {
-            Some(Ok(policy)) => *stored = Some(policy),
-            Some(Err((key, reason))) => drop(mesh.quarantine(key, reason).await),
-            None => {}
-        }
+        let Ok(Some(row)) = mesh.get(key).await else { continue };
+        *stored = Some(match row.body.parse::<NodePolicy>() {
+            Ok(policy) => policy,
+            Err(error) => {
+                let _ = mesh.quarantine(row.key, error.to_string()).await;
+                stand_in(&row.body)
+            }
+        });
     }
     let [availability, labels] = stored;
     (node.into(), joined(availability, labels))
 }
 
-fn parse(row: &Row) -> Result<NodePolicy, (Key, String)> {
-    row.body.parse().map_err(|error: serde_json::Error| (row.key.clone(), error.to_string()))
+/// Returns the policy that takes the place of an unreadable row. It keeps a drain that is legible.
+fn stand_in(body: &Body) -> NodePolicy {
+    let is_drained = body.parse::<serde_json::Value>().is_ok_and(|row| row["availability"] == "drain");
+    let availability = if is_drained { Availability::Drain } else { Availability::Pause };
+    NodePolicy { v: 1, availability, is_unreadable: true, ..NodePolicy::default() }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use service::Availability;
 
     #[test]
     fn the_two_rows_of_a_node_are_joined() {
@@ -74,5 +84,15 @@ mod tests {
         assert_eq!(joined(None, policy(r#"{"v":1,"labels":{"rack":"2"}}"#)).unwrap().labels["rack"], "2");
         assert_eq!(subject(&labels_key("n").id), ("n", true));
         assert_eq!(subject("n"), ("n", false));
+    }
+
+    #[test]
+    fn an_unreadable_row_makes_no_node_active() {
+        let unreadable = |text: &str| Some(stand_in(&Body(text.into())));
+        let availability = |first, second| joined(first, second).unwrap().availability;
+        let active = || Some(NodePolicy::default());
+        assert_eq!(availability(unreadable(r#"{"v":"2","availability":"drain"}"#), active()), Availability::Drain);
+        assert_eq!(availability(unreadable(r#"{"v":1,"availability":"retired"}"#), None), Availability::Pause);
+        assert_eq!(availability(active(), unreadable("[")), Availability::Pause);
     }
 }

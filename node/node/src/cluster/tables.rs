@@ -369,6 +369,9 @@ async fn deliver(mesh: &Mesh, handle: &Handle, held: &mut HeldFacts, table: Tabl
         Err(reason) => {
             if table == Table::SERVICE {
                 handle.event(Event::ServiceUnclear(row.key.id.clone())).await;
+            } else if table == Table::STACK {
+                // An earlier version of the row would show a release that may have ended.
+                handle.event(Event::Stack(row.key.id.clone(), None)).await;
             }
             let _ = mesh.quarantine(row.key, reason.to_string()).await;
         }
@@ -393,6 +396,9 @@ pub enum EventError {
     /// The node or instance id in the body does not match the row's key.
     #[error("the row of {key} names another node or instance")]
     Instance { key: String },
+    /// The row of a stack has an unknown version, or does not match its key.
+    #[error("the row of stack {key} has another version or name, so this node cannot continue its release")]
+    Stack { key: String },
 }
 
 /// Converts a row of a replicated table into a scheduler event, or returns `None` if the row needs
@@ -446,7 +452,10 @@ pub fn event(table: Table, row: &Row) -> Result<Option<Event>, EventError> {
         // The scheduler does not read the parts of definitions.
         Table::STACK if !row.key.id.contains('/') => {
             let stack: Box<service::stack::StackRow> = row.body.parse()?;
-            Event::Stack(row.key.id.clone(), stack.is_valid(&row.key.id).then_some(stack))
+            if !stack.is_valid(&row.key.id) {
+                return Err(EventError::Stack { key: row.key.id.clone() });
+            }
+            Event::Stack(row.key.id.clone(), Some(stack))
         }
         Table::REBALANCE if row.key.id == service::RebalanceRow::KEY => Event::Rebalance(Some(row.body.parse()?)),
         Table::VOTERS if row.key.id == service::VotersRow::KEY => Event::Voters(Some(row.body.parse()?)),

@@ -259,7 +259,7 @@ pub(super) fn ports_of(context: &Context, project: &str) -> Vec<RangeInclusive<u
 async fn allowance(context: &Context, project: &str) -> Result<Allowance, Problem> {
     let directory = context.fleet.identity().directory();
     let hosts = directory.projects.get(project).map(|own| own.hosts.clone()).unwrap_or_default();
-    let settings = rows::read_settings(&context.mesh).await?.unwrap_or_default();
+    let settings = rows::read_settings(&context.mesh).await?;
     let starting = || Problem::conflict("this node has not loaded its routes yet; try again");
     let state = context.edge.refresh().await.or_else(|| context.edge.state()).ok_or_else(starting)?;
     let is_foreign = |route: &&Route| match &route.source {

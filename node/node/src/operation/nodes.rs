@@ -123,7 +123,15 @@ async fn write(
     change: impl FnOnce(&mut NodePolicy) -> Result<(), Problem>,
 ) -> Result<String, Problem> {
     let held = context.mesh.get(key.clone()).await?;
-    let mut policy: NodePolicy = held.as_ref().and_then(|row| row.body.parse().ok()).unwrap_or_default();
+    let mut policy = match held.as_ref().map(|row| row.body.parse::<NodePolicy>()) {
+        Some(Ok(policy)) => policy,
+        // A new availability replaces the whole row, but a change of one label would drop the rest.
+        Some(Err(error)) if policy::subject(&key.id).1 => {
+            let text = format!("failed to read the node's stored labels: {error}; upgrade shoal on this node");
+            return Err(Problem::refused(text));
+        }
+        Some(Err(_)) | None => NodePolicy::default(),
+    };
     policy.v = 1;
     change(&mut policy)?;
     let body = RowBody::json(&policy).expect("the value serializes to JSON");

@@ -130,9 +130,7 @@ impl Operation for request::ProxyLog {
 
 impl Operation for request::ProxySettingsGet {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<ProxySettings, Problem> {
-        let settings = rows::read_settings(&context.mesh).await?;
-        let unreadable = |cause| Problem::failed(format!("failed to read the stored settings: {cause}"));
-        settings.map_err(unreadable)
+        rows::read_settings(&context.mesh).await
     }
 }
 
@@ -159,7 +157,7 @@ async fn check(context: &Context, route: &Route, name: &str, is_new: bool) -> Re
     if let Err(error) = route.check() {
         return refused(error.to_string());
     }
-    let settings = rows::read_settings(&context.mesh).await?.unwrap_or_default();
+    let settings = rows::read_settings(&context.mesh).await?;
     let known: Vec<String> = settings.entry_points().into_iter().flat_map(|entry_point| entry_point.names).collect();
     if let Some(unknown) = route.entry_points.iter().find(|name| !known.contains(name)) {
         let hint = format!("add it: shoal route settings --entry-point {unknown}=PORT");

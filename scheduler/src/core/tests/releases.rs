@@ -196,6 +196,21 @@ fn changes_during_a_failed_update_keep_the_last_good_replica() {
 }
 
 #[test]
+fn no_replica_leaves_a_node_whose_labels_are_unreadable() {
+    let mut sim = Sim::new(1, 8);
+    let labels = [("edge".to_owned(), "1".to_owned())].into();
+    let labelled = NodePolicy { v: 1, labels, ..NodePolicy::default() };
+    sim.broadcast(|_| Event::Policy(id(0), Some(labelled.clone())));
+    let mut global = ServiceSpec { mode: Mode::Global, ..spec("a:1", 1) };
+    global.placement.constraints = vec!["node.labels.edge==1".into()];
+    sim.put_service(global, 1, None);
+    sim.run(20_000);
+    let unreadable = NodePolicy { availability: Availability::Pause, is_unreadable: true, ..NodePolicy::default() };
+    sim.broadcast(|_| Event::Policy(id(0), Some(unreadable.clone())));
+    assert_eq!(fewest_serving(&mut sim), 1);
+}
+
+#[test]
 fn a_drain_waits_until_the_replacement_is_ready() {
     let mut sim = serving(spec("a:1", 1));
     update(&mut sim, "unready", |spec| spec.update.order = UpdateOrder::StartFirst);

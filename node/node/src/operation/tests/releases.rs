@@ -85,6 +85,19 @@ async fn a_staged_release_is_stored_first_and_ends_with_a_new_deploy_or_its_stac
 }
 
 #[tokio::test]
+async fn a_stack_of_an_unknown_version_is_reported() {
+    let bench = Bench::start().await;
+    bench.call(deploy(&[("web", "a:1", 0)], json!({"on_failure": "rollback"}))).await.unwrap();
+    let mesh = &bench.context.mesh;
+    let key = Key::global(Table::STACK, "shop");
+    let mut row: Value = mesh.get(key.clone()).await.unwrap().unwrap().body.parse().unwrap();
+    row["v"] = json!(99);
+    mesh.put(key, RowBody::json(&row).unwrap()).await.unwrap();
+    let is_named = |(_, reason): &(String, String)| reason.contains("cannot continue its release");
+    bench.eventually(async || mesh.status().await.unwrap().quarantined.iter().any(is_named)).await;
+}
+
+#[tokio::test]
 async fn a_plan_names_a_count_that_will_fall() {
     let bench = Bench::start().await;
     bench.call(deploy(&[("web", "a:1", 1)], json!({}))).await.unwrap();

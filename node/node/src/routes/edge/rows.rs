@@ -4,6 +4,7 @@
 //! A route that this build cannot read answers 503. Leaving it out would hand its requests to a
 //! broader route, which may lack its authentication.
 
+use client::Problem;
 use client::view::ProxySettings;
 use p2p::Mesh;
 use p2p::table::{Body, Key, Row, Table};
@@ -79,9 +80,12 @@ pub(crate) async fn read(mesh: &Mesh) -> Result<Stored, p2p::mesh::Error> {
     Ok(stored)
 }
 
-/// Reads only the settings. The inner error tells why this build cannot read them.
-pub(crate) async fn read_settings(mesh: &Mesh) -> Result<Result<ProxySettings, String>, p2p::mesh::Error> {
-    Ok(mesh.get(settings_key()).await?.map_or_else(|| Ok(ProxySettings::default()), |row| settings(&row.body)))
+/// Reads only the settings. Fails if this build cannot read them.
+pub(crate) async fn read_settings(mesh: &Mesh) -> Result<ProxySettings, Problem> {
+    let Some(row) = mesh.get(settings_key()).await? else { return Ok(ProxySettings::default()) };
+    settings(&row.body).map_err(|cause| {
+        Problem::failed(format!("failed to read the stored settings of the proxy: {cause}; upgrade shoal on this node"))
+    })
 }
 
 fn settings(body: &Body) -> Result<ProxySettings, String> {
