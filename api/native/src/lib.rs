@@ -4,6 +4,8 @@
 //! [`node::operation`] carries them out. Each response has a request id, and errors are RFC 9457
 //! problem details.
 
+#![recursion_limit = "256"]
+
 mod backend;
 mod browser;
 mod call;
