@@ -71,7 +71,7 @@ fn a_stop_and_a_removal_hand_the_replica_over_too() {
     first.up(None);
     mesh.all_alive();
 
-    inside(second, "rm /data/rows /log/lines").expect("the replica runs");
+    inside(second, "echo old > /data/rows; echo old > /log/lines").expect("the replica runs");
     let (_, third) = write_after_the_copy(&mesh);
     let remove = format!("node rm --force {}", second.name);
     eventually("the other node knows the standby", PATIENCE, || {
