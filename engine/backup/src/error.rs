@@ -85,7 +85,7 @@ pub(crate) fn remedy_for_loss(volume: &str, loss: &DataLoss) -> String {
     let adopt = format!("accept its present content with `shoal volume adopt {volume}`");
     match loss {
         DataLoss::Absent => restore,
-        DataLoss::Unmounted { .. } => format!("mount the disk, or {restore}"),
+        DataLoss::Unmounted { .. } => format!("mount the disk, {restore}, or {adopt}"),
         DataLoss::Replaced => format!("{restore}, or {adopt}"),
         DataLoss::Emptied => format!("{restore}, or {adopt} (add --may-be-empty if its program empties it)"),
         DataLoss::Mixed => format!("repeat the import, {restore}, or {adopt}"),

@@ -18,7 +18,7 @@ const DATA_MOUNT: &str = "data-mount";
 /// The data directory lies on another disk than before, because that one is not mounted.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "the disk at {} with the data directory {} is not mounted; mount it, or remove {} to go on without its data",
+    "the disk at {} with the data directory {} is not mounted; mount it, or remove {} if the data has moved or is lost",
     mount.display(), data.display(), record.display()
 )]
 pub struct DataUnmounted {

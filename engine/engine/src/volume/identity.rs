@@ -73,6 +73,8 @@ pub(crate) struct Identity {
     pub(crate) created: Option<Nanos>,
     /// The mount point of the file system with the folder.
     pub(crate) mount: Option<PathBuf>,
+    /// True if that file system also has the identity. Both may move to another disk together.
+    pub(crate) is_on_data_disk: bool,
     pub(crate) folder: Option<FolderId>,
     /// The folder that was found empty. New files in it do not bring the data back.
     pub(crate) emptied: Option<FolderId>,
@@ -99,6 +101,7 @@ pub(crate) fn compare(known: Option<&Identity>, seen: Identity, may_be_empty: bo
     }
     if let (Some(before), Some(now)) = (&known.mount, &seen.mount)
         && is_unmounted(before, now)
+        && !(known.is_on_data_disk && seen.is_on_data_disk)
     {
         return lost(DataLoss::Unmounted { mount: before.clone() });
     }
@@ -135,6 +138,15 @@ mod tests {
         for new_disk in ["/mnt/data", "/mnt/data/volumes"] {
             assert_eq!(verdict(new_disk), Integrity::Intact, "the data was copied to {new_disk}");
         }
+    }
+
+    #[test]
+    fn the_whole_data_directory_may_move_to_the_disk_above_its_own() {
+        let moved = Identity { mount: Some("/".into()), folder: Some((9, None)), is_on_data_disk: true, ..filled() };
+        let verdict =
+            |is_on_data_disk| compare(Some(&Identity { is_on_data_disk, ..filled() }), moved.clone(), false).0;
+        assert_eq!(verdict(true), Integrity::Intact);
+        assert_ne!(verdict(false), Integrity::Intact, "the volume had a disk of its own");
     }
 
     #[test]

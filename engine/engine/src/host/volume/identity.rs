@@ -120,10 +120,12 @@ impl Volumes {
             let age = found.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
             (found.ino(), age.and_then(|age| age.as_nanos().try_into().ok()))
         });
+        let mount = mount_point(&path);
         Identity {
             content: if self.is_partial(name) { content.min(Content::Empty) } else { content },
             created: volume.filter(|volume| volume.options.is_empty()).map(|volume| volume.created),
-            mount: mount_point(&path),
+            is_on_data_disk: mount == mount_point(&self.identities),
+            mount,
             folder,
             ..nothing
         }
