@@ -5,9 +5,11 @@ use crate::host::traits::{DataLoss, Integrity};
 use crate::journal::{self, Subject};
 use crate::volumes::homes::{gone_to, integrity};
 use crate::volumes::moves::Context;
+use container::{Mount, MountKind};
 use scheduler::core::Core;
 use scheduler::home;
-use service::{MissingData, Ms, NodeId, Slot};
+use scheduler::placeholder::fill_for_slot;
+use service::{MissingData, Ms, NodeId, ServiceSpec, Slot};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -35,28 +37,39 @@ pub(crate) async fn follow(context: Context) {
 /// Returns the volumes to check, by their names on this node.
 fn used(core: &Core, me: &NodeId) -> BTreeMap<String, Used> {
     let homes: Vec<_> = core.homes().filter(|row| row.home() == Some(me) && !core.is_being_promoted(row)).collect();
-    let slots: BTreeSet<u32> = homes.iter().map(|row| row.slot).collect();
+    let numbers: BTreeSet<u32> = homes.iter().map(|row| row.slot).collect();
     let mut used: BTreeMap<String, Used> = BTreeMap::new();
     for row in homes {
         used.entry(core.volume_on(&row.volume, me)).or_default().since_ms = Some(row.since_ms);
     }
     for (row, _) in core.services() {
-        let is_protected = row.spec.standby.is_some() || row.spec.backup.is_some();
         for volume in home::global_volumes(&row.spec, &row.id) {
             if core.instances_of(&row.id).any(|instance| instance.node == *me) {
-                used.entry(core.volume_on(&volume, me)).or_default().is_protected |= is_protected;
-            }
-        }
-        for slot in slots.iter().filter(|_| is_protected) {
-            for kept in home::kept(&row.spec, &row.id, &Slot::Number(*slot)) {
-                // Neither standbys nor backups copy host folders.
-                if let Some(volume) = used.get_mut(&core.volume_on(&kept.volume, me)) {
-                    volume.is_protected |= !kept.volume.starts_with('/');
-                }
+                used.entry(core.volume_on(&volume, me)).or_default();
             }
         }
     }
+    for (row, _) in core.services().filter(|(row, _)| row.spec.standby.is_some() || row.spec.backup.is_some()) {
+        let slots: Vec<Slot> = match row.spec.replicas() {
+            Some(_) => numbers.iter().copied().map(Slot::Number).collect(),
+            None => vec![Slot::Node(me.clone())],
+        };
+        for name in slots.iter().flat_map(|slot| copied(&row.spec, &row.id, slot)) {
+            used.entry(core.volume_on(&name, me)).and_modify(|volume| volume.is_protected = true);
+        }
+    }
     used
+}
+
+/// Returns the volumes of a replica that its standby or its backups copy.
+fn copied(spec: &ServiceSpec, service_id: &str, slot: &Slot) -> Vec<String> {
+    let all = &spec.template.container.mounts;
+    let mounts: Vec<&Mount> = match (&spec.standby, &spec.backup) {
+        (Some(_), _) => all.iter().filter(|mount| mount.kind == MountKind::Volume).collect(),
+        (None, Some(policy)) => policy.mounts(all).collect(),
+        (None, None) => Vec::new(),
+    };
+    mounts.into_iter().filter_map(|mount| fill_for_slot(&mount.source, spec, service_id, slot)).collect()
 }
 
 /// Returns the loss that is to be published for a volume.
@@ -101,4 +114,26 @@ async fn check(context: &Context) -> Option<()> {
         let _ = facts::change_facts(&context.volumes.mesh, |facts| facts.missing_volumes = missing).await;
     }
     Some(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use service::{BackupPolicy, StandbyPolicy};
+
+    #[test]
+    fn a_volume_that_the_backups_leave_out_is_not_protected() {
+        let mut spec = ServiceSpec::new("db", "a");
+        let mount = |name: &str| Mount {
+            kind: MountKind::Volume,
+            source: name.to_owned(),
+            target: format!("/{name}"),
+            ..Mount::default()
+        };
+        spec.template.container.mounts = vec![mount("data"), mount("cache")];
+        spec.backup = Some(BackupPolicy { volumes: vec!["/data".to_owned()], ..BackupPolicy::default() });
+        assert_eq!(copied(&spec, "sid", &Slot::Number(0)), ["data"]);
+        spec.standby = Some(StandbyPolicy { every_ms: 5_000, max_loss_ms: None });
+        assert_eq!(copied(&spec, "sid", &Slot::Number(0)), ["data", "cache"]);
+    }
 }

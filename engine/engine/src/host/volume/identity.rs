@@ -37,7 +37,10 @@ impl Volumes {
         let volume = self.find(name).ok();
         let may_be_empty = may_be_empty || volume.as_ref().is_some_and(Volume::may_be_empty);
         let (integrity, next) = identity::compare(known.as_ref(), self.identify(name, volume.as_ref()), may_be_empty);
-        if let Some(next) = next.filter(|next| Some(next) != known.as_ref()) {
+        // The hooks of a backup may write a dump into an empty volume, and remove it again.
+        let was_empty = known.as_ref().is_some_and(|known| known.content == Content::Empty);
+        let is_dump = || was_empty && volume.is_some() && self.in_transfer(name).is_some();
+        if let Some(next) = next.filter(|next| Some(next) != known.as_ref() && !is_dump()) {
             // A full disk must not hide the answer. The next check repeats the write.
             self.store_identity(name, &next).ok();
         }
@@ -207,6 +210,20 @@ mod tests {
         assert_eq!(volumes.check("data"), Integrity::Intact);
         take("rows");
         assert_eq!(volumes.check("data"), Integrity::Intact, "it has the label");
+        fs::remove_dir_all(root).unwrap();
+    }
+
+    #[test]
+    fn a_dump_that_exists_only_during_a_backup_is_no_loss() {
+        let (root, volumes) = scratch("dump");
+        let dump = volumes.path(&make(&volumes, "data")).join("dump");
+        assert_eq!(volumes.check("data"), Integrity::Intact);
+        let held = volumes.hold("data").unwrap();
+        fs::write(&dump, "rows").unwrap();
+        assert_eq!(volumes.check("data"), Integrity::Intact);
+        fs::remove_file(&dump).unwrap();
+        drop(held);
+        assert_eq!(volumes.check("data"), Integrity::Intact);
         fs::remove_dir_all(root).unwrap();
     }
 
