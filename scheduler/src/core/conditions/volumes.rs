@@ -16,7 +16,8 @@ fn missing(node: &Node, volume: &str, data: &MissingData, recover: &str, give_up
 }
 
 fn adopt(node: &Node, volume: &str) -> String {
-    format!("shoal volume adopt {}:{volume} (with --may-be-empty if its program empties it)", node.name())
+    let flag = if volume.starts_with('/') { "" } else { " (with --may-be-empty if its program empties it)" };
+    format!("shoal volume adopt {}:{volume}{flag}", node.name())
 }
 
 fn restore(node: &Node, volume: &str) -> String {

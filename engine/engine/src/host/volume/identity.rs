@@ -37,6 +37,8 @@ impl Volumes {
         let volume = self.find(name).ok();
         let may_be_empty = may_be_empty || volume.as_ref().is_some_and(Volume::may_be_empty);
         let (integrity, next) = identity::compare(known.as_ref(), self.identify(name, volume.as_ref()), may_be_empty);
+        // The backup of a host folder comes back as new files in it, which must end the loss.
+        let next = next.map(|next| Identity { emptied: next.emptied.filter(|_| volume.is_some()), ..next });
         // The hooks of a backup may write a dump into an empty volume, and remove it again.
         let was_empty = known.as_ref().is_some_and(|known| known.content == Content::Empty);
         let is_dump = || was_empty && volume.is_some() && self.in_transfer(name).is_some();
@@ -55,6 +57,10 @@ impl Volumes {
     /// Takes the present content of a volume for its data. With `may_be_empty`, also sets the label
     /// [`MAY_BE_EMPTY`]. Returns false if that changes nothing.
     pub fn adopt(&self, name: &str, may_be_empty: bool) -> Result<bool, Error> {
+        if may_be_empty && name.starts_with('/') {
+            let reason = format!("{name} is a host folder, which has no labels: leave out --may-be-empty");
+            return Err(Error::Invalid { reason });
+        }
         let is_lost = matches!(self.check(name), Integrity::Lost(_));
         let needs_label = may_be_empty && !self.find(name)?.may_be_empty();
         if needs_label {
@@ -210,6 +216,23 @@ mod tests {
         assert_eq!(volumes.check("data"), Integrity::Intact);
         take("rows");
         assert_eq!(volumes.check("data"), Integrity::Intact, "it has the label");
+        fs::remove_dir_all(root).unwrap();
+    }
+
+    #[test]
+    fn an_emptied_host_folder_is_intact_once_its_files_are_back() {
+        let (root, volumes) = scratch("host-folder");
+        let folder = root.join("site");
+        let name = folder.to_str().unwrap();
+        fs::create_dir(&folder).unwrap();
+        for _ in 0..2 {
+            fs::write(folder.join("index"), "one").unwrap();
+            assert_eq!(volumes.check(name), Integrity::Intact);
+            fs::remove_file(folder.join("index")).unwrap();
+            assert_eq!(volumes.check(name).loss(), Some(DataLoss::Emptied));
+        }
+        assert!(volumes.adopt(name, false).unwrap());
+        assert_eq!(volumes.check(name), Integrity::Intact);
         fs::remove_dir_all(root).unwrap();
     }
 
