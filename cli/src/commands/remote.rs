@@ -42,7 +42,7 @@ const ON_CLIENT: [&str; 12] = [
 /// Commands that systemd units start. Only a flag sends them to another host.
 const STARTED_BY_PROGRAMS: [&str; 4] = ["boot", "mesh up", "system service", "image serve"];
 /// Commands outside of [`Scope::Mesh`], or below `mesh`, that need nothing but a node's API.
-const API_ONLY: [&str; 11] = [
+const API_ONLY: [&str; 12] = [
     "grep",
     "query",
     "search",
@@ -50,6 +50,7 @@ const API_ONLY: [&str; 11] = [
     "mesh members",
     "mesh sites",
     "mesh rtt",
+    "mesh acknowledge",
     "mesh audit",
     "mesh events",
     "mesh token ls",
