@@ -182,6 +182,8 @@ pub(super) async fn promote_by_hand(
     };
     if let Some(plan) = plan.await?.map_err(decline)? {
         decide(context, &plan, &actor, false).await?;
+        // From now on, a problem in the row is one of the installation.
+        publish(context, &StandbyRow { problem: None, ..plan.holder }).await?;
     }
     for promotion in query(context, |core, _| core.unfinished_promotions()).await? {
         finish(context, promotion).await?;
