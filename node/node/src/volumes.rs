@@ -431,8 +431,8 @@ impl Volumes {
         match self.link(node).await {
             Ok(mut stream) => drop(tokio::io::copy_bidirectional(&mut client, &mut stream).await),
             Err(reason) => {
-                let failed = protocol::Control::Failed(format!("failed to reach the volume's node: {reason}"));
-                let refuse = move |stream: UnixStream| protocol::Transfer::new(stream).say(&failed);
+                let reason = format!("failed to reach the volume's node: {reason}");
+                let refuse = move |stream: UnixStream| protocol::Transfer::new(stream).refuse(reason);
                 let _ = with_thread(client, refuse).await;
             }
         }
