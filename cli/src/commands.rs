@@ -65,7 +65,13 @@ pub(crate) struct Global {
     /// The `--host` or `--context` before the command's name.
     #[arg(skip)]
     pub(crate) selection: Option<Selection>,
+    /// Only `shoal-full` has this check, because it links the table of time zones.
+    #[arg(skip)]
+    pub(crate) check_backup_policy: Option<ConfigCheck>,
 }
+
+/// Fails if a container must not be created.
+type ConfigCheck = fn(&::container::ContainerConfig) -> Result<(), Error>;
 
 impl Global {
     /// Returns the flags that make another `shoal` process act on this host and on the same state
@@ -780,8 +786,13 @@ pub(crate) fn scope(name: &str) -> Option<Scope> {
 }
 
 /// Runs the parsed command, which one of `groups` must have, and returns its exit code.
-pub(crate) fn run(groups: &[Group], mut matches: ArgMatches, selection: Option<Selection>) -> Result<ExitCode, Error> {
-    let global = Global { selection, ..Global::from_arg_matches(&matches)? };
+pub(crate) fn run(
+    groups: &[Group],
+    mut matches: ArgMatches,
+    selection: Option<Selection>,
+    check_backup_policy: Option<ConfigCheck>,
+) -> Result<ExitCode, Error> {
+    let global = Global { selection, check_backup_policy, ..Global::from_arg_matches(&matches)? };
     let (name, matches) = matches.remove_subcommand().ok_or_else(no_command)?;
     let found = groups.iter().find_map(|group| Some((group.scope, group.find(&name)?)));
     let (scope, command) = found.ok_or_else(no_command)?;

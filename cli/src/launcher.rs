@@ -2,7 +2,7 @@
 //!
 //! Loading the full program costs a tenth of a `shoal run`. The linker keeps only the code that
 //! [`main`] can reach, so nothing here may refer to the table of all commands. Help, usage errors,
-//! remote hosts and errors in `config.toml` are left to `shoal-full`.
+//! remote hosts, backup policies and errors in `config.toml` are left to `shoal-full`.
 
 use crate::commands::{self, IN_LAUNCHER, NOT_OF_THE_CONTAINER};
 use crate::error::Error;
@@ -25,7 +25,7 @@ pub fn main() -> ExitCode {
     let name = words.next().unwrap_or_else(|| "shoal".into());
     let given: Vec<_> = words.collect();
     let result = match accept(&given) {
-        Some(matches) => commands::run(&[IN_LAUNCHER], matches, None),
+        Some(matches) => commands::run(&[IN_LAUNCHER], matches, None, None),
         None => Err(execute_full(name, &given)),
     };
     crate::output::finish(result.unwrap_or_else(|error| error.report()), 1)
@@ -40,7 +40,8 @@ fn accept(given: &[OsString]) -> Option<ArgMatches> {
     let matches = matches.ok()?;
     let is_local =
         matches.value_source("root") == Some(ValueSource::CommandLine) || Selection::implied().ok()?.is_local();
-    if !is_local || commands::build::plugin::is_invoked() {
+    let has_backup_policy = words.iter().any(|word| word.to_string_lossy().contains(container::BACKUP_ANNOTATION));
+    if !is_local || has_backup_policy || commands::build::plugin::is_invoked() {
         return None;
     }
     with_defaults(&words, matches, || program(IN_LAUNCHER.commands.iter())).ok()?.ok()
@@ -100,6 +101,7 @@ mod tests {
         {
             assert!(accepted("", line).is_none(), "{line}");
         }
+        assert!(accepted("", "run --annotation shoal.backup={} x").is_none());
     }
 
     #[test]

@@ -122,7 +122,12 @@ fn run() -> ExitCode {
         Ok(Err(error)) => return refused(error),
         Err(error) => return error.code(commands::exit_code(argv::names(&given)).unwrap_or(1)).report(),
     };
-    commands::run(commands::GROUPS, matches, flag).unwrap_or_else(|error| error.report())
+    commands::run(commands::GROUPS, matches, flag, Some(check_backup_policy)).unwrap_or_else(|error| error.report())
+}
+
+fn check_backup_policy(config: &container::ContainerConfig) -> Result<(), error::Error> {
+    let policy = service::BackupPolicy::of_container(config);
+    policy.map(drop).map_err(|cause| error::Error::new(format!("invalid backup policy: {}: {cause}", cause.key)))
 }
 
 /// Prepends the program name to the arguments.

@@ -28,6 +28,8 @@ pub(super) fn create(context: &Context, request: &mut Request) -> Result<Respons
     let mut wanted = Wanted::parse(body, request.query("name"), request.query("platform"))?;
     let mut networks = wanted.config.networks.iter().filter_map(NetworkRef::name);
     networks.try_for_each(|name| overlays::check_attachable(engine, name))?;
+    service::BackupPolicy::of_container(&wanted.config)
+        .map_err(|error| ApiError::bad_request(format!("invalid backup policy: {}: {error}", error.key)))?;
     let created = complete(engine, &mut wanted).and_then(|()| engine.create(&wanted.config));
     let created = created.map_err(|error| refusal(error, &wanted.config.image))?;
     let sized = wanted.terminal_size.map_or(Ok(()), |size| engine.set_initial_size(&created.id, size));

@@ -40,6 +40,7 @@ pub(crate) fn create(
     how: &CreateOptions,
     operation: fn(&Engine, &ContainerConfig) -> Result<Created, EngineError>,
 ) -> Result<(Created, Option<DeferredSignals>), Error> {
+    global.check_backup_policy.map_or(Ok(()), |check| check(config)).map_err(|error| error.code(125))?;
     let make = || {
         let signals = config.remove.then(DeferredSignals::begin);
         operation(engine, config).map(|made| (made, signals))

@@ -94,8 +94,6 @@ pub(crate) fn config(
     let invalid = |text: &str| Err(EngineError::Invalid(text.to_owned()));
     config.logging.check()?;
     container::consul::ConsulAccess::of(config).map_err(|error| EngineError::Invalid(error.to_string()))?;
-    service::BackupPolicy::of_container(config)
-        .map_err(|error| EngineError::Invalid(format!("invalid backup policy: {}: {error}", error.key)))?;
     if config.remove && config.restart_policy != container::RestartPolicy::No {
         return invalid("--rm and --restart cannot be used together");
     }
