@@ -20,7 +20,9 @@ impl SnapshotInfo {
                 && self.volumes.keys().all(|name| other.volumes.contains_key(name))
         };
         let last = all.iter().copied().filter(is_successor).max_by_key(|other| other.time_ms);
-        last.or_else(|| (self.time_ms > now_ms.saturating_add(AHEAD_MS_MAX)).then_some(self))
+        let is_ahead = |snapshot: &Self| snapshot.time_ms > now_ms.saturating_add(AHEAD_MS_MAX);
+        // If all dates are ahead, as on a new host whose clock is not set, their order holds.
+        last.or_else(|| (is_ahead(self) && !all.iter().copied().all(is_ahead)).then_some(self))
     }
 
     /// Fails if this snapshot may be the newest of `all` only by a wrong clock.
@@ -99,8 +101,10 @@ mod tests {
         let ahead = snapshot("a", "n1", 5);
         let later = SnapshotInfo { parent: Some("a".into()), ..snapshot("b", "n1", 2) };
         let error = |all: &[&SnapshotInfo], hour: u64| choose(all, "n1", false, hour * HOUR).unwrap_err().message;
-        assert!(error(&[&ahead], 3).contains("--snapshot a"));
+        let older = snapshot("c", "n1", 2);
+        assert!(error(&[&ahead, &older], 3).contains("--snapshot a"));
         assert!(error(&[&ahead, &later], 9).contains("--snapshot b"));
-        assert_eq!(choose(&[&ahead], "n1", false, 5 * HOUR - 1), Ok((0, None)));
+        assert_eq!(choose(&[&ahead, &older], "n1", false, 5 * HOUR - 1), Ok((0, None)));
+        assert_eq!(choose(&[&ahead, &older], "n1", false, 0), Ok((0, None)), "this host's clock is behind");
     }
 }

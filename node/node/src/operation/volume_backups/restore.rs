@@ -405,7 +405,8 @@ mod tests {
         let passes =
             |snapshot: &SnapshotInfo, receivers: &[Replica]| choose(&[snapshot], &ask, receivers, "n1", 0).is_ok();
         let here = [replica(0, Some("n1"))];
-        assert!(passes(&of_replica, &here) && !passes(&of_container, &here) && !passes(&ahead, &here));
+        assert!(passes(&of_replica, &here) && !passes(&of_container, &here));
+        assert!(choose(&[&of_replica, &ahead], &ask, &here, "n1", 0).is_err());
         assert!(!passes(&of_replica, &[]) && !passes(&of_container, &[]));
     }
 
