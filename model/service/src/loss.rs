@@ -38,6 +38,12 @@ impl LossRow {
         Self { v: 1, name, cause, from_ms: None, at_ms, keeper: None, volumes: BTreeSet::new() }
     }
 
+    /// Returns true if the volume with this name has lost data.
+    #[must_use]
+    pub fn concerns(&self, volume: &str) -> bool {
+        self.volumes.contains(volume) || self.name.rsplit_once('/').is_some_and(|(object, _)| object == volume)
+    }
+
     /// Returns true if a volume of `node` may be the only copy of the lost data.
     #[must_use]
     pub fn is_kept_in(&self, node: &NodeId, volume: &str) -> bool {

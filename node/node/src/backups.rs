@@ -247,7 +247,8 @@ impl Backups {
     /// 0. The retention leaves the earlier snapshots alone, because they may hold the lost data.
     pub(crate) async fn last_loss_ms(&self, volumes: BTreeSet<String>) -> u64 {
         let last = self.handle.query(move |core, _| {
-            core.losses().filter(|loss| !loss.volumes.is_disjoint(&volumes)).map(|loss| loss.at_ms).max().unwrap_or(0)
+            let losses = core.losses().filter(|loss| volumes.iter().any(|volume| loss.concerns(volume)));
+            losses.map(|loss| loss.at_ms).max().unwrap_or(0)
         });
         last.await.unwrap_or(u64::MAX)
     }

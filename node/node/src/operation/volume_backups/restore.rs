@@ -432,7 +432,9 @@ mod tests {
         let step =
             Step { volume: name.clone(), name, found: Content::Filled, replace: true, is_written: true, previous };
         let loss = |receivers: &[Replica]| replaced_data(&step, receivers, &me, 1, 2);
-        assert!(loss(&[replica(0, Some("n1"))]).unwrap().is_kept_in(&me, "data.replaced-1"));
+        let recorded = loss(&[replica(0, Some("n1"))]).unwrap();
+        assert!(recorded.is_kept_in(&me, "data.replaced-1"));
+        assert!(recorded.concerns("data") && !recorded.concerns("log"), "the retention keeps the earlier snapshots");
         assert_eq!([loss(&[]), loss(&[replica(0, None)])], [None, None], "an adoption records the second one");
     }
 
