@@ -7,7 +7,7 @@ use super::{Context, repositories};
 use crate::backups::state::{Extent, Rehearsal, SavedNode};
 use crate::backups::{Repository, quiet};
 use crate::operation::backup::Saved;
-use backup::{Error, ErrorKind, Filter, Key};
+use backup::{Error, ErrorKind, Filter, Key, SnapshotInfo};
 use client::Problem;
 use client::view::BackupStatus;
 
@@ -19,6 +19,15 @@ fn unreadable(problem: Problem) -> Error {
 fn was_backed_up(failure: &Failure, statuses: &[BackupStatus], nodes: &[SavedNode]) -> bool {
     let mut own = statuses.iter().filter(|status| status.replica == failure.owner || status.service == failure.owner);
     own.any(|status| nodes.iter().any(|node| status.volumes.contains(&former_name_on(&failure.volume, node))))
+}
+
+/// Returns the state that was stored last, even if a wrong clock has given another a later date.
+/// `all` is sorted, oldest first.
+fn last_state(all: &[(usize, SnapshotInfo)], now_ms: u64) -> Option<&(usize, SnapshotInfo)> {
+    let states: Vec<&SnapshotInfo> = all.iter().map(|(_, snapshot)| snapshot).filter(|it| it.mesh).collect();
+    let newest = *states.last()?;
+    let last = newest.misdated(&states, now_ms).unwrap_or(newest);
+    all.iter().find(|(_, snapshot)| snapshot.id == last.id)
 }
 
 impl Context {
@@ -39,7 +48,7 @@ impl Context {
             all.extend(listed.into_iter().map(|snapshot| (at, snapshot)));
         }
         all.sort_by_key(|(_, snapshot)| snapshot.time_ms);
-        let Some((at, snapshot)) = all.iter().rfind(|(_, snapshot)| snapshot.mesh).cloned() else { return Ok(None) };
+        let Some((at, snapshot)) = last_state(&all, self.clock.unix_ms()).cloned() else { return Ok(None) };
         let (state, _) = self.backups.load_state(&sources[at], &snapshot.id, Extent::Documents).await?;
         self.backups.unlock_state(&state, key).await?;
         let rows = Saved::read(state.document).await.map_err(unreadable)?.tables.rows;
@@ -59,5 +68,17 @@ impl Context {
             }
         }
         Ok(Some(rehearsal))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_state_from_a_wrong_clock_does_not_hide_the_later_ones() {
+        let ahead = SnapshotInfo { id: "a".to_owned(), time_ms: u64::MAX, mesh: true, ..SnapshotInfo::default() };
+        let later = SnapshotInfo { id: "b".to_owned(), time_ms: 1, parent: Some(ahead.id.clone()), ..ahead.clone() };
+        assert_eq!(last_state(&[(0, later), (0, ahead)], 2).unwrap().1.id, "b");
     }
 }
