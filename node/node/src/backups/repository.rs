@@ -153,7 +153,8 @@ impl Backups {
             tried.push(key.clone());
         }
         if repository.store.is_some() {
-            error.message += "; if the folder is from an earlier mesh, move it away";
+            error.message +=
+                "; if the folder is from an earlier mesh, move it away, and remove the file that the next backup names";
         }
         Err(error)
     }
