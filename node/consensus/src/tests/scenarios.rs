@@ -102,6 +102,21 @@ async fn two_groups_are_detected_and_a_recovery_leaves_one() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn two_nodes_that_restart_in_turn_pass_the_vote_back_and_forth() {
+    let (world, voters) = formed(2, 1).await;
+    let [first, second] = [voters[0], spare(&voters)];
+    for (stopping, staying) in [(first, second), (second, first)] {
+        sleep(seconds(5)).await;
+        assert!(world.group(stopping).dismiss(NodeId(stopping as u64)).await);
+        // The new leader has then heard of the dismissal too.
+        assert!(world.group(staying).dismiss(NodeId(stopping as u64)).await);
+        world.crash(stopping);
+        assert_eq!(world.voters(staying, 1).await, [staying]);
+        world.start(stopping).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_group_grows_over_sites_and_shrinks_when_voters_leave() {
     let (world, _) = formed(1, 1).await;
     for (site, count) in [("a", 1), ("a", 3), ("a", 3), ("a", 5), ("b", 5)] {

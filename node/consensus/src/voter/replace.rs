@@ -161,6 +161,11 @@ impl Voter {
                 candidates.push(Candidate { id: seat.node, site: "", fitness: Fitness::Voter });
             }
         }
+        // In a rolling restart, the last node to stop needs a dismissed one that has returned.
+        if candidates.iter().all(|candidate| exclusions.leaving.contains_key(&candidate.id)) {
+            let last = exclusions.leaving.values().copied().max();
+            exclusions.leaving.retain(|_, since| Some(*since) == last);
+        }
         candidates.retain(|candidate| !exclusions.leaving.contains_key(&candidate.id));
         candidates
     }
