@@ -85,6 +85,7 @@ const SLOW: &[&str] = &[
     "backups::standby::planned::a_mesh_of_two_says_that_it_needs_its_only_voter",
     "locks::group::the_removal_of_two_running_voters_keeps_the_majority",
     "locks::group::the_only_voter_passes_its_vote_on_before_it_stops",
+    "locks::group::two_voters_that_stop_in_a_row_keep_the_majority",
     "backups::stores::a_store_that_leaves_hands_its_snapshots_over",
     "backups::stores::a_drained_store_copies_its_snapshots",
     "teams::mesh_registry::a_member_that_leaves_hands_its_blobs_over",

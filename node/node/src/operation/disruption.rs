@@ -47,16 +47,14 @@ struct Case<'a> {
     can_hand_over: bool,
     /// The other members that are not workers, also those that are down.
     others: Vec<Member>,
-}
-
-fn answers(member: &Member) -> bool {
-    matches!(member.liveness, Liveness::Alive | Liveness::Suspect)
+    /// Those of `others` whose node process runs.
+    running: Vec<p2p::NodeId>,
 }
 
 impl Case<'_> {
     /// Returns true if another member can take something over from the node.
     fn has_heir(&self) -> bool {
-        self.can_hand_over && self.others.iter().any(answers)
+        self.can_hand_over && !self.running.is_empty()
     }
 
     fn effect(&self, kind: EffectKind, text: &str) -> Effect {
@@ -71,6 +69,8 @@ pub(super) struct Plan {
     effects: Vec<Effect>,
     volumes: Targets,
     vote: Vote,
+    /// The nodes that lose their votes, in this order.
+    dismissed: Vec<consensus::NodeId>,
     copies_blobs: bool,
     copies_backups: bool,
 }
@@ -82,6 +82,14 @@ pub(super) async fn plan(context: &Arc<Context>, call: &Call, step: Step) -> Res
         context.mesh.members().await?.into_iter().partition(|member| member.id == node);
     others.retain(|member| member.role >= Role::Member && member.liveness != Liveness::Left);
     let is_expelled = context.mesh.status().await?.expelled.is_some();
+    // A node that has just stopped still counts as alive.
+    let announced = |core: &Core, _| -> BTreeSet<NodeId> {
+        core.nodes().filter(|node| node.facts.absence.is_some()).map(|node| node.id.clone()).collect()
+    };
+    let absent = context.query(announced).await?;
+    let runs = |member: &Member| {
+        matches!(member.liveness, Liveness::Alive | Liveness::Suspect) && !absent.contains(&NodeId::new(member.id))
+    };
     let own = own.first();
     let case = Case {
         context,
@@ -89,7 +97,8 @@ pub(super) async fn plan(context: &Arc<Context>, call: &Call, step: Step) -> Res
         name: own.map_or_else(|| node.to_string(), |own| own.name.clone()),
         departure,
         is_worker: own.is_some_and(|own| own.role < Role::Member),
-        can_hand_over: is_trusted && !is_expelled && own.is_some_and(|own| own.is_self || answers(own)),
+        can_hand_over: is_trusted && !is_expelled && own.is_some_and(|own| own.is_self || runs(own)),
+        running: others.iter().filter(|other| runs(other)).map(|other| other.id).collect(),
         others,
     };
     let mut plan = Plan {
@@ -98,6 +107,7 @@ pub(super) async fn plan(context: &Arc<Context>, call: &Call, step: Step) -> Res
         effects: Vec::new(),
         volumes: Targets::new(),
         vote: Vote::Stays,
+        dismissed: Vec::new(),
         copies_blobs: false,
         copies_backups: false,
     };
@@ -109,6 +119,7 @@ pub(super) async fn plan(context: &Arc<Context>, call: &Call, step: Step) -> Res
     plan.effects = effects(context, &id, departure, &plan.volumes).await?;
     let (vote, effect) = features::vote(&case).await?;
     plan.vote = vote;
+    plan.dismissed = features::dismissed(&case, vote);
     plan.effects.extend(effect);
     if departure == Departure::Removal {
         let (listed, blobs, backups) =
@@ -223,9 +234,11 @@ impl Plan {
         if let Err(failure) = volumes::hand_over(context, call, &NodeId::new(node), &self.volumes, limit).await {
             self.accept(failure, may_fail)?;
         }
-        if self.vote != Vote::Stays && !context.locks.dismiss(consensus::NodeId(node.0)).await {
-            let failure = format!("failed to take the vote for locks from {}; see `shoal lock status`", self.name);
-            self.accept(failure, may_fail || self.vote == Vote::Spare)?;
+        for voter in self.dismissed.clone() {
+            if !context.locks.dismiss(voter).await {
+                let failure = format!("failed to take the vote for locks from {}; see `shoal lock status`", self.name);
+                return self.accept(failure, may_fail || self.vote == Vote::Spare);
+            }
         }
         Ok(())
     }

@@ -1,6 +1,6 @@
 //! The effects of a node's departure on the features that the scheduler does not know.
 
-use super::{Case, answers};
+use super::Case;
 use crate::locks::Consistency;
 use crate::network::addresses::candidates;
 use client::Problem;
@@ -29,7 +29,7 @@ pub(super) async fn vote(case: &Case<'_>) -> Result<(Vote, Option<Effect>), Prob
         return Ok((Vote::Stays, None));
     }
     let name = &case.name;
-    let remaining = case.others.iter().filter(|other| answers(other) && voters.contains(&other.id.0)).count();
+    let remaining = case.running.iter().filter(|other| voters.contains(&other.0)).count();
     let has_vote = voters.contains(&case.node.0);
     let keeps_majority = 2 * remaining > voters.len();
     let is_needed = has_vote && !keeps_majority && 2 * (remaining + 1) > voters.len();
@@ -49,6 +49,19 @@ pub(super) async fn vote(case: &Case<'_>) -> Result<(Vote, Option<Effect>), Prob
         (false, true) => (Vote::Stays, Some(case.effect(EffectKind::Outage, &text))),
         (false, false) => (Vote::Stays, (!keeps_majority).then(|| case.effect(EffectKind::Warning, &text))),
     })
+}
+
+/// Returns the nodes to dismiss from the group. Stopped voters go first, because a leader that has
+/// just heard from one could make it the only voter.
+pub(super) fn dismissed(case: &Case<'_>, vote: Vote) -> Vec<consensus::NodeId> {
+    let mut nodes = match vote {
+        Vote::Stays => return Vec::new(),
+        Vote::Spare => Vec::new(),
+        Vote::Needed => case.context.locks.voters(),
+    };
+    nodes.retain(|voter| voter.0 != case.node.0 && !case.running.contains(&p2p::NodeId(voter.0)));
+    nodes.push(consensus::NodeId(case.node.0));
+    nodes
 }
 
 /// Returns true if a `single` service exists, or another node has a session or a lock.
