@@ -57,6 +57,26 @@ impl Core {
         targets
     }
 
+    /// Returns the reason why the volumes in `targets` cannot leave `node` with all their writes,
+    /// if that node has failed during their move.
+    #[must_use]
+    pub fn broken_handover(&self, node: &NodeId, targets: &BTreeMap<String, NodeId>) -> Option<String> {
+        let name = self.name_of(node);
+        let can_send = self.nodes.get(node).is_some_and(|home| {
+            let hangs = home.is_stalled() && home.fitness().has_failed();
+            matches!(home.liveness, NodeLiveness::Alive | NodeLiveness::Suspect) && !hangs
+        });
+        self.homes().find_map(|home| {
+            let volume = &home.volume;
+            let to = targets.get(volume)?;
+            if home.node == *to && home.left.contains(node) {
+                return Some(format!("the standby of volume {volume} was promoted, and may lack the last writes"));
+            }
+            (home.node == *node && !can_send)
+                .then(|| format!("failed to move volume {volume}: {name} is down, or its disk hangs"))
+        })
+    }
+
     /// Returns the effects of the departure of `node`, apart from [`Self::volume_losses`].
     /// `targets` maps the volumes that move first to their new nodes.
     #[must_use]

@@ -212,7 +212,7 @@ impl Plan {
         };
         self.carry_out(context, call, COMMAND_WAITS, may_fail).await.map_err(|failure| {
             let advice = format!("correct that and repeat the command, or to do without the handover, {escape}");
-            Problem::refused(format!("{failure}. {name} still runs as a member; {advice}"))
+            Problem::refused(format!("{failure}. {name} is still a member; {advice}"))
         })
     }
 

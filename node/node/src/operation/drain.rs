@@ -212,7 +212,9 @@ pub(super) async fn write(
             Some(plan) => plan.get(&home.volume).cloned().or_else(|| home.moving_to.clone()),
             None => None,
         };
-        let needs_no_drain = needs_no_drain && plan.is_some_and(|plan| plan.contains_key(&home.volume));
+        // A repeated command must not make the home cancel the move that it has begun.
+        let goes_on = home.needs_no_drain && to.is_some() && home.moving_to == to;
+        let needs_no_drain = goes_on || (needs_no_drain && plan.is_some_and(|plan| plan.contains_key(&home.volume)));
         let is_current = home.moving_to == to && home.needs_no_drain == needs_no_drain && home.move_failure.is_none();
         if home.home() != Some(node) || is_current {
             continue;

@@ -77,6 +77,9 @@ async fn wait(
 }
 
 fn moves(core: &Core, node: &NodeId, targets: &Targets) -> Progress {
+    if let Some(cause) = core.broken_handover(node, targets) {
+        return Progress::Failed(cause);
+    }
     let remaining = core.homes().filter(|home| home.home() == Some(node) && targets.contains_key(&home.volume));
     // A failure counts once the other moves have ended.
     let Some(home) = remaining.max_by_key(|home| home.moving_to.is_some()) else { return Progress::Done };

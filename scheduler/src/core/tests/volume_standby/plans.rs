@@ -40,6 +40,20 @@ fn a_node_that_returns_hands_over_only_what_asks_for_a_failover() {
 }
 
 #[test]
+fn a_handover_fails_if_its_node_goes_down_or_its_standby_is_promoted() {
+    let mut case = Case::new();
+    let targets = BTreeMap::from([("data".to_owned(), id(case.holder))]);
+    let cause = |case: &Case| case.core(case.third()).broken_handover(&id(case.home), &targets);
+    assert_eq!(cause(&case), None);
+    case.set_liveness(case.home, NodeLiveness::Down);
+    assert!(cause(&case).unwrap().contains("is down"));
+    let home = promoted(&case.sim.homes["data/0"], &id(case.holder), case.sim.now);
+    case.sim.put_home(home);
+    case.sim.run(100);
+    assert!(cause(&case).unwrap().contains("was promoted"));
+}
+
+#[test]
 fn the_removal_of_a_holder_is_a_loss_once_the_home_is_lost() {
     let mut case = Case::new();
     let kinds = |case: &Case| -> Vec<EffectKind> {
