@@ -32,7 +32,7 @@ const SHUTDOWN_WAITS: Duration = Duration::from_secs(50);
 pub(super) struct Step {
     pub(super) node: p2p::NodeId,
     pub(super) departure: Departure,
-    /// False if nothing may be taken over from the node, because it is compromised.
+    /// False if the node is compromised. It is then asked nothing, and hands nothing over.
     pub(super) is_trusted: bool,
 }
 
@@ -122,8 +122,11 @@ pub(super) async fn plan(context: &Arc<Context>, call: &Call, step: Step) -> Res
     plan.dismissed = features::dismissed(&case, vote);
     plan.effects.extend(effect);
     if departure == Departure::Removal {
-        let (listed, blobs, backups) =
-            futures::join!(needed_volumes(&case, call), features::blobs(&case), features::backups(&case));
+        // A compromised node could delay its own eviction by answering slowly.
+        let (listed, blobs, backups) = match is_trusted {
+            true => futures::join!(needed_volumes(&case, call), features::blobs(&case), features::backups(&case)),
+            false => (Ok(BTreeSet::new()), None, None),
+        };
         let is_handover = |effect: &Effect| effect.kind == EffectKind::Handover;
         plan.copies_blobs = blobs.as_ref().is_some_and(is_handover);
         plan.copies_backups = backups.as_ref().is_some_and(is_handover);

@@ -84,6 +84,10 @@ pub(super) async fn blobs(case: &Case<'_>) -> Option<Effect> {
     if case.is_worker || case.others.is_empty() || matches!(registry.load_settings().await, Ok(None)) {
         return None;
     }
+    if case.has_heir() {
+        let text = format!("the blobs of the registry on {name} are copied to other members");
+        return Some(case.effect(EffectKind::Handover, &text));
+    }
     let census = match registry.survey_all().await {
         Ok(census) => census,
         Err(error) => {
@@ -91,11 +95,6 @@ pub(super) async fn blobs(case: &Case<'_>) -> Option<Effect> {
             return Some(case.effect(EffectKind::Loss, &text));
         }
     };
-    if case.has_heir() {
-        let count = census.values().filter(|held| held.holders.contains(&case.node)).count();
-        let text = format!("the {count} blobs of the registry on {name} are copied to other members");
-        return (count > 0).then(|| case.effect(EffectKind::Handover, &text));
-    }
     let count = census.values().filter(|held| held.holders.iter().all(|holder| *holder == case.node)).count();
     let text = format!("{count} blobs of the registry are on no other running member, and may be lost with {name}");
     (count > 0).then(|| case.effect(EffectKind::Loss, &text))
