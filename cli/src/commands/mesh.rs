@@ -116,6 +116,9 @@ pub(super) fn leave(global: &Global, Leave { dry_run, confirm: Confirm { at, yes
     if at.is_here() {
         check_state(global)?;
         if !runs(global)? {
+            if !roots(global)?.data.join("mesh/cluster.json").exists() {
+                return Err(Error::new("this host is not a member of a mesh"));
+            }
             eprintln!(
                 "WARNING: the node is not running, so nothing is handed over, and its volumes and backups are lost \
                  to the mesh; to avoid that, start it first: shoal mesh up --detach"
@@ -147,9 +150,6 @@ fn runs(global: &Global) -> Result<bool, Error> {
 fn forget(global: &Global) -> Result<(), Error> {
     let roots = roots(global)?;
     let folder = roots.data.join("mesh");
-    if !folder.join("cluster.json").exists() {
-        return Err(Error::new("this host is not a member of a mesh"));
-    }
     let failed = |error: p2p::mesh::Error| Error::new(error.to_string());
     let state = p2p::disk::Folder::open(&folder).map_err(failed)?;
     if state.is_in_use() {

@@ -5,7 +5,7 @@ use super::{Core, Known};
 use crate::condition::SubjectType;
 use crate::disruption::{Departure, Effect, EffectKind};
 use crate::relocate::{self, SlotWithData};
-use service::{Availability, InstanceRow, Node, NodeId, NodeLiveness, RolloutState, Service, Slot, VolumeHome};
+use service::{Availability, InstanceRow, Node, NodeId, NodeLiveness, RolloutState, Service, VolumeHome};
 use std::collections::{BTreeMap, BTreeSet};
 
 fn of_service(kind: EffectKind, service: &str, text: &str) -> Effect {
@@ -247,7 +247,7 @@ impl Core {
         if 2 * self.present_members().filter(is_alive).count() > self.present_members().count() {
             return None;
         }
-        self.homes_of_service(known).into_iter().find_map(|home| {
+        self.homes_of(&known.service, &known.row.id).into_iter().find_map(|home| {
             let holder = self.nodes.get(&self.standby_of(home)?.0.node).filter(|holder| !is_alive(holder))?;
             Some(format!(
                 "service {} keeps its running instance until {} answers, which has the standby of volume {}",
@@ -256,11 +256,6 @@ impl Core {
                 home.volume
             ))
         })
-    }
-
-    fn homes_of_service(&self, known: &Known) -> Vec<&VolumeHome> {
-        let slots = 0..known.service.spec.replicas().unwrap_or(0);
-        slots.flat_map(|slot| self.homes_of_slot(known, &Slot::Number(slot))).collect()
     }
 
     /// Returns the effects of removing a service.
@@ -272,7 +267,7 @@ impl Core {
             let text = format!("{} stops on {}", row.slot.task_name(name), self.name_of(&row.node));
             effects.push(of_service(EffectKind::Detail, name, &text));
         }
-        for home in self.homes_of_service(known).into_iter().filter(|home| home.home().is_some()) {
+        for home in self.homes_of(&known.service, &known.row.id).into_iter().filter(|home| home.home().is_some()) {
             let volume = &home.volume;
             let text = format!("volume {volume} stays on {}", self.name_of(&home.node));
             effects.push(of_volume(EffectKind::Detail, volume, &text));

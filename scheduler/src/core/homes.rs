@@ -60,7 +60,7 @@ impl Core {
         self.homes_away(service).map(|row| self.wait(known, &Slot::Number(row.slot), &row.volume, cause(row))).collect()
     }
 
-    fn homes_of(&self, service: &Service, service_id: &str) -> Vec<&VolumeHome> {
+    pub(super) fn homes_of(&self, service: &Service, service_id: &str) -> Vec<&VolumeHome> {
         let of_slot = |slot: u32| {
             let mounts = home::kept(&service.spec, service_id, &Slot::Number(slot));
             mounts.into_iter().filter_map(move |kept| self.home(&kept.volume, slot))
