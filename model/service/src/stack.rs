@@ -280,6 +280,11 @@ impl StackRow {
         self.past.iter().chain([&self.current])
     }
 
+    /// Returns the places of all definitions that the row refers to.
+    pub fn definitions(&self) -> impl Iterator<Item = &DefinitionRef> {
+        self.releases().map(|release| &release.definition).chain(&self.undo)
+    }
+
     /// Returns true if this build may act on the row, which is stored under `key`.
     #[must_use]
     pub fn is_valid(&self, key: &str) -> bool {

@@ -324,6 +324,12 @@ impl Secrets {
         Ok(())
     }
 
+    /// Returns the stored versions of a secret or config, except `file` itself.
+    pub(crate) async fn other_versions(&self, file: &FileVersion) -> Result<BTreeSet<String>, SecretError> {
+        let parts = self.part_keys(file.kind, &file.name).await?;
+        Ok(parts.iter().filter_map(rows::version_of).filter(|it| *it != file.version).map(str::to_owned).collect())
+    }
+
     /// Deletes a version that was never selected.
     pub(crate) async fn delete_version(&self, file: &FileVersion) {
         let mut parts = self.part_keys(file.kind, &file.name).await.unwrap_or_default();

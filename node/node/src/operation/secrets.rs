@@ -275,9 +275,7 @@ fn versions_in_specs(consumers: &[Consumer]) -> BTreeSet<String> {
 
 /// Returns the versions that stacks are about to use or can be rolled back to.
 fn versions_in_releases(core: &Core) -> BTreeSet<String> {
-    let releases = core.stacks().flat_map(|stack| stack.releases());
-    let undos = core.stacks().filter_map(|stack| stack.undo.as_ref());
-    releases.map(|release| &release.definition).chain(undos).flat_map(|it| it.versions.iter().cloned()).collect()
+    core.stacks().flat_map(|stack| stack.definitions()).flat_map(|place| place.versions.iter().cloned()).collect()
 }
 
 async fn consumers(context: &Context) -> Result<Vec<Consumer>, Problem> {

@@ -4,7 +4,7 @@
 //! the value becomes a part of it, so that a rotation neither waits for a deploy nor interrupts it.
 
 use super::plan::{self, Step};
-use super::store::{Definition, Stored};
+use super::store::{self, Definition, Stored};
 use super::{may_release, rehearse, release, services, start};
 use crate::operation::context::{Call, Context, Operation};
 use crate::operation::secrets;
@@ -72,7 +72,7 @@ pub(super) async fn update_users(
     skipped: Option<&str>,
     dry_run: bool,
 ) -> Result<Updates, Problem> {
-    let mut stacks = waiting_stacks(context, file).await?;
+    let mut stacks = naming_stacks(context, file).await?;
     let wanted = file.clone();
     let query = move |core: &Core, _| -> Vec<(String, Option<String>)> {
         let users = core.services().map(|(row, _)| &row.spec).filter(|it| !it.is_one_off() && wanted.is_lacking_in(it));
@@ -118,18 +118,16 @@ pub(super) async fn update_users(
     Ok(updates)
 }
 
-/// Returns the stacks whose running release names another version than `file`.
-async fn waiting_stacks(context: &Context, file: &FileVersion) -> Result<BTreeSet<String>, Problem> {
+/// Returns the stacks with a release that names another version than `file`. It may be running, or
+/// be the target of a rollback.
+async fn naming_stacks(context: &Context, file: &FileVersion) -> Result<BTreeSet<String>, Problem> {
+    let others = context.worker.secrets().other_versions(file).await?;
     context.handle.barrier.pass().await;
-    let query = |core: &Core, _| -> Vec<StackRow> { core.stacks().filter(|row| row.is_running()).cloned().collect() };
-    let mut stacks = BTreeSet::new();
-    for row in context.query(query).await? {
-        let definition = Definition::read(context, &row.name, &row.current.definition).await?;
-        if definition.is_some_and(|it| it.services.iter().any(|spec| file.is_lacking_in(spec))) {
-            stacks.insert(row.name);
-        }
-    }
-    Ok(stacks)
+    let query = move |core: &Core, _| -> BTreeSet<String> {
+        let names_other = |row: &&StackRow| row.definitions().any(|place| !place.versions.is_disjoint(&others));
+        core.stacks().filter(names_other).map(|row| row.name.clone()).collect()
+    };
+    context.query(query).await
 }
 
 /// Updates a service outside the stacks, and returns the warnings about its update.
@@ -167,8 +165,17 @@ pub(super) async fn update_stack(
         release::open(context, stack, last.as_ref(), ReleaseOrigin::Rotation, joins).await?;
     let deployed = services(context, stack).await?;
     let (steps, jobs) = include(&mut row, &mut definition, &deployed, file)?;
-    // A rotation that reaches only jobs is recorded too, so that the next deploy does not run them.
-    if steps.is_empty() && (jobs.is_empty() || row.rotations.iter().any(|known| known.file == *file)) {
+    if steps.is_empty() && row.rotations.iter().any(|known| known.file == *file) {
+        return Ok(Updates::default());
+    }
+    // A rotation that reaches only jobs is a release too, so that the next deploy skips them.
+    if steps.is_empty() && jobs.is_empty() {
+        // No service needs the value now, but a rollback must not bring the earlier one back.
+        if let Some(mut stored) = before.filter(|_| !dry_run) {
+            stored.row.add_rotation(file.clone());
+            store::fit(&mut stored.row)?;
+            stored.save(context).await?;
+        }
         return Ok(Updates::default());
     }
     let warning = |job: &String| format!("job {job} does not run again, and gets the new value with its next change");

@@ -39,7 +39,10 @@ pub(super) async fn baseline(
             step.was_taken = true;
             step.is_new = earlier.is_new;
             base.services.extend(find(adopted, &spec.name).cloned());
-        } else if let Some(healthy) = before_paused_update(context, spec.name.clone()).await? {
+        } else if let Some(mut healthy) = before_paused_update(context, spec.name.clone()).await? {
+            // A rotation may have followed the paused update.
+            let rotated = before.rotations.iter().map(|rotation| &rotation.file);
+            rotated.filter(|file| !file.is_lacking_in(&spec)).for_each(|file| file.apply_to(&mut healthy));
             base.services.push(ServiceSpec { mode: spec.mode, ..healthy });
         } else if steps.iter().any(|step| matches!(step, Step::Update(new, _) if new.name == spec.name)) {
             base.services.push(spec);

@@ -44,6 +44,11 @@ impl Bench {
         self.context.mesh.put(Key::global(Table::ROLLOUT, name), RowBody::json(&results).unwrap()).await.unwrap();
     }
 
+    async fn create_key(&self) {
+        let body = from_value(json!({"name": "key", "data": "YQ=="})).unwrap();
+        self.call(request::SecretCreate { dry_run: false, body }).await.unwrap();
+    }
+
     /// Gives the secret `key` a value, and returns its version.
     async fn rotate(&self, data: &str) -> String {
         let body = from_value(json!({"data": data})).unwrap();
@@ -249,16 +254,18 @@ async fn a_sleeping_service_without_a_route_is_refused_before_any_service_change
     assert!(bench.shown("db").await.is_none());
 }
 
+/// Returns a deploy of the service `web`, which has no replicas and uses the secret `key`.
+fn with_key(image: &str, more: Value) -> request::StackDeploy {
+    let mut request = deploy(&[("web", image, 0)], more);
+    request.body.services[0].template.files = vec![FileRef::new(FileKind::Secret, "key")];
+    request
+}
+
 #[tokio::test]
 async fn a_waiting_deploy_uses_a_rotated_secret_and_only_the_rollback_of_a_rotation_undoes_it() {
     let bench = Bench::start().await;
-    let body = from_value(json!({"name": "key", "data": "YQ=="})).unwrap();
-    bench.call(request::SecretCreate { dry_run: false, body }).await.unwrap();
-    let request = |image: &str| {
-        let mut request = deploy(&[("web", image, 0)], json!({"on_failure": "rollback"}));
-        request.body.services[0].template.files = vec![FileRef::new(FileKind::Secret, "key")];
-        request
-    };
+    bench.create_key().await;
+    let request = |image: &str| with_key(image, json!({"on_failure": "rollback"}));
     bench.call(request("a:1")).await.unwrap();
     let second = bench.rotate("Yg==").await;
     bench.end_releases().await;
@@ -334,6 +341,18 @@ async fn an_automatic_rollback_undoes_only_what_its_release_has_changed() {
     assert_eq!(bench.shown("api").await.unwrap().spec.template.container.image, "a:1");
     let current = bench.call(request::SecretGet { name: "key".into() }).await.unwrap().version;
     assert_eq!([bench.key_of("api").await, bench.key_of("web").await, current], [rotated.as_str(); 3]);
+}
+
+#[tokio::test]
+async fn a_rollback_keeps_a_value_that_was_rotated_while_no_service_used_it() {
+    let bench = Bench::start().await;
+    bench.create_key().await;
+    bench.call(with_key("a:1", json!({}))).await.unwrap();
+    bench.call(deploy(&[("api", "a:1", 0)], json!({}))).await.unwrap();
+    let rotated = bench.rotate("Yg==").await;
+    assert_eq!(bench.release_states().await.len(), 2);
+    bench.roll_back(Some(1)).await;
+    assert_eq!(bench.key_of("web").await, rotated);
 }
 
 #[tokio::test]
