@@ -164,7 +164,7 @@ fn update(kind: FileKind, client: &Client, update: &Update) -> Result<(), Error>
     let change = client.update_file(kind, request)?;
     change.warnings.iter().for_each(|warning| eprintln!("WARNING: {warning}"));
     if !change.failures.is_empty() {
-        let hint = format!("{kind} {name} has the new value; repeat the command to update the remaining services");
+        let hint = format!("repeat the command, so that all users of {kind} {name} get the new value");
         return Err(Error::new(change.failures.join("; ")).hint(hint));
     }
     if *dry_run {

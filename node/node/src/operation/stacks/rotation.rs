@@ -59,8 +59,12 @@ async fn update(
         return Ok(change);
     }
     let file = FileVersion { kind, name: change.file.name.clone(), version: change.file.version.clone() };
-    let Updates { updated_services, releases, failures, warnings } =
+    let Updates { updated_services, releases, mut failures, warnings } =
         update_users(context, call, &file, None, dry_run).await?;
+    // A deploy that was checked before this update selects the value that it had found.
+    if !dry_run && context.worker.secrets().get(kind, &file.name).await?.is_none_or(|it| it.version != file.version) {
+        failures.push(format!("another command has changed {kind} {} at the same moment", file.name));
+    }
     Ok(FileChange { updated_services, releases, failures, warnings, ..change })
 }
 

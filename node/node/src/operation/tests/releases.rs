@@ -1,6 +1,8 @@
 //! Tests of the releases of stacks. No container runs, so only services without replicas are ready.
 
 use super::*;
+use crate::operation::context::Call;
+use crate::operation::secrets;
 use crate::operation::stacks::driver::round;
 use serde_json::{from_value, json};
 use service::stack::ReleaseState::Succeeded;
@@ -353,6 +355,28 @@ async fn a_rollback_keeps_a_value_that_was_rotated_while_no_service_used_it() {
     assert_eq!(bench.release_states().await.len(), 2);
     bench.roll_back(Some(1)).await;
     assert_eq!(bench.key_of("web").await, rotated);
+}
+
+#[tokio::test]
+async fn a_rotation_fails_if_its_value_is_replaced_meanwhile() {
+    let bench = Bench::start().await;
+    bench.create_key().await;
+    bench.call(with_key("a:1", json!({}))).await.unwrap();
+    let state = async || {
+        let record = bench.context.worker.secrets().get(FileKind::Secret, "key").await;
+        record.unwrap().unwrap().state(FileKind::Secret)
+    };
+    let first = state().await;
+    let turn = bench.context.state.releases.of("shop").lock_owned().await;
+    let overtake = async {
+        bench.eventually(async || state().await != first).await;
+        secrets::select(&bench.context, &Call::of_controller("releases"), &first).await.unwrap();
+        drop(turn);
+    };
+    let body = from_value(json!({"data": "Yg=="})).unwrap();
+    let request = request::SecretUpdate { name: "key".into(), generation: None, dry_run: false, body };
+    let (change, ()) = tokio::join!(bench.call(request), overtake);
+    assert_eq!(change.unwrap().failures, ["another command has changed secret key at the same moment"]);
 }
 
 #[tokio::test]
