@@ -4,6 +4,7 @@ use super::networks::{self, Unused};
 use super::plan::{self, Step};
 use super::store::{self, Definition, Stored};
 use super::{check_owner, check_ports, record, services, start};
+use crate::operation::confine;
 use crate::operation::context::{Call, Context, Operation};
 use crate::operation::services::forecast;
 use client::Problem;
@@ -254,8 +255,15 @@ impl Operation for StackRollback {
         let obsolete = |deployed: &[ServiceRow]| prune.then(|| names(deployed));
         let mut draft = restore(context, &name, target.number, &definition, obsolete).await?;
         check_owner(call, &name, draft.steps.iter().map(Step::name))?;
+        // The node creates the networks with its own rights.
+        let networks = networks::plan(context, &definition.networks).await?;
+        for (network, step) in definition.networks.iter().zip(&networks) {
+            if step.action == StackAction::Create {
+                confine::check_network(context, call, network).await?;
+            }
+        }
         let deployed = services(context, &name).await?;
-        crate::operation::confine::check_rollback(context, call, (&name, &definition.services), &deployed).await?;
+        confine::check_rollback(context, call, (&name, &definition.services), &deployed).await?;
         draft.check_specs(context).await?;
         draft.check_quota(context, None).await?;
         follow(context, &mut draft.row, Some(&history)).await?;
@@ -267,7 +275,6 @@ impl Operation for StackRollback {
         let jobs = draft.row.steps.iter().filter(|(_, step)| step.is_skipped);
         warnings.extend(jobs.map(|(job, _)| format!("job {job} is neither undone nor run again")));
         record(call, &mut change, None, warnings).await?;
-        let networks = networks::plan(context, &definition.networks).await?;
         if !dry_run {
             draft.row.current.definition = definition.write(context, &name).await?;
             let stored = start::begin(context, call, draft.row.clone(), Some(&before)).await?;

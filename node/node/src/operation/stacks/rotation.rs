@@ -5,7 +5,7 @@
 
 use super::plan::{self, Step};
 use super::store::{self, Definition, Stored};
-use super::{may_release, rehearse, release, services, start};
+use super::{check_owner, may_release, rehearse, release, services, start};
 use crate::operation::context::{Call, Context, Operation};
 use crate::operation::secrets;
 use crate::operation::services::{ServiceWrite as _, view};
@@ -182,6 +182,7 @@ pub(super) async fn update_stack(
         }
         return Ok(Updates::default());
     }
+    check_owner(call, stack, steps.iter().map(Step::name).chain(jobs.iter().map(String::as_str)))?;
     let warning = |job: &String| format!("job {job} does not run again, and gets the new value with its next change");
     let mut warnings: Vec<String> = jobs.iter().map(warning).collect();
     if dry_run {

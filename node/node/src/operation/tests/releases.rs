@@ -380,6 +380,18 @@ async fn a_rotation_fails_if_its_value_is_replaced_meanwhile() {
 }
 
 #[tokio::test]
+async fn a_member_cannot_restore_a_network_that_needs_an_operator() {
+    let bench = Bench::start().await;
+    bench.call(deploy(&[], json!({"networks": [{"name": "foreign"}]}))).await.unwrap();
+    bench.call(deploy(&[], json!({}))).await.unwrap();
+    let projects = [("shop".to_owned(), access::ProjectRole::Developer)].into();
+    let member = Principal::new(Actor::default(), access::Rights { mesh: None, projects });
+    let request =
+        request::StackRollback { name: "shop".into(), to: Some(1), prune: false, dry_run: false, progress: false };
+    assert_eq!(bench.context.call(&member, request).await.unwrap_err().kind, ProblemKind::Forbidden);
+}
+
+#[tokio::test]
 async fn changes_of_single_services_share_a_release_until_one_changes_again() {
     let bench = Bench::start().await;
     let member = |name: &str, image: &str, replicas| {
