@@ -297,6 +297,12 @@ impl StackRow {
         self.current.state == ReleaseState::Running
     }
 
+    /// Returns true if the current release has yet to change or to remove a service.
+    #[must_use]
+    pub fn has_steps_left(&self) -> bool {
+        self.prunes || self.steps.values().any(|step| step.generation.is_none())
+    }
+
     /// Returns the last deploy or rollback that an operator has asked for.
     #[must_use]
     pub fn command(&self) -> Option<&StackRelease> {

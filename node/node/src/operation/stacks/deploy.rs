@@ -63,7 +63,12 @@ pub(super) async fn run(
     if stored.row.current.staged {
         return checked.draft.report(context, call, &checked.definition, change).await;
     }
-    Box::pin(driver::advance(context, call, driver, &mut stored, change)).await
+    let advanced = Box::pin(driver::advance(context, call, driver, &mut stored, change)).await;
+    match advanced {
+        // The next command may write the row as soon as the last step is taken.
+        Err(problem) if problem.kind == ProblemKind::Conflict && !stored.row.has_steps_left() => Ok(()),
+        advanced => advanced,
+    }
 }
 
 impl Checked {

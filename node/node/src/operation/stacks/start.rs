@@ -125,11 +125,10 @@ async fn has_row(context: &Context, question: &Question) -> Result<bool, Problem
 /// Returns true if a command on another node has yet to finish the changes that it makes itself.
 async fn is_changing(context: &Context, row: &StackRow) -> Result<bool, Problem> {
     let current = &row.current;
-    let has_steps = row.prunes || row.steps.values().any(|step| step.generation.is_none());
     let is_busy = row.is_running()
         && row.driver != NodeId::new(context.id())
         && context.clock.unix_ms().abs_diff(current.created_ms) < COMMAND_MS_MAX
-        && (row.prepares || (has_steps && !current.staged && current.origin == ReleaseOrigin::Deploy));
+        && (row.prepares || (row.has_steps_left() && !current.staged && current.origin == ReleaseOrigin::Deploy));
     let row = row.clone();
     Ok(is_busy && context.query(move |core, _| core.has_live_driver(&row)).await?)
 }
