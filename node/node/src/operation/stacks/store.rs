@@ -183,16 +183,15 @@ pub(super) async fn remove(context: &Context, call: &Call, stack: &str) -> Resul
     delete_parts(context, stack, |_| true).await
 }
 
-/// Deletes the definitions that `row` no longer refers to, if it begins a new release. Otherwise
-/// the node that carries the release out may still need the definition of `before`.
+/// Deletes the definitions that `row` no longer refers to. If it continues the release of `before`,
+/// the definition of that stays, because the node that carries it out may still need it.
 pub(super) async fn collect(context: &Context, before: Option<&Stored>, row: &StackRow) -> Result<(), Problem> {
-    let Some(before) = before.map(|it| &it.row).filter(|it| it.current.id != row.current.id) else { return Ok(()) };
-    let refers = |row: &StackRow, id: &str| {
-        row.releases().map(|release| &release.definition).chain(&row.undo).any(|place| place.id == id)
-    };
+    let Some(Stored { row: before, .. }) = before else { return Ok(()) };
+    let refers = |row: &StackRow, id: &str| row.definitions().any(|place| place.id == id);
+    let is_new = before.current.id != row.current.id;
     let now = context.clock.unix_ms();
-    delete_parts(context, &row.name, |id| !refers(row, id) && (refers(before, id) || is_older(id, ORPHAN_MS, now)))
-        .await
+    let is_over = |id: &str| if refers(before, id) { is_new } else { is_older(id, ORPHAN_MS, now) };
+    delete_parts(context, &row.name, |id| !refers(row, id) && is_over(id)).await
 }
 
 async fn delete_parts(context: &Context, stack: &str, is_obsolete: impl Fn(&str) -> bool) -> Result<(), Problem> {

@@ -392,6 +392,18 @@ async fn a_member_cannot_restore_a_network_that_needs_an_operator() {
 }
 
 #[tokio::test]
+async fn a_change_that_joins_a_release_deletes_old_definitions() {
+    let bench = Bench::start().await;
+    bench.create_key().await;
+    bench.call(with_key("a:1", json!({"on_failure": "rollback"}))).await.unwrap();
+    let old = Key::global(Table::STACK, "shop/00000000000100000000/0000");
+    bench.context.mesh.put(old.clone(), RowBody(vec![0])).await.unwrap();
+    bench.rotate("Yg==").await;
+    assert!(bench.context.mesh.get(old).await.unwrap().is_none());
+    assert_eq!(bench.release_states().await, [ReleaseState::Running]);
+}
+
+#[tokio::test]
 async fn changes_of_single_services_share_a_release_until_one_changes_again() {
     let bench = Bench::start().await;
     let member = |name: &str, image: &str, replicas| {
