@@ -18,6 +18,7 @@ use crate::table::codec::{self, Head};
 use crate::table::schema::TABLES;
 use crate::table::tombstone::{self, Horizon};
 use crate::table::{Class, Damage, Key, Position, Sum, Table};
+use crate::wire::Hello;
 
 /// The tables of which a node saves the other nodes' rows every few seconds.
 pub(super) const COPIED: [Table; 4] = [Table::NODE_FACTS, Table::INSTANCE, Table::NETWORK_MEMBER, Table::REGISTRATION];
@@ -133,6 +134,16 @@ impl Node {
             self.unconfirmed.all().filter(|(_, packed)| is_doomed(packed)).map(|(at, _)| at).collect();
         let keys = positions.into_iter().filter_map(|at| self.unconfirmed.remove(at)).map(|row| row.key).collect();
         self.forgotten(keys);
+    }
+
+    /// Returns true if this table is behind the horizon in a member's `hello`.
+    ///
+    /// A member that does not know this node has collected without it, and may itself have an old
+    /// or a restored table. Its horizon counts only if this node has joined since.
+    pub(super) fn is_outdated(&self, hello: &Hello) -> bool {
+        let joined_ms = self.certificate(self.setup.id).map_or(0, |certificate| certificate.issued_ms);
+        let counts = hello.your_epoch > 0 || tombstone::is_closed(hello.collected, joined_ms);
+        counts && hello.collected > self.setup.facts.horizon.agreed
     }
 
     /// Begins to replace the shared rows whose tombstones `peer` may have collected. Younger rows

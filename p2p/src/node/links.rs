@@ -295,7 +295,7 @@ impl Node {
         if hello.your_epoch > self.replica.epoch() && leaf.role.is_trusted() {
             self.bump(now, hello.your_epoch, false);
         }
-        if hello.collected > self.setup.facts.horizon.agreed && leaf.role.min(self.role(self.setup.id)).is_trusted() {
+        if self.is_outdated(&hello) && leaf.role.min(self.role(self.setup.id)).is_trusted() {
             self.replace_old_rows(now, peer, hello.collected);
         }
         if let Some((subject, verdict, of)) = self.view.record_message(peer, now.ms) {

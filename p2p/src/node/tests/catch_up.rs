@@ -75,3 +75,31 @@ fn a_part_of_the_tombstones_that_the_others_have_dropped_is_dropped_too() {
     lab.of(1).replica.load(&tombstones[0]).unwrap();
     assert_eq!(collect(&mut lab), [0, 0]);
 }
+
+/// Writes a row on node 1, which then hears that `peer` has collected the tombstones of today.
+fn meet_horizon(peer: u8, your_epoch: u64) -> (Lab, Key) {
+    let mut lab = Lab::new(&[1, 2]);
+    lab.put(1, "old", vec![1]);
+    lab.pass(100, |_, _, _| true);
+    let hello = Hello {
+        cluster: cluster(),
+        chain: vec![certificate(peer, Role::Operator, 200)],
+        instance: u64::from(peer),
+        epoch: 1,
+        your_epoch,
+        site: "s".into(),
+        collected: u32::try_from(UNIX_MS / tombstone::DAY_MS).unwrap(),
+    };
+    let now = lab.now;
+    lab.of(1).handle(now, Input::Connected(id(peer)));
+    lab.of(1).handle(now, Input::Message(id(peer), Message::Hello(hello)));
+    (lab, Key::global(Table::KV, "old"))
+}
+
+#[test]
+fn a_member_that_has_collected_without_knowing_this_node_replaces_no_row() {
+    for (your_epoch, is_kept) in [(0, true), (1, false)] {
+        let (mut lab, old) = meet_horizon(3, your_epoch);
+        assert_eq!(lab.of(1).replica().rows().get(&old).is_some(), is_kept);
+    }
+}
