@@ -35,9 +35,7 @@ impl Node {
             Version::Shared { .. } => None,
         };
         self.unconfirmed.remove(at);
-        // The stored horizon stays as old as the stored rows, so that a restart replaces them too.
-        let is_early = self.is_replacing && row.key.table == Table::NODE && owner == Some(self.setup.id);
-        if self.is_kept(row.key.table, owner) && !is_early {
+        if self.is_kept(row.key.table, owner) {
             self.unsaved.insert(at, Some(codec::encode(row)));
         } else if COPIED.contains(&row.key.table) {
             self.unsaved_copies.insert(at);
@@ -58,7 +56,9 @@ impl Node {
     /// included because they could not be fetched again from a node that has been evicted.
     /// [`Node::save_copies`] adds some more with a delay.
     pub(super) fn is_kept(&self, table: Table, owner: Option<NodeId>) -> bool {
-        if matches!(table, Table::BLOB_HOLDER | Table::CAPACITY) {
+        // The stored horizon stays as old as the stored rows, so that a restart replaces them too.
+        let is_early = self.is_replacing && table == Table::NODE && owner == Some(self.setup.id);
+        if is_early || matches!(table, Table::BLOB_HOLDER | Table::CAPACITY) {
             return false;
         }
         owner.is_none_or(|owner| owner == self.setup.id || matches!(table, Table::NODE | Table::AUDIT))
@@ -69,7 +69,8 @@ impl Node {
     /// deleted. Returns the number of the batch.
     pub fn store_again(&mut self, found: &[Position]) -> u64 {
         let rows = self.replica.rows();
-        let gone: Vec<Position> = found.iter().copied().filter(|at| rows.packed(*at).is_none()).collect();
+        let is_gone = |at: &Position| rows.packed(*at).is_none() && self.unconfirmed.packed(*at).is_none();
+        let gone: Vec<Position> = found.iter().copied().filter(is_gone).collect();
         let kept: Vec<(Position, Option<Vec<u8>>)> = rows
             .all()
             .filter(|(_, packed)| codec::head(packed).is_ok_and(|head| self.is_kept(head.table, head.version.owner())))

@@ -8,7 +8,7 @@
 //! An older snapshot is recognised by its [`Horizon`].
 //!
 //! The rows of containers are deleted most often, and have periods of five minutes. Only their
-//! owner stores them on disk. When it starts, it checks them against its containers and services.
+//! owner sends them from disk. When it starts, it checks them against its containers and services.
 //! Alerts have such periods too, because each evaluation checks them.
 
 use serde::{Deserialize, Serialize};

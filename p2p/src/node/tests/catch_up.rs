@@ -103,3 +103,15 @@ fn a_member_that_has_collected_without_knowing_this_node_replaces_no_row() {
         assert_eq!(lab.of(1).replica().rows().get(&old).is_some(), is_kept);
     }
 }
+
+#[test]
+fn a_disk_that_recovers_during_a_replacement_keeps_the_old_rows_and_their_horizon() {
+    let (mut lab, old) = meet_horizon(2, 1);
+    let positions = [old, Key::owned(Table::NODE, id(1), "")].map(|key| rows::position(&key));
+    lab.of(1).store_again(&positions);
+    while let Some(output) = lab.of(1).poll_output() {
+        if let Output::Store(_, changed) = output {
+            assert!(changed.iter().all(|(at, _)| !positions.contains(at)));
+        }
+    }
+}
