@@ -112,6 +112,8 @@ pub struct Node {
     is_writable: bool,
     /// Set while rows that were lost from the disk have not been fetched again.
     damage: Option<Damage>,
+    /// True if the disk had no shared rows, apart from signed ones.
+    started_empty: bool,
     /// See [`Node::is_behind`].
     is_behind: bool,
     /// True from the discovery that the table is behind a peer's horizon until it has caught up.
@@ -181,6 +183,8 @@ impl Node {
                 _ => unread += u64::from(replica.load(&packed).is_err()),
             }
         }
+        let started_empty =
+            replica.rows().sums().all(|(class, _)| class.table().is_owned() || class.table().is_signed());
         let rng = Rng(setup.seed ^ setup.id.0);
         let mut node = Self {
             replica,
@@ -203,6 +207,7 @@ impl Node {
             durable: 0,
             is_writable: true,
             damage: None,
+            started_empty,
             is_behind: false,
             is_replacing: false,
             unconfirmed,
@@ -472,7 +477,7 @@ impl Node {
         }
         self.part(now);
         self.check_isolation(now);
-        self.review_catch_up();
+        self.review_catch_up(now);
         if now.ms >= self.tombstones_at {
             self.tombstones_at = now.ms + TOMBSTONES_MS;
             self.forget_tombstones(now);

@@ -60,10 +60,13 @@ impl Node {
         self.write_facts(now);
     }
 
-    /// Returns true if no other node can have written to the shared tables. A node that has just
-    /// joined knows its issuer only from its certificate chain.
+    /// Returns true if no other node can have written to the shared tables.
+    ///
+    /// A node that has just joined knows its issuer only from its certificate chain. Later the
+    /// chain says nothing, because a table from a backup lacks the eviction of the issuer.
     pub(super) fn is_only_member(&self) -> bool {
-        let chain = self.setup.chain.iter().filter_map(|bytes| Certificate::from_bytes(bytes).ok());
+        let chain: &[Vec<u8>] = if self.started_empty { &self.setup.chain } else { &[] };
+        let chain = chain.iter().filter_map(|bytes| Certificate::from_bytes(bytes).ok());
         let mut known = self.view.peers().keys().copied().chain(chain.map(|certificate| certificate.node()));
         known.all(|node| node == self.setup.id || self.is_worker(node) || self.replica.is_evicted(node))
     }
@@ -74,7 +77,10 @@ impl Node {
     }
 
     /// Ends the wait for an equal table if none can come.
-    pub(super) fn review_catch_up(&mut self) {
+    pub(super) fn review_catch_up(&mut self, now: Now) {
+        if self.is_replacing && self.certified().all(|node| node == self.setup.id || self.is_worker(node)) {
+            self.keep_old_rows(now);
+        }
         if !self.is_behind || self.is_replacing {
             return;
         }
@@ -177,6 +183,19 @@ impl Node {
         self.is_behind = true;
         self.is_replacing = true;
         self.setup.facts.horizon = Horizon { agreed: collected, collected };
+        self.announce_completeness(now);
+    }
+
+    /// Ends a replacement for which no other member is left.
+    fn keep_old_rows(&mut self, now: Now) {
+        let old = self.unconfirmed.clone();
+        for (at, packed) in old.all() {
+            let is_shared = codec::head(packed).is_ok_and(|head| head.version.owner().is_none());
+            if is_shared && self.replica.load(packed).is_ok() {
+                self.unconfirmed.remove(at);
+            }
+        }
+        self.is_replacing = false;
         self.announce_completeness(now);
     }
 

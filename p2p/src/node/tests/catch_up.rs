@@ -115,3 +115,21 @@ fn a_disk_that_recovers_during_a_replacement_keeps_the_old_rows_and_their_horizo
         }
     }
 }
+
+#[test]
+fn the_eviction_of_the_last_other_member_ends_a_replacement() {
+    let (mut lab, old) = meet_horizon(2, 1);
+    let now = lab.now;
+    let _ = lab.of(1).absorb(now, id(9), &revocation_row(2, 1)).unwrap();
+    lab.pass(100, |_, _, _| false);
+    assert!(!lab.of(1).is_behind() && lab.of(1).replica().rows().get(&old).is_some());
+}
+
+#[test]
+fn only_a_node_that_has_just_joined_waits_for_an_issuer_that_its_table_lacks() {
+    let chain = vec![certificate(1, Role::Member, 2), certificate(2, Role::Member, 200)];
+    let setup = Setup { chain, ..node(1, Role::Member).setup().clone() };
+    let now = Now { ms: 1_000, unix_ms: UNIX_MS };
+    assert!(Node::new(setup.clone(), [], now).is_behind());
+    assert!(!Node::new(setup, [shared(Table::KV, "restored", 1, vec![1])], now).is_behind());
+}
