@@ -298,7 +298,7 @@ impl Node {
                 async { self.voter_of(group)?.on_follow(after, may_wait).await }.await
             }
             Request::Fetch { group, chunk } => async { self.voter_of(group)?.on_fetch(chunk).await }.await,
-            Request::Dismiss(seat) => self.on_dismiss(seat).await,
+            Request::Retire(seat) => self.on_retire(seat).await,
             Request::Ping => Some(Reply::Done(true)),
             // A route has at most one relay.
             Request::Relay(_) => None,

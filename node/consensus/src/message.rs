@@ -67,7 +67,7 @@ pub(crate) enum Request {
     Ping,
     Relay(Relayed),
     /// Tells the owner of a seat that its log lacks entries which it has acknowledged.
-    Dismiss(Seat),
+    Retire(Seat),
 }
 
 /// A request that travels through a third node.

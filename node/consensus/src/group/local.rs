@@ -123,7 +123,7 @@ impl Turn {
     }
 
     /// Retires `seat`, which may also have forgotten a vote. The node then joins with a new one.
-    async fn dismiss(&mut self, seat: Seat) -> Result<(), LocalError> {
+    async fn retire(&mut self, seat: Seat) -> Result<(), LocalError> {
         if let Some((_, Standing { seat: own, part: Part::Active { record, .. } })) = self.open()
             && own == seat
         {
@@ -242,8 +242,8 @@ impl Node {
         self.with_seat(move |turn| Box::pin(turn.join(record, since))).await?.map(Reply::Seat)
     }
 
-    pub(crate) async fn on_dismiss(self: &Arc<Self>, seat: Seat) -> Option<Reply> {
-        self.with_seat(move |turn| Box::pin(turn.dismiss(seat))).await.map(|()| Reply::NoSeat)
+    pub(crate) async fn on_retire(self: &Arc<Self>, seat: Seat) -> Option<Reply> {
+        self.with_seat(move |turn| Box::pin(turn.retire(seat))).await.map(|()| Reply::NoSeat)
     }
 
     /// Answers a message for a seat that does not run here.

@@ -118,7 +118,7 @@ impl RaftNetwork<Types> for Link {
             Some(Reply::Appended(AppendEntriesResponse::Conflict)) if previous.is_none() => Err(no_answer().into()),
             // Its disk was rolled back. openraft would count on the lost entries, or panic.
             Some(Reply::Appended(AppendEntriesResponse::Conflict)) if must_match => {
-                self.network.peers.call(self.to.node, Request::Dismiss(self.to), option.hard_ttl()).await;
+                self.network.peers.call(self.to.node, Request::Retire(self.to), option.hard_ttl()).await;
                 Err(no_answer().into())
             }
             Some(Reply::Appended(response)) => {
