@@ -170,10 +170,11 @@ impl Registry {
         self
     }
 
-    /// Serves everybody until there is a first account or project. It then stays closed.
+    /// Serves everybody until there is a first account or project. It then stays closed. Call it
+    /// after [`Self::with_accounts`].
     #[must_use]
     pub fn open_without_accounts(mut self) -> Self {
-        self.is_open = AtomicBool::new(true);
+        self.is_open = AtomicBool::new(self.accounts.as_ref().is_none_or(|accounts| accounts.is_empty()));
         self
     }
 

@@ -171,6 +171,9 @@ async fn the_challenge_names_the_outer_address_and_both_forms_give_a_token() {
     assert_eq!(fixture.status("", "POST /v2/token").await, 400);
     fixture.world.projects.lock().unwrap().clear();
     assert_eq!(fixture.status("", "GET /v2/").await, 401, "a registry that had accounts stays closed");
+    let unasked = Fixture::new(None, Settings::default());
+    unasked.world.projects.lock().unwrap().clear();
+    assert_eq!(unasked.status("", "GET /v2/").await, 401, "it had them only before its first request");
 }
 
 #[tokio::test(flavor = "multi_thread")]
