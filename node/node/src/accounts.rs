@@ -67,14 +67,20 @@ fn failed(error: p2p::mesh::Error) -> StoreError {
     StoreError::Failed(format!("failed to use the accounts of the mesh: {error}"))
 }
 
+impl MeshStore {
+    /// An evicted node accepts no credentials, because it would never learn of their revocation.
+    async fn is_evicted(&self) -> Result<bool, StoreError> {
+        Ok(self.0.get(Key::global(Table::REVOKED, self.0.id().to_string())).await.map_err(failed)?.is_some())
+    }
+}
+
 impl Store for MeshStore {
     fn load(&self) -> BoxFuture<'_, Result<Rows, StoreError>> {
         Box::pin(async {
             let rows = self.0.rows_with(Table::ACCOUNT, "", true).await.map_err(failed)?;
             let mut rows: Rows =
                 rows.into_iter().map(|row| (row.key.id, row.body.parse().unwrap_or_default())).collect();
-            // An evicted node would never learn of a revocation.
-            if self.0.get(Key::global(Table::REVOKED, self.0.id().to_string())).await.map_err(failed)?.is_some() {
+            if self.is_evicted().await? {
                 drop_credentials(&mut rows);
             }
             Ok(rows)
@@ -103,6 +109,9 @@ impl Store for MeshStore {
 
     fn api_token<'a>(&'a self, id: &'a str) -> BoxFuture<'a, Option<ApiGrant>> {
         Box::pin(async move {
+            if self.is_evicted().await.ok()? {
+                return None;
+            }
             ApiTokenRow::find(&self.0, id).await.map(|row| ApiGrant { role: row.role, verifier: row.verifier })
         })
     }
