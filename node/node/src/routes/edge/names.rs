@@ -86,7 +86,8 @@ impl<'a> Names<'a> {
             Some(_) => self.cluster.services.get(host).is_some_and(is_visible),
             None => self.exists(host),
         };
-        // Another stack must not answer in place of a removed service.
+        // Another stack must not answer in place of a removed service. A name with a dot spells out
+        // its stack, or belongs to an outside server.
         let declares =
             |other: &Service| other.stack.as_deref() == stack && other.declared.iter().any(|name| name == host);
         let absent =
@@ -94,7 +95,7 @@ impl<'a> Names<'a> {
         let is_short = !host.contains('.');
         neighbour()
             .or_else(|| in_stack(host, Some(stack?)))
-            .or_else(absent)
+            .or_else(|| absent().filter(|_| is_short))
             .or_else(in_domain)
             .or_else(|| (is_short && is_full_name).then(|| host.to_owned()))
             .or_else(|| in_stack(host, stack).or_else(|| self.by_alias(host, is_shared)).filter(|_| is_short))
@@ -112,6 +113,8 @@ impl<'a> Names<'a> {
         };
         let found = self.containers.iter().copied().filter(answers).min_by_key(|other| !is_sibling(other));
         match (project(own), own.declared_names.get(host)) {
+            // A container's host name is often the public name of its route.
+            (_, Some(service)) if found.is_none() && service.contains('.') => None,
             // Another project must not answer in place of a stopped or absent container.
             (Some(project), Some(service)) if !found.is_some_and(is_sibling) => {
                 let name = format!("{project}_{service}");

@@ -166,6 +166,17 @@ fn a_short_host_leaves_its_stack_only_through_a_shared_network() {
     assert_eq!(resolve(&both, "auth").as_deref(), Some("prod_auth"));
     both.services.get_mut("test_web").unwrap().declared.push("auth".to_owned());
     assert_eq!(resolve(&both, "auth").as_deref(), Some("test_auth"), "its own service is absent");
+    let dotted = ["auth.prod.mesh", "auth.example.com"];
+    both.services.get_mut("test_web").unwrap().declared.extend(dotted.map(str::to_owned));
+    assert_eq!(dotted.map(|host| resolve(&both, host)), [Some("prod_auth".to_owned()), None]);
+}
+
+#[test]
+fn a_declared_host_name_can_mean_an_outside_server() {
+    let mut web = container("shop", "web", 1, &[]);
+    web.declared_names.insert("auth.example.com".to_owned(), "auth.example.com".to_owned());
+    let source = Source::Traefik("shop_web".to_owned());
+    assert_eq!(Names::new(&Cluster::default(), &[web]).host("auth.example.com", &source), None);
 }
 
 #[test]
