@@ -583,6 +583,7 @@ impl ServiceSpec {
         let container = &self.template.container;
         let lists = [
             ("labels", self.labels.len()),
+            (container::DECLARED_NAMES, self.declared_names().count()),
             ("docker_spelling", self.docker_spelling.len()),
             ("ports", self.ports.len()),
             ("routes", self.routes.len()),
@@ -731,6 +732,14 @@ fn canonical(value: &serde_json::Value, out: &mut String) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_declared_names_are_limited() {
+        let mut spec = ServiceSpec::new("shop_web", "a");
+        spec.labels.insert(STACK_LABEL.to_owned(), "shop".to_owned());
+        spec.labels.insert(container::DECLARED_NAMES.to_owned(), "a,".repeat(LIST_MAX) + "a");
+        assert_eq!(spec.check_lists().unwrap_err().0, container::DECLARED_NAMES);
+    }
 
     /// The expected revision comes from a build that kept these settings as plain text.
     #[test]
