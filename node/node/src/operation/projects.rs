@@ -83,7 +83,12 @@ async fn create(
 
 impl Operation for request::ProjectRemove {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
-        remove(&context.fleet, call, &self.project, Objects::of_mesh(context, call, &self.project).await?).await
+        let mut objects = Objects::of_mesh(context, call, &self.project).await?;
+        // A later project of this name would get the keys that are left.
+        if let Some(problem) = objects.keys_error.take() {
+            return Err(problem);
+        }
+        remove(&context.fleet, call, &self.project, objects).await
     }
 }
 

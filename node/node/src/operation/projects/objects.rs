@@ -18,6 +18,8 @@ pub(super) struct Objects {
     pub(super) found: BTreeSet<String>,
     /// The places that could not be searched.
     pub(super) warnings: Vec<String>,
+    /// The failure to list the consistent keys, as without a majority of the voters.
+    pub(super) keys_error: Option<Problem>,
 }
 
 impl Objects {
@@ -50,8 +52,13 @@ impl Objects {
             objects.add(&kind.to_string(), records.iter().map(|record| record.name.as_str()));
         }
         let keys = request::ConsistentList { prefix: Some(project.to_owned()), stale: true };
-        let keys = Operation::run(keys, context, call).await?;
-        objects.add("consistent key", keys.iter().map(|view| view.key.as_str()));
+        match Operation::run(keys, context, call).await {
+            Ok(keys) => objects.add("consistent key", keys.iter().map(|view| view.key.as_str())),
+            Err(problem) => {
+                objects.warnings.push(format!("failed to list the consistent keys: {}", problem.detail));
+                objects.keys_error = Some(problem);
+            }
+        }
         let volumes = Operation::run(request::VolumeList::default(), context, call).await?;
         objects.add("volume", volumes.volumes.iter().map(|view| view.volume.name.as_str()));
         let silent =
