@@ -197,10 +197,10 @@ impl Slow {
         pids.split_whitespace().for_each(|pid| kill(Pid::from_raw(pid.parse().unwrap()), signal).unwrap());
     }
 
-    fn staging_folders(&self) -> usize {
-        let names =
-            fs::read_dir(self.host.root().join("data/volumes")).unwrap().map(|found| found.unwrap().file_name());
-        names.filter(|name| name.to_string_lossy().starts_with(".capture-")).count()
+    fn staging_folders(&self) -> Vec<PathBuf> {
+        let all = fs::read_dir(self.host.root().join("data/volumes")).unwrap().map(Result::unwrap);
+        let staging = all.filter(|found| found.file_name().to_string_lossy().starts_with(".capture-"));
+        staging.map(|found| found.path()).collect()
     }
 }
 
@@ -217,10 +217,12 @@ fn a_killed_backup_leaves_no_container_frozen() {
     drop(slow.stopped_backup("1h"));
     slow.await_thaw();
 
-    eventually("the staged files are swept", PATIENCE, || {
-        slow.host.shoal(["system", "prune", "-f"]).ok();
-        (slow.staging_folders() == 0).then_some(())
-    });
+    // A killed process keeps the lock of its folder until it has exited.
+    for folder in slow.staging_folders() {
+        eventually("the staging folder is unlocked", PATIENCE, || fs::File::open(&folder).unwrap().try_lock().ok());
+    }
+    slow.host.shoal(["system", "prune", "-f"]).ok();
+    assert_eq!(slow.staging_folders().first(), None);
 }
 
 #[test]
@@ -239,7 +241,7 @@ fn a_hung_backup_loses_its_freeze_and_fails() {
     hung.signal(Signal::SIGCONT);
     let error = std::io::read_to_string(hung.0.stderr.take().unwrap()).unwrap();
     assert!(!hung.0.wait().unwrap().success() && error.contains("within a freeze of 3s"), "{error}");
-    assert_eq!(slow.staging_folders(), 0);
+    assert_eq!(slow.staging_folders().first(), None);
 
     backup(host, "repo").arg("data").ok();
     assert!(slow.is_frozen() && inspect(host, ".State.Status") == "paused");

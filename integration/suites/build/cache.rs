@@ -4,7 +4,7 @@ use crate::build::project::Project;
 use crate::build::running::Running;
 use integration::image::Builder;
 use integration::scratch::mounts_below;
-use integration::{Cmd, Outcome, eventually, soon};
+use integration::{Cmd, Outcome, eventually};
 use std::collections::HashSet;
 use std::fs::{self, File};
 use std::path::Path;
@@ -186,11 +186,11 @@ fn the_next_build_continues_after_a_kill_and_removes_the_remains() {
     let _ = project.build("").expect_success();
     assert_eq!(project.sh("cmp /a /c && cat /d"), "exporting to image");
     // The runtime and the guard of a killed step may still be cleaning up.
-    let clean = soon(PATIENCE, || {
-        let _ = project.shoal("builder prune -f --filter id=none").ok();
-        leftovers(&project).is_empty().then_some(())
-    });
-    assert!(clean.is_some(), "{:#?}", leftovers(&project));
+    let root = project.host.root().display();
+    let helpers = Cmd::new("pgrep").args(["-f", &format!("shoal-runtime.*{root}/|{root} container cleanup")]);
+    eventually("the killed steps have ended", PATIENCE, || helpers.run().stdout.is_empty().then_some(()));
+    let _ = project.shoal("builder prune -f --filter id=none").ok();
+    assert_tidy(&project);
     let _ = project.shoal("image verify").ok();
 }
 

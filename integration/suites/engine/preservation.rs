@@ -116,16 +116,17 @@ fn stop_handles_created_paused_and_orphaned_containers() {
     // Try to pause the container while `stop` is waiting for it to exit. The container must still
     // finish its SIGTERM handler and exit with code 7, instead of being killed at the end of the
     // grace period.
-    let slow = "'trap \"sleep 1; exit 7\" TERM; echo up; while :; do sleep 0.1; done'";
+    let handler = "echo stopping; until [ -e /go ]; do sleep 0.1; done; exit 7";
+    let slow = format!("'trap \"{handler}\" TERM; echo up; while :; do sleep 0.1; done'");
     let _ = place.ok(&format!("run -d --name slow BB sh -c {slow}"));
     is_up(&place, "slow");
+    let go = format!("/proc/{}/root/go", place.pid("slow"));
     std::thread::scope(|scope| {
         let stopped = scope.spawn(|| place.ok("stop -t 60 slow"));
-        let mut output = String::new();
-        eventually("pause is rejected", PATIENCE, || {
-            output = place.run("pause slow").stderr;
-            (!output.is_empty()).then_some(())
-        });
+        eventually("the handler runs", PATIENCE, || place.ok("logs slow").contains("stopping").then_some(()));
+        let paused = place.run("pause slow");
+        fs::write(&go, "").expect("the test has permission");
+        let _ = paused.expect_failure();
         assert_eq!(stopped.join().expect("it stops"), "slow");
     });
     assert_eq!(place.state("slow", "ExitCode"), "7");
