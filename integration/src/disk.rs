@@ -96,6 +96,14 @@ impl Disk {
         fs::write(trigger, "a test").expect("root may write the file");
     }
 
+    /// Keeps an image of the disk for [`Host::return_to_saved_disk`](crate::Host).
+    pub fn save(&self) {
+        self.freeze();
+        let copy = Cmd::new("cp").arg("--sparse=always").arg(self.image()).arg(self.images.join("saved")).run();
+        self.thaw();
+        let _ = copy.expect_success();
+    }
+
     /// Discards all changes that were not flushed. I/O fails until [`Self::remount`].
     #[expect(unsafe_code, reason = "no library wraps this request")]
     pub(crate) fn shut_down(&self) {
@@ -108,11 +116,20 @@ impl Disk {
 
     /// Mounts the disk again, which replays its journal.
     pub(crate) fn remount(&self) {
+        self.mount_copy_of("old");
+    }
+
+    /// Mounts the image of [`Self::save`] in place of the disk.
+    pub(crate) fn revert(&self) {
+        self.mount_copy_of("saved");
+    }
+
+    fn mount_copy_of(&self, name: &str) {
         // Any mount namespace on this machine may keep the old file system alive. So mount a copy
         // of the image, and truncate the original to release its memory.
         let old = self.images.join("old");
         fs::rename(self.image(), &old).expect("the image exists");
-        let _ = Cmd::new("cp").arg("--sparse=always").arg(&old).arg(self.image()).ok();
+        let _ = Cmd::new("cp").arg("--sparse=always").arg(self.images.join(name)).arg(self.image()).ok();
         umount2(self.path(), MntFlags::MNT_DETACH).expect("the disk is mounted");
         File::create(&old).and_then(|_| fs::remove_file(&old)).expect("the tmpfs is writable");
         self.mount();

@@ -5,6 +5,7 @@ mod faults;
 mod fleet;
 mod generated;
 mod graphs;
+pub(crate) mod inbox;
 mod intake;
 mod logs;
 mod notifications;

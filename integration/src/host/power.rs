@@ -84,9 +84,19 @@ impl Host {
     }
 
     /// Cuts the power. The host loses its processes, unflushed writes, mounts, `run` folder, boot
-    /// ID and network state. `eth0` keeps its IPv4 addresses, and is down until [`Self::power_on`].
+    /// ID and network state. `eth0` keeps its permanent IPv4 addresses, and is down until
+    /// [`Self::power_on`].
     pub fn power_off(&self) {
-        let addresses = self.cmd("ip").args(["-4", "-brief", "addr", "show", "eth0"]).run();
+        self.cut_power(Disk::remount);
+    }
+
+    /// Like [`Self::power_off`], and puts the disk back to the time of [`Disk::save`].
+    pub fn return_to_saved_disk(&self) {
+        self.cut_power(Disk::revert);
+    }
+
+    fn cut_power(&self, mount: fn(&Disk)) {
+        let addresses = self.cmd("ip").args(["-4", "-brief", "addr", "show", "eth0", "permanent"]).run();
         // The link goes first, so that peers hear neither of I/O errors nor of closed sockets. The
         // disk goes before the processes, because unmounting a container's overlay would flush it.
         let _ = self.cmd("ip").args(["link", "set", "eth0", "down"]).run();
@@ -97,7 +107,7 @@ impl Host {
         }
         eventually("the host's processes exit", EXIT_TIMEOUT, || processes.iter().all(has_exited).then_some(()));
 
-        self.disk().remount();
+        mount(self.disk());
         let boot = Boot::new(self.root());
         *self.machine().boot.lock().expect("no holder of the lock panics") = boot;
         let _ = Cmd::new("rm").arg("-rf").arg(self.root().join("run")).ok();

@@ -134,6 +134,14 @@ impl Node {
         }
     }
 
+    /// Stops the node process by SIGTERM, which hands nothing over, and waits until it has ended.
+    pub(crate) fn terminate(&self) {
+        let pid = self.agent();
+        kill(Pid::from_raw(pid), Signal::SIGTERM).expect("the process exists");
+        let has_ended = || std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default().is_empty();
+        eventually("the node has stopped", 3 * PATIENCE, || has_ended().then_some(()));
+    }
+
     pub(crate) fn pids(&self) -> Vec<i32> {
         // `ip netns pids` misses containers, because they have their own network namespaces. So
         // also collect the containers' PIDs, and any process whose command line contains this
@@ -243,7 +251,12 @@ impl Mesh {
 
     /// Starts a mesh on the given hosts, each with its own `mesh up` flags.
     pub(crate) fn of(hosts: Vec<(Host, &[&str])>) -> Self {
-        let lan = Lan::new(78, SUBNET.fetch_add(1, Ordering::Relaxed));
+        Self::in_subnet(SUBNET.fetch_add(1, Ordering::Relaxed), hosts)
+    }
+
+    /// Like [`Self::of`], on a new switch for 10.78.`subnet`.0/24. Another mesh may have it too.
+    pub(crate) fn in_subnet(subnet: u8, hosts: Vec<(Host, &[&str])>) -> Self {
+        let lan = Lan::new(78, subnet);
         let mut nodes = Vec::new();
         for (number, (host, flags)) in (1u32..).zip(hosts) {
             let address = lan.plug(&host);
@@ -273,6 +286,12 @@ impl Mesh {
         let node = Node::new(host, address, number, flags, self.client_address);
         node.up(Some(&self.nodes[0].token(role)));
         self.nodes.push(node);
+    }
+
+    /// Returns the address of the mesh's LAN that ends in `last`.
+    pub(crate) fn on_lan(&self, last: u8) -> Ipv4Addr {
+        let [a, b, c, _] = self.client_address.octets();
+        Ipv4Addr::new(a, b, c, last)
     }
 
     pub(crate) fn all_alive(&self) {

@@ -4,8 +4,6 @@ use super::{container, explained, inside};
 use crate::mesh::disks::api;
 use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE};
 use integration::{Cmd, Scratch, eventually, soon, unchanged};
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
 use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
 
@@ -43,12 +41,6 @@ fn write_after_the_copy(mesh: &Mesh) -> (&Node, &Node) {
 fn has_the_write(node: &Node) {
     let read = soon(2 * PATIENCE, || inside(node, "cat /data/rows /log/lines; true"));
     assert_eq!(read.as_deref(), Some("row\nline\n"), "{}", explained(node));
-}
-
-fn terminate(node: &Node) {
-    kill(Pid::from_raw(node.agent()), Signal::SIGTERM).expect("the process exists");
-    let socket = node.host.root().join("run/node.sock");
-    eventually("the node has stopped", 3 * PATIENCE, || (!socket.exists()).then_some(()));
 }
 
 #[test]
@@ -96,7 +88,7 @@ fn the_shutdown_of_a_host_hands_the_replica_over() {
     }
     create(&mesh, FAILS_OVER);
     let (home, holder) = write_after_the_copy(&mesh);
-    terminate(home);
+    home.terminate();
     home.kill();
     has_the_write(holder);
 }
@@ -106,7 +98,7 @@ fn a_standby_waits_for_a_home_whose_process_was_stopped() {
     let mesh = Mesh::new();
     create(&mesh, FAILS_OVER);
     let (home, holder) = write_after_the_copy(&mesh);
-    terminate(home);
+    home.terminate();
     eventually("the standby says why it waits", 2 * PATIENCE, || {
         assert_eq!(container(holder), None, "the standby was promoted");
         explained(holder).contains("announced its return").then_some(())

@@ -5,7 +5,7 @@ use crate::mesh::disks::api;
 use crate::mesh::rig::{Mesh, Node, PATIENCE, ask, at};
 use integration::{Cmd, Scratch, eventually, soon};
 use serde_json::{Value, json};
-use std::net::{IpAddr, Ipv4Addr, UdpSocket};
+use std::net::{IpAddr, UdpSocket};
 use std::time::Duration;
 
 const PUBLISHED: u16 = 8080;
@@ -23,10 +23,8 @@ fn dual_stack(nodes: usize) -> Mesh {
     mesh
 }
 
-/// Returns the address of the mesh's LAN that ends in `last`.
 fn on_lan(mesh: &Mesh, last: u8) -> IpAddr {
-    let [a, b, c, _] = mesh.client_address.octets();
-    Ipv4Addr::new(a, b, c, last).into()
+    mesh.on_lan(last).into()
 }
 
 /// Returns the line of `address ls` for `address`, or null.
