@@ -198,8 +198,12 @@ async fn apply_all(
     change: &mut StackChange,
 ) -> Result<(), Problem> {
     let definition = definition(context, stored).await?;
+    let due: Vec<ServiceSpec> = definition.services.into_iter().filter(|spec| names.contains(&spec.name)).collect();
+    if Box::pin(undo::renew_baseline(context, &mut stored.row, &due)).await? {
+        stored.save(context).await?;
+    }
     let mut left: BTreeSet<&String> = names.iter().collect();
-    for spec in definition.services.into_iter().filter(|spec| names.contains(&spec.name)) {
+    for spec in due {
         let name = spec.name.clone();
         left.remove(&name);
         check_current(context, stored).await?;

@@ -12,7 +12,7 @@ use crate::secrets::FileState;
 use client::Problem;
 use scheduler::core::Core;
 use service::history::RevisionOutcome;
-use service::stack::{ReleaseState, StackRow};
+use service::stack::{OnFailure, ReleaseState, StackRow};
 use service::{ServiceRow, ServiceSpec};
 use std::collections::BTreeSet;
 
@@ -57,6 +57,41 @@ pub(super) async fn baseline(
     let earlier = adopted.and_then(|it| it.quota).unwrap_or(stored);
     base.quota = definition.quota.is_some_and(|quota| quota != earlier).then_some(earlier);
     Ok(base)
+}
+
+/// Puts a change that a service got while its step waited into the baseline, so that a rollback
+/// keeps it. `due` are the specs of the next steps. Returns true if `row` has changed.
+pub(super) async fn renew_baseline(
+    context: &Context,
+    row: &mut StackRow,
+    due: &[ServiceSpec],
+) -> Result<bool, Problem> {
+    if row.current.on_failure != OnFailure::Rollback {
+        return Ok(false);
+    }
+    let Some(mut base) = stored_baseline(context, row).await? else { return Ok(false) };
+    let mut has_changed = false;
+    for deployed in services(context, &row.name).await? {
+        let spec = &deployed.spec;
+        let is_first = row.steps.get(&spec.name).is_some_and(|step| !step.was_taken && !step.is_new);
+        let is_replaced = due.iter().any(|next| next.name == spec.name && !plan::keeps(next, Some(&deployed), None));
+        if !is_first || !is_replaced || spec.runs_once() || find(&base, &spec.name) == Some(spec) {
+            continue;
+        }
+        // A rollback must not return to an update that has yet to prove itself.
+        let name = spec.name.clone();
+        let is_healthy = move |core: &Core, _| core.outcome(&name) == RevisionOutcome::Healthy;
+        if spec.replicas() == Some(0) || context.query(is_healthy).await? {
+            base.services.retain(|earlier| earlier.name != spec.name);
+            base.services.push(spec.clone());
+            has_changed = true;
+        }
+    }
+    if has_changed {
+        let place = base.write(context, &row.name).await?;
+        row.undo = Some(place);
+    }
+    Ok(has_changed)
 }
 
 /// Returns the row in which a rollback follows the failed release of `row`. The rollback removes

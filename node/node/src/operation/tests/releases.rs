@@ -305,6 +305,10 @@ fn migration(image: &str, data: &str) -> request::StackDeploy {
 /// Deploys [`migration`], and gives its job the result `list`.
 async fn migrate(bench: &Bench, image: &str, data: &str, list: &str) {
     bench.call(migration(image, data)).await.unwrap();
+    end_migration(bench, image, list).await;
+}
+
+async fn end_migration(bench: &Bench, image: &str, list: &str) {
     let has_job = async || {
         round(&bench.context, "shop").await;
         bench.shown("migrate").await.is_some_and(|job| job.spec.template.container.image == image)
@@ -343,6 +347,19 @@ async fn an_automatic_rollback_undoes_only_what_its_release_has_changed() {
     assert_eq!(bench.shown("api").await.unwrap().spec.template.container.image, "a:1");
     let current = bench.call(request::SecretGet { name: "key".into() }).await.unwrap().version;
     assert_eq!([bench.key_of("api").await, bench.key_of("web").await, current], [rotated.as_str(); 3]);
+}
+
+#[tokio::test]
+async fn an_automatic_rollback_keeps_an_update_that_came_before_the_step_of_its_service() {
+    let bench = Bench::start().await;
+    migrate(&bench, "a:1", "YQ==", "done").await;
+    bench.call(migration("a:2", "YQ==")).await.unwrap();
+    let mut api = bench.shown("api").await.unwrap().spec;
+    api.template.container.image = "b:1".into();
+    bench.call(update(api)).await.unwrap();
+    end_migration(&bench, "a:2", "failed").await;
+    assert_eq!(bench.release_states().await, [Succeeded, ReleaseState::Failed, Succeeded]);
+    assert_eq!(bench.shown("api").await.unwrap().spec.template.container.image, "b:1");
 }
 
 #[tokio::test]
