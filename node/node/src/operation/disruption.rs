@@ -204,7 +204,7 @@ impl Plan {
     /// data and the caller has confirmed the departure. The failure then becomes an effect.
     pub(super) async fn hand_over(
         &mut self,
-        context: &Context,
+        context: &Arc<Context>,
         call: &Call,
         is_confirmed: bool,
     ) -> Result<(), Problem> {
@@ -221,7 +221,7 @@ impl Plan {
 
     async fn carry_out(
         &mut self,
-        context: &Context,
+        context: &Arc<Context>,
         call: &Call,
         limit: Duration,
         may_fail: bool,
@@ -236,6 +236,14 @@ impl Plan {
         }
         if let Err(failure) = volumes::hand_over(context, call, &NodeId::new(node), &self.volumes, limit).await {
             self.accept(failure, may_fail)?;
+        }
+        // Another voter may have stopped while the volumes moved.
+        if self.step.departure != Departure::Removal
+            && !self.volumes.is_empty()
+            && let Ok(later) = Box::pin(plan(context, call, self.step)).await
+        {
+            self.vote = later.vote;
+            self.dismissed = later.dismissed;
         }
         for voter in self.dismissed.clone() {
             if !context.locks.dismiss(voter).await {
