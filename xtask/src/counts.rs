@@ -119,9 +119,9 @@ pub(crate) const COUNTS: &[Count] = &[
     },
     Count {
         name: "operator",
-        round: "pairs of faults and commands on three hosts with PostgreSQL and a web service (--seed S, --from STEP)",
+        round: "pairs of faults and commands on each of three meshes (--seed S, --seeds N, --from STEP, --steps LIST)",
         ci: 2,
-        soak: 200,
+        soak: 100,
         variable: Some("SHOAL_OPERATOR_STEPS"),
     },
     Count {

@@ -46,7 +46,7 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
         "kills" => load(0, number),
         "data" => data(number, args),
         "snapshots" => case("snapshots_under_pgbench", "SHOAL_SNAPSHOTS", number),
-        "operator" => operator(number, given("--seed")?, given("--from")?),
+        "operator" => operator(number, given("--seed")?, given("--seeds")?, given("--from")?, args),
         "patroni" => patroni(number, given("--seed")?),
         "compose" => compose(number, given("--seed")?, given("--from")?, args),
         "corpus" => corpus(number, args),
@@ -131,15 +131,28 @@ fn data(rounds: u32, args: &[String]) -> Result<()> {
     shell::status(command)
 }
 
-/// Mixes faults with an operator's commands, from step `first` of the sequence that `seed` selects.
-/// Without a seed, each run takes another sequence.
-fn operator(steps: u32, seed: Option<u32>, first: Option<u32>) -> Result<()> {
-    let mut command = Command::new(suite::binary("suites")?);
-    command.args(["operator::", "--nocapture"]).env("SHOAL_BIN_DIR", shell::bin_dir());
-    command.env("SHOAL_OPERATOR_STEPS", steps.to_string());
-    command.env("SHOAL_OPERATOR_SEED", seed.unwrap_or_else(std::process::id).to_string());
-    command.env("SHOAL_OPERATOR_FROM", first.unwrap_or(1).to_string());
-    shell::status(command)
+/// Mixes faults with an operator's commands. Each of `seeds` meshes takes `steps` steps of its own
+/// sequence, from step `first`, and all run side by side. Without a `seed`, each run takes three
+/// other sequences. `--steps LIST` names the steps for one mesh instead.
+fn operator(steps: u32, seed: Option<u32>, seeds: Option<u32>, first: Option<u32>, args: &[String]) -> Result<()> {
+    crate::clients::mail_server()?;
+    let suite = suite::binary("suites")?;
+    let list = crate::bench::value(args, "--steps");
+    let default_seeds = if seed.is_some() || list.is_some() { 1 } else { 3 };
+    let seeds = seeds.unwrap_or(default_seeds);
+    let seed = seed.unwrap_or_else(std::process::id);
+    let run = |seed: u32| {
+        let mut command = Command::new(&suite);
+        command.args(["operator::faults_", "--nocapture"]).env("SHOAL_BIN_DIR", shell::bin_dir());
+        command.env("SHOAL_OPERATOR_STEPS", steps.to_string()).env("SHOAL_OPERATOR_SEED", seed.to_string());
+        command.env("SHOAL_OPERATOR_FROM", first.unwrap_or(1).to_string());
+        command.envs(list.map(|list| ("SHOAL_OPERATOR_PLAN", list)));
+        shell::status(command)
+    };
+    std::thread::scope(|scope| {
+        let runs: Vec<_> = (0..seeds).map(|offset| scope.spawn(move || run(seed.wrapping_add(offset)))).collect();
+        runs.into_iter().try_for_each(|run| run.join().expect("running a command does not panic"))
+    })
 }
 
 /// Runs Patroni through `faults` faults. Without a seed, each run takes another sequence.

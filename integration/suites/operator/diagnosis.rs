@@ -1,4 +1,4 @@
-//! Reads `mesh doctor`, and decides whether its conditions fit a fault or a command.
+//! Reads `mesh doctor`, decides whether its conditions fit a fault or a command, and finds hints.
 
 use crate::mesh::rig::PATIENCE;
 use crate::operator::clients::{Client, Entry};
@@ -9,14 +9,15 @@ use serde_json::Value;
 use std::fmt;
 
 /// The kinds that describe a replica on its way up.
-const STARTING: &[&str] = &["updating", "replica-starting", "replica-not-ready"];
+const STARTING: &[&str] = &["replica-starting", "replica-not-ready", "lease-awaited", "home-unconfirmed"];
+/// The kinds that only inform, but whose work is not done.
+const UNFINISHED: &[&str] = &["updating", "releasing", "awaiting-promotion", "replica-starting", "standby-missing"];
 
 /// The result of `mesh doctor` on one node.
 pub(crate) struct Report {
     pub(crate) node: usize,
     pub(crate) is_success: bool,
-    /// The conditions that do not merely inform.
-    problems: Vec<Value>,
+    conditions: Vec<Value>,
     stderr: String,
 }
 
@@ -34,36 +35,55 @@ impl Report {
             eventually("`mesh doctor` ends", PATIENCE, || thread.is_finished().then_some(()));
             let outcome = thread.join().expect("`mesh doctor` ends");
             let document: Value = serde_json::from_str(&outcome.stdout).unwrap_or_default();
-            let conditions = document["conditions"].as_array().into_iter().flatten();
-            let problems = conditions.filter(|condition| condition["severity"] != "info").cloned().collect();
-            reports.push(Self { node, is_success: outcome.status.success(), problems, stderr: outcome.stderr });
+            let conditions = document["conditions"].as_array().cloned().unwrap_or_default();
+            reports.push(Self { node, is_success: outcome.status.success(), conditions, stderr: outcome.stderr });
         }
         reports
     }
 
     pub(crate) fn is_clean(&self) -> bool {
-        self.is_success && self.problems.is_empty()
+        self.is_success && self.problems().next().is_none() && !self.has(UNFINISHED)
     }
 
-    pub(crate) fn has_conflict(&self) -> bool {
-        self.of_kinds(&["write-conflict"]).next().is_some()
+    /// Returns true if it has a condition of one of `kinds`, even one that only informs.
+    pub(crate) fn has(&self, kinds: &[&str]) -> bool {
+        self.conditions.iter().any(|condition| is_among(condition, kinds))
     }
 
-    pub(crate) fn has_failed_update(&self, service: Service) -> bool {
-        self.has_for_service(&["update-failed", "rolled-back"], service)
+    pub(crate) fn has_node_problem(&self) -> bool {
+        self.problems().any(|condition| condition["subject"]["type"] == "node")
+    }
+
+    /// Returns the name and the cause of each loss.
+    pub(crate) fn losses(&self) -> impl Iterator<Item = (&str, &str)> {
+        let losses = self.problems().filter(|condition| condition["kind"] == "data-lost");
+        losses.filter_map(|loss| loss["subject"]["name"].as_str().zip(loss["cause"].as_str()))
+    }
+
+    /// Returns the command line that begins with `command` in the hint of one of `kinds`.
+    pub(crate) fn hint(&self, kinds: &[&str], command: &str) -> Option<String> {
+        self.conditions.iter().filter(|condition| is_among(condition, kinds)).find_map(|condition| {
+            let (_, rest) = condition["remedy"].as_str()?.split_once(&format!("shoal {command}"))?;
+            Some(format!("{command}{}", rest.split([';', '`']).next()?))
+        })
     }
 
     /// Returns true if `action` on `node` can make `client` fail, and a condition says so.
     pub(crate) fn names(&self, action: Action, node: usize, client: Client) -> bool {
         match action {
             Action::Fault(fault) => self.names_fault(fault, node, client),
-            Action::Command(command) => self.names_command(command, client.service()),
+            Action::Command(Command::Down(_)) if self.has_for_node(&["node-down", "node-stopped"], node) => true,
+            Action::Command(command) => client.needs().any(|service| self.names_command(command, service)),
         }
     }
 
-    /// Returns true if a condition says that `service` has yet to start again after a repair.
-    pub(crate) fn names_recovery(&self, service: Service) -> bool {
-        self.has_for_service(STARTING, service) || self.has_for_service(&["replica-failing"], service)
+    /// Returns true if a condition says that a service has yet to start again after a repair.
+    pub(crate) fn names_recovery(&self, client: Client) -> bool {
+        self.is_starting(client) || client.needs().any(|service| self.has_for_service(&["replica-failing"], service))
+    }
+
+    fn is_starting(&self, client: Client) -> bool {
+        client.needs().any(|service| self.has_for_service(STARTING, service))
     }
 
     fn names_fault(&self, fault: Fault, node: usize, client: Client) -> bool {
@@ -71,45 +91,65 @@ impl Report {
         let all_others = |kinds: &[&str]| (0..NODES).all(|other| other == node || self.has_for_node(kinds, other));
         match fault {
             Fault::FullDisk => here(&["disk-full"]),
-            Fault::FrozenDisk => here(&["disk-failing"]),
-            Fault::FlippedBit | Fault::DamagedTable => here(&["table-damaged"]),
-            Fault::MissingVolumes if client.service() == Service::Web => self.has_for_service(STARTING, Service::Web),
-            Fault::MissingVolumes => self.has_for_service(&["volume-missing"], Service::Database),
+            Fault::HungDisk | Fault::ReadOnlyDisk => here(&["disk-failing"]),
+            // The lease may end while the node restarts.
+            Fault::FlippedBit | Fault::DamagedTable => {
+                here(&["table-damaged"]) || client.service() == Service::Database && self.is_starting(client)
+            }
+            Fault::MissingVolumes if self.is_starting(client) => true,
+            Fault::MissingVolumes => {
+                client.service() == Service::Database && self.has_for_service(&["volume-missing"], Service::Database)
+            }
             Fault::Partition | Fault::PowerCutOfAll if self.node == node => {
                 here(&["node-alone"]) || all_others(&["node-down"])
             }
-            Fault::PowerCutOfAll => false,
-            Fault::PowerCut | Fault::KilledNode | Fault::Partition => {
+            Fault::PowerCutOfAll | Fault::RegistryOutage => false,
+            Fault::PowerCut | Fault::OldImage | Fault::KilledNode | Fault::Partition => {
                 here(&["node-down"]) || self.has_for_node(&["node-alone"], self.node)
             }
-            // If only one path is in use, either end may be the subject. The cause names both.
-            Fault::ClosedOverlayPort => self.of_kinds(&["path-broken"]).any(|condition| {
-                condition["cause"].as_str().is_some_and(|cause| cause.contains(&format!("n{}", node + 1)))
-            }),
-            Fault::FrozenProxy => client == Client { entry: Entry::Route, node } && here(&["proxy-failing"]),
+            Fault::ClosedOverlayPort => self.names_path(node),
+            Fault::BrokenLink => [node, (node + 1) % NODES]
+                .into_iter()
+                .any(|end| self.names_path(end) || self.has_for_node(&["node-down"], end)),
+            Fault::FrozenProxy => {
+                let is_through_it = matches!(client.entry, Entry::Route(_)) && client.node.is_none_or(|it| it == node);
+                is_through_it && here(&["proxy-failing"])
+            }
         }
     }
 
+    /// If only one path is in use, either end may be the subject. The cause names both.
+    fn names_path(&self, node: usize) -> bool {
+        let name = format!("n{}", node + 1);
+        self.of_kinds(&["path-broken"]).any(|path| path["cause"].as_str().is_some_and(|cause| cause.contains(&name)))
+    }
+
     fn names_command(&self, command: Command, service: Service) -> bool {
-        let kinds: &[&str] = match command {
-            Command::Update(target, ..) | Command::Rollback(target) if target != service => &[],
-            Command::Update(_, Release::Good, _) | Command::Rollback(_) | Command::Restore => STARTING,
-            Command::Update(_, Release::Crashing, _) => &["update-failed", "rolled-back", "replica-failing"],
-            Command::Update(_, Release::NeverReady, _) => &["update-failed", "rolled-back", "replica-not-ready"],
-            Command::Drain("--leave-volumes") => &["volume-unavailable"],
-            Command::Drain("--move-volumes") if service == Service::Database => {
-                &["volume-moving", "replica-starting", "replica-not-ready"]
+        let has = |kinds: &[&str]| self.has_for_service(kinds, service);
+        match command {
+            Command::Drain("--leave-volumes") => has(&["volume-unavailable"]),
+            Command::Drain("--move-volumes") | Command::Down(_) => {
+                service == Service::Database && (has(&["volume-moving"]) || has(STARTING))
             }
-            // These must not make any client fail.
-            Command::Update(_, Release::MissingImage, _) | Command::Drain(_) => &[],
             // Together with a fault, a missing label can prevent a new start.
-            Command::RemoveLabel => &["unschedulable", "volume-unavailable"],
-        };
-        self.has_for_service(kinds, service)
+            Command::RemoveLabel => has(&["unschedulable", "volume-unavailable"]),
+            // The other commands must not make any client fail.
+            _ if !command.deploys(service) => false,
+            Command::Update(_, Release::MissingImage, _) => false,
+            Command::Update(_, Release::Crashing, _) => has(&["update-failed", "replica-failing"]) || has(STARTING),
+            Command::Update(_, Release::NeverReady, _) => has(&["update-failed"]) || has(STARTING),
+            Command::Canary(Release::Failing) if service == Service::App => has(&["route-errors"]),
+            _ => has(STARTING),
+        }
+    }
+
+    /// Returns the conditions that do not merely inform.
+    fn problems(&self) -> impl Iterator<Item = &Value> {
+        self.conditions.iter().filter(|condition| condition["severity"] != "info")
     }
 
     fn of_kinds(&self, kinds: &[&str]) -> impl Iterator<Item = &Value> {
-        self.problems.iter().filter(move |condition| kinds.iter().any(|kind| condition["kind"] == *kind))
+        self.problems().filter(move |condition| is_among(condition, kinds))
     }
 
     fn has_for_node(&self, kinds: &[&str], node: usize) -> bool {
@@ -117,7 +157,7 @@ impl Report {
         self.of_kinds(kinds).any(|condition| condition["subject"]["name"] == name)
     }
 
-    fn has_for_service(&self, kinds: &[&str], service: Service) -> bool {
+    pub(crate) fn has_for_service(&self, kinds: &[&str], service: Service) -> bool {
         self.of_kinds(kinds).any(|condition| {
             let affected = condition["affects"].as_array().into_iter().flatten();
             affected.chain([&condition["subject"]["name"]]).any(|name| name == service.name())
@@ -128,13 +168,17 @@ impl Report {
     pub(crate) fn summary(&self) -> String {
         let brief =
             |condition: &Value| format!("{} {}", condition["kind"], condition["subject"]["name"]).replace('"', "");
-        format!("n{} says {}", self.node + 1, self.problems.iter().map(brief).collect::<Vec<_>>().join(", "))
+        format!("n{} says {}", self.node + 1, self.problems().map(brief).collect::<Vec<_>>().join(", "))
     }
+}
+
+fn is_among(condition: &Value, kinds: &[&str]) -> bool {
+    kinds.iter().any(|kind| condition["kind"] == *kind)
 }
 
 impl fmt::Debug for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "n{}, success: {} {}", self.node + 1, self.is_success, self.stderr)?;
-        self.problems.iter().try_for_each(|condition| write!(f, "\n{condition}"))
+        self.conditions.iter().try_for_each(|condition| write!(f, "\n{condition}"))
     }
 }

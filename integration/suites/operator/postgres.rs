@@ -23,7 +23,7 @@ const COPY: &str = r#"
 set -e
 home=$(ls -d /usr/lib/postgresql/*/bin/postgres | tail -1); home=${home%/bin/postgres}
 [ -n "$home" ] || { echo 'PostgreSQL is not installed; run: apt-get install postgresql' >&2; exit 1; }
-programs="$home/bin/postgres $home/bin/initdb $home/bin/pg_isready"
+programs="$home/bin/postgres $home/bin/initdb $home/bin/pg_isready $home/bin/psql"
 libraries=$(ldd $programs | grep -o '/[^ ]* (' | tr -d '(' | sort -u)
 cp -rL --parents $programs $libraries $home/lib/plpgsql.so $home/lib/dict_snowball.so $home/lib/amcheck.so \
     /usr/share/postgresql/${home##*/} /usr/share/zoneinfo/UTC "$1"

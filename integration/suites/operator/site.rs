@@ -1,89 +1,197 @@
 //! The three hosts and their services: sets them up, and injects and repairs faults.
 
+use crate::mesh::disks::api;
 use crate::mesh::rig::{self, Mesh, Node, PATIENCE};
-use crate::operator::clients::{DATABASE_PORT, ROUTE_HOST, WEB_PORT};
+use crate::observe::inbox::Inbox;
+use crate::observe::programs::Server;
+use crate::operator::clients::FLOATING;
+use crate::operator::losses::RECEIVER;
 use crate::operator::plan::{Command, Fault, Release, Service};
-use crate::operator::postgres;
+use crate::operator::stack::{self, LABEL, VOLUME};
+use crate::operator::successes::{Successes, user};
+use crate::operator::{postgres, registries};
 use integration::{Cmd, Host, Scratch, eventually};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::fs;
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 pub(crate) const NODES: usize = 3;
-/// The node label that both services require.
-pub(crate) const LABEL: &str = "tier=app";
 /// The time that a busy machine needs at most to start or repair the services.
 pub(crate) const SLOW: Duration = Duration::from_secs(120);
+/// The time for which the operator waits for a command that changes one service or node.
+pub(crate) const WAIT: &str = "--wait --wait-timeout 12s";
 
+/// The time for which the operator waits for a release.
+const RELEASE_WAIT: &str = "--wait --wait-timeout 25s";
 /// The size of each disk. Only used blocks take memory.
 const DISK_MIB: u64 = 2048;
-/// The time for which the operator waits for a command.
-const WAIT: &str = "--wait --wait-timeout 12s";
-/// The start of both services' scripts, which acts out a bad release.
-const PROLOGUE: &str = "set -e
-case $RELEASE in Good) ;; NeverReady) trap exit INT TERM; sleep 9999 & wait ;; *) echo bad release; exit 1 ;; esac";
 
 pub(crate) struct Site {
+    pub(crate) inbox: Inbox,
+    /// The outside registry, while it runs.
+    outside: Option<Server>,
     pub(crate) mesh: Mesh,
     /// The indices of the nodes whose process runs.
     pub(crate) live: BTreeSet<usize>,
     /// The time of each host's latest boot.
     pub(crate) booted: [Instant; NODES],
+    pub(crate) successes: Successes,
+    /// The name and the token of the robot that pushes to the mesh's registry.
+    pub(crate) login: String,
+    /// The archive of the image that nginx has in the outside registry.
+    pub(crate) nginx: PathBuf,
     files: Scratch,
-    releases: u32,
+    /// The latest number of a version, a secret or a user.
+    number: u32,
+    /// The events of each step.
+    journal: RefCell<Vec<String>>,
+    is_verbose: bool,
+}
+
+pub(crate) fn hosts(count: usize) -> Vec<(Host, &'static [&'static str])> {
+    (0..count).map(|_| (Host::new("node").with_disk(DISK_MIB), &[][..])).collect()
 }
 
 impl Site {
-    pub(crate) fn new() -> Self {
-        let mesh = Mesh::of((0..NODES).map(|_| (Host::new("node").with_disk(DISK_MIB), &[][..])).collect());
-        let site = Self {
+    /// Starts an empty mesh.
+    pub(crate) fn new(is_verbose: bool) -> Self {
+        let mesh = Mesh::of(hosts(NODES));
+        Self {
+            inbox: Inbox::start(&mesh),
+            outside: Some(registries::start_outside(&mesh)),
             mesh,
             live: (0..NODES).collect(),
             booted: [Instant::now(); NODES],
+            successes: Successes::default(),
+            login: String::new(),
+            nginx: PathBuf::new(),
             files: Scratch::new("operator"),
-            releases: 0,
-        };
-        let _ = site.shoal(0, "load -i").arg(postgres::archive_in(site.files.path())).deadline(SLOW).ok();
-        for node in &site.mesh.nodes {
-            let _ = site.shoal(0, &format!("node update --label-add {LABEL} {}", node.name)).ok();
+            number: 1,
+            journal: RefCell::new(vec!["--- set-up\n".to_owned()]),
+            is_verbose,
         }
-        let flags =
-            format!("-p {DATABASE_PORT}:5432 -u 1000 --stop-signal INT --mount type=volume,source=data,target=/data");
-        site.create(Service::Database, &flags, "pg_isready -h 127.0.0.1 -U postgres", postgres::START);
-        let flags = format!("-p {WEB_PORT}:8000 --replicas 2");
-        site.create(Service::Web, &flags, "wget -q -O /dev/null http://127.0.0.1:8000/", "exec probe serve 8000");
-        let _ = site.shoal(0, &format!("route add {ROUTE_HOST} --service web:8000 --tls off")).ok();
-        site
     }
 
-    fn create(&self, service: Service, flags: &str, check: &str, script: &str) {
-        let line = format!(
-            "service create --name {} {flags} -e RELEASE=Good --constraint node.labels.{} --restart-delay 1s \
-             --stop-grace-period 3s --update-monitor 1s --rollback-monitor 1s --health-interval 5s \
-             --health-start-period 5m --health-start-interval 500ms --health-cmd",
-            service.name(),
-            LABEL.replace('=', "=="),
-        );
-        let script = format!("{PROLOGUE}\n{script}");
-        let outcome = self.shoal(0, &line).args([check, image(service), "sh", "-c", &script]).deadline(SLOW).attempt();
-        assert!(outcome.as_ref().is_ok_and(|outcome| outcome.status.success()), "{outcome:?}\n{}", self.evidence());
+    /// Deploys the shop, and turns every feature on.
+    pub(crate) fn set_up(&mut self) {
+        self.provide_images();
+        let run = |line: &str, input: &str| self.shoal(0, line).input(input).deadline(SLOW).ok();
+        for node in &self.mesh.nodes {
+            run(&format!("node update --label-add {LABEL} {}", node.name), "");
+        }
+        let (line, input) = self.command_line(Command::AddUser, 0, self.number);
+        run(&line, &input);
+        run("secret create key -", &input);
+        let receiver = format!("smtp://{}?to={RECEIVER}", self.mesh.client_address);
+        run(&format!("alert receiver add ops {receiver} --group-wait 1s --group-interval 1s"), "");
+        fs::write(self.key(), run("volume recovery-key", "")).expect("the scratch folder is writable");
+        run("stack deploy -c - shop --wait-timeout 100s", &stack::file(&self.mesh, self.number, Release::Good, false));
+        run(&format!("address add {} --service {}", self.mesh.on_lan(FLOATING), Service::Database.name()), "");
+        self.successes = Successes::new(&self.mesh, self.number);
+    }
+
+    /// Fills both registries. The nodes have an earlier image under the tag of nginx.
+    fn provide_images(&mut self) {
+        let mesh = &self.mesh;
+        let _ = self.shoal(0, "project create team").ok();
+        self.login = format!("team/ci:{}", self.shoal(0, "robot create team/ci --role developer").ok().trim());
+        let _ = self.shoal(0, &format!("registry enable --plain-http {}", registries::own(mesh))).ok();
+        let database = postgres::archive_in(self.files.path());
+        let [earlier, current] = stack::nginx_archives(self.files.path());
+        let web = stack::image(mesh, Service::Web);
+        registries::push(mesh, &earlier, &web, &[]);
+        std::thread::scope(|scope| {
+            for node in &mesh.nodes {
+                scope.spawn(|| {
+                    let _ = node.shoal(["load", "-i"]).arg(&database).deadline(SLOW).ok();
+                    let _ = node.shoal(["pull", "-q", &web]).deadline(SLOW).ok();
+                });
+            }
+        });
+        registries::push(mesh, &current, &web, &[]);
+        registries::await_own(mesh, &self.login, "");
+        registries::push(mesh, rig::archive(), &stack::image(mesh, Service::App), &["--dest-creds", &self.login]);
+        self.nginx = current;
     }
 
     pub(crate) fn shoal(&self, node: usize, line: &str) -> Cmd {
         self.mesh.nodes[node].shoal(line.split_whitespace())
     }
 
-    /// Returns the nodes that run a container of `service`.
-    pub(crate) fn hosts_of(&self, service: Service) -> Vec<usize> {
-        let line = format!("ps -q --filter label=shoal.service={}", service.name());
-        (0..NODES).filter(|node| !self.shoal(*node, &line).ok().trim().is_empty()).collect()
+    /// Returns the file with the recovery key.
+    pub(crate) fn key(&self) -> PathBuf {
+        self.files.join("key")
+    }
+
+    pub(crate) fn begin_step(&self, title: &str) {
+        self.journal.borrow_mut().push(String::new());
+        self.log(&format!("--- {title}"));
+    }
+
+    /// Keeps an event of the present step, in case that fails.
+    pub(crate) fn log(&self, text: &str) {
+        let text = text.trim_end().replace('\n', "\n         ");
+        if self.is_verbose {
+            println!("{text}");
+        }
+        *self.journal.borrow_mut().last_mut().expect("the set-up has an entry") += &(text + "\n");
+    }
+
+    /// Returns the nodes that run a container of each of [`Service::ALL`].
+    pub(crate) fn placement(&self) -> [Vec<usize>; 3] {
+        let names: Vec<String> = (0..NODES).map(|node| self.shoal(node, "ps --format {{.Names}}").ok()).collect();
+        Service::ALL.map(|service| (0..NODES).filter(|node| names[*node].contains(service.name())).collect())
+    }
+
+    /// Returns the database's node, the node of its standby, and the third one.
+    pub(crate) fn roles(&self, placement: &[Vec<usize>; 3]) -> [usize; NODES] {
+        let [home] = placement[0][..] else {
+            panic!("the database must run on one node, but runs on {:?}", placement[0])
+        };
+        let node = &self.mesh.nodes[home];
+        let standby = eventually("the database has a standby", PATIENCE, || {
+            let view = api(node, "volumes");
+            let volumes = view["volumes"].as_array()?;
+            let volume = volumes.iter().find(|it| it["name"] == VOLUME && it["node_name"] == *node.name)?;
+            self.mesh.nodes.iter().position(|other| volume["standby"]["node"] == *other.name)
+        });
+        [home, standby, (0..NODES).find(|other| ![home, standby].contains(other)).expect("there are three nodes")]
     }
 
     pub(crate) fn back_up(&self) {
         let backup = self.shoal(0, "mesh backup --without-keys -").ok();
         fs::write(self.files.join("backup"), backup).expect("the scratch folder is writable");
+    }
+
+    /// Removes the data that promotions and old disks have left beside the database's volume.
+    pub(crate) fn remove_old_volumes(&self) {
+        let [homes, ..] = self.placement();
+        for (index, node) in self.mesh.nodes.iter().enumerate() {
+            for entry in fs::read_dir(node.host.disk().path().join("volumes")).into_iter().flatten().flatten() {
+                let name = entry.file_name().to_string_lossy().into_owned();
+                let is_current = name == VOLUME && (homes.is_empty() || homes.contains(&index));
+                if name.starts_with(VOLUME) && !is_current {
+                    // The node may be removing it too.
+                    let outcome = self.shoal(index, &format!("volume rm {}:{name}", node.name)).run();
+                    self.log(&format!("volume rm {}:{name}: {} {}", node.name, outcome.status, outcome.stderr));
+                }
+            }
+        }
+    }
+
+    /// Waits until `nodes` reach each other and have the same table.
+    pub(crate) fn await_agreement(&self, nodes: &[usize]) {
+        eventually("the nodes have the same table", 2 * PATIENCE, || {
+            let states: Vec<_> = nodes.iter().map(|node| self.mesh.nodes[*node].json(&["mesh", "status"])).collect();
+            let agrees = |state: &serde_json::Value| {
+                state["root"] == states[0]["root"] && state["alive"].as_u64() >= Some(nodes.len() as u64)
+            };
+            states.iter().all(agrees).then_some(())
+        });
     }
 
     /// Acknowledges all write conflicts, which keeps the versions that won.
@@ -93,25 +201,54 @@ impl Site {
         }
     }
 
-    /// Returns the arguments of `command`. A drain or a change of labels applies to `node`.
-    pub(crate) fn command_line(&mut self, command: Command, node: usize) -> String {
+    pub(crate) fn next_number(&mut self) -> u32 {
+        self.number += 1;
+        self.number
+    }
+
+    /// Returns the arguments and the input of `command`. A drain or a change of labels applies to
+    /// `node`. `number` is that of the version, the secret or the user.
+    pub(crate) fn command_line(&self, command: Command, node: usize, number: u32) -> (String, String) {
         let node = &self.mesh.nodes[node].name;
-        match command {
+        let line = match command {
             Command::Update(service, release, flags) => {
-                self.releases += 1;
-                let image = if release == Release::MissingImage { "localhost/missing:1" } else { image(service) };
+                let image = match release {
+                    Release::MissingImage => "localhost/missing:1".to_owned(),
+                    _ => stack::image(&self.mesh, service),
+                };
                 let deadline = if release == Release::Good { "60s" } else { "8s" };
                 format!(
-                    "service update {} --image {image} --env-add RELEASE={release:?} --env-add VERSION={} \
-                     --update-deadline {deadline} {flags} {WAIT}",
+                    "service update {} --image {image} --env-add RELEASE={release:?} --env-add VERSION={number} \
+                     --rollout-strategy rolling --update-deadline {deadline} {flags} {WAIT}",
                     service.name(),
-                    self.releases,
                 )
             }
             Command::Rollback(service) => format!("service rollback {} {WAIT}", service.name()),
             Command::Drain(flag) => format!("node drain {node} {flag} {WAIT}"),
             Command::RemoveLabel => format!("node update --label-rm tier {node}"),
             Command::Restore => format!("mesh restore --without-keys {}", self.files.join("backup").display()),
+            Command::Down(flag) => format!("mesh down {flag}"),
+            Command::Deploy(release) | Command::Canary(release) => {
+                let file = stack::file(&self.mesh, number, release, matches!(command, Command::Canary(_)));
+                return (format!("stack deploy -c - shop {RELEASE_WAIT}"), file);
+            }
+            Command::Rotate => format!("secret update key - {RELEASE_WAIT}"),
+            Command::AddUser => format!("user create {} --password-stdin", user(number)),
+            Command::RemoveUser => format!("user rm {}", user(number)),
+            Command::TwoDeploys | Command::PromoteStandby | Command::PromoteCanary | Command::Chore => {
+                panic!("{command:?} has no line of its own")
+            }
+        };
+        // A password has at least eight characters.
+        (line, format!("{number:08}"))
+    }
+
+    /// Follows a `mesh down` that began at `began`. The node has not counted as live since then.
+    pub(crate) fn end_stop(&mut self, index: usize, began: Instant, reboots: bool) {
+        if reboots && self.booted[index] < began {
+            self.mesh.nodes[index].host.power_off();
+        } else if self.shoal(index, "mesh status").run().status.success() {
+            self.live.insert(index);
         }
     }
 
@@ -120,7 +257,8 @@ impl Site {
         let disk = node.host.disk();
         match fault {
             Fault::FullDisk => disk.fill(),
-            Fault::FrozenDisk => disk.freeze(),
+            Fault::HungDisk => disk.freeze(),
+            Fault::ReadOnlyDisk => disk.make_read_only(),
             Fault::FlippedBit => damage_table(node, |bytes| {
                 let text = b"in Good";
                 let starts: Vec<usize> = (0..bytes.len()).filter(|at| bytes[*at..].starts_with(text)).collect();
@@ -134,7 +272,7 @@ impl Site {
                 disk.flush();
                 self.boot(index);
             }
-            Fault::PowerCut => {
+            Fault::PowerCut | Fault::OldImage => {
                 node.host.power_off();
                 self.live.remove(&index);
             }
@@ -154,6 +292,11 @@ impl Site {
             Fault::Partition => {
                 drop_packets(node, fault, &format!("ip saddr != {0} ip daddr != {0}", self.mesh.client_address))
             }
+            Fault::BrokenLink => {
+                let ends = format!("{{ {}, {} }}", node.address, self.mesh.nodes[(index + 1) % NODES].address);
+                drop_packets(node, fault, &format!("ip saddr {ends} ip daddr {ends}"));
+            }
+            Fault::RegistryOutage => drop(self.outside.take()),
             Fault::ClosedOverlayPort => drop_packets(node, fault, &format!("ip daddr {} udp dport 4790", node.address)),
             Fault::FrozenProxy => {
                 eventually("the proxy runs", PATIENCE, || signal_proxy(node, Signal::SIGSTOP));
@@ -162,20 +305,26 @@ impl Site {
     }
 
     /// Removes the cause of a fault. Nodes that are not live still need [`Self::boot`].
-    pub(crate) fn repair(&self, fault: Fault, index: usize) {
+    pub(crate) fn repair(&mut self, fault: Fault, index: usize) {
         let node = &self.mesh.nodes[index];
         let disk = node.host.disk();
         match fault {
             Fault::FullDisk => disk.free(),
-            Fault::FrozenDisk => disk.thaw(),
+            Fault::HungDisk => disk.thaw(),
+            Fault::ReadOnlyDisk => {
+                node.host.power_off();
+                self.live.remove(&index);
+            }
+            Fault::OldImage => node.host.return_to_saved_disk(),
+            Fault::RegistryOutage => self.outside = Some(registries::start_outside(&self.mesh)),
             Fault::MissingVolumes => {
                 // Like a late mount, this hides all that was written to the folder meanwhile.
                 let _ = fs::remove_dir_all(disk.path().join("volumes"));
                 fs::rename(disk.path().join("unmounted"), disk.path().join("volumes")).expect("the folder was moved");
                 disk.flush();
             }
-            // These two fail if a power cut has already removed the rules or the process.
-            Fault::Partition | Fault::ClosedOverlayPort => {
+            // These fail if a power cut has already removed the rules or the process.
+            Fault::Partition | Fault::BrokenLink | Fault::ClosedOverlayPort => {
                 let _ = node.host.cmd("nft").arg(format!("delete table ip {fault:?}")).run();
             }
             Fault::FrozenProxy => _ = signal_proxy(node, Signal::SIGCONT),
@@ -191,27 +340,15 @@ impl Site {
         self.booted[index] = Instant::now();
     }
 
-    /// Returns each node's view of the mesh and the end of its log. Thaws all disks first.
+    /// Returns the mails, the state of each node, and the events of the last two steps.
     pub(crate) fn evidence(&self) -> String {
         self.thaw();
-        let mut text = String::new();
-        for (index, node) in self.mesh.nodes.iter().enumerate() {
-            let lines = [
-                "mesh doctor",
-                "node ls",
-                "service ps --no-trunc postgres web",
-                "ps -a",
-                "grep -n 10 service:postgres",
-            ];
-            let log = Cmd::new("tail").args(["-n", "60"]).arg(node.host.root().join("data/mesh/node.log"));
-            for (title, command) in lines.map(|line| (line, self.shoal(index, line))).into_iter().chain([("log", log)])
-            {
-                let output = command.attempt().map_or_else(|error| error, |outcome| outcome.stdout + &outcome.stderr);
-                text += &format!("--- {}: {title}\n{output}", node.name);
-            }
-        }
-        // A power cut can leave zeros in a log.
-        text.replace('\0', "")
+        let journal = self.journal.borrow();
+        keep("events", &journal.concat());
+        let mut mails = self.inbox.subjects(RECEIVER);
+        mails.drain(..mails.len().saturating_sub(20));
+        let events = journal[journal.len().saturating_sub(2)..].concat();
+        format!("--- last mails\n{}\n{}{events}", mails.join("\n"), evidence(&self.mesh, "site"))
     }
 
     fn thaw(&self) {
@@ -222,19 +359,53 @@ impl Site {
 impl Drop for Site {
     fn drop(&mut self) {
         self.thaw();
+        // A regular stop would hand the database over.
+        self.mesh.nodes.iter().for_each(Node::kill);
     }
 }
 
-fn image(service: Service) -> &'static str {
-    match service {
-        Service::Database => postgres::IMAGE,
-        Service::Web => rig::IMAGE,
+/// Returns each node's view of the mesh and the end of its log. Keeps the whole logs as files whose
+/// names begin with `title`.
+pub(crate) fn evidence(mesh: &Mesh, title: &str) -> String {
+    let lines = [
+        "mesh doctor",
+        "node ls",
+        "stack history shop",
+        "service ps --no-trunc shop_db shop_app",
+        "volume ls",
+        "lock status",
+        "address ls",
+        "ps -a",
+        "grep -n 10 service:shop_db",
+    ];
+    let mut text = String::new();
+    for node in &mesh.nodes {
+        for line in lines {
+            let outcome = node.shoal(line.split(' ')).attempt();
+            let output = outcome.map_or_else(|error| error, |outcome| outcome.stdout + &outcome.stderr);
+            text += &format!("--- {title} {}: {line}\n{output}", node.name);
+        }
+        // A power cut can leave zeros in a log.
+        let log = fs::read(node.host.root().join("data/mesh/node.log")).unwrap_or_default();
+        let log = String::from_utf8_lossy(&log).replace('\0', "");
+        let path = keep(&format!("{title}-{}", node.name), &log);
+        let end: Vec<&str> = log.lines().skip(log.lines().count().saturating_sub(40)).collect();
+        text += &format!("--- {title} {}: end of {}\n{}\n", node.name, path.display(), end.join("\n"));
     }
+    text
+}
+
+/// Writes a log to a folder that outlasts the test.
+fn keep(name: &str, log: &str) -> PathBuf {
+    let folder = std::env::temp_dir().join(format!("operator-{}", std::process::id()));
+    let path = folder.join(format!("{name}.log"));
+    fs::create_dir_all(&folder).and_then(|()| fs::write(&path, log)).expect("the temporary folder is writable");
+    path
 }
 
 /// Stops the node, changes its table file and starts it again.
 fn damage_table(node: &Node, damage: impl FnOnce(&mut Vec<u8>)) {
-    let _ = node.shoal(["mesh", "down"]).ok();
+    node.terminate();
     let path = node.host.root().join("data/mesh/table.redb");
     let mut bytes = fs::read(&path).expect("the node has a table");
     damage(&mut bytes);
@@ -255,8 +426,5 @@ fn drop_packets(node: &Node, fault: Fault, filter: &str) {
 
 /// Sends a signal to the proxy in the host's network namespace.
 fn signal_proxy(node: &Node, signal: Signal) -> Option<()> {
-    let pids = Cmd::new("ip").args(["netns", "pids", &node.host.netns]).ok();
-    let is_proxy =
-        |pid: &&str| fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| name == "shoal-edge\n");
-    kill(Pid::from_raw(pids.split_whitespace().find(is_proxy)?.parse().ok()?), signal).ok()
+    kill(Pid::from_raw(node.process("shoal-edge")?), signal).ok()
 }

@@ -1,11 +1,16 @@
 //! Runs one step: starts its actions, watches the clients, repairs the mesh and checks it.
 
+mod repair;
+
 use crate::mesh::rig::PATIENCE;
-use crate::operator::clients::{self, Client, Clients, Entry};
+use crate::operator::clients::{self, Client, Clients, Commit, Entry};
 use crate::operator::diagnosis::Report;
+use crate::operator::losses::Losses;
+use crate::operator::new_hosts;
 use crate::operator::plan::{Action, Command, Fault, Plan, Release, Service};
-use crate::operator::site::{LABEL, NODES, SLOW, Site};
-use integration::{Outcome, eventually, pace, soon};
+use crate::operator::site::{NODES, SLOW, Site};
+use crate::operator::stack::LEASE;
+use integration::{Outcome, eventually, pace, scaled, soon};
 use std::collections::BTreeSet;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -16,18 +21,35 @@ const SILENCE_MAX: Duration = Duration::from_secs(10);
 const OBSERVATION: Duration = Duration::from_secs(4);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
+/// A command that has not ended.
+struct Running {
+    command: Command,
+    node: usize,
+    /// The number of its version, secret or user.
+    number: u32,
+    began: Instant,
+    thread: JoinHandle<(Outcome, Instant)>,
+}
+
 pub(crate) struct Step<'a> {
     site: &'a mut Site,
     clients: &'a Clients,
     began: Instant,
     /// The actions so far, each with the index of its node.
     actions: Vec<(Action, usize)>,
-    running: Vec<(Command, JoinHandle<Outcome>)>,
+    /// True if the plan has a command.
+    has_command: bool,
+    running: Vec<Running>,
     /// The services that a fault may stop, or whose stop a command has announced.
     may_stop: BTreeSet<Service>,
     /// The clients whose outage every live node has explained.
     diagnosed: BTreeSet<Client>,
     repaired: Option<Instant>,
+    /// The answers of the operator since the latest repair. None is given twice.
+    answers: BTreeSet<String>,
+    losses: Losses,
+    /// The findings for the line about this step.
+    remarks: BTreeSet<String>,
 }
 
 impl<'a> Step<'a> {
@@ -37,32 +59,49 @@ impl<'a> Step<'a> {
             clients,
             began: Instant::now(),
             actions: Vec::new(),
+            has_command: false,
             running: Vec::new(),
             may_stop: BTreeSet::new(),
             diagnosed: BTreeSet::new(),
             repaired: None,
+            answers: BTreeSet::new(),
+            losses: Losses::default(),
+            remarks: BTreeSet::new(),
         }
     }
 
-    /// Returns true if the step caused a long outage. Panics if a check fails.
-    pub(crate) fn run(mut self, plan: &Plan) -> bool {
+    /// Returns remarks on the course of the step. Panics if a check fails.
+    pub(crate) fn run(mut self, plan: &Plan) -> String {
+        if plan.needs_new_hosts {
+            new_hosts::check(self.site, self.clients);
+        }
         self.start(plan);
         self.observe();
         self.check_announcements();
-        self.check_writes(Duration::ZERO);
-        let had_outage = !self.diagnosed.is_empty();
-        self.repair();
-        self.await_health();
+        self.check_commits(Duration::ZERO);
+        self.recover(plan);
         self.check_announcements();
-        assert_eq!(self.check_writes(PATIENCE), NODES, "the database must answer through every node");
-        if plan.actions.is_empty() || self.commands().any(|command| command == Command::Restore) {
-            self.site.back_up();
+        assert_eq!(self.check_commits(PATIENCE), NODES, "check 3: the database must answer through every node");
+        self.losses.check();
+        self.site.successes.check(&self.site.mesh);
+
+        self.site.successes.forget_canaries();
+        self.site.remove_old_volumes();
+        for (action, node) in &self.actions {
+            match action {
+                Action::Command(Command::Restore) => self.site.back_up(),
+                Action::Fault(Fault::OldImage) => self.site.mesh.nodes[*node].host.disk().save(),
+                _ => {}
+            }
         }
-        had_outage
+        if self.losses.count() > 0 {
+            self.remarks.insert(format!("[{} commits given up]", self.losses.commits.len()));
+        }
+        Vec::from_iter(self.remarks).join(" ")
     }
 
     fn log(&self, text: &str) {
-        println!("  {:5.1} s  {}", self.began.elapsed().as_secs_f64(), text.trim().replace('\n', "\n           "));
+        self.site.log(&format!("{:5.1} s  {text}", self.began.elapsed().as_secs_f64()));
     }
 
     fn commands(&self) -> impl Iterator<Item = Command> {
@@ -73,60 +112,101 @@ impl<'a> Step<'a> {
     }
 
     fn start(&mut self, plan: &Plan) {
-        let hosts = Service::ALL.map(|service| self.site.hosts_of(service));
-        let [home] = hosts[0][..] else { panic!("the database must run on one node, but runs on {:?}", hosts[0]) };
-        for (action, offset) in &plan.actions {
+        let placement = self.site.placement();
+        let roles = self.site.roles(&placement);
+        for (action, role) in &plan.actions {
             if !self.actions.is_empty() {
                 pace(plan.delay);
             }
-            let node = (home + offset) % NODES;
+            let node = roles[*role];
             match *action {
                 Action::Command(command) => self.spawn(command, node),
                 Action::Fault(fault) => {
-                    for (service, hosts) in Service::ALL.into_iter().zip(&hosts) {
+                    for (service, hosts) in Service::ALL.into_iter().zip(&placement) {
                         // An earlier command may have moved the service to this node.
                         let is_hit = hosts.contains(&node) || self.commands().any(|command| command.moves(service));
                         if fault == Fault::PowerCutOfAll || is_hit && fault.stops(service) {
                             self.may_stop.insert(service);
                         }
                     }
+                    self.losses.crashed.extend(fault.is_crash().then_some(node));
                     self.site.inject(fault, node);
                     self.log(&format!("n{}: {fault:?}", node + 1));
                 }
             }
             self.actions.push((*action, node));
         }
+        self.has_command = self.commands().count() > 0;
+        // Without two votes, the lease ends wherever the database runs. Two faults can also leave
+        // its home on the smaller side.
+        let absent: Vec<&Action> = plan.actions.iter().map(|(action, _)| action).filter(|it| it.takes_vote()).collect();
+        let faults = absent.iter().filter(|action| matches!(action, Action::Fault(_))).count();
+        if absent.len() > 1 && faults > 0 {
+            self.may_stop.insert(Service::Database);
+        }
+        if faults > 1 {
+            self.losses.crashed.insert(roles[0]);
+        }
     }
 
     /// Starts a command on `node`, or on another node if that one is not live.
     fn spawn(&mut self, command: Command, node: usize) {
-        let line = self.site.command_line(command, node);
         let live = &self.site.live;
-        let node = *live.get(&node).or_else(|| live.first()).expect("one fault leaves a live node");
-        self.log(&format!("n{}: shoal {line}", node + 1));
-        let process = self.site.shoal(node, &line).deadline(2 * PATIENCE);
-        self.running.push((command, std::thread::spawn(move || process.run())));
+        let runner = *live.get(&node).or_else(|| live.first()).expect("one action leaves a live node");
+        let number = match command {
+            Command::TwoDeploys => {
+                self.spawn(Command::Deploy(Release::Good), node);
+                return self.spawn(Command::Deploy(Release::Good), (runner + 1) % NODES);
+            }
+            Command::Down(_) if runner != node => return self.log("the node to stop does not run"),
+            Command::RemoveUser => {
+                let Some(number) = self.site.successes.take_user() else { return self.spawn(Command::AddUser, node) };
+                number
+            }
+            _ => self.site.next_number(),
+        };
+        if matches!(command, Command::Down(_)) {
+            self.site.live.remove(&node);
+        }
+        let (line, input) = self.site.command_line(command, node, number);
+        self.launch(command, runner, number, &line, &input);
+    }
+
+    fn launch(&mut self, command: Command, node: usize, number: u32, line: &str, input: &str) {
+        self.log(&format!("n{}: {command:?} {number}: shoal {line}", node + 1));
+        let process = self.site.shoal(node, line).input(input).deadline(3 * PATIENCE);
+        let began = Instant::now();
+        let thread = std::thread::spawn(move || (process.run(), Instant::now()));
+        self.running.push(Running { command, node, number, began, thread });
     }
 
     /// Watches the clients until `is_done` and all commands have ended.
     fn watch(&mut self, mut is_done: impl FnMut(&Self) -> bool) {
-        let deadline = Instant::now() + SLOW;
+        let deadline = Instant::now() + scaled(SLOW);
         while !(self.running.is_empty() && is_done(self)) {
             assert!(Instant::now() < deadline, "clients still fail or a command still runs after {SLOW:?}");
             pace(POLL_INTERVAL);
             self.check_diagnosis();
-            while let Some(at) = self.running.iter().position(|(_, thread)| thread.is_finished()) {
-                let (command, thread) = self.running.remove(at);
-                self.finish(command, &thread.join().expect("a command ends within its timeout"));
+            while let Some(at) = self.running.iter().position(|running| running.thread.is_finished()) {
+                let running = self.running.remove(at);
+                self.finish(running);
             }
         }
     }
 
-    /// Records the announcements of a command. The command may have failed or refused.
-    fn finish(&mut self, command: Command, outcome: &Outcome) {
+    /// Records the result and the announcements of a command. It may have failed or refused.
+    fn finish(&mut self, running: Running) {
+        let Running { command, node, number, began, thread } = running;
+        let (outcome, ended) = thread.join().expect("a command ends within its timeout");
         let output = format!("{}{}", outcome.stdout, outcome.stderr);
-        self.log(&format!("{command:?}: {}\n{output}", outcome.status));
+        self.log(&format!("{command:?} {number}: {}\n{output}", outcome.status));
         assert!(!output.contains("  usage: ") && !output.contains("panicked"), "{} is broken", outcome.line);
+        self.site.successes.record(command, number, &(began..ended), &outcome);
+        match command {
+            Command::Down(flag) => self.site.end_stop(node, began, flag == "--reboot" && outcome.status.success()),
+            Command::PromoteStandby => self.losses.note_promotion(&output),
+            _ => {}
+        }
         // A missing image can be found before anything stops, so a warning is no excuse.
         if !matches!(command, Command::Update(_, Release::MissingImage, _)) {
             for line in output.lines().filter(|line| line.contains("will be unavailable")) {
@@ -137,66 +217,13 @@ impl<'a> Step<'a> {
 
     /// Waits until each client either succeeds or has had its outage explained.
     fn observe(&mut self) {
-        let end = Instant::now() + OBSERVATION;
+        // A broken link would show only at the end of the lease.
+        let has_broken_link = self.actions.iter().any(|(action, _)| *action == Action::Fault(Fault::BrokenLink));
+        let end = Instant::now() + if has_broken_link { LEASE + OBSERVATION } else { OBSERVATION };
         self.watch(|step| {
             step.clients.have_tried_since(end)
                 && step.clients.outages().keys().all(|client| step.diagnosed.contains(client))
         });
-    }
-
-    fn repair(&mut self) {
-        for (action, node) in &self.actions {
-            if let Action::Fault(fault) = action {
-                self.site.repair(*fault, *node);
-            }
-        }
-        for node in 0..NODES {
-            if !self.site.live.contains(&node) {
-                self.site.boot(node);
-            }
-        }
-        self.site.mesh.all_alive();
-        for (action, node) in self.actions.clone() {
-            let line = match action {
-                Action::Command(Command::Drain(_)) => "node activate self".to_owned(),
-                Action::Command(Command::RemoveLabel) => format!("node update --label-add {LABEL} self"),
-                Action::Command(Command::Update(service, release, _)) if release != Release::Good => {
-                    self.spawn(Command::Rollback(service), node);
-                    continue;
-                }
-                _ => continue,
-            };
-            eventually(&line, PATIENCE, || self.site.shoal(node, &line).run().status.success().then_some(()));
-        }
-        self.log("repaired");
-        self.repaired = Some(Instant::now());
-        self.diagnosed.clear();
-    }
-
-    /// Waits until all clients succeed and `mesh doctor` is clean on every node.
-    fn await_health(&mut self) {
-        let deadline = Instant::now() + SLOW;
-        let changed = |service: &Service| self.commands().any(|command| command.deploys(*service));
-        let mut deployed: Vec<Service> = Service::ALL.into_iter().filter(changed).collect();
-        loop {
-            let now = Instant::now();
-            self.watch(|step| step.clients.have_tried_since(now + POLL_INTERVAL));
-            let reports = Report::of_live_nodes(self.site);
-            if reports.iter().all(Report::is_clean) && self.clients.outages().is_empty() {
-                return;
-            }
-            assert!(Instant::now() < deadline, "the mesh is not healthy {SLOW:?} after the repair: {reports:#?}");
-            // Commands on different nodes may conflict. Faults alone must not cause a conflict.
-            if self.commands().next().is_some() && reports.iter().all(Report::has_conflict) {
-                self.log(&format!("resolving conflicts: {:?}", reports[0]));
-                self.site.resolve_conflicts();
-            }
-            // An update that failed stays failed. The operator answers with one good release.
-            let has_failed = |service: &Service| reports.iter().all(|report| report.has_failed_update(*service));
-            if let Some(at) = deployed.iter().position(has_failed) {
-                self.spawn(Command::Update(deployed.remove(at), Release::Good, ""), 0);
-            }
-        }
     }
 
     /// Checks that every live node explains each outage that has lasted too long.
@@ -216,7 +243,7 @@ impl<'a> Step<'a> {
         let answered = Instant::now();
         let is_explained = |client: &Client, report: &Report| {
             let is_named = self.actions.iter().any(|(action, node)| report.names(*action, *node, *client));
-            is_named || self.repaired.is_some() && report.names_recovery(client.service())
+            is_named || self.repaired.is_some() && report.names_recovery(*client)
         };
         let is_wrong = |client: &Client, report: &Report| {
             let service = client.service();
@@ -237,7 +264,8 @@ impl<'a> Step<'a> {
             eventually("the clients go on", PATIENCE, || self.clients.have_tried_since(answered).then_some(()));
             assert!(
                 self.clients.outages().get(client).is_none_or(|outage| outage.latest < answered),
-                "{client:?} has failed for {:.1?} ({}), but `mesh doctor` succeeds or names no cause that fits: {report:#?}",
+                "check 3: {client:?} has failed for {:.1?} ({}), but `mesh doctor` succeeds or names no cause that \
+                 fits: {report:#?}",
                 outage.latest - outage.first,
                 outage.error,
             );
@@ -245,13 +273,16 @@ impl<'a> Step<'a> {
         let summaries: Vec<String> = reports.iter().map(Report::summary).collect();
         self.log(&format!("{} failing clients explained: {}", diagnosed.len(), summaries.join("; ")));
         self.diagnosed.extend(diagnosed);
+        self.remarks.insert("[long outage]".to_owned());
     }
 
     fn check_announcements(&self) {
         for service in self.clients.take_stopped().difference(&self.may_stop) {
+            // Two faults can hide all replicas of the other services from all nodes.
             assert!(
-                self.commands().next().is_none(),
-                "{} lost its last serving replica, and no command said that it will be unavailable",
+                !self.has_command && *service != Service::Database,
+                "check 2: {} lost its last serving replica, but no fault hit it, and no command said that it will be \
+                 unavailable",
                 service.name()
             );
         }
@@ -259,27 +290,36 @@ impl<'a> Step<'a> {
 
     /// Reads through every node whose writer succeeds within `timeout`, because each might lead to
     /// another copy of the database. Returns the number of these nodes.
-    fn check_writes(&self, timeout: Duration) -> usize {
-        let acknowledged = self.clients.acknowledged();
+    fn check_commits(&mut self, timeout: Duration) -> usize {
         let mut checked = 0;
-        for (index, node) in self.site.mesh.nodes.iter().enumerate() {
-            let writer = Client { entry: Entry::Port(Service::Database), node: index };
+        for index in 0..NODES {
+            let mut missing = self.clients.acknowledged();
+            let writer = Client { entry: Entry::Port(Service::Database), node: Some(index) };
             let read = || {
                 let is_served = !self.clients.outages().contains_key(&writer);
-                is_served.then(|| clients::stored(&self.site.mesh, node.address).ok())?
+                is_served.then(|| clients::stored(&self.site.mesh, self.site.mesh.nodes[index].address).ok())?
             };
             let Some(stored) = soon(timeout, read) else { continue };
             checked += 1;
-            let lost: Vec<&u64> = acknowledged.difference(&stored).collect();
-            assert!(
-                lost.is_empty(),
-                "{} of {} acknowledged writes are missing through {}, from number {} on",
-                lost.len(),
-                acknowledged.len(),
-                node.name,
-                lost[0]
-            );
+            missing.retain(|commit| !stored.contains(&commit.number));
+            self.account_for(missing);
         }
         checked
+    }
+
+    /// Checks that the mesh states the loss of the `missing` commits, and then gives them up.
+    fn account_for(&mut self, missing: Vec<Commit>) {
+        let Some((first, last)) = missing.first().zip(missing.last()) else { return };
+        let lost = format!("{} acknowledged commits are lost, from {first:?} to {last:?}", missing.len());
+        self.log(&lost);
+        assert!(!self.losses.crashed.is_empty(), "check 4: no node has failed, but {lost}");
+        let is_stated = soon(PATIENCE, || {
+            self.losses.note(&Report::of_live_nodes(self.site));
+            self.losses.cover(&missing).then_some(())
+        });
+        assert!(self.losses.count() > 0, "check 6: there is no loss to mail, but {lost}");
+        assert!(is_stated.is_some(), "check 1: {lost}, and some are outside of the stated periods");
+        self.clients.forget(&missing);
+        self.losses.commits.extend(missing);
     }
 }
