@@ -293,12 +293,20 @@ impl Operation for StackRollback {
 /// warning for each. If only rotations follow that release, the rollback is meant to undo them.
 fn keep_rotations(row: &mut StackRow, target: u64, definition: &mut Definition) -> Vec<String> {
     if row.releases().all(|release| release.number <= target || release.origin == ReleaseOrigin::Rotation) {
-        row.rotations.retain(|rotation| rotation.release <= target);
+        // The row has only the latest rotation. The restored value takes its place, because it may
+        // itself have replaced a revoked one.
+        for rotation in row.rotations.iter_mut().filter(|rotation| rotation.release > target) {
+            let mut used = definition.services.iter().filter(|it| !it.runs_once()).flat_map(|it| &it.template.files);
+            if let Some(restored) = used.find(|file| file.refers_to(rotation.file.kind, &rotation.file.name)) {
+                rotation.release = target;
+                rotation.file.version.clone_from(&restored.version);
+            }
+        }
     }
     let mut warnings = Vec::new();
     for file in row.rotated_since(target.saturating_add(1)) {
         if definition.services.iter().any(|spec| !spec.runs_once() && file.is_lacking_in(spec)) {
-            warnings.push(format!("{0} {1} keeps the value that `shoal {0} update` gave it", file.kind, file.name));
+            warnings.push(format!("{} {} was rotated since then, and keeps its newer value", file.kind, file.name));
         }
         definition.rotate(file);
     }

@@ -375,6 +375,22 @@ async fn a_rollback_keeps_a_value_that_was_rotated_while_no_service_used_it() {
 }
 
 #[tokio::test]
+async fn the_rollback_of_a_second_rotation_does_not_forget_the_first() {
+    let bench = Bench::start().await;
+    bench.create_key().await;
+    bench.call(with_key("a:1", json!({}))).await.unwrap();
+    bench.end_releases().await;
+    let first = bench.rotate("Yg==").await;
+    bench.end_releases().await;
+    bench.rotate("Yw==").await;
+    bench.end_releases().await;
+    for to in [2, 1] {
+        bench.roll_back(Some(to)).await;
+        assert_eq!(bench.key_of("web").await, first, "release {to}");
+    }
+}
+
+#[tokio::test]
 async fn a_rotation_fails_if_its_value_is_replaced_meanwhile() {
     let bench = Bench::start().await;
     bench.create_key().await;
