@@ -16,7 +16,7 @@ use strum_macros::Display;
 pub const LAST_LOG: &str = "; last log line: ";
 
 /// Maximum length of a text in a condition. Texts quote peers and the output of containers.
-pub(crate) const TEXT_CHARS_MAX: usize = 1_000;
+pub const TEXT_CHARS_MAX: usize = 1_000;
 
 /// A problem with one object of the mesh.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

@@ -17,6 +17,9 @@ use text::quantity::show_duration;
 pub const TAKEOVER_MS: Ms = 3_000;
 /// A failure must last this long, because the rows that explain it away may be in transit.
 pub const FAILURE_MS: Ms = 2_000;
+/// The time that the rows of another side have to arrive, before an undone release counts as
+/// impossible to apply again.
+const REPETITION_MS: Ms = 30_000;
 
 /// The state of a service, as far as a release cares.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -89,6 +92,8 @@ pub struct Driver {
     /// The time from which this node may act, while the row names it as the driver.
     acts_at: Option<Ms>,
     orphaned_since: Option<Ms>,
+    /// The first refusal to apply a release again that another side has undone.
+    refused_since: Option<Ms>,
     /// For each service, the start of its present failure.
     failed_since: BTreeMap<String, Ms>,
     /// For each service, the time from which its deadline counts.
@@ -106,6 +111,12 @@ impl Driver {
     #[must_use]
     pub fn is_idle(&self) -> bool {
         self.release.is_none()
+    }
+
+    /// Notes that an undone release cannot be applied again now. Returns true if that has lasted
+    /// too long for missing rows to explain it.
+    pub fn gives_up_repetition(&mut self, now: Ms) -> bool {
+        now >= self.refused_since.get_or_insert(now).saturating_add(REPETITION_MS)
     }
 
     /// Returns the next step, or `None` if the release has to wait.

@@ -295,3 +295,10 @@ fn a_release_ends_in_order_whichever_minority_dies() {
     }
     assert!(drivers.len() > 2, "other nodes took over");
 }
+
+#[test]
+fn a_repetition_is_given_up_only_after_its_rows_had_time_to_arrive() {
+    let mut driver = Driver::default();
+    let verdicts = [0, REPETITION_MS - 1, REPETITION_MS].map(|ms| driver.gives_up_repetition(60_000 + ms));
+    assert_eq!(verdicts, [false, false, true]);
+}

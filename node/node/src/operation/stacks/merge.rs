@@ -3,16 +3,17 @@
 //! One node does that: the driver of the stack's release, or else the first live node. No node
 //! continues the release meanwhile.
 
-use super::store::Stored;
+use super::store::{self, Stored};
 use super::{release, rotation};
 use crate::operation::context::{Call, Context};
-use client::Problem;
+use client::{Problem, ProblemKind};
 use p2p::mesh::{Conflict, Resolve};
 use p2p::table::{Key, Row, Table, codec};
+use scheduler::condition::{TEXT_CHARS_MAX, one_line};
 use scheduler::core::Core;
 use scheduler::release::Driver;
-use service::NodeId;
-use service::stack::StackRow;
+use service::stack::{ReleaseState, StackRelease, StackRow};
+use service::{Ms, NodeId};
 use std::sync::Arc;
 use tracing::warn;
 
@@ -58,7 +59,16 @@ async fn merge(
     let (mut row, was_undone) = stored.row.merged(lost);
     let missed = [row.missed_rotations(lost), row.missed_rotations(&stored.row)].concat();
     if was_undone && !row.is_running() {
-        row = repetition(context, &row).await?;
+        let repeated = repetition(context, &row).await;
+        row = match repeated {
+            Err(problem)
+                if problem.kind != ProblemKind::Unavailable && driver.gives_up_repetition(context.clock.now()) =>
+            {
+                failed_repetition(row, &problem.detail, context.clock.unix_ms())
+            }
+            other => other?,
+        };
+        store::fit(&mut row)?;
     }
     if row != stored.row {
         stored.row = row;
@@ -100,4 +110,36 @@ async fn repetition(context: &Context, row: &StackRow) -> Result<StackRow, Probl
     next.current.message = format!("another side of a partition had undone release {}", row.current.number);
     release::follow(context, &mut next, Some(row)).await?;
     Ok(next)
+}
+
+/// Returns the row in which a failed release says why the current one of `row` stays undone.
+fn failed_repetition(row: StackRow, cause: &str, now: Ms) -> StackRow {
+    let number = row.current.number;
+    let current = StackRelease {
+        staged: true,
+        restores: Some(number),
+        automatic: true,
+        services: row.current.services,
+        definition: row.current.definition.clone(),
+        ..release::first(now)
+    };
+    let mut next = StackRow::new(&row.name, current, row.driver.clone());
+    next.follow(row);
+    let message = format!("another side of a partition has undone release {number}, which cannot be applied again");
+    next.end(ReleaseState::Failed, one_line(&format!("{message}: {cause}"), TEXT_CHARS_MAX), now);
+    next
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_success_that_stays_undone_is_followed_by_a_failure_that_ends_the_merge() {
+        let success = StackRelease { state: ReleaseState::Succeeded, ..release::first(1) };
+        let row = failed_repetition(StackRow::new("shop", success.clone(), "n1".into()), "the port is taken", 2);
+        assert!(row.current.state == ReleaseState::Failed && row.current.staged);
+        assert!(row.current.message.ends_with("the port is taken"));
+        assert_eq!(row.rollback_target(), Some(&success));
+    }
 }
