@@ -77,6 +77,16 @@ fn is_surplus(digest: &Digest, holders: &[NodeId], member: NodeId) -> bool {
     holders.contains(&member) && better.count() >= COPIES
 }
 
+/// Fails unless a departing member's `answer` shows that it has none of the blobs without a holder.
+/// A count takes a silent member for one that holds nothing.
+fn check_lacks(answer: io::Result<Vec<Option<u64>>>) -> io::Result<()> {
+    let sizes = answer.map_err(|error| io::Error::other(format!("the node does not list its blobs: {error}")))?;
+    if sizes.iter().any(Option::is_some) {
+        return Err(io::Error::other("the node was late to list its blobs"));
+    }
+    Ok(())
+}
+
 /// Counts the blobs with fewer than `wanted` copies, and those without any.
 pub(crate) fn shortage(census: &Census, wanted: usize) -> (usize, usize) {
     let lost = census.values().filter(|held| held.holders.is_empty()).count();
@@ -197,6 +207,11 @@ impl MeshRegistry {
         others.retain(|other| *other != member);
         for repository in self.repositories().await? {
             let mut census = self.survey(&repository).await?;
+            let missing: Vec<Digest> =
+                census.iter().filter(|(_, held)| held.holders.is_empty()).map(|(digest, _)| *digest).collect();
+            for batch in missing.chunks(BATCH_MAX) {
+                check_lacks(self.sizes(member, &repository, batch, false).await)?;
+            }
             census.retain(|_, held| held.holders.contains(&member));
             for (digest, mut held) in census {
                 others.sort_by_cached_key(|other| rank(&digest, *other));
@@ -281,6 +296,13 @@ pub(super) async fn repair(registry: MeshRegistry) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_handover_skips_a_blob_only_if_the_member_says_that_it_lacks_it() {
+        assert!(check_lacks(Ok(vec![None, None])).is_ok());
+        assert!(check_lacks(Ok(vec![None, Some(1)])).is_err());
+        assert!(check_lacks(Err(io::ErrorKind::TimedOut.into())).is_err());
+    }
 
     #[test]
     fn two_holders_keep_their_copies_even_if_all_drop_at_once() {
