@@ -5,7 +5,7 @@ use crate::condition::{Condition, Kind, Severity, SubjectType};
 use crate::core::Known;
 use crate::home;
 use crate::volume_wait::{VolumeCause, VolumeWait};
-use service::{MissingData, Node, NodeLiveness, Phase};
+use service::{MissingData, Node, NodeLiveness, Phase, Slot, VolumeHome};
 
 /// Describes a volume with which a container may still run.
 fn missing(node: &Node, volume: &str, data: &MissingData, recover: &str, give_up: &str) -> Condition {
@@ -27,6 +27,26 @@ fn restore(node: &Node, volume: &str) -> String {
     }
 }
 
+/// Describes the volume of `row` if it lacks its data on `node`, and its service is scaled to zero.
+fn without_replica(known: &Known, node: &Node, row: &VolumeHome) -> Option<Condition> {
+    if known.service.spec.replicas() != Some(0) || row.home() != Some(&node.id) {
+        return None;
+    }
+    let volume = home::name_on(&row.volume, node);
+    let data = node.facts.missing_volumes.get(&volume)?;
+    let spec = &known.row.spec;
+    if home::kept(spec, &known.row.id, &Slot::Number(row.slot)).iter().all(|kept| kept.volume != row.volume) {
+        return None;
+    }
+    let promote = spec.standby.map(|_| format!("use the standby (`shoal volume promote {volume}`), "));
+    let recover = format!("mount its disk, {}or {}", promote.unwrap_or_default(), restore(node, &volume));
+    let give_up = match data.has_folder {
+        true => adopt(node, &volume),
+        false => format!("scale the service up, then: shoal service update --force-new-volume {}", spec.name),
+    };
+    Some(missing(node, &volume, data, &recover, &give_up).severity(Severity::Warning))
+}
+
 impl Diagnosis<'_> {
     /// Adds a condition for each volume of a service that lacks its data, unless `found` has one.
     pub(super) fn add_missing_data(&self, known: &Known, found: &mut Vec<Condition>) {
@@ -34,7 +54,8 @@ impl Diagnosis<'_> {
         for node in self.core.nodes().filter(lacks_data) {
             let waits = self.core.lost_volumes(&known.row.spec.name);
             let here = waits.iter().filter(|wait| wait.home() == Some(&node.id));
-            for new in here.filter_map(|wait| self.at_home(known, node, wait)) {
+            let unused = self.core.homes().filter_map(|row| without_replica(known, node, row));
+            for new in here.filter_map(|wait| self.at_home(known, node, wait)).chain(unused) {
                 if found.iter().all(|each| each.key() != new.key()) {
                     found.push(new);
                 }

@@ -428,6 +428,20 @@ fn a_replica_waits_while_its_home_lacks_the_data() {
 }
 
 #[test]
+fn missing_data_stays_a_condition_while_its_service_is_scaled_to_zero() {
+    let mut sim = Sim::new(3, 1);
+    let home = settled(&mut sim);
+    let data = service::MissingData { since_ms: 7, reason: "its folder was emptied".to_owned(), has_folder: true };
+    let mut facts = any_core(&sim).nodes[&id(home)].facts.clone();
+    facts.missing_volumes.insert("data".to_owned(), data);
+    sim.broadcast(|_| Event::Facts(id(home), facts.clone()));
+    sim.put_service(with_volume("a:1", 0), 2, None);
+    sim.run(10_000);
+    let conditions = any_core(&sim).service_conditions("web", sim.now);
+    assert!(conditions.iter().any(|it| it.is_problem() && it.cause.contains("emptied")), "{conditions:?}");
+}
+
+#[test]
 fn a_copy_of_a_lost_volume_is_used_only_when_it_is_adopted() {
     let mut sim = Sim::new(2, 1);
     let home = settled(&mut sim);
