@@ -86,7 +86,7 @@ fn a_volume_is_kept_copied_and_moved_with_its_service() {
     let listed = other.shoal(["volume", "ls"]).ok();
     let line = listed.lines().find(|line| line.contains(" data ")).unwrap_or_else(|| panic!("{listed}"));
     assert!(line.contains(&new.name) && line.contains("db") && line.contains("in use"), "{line}");
-    let evicted = other.shoal(["mesh", "evict", &new.name]).run().expect_failure();
+    let evicted = home.shoal(["mesh", "evict", &new.name]).run().expect_failure();
     assert!(evicted.stderr.contains("data"), "{}", evicted.stderr);
 
     // Check that every node can export, import and copy volumes, and that a copy has the same
