@@ -248,16 +248,20 @@ impl Operation for request::VolumePromote {
 
 /// Fails if too many voters are down for the group for locks to record a promotion.
 async fn check_voters(context: &Context) -> Result<(), Problem> {
-    let voters = context.locks.voters();
     let members = context.mesh.members().await?;
-    let is_up = |id: u64| members.iter().any(|member| member.id.0 == id && member.liveness != Liveness::Down);
-    if voters.is_empty() || 2 * voters.iter().filter(|voter| is_up(voter.0)).count() > voters.len() {
+    let liveness = |id: u64| members.iter().find(|member| member.id.0 == id).map_or(Liveness::Left, |it| it.liveness);
+    let voters: Vec<Liveness> = context.locks.voters().iter().map(|voter| liveness(voter.0)).collect();
+    if voters.is_empty() || has_majority(&voters) {
         return Ok(());
     }
     Err(Problem::refused(
         "the promotion of a `single` replica needs the group for locks, which has no majority; bring its voters back \
          (`shoal lock status`), or if they are switched off for good, run `shoal lock recover` and repeat this command",
     ))
+}
+
+fn has_majority(voters: &[Liveness]) -> bool {
+    2 * voters.iter().filter(|voter| matches!(voter, Liveness::Alive | Liveness::Suspect)).count() > voters.len()
 }
 
 fn describe(core: &Core, plan: &Promotion) -> VolumePromotion {
@@ -276,4 +280,16 @@ fn describe(core: &Core, plan: &Promotion) -> VolumePromotion {
 /// Runs a step that waits for other nodes, and gives up after `limit`.
 async fn within<T>(limit: Duration, step: impl Future<Output = Result<T, Declined>>) -> Result<T, Declined> {
     timeout(limit, step).await.unwrap_or_else(|_| Err(Declined::of(CallError::Late)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_evicted_voter_is_missing_like_one_that_is_down() {
+        assert!(!has_majority(&[Liveness::Left]));
+        assert!(!has_majority(&[Liveness::Alive, Liveness::Down, Liveness::Left]));
+        assert!(has_majority(&[Liveness::Alive, Liveness::Suspect, Liveness::Left]));
+    }
 }
