@@ -2,7 +2,7 @@
 
 mod classes;
 mod command;
-mod group;
+pub(crate) mod group;
 mod guard;
 mod histories;
 mod patroni;

@@ -20,6 +20,14 @@ fn voters(node: &Node, count: usize) -> Vec<String> {
     })
 }
 
+/// Forms the group in a mesh of two. Returns its only voter, which may be either node, and the
+/// other node.
+pub(crate) fn voter_and_learner(mesh: &Mesh) -> (&Node, &Node) {
+    let [first, second] = &mesh.nodes[..] else { panic!("two nodes") };
+    succeeds(first, &["kv", "--consistent", "put", "formed", "yes"]);
+    if voters(first, 1).contains(&first.name) { (first, second) } else { (second, first) }
+}
+
 fn succeeds(node: &Node, args: &[&str]) -> String {
     node.shoal(args).ok().trim().to_owned()
 }
@@ -102,9 +110,9 @@ fn the_removal_of_two_running_voters_keeps_the_majority() {
 #[test]
 fn the_only_voter_passes_its_vote_on_before_it_stops() {
     let mesh = Mesh::with(&[&[], &[]]);
-    let [voter, other] = &mesh.nodes[..] else { panic!("two nodes") };
+    let (voter, other) = voter_and_learner(&mesh);
     keeps_single_replica(other, || {
-        assert_eq!(voters(other, 1), ["n1"]);
+        assert_eq!(voters(other, 1), [voter.name.as_str()]);
         succeeds(voter, &["mesh", "down"]);
     });
 }

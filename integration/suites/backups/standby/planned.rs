@@ -1,6 +1,7 @@
 //! Planned stops and updates of a replica with a standby lose no write and stop nothing unasked.
 
 use super::{container, explained, inside};
+use crate::locks::group::voter_and_learner;
 use crate::mesh::disks::api;
 use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE};
 use integration::{Cmd, Scratch, eventually, soon, unchanged};
@@ -134,16 +135,25 @@ fn an_update_keeps_the_replica_while_the_only_other_node_is_off() {
 #[test]
 fn a_mesh_of_two_says_that_it_needs_its_only_voter() {
     let mesh = Mesh::with(&[&[], &[]]);
-    let [voter, other] = &mesh.nodes[..] else { panic!("two nodes") };
-    let _ = shoal(voter, "node pause n2").ok();
+    let (voter, other) = voter_and_learner(&mesh);
+    let _ = shoal(&mesh.nodes[0], &format!("node pause {}", other.name)).ok();
     let warnings = create(&mesh, FAILS_OVER);
     assert!(warnings.contains("a mesh of two has one voter"), "{warnings}");
     eventually("the replica runs", PATIENCE, || container(voter));
-    let _ = shoal(voter, "node activate n2").ok();
+    let _ = shoal(&mesh.nodes[0], &format!("node activate {}", other.name)).ok();
     write_after_the_copy(&mesh);
     mesh.lan.cable(voter.plug, false);
     voter.kill();
     eventually("the hint appears", 2 * PATIENCE, || explained(other).contains("shoal volume promote").then_some(()));
     let refusal = shoal(other, "volume promote --force data").run().expect_failure().stderr;
-    assert!(refusal.contains("shoal lock recover"), "{refusal}");
+    assert!(refusal.contains("run `shoal lock recover` and repeat this command"), "{refusal}");
+
+    let _ = shoal(other, "lock recover --yes").ok();
+    // With `max_loss`, the standby may have been promoted by now.
+    let promoted = shoal(other, "volume promote --force data").ok();
+    assert!(promoted.contains(&format!("{}:data", other.name)), "{promoted}");
+    let waits = soon(PATIENCE, || explained(other).contains("s after a recovery").then_some(()));
+    assert!(waits.is_some(), "{}", explained(other));
+    let runs = soon(3 * PATIENCE, || inside(other, "true"));
+    assert!(runs.is_some(), "{}", explained(other));
 }
