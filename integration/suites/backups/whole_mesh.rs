@@ -145,14 +145,16 @@ fn three_new_hosts_serve_the_guest_book_with_its_rows() {
 /// Nothing in this name tells that it leads to the mesh.
 const REGISTRY: &str = "registry.example.com";
 
-/// Returns a mesh whose hosts reach [`REGISTRY`] at their own proxy.
+/// Returns a mesh whose hosts reach [`REGISTRY`] at their own proxy, over plain HTTP.
 fn mesh_with_a_name(files: &Scratch, count: usize) -> Mesh {
     let host =
         || Host::new("node").with_private_files(&[files.path()]).with_env("no_proxy", "*").with_env("NO_PROXY", "*");
     let mesh = Mesh::of((0..count).map(|_| (host(), &[][..])).collect());
     for node in &mesh.nodes {
-        let insecure = format!("[[registry]]\nlocation = \"{REGISTRY}:80\"\ninsecure = true\n");
-        fs::write(node.host.root().join("registries.conf"), insecure).unwrap();
+        let folder = format!("/etc/containerd/certs.d/{REGISTRY}");
+        let server = format!("server = \"http://{REGISTRY}\"\n");
+        let _ = node.host.cmd("mkdir").args(["-p", &folder]).ok();
+        let _ = node.host.cmd("tee").arg(format!("{folder}/hosts.toml")).input(server).ok();
         let line = format!("\n{} {REGISTRY}\n", node.address);
         let _ = node.host.cmd("tee").args(["-a", "/etc/hosts"]).input(line).ok();
     }
@@ -172,9 +174,9 @@ fn serve_from_the_registry(node: &Node) -> String {
     let login = format!("shop/ci:{token}");
     let _ = shoal(node, &format!("registry enable --plain-http {REGISTRY}")).ok();
     await_registry(node, &login, "");
-    let _ = shoal(node, &format!("login -u shop/ci --password-stdin {REGISTRY}:80")).input(token).ok();
-    let _ = shoal(node, &format!("push -q {} {REGISTRY}:80/shop/api:1", rig::IMAGE)).ok();
-    let create = format!("service create --name web --stop-grace-period 0s --wait {REGISTRY}:80/shop/api:1");
+    let _ = shoal(node, &format!("login -u shop/ci --password-stdin {REGISTRY}")).input(token).ok();
+    let _ = shoal(node, &format!("push -q {} {REGISTRY}/shop/api:1", rig::IMAGE)).ok();
+    let create = format!("service create --name web --stop-grace-period 0s --wait {REGISTRY}/shop/api:1");
     let _ = shoal(node, &create).args(["sh", "-c", "echo serving; exec sleep 999"]).ok();
     login
 }
@@ -182,13 +184,13 @@ fn serve_from_the_registry(node: &Node) -> String {
 /// Pushes the image `shop/spare:1`, which no service uses.
 fn push_spare(node: &Node, files: &Path) {
     let archive = format!("oci-archive:{}", rig::noise(files, "localhost/spare:1", 2).display());
-    let _ = shoal(node, "image copy -q").arg(archive).arg(format!("docker://{REGISTRY}:80/shop/spare:1")).ok();
+    let _ = shoal(node, "image copy -q").arg(archive).arg(format!("docker://{REGISTRY}/shop/spare:1")).ok();
 }
 
 /// Downloads all blobs of `shop/spare:1` through the registry's route.
 fn pull_spare(node: &Node, login: &str) {
     await_registry(node, login, "");
-    let copy = format!("image copy -q --src-creds {login} docker://{REGISTRY}:80/shop/spare:1 oci:/mnt/spare:1");
+    let copy = format!("image copy -q --src-creds {login} docker://{REGISTRY}/shop/spare:1 oci:/mnt/spare:1");
     let _ = shoal(node, &copy).ok();
 }
 
