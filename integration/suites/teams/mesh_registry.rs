@@ -163,6 +163,19 @@ fn check_retention(client: &Client<'_>, images: &[String]) {
     assert!(refused.stderr.contains("roll back"), "{refused:?}");
 }
 
+/// Logs in and pushes with shoal, whose first attempt gets 404 from the proxy's port 443.
+fn push_without_tls(client: &Client<'_>) {
+    let host = &client.mesh.client;
+    let registry = client.mesh.nodes[0].address;
+    let insecure = |line: &str| {
+        let command = host.shoal(line.split(' ')).arg("--tls-verify=false").deadline(PATIENCE * 2);
+        command.env("REGISTRY_AUTH_FILE", host.root().join("auth.json")).env("no_proxy", "*").env("NO_PROXY", "*")
+    };
+    let _ = insecure(&format!("login -u test/ci --password-stdin {registry}")).input(client.token.clone()).ok();
+    let source = format!("oci-archive:{}", archive().display());
+    let _ = insecure("image copy -q").arg(source).arg(format!("docker://{registry}/test/plain:1")).ok();
+}
+
 #[test]
 fn pushes_survive_a_lost_member_and_retention_spares_what_services_need() {
     let mut mesh = Mesh::new();
@@ -224,6 +237,7 @@ fn pushes_survive_a_lost_member_and_retention_spares_what_services_need() {
     assert_eq!(shoal(&mesh.nodes[1], "registry ls cop -q").ok().trim(), "test/copy");
     let _ = shoal(&mesh.nodes[2], "registry rm --all --force test/copy").ok();
     assert_eq!(shoal(first, "registry ls -q").ok().trim(), "test/api");
+    push_without_tls(&client);
 
     let _ = shoal(first, &format!("registry enable {HOST}")).ok();
     let _ = shoal(first, "robot rm test/ci").ok();

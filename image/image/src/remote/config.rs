@@ -30,7 +30,7 @@ pub struct Endpoint {
     pub mirror: bool,
     /// Allows resolving tags here. If `false`, content is fetched only by digest.
     pub resolves_tags: bool,
-    /// Allows falling back to plain HTTP if the TLS connection fails.
+    /// Allows falling back to plain HTTP if the TLS connection fails or leads to no registry.
     pub plain_fallback: bool,
 }
 

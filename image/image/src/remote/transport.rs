@@ -114,6 +114,9 @@ pub struct Transport {
     limits: Limits,
     clients: Mutex<HashMap<ClientKey, reqwest::Client>>,
     mirrors: Mirrors,
+    /// The base URLs of insecure registries that have answered 404 over TLS. The value is true if
+    /// only plain HTTP reaches the registry.
+    plain_only: Mutex<HashMap<String, bool>>,
     tokens: Mutex<HashMap<TokenKey, Granted>>,
     /// A lock held while requesting an authentication token. Parallel downloads wait for it and
     /// then reuse the token instead of each requesting their own.
@@ -139,6 +142,7 @@ impl Transport {
             limits,
             clients: Mutex::default(),
             mirrors: Mirrors::default(),
+            plain_only: Mutex::default(),
             tokens: Mutex::default(),
             granting: tokio::sync::Mutex::default(),
             retry_reported: std::sync::atomic::AtomicBool::new(false),
@@ -276,18 +280,37 @@ impl Transport {
         self.follow((&Tls::default(), self.limits.connect), url, &request, &HeaderMap::new(), None).await
     }
 
+    /// Sends a request. An insecure registry gets it over plain HTTP if TLS does not reach it.
     async fn send_with_fallback(&self, endpoint: &Endpoint, request: &Request) -> Result<Response> {
-        let outcome = self.send_authorized(endpoint, request).await;
-        let retry_plain =
-            endpoint.plain_fallback && endpoint.base.starts_with("https://") && !request.target.contains("://");
-        match outcome {
-            Err(Error::Connect { .. }) if retry_plain => {
-                let mut plain = endpoint.clone();
-                plain.base = plain.base.replacen("https://", "http://", 1);
-                self.send_authorized(&plain, request).await
-            }
-            outcome => outcome,
+        if !endpoint.plain_fallback || !endpoint.base.starts_with("https://") {
+            return self.send_authorized(endpoint, request).await;
         }
+        let plain = Endpoint { base: endpoint.base.replacen("https://", "http://", 1), ..endpoint.clone() };
+        let known = locked(&self.plain_only).get(&endpoint.base).copied();
+        if known != Some(true) {
+            let outcome = self.send_authorized(endpoint, request).await;
+            let is_missing = outcome.as_ref().is_ok_and(|response| response.status() == StatusCode::NOT_FOUND);
+            let mut falls_back = matches!(outcome, Err(Error::Connect { .. }));
+            if is_missing && known.is_none() {
+                // A proxy may accept TLS although its route to the registry takes only plain HTTP.
+                falls_back = self.ping_status(endpoint).await == Some(StatusCode::NOT_FOUND)
+                    && matches!(self.ping_status(&plain).await, Some(StatusCode::OK | StatusCode::UNAUTHORIZED));
+                locked(&self.plain_only).insert(endpoint.base.clone(), falls_back);
+            }
+            if !falls_back || request.target.contains("://") {
+                return outcome;
+            }
+        }
+        self.send_authorized(&plain, request).await
+    }
+
+    /// Requests `/v2/` without credentials. A registry answers with 200 or 401.
+    async fn ping_status(&self, endpoint: &Endpoint) -> Option<StatusCode> {
+        let url = parse_url(&format!("{}/", endpoint.base)).ok()?;
+        let request = Request::new(Method::GET, "/", Vec::new());
+        let way = (&endpoint.tls, self.connect_limit(endpoint));
+        let response = self.follow(way, url, &request, &HeaderMap::new(), None).await.ok()?;
+        Some(response.status())
     }
 
     async fn send_authorized(&self, endpoint: &Endpoint, request: &Request) -> Result<Response> {
