@@ -184,7 +184,7 @@ pub(super) fn down(global: &Global, down: &Down) -> Result<(), Error> {
         } else {
             let consent = Consent { question: "Stop the node anyway?", always_asks: false, yes: *yes };
             plan::follow(&plan, consent, |confirm| end(global, at, &request(false, confirm), within))?;
-            eprintln!("the node process has stopped, and {then}; start it again: shoal mesh up");
+            eprintln!("the node process has stopped, and {then}; start it again: shoal mesh up --detach");
         }
     }
     if down.stop_proxy && down.dry_run {

@@ -62,8 +62,9 @@ impl Diagnosis<'_> {
             let (holder, _) = standby?;
             let cause =
                 format!("its standby on {} is not promoted: {}", core.name_of(&holder.node), holder.problem.as_ref()?);
+            let first = if is_alive { "bring the data back on" } else { "wait for" };
             let remedy =
-                format!("wait for {}, or accept the loss: shoal volume promote {volume}", core.name_of(&home.node));
+                format!("{first} {}, or accept the loss: shoal volume promote {volume}", core.name_of(&home.node));
             return Some(about(home, Kind::StandbyNotPromoted, &cause).remedy(&remedy));
         }
         let at = core.name_of(&home.node);

@@ -360,7 +360,7 @@ async fn hand_over(
     }
     if restored.iter().any(|held| held.is_lost) && !rest.iter().any(|held| held.is_lost) {
         match replica.suitable.contains(&NodeId::new(context.id())) {
-            true => job.note(format!("{name} starts on {node} with the restored data")),
+            true => job.note(format!("{name} starts on {node} with the restored data, unless it is scaled down")),
             false => job.warn(format!("{name} cannot run on {node}; see `shoal service explain {}`", replica.service)),
         }
     }

@@ -253,7 +253,7 @@ async fn record(
         plan.check_loss(boot(), uptime_ms()).map_err(Declined::of)?;
     }
     if let Some(holder) = &ledger.lease_holder {
-        return Err(Declined::Early(format!("{holder} still has the lease")));
+        return Err(Declined::Early(format!("{holder} still has the lease, and the promotion waits for its end")));
     }
     ledger.record_promotion(context, changes.iter().map(|(_, after)| after.clone()).collect()).await?;
     Ok(changes)
