@@ -207,6 +207,19 @@ impl Core {
         listed.iter().filter(|volume| !targets.contains_key(*volume)).map(loss).collect()
     }
 
+    /// Returns a volume that is on `node` or moves there, and whose loss `effects` do not announce.
+    #[must_use]
+    pub fn unannounced_volume(&self, node: &NodeId, effects: &[Effect]) -> Option<String> {
+        let is_announced = |volume: &str| {
+            let subject = SubjectType::Volume.named(volume);
+            effects.iter().any(|effect| effect.kind == EffectKind::Loss && effect.subject == subject)
+        };
+        // The record of a move outlasts its source, and must not hold the removal up for good.
+        let arrives = |home: &VolumeHome| home.moving_to.as_ref() == Some(node) && !self.is_data_lost(home);
+        let mut homes = self.homes().filter(|home| home.home().is_some_and(|at| at == node || arrives(home)));
+        homes.find(|home| !is_announced(&home.volume)).map(|home| home.volume.clone())
+    }
+
     /// Returns the effects of creating the service `next`, or of changing a service to it. `state`
     /// is the first state of the change's rollout, if it starts one.
     #[must_use]

@@ -66,6 +66,7 @@ impl Case<'_> {
 pub(super) struct Plan {
     step: Step,
     name: String,
+    can_hand_over: bool,
     effects: Vec<Effect>,
     volumes: Targets,
     vote: Vote,
@@ -104,6 +105,7 @@ pub(super) async fn plan(context: &Arc<Context>, call: &Call, step: Step) -> Res
     let mut plan = Plan {
         step,
         name: case.name.clone(),
+        can_hand_over: case.can_hand_over,
         effects: Vec::new(),
         volumes: Targets::new(),
         vote: Vote::Stays,
@@ -217,6 +219,24 @@ impl Plan {
             let advice = format!("correct that and repeat the command, or to do without the handover, {escape}");
             Problem::refused(format!("{failure}. {name} is still a member; {advice}"))
         })
+    }
+
+    /// Fails if a removal would take a volume along that the plan does not know. Another node can
+    /// hand one over to this node at any time, so call this directly before the removal.
+    pub(super) async fn check_arrivals(&self, context: &Context) -> Result<(), Problem> {
+        if !self.can_hand_over {
+            return Ok(());
+        }
+        let node = NodeId::new(self.step.node);
+        let effects = self.effects.clone();
+        let Some(volume) = context.query(move |core, _| core.unannounced_volume(&node, &effects)).await? else {
+            return Ok(());
+        };
+        let name = &self.name;
+        Err(Problem::refused(format!(
+            "volume {volume} has just come to {name}, or is on its way. {name} is still a member; repeat the command \
+             once `shoal volume ls` shows the volume there"
+        )))
     }
 
     async fn carry_out(

@@ -1,7 +1,7 @@
 //! Operations for the mesh itself: status, members, tokens, conflicts and leaving.
 
 use super::context::{Call, Context, Operation};
-use super::disruption::{self, Step};
+use super::disruption::{self, Plan, Step};
 use super::{kv, services, tokens};
 use crate::End;
 use crate::cluster::naming::is_called;
@@ -102,6 +102,7 @@ impl Operation for request::Evict {
         if !self.dry_run {
             plan.check(self.confirm)?;
             plan.hand_over(context, call, self.confirm).await?;
+            plan.check_arrivals(context).await?;
             remove_member(context, node, &call.actor).await?;
         }
         Ok(plan.view())
@@ -144,18 +145,20 @@ impl Operation for request::Leave {
         }
         plan.check(self.confirm)?;
         plan.hand_over(context, call, self.confirm).await?;
+        plan.check_arrivals(context).await?;
         // Leave the mesh in a separate task, so that a client disconnect cannot cancel the
         // operation halfway. The node would otherwise have stopped accepting containers but still
         // be a member.
         let context = Arc::clone(context);
         let actor = call.actor.clone();
         let tasks = context.handle.tasks.clone();
-        let left = tasks.run("leave", async move { leave_now(&context, actor).await }).await;
-        left.unwrap_or_else(|_| Err(Problem::ending())).map(|()| plan.view())
+        let view = plan.view();
+        let left = tasks.run("leave", async move { leave_now(&context, &plan, actor).await }).await;
+        left.unwrap_or_else(|_| Err(Problem::ending())).map(|()| view)
     }
 }
 
-async fn leave_now(context: &Context, actor: p2p::mesh::Actor) -> Result<(), Problem> {
+async fn leave_now(context: &Context, plan: &Plan, actor: p2p::mesh::Actor) -> Result<(), Problem> {
     context.handle.event(Event::Retire).await;
     // Wait for this node's containers to stop before leaving, because other nodes start
     // replacements once it has left. Give up at the deadline, so that a stuck container cannot keep
@@ -173,11 +176,15 @@ async fn leave_now(context: &Context, actor: p2p::mesh::Actor) -> Result<(), Pro
         }
         tokio::time::sleep(RETIRE_POLL).await;
     }
-    if let Err(error) = context.mesh.leave(actor).await {
+    let left = match plan.check_arrivals(context).await {
+        Ok(()) => context.mesh.leave(actor).await.map_err(Problem::from),
+        Err(problem) => Err(problem),
+    };
+    if let Err(problem) = left {
         // Leaving failed, so the node is still a member. Tell the scheduler to accept service
         // instances again.
         context.handle.event(Event::Stay).await;
-        return Err(error.into());
+        return Err(problem);
     }
     context.end(End::Left);
     Ok(())

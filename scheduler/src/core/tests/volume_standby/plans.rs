@@ -74,3 +74,22 @@ fn only_a_mesh_of_two_warns_of_its_single_voter() {
         assert_eq!(effects.len(), count, "{effects:?}");
     }
 }
+
+#[test]
+fn a_removal_notices_a_volume_that_arrives_after_its_plan() {
+    let mut case = Case::new();
+    let holder = id(case.holder);
+    let losses = |case: &Case| case.core(case.third()).volume_losses(&holder, BTreeSet::new(), &BTreeMap::new());
+    let found = |case: &Case, effects: &[Effect]| case.core(case.third()).unannounced_volume(&holder, effects);
+    let planned = losses(&case);
+    assert_eq!(found(&case, &planned), None);
+    let before = case.sim.homes["data/0"].clone();
+    let moving = VolumeHome { moving_to: Some(holder.clone()), is_copying: true, ..before.clone() };
+    case.send(&Event::Home(Box::new(moving)));
+    case.sim.run(100);
+    assert_eq!(found(&case, &planned).as_deref(), Some("data"));
+    case.sim.put_home(promoted(&before, &holder, case.sim.now));
+    case.sim.run(100);
+    assert_eq!(found(&case, &planned).as_deref(), Some("data"));
+    assert_eq!(found(&case, &losses(&case)), None);
+}
