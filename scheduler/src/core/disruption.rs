@@ -188,9 +188,20 @@ impl Core {
         targets: &BTreeMap<String, NodeId>,
     ) -> Vec<Effect> {
         let name = self.name_of(node);
-        let advice = match self.nodes.get(node).is_some_and(|node| node.liveness == NodeLiveness::Alive) {
-            true => format!("; to keep it, first run: shoal node drain --move-volumes {name}"),
-            false => String::new(),
+        let alive = self.nodes.get(node).filter(|node| node.liveness == NodeLiveness::Alive);
+        let slots = self.slots_with_data(node);
+        let advice = |volume: &String| {
+            let Some(alive) = alive else { return String::new() };
+            let local = self.volume_on(volume, node);
+            if alive.facts.missing_volumes.contains_key(&local) {
+                "; its data is already missing there, so first see: shoal mesh doctor".to_owned()
+            } else if slots.iter().any(|slot| slot.volumes.contains(volume)) {
+                format!("; to keep it, first run: shoal node drain --move-volumes {name}")
+            } else if volume.starts_with('/') {
+                String::new()
+            } else {
+                format!("; no drain moves it, so to keep it, first run: shoal volume export -o FILE {name}:{local}")
+            }
         };
         let homes = self.homes().filter(|home| home.home() == Some(node));
         let homes: BTreeMap<&String, &VolumeHome> = homes.map(|home| (&home.volume, home)).collect();
@@ -202,7 +213,7 @@ impl Core {
                 }
                 None => format!("volume {volume} has its only data on {name}, and is lost to the mesh"),
             };
-            of_volume(EffectKind::Loss, volume, &(text + &advice))
+            of_volume(EffectKind::Loss, volume, &(text + &advice(volume)))
         };
         listed.iter().filter(|volume| !targets.contains_key(*volume)).map(loss).collect()
     }

@@ -93,3 +93,34 @@ fn a_removal_notices_a_volume_that_arrives_after_its_plan() {
     assert_eq!(found(&case, &planned).as_deref(), Some("data"));
     assert_eq!(found(&case, &losses(&case)), None);
 }
+
+#[test]
+fn a_removal_advises_a_drain_only_for_a_volume_that_a_drain_moves() {
+    let mut case = Case::new();
+    let home = id(case.home);
+    let text =
+        |case: &Case| harms(case.core(case.third()).volume_losses(&home, BTreeSet::new(), &BTreeMap::new())).concat();
+    assert!(text(&case).contains("shoal node drain --move-volumes"), "{}", text(&case));
+    case.sim.put_service(ServiceSpec { mode: Mode::Replicated { replicas: 0 }, ..with_standby() }, 2, None);
+    case.sim.run(5_000);
+    assert!(text(&case).contains("shoal volume export"), "{}", text(&case));
+}
+
+#[test]
+fn no_hint_advises_to_move_or_await_a_volume_that_was_emptied() {
+    let mut case = Case::new();
+    let home = id(case.home);
+    case.row.problem = Some("the replica still runs".to_owned());
+    case.copy_to(case.holder, 3);
+    let data = service::MissingData { since_ms: 7, reason: "its folder was emptied".to_owned(), has_folder: true };
+    let mut facts = case.core(case.third()).nodes[&home].facts.clone();
+    facts.missing_volumes.insert("data".to_owned(), data);
+    case.send(&Event::Facts(home.clone(), facts));
+    case.sim.run(100);
+    let core = case.core(case.third());
+    let text = harms(core.volume_losses(&home, BTreeSet::new(), &BTreeMap::new())).concat();
+    assert!(text.contains("already missing"), "{text}");
+    let conditions = core.service_conditions("web", case.sim.now);
+    let is_right = |it: &crate::condition::Condition| it.remedy.starts_with("bring the data back");
+    assert!(conditions.iter().any(is_right), "{conditions:?}");
+}
