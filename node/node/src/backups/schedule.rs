@@ -156,7 +156,8 @@ impl Backups {
     async fn record(&self, key: &str, attempt: status::Attempt) {
         let Some(plan) = read(&self.mesh, &self.handle).await else { return };
         let before = plan.statuses.get(key).cloned().unwrap_or_else(|| Status::new(plan.now));
-        if let Err(error) = self.write_status(key, Some(&before.after(attempt, plan.now))).await {
+        let after = before.after(attempt, &NodeId::new(self.mesh.id()), plan.now);
+        if let Err(error) = self.write_status(key, Some(&after)).await {
             warn!("failed to store the status of {key}: {error}");
         }
     }

@@ -33,7 +33,7 @@ impl Plan {
             found.entry((kind, subject)).and_modify(|(_, _, more)| *more += 1).or_insert((cause, remedy, 0));
         };
         for backup in self.backups.iter().filter(|backup| self.is_watched(backup)) {
-            let status = self.status(backup);
+            let status = self.shown_status(backup);
             for fault in self.fault(backup, &status).into_iter().chain(retention_fault(backup, &status)) {
                 add(SubjectType::Service.named(&backup.replica.service), fault);
             }
@@ -58,6 +58,17 @@ impl Plan {
     /// Returns false for a replica that nobody waits for, on a node that is away.
     fn is_watched(&self, backup: &Backup) -> bool {
         !backup.replica.is_spare || self.facts.is_alive(&backup.replica.home)
+    }
+
+    /// Returns the status without the failure of a former home. Its error and its advice are about
+    /// another disk, and following them could replace intact data.
+    fn shown_status(&self, backup: &Backup) -> Status {
+        let mut status = self.status(backup);
+        status.failure = status.failure.filter(|failure| {
+            failure.kind == FailureKind::CopiesMissing
+                || failure.node.as_ref().is_none_or(|node| *node == backup.replica.home)
+        });
+        status
     }
 
     fn overdue(&self, backup: &Backup, status: &Status) -> Option<Ms> {
@@ -126,7 +137,7 @@ impl Plan {
 
     fn view(&self, backup: &Backup) -> BackupStatus {
         let Backup { replica, target, key: _ } = backup;
-        let status = self.status(backup);
+        let status = self.shown_status(backup);
         let last = status.success.clone().unwrap_or_default();
         let copies = last.copies().filter(|place| self.repositories.contains_key(&place.name));
         let copies: Vec<String> = copies.map(|place| place.name.clone()).collect();
@@ -144,7 +155,7 @@ impl Plan {
             bytes: last.bytes,
             verified_ms: copies.iter().map(verified_ms).min().flatten(),
             copies,
-            next_ms: self.due_ms(backup, &status),
+            next_ms: self.due_ms(backup, &self.status(backup)),
             is_overdue: self.overdue(backup, &status).is_some(),
             failures: status.history().failures,
             error: status.failure.map(|failure| failure.error),

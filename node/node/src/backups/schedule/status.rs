@@ -51,6 +51,8 @@ pub(super) struct Failure {
     pub(super) count: u32,
     pub(super) kind: FailureKind,
     pub(super) error: String,
+    /// The node that made the attempt.
+    pub(super) node: Option<NodeId>,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -104,16 +106,23 @@ impl Status {
         Self { v: VERSION, since_ms, success: None, failure: None }
     }
 
-    /// Returns the status after an attempt that ended at `now`.
-    pub(super) fn after(&self, attempt: Attempt, now: Ms) -> Self {
+    /// Returns the status after an attempt of `node` that ended at `now`.
+    pub(super) fn after(&self, attempt: Attempt, node: &NodeId, now: Ms) -> Self {
         let count = self.failure.as_ref().map_or(0, |failure| failure.count).saturating_add(1);
         let success = attempt.success.map(|success| success.following(self.success.as_ref()));
+        let node = Some(node.clone());
         let failure = attempt.failure.map(|(kind, error)| match &self.failure {
             // Only a verification that passes shows that the damage is gone.
             Some(old) if old.kind == FailureKind::Damaged && kind != old.kind => {
-                Failure { at_ms: now, count, ..old.clone() }
+                Failure { at_ms: now, count, node, ..old.clone() }
             }
-            _ => Failure { at_ms: now, count, kind, error: scheduler::condition::one_line(&error, ERROR_CHARS_MAX) },
+            _ => Failure {
+                at_ms: now,
+                count,
+                node,
+                kind,
+                error: scheduler::condition::one_line(&error, ERROR_CHARS_MAX),
+            },
         });
         Self { success: success.or_else(|| self.success.clone()), failure, ..Self::new(self.since_ms) }
     }

@@ -57,7 +57,8 @@ impl World {
     }
 
     fn record(&mut self, node: &str, key: String, attempt: Attempt, now: Ms) {
-        let status = self.plan(node, now).statuses.get(&key).cloned().unwrap_or_default().after(attempt, now);
+        let status =
+            self.plan(node, now).statuses.get(&key).cloned().unwrap_or_default().after(attempt, &node.into(), now);
         self.rows.insert((node.into(), key), status);
     }
 
@@ -107,6 +108,20 @@ fn a_failure_is_a_condition_on_every_node_until_a_retry_succeeds() {
     assert_eq!(world.kinds(5 * HOUR), [Kind::BackupFailed]);
     world.backed_up(success(5 * HOUR, &[]), 5 * HOUR);
     assert_eq!(world.kinds(5 * HOUR), []);
+}
+
+#[test]
+fn a_new_home_is_not_blamed_for_the_failure_of_the_former_one() {
+    let mut world = World::new();
+    world.backed_up(failure(FailureKind::Other), HOUR);
+    world.replicas[0].home = "n2".into();
+    let now = HOUR + 30 * MINUTE;
+    assert_eq!(world.due("n2", now).len(), 1);
+    assert_eq!(world.kinds(now), []);
+    assert_eq!(world.plan("n3", now).views()[0].error, None);
+    assert_eq!(world.kinds(3 * HOUR), [Kind::BackupOverdue]);
+    world.backed_up(failure(FailureKind::Other), now);
+    assert_eq!(world.kinds(now), [Kind::BackupFailed]);
 }
 
 #[test]
