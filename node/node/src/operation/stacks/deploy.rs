@@ -14,7 +14,7 @@ use client::view::{StackAction, StackChange, StackStep};
 use client::{Problem, ProblemKind};
 use scheduler::core::Core;
 use scheduler::release::Driver;
-use service::stack::{OnFailure, ReleaseState, StackRelease, StackRow};
+use service::stack::{FileVersion, OnFailure, ReleaseState, StackRelease, StackRow};
 use service::{ServiceRow, ServiceSpec};
 use std::sync::Arc;
 
@@ -25,6 +25,7 @@ struct Checked {
     files: Files,
     /// The steps for networks, secrets, configs and the quota.
     objects: Vec<StackStep>,
+    warnings: Vec<String>,
 }
 
 /// Releases `stack`, whose earlier checks have given `warnings`. Without a `driver`, this is a dry
@@ -34,11 +35,12 @@ pub(super) async fn run(
     call: &Call,
     stack: &StackDeploy,
     driver: Option<&mut Driver>,
-    warnings: Vec<String>,
+    mut warnings: Vec<String>,
     change: &mut StackChange,
 ) -> Result<(), Problem> {
     let before = Stored::read(context, &stack.name).await?;
     let mut checked = Box::pin(Checked::new(context, call, stack, before.as_ref().map(|it| &it.row))).await?;
+    warnings.append(&mut checked.warnings);
     let is_released = before.as_ref().is_some_and(|before| checked.repeats(&before.row.current));
     let Some(driver) = driver.filter(|_| !is_released) else {
         record(call, change, None, warnings).await?;
@@ -99,6 +101,15 @@ impl Checked {
         let current = StackRelease { on_failure, staged, ..release::first(context.clock.unix_ms()) };
         let obsolete = |deployed: &[ServiceRow]| stack.prune.then(|| release::names(deployed));
         let mut draft = Draft::new(context, &stack.name, current, &definition, obsolete).await?;
+        let mut warnings = Vec::new();
+        for FileVersion { kind, name, .. } in before.map(|row| files.replaced_rotations(row)).unwrap_or_default() {
+            release::add_change(&mut draft.row.current, &format!("replace rotated {kind} {name}"));
+            warnings.push(format!(
+                "{kind} {name} was rotated with `shoal {kind} update`, and this deploy replaces that value with the \
+                 one from the stack's file, which may be the revoked one; to keep the rotated value, put it into the \
+                 {kind}'s source and deploy that"
+            ));
+        }
         release::follow(context, &mut draft.row, before).await?;
         if let Some(before) = before.filter(|_| !stack.dry_run) {
             start::check_turn(context, before).await?;
@@ -107,7 +118,7 @@ impl Checked {
         draft.check_specs(context).await?;
         objects.extend(quota_step(context, call, stack).await?);
         draft.check_quota(context, body.quota).await?;
-        Ok(Self { definition, draft, files, objects })
+        Ok(Self { definition, draft, files, objects, warnings })
     }
 
     /// Returns true if the deploy changes nothing, and the release `last` has succeeded with it.

@@ -9,7 +9,7 @@ use crate::secrets::FileState;
 use client::Problem;
 use client::request::{SecretUpdate, StackDeploy};
 use client::view::{FileCreate, FileDefinition, FileUpdate, FileView, StackAction, StackStep};
-use service::stack::FileVersion;
+use service::stack::{FileVersion, StackRow};
 use service::{STACK_LABEL, ServiceSpec};
 
 /// The secrets and configs of a deploy. It has no `Debug`, because it holds values.
@@ -18,6 +18,8 @@ pub(super) struct Files {
     pub(super) steps: Vec<StackStep>,
     /// Those that belong to the stack, as the release leaves them.
     pub(super) own: Vec<FileState>,
+    /// The current versions that the deploy replaces.
+    replaced: Vec<FileVersion>,
     /// The versions that are not stored yet, with their values.
     values: Vec<(FileVersion, Vec<u8>)>,
 }
@@ -49,6 +51,7 @@ impl Files {
             let file = FileVersion { kind, name, version };
             if stored.as_ref() != Some(&file.version) {
                 files.values.push((file.clone(), secrets::decode(data)?));
+                files.replaced.extend(stored.map(|version| FileVersion { version, ..file.clone() }));
             }
             files.own.push(FileState { file, labels, templated });
         }
@@ -64,6 +67,12 @@ impl Files {
             }
         }
         Ok(files)
+    }
+
+    /// Returns the values that the deploy replaces, and that came from a rotation in `row`.
+    pub(super) fn replaced_rotations(&self, row: &StackRow) -> Vec<FileVersion> {
+        let is_rotated = |file: &&FileVersion| row.rotations.iter().any(|rotation| rotation.file == **file);
+        self.replaced.iter().filter(is_rotated).cloned().collect()
     }
 
     pub(super) async fn store_values(&self, context: &Context) -> Result<(), Problem> {

@@ -224,6 +224,12 @@ pub(super) async fn open(
     Ok((row, Definition { depends_on, ..snapshot(context, stack).await? }))
 }
 
+/// Adds `change` to the summary of a release.
+pub(super) fn add_change(release: &mut StackRelease, change: &str) {
+    let separator = if release.changes.is_empty() { "" } else { ", " };
+    release.changes = one_line(&format!("{}{separator}{change}", release.changes), SUMMARY_CHARS_MAX);
+}
+
 /// Stores `definition` for the current release of `row`, and adds `change` to its summary.
 pub(super) async fn amend(
     context: &Context,
@@ -232,8 +238,7 @@ pub(super) async fn amend(
     change: &str,
 ) -> Result<(), Problem> {
     let current = &mut row.current;
-    let separator = if current.changes.is_empty() { "" } else { ", " };
-    current.changes = one_line(&format!("{}{separator}{change}", current.changes), SUMMARY_CHARS_MAX);
+    add_change(current, change);
     current.services = definition.services.len();
     current.definition = definition.write(context, &row.name).await?;
     store::fit(row)

@@ -332,6 +332,24 @@ async fn a_rotation_is_a_release_and_neither_it_nor_the_next_deploy_repeats_a_jo
 }
 
 #[tokio::test]
+async fn a_deploy_and_its_plan_warn_before_they_replace_a_rotated_value() {
+    let bench = Bench::start().await;
+    let warns = async |data: &str, dry_run: bool| {
+        let more = json!({"files": [{"kind": "secret", "name": "key", "data": data}]});
+        let change = bench.call(request::StackDeploy { dry_run, ..with_key("a:1", more) }).await.unwrap();
+        bench.end_releases().await;
+        change.warnings.iter().any(|warning| warning.contains("secret key was rotated"))
+    };
+    assert!(!warns("YQ==", false).await);
+    bench.rotate("Yg==").await;
+    bench.end_releases().await;
+    assert!(!warns("Yg==", true).await);
+    assert!(warns("YQ==", true).await);
+    assert!(warns("YQ==", false).await);
+    assert!(!warns("Yw==", true).await);
+}
+
+#[tokio::test]
 async fn an_automatic_rollback_undoes_only_what_its_release_has_changed() {
     let bench = Bench::start().await;
     migrate(&bench, "a:1", "YQ==", "done").await;
