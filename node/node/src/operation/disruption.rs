@@ -140,6 +140,7 @@ pub(super) async fn plan(context: &Arc<Context>, call: &Call, step: Step) -> Res
         let targets = plan.volumes.clone();
         plan.effects.extend(context.query(move |core, _| core.volume_losses(&id, listed, &targets)).await?);
         plan.effects.extend(blobs.into_iter().chain(backups));
+        plan.effects.extend(features::last_member(&case).await?);
         if is_trusted && node != context.id() {
             plan.effects.extend(features::secrets(&case).await?);
         }

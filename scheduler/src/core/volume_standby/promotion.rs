@@ -278,8 +278,8 @@ impl Core {
         let former = self.name_of(keeper);
         let kept: Vec<String> = row.volumes.keys().map(|volume| format!("{volume}.superseded-DATE")).collect();
         let cause = format!(
-            "the standby on {} was promoted; when {former} is connected, it keeps the old data and all its later \
-             writes as {} (see `shoal volume ls`)",
+            "the standby on {} was promoted; {former} keeps what it has of the old data and all its later \
+             writes as {}, once it knows of that (see `shoal volume ls`)",
             self.name_of(&row.node),
             kept.join(", ")
         );

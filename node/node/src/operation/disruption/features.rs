@@ -7,7 +7,7 @@ use client::Problem;
 use scheduler::condition::SubjectType;
 use scheduler::core::Core;
 use scheduler::disruption::{Departure, Effect, EffectKind};
-use service::{FileKind, FloatingAddress, Node, NodeId, NodeLiveness};
+use service::{BackupTarget, FileKind, FloatingAddress, Node, NodeId, NodeLiveness, ServiceSpec};
 
 /// Maximum number of names in one effect, whose text has a limit.
 const NAMES_MAX: usize = 10;
@@ -119,6 +119,22 @@ pub(super) async fn backups(case: &Case<'_>) -> Option<Effect> {
     };
     let text = format!("{name} takes its store of backups along, with the snapshots that no other store has{advice}");
     Some(case.effect(EffectKind::Loss, &text))
+}
+
+/// Warns if only one member remains, while services need a second one for copies of their data.
+pub(super) async fn last_member(case: &Case<'_>) -> Result<Option<Effect>, Problem> {
+    let ([last], false) = (case.others.as_slice(), case.is_worker) else { return Ok(None) };
+    let needs_other = |spec: &ServiceSpec| {
+        let mut targets = spec.backup.iter().flat_map(service::BackupPolicy::targets);
+        spec.standby.is_some() || targets.any(|target| matches!(target, BackupTarget::Mesh))
+    };
+    let is_needed = case.context.query(move |core, _| core.services().any(|(row, _)| needs_other(&row.spec))).await?;
+    let text = format!(
+        "only the member {} remains, so its volumes get no standby and no backups to `mesh`; add a member, or back \
+         up to a folder or a bucket",
+        last.name
+    );
+    Ok(is_needed.then(|| case.effect(EffectKind::Warning, &text)))
 }
 
 /// Names the secrets and configs that an evicted node could read.
