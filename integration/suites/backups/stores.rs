@@ -1,7 +1,7 @@
 //! Nodes as stores of backups: their choice, their faults, the mesh's key, and restores.
 
 use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE};
-use integration::{Cmd, Disk, Host, Scratch, eventually};
+use integration::{Cmd, Disk, Host, Scratch, eventually, soon};
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -200,7 +200,7 @@ fn a_store_that_leaves_hands_its_snapshots_over() {
 fn a_drained_store_copies_its_snapshots() {
     let mesh = mesh_with_one_copy();
     let _ = shoal(&mesh.nodes[0], "node drain n2").ok();
-    eventually("the new store has the snapshot", 2 * PATIENCE, || {
-        shoal(&mesh.nodes[0], "volume snapshots --format {{.Target}}").run().stdout.contains("n3:").then_some(())
-    });
+    let stores = || shoal(&mesh.nodes[0], "volume snapshots --format {{.Target}}").run().stdout;
+    let copied = soon(2 * PATIENCE, || stores().contains("n3:").then_some(()));
+    assert!(copied.is_some(), "n2 is drained, but n3 has no copy; the snapshot is only in: {}", stores());
 }

@@ -1,7 +1,7 @@
 //! Tests of nodes that start with a table that may be out of date.
 
 use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE, SERVE};
-use integration::{Cmd, Scratch, eventually, unchanged};
+use integration::{Cmd, Scratch, eventually, soon, unchanged};
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -61,10 +61,15 @@ fn an_old_disk_image_brings_nothing_back() {
     let _ = Cmd::new("cp").arg("-a").arg(&image).arg(&folder).ok();
     let _ = shoal(current, "kv put later 1").ok();
     restored.up(None);
-    eventually("the restored node has the table of the mesh", PATIENCE, || {
-        (has_key(restored, "later") && !has_key(restored, "key0") && !has_service(restored)).then_some(())
-    });
-    assert!(!has_key(current, "key0") && !has_service(current));
+    eventually("the restored node has the new rows", PATIENCE, || has_key(restored, "later").then_some(()));
+    let returned = |node: &Node| {
+        let objects = [("the key key0", has_key(node, "key0")), ("the service web", has_service(node))];
+        Vec::from_iter(objects.into_iter().filter(|(_, exists)| *exists).map(|(object, _)| object))
+    };
+    // After a timeout, the assertion names the objects.
+    let _ = soon(PATIENCE, || returned(restored).is_empty().then_some(()));
+    let found = [returned(current), returned(restored)];
+    assert!(found.iter().all(Vec::is_empty), "removed objects are back on n1 and n2: {found:?}");
     assert!(mesh.nodes.iter().all(|node| has_key(node, "kept")));
     eventually("the other node reports it", PATIENCE, || {
         shoal(current, "mesh doctor").run().stdout.contains("old disk image").then_some(())

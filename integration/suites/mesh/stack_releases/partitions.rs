@@ -32,7 +32,8 @@ impl Releasing {
         &self.mesh.nodes[2]
     }
 
-    /// Returns the stack's file. While the file `unfit` exists, the migration fails on n3.
+    /// Returns the stack's file. While the file `unfit` exists, the migration fails on n3. Its
+    /// mount is read-only, because a writable folder would tie it to the node of its first run.
     fn file(&self, schema: u32, version: &str) -> String {
         format!(
             r#"
@@ -42,7 +43,7 @@ services:
     image: {IMAGE}
     command: [sh, -c, "cd /state; while [ -e hold ]; do [ $$NODE = n3 -a -e unfit ] && exit 1; sleep 0.1; done; true"]
     environment: {{SCHEMA: {schema}, NODE: "{{{{.Node.Hostname}}}}"}}
-    volumes: ["{}:/state"]
+    volumes: ["{}:/state:ro"]
   web:
     image: {IMAGE}
     command: [sh, -c, "[ {version} != bad ] && exec probe serve 8000"]
@@ -91,8 +92,9 @@ fn a_node_that_is_cut_off_does_not_undo_a_release() {
     std::fs::write(releasing.state.join("unfit"), "").expect("the scratch folder is writable");
     eventually("n3 has rolled back, or says why it does not", SLOW, || {
         let waits = lone.shoal(["mesh", "doctor"]).run().stdout.contains("no majority to take it over");
-        (waits || history(lone).contains("3:succeeded")).then_some(())
+        (waits || history(lone).contains(" 3:")).then_some(())
     });
+    assert_eq!(history(lone), "1:succeeded 2:running", "n3 has no majority, and must not roll the release back");
     releasing.finish_migration("1:succeeded 2:succeeded");
     releasing.heal("1:succeeded 2:succeeded", "two");
 }
