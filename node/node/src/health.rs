@@ -222,15 +222,17 @@ fn membership(status: &Status, members: &[Member], now: Ms) -> Vec<Symptom> {
     alarms.chain(clocks).chain(expelled).chain(unreadable).collect()
 }
 
-/// Returns the paths to live peers that are not known to work. A peer without replicas is pinged
-/// rarely, so a missing result counts only for the others.
+/// Returns the silent peers, and the paths to live peers that are not known to work. A peer without
+/// replicas is pinged rarely, so a missing result counts only for the others.
 fn paths(core: &Core, me: &NodeId) -> Vec<Symptom> {
     let serving: LazyCell<BTreeSet<&NodeId>, _> =
         LazyCell::new(|| core.instances().filter(|row| row.works()).map(|row| &row.node).collect());
+    let silent = core.nodes().filter(|node| !matches!(node.liveness, NodeLiveness::Alive | NodeLiveness::Left));
     core.nodes()
         .filter(|node| node.id != *me && node.liveness == NodeLiveness::Alive)
         .filter(|node| node.path.trouble().is_some() || (node.path == Path::Unknown && serving.contains(&node.id)))
         .map(|node| Symptom::Path { peer: node.id.clone(), path: node.path })
+        .chain(silent.map(|node| Symptom::Unreached { peer: node.id.clone(), path: node.path }))
         .collect()
 }
 

@@ -132,6 +132,8 @@ pub enum Symptom {
     Backup { kind: Kind, subject: Subject, cause: String, remedy: String },
     /// The node's store takes no backups, and its snapshots could not be copied to other stores.
     StoreNotCopied { error: String },
+    /// A peer's node process does not answer this node. `path` is that to its containers.
+    Unreached { peer: NodeId, path: Path },
     /// A symptom of a newer release.
     #[serde(other)]
     Other,

@@ -211,7 +211,7 @@ impl Diagnosis<'_> {
             Symptom::Other => about(node, Kind::Other, &format!("{name} reports a problem of a newer release"))
                 .severity(Severity::Unknown)
                 .remedy(&format!("ask that node: shoal mesh doctor on {name}")),
-            Symptom::Path { .. } => return None,
+            Symptom::Path { .. } | Symptom::Unreached { .. } => return None,
         })
     }
 

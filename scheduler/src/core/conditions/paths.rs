@@ -44,11 +44,25 @@ impl<'a> Diagnosis<'a> {
     /// Returns the reported paths, except those to a node that is silent itself.
     fn broken_paths(&self) -> Vec<BrokenPath<'a>> {
         let paths = self.findings().into_iter().filter_map(|(from, finding)| {
-            let Symptom::Path { peer, path } = &finding.symptom else { return None };
+            let (peer, state, since_ms) = match &finding.symptom {
+                Symptom::Path { peer, path } => (peer, *path, finding.since_ms),
+                // The finding may date from an absence of the peer, so it does not date the path.
+                Symptom::Unreached { peer, path: Path::Silent } if self.misses(peer, &from.id) => {
+                    (peer, Path::Silent, Ms::MAX)
+                }
+                _ => return None,
+            };
             let to = self.core.nodes.get(peer).filter(|to| to.liveness == NodeLiveness::Alive)?;
-            Some(BrokenPath { from, to, state: *path, since_ms: finding.since_ms })
+            Some(BrokenPath { from, to, state, since_ms })
         });
         paths.collect()
+    }
+
+    /// Returns true if `node` reports that `other` does not answer. If two live nodes say so of
+    /// each other, their link is broken. If only one does, the other may just have returned.
+    fn misses(&self, node: &NodeId, other: &NodeId) -> bool {
+        let findings = self.core.nodes.get(node).and_then(|node| self.findings_of(node)).unwrap_or_default();
+        findings.iter().any(|finding| matches!(&finding.symptom, Symptom::Unreached { peer, .. } if peer == other))
     }
 }
 

@@ -98,6 +98,15 @@ fn a_closed_port_is_one_condition_with_an_event_at_each_end() {
 }
 
 #[test]
+fn a_third_node_names_the_link_between_two_nodes_that_miss_each_other() {
+    let mut sim = Sim::serving(spec("a:1", 3));
+    let unreached = |peer| Symptom::Unreached { peer: id(peer), path: Path::Silent };
+    assert!(sim.diagnose(&[(0, unreached(2))]).is_empty(), "n2 has just returned");
+    let found = sim.diagnose(&[(0, unreached(2)), (2, unreached(0))]);
+    assert_eq!(found, ["warning path-broken n0 [web]", "warning path-broken n2 [web]"]);
+}
+
+#[test]
 fn a_full_disk_under_a_database_is_critical_on_every_node() {
     let mut sim = Sim::serving(with_volume("a:1", 1));
     let (home, _) = sim.first_instance();
