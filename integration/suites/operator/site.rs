@@ -175,6 +175,11 @@ impl Site {
                 let name = entry.file_name().to_string_lossy().into_owned();
                 let is_current = name == VOLUME && (homes.is_empty() || homes.contains(&index));
                 if name.starts_with(VOLUME) && !is_current {
+                    // A read-only disk has kept the old name, to which stopped replicas refer.
+                    let users = self.shoal(index, &format!("ps -aq --filter volume={name}")).ok();
+                    for container in users.lines() {
+                        let _ = self.shoal(index, &format!("rm {container}")).run();
+                    }
                     // The node may be removing it too.
                     let outcome = self.shoal(index, &format!("volume rm {}:{name}", node.name)).run();
                     self.log(&format!("volume rm {}:{name}: {} {}", node.name, outcome.status, outcome.stderr));
