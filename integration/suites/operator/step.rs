@@ -220,6 +220,9 @@ impl<'a> Step<'a> {
         // A broken link would show only at the end of the lease.
         let has_broken_link = self.actions.iter().any(|(action, _)| *action == Action::Fault(Fault::BrokenLink));
         let end = Instant::now() + if has_broken_link { LEASE + OBSERVATION } else { OBSERVATION };
+        // A reboot takes the host away only when its command has ended.
+        self.watch(|_| true);
+        let end = end.max(Instant::now());
         self.watch(|step| {
             step.clients.have_tried_since(end)
                 && step.clients.outages().keys().all(|client| step.diagnosed.contains(client))
