@@ -95,7 +95,7 @@ impl Losses {
     /// Checks that each loss has a reason, and is within the bound that was promised for it.
     pub(crate) fn check(&self) {
         for (cause, period) in self.stated.values() {
-            let has_crashed = self.crashed.iter().any(|node| cause.contains(&format!("when n{} is", node + 1)));
+            let has_crashed = self.crashed.iter().any(|node| cause.contains(&format!("; n{} keeps", node + 1)));
             assert!(has_crashed, "check 4: data is given up, although its node has not failed: {cause}");
             let is_bounded = self.accepted.is_some() || period.until <= period.from + MAX_LOSS + ROUNDING;
             assert!(is_bounded, "check 1: an automatic promotion exceeds `max_loss`: {cause}");
