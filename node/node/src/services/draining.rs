@@ -36,8 +36,7 @@ pub(super) async fn wait(mesh: &Mesh, edge: &Edge, handle: &Handle, id: &str) ->
         let id = id.to_owned();
         let query = move |core: &Core, _| {
             let row = core.instance(&id)?;
-            let alive = core.trusted().filter(|node| node.liveness == NodeLiveness::Alive);
-            Some((limit(core, row)?, row.clone(), alive.map(|node| node.id.clone()).collect::<Vec<_>>()))
+            Some((limit(core, row)?, row.clone(), proxy_nodes(core)))
         };
         let (limit, row, mut nodes) = handle.query(query).await??;
         nodes.retain(|node| !finished.contains(node));
@@ -50,10 +49,32 @@ pub(super) async fn wait(mesh: &Mesh, edge: &Edge, handle: &Handle, id: &str) ->
     }
 }
 
+/// Returns the nodes to ask. A node that stalls is suspect, and its proxy keeps its requests.
+fn proxy_nodes(core: &Core) -> Vec<NodeId> {
+    let up = core.trusted().filter(|node| matches!(node.liveness, NodeLiveness::Alive | NodeLiveness::Suspect));
+    up.map(|node| node.id.clone()).collect()
+}
+
 /// Returns true if the proxy of `node` sends requests to the instance, or does not say so.
 async fn is_used(mesh: &Mesh, edge: &Edge, node: &NodeId, row: &InstanceRow) -> bool {
     let ask = peers::Ask::Demand([row.service.clone()].into());
     let Ok(demand) = peers::ask::<Demand>(mesh, edge, node, ask).await else { return edge.folder().is_some() };
     let has_address = |own: &routes::demand::ServiceDemand| row.addresses.iter().any(|ip| own.addresses.contains(ip));
     demand.services.get(&row.service).is_some_and(has_address)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use scheduler::core::{Config, Event};
+
+    #[test]
+    fn a_replica_waits_for_the_proxy_of_a_suspect_node_until_it_is_down() {
+        let mut core = Core::new(Config { me: "n1".into(), seed: 0 }, 0);
+        let peer = NodeId::from("n2");
+        for (liveness, is_asked) in [(NodeLiveness::Suspect, true), (NodeLiveness::Down, false)] {
+            core.handle(0, Event::Member { node: peer.clone(), liveness });
+            assert_eq!(proxy_nodes(&core).contains(&peer), is_asked);
+        }
+    }
 }
