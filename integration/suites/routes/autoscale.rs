@@ -1,10 +1,11 @@
 //! Autoscaling with real load, and services that sleep.
 
-use super::nodes::{add_route, await_response, get};
+use super::nodes::{add_route, api, await_response, get};
 use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE, SERVE};
 use integration::{Outcome, eventually, pace, unchanged};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use serde_json::Value;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -39,6 +40,22 @@ fn replicas(mesh: &Mesh) -> Vec<Pid> {
 
 fn await_replicas(mesh: &Mesh, count: usize) -> Vec<Pid> {
     eventually(&format!("{count} replicas run"), PATIENCE, || Some(replicas(mesh)).filter(|all| all.len() == count))
+}
+
+/// Waits until the proxy of the first node has two backends, with `open` requests at each.
+fn await_two_backends(first: &Node, open: u64) {
+    eventually(&format!("the proxy has two backends with {open} open requests each"), PATIENCE, || {
+        let all = api(first, "GET", "proxy/stats?node=n1", &Value::Null);
+        let backends = all[0]["stats"]["routes"][0]["backends"].as_array()?;
+        (backends.len() == 2 && backends.iter().all(|backend| backend["counts"]["active"] == open)).then_some(())
+    });
+}
+
+/// Stops a process. Its other threads keep running until one of them has taken the signal.
+fn freeze(pid: Pid) {
+    kill(pid, Signal::SIGSTOP).unwrap();
+    let is_stopped = || std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap().contains(") T ");
+    eventually("the replica has stopped", PATIENCE, || is_stopped().then_some(()));
 }
 
 /// Stops the clients when an assertion fails, so that the test ends.
@@ -121,11 +138,12 @@ fn an_idle_service_sleeps_and_a_request_wakes_it() {
     // Stopped processes keep their requests in flight. Such a request prevents sleep, and delays
     // the stop of a surplus replica.
     let _ = shoal(first, "service update --autoscale-min 2 --autoscale-max 2 web").expect_success();
-    eventually("the proxy has two backends", PATIENCE, || (get(&mesh, first) != get(&mesh, first)).then_some(()));
+    await_two_backends(first, 0);
     let stopped = await_replicas(&mesh, 2);
-    stopped.iter().for_each(|pid| kill(*pid, Signal::SIGSTOP).unwrap());
+    stopped.iter().copied().for_each(freeze);
     let responses = std::thread::scope(|scope| {
         let requests = [(); 2].map(|()| scope.spawn(|| get(&mesh, first)));
+        await_two_backends(first, 1);
         let _ = shoal(first, &format!("service update -d {flags} web")).expect_success();
         unchanged("the replicas with open requests", Duration::from_secs(4), || replicas(&mesh));
         stopped.iter().for_each(|pid| kill(*pid, Signal::SIGCONT).unwrap());

@@ -13,7 +13,7 @@ const HOST: &str = "shop.example.com";
 /// A name for the test image under which shoal takes it for Traefik.
 const TRAEFIK: &str = "localhost/traefik:3";
 
-fn api(node: &Node, method: &str, path: &str, body: &Value) -> Value {
+pub(super) fn api(node: &Node, method: &str, path: &str, body: &Value) -> Value {
     let socket = node.host.root().join("run/node.sock");
     let curl = Cmd::new("curl").args(["-sS", "--fail-with-body", "--noproxy", "*", "-X", method, "--unix-socket"]);
     let curl = curl.arg(socket).args(["--data", &body.to_string(), &format!("http://node/v1/{path}")]);
