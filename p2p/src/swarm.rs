@@ -298,6 +298,7 @@ impl Task {
                 Output::Expelled(why) => {
                     error!("this node no longer participates in the mesh: {why}");
                     self.expelled = Some(why);
+                    self.watchers.expelled();
                     let peers: Vec<PeerId> = self.swarm.connected_peers().copied().collect();
                     for peer in peers {
                         let _ = self.swarm.disconnect_peer_id(peer);

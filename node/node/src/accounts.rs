@@ -60,18 +60,12 @@ impl ApiTokenRow {
     }
 }
 
+/// An expelled node accepts no credentials, because it would never learn of their revocation.
 #[derive(Debug)]
 struct MeshStore(Mesh);
 
 fn failed(error: p2p::mesh::Error) -> StoreError {
     StoreError::Failed(format!("failed to use the accounts of the mesh: {error}"))
-}
-
-impl MeshStore {
-    /// An evicted node accepts no credentials, because it would never learn of their revocation.
-    async fn is_evicted(&self) -> Result<bool, StoreError> {
-        Ok(self.0.get(Key::global(Table::REVOKED, self.0.id().to_string())).await.map_err(failed)?.is_some())
-    }
 }
 
 impl Store for MeshStore {
@@ -80,7 +74,7 @@ impl Store for MeshStore {
             let rows = self.0.rows_with(Table::ACCOUNT, "", true).await.map_err(failed)?;
             let mut rows: Rows =
                 rows.into_iter().map(|row| (row.key.id, row.body.parse().unwrap_or_default())).collect();
-            if self.is_evicted().await? {
+            if self.0.is_expelled().await.map_err(failed)? {
                 drop_credentials(&mut rows);
             }
             Ok(rows)
@@ -109,7 +103,7 @@ impl Store for MeshStore {
 
     fn api_token<'a>(&'a self, id: &'a str) -> BoxFuture<'a, Option<ApiGrant>> {
         Box::pin(async move {
-            if self.is_evicted().await.ok()? {
+            if self.0.is_expelled().await.ok()? {
                 return None;
             }
             ApiTokenRow::find(&self.0, id).await.map(|row| ApiGrant { role: row.role, verifier: row.verifier })
@@ -242,14 +236,12 @@ async fn keep_copy(identity: Identity, file: FileStore, unadopted: Option<StoreE
 
 /// Ends the credentials of an earlier mesh before the host enters a new one, whose membership would
 /// make them valid again. A founder adopts the users and projects that remain.
-pub(crate) fn prepare(config: &p2p::mesh::Config, data: &Path) {
+pub(crate) fn prepare(config: &p2p::mesh::Config, data: &Path) -> Result<(), StoreError> {
     if !matches!(config.dir.join("cluster.json").try_exists(), Ok(false)) {
-        return;
+        return Ok(());
     }
     let is_founder = config.intent == p2p::mesh::Intent::ResumeOrCreate;
-    if let Err(error) = if is_founder { inherit(data) } else { forget(data) } {
-        warn!("{error}");
-    }
+    if is_founder { inherit(data) } else { forget(data) }
 }
 
 /// Turns the copy into accounts of the host, without credentials.
@@ -305,7 +297,7 @@ mod tests {
         let file = FileStore::new(data.path());
         let prepared = |intent: Intent| {
             write(&file, true);
-            prepare(&Config { dir: dir.clone(), intent, ..Config::default() }, data.path());
+            prepare(&Config { dir: dir.clone(), intent, ..Config::default() }, data.path()).unwrap();
             read(&file)
         };
         assert_eq!(prepared(Intent::ResumeOrCreate), (false, rows(&EARLIER[..3])));
@@ -315,6 +307,20 @@ mod tests {
         std::fs::write(dir.join("cluster.json"), "{}").unwrap();
         for intent in [Intent::ResumeOrCreate, Intent::Resume, Intent::Join("token".to_owned())] {
             assert_eq!(prepared(intent), (true, rows(&EARLIER)), "a node with a membership resumes");
+        }
+    }
+
+    #[test]
+    fn a_host_that_cannot_end_the_credentials_enters_no_mesh() {
+        use p2p::mesh::{Config, Intent};
+        let data = tempfile::tempdir().unwrap();
+        write(&FileStore::new(data.path()), true);
+        let lock = data.path().join("accounts/lock");
+        std::fs::remove_file(&lock).unwrap();
+        std::fs::create_dir(&lock).unwrap();
+        for intent in [Intent::ResumeOrCreate, Intent::Join("token".to_owned())] {
+            let config = Config { dir: data.path().join("mesh"), intent, ..Config::default() };
+            assert!(prepare(&config, data.path()).is_err());
         }
     }
 

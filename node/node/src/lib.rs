@@ -99,6 +99,12 @@ pub enum NodeError {
     #[error("failed to start the node: {0}")]
     Mesh(#[from] p2p::mesh::Error),
 
+    /// The host may still have credentials of an earlier mesh, which a new one would make valid.
+    #[error(
+        "failed to end the passwords and tokens of an earlier mesh, so this host has entered no mesh: {0}; \
+         correct that, and repeat the command"
+    )]
+    Accounts(identity::StoreError),
     /// The keys for secrets could not be loaded.
     #[error(transparent)]
     Secrets(#[from] secrets::SecretError),

@@ -62,7 +62,7 @@ impl Process {
         let clock = Clock::start();
         let observed = engine.roots().map(|roots| observe::Host::open(&roots)).transpose()?;
         if let Some(roots) = engine.roots() {
-            crate::accounts::prepare(&options.mesh, &roots.data);
+            crate::accounts::prepare(&options.mesh, &roots.data).map_err(NodeError::Accounts)?;
         }
         let mesh = Mesh::start(options.mesh.clone()).await?;
         if mesh.joined() {

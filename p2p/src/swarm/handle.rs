@@ -357,6 +357,12 @@ impl Mesh {
         self.query(|task| task.status()).await
     }
 
+    /// Returns true if this node was evicted, or has stopped because another machine uses its key.
+    /// The watchers of [`Table::REVOKED`] are woken when that happens.
+    pub async fn is_expelled(&self) -> Result<bool, Error> {
+        self.query(|task| task.node.is_expelled()).await
+    }
+
     /// Returns the state of the table on disk.
     pub async fn store_status(&self) -> Result<StoreStatus, Error> {
         self.query(|task| StoreStatus {

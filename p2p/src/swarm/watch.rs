@@ -63,6 +63,11 @@ impl Watchers {
         self.notify(table, &Change::Gone(key));
     }
 
+    /// Tells the watchers of revocations that this node will miss all further ones.
+    pub(crate) fn expelled(&mut self) {
+        self.notify(Table::REVOKED, &Change::Lagged);
+    }
+
     fn notify(&mut self, table: Table, change: &Change) {
         let Some(watchers) = self.tables.get_mut(&table) else { return };
         watchers.retain_mut(|watcher| {

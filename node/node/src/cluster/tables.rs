@@ -170,7 +170,7 @@ pub(crate) async fn follow(mesh: Mesh, handle: Handle) {
                 if !std::mem::take(&mut is_first) {
                     naming::keep_apart(&mesh).await;
                 }
-                if is_expelled(&mesh).await {
+                if mesh.is_expelled().await.unwrap_or(false) {
                     handle.event(Event::Retire).await;
                 }
             }
@@ -246,11 +246,6 @@ async fn pass_on(
             }
         }
     }
-}
-
-/// Returns true if this node has learned that it is no longer a member.
-async fn is_expelled(mesh: &Mesh) -> bool {
-    mesh.status().await.is_ok_and(|status| status.expelled.is_some())
 }
 
 async fn read_members(mesh: &Mesh, handle: &Handle, known: &mut BTreeMap<NodeId, u64>) {
