@@ -164,7 +164,7 @@ impl Error {
                 None => plain.hint("to find the cause, run `shoal mesh doctor` on the node's host"),
             },
             ClientError::Unfinished => {
-                plain.hint("the change may be incomplete; check `shoal mesh status` and repeat the command")
+                plain.hint("the change may be incomplete; check `shoal mesh doctor` and repeat the command")
             }
             ClientError::Refused { status: 401, .. } => plain.hint("to log in: shoal context login --user NAME"),
             ClientError::Refused { status: 409, .. } => plain.code(5),

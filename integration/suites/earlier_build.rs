@@ -3,10 +3,33 @@
 //! The archive holds the data directory of a stopped node with the image `localhost/tiny:1` and the
 //! volume `notes`, a repository with a backup of that volume, and a backup file of the mesh.
 
-use integration::{Cmd, Host};
+use integration::{Cmd, Host, eventually};
 use std::io::{BufRead as _, BufReader, Write as _};
-use std::os::unix::net::UnixListener;
+use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
+use std::time::Duration;
+
+const PATIENCE: Duration = Duration::from_secs(30);
+/// A node that refuses all parameters. It ends at the first request without any, and answers that
+/// only if its second argument is a body.
+const PLAIN_NODE: &str = r#"
+import socket, sys
+node = socket.socket(socket.AF_UNIX)
+node.bind(sys.argv[1])
+node.listen()
+def answer(client, status, body):
+    client.sendall(f"HTTP/1.1 {status}\r\ncontent-length: {len(body)}\r\n\r\n{body}".encode())
+while True:
+    client, _ = node.accept()
+    request = client.recv(4096)
+    if request.startswith(b"POST /v1/down "):
+        break
+    if request:
+        answer(client, "400 Bad Request", '{"detail": "unknown query parameter"}')
+    client.close()
+if sys.argv[2]:
+    answer(client, "200 OK", sys.argv[2])
+"#;
 
 fn recorded_host() -> Host {
     let host = Host::new("earlier");
@@ -76,4 +99,22 @@ fn status_and_doctor_point_to_another_build_if_the_answer_does_not_parse() {
     let report = shoal(&host, "mesh doctor").run().expect_failure().stdout;
     assert!(report.contains("the node answers, but runs another build of shoal"), "{report}");
     assert!(report.contains("use the node's build"), "{report}");
+}
+
+#[test]
+fn down_stops_a_node_without_plans_and_reports_one_that_dies() {
+    let host = Host::new("plain-node");
+    let socket = host.root().join("run/node.sock");
+    std::fs::create_dir_all(host.root().join("run")).expect("the test has permission");
+    for (body, text) in [(r#"{"subject": "n1"}"#, "the node process has stopped"), ("", "shoal mesh doctor")] {
+        let program = Cmd::new("python3").args(["-c", PLAIN_NODE]).arg(&socket).arg(body);
+        let node = std::thread::spawn(move || program.ok());
+        eventually("the node listens", PATIENCE, || UnixStream::connect(&socket).ok().map(drop));
+        let stderr = shoal(&host, "mesh down --dry-run").run().expect_failure().stderr;
+        assert!(stderr.contains("unknown query parameter"), "{stderr}");
+        let outcome = shoal(&host, "mesh down --yes").run();
+        assert!(outcome.stderr.contains(text) && outcome.status.success() != body.is_empty(), "{outcome:?}");
+        node.join().expect("the node has ended by itself");
+        std::fs::remove_file(&socket).expect("the test has permission");
+    }
 }

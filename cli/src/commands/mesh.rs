@@ -20,7 +20,7 @@ use crate::output::plan::{self, Consent};
 use crate::output::prompt::confirmed;
 use crate::remote::caller;
 use clap::Args;
-use client::{Client, request};
+use client::{Client, ClientError, request};
 use kernel::process::ProcessId;
 use scheduler::disruption::DisruptionPlan;
 use std::time::{Duration, Instant};
@@ -178,11 +178,19 @@ pub(super) fn down(global: &Global, down: &Down) -> Result<(), Error> {
     }
     if !down.stop_proxy || runs(global)? {
         let request = |dry_run, confirm| request::Down { reboot: down.reboot, dry_run, confirm };
-        let plan = at.client(global)?.call(&request(true, false))?;
+        let (plan, yes) = match at.client(global)?.call(&request(true, false)) {
+            // Every node takes a request without parameters, and refuses the harm that it knows of.
+            Err(error) if error.status() == Some(400) && !down.dry_run => {
+                eprintln!("WARNING: the node cannot plan its stop, so it may hand nothing over: {error}");
+                (DisruptionPlan::default(), false)
+            }
+            Err(ClientError::Io(_)) => return Err(ClientError::Unfinished.into()),
+            plan => (plan?, *yes),
+        };
         if down.dry_run {
             println!("{}", plan::preview(&plan));
         } else {
-            let consent = Consent { question: "Stop the node anyway?", always_asks: false, yes: *yes };
+            let consent = Consent { question: "Stop the node anyway?", always_asks: false, yes };
             plan::follow(&plan, consent, |confirm| end(global, at, &request(false, confirm), within))?;
             eprintln!("the node process has stopped, and {then}; start it again: shoal mesh up --detach");
         }
@@ -210,7 +218,11 @@ fn end(
 ) -> Result<DisruptionPlan, Error> {
     let client = at.client(global)?;
     let process = node_process(&client)?;
-    let done = client.call_with_handover(request)?;
+    let done = match client.call_with_handover(request) {
+        // The node has accepted the request, and the end of its process proves the result.
+        Err(ClientError::Json(_)) if process.is_some() => DisruptionPlan::default(),
+        done => done?,
+    };
     let deadline = Instant::now() + within;
     while let Some(process) = process.filter(|process| process.alive()) {
         // A node that carries this command's connection removes its socket and then waits for us.

@@ -126,11 +126,20 @@ fn without_node(roots: &Roots) -> Vec<Check> {
     let mut checks = vec![writes(&roots.data)];
     checks.extend(disk_space(&roots.data));
     checks.push(port_is_free());
-    checks.push(match p2p::disk::Folder::check_format(&roots.data.join("mesh")) {
+    checks.push(membership(&roots.data.join("mesh")));
+    checks
+}
+
+/// Reports the absent node of a host whose mesh directory is `folder`.
+fn membership(folder: &Path) -> Check {
+    match p2p::disk::Folder::check_format(folder) {
+        Ok(()) if matches!(folder.join("cluster.json").try_exists(), Ok(false)) => bad(
+            "no node answers on this host, which is in no mesh",
+            "join one: shoal mesh up --detach --join TOKEN; or create a new one: shoal mesh up --detach",
+        ),
         Ok(()) => bad("no node answers on this host", "start it: shoal mesh up --detach"),
         Err(state) => bad(state.to_string(), state.next_steps().join("; then ")),
-    });
-    checks
+    }
 }
 
 /// Checks that the required kernel modules are built in, loaded or loadable.
@@ -381,6 +390,14 @@ mod tests {
         assert!(text(Err(ErrorKind::TimedOut)).contains("the host is off"));
         assert!(text(Ok(())).contains("its port 10.0.0.2:4700 is open"));
         assert!(dialled("/dns4/host/tcp/1").is_none());
+    }
+
+    #[test]
+    fn a_host_without_a_membership_has_no_node_to_start_again() {
+        let folder = tempfile::tempdir().unwrap();
+        assert!(membership(folder.path()).what.ends_with("is in no mesh"));
+        fs::write(folder.path().join("cluster.json"), "{}").unwrap();
+        assert_eq!(membership(folder.path()).hint.unwrap(), "start it: shoal mesh up --detach");
     }
 
     #[test]

@@ -54,7 +54,7 @@ pub enum ClientError {
     /// The node answered a request for a stream with an ordinary response.
     #[error("the node did not upgrade the connection to a stream")]
     NotUpgraded,
-    /// The connection ended or timed out between two reports of progress.
+    /// The connection ended or timed out between two reports of progress, or during a handover.
     #[error("the node stopped answering before it had finished")]
     Unfinished,
 }
@@ -148,7 +148,10 @@ impl Client {
 
     /// Like [`Self::call`], for a request that waits until a node has handed its duties over.
     pub fn call_with_handover<R: Request>(&self, request: &R) -> Result<R::Response, ClientError> {
-        self.clone().with_timeout(HANDOVER_TIMEOUT).call(request)
+        match self.clone().with_timeout(HANDOVER_TIMEOUT).call(request) {
+            Err(ClientError::Io(_)) => Err(ClientError::Unfinished),
+            answer => answer,
+        }
     }
 
     /// Like [`Self::call`], but parses the response as `T`. A JSON value keeps the fields that only
