@@ -153,7 +153,10 @@ const ADVERTISED_MAX: usize = 8;
 /// relay addresses, addresses on bridge interfaces, loopback addresses.
 #[must_use]
 pub fn advertised(advertise: &[String], listening: &BTreeSet<Multiaddr>, bridges: &Bridges) -> Vec<String> {
-    let (relayed, mut found): (Vec<&Multiaddr>, Vec<&Multiaddr>) = listening.iter().partition(|at| is_circuit(at));
+    // A relay that has relays itself also offers those addresses, which libp2p cannot dial.
+    let usable =
+        listening.iter().filter(|at| at.iter().filter(|part| matches!(part, Protocol::P2pCircuit)).count() < 2);
+    let (relayed, mut found): (Vec<&Multiaddr>, Vec<&Multiaddr>) = usable.partition(|at| is_circuit(at));
     if !advertise.is_empty() {
         let own = advertise.iter().map(|text| parse(text).map_or_else(|_| text.clone(), |address| address.to_string()));
         return own.chain(relayed.into_iter().map(ToString::to_string)).collect();
@@ -191,6 +194,7 @@ mod tests {
         let relay = format!("/ip4/203.0.113.1/tcp/1/p2p/{peer}/p2p-circuit");
         let mut behind = listening;
         behind.insert(relay.parse().unwrap());
+        behind.insert(format!("{relay}/p2p/{peer}/p2p-circuit").parse().unwrap());
         assert_eq!(advertised(&[], &behind, &none), ["/ip4/192.0.2.1/tcp/1", &relay, "/ip4/127.0.0.1/tcp/1"]);
         assert_eq!(advertised(&["me:1".into()], &behind, &none), ["/dns/me/tcp/1", &relay]);
     }

@@ -263,6 +263,7 @@ impl Node {
         }
         node.out.retain(|output| matches!(output, Output::Alarm(_) | Output::Expelled(_) | Output::Epoch(_)));
         node.introduce(now);
+        node.skip_courtesy(now);
         node.rng.0 ^= now.ms;
         node.repair_at = now.ms + node.rng.below(REPAIR_MS);
         node.flush_store();
@@ -443,10 +444,10 @@ impl Node {
             if judgement.stalled {
                 self.count("stalls", 1);
             }
+            for subject in judgement.missing {
+                self.drop_silent(now, subject);
+            }
             for (subject, verdict, of) in judgement.write {
-                if verdict == Verdict::Missing {
-                    self.drop_silent(now, subject);
-                }
                 self.say(now, subject, verdict, of);
             }
             for subject in judgement.ask {

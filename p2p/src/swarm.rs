@@ -336,31 +336,69 @@ impl Task {
 
     fn dial(&mut self, node: NodeId, addresses: &[String]) {
         let Some(peer) = self.peer_id(node) else { return };
-        let addresses: Vec<String> = addresses.to_vec();
-        let events = self.events.clone();
         // Choose when libp2p may dial. libp2p treats a peer as connected until its connection has
         // fully closed, and would normally refuse to dial it. `self.connections` drops the peer as
         // soon as closing starts. If the peer is missing there, dial even if libp2p still considers
         // it connected.
         let condition = match self.connections.contains_key(&node) {
             true => PeerCondition::DisconnectedAndNotDialing,
+            // A dial over a broken link takes ten seconds to fail. A new relay does not wait.
+            false if self.circuits.attempt(node, addresses) => PeerCondition::Always,
             false => PeerCondition::NotDialing,
         };
-        // Resolve host names in a separate task, so that DNS cannot block the mesh task.
+        self.resolve_and_dial(addresses.to_vec(), move |addresses| {
+            DialOpts::peer_id(peer).condition(condition).addresses(addresses).build()
+        });
+    }
+
+    /// Resolves host names in a separate task, so that DNS cannot block the mesh task.
+    fn resolve_and_dial(
+        &self,
+        addresses: Vec<String>,
+        options: impl FnOnce(Vec<Multiaddr>) -> DialOpts + Send + 'static,
+    ) {
+        let events = self.events.clone();
         tokio::spawn(async move {
             let addresses = address::resolve(&addresses).await;
-            let options = DialOpts::peer_id(peer).condition(condition).addresses(addresses);
-            let _ = events.send(Event::Dial(options.build())).await;
+            let _ = events.send(Event::Dial(options(addresses))).await;
         });
+    }
+
+    /// Replaces the relayed connections to the peers that this node monitors with direct ones.
+    /// Otherwise the death of a former relay would silence their heartbeats too.
+    fn prefer_direct(&mut self) {
+        let subjects: Vec<NodeId> = self.node.view().subjects().filter(|node| self.node.is_linked(*node)).collect();
+        for node in subjects {
+            let Some(connections) = self.connections.get_mut(&node) else { continue };
+            let relayed: Vec<ConnectionId> =
+                connections.iter().filter(|(_, ip)| ip.is_none()).map(|(id, _)| *id).collect();
+            if relayed.len() < connections.len() {
+                for connection in relayed {
+                    connections.remove(&connection);
+                    let _ = self.swarm.close_connection(connection);
+                    self.lanes.close(node);
+                }
+            } else if let Some((peer, facts)) = self.peer_id(node).zip(self.node.facts(node)) {
+                self.resolve_and_dial(facts.addresses.clone(), move |mut addresses| {
+                    addresses.retain(|at| !address::is_circuit(at));
+                    // Both ends dial. From their listening ports, TCP would merge the attempts.
+                    let options = DialOpts::peer_id(peer).condition(PeerCondition::NotDialing);
+                    options.addresses(addresses).allocate_new_port().build()
+                });
+            }
+        }
     }
 
     fn try_bootstrap(&mut self) {
         let now = Instant::now();
-        if now < self.bootstrap_at || self.expelled.is_some() {
+        let is_unreached = self.node.is_unreached(self.clock.now());
+        let is_due = now >= self.bootstrap_at || (is_unreached && !self.circuits.is_unreached);
+        if !is_due || self.expelled.is_some() {
             return;
         }
         self.bootstrap_at = now + BOOTSTRAP_EVERY;
-        self.discover_relays();
+        self.prefer_direct();
+        self.discover_relays(is_unreached);
         for circuit in self.circuits.waiting() {
             // Ignore a failure to listen through the relay, because this function runs periodically
             // and tries again.
@@ -384,10 +422,10 @@ impl Task {
 
     /// Selects members to act as relays for this node if it cannot reach some live member directly.
     /// Releases the relays when they are no longer needed.
-    fn discover_relays(&mut self) {
+    fn discover_relays(&mut self, is_unreached: bool) {
         let node = &self.node;
         let peers = &self.peers;
-        for listener in self.circuits.need(node.is_unreached(self.clock.now()), Instant::now()) {
+        for listener in self.circuits.need(is_unreached, Instant::now()) {
             self.swarm.remove_listener(listener);
         }
         let may = |peer: NodeId| node.is_linked(peer) && node.role(peer) >= Role::Member;
@@ -437,7 +475,8 @@ impl Task {
 
     fn dial_failed(&mut self, peer: Option<PeerId>, error: &DialError) {
         let Some((node, _)) = peer.as_ref().and_then(node_of) else { return };
-        if matches!(error, DialError::DialPeerConditionFalse(_)) {
+        // A firewall may refuse the direct dials of a peer that answers through a relay.
+        if matches!(error, DialError::DialPeerConditionFalse(_)) || self.connections.contains_key(&node) {
             return;
         }
         let refused = nobody_listens(error);

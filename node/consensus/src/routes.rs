@@ -1,6 +1,6 @@
 //! Carries calls around a broken link, through another node of the group.
 //!
-//! The mesh finds a relay for its connections too, but that takes longer than a lease lasts. A
+//! The mesh finds a relay for its connections too, but that can take longer than a lease. A
 //! route only changes how a request travels and how often it arrives, so no guarantee depends on
 //! it.
 

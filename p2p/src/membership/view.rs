@@ -224,6 +224,8 @@ pub struct TickActions {
     pub write: Vec<(NodeId, Verdict, Incarnation)>,
     /// Peers whose heartbeat is overdue and should be requested explicitly.
     pub ask: Vec<NodeId>,
+    /// Peers that this node finds `Missing`, even if a backoff delays its report.
+    pub missing: Vec<NodeId>,
     /// `true` if the failure detector's timer fired late, for example because the process was
     /// frozen. This node may then have missed heartbeats, so it reports no peer as failed in this
     /// check.
@@ -476,6 +478,9 @@ impl View {
             };
             if silent >= ask {
                 judgement.ask.push(*node);
+            }
+            if verdict == Verdict::Missing {
+                judgement.missing.push(*node);
             }
             if std::mem::replace(&mut watched.found, verdict) != verdict {
                 self.accused.insert(*node);

@@ -26,6 +26,8 @@ pub const SETTLE_MS: u64 = 1_000;
 /// If dials to a peer keep failing for this long although the cluster considers it alive, this node
 /// concludes that it cannot reach the peer directly.
 pub const UNREACHED_MS: u64 = 12_000;
+/// The same time after a connection has fallen silent while the other nodes still hear the peer.
+const LINK_BROKEN_MS: u64 = 1_000;
 /// A new connection is closed if the peer does not send its `Hello` handshake message within this
 /// time.
 pub const HELLO_MS: u64 = 3_000;
@@ -118,12 +120,14 @@ pub struct DialBackoff {
     at_ms: u64,
     wait_ms: u64,
     since_ms: u64,
+    /// `true` if the last connection fell silent, and no other node missed the peer.
+    is_link_broken: bool,
 }
 
 impl DialBackoff {
     /// Schedules the first dial for `at_ms`.
     fn first(at_ms: u64, wait_ms: u64) -> Self {
-        Self { at_ms, wait_ms, since_ms: at_ms }
+        Self { at_ms, wait_ms, since_ms: at_ms, is_link_broken: false }
     }
 
     /// Returns `true` if the peer has been dialled at least once.
@@ -133,12 +137,20 @@ impl DialBackoff {
 
     /// Restarts the timer that measures how long the peer has been unreachable.
     pub(super) fn begin_anew(&mut self, now_ms: u64) {
-        self.since_ms = now_ms;
+        (self.since_ms, self.is_link_broken) = (now_ms, false);
     }
 
-    /// Returns `true` if dials have failed for [`UNREACHED_MS`] and are still being retried.
+    /// Ends the pause after a failed dial, because the peer has new addresses.
+    pub(super) fn hasten(&mut self, now_ms: u64) {
+        if self.is_begun() {
+            self.at_ms = self.at_ms.min(now_ms);
+        }
+    }
+
+    /// Returns `true` if dials have failed for too long and are still being retried.
     pub(super) fn is_lasting(&self, now_ms: u64) -> bool {
-        now_ms >= self.since_ms + UNREACHED_MS && self.at_ms + 2 * DIAL_MAX_MS > now_ms
+        let patience = if self.is_link_broken { LINK_BROKEN_MS } else { UNREACHED_MS };
+        now_ms >= self.since_ms + patience && self.at_ms + 2 * DIAL_MAX_MS > now_ms
     }
 }
 
@@ -474,6 +486,13 @@ impl Node {
         true
     }
 
+    /// Makes the first dial of each known peer due at once. A starting node cannot wait to be
+    /// dialled, because its peers pause between their attempts.
+    pub(super) fn skip_courtesy(&mut self, now: Now) {
+        let peers = self.view.peers().keys().filter(|peer| **peer != self.setup.id);
+        self.tries = peers.map(|peer| (*peer, DialBackoff::first(now.ms, DIAL_MIN_MS))).collect();
+    }
+
     /// Dials the peers to which this node should be connected but is not.
     pub(super) fn keep_links(&mut self, now: Now) {
         let me = self.setup.id;
@@ -516,6 +535,9 @@ impl Node {
         if silent {
             self.out.push_back(Output::Hangup(peer, "it has been silent for too long".into()));
             self.disconnected(now, peer);
+            if let Some((tried, known)) = self.tries.get_mut(&peer).zip(self.view.peers().get(&peer)) {
+                tried.is_link_broken = known.accusers().all(|(who, _)| who == self.setup.id);
+            }
         }
     }
 

@@ -47,7 +47,7 @@ impl Node {
         self.links.get(&peer).is_some_and(|link| link.admitted)
     }
 
-    /// Returns `true` if dials to some live member keep failing, which suggests a NAT in between.
+    /// Returns `true` if dials to some live member keep failing, as with a NAT or a broken link.
     #[must_use]
     pub fn is_unreached(&self, now: super::Now) -> bool {
         self.tries

@@ -259,6 +259,11 @@ impl Node {
         if self.links.get(&node).is_some_and(is_former) {
             self.send_linked(node, Message::Ask);
         }
+        if self.facts(node).is_some_and(|known| known.addresses != facts.addresses)
+            && let Some(tried) = self.tries.get_mut(&node)
+        {
+            tried.hasten(now.ms);
+        }
         let role = self.role(node);
         self.named(now, node, &facts.name);
         if self.view.liveness(node).is_none() && node != self.setup.id {

@@ -12,6 +12,7 @@ use crate::table::{codec, tombstone};
 use crate::wire::{FRAME_MAX, Hello};
 
 mod catch_up;
+mod dials;
 mod workers;
 
 use workers::with_a_worker;

@@ -1,6 +1,7 @@
 //! Builds the libp2p swarm: TCP with Noise and Yamux, shoal's stream protocols, identify, relay
 //! client and server, hole punching, and connection limits for non-members.
 
+use std::num::NonZeroU32;
 use std::time::Duration;
 
 use libp2p::identity::Keypair;
@@ -41,18 +42,24 @@ const CIRCUIT_TIME: Duration = Duration::from_secs(86_400);
 /// Maximum number of relayed connections. Each pair of nodes behind NAT needs one.
 const CIRCUITS_MAX: usize = 1_024;
 const CIRCUITS_EACH_MAX: usize = 256;
+/// The number of relayed dials that one host may start at once, and the interval of further ones.
+/// libp2p's default allows one in two minutes, which the dials of a dead member use up.
+const DIALS_BURST: NonZeroU32 = NonZeroU32::new(60).expect("it is not zero");
+const DIALS_EVERY: Duration = Duration::from_millis(100);
 
 /// Returns the settings of this node's libp2p relay server. The high limits are safe because
 /// non-members are disconnected within seconds, so only members can keep using the relay.
 fn relaying() -> relay::Config {
-    relay::Config {
+    let config = relay::Config {
         max_circuit_duration: CIRCUIT_TIME,
         max_circuit_bytes: 0,
         max_circuits: CIRCUITS_MAX,
         max_circuits_per_peer: CIRCUITS_EACH_MAX,
         max_reservations: CIRCUITS_MAX,
+        circuit_src_rate_limiters: Vec::new(),
         ..relay::Config::default()
-    }
+    };
+    config.circuit_src_per_ip(DIALS_BURST, DIALS_EVERY)
 }
 
 /// Builds the libp2p swarm with the identity `key`. `admitted` is the shared list of cluster

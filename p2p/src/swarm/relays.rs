@@ -1,8 +1,8 @@
 //! Selects the relays through which peers can reach this node.
 //!
 //! Relays from the configuration are always used. In addition, if this node cannot connect to a
-//! live member, it assumes that it is behind NAT and picks relays automatically. It chooses among
-//! the members that it has dialled directly.
+//! live member, because of NAT or a broken link, it picks relays automatically. It chooses among
+//! the members to which it has a direct connection, and prefers those that it has dialled.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -40,8 +40,12 @@ pub(crate) struct Circuits {
     all: Vec<Circuit>,
     /// The last time automatic relays were needed; `None` while they are not in use.
     needed: Option<Instant>,
-    /// Members that this node has dialled directly.
-    dialled: BTreeMap<NodeId, SocketAddr>,
+    /// `true` if some live member was unreachable at the last call of [`Self::need`].
+    pub(crate) is_unreached: bool,
+    /// Members to which this node has a direct connection, with its remote address.
+    direct: BTreeMap<NodeId, SocketAddr>,
+    /// Members that this node has dialled directly, which shows that others can dial them too.
+    dialled: BTreeSet<NodeId>,
     /// Members whose connection to this node started through a relay. They stay in the set even if
     /// hole punching later made the connection direct.
     led: BTreeSet<NodeId>,
@@ -49,6 +53,8 @@ pub(crate) struct Circuits {
     callers: BTreeSet<NodeId>,
     /// Members that were tried as relays without any peer connecting through them.
     useless: BTreeSet<NodeId>,
+    /// The relayed addresses at which each peer was last dialled.
+    attempts: BTreeMap<NodeId, Vec<String>>,
 }
 
 impl Circuits {
@@ -64,26 +70,35 @@ impl Circuits {
             self.led.insert(node);
             return;
         }
-        // Ignore a direct connection from a peer that first connected through a relay. Such a
-        // connection is the result of NAT hole punching, so it does not prove that either node can
-        // be dialled directly.
+        self.direct.extend(address::socket(end.get_remote_address()).map(|socket| (node, socket)));
+        // If the peer first connected through a relay, this connection may be the result of NAT
+        // hole punching. It then does not prove that either node can be dialled directly.
         if self.led.contains(&node) {
             return;
         }
         match end {
-            ConnectedPoint::Dialer { address, .. } => {
-                if let Some(socket) = address::socket(address) {
-                    self.dialled.insert(node, socket);
-                }
-            }
-            ConnectedPoint::Listener { .. } => {
-                self.callers.insert(node);
-            }
+            ConnectedPoint::Dialer { .. } => self.dialled.insert(node),
+            ConnectedPoint::Listener { .. } => self.callers.insert(node),
+        };
+    }
+
+    /// Records a dial of `node`. Returns `true` if `addresses` name relays, and other ones than at
+    /// the last dial.
+    pub(crate) fn attempt(&mut self, node: NodeId, addresses: &[String]) -> bool {
+        let is_relayed = |text: &&String| address::parse(text).is_ok_and(|at| address::is_circuit(&at));
+        let relayed: Vec<String> = addresses.iter().filter(is_relayed).cloned().collect();
+        let before = self.attempts.remove(&node).unwrap_or_default();
+        let is_new = relayed.iter().any(|at| !before.contains(at));
+        if !relayed.is_empty() {
+            self.attempts.insert(node, relayed);
         }
+        is_new
     }
 
     /// Records that a member's last connection closed.
     pub(crate) fn parted(&mut self, node: NodeId) {
+        self.attempts.remove(&node);
+        self.direct.remove(&node);
         self.dialled.remove(&node);
         self.led.remove(&node);
         self.callers.remove(&node);
@@ -112,6 +127,7 @@ impl Circuits {
     /// All such relays are closed after being unneeded for [`KEPT`]. If they are needed but no peer
     /// connects through them, one is closed so that another can be tried.
     pub(crate) fn need(&mut self, unreached: bool, now: Instant) -> Vec<ListenerId> {
+        self.is_unreached = unreached;
         // Start using relays when some member is unreachable. Keep using them while a peer is
         // connected through a relay (`led`), or while no peer has dialled this node directly
         // (`callers`). Only an incoming direct connection proves that this node is reachable
@@ -161,17 +177,20 @@ impl Circuits {
         let used =
             |node: &NodeId| self.all.iter().any(|circuit| circuit.found.is_some_and(|(found, _)| found == *node));
         let best = self
-            .dialled
+            .direct
             .iter()
-            .filter(|(node, _)| !used(node))
+            // A reservation uses the existing connection, so it does not matter who has dialled. A
+            // member that was not dialled may be behind NAT, though, and is no use as a spare.
+            .filter(|(node, _)| !used(node) && (self.is_unreached || self.dialled.contains(node)))
             .filter_map(|(node, socket)| Some((node, socket, relay(*node)?)))
-            // Choose the relay by three criteria, in order. First, prefer members that have not
-            // already failed as relays. Second, prefer members outside our subnet, because those
-            // inside are probably behind the same NAT as this node. Third, compare a hash of both
-            // node ids, so that different nodes pick different relays.
+            // Choose the relay by four criteria, in order. Prefer members that have not already
+            // failed as relays, and then the dialled ones. Third, prefer members outside our
+            // subnet, because those inside are probably behind the same NAT as this node. Last,
+            // compare a hash of both node ids, so that different nodes pick different relays.
             .min_by_key(|(node, socket, _)| {
                 (
                     self.useless.contains(node),
+                    !self.dialled.contains(node),
                     own.iter().any(|ip| is_near(*ip, socket.ip())),
                     (node.0 ^ me.0).wrapping_mul(0x9e37_79b9_7f4a_7c15),
                 )
@@ -208,6 +227,29 @@ mod tests {
     fn called() -> ConnectedPoint {
         let address: Multiaddr = "/ip4/203.0.113.6/tcp/4700".parse().unwrap();
         ConnectedPoint::Listener { local_addr: address.clone(), send_back_addr: address }
+    }
+
+    #[test]
+    fn any_direct_connection_leads_to_a_relay_while_a_member_is_unreachable() {
+        let peer = PeerId::random();
+        let relayed = dialled(&format!("/ip4/203.0.113.1/tcp/4700/p2p/{peer}/p2p-circuit"));
+        let direct = dialled("/ip4/203.0.113.2/tcp/4700");
+        for (ends, relays) in [(vec![called()], 1), (vec![relayed.clone(), direct], 1), (vec![relayed], 0)] {
+            let mut circuits = Circuits::default();
+            ends.iter().for_each(|end| circuits.connected(NodeId(2), end));
+            let _ = circuits.need(true, Instant::now());
+            circuits.discover(NodeId(1), &BTreeSet::new(), Instant::now(), |_| Some(peer));
+            assert_eq!(circuits.waiting().count(), relays, "{ends:?}");
+        }
+    }
+
+    #[test]
+    fn only_the_first_dial_through_a_relay_is_new() {
+        let addresses = ["/ip4/203.0.113.2/tcp/4700", "/ip4/203.0.113.1/tcp/4700/p2p-circuit"].map(str::to_owned);
+        let mut circuits = Circuits::default();
+        assert_eq!([1, 2, 2].map(|count| circuits.attempt(NodeId(2), &addresses[..count])), [false, true, false]);
+        circuits.parted(NodeId(2));
+        assert!(circuits.attempt(NodeId(2), &addresses));
     }
 
     #[test]

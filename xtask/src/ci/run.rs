@@ -77,6 +77,7 @@ const SLOW: &[&str] = &[
     "mesh::disks::replicas_and_an_update_leave_a_disk_that_hangs_just_before_they_are_placed",
     "mesh::disks::a_drain_moves_a_volume_off_a_read_only_disk",
     "locks::classes::a_single_replica_outlasts_a_broken_link_to_the_leader",
+    "mesh::networks::relays::the_third_member_relays_for_each_broken_link_until_its_repair",
     "locks::classes::a_name_that_an_unreachable_node_knows_cannot_be_created_as_single",
     "backups::standby::planned::a_stop_and_a_removal_hand_the_replica_over_too",
     "backups::standby::planned::the_shutdown_of_a_host_hands_the_replica_over",

@@ -1,11 +1,16 @@
 //! Tests nodes that have no direct path to each other, and the address range of a mesh.
 
-use super::{Container, PORT, await_path, await_transfers, disconnect, ip, serve, shoal};
-use crate::mesh::rig::{Mesh, PATIENCE, ask};
-use integration::{Host, eventually};
+use super::{Container, PORT, await_path, await_transfers, disconnect, ip, reconnect, serve, shoal};
+use crate::mesh::rig::{Mesh, Node, PATIENCE, ask};
+use integration::{Host, eventually, scaled, unchanged};
 use std::net::{IpAddr, Ipv4Addr};
+use std::time::{Duration, Instant};
 
 const REQUESTS: usize = 1_000;
+/// The time from the break of a link until its containers use a relay. An idle machine needs 8 s.
+const RELAYED_WITHIN: Duration = Duration::from_secs(22);
+/// The time in which a node closes a relayed connection beside a direct one, with a margin.
+const CLOSED_WITHIN: Duration = Duration::from_secs(5);
 
 #[test]
 fn a_chain_of_three_sites_answers_every_request_and_returns_to_a_direct_path() {
@@ -46,6 +51,48 @@ fn a_chain_of_three_sites_answers_every_request_and_returns_to_a_direct_path() {
 }
 
 const CLOSED_PORT: &str = "table ip cut { chain in { type filter hook input priority -300; udp dport 4790 drop; }; }\n";
+
+/// The last node to join has dialled both others, and the first has dialled none.
+#[test]
+fn the_third_member_relays_for_each_broken_link_until_its_repair() {
+    let mesh = Mesh::new();
+    serve(&mesh.nodes[0], "web", "--global");
+    let deaths = |node: &Node| node.json(&["mesh", "status"])["counters"]["downs"].as_u64().unwrap_or(0);
+    let all_deaths = || mesh.nodes.iter().map(deaths).collect::<Vec<_>>();
+    let before = all_deaths();
+    for first in 0..3 {
+        let [one, two, relay] = [0, 1, 2].map(|step| &mesh.nodes[(first + step) % 3]);
+        let [left, right] = [one, two].map(|node| Container::replica(node, "web"));
+        await_transfers([&left, &right], 1, IpAddr::is_ipv4);
+        disconnect(&one.host, two.address);
+        let began = Instant::now();
+        await_path([one, two], Some(relay));
+        let took = began.elapsed();
+        assert!(took < scaled(RELAYED_WITHIN), "{} relays only after {took:?}", relay.name);
+        await_transfers([&left, &right], 64, IpAddr::is_ipv4);
+        mesh.all_alive();
+
+        reconnect(&one.host);
+        await_path([one, two], None);
+        eventually("the node processes connect directly", PATIENCE, || {
+            let sockets = one.host.cmd("ss").args(["-Htn", "state", "established", "dst", &two.address.to_string()]);
+            sockets.ok().contains(":4700").then_some(())
+        });
+    }
+    unchanged("the number of deaths", scaled(CLOSED_WITHIN), all_deaths);
+    assert_eq!(all_deaths(), before, "a broken link has counted as a death");
+
+    // The heartbeats no longer pass through the last relay.
+    mesh.lan.cable(mesh.nodes[1].plug, false);
+    for end in [0, 2] {
+        eventually("the former relay alone is down", PATIENCE, || {
+            let status = mesh.nodes[end].json(&["mesh", "status"]);
+            (status["alive"] == 2 && status["down"] == 1).then_some(())
+        });
+        assert_eq!(deaths(&mesh.nodes[end]), before[end] + 1);
+    }
+    mesh.lan.cable(mesh.nodes[1].plug, true);
+}
 
 #[test]
 fn containers_behind_two_nat_routers_reach_each_other() {

@@ -1,0 +1,69 @@
+//! Tests when a node dials its peers, and when it concludes that it needs a relay.
+
+use super::*;
+
+/// Returns the peers that `node` dials in a tick at `now`.
+fn dials(node: &mut Node, now: Now) -> BTreeSet<NodeId> {
+    node.handle(now, Input::Tick);
+    let outputs = std::iter::from_fn(|| node.poll_output());
+    outputs.filter_map(|output| if let Output::Dial(peer, _) = output { Some(peer) } else { None }).collect()
+}
+
+fn avoids_link_from_1_to_2(from: NodeId, to: NodeId, _: &Message) -> bool {
+    from == id(3) || to == id(3)
+}
+
+#[test]
+fn both_ends_of_a_broken_link_need_a_relay_within_six_seconds() {
+    let mut lab = Lab::new(&[1, 2, 3]);
+    for _ in 0..60 {
+        lab.pass(100, avoids_link_from_1_to_2);
+    }
+    let now = lab.now;
+    assert_eq!([1, 2, 3].map(|n| lab.of(n).is_unreached(now)), [true, true, false]);
+    assert!(lab.nodes.values().all(|node| !node.counters().contains_key("downs")));
+}
+
+#[test]
+fn a_silent_node_and_its_slow_return_need_no_relay() {
+    let mut lab = Lab::new(&[1, 2, 3]);
+    for step in 0..120 {
+        if step == 60 {
+            let now = lab.now;
+            lab.of(2).handle(now, Input::Connected(id(3)));
+            lab.of(3).handle(now, Input::Connected(id(2)));
+        }
+        lab.pass(100, |from, to, _| step >= 60 || (from != id(2) && to != id(2)));
+        assert!(lab.nodes.values().all(|node| !node.is_unreached(lab.now)), "step {step}");
+    }
+    assert!(lab.of(1).view().is_up(id(2)));
+}
+
+#[test]
+fn new_addresses_end_the_pause_between_dials() {
+    let mut lab = Lab::new(&[1, 2, 3]);
+    for _ in 0..100 {
+        lab.pass(100, avoids_link_from_1_to_2);
+    }
+    // A dial has just begun the longest pause.
+    let before = lab.of(1).counters()["dials"];
+    while lab.of(1).counters()["dials"] == before {
+        lab.pass(100, avoids_link_from_1_to_2);
+    }
+    let now = lab.now;
+    lab.of(2).handle(now, Input::Addresses(vec!["/ip4/192.0.2.2/tcp/4700".to_owned()]));
+    let row = lab.of(2).get(&Key::owned(Table::NODE, id(2), "")).unwrap();
+    lab.of(1).handle(now, Input::Message(id(3), Message::Rows(vec![codec::encode(&row)])));
+    let later = Now { ms: now.ms + 500, unix_ms: now.unix_ms + 500 };
+    assert_eq!(dials(lab.of(1), later), BTreeSet::from([id(2)]));
+}
+
+#[test]
+fn a_restarted_node_dials_all_its_peers_at_once() {
+    let lab = Lab::new(&[1, 2, 3]);
+    for former in lab.nodes.values() {
+        let setup = Setup { epoch: 2, ..former.setup().clone() };
+        let mut node = Node::new(setup, former.packed_rows().map(<[u8]>::to_vec), lab.now);
+        assert_eq!(dials(&mut node, lab.now).len(), 2);
+    }
+}
