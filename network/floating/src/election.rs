@@ -132,7 +132,7 @@ impl Election {
         self.renew_at.is_some()
     }
 
-    /// Returns true if a machine that is no candidate keeps answering for the address.
+    /// Returns true if a machine that sends no heartbeats keeps answering for the address.
     pub(crate) fn is_foreign(&self) -> bool {
         self.claimed.is_some_and(|(first, last)| last - first >= FOREIGN_MS)
     }

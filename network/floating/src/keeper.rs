@@ -51,12 +51,20 @@ pub struct Address {
     pub hook: Option<PathBuf>,
 }
 
+impl Address {
+    fn has_host(&self, host: Ipv4Addr) -> bool {
+        self.peers.contains(&host) || self.cut_off.contains(&host)
+    }
+}
+
 /// This node's state for one address.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct State {
     pub is_holder: bool,
     /// The reason why this node cannot hold the address.
     pub fault: Option<String>,
+    /// The host of another candidate that answers for the address, but sends no heartbeats.
+    pub unheard: Option<Ipv4Addr>,
 }
 
 #[derive(Debug)]
@@ -214,8 +222,8 @@ struct Seat {
     holder: Option<SocketAddr>,
     /// The machine that last claimed the address.
     claimant: link::Mac,
-    /// The MAC addresses of the hosts in [`Address::cut_off`] that have answered.
-    cut_off: BTreeMap<Ipv4Addr, link::Mac>,
+    /// The MAC addresses of the peers and of the hosts in [`Address::cut_off`] that have answered.
+    macs: BTreeMap<Ipv4Addr, link::Mac>,
     hook: Hook,
     /// The last failure, and the time until which it keeps this node from holding the address.
     fault: Option<(String, Ms)>,
@@ -230,7 +238,7 @@ impl Seat {
             link_at: 0,
             holder: None,
             claimant: [0; 6],
-            cut_off: BTreeMap::new(),
+            macs: BTreeMap::new(),
             hook: Hook::default(),
             fault: None,
         }
@@ -241,15 +249,17 @@ impl Seat {
             // A host that no longer hears the holder runs its own hook.
             self.hook.repeat();
         }
-        self.cut_off.retain(|host, _| address.cut_off.contains(host));
+        self.macs.retain(|host, _| address.has_host(*host));
         self.address = address;
     }
 
     fn state(&self) -> State {
-        let foreign = || format!("the machine {} answers for it", container::MacAddress(self.claimant));
-        let fault =
-            self.fault.as_ref().map(|(text, _)| text.clone()).or_else(|| self.election.is_foreign().then(foreign));
-        State { is_holder: self.election.is_holder(), fault }
+        let is_claimed = self.election.is_foreign();
+        let unheard = self.macs.iter().find(|(_, mac)| is_claimed && **mac == self.claimant).map(|(host, _)| *host);
+        let foreign = (is_claimed && unheard.is_none())
+            .then(|| format!("the machine {} answers for it", container::MacAddress(self.claimant)));
+        let fault = self.fault.as_ref().map(|(text, _)| text.clone()).or(foreign);
+        State { is_holder: self.election.is_holder(), fault, unheard }
     }
 
     fn read_claims(&mut self, now: Ms) {
@@ -260,12 +270,13 @@ impl Seat {
 
     fn record_claim(&mut self, now: Ms, claimed: IpAddr, mac: link::Mac) {
         if let IpAddr::V4(host) = claimed
-            && self.address.cut_off.contains(&host)
+            && self.address.has_host(host)
         {
-            self.cut_off.insert(host, mac);
+            self.macs.insert(host, mac);
         }
+        let is_cut_off = self.address.cut_off.iter().any(|host| self.macs.get(host) == Some(&mac));
         // A holder must notice every claim, because the LAN follows it.
-        let is_void = !self.election.is_holder() && self.cut_off.values().any(|known| *known == mac);
+        let is_void = !self.election.is_holder() && is_cut_off;
         if claimed == self.address.ip && self.address.hook.is_none() && !is_void {
             self.claimant = mac;
             self.election.claimed(now);
@@ -334,7 +345,8 @@ impl Seat {
             (Action::Release, Some(lan)) => route::address_remove(&mut host.netlink, lan.link.index, ip.into())?,
             (Action::Announce, Some(lan)) => lan.announce(ip),
             (Action::Probe, Some(lan)) => {
-                self.address.cut_off.iter().for_each(|other| lan.greet(*other));
+                let unknown = peers.iter().filter(|peer| !self.macs.contains_key(peer));
+                self.address.cut_off.iter().chain(unknown).for_each(|other| lan.greet(*other));
                 lan.probe(ip);
             }
             (Action::AskWitnesses, Some(lan)) => lan.gateways.iter().chain(peers).for_each(|other| lan.greet(*other)),
@@ -364,11 +376,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_is_taken_only_from_a_host_that_is_cut_off() {
+    fn an_address_is_taken_only_from_a_host_that_is_cut_off_and_a_peer_is_no_stranger() {
         let ip = IpAddr::from([10, 0, 0, 100]);
         let peer = Ipv4Addr::new(10, 0, 0, 2);
         let own = Own { rank: 1, fitness: Fitness::Fit, is_candidate: true, expects_witness: true, can_probe: true };
-        let takes = |cut_off: BTreeSet<Ipv4Addr>, owner: link::Mac| {
+        let compete = |cut_off: BTreeSet<Ipv4Addr>, owner: link::Mac| {
             let address = Address {
                 ip,
                 token: 1,
@@ -381,14 +393,16 @@ mod tests {
                 hook: None,
             };
             let mut seat = Seat::new(address, Election::new(0, false));
-            (1..100).map(|tick| tick * TICK_MS).any(|now| {
+            let takes = (1..200).map(|tick| tick * TICK_MS).any(|now| {
                 seat.record_claim(now, peer.into(), [2; 6]);
                 seat.record_claim(now, ip, owner);
                 seat.election.tick(now, own).contains(&Action::Take)
-            })
+            });
+            let State { fault, unheard, .. } = seat.state();
+            (takes, fault.is_some(), unheard)
         };
-        assert!(takes(BTreeSet::from([peer]), [2; 6]));
-        assert!(!takes(BTreeSet::from([peer]), [3; 6]), "another machine has it");
-        assert!(!takes(BTreeSet::new(), [2; 6]), "the holder is only late");
+        assert_eq!(compete(BTreeSet::from([peer]), [2; 6]), (true, false, None));
+        assert_eq!(compete(BTreeSet::from([peer]), [3; 6]), (false, true, None), "another machine has it");
+        assert_eq!(compete(BTreeSet::new(), [2; 6]), (false, false, Some(peer)), "only the heartbeats are lost");
     }
 }

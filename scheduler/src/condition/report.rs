@@ -64,6 +64,8 @@ pub enum Symptom {
     Overlap { text: String, is_wider: bool },
     /// This node cannot hold a floating address.
     Address { ip: IpAddr, error: String },
+    /// The candidate at `host` answers for a floating address, but its heartbeats do not arrive.
+    HolderUnheard { ip: IpAddr, host: IpAddr },
     /// A floating address has no holder, or several.
     Holders { ip: IpAddr, cause: String },
     /// Two consensus groups exist.

@@ -142,6 +142,7 @@ impl Keeper {
         let failed = |error: io::Error| State {
             is_holder: false,
             fault: Some(format!("failed to start the election: {error}")),
+            unheard: None,
         };
         let mut running = self.running();
         if running.is_none() {

@@ -518,9 +518,10 @@ impl DataPath {
             journal::note("address", Subject::Node(&context.me), &text);
         }
         context.facts.floating = held;
-        self.findings.extend(
-            states.into_iter().filter_map(|(ip, state)| Some(Symptom::Address { ip, error: brief(&state.fault?) })),
-        );
+        for (ip, state) in states {
+            self.findings.extend(state.fault.map(|fault| Symptom::Address { ip, error: brief(&fault) }));
+            self.findings.extend(state.unheard.map(|host| Symptom::HolderUnheard { ip, host: host.into() }));
+        }
     }
 
     /// Finds the newly published ports that a host process already listens on. Otherwise a service

@@ -4,8 +4,9 @@ use super::nodes::{about, free_space};
 use super::{Diagnosis, listed};
 use crate::condition::report::Symptom;
 use crate::condition::{Condition, Kind, Severity, SubjectType, TEXT_CHARS_MAX, one_line};
-use service::Node;
+use service::{Node, NodeLiveness};
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 impl Diagnosis<'_> {
     /// Adds a condition for each finding. Equal findings of several nodes become one.
@@ -37,6 +38,23 @@ impl Diagnosis<'_> {
     /// Returns true if a node misses a voter, which only a leader with a majority reports.
     fn has_leader_of_locks(&self) -> bool {
         self.findings().iter().any(|(_, finding)| matches!(finding.symptom, Symptom::LocksVoterMissing { .. }))
+    }
+
+    /// Describes a holder whose heartbeats do not reach `node`. They take no relay, so they can
+    /// fail while the path between the containers works.
+    fn unheard_holder(&self, node: &Node, ip: IpAddr, host: IpAddr) -> Condition {
+        let mut members = self.core.nodes().filter(|other| other.liveness != NodeLiveness::Left);
+        let holder = members.find(|other| other.facts.host_addresses.contains(&host));
+        let root = holder.and_then(|holder| match holder.liveness {
+            NodeLiveness::Alive => self.cut_off.get(&holder.id)?.get(&node.id),
+            _ => self.node_faults.get(&holder.id),
+        });
+        let name = node.name();
+        let other = holder.map_or_else(|| host.to_string(), |holder| holder.name().to_owned());
+        let cause = format!("{other} holds it, but its heartbeats do not reach {name}");
+        Condition::new(Kind::AddressFailing, SubjectType::Address.named(&ip.to_string()), &cause)
+            .remedy(&format!("repair the direct link between {other} and {name}, and open 4790/udp in both directions"))
+            .caused_by(root)
     }
 
     fn describe(&self, node: &Node, symptom: &Symptom) -> Option<Condition> {
@@ -87,6 +105,7 @@ impl Diagnosis<'_> {
                 Condition::new(Kind::AddressFailing, subject, &format!("{name} cannot hold it: {error}"))
                     .remedy(&format!("correct that on {name}, or remove the address: shoal address rm {ip}"))
             }
+            Symptom::HolderUnheard { ip, host } => self.unheard_holder(node, *ip, *host),
             Symptom::Holders { ip, cause } => {
                 Condition::new(Kind::AddressUnheld, SubjectType::Address.named(&ip.to_string()), cause)
                     .severity(Severity::Critical)

@@ -107,6 +107,18 @@ fn a_third_node_names_the_link_between_two_nodes_that_miss_each_other() {
 }
 
 #[test]
+fn a_broken_path_explains_the_lost_heartbeats_of_a_holder() {
+    let mut sim = Sim::serving(spec("a:1", 3));
+    let host = std::net::IpAddr::from([10, 0, 0, 2]);
+    let mut facts = sim.cores[2].as_ref().unwrap().nodes[&id(2)].facts.clone();
+    facts.host_addresses.insert(host);
+    sim.broadcast(|_| Event::Facts(id(2), facts.clone()));
+    let unheard = (0, Symptom::HolderUnheard { ip: [10, 0, 0, 100].into(), host });
+    assert_eq!(sim.diagnose(std::slice::from_ref(&unheard)), ["warning address-failing 10.0.0.100 []"]);
+    assert_eq!(sim.diagnose(&[unheard, (0, silent(2))]), ["warning path-broken n2 [web]"]);
+}
+
+#[test]
 fn a_full_disk_under_a_database_is_critical_on_every_node() {
     let mut sim = Sim::serving(with_volume("a:1", 1));
     let (home, _) = sim.first_instance();
