@@ -66,11 +66,9 @@ fn a_policy_is_followed_and_its_failures_are_alerts() {
     let config = repository.join("config");
     let intact = fs::read(&config).unwrap();
     fs::write(&config, vec![0; intact.len()]).unwrap();
-    let report = shows(store, &doctor, "backup-failed");
-    assert!(
-        report.contains("db.1 to mesh failed on n1") && report.contains("volume backup n1:data n1:log"),
-        "{report}"
-    );
+    // The backup of the mesh's state can fail first.
+    let report = shows(store, &doctor, "db.1 to mesh failed on n1");
+    assert!(report.contains("backup-failed") && report.contains("volume backup n1:data n1:log"), "{report}");
     shows(store, &["alert", "ls"], "BackupFailed");
     fs::write(&config, intact).unwrap();
     eventually("the conditions end", PATIENCE, || store.shoal(doctor).run().status.success().then_some(()));

@@ -161,7 +161,12 @@ fn a_replica_runs_while_its_volume_is_copied_and_a_cancelled_drain_cleans_up() {
     let waits = shoal(home, "node drain --move-volumes --wait-timeout 1s n1").deadline(PATIENCE).run().expect_code(4);
     expect_text(&waits.stderr, "db.1 keeps running while volume data is copied");
     let _ = home.shoal(["exec", &running, "touch", "/data/second"]).ok();
-    // An active node finishes the pass, but does not stop the replica.
+    // An active node begins no pass. It finishes one, but does not stop the replica.
+    let descriptors = format!("/proc/{}/fd", home.agent());
+    eventually("the pass waits for the lock", PATIENCE, || {
+        let mut files = fs::read_dir(&descriptors).ok()?.flatten().filter_map(|entry| fs::read_link(entry.path()).ok());
+        files.any(|file| file.ends_with("data/reading")).then_some(())
+    });
     let _ = shoal(home, "node activate n1").ok();
     drop(lock);
     eventually("the copy has arrived", PATIENCE, || (count() == 1).then_some(()));

@@ -270,9 +270,15 @@ impl Mesh {
         for node in &nodes[1..] {
             node.up(Some(&token));
         }
-        let mesh = Self { nodes, client, client_address, lan };
-        mesh.all_alive();
-        mesh
+        // `mesh up` can return before a node has described itself, which placement needs.
+        let is_ready = |view: &Value| view["liveness"] == "alive" && view["arch"] != "";
+        for node in &nodes {
+            eventually(&format!("{} can place replicas on every member", node.name), PATIENCE, || {
+                let views = node.json(&["node", "ls"]);
+                (views.as_array()?.iter().filter(|view| is_ready(view)).count() == nodes.len()).then_some(())
+            });
+        }
+        Self { nodes, client, client_address, lan }
     }
 
     /// Starts a further node on a host that is not on the switch, but can reach the first node.

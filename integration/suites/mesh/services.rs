@@ -90,10 +90,14 @@ fn placement_follows_constraints_and_reservations() {
 
     // Each of the three nodes has memory for only one 1500 MiB reservation, so the fourth replica
     // cannot be scheduled. The reason must be reported, even when a different node is asked.
-    let flags = ["--replicas", "4", "--reserve-memory", "1500m", "--wait", "--wait-timeout", "4s"];
-    let out = create(&mesh, 0, "big", &flags, &["sleep", "1000"]).expect_code(4);
-    assert!(out.stderr.contains("0/3 nodes fit big: 3 short of memory (need 1.465GiB"), "{}", out.stderr);
+    let flags = ["-d", "--replicas", "4", "--reserve-memory", "1500m"];
+    let _ = create(&mesh, 0, "big", &flags, &["sleep", "1000"]).expect_success();
     wait_for_spread(&mesh, "big", &[("n1", 1), ("n2", 1), ("n3", 1)]);
+    eventually("n1 knows why the fourth replica waits", PATIENCE, || {
+        first.shoal(["service", "explain", "big"]).ok().contains("3 short of memory").then_some(())
+    });
+    let out = first.shoal(["service", "wait", "--wait-timeout", "1s", "big"]).run().expect_code(4);
+    assert!(out.stderr.contains("0/3 nodes fit big: 3 short of memory (need 1.465GiB"), "{}", out.stderr);
     let text = mesh.nodes[2].shoal(["service", "explain", "big"]).ok();
     assert!(text.contains("3 short of memory"), "{text}");
     let _ = mesh.nodes[2].shoal(["service", "scale", "big=2", "--wait"]).deadline(SLOW).ok();

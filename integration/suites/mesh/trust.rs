@@ -1,7 +1,7 @@
 //! Tests what readers can see, and the recovery from a stolen node.
 
 use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE};
-use integration::Cmd;
+use integration::{Cmd, eventually};
 
 fn shoal(node: &Node, line: &str) -> Cmd {
     node.shoal(line.split(' '))
@@ -46,7 +46,9 @@ fn a_stolen_founder_is_evicted_with_the_thiefs_node_all_tokens_and_the_keys() {
     mesh.all_alive();
     let report = shoal(own, "mesh evict --compromised --keep n3 --evict-others --yes n1").ok();
     assert!(report.contains("\n  password\n") && report.contains("API tokens: 1"), "{report}");
-    assert_eq!(kept.json(&["mesh", "members"]).as_array().unwrap().len(), 2);
+    eventually("n3 knows of both evictions", PATIENCE, || {
+        (kept.json(&["mesh", "members"]).as_array()?.len() == 2).then_some(())
+    });
     assert_eq!(own.json(&["mesh", "token", "ls", "--api"]), serde_json::json!([]));
     assert!(!shoal(own, "route cert ca").ok().contains(old_root.trim()));
     let _ = shoal(stolen, "mesh leave --yes").ok();

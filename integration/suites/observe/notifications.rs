@@ -97,8 +97,11 @@ fn a_dead_host_and_a_crash_reach_every_kind_of_receiver() {
     assert_eq!(subjects.iter().filter(|subject| subject.contains("n3")).count(), 1, "{subjects:#?}");
     assert_eq!(inbox.find("/hook-hunter2", "Watchdog"), [] as [Value; 0]);
     for words in ["alert receiver ls -o json", "alert history", "mesh audit", "mesh doctor"] {
-        let output = n2.shoal(words.split(' ')).run();
-        assert!(output.stdout.contains("broken") && !format!("{output:?}").contains("hunter2"), "{output:?}");
+        eventually(&format!("`{words}` names the broken receiver"), PATIENCE, || {
+            let output = n2.shoal(words.split(' ')).run();
+            assert!(!format!("{output:?}").contains("hunter2"), "{output:?}");
+            output.stdout.contains("broken").then_some(())
+        });
     }
 }
 

@@ -195,6 +195,7 @@ fn pushes_survive_a_lost_member_and_retention_spares_what_services_need() {
     (0..3).for_each(|node| answers(node, 200));
     client.expect(403, 0, "POST", "/v2/prod/api/blobs/uploads/", b"");
 
+    await_links(&mesh.nodes[..3]);
     let (base, blobs) = test_image();
     let images = client.push_images(&base, &blobs);
     let count = base["layers"].as_array().unwrap().len() as u64 + 1;
