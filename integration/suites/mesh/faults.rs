@@ -296,11 +296,9 @@ fn mesh_recovers_when_all_nodes_crash_or_lose_power() {
     let mesh = Mesh::new();
     mesh.serve("web", 8093, 3);
     let store = Store::new(&mesh);
-    store.outlives_updates_crashes_and_its_host(&mesh);
     // With the class `hold`, the first node that restarts below does not replace the containers of
     // the others, even if it declares them down.
     mesh.set_partition_class("web", "hold");
-    // The store's checks took one host down temporarily. Wait until `web` has recovered from that.
     eventually("every replica runs once", SLOW, || (everywhere(&mesh, "web") == 3).then_some(()));
     let _ = mesh.nodes[0].shoal(["service", "wait", "web"]).deadline(SLOW).ok();
     let _ = mesh.nodes[0].shoal(["kv", "put", "color", "blue"]).ok();

@@ -56,6 +56,8 @@ const SLOW: &[&str] = &[
     "operator::faults_and_commands_lose_no_write_and_hide_no_outage",
     // The simulator or a unit test checks these decisions, and other tests run their features.
     "mesh::faults::nodes_are_not_overcommitted_and_crash_loops_back_off",
+    "mesh::homes::a_replica_keeps_its_volume_through_updates_a_crash_and_the_absence_of_its_host",
+    "mesh::spread::replicas_spread_again_after_all_hosts_were_off",
     "mesh::stack_plans::a_deploy_ends_at_a_crash_loop_with_its_count_and_its_error",
     "mesh::faults::service_updated_on_both_sides_of_a_partition_converges",
     "mesh::old_state::an_old_disk_image_brings_nothing_back",
