@@ -286,11 +286,11 @@ pub(crate) fn encode_snapshot(machine: &Machine) -> (SnapshotMeta, Vec<u8>) {
     (SnapshotMeta { last_log_id: machine.applied, last_membership: machine.membership.clone(), snapshot_id }, bytes)
 }
 
-/// Parses a snapshot that has arrived in parts. The ids of earlier builds have no checksum.
+/// Parses a snapshot that has arrived in parts, if it matches the checksum in its id.
 pub(crate) fn decode_snapshot(id: &str, bytes: &[u8]) -> Result<Machine, StoreError> {
     match id.split_once('-') {
-        Some((_, checksum)) if checksum != blake3::hash(bytes).to_hex().as_str() => Err(StoreError::Transfer),
-        _ => decode(bytes),
+        Some((_, checksum)) if checksum == blake3::hash(bytes).to_hex().as_str() => decode(bytes),
+        _ => Err(StoreError::Transfer),
     }
 }
 

@@ -78,9 +78,8 @@ impl Mesh {
     /// confirm in time, the result is `Durability::Local`.
     ///
     /// # Errors
-    /// Returns [`Error::Refused`] if another node owns the key, the key or body is too large, or
-    /// some member is too old to support the table. Returns [`Error::Disk`] if the local disk
-    /// fails and no peer stores the row.
+    /// Returns [`Error::Refused`] if another node owns the key, or the key or body is too large.
+    /// Returns [`Error::Disk`] if the local disk fails and no peer stores the row.
     pub async fn put(&self, key: Key, body: impl Into<Body>) -> Result<Written, Error> {
         self.begin(key, Some(body.into())).await?.await
     }

@@ -149,8 +149,8 @@ impl Engine {
     }
 
     /// Asks the container's monitor process to start a background `exec` process and to report its
-    /// exit. If the monitor is unreachable or too old for this request, starts the process
-    /// directly, and its exit is not reported.
+    /// exit. If the monitor is unreachable, starts the process directly, and its exit is not
+    /// reported.
     ///
     /// With `tty`, the runtime sends the pty master to the Unix socket `console` in `folder`.
     fn exec_detached(&self, container: &Container, folder: &Path, tty: bool, id: &str) -> Result<(), EngineError> {
