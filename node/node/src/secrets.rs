@@ -443,16 +443,19 @@ impl Secrets {
         self.keyring.import(keys).await
     }
 
-    /// Adds the keys of a backup to the mesh. The passphrase may be missing if this node already
-    /// has all of them.
-    pub(crate) async fn import_keys(&self, locked: LockedKeys, passphrase: Option<String>) -> Result<(), SecretError> {
+    /// Decrypts the keys of a backup. The passphrase may be missing if this node already has all of
+    /// them, and the result is then empty.
+    pub(crate) async fn unlock_keys(
+        &self,
+        locked: LockedKeys,
+        passphrase: Option<String>,
+    ) -> Result<Vec<MeshKey>, SecretError> {
         self.check_access().await?;
         let Some(passphrase) = passphrase else {
             let has_all = locked.ids.iter().all(|id| self.keyring.get(id).is_some());
-            return if has_all { Ok(()) } else { Err(SecretError::NoPassphrase) };
+            return if has_all { Ok(Vec::new()) } else { Err(SecretError::NoPassphrase) };
         };
-        let keys = crate::spawn_blocking(move || locked.unlock(&passphrase)).await.map_err(|_| mesh::Error::Stopped)?;
-        self.keyring.import(keys?).await
+        crate::spawn_blocking(move || locked.unlock(&passphrase)).await.map_err(|_| mesh::Error::Stopped)?
     }
 }
 

@@ -40,7 +40,8 @@ pub(crate) struct Backup {
 /// Restore the whole mesh from repositories, or only its definitions from a file
 ///
 /// With --from, services start after their volumes are back, and a repeated command continues an
-/// interrupted one. The entries of a file replace those of the mesh.
+/// interrupted one. The entries of a file replace those of the mesh, except for newer secrets and
+/// the history of stacks.
 #[derive(Debug, Args)]
 pub(crate) struct Restore {
     /// Path of the backup file (`-` for stdin)
@@ -48,6 +49,17 @@ pub(crate) struct Restore {
     file: Option<PathBuf>,
     #[command(flatten)]
     sources: Sources,
+    /// Also replace the secrets that have changed since the backup and, with --from, the
+    /// definitions, labels and volumes that the mesh already has
+    #[arg(long)]
+    replace: bool,
+    /// Also restore the registry's tags in a file whose images no live member has, because hosts
+    /// that join later will bring them
+    #[arg(long, conflicts_with = "from")]
+    all_tags: bool,
+    /// Print the steps of the restore, and change nothing
+    #[arg(long)]
+    dry_run: bool,
     #[command(flatten)]
     keys: FileKeys,
 }
@@ -74,8 +86,8 @@ pub(crate) fn backup(client: &Client, args: &Backup) -> Result<ExitCode, Error> 
 
 pub(crate) fn restore(client: &Client, args: &Restore) -> Result<ExitCode, Error> {
     match &args.file {
-        Some(file) => restore_from_file(client, file, &args.keys),
-        None => repository::restore(client, &args.sources),
+        Some(file) => restore_from_file(client, file, args),
+        None => repository::restore(client, &args.sources, args.replace, args.dry_run),
     }
 }
 
@@ -105,7 +117,8 @@ fn backup_to_file(client: &Client, file: &Path, args: &FileKeys) -> Result<(), E
     Ok(())
 }
 
-fn restore_from_file(client: &Client, file: &Path, args: &FileKeys) -> Result<ExitCode, Error> {
+fn restore_from_file(client: &Client, file: &Path, flags: &Restore) -> Result<ExitCode, Error> {
+    let Restore { keys: ref args, replace, all_tags, dry_run, file: _, sources: _ } = *flags;
     if is_stdio(file) && args.passphrase_file.as_deref().is_some_and(is_stdio) {
         return Err(Error::new("the backup and the passphrase cannot both come from stdin").code(2));
     }
@@ -122,16 +135,17 @@ fn restore_from_file(client: &Client, file: &Path, args: &FileKeys) -> Result<Ex
     let mut send = |passphrase: Option<String>| {
         document.extend(passphrase.map(|passphrase| ("passphrase".to_owned(), passphrase.into())));
         let body = Binary(serde_json::to_vec(&document).expect("the value serializes to JSON"));
-        client.call(&request::Restore { body })
+        client.call(&request::Restore { dry_run, replace, all_tags, body })
     };
     let mut answer = send(args.passphrase_file.as_deref().map(read_passphrase).transpose()?);
     if answer.as_ref().is_err_and(|error| error.status() == Some(ProblemKind::NeedsPassphrase as u16)) {
         answer = send(Some(prompt("Passphrase of the backup: ")?));
     }
-    let Restored { done, waiting, warnings, failures } = answer?;
-    println!("{} rows written", done.count.unwrap_or(0));
+    let Restored { done, planned, waiting, warnings, failures } = answer?;
+    planned.iter().for_each(|entry| println!("{}: would be restored", builder::excerpt::printable(entry)));
+    println!("{} rows {}", done.count.unwrap_or(0), if dry_run { "would be written" } else { "written" });
     warnings.iter().chain(&waiting).for_each(|line| eprintln!("WARNING: {line}"));
-    for (kind, FileView { name, .. }) in stored(client)?.into_iter().filter(|(_, view)| !view.has_key) {
+    for (kind, FileView { name, .. }) in stored(client)?.into_iter().filter(|(_, view)| !view.has_key && !dry_run) {
         eprintln!("WARNING: this node has no key for {kind} {name}; set it again: shoal {kind} update {name} FILE");
     }
     failures.iter().for_each(|line| eprintln!("shoal: {line}"));

@@ -24,12 +24,6 @@ pub(crate) struct Sources {
     /// Use these snapshots of the state or of volumes, and the newest ones for everything else
     #[arg(long, value_name = "ID[,ID...]", conflicts_with = "file")]
     snapshot: Option<String>,
-    /// Also replace the definitions, labels and volumes that the mesh already has
-    #[arg(long, conflicts_with = "file")]
-    replace: bool,
-    /// Print the steps of a restore from repositories, and change nothing
-    #[arg(long, conflicts_with = "file")]
-    dry_run: bool,
 }
 
 fn credentials() -> Option<Confidential> {
@@ -62,14 +56,14 @@ pub(super) fn backup(client: &Client, to: &BackupTarget) -> Result<ExitCode, Err
     finish(client.call_with_progress(&request::MeshBackup { progress: true, body }, print_steps))
 }
 
-pub(super) fn restore(client: &Client, sources: &Sources) -> Result<ExitCode, Error> {
-    let Sources { from, key_file, snapshot, replace, dry_run } = sources;
+pub(super) fn restore(client: &Client, sources: &Sources, replace: bool, dry_run: bool) -> Result<ExitCode, Error> {
+    let Sources { from, key_file, snapshot } = sources;
     let body = MeshRestoreAsk {
         from: from.iter().map(ToString::to_string).collect(),
         key: given_key(key_file.as_deref())?.map(Confidential),
         credentials: credentials(),
         snapshot: snapshot.clone(),
-        replace: *replace,
+        replace,
     };
-    finish(client.call_with_progress(&request::MeshRestore { dry_run: *dry_run, progress: true, body }, print_steps))
+    finish(client.call_with_progress(&request::MeshRestore { dry_run, progress: true, body }, print_steps))
 }

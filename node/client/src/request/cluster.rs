@@ -114,7 +114,14 @@ endpoints! {
         example: r#"{"passphrase": "several random words"}"#;
 
     /// Restore a backup; add the field `passphrase` to its JSON to restore its keys
-    Restore: Operator POST "/v1/restore" (Binary) => Restored where
+    Restore: Operator POST "/v1/restore" (Binary) => Restored, {
+        /// Return the plan and change nothing
+        dry_run: bool,
+        /// Also replace the secrets that have changed since the backup
+        replace: bool,
+        /// Also restore the tags of the registry whose images no live member has
+        all_tags: bool,
+    } where
         for_page: false,
         body_bytes_max: LARGE_BODY_BYTES_MAX;
 

@@ -241,6 +241,9 @@ pub struct VolumeView {
 pub struct Restored {
     #[serde(flatten)]
     pub done: Done,
+    /// The entries that a dry run would write, such as `service/web`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub planned: Vec<String>,
     /// One line for each volume whose data a replica waits for, with the next command.
     #[serde(default)]
     pub waiting: Vec<String>,

@@ -6,23 +6,25 @@
 
 mod accounts;
 mod jobs;
+mod newer;
 
 pub(super) use accounts::Robots;
 
 use super::context::{Call, Context, Operation};
-use super::{lock_group, services};
+use super::{lock_group, services, stacks};
 use crate::journal::{self, Subject};
 use crate::secrets::LockedKeys;
 use client::view::{BACKUP_KEYS, BackupAsk, Done, Restored};
 use client::{Binary, Problem, request};
+use newer::Present;
 use p2p::backup::Tables;
 use p2p::table::{Body as RowBody, Key, Row, Table};
 use scheduler::conflict::{LostVersion, settled};
 use scheduler::core::Core;
 use serde::Deserialize;
 use serde_json::{Map, Value};
-use service::stack::{ReleaseState, StackRow};
-use service::{Ms, Node, ServiceRow};
+use service::stack::{FileVersion, ReleaseState, StackRow};
+use service::{Ms, Node, ServiceRow, ServiceSpec};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -47,6 +49,15 @@ pub(super) struct Saved {
     pub(super) consistent_keys: Vec<locks::Command>,
     secret_keys: Option<LockedKeys>,
     passphrase: Option<String>,
+}
+
+/// The part of a backup that a restore writes.
+pub(super) struct Selection {
+    pub(super) rows: Vec<Row>,
+    /// The values that services get in place of the saved ones.
+    pub(super) rotated: Vec<FileVersion>,
+    /// One line for each part that is left out or changed.
+    pub(super) warnings: Vec<String>,
 }
 
 fn checksum(document: &Map<String, Value>) -> Value {
@@ -110,26 +121,60 @@ impl Operation for request::BackupWithKeys {
 
 impl Operation for request::Restore {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Restored, Problem> {
-        let Saved { tables, consistent_keys, secret_keys, passphrase } = Saved::read(self.body.0).await?;
-        // Import the encryption keys before restoring the tables. A wrong passphrase then fails the
-        // request before anything has changed.
-        if let Some(keys) = secret_keys {
-            context.worker.secrets().import_keys(keys, passphrase).await?;
-        }
+        let Self { dry_run, replace, all_tags, body } = self;
+        let Saved { tables, consistent_keys, secret_keys, passphrase } = Saved::read(body.0).await?;
+        let secrets = context.worker.secrets();
+        let keys = match secret_keys {
+            Some(keys) => secrets.unlock_keys(keys, passphrase).await?,
+            None => Vec::new(),
+        };
+        let is_same_mesh = tables.cluster == context.mesh.cluster();
         let wanted = tables.rows.iter().map(|row| row.key.clone()).collect();
         let repositories = crate::registry::saved::manifests(&tables.rows).into_keys().collect();
-        let (rows, mut warnings) = select_rows(context, tables, wanted, Robots::LeftOut).await?;
-        let restored = write_rows(context, call, rows, consistent_keys).await?;
-        warnings.extend(restored.warnings);
-        warnings.extend(complete_registry(context, repositories).await);
-        warnings.extend(unreadable_own_secrets(context).await?);
-        Ok(Restored {
-            waiting: waiting_volumes(context).await?,
-            warnings,
-            done: restored.done,
-            failures: restored.failures,
-        })
+        let Selection { mut rows, rotated, mut warnings } =
+            select_rows(context, tables, wanted, Robots::LeftOut, replace).await?;
+        if !all_tags {
+            warnings.extend(leave_out_absent_images(context, &mut rows, is_same_mesh).await?);
+        }
+        if !dry_run && !keys.is_empty() {
+            secrets.add_keys(keys).await?;
+        }
+        let mut restored = write_rows(context, call, rows, consistent_keys, &rotated, dry_run).await?;
+        warnings.append(&mut restored.warnings);
+        if !dry_run {
+            warnings.extend(complete_registry(context, repositories).await);
+            warnings.extend(unreadable_own_secrets(context).await?);
+            restored.waiting = waiting_volumes(context).await?;
+        }
+        Ok(Restored { warnings, ..restored })
     }
+}
+
+/// Removes the rows of the registry's images that no live member has, and returns a warning for
+/// each of their repositories.
+///
+/// In another mesh, the manifest is enough. A host that has it was a member, and the other former
+/// members would delete the blobs that they bring if the rows were missing.
+async fn leave_out_absent_images(
+    context: &Context,
+    rows: &mut Vec<Row>,
+    is_same_mesh: bool,
+) -> Result<Vec<String>, Problem> {
+    let mut warnings = Vec::new();
+    for (repository, manifests) in crate::registry::saved::manifests(rows) {
+        let absent = context.registry.absent(&repository, manifests, is_same_mesh).await;
+        let absent =
+            absent.map_err(|error| Problem::failed(format!("failed to find the images of {repository}: {error}")))?;
+        if !absent.is_empty() {
+            crate::registry::saved::remove_images(rows, &repository, &absent);
+            warnings.push(format!(
+                "{} images of registry repository {repository} are not restored, because no live member has them; push \
+                 them again. If other hosts have them, repeat the command with --all-tags before those join or start",
+                absent.len()
+            ));
+        }
+    }
+    Ok(warnings)
 }
 
 /// Lets the registry serve its restored rows. Returns a line for each repository that lacks content
@@ -158,14 +203,15 @@ async fn unreadable_own_secrets(context: &Context) -> Result<Option<String>, Pro
     }))
 }
 
-/// Returns the rows to write for the `wanted` keys, and a warning for each part that is left out or
-/// changed. It changes nothing.
+/// Selects the rows to write for the `wanted` keys, and changes nothing. With `replace`, saved
+/// secrets replace newer ones.
 pub(super) async fn select_rows(
     context: &Context,
     tables: Tables,
     mut wanted: BTreeSet<Key>,
     robots: Robots,
-) -> Result<(Vec<Row>, Vec<String>), Problem> {
+    replace: bool,
+) -> Result<Selection, Problem> {
     let Tables { cluster, mut rows, left_out } = tables;
     let is_same_mesh = cluster == context.mesh.cluster();
     let lost = left_out.iter().filter(|_| !is_same_mesh);
@@ -183,9 +229,24 @@ pub(super) async fn select_rows(
         warnings
             .push(format!("the rows of the table {} were not restored: those of this mesh are newer", Table::ACCOUNT));
     }
+    let present = Present { rows: present_rows(context, &rows).await?, is_same_mesh };
+    // A loss that a whole table lacks was acknowledged.
+    let knows_losses = is_same_mesh && !context.mesh.store_status().await?.is_incomplete;
+    for Row { key, body, .. } in &rows {
+        let stays = present.rows.get(key).is_some_and(|own| own.body == *body || key.table == Table::VOLUME_HOME);
+        if stays || (key.table == Table::LOSS && (knows_losses || context.mesh.was_deleted(key.clone()).await?)) {
+            wanted.remove(key);
+        }
+    }
+    present.keep_releases(&rows, &mut wanted);
+    let staying = present.keep_secrets(&rows, &mut wanted, replace, &mut warnings);
     let results = hold_jobs(context, &rows, &mut wanted, &mut warnings).await?;
     super::quotas::check_restore(context, &rows, &wanted).await?;
     rows.retain(|row| wanted.contains(&row.key));
+    let mut rotated = Vec::new();
+    for row in rows.iter_mut().filter(|row| row.key.table == Table::SERVICE) {
+        present.keep_versions(row, &staying, &mut rotated);
+    }
     for row in &rows {
         if row.key.table == Table::SERVICE
             && let Ok(saved) = row.body.parse::<ServiceRow>()
@@ -194,7 +255,18 @@ pub(super) async fn select_rows(
         }
     }
     rows.extend(results);
-    Ok((rows, warnings))
+    Ok(Selection { rows, rotated, warnings })
+}
+
+/// Returns the rows that the mesh has in the tables of `saved`.
+async fn present_rows(context: &Context, saved: &[Row]) -> Result<BTreeMap<Key, Row>, Problem> {
+    let tables: BTreeSet<Table> = saved.iter().map(|row| row.key.table).collect();
+    let mut present = BTreeMap::new();
+    for table in tables {
+        let rows = context.mesh.rows_with(table, "", true).await?;
+        present.extend(rows.into_iter().map(|row| (row.key.clone(), row)));
+    }
+    Ok(present)
 }
 
 /// Keeps jobs from running again. Removes one-off tasks from `wanted`, and returns the rows that
@@ -217,8 +289,7 @@ async fn hold_jobs(
             continue;
         }
         let Some(job) = saved.accept().ok().filter(|_| saved.spec.runs_once()) else { continue };
-        let stays = context.mesh.get(row.key.clone()).await?.is_some_and(|held| held.body == row.body);
-        if wanted.contains(&row.key) && !stays {
+        if wanted.contains(&row.key) {
             let before = rows.iter().find(|row| row.key == key).and_then(|row| row.body.parse().ok());
             let (held, warning) = jobs::hold(&(saved, job), before, &nodes, context.clock.unix_ms());
             warnings.extend(warning);
@@ -232,12 +303,15 @@ async fn hold_jobs(
     Ok(results)
 }
 
-/// Writes rows of [`select_rows`], and the consistent keys that are missing.
+/// Writes rows of a [`Selection`], and the consistent keys that are missing. A dry run only lists
+/// them, and checks the updates of services.
 pub(super) async fn write_rows(
     context: &Context,
     call: &Call,
     mut rows: Vec<Row>,
     consistent_keys: Vec<locks::Command>,
+    rotated: &[FileVersion],
+    dry_run: bool,
 ) -> Result<Restored, Problem> {
     // A service that still exists gets its saved spec as an update. Writing the saved rows
     // would erase its history and lower its generation, so that old failures count against the
@@ -261,24 +335,55 @@ pub(super) async fn write_rows(
         }
         !(exists && [Table::SERVICE, Table::SCALE, Table::ROLLOUT].contains(&row.key.table))
     });
-    let mut count = context.mesh.restore(rows, call.actor.clone()).await?;
+    let of_table = |table: Table| rows.iter().filter(move |row| row.key.table == table);
+    let with_history: BTreeSet<String> = of_table(Table::STACK).map(|row| row.key.id.clone()).collect();
+    let mut changed: Vec<ServiceSpec> =
+        of_table(Table::SERVICE).filter_map(|row| Some(row.body.parse::<ServiceRow>().ok()?.spec)).collect();
+    let mut count = rows.len();
+    let mut planned = Vec::new();
     let mut failures = Vec::new();
-    match lock_group::restore(context, consistent_keys).await {
-        Ok(written) => count += written,
-        Err(problem) => failures.push(format!("failed to restore the consistent keys: {}", problem.detail)),
+    if dry_run {
+        planned.extend(rows.iter().map(|row| row.key.to_string()));
+        let keys = consistent_keys.len();
+        planned.extend((keys > 0).then(|| format!("the missing ones of {keys} consistent keys")));
+    } else {
+        count = context.mesh.restore(rows, call.actor.clone()).await?;
+        match lock_group::restore(context, consistent_keys).await {
+            Ok(written) => count += written,
+            Err(problem) => failures.push(format!("failed to restore the consistent keys: {}", problem.detail)),
+        }
     }
     for saved in &updates {
-        match services::restore(context, call, saved).await {
+        match services::restore(context, call, saved, dry_run).await {
             Ok(None) => {}
             Ok(Some(view)) => {
                 count += 1;
+                planned.extend(dry_run.then(|| saved.key.to_string()));
+                changed.push(view.service.spec);
                 warnings.extend(view.warnings);
             }
             Err(problem) => failures.push(format!("failed to restore service {}: {}", saved.key.id, problem.detail)),
         }
     }
+    if !dry_run {
+        for (stack, names) in by_stack(&changed) {
+            // A history from the backup describes its services, unless they have got other values.
+            if !with_history.contains(&stack) || !rotated.is_empty() {
+                warnings.extend(stacks::record_restore(context, &stack, &names, rotated).await);
+            }
+        }
+    }
     let done = Done { subject: "backup".to_owned(), durability: None, count: Some(count) };
-    Ok(Restored { done, warnings, failures, waiting: Vec::new() })
+    Ok(Restored { done, planned, warnings, failures, waiting: Vec::new() })
+}
+
+/// Returns the names of the services in each stack.
+fn by_stack(specs: &[ServiceSpec]) -> BTreeMap<String, BTreeSet<String>> {
+    let mut all: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+    for (stack, spec) in specs.iter().filter_map(|spec| Some((spec.stack()?, spec))) {
+        all.entry(stack.to_owned()).or_default().insert(spec.name.clone());
+    }
+    all
 }
 
 /// Marks the open conflicts of a saved service as settled, as an update does. Otherwise a version

@@ -383,7 +383,12 @@ pub(super) async fn take_lost(context: &Context, call: &Call, id: &str) -> Resul
 
 /// Updates an existing service to the spec in `saved`, its row in a backup. Returns `None` if it
 /// already has that spec.
-pub(super) async fn restore(context: &Context, call: &Call, saved: &Row) -> Result<Option<ServiceView>, Problem> {
+pub(super) async fn restore(
+    context: &Context,
+    call: &Call,
+    saved: &Row,
+    dry_run: bool,
+) -> Result<Option<ServiceView>, Problem> {
     let refused = |detail: String| Problem::refused(detail);
     let Stored { row: before, outcome, is_paused: _ } = stored(context, &saved.key.id).await?;
     let saved = saved.body.parse::<ServiceRow>().ok().filter(|row| row.spec.name == before.spec.name);
@@ -400,7 +405,7 @@ pub(super) async fn restore(context: &Context, call: &Call, saved: &Row) -> Resu
     let is_current = before.accept().is_ok_and(|old| old.revision == service.revision);
     let state = (!is_current).then_some(RolloutState::Updating);
     let row = before.updated(saved.spec, outcome, context.clock.unix_ms());
-    let change = Change { before: &before, row: &row, service: &service, dry_run: false };
+    let change = Change { before: &before, row: &row, service: &service, dry_run };
     commit(context, call, change, state, Vec::new()).await.map(Some)
 }
 

@@ -19,6 +19,8 @@ mod store;
 mod undo;
 mod upload;
 
+pub(super) use direct::record_restore;
+
 use super::context::{Call, Context, Operation};
 use super::services::ServiceWrite as _;
 use super::{confine, secrets};

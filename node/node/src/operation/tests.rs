@@ -1,6 +1,7 @@
 //! Tests of operations on a real single-node mesh and scheduler, with a fake engine that runs no
 //! containers.
 
+mod backups;
 mod jobs;
 mod networks;
 mod releases;
@@ -144,6 +145,10 @@ fn create(body: ServiceSpec) -> request::ServiceCreate {
 
 fn update(body: ServiceSpec) -> request::ServiceUpdate {
     request::ServiceUpdate { name: body.name.clone(), generation: None, dry_run: false, resolve: Some(false), body }
+}
+
+fn restore(body: client::Binary) -> request::Restore {
+    request::Restore { dry_run: false, replace: false, all_tags: false, body }
 }
 
 fn patch(body: Value) -> request::NodePatch {

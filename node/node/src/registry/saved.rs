@@ -30,6 +30,14 @@ pub(crate) fn manifests(rows: &[Row]) -> BTreeMap<String, Manifests> {
     all
 }
 
+/// Removes the rows that name one of the manifests `digests` in `repository`.
+pub(crate) fn remove_images(rows: &mut Vec<Row>, repository: &str, digests: &BTreeSet<Digest>) {
+    rows.retain(|row| {
+        let is_own = row.key.table == Table::REGISTRY && hosted::repository_in(&row.key) == Some(repository);
+        !(is_own && row.body.parse::<Entry>().is_ok_and(|entry| digests.contains(&entry.digest)))
+    });
+}
+
 impl MeshRegistry {
     /// Returns a handle to this member's store. Garbage collection spares the blobs that it holds.
     pub(crate) async fn leased_store(&self) -> io::Result<Store> {
@@ -54,6 +62,34 @@ impl MeshRegistry {
         };
         let (census, lost) = self.on_disk(needs).await?;
         Ok((self.count(repository, census, false).await?, lost))
+    }
+
+    /// Returns those of the `manifests` that no live member has. With `needs_blobs`, also returns
+    /// those that lack a blob.
+    pub(crate) async fn absent(
+        &self,
+        repository: &str,
+        manifests: Manifests,
+        needs_blobs: bool,
+    ) -> io::Result<BTreeSet<Digest>> {
+        let name = ::registry::route::name(repository).map_err(io::Error::other)?;
+        let list = move |storage: &Storage| -> io::Result<BTreeMap<Digest, Census>> {
+            let mut needs: BTreeMap<Digest, Census> = BTreeMap::new();
+            for (digest, descriptor) in &manifests {
+                let census = needs.entry(*digest).or_default();
+                match content::manifest(storage, descriptor)? {
+                    Some(manifest) if needs_blobs => add_needs(census, storage, &name, &manifest)?,
+                    Some(_) => {}
+                    None => drop(census.insert(*digest, Held::default())),
+                }
+            }
+            Ok(needs)
+        };
+        let mut needs = self.on_disk(list).await?;
+        let all: Census = needs.values().flat_map(Census::clone).collect();
+        let counted = self.count(repository, all, false).await?;
+        needs.retain(|_, own| own.keys().any(|digest| counted.get(digest).is_some_and(|held| held.holders.is_empty())));
+        Ok(needs.into_keys().collect())
     }
 
     /// Copies the `manifests` of a backup into `store`, and those `listed` blobs that no live

@@ -71,7 +71,7 @@ impl Record {
 
     /// Parses a row. Returns `None` if it is malformed or has a newer format, or if the record's
     /// name does not match the row's key.
-    pub(super) fn parse(row: &Row) -> Option<Self> {
+    pub(crate) fn parse(row: &Row) -> Option<Self> {
         let record: Self = row.body.parse().ok()?;
         (record.v == FORMAT && row.key.id.strip_prefix(RECORDS) == Some(&record.name)).then_some(record)
     }

@@ -12,7 +12,7 @@ use super::{
 use crate::backups::Repository;
 use crate::backups::delegate::RestoreWork;
 use crate::backups::state::{Extent, SavedNode};
-use crate::operation::backup::{Robots, Saved, complete_registry, select_rows, write_rows};
+use crate::operation::backup::{Robots, Saved, Selection, complete_registry, select_rows, write_rows};
 use backup::{Filter, SnapshotInfo};
 use client::view::{MeshReport, MeshRestoreAsk, NodePatch};
 use client::{Problem, request};
@@ -20,6 +20,7 @@ use futures::StreamExt as _;
 use p2p::table::schema::InBackup;
 use p2p::table::{Body, Key, Row, Table};
 use scheduler::home;
+use service::stack::FileVersion;
 use service::{BackupTarget, Node, ServiceRow, VolumeHome};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -226,7 +227,8 @@ impl Restore<'_> {
         let context = self.context;
         let in_registry = crate::registry::saved::manifests(&saved.tables.rows).into_keys().collect();
         let wanted = self.select(&saved.tables.rows, withheld).await?;
-        let (rows, warnings) = select_rows(context, saved.tables, wanted, Robots::Restored).await?;
+        let Selection { rows, rotated, warnings } =
+            select_rows(context, saved.tables, wanted, Robots::Restored, self.facts.replace).await?;
         self.out.report.warnings.extend(warnings);
         let services = rows.iter().filter(|row| row.key.table == Table::SERVICE).count();
         let subject = format!("{services} services and {} other entries", rows.len() - services);
@@ -235,7 +237,7 @@ impl Restore<'_> {
                 rows.into_iter().partition(|row| row.key.table.in_backup() == InBackup::RestoredLast);
             let first = early.iter().filter(|row| row.key.table.in_backup() == InBackup::RestoredFirst);
             let first: Vec<Key> = first.map(|row| row.key.clone()).collect();
-            self.write(early, saved.consistent_keys).await?;
+            self.write(early, saved.consistent_keys, &rotated).await?;
             self.out.report.failures.extend(complete_registry(context, in_registry).await);
             // A node that saw a service before the home of its volume would start it on a new one,
             // and would repeat a job whose results it lacks.
@@ -246,13 +248,18 @@ impl Restore<'_> {
                 needed.extend(context.mesh.get(key).await?.map(|row| row.key));
             }
             await_rows(context, &self.facts.found, &needed).await?;
-            self.write(late, Vec::new()).await?;
+            self.write(late, Vec::new(), &rotated).await?;
         }
         self.out.step(subject, self.result(), None).await
     }
 
-    async fn write(&mut self, rows: Vec<Row>, consistent_keys: Vec<locks::Command>) -> Result<(), Problem> {
-        let restored = write_rows(self.context, self.out.call, rows, consistent_keys).await?;
+    async fn write(
+        &mut self,
+        rows: Vec<Row>,
+        consistent_keys: Vec<locks::Command>,
+        rotated: &[FileVersion],
+    ) -> Result<(), Problem> {
+        let restored = write_rows(self.context, self.out.call, rows, consistent_keys, rotated, false).await?;
         self.out.report.warnings.extend(restored.warnings);
         self.out.report.failures.extend(restored.failures);
         Ok(())

@@ -1,7 +1,7 @@
 //! The operations that change one service, and record the change as a release of its stack.
 //!
 //! `docker stack deploy` sends such changes one by one, so they join one release while it runs.
-//! Scaling and restarting a service are no releases.
+//! Scaling and restarting a service are no releases. The restore of a backup is one.
 
 use super::store::{self, Stored};
 use super::{may_release, release, services, start};
@@ -12,7 +12,7 @@ use client::request::{ServiceCreate, ServiceRemove, ServiceRollback, ServiceUpda
 use client::view::{Done, ServiceView, StackAction};
 use client::{Problem, ProblemKind};
 use scheduler::release::Driver;
-use service::stack::{ReleaseOrigin, ReleaseStep, StackRow};
+use service::stack::{FileVersion, ReleaseOrigin, ReleaseStep, StackRow};
 use service::{NodeId, ServiceRow, ServiceSpec};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -155,6 +155,51 @@ async fn record(
         *driver = Driver::default();
     }
     release::amend(context, &mut row, &definition, &release::describe(stack, action, name)).await?;
+    let stored = Stored::write(context, None, row, before.as_ref()).await?;
+    store::collect(context, before.as_ref(), &stored.row).await
+}
+
+/// Records that the restore of a backup has written the services `names` of `stack`, and has given
+/// them the values `rotated` in place of the saved ones. That release replaces a running one, which
+/// would undo the restore. Returns a warning if it fails.
+pub(in crate::operation) async fn record_restore(
+    context: &Context,
+    stack: &str,
+    names: &BTreeSet<String>,
+    rotated: &[FileVersion],
+) -> Option<String> {
+    // A label can hold any text.
+    service::check_name(stack).ok()?;
+    context.handle.barrier.pass().await;
+    let mut attempts = 1;
+    loop {
+        match Box::pin(store_restore(context, stack, names, rotated)).await.err()? {
+            problem if problem.kind == ProblemKind::Conflict && attempts < ATTEMPTS_MAX => attempts += 1,
+            problem => {
+                return Some(format!("failed to record the restore in the releases of stack {stack}: {problem}"));
+            }
+        }
+    }
+}
+
+async fn store_restore(
+    context: &Context,
+    stack: &str,
+    names: &BTreeSet<String>,
+    rotated: &[FileVersion],
+) -> Result<(), Problem> {
+    let (mut driver, before) = start::turn(context, stack).await?;
+    let last = before.as_ref().map(|it| &it.row);
+    let (mut row, definition) = release::open(context, stack, last, ReleaseOrigin::Direct, false).await?;
+    for ServiceRow { spec, generation, .. } in services(context, stack).await? {
+        if names.contains(&spec.name) && !spec.runs_once() {
+            let used = rotated.iter().filter(|it| spec.template.files.iter().any(|own| own.version == it.version));
+            used.for_each(|file| row.add_rotation(file.clone()));
+            row.steps.insert(spec.name, ReleaseStep { generation: Some(generation), ..ReleaseStep::default() });
+        }
+    }
+    *driver = Driver::default();
+    release::amend(context, &mut row, &definition, "restore a backup").await?;
     let stored = Stored::write(context, None, row, before.as_ref()).await?;
     store::collect(context, before.as_ref(), &stored.row).await
 }

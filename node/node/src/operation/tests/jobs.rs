@@ -52,7 +52,7 @@ async fn a_restore_repeats_no_task_and_keeps_the_log_of_a_job() {
     bench.call(request::JobResume { name: "job".to_owned() }).await.unwrap();
     let log = async || bench.context.mesh.get(Key::global(Table::ROLLOUT, "job")).await.unwrap().unwrap().body.0;
     let before = log().await;
-    bench.call(request::Restore { body }).await.unwrap();
+    bench.call(restore(body)).await.unwrap();
     assert!(bench.shown(&task.name).await.is_none());
     assert_eq!(log().await, before);
 }
@@ -64,7 +64,7 @@ async fn a_restored_global_job_does_not_run_on_the_new_nodes() {
     let body = old.call(request::Backup).await.unwrap();
     let new = Bench::start().await;
     new.eventually(async || new.context.handle.query(|core, _| core.nodes().count()).await == Some(1)).await;
-    let warnings = new.call(request::Restore { body }).await.unwrap().warnings;
+    let warnings = new.call(restore(body)).await.unwrap().warnings;
     assert!(warnings.iter().any(|line| line.contains("service update --force job")), "{warnings:?}");
     let row = new.context.mesh.get(Key::global(Table::ROLLOUT, "job")).await.unwrap().unwrap();
     let results: service::RolloutRow = row.body.parse().unwrap();
@@ -80,7 +80,7 @@ async fn a_restore_leaves_the_first_count_of_an_autoscaled_service_alone() {
     let body = bench.call(request::Backup).await.unwrap();
     bench.call(request::ServiceRemove { name: "web".to_owned() }).await.unwrap();
     bench.call(scaled(2)).await.unwrap();
-    assert!(bench.call(request::Restore { body }).await.unwrap().failures.is_empty());
+    assert!(bench.call(restore(body)).await.unwrap().failures.is_empty());
     assert_eq!(bench.shown("web").await.unwrap().spec.replicas(), Some(2));
 }
 

@@ -166,7 +166,7 @@ async fn a_restored_release_does_not_continue() {
     bench.call(deploy(&[("web", "a:1", 0)], json!({"on_failure": "rollback"}))).await.unwrap();
     let body = bench.call(request::Backup).await.unwrap();
     bench.call(request::StackRemove { name: "shop".into(), dry_run: false, progress: false }).await.unwrap();
-    bench.call(request::Restore { body }).await.unwrap();
+    bench.call(restore(body)).await.unwrap();
     assert!(!round(&bench.context, "shop").await);
     assert_eq!(bench.release_states().await, [ReleaseState::Failed]);
 }
@@ -179,9 +179,68 @@ async fn a_restore_keeps_to_the_quota_of_a_stack() {
     bench.call(deploy(&[("api", "a:1", 0)], json!({}))).await.unwrap();
     let quota = service::Quota { replicas: Some(2), ..Default::default() };
     bench.call(request::QuotaSet { stack: "shop".into(), body: quota }).await.unwrap();
-    let problem = bench.call(request::Restore { body }).await.unwrap_err();
+    let problem = bench.call(restore(body)).await.unwrap_err();
     assert!(problem.detail.contains("would exceed its quota"), "{problem}");
     assert!(bench.shown("web").await.is_none());
+}
+
+/// Deploys `a:1`, backs up, rotates the secret and deploys `a:2`. Returns the backup, and the
+/// versions of the secret.
+async fn back_up_and_go_on(bench: &Bench) -> (Vec<u8>, [String; 2]) {
+    bench.create_key().await;
+    bench.call(with_key("a:1", json!({}))).await.unwrap();
+    bench.end_releases().await;
+    let saved = bench.key_of("web").await;
+    let backup = bench.call(request::Backup).await.unwrap().0;
+    let rotated = bench.rotate("Yg==").await;
+    bench.end_releases().await;
+    bench.call(with_key("a:2", json!({}))).await.unwrap();
+    bench.end_releases().await;
+    (backup, [saved, rotated])
+}
+
+#[tokio::test]
+async fn a_restore_is_a_release_and_takes_a_rotation_back_only_on_request() {
+    let bench = Bench::start().await;
+    let (backup, [saved, rotated]) = back_up_and_go_on(&bench).await;
+    let run = async |dry_run: bool, replace: bool| {
+        let request = request::Restore { dry_run, replace, ..restore(client::Binary(backup.clone())) };
+        let restored = bench.call(request).await.unwrap();
+        assert_eq!(restored.failures, [""; 0]);
+        restored
+    };
+    let image = async || bench.shown("web").await.unwrap().spec.template.container.image;
+    let versions = async || {
+        [bench.key_of("web").await, bench.call(request::SecretGet { name: "key".into() }).await.unwrap().version]
+    };
+    let names = |warnings: &[String], text: &str| warnings.iter().any(|it| it.contains(text) && it.ends_with(" key"));
+
+    let plan = run(true, false).await;
+    assert_eq!(plan.planned, ["service/web"]);
+    assert!(names(&plan.warnings, "keep their present values"), "{:?}", plan.warnings);
+    assert_eq!((image().await.as_str(), bench.release_states().await.len()), ("a:2", 3));
+
+    run(false, false).await;
+    assert_eq!((image().await.as_str(), bench.release_states().await.len()), ("a:1", 4));
+    assert_eq!(versions().await, [rotated.as_str(); 2]);
+    assert_eq!(run(false, false).await.done.count, Some(0));
+    bench.roll_back(None).await;
+    assert_eq!(image().await, "a:2");
+
+    let warnings = run(false, true).await.warnings;
+    assert!(names(&warnings, "replace the present ones"), "{warnings:?}");
+    assert_eq!(versions().await, [saved.as_str(); 2]);
+}
+
+#[tokio::test]
+async fn a_removed_stack_returns_with_the_rotated_value_and_its_rollback_keeps_that() {
+    let bench = Bench::start().await;
+    let (backup, [_, rotated]) = back_up_and_go_on(&bench).await;
+    bench.call(request::StackRemove { name: "shop".into(), dry_run: false, progress: false }).await.unwrap();
+    bench.call(restore(client::Binary(backup))).await.unwrap();
+    assert_eq!(bench.key_of("web").await, rotated);
+    bench.roll_back(Some(1)).await;
+    assert_eq!(bench.key_of("web").await, rotated);
 }
 
 #[tokio::test]
