@@ -348,3 +348,34 @@ fn an_interrupted_restore_continues_and_no_replica_starts_empty() {
     assert!(!await_logs(first, "pinned", &["found 1"]).contains("EMPTY"));
     assert!(rest.stdout.contains("volume n2:agent: restored") && rest.stdout.contains("1 services"), "{rest:?}");
 }
+
+#[test]
+fn a_restore_records_its_losses_and_knows_the_last_backup() {
+    let files = Scratch::new("whole-mesh");
+    let start = || Mesh::of(vec![(Host::new("node").with_private_files(&[files.path()]), &[][..])]);
+    let old = start();
+    let create =
+        "service create -d --name db --stop-grace-period 0s -e SLOT=1 --backup 24h --backup-to /mnt/repository";
+    let mount = "type=volume,source=data,target=/data";
+    let _ = shoal(&old.nodes[0], create).args(["--mount", mount, rig::IMAGE, "sh", "-c", REPLICA]).ok();
+    await_logs(&old.nodes[0], "db", &["found 1"]);
+    back_up(&old.nodes[0], files.path());
+    old.nodes.iter().for_each(Node::kill);
+    drop(old);
+
+    let new = start();
+    let node = &new.nodes[0];
+    let await_output = |line: &str, text: &str| {
+        let shows = || shoal(node, line).run().stdout.contains(text).then_some(());
+        eventually(&format!("`{line}` shows {text}"), PATIENCE, shows);
+    };
+    let restore = restore_command(node, files.path());
+    let _ = restore.ok();
+    await_output("mesh doctor", "has taken the volume from snapshot");
+    await_output("service inspect --pretty db", "copies: 1");
+    await_logs(node, "db", &["found 1"]);
+    let _ = shoal(node, "service scale -d db=0").ok();
+    eventually("the replica has stopped", PATIENCE, || shoal(node, "ps -q").ok().is_empty().then_some(()));
+    let _ = restore.arg("--replace").ok();
+    await_output("mesh doctor", "its former data is kept as data.replaced-");
+}

@@ -74,6 +74,7 @@ const SLOW: &[&str] = &[
     "mesh::recovery::volumes_that_a_container_has_created_again_are_not_taken_for_the_lost_ones",
     "mesh::recovery::a_node_does_not_start_below_the_mount_point_of_its_data",
     "observe::notifications::a_promotion_is_mailed_and_outlasts_the_node_that_made_it",
+    "backups::whole_mesh::a_restore_records_its_losses_and_knows_the_last_backup",
     "backups::whole_mesh::a_member_backs_up_the_blobs_and_platforms_that_only_others_have",
     "backups::standby::a_standby_takes_over_from_a_home_whose_disk_hangs",
     "mesh::disks::replicas_and_an_update_leave_a_disk_that_hangs_just_before_they_are_placed",

@@ -4,7 +4,7 @@ use super::context::{Call, Context, Operation, durability_name};
 use client::view::Done;
 use client::{Problem, request};
 use p2p::table::{Body, Key, Table};
-use service::LossRow;
+use service::{LossRow, Ms, NodeId};
 use std::sync::Arc;
 
 /// Makes a loss a condition and an alert. Call this before the step that cannot be repeated after a
@@ -16,6 +16,15 @@ pub(super) async fn record(context: &Context, loss: &LossRow) -> Result<(), Prob
     context.confirm(Box::pin(async move { mesh.put(key, body).await })).await?;
     context.handle.barrier.pass().await;
     Ok(())
+}
+
+/// Describes the writes that a snapshot from `from_ms` has replaced in a volume of `node`. The
+/// volume `previous` still has them.
+pub(super) fn of_replacement(node: &NodeId, volume: &str, previous: &str, from_ms: Ms, now: Ms) -> LossRow {
+    let cause =
+        format!("a backup has replaced the volume; its former data is kept as {previous} (see `shoal volume ls`)");
+    let loss = LossRow::new(volume, &format!("{node} {now}"), cause, now.max(from_ms));
+    LossRow { from_ms: Some(from_ms), keeper: Some(node.clone()), volumes: [previous.to_owned()].into(), ..loss }
 }
 
 impl Operation for request::LossAcknowledge {

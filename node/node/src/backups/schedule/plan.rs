@@ -2,6 +2,7 @@
 
 use super::replicas::{Activity, Facts, Replica};
 use super::status::{Place, Status, Statuses};
+use backup::SnapshotInfo;
 use service::random::mix;
 use service::{BackupTarget, Ms, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -91,6 +92,16 @@ impl Backup {
         let parts: Vec<&str> = replica.volumes.iter().map(String::as_str).collect();
         let key = format!("backup/{}/{}", replica.service, hash(&format!("{slot}\n{target}\n{}", parts.join("\n"))));
         Self { key, replica: replica.clone(), target: target.clone() }
+    }
+
+    /// Returns true if a snapshot that `reader` has found in `target` is one of this backup. Each
+    /// node has folders of its own.
+    pub(super) fn has_made(&self, snapshot: &SnapshotInfo, target: &BackupTarget, reader: &NodeId) -> bool {
+        let Replica { service, slot, home, volumes, .. } = &self.replica;
+        *target == self.target
+            && (home == reader || !matches!(target, BackupTarget::Directory(_)))
+            && snapshot.owner.as_ref().is_some_and(|it| it.service == *service && slot.is_some() && it.slot == *slot)
+            && volumes.iter().all(|name| snapshot.volumes.contains_key(name))
     }
 }
 

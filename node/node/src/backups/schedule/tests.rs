@@ -296,3 +296,20 @@ fn two_backups_run_at_once_but_not_of_one_replica() {
     let tasks = world.due("n1", HOUR);
     assert!(!tasks[0].fits(tasks[..1].iter()) && tasks[1].fits(tasks[..1].iter()) && !tasks[2].fits(tasks[..2].iter()));
 }
+
+#[test]
+fn only_a_whole_snapshot_of_the_replica_in_its_own_target_counts_after_a_restore() {
+    let folder = service::BackupTarget::Directory("/mnt".to_owned());
+    let backup = super::plan::Backup { target: folder.clone(), ..World::new().plan("n1", 0).backups.remove(0) };
+    let snapshot = |slot, volume: &str| backup::SnapshotInfo {
+        owner: Some(backup::Owner { service: "db".to_owned(), slot: Some(slot), is_manual: true }),
+        volumes: [(volume.to_owned(), Default::default())].into(),
+        ..backup::SnapshotInfo::default()
+    };
+    let home = NodeId::from("n1");
+    assert!(backup.has_made(&snapshot(0, "data"), &folder, &home));
+    assert!(!backup.has_made(&snapshot(1, "data"), &folder, &home));
+    assert!(!backup.has_made(&snapshot(0, "log"), &folder, &home));
+    assert!(!backup.has_made(&snapshot(0, "data"), &service::BackupTarget::Mesh, &home));
+    assert!(!backup.has_made(&snapshot(0, "data"), &folder, &"n2".into()));
+}

@@ -5,7 +5,7 @@ use super::status::{Attempt, ERROR_CHARS_MAX, FailureKind, Place, Status, Succes
 use super::{Context, StateOutcome, read};
 use crate::backups::{Backups, Copies, Repository, quiet, unexpected};
 use crate::journal::{self, Subject};
-use backup::{Action, Error, ErrorKind, Filter, Hook, Outcome, Owner, Retention};
+use backup::{Action, Error, ErrorKind, Filter, Hook, Outcome, Owner, Retention, Saved, SnapshotInfo};
 use scheduler::condition::one_line;
 use service::{BackupTarget, Ms};
 use std::sync::Arc;
@@ -199,6 +199,22 @@ impl Backups {
             if replica.home == self.me && replica.volumes.iter().all(|name| saved.snapshot.volumes.contains_key(name)) {
                 self.record(key, self.attempt_of(target, copies, elapsed_ms(began))).await;
             }
+        }
+    }
+
+    /// Gives each replica without a known backup the newest of its `snapshots` in its target. Each
+    /// snapshot has an entry in `repositories`.
+    pub(crate) async fn count_earlier(&self, repositories: &[Repository], snapshots: &[SnapshotInfo]) {
+        self.handle.barrier.pass().await;
+        let Some(plan) = read(&self.mesh, &self.handle).await else { return };
+        for backup in &plan.backups {
+            let newest = (0..snapshots.len())
+                .filter(|at| backup.has_made(&snapshots[*at], &repositories[*at].destination.target, &self.me))
+                .max_by_key(|at| snapshots[*at].time_ms);
+            let Some(at) = newest.filter(|_| plan.status(backup).success.is_none()) else { continue };
+            let saved = Saved { snapshot: snapshots[at].clone(), read_bytes: 0, frozen_ms: 0 };
+            let copies = Copies { saved: vec![(repositories[at].clone(), saved)], wanted: 1, failures: Vec::new() };
+            self.record(&backup.key, self.attempt_of(&backup.target, &copies, 0)).await;
         }
     }
 

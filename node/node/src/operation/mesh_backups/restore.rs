@@ -10,9 +10,10 @@ use super::{
     problem, repositories, snapshots, some_of,
 };
 use crate::backups::Repository;
-use crate::backups::delegate::RestoreWork;
+use crate::backups::delegate::{Found, RestoreWork};
 use crate::backups::state::{Extent, SavedNode};
 use crate::operation::backup::{Robots, Saved, Selection, complete_registry, select_rows, write_rows};
+use crate::operation::losses;
 use backup::{Filter, SnapshotInfo};
 use client::view::{MeshReport, MeshRestoreAsk, NodePatch};
 use client::{Problem, request};
@@ -21,7 +22,7 @@ use p2p::table::schema::InBackup;
 use p2p::table::{Body, Key, Row, Table};
 use scheduler::home;
 use service::stack::FileVersion;
-use service::{BackupTarget, Node, ServiceRow, VolumeHome};
+use service::{BackupTarget, LossRow, Ms, Node, ServiceRow, VolumeHome};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -301,6 +302,17 @@ impl Restore<'_> {
     }
 }
 
+/// Describes the writes since `snapshot`. The volume `previous` has the data that the step has
+/// replaced.
+fn loss(step: &Step, snapshot: &SnapshotInfo, previous: Option<&str>, now: Ms) -> LossRow {
+    if let Some(previous) = previous {
+        return losses::of_replacement(&step.node, &step.name, previous, snapshot.time_ms, now);
+    }
+    let cause = format!("a restore of the mesh has taken the volume from snapshot {}", snapshot.short_id());
+    let loss = LossRow::new(&step.name, &format!("{} {}", step.node, snapshot.id), cause, now.max(snapshot.time_ms));
+    LossRow { from_ms: Some(snapshot.time_ms), ..loss }
+}
+
 /// Restores one volume and gives it to its replicas. Returns the volume with the replaced data.
 async fn volume(
     context: &Context,
@@ -320,6 +332,9 @@ async fn volume(
         let advise = |error| snapshots::advise(error, &facts.snapshots, (step.source.0, Some(&step.source.1)), ask);
         previous = context.backups.restore_on(&step.node, repository, work).await.map_err(advise)?;
     }
+    let was_empty = facts.found.get(&step.node).and_then(|all| all.get(&step.name)) == Some(&Found::Empty);
+    let loss = loss(step, snapshot, previous.as_deref().filter(|_| !was_empty), context.clock.unix_ms());
+    losses::record(context, &loss).await?;
     for before in step.homes.iter().filter(|row| row.node != step.node) {
         let mut row = home::adopt(before, &step.node, context.clock.unix_ms());
         row.left.retain(|id| facts.nodes.iter().any(|node| node.id == *id));
@@ -387,6 +402,58 @@ impl Operation for request::MeshRestore {
         if let Some(key) = key.filter(|_| !dry_run) {
             context.backups.install_key(&key, &call.actor).await.map_err(problem)?;
         }
+        // A backup may be due at once, and must not store a part of the mesh as its newest state.
+        if !dry_run && restore.out.report.failures.is_empty() {
+            context.backups.count_earlier(&restore.repositories, &restore.facts.snapshots).await;
+        }
         Ok(restore.out.report)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::backups::state::Manifest;
+    use service::NodeId;
+
+    #[test]
+    fn a_worker_gets_back_the_labels_of_operators_but_not_those_that_it_claimed() {
+        let worker = || {
+            let mut node = Node { is_worker: true, ..Node::default() };
+            node.facts.name = "w1".to_owned();
+            node
+        };
+        let labels = |key: &str| BTreeMap::from([(key.to_owned(), "yes".to_owned())]);
+        let mut old = worker();
+        old.facts.labels = labels("claimed");
+        old.policy.labels = labels("granted");
+        let stored = serde_json::to_vec(&Manifest::new(Vec::new(), vec![super::super::saved_node(&old)])).unwrap();
+        let saved = serde_json::from_slice::<Manifest>(&stored).unwrap().workers;
+        let mut warnings = Vec::new();
+        let mut new = [worker()];
+        let patch = NodePatch { label_add: labels("granted"), ..NodePatch::default() };
+        assert_eq!(relabel(&mut new, &saved, false, &mut warnings), [("w1".to_owned(), patch)]);
+        assert!(relabel(&mut new, &saved, false, &mut warnings).is_empty() && warnings.is_empty());
+        assert!(relabel(&mut [], &saved, false, &mut warnings).is_empty());
+        assert_eq!(warnings, ["no node is called w1, so none gets its labels granted=yes"]);
+    }
+
+    #[test]
+    fn each_restored_volume_is_one_loss_that_protects_the_replaced_data() {
+        let node = NodeId::new("n1");
+        let step = Step {
+            node: node.clone(),
+            node_name: "n1".to_owned(),
+            name: "data".to_owned(),
+            source: (0, "data".to_owned()),
+            is_done: false,
+            homes: Vec::new(),
+            unguarded: Vec::new(),
+        };
+        let snapshot = SnapshotInfo { id: "a".repeat(64), time_ms: 1, ..SnapshotInfo::default() };
+        let [first, repeated] = [2, 3].map(|now| loss(&step, &snapshot, None, now));
+        assert!(first.name == repeated.name && first.concerns("data") && first.from_ms == Some(1));
+        let replaced = loss(&step, &snapshot, Some("data.replaced-1"), 4);
+        assert!(replaced.name != first.name && replaced.is_kept_in(&node, "data.replaced-1"));
     }
 }

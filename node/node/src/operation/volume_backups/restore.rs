@@ -321,10 +321,7 @@ pub(super) async fn run(context: &Arc<Context>, who: &str, ask: VolumeRestoreAsk
 fn replaced_data(step: &Step, receivers: &[Replica], me: &NodeId, from_ms: Ms, now: Ms) -> Option<LossRow> {
     let previous = step.previous.as_ref()?;
     receivers.iter().flat_map(|replica| &replica.volumes).find(|held| held.local == step.name && !held.is_lost)?;
-    let cause =
-        format!("a backup has replaced the volume; its former data is kept as {previous} (see `shoal volume ls`)");
-    let loss = LossRow::new(&step.name, &format!("{me} {now}"), cause, now.max(from_ms));
-    Some(LossRow { from_ms: Some(from_ms), keeper: Some(me.clone()), volumes: [previous.clone()].into(), ..loss })
+    Some(losses::of_replacement(me, &step.name, previous, from_ms, now))
 }
 
 /// Makes this node the home of the restored volumes that the replica had lost.
