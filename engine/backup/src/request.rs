@@ -91,6 +91,8 @@ pub enum Action {
         replace: bool,
     },
     /// Restores `/mesh` into a folder that is empty or missing. Ends with `Outcome::Restored`.
+    ///
+    /// A damaged file in the folders of `/mesh` stays empty, so the caller must check each digest.
     RestoreMesh {
         snapshot: Option<String>,
         folder: PathBuf,

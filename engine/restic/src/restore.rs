@@ -3,7 +3,7 @@
 use crate::lock::{Lock, Mode, PATIENCE};
 use crate::repository::{Indexed, Repository, damage, damaged, nodes, walk};
 use crate::snapshots::{self, MESH, Snapshot, VOLUMES};
-use crate::unpack::unpack;
+use crate::unpack::{Extent, unpack};
 use crate::verify::check_tree;
 use backup::{Error, ErrorKind, Filter, Phase, Restored};
 use engine::EngineError;
@@ -57,8 +57,9 @@ pub(crate) fn volume(
     };
     let filter = Filter { volume: Some(volume.to_owned()), ..Filter::default() };
     let source = Source::open(repository, &filter, start, &[VOLUMES, volume])?;
-    let fill =
-        |folder: &Path| source.write(folder, false).map_err(|error| std::io::Error::other(repository.job.fail(error)));
+    let fill = |folder: &Path| {
+        source.write(folder, Extent::Whole).map_err(|error| std::io::Error::other(repository.job.fail(error)))
+    };
     let previous = if exists {
         Some(engine.replace_volume(name, fill).map_err(engine_error)?)
     } else {
@@ -76,12 +77,15 @@ pub(crate) fn mesh(
     is_shallow: bool,
 ) -> Result<Restored, Error> {
     let source = Source::open(repository, &Filter { mesh: true, ..Filter::default() }, start, &[MESH])?;
-    check_tree(&source.indexed, source.snapshot.tree, &mut HashSet::new())?;
+    if is_shallow {
+        check_tree(&source.indexed, source.snapshot.tree, &mut HashSet::new())?;
+    }
     let entries = std::fs::create_dir_all(folder).and_then(|()| std::fs::read_dir(folder));
     if entries.map_err(|error| Error::failed(format!("create {}", folder.display()), &error))?.next().is_some() {
         return Err(Error::new(ErrorKind::Exists, format!("{} is not empty", folder.display())));
     }
-    source.write(folder, is_shallow).inspect_err(|_| drop(std::fs::remove_dir_all(folder)))?;
+    let extent = if is_shallow { Extent::Shallow } else { Extent::Sound };
+    source.write(folder, extent).inspect_err(|_| drop(std::fs::remove_dir_all(folder)))?;
     Ok(Restored { snapshot: source.snapshot.info, bytes: repository.job.bytes(), previous: None })
 }
 
@@ -116,15 +120,15 @@ impl<'a> Source<'a> {
         Ok(Self { repository, indexed, snapshot, root, _lock: lock })
     }
 
-    fn write(&self, folder: &Path, is_shallow: bool) -> Result<(), Error> {
+    fn write(&self, folder: &Path, extent: Extent) -> Result<(), Error> {
         let mut total = 0u64;
         if let Some(tree) = self.root.subtree {
             walk(&self.indexed, tree, |_, _, node| {
                 total = total.saturating_add(node.meta.size);
-                self.repository.job.check().map(|()| !is_shallow)
+                self.repository.job.check().map(|()| extent.enters(&self.indexed, node))
             })?;
         }
         self.repository.job.begin(Phase::Restoring, total);
-        unpack(&self.indexed, &self.repository.job, &self.root, folder, is_shallow)
+        unpack(&self.indexed, &self.repository.job, &self.root, folder, extent)
     }
 }

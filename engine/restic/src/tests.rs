@@ -164,6 +164,32 @@ fn a_state_takes_the_linked_files_from_its_parent() {
 }
 
 #[test]
+fn a_state_restores_without_its_damaged_images_but_not_without_its_documents() {
+    let bench = Bench::new();
+    let source = bench.file("data", "");
+    let save = || bench.run(Action::BackUpMesh { folder: source.clone(), parent: None }).unwrap();
+    fs::create_dir(source.join("images")).unwrap();
+    bench.write("images/damaged", 90_000);
+    save();
+    let expected = [bench.write("tables", 20_000), bench.write("images/sound", 20_000), Vec::new()];
+    save();
+    let restore = |name: &str, is_shallow: bool| {
+        let folder = bench.scratch.path().join(name);
+        let outcome = bench.run(Action::RestoreMesh { snapshot: None, folder: folder.clone(), is_shallow });
+        let read = |path: &str| fs::read(folder.join(path)).unwrap();
+        outcome.map(|_| ["tables", "images/sound", "images/damaged"].map(read) == expected).map_err(|it| it.kind)
+    };
+    corrupt(&bench.stored(Kind::Pack)[0]);
+    assert_eq!(restore("corrupt", false), Ok(true));
+    // The verification takes the blob out of the index.
+    assert_eq!(bench.run(VERIFY).unwrap_err().kind, ErrorKind::Damaged);
+    assert_eq!(restore("missing", false), Ok(true));
+    assert_eq!(restore("shallow", true), Err(ErrorKind::Damaged), "no later state may inherit the file");
+    fs::remove_file(&bench.stored(Kind::Pack)[0]).unwrap();
+    assert_eq!(restore("documents", false), Err(ErrorKind::Damaged));
+}
+
+#[test]
 fn an_emptied_volume_is_backed_up_only_once_it_is_adopted() {
     let bench = Bench::new();
     bench.write("rows", 10);
@@ -401,8 +427,14 @@ fn a_hostile_tree_writes_nothing_outside() {
         let root = Node { subtree: Some(file.unwrap().tree), ..node("root", NodeType::Dir) };
         let folder = tempfile::tempdir_in(bench.scratch.path()).unwrap();
         assert!(
-            crate::unpack::unpack(&repository.indexed().unwrap(), &repository.job, &root, folder.path(), false)
-                .is_err()
+            crate::unpack::unpack(
+                &repository.indexed().unwrap(),
+                &repository.job,
+                &root,
+                folder.path(),
+                crate::unpack::Extent::Whole
+            )
+            .is_err()
         );
         assert_eq!(fs::read_dir(&outside).unwrap().count(), 0);
     }

@@ -7,8 +7,8 @@ use crate::backend::TRANSFERS;
 use crate::cipher::OVERHEAD_BYTES;
 use crate::job::Job;
 use crate::node;
-use crate::repository::{Indexed, blob, damage, walk};
-use backup::Error;
+use crate::repository::{Indexed, blob, damage, nodes, walk};
+use backup::{Error, ErrorKind};
 use kernel::sync::locked;
 use rustic_core::DataId;
 use rustic_core::repofile::{BlobType, Node, NodeType};
@@ -22,6 +22,7 @@ use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, mpsc};
 
 /// A block of zeros of this size becomes a hole.
@@ -32,11 +33,45 @@ const QUEUED_MAX: usize = 32;
 const RESERVE_BYTES: u64 = 256 << 20;
 const DIRECTORY: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
 
+/// The part of a tree to write.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Extent {
+    Whole,
+    /// The directories at the top stay empty.
+    Shallow,
+    /// A damaged file or directory stays empty, except for the files at the top.
+    Sound,
+}
+
+impl Extent {
+    /// Returns true if the content of a directory is written.
+    pub(crate) fn enters(self, indexed: &Indexed, node: &Node) -> bool {
+        match self {
+            Self::Whole => true,
+            Self::Shallow => false,
+            Self::Sound => node.subtree.is_none_or(|tree| nodes(indexed, tree).is_ok()),
+        }
+    }
+}
+
 /// A file whose content is being written. The last writer sets its metadata.
 struct Pending {
     file: File,
     folder: Arc<OwnedFd>,
     node: Node,
+    may_stay_empty: bool,
+    is_damaged: AtomicBool,
+}
+
+impl Pending {
+    /// Returns `error`, unless it is damage that this file may have.
+    fn tolerate(&self, error: Error) -> Result<(), Error> {
+        if !self.may_stay_empty || error.kind != ErrorKind::Damaged {
+            return Err(error);
+        }
+        self.is_damaged.store(true, Relaxed);
+        Ok(())
+    }
 }
 
 struct Piece {
@@ -50,9 +85,8 @@ fn failed<E: Into<io::Error>>(node: &Node) -> impl FnOnce(E) -> Error {
     move |error| Error::failed(format!("restore {:?}", node.name), &error.into())
 }
 
-/// Gives the directory `path` the content and the metadata of the directory `root`. With
-/// `is_shallow`, the directories in it stay empty.
-pub(crate) fn unpack(indexed: &Indexed, job: &Job, root: &Node, path: &Path, is_shallow: bool) -> Result<(), Error> {
+/// Gives the directory `path` the content and the metadata of the directory `root`.
+pub(crate) fn unpack(indexed: &Indexed, job: &Job, root: &Node, path: &Path, extent: Extent) -> Result<(), Error> {
     let tree =
         root.subtree.filter(|_| root.is_dir()).ok_or_else(|| damage(format!("{:?} is no directory", root.name)))?;
     // Each level holds a descriptor, and a volume may be deeper than the usual limit of 1,024.
@@ -71,8 +105,11 @@ pub(crate) fn unpack(indexed: &Indexed, job: &Job, root: &Node, path: &Path, is_
                 }
             });
         }
-        let mut walker = Walker { indexed, job, top: top.clone(), open: Vec::new(), links: HashMap::new(), pieces };
-        let walked = walk(indexed, tree, |depth, path, node| walker.visit(depth, path, node).map(|()| !is_shallow));
+        let mut walker =
+            Walker { indexed, job, extent, top: top.clone(), open: Vec::new(), links: HashMap::new(), pieces };
+        let walked = walk(indexed, tree, |depth, path, node| {
+            walker.visit(depth, path, node).map(|()| extent.enters(indexed, node))
+        });
         let _ = walked.and_then(|()| walker.leave(0)).map_err(|error| job.fail(error));
     });
     job.check()?;
@@ -83,6 +120,7 @@ pub(crate) fn unpack(indexed: &Indexed, job: &Job, root: &Node, path: &Path, is_
 struct Walker<'a> {
     indexed: &'a Indexed,
     job: &'a Job,
+    extent: Extent,
     top: Arc<OwnedFd>,
     /// The directories between `top` and the current entry.
     open: Vec<(Arc<OwnedFd>, Node)>,
@@ -137,11 +175,16 @@ impl Walker<'_> {
     fn file(&self, folder: Arc<OwnedFd>, node: &Node) -> Result<(), Error> {
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
         let file = fs::openat(&folder, &*node.name(), flags, Mode::RUSR | Mode::WUSR).map_err(failed(node))?.into();
-        let pending = Arc::new(Pending { file, folder, node: node.clone() });
+        let may_stay_empty = self.extent == Extent::Sound && !self.open.is_empty();
+        let is_damaged = AtomicBool::new(false);
+        let pending = Arc::new(Pending { file, folder, node: node.clone(), may_stay_empty, is_damaged });
         let mut offset = 0;
         for id in node.content.iter().flatten() {
-            let lost = |_| damage(format!("a part of {:?} is missing", node.name));
-            let place = self.indexed.get_index_entry(id).map_err(lost)?.location;
+            let Ok(entry) = self.indexed.get_index_entry(id) else {
+                pending.tolerate(damage(format!("a part of {:?} is missing", node.name)))?;
+                break;
+            };
+            let place = entry.location;
             let length =
                 place.uncompressed_length.map_or_else(|| place.length.saturating_sub(OVERHEAD_BYTES), u32::from);
             // The receiver outlives the walk.
@@ -154,13 +197,15 @@ impl Walker<'_> {
 }
 
 fn write(indexed: &Indexed, job: &Job, piece: Piece) -> Result<(), Error> {
-    let bytes = blob(indexed, BlobType::Data, &piece.id)?;
-    if bytes.len() != piece.length as usize {
-        return Err(damage(format!("blob {} has the wrong length", piece.id)));
+    match blob(indexed, BlobType::Data, &piece.id) {
+        Ok(bytes) if bytes.len() == piece.length as usize => {
+            check_space(&piece.to.file, bytes.len() as u64).map_err(failed(&piece.to.node))?;
+            write_sparse(&piece.to.file, piece.offset, &bytes).map_err(failed(&piece.to.node))?;
+            job.advance(bytes.len());
+        }
+        Ok(_) => piece.to.tolerate(damage(format!("blob {} has the wrong length", piece.id)))?,
+        Err(error) => piece.to.tolerate(error)?,
     }
-    check_space(&piece.to.file, bytes.len() as u64).map_err(failed(&piece.to.node))?;
-    write_sparse(&piece.to.file, piece.offset, &bytes).map_err(failed(&piece.to.node))?;
-    job.advance(bytes.len());
     finish(job, piece.to)
 }
 
@@ -192,8 +237,12 @@ fn write_sparse(file: &File, offset: u64, bytes: &[u8]) -> io::Result<()> {
 }
 
 fn finish(job: &Job, pending: Arc<Pending>) -> Result<(), Error> {
-    Arc::into_inner(pending)
-        .map_or(Ok(()), |Pending { folder, node, .. }| set_metadata(job, &folder, &node.name(), &node))
+    let Some(Pending { file, folder, node, is_damaged, .. }) = Arc::into_inner(pending) else { return Ok(()) };
+    if is_damaged.into_inner() {
+        job.warn(format!("{:?} is damaged, and stays empty", node.name));
+        file.set_len(0).map_err(failed(&node))?;
+    }
+    set_metadata(job, &folder, &node.name(), &node)
 }
 
 /// Sets the owner first, because that clears setuid and the file's capabilities.

@@ -139,6 +139,25 @@ impl Staging {
         Layout::open(&self.0.join(IMAGES))
     }
 
+    /// Turns the blobs that the repository has lost into a gap. Their files are empty or missing.
+    fn note_damage(&self, manifest: &mut Manifest) -> io::Result<()> {
+        // The marker of the layout is often in one pack with the oldest blobs.
+        let marker = self.0.join(IMAGES).join("oci-layout");
+        if fs::symlink_metadata(self.0.join(IMAGES))?.is_dir() {
+            kernel::file::absent(fs::remove_file(&marker))?;
+            fs::write(&marker, r#"{"imageLayoutVersion":"1.0.0"}"#)?;
+        }
+        let layout = self.images().map_err(io::Error::other)?;
+        let count = manifest.blobs.len();
+        manifest.blobs.retain(|digest| {
+            layout.find_blob(digest).ok().flatten().is_some_and(|(_, size)| size > 0 || digest.matches(&[]))
+        });
+        let lost = count - manifest.blobs.len();
+        let advice = "push or load those again, or repeat the command with --snapshot and another copy of the state";
+        manifest.gaps.extend((lost > 0).then(|| format!("{lost} damaged blobs of images; {advice}")));
+        Ok(())
+    }
+
     /// Writes the documents, and a link for each blob that the parent has.
     fn write(
         &self,
@@ -313,7 +332,8 @@ impl Backups {
         Ok(StoredState { snapshot: saved.snapshot, is_new: true, gaps })
     }
 
-    /// Reads a snapshot of the state. Fails if the repository lacks any of its data.
+    /// Reads a snapshot of the state. A damaged blob becomes a gap if the images are read, and is
+    /// otherwise an error.
     pub(crate) async fn load_state(
         &self,
         repository: &Repository,
@@ -334,7 +354,11 @@ impl Backups {
             for name in [TABLES, MANIFEST, IMAGES] {
                 fs::rename(staging.0.join("mesh").join(name), staging.0.join(name))?;
             }
-            Ok((staging.read()?, staging))
+            let mut state = staging.read()?;
+            if extent == Extent::WithImages {
+                staging.note_damage(&mut state.manifest)?;
+            }
+            Ok((state, staging))
         });
         read.await.map_err(io::Error::other).flatten().map_err(|error: io::Error| {
             Error::new(ErrorKind::Damaged, format!("failed to read the state in {}: {error}", repository.name))
@@ -358,6 +382,22 @@ mod tests {
         assert_ne!(first, of(r#"{"rows": ["a", "c"]}"#, &[]));
         assert_ne!(first, of(r#"{"rows": ["a", "b"], "consistent_keys": []}"#, &[]));
         assert_ne!(first, of(r#"{"rows": ["a", "b"]}"#, &["an image"]));
+    }
+
+    #[test]
+    fn a_damaged_blob_becomes_a_gap_and_a_damaged_marker_does_no_harm() {
+        let folder = tempfile::tempdir().unwrap();
+        let staging = Staging(folder.path().join("staging"));
+        let layout = Layout::create(&staging.0.join(IMAGES)).unwrap();
+        let [sound, empty, damaged, missing] = ["a", "", "b", "c"].map(|text| Digest::sha256(text.as_bytes()));
+        for (digest, content) in [(sound, "a"), (empty, ""), (damaged, "")] {
+            fs::write(layout.blob_path(&digest), content).unwrap();
+        }
+        fs::write(layout.path().join("oci-layout"), "").unwrap();
+        let mut manifest = Manifest { blobs: [sound, empty, damaged, missing].into(), ..Manifest::default() };
+        staging.note_damage(&mut manifest).unwrap();
+        assert_eq!(manifest.blobs, BTreeSet::from([sound, empty]));
+        assert!(manifest.gaps[0].starts_with("2 damaged blobs"));
     }
 
     #[test]

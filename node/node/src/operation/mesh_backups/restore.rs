@@ -14,7 +14,7 @@ use crate::backups::delegate::{Found, RestoreWork};
 use crate::backups::state::{Extent, SavedNode};
 use crate::operation::backup::{Robots, Saved, Selection, complete_registry, select_rows, write_rows};
 use crate::operation::losses;
-use backup::{Filter, SnapshotInfo};
+use backup::{ErrorKind, Filter, SnapshotInfo};
 use client::view::{MeshReport, MeshRestoreAsk, NodePatch};
 use client::{Problem, request};
 use futures::StreamExt as _;
@@ -357,7 +357,12 @@ impl Operation for request::MeshRestore {
             return Err(Problem::not_found(format!("found no snapshot of the state of a mesh; {hint}")));
         };
         let extent = if dry_run { Extent::Documents } else { Extent::WithImages };
-        let loaded = call.while_connected(context.backups.load_state(&sources[at], &snapshots[at].id, extent)).await?;
+        let id = &snapshots[at].id;
+        let mut loaded = call.while_connected(context.backups.load_state(&sources[at], id, extent)).await?;
+        if dry_run && loaded.as_ref().is_err_and(|error| error.kind == ErrorKind::Damaged) {
+            // Only reading the images tells whether the damage ends there.
+            loaded = call.while_connected(context.backups.load_state(&sources[at], id, Extent::WithImages)).await?;
+        }
         let (state, staging) = loaded.map_err(|error| snapshots::advise(error, &snapshots, (at, None), &ask))?;
         let key = ask.key.as_ref().map(|key| backup::Key::new(&key.0));
         let keys = context.backups.unlock_state(&state, key.as_ref()).await.map_err(problem)?;
