@@ -71,10 +71,26 @@ fn mesh(files: &Scratch) -> Mesh {
     Mesh::of((0..3).map(|_| (Host::new("node").with_private_files(&[files.path()]), &[][..])).collect())
 }
 
+/// Fails if the node stores something whose place in a backup nobody has decided.
+fn assert_all_files_are_declared(node: &Node) {
+    let reference = include_str!("../../../docs/reference/backups.md");
+    let section = reference.split("\n### ").find(|it| it.starts_with("The files of a node")).unwrap();
+    for folder in ["", "mesh/"] {
+        for entry in fs::read_dir(node.host.root().join("data").join(folder)).unwrap() {
+            let path = format!("{folder}{}", entry.unwrap().file_name().to_string_lossy());
+            // Drafts and probes are hidden, and a full log gets a number.
+            let is_exempt = path == "mesh" || path[folder.len()..].starts_with('.');
+            let is_declared = section.contains(&format!("`{}`", path.trim_end_matches(".1")));
+            assert!(is_exempt || is_declared, "say in docs/reference/backups.md whether a backup holds {path}");
+        }
+    }
+}
+
 /// Backs up to a folder that only `node` has, and copies it and the key to `files`.
 fn back_up(node: &Node, files: &Path) -> String {
     fs::write(files.join("key"), shoal(node, "volume recovery-key").ok()).unwrap();
     let output = shoal(node, "mesh backup --to /mnt/repository").ok();
+    assert_all_files_are_declared(node);
     let _ = node.host.cmd("cp").args(["-a", "/mnt/repository"]).arg(files).ok();
     output
 }

@@ -96,6 +96,26 @@ impl State {
         self.keys.list(prefix).filter(move |(key, _)| is_for_nodes || !key.starts_with(NODE_KEYS))
     }
 
+    /// Returns the part of the state that a backup holds: the keys that no session holds.
+    pub fn saved_keys(&self) -> impl Iterator<Item = (&String, &Entry)> {
+        // A new field must be saved, or be named here as one that ends with its mesh. Sessions and
+        // locks belong to running programs, and the other fields to the log.
+        let Self {
+            keys,
+            sessions: _,
+            locks: _,
+            delays: _,
+            delayed_keys: _,
+            index: _,
+            session_index: _,
+            lock_index: _,
+            delays_started: _,
+            outcomes: _,
+            requests: _,
+        } = self;
+        keys.list("").filter(|(_, entry)| entry.session.is_none())
+    }
+
     /// Returns a number of at least 1 that grows whenever the key is written or deleted.
     pub fn key_index(&self, key: &str) -> u64 {
         self.keys.key_index(key)

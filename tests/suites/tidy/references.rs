@@ -1,4 +1,5 @@
-//! Checks that documents and code refer only to files and headings that exist.
+//! Checks that documents and code refer only to files and headings that exist, and that the
+//! reference of backups names every stored file.
 
 use super::layers::FOLDERS;
 use super::{documents, files, manifest, none, sources, top};
@@ -83,4 +84,21 @@ fn sources_name_existing_documents() {
         }
     }
     none("sources name documents that do not exist", &found);
+}
+
+#[test]
+fn each_format_in_the_data_directory_has_a_place_in_a_backup() {
+    let read = |path: &str| fs::read_to_string(top().join(path)).expect("the document exists");
+    let backups = read("docs/reference/backups.md");
+    let section = backups.split("\n### ").find(|it| it.starts_with("The files of a node")).expect("the section exists");
+    let formats = read("docs/internals/formats.md");
+    let mut found = Vec::new();
+    for path in formats.split('`').filter_map(|span| span.strip_prefix("data/")) {
+        let (folder, rest) = path.strip_prefix("mesh/").map_or(("", path), |rest| ("mesh/", rest));
+        let names = rest.split(['/', '[']).next().unwrap_or(rest).trim_matches(['{', '}']).split(',');
+        // The keys of some rows begin with `data/NAME`.
+        let names = names.filter(|name| name.starts_with(char::is_lowercase)).map(|name| format!("`{folder}{name}`"));
+        found.extend(names.filter(|name| !section.contains(name.as_str())));
+    }
+    none("say in docs/reference/backups.md whether a backup of the mesh holds these", &found);
 }

@@ -62,8 +62,7 @@ pub(super) async fn add_to_backup(context: &Context, document: Vec<u8>) -> Resul
         if state.bytes() > BACKUP_BYTES_MAX {
             return Err(format!("they have more than {} MiB", BACKUP_BYTES_MAX >> 20));
         }
-        let free = state.list("").chain(state.list(locks::NODE_KEYS)).filter(|(_, entry)| entry.session.is_none());
-        Ok(free.map(|(key, entry)| (key.clone(), entry.value.clone(), entry.flags)).collect())
+        Ok(state.saved_keys().map(|(key, entry)| (key.clone(), entry.value.clone(), entry.flags)).collect())
     };
     // A backup needs no majority. Without one, it takes the nearest copy, which may be behind.
     let keys = match context.locks.read(Consistency::Linearizable, free).await {
