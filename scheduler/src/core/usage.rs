@@ -7,6 +7,17 @@ use service::{InstanceRow, NodeId};
 use std::collections::BTreeMap;
 
 impl Core {
+    /// Returns true if an instance has resources of its own. One that takes them over from a victim
+    /// or a predecessor on its node has none until that one has ended.
+    #[must_use]
+    pub fn holds_resources(&self, row: &InstanceRow) -> bool {
+        let is_predecessor = |other: &InstanceRow| {
+            other.node == row.node && other.slot == row.slot && other.standby.is_none() && !other.phase.ended()
+        };
+        let takes_over = row.standby.is_some() && self.instances_of(&row.service_id).any(is_predecessor);
+        !row.phase.ended() && !takes_over && !self.awaits_victims(row)
+    }
+
     /// Counts a node's reservations from scratch.
     pub(super) fn count_used(&self, node: &NodeId) -> Used {
         self.count_used_except(node, |_| false)

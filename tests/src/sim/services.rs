@@ -519,13 +519,22 @@ impl Services {
         }
     }
 
-    /// Checks invariant S6: no node reserves more memory than it has.
+    /// Checks invariant S6: no node reserves more memory than it has. An instance on standby has no
+    /// container, and takes over the memory of its slot, so the larger of the two counts.
     fn check_capacity(&mut self) {
         for (at, worker) in self.workers.iter().enumerate() {
             let Some(core) = &worker.core else { continue };
             let me = service::NodeId::new(self.world.machines[at].id);
             let own = core.instances().filter(|row| row.node == me && !row.phase.ended());
-            let memory: u64 = own.map(|row| row.reserved.memory_bytes).sum();
+            let mut slots: BTreeMap<(&str, &Slot), (u64, u64)> = BTreeMap::new();
+            for row in own {
+                let (present, next) = slots.entry((row.service_id.as_str(), &row.slot)).or_default();
+                match row.standby {
+                    None => *present += row.reserved.memory_bytes,
+                    Some(_) => *next = row.reserved.memory_bytes.max(*next),
+                }
+            }
+            let memory: u64 = slots.into_values().map(|(present, next)| present.max(next)).sum();
             if memory > MEMORY && self.broken.is_none() {
                 let at_ms = self.world.now_ms();
                 self.broken = Some(format!("S6: n{at} has reserved {memory} bytes of {MEMORY} (at {at_ms} ms)"));

@@ -189,8 +189,10 @@ fn view(core: &Core, node: &Node, me: &str, addresses: Vec<String>) -> NodeView 
     let mut reserved = Amount::default();
     let mut instances = 0;
     for row in core.instances().filter(|row| row.node == node.id && !row.phase.ended()) {
-        reserved.cpu_nanos = reserved.cpu_nanos.saturating_add(row.reserved.cpu_nanos);
-        reserved.memory_bytes = reserved.memory_bytes.saturating_add(row.reserved.memory_bytes);
+        if core.holds_resources(row) {
+            reserved.cpu_nanos = reserved.cpu_nanos.saturating_add(row.reserved.cpu_nanos);
+            reserved.memory_bytes = reserved.memory_bytes.saturating_add(row.reserved.memory_bytes);
+        }
         instances += 1;
     }
     NodeView {

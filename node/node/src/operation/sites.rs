@@ -35,7 +35,7 @@ impl Resources {
     fn of(core: &Core) -> Self {
         let mut resources = Self::default();
         resources.capacity.extend(core.nodes().map(|node| (node.id.clone(), node.facts.capacity)));
-        for row in core.instances().filter(|row| !row.phase.ended()) {
+        for row in core.instances().filter(|row| core.holds_resources(row)) {
             let reserved = resources.reserved.entry(row.node.clone()).or_default();
             *reserved = add(*reserved, row.reserved);
         }

@@ -353,3 +353,26 @@ fn a_reboot_does_not_count_against_a_revision() {
     sim.run(3_000);
     assert_eq!(observer(&sim).outcome("web"), RevisionOutcome::Healthy);
 }
+
+#[test]
+fn a_full_node_counts_a_successor_and_its_predecessor_once() {
+    let large = |image| {
+        let mut large = spec(image, 1);
+        large.template.container.resources.reservations.memory_bytes = 4 << 30;
+        large.update.order = UpdateOrder::StopFirst;
+        large
+    };
+    let mut sim = Sim::new(1, 1);
+    sim.put_service(large("a:1"), 1, None);
+    sim.run(10_000);
+    sim.put_service(large("a:2"), 2, Some(large("a:1")));
+    let mut has_overlapped = false;
+    for _ in 0..1_000 {
+        sim.run(20);
+        let core = sim.cores[0].as_ref().unwrap();
+        has_overlapped |= core.instances().filter(|row| !row.phase.ended()).count() == 2;
+        assert_eq!(core.instances().filter(|row| core.holds_resources(row)).count(), 1);
+        assert!(sim.running.len() <= 1);
+    }
+    assert!(has_overlapped && sim.count("a:2") == 1);
+}
