@@ -129,8 +129,9 @@ impl Server {
 
     async fn changes(&self, peer: p2p::NodeId, held: Arc<BTreeSet<u64>>) -> Result<Changes, Refusal> {
         let handout = self.handle.query(move |core, _| core.handout(&NodeId::new(peer))).await.flatten();
-        let (handout, state) =
-            handout.zip(self.edge.state()).ok_or_else(|| Refusal::new("the member is still starting"))?;
+        let (handout, state) = handout
+            .zip(self.edge.state())
+            .ok_or_else(|| Refusal::new("the member is still starting, or its table is old"))?;
         let mut copies = Vec::new();
         for table in UNFILTERED {
             let rows = self.mesh.rows_with(table, "", true).await?.into_iter();

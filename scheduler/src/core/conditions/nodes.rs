@@ -23,7 +23,7 @@ impl Diagnosis<'_> {
                 self.found.push(unreported(node));
             }
             if node.id == self.core.me && self.core.startup.is_behind && self.now >= self.core.begun + BEHIND_MS {
-                self.found.push(behind(node));
+                self.found.push(behind(self.core, node));
             }
             self.found.extend(table_repair(node));
             self.found.extend(self.core.refused_claim(node).map(|claim| refused_claim(node, &claim)));
@@ -85,13 +85,18 @@ fn disk_fault(core: &Core, node: &Node) -> Option<Condition> {
     Some(about(node, kind, &cause).remedy(&remedy).since(fault.since_ms))
 }
 
-fn behind(node: &Node) -> Condition {
-    let cause = format!(
+fn behind(core: &Core, node: &Node) -> Condition {
+    let is_unserved = |other: &&Node| other.liveness == NodeLiveness::Alive && core.may_be_older_than(&other.id);
+    let unserved = listed(core.nodes().filter(is_unserved).map(Node::name));
+    let mut cause = format!(
         "{} has not compared its table with another member since its start: it starts services only after {} s, and \
          runs no job, mirror or retention",
         node.name(),
         ALONE_WAIT_MS / 1_000
     );
+    if !unserved.is_empty() && !core.is_worker(&node.id) {
+        cause += &format!("; it gives no work to {unserved}, whose replicas may be newer than its table");
+    }
     about(node, Kind::NodeAlone, &cause).remedy(
         "start another member; if all others are gone for good: shoal mesh evict NAME; to run a scheduled job \
          anyway: shoal job resume NAME",

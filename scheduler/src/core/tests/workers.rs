@@ -160,3 +160,23 @@ fn a_worker_that_does_not_stop_a_replica_loses_it() {
     assert_eq!(Vec::from_iter(running(&sim, "web-id").into_iter().map(|row| row.node)), [id(1)]);
     assert_eq!(member(&sim).open_assignments(&id(WORKER)).count(), 0);
 }
+
+#[test]
+fn a_member_that_is_behind_hands_nothing_to_a_worker_with_a_newer_replica() {
+    let mut sim = mesh();
+    let newer = InstanceRow { id: "newer".to_owned(), ..running(&sim, "web-id").remove(0) };
+    let progress = |is_behind, remembered: &[NodeId]| Event::CatchUp {
+        is_behind,
+        remembered: remembered.iter().cloned().collect(),
+    };
+    let core = sim.cores[0].as_mut().unwrap();
+    for (event, is_handed) in [
+        (progress(true, &[id(WORKER)]), false),
+        (progress(true, &[]), true),
+        (Event::Instance(Box::new(newer)), false),
+        (progress(false, &[]), true),
+    ] {
+        core.handle(sim.now, event);
+        assert_eq!(core.handout(&id(WORKER)).is_some(), is_handed);
+    }
+}
