@@ -49,6 +49,7 @@ mod workers;
 
 pub use brake::MassFailure;
 pub use changes::Cursor;
+pub use duties::SLOW_START_MS;
 pub use readiness::NOT_CHECKED;
 pub use scale::SCALED_DOWN;
 pub use workers::Handout;
@@ -184,6 +185,13 @@ pub enum Event {
         /// The instance id.
         id: String,
         seen: Observed,
+    },
+    /// An [`Action::Start`] has been waiting for some seconds.
+    StartWaits {
+        /// The instance id.
+        id: String,
+        /// The thing that it needs, such as `its secrets and configs`.
+        awaited: &'static str,
     },
     /// An [`Action::Prepare`] has finished.
     Prepared {
@@ -401,6 +409,8 @@ struct Watch {
     /// Nodes that recently refused an instance of this service, each with the time until which the
     /// scheduler skips it.
     avoid: BTreeMap<NodeId, Ms>,
+    /// The time and the description of the latest refusal.
+    refusal: Option<(Ms, String)>,
     /// The results of a job that this node has seen. They restore a rollout row that a concurrent
     /// write has replaced.
     results: jobs::Results,
@@ -567,6 +577,7 @@ impl Core {
             Event::Release(call, release) => self.handle_release(call, &release),
             Event::Reserved { id, answer } => self.reserve_answered(&id, answer),
             Event::Container { id, seen } => self.container_seen(&id, seen),
+            Event::StartWaits { id, awaited } => self.start_waits(&id, awaited),
             Event::Prepared { id, failure } => self.prepared(&id, failure),
             Event::LastLog { id, line } => self.last_log_read(&id, &line),
             Event::Checked { id, failure } => self.readiness_changed(&id, failure),

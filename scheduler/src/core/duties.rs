@@ -34,6 +34,8 @@ const NOT_EXECUTABLE: i32 = 126;
 const NOT_FOUND: i32 = 127;
 /// Delay before retrying a failed stop.
 const STOP_AGAIN_MS: u64 = 2_000;
+/// An instance's row names a wait before its start once that wait has lasted this long.
+pub const SLOW_START_MS: u64 = 3_000;
 
 impl Core {
     /// Accepts or refuses a request to run an instance on this node, based on this node's own
@@ -235,6 +237,10 @@ impl Core {
             seen => seen,
         };
         own.lease.may_have_container |= matches!(seen, Observed::Starting | Observed::Running { .. });
+        if row.phase < Phase::Starting {
+            // The wait that `start_waits` has recorded is over.
+            row.message.clear();
+        }
         match seen {
             Observed::NoImage { .. } | Observed::NoSource { .. } | Observed::Fenced { .. } => {}
             Observed::Preparing => advance(&mut row, Phase::Preparing),
@@ -338,6 +344,13 @@ impl Core {
             }
         }
         self.all_own_dirty();
+    }
+
+    /// Publishes the reason why a local instance has not started.
+    pub(super) fn start_waits(&mut self, id: &str, awaited: &str) {
+        if let Some(row) = self.instance(id).filter(|row| row.phase < Phase::Starting).cloned() {
+            self.put_if_changed(InstanceRow { message: format!("waits for {awaited}"), ..row });
+        }
     }
 
     /// Schedules a retry after a container failed to stop.
@@ -446,6 +459,10 @@ impl Core {
                     return;
                 };
                 if self.waits_for_table(&known) {
+                    match row.created_ms + SLOW_START_MS {
+                        at if at > now => self.wake_own(at),
+                        _ => self.start_waits(id, "its node to compare its table with another member"),
+                    }
                     return;
                 }
                 if row.standby.is_some() {

@@ -12,6 +12,7 @@ use super::spread::Forecast;
 use super::{
     AVOID_MS, Action, Core, Known, LISTEN_FIRST_MS, PENDING_FAILOVER_MAX, PENDING_MAX, Pending, RESERVE_MS_MAX,
 };
+use crate::condition::one_line;
 use crate::health::{Next, after_end};
 use crate::place::{
     Placer, Used, admit,
@@ -32,6 +33,8 @@ const CROWDED_MS: u64 = 100;
 /// Delay before retrying when no node can run an instance. A change to any node or to the service's
 /// instances triggers an earlier retry.
 const NO_FIT_RETRY_MS: u64 = 5_000;
+/// Maximum length of the reason for a refusal, which may come from a worker.
+const REASON_CHARS_MAX: usize = 200;
 
 /// Base time for which placement avoids a node that failed to pull the image. It doubles with each
 /// recorded failure.
@@ -703,6 +706,25 @@ impl Core {
         }
     }
 
+    /// Returns the reason why this node has not placed a replica for which there is room.
+    pub(super) fn placement_wait(&self, known: &Known) -> Option<String> {
+        let own_wait = match self.repair.paused_until {
+            _ if !self.ready() => Some("has yet to read its table or to list its containers"),
+            Some(_) => Some("is repairing its table"),
+            None => (!self.settled()).then_some("has just started, and waits for the other members"),
+        };
+        if let Some(wait) = own_wait {
+            return Some(format!("{} {wait}", self.name_of(&self.me)));
+        }
+        // A refusal counts until the next request has had its time.
+        let refusal = self.watches.get(&known.row.spec.name)?.refusal.as_ref();
+        let refusal = refusal.filter(|(at, _)| self.now <= at + AVOID_MS + RESERVE_MS_MAX);
+        refusal.map(|(_, text)| text.clone()).or_else(|| {
+            let pending = self.pending.values().find(|pending| pending.service_id == known.row.id)?;
+            Some(format!("{} has yet to take it", self.name_of(&pending.node)))
+        })
+    }
+
     /// Handles a node's answer to a request to run the instance `id`.
     pub(super) fn reserve_answered(&mut self, id: &str, answer: Answer) {
         let Some(pending) = self.pending.get_mut(id) else { return };
@@ -712,8 +734,11 @@ impl Core {
             Answer::Accepted => pending.deadline = self.now + RESERVE_MS_MAX,
             Answer::Refused(reason) => {
                 let pending = self.remove_pending(id).expect("the entry was found above");
+                let refusal =
+                    format!("{} refused it: {}", self.name_of(&pending.node), one_line(&reason, REASON_CHARS_MAX));
                 if let Some(watch) = self.watches.get_mut(&pending.service) {
                     watch.avoid.insert(pending.node.clone(), self.now + AVOID_MS);
+                    watch.refusal = Some((self.now, refusal));
                 }
                 let slot = pending.slot.task_name(&pending.service);
                 self.note("refused", &pending.service, format!("{} refused {slot}: {reason}", pending.node));

@@ -15,7 +15,7 @@ use crate::volumes::fetches::{Fetches, ImageState};
 use crate::volumes::{VolumeError, homes};
 use crate::{Handle, blocking};
 use p2p::Mesh;
-use scheduler::core::Event;
+use scheduler::core::{Event, SLOW_START_MS};
 use scheduler::home;
 use scheduler::workload::{InstanceConfig, LogPart, LogQuery, Observed};
 use service::{FailureKind, InstanceRow, NodeFacts, NodeId, Service};
@@ -506,17 +506,20 @@ impl Worker {
         }
         let files = tokio::select! {
             biased;
-            files = self.secrets.rendered(&request) => files,
+            files = self.announced(id, "its secrets and configs", self.secrets.rendered(&request)) => files,
             operation = operations.recv() => return interrupted(operation, "its secrets and configs"),
         };
         let mut files = files.map_err(ended)?;
         let has_templates = files.iter().any(|content| content.file.rendering.is_some());
+        let awaited = "the data of its templates";
         tokio::select! {
             biased;
-            rendered = self.templates.render(&request, &mut files, None) => rendered.map_err(ended)?,
-            operation = operations.recv() => return interrupted(operation, "the data of its templates"),
+            rendered = self.announced(id, awaited, self.templates.render(&request, &mut files, None)) => {
+                rendered.map_err(ended)?;
+            }
+            operation = operations.recv() => return interrupted(operation, awaited),
         }
-        let Ok(permit) = permits.acquire().await else { return Ok(()) };
+        let Ok(permit) = self.announced(id, "other starts on its node", permits.acquire()).await else { return Ok(()) };
         self.send(id, Observed::Starting).await;
         let engine = Arc::clone(&self.engine);
         let config = Arc::clone(&request);
@@ -547,6 +550,16 @@ impl Worker {
         Ok(())
     }
 
+    /// Waits for a step of an instance's start, and tells the scheduler if it is slow.
+    async fn announced<T>(&self, id: &str, awaited: &'static str, step: impl Future<Output = T>) -> T {
+        let mut step = std::pin::pin!(step);
+        if let Ok(result) = tokio::time::timeout(Duration::from_millis(SLOW_START_MS), &mut step).await {
+            return result;
+        }
+        self.handle.event(Event::StartWaits { id: id.to_owned(), awaited }).await;
+        step.await
+    }
+
     /// Reads all containers or those that are due, and reports changes to the scheduler. Returns
     /// `None` if the engine failed.
     async fn list_once(&self, is_full: bool) -> Option<()> {
@@ -563,7 +576,11 @@ impl Worker {
         }
         let engine = Arc::clone(&self.engine);
         let me = self.me.clone();
-        let listed = blocking(move || engine.list(&me, (!is_full).then_some(&due))).await.ok()?;
+        let Ok(listed) = blocking(move || engine.list(&me, (!is_full).then_some(&due))).await else {
+            // The reads that were due are lost, and only a full listing replaces them.
+            self.state.lock().expect("the lock is not poisoned").missed_events = true;
+            return None;
+        };
         let events = self.state.lock().expect("the lock is not poisoned").take(listing, listed, is_full);
         // All logs are read at once, so that many failures delay the next listing only once.
         let lines = events.iter().map(|(id, seen)| async move {

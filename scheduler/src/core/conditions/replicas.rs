@@ -48,7 +48,8 @@ impl Diagnosis<'_> {
         found.extend(self.lost(&replicas));
         found.extend(self.waiting(&replicas));
         if !replicas.missing.is_empty() && !found.iter().any(Condition::is_problem) {
-            let cause = format!("no instance serves as {}", tasks(known, &replicas.missing));
+            let wait = self.core.placement_wait(known).map_or_else(String::new, |wait| format!("; {wait}"));
+            let cause = format!("no instance serves as {}{wait}", tasks(known, &replicas.missing));
             found.push(about(known, Kind::ReplicaMissing, &cause));
         }
         if replicas.serving.is_empty() && !replicas.missing.is_empty() {
@@ -342,6 +343,7 @@ fn waits_for(known: &Known, row: &InstanceRow) -> String {
         (Phase::Running, ..) => "fails its health check",
         (Phase::Preparing, ..) if row.standby == Some(Standby::Prepared) => "waits for the old instance to stop",
         _ if row.lease.is_some() && row.fencing_token().is_none() && row.standby.is_none() => "waits for its lease",
+        _ if !row.message.is_empty() => return row.message.clone(),
         (Phase::Preparing, ..) => return format!("is fetching the image {}", row.image),
         (Phase::Starting, ..) => "is being started",
         _ if !row.awaits.is_empty() => "waits for the instances that it preempts to stop",

@@ -73,3 +73,30 @@ fn a_job_waits_for_a_member_or_for_an_operator() {
         assert_eq!(sim.starts, 1);
     }
 }
+
+fn explanation(sim: &Sim) -> String {
+    let conditions = sim.cores[0].as_ref().unwrap().service_conditions("web", sim.now);
+    conditions.into_iter().map(|condition| condition.cause).collect::<Vec<_>>().join("\n")
+}
+
+#[test]
+fn a_replica_that_is_not_placed_or_not_started_names_its_wait() {
+    let mut sim = Sim::new(1, 1);
+    sim.reachable = Box::new(|_, _| false);
+    sim.hung = Some(0);
+    sim.put_service(spec("a:1", 1), 1, None);
+    sim.run(1_000);
+    assert!(explanation(&sim).ends_with("n0 has yet to take it"), "{}", explanation(&sim));
+    sim.run(RESERVE_MS_MAX);
+    assert!(explanation(&sim).ends_with("n0 refused it: the request timed out"), "{}", explanation(&sim));
+
+    sim.reachable = Box::new(|_, _| true);
+    sim.run(10_000);
+    let instance = sim.cores[0].as_ref().unwrap().instances().next().unwrap().id.clone();
+    sim.broadcast(|_| Event::StartWaits { id: instance.clone(), awaited: "its secrets" });
+    sim.run(1);
+    assert!(explanation(&sim).ends_with("on n0 waits for its secrets"), "{}", explanation(&sim));
+    sim.broadcast(|_| Event::Container { id: instance.clone(), seen: Observed::Starting });
+    sim.run(1);
+    assert!(explanation(&sim).ends_with("is being started"), "{}", explanation(&sim));
+}
