@@ -24,7 +24,7 @@ use scheduler::core::Core;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 use service::stack::{FileVersion, ReleaseState, StackRow};
-use service::{Ms, Node, ServiceRow, ServiceSpec};
+use service::{FileKind, Ms, Node, ServiceRow, ServiceSpec};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -372,9 +372,27 @@ pub(super) async fn write_rows(
                 warnings.extend(stacks::record_restore(context, &stack, &names, rotated).await);
             }
         }
+        warnings.extend(outdated_secrets(context, &changed).await?);
     }
     let done = Done { subject: "backup".to_owned(), durability: None, count: Some(count) };
     Ok(Restored { done, planned, warnings, failures, waiting: Vec::new() })
+}
+
+/// Returns a warning for each restored service that lacks the current value of a secret, as after a
+/// rotation at the same moment.
+async fn outdated_secrets(context: &Context, specs: &[ServiceSpec]) -> Result<Vec<String>, Problem> {
+    let mut warnings = Vec::new();
+    for record in context.worker.secrets().list(FileKind::Secret).await? {
+        let file = record.state(FileKind::Secret).file;
+        let name = &file.name;
+        for spec in specs.iter().filter(|spec| !spec.runs_once() && file.is_lacking_in(spec)) {
+            warnings.push(format!(
+                "service {} does not use the current value of secret {name}; to change that: shoal secret update {name} FILE",
+                spec.name
+            ));
+        }
+    }
+    Ok(warnings)
 }
 
 /// Returns the names of the services in each stack.

@@ -59,3 +59,22 @@ async fn a_tag_returns_only_with_its_image() {
     bench.call(request::Restore { all_tags: true, ..restore(Binary(backup)) }).await.unwrap();
     assert_eq!(tags().await.len(), 2);
 }
+
+#[tokio::test]
+async fn a_restored_service_that_lacks_the_current_value_of_a_secret_is_named() {
+    let old = Bench::start().await;
+    let body = serde_json::from_value(serde_json::json!({"name": "key", "data": "YQ=="})).unwrap();
+    old.call(request::SecretCreate { dry_run: false, body }).await.unwrap();
+    let mut web = spec("a:1", 0);
+    web.template.files = vec![service::FileRef::new(service::FileKind::Secret, "key")];
+    old.call(create(web)).await.unwrap();
+    // The rotation has stored its value, and has yet to reach the service.
+    let body = serde_json::from_value(serde_json::json!({"data": "Yg=="})).unwrap();
+    let rotation = request::SecretUpdate { name: "key".to_owned(), generation: None, dry_run: false, body };
+    let call = crate::operation::context::Call::of_controller("test");
+    crate::operation::secrets::update(&old.context, &call, service::FileKind::Secret, rotation, None).await.unwrap();
+    let body = old.call(request::Backup).await.unwrap();
+    let new = Bench::start().await;
+    let warnings = new.call(restore(body)).await.unwrap().warnings;
+    assert!(warnings.iter().any(|line| line.contains("web does not use the current value")), "{warnings:?}");
+}
