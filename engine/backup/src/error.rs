@@ -86,7 +86,7 @@ pub(crate) fn remedy_for_loss(volume: &str, loss: &DataLoss) -> String {
     match loss {
         DataLoss::Absent => restore,
         DataLoss::Unmounted { .. } => format!("mount the disk, {restore}, or {adopt}"),
-        DataLoss::Replaced => format!("{restore}, or {adopt}"),
+        DataLoss::Replaced | DataLoss::Older => format!("{restore}, or {adopt}"),
         DataLoss::Emptied => format!("{restore}, or {adopt} (add --may-be-empty if its program empties it)"),
         DataLoss::Mixed => format!("repeat the import, {restore}, or {adopt}"),
         DataLoss::Unreadable => "check the disk of the data directory".to_owned(),

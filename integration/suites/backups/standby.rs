@@ -159,13 +159,14 @@ fn a_standby_survives_an_outdated_home_and_follows_a_drain() {
     assert_ne!(third.name, home.name);
 
     // Without its mark, the volume looks like one from a disk image that predates the standby.
-    eventually("the renewal is refused", PATIENCE, || {
+    eventually("the volume counts as older", PATIENCE, || {
         let _ = std::fs::remove_file(holder.host.root().join("data/volumes/data/standby"));
         explained(holder).contains("older than its standby").then_some(())
     });
     assert_eq!(mirrors(third), 1);
     let replica = container(holder);
     let _ = holder.shoal(["service", "update", "--detach", "--standby-every", "0s", "db"]).ok();
+    let _ = holder.shoal(["volume", "adopt", &format!("{}:data", holder.name)]).ok();
     eventually("all copies are removed", PATIENCE, || mesh.nodes.iter().all(|node| mirrors(node) == 0).then_some(()));
     assert_eq!(container(holder), replica);
 }
@@ -200,6 +201,53 @@ fn renewals_go_on_after_a_power_cut_and_with_a_further_volume() {
     eventually("the replica has both volumes", PATIENCE, || inside(home, "ls /old"));
     renewed(&mesh, home);
     assert!(!first_deploy.contains("is missing"), "{first_deploy}");
+}
+
+#[test]
+fn a_home_on_an_old_disk_image_waits_for_the_choice_between_its_data_and_the_standby() {
+    let mesh = Mesh::of((0..3).map(|_| (Host::new("node").with_disk(256), &[][..])).collect());
+    let (home, holder) = service(&mesh, "");
+    let third = mesh.nodes.iter().find(|node| node.name != home.name && node.name != holder.name).expect("three nodes");
+    let run = |line: &str| third.shoal(line.split(' ')).deadline(2 * PATIENCE).ok();
+    let boot = |node: &Node| {
+        node.host.power_on();
+        node.up(None);
+    };
+    let returns_and_waits = |node: &Node| {
+        node.host.return_to_saved_disk();
+        boot(node);
+        let waits = soon(2 * PATIENCE, || {
+            assert_eq!(container(node), None, "the home serves its old data");
+            Some(doctor(third)).filter(|report| report.contains("is missing") && report.contains("older than its"))
+        });
+        waits.unwrap_or_else(|| panic!("{}", explained(third)))
+    };
+    home.host.disk().save();
+    renewed(&mesh, home);
+    let report = returns_and_waits(home);
+    let adopt = format!("volume adopt {}:", home.name);
+    assert!(report.contains(&adopt) && report.contains("shoal volume promote"), "{report}");
+    let _ = run(&format!("{adopt}data"));
+    let _ = run(&format!("{adopt}log"));
+    serves_the_copy(home);
+    reported(third, "was adopted in place of");
+
+    // After a mere power cut, the home needs neither its standby nor an operator.
+    renewed(&mesh, home);
+    holder.host.power_off();
+    home.host.power_off();
+    boot(home);
+    eventually("the home serves again", 2 * PATIENCE, || inside(home, "true"));
+    boot(holder);
+
+    inside(home, "echo old > /data/rows").expect("the replica runs");
+    home.host.disk().save();
+    inside(home, "echo row > /data/rows").expect("the replica runs");
+    let holder = renewed(&mesh, home);
+    returns_and_waits(home);
+    let _ = run("volume promote --force data");
+    serves_the_copy(holder);
+    kept_aside(home);
 }
 
 fn doctor(node: &Node) -> String {

@@ -69,6 +69,7 @@ const SLOW: &[&str] = &[
     "mesh::stack_releases::rotations::of_two_simultaneous_deploys_a_refused_one_changes_nothing",
     "teams::mirrors::mirrors_use_the_registry_of_the_mesh_without_a_login_and_report_a_pattern_without_a_match",
     "backups::standby::renewals_go_on_after_a_power_cut_and_with_a_further_volume",
+    "backups::standby::a_home_on_an_old_disk_image_waits_for_the_choice_between_its_data_and_the_standby",
     "backups::standby::an_emptied_volume_does_not_empty_its_standby",
     "backups::schedule::the_last_backup_is_known_to_the_new_home_after_a_move",
     "mesh::recovery::volumes_that_a_container_has_created_again_are_not_taken_for_the_lost_ones",

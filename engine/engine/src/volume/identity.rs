@@ -44,6 +44,9 @@ pub enum DataLoss {
     Mixed,
     #[error("its identity cannot be read from the data directory")]
     Unreadable,
+    /// Only a node can find this, because it knows the copy.
+    #[error("it is older than its standby, as after a return to a disk image")]
+    Older,
 }
 
 impl Integrity {

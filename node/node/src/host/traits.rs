@@ -37,7 +37,7 @@ pub const PROXY_FOLDER: &str = "edge";
 pub const TUNNEL_FOLDER: &str = "tunnel";
 
 /// All operations that the node needs from this host's container engine.
-pub trait Engine: Images + Containers + Volumes + StandbyVolumes + Network + Proxy + Registrator {
+pub trait Engine: Images + Containers + Volumes + Network + Proxy + Registrator {
     /// Returns the host's images, networks, volumes and addresses. Must be cheap, because it is
     /// called every few seconds.
     fn inventory(&self) -> Inventory;
@@ -160,7 +160,7 @@ pub struct Listing {
 }
 
 /// Operations on this host's volumes.
-pub trait Volumes: Send + Sync + 'static {
+pub trait Volumes: StandbyVolumes {
     /// Returns true if the mount stores its data on this host's disk. Returns false for tmpfs and
     /// network file systems.
     fn keeps(&self, instance: &InstanceConfig, mount: &Mount) -> Result<bool, HostError>;

@@ -123,7 +123,8 @@ pub(super) async fn adopt(
     let node = nodes::find(context, given(&request.node).unwrap_or("self")).await?;
     let wanted = request.clone();
     let id = node.id.clone();
-    let Adoption { is_known, own, lost } = context.query(move |core, _| adoption(core, &wanted, &id)).await??;
+    let Adoption { is_known, own, is_missing, lost } =
+        context.query(move |core, _| adoption(core, &wanted, &id)).await??;
     let subject = format!("{}:{volume}", node.name);
     let is_used = own.is_some() || !lost.is_empty();
     if !is_used && !request.force {
@@ -134,6 +135,12 @@ pub(super) async fn adopt(
         return Err(Problem::not_found(format!("there is no volume {subject}; `shoal volume ls` lists them")));
     }
     let origin = own.as_ref().and_then(|(_, origin)| *origin);
+    // A restore records its own loss.
+    if let Some(StandbyOrigin { since_ms, serial }) = origin.filter(|_| as_of_ms.is_none() && is_missing) {
+        let cause = format!("the present content of {subject} was adopted in place of its lost data and its standby");
+        let loss = LossRow::new(volume, &format!("adopted {since_ms} {serial}"), cause, context.clock.unix_ms());
+        losses::record(context, &loss).await?;
+    }
     let content = ContentAdoption { volume: volume.to_owned(), may_be_empty: request.may_be_empty, origin };
     let has_changed = context.volumes.adopt(&node.id, content).await.map_err(|error| error.on(&node.name))?;
     if has_changed {
@@ -169,12 +176,26 @@ pub(super) async fn adopt(
     Ok(Done { subject, durability, count })
 }
 
+/// Keeps a volume that was just restored on its home from counting as older than its standby.
+pub(super) async fn count_as_current(context: &Context, row: VolumeHome) -> Result<(), Problem> {
+    let node = row.node.clone();
+    let volume = row.volume.clone();
+    let (origin, name) = context.query(move |core, _| (core.newest_origin(&row), core.name_of(&row.node))).await?;
+    if origin.is_some() {
+        let content = ContentAdoption { volume, may_be_empty: false, origin };
+        context.volumes.adopt(&node, content).await.map_err(|error| error.on(&name))?;
+    }
+    Ok(())
+}
+
 /// The records that a request to adopt a volume on a node is about.
 struct Adoption {
     /// False if the volume has no record, as that of a global service or of a container.
     is_known: bool,
     /// A record that names the node already, and the origin of its standby copy.
     own: Option<(VolumeHome, Option<StandbyOrigin>)>,
+    /// True if the data of `own` counts as lost.
+    is_missing: bool,
     /// The records that change.
     lost: Vec<VolumeHome>,
 }
@@ -187,7 +208,8 @@ fn adoption(core: &Core, request: &request::HomeAdopt, node: &NodeId) -> Result<
     };
     let selected: Vec<&VolumeHome> = core.homes().filter(is_selected).collect();
     if let Some(&row) = selected.iter().find(|row| row.home() == Some(node)) {
-        return Ok(Adoption { is_known: true, own: Some((row.clone(), core.newest_origin(row))), lost: Vec::new() });
+        let own = Some((row.clone(), core.newest_origin(row)));
+        return Ok(Adoption { is_known: true, own, is_missing: core.is_data_lost(row), lost: Vec::new() });
     }
     let is_lost = |row: &&VolumeHome| match request.force {
         true => row.home().is_none() || core.is_data_lost(row),
@@ -207,7 +229,7 @@ fn adoption(core: &Core, request: &request::HomeAdopt, node: &NodeId) -> Result<
             core.name_of(node)
         )));
     }
-    Ok(Adoption { is_known: !selected.is_empty(), own: None, lost })
+    Ok(Adoption { is_known: !selected.is_empty(), own: None, is_missing: false, lost })
 }
 
 /// Records in the replicated table that a volume no longer exists on the given node.

@@ -53,7 +53,7 @@ enum Ask {
     Commit { row: StandbyRow, copy: StandbyCopy },
     /// Promote the node's copy, on behalf of the user `who`.
     Promote { volume: String, slot: u32, who: String },
-    /// Return the node's versions of the home records with these keys.
+    /// Return the node's versions of the home records with these keys, and their newest copies.
     Homes(Vec<String>),
 }
 

@@ -8,7 +8,7 @@ use p2p::Mesh;
 use p2p::mesh::Error;
 use p2p::table::{Body, Key, Row, Table};
 use scheduler::home::{self, Claim};
-use service::{Ms, NodeId, VolumeHome};
+use service::{Ms, NodeId, StandbyOrigin, VolumeHome};
 use std::sync::Arc;
 
 /// Registers this node as the owner of `volume` for replica number `slot`, unless the volume
@@ -102,6 +102,15 @@ pub(crate) async fn integrity(engine: &Arc<dyn traits::Volumes>, volume: &str) -
     let engine = Arc::clone(engine);
     let volume = volume.to_owned();
     blocking(move || Ok(engine.integrity(&volume))).await
+}
+
+/// Returns true if a volume of this node lacks writes that the standby copy from `newest` has. A
+/// volume gets its mark before each copy, so the caller must learn of the copy first.
+pub(crate) async fn is_older(engine: &Arc<dyn traits::Volumes>, volume: &str, newest: Option<StandbyOrigin>) -> bool {
+    let engine = Arc::clone(engine);
+    let volume = volume.to_owned();
+    // An unreadable mark proves nothing. It stops the renewals, which report it.
+    newest.is_some() && blocking(move || engine.standby_origin(&volume)).await.is_ok_and(|mark| mark < newest)
 }
 
 /// Returns true if any of the ownership records in `rows` says that `volume` is stored on `node` or

@@ -3,13 +3,13 @@
 use crate::cluster::facts;
 use crate::host::traits::{DataLoss, Integrity};
 use crate::journal::{self, Subject};
-use crate::volumes::homes::{gone_to, integrity};
+use crate::volumes::homes::{gone_to, integrity, is_older};
 use crate::volumes::moves::Context;
 use container::{Mount, MountKind};
 use scheduler::core::Core;
 use scheduler::home;
 use scheduler::placeholder::fill_for_slot;
-use service::{MissingData, Ms, NodeId, ServiceSpec, Slot};
+use service::{MissingData, Ms, NodeId, ServiceSpec, Slot, StandbyOrigin};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -25,6 +25,8 @@ struct Used {
     since_ms: Option<Ms>,
     /// True if a service has a standby or backups of it.
     is_protected: bool,
+    /// The origin of its newest standby copy.
+    newest: Option<StandbyOrigin>,
 }
 
 /// Keeps `missing_volumes` in this node's facts up to date until the node stops.
@@ -40,7 +42,9 @@ fn used(core: &Core, me: &NodeId) -> BTreeMap<String, Used> {
     let numbers: BTreeSet<u32> = homes.iter().map(|row| row.slot).collect();
     let mut used: BTreeMap<String, Used> = BTreeMap::new();
     for row in homes {
-        used.entry(core.volume_on(&row.volume, me)).or_default().since_ms = Some(row.since_ms);
+        let volume = used.entry(core.volume_on(&row.volume, me)).or_default();
+        volume.since_ms = Some(row.since_ms);
+        volume.newest = volume.newest.max(core.newest_origin(row));
     }
     for (row, _) in core.services() {
         for volume in home::global_volumes(&row.spec, &row.id) {
@@ -75,7 +79,12 @@ fn copied(spec: &ServiceSpec, service_id: &str, slot: &Slot) -> Vec<String> {
 /// Returns the loss that is to be published for a volume.
 async fn loss(context: &Context, volume: &str, used: &Used, found: Integrity) -> Option<DataLoss> {
     let Some(since_ms) = used.since_ms else { return found.known_loss() };
-    let loss = found.loss()?;
+    let is_older = is_older(&context.volumes.engine, volume, used.newest).await;
+    let loss = match found {
+        Integrity::Intact if is_older => DataLoss::Older,
+        Integrity::Pending if is_older => DataLoss::Absent,
+        found => found.loss()?,
+    };
     // If the volume has moved away, the replica's next start corrects the outdated home.
     let moved = gone_to(&context.volumes.mesh, &context.volumes.engine, volume, since_ms).await;
     (!matches!(moved, Ok(Some(_)))).then_some(loss)

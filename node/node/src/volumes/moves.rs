@@ -11,7 +11,7 @@
 mod transfer;
 
 use super::error::VolumeError;
-use super::homes::{gone_to, homes, is_data_missing, is_named};
+use super::homes::{gone_to, homes, is_data_missing, is_named, is_older};
 use super::{COPIED_TO, Volumes, hold};
 use crate::cluster::policy;
 use crate::journal::{self, Subject};
@@ -255,7 +255,13 @@ async fn is_here(context: &Context, departure: &Departure<'_>) -> Result<bool, V
     let Volumes { mesh, engine, .. } = &context.volumes;
     let host = Arc::clone(engine);
     let name = volume.to_owned();
-    if blocking(move || host.has_volume(&name)).await? && !is_data_missing(engine, volume).await? {
+    let records: Vec<VolumeHome> = homes.iter().map(|(_, home)| home.clone()).collect();
+    let newest = move |core: &Core, _| records.iter().filter_map(|home| core.newest_origin(home)).max();
+    let newest = context.handle.query(newest).await.flatten();
+    if blocking(move || host.has_volume(&name)).await?
+        && !is_data_missing(engine, volume).await?
+        && !is_older(engine, volume, newest).await
+    {
         return Ok(true);
     }
     let since = homes.iter().map(|(_, home)| home.since_ms).max().unwrap_or(0);

@@ -171,12 +171,11 @@ fn older_data_and_a_replaced_home_do_not_overwrite_a_copy() {
     let check = |case: &Case, serial| case.core(case.holder).check_renewal(&case.row, &case.origins(serial));
     assert_eq!((check(&case, 3), check(&case, 9)), (Ok(()), Ok(())));
     assert!(check(&case, 2).unwrap_err().to_string().contains("older than its standby"));
-    let loss = |case: &Case| check(case, 2).unwrap_err().loss(&case.origins(2), 0);
-    assert!(loss(&case).unwrap().concerns("data"));
+    let newest = case.core(case.third()).newest_origin(&case.sim.homes["data/0"]);
+    assert_eq!(newest, Some(case.origins(3)["data"]), "any member can tell the home that its data is older");
     case.set_liveness(case.home, NodeLiveness::Down);
     case.promote();
     assert!(check(&case, 9).unwrap_err().to_string().contains("is not the home"));
-    assert_eq!(loss(&case), None, "the promotion records its own");
 }
 
 #[test]

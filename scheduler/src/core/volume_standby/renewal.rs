@@ -6,7 +6,7 @@ use crate::home;
 use crate::place::allowed;
 use crate::relocate;
 use service::{
-    Availability, LossRow, Ms, Node, NodeId, NodeLiveness, Slot, StandbyOrigin, StandbyOrigins, StandbyRow, VolumeHome,
+    Availability, Ms, Node, NodeId, NodeLiveness, Slot, StandbyOrigin, StandbyOrigins, StandbyRow, VolumeHome,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use thiserror::Error;
@@ -51,27 +51,8 @@ pub enum RenewalError {
     NotHome { sender: String, volume: String },
     #[error("{sender} misses the data of volume {volume}")]
     DataMissing { sender: String, volume: String },
-    #[error(
-        "volume {volume} on {sender} is older than its standby on {holder}, which is kept; to give up the copy: shoal \
-         volume adopt {sender}:{volume}; to give up all writes on {sender} since the copy, switch {sender} off and run \
-         `shoal volume promote {volume}`"
-    )]
+    #[error("volume {volume} on {sender} is older than its standby on {holder}, which is kept")]
     Older { sender: String, volume: String, holder: String },
-}
-
-impl RenewalError {
-    /// Returns the loss that the refusal reveals. `origins` are those of the refused data.
-    #[must_use]
-    pub fn loss(&self, origins: &StandbyOrigins, now: Ms) -> Option<LossRow> {
-        let Self::Older { sender, volume, holder } = self else { return None };
-        let origin = origins.get(volume)?;
-        let cause = format!(
-            "volume {volume} on {sender} was found in an earlier state, as after a return to a disk image; its \
-             standby on {holder} has the lost writes up to its last renewal"
-        );
-        let loss = LossRow::new(volume, &format!("older {} {}", origin.since_ms, origin.serial), cause, now);
-        Some(LossRow { volumes: origins.keys().cloned().collect(), ..loss })
-    }
 }
 
 impl Core {

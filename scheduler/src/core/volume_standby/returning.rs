@@ -1,7 +1,7 @@
 //! Keeps a home from serving its old data after its standby copy was promoted.
 //!
 //! - A home starts no replica on a volume with a standby before other nodes have confirmed that it
-//!   is still the home. Its own table may be outdated.
+//!   is still the home, and that no copy is newer than its data. Its own table may be outdated.
 //! - Nodes that know of the promotion send no traffic to a container that still runs there.
 //! - A record that the former home's side wrote without knowing of the promotion does not undo it.
 //! - The former home renames its volume, and keeps it.

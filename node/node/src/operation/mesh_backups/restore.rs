@@ -331,6 +331,9 @@ async fn volume(
     if !step.is_done {
         let advise = |error| snapshots::advise(error, &facts.snapshots, (step.source.0, Some(&step.source.1)), ask);
         previous = context.backups.restore_on(&step.node, repository, work).await.map_err(advise)?;
+        if let Some(row) = step.homes.iter().find(|row| row.node == step.node) {
+            crate::operation::homes::count_as_current(context, row.clone()).await?;
+        }
     }
     let was_empty = facts.found.get(&step.node).and_then(|all| all.get(&step.name)) == Some(&Found::Empty);
     let loss = loss(step, snapshot, previous.as_deref().filter(|_| !was_empty), context.clock.unix_ms());

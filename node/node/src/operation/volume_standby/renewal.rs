@@ -3,7 +3,7 @@
 use super::{Ask, Declined, ask, pause, publish, query};
 use crate::blocking;
 use crate::error::brief;
-use crate::operation::{Context, losses};
+use crate::operation::Context;
 use crate::volumes::VolumeError;
 use crate::volumes::fetches::ImageState;
 use futures::StreamExt as _;
@@ -100,15 +100,7 @@ async fn renew(context: &Arc<Context>, renewal: &mut Renewal) -> Result<(), Decl
     let origins = origins.ok_or_else(|| Declined::Early("the replica has not created its volumes yet".to_owned()))?;
     let row = renewal.row.clone();
     let offered = origins.clone();
-    let checked = query(context, move |core, _| core.check_renewal(&row, &offered)).await?;
-    if let Err(error) = checked {
-        // A repeated attempt must not bring back a loss that was acknowledged.
-        let is_new = renewal.row.problem != Some(brief(&error.to_string()));
-        if let Some(loss) = error.loss(&origins, context.clock.unix_ms()).filter(|_| is_new) {
-            losses::record(context, &loss).await.map_err(Declined::of)?;
-        }
-        return Err(Declined::of(error));
-    }
+    query(context, move |core, _| core.check_renewal(&row, &offered)).await?.map_err(Declined::of)?;
     let (target, mut copy) = begin(context, &mut renewal.row, &origins).await?;
     let id = target.clone();
     let name = query(context, move |core, _| core.name_of(&id)).await?;

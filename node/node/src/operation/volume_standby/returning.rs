@@ -7,12 +7,12 @@ use crate::blocking;
 use crate::error::HostError;
 use crate::journal::{self, Subject};
 use crate::operation::{Call, Context};
-use crate::volumes::homes::stored;
+use crate::volumes::homes::{is_older, stored};
 use futures::StreamExt as _;
 use p2p::table::{Key, Table};
 use scheduler::core::volume_standby::{Confirmation, Superseded, supersedes};
 use scheduler::core::{Core, Event};
-use service::{LIST_MAX, NodeId, VolumeHome};
+use service::{LIST_MAX, NodeId, StandbyOrigin, VolumeHome};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,6 +21,9 @@ use std::time::Duration;
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);
 /// Number of nodes that are asked at a time.
 const ASKED_MAX: usize = 16;
+
+/// A node's version of a home record, and the origin of the newest copy that it knows of.
+type Version = (VolumeHome, Option<StandbyOrigin>);
 
 /// Does both jobs for as long as the node runs.
 pub(super) async fn run(context: Arc<Context>) {
@@ -60,24 +63,23 @@ async fn restore_promotions(context: &Context) -> bool {
 }
 
 /// Returns this node's home records with the given keys.
-pub(super) async fn homes(context: &Context, keys: Vec<String>) -> Result<Vec<VolumeHome>, Declined> {
+pub(super) async fn homes(context: &Context, keys: Vec<String>) -> Result<Vec<Version>, Declined> {
     // A promotion that is under way ends first.
     let _turn = context.state.standbys.lock().await;
     let mut homes = Vec::new();
     for key in keys.into_iter().take(LIST_MAX) {
         homes.extend(stored(&context.mesh, Key::global(Table::VOLUME_HOME, key)).await.map_err(Declined::of)?);
     }
-    // The scheduler still knows a promotion that the asking node's record has just overwritten.
-    let known: Vec<(String, u32)> = homes.iter().map(|home| (home.volume.clone(), home.slot)).collect();
-    let read = move |core: &Core, _| -> Vec<VolumeHome> {
-        known.iter().filter_map(|(volume, slot)| core.home(volume, *slot).cloned()).collect()
+    let read = move |core: &Core, _| -> Vec<Version> {
+        // The scheduler still knows a promotion that the asking node's record has just overwritten.
+        let known = homes.iter().filter_map(|home| core.home(&home.volume, home.slot));
+        homes.iter().chain(known).map(|home| (home.clone(), core.newest_origin(home))).collect()
     };
-    homes.extend(query(context, read).await?);
-    Ok(homes)
+    query(context, read).await
 }
 
-/// Lets the instance start if no promotion has replaced this node. Otherwise the instance ends as
-/// soon as the new records arrive.
+/// Lets the instance start if no promotion has replaced this node, and no copy is newer than its
+/// volumes. Otherwise the instance ends as soon as the new rows arrive.
 async fn confirm(context: &Arc<Context>, confirmation: &Confirmation) {
     if peers_agree(context, confirmation).await
         && within(ANSWER_WITHIN, ledger_agrees(context, confirmation)).await == Ok(true)
@@ -90,15 +92,21 @@ async fn peers_agree(context: &Arc<Context>, confirmation: &Confirmation) -> boo
     let keys: Vec<String> = confirmation.homes.iter().map(|home| VolumeHome::key(&home.volume, home.slot)).collect();
     let question = |peer: NodeId| {
         let request = Ask::Homes(keys.clone());
-        async move { (within(ANSWER_WITHIN, ask::<Vec<VolumeHome>>(context, &peer, request)).await, peer) }
+        async move { (within(ANSWER_WITHIN, ask::<Vec<Version>>(context, &peer, request)).await, peer) }
     };
     // The holders come first, so that none of them is passed over for quicker nodes.
     let mut answers = futures::stream::iter(confirmation.peers.clone()).map(question).buffered(ASKED_MAX);
     let mut agreed = BTreeSet::new();
     while let Some((answer, peer)) = answers.next().await {
         let Ok(theirs) = answer else { continue };
-        if theirs.iter().any(|later| confirmation.homes.iter().any(|mine| supersedes(later, mine))) {
-            return false;
+        for (later, newest) in &theirs {
+            for mine in confirmation.homes.iter().filter(|mine| mine.volume == later.volume) {
+                // A peer that has missed a move still knows the copy of the earlier home.
+                let newest = newest.filter(|newest| newest.since_ms >= mine.since_ms);
+                if supersedes(later, mine) || is_older(&context.volumes.engine, &mine.volume, newest).await {
+                    return false;
+                }
+            }
         }
         agreed.insert(peer);
         if !confirmation.holders.is_empty() && confirmation.holders.is_subset(&agreed) {
