@@ -140,6 +140,12 @@ fn a_drain_moves_a_volume_off_a_read_only_disk() {
     await_facts(good, "disk_fault", true);
     let _ = run("node drain --move-volumes --wait n2");
     assert_eq!(eventually("the replica has moved", PATIENCE, || inside(good, "cat /data/rows")), "row\n");
+    broken.host.power_off();
+    broken.host.power_on();
+    broken.up(None);
+    eventually("the old copy gets another name", 2 * PATIENCE, || {
+        broken.shoal(["volume", "ls", "-q"]).ok().contains("data.moved-").then_some(())
+    });
 }
 
 #[test]

@@ -109,7 +109,7 @@ impl Core {
             .collect()
     }
 
-    fn rows_of<'a>(&'a self, volume: &str) -> impl Iterator<Item = &'a VolumeHome> + use<'a> {
+    pub(super) fn rows_of<'a>(&'a self, volume: &str) -> impl Iterator<Item = &'a VolumeHome> + use<'a> {
         self.homes.range((volume.to_owned(), 0)..=(volume.to_owned(), u32::MAX)).map(|(_, row)| row)
     }
 

@@ -171,8 +171,8 @@ impl crate::host::traits::StandbyVolumes for Idle {
     fn set_standby_origin(&self, _: &str, _: service::StandbyOrigin) -> Result<(), HostError> {
         Ok(())
     }
-    fn supersede_volume(&self, _: &str, _: &str) -> Result<Option<String>, HostError> {
-        Ok(None)
+    fn set_aside(&self, _: &scheduler::core::volume_standby::Superseded) -> Result<bool, HostError> {
+        Ok(true)
     }
 }
 

@@ -15,6 +15,7 @@ use ipnet::{Ipv4Net, Ipv6Net};
 pub use network::Member;
 use oci::Digest;
 use routes::upstream::Endpoint;
+use scheduler::core::volume_standby::Superseded;
 use scheduler::discovery::traffic::Traffic;
 use scheduler::exec::ExecRequest;
 use scheduler::mirror::{Policy, Report};
@@ -295,9 +296,8 @@ pub trait StandbyVolumes: Send + Sync + 'static {
     fn standby_origin(&self, volume: &str) -> Result<Option<service::StandbyOrigin>, HostError>;
     /// Stores the origin of the next copy with a volume.
     fn set_standby_origin(&self, volume: &str, origin: service::StandbyOrigin) -> Result<(), HostError>;
-    /// Renames a volume whose copy was promoted on the node `by`, and returns the new name. Returns
-    /// `None` while a container runs with it.
-    fn supersede_volume(&self, volume: &str, by: &str) -> Result<Option<String>, HostError>;
+    /// Renames this host's old copy of a volume, if it has one. Returns false while that is in use.
+    fn set_aside(&self, old: &Superseded) -> Result<bool, HostError>;
 }
 
 /// The facts that decide whether a volume can move from or to a host.

@@ -435,3 +435,23 @@ fn an_update_stops_nothing_before_its_successor_is_confirmed() {
     case.sim.run(5_000);
     assert_eq!(case.sim.count("a:2"), 1);
 }
+
+#[test]
+fn the_source_of_a_move_renames_its_copy_once_its_disk_takes_writes() {
+    let mut case = Case::new();
+    let old = |case: &Case| case.core(case.home).superseded_volumes();
+    let first = crate::home::moved(&case.sim.homes["data/0"], &id(case.holder), case.sim.now);
+    set_fitness(&mut case.sim, case.home, NodeFitness::Impaired);
+    let second = crate::home::moved(&first, &id(case.third()), case.sim.now);
+    case.sim.put_home(second.clone());
+    case.sim.run(1);
+    assert_eq!(old(&case), []);
+    set_fitness(&mut case.sim, case.home, NodeFitness::Fit);
+    assert!(old(&case)[0].has_moved && old(&case)[0].left_ms == first.since_ms, "{:?}", old(&case));
+
+    case.send(&Event::Home(Box::new(promoted(&second, &id(case.holder), 0))));
+    let mut facts = case.core(case.home).nodes[&id(case.home)].facts.clone();
+    facts.volumes = Some([("data".to_owned(), service::VolumeFacts::default())].into());
+    case.send(&Event::Facts(id(case.home), facts));
+    assert_eq!(old(&case)[0].left_ms, 0, "after a promotion, only the mark of the volume tells");
+}

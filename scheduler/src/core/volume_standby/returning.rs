@@ -4,7 +4,8 @@
 //!   is still the home, and that no copy is newer than its data. Its own table may be outdated.
 //! - Nodes that know of the promotion send no traffic to a container that still runs there.
 //! - A record that the former home's side wrote without knowing of the promotion does not undo it.
-//! - The former home renames its volume, and keeps it.
+//! - The former home renames its volume, and keeps it. So does the source of a move that could not
+//!   do that at once, because its disk was read-only.
 
 use crate::core::{Core, Known};
 use service::{InstanceRow, Ms, NodeFitness, NodeId, Phase, VolumeHome};
@@ -46,14 +47,27 @@ impl Confirmation {
     }
 }
 
-/// A volume for which a promotion has replaced this node.
+/// A volume that has another home now. A local volume of its name may be this node's old copy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Superseded {
     pub volume: String,
-    /// The `since_ms` that this node had as the home.
-    pub since_ms: Ms,
     /// The name of the present home.
     pub by: String,
+    /// The `since_ms` of the present home. A standby mark from before it proves an old copy.
+    pub since_ms: Ms,
+    /// The end of this node's time as the home, or 0 if that is forgotten. A service's volume that
+    /// was created before it is an old copy too.
+    pub left_ms: Ms,
+    /// True if the data has left by a move, and not by a promotion.
+    pub has_moved: bool,
+    /// True if this node has data under that name. It can return late, with its disk.
+    pub is_listed: bool,
+}
+
+/// Returns the time at which the home that began at `since_ms` was followed by the next one.
+fn end_of(home: &VolumeHome, since_ms: Ms) -> Ms {
+    let promoted = home.promotions.iter().flat_map(|all| all.replaced.values().chain([&all.last_ms]));
+    home.moved_from.values().chain(promoted).copied().filter(|at| *at > since_ms).min().unwrap_or(home.since_ms)
 }
 
 /// Returns true if `later` records a promotion that has replaced the home in `mine`, or a home
@@ -193,18 +207,33 @@ impl Core {
     /// their names, so that `volume adopt` can put them to use again.
     #[must_use]
     pub fn superseded_volumes(&self) -> Vec<Superseded> {
-        let is_used = |volume: &str| {
-            let names = |home: &VolumeHome| home.home() == Some(&self.me) || home.moving_to.as_ref() == Some(&self.me);
-            self.homes().any(|home| home.volume == volume && names(home))
+        let me = self.nodes.get(&self.me);
+        let listed = me.and_then(|node| node.facts.volumes.as_ref());
+        // A copy that an operator has given up keeps its name too.
+        let needs_name = |home: &VolumeHome| {
+            home.home() == Some(&self.me)
+                || home.moving_to.as_ref() == Some(&self.me)
+                || (home.left.contains(&self.me) && home.replaced(&self.me).is_none())
         };
         let superseded = |home: &VolumeHome| {
-            // A node that has been the home again since then is no longer in `left`.
-            let since_ms = home.replaced(&self.me).filter(|_| home.left.contains(&self.me))?;
-            let is_due = self.is_intact(home) && !is_used(&home.volume);
-            is_due.then(|| Superseded { volume: home.volume.clone(), since_ms, by: self.name_of(&home.node) })
+            // A node that has been the home again since its replacement is no longer in `left`.
+            let is_replaced = home.left.contains(&self.me);
+            let had = if is_replaced { home.replaced(&self.me) } else { home.moved_from.get(&self.me).copied() };
+            let is_listed = listed.is_some_and(|volumes| volumes.contains_key(&home.volume));
+            // A promotion forgets the moves before it.
+            let may_be_old = had.is_some() || (is_listed && home.promotions.is_some());
+            let is_due = may_be_old && self.is_intact(home) && !self.rows_of(&home.volume).any(needs_name);
+            is_due.then(|| Superseded {
+                volume: home.volume.clone(),
+                by: self.name_of(&home.node),
+                since_ms: home.since_ms,
+                left_ms: had.map_or(0, |since_ms| end_of(home, since_ms)),
+                has_moved: had.is_some() && !is_replaced,
+                is_listed,
+            })
         };
         // The rename is tried only once.
-        let can_rename = self.nodes.get(&self.me).is_none_or(|node| node.fitness() == NodeFitness::Fit);
+        let can_rename = me.is_none_or(|node| node.fitness() == NodeFitness::Fit);
         self.homes().filter(|_| can_rename).filter_map(superseded).collect()
     }
 }

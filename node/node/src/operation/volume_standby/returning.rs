@@ -4,7 +4,6 @@
 use super::ledger::Ledger;
 use super::{Ask, Declined, ask, pause, query, replace_home, within};
 use crate::blocking;
-use crate::error::HostError;
 use crate::journal::{self, Subject};
 use crate::operation::{Call, Context};
 use crate::volumes::homes::{is_older, stored};
@@ -37,11 +36,13 @@ pub(super) async fn run(context: Arc<Context>) {
         let has_work = has_restored || !confirmations.is_empty() || !superseded.is_empty();
         futures::future::join_all(confirmations.iter().map(|confirmation| confirm(&context, confirmation))).await;
         for volume in superseded.into_iter().filter(|_| is_current) {
-            match set_aside(&context, volume.clone()).await {
+            let engine = context.worker.engine();
+            let old = volume.clone();
+            match blocking(move || engine.set_aside(&old)).await {
                 Ok(true) => done.push(volume),
                 Ok(false) => {}
                 Err(error) => {
-                    let text = format!("failed to rename the data that a standby has replaced: {error}");
+                    let text = format!("failed to rename the old copy on this node: {error}");
                     journal::fault("volume", Subject::Volume(&volume.volume), &text);
                     // The data stays unused under its name. The next node process tries again.
                     done.push(volume);
@@ -128,21 +129,4 @@ async fn ledger_agrees(context: &Context, confirmation: &Confirmation) -> Result
         replace_home(context, &Call::of_controller("standby").actor, before, after).await?;
     }
     Ok(false)
-}
-
-/// Renames a superseded volume. Returns false while a container still runs with it.
-async fn set_aside(context: &Context, superseded: Superseded) -> Result<bool, HostError> {
-    let engine = context.worker.engine();
-    blocking(move || {
-        let Superseded { volume, since_ms, by } = superseded;
-        // A volume without this mark was created later, under the same name.
-        if engine.standby_origin(&volume)?.is_none_or(|origin| origin.since_ms < since_ms) {
-            return Ok(true);
-        }
-        let Some(name) = engine.supersede_volume(&volume, &by)? else { return Ok(false) };
-        let text = format!("its standby was promoted on {by}; the data of this node is kept as {name}");
-        journal::fault("volume", Subject::Volume(&volume), &text);
-        Ok(true)
-    })
-    .await
 }
