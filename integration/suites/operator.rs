@@ -55,7 +55,7 @@ fn faults_and_commands_lose_no_write_and_hide_no_outage() {
         let clients = Clients::start(&site.mesh);
         Step::new(&mut site, &clients).run(&Plan::default());
         site.back_up();
-        site.mesh.nodes.iter().for_each(|node| node.host.disk().save());
+        site.save_disks(&[0, 1, 2]);
         println!("seed {seed}, set-up: {:.0?}", began.elapsed());
         for (number, plan) in (first..).zip(&plans) {
             started += 1;

@@ -89,6 +89,8 @@ impl Report {
     fn names_fault(&self, fault: Fault, node: usize, client: Client) -> bool {
         let here = |kinds: &[&str]| self.has_for_node(kinds, node);
         let all_others = |kinds: &[&str]| (0..NODES).all(|other| other == node || self.has_for_node(kinds, other));
+        let lacks_data =
+            client.service() == Service::Database && self.has_for_service(&["volume-missing"], Service::Database);
         match fault {
             Fault::FullDisk => here(&["disk-full"]),
             Fault::HungDisk | Fault::ReadOnlyDisk => here(&["disk-failing"]),
@@ -96,10 +98,9 @@ impl Report {
             Fault::FlippedBit | Fault::DamagedTable => {
                 here(&["table-damaged"]) || client.service() == Service::Database && self.is_starting(client)
             }
-            Fault::MissingVolumes if self.is_starting(client) => true,
-            Fault::MissingVolumes => {
-                client.service() == Service::Database && self.has_for_service(&["volume-missing"], Service::Database)
-            }
+            Fault::MissingVolumes | Fault::OldImageAtOnce if self.is_starting(client) => true,
+            Fault::MissingVolumes | Fault::OldImageAtOnce => lacks_data,
+            Fault::OldImage if lacks_data => true,
             Fault::Partition | Fault::PowerCutOfAll if self.node == node => {
                 here(&["node-alone"]) || all_others(&["node-down"])
             }

@@ -54,8 +54,10 @@ pub(crate) enum Fault {
     DamagedTable,
     /// The host reboots without its folder of volumes.
     MissingVolumes,
-    /// The host dies. Once the others serve without it, it returns on the disk of an earlier step.
+    /// The host dies, and the repair puts it back to the disk of an earlier step.
     OldImage,
+    /// The host reboots on the disk of an earlier step, before a standby can take over.
+    OldImageAtOnce,
     PowerCut,
     /// All hosts lose power, and only this one boots before the repair.
     PowerCutOfAll,
@@ -75,7 +77,12 @@ impl Fault {
     /// Returns true if the fault or its repair can end a replica of `service` on its node.
     pub(crate) fn stops(self, service: Service) -> bool {
         match self {
-            Self::PowerCut | Self::PowerCutOfAll | Self::MissingVolumes | Self::OldImage | Self::ReadOnlyDisk => true,
+            Self::PowerCut
+            | Self::PowerCutOfAll
+            | Self::MissingVolumes
+            | Self::OldImage
+            | Self::OldImageAtOnce
+            | Self::ReadOnlyDisk => true,
             // The database needs its disk, and a node process that renews its lease.
             Self::FullDisk
             | Self::HungDisk
@@ -92,6 +99,7 @@ impl Fault {
         match self {
             Self::PowerCut
             | Self::OldImage
+            | Self::OldImageAtOnce
             | Self::KilledNode
             | Self::Partition
             | Self::MissingVolumes
@@ -109,7 +117,7 @@ impl Fault {
     }
 }
 
-const FAULTS: [(&str, Fault); 15] = [
+const FAULTS: [(&str, Fault); 16] = [
     ("full-disk", Fault::FullDisk),
     ("hung-disk", Fault::HungDisk),
     ("read-only-disk", Fault::ReadOnlyDisk),
@@ -117,6 +125,7 @@ const FAULTS: [(&str, Fault); 15] = [
     ("damaged-table", Fault::DamagedTable),
     ("missing-volumes", Fault::MissingVolumes),
     ("old-image", Fault::OldImage),
+    ("old-image-at-once", Fault::OldImageAtOnce),
     ("power-cut", Fault::PowerCut),
     ("power-cut-of-all", Fault::PowerCutOfAll),
     ("killed-node", Fault::KilledNode),
@@ -248,7 +257,8 @@ const NEW_HOSTS_EVERY: u32 = 25;
 /// The list `all`.
 const EACH_KIND: &str = "reboot, rotate+broken-link@1:wait, deploy-bad-migration+frozen-proxy@1,
     registry-outage+deploy@1, canary+closed-overlay-port@2, bad-canary+add-user@1, two-deploys@1+flipped-bit,
-    read-only-disk:obey, hung-disk:wait, remove-user@1+old-image, power-cut+power-cut@1:obey,
+    read-only-disk:obey, hung-disk:wait, remove-user@1+old-image:wait, old-image-at-once,
+    power-cut+power-cut@1:obey,
     drain-move+damaged-table@2, killed-node+update-app@1:wait, partition+crashing-app@1:wait,
     missing-volumes+rollback-app@1, update-db+full-disk@2, drain-leave+remove-label@2, crashing-db,
     restore+power-cut-of-all@1, stop, new-hosts";
@@ -348,7 +358,6 @@ impl Plan {
     /// Returns the index of the fault that lasts until the other nodes serve.
     pub(crate) fn lasting(&self) -> Option<usize> {
         self.actions.iter().position(|(action, _)| match action {
-            Action::Fault(Fault::OldImage) => true,
             Action::Fault(fault) => {
                 self.reaction != Reaction::Repair && (fault.is_crash() || *fault == Fault::BrokenLink)
             }
@@ -391,7 +400,8 @@ fn can_follow(first: (Action, usize), second: (Action, usize)) -> bool {
     match (first.0, second.0) {
         (_, Action::Fault(Fault::RegistryOutage)) => false,
         // Without a standby, the old disk would have the only data that is left.
-        (Action::Fault(Fault::OldImage), other) | (other, Action::Fault(Fault::OldImage)) => !other.withdraws_node(),
+        (Action::Fault(Fault::OldImage | Fault::OldImageAtOnce), other)
+        | (other, Action::Fault(Fault::OldImage | Fault::OldImageAtOnce)) => !other.withdraws_node(),
         (Action::Fault(Fault::PowerCutOfAll), Action::Fault(_) | Action::Command(Command::Down(_))) => false,
         (Action::Fault(Fault::HungDisk) | Action::Command(Command::Down(_)), Action::Command(Command::Down(_))) => {
             is_elsewhere

@@ -17,7 +17,7 @@ use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 pub(crate) const NODES: usize = 3;
 /// The time that a busy machine needs at most to start or repair the services.
@@ -167,20 +167,28 @@ impl Site {
         fs::write(self.files.join("backup"), backup).expect("the scratch folder is writable");
     }
 
-    /// Removes the data that promotions and old disks have left beside the database's volume.
+    /// Keeps images of the disks of `nodes`. Waits for the next standby copy, because nothing else
+    /// tells such an image from a power cut.
+    pub(crate) fn save_disks(&self, nodes: &[usize]) {
+        nodes.iter().for_each(|node| self.mesh.nodes[*node].host.disk().save());
+        let saved_ms = UNIX_EPOCH.elapsed().expect("it is after 1970").as_millis();
+        let is_later =
+            |volume: &serde_json::Value| volume["standby"]["as_of_ms"].as_u64().map(u128::from) > Some(saved_ms);
+        eventually("the standby is newer than the images", SLOW, || {
+            api(&self.mesh.nodes[0], "volumes")["volumes"].as_array()?.iter().any(is_later).then_some(())
+        });
+    }
+
+    /// Removes the old copies of the database's volume, once their nodes have renamed them.
     pub(crate) fn remove_old_volumes(&self) {
-        let [homes, ..] = self.placement();
+        let folder = |node: &Node| node.host.disk().path().join("volumes");
+        eventually("only the home has a volume of the database's name", PATIENCE, || {
+            (self.mesh.nodes.iter().filter(|node| folder(node).join(VOLUME).exists()).count() == 1).then_some(())
+        });
         for (index, node) in self.mesh.nodes.iter().enumerate() {
-            for entry in fs::read_dir(node.host.disk().path().join("volumes")).into_iter().flatten().flatten() {
+            for entry in fs::read_dir(folder(node)).into_iter().flatten().flatten() {
                 let name = entry.file_name().to_string_lossy().into_owned();
-                let is_current = name == VOLUME && (homes.is_empty() || homes.contains(&index));
-                if name.starts_with(VOLUME) && !is_current {
-                    // A read-only disk has kept the old name, to which stopped replicas refer.
-                    let users = self.shoal(index, &format!("ps -aq --filter volume={name}")).ok();
-                    for container in users.lines() {
-                        let _ = self.shoal(index, &format!("rm {container}")).run();
-                    }
-                    // The node may be removing it too.
+                if name.starts_with(VOLUME) && name != VOLUME {
                     let outcome = self.shoal(index, &format!("volume rm {}:{name}", node.name)).run();
                     self.log(&format!("volume rm {}:{name}: {} {}", node.name, outcome.status, outcome.stderr));
                 }
@@ -277,6 +285,12 @@ impl Site {
                 disk.flush();
                 self.boot(index);
             }
+            Fault::OldImageAtOnce => {
+                node.host.return_to_saved_disk();
+                self.boot(index);
+                // A command on the old table would conflict with the changes since the image.
+                self.await_agreement(&Vec::from_iter(self.live.iter().copied()));
+            }
             Fault::PowerCut | Fault::OldImage => {
                 node.host.power_off();
                 self.live.remove(&index);
@@ -333,7 +347,12 @@ impl Site {
                 let _ = node.host.cmd("nft").arg(format!("delete table ip {fault:?}")).run();
             }
             Fault::FrozenProxy => _ = signal_proxy(node, Signal::SIGCONT),
-            Fault::FlippedBit | Fault::DamagedTable | Fault::PowerCut | Fault::PowerCutOfAll | Fault::KilledNode => {}
+            Fault::FlippedBit
+            | Fault::DamagedTable
+            | Fault::PowerCut
+            | Fault::PowerCutOfAll
+            | Fault::KilledNode
+            | Fault::OldImageAtOnce => {}
         }
     }
 

@@ -90,7 +90,7 @@ impl<'a> Step<'a> {
         for (action, node) in &self.actions {
             match action {
                 Action::Command(Command::Restore) => self.site.back_up(),
-                Action::Fault(Fault::OldImage) => self.site.mesh.nodes[*node].host.disk().save(),
+                Action::Fault(Fault::OldImage | Fault::OldImageAtOnce) => self.site.save_disks(&[*node]),
                 _ => {}
             }
         }
