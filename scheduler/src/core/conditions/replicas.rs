@@ -1,7 +1,6 @@
 //! The conditions of a service's replicas and their volumes.
 //!
-//! A replica that does not serve always gives a condition. If no cause is known, its kind is
-//! [`Kind::ReplicaMissing`].
+//! A replica that does not serve always gives a condition, also between two of its instances.
 
 use super::services::{about, read_logs};
 use super::{Diagnosis, listed};
@@ -47,10 +46,8 @@ impl Diagnosis<'_> {
         }
         found.extend(self.lost(&replicas));
         found.extend(self.waiting(&replicas));
-        if !replicas.missing.is_empty() && !found.iter().any(Condition::is_problem) {
-            let wait = self.core.placement_wait(known).map_or_else(String::new, |wait| format!("; {wait}"));
-            let cause = format!("no instance serves as {}{wait}", tasks(known, &replicas.missing));
-            found.push(about(known, Kind::ReplicaMissing, &cause));
+        if !found.iter().any(Condition::is_problem) {
+            found.extend(self.due(&replicas));
         }
         if replicas.serving.is_empty() && !replicas.missing.is_empty() {
             found.iter_mut().filter(|each| each.is_problem()).for_each(|each| each.severity = Severity::Critical);
@@ -208,6 +205,39 @@ impl Diagnosis<'_> {
             Some(about(replicas.known, Kind::ReplicaMissing, &cause).caused_by(Some(fault)))
         });
         conditions.collect()
+    }
+
+    /// Reports the missing replicas if nothing keeps them from starting. Their next instance is
+    /// then due, or their node has yet to say whether the last one still runs.
+    fn due(&self, replicas: &Replicas<'_>) -> Option<Condition> {
+        let known = replicas.known;
+        let slot = replicas.missing.first()?;
+        let has_returned = |row: &InstanceRow| {
+            row.slot == *slot && self.core.nodes.get(&row.node).is_some_and(|node| node.liveness == NodeLiveness::Alive)
+        };
+        let homes = self.core.homes_of_slot(known, slot);
+        let task = slot.task_name(&known.row.spec.name);
+        let cause =
+            match (replicas.lost.iter().find(|row| has_returned(row)), homes.iter().find_map(|home| home.home())) {
+                (Some(row), _) => {
+                    format!("{} waits for its node, which has just returned, to report it", self.located(row))
+                }
+                (None, Some(home)) => {
+                    format!(
+                        "{task} waits for {}, which has its data, to accept a new instance",
+                        self.core.name_of(home)
+                    )
+                }
+                (None, None) => format!("{task} waits for a node to accept a new instance"),
+            };
+        let more = if replicas.missing.len() > 1 {
+            format!(" ({} more too)", replicas.missing.len() - 1)
+        } else {
+            String::new()
+        };
+        let wait = self.core.placement_wait(known).map_or_else(String::new, |wait| format!("; {wait}"));
+        let condition = about(known, Kind::ReplicaStarting, &format!("{cause}{more}{wait}"));
+        Some(condition.remedy("wait a moment; if this lasts, shoal mesh events has the refusals of the nodes"))
     }
 
     /// Reports the instances that get no traffic. Those that wait for one reason share a condition.

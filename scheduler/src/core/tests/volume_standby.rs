@@ -7,6 +7,7 @@ use super::homes::{restart, with_volume};
 use super::*;
 use crate::condition::Kind;
 use crate::core::volume_standby::{PromotionError, Refusals, promoted, supersedes};
+use crate::presence::Presence;
 use service::{
     Absence, AbsenceKind, NodeFitness, PartitionClass, PartitionPolicy, StandbyCopy, StandbyOrigin, StandbyOrigins,
     StandbyPolicy, StandbyRow,
@@ -454,4 +455,60 @@ fn the_source_of_a_move_renames_its_copy_once_its_disk_takes_writes() {
     facts.volumes = Some([("data".to_owned(), service::VolumeFacts::default())].into());
     case.send(&Event::Facts(id(case.home), facts));
     assert_eq!(old(&case)[0].left_ms, 0, "after a promotion, only the mark of the volume tells");
+}
+
+/// Lets time pass until the replica serves on node `n`. At each moment, every node that sees no
+/// serving instance must name a cause, also if that moment lasts for 10 s.
+fn expect_causes_until_it_serves(case: &mut Case, n: usize) {
+    for _ in 0..4_000 {
+        case.sim.run(5);
+        let mut is_served = true;
+        for core in case.sim.cores.iter().flatten() {
+            let is_ready = |row: &InstanceRow| Presence::of(&core.nodes[&row.node]) == Presence::Ready;
+            let serving = core.instances().find(|row| row.works() && is_ready(row));
+            is_served &=
+                serving.is_some_and(|row| row.node == id(n) && case.sim.running.contains_key(&(n, row.id.clone())));
+            is_served &= serving.is_some_and(|row| row.revision == core.services["web"].service.revision);
+            for now in [case.sim.now, case.sim.now + 10_000].into_iter().filter(|_| serving.is_none()) {
+                let found = core.service_conditions("web", now);
+                let mut roots = found.iter().filter(|each| each.is_problem() && each.caused_by.is_none());
+                assert!(roots.any(|each| each.kind != Kind::ReplicaMissing), "{}: {found:?}", core.me);
+            }
+        }
+        if is_served {
+            return;
+        }
+        for each in case.sim.cores.iter().flatten().flat_map(Core::confirmations).collect::<Vec<_>>() {
+            case.sim.broadcast(|_| Event::HomeConfirmed(each.instance.clone()));
+        }
+    }
+    panic!("the replica does not serve on node{n}");
+}
+
+#[test]
+fn each_phase_of_a_promotion_a_move_an_update_and_a_reboot_has_a_cause() {
+    let mut case = Case::new();
+    let (first, second, third) = (case.home, case.holder, case.third());
+    case.sim.kill(first);
+    case.sim.run(10_000);
+    let after = case.promote();
+    case.sim.homes.insert("data/0".to_owned(), after.clone());
+    let installed = Event::VolumeStandby(id(second), case.row.key(), None);
+    case.sim.at(case.sim.now + 500, Due::Event(second, Box::new(installed)));
+    expect_causes_until_it_serves(&mut case, second);
+
+    case.sim.put_home(VolumeHome { moving_to: Some(id(third)), ..after.clone() });
+    case.sim.run(2_000);
+    case.sim.put_home(crate::home::moved(&after, &id(third), case.sim.now));
+    expect_causes_until_it_serves(&mut case, third);
+
+    let mut next = with_standby();
+    next.template.container.image = "a:2".to_owned();
+    case.sim.put_service(next, 2, Some(with_standby()));
+    expect_causes_until_it_serves(&mut case, third);
+
+    case.sim.kill(third);
+    case.sim.run(100);
+    restart(&mut case.sim, third);
+    expect_causes_until_it_serves(&mut case, third);
 }
