@@ -512,3 +512,66 @@ fn each_phase_of_a_promotion_a_move_an_update_and_a_reboot_has_a_cause() {
     restart(&mut case.sim, third);
     expect_causes_until_it_serves(&mut case, third);
 }
+
+#[test]
+fn a_promotion_is_followed_by_another_only_with_a_copy_from_the_new_home() {
+    let mut case = Case::of(with_max_loss());
+    let due = |case: &mut Case, origins| {
+        let copy = StandbyCopy { origins, as_of_ms: case.sim.now, uptime_ms: 1_000, boot: "b".into() };
+        let row = StandbyRow {
+            node: id(case.home),
+            home: id(case.holder),
+            target: None,
+            copy: Some(copy),
+            ..case.row.clone()
+        };
+        case.publish(row.clone());
+        case.core(case.home).automatic_promotion(&row, case.sim.now).map(|plan| plan.unwrap().check_loss("b", 2_000))
+    };
+    // The former home still has a copy from an earlier time in which its successor was the home.
+    let earlier = case.origins(9);
+    case.sim.put_home(promoted(&case.sim.homes["data/0"], &id(case.holder), 0));
+    case.sim.run(10_000);
+    assert_eq!(due(&mut case, earlier.clone()), None, "the new home is intact");
+    case.set_liveness(case.holder, NodeLiveness::Down);
+    assert!(due(&mut case, earlier).unwrap().unwrap_err().to_string().contains("earlier home"));
+    let current = case.origins(1);
+    assert_eq!(due(&mut case, current), Some(Ok(())));
+}
+
+/// Nodes write a record back only in place of one with an earlier last promotion. That order has no
+/// cycle, so no two nodes can overwrite each other's records in turn.
+#[test]
+fn a_record_is_restored_only_over_one_with_an_earlier_promotion() {
+    let mut records = vec![Case::new().sim.homes["data/0"].clone()];
+    let mut newest = records.clone();
+    for _ in 0..3 {
+        let mut next = Vec::new();
+        for (row, node) in newest.iter().flat_map(|row| (0..3).map(move |n| (row, id(n)))) {
+            if node != row.node {
+                next.extend([0, 100_000].map(|clock| promoted(row, &node, clock)));
+                next.extend([crate::home::moved(row, &node, 0), crate::home::adopt(row, &node, 0)]);
+            }
+        }
+        records.extend(next.iter().cloned());
+        newest = next;
+    }
+    let last_ms = |row: &VolumeHome| row.promotions.as_ref().map(|all| all.last_ms);
+    for (one, other) in records.iter().flat_map(|one| records.iter().map(move |other| (one, other))) {
+        assert!(last_ms(one) > last_ms(other) || !supersedes(one, other), "{one:?} {other:?}");
+    }
+}
+
+#[test]
+fn two_interrupted_promotions_do_not_swap_their_volumes() {
+    let mut case = Case::new();
+    case.send(&Event::VolumeStandby(id(case.holder), case.row.key(), None));
+    case.row.volumes.insert("log".to_owned(), 0);
+    case.copy_to(case.holder, 3);
+    let data = promoted(&case.sim.homes["data/0"], &id(case.holder), 0);
+    let log = VolumeHome { volume: "log".to_owned(), ..promoted(&data, &id(case.home), 0) };
+    for home in [data, log] {
+        case.send(&Event::Home(Box::new(home)));
+    }
+    assert_eq!(case.core(case.holder).unfinished_promotions().remove(0).unchanged, []);
+}

@@ -304,8 +304,11 @@ impl Core {
             older.pop().filter(|newest| newest == row)?;
             // The copy may be from an earlier home than the one that it has replaced.
             let former = last_replaced(done)?;
-            let is_unchanged =
-                |home: &&VolumeHome| home.home() == Some(former) && row.volumes.contains_key(&home.volume);
+            // Of two interrupted promotions, the earlier must not take a volume back.
+            let is_later = |home: &VolumeHome| home.is_promoted() && home.since_ms > done.since_ms;
+            let is_unchanged = |home: &&VolumeHome| {
+                home.home() == Some(former) && row.volumes.contains_key(&home.volume) && !is_later(home)
+            };
             Some(UnfinishedPromotion {
                 row: row.clone(),
                 older,
