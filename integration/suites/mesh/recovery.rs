@@ -291,3 +291,24 @@ fn a_node_does_not_start_below_the_mount_point_of_its_data() {
     let _ = host.shoal(["mesh", "down"]).deadline(PATIENCE).run();
     expect_text(&refused.expect_failure().stderr, "is not mounted");
 }
+
+#[test]
+fn a_replica_that_has_started_on_both_sides_of_a_partition_leaves_a_loss() {
+    let mesh = Mesh::with(&[&[], &[]]);
+    let [first, second] = &mesh.nodes[..] else { panic!("two nodes") };
+    mesh.nodes.iter().for_each(Node::load_image);
+    let flags = "--replicas 0 --mount src=data,dst=/data --stop-grace-period 0s";
+    let create = format!("service create -d --name db {flags} {IMAGE} sh -c");
+    let _ = shoal(first, &create).arg(format!("touch /data/{ROW}; exec sleep 1000")).ok();
+    eventually("both know the service", PATIENCE, || shoal(second, "service ls").ok().contains("db").then_some(()));
+    mesh.lan.cable(second.plug, false);
+    for node in [first, second] {
+        eventually("the other node is down", PATIENCE, || (node.json(&["mesh", "status"])["down"] == 1).then_some(()));
+        let _ = shoal(node, "service scale --detach db=1").ok();
+        files(node);
+    }
+    mesh.lan.cable(second.plug, true);
+    eventually("the loss is reported", 2 * PATIENCE, || {
+        shoal(first, "mesh doctor").run().stdout.contains("n2 keeps its writes").then_some(())
+    });
+}

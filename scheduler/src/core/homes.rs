@@ -12,8 +12,8 @@ use crate::place::{Used, allowed, eligible, filter::Obstacle};
 use crate::volume_wait::{NamedNode, VolumeCause, VolumeCopy, VolumeWait};
 use container::MountKind;
 use service::{
-    AbsenceKind, InstanceRow, Node, NodeFitness, NodeId, NodeLiveness, Phase, Service, ServiceChange, ServiceRow, Slot,
-    VolumeFacts, VolumeHome,
+    AbsenceKind, InstanceRow, LossRow, Ms, Node, NodeFitness, NodeId, NodeLiveness, Phase, Service, ServiceChange,
+    ServiceRow, Slot, VolumeFacts, VolumeHome,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -483,6 +483,28 @@ impl Core {
         if kept(&known, &row.slot).iter().any(lacks) {
             self.actions.push_back(Action::Claim(Box::new(row.clone()), Box::new(known.service.clone())));
         }
+    }
+
+    /// Returns the loss of the writes under the record `lost`, which a concurrent write has
+    /// replaced, if its node has claimed the volume beside the present home and has data.
+    #[must_use]
+    pub fn lost_claim(&self, lost: &VolumeHome, now: Ms) -> Option<LossRow> {
+        // Moves and promotions are corrected by themselves.
+        let node = lost.home().filter(|_| lost.moved_from.is_empty() && !lost.is_promoted())?;
+        let row = self.home(&lost.volume, lost.slot)?;
+        let home = row.home().filter(|home| *home != node)?;
+        let volume = self.volume_on(&lost.volume, node);
+        let has_data = volume.starts_with('/') || has(self.nodes.get(node)?, &volume).is_some();
+        if !has_data || row.left.contains(node) || row.moved_from.contains_key(node) {
+            return None;
+        }
+        let [home, loser] = [home, node].map(|node| self.name_of(node));
+        let cause = format!(
+            "{home} and {loser} have both started a replica on a volume {volume} of their own, and {home} is its \
+             home; {loser} keeps its writes under that name"
+        );
+        let loss = LossRow::new(&volume, &format!("claim {node} {}", lost.since_ms), cause, now.max(lost.since_ms));
+        Some(LossRow { from_ms: Some(lost.since_ms), keeper: Some(node.clone()), volumes: [volume].into(), ..loss })
     }
 
     /// Returns the service with the earlier spec that the instance was created from.

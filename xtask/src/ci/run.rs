@@ -73,6 +73,7 @@ const SLOW: &[&str] = &[
     "backups::standby::an_emptied_volume_does_not_empty_its_standby",
     "backups::schedule::the_last_backup_is_known_to_the_new_home_after_a_move",
     "mesh::recovery::volumes_that_a_container_has_created_again_are_not_taken_for_the_lost_ones",
+    "mesh::recovery::a_replica_that_has_started_on_both_sides_of_a_partition_leaves_a_loss",
     "mesh::recovery::a_node_does_not_start_below_the_mount_point_of_its_data",
     "observe::notifications::a_promotion_is_mailed_and_outlasts_the_node_that_made_it",
     "backups::whole_mesh::a_restore_records_its_losses_and_knows_the_last_backup",

@@ -470,3 +470,20 @@ fn drain_preview_tells_whether_the_last_replica_stops() {
         assert_eq!(any_core(&sim).moves(&id(*node), &BTreeMap::new())[0].interrupts_service, interrupts);
     }
 }
+
+#[test]
+fn a_claim_that_has_lost_is_a_loss_once_its_node_has_data() {
+    let mut sim = Sim::new(3, 1);
+    let loser = (settled(&mut sim) + 1) % 3;
+    let row = sim.homes["data/0"].clone();
+    let lost = VolumeHome { node: id(loser), since_ms: row.since_ms + 1, ..row.clone() };
+    let loss = |sim: &Sim, lost: &VolumeHome| any_core(sim).lost_claim(lost, sim.now);
+    assert_eq!(loss(&sim, &lost), None);
+    publish_volumes(&mut sim, loser, Some(&["data"]));
+    sim.run(1);
+    assert!(loss(&sim, &lost).unwrap().is_kept_in(&id(loser), "data"));
+    assert_eq!([loss(&sim, &row), loss(&sim, &crate::home::moved(&row, &id(loser), 0))], [None, None]);
+    sim.put_home(crate::home::moved(&lost, &row.node, 0));
+    sim.run(1);
+    assert_eq!(loss(&sim, &lost), None, "the home has got that data by a move");
+}

@@ -1,14 +1,15 @@
 //! Confirms that this node is still the home before a replica starts, and renames the volumes for
-//! which it no longer is.
+//! which it no longer is. Also records the loss if another node's claim has won against its own.
 
 use super::ledger::Ledger;
 use super::{Ask, Declined, ask, pause, query, replace_home, within};
 use crate::blocking;
 use crate::journal::{self, Subject};
-use crate::operation::{Call, Context};
+use crate::operation::{Call, Context, losses};
 use crate::volumes::homes::{is_older, stored};
 use futures::StreamExt as _;
-use p2p::table::{Key, Table};
+use p2p::mesh::Resolve;
+use p2p::table::{self, Key, Table};
 use scheduler::core::volume_standby::{Confirmation, Superseded, supersedes};
 use scheduler::core::{Core, Event};
 use service::{LIST_MAX, NodeId, StandbyOrigin, VolumeHome};
@@ -24,7 +25,7 @@ const ASKED_MAX: usize = 16;
 /// A node's version of a home record, and the origin of the newest copy that it knows of.
 type Version = (VolumeHome, Option<StandbyOrigin>);
 
-/// Does both jobs for as long as the node runs.
+/// Does these jobs for as long as the node runs.
 pub(super) async fn run(context: Arc<Context>) {
     let mut changes = context.handle.version.subscribe();
     let work = |core: &Core, _| (core.confirmations(), core.superseded_volumes(), core.is_current());
@@ -33,7 +34,8 @@ pub(super) async fn run(context: Arc<Context>) {
         done.retain(|volume| superseded.contains(volume));
         superseded.retain(|volume| !done.contains(volume));
         let has_restored = restore_promotions(&context).await;
-        let has_work = has_restored || !confirmations.is_empty() || !superseded.is_empty();
+        let has_failed = record_lost_claims(&context).await.is_err();
+        let has_work = has_restored || has_failed || !confirmations.is_empty() || !superseded.is_empty();
         futures::future::join_all(confirmations.iter().map(|confirmation| confirm(&context, confirmation))).await;
         for volume in superseded.into_iter().filter(|_| is_current) {
             let engine = context.worker.engine();
@@ -61,6 +63,24 @@ async fn restore_promotions(context: &Context) -> bool {
         let _ = replace_home(context, &Call::of_controller("standby").actor, outdated, right).await;
     }
     !records.is_empty()
+}
+
+/// Turns each conflict in which a claim that this node wrote has lost into a loss of data.
+async fn record_lost_claims(context: &Context) -> Result<(), client::Problem> {
+    for conflict in context.mesh.conflicts().await? {
+        let is_own = matches!(conflict.lost.version, table::Version::Shared { writer, .. } if writer == context.id());
+        if conflict.key.table != Table::VOLUME_HOME || !is_own {
+            continue;
+        }
+        let Ok(lost) = conflict.lost.body.parse::<VolumeHome>() else { continue };
+        let now = context.clock.unix_ms();
+        if let Some(loss) = context.query(move |core, _| core.lost_claim(&lost, now)).await? {
+            losses::record(context, &loss).await?;
+            let actor = Call::of_controller("standby").actor;
+            context.mesh.resolve_conflict(&conflict.id, Resolve::KeepCurrent, actor).await?;
+        }
+    }
+    Ok(())
 }
 
 /// Returns this node's home records with the given keys.
