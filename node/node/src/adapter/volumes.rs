@@ -263,8 +263,12 @@ impl traits::Volumes for Host {
         *locked(&self.may_be_empty) = volumes;
     }
 
-    fn expect_new_volume(&self, volume: &str) -> Result<(), HostError> {
-        self.engine.volumes().announce(volume).map_err(HostError::of)
+    fn expect_new_volume(&self, volume: &str, is_given_up: bool) -> Result<bool, HostError> {
+        let volumes = self.engine.volumes();
+        if is_given_up {
+            volumes.forget_identity(volume).map_err(HostError::of)?;
+        }
+        volumes.announce(volume).map_err(HostError::of)
     }
 
     fn adopt_content(&self, adoption: &ContentAdoption) -> Result<bool, HostError> {

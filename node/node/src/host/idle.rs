@@ -190,8 +190,8 @@ impl Volumes for Idle {
         Integrity::Intact
     }
     fn allow_emptying(&self, _: BTreeSet<String>) {}
-    fn expect_new_volume(&self, _: &str) -> Result<(), HostError> {
-        Ok(())
+    fn expect_new_volume(&self, _: &str, _: bool) -> Result<bool, HostError> {
+        Ok(true)
     }
     fn adopt_content(&self, _: &ContentAdoption) -> Result<bool, HostError> {
         Ok(false)

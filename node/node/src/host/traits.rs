@@ -179,8 +179,9 @@ pub trait Volumes: StandbyVolumes {
     }
     /// Names the intact volumes that lose no data if their folder is emptied. Does not block.
     fn allow_emptying(&self, volumes: BTreeSet<String>);
-    /// Records that a volume has no data yet, so that its absence is no loss.
-    fn expect_new_volume(&self, volume: &str) -> Result<(), HostError>;
+    /// Records that a volume has no data yet, so that its absence is no loss. Returns false if it
+    /// has lost data before, unless that `is_given_up`.
+    fn expect_new_volume(&self, volume: &str, is_given_up: bool) -> Result<bool, HostError>;
     /// Takes the present content of a volume for its data. Returns false if that changes nothing.
     fn adopt_content(&self, adoption: &ContentAdoption) -> Result<bool, HostError>;
     /// Describes a volume or host folder. `copy` is the id of a planned transfer to this host.

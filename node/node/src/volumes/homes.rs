@@ -48,17 +48,22 @@ pub(crate) async fn claim(
         let name = name.to_owned();
         blocking(move || engine.discard_arrival(&name, None)).await?;
     }
-    if homes(rows).any(|(_, home)| home.volume == volume && home.home() == Some(&me)) {
+    let others: Vec<VolumeHome> = homes(rows).map(|(_, home)| home).filter(|home| home.volume == volume).collect();
+    let has_data = if others.iter().any(|home| home.home() == Some(&me)) {
         // The replica would create the volume, and so hide that another replica's data is missing.
         if is_data_missing(engine, name).await? {
             return Err(VolumeError::Missing { volume: name.to_owned() });
         }
+        true
     } else {
         // A host folder is prepared by the operator, so only an abandoned one counts as old.
         let is_abandoned =
             |row: &VolumeHome| row.left.contains(&me) || (row.given_up.is_some() && !volume.starts_with('/'));
-        prepare_new(Arc::clone(engine), name.to_owned(), before.as_ref().is_some_and(is_abandoned)).await?;
-    }
+        let must_be_empty = before.as_ref().is_some_and(is_abandoned);
+        let is_given_up = must_be_empty || others.iter().any(|home| home.left.contains(&me));
+        // After an earlier loss the claim is still written, so that `volume-missing` reports it.
+        prepare_new(Arc::clone(engine), name.to_owned(), must_be_empty, is_given_up).await?
+    };
     if worker_calls::is_worker(mesh).await? {
         // A member writes the row. The caller tries again, and then finds its copy.
         worker_calls::ask(mesh, &worker_calls::Ask::Home { volume: volume.to_owned(), slot }).await?;
@@ -67,7 +72,7 @@ pub(crate) async fn claim(
     let body = Body::json(&row).expect("the value serializes to JSON");
     let wanted = key.clone();
     match mesh.claim_if(key, body, now, move |get| read(get(&wanted)) == before).await {
-        Ok(_) => Ok(true),
+        Ok(_) => Ok(has_data),
         // Another node changed the volume's ownership record first. Return false, so that the
         // caller tries again.
         Err(Error::Changed { .. }) => Ok(false),
@@ -82,12 +87,17 @@ pub(crate) async fn stored(mesh: &Mesh, key: Key) -> Result<Option<VolumeHome>, 
     home.map(Some).map_err(|source| VolumeError::Unreadable { key: row.key.id.clone(), source })
 }
 
-async fn prepare_new(engine: Arc<dyn traits::Volumes>, volume: String, must_be_empty: bool) -> Result<(), VolumeError> {
+async fn prepare_new(
+    engine: Arc<dyn traits::Volumes>,
+    volume: String,
+    must_be_empty: bool,
+    is_given_up: bool,
+) -> Result<bool, VolumeError> {
     blocking(move || {
         if must_be_empty && engine.volume_status(&volume, "")?.content == Content::Filled {
             return Err(VolumeError::Stale { volume });
         }
-        Ok(engine.expect_new_volume(&volume)?)
+        Ok(engine.expect_new_volume(&volume, is_given_up)?)
     })
     .await
 }

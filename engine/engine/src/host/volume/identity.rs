@@ -49,9 +49,13 @@ impl Volumes {
         integrity
     }
 
-    /// Records that a volume has no data yet, so that its absence is no loss.
-    pub fn announce(&self, name: &str) -> Result<(), Error> {
-        self.store_identity(name, &Identity { version: VERSION, ..Identity::default() })
+    /// Records that a volume has no data yet, so that its absence is no loss. Returns false, and
+    /// changes nothing, if it has lost its data before.
+    pub fn announce(&self, name: &str) -> Result<bool, Error> {
+        if self.check(name).known_loss().is_some() {
+            return Ok(false);
+        }
+        self.store_identity(name, &Identity { version: VERSION, ..Identity::default() }).map(|()| true)
     }
 
     /// Takes the present content of a volume for its data. With `may_be_empty`, also sets the label
@@ -196,7 +200,7 @@ mod tests {
     fn an_emptied_volume_stays_lost_until_its_content_is_adopted() {
         let (root, volumes) = scratch("emptied");
         assert_eq!(volumes.check("data"), Integrity::Unknown);
-        volumes.announce("data").unwrap();
+        assert!(volumes.announce("data").unwrap());
         assert_eq!(volumes.check("data"), Integrity::Pending);
         let volume = make(&volumes, "data");
         let put = |name: &str| fs::write(volumes.path(&volume).join(name), "one").unwrap();
@@ -281,6 +285,7 @@ mod tests {
         let tar = volumes.export("data", Vec::new()).unwrap();
         fs::rename(root.join("data/volumes"), root.join("unmounted")).unwrap();
         assert_eq!(volumes.check("data").loss(), Some(DataLoss::Absent));
+        assert!(!volumes.announce("data").unwrap(), "a first replica must not hide the loss");
         create();
         assert_eq!(volumes.check("data").loss(), Some(DataLoss::Replaced));
         volumes.import("data", tar.as_slice()).unwrap();
