@@ -233,11 +233,8 @@ fn commands_check_the_volume_of_a_running_replica_first() {
     let running = container(node);
     let data = node.host.root().join("data");
     fs::rename(data.join("volumes/data"), data.join("unmounted")).expect("the volume exists");
-    // The new instance fails its preparation. If the node's periodic check has noticed the loss
-    // first, the instance is not scheduled, and the command waits.
-    let restart = shoal(node, "service restart --wait-timeout 20s db").run();
-    let code = if restart.stderr.contains("has not converged") { 4 } else { 1 };
-    expect_text(&restart.expect_code(code).stderr, "missing");
+    // The update fails whether or not the node's periodic check has noticed the loss.
+    expect_text(&shoal(node, "service restart --wait-timeout 60s db").run().expect_code(1).stderr, "missing");
     assert_eq!(container(node), running);
     let _ = shoal(node, "volume adopt n1:typo").run().expect_failure();
     expect_text(&shoal(node, "mesh leave --yes").run().expect_success().stderr, "data has its only data on n1");

@@ -3,11 +3,13 @@
 //! Each node measures the deadline with its own clock, from the last progress that it saw.
 
 use super::causes::reason;
+use super::homes::Affinity;
 use super::stewardship::Wake;
 use super::{Core, Known};
 use crate::condition::LAST_LOG;
 use crate::reconcile::SlotView;
 use crate::rollout;
+use crate::volume_wait::VolumeCause;
 use service::{FailureKind, InstanceRow, Ms, Phase, RolloutFailure, RolloutState, Slot, Standby};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,6 +17,9 @@ use text::quantity::show_duration;
 
 /// Delay before a rollout tries another replica after one that no node can run.
 const NEXT_SLOT_MS: Ms = 100;
+/// Time after which a rollout fails at a replica whose data is missing. `--force-new-volume` gives
+/// the data up in this time, just after it has changed the service.
+const MISSING_DATA_MS: Ms = 5_000;
 /// Maximum length of a cause in a rollout's message, which quotes text from other nodes.
 const CAUSE_CHARS_MAX: usize = 1_000;
 
@@ -84,6 +89,10 @@ impl Core {
             if progress.unplaced.insert(slot, self.now).is_none() {
                 wake.at(self.now + NEXT_SLOT_MS);
             }
+            let fails_at = progress.since.saturating_add(MISSING_DATA_MS);
+            if fails_at > self.now {
+                wake.at(fails_at);
+            }
         }
     }
 
@@ -139,12 +148,20 @@ impl Core {
         let has_deadline = known.service.spec.update_deadline().is_some();
         let rollout = self.current_rollout(known).filter(|_| has_deadline && !progress.unplaced.is_empty());
         let no_place = rollout.and_then(|rollout| self.lacks_spare_place(&known.row, &known.service, rollout.state));
-        let unplaced = progress.unplaced.keys().filter(|_| no_place.is_some());
+        // The new instance would also fail if its node had not noticed the loss yet.
+        let missing_data = |slot: &Slot| match self.affinity(known, slot) {
+            Affinity::Nowhere(wait) if matches!(wait.cause, VolumeCause::DataMissing { .. }) => Some(wait.to_string()),
+            _ => None,
+        };
+        let is_due = self.now >= progress.since.saturating_add(MISSING_DATA_MS);
+        let cause_of = |slot: &Slot| no_place.clone().or_else(|| is_due.then(|| missing_data(slot)).flatten());
+        let unplaced: BTreeMap<&Slot, String> =
+            progress.unplaced.keys().filter_map(|slot| Some((slot, cause_of(slot)?))).collect();
         let (kind, cause) = if let Some(row) = failed.first() {
             let cause = format!("{} failed on {}: {}", row.slot.task_name(name), self.name_of(&row.node), reason(row));
             let log = row.last_log.as_ref().map_or_else(String::new, |line| format!("{LAST_LOG}{line}"));
             (RolloutFailure::InstanceFailed, cause + &log)
-        } else if let Some(cause) = &no_place {
+        } else if let Some(cause) = unplaced.values().next() {
             (RolloutFailure::NoFit, cause.clone())
         } else if let Some(slot) = progress.overdue.first() {
             let deadline =
@@ -155,7 +172,13 @@ impl Core {
             return Failures::default();
         };
         Failures {
-            slots: failed.iter().map(|row| &row.slot).chain(&progress.overdue).chain(unplaced).cloned().collect(),
+            slots: failed
+                .iter()
+                .map(|row| &row.slot)
+                .chain(&progress.overdue)
+                .chain(unplaced.into_keys())
+                .cloned()
+                .collect(),
             kind: Some(kind),
             cause: cause.chars().take(CAUSE_CHARS_MAX).collect(),
         }

@@ -487,3 +487,18 @@ fn a_claim_that_has_lost_is_a_loss_once_its_node_has_data() {
     sim.run(1);
     assert_eq!(loss(&sim, &lost), None, "the home has got that data by a move");
 }
+
+#[test]
+fn an_update_fails_at_a_replica_whose_data_is_known_to_be_missing() {
+    let mut sim = Sim::new(3, 1);
+    let home = settled(&mut sim);
+    let data = service::MissingData { since_ms: 7, reason: "its folder was emptied".to_owned(), has_folder: true };
+    let mut facts = any_core(&sim).nodes[&id(home)].facts.clone();
+    facts.missing_volumes.insert("data".to_owned(), data);
+    sim.broadcast(|_| Event::Facts(id(home), facts.clone()));
+    sim.put_service(with_volume("a:2", 1), 2, Some(with_volume("a:1", 1)));
+    sim.run(7_000);
+    let rollout = any_core(&sim).rollout("web").unwrap();
+    assert!(rollout.state == RolloutState::Paused && rollout.message.contains("emptied"), "{rollout:?}");
+    assert_eq!(sim.count("a:1"), 1);
+}
