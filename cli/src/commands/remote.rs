@@ -42,7 +42,7 @@ const ON_CLIENT: [&str; 12] = [
 /// Commands that systemd units start. Only a flag sends them to another host.
 const STARTED_BY_PROGRAMS: [&str; 4] = ["boot", "mesh up", "system service", "image serve"];
 /// Commands outside of [`Scope::Mesh`], or below `mesh`, that need nothing but a node's API.
-const API_ONLY: [&str; 12] = [
+const API_ONLY: [&str; 13] = [
     "grep",
     "query",
     "search",
@@ -55,6 +55,7 @@ const API_ONLY: [&str; 12] = [
     "mesh events",
     "mesh token ls",
     "mesh conflicts ls",
+    "volume promote",
 ];
 /// Commands that call the API with any token, so that the audit log names the caller.
 const ABOUT_ACCOUNTS: [&str; 5] = ["oidc", "user", "project", "robot", "whoami"];
@@ -119,7 +120,10 @@ pub(crate) fn select(flag: Option<Selection>, matches: &clap::ArgMatches) -> Res
     }
     // Only operators may run commands on a node, so the commands of users and robots run here.
     let group = matches.subcommand_name().unwrap_or_default();
-    if (super::scope(group) == Some(Scope::Mesh) && group != "mesh" || API_ONLY.contains(&parsed.name.as_str()))
+    // Without `NODE:`, the volume may be that of a host without a mesh.
+    let adopts_in_mesh = parsed.name == "volume adopt" && parsed.texts("volume").any(|place| place.contains(':'));
+    let is_api_only = API_ONLY.contains(&parsed.name.as_str()) || adopts_in_mesh;
+    if (super::scope(group) == Some(Scope::Mesh) && group != "mesh" || is_api_only)
         && let (_, Endpoint::Https(target)) = selection.endpoint()?
         && (ABOUT_ACCOUNTS.contains(&group) || access::token::is_of_account(&target.token))
     {
