@@ -486,20 +486,14 @@ fn expect_causes_until_it_serves(case: &mut Case, n: usize) {
 }
 
 #[test]
-fn each_phase_of_a_promotion_a_move_an_update_and_a_reboot_has_a_cause() {
+fn each_phase_of_a_move_an_update_a_reboot_and_a_promotion_has_a_cause() {
     let mut case = Case::new();
-    let (first, second, third) = (case.home, case.holder, case.third());
-    case.sim.kill(first);
-    case.sim.run(10_000);
-    let after = case.promote();
-    case.sim.homes.insert("data/0".to_owned(), after.clone());
-    let installed = Event::VolumeStandby(id(second), case.row.key(), None);
-    case.sim.at(case.sim.now + 500, Due::Event(second, Box::new(installed)));
-    expect_causes_until_it_serves(&mut case, second);
-
-    case.sim.put_home(VolumeHome { moving_to: Some(id(third)), ..after.clone() });
+    let holder = case.holder;
+    let third = case.third();
+    let before = case.sim.homes["data/0"].clone();
+    case.sim.put_home(VolumeHome { moving_to: Some(id(third)), ..before.clone() });
     case.sim.run(2_000);
-    case.sim.put_home(crate::home::moved(&after, &id(third), case.sim.now));
+    case.sim.put_home(crate::home::moved(&before, &id(third), case.sim.now));
     expect_causes_until_it_serves(&mut case, third);
 
     let mut next = with_standby();
@@ -511,6 +505,15 @@ fn each_phase_of_a_promotion_a_move_an_update_and_a_reboot_has_a_cause() {
     case.sim.run(100);
     restart(&mut case.sim, third);
     expect_causes_until_it_serves(&mut case, third);
+
+    case.home = third;
+    case.sim.kill(third);
+    case.sim.run(10_000);
+    let after = case.promote();
+    case.sim.homes.insert("data/0".to_owned(), after);
+    let installed = Event::VolumeStandby(id(holder), case.row.key(), None);
+    case.sim.at(case.sim.now + 500, Due::Event(holder, Box::new(installed)));
+    expect_causes_until_it_serves(&mut case, holder);
 }
 
 #[test]
