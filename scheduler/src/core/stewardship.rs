@@ -706,7 +706,7 @@ impl Core {
         }
     }
 
-    /// Returns the reason why this node has not placed a replica for which there is room.
+    /// Returns the reason why this node has not placed a replica that fits on a node.
     pub(super) fn placement_wait(&self, known: &Known) -> Option<String> {
         let own_wait = match self.repair.paused_until {
             _ if !self.ready() => Some("has yet to read its table or to list its containers"),
