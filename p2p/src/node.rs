@@ -116,8 +116,6 @@ pub struct Node {
     started_empty: bool,
     /// See [`Node::is_behind`].
     is_behind: bool,
-    /// True from the discovery that the table is behind a peer's horizon until it has caught up.
-    is_replacing: bool,
     /// The rows that are read but never sent. None of their keys is in `replica`.
     unconfirmed: Rows,
     /// The rows of other nodes that [`Node::save_copies`] has yet to save.
@@ -209,7 +207,6 @@ impl Node {
             damage: None,
             started_empty,
             is_behind: false,
-            is_replacing: false,
             unconfirmed,
             unsaved_copies: BTreeSet::new(),
             writes: BTreeMap::new(),

@@ -16,7 +16,7 @@ use crate::admission::Certificate;
 use crate::id::NodeId;
 use crate::table::codec::{self, Head};
 use crate::table::schema::TABLES;
-use crate::table::tombstone::{self, Horizon};
+use crate::table::tombstone::{self, Horizon, Replacement};
 use crate::table::{Class, Damage, Key, Position, Sum, Table};
 use crate::wire::Hello;
 
@@ -50,13 +50,23 @@ impl Node {
     pub fn set_damage(&mut self, now: Now, damage: Option<Damage>) {
         if std::mem::replace(&mut self.damage, damage) != damage {
             // The lost rows may have named the members that are gone, so a repair ends the wait.
-            self.is_behind &= damage.is_some() || self.is_replacing;
+            self.is_behind &= damage.is_some() || self.is_replacing();
             self.announce_completeness(now);
         }
     }
 
+    /// Returns true from the discovery that the table is behind a horizon until it has caught up.
+    pub(super) fn is_replacing(&self) -> bool {
+        self.setup.facts.horizon.replacement == Some(Replacement::Pending)
+    }
+
+    /// Returns the nodes other than this one that may write to the shared tables.
+    fn other_members(&self) -> impl Iterator<Item = NodeId> + '_ {
+        self.certified().filter(|node| *node != self.setup.id && !self.is_worker(*node))
+    }
+
     fn announce_completeness(&mut self, now: Now) {
-        self.setup.facts.is_incomplete = self.damage.is_some() || self.is_replacing;
+        self.setup.facts.is_incomplete = self.damage.is_some() || self.is_replacing();
         self.write_facts(now);
     }
 
@@ -78,10 +88,10 @@ impl Node {
 
     /// Ends the wait for an equal table if none can come.
     pub(super) fn review_catch_up(&mut self, now: Now) {
-        if self.is_replacing && self.certified().all(|node| node == self.setup.id || self.is_worker(node)) {
+        if self.is_replacing() && self.other_members().next().is_none() {
             self.keep_old_rows(now);
         }
-        if !self.is_behind || self.is_replacing {
+        if !self.is_behind || self.is_replacing() {
             return;
         }
         let mut lasting = self.links.iter().filter(|(_, link)| link.heard_ms >= link.since_ms + SYNCED_MS);
@@ -121,13 +131,22 @@ impl Node {
         if self.damage.is_some_and(|damage| is_source || (damage == Damage::Rows && has_no_source())) {
             self.set_damage(now, None);
         }
+        // Equal tables show that no current member is still to be heard of.
+        let collected = self.setup.facts.horizon.collected;
+        let waits_too = |node| {
+            let horizon = self.facts(node).map(|facts| facts.horizon).unwrap_or_default();
+            horizon.replacement == Some(Replacement::Pending) && horizon.collected >= collected
+        };
+        if self.is_replacing() && self.role(peer).is_trusted() && self.other_members().all(waits_too) {
+            self.keep_old_rows(now);
+        }
         if !is_source {
             return;
         }
         self.is_behind = false;
         let remembered = self.remembered();
         self.forget_unconfirmed(|owner| owner.is_none_or(|owner| !remembered.contains(&owner)));
-        if std::mem::take(&mut self.is_replacing) {
+        if self.setup.facts.horizon.replacement.take_if(|it| *it == Replacement::Pending).is_some() {
             // One commit deletes the old rows and stores the new horizon.
             self.announce_completeness(now);
         }
@@ -152,12 +171,21 @@ impl Node {
         counts && hello.collected > self.setup.facts.horizon.agreed
     }
 
+    /// Returns true if the member with the certificate `leaf` may be behind this node's horizon,
+    /// and would not count it unless this node knows that member.
+    pub(super) fn may_be_outdated(&self, hello: &Hello, leaf: &Certificate) -> bool {
+        let collected = self.setup.facts.horizon.collected;
+        leaf.role.is_trusted() && hello.collected < collected && !tombstone::is_closed(collected, leaf.issued_ms)
+    }
+
     /// Begins to replace the shared rows whose tombstones `peer` may have collected. Younger rows
-    /// are merged as after a partition. This precedes the first row that is sent to `peer`.
+    /// are merged as after a partition, unless their date is still to come. This precedes the first
+    /// row that is sent to `peer`.
     pub(super) fn replace_old_rows(&mut self, now: Now, peer: NodeId, collected: u32) {
         let is_old = |head: &Head<'_>| {
             let is_shared = head.version.owner().is_none() && head.site.is_none() && !head.table.is_signed();
-            is_shared && !tombstone::is_closed(collected, tombstone::written_ms(head))
+            let written_ms = tombstone::written_ms(head);
+            is_shared && (!tombstone::is_closed(collected, written_ms) || written_ms > now.unix_ms + tombstone::DAY_MS)
         };
         let mut keys: Vec<Key> = Vec::new();
         for (_, packed) in self.replica.rows().all() {
@@ -181,12 +209,21 @@ impl Node {
             self.disconnected(now, other);
         }
         self.is_behind = true;
-        self.is_replacing = true;
-        self.setup.facts.horizon = Horizon { agreed: collected, collected };
+        self.setup.facts.horizon = Horizon { agreed: collected, collected, replacement: Some(Replacement::Pending) };
         self.announce_completeness(now);
     }
 
-    /// Ends a replacement for which no other member is left.
+    /// Keeps the old rows if the member `node` has found that nobody can replace them. The old
+    /// tables then merge as after a partition.
+    pub(super) fn follow_abandonment(&mut self, now: Now, node: NodeId) {
+        let abandoned = Some(Replacement::Abandoned(self.setup.facts.horizon.collected));
+        let has_abandoned = || self.facts(node).is_some_and(|facts| facts.horizon.replacement == abandoned);
+        if self.is_replacing() && self.role(node).is_trusted() && has_abandoned() {
+            self.keep_old_rows(now);
+        }
+    }
+
+    /// Ends a replacement for which no member with a current table is left.
     fn keep_old_rows(&mut self, now: Now) {
         let old = self.unconfirmed.clone();
         for (at, packed) in old.all() {
@@ -195,8 +232,18 @@ impl Node {
                 self.unconfirmed.remove(at);
             }
         }
-        self.is_replacing = false;
+        // The horizon stays agreed, so that no peer makes this node begin again.
+        let Horizon { agreed, collected, .. } = self.setup.facts.horizon;
+        self.setup.facts.horizon =
+            Horizon { agreed, collected: 0, replacement: Some(Replacement::Abandoned(collected)) };
         self.announce_completeness(now);
+        // The peers must keep their rows before they get these.
+        self.flush_pushes(Now { ms: u64::MAX, ..now });
+        if self.unconfirmed.all().count() < old.all().count() {
+            let text = "no member with a current table is left, so this node keeps the rows of its old disk image; \
+                        objects that were removed since then are back";
+            self.alarm(now, "outdated", text.to_owned());
+        }
     }
 
     /// Saves the copies of other nodes' rows that have changed since the last call.

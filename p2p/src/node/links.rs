@@ -107,6 +107,9 @@ pub struct Link {
     /// Number of times that this node has answered a repeated `Hello` message on this connection;
     /// see [`GREETED_MAX`].
     greeted: u8,
+    /// `true` if this node did not know the peer when it sent its `Hello`, but was still fetching
+    /// the table.
+    was_unfetched: bool,
     /// `true` once this node, a worker, has sent the peer all its rows.
     pub(super) has_reported: bool,
     bad: u32,
@@ -174,7 +177,8 @@ impl Node {
             self.out.push_back(Output::Hangup(peer, (*why).to_owned()));
             return;
         }
-        self.links.insert(peer, Link { since_ms: now.ms, heard_ms: now.ms, ..Link::default() });
+        let was_unfetched = self.is_replacing() && self.epoch_of(peer) == 0;
+        self.links.insert(peer, Link { since_ms: now.ms, heard_ms: now.ms, was_unfetched, ..Link::default() });
         self.say_hello(peer);
     }
 
@@ -283,6 +287,11 @@ impl Node {
                 return;
             }
         };
+        if self.links.get(&peer).is_some_and(|link| link.was_unfetched) && self.may_be_outdated(&hello, &leaf) {
+            self.out.push_back(refuse("this node is still fetching the table".to_owned()));
+            self.links.remove(&peer);
+            return;
+        }
         let Some(link) = self.links.get_mut(&peer) else { return };
         let anew = link.admitted && link.instance != hello.instance;
         // A second `Hello` from the same process means that the peer has reconnected. Send our

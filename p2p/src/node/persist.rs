@@ -57,7 +57,7 @@ impl Node {
     /// [`Node::save_copies`] adds some more with a delay.
     pub(super) fn is_kept(&self, table: Table, owner: Option<NodeId>) -> bool {
         // The stored horizon stays as old as the stored rows, so that a restart replaces them too.
-        let is_early = self.is_replacing && table == Table::NODE && owner == Some(self.setup.id);
+        let is_early = self.is_replacing() && table == Table::NODE && owner == Some(self.setup.id);
         if is_early || matches!(table, Table::BLOB_HOLDER | Table::CAPACITY) {
             return false;
         }

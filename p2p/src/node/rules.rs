@@ -272,6 +272,7 @@ impl Node {
         if let Some(turned) = self.view.set_facts(node, facts, role, (*epoch, *seq), now.unix_ms) {
             self.turned(now, turned);
         }
+        self.follow_abandonment(now, node);
     }
 
     /// Records a member's name, and raises an alarm if another member has the same name. Duplicates

@@ -724,7 +724,7 @@ fn a_worker_gets_no_private_rows_even_if_it_asks_and_does_not_hold_up_tombstones
         true
     };
     for key in &keys {
-        lab.of(1).put(now, key.clone(), Some(Body(vec![1]))).unwrap();
+        lab.of(1).put_dated(now, UNIX_MS - 3 * tombstone::DAY_MS, key.clone(), Some(Body(vec![1]))).unwrap();
         let span = crate::wire::Span { class: key.table.0, bits: 0, prefix: 0 };
         let hash = u64::try_from((rows::position(key) << 16) >> 64).unwrap();
         lab.of(1).handle(now, Input::Message(id(2), Message::Spans(vec![(span, crate::wire::Claim::Items(vec![]))])));

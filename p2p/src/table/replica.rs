@@ -146,7 +146,7 @@ impl Replica {
             shared_after(held.as_ref().map(|row| &row.version), unix_ms, self.me, id)
         };
         let deleted = body.is_none();
-        let body = body.unwrap_or_else(|| tombstone::body(key.table, unix_ms));
+        let body = body.unwrap_or_else(|| tombstone::body(key.table, tombstone::deleted_ms(held.as_ref(), unix_ms)));
         self.merge(&codec::encode(&Row { key, version, deleted, body }))
     }
 

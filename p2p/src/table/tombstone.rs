@@ -13,8 +13,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::codec::{Head, Reader, VersionHead, put_varint};
-use super::row::{Body, Table};
+use super::codec::{self, Head, Reader, VersionHead, put_varint};
+use super::row::{Body, Row, Table};
 
 /// Milliseconds per day.
 pub const DAY_MS: u64 = 86_400_000;
@@ -57,6 +57,18 @@ pub struct Horizon {
     pub agreed: u32,
     /// The last day whose tombstones the node has dropped.
     pub collected: u32,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replacement: Option<Replacement>,
+}
+
+/// The state of a table that was found to be behind the horizon of a peer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Replacement {
+    /// The node has taken that horizon, and waits for the rows of a member with a complete table.
+    Pending,
+    /// No member that had collected this day was left, so the node has kept its old rows.
+    Abandoned(u32),
 }
 
 impl Horizon {
@@ -78,6 +90,13 @@ pub fn written_ms(head: &Head<'_>) -> u64 {
         }
         VersionHead::Shared(_, time_ms, ..) => time_ms,
     }
+}
+
+/// Returns the date for the deletion of `row` at `unix_ms`. If a wrong clock has dated the row
+/// ahead, its tombstone must stay until a [`Horizon`] can show that the row is old.
+pub(super) fn deleted_ms(row: Option<&Row>, unix_ms: u64) -> u64 {
+    let written = row.and_then(|row| codec::head(&codec::encode(row)).ok().map(|head| written_ms(&head)));
+    unix_ms.max(written.unwrap_or(0).saturating_sub(DAY_MS))
 }
 
 /// Returns `true` if `row` was created anew after its writer had dropped `tombstone`. It has fewer

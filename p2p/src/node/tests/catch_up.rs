@@ -81,6 +81,16 @@ fn meet_horizon(peer: u8, your_epoch: u64) -> (Lab, Key) {
     let mut lab = Lab::new(&[1, 2]);
     lab.put(1, "old", vec![1]);
     lab.pass(100, |_, _, _| true);
+    greet(&mut lab, 1, peer, your_epoch, today());
+    (lab, Key::global(Table::KV, "old"))
+}
+
+fn today() -> u32 {
+    u32::try_from(UNIX_MS / tombstone::DAY_MS).unwrap()
+}
+
+/// Connects `peer` to node `n`, with a `Hello` that has these values.
+fn greet(lab: &mut Lab, n: u8, peer: u8, your_epoch: u64, collected: u32) {
     let hello = Hello {
         cluster: cluster(),
         chain: vec![certificate(peer, Role::Operator, 200)],
@@ -88,12 +98,60 @@ fn meet_horizon(peer: u8, your_epoch: u64) -> (Lab, Key) {
         epoch: 1,
         your_epoch,
         site: "s".into(),
-        collected: u32::try_from(UNIX_MS / tombstone::DAY_MS).unwrap(),
+        collected,
     };
     let now = lab.now;
-    lab.of(1).handle(now, Input::Connected(id(peer)));
-    lab.of(1).handle(now, Input::Message(id(peer), Message::Hello(hello)));
-    (lab, Key::global(Table::KV, "old"))
+    lab.of(n).handle(now, Input::Connected(id(peer)));
+    lab.of(n).handle(now, Input::Message(id(peer), Message::Hello(hello)));
+}
+
+#[test]
+fn a_row_that_is_dated_ahead_is_old_or_still_has_its_tombstone() {
+    let mut lab = Lab::new(&[1, 2]);
+    let now = lab.now;
+    let ahead = UNIX_MS + 9 * tombstone::DAY_MS;
+    let [kept, deleted] = ["kept", "deleted"].map(|name| Key::global(Table::KV, name));
+    for key in [&kept, &deleted] {
+        lab.of(1).put_dated(now, ahead, key.clone(), Some(Body(vec![1]))).unwrap();
+    }
+    let (deletion, _) = lab.of(1).put(now, deleted, None).unwrap();
+    assert!(!tombstone::is_closed(tombstone::period_of(&deletion.body.0), ahead));
+    greet(&mut lab, 1, 2, 1, today());
+    assert_eq!(lab.of(1).replica().rows().get(&kept), None);
+}
+
+#[test]
+fn a_node_that_is_fetching_the_table_admits_no_unknown_member_that_may_be_old() {
+    for (collected, is_admitted) in [(0, false), (today(), true)] {
+        let (mut lab, _) = meet_horizon(2, 1);
+        greet(&mut lab, 1, 3, 0, collected);
+        assert_eq!(lab.of(1).is_linked(id(3)), is_admitted);
+    }
+}
+
+#[test]
+fn two_old_tables_merge_once_the_only_current_member_is_evicted() {
+    let mut lab = Lab::new(&[1, 2, 3]);
+    lab.nodes.remove(&id(3));
+    let keys = [1, 2].map(|n| {
+        lab.put(n, &n.to_string(), vec![1]);
+        lab.pass(100, |_, _, _| false);
+        greet(&mut lab, n, 3, 1, today());
+        Key::global(Table::KV, n.to_string())
+    });
+    lab.pass(100, |_, _, _| false);
+    let now = lab.now;
+    lab.of(1).handle(now, Input::Connected(id(2)));
+    lab.of(2).handle(now, Input::Connected(id(1)));
+    (0..100).for_each(|_| lab.pass(100, |_, _, _| true));
+    assert!(lab.nodes.values().all(Node::is_replacing));
+
+    let now = lab.now;
+    let _ = lab.of(1).absorb(now, id(9), &revocation_row(3, 1)).unwrap();
+    (0..100).for_each(|_| lab.pass(100, |_, _, _| true));
+    for node in lab.nodes.values() {
+        assert!(!node.is_behind() && keys.iter().all(|key| node.replica().rows().get(key).is_some()));
+    }
 }
 
 #[test]
