@@ -286,8 +286,9 @@ impl Node {
             }
             Request::Join { record, since } => self.on_join(record, since).await,
             Request::Refound { generation, fence } => self.on_refound(generation, fence).await,
-            Request::Raft { group, to, message } => match self.voter_of(group).filter(|voter| voter.seat == to) {
-                Some(voter) => voter.on_message(from, message).await,
+            Request::Raft { group, origin, to, message } => match self.voter_of(group).filter(|voter| voter.seat == to)
+            {
+                Some(voter) => voter.on_message(from, origin, message).await,
                 None => self.on_stray_message(group, to).await,
             },
             Request::Leader { group, ask } => {

@@ -1,6 +1,6 @@
 //! The ids of nodes, voters and groups, Raft's types, and the record by which nodes find the group.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fmt;
 use std::io::Cursor;
 
@@ -98,6 +98,8 @@ pub struct Record {
     /// Format version, 1.
     v: u32,
     pub(crate) group: GroupId,
+    /// See [`crate::machine::Machine::origin`].
+    pub(crate) origin: Option<u64>,
     /// The log index of the membership, or 0 for the first voters.
     pub(crate) version: u64,
     pub(crate) voters: BTreeSet<Seat>,
@@ -106,7 +108,7 @@ pub struct Record {
 
 impl Record {
     pub(crate) fn founding(group: GroupId, voters: BTreeSet<Seat>) -> Self {
-        Self { v: 1, group, version: 0, voters, learners: BTreeSet::new() }
+        Self { v: 1, group, origin: None, version: 0, voters, learners: BTreeSet::new() }
     }
 
     /// Returns the record with which `founders` start the first generation.
@@ -119,20 +121,24 @@ impl Record {
         Self::founding(GroupId { generation: 1, nonce }, seats.collect())
     }
 
-    pub(crate) fn of(group: GroupId, membership: &Membership) -> Self {
+    pub(crate) fn of(group: GroupId, origin: Option<u64>, membership: &Membership) -> Self {
         let version = membership.log_id().map_or(0, |id| id.index);
         let learners = membership.membership().learner_ids().collect();
-        Self { v: 1, group, version, voters: membership.voter_ids().collect(), learners }
+        Self { v: 1, group, origin, version, voters: membership.voter_ids().collect(), learners }
     }
 
-    /// Returns the key of the record's row. Each group has its own, so that two cannot hide.
+    /// Returns the key of the record's row. Each group's id has its own, so that two cannot hide.
     pub fn key(&self) -> String {
         format!("{}-{:016x}", self.group.generation, self.group.nonce)
     }
 
     /// Returns true if `self` is `other`, or a later record of the same group.
     pub fn covers(&self, other: &Self) -> bool {
-        self.is_valid() && self.group == other.group && self.version >= other.version
+        let is_later = match (self.origin, other.origin) {
+            (Some(_), None) => true,
+            (own, theirs) => own == theirs && self.version >= other.version,
+        };
+        self.is_valid() && self.group == other.group && is_later
     }
 
     /// Returns false for a record of another format, or one that no group can have written.
@@ -150,41 +156,42 @@ impl Record {
 
 /// The latest records of the latest generation that a node has heard of.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Known(BTreeMap<GroupId, Record>);
+pub(crate) struct Known(Vec<Record>);
 
 impl Known {
     /// Returns true if the record was news.
     pub(crate) fn add(&mut self, record: Record) -> bool {
         let is_old = record.group.generation < self.generation();
-        if is_old || !record.is_valid() || self.get(record.group).is_some_and(|known| known.covers(&record)) {
+        if is_old || !record.is_valid() || self.0.iter().any(|known| known.covers(&record)) {
             return false;
         }
-        self.0.retain(|group, _| group.generation == record.group.generation);
-        self.0.insert(record.group, record);
-        self.0.len() <= RIVALS_MAX || self.0.pop_last().is_none()
+        self.0.retain(|known| known.group.generation == record.group.generation && !record.covers(known));
+        self.0.push(record);
+        self.0.sort_by_key(|known| known.group);
+        self.0.len() <= RIVALS_MAX || self.0.pop().is_none()
     }
 
     /// Returns 0 if no group is known.
     pub(crate) fn generation(&self) -> u32 {
-        self.0.keys().next().map_or(0, |group| group.generation)
+        self.0.first().map_or(0, |known| known.group.generation)
     }
 
     pub(crate) fn get(&self, group: GroupId) -> Option<&Record> {
-        self.0.get(&group)
+        self.0.iter().find(|known| known.group == group)
     }
 
     /// Returns the group, unless there is none or there are several.
     pub(crate) fn only(&self) -> Option<&Record> {
-        self.0.values().next().filter(|_| self.0.len() == 1)
+        self.0.first().filter(|_| self.0.len() == 1)
     }
 
     pub(crate) fn all(&self) -> Vec<Record> {
-        self.0.values().cloned().collect()
+        self.0.clone()
     }
 
     /// Returns the nodes that have a seat.
     pub(crate) fn nodes(&self) -> BTreeSet<NodeId> {
-        self.0.values().flat_map(Record::seats).map(|seat| seat.node).collect()
+        self.0.iter().flat_map(Record::seats).map(|seat| seat.node).collect()
     }
 }
 

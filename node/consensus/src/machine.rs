@@ -19,6 +19,9 @@ pub(crate) const FIRST_INDEX: u64 = 1;
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Machine {
     pub(crate) group: GroupId,
+    /// A random number from the first request in the log. It tells two groups apart that the same
+    /// founders have formed, as they can after the loss of a log.
+    pub(crate) origin: Option<u64>,
     pub(crate) applied: Option<LogId>,
     pub(crate) membership: Membership,
     /// After a recovery, the time for which a leader must grant no lock.
@@ -31,7 +34,7 @@ impl Machine {
     pub(crate) fn founding(record: &Record, state: State, fence: Option<Duration>) -> Self {
         let voters = openraft::Membership::new(vec![record.voters.clone()], ());
         let applied = Some(LogId { leader_id: Default::default(), index: FIRST_INDEX });
-        Self { group: record.group, applied, membership: Membership::new(applied, voters), fence, state }
+        Self { group: record.group, origin: None, applied, membership: Membership::new(applied, voters), fence, state }
     }
 
     pub(crate) fn apply(&mut self, entry: LogEntry) -> Option<Outcome> {
@@ -41,6 +44,7 @@ impl Machine {
             EntryPayload::Blank => {}
             EntryPayload::Membership(membership) => self.membership = Membership::new(self.applied, membership),
             EntryPayload::Normal(Proposal::Client(request, command)) => {
+                self.origin = self.origin.or_else(|| request.0.first_chunk().copied().map(u64::from_le_bytes));
                 return Some(self.state.apply_once(position, request, command));
             }
             EntryPayload::Normal(Proposal::Expiry { term, command }) => {
@@ -62,7 +66,7 @@ impl Machine {
     }
 
     pub(crate) fn record(&self) -> Record {
-        Record::of(self.group, &self.membership)
+        Record::of(self.group, self.origin, &self.membership)
     }
 }
 

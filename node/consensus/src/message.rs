@@ -45,6 +45,8 @@ pub(crate) enum Request {
     },
     Raft {
         group: GroupId,
+        /// The origin of the sender's state.
+        origin: Option<u64>,
         to: Seat,
         message: RaftMessage,
     },

@@ -1,4 +1,4 @@
-//! The log, the vote and the snapshot in a redb database (format `consensus.redb/1`).
+//! The log, the vote and the snapshot in a redb database (format `consensus.redb/2`).
 //!
 //! Each value is postcard's encoding after a checksum. All I/O runs on the blocking pool, and each
 //! write is synced.
@@ -17,7 +17,7 @@ use crate::machine::Machine;
 use crate::message::{CHUNK_BYTES, encode};
 use crate::{Disk, Record};
 
-const FORMAT: u32 = 1;
+const FORMAT: u32 = 2;
 const LOG: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
 /// The parts of the serialized [`Machine`], by number.
 const SNAPSHOT: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("snapshot");

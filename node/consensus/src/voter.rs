@@ -132,7 +132,8 @@ impl Voter {
         };
         let storage = Storage::load(store, group, Arc::clone(latest)).await?;
         let contacts = Arc::new(Contacts::default());
-        let network = Network { peers: Arc::clone(peers), group, contacts: Arc::clone(&contacts) };
+        let replica = storage.replica.clone();
+        let network = Network { peers: Arc::clone(peers), group, contacts: Arc::clone(&contacts), replica };
         let raft = Raft::new(seat, Arc::new(config), network, storage.clone(), storage.clone()).await;
         Ok(Self {
             group,
@@ -208,7 +209,14 @@ impl Voter {
         }
     }
 
-    pub(crate) async fn on_message(&self, from: NodeId, message: RaftMessage) -> Option<Reply> {
+    /// Refuses a message from a log of another `origin`, which would overwrite committed entries.
+    pub(crate) async fn on_message(&self, from: NodeId, origin: Option<u64>, message: RaftMessage) -> Option<Reply> {
+        let own_origin = self.storage.replica.read().origin;
+        if own_origin.zip(origin).is_some_and(|(own, theirs)| own != theirs) {
+            // The refusal names the known groups, so the sender learns of both.
+            self.peers.learn([self.record()]);
+            return None;
+        }
         let vote = match &message {
             RaftMessage::Append(request) => request.vote,
             RaftMessage::Vote(request) => request.vote,

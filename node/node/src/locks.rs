@@ -73,10 +73,10 @@ pub(crate) async fn symptoms(locks: &Locks, folder: &Path) -> Vec<Symptom> {
 
 fn protocol(lane: Lane) -> &'static str {
     match lane {
-        Lane::Raft => "/shoal/consensus/1",
-        Lane::Client => "/shoal/consensus-client/1",
-        Lane::Lease => "/shoal/consensus-lease/1",
-        Lane::Follow => "/shoal/consensus-follow/2",
+        Lane::Raft => "/shoal/consensus/2",
+        Lane::Client => "/shoal/consensus-client/2",
+        Lane::Lease => "/shoal/consensus-lease/2",
+        Lane::Follow => "/shoal/consensus-follow/3",
         Lane::Ping => "/shoal/consensus-ping/1",
     }
 }

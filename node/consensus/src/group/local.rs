@@ -77,6 +77,8 @@ impl Turn {
             self.stop_voter().await;
             return Ok(());
         }
+        // The record of a rival must not retire this seat before its own group is known.
+        self.node.peers.learn(self.node.voter().into_iter().flat_map(|voter| voter.report().known));
         let known = self.node.peers.known.borrow().clone();
         if let Part::Founding(record) = part
             && known.get(record.group).is_some()

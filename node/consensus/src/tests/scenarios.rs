@@ -102,6 +102,30 @@ async fn two_groups_are_detected_and_a_recovery_leaves_one() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_group_that_its_founders_form_again_is_detected() {
+    let world = World::new(0, 3).await;
+    world.isolate(&[2]);
+    put(&world.group(0), "k", 1).await.unwrap();
+    assert_eq!(get(&world.group(0), Linearizable, "k").await, Ok(Some(1)));
+    world.crash(1);
+    world.lock().nodes[1].disk = MemoryDisk::default();
+    world.lock().nodes[1].rows.clear();
+    world.isolate(&[0]);
+    world.start(1).await;
+    put(&world.group(2), "k", 2).await.unwrap();
+    sleep(seconds(5)).await;
+    world.isolate(&[]);
+    let group = world.group(0);
+    let is_split = async || matches!(group.troubles().await[..], [Trouble::Split(_)]).then_some(());
+    eventually("the first group's voter reports it", seconds(10), is_split).await;
+    sleep(seconds(5)).await;
+    assert!(put(&world.group(2), "k", 3).await.unwrap_err().to_string().contains("2 groups"));
+    assert_eq!(group.recover(RecoveryOptions::default()).await.unwrap().generation, 2);
+    world.voters(0, 3).await;
+    put(&group, "k", 4).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
 async fn two_nodes_that_restart_in_turn_pass_the_vote_back_and_forth() {
     let (world, voters) = formed(2, 1).await;
     let [first, second] = [voters[0], spare(&voters)];

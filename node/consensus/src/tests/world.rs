@@ -46,7 +46,7 @@ pub(super) struct Machine {
     /// The nodes that this one knows to be admitted, and to be removed.
     admitted: BTreeSet<usize>,
     removed: BTreeSet<usize>,
-    rows: BTreeMap<String, Record>,
+    pub(super) rows: BTreeMap<String, Record>,
     running: Option<(Group, AbortHandle)>,
     boots: u32,
 }

@@ -16,6 +16,7 @@ use tokio::time::Instant;
 
 use crate::NodeId;
 use crate::identity::{GroupId, Seat, Types};
+use crate::machine::Replica;
 use crate::message::{RaftMessage, Reply, Request};
 use crate::peers::Peers;
 
@@ -51,6 +52,7 @@ pub(super) struct Network {
     pub(super) peers: Arc<Peers>,
     pub(super) group: GroupId,
     pub(super) contacts: Arc<Contacts>,
+    pub(super) replica: Replica,
 }
 
 pub(super) struct Link {
@@ -68,8 +70,9 @@ impl RaftNetworkFactory<Types> for Network {
 
 impl Link {
     async fn send(&self, message: RaftMessage, option: &RPCOption) -> Option<Reply> {
-        let Network { peers, group, contacts } = &self.network;
-        let request = Request::Raft { group: *group, to: self.to, message };
+        let Network { peers, group, contacts, replica } = &self.network;
+        let origin = replica.read().origin;
+        let request = Request::Raft { group: *group, origin, to: self.to, message };
         let reply = peers.call(self.to.node, request, option.hard_ttl()).await?;
         if matches!(reply, Reply::NoSeat) {
             locked(&contacts.gone).insert(self.to);
