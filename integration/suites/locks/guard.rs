@@ -2,7 +2,9 @@
 
 use crate::engine::case::{PATIENCE, Place};
 use integration::eventually;
+use nix::sys::ptrace;
 use nix::sys::signal::{Signal, kill};
+use nix::sys::wait::waitpid;
 use nix::unistd::Pid;
 use std::fs;
 use std::os::unix::fs::FileExt;
@@ -115,12 +117,22 @@ fn a_container_outlives_neither_its_lease_nor_those_who_enforce_it() {
     unguarded.await_death();
     unguarded.await_exit("137", "the guard of its lease was killed");
 
+    // A traced thread stands in for one that waits in the kernel, because SIGCONT wakes neither.
+    let hung = Leased::start(&place, "hung", Duration::ZERO);
+    let main_thread = Pid::from_raw(hung.monitor);
+    ptrace::attach(main_thread).expect("root may trace");
+    waitpid(main_thread, None).expect("the thread stops");
+    signal(hung.guard, Signal::SIGKILL);
+    hung.await_death();
+    ptrace::detach(main_thread, None).expect("the thread is traced");
+    hung.await_exit("137", "the guard of its lease was killed");
+
     // No other monitor runs that could clean up.
     let orphan = Leased::start(&place, "orphan", Duration::ZERO);
     signal(orphan.monitor, Signal::SIGKILL);
     orphan.await_death();
 
-    for name in ["unguarded", "orphan"] {
+    for name in ["unguarded", "hung", "orphan"] {
         write_lease(&place, name, "an-earlier-boot", Duration::ZERO);
     }
     place.ok("boot");

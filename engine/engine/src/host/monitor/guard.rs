@@ -2,8 +2,8 @@
 //!
 //! The monitor cannot do this, because it writes logs and waits for the runtime. The guard has its
 //! memory locked, and waits only for its timer and for a socket to the monitor. Each of the two
-//! kills the container when the other dies. The timer also resumes a guard that was stopped,
-//! and the guard's death resumes a monitor that was stopped.
+//! kills the container when the other dies, the monitor on a thread that does nothing else. The
+//! timer also resumes a guard that was stopped, and the guard's death resumes a stopped monitor.
 //!
 //! The guard starts between the runtime's `create` and `start`, so the container's program never
 //! runs without it. Its name does not contain `shoal`, so `pkill -9 shoal` leaves it to do its job.
@@ -25,6 +25,8 @@ use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// The `shoal-monitor` subcommand that runs [`main`].
@@ -48,6 +50,7 @@ pub(super) struct Guard {
     /// The guard kills the container when this socket closes.
     _socket: UnixStream,
     cgroup: String,
+    is_dismissed: Arc<AtomicBool>,
 }
 
 impl Guard {
@@ -68,7 +71,26 @@ impl Guard {
             return Err(io::Error::other(if answer.is_empty() { "it has exited".to_owned() } else { answer }));
         }
         resume_when_closed(ours.as_fd())?;
-        Ok(Self { process, _socket: ours, cgroup: cgroup::actual(&plan.cgroup, &plan.id, child.process.pid) })
+        let cgroup = cgroup::actual(&plan.cgroup, &plan.id, child.process.pid);
+        let guard = Self { process, _socket: ours, cgroup, is_dismissed: Arc::default() };
+        guard.watch(child.handle.try_clone()?)?;
+        Ok(guard)
+    }
+
+    /// Starts the thread that kills the container when the guard dies, even if the monitor's loop
+    /// waits in the kernel.
+    fn watch(&self, init: OwnedFd) -> io::Result<()> {
+        let process = self.process.try_clone()?;
+        let cgroup = self.cgroup.clone();
+        let is_dismissed = Arc::clone(&self.is_dismissed);
+        let watch = move || {
+            let sources = [(process.as_fd(), PollFlags::POLLIN, ())];
+            while kernel::poll::ready(&sources, None).is_ok_and(|ready| ready.is_empty()) {}
+            if !is_dismissed.load(Ordering::SeqCst) {
+                kill(init.as_fd(), &cgroup);
+            }
+        };
+        std::thread::Builder::new().name("watch-guard".to_owned()).spawn(watch).map(drop)
     }
 
     /// Returns a descriptor that becomes readable when the guard has exited.
@@ -84,6 +106,7 @@ impl Guard {
 
 impl Drop for Guard {
     fn drop(&mut self) {
+        self.is_dismissed.store(true, Ordering::SeqCst);
         pidfd_send_signal(self.process.as_fd(), libc::SIGKILL).ok();
     }
 }
