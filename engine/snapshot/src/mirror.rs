@@ -9,6 +9,7 @@
 
 mod blocks;
 mod build;
+mod check;
 mod listing;
 mod pending;
 mod receive;

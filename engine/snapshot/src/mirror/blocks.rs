@@ -22,7 +22,7 @@ pub(super) fn sum(data: &[u8]) -> Sum {
     *blake3::hash(data).as_bytes().first_chunk().expect("a hash is longer")
 }
 
-/// Returns false for a file of one block, which has no checksums and is always sent whole.
+/// Returns false for a file of one block, which is always sent whole.
 pub(super) fn is_large(size: u64) -> bool {
     size > BLOCK_BYTES
 }

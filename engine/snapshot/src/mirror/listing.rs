@@ -1,5 +1,6 @@
 //! The listing of a mirror. It is stored as lines of JSON: a [`Summary`], then one line per entry.
 
+use super::blocks::Sum;
 use super::{At, Error, VERSION};
 use crate::{ENTRIES_MAX, Entry, Kind};
 use serde::{Deserialize, Serialize};
@@ -31,6 +32,9 @@ impl FileId {
 pub(super) struct Node {
     pub(super) root: usize,
     pub(super) entry: Entry,
+    /// The checksum of a file of one block. The receiver sets it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) sum: Option<Sum>,
 }
 
 impl Node {

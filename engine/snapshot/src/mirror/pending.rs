@@ -96,7 +96,13 @@ impl Files {
         self.pending.join(id.name()).with_extension(extension)
     }
 
-    fn committed_sums(&self, id: FileId) -> Result<Option<Sums>, Error> {
+    /// Removes the checksums of a damaged file, so that its next version is a whole new file.
+    pub(super) fn distrust(&self, id: FileId) -> Result<(), Error> {
+        let path = self.committed(id).with_extension(SUMS);
+        remove(&path).at("remove", &path)
+    }
+
+    pub(super) fn committed_sums(&self, id: FileId) -> Result<Option<Sums>, Error> {
         let path = self.committed(id);
         if self.can_patch(id)? { read_sums(&path.with_extension(SUMS)) } else { Ok(None) }
     }
@@ -262,10 +268,12 @@ impl Draft<'_> {
         }
     }
 
-    pub(super) fn finish(self) -> Result<(), Error> {
+    /// Stores the checksums of a large file, or returns that of a small one.
+    pub(super) fn finish(self) -> Result<Option<Sum>, Error> {
         if !is_large(self.size) {
-            return Ok(());
+            return Ok(self.sums.get(&0).copied());
         }
-        fs::write(self.path.with_extension(SUMS), blocks::encode(&self.sums)).at("write the checksums of", &self.path)
+        let written = fs::write(self.path.with_extension(SUMS), blocks::encode(&self.sums));
+        written.map(|()| None).at("write the checksums of", &self.path)
     }
 }

@@ -124,7 +124,7 @@ impl Sender<'_, '_> {
     }
 
     fn node(&self, root: usize, entry: Entry) -> Node {
-        Node { root, entry: Entry { filesystem: self.filesystem(root, &entry), ..entry } }
+        Node { root, entry: Entry { filesystem: self.filesystem(root, &entry), ..entry }, sum: None }
     }
 
     fn has(&self, root: usize, entry: &Entry) -> bool {

@@ -33,11 +33,13 @@ const LOCK_EVERY: Duration = Duration::from_millis(10);
 /// A locked mirror.
 #[derive(Debug)]
 pub struct Mirror {
-    path: PathBuf,
+    pub(super) path: PathBuf,
     _lock: File,
     pub(super) files: Files,
     pub(super) summary: Summary,
     pub(super) nodes: Vec<Node>,
+    /// The files that the present transfer has to replace.
+    pub(super) damaged: HashSet<FileId>,
 }
 
 impl Mirror {
@@ -59,7 +61,7 @@ impl Mirror {
             path.ancestors().skip(1).take(2).try_for_each(sync_folder).at("sync", path)?;
         }
         let summary = Summary { about, roots, ..Self::inspect(path)? };
-        Ok(Self { path: path.to_owned(), _lock: lock, files, summary, nodes: Vec::new() })
+        Ok(Self { path: path.to_owned(), _lock: lock, files, summary, nodes: Vec::new(), damaged: HashSet::new() })
     }
 
     /// Opens the mirror at `path`, if there is one.
@@ -67,7 +69,14 @@ impl Mirror {
         let Some(lock) = lock(path, LOCK_WITHIN)? else { return Ok(None) };
         let files = Files::new(path)?;
         let summary = Self::inspect(path)?;
-        Ok(Some(Self { path: path.to_owned(), _lock: lock, files, summary, nodes: Vec::new() }))
+        Ok(Some(Self {
+            path: path.to_owned(),
+            _lock: lock,
+            files,
+            summary,
+            nodes: Vec::new(),
+            damaged: HashSet::new(),
+        }))
     }
 
     /// Reads the summary of the mirror at `path`, also during a transfer.

@@ -174,6 +174,27 @@ fn a_broken_transfer_keeps_the_last_moment_and_resumes() {
 }
 
 #[test]
+fn damaged_files_are_found_and_sent_again() {
+    let rig = Rig::new("head -c 1M /dev/urandom > a/big; echo 1 > a/small; echo 1 > b/sound; truncate -s 1M b/holes");
+    let damaged = || {
+        let mut mirror = Mirror::open(&rig.mirror()).unwrap().unwrap();
+        mirror.load().unwrap();
+        mirror.find_damage(&(0..check::PERIOD_MS)).len()
+    };
+    rig.send(Pass::Moment);
+    assert_eq!(damaged(), 0);
+    rig.write("mirrors/m/trees/0/big", 5 * BLOCK);
+    rig.sh("echo 2 > mirrors/m/trees/0/small; echo 0 > mirrors/m/checked");
+    assert_eq!(damaged(), 2);
+    // Seven transfers catch up with a week, and each damaged file repeats one.
+    for _ in 0..9 {
+        rig.send(Pass::Moment);
+    }
+    rig.expect_equal();
+    assert_eq!(damaged(), 0);
+}
+
+#[test]
 fn a_commit_is_completed_after_a_crash_and_void_before_it() {
     for is_committed in [false, true] {
         let rig = Rig::new("head -c 1M /dev/urandom > a/big; echo 1 > b/small; echo 1 > b/gone");
@@ -226,8 +247,8 @@ fn a_listing_cannot_leave_its_tree() {
     let entries = Tree::new(&rig.0.join("a")).unwrap().list().unwrap();
     let check = |root, path: &str| {
         let mut listing = Incoming::default();
-        entries.iter().for_each(|entry| listing.push(Node { root: 0, entry: entry.clone() }).unwrap());
-        listing.push(Node { root, entry: Entry { path: path.into(), ..entries[1].clone() } }).unwrap();
+        entries.iter().for_each(|entry| listing.push(Node { root: 0, entry: entry.clone(), sum: None }).unwrap());
+        listing.push(Node { root, entry: Entry { path: path.into(), ..entries[1].clone() }, sum: None }).unwrap();
         listing.finish(1).is_ok()
     };
     assert!(check(0, "d/e"));

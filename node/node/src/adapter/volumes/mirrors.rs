@@ -2,6 +2,7 @@
 
 use super::{Failure, INSPECT_WITHIN, arrival, labels_to_send, talk};
 use crate::host::traits::{MirrorId, MirrorJob, MirrorPass, MirrorSeen};
+use crate::journal::{self, Subject};
 use crate::volumes::moves::MOVE;
 use crate::volumes::protocol::{Arrival, Control, MirrorRequest, Sum, Transfer};
 use ::engine::Engine;
@@ -111,7 +112,7 @@ pub(super) fn receive(
         Mirror::discard(&path)?;
         return Ok(talk.say(&Control::Done)?);
     }
-    let mirror = Mirror::create(&path, count, serde_json::to_value(About { id, labels })?)?;
+    let mirror = Mirror::create(&path, count, serde_json::to_value(About { id: id.clone(), labels })?)?;
     let free = mirror::receivable_bytes(&rustix::fs::statvfs(&path)?);
     if bytes > free && bytes - free > kernel::file::folder_bytes(&path) {
         return Err(
@@ -119,12 +120,25 @@ pub(super) fn receive(
         );
     }
     talk.say(&Control::Ready)?;
-    let then = |mirror| marks.map_or(Ok(()), |marks| install(volumes, mirror, &marks).map_err(mirror::Error::Caller));
+    let then = |mirror: Mirror| {
+        report_damage(&mirror, &id);
+        marks.map_or(Ok(()), |marks| install(volumes, mirror, &marks).map_err(mirror::Error::Caller))
+    };
     if let Err(error) = mirror.receive(stream, then) {
         // The sender has got the error, and reports it.
         tracing::debug!("failed to receive volumes: {error}");
     }
     Ok(())
+}
+
+fn report_damage(mirror: &Mirror, id: &MirrorId) {
+    for (root, name) in id.volumes.iter().enumerate() {
+        let count = mirror.damaged_in(root);
+        if count > 0 {
+            let text = format!("{count} files of its standby copy were damaged and sent again; check this node's disk");
+            journal::fault("volume", Subject::Volume(name), &text);
+        }
+    }
 }
 
 /// Returns the indexes of the volumes that have not arrived with their mark yet. Fails if a volume
