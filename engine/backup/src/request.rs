@@ -26,6 +26,9 @@ pub struct Request {
     pub run: Option<String>,
     /// The [folder of identities](crate::Identity::folder) against which the target is checked.
     pub identities: Option<PathBuf>,
+    /// The volumes of a backup that lose no data if their program empties them.
+    #[serde(default)]
+    pub may_be_empty: Vec<String>,
     /// The request fails if the target moves no byte for this long.
     pub timeout_ms: u64,
     pub action: Action,
@@ -43,6 +46,7 @@ impl Request {
             host,
             run: None,
             identities: None,
+            may_be_empty: Vec::new(),
             timeout_ms: TIMEOUT_MS,
             action,
         }

@@ -36,19 +36,20 @@ fn other(error: impl std::error::Error) -> Error {
 
 pub(crate) fn volumes(
     repository: &Repository,
-    Request { host, run, .. }: &Request,
+    request: &Request,
     roots: &Roots,
     names: &[String],
     owner: Option<Owner>,
     hooks: Hooks<'_>,
 ) -> Result<Saved, Error> {
+    let Request { host, run, .. } = request;
     let names: Vec<_> = BTreeSet::from_iter(names).into_iter().collect();
     if names.is_empty() {
         return Err(Error::new(ErrorKind::Invalid, "no volume was named"));
     }
     let engine = Engine::open(roots).map_err(other)?;
     // A hook may put files into a volume that was emptied.
-    names.iter().try_for_each(|name| check_data(&engine, name, host))?;
+    names.iter().try_for_each(|name| check_data(&engine, name, request))?;
     let held = engine.hold_volumes(&names).map_err(crate::restore::engine_error)?;
     let definition = |volume: &engine::volume::Volume| {
         (
@@ -73,7 +74,7 @@ pub(crate) fn volumes(
         let moment = run_hook(&engine, "before", hooks.before, &has_failed).and_then(|()| draft.capture(&held));
         (moment, run_hook(&engine, "after", hooks.after, &|| false))
     });
-    let saved = moment.and_then(|moment| draft.second_pass(&engine, moment));
+    let saved = moment.and_then(|moment| draft.second_pass(&engine, request, moment));
     if let (Err(_), Err(error)) = (&saved, &after) {
         repository.job.warn(error.to_string());
     }
@@ -85,8 +86,9 @@ pub(crate) fn volumes(
 }
 
 /// Fails if a volume has lost its data. Its snapshots would push the good ones out.
-fn check_data(engine: &Engine, volume: &str, host: &str) -> Result<(), Error> {
-    engine.volumes().check(volume).loss().map_or(Ok(()), |loss| Err(Error::data_lost(volume, host, &loss)))
+fn check_data(engine: &Engine, volume: &str, request: &Request) -> Result<(), Error> {
+    let found = engine.volumes().check_allowing(volume, request.may_be_empty.iter().any(|name| name == volume));
+    found.loss().map_or(Ok(()), |loss| Err(Error::data_lost(volume, &request.host, &loss)))
 }
 
 fn run_hook(engine: &Engine, name: &str, hook: Option<&Hook>, is_cancelled: &dyn Fn() -> bool) -> Result<(), Error> {
@@ -221,12 +223,12 @@ impl<'a> Draft<'a> {
         held.capture(has).map_err(other).and_then(|moment| job.check().map(|()| moment))
     }
 
-    fn second_pass(mut self, engine: &Engine, mut moment: Moment) -> Result<Saved, Error> {
+    fn second_pass(mut self, engine: &Engine, request: &Request, mut moment: Moment) -> Result<Saved, Error> {
         for ((name, volume), root) in self.info.volumes.iter_mut().zip(&moment.roots) {
             volume.is_empty = !root.iter().any(|it| it.entry.kind == snapshot::Kind::File && it.entry.stamp.size > 0);
             // A moment with data is always stored, because the hook `after` may have deleted it.
             if volume.is_empty {
-                check_data(engine, name, &self.info.host)?;
+                check_data(engine, name, request)?;
             }
         }
         self.info.time_ms = moment.began_ms;

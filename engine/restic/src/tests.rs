@@ -207,6 +207,15 @@ fn an_emptied_volume_is_backed_up_only_once_it_is_adopted() {
 }
 
 #[test]
+fn a_queue_that_has_just_been_emptied_is_backed_up() {
+    let bench = Bench::new();
+    bench.write("message", 10);
+    bench.back_up();
+    fs::remove_file(bench.file("data", "message")).unwrap();
+    execute(&Request { may_be_empty: vec!["data".into()], ..bench.request(bench.backup_action()) }).unwrap();
+}
+
+#[test]
 fn a_repository_that_has_vanished_is_not_created_again() {
     let bench = Bench::new();
     let identities = Some(backup::Identity::folder(&bench.roots()));

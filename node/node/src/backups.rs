@@ -16,6 +16,7 @@ mod store;
 
 pub(crate) use repository::{Destination, OnEvent, Repository, quiet};
 
+use crate::host::traits::Engine;
 use crate::secrets::Secrets;
 use crate::startup::Startup;
 use crate::{Clock, Handle};
@@ -35,7 +36,7 @@ const FAILURES_MAX: usize = 4;
 const LISTED_AT_ONCE: usize = 4;
 
 /// A handle to the backups of the mesh; clones share it.
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 pub(crate) struct Backups {
     mesh: Mesh,
     handle: Handle,
@@ -44,8 +45,15 @@ pub(crate) struct Backups {
     me: NodeId,
     /// The name of this node, which is the host of its snapshots.
     pub(crate) name: String,
+    engine: Arc<dyn Engine>,
     roots: Option<engine::Roots>,
     shared: Arc<Shared>,
+}
+
+impl std::fmt::Debug for Backups {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.debug_struct("Backups").field("name", &self.name).finish_non_exhaustive()
+    }
 }
 
 #[derive(Debug, Default)]
@@ -304,6 +312,7 @@ pub(crate) async fn start(node: &mut Startup, secrets: Secrets) -> Result<Backup
         secrets,
         me: node.me.clone(),
         name: node.options.mesh.name.clone(),
+        engine: Arc::clone(&node.engine),
         roots: node.engine.roots(),
         shared: Arc::default(),
     };

@@ -263,6 +263,10 @@ impl traits::Volumes for Host {
         *locked(&self.may_be_empty) = volumes;
     }
 
+    fn may_be_empty(&self, volume: &str) -> bool {
+        locked(&self.may_be_empty).contains(volume)
+    }
+
     fn expect_new_volume(&self, volume: &str, is_given_up: bool) -> Result<bool, HostError> {
         let volumes = self.engine.volumes();
         if is_given_up {

@@ -195,9 +195,13 @@ impl Backups {
             Some(_) => Target::Directory(self.folder()?),
             None => target.to_string().parse()?,
         };
+        let mut may_be_empty = Vec::new();
+        if let Action::BackUp { volumes, .. } = &action {
+            may_be_empty.extend(volumes.iter().filter(|name| self.engine.may_be_empty(name)).cloned());
+        }
         let request = Request::new(target, key.clone(), action);
         let identities = self.roots.as_ref().map(Identity::folder);
-        Ok(Request { credentials: credentials.clone(), host: self.name.clone(), identities, ..request })
+        Ok(Request { credentials: credentials.clone(), host: self.name.clone(), identities, may_be_empty, ..request })
     }
 
     async fn spawn(&self, repository: &Repository, mut request: Request, on_event: &OnEvent) -> Result<Outcome, Error> {

@@ -190,6 +190,9 @@ impl Volumes for Idle {
         Integrity::Intact
     }
     fn allow_emptying(&self, _: BTreeSet<String>) {}
+    fn may_be_empty(&self, _: &str) -> bool {
+        false
+    }
     fn expect_new_volume(&self, _: &str, _: bool) -> Result<bool, HostError> {
         Ok(true)
     }

@@ -179,6 +179,8 @@ pub trait Volumes: StandbyVolumes {
     }
     /// Names the intact volumes that lose no data if their folder is emptied. Does not block.
     fn allow_emptying(&self, volumes: BTreeSet<String>);
+    /// Returns true if the last call to [`Self::allow_emptying`] named the volume. Does not block.
+    fn may_be_empty(&self, volume: &str) -> bool;
     /// Records that a volume has no data yet, so that its absence is no loss. Returns false if it
     /// has lost data before, unless that `is_given_up`.
     fn expect_new_volume(&self, volume: &str, is_given_up: bool) -> Result<bool, HostError>;
