@@ -3,7 +3,7 @@
 use crate::{Credentials, Key, SnapshotInfo, Target};
 use serde::{Deserialize, Serialize};
 use service::Retention;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 /// The version of requests and of their messages.
@@ -74,9 +74,9 @@ pub enum Action {
         /// file with its path in that snapshot, which is not read again.
         parent: Option<String>,
     },
-    /// Copies the matching snapshots that the target lacks from the repository in the folder
-    /// `from`, which one of `keys` opens. Ends with `Outcome::Copied`.
-    Copy { from: PathBuf, keys: Vec<Key>, filter: Filter },
+    /// Copies the snapshots with these `ids` from the repository in the folder `from`, which one of
+    /// `keys` opens. Skips the backups that the target has. Ends with `Outcome::Copied`.
+    Copy { from: PathBuf, keys: Vec<Key>, ids: BTreeSet<String> },
     /// Adds those of the generated `keys` that do not open the repository yet. Ends with
     /// `Outcome::KeysAdded`.
     AddKeys { keys: Vec<Key> },

@@ -10,34 +10,36 @@ use backup::store::{Kind, Name, Range};
 use backup::{Error, ErrorKind, Filter, Key, Phase, Request, SnapshotInfo, Target};
 use rustic_core::repofile::{BlobType, IndexBlob, SnapshotFile};
 use rustic_core::{DataId, TreeId};
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::path::Path;
 
 /// The size from which the copied blobs of one type are written as a pack.
 const PACK_BYTES: usize = 8 << 20;
 
-/// Copies the matching snapshots in the folder `from` that `target` lacks, and returns their
+/// Copies those of the snapshots `ids` in the folder `from` that `target` lacks, and returns their
 /// number. A damaged snapshot fails the request after the others were copied.
 pub(crate) fn copy(
     target: &Repository,
     request: &Request,
     from: &Path,
     keys: &[Key],
-    filter: &Filter,
+    ids: &BTreeSet<String>,
 ) -> Result<usize, Error> {
     let source = open(target, request, from, keys)?;
     let _reading = Lock::take(&source, Mode::Shared, PATIENCE)?;
     let lock = Lock::take(target, Mode::Shared, PATIENCE)?;
+    let filter = &Filter::default();
     // The id that each backup has in the target.
     let mut present: HashMap<String, String> =
         snapshots::list(target, filter)?.into_iter().map(|it| (identity(&it.info), it.info.id)).collect();
     let identities: HashMap<String, String> =
         snapshots::list(&source, filter)?.into_iter().map(|it| (it.info.id.clone(), identity(&it.info))).collect();
-    let is_missing = |file: &SnapshotFile| {
+    // rustic_core sets the id of a snapshot only after its filter has seen it.
+    let mut files = source.opened.get_matching_snapshots(|file| file.tags.contains("shoal")).map_err(damaged)?;
+    files.retain(|file| {
         let info = snapshots::info(file);
-        file.tags.contains("shoal") && filter.matches(&info) && !present.contains_key(&identity(&info))
-    };
-    let mut files = source.opened.get_matching_snapshots(is_missing).map_err(damaged)?;
+        ids.contains(&info.id) && !present.contains_key(&identity(&info))
+    });
     let indexed = source.indexed()?;
     let mut copier = Copier {
         source: &source,
@@ -94,7 +96,8 @@ fn open(target: &Repository, request: &Request, from: &Path, keys: &[Key]) -> Re
 /// Returns a text that all copies of a backup share. Their ids differ.
 fn identity(info: &SnapshotInfo) -> String {
     let volumes: Vec<&str> = info.volumes.keys().map(String::as_str).collect();
-    info.run.clone().unwrap_or_else(|| format!("{}/{}/{}", info.time_ms, info.host, volumes.join("/")))
+    let run = info.run.clone().unwrap_or_else(|| format!("{}/{}", info.time_ms, volumes.join("/")));
+    format!("{}/{run}", info.host)
 }
 
 /// The encrypted blobs that wait for their pack.

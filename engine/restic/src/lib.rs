@@ -29,8 +29,8 @@ use std::io::{Read, Write};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
-/// Maximum size of a request.
-const REQUEST_BYTES_MAX: u64 = 1 << 20;
+/// Maximum size of a request. The ids of 100,000 snapshots fit.
+const REQUEST_BYTES_MAX: u64 = 8 << 20;
 /// The interval of progress events.
 const TICK: Duration = Duration::from_millis(250);
 /// After a failure, the work has this long to clean up. A volume's file system may hang.
@@ -117,7 +117,7 @@ fn act(repository: &Repository, request: &Request) -> Result<Outcome, Error> {
         Action::BackUpMesh { folder, parent } => {
             Outcome::Saved(save::mesh(repository, request, folder, parent.as_deref())?)
         }
-        Action::Copy { from, keys, filter } => Outcome::Copied(copy::copy(repository, request, from, keys, filter)?),
+        Action::Copy { from, keys, ids } => Outcome::Copied(copy::copy(repository, request, from, keys, ids)?),
         Action::AddKeys { keys } => repository.add_keys(keys).map(|()| Outcome::KeysAdded)?,
         Action::List { filter } => {
             Outcome::Snapshots(snapshots::list_and_warn(repository, filter)?.into_iter().map(|it| it.info).collect())

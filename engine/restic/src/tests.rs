@@ -453,14 +453,19 @@ fn a_hostile_tree_writes_nothing_outside() {
 fn snapshots_are_copied_once_and_restore_without_their_source() {
     let old = Bench::new();
     let mut times = Vec::new();
+    let mut ids = std::collections::BTreeSet::new();
     let mut bytes = Vec::new();
     for _ in 0..2 {
         bytes = old.write("file", 300_000);
-        times.push(old.back_up().snapshot.time_ms);
+        let snapshot = old.back_up().snapshot;
+        times.push(snapshot.time_ms);
+        ids.insert(snapshot.id);
     }
+    // This one is not asked for.
+    old.back_up();
     let new = Bench::new();
     let keys = vec![new.key.clone(), old.key.clone()];
-    let copy = Action::Copy { from: old.path(), keys, filter: Filter::default() };
+    let copy = Action::Copy { from: old.path(), keys, ids };
     assert_eq!(new.run(copy.clone()), Ok(Outcome::Copied(2)));
     assert_eq!(new.run(copy), Ok(Outcome::Copied(0)));
     drop(old);

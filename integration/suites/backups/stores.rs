@@ -203,4 +203,11 @@ fn a_drained_store_copies_its_snapshots() {
     let stores = || shoal(&mesh.nodes[0], "volume snapshots --format {{.Target}}").run().stdout;
     let copied = soon(2 * PATIENCE, || stores().contains("n3:").then_some(()));
     assert!(copied.is_some(), "n2 is drained, but n3 has no copy; the snapshot is only in: {}", stores());
+
+    // The retention of n3 would remove the copy too. A leave is the last chance to bring it back.
+    let _ = soon(PATIENCE, || mesh.nodes[1].host.root().join("data/backup-handover.json").exists().then_some(()));
+    let copies = || fs::read_dir(store(&mesh.nodes[2]).join("snapshots")).unwrap().map(|it| it.unwrap().path());
+    copies().for_each(|path| fs::remove_file(path).unwrap());
+    let _ = shoal(&mesh.nodes[1], "mesh leave --yes").ok();
+    assert_eq!(copies().next(), None, "n2 has copied the snapshot again");
 }

@@ -3,6 +3,7 @@
 //! All nodes rank the stores alike, so a few repositories hold everything, and a volume finds its
 //! earlier snapshots there after a move.
 
+use scheduler::core::Core;
 use service::random::mix;
 use service::{Availability, Node, NodeId, NodeLiveness};
 
@@ -26,7 +27,7 @@ pub(super) struct Candidate {
 
 impl Candidate {
     /// Returns `None` for a node that has left the mesh.
-    pub(super) fn of(node: &Node) -> Option<Self> {
+    fn of(node: &Node) -> Option<Self> {
         (node.liveness != NodeLiveness::Left || node.away).then(|| Self {
             id: node.id.clone(),
             name: node.name().to_owned(),
@@ -42,6 +43,16 @@ impl Candidate {
     pub(super) fn obstacle(&self) -> Option<String> {
         if self.is_up { self.disk_fault.clone() } else { Some("the node is down".to_owned()) }
     }
+}
+
+/// Returns the members that are not workers.
+pub(super) fn candidates(core: &Core) -> Vec<Candidate> {
+    core.nodes().filter(|node| core.is_trusted(&node.id)).filter_map(Candidate::of).collect()
+}
+
+/// Returns the nodes that are neither drained nor excluded.
+pub(super) fn stores(nodes: Vec<Candidate>) -> Vec<NodeId> {
+    choose(nodes, &NodeId::default()).0.into_iter().map(|node| node.id).collect()
 }
 
 /// Returns the stores for the backups of `home` in the order in which they are tried, and the

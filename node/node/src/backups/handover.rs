@@ -1,18 +1,50 @@
 //! Copies the snapshots of a store that is drained, excluded or about to leave to the other stores.
+//!
+//! The store keeps its snapshots, but no retention follows there. It therefore copies each of them
+//! once, or it would bring back those that the other stores have removed since.
 
 use super::choice::{self, COPIES, Candidate};
 use super::{Backups, Destination, failed, quiet};
 use crate::error::brief;
-use backup::{Action, Error, Filter};
+use backup::{Action, Error, Filter, SnapshotInfo};
 use kernel::sync::locked;
+use serde::{Deserialize, Serialize};
 use service::{BackupTarget, NodeId};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// The least pause between two looks at the choice of stores.
 const CHECK_EVERY: Duration = Duration::from_secs(3);
 /// The pause after a failure, and the longest pause without a change of the scheduler's state.
 const AGAIN_AFTER: Duration = Duration::from_secs(60);
+/// The file with the [`Record`], in the data directory.
+const RECORD: &str = "backup-handover.json";
+const VERSION: u32 = 1;
+
+/// The snapshots of this node's store that it has copied.
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Record {
+    version: u32,
+    /// The stores that got each snapshot, by its id.
+    copied: BTreeMap<String, Vec<NodeId>>,
+}
+
+impl Record {
+    /// Returns the ids of the snapshots that none of the `holders` has got, by their hosts. Keeps
+    /// only the entries of the other `snapshots`.
+    fn pending(&mut self, snapshots: Vec<SnapshotInfo>, holders: &[NodeId]) -> BTreeMap<String, BTreeSet<String>> {
+        let mut before = std::mem::take(&mut self.copied);
+        let mut pending: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+        for SnapshotInfo { id, host, .. } in snapshots {
+            if let Some(stores) = before.remove(&id).filter(|stores| stores.iter().any(|it| holders.contains(it))) {
+                self.copied.insert(id, stores);
+            } else {
+                pending.entry(host).or_default().insert(id);
+            }
+        }
+        pending
+    }
+}
 
 /// Copies this node's store whenever the node takes no backups, and the other stores have changed.
 pub(super) async fn follow(backups: Backups) {
@@ -20,7 +52,7 @@ pub(super) async fn follow(backups: Backups) {
     let mut copied_to = Vec::new();
     while let Ok(nodes) = backups.candidates().await {
         let is_member = nodes.iter().any(|node| node.id == backups.me);
-        let stores: Vec<NodeId> = choice::choose(nodes, &NodeId::default()).0.into_iter().map(|it| it.id).collect();
+        let stores = choice::stores(nodes);
         let mut failure = None;
         if !is_member || stores.contains(&backups.me) {
             copied_to.clear();
@@ -67,38 +99,80 @@ impl Backups {
         let Some(me) = nodes.iter().find(|node| node.id == self.me) else { return Ok(()) };
         let (own, true) = self.store_of(me, &mesh).await? else { return Ok(()) };
         let snapshots = self.list(own, Filter::default(), &quiet()).await.1?;
-        let hosts: BTreeSet<String> = snapshots.into_iter().map(|snapshot| snapshot.host).collect();
-        for host in hosts {
+        // After a leave, no later attempt can make up for a store that is down or has vanished.
+        let holders: Vec<NodeId> = match is_leaving {
+            true => self.repositories(&mesh).await?.repositories.into_iter().filter_map(|it| it.store).collect(),
+            false => nodes.iter().map(|node| node.id.clone()).collect(),
+        };
+        let mut record = self.load_record().await?;
+        for (host, ids) in record.pending(snapshots, &holders) {
             let home = nodes.iter().find(|node| node.name == host).map_or(&self.me, |node| &node.id);
             let mut stores = choice::choose(nodes.clone(), home).0;
             stores.retain(|store| store.id != self.me);
             let last_resort = choice::choose(nodes.clone(), &self.me).0.into_iter().find(|store| store.id == *home);
-            let mut copies = 0;
+            let mut copies = Vec::new();
             let mut cause = None;
             for store in stores.into_iter().chain(last_resort.filter(|_| is_leaving)) {
-                if copies == COPIES || (copies > 0 && store.id == *home) {
+                if copies.len() == COPIES || (!copies.is_empty() && store.id == *home) {
                     break;
                 }
-                match self.copy_snapshots(&host, &store, &mesh).await {
-                    Ok(()) => copies += 1,
+                match self.copy_snapshots(&ids, &store, &mesh).await {
+                    Ok(()) => copies.push(store.id),
                     Err(error) => cause = Some(error),
                 }
             }
-            if let Some(cause) = cause.filter(|_| copies == 0) {
+            if let Some(cause) = cause.filter(|_| copies.is_empty()) {
                 return Err(failed(format!("copy the backups of {host} from the store of {}", self.name), cause));
+            }
+            record.copied.extend(ids.into_iter().map(|id| (id, copies.clone())));
+            if let Err(error) = self.save_record(&record).await {
+                tracing::warn!("{error}; the snapshots may be copied again");
             }
         }
         Ok(())
     }
 
-    async fn copy_snapshots(&self, host: &str, to: &Candidate, mesh: &Destination) -> Result<(), Error> {
+    /// An unreadable record counts as empty, which loses no snapshot.
+    async fn load_record(&self) -> Result<Record, Error> {
+        let path = self.roots()?.data.join(RECORD);
+        let found = crate::spawn_blocking(move || std::fs::read(path)).await.ok().and_then(Result::ok);
+        let record = found.and_then(|bytes| serde_json::from_slice::<Record>(&bytes).ok());
+        Ok(record
+            .filter(|it| it.version == VERSION)
+            .unwrap_or_else(|| Record { version: VERSION, ..Record::default() }))
+    }
+
+    async fn save_record(&self, record: &Record) -> Result<(), Error> {
+        let path = self.roots()?.data.join(RECORD);
+        let bytes = serde_json::to_vec(record).expect("the value serializes to JSON");
+        let written = crate::spawn_blocking(move || kernel::file::replace(&path, &bytes)).await;
+        written.map_err(std::io::Error::other).flatten().map_err(|error| failed(format!("write {RECORD}"), error))
+    }
+
+    async fn copy_snapshots(&self, ids: &BTreeSet<String>, to: &Candidate, mesh: &Destination) -> Result<(), Error> {
         if let Some(obstacle) = to.obstacle() {
             return Err(failed(format!("use the store of {}", to.name), obstacle));
         }
         let (repository, _) = self.store_of(to, mesh).await?;
         let keys = self.known_keys().await?.into_iter().chain(self.host_key()).collect();
-        let filter = Filter { host: Some(host.to_owned()), ..Filter::default() };
-        let action = Action::Copy { from: self.folder()?, keys, filter };
+        let action = Action::Copy { from: self.folder()?, keys, ids: ids.clone() };
         self.run(&repository, action, &quiet()).await.map(drop)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_snapshot_is_copied_again_only_if_all_stores_that_got_it_are_gone() {
+        let snapshot = |id: &str| SnapshotInfo { id: id.to_owned(), host: "n1".to_owned(), ..SnapshotInfo::default() };
+        let pending = |holders: &[NodeId]| {
+            let copied = [("old".to_owned(), vec!["n3".into(), "n4".into()])].into();
+            let mut record = Record { version: VERSION, copied };
+            Vec::from_iter(record.pending(vec![snapshot("old"), snapshot("new")], holders).remove("n1").unwrap())
+        };
+        assert_eq!(pending(&["n4".into(), "n5".into()]), ["new"]);
+        assert_eq!(pending(&["n5".into()]), ["new", "old"]);
     }
 }

@@ -1,6 +1,6 @@
 //! Finds the repositories of a target, and runs `shoal-backup` on one of them.
 
-use super::choice::Candidate;
+use super::choice::{self, Candidate};
 use super::loan::{LoanId, NO_LOAN};
 use super::{Backups, failed};
 use backup::{Action, Cancel, Credentials, Error, ErrorKind, Event, Identity, Key, Outcome, Request, Target};
@@ -70,9 +70,7 @@ impl Backups {
 
     /// Returns the members that are not workers.
     pub(super) async fn candidates(&self) -> Result<Vec<Candidate>, Error> {
-        let nodes = self
-            .handle
-            .query(|core, _| core.nodes().filter(|node| core.is_trusted(&node.id)).filter_map(Candidate::of).collect());
+        let nodes = self.handle.query(|core, _| choice::candidates(core));
         nodes.await.ok_or_else(|| Error::new(ErrorKind::Cancelled, "the node is shutting down"))
     }
 

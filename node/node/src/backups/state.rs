@@ -248,9 +248,11 @@ impl Backups {
     }
 
     /// Returns the repositories of a target that should hold the state: every store that has
-    /// backups, so that each one alone can restore the definitions.
+    /// backups and takes new ones, so that each one alone can restore the definitions.
     pub(crate) async fn state_repositories(&self, to: &Destination) -> Result<Vec<Repository>, Error> {
         let mut repositories = self.repositories(to).await?.repositories;
+        let active = super::choice::stores(self.candidates().await?);
+        repositories.retain(|repository| repository.store.as_ref().is_none_or(|node| active.contains(node)));
         if repositories.is_empty() {
             let (stores, wanted) = self.stores().await?;
             for node in stores.iter().filter(|node| node.obstacle().is_none()).take(wanted) {

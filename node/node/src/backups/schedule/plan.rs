@@ -106,7 +106,7 @@ impl Backup {
 }
 
 impl Chore {
-    pub(super) const ALL: [Self; 3] = [Self::State, Self::Verify, Self::Prune];
+    const ALL: [Self; 3] = [Self::State, Self::Verify, Self::Prune];
 
     pub(super) fn key(self, repository: &str) -> String {
         let word = match self {
@@ -221,9 +221,18 @@ impl Plan {
         Some(policy.next_due(&status.history())?.saturating_add(if waits { READY_MS_MAX } else { 0 }))
     }
 
+    /// Returns the chores of a repository. A store that takes no backups gets no state either.
+    pub(super) fn chores(&self, used: &Used) -> Vec<Chore> {
+        let is_retired = used.target == BackupTarget::Mesh
+            && used.place.node.as_ref().is_some_and(|node| self.facts.retired.contains(node));
+        Chore::ALL.into_iter().filter(|chore| !is_retired || *chore != Chore::State).collect()
+    }
+
     fn tasks(&self) -> impl Iterator<Item = Task> {
-        let chores =
-            self.repositories.values().flat_map(|used| Chore::ALL.map(|chore| Task::Chore(chore, used.clone())));
+        let mut chores = Vec::new();
+        for used in self.repositories.values() {
+            chores.extend(self.chores(used).into_iter().map(|chore| Task::Chore(chore, used.clone())));
+        }
         self.backups.iter().cloned().map(Task::Backup).chain(chores)
     }
 

@@ -1,5 +1,6 @@
 //! Finds the replicas that have a backup policy in the scheduler's state. The module does no I/O.
 
+use crate::backups::choice;
 use container::{Mount, MountKind};
 use scheduler::core::Core;
 use scheduler::placeholder::fill_for_slot;
@@ -15,6 +16,8 @@ pub(super) struct Facts {
     pub(super) uncovered: BTreeMap<String, BTreeSet<String>>,
     /// The members, each with true if it is alive.
     pub(super) members: BTreeMap<NodeId, bool>,
+    /// The members whose stores take no backups, because they are drained or excluded.
+    pub(super) retired: BTreeSet<NodeId>,
     /// False while this node has just started, and takes all members for alive.
     pub(super) knows_liveness: bool,
     /// False while this node may lack rows that were written when it was down.
@@ -77,6 +80,8 @@ impl Facts {
         }
         let members = core.nodes().filter(|node| !core.is_gone(&node.id));
         facts.members = members.map(|node| (node.id.clone(), node.liveness == NodeLiveness::Alive)).collect();
+        let stores = choice::stores(choice::candidates(core));
+        facts.retired = facts.members.keys().filter(|node| !stores.contains(node)).cloned().collect();
         let numbers: BTreeSet<u32> = core.homes().map(|home| home.slot).collect();
         for (row, service) in services {
             let Some(policy) = row.spec.backup.clone().map(Arc::new) else { continue };

@@ -44,7 +44,7 @@ impl Plan {
             add(SubjectType::Service.named(service), (Kind::BackupIncomplete, cause, remedy.to_owned()));
         }
         for (name, used) in &self.repositories {
-            for fault in Chore::ALL.into_iter().filter_map(|chore| self.chore_fault(chore, used)) {
+            for fault in self.chores(used).into_iter().filter_map(|chore| self.chore_fault(chore, used)) {
                 add(SubjectType::Repository.named(name), fault);
             }
         }

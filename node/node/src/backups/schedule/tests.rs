@@ -187,6 +187,18 @@ fn a_store_without_new_copies_is_still_verified() {
 }
 
 #[test]
+fn a_drained_store_gets_no_state() {
+    let mut world = World::new();
+    world.backed_up(success(HOUR, &["n2"]), HOUR);
+    world.due("n2", HOUR);
+    let mut plan = world.plan("n2", HOUR);
+    plan.facts.retired.insert("n2".into());
+    let steps = plan.steps(&"n2".into());
+    assert!(matches!(steps.due[..], [Task::Chore(Chore::Verify, _)]), "{steps:?}");
+    assert_eq!(steps.obsolete, [Chore::State.key("n2")]);
+}
+
+#[test]
 fn a_time_from_a_wrong_clock_postpones_nothing() {
     let mut world = World::new();
     world.backed_up(success(1_000 * HOUR, &[]), 1_000 * HOUR);
