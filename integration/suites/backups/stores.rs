@@ -2,6 +2,8 @@
 
 use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE};
 use integration::{Cmd, Disk, Host, Scratch, eventually, soon};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -172,6 +174,36 @@ fn every_key_opens_the_repositories_after_a_partition() {
     for key in &keys {
         assert_eq!(restic(folder.path(), key.trim()).args(["list", "snapshots"]).ok().lines().count(), 3);
     }
+}
+
+#[test]
+fn a_signal_or_the_removal_of_the_policy_cancels_a_backup() {
+    let mesh = Mesh::with(&[&[], &[]]);
+    let [home, other] = &mesh.nodes[..] else { panic!("two nodes") };
+    let flags = "--constraint node.hostname==n1 --mount type=volume,source=data,target=/data --stop-grace-period 0s";
+    let hooks = ["--backup-before", ": > /data/prepared; sleep 1000", "--backup-after", "rm /data/prepared"];
+    let create = shoal(home, &format!("service create --name db {flags} --backup @yearly --wait")).args(hooks);
+    let _ = create.args([IMAGE, "sh", "-c", "echo row > /data/row; exec sleep 10000"]).ok();
+    let mark = home.host.root().join("data/volumes/data/_data/prepared");
+    let count = |folder: &str| fs::read_dir(store(other).join(folder)).into_iter().flatten().count();
+    let is_undone = || !mark.exists() && count("locks") == 0 && count("snapshots") == 0;
+
+    for line in ["volume backup n1:data", "mesh backup --to mesh"] {
+        let mut command = shoal(other, line).command().spawn().unwrap();
+        eventually("`before` runs", 2 * PATIENCE, || mark.exists().then_some(()));
+        kill(Pid::from_raw(command.id().cast_signed()), Signal::SIGTERM).unwrap();
+        let status = eventually("the command ends", PATIENCE, || command.try_wait().unwrap());
+        if line.starts_with("volume") {
+            assert!(is_undone(), "the backup goes on");
+            assert_eq!(status.code(), Some(130));
+        }
+        eventually("the backup is undone", 2 * PATIENCE, || is_undone().then_some(()));
+    }
+
+    let _ = shoal(home, "service update --detach --backup 1s db").ok();
+    eventually("the scheduled `before` runs", PATIENCE, || mark.exists().then_some(()));
+    let _ = shoal(home, "service update --detach --no-backup db").ok();
+    eventually("the scheduled backup is undone", PATIENCE, || is_undone().then_some(()));
 }
 
 /// Returns three nodes. Only the store of n2 has a backup of the volume `data` of n1.

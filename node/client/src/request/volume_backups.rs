@@ -37,6 +37,14 @@ endpoints! {
         for_page: false,
         needs_member: true;
 
+    /// Cancel a backup, a listing, a restore or a verification
+    ///
+    /// The job ends once it has thawed its containers, run the command `after` and removed its
+    /// unfinished volumes.
+    BackupJobCancel(node, id): Operator DELETE "/v1/volume-backups/jobs/{node}/{id}" => BackupJob where
+        for_page: false,
+        needs_member: true;
+
     /// Get the recovery key of the mesh, and create it if there is none
     RecoveryKeyShow: Operator POST "/v1/volume-backups/key" => RecoveryKeys where for_page: false, needs_member: true;
 }

@@ -86,6 +86,8 @@ pub struct BackupJob {
     /// 0 if unknown.
     pub total_bytes: u64,
     pub ended: bool,
+    /// True once the job was asked to end. It may still have done its work.
+    pub cancelled: bool,
     /// The failures. A job can fail in one repository and succeed in another.
     pub problems: Vec<String>,
     pub warnings: Vec<String>,

@@ -32,6 +32,9 @@ pub(crate) struct Destination {
     pub(crate) credentials: Option<Credentials>,
     /// A key from the user. It replaces the keys of the mesh, except in the stores of nodes.
     pub(crate) key: Option<Key>,
+    /// Ends the requests of a job. Unlike a dropped future, they return after their cleanup.
+    #[serde(skip)]
+    pub(crate) cancel: Option<Cancel>,
 }
 
 /// One repository: the store of a node, a folder of this node, or a bucket.
@@ -46,6 +49,13 @@ pub(crate) struct Repository {
     pub(super) destination: Destination,
 }
 
+impl Repository {
+    /// Lets the further requests on this repository run to their end if their job is cancelled.
+    pub(crate) fn ignore_cancel(&mut self) {
+        self.destination.cancel = None;
+    }
+}
+
 /// The repositories of a target.
 #[derive(Debug, Default)]
 pub(crate) struct Found {
@@ -57,7 +67,7 @@ pub(crate) struct Found {
 impl Backups {
     /// Reads the credentials for a bucket from the secret `secret`.
     pub(crate) async fn destination(&self, target: &BackupTarget, secret: Option<&str>) -> Result<Destination, Error> {
-        let mut destination = Destination { target: target.clone(), credentials: None, key: None };
+        let mut destination = Destination { target: target.clone(), credentials: None, key: None, cancel: None };
         if let (BackupTarget::S3(_), Some(name)) = (target, secret) {
             let unreadable = |error| failed(format!("read the credentials for {target}"), error);
             let record = self.secrets.find(FileKind::Secret, name).await.map_err(unreadable)?;
@@ -188,7 +198,7 @@ impl Backups {
     }
 
     fn request(&self, repository: &Repository, key: &Key, action: Action) -> Result<Request, Error> {
-        let Destination { target, credentials, key: _ } = &repository.destination;
+        let Destination { target, credentials, key: _, cancel: _ } = &repository.destination;
         let target = match repository.store {
             Some(_) => Target::Directory(self.folder()?),
             None => target.to_string().parse()?,
@@ -210,12 +220,14 @@ impl Backups {
             // The node that has the folder checks it.
             request.identities = None;
         }
-        let cancel = Cancel::default();
-        let _cancels = cancel.on_drop();
+        let cancel = repository.destination.cancel.clone().unwrap_or_default();
+        let _cancels = repository.destination.cancel.is_none().then(|| cancel.on_drop());
         let name = repository.name.clone();
         let on_event = Arc::clone(on_event);
-        let child = crate::spawn_blocking(move || backup::run(&request, &cancel, |event| on_event(&name, event)));
-        match child.await.map_err(|error| failed("run shoal-backup", error))? {
+        // The relay outlasts this future, because a cancelled child needs it to remove its lock.
+        let child = crate::spawn_blocking(move || (backup::run(&request, &cancel, |it| on_event(&name, it)), relay));
+        let (result, relay) = child.await.map_err(|error| failed("run shoal-backup", error))?;
+        match result {
             Err(error) if error.kind == ErrorKind::Unreachable && relay.is_some_and(|relay| relay.has_ended()) => {
                 Err(Error::new(error.kind, format!("the node of {} went down", repository.name)))
             }

@@ -1,7 +1,7 @@
 //! Remembers the progress and the results of the backups and restores that run on this node.
 
 use crate::backups::OnEvent;
-use backup::Event;
+use backup::{Cancel, Event};
 use client::view::BackupJob;
 use client::{Problem, ProblemKind};
 use kernel::sync::locked;
@@ -25,9 +25,14 @@ pub(super) struct Jobs(Mutex<VecDeque<Job>>);
 
 /// The state of one job; clones share it.
 #[derive(Debug, Clone)]
-pub(super) struct Job(watch::Sender<BackupJob>);
+pub(super) struct Job(watch::Sender<BackupJob>, Cancel);
 
 impl Job {
+    /// Returns the handle that ends the job's requests to repositories.
+    pub(super) fn cancellation(&self) -> &Cancel {
+        &self.1
+    }
+
     pub(super) fn change(&self, change: impl FnOnce(&mut BackupJob)) {
         self.0.send_modify(change);
     }
@@ -82,13 +87,20 @@ impl Jobs {
             jobs.remove(oldest);
         }
         let id = hex::encode(rand::random::<[u8; 12]>());
-        let job = Job(watch::Sender::new(BackupJob { node, id, ..BackupJob::default() }));
+        let job = Job(watch::Sender::new(BackupJob { node, id, ..BackupJob::default() }), Cancel::default());
         jobs.push_back(job.clone());
         Ok(job)
     }
 
     pub(super) fn forget(&self, id: &str) {
         locked(&self.0).retain(|job| job.0.borrow().id != id);
+    }
+
+    pub(super) fn cancel(&self, id: &str) {
+        if let Some(job) = locked(&self.0).iter().find(|job| job.0.borrow().id == id).filter(|job| !job.has_ended()) {
+            job.change(|state| state.cancelled = true);
+            job.1.cancel();
+        }
     }
 
     pub(super) async fn poll(&self, id: &str) -> Option<BackupJob> {

@@ -326,7 +326,9 @@ async fn back_up_states(context: &Context, to: &Destination, out: &mut Reporter<
     let mut gaps = BTreeSet::new();
     let mut errors = Vec::new();
     for repository in context.backups.state_repositories(to).await.map_err(problem)? {
-        match context.backups.save_state(&repository, &state, &content, &on_event).await {
+        let saving = context.backups.save_state(&repository, &state, &content, &on_event);
+        let saved = out.call.while_connected(saving).await?;
+        match saved {
             Ok(stored) => {
                 let result = if stored.is_new { "backed up" } else { "unchanged" };
                 out.step(format!("state in {}", repository.name), result, Some(&stored.snapshot)).await?;

@@ -76,7 +76,15 @@ impl Operation for request::VolumeVerify {
 
 impl Operation for request::BackupJobGet {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<BackupJob, Problem> {
-        jobs::get(context, &nodes::find(context, &self.node).await?.id, self.id).await
+        jobs::get(context, &nodes::find(context, &self.node).await?.id, self.id, false).await
+    }
+}
+
+impl Operation for request::BackupJobCancel {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<BackupJob, Problem> {
+        let node = nodes::find(context, &self.node).await?.id;
+        context.audit(call, &format!("cancel the backup job {}", self.id)).await?;
+        jobs::get(context, &node, self.id, true).await
     }
 }
 
@@ -136,13 +144,15 @@ async fn destination(
     selection: &Repositories,
     target: &BackupTarget,
     secret: Option<&str>,
+    job: &Job,
 ) -> Result<Destination, Error> {
     let mut destination =
         context.backups.destination(target, secret.filter(|_| selection.credentials.is_none())).await?;
     if let (BackupTarget::S3(_), Some(lines)) = (target, &selection.credentials) {
         destination.credentials = Some(Credentials::parse(&lines.0)?);
     }
-    Ok(Destination { key: selection.key.as_ref().map(|key| Key::new(&key.0)), ..destination })
+    let cancel = Some(job.cancellation().clone());
+    Ok(Destination { cancel, key: selection.key.as_ref().map(|key| Key::new(&key.0)), ..destination })
 }
 
 /// Returns the targets that a request reads. A default target that lacks its secret is skipped.
@@ -152,7 +162,7 @@ async fn sources(context: &Context, selection: &Repositories, job: &Job) -> Resu
         if selection.targets.is_empty() { known.keys().cloned().collect() } else { selection.targets.clone() };
     let mut sources = Vec::new();
     for target in &targets {
-        match destination(context, selection, target, known.get(target).and_then(Option::as_deref)).await {
+        match destination(context, selection, target, known.get(target).and_then(Option::as_deref), job).await {
             Ok(source) => sources.push(source),
             Err(error) if selection.targets.is_empty() => job.warn(error),
             Err(error) => return Err(error),
@@ -170,6 +180,9 @@ async fn snapshots(
 ) -> Result<Listing, Error> {
     let sources = sources(context, selection, job).await?;
     let listing = context.backups.snapshots(&sources, &Filter { volume, ..Filter::default() }).await?;
+    if job.cancellation().is_cancelled() {
+        return Err(Error::new(ErrorKind::Cancelled, "the request was cancelled"));
+    }
     for (place, cause) in &listing.silent {
         job.warn(format!("skipped {place}: {cause}"));
     }

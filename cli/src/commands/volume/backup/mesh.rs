@@ -1,14 +1,15 @@
-//! The backup commands in a mesh. A node does the work, and continues if the command ends.
+//! The backup commands in a mesh. A node does the work, until SIGINT or SIGTERM cancels it.
 
 use super::args::{Access, Backup, Restore, Snapshots, Verify, aws_variables};
 use super::output::{self, Progress};
 use crate::commands::volume::mesh::{Place, place};
-use crate::error::Error;
+use crate::error::{Error, INTERRUPTED};
 use backup::{Owner, SnapshotInfo, VolumeInfo};
 use builder::excerpt::printable;
 use client::view::{BackupJob, Confidential, Repositories, SnapshotView};
 use client::view::{SnapshotsAsk, VolumeBackupAsk, VolumeRestoreAsk};
 use client::{Client, Request, request};
+use kernel::process::Interrupts;
 use service::BackupTarget;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -27,9 +28,26 @@ fn repositories(targets: &[BackupTarget], access: &Access) -> Result<Repositorie
     Ok(Repositories { targets: targets.to_vec(), key: access.key()?.map(Confidential), credentials })
 }
 
+/// Cancels a job at the first SIGINT or SIGTERM. The second one ends the process.
+fn cancel_on_signal(client: &Client, job: &BackupJob) -> Result<(), Error> {
+    let (interrupts, signals) = Interrupts::catch()?;
+    let cancel = request::BackupJobCancel { node: job.node.clone(), id: job.id.clone() };
+    let client = client.clone();
+    std::thread::spawn(move || {
+        while !kernel::poll::readable(signals, None) {}
+        drop(interrupts);
+        eprintln!("cancelling; interrupt again to stop waiting for that");
+        if let Err(error) = client.call(&cancel) {
+            let _ = Error::from(error).context("failed to cancel the work, which may go on").report();
+        }
+    });
+    Ok(())
+}
+
 /// Starts a job, shows its progress, and returns its last state.
 fn follow(client: &Client, start: &impl Request<Response = BackupJob>) -> Result<BackupJob, Error> {
     let mut job = client.call(start)?;
+    cancel_on_signal(client, &job)?;
     let poll = request::BackupJobGet { node: job.node.clone(), id: job.id.clone() };
     let progress = Progress::new(&"");
     let mut answered = Instant::now();
@@ -53,7 +71,8 @@ fn follow(client: &Client, start: &impl Request<Response = BackupJob>) -> Result
 fn finish(job: &BackupJob) -> ExitCode {
     job.notes.iter().for_each(|note| eprintln!("{}", printable(note)));
     job.warnings.iter().for_each(|warning| eprintln!("WARNING: {}", printable(warning)));
-    job.problems.iter().fold(ExitCode::SUCCESS, |_, problem| Error::new(printable(problem)).report())
+    let code = if job.cancelled { INTERRUPTED } else { 1 };
+    job.problems.iter().fold(ExitCode::SUCCESS, |_, problem| Error::new(printable(problem)).code(code).report())
 }
 
 fn info(view: &SnapshotView) -> (String, SnapshotInfo) {

@@ -115,17 +115,18 @@ async fn open(
     ask: &VolumeBackupAsk,
     target: &BackupTarget,
     policy: Option<&BackupPolicy>,
+    job: &Job,
 ) -> Result<Destination, Error> {
     let own = policy.filter(|policy| policy.to.contains(target)).and_then(|policy| policy.credentials.clone());
     let Some(file) = own.as_ref().filter(|path| path.starts_with('/') && ask.to.credentials.is_none()) else {
         let secret = own.or(known_targets(context).await?.remove(target).flatten());
-        return destination(context, &ask.to, target, secret.as_deref()).await;
+        return destination(context, &ask.to, target, secret.as_deref(), job).await;
     };
     let path = file.clone();
     let lines = crate::spawn_blocking(move || std::fs::read_to_string(path)).await.map_err(other)?;
     let lines = lines.map_err(|error| other(format!("failed to read {file}: {error}")))?;
     let credentials = Some(backup::Credentials::parse(&lines)?);
-    Ok(Destination { credentials, ..destination(context, &ask.to, target, None).await? })
+    Ok(Destination { credentials, ..destination(context, &ask.to, target, None, job).await? })
 }
 
 pub(super) async fn run(context: &Arc<Context>, who: &str, ask: VolumeBackupAsk, job: &Job) -> Result<(), Error> {
@@ -134,7 +135,7 @@ pub(super) async fn run(context: &Arc<Context>, who: &str, ask: VolumeBackupAsk,
     let names = ask.volumes.join(", ");
     for target in if ask.to.targets.is_empty() { default } else { &ask.to.targets } {
         let write = async {
-            let to = open(context, &ask, target, policy.as_ref()).await?;
+            let to = open(context, &ask, target, policy.as_ref(), job).await?;
             write(context, &to, action.clone(), &ask, job).await
         };
         match write.await {

@@ -29,7 +29,7 @@ pub(super) enum Work {
 #[serde(rename_all = "snake_case")]
 enum Ask {
     Start { who: String, work: Box<Work> },
-    Get { id: String },
+    Get { id: String, cancel: bool },
 }
 
 /// Starts a job on `node` in the name of the user `who`.
@@ -38,9 +38,10 @@ pub(super) async fn start(context: &Arc<Context>, node: &NodeId, who: &str, work
     started.ok_or_else(|| Problem::failed("the node did not start the job"))
 }
 
-pub(super) async fn get(context: &Arc<Context>, node: &NodeId, id: String) -> Result<BackupJob, Problem> {
+/// Returns the state of a job. With `cancel`, it first asks the job to end.
+pub(super) async fn get(context: &Arc<Context>, node: &NodeId, id: String, cancel: bool) -> Result<BackupJob, Problem> {
     let detail = "the node has no such job, so it has restarted or the job ended long ago; run the command again";
-    ask(context, node, Ask::Get { id }).await?.ok_or_else(|| Problem::not_found(detail))
+    ask(context, node, Ask::Get { id, cancel }).await?.ok_or_else(|| Problem::not_found(detail))
 }
 
 async fn ask(context: &Arc<Context>, node: &NodeId, ask: Ask) -> Result<Option<BackupJob>, Problem> {
@@ -62,7 +63,12 @@ async fn ask(context: &Arc<Context>, node: &NodeId, ask: Ask) -> Result<Option<B
 
 async fn answer(context: &Arc<Context>, ask: Ask) -> Result<Option<BackupJob>, Problem> {
     let (who, work) = match ask {
-        Ask::Get { id } => return Ok(context.state.backup_jobs.poll(&id).await),
+        Ask::Get { id, cancel } => {
+            if cancel {
+                context.state.backup_jobs.cancel(&id);
+            }
+            return Ok(context.state.backup_jobs.poll(&id).await);
+        }
         Ask::Start { who, work } => (who, *work),
     };
     let job = context.state.backup_jobs.add(context.id().to_string())?;
@@ -83,6 +89,8 @@ async fn answer(context: &Arc<Context>, ask: Ask) -> Result<Option<BackupJob>, P
 }
 
 async fn perform(context: Arc<Context>, who: String, work: Work, job: Job) -> Result<(), backup::Error> {
+    // A node that stops drops this future.
+    let _cancels = job.cancellation().on_drop();
     match work {
         Work::BackUp(ask) => back_up::run(&context, &who, ask, &job).await,
         Work::List(ask) => super::list(&context, ask, &job).await,

@@ -194,6 +194,7 @@ async fn restore(
     steps: &mut [Step],
     job: &Job,
 ) -> Result<(), Error> {
+    let mut repository = repository.clone();
     for step in steps {
         let action = Action::Restore {
             roots: context.backups.roots()?.into(),
@@ -203,7 +204,7 @@ async fn restore(
             labels: None,
             replace: step.replace || step.is_written,
         };
-        let Outcome::Restored(restored) = context.backups.run(repository, action, &job.on_event()).await? else {
+        let Outcome::Restored(restored) = context.backups.run(&repository, action, &job.on_event()).await? else {
             return Err(unexpected());
         };
         if let Some(previous) = restored.previous {
@@ -215,6 +216,10 @@ async fn restore(
             }
         }
         step.is_written = true;
+        // Only a new volume can be taken back, and the others belong to this one.
+        if step.found != Content::Absent {
+            repository.ignore_cancel();
+        }
     }
     Ok(())
 }
