@@ -414,6 +414,7 @@ const VOLUME: &[Command] = &[
     command!("prune", volume::prune(&volume::Prune)),
     command!("backup", volume::backup::backup(&volume::backup::args::Backup)),
     command!("snapshots", volume::backup::snapshots(&volume::backup::args::Snapshots)),
+    command!("forget", volume::backup::forget(&volume::backup::args::Forget)),
     command!("restore", volume::backup::restore(&volume::backup::args::Restore)),
     command!("verify", volume::backup::verify(&volume::backup::args::Verify)),
     command!("recovery-key", volume::backup::recovery_key(&volume::backup::args::RecoveryKey)),

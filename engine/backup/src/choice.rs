@@ -1,7 +1,7 @@
-//! Chooses the snapshot for a restore that names none, and refuses to guess. It does no I/O.
+//! Chooses the snapshots for a restore or a removal, and refuses to guess. It does no I/O.
 
 use crate::{Error, ErrorKind, SnapshotInfo};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The clocks of two hosts may differ by this much, as for the locks of a repository.
 const AHEAD_MS_MAX: u64 = 5 * 60_000;
@@ -76,6 +76,34 @@ pub fn choose(
     Ok((at, other.map(|offer| format!("another host has a newer snapshot of a volume of this name; use {offer}"))))
 }
 
+/// Returns the ids that begin with one of `starts`, by their repositories in `all`. Fails if a
+/// start does not name one snapshot, or if `needed_by` names a policy whose last backup that is.
+pub fn choose_removal<'a, T: Ord>(
+    all: &'a [(T, SnapshotInfo)],
+    starts: &[String],
+    needed_by: impl Fn(&T, &SnapshotInfo) -> Option<String>,
+) -> Result<BTreeMap<&'a T, BTreeSet<String>>, Error> {
+    let mut chosen: BTreeMap<&T, BTreeSet<String>> = BTreeMap::new();
+    for start in starts {
+        let found: Vec<_> = all.iter().filter(|(_, it)| !start.is_empty() && it.id.starts_with(start)).collect();
+        let count = found.iter().map(|(_, it)| &it.id).collect::<BTreeSet<_>>().len();
+        if count != 1 {
+            let hint = "`shoal volume snapshots` lists them";
+            return Err(refusal(format!("the IDs of {count} snapshots begin with {start:?}; {hint}")));
+        }
+        for (repository, snapshot) in found {
+            if let Some(owner) = needed_by(repository, snapshot) {
+                return Err(refusal(format!(
+                    "snapshot {start} is the last backup of {owner}; make a newer one with `shoal volume backup`, or \
+                     remove its backup policy first"
+                )));
+            }
+            chosen.entry(repository).or_default().insert(snapshot.id.clone());
+        }
+    }
+    Ok(chosen)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -94,6 +122,18 @@ mod tests {
         };
         assert_eq!([pick(3, "n1", true), pick(3, "n2", true)], [Some((0, true)), Some((2, false))]);
         assert_eq!([pick(2, "n3", false), pick(2, "n3", true), pick(3, "n3", false)], [Some((0, false)), None, None]);
+    }
+
+    #[test]
+    fn a_removal_needs_one_snapshot_for_each_id_and_spares_the_last_backup() {
+        let all = [(1, snapshot("a1", "n1", 1)), (2, snapshot("a2", "n1", 2)), (2, snapshot("last", "n1", 3))];
+        let repositories = |starts: [&str; 2]| {
+            let starts = starts.map(str::to_owned);
+            let chosen = choose_removal(&all, &starts, |_, it| (it.id == "last").then(|| "db.1".to_owned()));
+            chosen.ok().map(|chosen| chosen.len())
+        };
+        assert_eq!(repositories(["a1", "a2"]), Some(2));
+        assert_eq!(["a", "b", "", "l"].map(|start| repositories(["a1", start])), [None; 4]);
     }
 
     #[test]

@@ -172,6 +172,34 @@ impl Host {
         }
     }
 
+    /// Deletes the snapshots with these ids, and frees their space.
+    pub fn remove(
+        &self,
+        ids: BTreeSet<String>,
+        target: &BackupTarget,
+        on_event: OnEvent<'_>,
+    ) -> Result<Forgotten, Error> {
+        match self.run(target, Action::Remove { ids }, on_event)? {
+            Outcome::Forgotten(forgotten) => Ok(forgotten),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Returns the name of a container whose policy has no later backup in `target` than this one.
+    pub fn container_needing(&self, target: &BackupTarget, snapshot: &SnapshotInfo) -> Option<String> {
+        let mut status = self.status();
+        let needs = |(container, policy): &(Container, BackupPolicy)| {
+            let attempts = status.attempts(container, target);
+            policy.to.contains(target)
+                && attempts.has_succeeded
+                && (attempts.history.since_ms..=now_ms()).contains(&snapshot.time_ms)
+                && snapshot.host == kernel::machine::hostname()
+                && volumes_of(container, policy).all(|name| snapshot.volumes.contains_key(&name))
+        };
+        let (container, _) = self.policies().into_iter().find(needs)?;
+        Some(container.name().to_owned())
+    }
+
     /// Lists the snapshots of volumes, or only those that hold `volume`, oldest first.
     pub fn snapshots(
         &self,

@@ -14,7 +14,7 @@ mod request;
 pub mod store;
 mod target;
 
-pub use choice::choose;
+pub use choice::{choose, choose_removal};
 pub use error::{Error, ErrorKind};
 pub use event::{Event, Forgotten, Message, Outcome, Phase, Restored, Saved, SnapshotInfo, Verified, VolumeInfo};
 pub use identity::Identity;

@@ -114,6 +114,8 @@ pub enum Action {
         /// Also frees the space. This reads all trees, and makes backups wait meanwhile.
         prune: bool,
     },
+    /// Removes the snapshots with these ids, and frees their space. Ends with `Outcome::Forgotten`.
+    Remove { ids: BTreeSet<String> },
     /// Checks that all snapshots are complete, and reads part number `round % parts` of the data.
     /// It repairs the repository so that the next backup is whole. Ends with `Outcome::Verified`,
     /// or with `ErrorKind::Damaged` if a snapshot lacks data.

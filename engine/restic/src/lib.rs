@@ -98,6 +98,7 @@ fn execute(request: &Request, job: &Arc<Job>) -> Result<Outcome, Error> {
         Action::List { .. } => ("list the snapshots in", false),
         Action::Restore { .. } | Action::RestoreMesh { .. } => ("restore from", false),
         Action::Forget { .. } => ("remove old snapshots from", false),
+        Action::Remove { .. } => ("remove snapshots from", false),
         Action::Verify { .. } => ("verify", false),
     };
     Repository::open(request, job, may_create).and_then(|repository| act(&repository, request)).map_err(|error| {
@@ -132,6 +133,7 @@ fn act(repository: &Repository, request: &Request) -> Result<Outcome, Error> {
         Action::Forget { filter, keep, prune } => {
             Outcome::Forgotten(retention::forget(repository, filter, *keep, *prune)?)
         }
+        Action::Remove { ids } => Outcome::Forgotten(retention::remove(repository, ids)?),
         Action::Verify { round, parts } => Outcome::Verified(verify::verify(repository, &request.key, *round, *parts)?),
     })
 }

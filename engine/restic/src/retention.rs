@@ -64,18 +64,41 @@ pub(crate) fn forget(
     keep: Retention,
     prunes: bool,
 ) -> Result<Forgotten, Error> {
+    let lock = Lock::take(repository, Mode::Shared, PATIENCE)?;
+    let forgotten = delete(repository, filter, |all| expired(all, keep))?;
+    drop(lock);
+    Ok(Forgotten { freed_bytes: if prunes { prune(repository)? } else { None }, ..forgotten })
+}
+
+pub(crate) fn remove(repository: &Repository, ids: &BTreeSet<String>) -> Result<Forgotten, Error> {
+    // The lock comes first, because no later prune may follow in this repository.
+    let lock = Lock::take(repository, Mode::Exclusive, PATIENCE)?;
+    let mut forgotten =
+        delete(repository, &Filter::default(), |all| all.iter().filter(|it| ids.contains(&it.id)).cloned().collect())?;
+    if !forgotten.removed.is_empty() {
+        match free_space(repository, &lock) {
+            Ok(bytes) => forgotten.freed_bytes = Some(bytes),
+            Err(error) => repository.job.warn(format!("failed to free the space of the snapshots: {error}")),
+        }
+    }
+    Ok(forgotten)
+}
+
+/// Deletes the snapshots that `choose` selects from the matching ones. The caller holds a lock.
+fn delete(
+    repository: &Repository,
+    filter: &Filter,
+    choose: impl FnOnce(&[SnapshotInfo]) -> Vec<SnapshotInfo>,
+) -> Result<Forgotten, Error> {
     if repository.opened.config().append_only == Some(true) {
         return Err(Error::new(ErrorKind::Denied, "the repository is append-only"));
     }
-    let lock = Lock::take(repository, Mode::Shared, PATIENCE)?;
     let all: Vec<_> = snapshots::list(repository, filter)?.into_iter().map(|snapshot| snapshot.info).collect();
-    let removed = expired(&all, keep);
+    let removed = choose(&all);
     for id in removed.iter().filter_map(|snapshot| Id::parse(&snapshot.id)) {
         repository.backend.delete(Name(Kind::Snapshot, id))?;
     }
-    drop(lock);
-    let freed_bytes = if prunes { prune(repository)? } else { None };
-    Ok(Forgotten { kept: all.len() - removed.len(), removed, freed_bytes })
+    Ok(Forgotten { kept: all.len() - removed.len(), removed, freed_bytes: None })
 }
 
 fn prune(repository: &Repository) -> Result<Option<u64>, Error> {
@@ -83,11 +106,17 @@ fn prune(repository: &Repository) -> Result<Option<u64>, Error> {
         Err(error) if error.kind == ErrorKind::Busy => return Ok(None),
         taken => taken?,
     };
-    let Repository { backend, job, opened, .. } = repository;
+    let backend = &repository.backend;
     // Retention never removes the last snapshot, so the target may only be hiding them.
     if backend.files(Kind::Snapshot)?.is_empty() && !backend.files(Kind::Index)?.is_empty() {
         return Ok(Some(0));
     }
+    free_space(repository, &lock).map(Some)
+}
+
+/// Removes the data that no snapshot uses, and returns its size. `lock` is exclusive.
+fn free_space(repository: &Repository, lock: &Lock) -> Result<u64, Error> {
+    let Repository { backend, job, opened, .. } = repository;
     job.begin(Phase::Pruning, 0);
     let stored = || Ok::<u64, Error>(backend.files(Kind::Pack)?.iter().map(|file| u64::from(file.1)).sum());
     let before = stored()?;
@@ -112,7 +141,7 @@ fn prune(repository: &Repository) -> Result<Option<u64>, Error> {
             index_all()?;
         }
     }
-    Ok(Some(before.saturating_sub(stored()?)))
+    Ok(before.saturating_sub(stored()?))
 }
 
 /// Fails if a snapshot is damaged. `rustic_core` would not check the hashes of its trees.

@@ -310,6 +310,24 @@ fn a_prune_frees_space_and_keeps_a_file_that_equals_a_tree() {
 }
 
 #[test]
+fn the_last_snapshot_can_be_removed_with_its_data() {
+    let bench = Bench::new();
+    let ids = [(); 2].map(|()| {
+        bench.write("file", 100_000);
+        bench.back_up().snapshot.id
+    });
+    for (id, kept) in ids.into_iter().zip([1, 0]) {
+        let Ok(Outcome::Forgotten(done)) = bench.run(Action::Remove { ids: [id].into() }) else {
+            panic!("not removed")
+        };
+        assert!(done.removed.len() == 1 && done.kept == kept && done.freed_bytes > Some(90_000), "{done:?}");
+    }
+    assert!(bench.stored(Kind::Pack).is_empty());
+    bench.back_up();
+    bench.run(VERIFY).unwrap();
+}
+
+#[test]
 fn an_exclusive_lock_excludes_and_a_lost_lock_is_noticed() {
     let bench = Bench::new();
     assert_eq!(bench.run(VERIFY).unwrap_err().kind, ErrorKind::NoRepository);

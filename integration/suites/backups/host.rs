@@ -90,6 +90,8 @@ fn volumes_come_back_and_a_restore_replaces_nothing_unless_asked() {
 
     let last = bench.ok("volume backup data --to ./repo --keep-last 1");
     assert_eq!(bench.ok("volume snapshots -q"), format!("{}{last}", first.stdout), "wal keeps its only snapshot");
+    bench.ok(&format!("volume forget {}", first.stdout.trim()));
+    assert_eq!(bench.ok("volume snapshots -q"), last);
 }
 
 #[test]
@@ -138,6 +140,7 @@ fn a_missed_backup_is_made_at_the_start_and_damage_is_reported() {
     // The monitor's command holds the target's lock until it has verified the repository.
     bench.ok(&format!("container backup {id}"));
     assert_eq!(bench.ok("volume snapshots -q").lines().count(), 1);
+    bench.refused(&format!("volume forget {}", bench.ok("volume snapshots -q")), "the last backup of db");
 
     std::fs::remove_dir_all(repo.join("data")).expect("the repository has data");
     bench.refused("volume verify", "failed to verify");

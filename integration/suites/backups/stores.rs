@@ -206,6 +206,19 @@ fn a_signal_or_the_removal_of_the_policy_cancels_a_backup() {
     eventually("the scheduled backup is undone", PATIENCE, || is_undone().then_some(()));
 }
 
+#[test]
+fn the_snapshots_of_a_removed_service_can_be_deleted() {
+    let mesh = Mesh::with(&[&[], &[]]);
+    let [home, other] = &mesh.nodes[..] else { panic!("two nodes") };
+    let flags = "--constraint node.hostname==n1 --mount type=volume,source=data,target=/data --stop-grace-period 0s";
+    let _ = shoal(home, &format!("service create --name db {flags} --backup @yearly --wait {IMAGE} sleep 10000")).ok();
+    let forget = format!("volume forget {}", shoal(home, "volume backup data").ok().trim());
+    has(&messages(home, &forget, false), "the last backup of db.1");
+    let _ = shoal(home, "service rm db").ok();
+    has(&messages(home, &forget, true), &format!("n2:{}: deleted 1 snapshots", store(other).display()));
+    assert_eq!(shoal(home, "volume snapshots -q data").ok(), "");
+}
+
 /// Returns three nodes. Only the store of n2 has a backup of the volume `data` of n1.
 fn mesh_with_one_copy() -> Mesh {
     let mut mesh = Mesh::with(&[&[], &[]]);

@@ -94,6 +94,7 @@ const SLOW: &[&str] = &[
     "locks::group::two_voters_that_stop_in_a_row_keep_the_majority",
     "backups::stores::a_store_that_leaves_hands_its_snapshots_over",
     "backups::stores::a_drained_store_copies_its_snapshots",
+    "backups::stores::the_snapshots_of_a_removed_service_can_be_deleted",
     "backups::stores::a_signal_or_the_removal_of_the_policy_cancels_a_backup",
     "teams::mesh_registry::a_member_that_leaves_hands_its_blobs_over",
     // These scenarios also run on XFS and with IPv4.

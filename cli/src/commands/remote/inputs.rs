@@ -38,8 +38,15 @@ const FILES: [&str; 13] = [
 const WITH_FILE: [&str; 6] =
     ["secret create", "secret update", "config create", "config update", "mesh restore", "user import"];
 /// Commands that open a repository of backups, and the variables that they read.
-const WITH_REPOSITORY: [&str; 6] =
-    ["mesh backup", "mesh restore", "volume backup", "volume restore", "volume snapshots", "volume verify"];
+const WITH_REPOSITORY: [&str; 7] = [
+    "mesh backup",
+    "mesh restore",
+    "volume backup",
+    "volume forget",
+    "volume restore",
+    "volume snapshots",
+    "volume verify",
+];
 const REPOSITORY_VARIABLES: [&str; 7] = [
     "AWS_ACCESS_KEY_ID",
     "AWS_DEFAULT_REGION",

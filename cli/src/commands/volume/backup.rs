@@ -1,4 +1,4 @@
-//! The commands `volume backup`, `snapshots`, `restore`, `verify` and `recovery-key`.
+//! The commands `volume backup`, `snapshots`, `forget`, `restore`, `verify` and `recovery-key`.
 //!
 //! A host in a mesh passes them to its node, which has the key of the mesh. They act on this host
 //! alone with `--local`, and for the volumes and targets of containers with a policy of their own.
@@ -11,7 +11,7 @@ pub(crate) mod output;
 use crate::commands::Global;
 use crate::commands::container::open;
 use crate::error::Error;
-use args::{Access, Backup, RecoveryKey, Restore, Snapshots, Verify};
+use args::{Access, Backup, Forget, RecoveryKey, Restore, Snapshots, Verify};
 use backup::host::Host;
 use client::Client;
 use service::BackupTarget;
@@ -41,6 +41,13 @@ pub(crate) fn snapshots(global: &Global, args: &Snapshots) -> Result<ExitCode, E
     match node(global, &args.source.access, args.volume.as_deref().as_slice(), &args.source.from)? {
         Some(client) => mesh::snapshots(&client, args),
         None => host::snapshots(global, args),
+    }
+}
+
+pub(crate) fn forget(global: &Global, args: &Forget) -> Result<ExitCode, Error> {
+    match node(global, &args.source.access, &[], &args.source.from)? {
+        Some(client) => mesh::forget(&client, args),
+        None => host::forget(global, args),
     }
 }
 

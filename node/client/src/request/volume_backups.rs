@@ -1,7 +1,9 @@
 //! The endpoints for the backups of volumes.
 
 use crate::endpoint::endpoints;
-use crate::view::{BackupJob, RecoveryKeys, Repositories, SnapshotsAsk, VolumeBackupAsk, VolumeRestoreAsk};
+use crate::view::{
+    BackupJob, RecoveryKeys, Repositories, SnapshotsAsk, VolumeBackupAsk, VolumeForgetAsk, VolumeRestoreAsk,
+};
 
 endpoints! {
     list volume_backup_endpoints;
@@ -17,6 +19,12 @@ endpoints! {
         for_page: false,
         needs_member: true,
         example: r#"{"volume": "data"}"#;
+
+    /// Start to delete snapshots
+    VolumeForget: Operator POST "/v1/volume-backups/forget" (VolumeForgetAsk) => BackupJob where
+        for_page: false,
+        needs_member: true,
+        example: r#"{"snapshots": ["4f0c1a9e"]}"#;
 
     /// Start to restore a volume; a replica that waits for it then starts
     VolumeRestore: Operator POST "/v1/volume-backups/restore" (VolumeRestoreAsk) => BackupJob where

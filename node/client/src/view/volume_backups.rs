@@ -56,6 +56,15 @@ pub struct SnapshotsAsk {
     pub from: Repositories,
 }
 
+/// A request to delete snapshots, and to free their space.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct VolumeForgetAsk {
+    /// The beginning of each id. The last backup of a policy is refused.
+    pub snapshots: Vec<String>,
+    pub from: Repositories,
+}
+
 /// A request to restore a volume, and the other lost volumes of its replica.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]

@@ -3,6 +3,7 @@
 //! The node that is asked writes the audit entry, and starts a job on the node that has the volume.
 
 mod back_up;
+mod forget;
 pub(super) mod jobs;
 mod replicas;
 mod restore;
@@ -45,6 +46,16 @@ impl Operation for request::VolumeSnapshots {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<BackupJob, Problem> {
         let action = format!("list the snapshots in {}", describe(&self.body.from)?);
         start(context, call, &NodeId::new(context.id()), &action, Work::List(self.body)).await
+    }
+}
+
+impl Operation for request::VolumeForget {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<BackupJob, Problem> {
+        let ask = self.body;
+        let Some(first) = ask.snapshots.first() else { return Err(Problem::bad_request("name a snapshot")) };
+        let count = ask.snapshots.len();
+        let action = format!("delete {count} snapshots, starting with {first}, in {}", describe(&ask.from)?);
+        start(context, call, &NodeId::new(context.id()), &action, Work::Forget(ask)).await
     }
 }
 

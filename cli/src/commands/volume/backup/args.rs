@@ -81,6 +81,19 @@ pub(crate) struct Snapshots {
     pub(super) volume: Option<String>,
 }
 
+/// Delete snapshots, and free their space
+///
+/// Each copy of a backup has an ID of its own, which `shoal volume snapshots` lists. The last
+/// backup of a policy cannot be deleted.
+#[derive(Debug, Args)]
+pub(crate) struct Forget {
+    #[command(flatten)]
+    pub(super) source: Source,
+    /// Snapshots to delete, by the beginning of their IDs
+    #[arg(required = true, value_name = "ID")]
+    pub(super) snapshots: Vec<String>,
+}
+
 /// Restore a volume from a snapshot; existing data is only replaced with --replace
 #[derive(Debug, Args)]
 pub(crate) struct Restore {

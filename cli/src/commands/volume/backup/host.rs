@@ -1,6 +1,6 @@
 //! The backup commands on a host without a node, and for containers that belong to no service.
 
-use super::args::{Access, Backup, RecoveryKey, Restore, Snapshots, Source, aws_variables, given_key};
+use super::args::{Access, Backup, Forget, RecoveryKey, Restore, Snapshots, Source, aws_variables, given_key};
 use super::output::{self, Progress};
 use crate::commands::Global;
 use crate::commands::connection::roots;
@@ -118,6 +118,20 @@ pub(super) fn snapshots(global: &Global, args: &Snapshots) -> Result<ExitCode, E
         host.report().problems.iter().for_each(warn);
     }
     Ok(errors.iter().fold(ExitCode::SUCCESS, |_, error| error.report()))
+}
+
+pub(super) fn forget(global: &Global, args: &Forget) -> Result<ExitCode, Error> {
+    let host = open_host(global, &args.source.access)?;
+    let (found, errors) = find(&host, &args.source, None)?;
+    if let Some(error) = errors.into_iter().next() {
+        return Err(error.maybe_hint((!found.is_empty()).then(|| "choose another repository with --from".to_owned())));
+    }
+    let chosen = backup::choose_removal(&found, &args.snapshots, |target, it| host.container_needing(target, it));
+    for (target, ids) in chosen.map_err(|error| Error::new(builder::excerpt::printable(&error.message)))? {
+        let forgotten = with_progress(target, |show| host.remove(ids, target, show));
+        output::forgotten(&target.to_string(), &forgotten.map_err(failed)?);
+    }
+    Ok(ExitCode::SUCCESS)
 }
 
 pub(super) fn restore(global: &Global, args: &Restore) -> Result<ExitCode, Error> {

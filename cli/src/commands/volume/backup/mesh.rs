@@ -1,13 +1,13 @@
 //! The backup commands in a mesh. A node does the work, until SIGINT or SIGTERM cancels it.
 
-use super::args::{Access, Backup, Restore, Snapshots, Verify, aws_variables};
+use super::args::{Access, Backup, Forget, Restore, Snapshots, Verify, aws_variables};
 use super::output::{self, Progress};
 use crate::commands::volume::mesh::{Place, place};
 use crate::error::{Error, INTERRUPTED};
 use backup::{Owner, SnapshotInfo, VolumeInfo};
 use builder::excerpt::printable;
 use client::view::{BackupJob, Confidential, Repositories, SnapshotView};
-use client::view::{SnapshotsAsk, VolumeBackupAsk, VolumeRestoreAsk};
+use client::view::{SnapshotsAsk, VolumeBackupAsk, VolumeForgetAsk, VolumeRestoreAsk};
 use client::{Client, Request, request};
 use kernel::process::Interrupts;
 use service::BackupTarget;
@@ -129,6 +129,12 @@ pub(super) fn snapshots(client: &Client, args: &Snapshots) -> Result<ExitCode, E
         output::snapshots(args, job.snapshots.iter().map(info).collect())?;
     }
     Ok(finish(&job))
+}
+
+pub(super) fn forget(client: &Client, args: &Forget) -> Result<ExitCode, Error> {
+    let from = repositories(&args.source.from, &args.source.access)?;
+    let body = VolumeForgetAsk { snapshots: args.snapshots.clone(), from };
+    Ok(finish(&follow(client, &request::VolumeForget { body })?))
 }
 
 pub(super) fn restore(client: &Client, args: &Restore) -> Result<ExitCode, Error> {

@@ -1,10 +1,10 @@
 //! Runs backups and restores apart from their callers, who poll for the progress.
 
-use super::{Context, back_up, restore};
+use super::{Context, back_up, forget, restore};
 use crate::calls;
 use crate::operation::backup_jobs::Job;
 use client::Problem;
-use client::view::{BackupJob, Repositories, SnapshotsAsk, VolumeBackupAsk, VolumeRestoreAsk};
+use client::view::{BackupJob, Repositories, SnapshotsAsk, VolumeBackupAsk, VolumeForgetAsk, VolumeRestoreAsk};
 use p2p::mesh::{Handler, Refusal};
 use serde::{Deserialize, Serialize};
 use service::NodeId;
@@ -20,6 +20,7 @@ const RESULT_KEPT: Duration = Duration::from_secs(600);
 #[serde(rename_all = "snake_case")]
 pub(super) enum Work {
     BackUp(VolumeBackupAsk),
+    Forget(VolumeForgetAsk),
     List(SnapshotsAsk),
     Restore(VolumeRestoreAsk),
     Verify(Repositories),
@@ -93,6 +94,7 @@ async fn perform(context: Arc<Context>, who: String, work: Work, job: Job) -> Re
     let _cancels = job.cancellation().on_drop();
     match work {
         Work::BackUp(ask) => back_up::run(&context, &who, ask, &job).await,
+        Work::Forget(ask) => forget::run(&context, ask, &job).await,
         Work::List(ask) => super::list(&context, ask, &job).await,
         Work::Restore(ask) => restore::run(&context, &who, ask, &job).await,
         Work::Verify(selection) => super::verify(&context, selection, &job).await,
