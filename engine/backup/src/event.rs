@@ -30,7 +30,7 @@ pub enum Event {
 #[serde(rename_all = "snake_case")]
 #[strum(serialize_all = "snake_case")]
 pub enum Phase {
-    /// Another process holds a lock on the repository.
+    /// Another process holds a lock on the repository, or is backing up the same volume.
     Waiting,
     /// Changed files are stored while the containers run.
     Copying,

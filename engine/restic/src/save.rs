@@ -3,6 +3,7 @@
 //! A first pass stores the changed files of the live volumes, under a snapshot that exists only in
 //! memory. The second pass stores the captured moment with that snapshot as its parent.
 
+use crate::job::Job;
 use crate::lock::{Lock, Mode, PATIENCE};
 use crate::repository::{Indexed, Repository};
 use crate::snapshots::{self, MESH, Snapshot, VOLUMES};
@@ -23,6 +24,10 @@ use std::time::Duration;
 
 /// Fewer changed bytes than this are staged, which is faster than a first pass.
 const FIRST_PASS_BYTES_MIN: u64 = if cfg!(test) { 1 << 20 } else { 64 << 20 };
+/// The purpose of the turn that lasts from the hook `before` to the hook `after`.
+pub(crate) const HOOKS: &str = "hooks";
+/// The pause between two attempts to take a turn.
+const TURN_POLL: Duration = Duration::from_millis(250);
 
 #[derive(Clone, Copy)]
 pub(crate) struct Hooks<'a> {
@@ -61,10 +66,14 @@ pub(crate) fn volumes(
     let boot = kernel::boot::id().map(str::to_owned);
     let info = SnapshotInfo { host: host.clone(), run: run.clone(), owner, boot, volumes, ..SnapshotInfo::default() };
     let paths = names.iter().map(|name| Path::new("/").join(VOLUMES).join(name)).collect();
+    // The snapshot of a running backup becomes the parent, so that no file is stored twice.
+    let _turn = take_turn(&repository.job, &held, &request.target.to_string())?;
     let mut draft = Draft::begin(repository, info, paths)?;
     if !held.has_reflinks() {
         draft.first_pass(&held.trees)?;
     }
+    // The `after` of a backup to another target could delete the dump that `before` has written.
+    let hook_turn = hooks.before.or(hooks.after).map(|_| take_turn(&repository.job, &held, HOOKS)).transpose()?;
     repository.job.begin(Phase::Capturing, 0);
     let (moment, after) = repository.job.in_hooks(|| {
         if let Err(error) = repository.job.check() {
@@ -74,6 +83,7 @@ pub(crate) fn volumes(
         let moment = run_hook(&engine, "before", hooks.before, &has_failed).and_then(|()| draft.capture(&held));
         (moment, run_hook(&engine, "after", hooks.after, &|| false))
     });
+    drop(hook_turn);
     let saved = moment.and_then(|moment| draft.second_pass(&engine, request, moment));
     if let (Err(_), Err(error)) = (&saved, &after) {
         repository.job.warn(error.to_string());
@@ -83,6 +93,20 @@ pub(crate) fn volumes(
         Error::new(error.kind, format!("{error}; snapshot {} was saved", saved.snapshot.short_id()))
     })?;
     Ok(saved)
+}
+
+/// Waits until no other backup has one of the volumes for `purpose`. The turn ends when the files
+/// are dropped. The volumes are sorted, which rules out a deadlock.
+pub(crate) fn take_turn(job: &Job, held: &HeldVolumes, purpose: &str) -> Result<Vec<File>, Error> {
+    let files = held.turn_files(purpose);
+    for file in &files {
+        while !kernel::file::try_lock(file).map_err(|error| Error::failed("lock a volume", &error))? {
+            job.check()?;
+            job.begin(Phase::Waiting, 0);
+            std::thread::sleep(TURN_POLL);
+        }
+    }
+    Ok(files)
 }
 
 /// Fails if a volume has lost its data. Its snapshots would push the good ones out.

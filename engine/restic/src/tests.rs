@@ -1,5 +1,7 @@
 //! Runs whole requests against repositories in temporary directories.
 
+mod turns;
+
 use crate::job::Job;
 use crate::lock::{Lock, Mode};
 use crate::repository::Repository;
@@ -280,10 +282,13 @@ fn concurrent_creators_and_prunes_leave_a_whole_repository() {
     bench.write("file", 10_000);
     let forget = Action::Forget { filter: Filter::default(), keep: Retention::default(), prune: true };
     std::thread::scope(|scope| {
-        for _ in 0..3 {
+        for slashes in ["", "/", "//"] {
+            // Backups of one volume would take turns if their targets had the same name.
+            let target = Target::Directory(format!("{}{slashes}", bench.path().display()).into());
             scope.spawn(|| {
+                let request = Request { target, ..bench.request(bench.backup_action()) };
                 for _ in 0..2 {
-                    bench.back_up();
+                    execute(&request).unwrap();
                     bench.run(forget.clone()).unwrap();
                 }
             });

@@ -25,7 +25,7 @@ pub struct HeldVolumes {
     /// The live content of each volume.
     pub trees: Vec<Tree>,
     staging: std::path::PathBuf,
-    _holds: Vec<Hold>,
+    holds: Vec<Hold>,
 }
 
 impl Engine {
@@ -34,7 +34,7 @@ impl Engine {
         let store = self.volumes();
         let held = names.iter().map(|name| store.hold(name.as_ref()));
         let (volumes, trees, holds) = held.collect::<Result<(Vec<_>, Vec<_>, Vec<_>), _>>()?;
-        Ok(HeldVolumes { engine: self.clone(), volumes, trees, staging: store.staging().to_owned(), _holds: holds })
+        Ok(HeldVolumes { engine: self.clone(), volumes, trees, staging: store.staging().to_owned(), holds })
     }
 
     fn running_cgroup(&self, container: &Container) -> String {
@@ -51,6 +51,11 @@ impl HeldVolumes {
     /// Returns the folder below which the files of a moment are staged.
     pub fn staging(&self) -> &Path {
         &self.staging
+    }
+
+    /// Opens a file for each volume. Readers with the same `purpose` take turns by locking them.
+    pub fn turn_files(&self, purpose: &str) -> Vec<std::fs::File> {
+        self.holds.iter().filter_map(|hold| hold.turn_file(purpose)).collect()
     }
 
     /// Returns true if all volumes are staged by reflinks, so that a first pass gains nothing.

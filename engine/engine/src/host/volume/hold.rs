@@ -42,6 +42,14 @@ impl Volumes {
     }
 }
 
+impl Hold {
+    /// Opens the volume's lock file for `purpose`. A disk that cannot be written has none.
+    pub(crate) fn turn_file(&self, purpose: &str) -> Option<File> {
+        let name = format!("turn-{:016x}", text::hash::fnv64(purpose.bytes()));
+        kernel::file::open_lock(&self.volumes.data.join(&self.volume.name).join(name)).ok()
+    }
+}
+
 impl Drop for Hold {
     fn drop(&mut self) {
         self.reading = None;
