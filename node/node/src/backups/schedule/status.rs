@@ -108,6 +108,13 @@ impl Status {
 
     /// Returns the status after an attempt of `node` that ended at `now`.
     pub(super) fn after(&self, attempt: Attempt, node: &NodeId, now: Ms) -> Self {
+        // Another backup may have made all copies while this one ran.
+        if let (Some(own), Some((FailureKind::CopiesMissing, _))) = (&attempt.success, &attempt.failure)
+            && self.failure.is_none()
+            && self.succeeded_ms().is_some_and(|at_ms| (now.saturating_sub(own.duration_ms)..now).contains(&at_ms))
+        {
+            return self.clone();
+        }
         let count = self.failure.as_ref().map_or(0, |failure| failure.count).saturating_add(1);
         let success = attempt.success.map(|success| success.following(self.success.as_ref()));
         let node = Some(node.clone());

@@ -199,6 +199,20 @@ fn a_drained_store_gets_no_state() {
 }
 
 #[test]
+fn a_slow_backup_with_too_few_copies_does_not_undo_a_later_whole_one() {
+    let mut world = World::new();
+    let short = |began_ms, duration_ms| Attempt {
+        success: success(began_ms, &["n2"]).success.map(|success| Success { duration_ms, ..success }),
+        ..failure(FailureKind::CopiesMissing)
+    };
+    world.backed_up(success(HOUR + MINUTE, &["n2", "n3"]), HOUR + 2 * MINUTE);
+    world.backed_up(short(HOUR, 3 * MINUTE), HOUR + 3 * MINUTE);
+    assert_eq!(world.kinds(HOUR + 3 * MINUTE), []);
+    world.backed_up(short(2 * HOUR, MINUTE), 2 * HOUR + MINUTE);
+    assert_eq!(world.kinds(2 * HOUR + MINUTE), [Kind::BackupCopiesMissing]);
+}
+
+#[test]
 fn a_time_from_a_wrong_clock_postpones_nothing() {
     let mut world = World::new();
     world.backed_up(success(1_000 * HOUR, &[]), 1_000 * HOUR);
