@@ -161,7 +161,9 @@ pub(crate) async fn follow(mut context: Context) {
 fn note(node: &NodeId, before: Option<Path>, path: Path) {
     match path.trouble() {
         Some(trouble) => {
-            journal::fault("path", Subject::Node(node), &format!("{}: {}", trouble.what, trouble.hint));
+            // The probes notice a dead host before the membership does.
+            let unless = if path == Path::Silent { "unless that node is down, " } else { "" };
+            journal::fault("path", Subject::Node(node), &format!("{}: {unless}{}", trouble.what, trouble.hint));
         }
         None if before.is_some_and(|before| before.trouble().is_some()) => {
             journal::note("path", Subject::Node(node), "containers there are reached again");

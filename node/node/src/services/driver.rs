@@ -270,6 +270,7 @@ fn log_state(seen: &Observed) {
         Observed::NoSource { path } => warn!("failed to start: {path} does not exist on this host"),
         Observed::Fenced { code, message } => warn!(code, "ended: {message}"),
         Observed::Ended { code: Some(0), .. } => info!("ended"),
+        Observed::Ended { code: Some(code), message } if message.is_empty() => warn!(code, "ended"),
         Observed::Ended { code: Some(code), message } => warn!(code, "ended: {message}"),
         Observed::Ended { code: None, message } => info!("ended: {message}"),
     }
