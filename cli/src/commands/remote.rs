@@ -59,6 +59,9 @@ const API_ONLY: [&str; 13] = [
 ];
 /// Commands that call the API with any token, so that the audit log names the caller.
 const ABOUT_ACCOUNTS: [&str; 5] = ["oidc", "user", "project", "robot", "whoami"];
+/// Commands that call the API with any token, because they can end the token that they use. A node
+/// still answers a request then, but cuts off a command that it runs.
+const ENDING_TOKENS: [&str; 3] = ["mesh evict", "mesh rotate-keys", "node rm"];
 
 /// Serve one command of a remote client on stdin and stdout
 #[derive(Debug, clap::Args)]
@@ -122,10 +125,11 @@ pub(crate) fn select(flag: Option<Selection>, matches: &clap::ArgMatches) -> Res
     let group = matches.subcommand_name().unwrap_or_default();
     // Without `NODE:`, the volume may be that of a host without a mesh.
     let adopts_in_mesh = parsed.name == "volume adopt" && parsed.texts("volume").any(|place| place.contains(':'));
-    let is_api_only = API_ONLY.contains(&parsed.name.as_str()) || adopts_in_mesh;
+    let ends_tokens = ENDING_TOKENS.contains(&parsed.name.as_str());
+    let is_api_only = API_ONLY.contains(&parsed.name.as_str()) || adopts_in_mesh || ends_tokens;
     if (super::scope(group) == Some(Scope::Mesh) && group != "mesh" || is_api_only)
         && let (_, Endpoint::Https(target)) = selection.endpoint()?
-        && (ABOUT_ACCOUNTS.contains(&group) || access::token::is_of_account(&target.token))
+        && (ends_tokens || ABOUT_ACCOUNTS.contains(&group) || access::token::is_of_account(&target.token))
     {
         super::connection::call_directly(target);
         return Ok(None);

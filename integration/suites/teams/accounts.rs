@@ -304,7 +304,7 @@ impl Team {
         let created = self.node(0).shoal("mesh token create --api".split(' ')).ok();
         let token = created.trim();
         self.everywhere("an API token", token, "200");
-        self.says(self.node(0).shoal("mesh evict --yes n2".split(' ')), true, "");
+        self.says(self.on("again", "mesh evict --yes n2"), true, "all sessions end");
         let is_refused = || (self.status(1, token, "GET /v1/session", "") == "401").then_some(());
         self.check(soon(PATIENCE, is_refused).is_some(), "an evicted node accepts an API token".to_owned());
         let status = self.status(0, &self.token("again"), "GET /v1/session", "");

@@ -142,7 +142,7 @@ pub(super) async fn plan(context: &Arc<Context>, call: &Call, step: Step) -> Res
         plan.effects.extend(blobs.into_iter().chain(backups));
         plan.effects.extend(features::last_member(&case).await?);
         if is_trusted && node != context.id() {
-            plan.effects.extend(features::secrets(&case).await?);
+            plan.effects.extend(features::secrets(&case, call).await?);
         }
     }
     Ok(plan)

@@ -3,6 +3,7 @@
 use super::Case;
 use crate::locks::Consistency;
 use crate::network::addresses::candidates;
+use crate::operation::context::Call;
 use client::Problem;
 use scheduler::condition::SubjectType;
 use scheduler::core::Core;
@@ -137,14 +138,18 @@ pub(super) async fn last_member(case: &Case<'_>) -> Result<Option<Effect>, Probl
     Ok(is_needed.then(|| case.effect(EffectKind::Warning, &text)))
 }
 
-/// Names the secrets and configs that an evicted node could read.
-pub(super) async fn secrets(case: &Case<'_>) -> Result<Vec<Effect>, Problem> {
+/// Names the secrets and configs that an evicted node could read, and the end of the sessions.
+pub(super) async fn secrets(case: &Case<'_>, call: &Call) -> Result<Vec<Effect>, Problem> {
     let name = &case.name;
     if case.is_worker {
         let text = format!("{name} is a worker. It could read the secrets of the services that it was given.");
         return Ok(vec![case.effect(EffectKind::Warning, &text)]);
     }
     let mut effects = Vec::new();
+    if call.credential.as_ref().is_some_and(|credential| credential.logged_in_user().is_some()) {
+        let text = format!("all sessions end, because {name} has their keys; log in again: shoal context login");
+        effects.push(case.effect(EffectKind::Warning, &text));
+    }
     for kind in FileKind::ALL {
         let names: Vec<String> =
             case.context.worker.secrets().list(kind).await?.into_iter().map(|record| record.name).collect();
