@@ -14,7 +14,7 @@ pub struct LossRow {
     pub v: u32,
     /// `OBJECT/ID`, so that the loss belongs to the project of its object.
     pub name: String,
-    /// The event, and the place of the old data.
+    /// The event and, after a semicolon, the place of the old data.
     pub cause: String,
     /// The start of the lost period in Unix milliseconds, if it is known.
     #[serde(default, skip_serializing_if = "Option::is_none")]

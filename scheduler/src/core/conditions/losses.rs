@@ -10,8 +10,21 @@ fn time(at_ms: Ms) -> String {
     format!("{}Z", rfc3339(at_ms.saturating_mul(1_000_000)).get(..19).unwrap_or_default())
 }
 
-fn describe(loss: &LossRow) -> Condition {
-    let LossRow { name, cause, from_ms, at_ms, .. } = loss;
+/// Returns the cause of a loss. Its place of the old data holds only while that node is a member.
+fn cause_of(core: &Core, loss: &LossRow) -> String {
+    let Some(keeper) = loss.keeper.as_ref().filter(|keeper| core.is_gone(keeper)) else { return loss.cause.clone() };
+    let event = loss.cause.split("; ").next().unwrap_or_default();
+    let volumes: Vec<&str> = loss.volumes.iter().map(String::as_str).collect();
+    format!(
+        "{event}; node {} has left the mesh with the old data; on its host, see the volumes whose names begin with {}",
+        core.name_of(keeper),
+        volumes.join(", ")
+    )
+}
+
+fn describe(core: &Core, loss: &LossRow) -> Condition {
+    let LossRow { name, from_ms, at_ms, .. } = loss;
+    let cause = cause_of(core, loss);
     let cause = match from_ms {
         Some(from_ms) => {
             format!("the writes from {} to {} are given up: {cause}", time(*from_ms), time(at_ms.saturating_add(999)))
@@ -41,6 +54,7 @@ impl Core {
 impl Diagnosis<'_> {
     /// A loss affects no service, because the services work again.
     pub(super) fn examine_losses(&mut self) {
-        self.found.extend(self.core.losses().map(describe));
+        let core = self.core;
+        self.found.extend(core.losses().map(|loss| describe(core, loss)));
     }
 }

@@ -391,6 +391,10 @@ fn a_promotion_is_a_condition_until_it_is_acknowledged() {
         "{condition:?}"
     );
     assert!(condition.remedy.ends_with(&format!("shoal mesh acknowledge {}", loss.name)));
+    case.set_liveness(case.home, NodeLiveness::Left);
+    let conditions = case.core(case.third()).conditions(case.sim.now);
+    let cause = &conditions.roots().find(|each| each.kind == Kind::DataLost).unwrap().cause;
+    assert!(cause.contains("has left the mesh") && !cause.contains("superseded"), "{cause}");
     case.send(&Event::Loss(loss.name, None));
     assert_eq!(lost(&case), None);
 }
