@@ -21,6 +21,14 @@ fn runs_containers(node: &Node) -> bool {
     matches!(node.liveness, NodeLiveness::Alive | NodeLiveness::Suspect) || node.away
 }
 
+/// Returns true if a volume without a replica can move to a node.
+fn takes_volumes(node: &Node) -> bool {
+    node.liveness == NodeLiveness::Alive
+        && node.policy.availability == Availability::Active
+        && node.facts.absence.is_none()
+        && node.disk_fault().is_none()
+}
+
 impl Core {
     /// Returns the volumes that move to the nodes of their standby copies before `node` departs.
     ///
@@ -52,6 +60,14 @@ impl Core {
             if group.iter().any(is_wanted) && !group.iter().any(is_stuck) {
                 let holder = group.iter().find_map(|slot| self.nodes.get(slot.standby?));
                 targets.extend(relocate::plan(&group, holder.into_iter(), &mut used, |_, _| None).unwrap_or_default());
+            }
+        }
+        // A service that is scaled down keeps its volumes and their standby copies.
+        let is_idle = |home: &&VolumeHome| slots.iter().all(|slot| !slot.volumes.contains(&home.volume));
+        for home in self.homes().filter(|home| is_removal && home.home() == Some(node)).filter(is_idle) {
+            let holder = self.standby_of(home).and_then(|(row, _)| self.nodes.get(&row.node));
+            if let Some(holder) = holder.filter(|holder| takes_volumes(holder) && !self.is_data_lost(home)) {
+                targets.insert(home.volume.clone(), holder.id.clone());
             }
         }
         targets

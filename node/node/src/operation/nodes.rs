@@ -35,11 +35,27 @@ impl Operation for request::NodeDrainPlan {
             Some(VolumesAtDrain::Leave) | None => drain::Targets::new(),
         };
         let mut effects = disruption::effects(context, &node.id, Departure::Drain, &targets).await?;
-        if self.volumes.is_none() {
-            effects.extend(undecided_volumes(&node));
+        match self.volumes {
+            Some(VolumesAtDrain::Move) => effects.extend(idle_volumes(&node)),
+            Some(VolumesAtDrain::Leave) => {}
+            None => effects.extend(undecided_volumes(&node)),
         }
         Ok(DisruptionPlan::new(node.id.to_string(), effects))
     }
+}
+
+/// Warns of the volumes that a drain does not move, because they have no replica.
+fn idle_volumes(node: &NodeView) -> Vec<Effect> {
+    let warning = |(volume, _): (&String, &Vec<String>)| {
+        let text = format!(
+            "volume {volume} stays on {}, because its service is removed or scaled down; to move it, create the \
+             service or scale it up, and repeat the drain",
+            node.name
+        );
+        Effect::new(EffectKind::Warning, SubjectType::Volume.named(volume), &text)
+    };
+    let idle = node.volumes.iter().filter(|(volume, replicas)| replicas.is_empty() && !volume.starts_with('/'));
+    idle.map(warning).collect()
 }
 
 /// Returns the harm of a drain that does not say what happens to the node's volumes.

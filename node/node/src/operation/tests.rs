@@ -265,6 +265,11 @@ async fn the_node_refuses_harm_that_its_caller_has_not_confirmed() {
     assert!(refusal.contains("volume data (web.1)"), "{refusal}");
     bench.call(patch(serde_json::json!({"availability": "drain", "volumes": "leave"}))).await.unwrap();
     assert!(!bench.call(request::Down { dry_run: true, ..Default::default() }).await.unwrap().has_harm());
+
+    bench.call(request::ServiceRemove { name: "web".to_owned() }).await.unwrap();
+    let drain = request::NodeDrainPlan { node: "n1".to_owned(), volumes: Some(client::view::VolumesAtDrain::Move) };
+    let effects = bench.call(drain).await.unwrap().effects;
+    assert!(effects.iter().any(|effect| effect.text.starts_with("volume data stays on n1")), "{effects:?}");
 }
 
 #[tokio::test]

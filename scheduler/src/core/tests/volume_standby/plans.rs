@@ -25,6 +25,18 @@ fn a_removal_hands_volumes_to_a_live_standby_and_otherwise_names_the_loss() {
 }
 
 #[test]
+fn a_removal_hands_over_the_volume_of_a_service_without_replicas() {
+    let mut case = Case::new();
+    case.sim.put_service(ServiceSpec { mode: Mode::Replicated { replicas: 0 }, ..with_standby() }, 2, None);
+    case.sim.run(5_000);
+    let targets = |case: &Case, departure| case.core(case.third()).volume_handovers(&id(case.home), departure);
+    assert_eq!(targets(&case, Departure::Removal), BTreeMap::from([("data".to_owned(), id(case.holder))]));
+    assert!(targets(&case, Departure::Reboot).is_empty());
+    case.set_liveness(case.holder, NodeLiveness::Down);
+    assert!(targets(&case, Departure::Removal).is_empty());
+}
+
+#[test]
 fn a_node_that_returns_hands_over_only_what_asks_for_a_failover() {
     let mut case = Case::new();
     let home = id(case.home);
