@@ -47,7 +47,7 @@ pub enum EffectKind {
 pub struct Effect {
     pub kind: EffectKind,
     pub subject: Subject,
-    /// One line that stands alone.
+    /// One line that stands alone. Any advice follows the first semicolon.
     pub text: String,
 }
 

@@ -97,6 +97,7 @@ fn a_host_that_rejoined_can_adopt_its_volume() {
     let _ = shoal(home, "mesh leave --yes").ok();
     home.up(shoal(other, "mesh token create").ok().split_whitespace().last());
     expect_wait(other, "shoal volume adopt n1:data");
+    expect_text(&shoal(other, "mesh doctor").run().stdout, "n1 was removed from the mesh: volume data");
     let _ = shoal(other, "volume adopt n2:data").run().expect_failure();
     let _ = shoal(other, "volume adopt n1:data").ok();
     assert_eq!(files(home), ROW);

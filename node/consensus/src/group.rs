@@ -216,11 +216,11 @@ impl Group {
         self.0.record().iter().flat_map(|record| &record.voters).map(|seat| seat.node).collect()
     }
 
-    /// Has the group do without the vote of `node`, which is about to go. Returns false if that
-    /// node may still be a voter.
-    pub async fn dismiss(&self, node: NodeId) -> bool {
+    /// Has the group do without the votes of `nodes`, which have gone or are about to go. Returns
+    /// false if one of them may still be a voter.
+    pub async fn dismiss(&self, nodes: &[NodeId]) -> bool {
         let dismiss = async {
-            while let Ok(reply) = self.0.ask(Ask::Dismiss(node)).await {
+            while let Ok(reply) = self.0.ask(Ask::Dismiss(nodes.to_vec())).await {
                 if matches!(reply, Reply::Done(true)) {
                     return true;
                 }

@@ -109,8 +109,8 @@ pub(crate) enum Ask {
     Renew(Lease),
     /// Asks for a position that covers all acknowledged writes.
     ReadPosition,
-    /// Asks that a node be replaced as a voter. The answer is true once that is done.
-    Dismiss(NodeId),
+    /// Asks that nodes be replaced as voters. The answer is true once that is done.
+    Dismiss(Vec<NodeId>),
 }
 
 #[derive(Debug, Serialize, Deserialize)]

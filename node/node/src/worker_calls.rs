@@ -24,6 +24,8 @@ pub(crate) enum Ask {
     File(FileRef),
     /// Record the worker as the home of a volume of an assigned instance.
     Home { volume: String, slot: u32 },
+    /// Record the loss of the worker's volumes, because it is about to leave.
+    Leave,
 }
 
 /// Returns true if this node is a worker.

@@ -4,8 +4,9 @@ use super::moves::Move;
 use super::{Core, Known};
 use crate::condition::SubjectType;
 use crate::disruption::{Departure, Effect, EffectKind};
+use crate::home;
 use crate::relocate::{self, SlotWithData};
-use service::{Availability, InstanceRow, Node, NodeId, NodeLiveness, RolloutState, Service, VolumeHome};
+use service::{Availability, InstanceRow, LossRow, Ms, Node, NodeId, NodeLiveness, RolloutState, Service, VolumeHome};
 use std::collections::{BTreeMap, BTreeSet};
 
 fn of_service(kind: EffectKind, service: &str, text: &str) -> Effect {
@@ -94,13 +95,15 @@ impl Core {
     }
 
     /// Returns the effects of the departure of `node`, apart from [`Self::volume_losses`].
-    /// `targets` maps the volumes that move first to their new nodes.
+    /// `targets` maps the volumes that move first to their new nodes. Nothing counts on the nodes
+    /// in `excluded`, which depart too. They include `node` if it is compromised.
     #[must_use]
     pub fn departure_effects(
         &self,
         node: &NodeId,
         departure: Departure,
         targets: &BTreeMap<String, NodeId>,
+        excluded: &BTreeSet<NodeId>,
     ) -> Vec<Effect> {
         let handover = |(volume, to): (&String, &NodeId)| {
             let text = format!("volume {volume} moves to {}, with all its writes", self.name_of(to));
@@ -114,27 +117,34 @@ impl Core {
         if self.nodes.get(node).is_some_and(runs_containers)
             && self.instances().any(|row| row.node == *node && is_affected(&row.service))
         {
-            let mut moves = self.moves(node, targets);
+            let mut moves = self.moves(node, targets, excluded);
             moves.retain(|step| is_affected(&step.service));
             effects.extend(moves.iter().map(|step| fate(step, departure)));
             let services = moves.chunk_by(|one, other| one.service == other.service);
-            effects.extend(services.filter_map(|same| self.unavailability(node, departure, same)));
+            effects.extend(services.filter_map(|same| self.unavailability(node, departure, same, excluded)));
         }
-        effects.extend(self.homes().filter_map(|home| self.loss_of_standby(home, node, departure)));
+        effects.extend(self.homes().filter_map(|home| self.loss_of_standby(home, node, departure, excluded)));
         if departure == Departure::Reboot {
-            effects.extend(self.loss_of_majority(node));
+            effects.extend(self.loss_of_majority(node, excluded));
         }
         effects.dedup();
         effects
     }
 
     /// Returns the outage of the service whose instances on `node` have the outcomes `moves`.
-    fn unavailability(&self, node: &NodeId, departure: Departure, moves: &[Move]) -> Option<Effect> {
+    fn unavailability(
+        &self,
+        node: &NodeId,
+        departure: Departure,
+        moves: &[Move],
+        excluded: &BTreeSet<NodeId>,
+    ) -> Option<Effect> {
         let first = moves.first()?;
         let known = self.services.get(&first.service).filter(|known| !known.service.spec.mode.is_job())?;
         let serves = |row: &&InstanceRow| row.works() && self.nodes.get(&row.node).is_some_and(runs_containers);
         let serving: Vec<&InstanceRow> = self.instances_of(&known.row.id).filter(serves).collect();
-        let is_last = !serving.is_empty() && serving.iter().all(|row| row.node == *node);
+        let is_last =
+            !serving.is_empty() && serving.iter().all(|row| row.node == *node || excluded.contains(&row.node));
         let to = moves.iter().find_map(|step| step.to.as_ref());
         let stops_unreplaced = match departure {
             Departure::Drain => false,
@@ -162,10 +172,22 @@ impl Core {
     }
 
     /// Returns the effect on the volume `home`, if `node` has its standby copy.
-    fn loss_of_standby(&self, home: &VolumeHome, node: &NodeId, departure: Departure) -> Option<Effect> {
+    fn loss_of_standby(
+        &self,
+        home: &VolumeHome,
+        node: &NodeId,
+        departure: Departure,
+        excluded: &BTreeSet<NodeId>,
+    ) -> Option<Effect> {
         self.standby_of(home).filter(|(holder, _)| holder.node == *node)?;
         let volume = &home.volume;
+        let is_compromised = excluded.contains(node);
         let (kind, result) = match departure {
+            // The plan of the home names this loss.
+            Departure::Removal if is_compromised && excluded.contains(&home.node) => return None,
+            Departure::Removal if is_compromised && self.is_data_lost(home) => {
+                (EffectKind::Loss, "loses its last copy".to_owned())
+            }
             Departure::Removal if self.is_data_lost(home) => {
                 (EffectKind::Loss, format!("loses its last copy; to use that first: shoal volume promote {volume}"))
             }
@@ -180,8 +202,8 @@ impl Core {
     }
 
     /// Returns the outages of the services that stop without a majority, if that needs `node`.
-    fn loss_of_majority(&self, node: &NodeId) -> Vec<Effect> {
-        let others = self.side.present.saturating_sub(1);
+    fn loss_of_majority(&self, node: &NodeId, excluded: &BTreeSet<NodeId>) -> Vec<Effect> {
+        let others = self.side.present.saturating_sub(1 + excluded.len());
         let is_needed = others > 0 && 2 * others <= self.side.voters && 2 * self.side.present > self.side.voters;
         if !is_needed || !self.is_trusted(node) {
             return Vec::new();
@@ -195,37 +217,42 @@ impl Core {
     }
 
     /// Returns the losses of data if `node` is removed. `listed` are the needed volumes that the
-    /// node itself lists, and `targets` the volumes that move first.
+    /// node itself lists, and `targets` the volumes that move first. If the node is compromised,
+    /// `compromised` has it and the nodes that are evicted with it.
     #[must_use]
     pub fn volume_losses(
         &self,
         node: &NodeId,
         mut listed: BTreeSet<String>,
         targets: &BTreeMap<String, NodeId>,
+        compromised: &BTreeSet<NodeId>,
     ) -> Vec<Effect> {
         let name = self.name_of(node);
-        let alive = self.nodes.get(node).filter(|node| node.liveness == NodeLiveness::Alive);
+        let alive = self.nodes.get(node).filter(|it| it.liveness == NodeLiveness::Alive && compromised.is_empty());
         let slots = self.slots_with_data(node);
         let advice = |volume: &String| {
             let Some(alive) = alive else { return String::new() };
-            let local = self.volume_on(volume, node);
-            if alive.facts.missing_volumes.contains_key(&local) {
+            if alive.facts.missing_volumes.contains_key(volume) {
                 "; its data is already missing there, so first see: shoal mesh doctor".to_owned()
             } else if slots.iter().any(|slot| slot.volumes.contains(volume)) {
                 format!("; to keep it, first run: shoal node drain --move-volumes {name}")
             } else if volume.starts_with('/') {
                 String::new()
             } else {
-                format!("; no drain moves it, so to keep it, first run: shoal volume export -o FILE {name}:{local}")
+                format!("; no drain moves it, so to keep it, first run: shoal volume export -o FILE {name}:{volume}")
             }
         };
         let homes = self.homes().filter(|home| home.home() == Some(node));
-        let homes: BTreeMap<&String, &VolumeHome> = homes.map(|home| (&home.volume, home)).collect();
-        listed.extend(homes.keys().map(|volume| (*volume).clone()));
+        let homes: BTreeMap<String, &VolumeHome> =
+            homes.map(|home| (self.volume_on(&home.volume, node), home)).collect();
+        listed.extend(homes.keys().cloned().chain(self.global_volumes_on(node)));
         let loss = |volume: &String| {
-            let text = match homes.get(volume).and_then(|home| self.standby_of(home)) {
-                Some((holder, _)) => {
-                    format!("volume {volume} loses the data since its standby copy on {}", self.name_of(&holder.node))
+            let text = match homes.get(volume).and_then(|home| self.standby_of(home)).map(|(row, _)| &row.node) {
+                Some(holder) if compromised.contains(holder) => {
+                    format!("volume {volume} is lost with {name}, and its standby copy with {}", self.name_of(holder))
+                }
+                Some(holder) => {
+                    format!("volume {volume} loses the data since its standby copy on {}", self.name_of(holder))
                 }
                 None => format!("volume {volume} has its only data on {name}, and is lost to the mesh"),
             };
@@ -234,11 +261,38 @@ impl Core {
         listed.iter().filter(|volume| !targets.contains_key(*volume)).map(loss).collect()
     }
 
+    /// Returns the volumes that global services have on a node, without asking it.
+    fn global_volumes_on(&self, id: &NodeId) -> Vec<String> {
+        let Some(node) = self.nodes.get(id) else { return Vec::new() };
+        let is_listed = |volume: &String| node.facts.volumes.as_ref().is_some_and(|all| all.contains_key(volume));
+        let mut volumes = Vec::new();
+        for (row, _) in self.services() {
+            let names = home::global_volumes(&row.spec, &row.id).into_iter().map(|it| home::name_on(&it, node));
+            // The list of a worker is not believed.
+            let has_run = || self.instances_of(&row.id).any(|it| it.node == *id && it.container.is_some());
+            volumes.extend(names.filter(|volume| is_listed(volume) || (node.is_worker && has_run())));
+        }
+        volumes
+    }
+
+    /// Returns the rows that record the losses among `effects`, those of the removal of `node`.
+    #[must_use]
+    pub fn removal_losses(&self, node: &NodeId, effects: &[Effect], now: Ms) -> Vec<LossRow> {
+        let row = |effect: &Effect| {
+            let fact = effect.text.split("; ").next().unwrap_or_default();
+            let object =
+                if effect.subject.of_type == SubjectType::Volume { effect.subject.name.as_str() } else { "_mesh" };
+            let cause = format!("{} was removed from the mesh: {fact}; its host keeps the files", self.name_of(node));
+            LossRow::new(object, &format!("{node} {fact}"), cause, now)
+        };
+        effects.iter().filter(|effect| effect.kind == EffectKind::Loss).map(row).collect()
+    }
+
     /// Returns a volume that is on `node` or moves there, and whose loss `effects` do not announce.
     #[must_use]
     pub fn unannounced_volume(&self, node: &NodeId, effects: &[Effect]) -> Option<String> {
         let is_announced = |volume: &str| {
-            let subject = SubjectType::Volume.named(volume);
+            let subject = SubjectType::Volume.named(&self.volume_on(volume, node));
             effects.iter().any(|effect| effect.kind == EffectKind::Loss && effect.subject == subject)
         };
         // The record of a move outlasts its source, and must not hold the removal up for good.

@@ -30,11 +30,11 @@ pub struct Move {
 
 impl Core {
     /// Simulates draining a node and returns the outcome for each of its instances. `targets` maps
-    /// the volumes that would move to their new nodes.
+    /// the volumes that would move to their new nodes. The nodes in `excluded` take no instance.
     #[must_use]
-    pub fn moves(&self, from: &NodeId, targets: &BTreeMap<String, NodeId>) -> Vec<Move> {
+    pub fn moves(&self, from: &NodeId, targets: &BTreeMap<String, NodeId>, excluded: &BTreeSet<NodeId>) -> Vec<Move> {
         let mut nodes: Vec<Node> = self.nodes().cloned().collect();
-        for node in nodes.iter_mut().filter(|node| node.id == *from) {
+        for node in nodes.iter_mut().filter(|node| node.id == *from || excluded.contains(&node.id)) {
             node.policy.availability = Availability::Drain;
         }
         let mut used = self.used.clone();

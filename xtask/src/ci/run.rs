@@ -92,6 +92,8 @@ const SLOW: &[&str] = &[
     "locks::group::the_removal_of_two_running_voters_keeps_the_majority",
     "locks::group::the_only_voter_passes_its_vote_on_before_it_stops",
     "locks::group::two_voters_that_stop_in_a_row_keep_the_majority",
+    "locks::group::two_voters_that_stop_at_once_keep_the_majority",
+    "backups::standby::planned::a_home_and_its_standby_that_stop_at_once_stop_nothing_unasked",
     "backups::stores::a_store_that_leaves_hands_its_snapshots_over",
     "backups::stores::a_drained_store_copies_its_snapshots",
     "backups::stores::the_snapshots_of_a_removed_service_can_be_deleted",

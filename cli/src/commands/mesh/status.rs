@@ -71,7 +71,10 @@ pub(crate) fn status(client: &Client, status: &Status) -> Result<(), Error> {
     }
 }
 
-fn write_status(mut out: impl Write, StatusView { status, brake_since_ms, api }: &StatusView) -> std::io::Result<()> {
+fn write_status(
+    mut out: impl Write,
+    StatusView { status, brake_since_ms, api, departing: _ }: &StatusView,
+) -> std::io::Result<()> {
     writeln!(out, "node        {} ({}), site {}, start {}", status.name, status.id, status.site, status.epoch)?;
     writeln!(out, "cluster     {}", status.cluster)?;
     writeln!(out, "listening   {}", status.listening.join(" "))?;

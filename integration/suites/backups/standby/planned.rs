@@ -157,3 +157,19 @@ fn a_mesh_of_two_says_that_it_needs_its_only_voter() {
     let runs = soon(3 * PATIENCE, || inside(other, "true"));
     assert!(runs.is_some(), "{}", explained(other));
 }
+
+#[test]
+fn a_home_and_its_standby_that_stop_at_once_stop_nothing_unasked() {
+    let mesh = Mesh::new();
+    create(&mesh, FAILS_OVER);
+    let (home, holder) = write_after_the_copy(&mesh);
+    let outcomes = std::thread::scope(|scope| {
+        [home, holder]
+            .map(|node| scope.spawn(move || shoal(node, "mesh down").run()))
+            .map(|it| it.join().expect("no panic"))
+    });
+    let output = format!("{}{}", outcomes[0].stderr, outcomes[1].stderr);
+    assert!(outcomes.iter().any(|outcome| !outcome.status.success()), "both have stopped: {output}");
+    assert!(output.contains("--yes") && !output.contains("failed to move"), "{output}");
+    has_the_write(if outcomes[0].status.success() { holder } else { home });
+}

@@ -123,6 +123,18 @@ pub struct StatusView {
     /// The API's TLS endpoint, if enabled.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub api: Option<ApiEndpoint>,
+    /// The members that commands on this node are stopping or removing right now.
+    #[serde(skip_serializing_if = "Vec::is_empty", default)]
+    pub departing: Vec<DepartingNode>,
+}
+
+/// A member whose stop or removal has begun.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
+pub struct DepartingNode {
+    pub node: service::NodeId,
+    /// The nodes to which it is about to hand volumes.
+    pub heirs: Vec<service::NodeId>,
 }
 
 /// One row of a replicated table, as returned by the API.

@@ -131,12 +131,29 @@ async fn two_nodes_that_restart_in_turn_pass_the_vote_back_and_forth() {
     let [first, second] = [voters[0], spare(&voters)];
     for (stopping, staying) in [(first, second), (second, first)] {
         sleep(seconds(5)).await;
-        assert!(world.group(stopping).dismiss(NodeId(stopping as u64)).await);
+        assert!(world.group(stopping).dismiss(&[NodeId(stopping as u64)]).await);
         // The new leader has then heard of the dismissal too.
-        assert!(world.group(staying).dismiss(NodeId(stopping as u64)).await);
+        assert!(world.group(staying).dismiss(&[NodeId(stopping as u64)]).await);
         world.crash(stopping);
         assert_eq!(world.voters(staying, 1).await, [staying]);
         world.start(stopping).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn two_voters_that_stop_together_leave_the_third_a_majority() {
+    for last in 0..3 {
+        let (world, mut voters) = formed(3, 3).await;
+        let staying = voters.remove(last);
+        let nodes: Vec<_> = voters.iter().map(|node| NodeId(*node as u64)).collect();
+        assert!(world.group(voters[0]).dismiss(&nodes).await);
+        // The processes take a while to end.
+        sleep(seconds(5)).await;
+        for node in voters {
+            world.crash(node);
+        }
+        assert_eq!(world.voters(staying, 1).await, [staying]);
+        put(&world.group(staying), "k", 2).await.unwrap();
     }
 }
 
@@ -156,7 +173,7 @@ async fn the_group_grows_over_sites_and_shrinks_when_voters_leave() {
         let leader = world.voters(members[0], count).await[0];
         // In an eviction, another member asks.
         let asking = if count == 3 { members[members.len() - 1] } else { leader };
-        assert!(world.group(asking).dismiss(NodeId(leader as u64)).await);
+        assert!(world.group(asking).dismiss(&[NodeId(leader as u64)]).await);
         members.retain(|node| *node != leader);
         world.remove(leader, members[0]);
         world.crash(leader);

@@ -65,7 +65,7 @@ impl Voter {
                 self.with_timers(term, |timers, state, now| timers.renew(state, &lease, now)).map(Reply::Done)
             }
             Ask::ReadPosition => self.confirm().await.map(|(index, _)| Reply::Position(self.group.position(index))),
-            Ask::Dismiss(node) => Some(Reply::Done(self.let_leave(node))),
+            Ask::Dismiss(nodes) => Some(Reply::Done(self.let_leave(&nodes))),
         }
     }
 

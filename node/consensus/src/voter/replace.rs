@@ -53,11 +53,14 @@ impl Exclusions {
 }
 
 impl Voter {
-    /// Plans without `node` from now on. Returns true once it has no vote.
-    pub(super) fn let_leave(&self, node: NodeId) -> bool {
-        locked(&self.exclusions).leaving.insert(node, Instant::now());
+    /// Plans without `nodes` from now on. Returns true once they have no votes.
+    pub(super) fn let_leave(&self, nodes: &[NodeId]) -> bool {
+        let now = Instant::now();
+        locked(&self.exclusions).leaving.extend(nodes.iter().map(|node| (*node, now)));
         self.replan.notify_one();
-        self.record().voters.iter().all(|seat| seat.node != node)
+        // The next leader must hear of several nodes too, or it could give them a majority again.
+        let needs_successor = nodes.len() > 1 && nodes.contains(&self.seat.node);
+        !needs_successor && self.record().voters.iter().all(|seat| !nodes.contains(&seat.node))
     }
 
     /// Returns the voters that have not answered this leader for `time`.

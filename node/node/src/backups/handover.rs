@@ -73,7 +73,7 @@ impl Backups {
     /// Returns true if the node `id` has a store with a repository. If it does not answer, the last
     /// scheduled backups decide.
     pub(crate) async fn may_have_store(&self, id: &NodeId, name: &str) -> bool {
-        if self.known_keys().await.is_ok_and(|keys| keys.is_empty()) {
+        if !self.may_exist().await {
             return false;
         }
         if let Ok(status) = self.status(id).await {
@@ -83,6 +83,11 @@ impl Backups {
         let target = BackupTarget::Mesh.to_string();
         let statuses = self.statuses().await;
         statuses.iter().filter(|it| it.target == target).flat_map(|it| &it.copies).any(|copy| copy.starts_with(&prefix))
+    }
+
+    /// Returns false if the mesh has never made a backup.
+    pub(crate) async fn may_exist(&self) -> bool {
+        !self.known_keys().await.is_ok_and(|keys| keys.is_empty())
     }
 
     /// Returns true if another node can take the snapshots of this node's store now.

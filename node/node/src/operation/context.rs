@@ -210,6 +210,8 @@ pub(crate) struct State {
     pub(super) backup_jobs: super::backup_jobs::Jobs,
     pub(super) routine_audit: super::routine_audit::RoutineAudit,
     pub(super) releases: super::release_drivers::Drivers,
+    /// The stops and removals that this node carries out. Each lasts while its plan is held.
+    pub(super) departing: Mutex<Vec<std::sync::Weak<client::view::DepartingNode>>>,
     /// True while this node runs the scheduled retention of the registry.
     pub(super) runs_retention: std::sync::atomic::AtomicBool,
     /// The time at which each one-off task is removed, by the name of its job.

@@ -5,18 +5,22 @@
 //! repeated, so a command that fails or is killed is simply run again.
 
 mod features;
+pub(super) mod simultaneous;
 mod volumes;
 
 use super::context::{Call, Context, Operation as _};
 use super::drain::Targets;
+use super::losses;
 use crate::journal::{self, Subject};
+use crate::worker_calls::{self, Ask};
+use client::view::DepartingNode;
 use client::{Problem, ProblemKind, request};
 use features::Vote;
 use p2p::membership::{Liveness, Member, Role};
 use scheduler::condition::SubjectType;
 use scheduler::core::Core;
 use scheduler::disruption::{Departure, DisruptionPlan, Effect, EffectKind};
-use service::NodeId;
+use service::{LossRow, NodeId};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,13 +31,37 @@ const COMMAND_WAITS: Duration = Duration::from_secs(1_800);
 /// 15 s more, and systemd kills the node after 90 s.
 const SHUTDOWN_WAITS: Duration = Duration::from_secs(50);
 
+/// The reason for which a plan is made.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Purpose {
+    Preview,
+    /// The departure follows, so other departures must learn of it.
+    Departure,
+    /// The volumes were handed over, and no further ones will be.
+    Review,
+}
+
 /// The departure of one node, as a command asks for it.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub(super) struct Step {
-    pub(super) node: p2p::NodeId,
-    pub(super) departure: Departure,
-    /// False if the node is compromised. It is then asked nothing, and hands nothing over.
-    pub(super) is_trusted: bool,
+    node: p2p::NodeId,
+    departure: Departure,
+    purpose: Purpose,
+    /// A compromised node, and the nodes that are evicted with it. They are asked nothing, and hand
+    /// nothing over.
+    compromised: BTreeSet<NodeId>,
+}
+
+impl Step {
+    pub(super) fn new(node: p2p::NodeId, departure: Departure, is_dry_run: bool) -> Self {
+        let purpose = if is_dry_run { Purpose::Preview } else { Purpose::Departure };
+        Self { node, departure, purpose, compromised: BTreeSet::new() }
+    }
+
+    /// Returns the eviction of `node`, which is one of `all` compromised nodes.
+    pub(super) fn compromised(node: p2p::NodeId, all: &[p2p::NodeId]) -> Self {
+        Self { compromised: all.iter().map(NodeId::new).collect(), ..Self::new(node, Departure::Removal, true) }
+    }
 }
 
 /// The facts that all features need about a departure.
@@ -47,7 +75,7 @@ struct Case<'a> {
     can_hand_over: bool,
     /// The other members that are not workers, also those that are down.
     others: Vec<Member>,
-    /// Those of `others` whose node process runs.
+    /// Those of `others` whose node process runs, and will go on running.
     running: Vec<p2p::NodeId>,
 }
 
@@ -55,6 +83,11 @@ impl Case<'_> {
     /// Returns true if another member can take something over from the node.
     fn has_heir(&self) -> bool {
         self.can_hand_over && !self.running.is_empty()
+    }
+
+    fn name_of(&self, node: &NodeId) -> String {
+        let member = self.others.iter().find(|other| NodeId::new(other.id) == *node);
+        member.map_or_else(|| node.to_string(), |member| member.name.clone())
     }
 
     fn effect(&self, kind: EffectKind, text: &str) -> Effect {
@@ -67,27 +100,47 @@ pub(super) struct Plan {
     step: Step,
     name: String,
     can_hand_over: bool,
+    /// False if no member will remain that could show a loss.
+    records_losses: bool,
+    /// Shows the departure to other departures, as long as it is held.
+    published: Option<Arc<DepartingNode>>,
+    /// The name of another node whose departure must end before this removal.
+    conflict: Option<String>,
     effects: Vec<Effect>,
     volumes: Targets,
     vote: Vote,
-    /// The nodes that lose their votes, in this order.
+    /// The nodes that lose their votes.
     dismissed: Vec<consensus::NodeId>,
     copies_blobs: bool,
     copies_backups: bool,
 }
 
-/// Plans a stop, a reboot or a removal. Only a removal calls other nodes.
+/// Plans a stop, a reboot or a removal.
 pub(super) async fn plan(context: &Arc<Context>, call: &Call, step: Step) -> Result<Plan, Problem> {
-    let Step { node, departure, is_trusted } = step;
+    let Step { node, departure, purpose, .. } = step;
+    let is_trusted = step.compromised.is_empty();
+    let id = NodeId::new(node);
+    let source = id.clone();
+    let query = move |core: &Core, _| {
+        let has_standbys = core.standby_rows().next().is_some();
+        (core.volume_handovers(&source, departure), has_standbys, core.is_worker(&source))
+    };
+    let (mut volumes, has_standbys, is_worker) = context.query(query).await?;
+    // Without these duties, no departure counts on another node.
+    let has_duties = departure == Departure::Removal || has_standbys || !context.locks.voters().is_empty();
+    let is_member = is_trusted && !is_worker;
+    let first = (is_member && purpose == Purpose::Departure).then(|| simultaneous::publish(context, &id, &volumes));
+    let departing = if is_member && has_duties { simultaneous::others(context, &id).await? } else { Vec::new() };
+    let mut excluded = step.compromised.clone();
+    excluded.extend(departing.iter().map(|other| other.node.clone()));
+    let mut absent = simultaneous::absent(context).await?;
+    absent.extend(excluded.iter().cloned());
+
     let (own, mut others): (Vec<Member>, Vec<Member>) =
         context.mesh.members().await?.into_iter().partition(|member| member.id == node);
     others.retain(|member| member.role >= Role::Member && member.liveness != Liveness::Left);
+    others.retain(|member| !step.compromised.contains(&NodeId::new(member.id)));
     let is_expelled = context.mesh.status().await?.expelled.is_some();
-    // A node that has just stopped still counts as alive.
-    let announced = |core: &Core, _| -> BTreeSet<NodeId> {
-        core.nodes().filter(|node| node.facts.absence.is_some()).map(|node| node.id.clone()).collect()
-    };
-    let absent = context.query(announced).await?;
     let runs = |member: &Member| {
         matches!(member.liveness, Liveness::Alive | Liveness::Suspect) && !absent.contains(&NodeId::new(member.id))
     };
@@ -102,65 +155,52 @@ pub(super) async fn plan(context: &Arc<Context>, call: &Call, step: Step) -> Res
         running: others.iter().filter(|other| runs(other)).map(|other| other.id).collect(),
         others,
     };
+    volumes.retain(|_, to| case.can_hand_over && purpose != Purpose::Review && !absent.contains(to));
+    let mut effects = effects(context, &id, departure, &volumes, excluded).await?;
+    let (vote, effect) = features::vote(&case).await?;
+    effects.extend(effect);
+    effects.extend(departing.iter().map(|other| features::other_departure(&case, other)));
     let mut plan = Plan {
         step,
         name: case.name.clone(),
         can_hand_over: case.can_hand_over,
-        effects: Vec::new(),
-        volumes: Targets::new(),
-        vote: Vote::Stays,
-        dismissed: Vec::new(),
+        records_losses: !is_expelled && !case.others.is_empty(),
+        published: first.as_ref().map(|_| simultaneous::publish(context, &id, &volumes)),
+        conflict: None,
+        effects,
+        volumes,
+        vote,
+        dismissed: features::dismissed(&case, vote),
         copies_blobs: false,
         copies_backups: false,
     };
-    let id = NodeId::new(node);
-    if case.can_hand_over {
-        let id = id.clone();
-        plan.volumes = context.query(move |core, _| core.volume_handovers(&id, departure)).await?;
-    }
-    plan.effects = effects(context, &id, departure, &plan.volumes).await?;
-    let (vote, effect) = features::vote(&case).await?;
-    plan.vote = vote;
-    plan.dismissed = features::dismissed(&case, vote);
-    plan.effects.extend(effect);
     if departure == Departure::Removal {
-        // A compromised node could delay its own eviction by answering slowly.
-        let (listed, blobs, backups) = match is_trusted {
-            true => futures::join!(needed_volumes(&case, call), features::blobs(&case), features::backups(&case)),
-            false => (Ok(BTreeSet::new()), None, None),
-        };
-        let is_handover = |effect: &Effect| effect.kind == EffectKind::Handover;
-        plan.copies_blobs = blobs.as_ref().is_some_and(is_handover);
-        plan.copies_backups = backups.as_ref().is_some_and(is_handover);
-        let listed = listed.unwrap_or_else(|cause| {
-            let text = format!("{} may have further volumes; failed to list them: {cause}", case.name);
-            plan.effects.push(case.effect(EffectKind::Warning, &text));
-            BTreeSet::new()
-        });
-        let targets = plan.volumes.clone();
-        plan.effects.extend(context.query(move |core, _| core.volume_losses(&id, listed, &targets)).await?);
-        plan.effects.extend(blobs.into_iter().chain(backups));
-        plan.effects.extend(features::last_member(&case).await?);
-        if is_trusted && node != context.id() {
-            plan.effects.extend(features::secrets(&case, call).await?);
+        plan.add_removal(&case, call).await?;
+        // Blobs and snapshots choose their own targets, so two nodes could give them to each other.
+        if let Some(other) = departing.first().filter(|_| case.can_hand_over)
+            && (plan.copies_blobs || context.backups.may_exist().await)
+        {
+            plan.conflict = Some(case.name_of(&other.node));
         }
     }
     Ok(plan)
 }
 
-/// Returns the effects that every kind of departure has. `targets` are the volumes that move.
+/// Returns the effects that every kind of departure has. `targets` are the volumes that move, and
+/// `excluded` the nodes that nothing may count on.
 pub(super) async fn effects(
     context: &Context,
     node: &NodeId,
     departure: Departure,
     targets: &Targets,
+    excluded: BTreeSet<NodeId>,
 ) -> Result<Vec<Effect>, Problem> {
     let addresses = crate::network::rows::addresses(&context.mesh).await?;
     let node = node.clone();
     let targets = targets.clone();
     let query = move |core: &Core, _| {
-        let mut effects = core.departure_effects(&node, departure, &targets);
-        effects.extend(addresses.iter().filter_map(|address| features::address(core, address, &node, departure)));
+        let mut effects = core.departure_effects(&node, departure, &targets, &excluded);
+        effects.extend(addresses.iter().filter_map(|it| features::address(core, it, &node, departure, &excluded)));
         effects
     };
     context.query(query).await
@@ -192,13 +232,48 @@ pub(super) fn refuse_harm<'a>(harms: impl Iterator<Item = &'a Effect>, advice: &
 }
 
 impl Plan {
+    /// Adds the effects and handovers that only a removal has.
+    async fn add_removal(&mut self, case: &Case<'_>, call: &Call) -> Result<(), Problem> {
+        let compromised = self.step.compromised.clone();
+        let is_trusted = compromised.is_empty();
+        // A compromised node could delay its own eviction by answering slowly.
+        let (listed, blobs, backups) = match is_trusted {
+            true => futures::join!(needed_volumes(case, call), features::blobs(case), features::backups(case)),
+            false => (Ok(BTreeSet::new()), None, None),
+        };
+        let is_handover = |effect: &Effect| effect.kind == EffectKind::Handover;
+        self.copies_blobs = blobs.as_ref().is_some_and(is_handover);
+        self.copies_backups = backups.as_ref().is_some_and(is_handover);
+        let listed = listed.unwrap_or_else(|cause| {
+            let text = format!("{} may have further volumes; failed to list them: {cause}", case.name);
+            self.effects.push(case.effect(EffectKind::Warning, &text));
+            BTreeSet::new()
+        });
+        let node = NodeId::new(case.node);
+        let targets = self.volumes.clone();
+        let losses =
+            case.context.query(move |core, _| core.volume_losses(&node, listed, &targets, &compromised)).await?;
+        self.effects.extend(losses.into_iter().chain(blobs).chain(backups));
+        self.effects.extend(features::last_member(case).await?);
+        if is_trusted && case.node != case.context.id() {
+            self.effects.extend(features::secrets(case, call).await?);
+        }
+        Ok(())
+    }
+
     /// Returns the plan as the API sends it.
     pub(super) fn view(&self) -> DisruptionPlan {
         DisruptionPlan::new(self.step.node.to_string(), self.effects.clone())
     }
 
-    /// Fails if the departure does harm that the caller has not confirmed.
+    /// Fails if the departure must wait, or does harm that the caller has not confirmed.
     pub(super) fn check(&self, is_confirmed: bool) -> Result<(), Problem> {
+        if let Some(other) = &self.conflict {
+            return Err(Problem::conflict(format!(
+                "{other} is stopping or leaving right now, so backups or blobs could be copied to a node that goes \
+                 too. Nothing was changed; repeat the command when that has ended"
+            )));
+        }
         let harms = self.effects.iter().filter(|effect| effect.is_harm() && !is_confirmed);
         refuse_harm(harms, "to accept this, pass --yes (docker: --force; API: confirm=1)")
     }
@@ -240,6 +315,35 @@ impl Plan {
         )))
     }
 
+    /// Returns the rows that record the losses of this removal.
+    pub(super) async fn losses(&self, context: &Context) -> Result<Vec<LossRow>, Problem> {
+        let node = NodeId::new(self.step.node);
+        let effects = self.effects.clone();
+        context.query(move |core, now| core.removal_losses(&node, &effects, now)).await
+    }
+
+    /// Records the losses of this removal, so call it directly before that. A failure only becomes
+    /// an effect, because the caller has confirmed the losses, and a broken node must be removable.
+    pub(super) async fn record_losses(&mut self, context: &Context) -> Result<(), Problem> {
+        let rows = self.losses(context).await?;
+        if rows.is_empty() || !self.records_losses {
+            return Ok(());
+        }
+        let failure = match worker_calls::is_worker(&context.mesh).await? {
+            true => worker_calls::ask(&context.mesh, &Ask::Leave).await.err().map(|error| error.to_string()),
+            false => losses::record_all(context, &rows).await.err().map(|problem| problem.detail),
+        };
+        if let Some(cause) = failure {
+            self.warn(&format!("failed to record the losses, so no condition may name them: {cause}"));
+        }
+        Ok(())
+    }
+
+    /// Shows this node's stop to other departures until its process ends.
+    pub(super) fn keep_published(&mut self) {
+        std::mem::forget(self.published.take());
+    }
+
     async fn carry_out(
         &mut self,
         context: &Arc<Context>,
@@ -258,19 +362,27 @@ impl Plan {
         if let Err(failure) = volumes::hand_over(context, call, &NodeId::new(node), &self.volumes, limit).await {
             self.accept(failure, may_fail)?;
         }
-        // Another voter may have stopped while the volumes moved.
-        if self.step.departure != Departure::Removal
+        if self.published.is_some() {
+            self.published = Some(simultaneous::publish(context, &NodeId::new(node), &Targets::new()));
+        }
+        // While the volumes moved, another voter may have stopped, or a replica may have come here.
+        let review = Step { purpose: Purpose::Review, ..self.step.clone() };
+        if review.departure != Departure::Removal
             && !self.volumes.is_empty()
-            && let Ok(later) = Box::pin(plan(context, call, self.step)).await
+            && let Ok(later) = Box::pin(plan(context, call, review)).await
         {
             self.vote = later.vote;
             self.dismissed = later.dismissed;
-        }
-        for voter in self.dismissed.clone() {
-            if !context.locks.dismiss(voter).await {
-                let failure = format!("failed to take the vote for locks from {}; see `shoal lock status`", self.name);
-                return self.accept(failure, may_fail || self.vote == Vote::Spare);
+            for effect in later.effects {
+                let is_known = self.effects.iter().any(|known| known.is_harm() && known.subject == effect.subject);
+                if effect.is_harm() && effect.subject.of_type == SubjectType::Service && !is_known {
+                    self.accept(effect.text, may_fail)?;
+                }
             }
+        }
+        if !self.dismissed.is_empty() && !context.locks.dismiss(&self.dismissed).await {
+            let failure = format!("failed to take the vote for locks from {}; see `shoal lock status`", self.name);
+            return self.accept(failure, may_fail || self.vote == Vote::Spare);
         }
         Ok(())
     }
@@ -279,8 +391,12 @@ impl Plan {
         if !may_fail {
             return Err(failure);
         }
-        self.effects.push(Effect::new(EffectKind::Warning, SubjectType::Node.named(&self.name), &failure));
+        self.warn(&failure);
         Ok(())
+    }
+
+    fn warn(&mut self, text: &str) {
+        self.effects.push(Effect::new(EffectKind::Warning, SubjectType::Node.named(&self.name), text));
     }
 }
 
@@ -288,7 +404,7 @@ impl Plan {
 /// into the journal.
 pub(crate) async fn before_shutdown(context: &Arc<Context>) {
     let call = Call::of_controller("shutdown");
-    let step = Step { node: context.id(), departure: Departure::Reboot, is_trusted: true };
+    let step = Step::new(context.id(), Departure::Reboot, false);
     let Ok(mut plan) = plan(context, &call, step).await else { return };
     let _ = plan.carry_out(context, &call, SHUTDOWN_WAITS, true).await;
     let me = context.id().to_string();

@@ -27,6 +27,14 @@ pub(super) fn of_replacement(node: &NodeId, volume: &str, previous: &str, from_m
     LossRow { from_ms: Some(from_ms), keeper: Some(node.clone()), volumes: [previous.to_owned()].into(), ..loss }
 }
 
+/// Calls [`record`] for each loss.
+pub(super) async fn record_all(context: &Context, losses: &[LossRow]) -> Result<(), Problem> {
+    for loss in losses {
+        record(context, loss).await?;
+    }
+    Ok(())
+}
+
 impl Operation for request::LossAcknowledge {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
         let name = self.name;

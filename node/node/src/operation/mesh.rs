@@ -37,7 +37,8 @@ impl Operation for request::Status {
             status.alarms.sort_by_key(|alarm| alarm.at_ms);
         }
         let brake_since_ms = failure.map(|failure| failure.since_ms);
-        let status = StatusView { status, brake_since_ms, api: context.tls_endpoint.clone() };
+        let departing = disruption::simultaneous::published(context);
+        let status = StatusView { status, brake_since_ms, api: context.tls_endpoint.clone(), departing };
         Ok(status)
     }
 }
@@ -97,12 +98,13 @@ impl Operation for request::Evict {
         if node == context.id() {
             return Err(Problem::refused("a node cannot evict itself; use `shoal mesh leave`"));
         }
-        let step = Step { node, departure: Departure::Removal, is_trusted: true };
+        let step = Step::new(node, Departure::Removal, self.dry_run);
         let mut plan = disruption::plan(context, call, step).await?;
         if !self.dry_run {
             plan.check(self.confirm)?;
             plan.hand_over(context, call, self.confirm).await?;
             plan.check_arrivals(context).await?;
+            plan.record_losses(context).await?;
             remove_member(context, node, &call.actor).await?;
         }
         Ok(plan.view())
@@ -138,7 +140,7 @@ pub(super) async fn remove_member(
 
 impl Operation for request::Leave {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<DisruptionPlan, Problem> {
-        let step = Step { node: context.id(), departure: Departure::Removal, is_trusted: true };
+        let step = Step::new(context.id(), Departure::Removal, self.dry_run);
         let mut plan = disruption::plan(context, call, step).await?;
         if self.dry_run {
             return Ok(plan.view());
@@ -152,13 +154,13 @@ impl Operation for request::Leave {
         let context = Arc::clone(context);
         let actor = call.actor.clone();
         let tasks = context.handle.tasks.clone();
-        let view = plan.view();
-        let left = tasks.run("leave", async move { leave_now(&context, &plan, actor).await }).await;
-        left.unwrap_or_else(|_| Err(Problem::ending())).map(|()| view)
+        let leave = async move { leave_now(&context, &mut plan, actor).await.map(|()| plan.view()) };
+        let left = tasks.run("leave", leave).await;
+        left.unwrap_or_else(|_| Err(Problem::ending()))
     }
 }
 
-async fn leave_now(context: &Context, plan: &Plan, actor: p2p::mesh::Actor) -> Result<(), Problem> {
+async fn leave_now(context: &Context, plan: &mut Plan, actor: p2p::mesh::Actor) -> Result<(), Problem> {
     context.handle.event(Event::Retire).await;
     // Wait for this node's containers to stop before leaving, because other nodes start
     // replacements once it has left. Give up at the deadline, so that a stuck container cannot keep
@@ -176,11 +178,12 @@ async fn leave_now(context: &Context, plan: &Plan, actor: p2p::mesh::Actor) -> R
         }
         tokio::time::sleep(RETIRE_POLL).await;
     }
-    let left = match plan.check_arrivals(context).await {
-        Ok(()) => context.mesh.leave(actor).await.map_err(Problem::from),
-        Err(problem) => Err(problem),
+    let leave = async {
+        plan.check_arrivals(context).await?;
+        plan.record_losses(context).await?;
+        context.mesh.leave(actor).await.map_err(Problem::from)
     };
-    if let Err(problem) = left {
+    if let Err(problem) = leave.await {
         // Leaving failed, so the node is still a member. Tell the scheduler to accept service
         // instances again.
         context.handle.event(Event::Stay).await;
@@ -193,8 +196,7 @@ async fn leave_now(context: &Context, plan: &Plan, actor: p2p::mesh::Actor) -> R
 impl Operation for request::Down {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<DisruptionPlan, Problem> {
         let departure = if self.reboot { Departure::Reboot } else { Departure::Stop };
-        let mut plan =
-            disruption::plan(context, call, Step { node: context.id(), departure, is_trusted: true }).await?;
+        let mut plan = disruption::plan(context, call, Step::new(context.id(), departure, self.dry_run)).await?;
         if self.dry_run {
             return Ok(plan.view());
         }
@@ -206,6 +208,7 @@ impl Operation for request::Down {
             Subject::Node(&context.mesh.id().to_string()),
             &format!("asked for by {}", call.actor.who),
         );
+        plan.keep_published();
         context.end(if self.reboot { End::Reboot } else { End::Down });
         Ok(plan.view())
     }

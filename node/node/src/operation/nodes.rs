@@ -12,7 +12,7 @@ use scheduler::condition::SubjectType;
 use scheduler::core::Core;
 use scheduler::disruption::{Departure, DisruptionPlan, Effect, EffectKind};
 use service::{Availability, Node, NodeId, NodePolicy};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 impl Operation for request::NodeList {
@@ -34,7 +34,7 @@ impl Operation for request::NodeDrainPlan {
             Some(VolumesAtDrain::Move) => drain::plan(context, &node.id, false).await?,
             Some(VolumesAtDrain::Leave) | None => drain::Targets::new(),
         };
-        let mut effects = disruption::effects(context, &node.id, Departure::Drain, &targets).await?;
+        let mut effects = disruption::effects(context, &node.id, Departure::Drain, &targets, BTreeSet::new()).await?;
         match self.volumes {
             Some(VolumesAtDrain::Move) => effects.extend(idle_volumes(&node)),
             Some(VolumesAtDrain::Leave) => {}

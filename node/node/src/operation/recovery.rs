@@ -3,7 +3,7 @@
 use super::context::{Call, Context, Operation};
 use super::disruption::{self, Step};
 use super::users::store_problem;
-use super::{member_api, mesh};
+use super::{losses, member_api, mesh};
 use crate::cluster::naming::is_called;
 use crate::routes::edge::rows::ROUTE_PREFIX;
 use client::view::{CertifiedNode, KeyRotation, Recovery};
@@ -14,8 +14,7 @@ use p2p::admission::{Certificate, REVOKED_SUFFIX, TokenRow};
 use p2p::membership::{Liveness, Role};
 use p2p::mesh::Actor;
 use p2p::table::{Row, Table};
-use scheduler::disruption::Departure;
-use service::FileKind;
+use service::{FileKind, LossRow};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -43,13 +42,19 @@ impl Operation for request::EvictCompromised {
             return Err(Problem::refused(detail));
         }
         let mut plan = roster.plan(stolen, &trusted);
-        if self.dry_run {
-            let mut nodes: Vec<NodeId> = plan.suspects.iter().chain([&plan.node]).map(|node| node.id).collect();
-            nodes.retain(|node| !roster.revoked.contains(node));
-            for node in nodes {
-                let step = Step { node, departure: Departure::Removal, is_trusted: false };
-                plan.effects.extend(disruption::plan(context, call, step).await?.view().effects);
+        let mut nodes: Vec<NodeId> = plan.suspects.iter().chain([&plan.node]).map(|node| node.id).collect();
+        nodes.retain(|node| !roster.revoked.contains(node));
+        let mut lost = Vec::new();
+        for &node in &nodes {
+            let removal = disruption::plan(context, call, Step::compromised(node, &nodes)).await?;
+            lost.extend(removal.losses(context).await?);
+            for effect in removal.view().effects {
+                if self.dry_run && plan.effects.iter().all(|known| known.text != effect.text) {
+                    plan.effects.push(effect);
+                }
             }
+        }
+        if self.dry_run {
             return Ok(plan);
         }
         if !plan.suspects.is_empty() && !request.evict_others {
@@ -58,7 +63,7 @@ impl Operation for request::EvictCompromised {
             return Err(Problem::conflict(detail));
         }
         // The work continues if the client disconnects, as it may once its token is revoked.
-        let work = recover(Arc::clone(context), plan, trusted, call.actor.clone());
+        let work = recover(Arc::clone(context), plan, trusted, lost, call.actor.clone());
         context.handle.tasks.run("recovery", work).await.map_err(|_| Problem::ending())?
     }
 }
@@ -75,6 +80,7 @@ async fn recover(
     context: Arc<Context>,
     mut plan: Recovery,
     trusted: BTreeSet<NodeId>,
+    lost: Vec<LossRow>,
     actor: Actor,
 ) -> Result<Recovery, Problem> {
     let mut failures = Vec::new();
@@ -94,6 +100,9 @@ async fn recover(
         revoke_tokens(&context, &mut plan, &actor).await?;
         failures = unconfirmed(&context).await?;
     }
+    // The evictions come first, because a write waits for peers, which the thief may control.
+    let unrecorded = losses::record_all(&context, &lost).await.err();
+    failures.extend(unrecorded.map(|problem| format!("failed to record the losses of data: {problem}")));
     // The role in the table proves nothing here: a member can sign itself a worker's certificate.
     plan.rotation = Some(rotate(&context, failures, &actor).await?);
     Ok(plan)

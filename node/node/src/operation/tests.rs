@@ -273,6 +273,15 @@ async fn the_node_refuses_harm_that_its_caller_has_not_confirmed() {
 }
 
 #[tokio::test]
+async fn a_node_shows_its_stop_to_other_members_but_not_a_dry_run() {
+    let bench = Bench::start().await;
+    for (dry_run, count) in [(true, 0), (false, 1)] {
+        bench.call(request::Down { dry_run, ..Default::default() }).await.unwrap();
+        assert_eq!(bench.call(request::Status).await.unwrap().departing.len(), count);
+    }
+}
+
+#[tokio::test]
 async fn a_service_whose_row_is_not_understood_can_be_removed() {
     let bench = Bench::start().await;
     let row = serde_json::json!({

@@ -14,7 +14,7 @@ use p2p::table::{Body, Key, Row, Table};
 use scheduler::core::{Core, Handout};
 use scheduler::home::{self, Claim};
 use service::{Assignment, FileRef, NodeId, VolumeHome};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -64,6 +64,7 @@ impl Server {
             Ask::Rows { held, waits } => Ok(serde_json::to_vec(&self.rows(peer, held, waits).await?)?),
             Ask::File(file) => self.file(peer, file).await,
             Ask::Home { volume, slot } => self.home(peer, volume, slot).await.map(|()| Vec::new()),
+            Ask::Leave => self.record_losses(NodeId::new(peer)).await.map(|()| Vec::new()),
         }
     }
 
@@ -97,6 +98,21 @@ impl Server {
         if let Claim::Write(row) = home::claim(home, &volume, slot, &NodeId::new(peer), now) {
             let checked = key.clone();
             self.mesh.claim_if(key, Body::json(&row)?, now, move |get| get(&checked) == before).await?;
+        }
+        Ok(())
+    }
+
+    /// The member finds the volumes itself, so that a worker can report only its own as lost.
+    async fn record_losses(&self, worker: NodeId) -> Result<(), Refusal> {
+        let now = kernel::time::now() / 1_000_000;
+        let query = move |core: &Core, _| {
+            let effects = core.volume_losses(&worker, BTreeSet::new(), &BTreeMap::new(), &BTreeSet::new());
+            core.removal_losses(&worker, &effects, now)
+        };
+        let losses = self.handle.query(query).await.ok_or_else(|| Refusal::new("the member is stopping"))?;
+        for loss in losses {
+            let body = Body::json(&loss)?;
+            self.mesh.put(Key::global(Table::LOSS, loss.name), body).await?;
         }
         Ok(())
     }

@@ -233,7 +233,7 @@ fn drain_preview_predicts_moves() {
     desired.template.container.resources.reservations.memory_bytes = 3 << 30;
     sim.put_service(desired, 1, None);
     sim.run(5_000);
-    let moves = |sim: &Sim| sim.cores[0].as_ref().unwrap().moves(&id(1), &BTreeMap::new());
+    let moves = |sim: &Sim| sim.cores[0].as_ref().unwrap().moves(&id(1), &BTreeMap::new(), &BTreeSet::new());
     let [one] = &moves(&sim)[..] else { panic!("one runs there: {:?}", moves(&sim)) };
     assert_eq!(
         one.why.as_deref(),
@@ -250,7 +250,8 @@ fn drain_preview_predicts_moves() {
     less.template.container.resources.reservations.memory_bytes = 2 << 30;
     sim.put_service(less, 3, None);
     sim.run(10_000);
-    let of: Vec<_> = (0..3).map(|n| sim.cores[0].as_ref().unwrap().moves(&id(n), &BTreeMap::new())).collect();
+    let of: Vec<_> =
+        (0..3).map(|n| sim.cores[0].as_ref().unwrap().moves(&id(n), &BTreeMap::new(), &BTreeSet::new())).collect();
     for moves in of.iter().filter(|moves| moves.len() == 2) {
         let places: Vec<bool> = moves.iter().map(|step| step.to.is_some()).collect();
         assert_eq!(places, [true, false], "{moves:?}");

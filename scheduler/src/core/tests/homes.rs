@@ -467,7 +467,10 @@ fn drain_preview_tells_whether_the_last_replica_stops() {
         sim.put_service(spec, 1, None);
         sim.run(10_000);
         let (node, _) = sim.running.keys().next().unwrap();
-        assert_eq!(any_core(&sim).moves(&id(*node), &BTreeMap::new())[0].interrupts_service, interrupts);
+        assert_eq!(
+            any_core(&sim).moves(&id(*node), &BTreeMap::new(), &BTreeSet::new())[0].interrupts_service,
+            interrupts
+        );
     }
 }
 

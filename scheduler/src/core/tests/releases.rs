@@ -217,7 +217,7 @@ fn a_drain_waits_until_the_replacement_is_ready() {
     let row = drain(&mut sim);
     let predicted = observer(&sim).drain_wait(&row);
     assert!(matches!(predicted, Some(DrainWait::UpdateFailed(_))), "{predicted:?}");
-    let moves = observer(&sim).moves(&row.node, &BTreeMap::new());
+    let moves = observer(&sim).moves(&row.node, &BTreeMap::new(), &BTreeSet::new());
     assert!(moves.iter().any(|step| step.awaits_replacement && step.to.is_none() && !step.interrupts_service));
     assert_eq!(fewest_serving(&mut sim), 1);
     assert_eq!(observer(&sim).drain_wait(&row), predicted);

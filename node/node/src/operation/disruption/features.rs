@@ -5,10 +5,12 @@ use crate::locks::Consistency;
 use crate::network::addresses::candidates;
 use crate::operation::context::Call;
 use client::Problem;
+use client::view::DepartingNode;
 use scheduler::condition::SubjectType;
 use scheduler::core::Core;
 use scheduler::disruption::{Departure, Effect, EffectKind};
 use service::{BackupTarget, FileKind, FloatingAddress, Node, NodeId, NodeLiveness, ServiceSpec};
+use std::collections::BTreeSet;
 
 /// Maximum number of names in one effect, whose text has a limit.
 const NAMES_MAX: usize = 10;
@@ -52,8 +54,8 @@ pub(super) async fn vote(case: &Case<'_>) -> Result<(Vote, Option<Effect>), Prob
     })
 }
 
-/// Returns the nodes to dismiss from the group. Stopped voters go first, because a leader that has
-/// just heard from one could make it the only voter.
+/// Returns the nodes to dismiss from the group. They include the voters that have stopped or are
+/// stopping, because a leader that has just heard from one could make it the only voter.
 pub(super) fn dismissed(case: &Case<'_>, vote: Vote) -> Vec<consensus::NodeId> {
     let mut nodes = match vote {
         Vote::Stays => return Vec::new(),
@@ -76,6 +78,20 @@ async fn has_other_users(case: &Case<'_>) -> Result<bool, Problem> {
     };
     // A voter that cannot read its own copy gives the group no majority either.
     Ok(case.context.locks.read(Consistency::Stale, is_used).await.unwrap_or(false))
+}
+
+/// Returns the effect of a departure that happens at the same time.
+pub(super) fn other_departure(case: &Case<'_>, other: &DepartingNode) -> Effect {
+    let name = case.name_of(&other.node);
+    if !other.heirs.contains(&NodeId::new(case.node)) {
+        return case
+            .effect(EffectKind::Warning, &format!("{name} is stopping or leaving too, so it takes nothing over"));
+    }
+    let text = format!(
+        "{name} is handing volumes over to {}, and their replicas would stop; repeat this command when that has ended",
+        case.name
+    );
+    case.effect(EffectKind::Outage, &text)
 }
 
 /// Returns the effect on the blobs of the mesh's registry. A handover means that they are copied.
@@ -163,9 +179,17 @@ pub(super) async fn secrets(case: &Case<'_>, call: &Call) -> Result<Vec<Effect>,
 }
 
 /// Returns the effect on a floating address, if `node` holds it.
-pub(super) fn address(core: &Core, address: &FloatingAddress, node: &NodeId, departure: Departure) -> Option<Effect> {
+pub(super) fn address(
+    core: &Core,
+    address: &FloatingAddress,
+    node: &NodeId,
+    departure: Departure,
+    excluded: &BTreeSet<NodeId>,
+) -> Option<Effect> {
     let ip = address.ip;
-    let runs = |each: &Node| each.liveness == NodeLiveness::Alive && each.facts.absence.is_none();
+    let runs = |each: &Node| {
+        each.liveness == NodeLiveness::Alive && each.facts.absence.is_none() && !excluded.contains(&each.id)
+    };
     let holder = core.trusted().find(|each| each.id == *node && each.facts.floating.contains(&ip))?;
     if holder.liveness == NodeLiveness::Down {
         return None;

@@ -14,8 +14,8 @@ fn a_removal_hands_volumes_to_a_live_standby_and_otherwise_names_the_loss() {
     let plan = |case: &Case| {
         let core = case.core(case.third());
         let targets = core.volume_handovers(&home, Departure::Removal);
-        let effects = core.departure_effects(&home, Departure::Removal, &targets);
-        (harms([effects, core.volume_losses(&home, BTreeSet::new(), &targets)].concat()), targets)
+        let effects = core.departure_effects(&home, Departure::Removal, &targets, &BTreeSet::new());
+        (harms([effects, core.volume_losses(&home, BTreeSet::new(), &targets, &BTreeSet::new())].concat()), targets)
     };
     assert_eq!(plan(&case), (Vec::new(), BTreeMap::from([("data".to_owned(), id(case.holder))])));
     case.set_liveness(case.holder, NodeLiveness::Down);
@@ -43,12 +43,12 @@ fn a_node_that_returns_hands_over_only_what_asks_for_a_failover() {
     let none = BTreeMap::new();
     let core = case.core(case.home);
     assert_eq!(core.volume_handovers(&home, Departure::Reboot), none);
-    assert_eq!(core.departure_effects(&home, Departure::Stop, &none), []);
-    assert_eq!(harms(core.departure_effects(&home, Departure::Reboot, &none)).len(), 1);
+    assert_eq!(core.departure_effects(&home, Departure::Stop, &none, &BTreeSet::new()), []);
+    assert_eq!(harms(core.departure_effects(&home, Departure::Reboot, &none, &BTreeSet::new())).len(), 1);
     case.sim.put_service(with_max_loss(), 2, None);
     case.sim.run(1);
     assert_eq!(case.core(case.home).volume_handovers(&home, Departure::Stop).len(), 1);
-    assert_eq!(harms(case.core(case.home).departure_effects(&home, Departure::Stop, &none)).len(), 1);
+    assert_eq!(harms(case.core(case.home).departure_effects(&home, Departure::Stop, &none, &BTreeSet::new())).len(), 1);
 }
 
 #[test]
@@ -69,7 +69,12 @@ fn a_handover_fails_if_its_node_goes_down_or_its_standby_is_promoted() {
 fn the_removal_of_a_holder_is_a_loss_once_the_home_is_lost() {
     let mut case = Case::new();
     let kinds = |case: &Case| -> Vec<EffectKind> {
-        let effects = case.core(case.third()).departure_effects(&id(case.holder), Departure::Removal, &BTreeMap::new());
+        let effects = case.core(case.third()).departure_effects(
+            &id(case.holder),
+            Departure::Removal,
+            &BTreeMap::new(),
+            &BTreeSet::new(),
+        );
         effects.iter().map(|effect| effect.kind).collect()
     };
     assert_eq!(kinds(&case), [EffectKind::Warning]);
@@ -91,7 +96,9 @@ fn only_a_mesh_of_two_warns_of_its_single_voter() {
 fn a_removal_notices_a_volume_that_arrives_after_its_plan() {
     let mut case = Case::new();
     let holder = id(case.holder);
-    let losses = |case: &Case| case.core(case.third()).volume_losses(&holder, BTreeSet::new(), &BTreeMap::new());
+    let losses = |case: &Case| {
+        case.core(case.third()).volume_losses(&holder, BTreeSet::new(), &BTreeMap::new(), &BTreeSet::new())
+    };
     let found = |case: &Case, effects: &[Effect]| case.core(case.third()).unannounced_volume(&holder, effects);
     let planned = losses(&case);
     assert_eq!(found(&case, &planned), None);
@@ -110,8 +117,10 @@ fn a_removal_notices_a_volume_that_arrives_after_its_plan() {
 fn a_removal_advises_a_drain_only_for_a_volume_that_a_drain_moves() {
     let mut case = Case::new();
     let home = id(case.home);
-    let text =
-        |case: &Case| harms(case.core(case.third()).volume_losses(&home, BTreeSet::new(), &BTreeMap::new())).concat();
+    let text = |case: &Case| {
+        harms(case.core(case.third()).volume_losses(&home, BTreeSet::new(), &BTreeMap::new(), &BTreeSet::new()))
+            .concat()
+    };
     assert!(text(&case).contains("shoal node drain --move-volumes"), "{}", text(&case));
     case.sim.put_service(ServiceSpec { mode: Mode::Replicated { replicas: 0 }, ..with_standby() }, 2, None);
     case.sim.run(5_000);
@@ -130,9 +139,55 @@ fn no_hint_advises_to_move_or_await_a_volume_that_was_emptied() {
     case.send(&Event::Facts(home.clone(), facts));
     case.sim.run(100);
     let core = case.core(case.third());
-    let text = harms(core.volume_losses(&home, BTreeSet::new(), &BTreeMap::new())).concat();
+    let text = harms(core.volume_losses(&home, BTreeSet::new(), &BTreeMap::new(), &BTreeSet::new())).concat();
     assert!(text.contains("already missing"), "{text}");
     let conditions = core.service_conditions("web", case.sim.now);
     let is_right = |it: &crate::condition::Condition| it.remedy.starts_with("bring the data back");
     assert!(conditions.iter().any(is_right), "{conditions:?}");
+}
+
+#[test]
+fn the_eviction_of_compromised_nodes_counts_on_none_of_them() {
+    let case = Case::new();
+    let core = case.core(case.third());
+    let compromised = BTreeSet::from([id(case.home), id(case.holder)]);
+    let none = BTreeMap::new();
+    let text = harms(core.volume_losses(&id(case.home), BTreeSet::new(), &none, &compromised)).concat();
+    assert!(text.contains("and its standby copy with") && !text.contains("drain"), "{text}");
+    assert_eq!(core.departure_effects(&id(case.holder), Departure::Removal, &none, &compromised), []);
+
+    let mut sim = Sim::new(3, 1);
+    sim.put_service(spec("a:1", 1), 1, None);
+    sim.run(10_000);
+    let core = sim.cores[0].as_ref().unwrap();
+    let node = &core.instances().find(|row| row.works()).unwrap().node;
+    let count = |excluded| harms(core.departure_effects(node, Departure::Removal, &none, &excluded)).len();
+    assert_eq!((count(BTreeSet::new()), count((0..3).map(id).collect())), (0, 1));
+}
+
+#[test]
+fn a_removal_records_its_losses_without_the_advice() {
+    let case = Case::new();
+    let core = case.core(case.third());
+    let home = id(case.home);
+    let effects = core.volume_losses(&home, ["spool".to_owned()].into(), &BTreeMap::new(), &BTreeSet::new());
+    let losses = core.removal_losses(&home, &effects, 7);
+    assert!(losses.len() == 2 && losses[0].concerns("data") && losses[1].concerns("spool"), "{losses:?}");
+    assert!(losses.iter().all(|loss| !loss.cause.contains("first run")), "{losses:?}");
+}
+
+#[test]
+fn the_removal_of_a_node_that_is_down_names_the_volume_of_a_global_service() {
+    let mut case = Case::new();
+    let other = id(case.third());
+    let mut agent = ServiceSpec { name: "agent".to_owned(), mode: Mode::Global, ..with_volume("a:1", 1) };
+    "spool".clone_into(&mut agent.template.container.mounts[0].source);
+    case.sim.put_service_as("agent-id", agent, 1, None);
+    case.sim.run(100);
+    let mut facts = case.core(case.home).nodes[&other].facts.clone();
+    facts.volumes = Some([("spool".to_owned(), service::VolumeFacts::default())].into());
+    case.send(&Event::Facts(other.clone(), facts));
+    case.set_liveness(case.third(), NodeLiveness::Down);
+    let texts = harms(case.core(case.home).volume_losses(&other, BTreeSet::new(), &BTreeMap::new(), &BTreeSet::new()));
+    assert!(texts.concat().contains("volume spool has its only data"), "{texts:?}");
 }
