@@ -595,7 +595,7 @@ const JOB: &[Command] = &[
     command!("update", job::change::update(job::change::Update)),
     command!("pause", job::change::pause(&job::change::Names)).about("Stop planning runs; active runs go on"),
     command!("resume", job::change::resume(&job::change::Names)).about("Plan the runs of paused jobs again"),
-    command!("rm" | "remove", job::change::rm(&job::change::Names)).about("Remove jobs, and stop their runs"),
+    command!("rm" | "remove", job::change::rm(&job::change::Rm)),
 ];
 
 const STACK: &[Command] = &[

@@ -89,3 +89,9 @@ impl DisruptionPlan {
         self.effects.iter().any(Effect::is_harm)
     }
 }
+
+/// Returns the texts of the effects that are more than ordinary consequences.
+#[must_use]
+pub fn warnings(effects: &[Effect]) -> Vec<String> {
+    effects.iter().filter(|effect| effect.kind >= EffectKind::Warning).map(|effect| effect.text.clone()).collect()
+}

@@ -8,6 +8,7 @@ pub(crate) mod release;
 
 use crate::commands::Global;
 use crate::commands::connection::HostFlag;
+use crate::commands::service::change::RmFlags;
 use crate::commands::service::list::{print_services, ps_of, warn_of_missing_sources};
 use crate::commands::service::logs;
 use crate::commands::service::wait::{Wait, wait_for};
@@ -20,6 +21,7 @@ use client::view::{self, ServiceView, StackAction, StackChange, StackDefinition,
 use client::{Client, request};
 use compose::stack::Stack;
 use file::File;
+use scheduler::disruption::DisruptionPlan;
 use service::STACK_LABEL;
 use service::stack::OnFailure;
 use std::collections::BTreeMap;
@@ -122,9 +124,8 @@ pub(crate) struct Rm {
     /// Names of the stacks to remove
     #[arg(required = true)]
     stacks: Vec<String>,
-    /// Show what would be removed without removing it
-    #[arg(long)]
-    dry_run: bool,
+    #[command(flatten)]
+    flags: RmFlags,
 }
 
 pub(crate) fn plan(client: &Client, plan: &Plan) -> Result<ExitCode, Error> {
@@ -179,8 +180,18 @@ fn send(client: &Client, stack: Stack, plan: &Plan, dry_run: bool) -> Result<Sta
 
 pub(crate) fn rm(client: &Client, rm: &Rm) -> Result<(), Error> {
     each(&rm.stacks, |name| {
-        let request = request::StackRemove { name: name.to_owned(), dry_run: rm.dry_run, progress: true };
-        change(client, &request, StackStep::subject).map(|_| None)
+        let request = |dry_run, progress| request::StackRemove { name: name.to_owned(), dry_run, progress };
+        if rm.flags.dry_run {
+            let effects = change(client, &request(true, true), StackStep::subject)?.effects;
+            if !effects.is_empty() {
+                eprintln!("{}", crate::output::plan::preview(&DisruptionPlan::new(name.to_owned(), effects)));
+            }
+            return Ok(None);
+        }
+        // The removal itself reports an error, with its hint.
+        let predict = || Ok(client.call(&request(true, false)).map(|change| change.effects).unwrap_or_default());
+        rm.flags.consent.ask(&format!("Remove {name} anyway?"), predict)?;
+        change(client, &request(false, true), StackStep::subject).map(|_| None)
     })
 }
 

@@ -3,6 +3,7 @@
 use super::prompt::confirmed;
 use crate::error::Error;
 use scheduler::disruption::{DisruptionPlan, Effect, EffectKind};
+use std::io::IsTerminal as _;
 
 fn line(effect: &Effect) -> String {
     match effect.kind {
@@ -49,4 +50,24 @@ pub(crate) fn follow(
     let is_new = |effect: &&Effect| effect.kind >= EffectKind::Warning && !plan.effects.contains(effect);
     announce(done.effects.iter().filter(is_new));
     Ok(())
+}
+
+/// The flag of a command that changes services. Like Docker's commands, it never stops a script.
+#[derive(Debug, Clone, Copy, clap::Args)]
+pub(crate) struct ServiceConsent {
+    /// Do not prompt before an outage or a loss; without a terminal, there is only a warning
+    #[arg(short, long)]
+    yes: bool,
+}
+
+impl ServiceConsent {
+    /// On a terminal, gets the effects from `predict`, and fails unless the user accepts the harm.
+    pub(crate) fn ask(self, question: &str, predict: impl FnOnce() -> Result<Vec<Effect>, Error>) -> Result<(), Error> {
+        if self.yes || !std::io::stdin().is_terminal() {
+            return Ok(());
+        }
+        let harms: Vec<Effect> = predict()?.into_iter().filter(Effect::is_harm).collect();
+        announce(&harms);
+        confirmed(question, harms.is_empty())
+    }
 }

@@ -166,6 +166,7 @@ impl Visible for view::ServiceView {
             guarantee: _,
             durability: _,
             warnings,
+            effects: _,
             virtual_addresses: _,
             lost_ports,
             conflicts: _,
@@ -239,7 +240,7 @@ impl Visible for view::FileChange {
 
 impl Visible for view::StackChange {
     fn restrict(&mut self, rights: &Rights) -> bool {
-        let Self { steps: _, warnings, release } = self;
+        let Self { steps: _, warnings, effects: _, release } = self;
         hide_all(warnings.iter_mut().chain(release.iter_mut().map(|release| &mut release.message)), rights);
         true
     }

@@ -6,7 +6,10 @@ use crate::condition::SubjectType;
 use crate::disruption::{Departure, Effect, EffectKind};
 use crate::home;
 use crate::relocate::{self, SlotWithData};
-use service::{Availability, InstanceRow, LossRow, Ms, Node, NodeId, NodeLiveness, RolloutState, Service, VolumeHome};
+use service::{
+    Availability, InstanceRow, LossRow, Ms, Node, NodeId, NodeLiveness, RolloutState, Service, ServiceSpec, Slot,
+    VolumeHome,
+};
 use std::collections::{BTreeMap, BTreeSet};
 
 fn of_service(kind: EffectKind, service: &str, text: &str) -> Effect {
@@ -313,7 +316,35 @@ impl Core {
             (EffectKind::Wait, unconfirmed.and_then(|known| self.unconfirmed_warning(known))),
             (EffectKind::Interruption, self.downtime_warning(next, state)),
         ];
-        texts.into_iter().filter_map(|(kind, text)| Some(of_service(kind, name, &text?))).collect()
+        let mut effects: Vec<Effect> =
+            texts.into_iter().filter_map(|(kind, text)| Some(of_service(kind, name, &text?))).collect();
+        if let Some(known) = known {
+            effects.extend(ended_copies(&known.service.spec, Some(&next.spec)));
+            effects.extend(self.dropped_volumes(known, &next.spec));
+        }
+        effects
+    }
+
+    /// Returns the harm if a service that keeps its standby or its backups stops using a volume.
+    /// They would go on with the other volumes, and look healthy.
+    fn dropped_volumes(&self, known: &Known, next: &ServiceSpec) -> Vec<Effect> {
+        let is_protected = |spec: &ServiceSpec| spec.standby.is_some() || spec.backup.is_some();
+        if !is_protected(&known.service.spec) || !is_protected(next) {
+            return Vec::new();
+        }
+        let harm = |row: &VolumeHome| {
+            let volume = &row.volume;
+            let mounts = home::kept(next, &known.row.id, &Slot::Number(row.slot));
+            let is_dropped = !volume.starts_with('/') && mounts.iter().all(|kept| kept.volume != *volume);
+            let text = format!(
+                "service {} will run without the data of volume {volume}, which stays on {} and gets no standby copy \
+                 or backup from it any more",
+                next.name,
+                self.name_of(row.home()?)
+            );
+            is_dropped.then(|| of_volume(EffectKind::Outage, volume, &text))
+        };
+        self.homes_of(&known.service, &known.row.id).into_iter().filter_map(harm).collect()
     }
 
     fn present_members(&self) -> impl Iterator<Item = &Node> {
@@ -352,9 +383,25 @@ impl Core {
         })
     }
 
-    /// Returns the effects of removing a service.
+    /// Returns the effects of removing the services `names` together.
     #[must_use]
-    pub fn removal_effects(&self, name: &str) -> Vec<Effect> {
+    pub fn removal_effects(&self, names: &[String]) -> Vec<Effect> {
+        let mut effects: Vec<Effect> = names.iter().flat_map(|name| self.own_removal_effects(name)).collect();
+        for (row, _) in self.services().filter(|(row, _)| !names.contains(&row.spec.name)) {
+            let name = &row.spec.name;
+            let mut after = row.spec.schedule.iter().flat_map(|schedule| &schedule.after);
+            if let Some(other) = after.find(|other| names.contains(other)) {
+                let text = format!(
+                    "job {name} runs after {other}, and will not start without it; give it another trigger with \
+                     `shoal job update`, or remove it with `shoal job rm {name}`"
+                );
+                effects.push(of_service(EffectKind::Outage, name, &text));
+            }
+        }
+        effects
+    }
+
+    fn own_removal_effects(&self, name: &str) -> Vec<Effect> {
         let Some(known) = self.services.get(name) else { return Vec::new() };
         let mut effects = Vec::new();
         for row in self.instances_of(&known.row.id).filter(|row| !row.phase.ended()) {
@@ -366,13 +413,20 @@ impl Core {
             let text = format!("volume {volume} stays on {}", self.name_of(&home.node));
             effects.push(of_volume(EffectKind::Detail, volume, &text));
         }
-        let spec = &known.service.spec;
-        let copies = [("standby copies", spec.standby.is_some()), ("scheduled backups", spec.backup.is_some())];
-        for (copies, _) in copies.into_iter().filter(|(_, exist)| *exist) {
-            effects.push(of_service(EffectKind::Warning, name, &format!("the {copies} of service {name} end")));
-        }
+        effects.extend(ended_copies(&known.service.spec, None));
         effects
     }
+}
+
+/// Warns of the copies that end if a service changes to `next`, or is removed.
+fn ended_copies(spec: &ServiceSpec, next: Option<&ServiceSpec>) -> Vec<Effect> {
+    let name = &spec.name;
+    let copies = [
+        ("standby copies", spec.standby.is_some() && next.is_none_or(|next| next.standby.is_none())),
+        ("scheduled backups", spec.backup.is_some() && next.is_none_or(|next| next.backup.is_none())),
+    ];
+    let warning = |copies: &str| of_service(EffectKind::Warning, name, &format!("the {copies} of service {name} end"));
+    copies.into_iter().filter(|(_, end)| *end).map(|(copies, _)| warning(copies)).collect()
 }
 
 /// Describes the outcome for one instance.

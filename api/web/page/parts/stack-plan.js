@@ -6,6 +6,7 @@ import { html, useEffect, useState } from "../lib/html.js";
 import { go, url } from "../lib/router.js";
 import { action } from "./action.js";
 import { Notice, Pending } from "./basics.js";
+import { EffectList } from "./effects.js";
 import { badge } from "./status.js";
 
 /** @type {Record<Api.StackAction, import("./basics.js").Tone>} */
@@ -15,7 +16,7 @@ const TONES = { create: "good", update: "warn", unchanged: "idle", remove: "bad"
 const path = (name) => `/v1/stacks/${encodeURIComponent(name)}`;
 
 /** Shows the lines of `shoal stack plan`. @param {{change: Api.StackChange}} props */
-export const Steps = ({ change: { steps, warnings } }) =>
+export const Steps = ({ change: { steps, warnings, effects = [] } }) =>
   html`<ul class="steps" aria-label="Plan">
       ${steps.map(({ action, kind, is_network, name, after = {} }) => {
         const waits = Object.entries(after).map(([other, { condition }]) => `${other} ${condition}`);
@@ -28,6 +29,7 @@ export const Steps = ({ change: { steps, warnings } }) =>
         </li>`;
       })}
     </ul>
+    <${EffectList} effects=${effects.filter(({ kind }) => kind !== "detail")} />
     ${warnings.length > 0 && html`<${Notice} tone="warn">${warnings.map((text) => html`<p>${text}</p>`)}<//>`}`;
 
 /** Shows the steps of a dry run. @param {{method: string, address: string}} props */

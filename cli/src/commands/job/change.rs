@@ -2,7 +2,7 @@
 
 use super::list::{get, next_times};
 use crate::commands::Global;
-use crate::commands::service::change::remove_each;
+use crate::commands::service::change::{RmFlags, remove};
 use crate::commands::service::create::Create as ServiceFlags;
 use crate::error::Error;
 use crate::output::listing::{Form, print_document};
@@ -67,6 +67,15 @@ pub(crate) struct Names {
     /// Job names or IDs
     #[arg(required = true)]
     jobs: Vec<String>,
+}
+
+/// Remove jobs, and stop their runs
+#[derive(Debug, Args)]
+pub(crate) struct Rm {
+    #[command(flatten)]
+    names: Names,
+    #[command(flatten)]
+    flags: RmFlags,
 }
 
 #[derive(Debug, Args)]
@@ -188,10 +197,8 @@ pub(crate) fn resume(client: &Client, names: &Names) -> Result<(), Error> {
     each(&names.jobs, |name| Ok(client.call(&request::JobResume { name: name.to_owned() })?.subject))
 }
 
-pub(crate) fn rm(client: &Client, names: &Names) -> Result<(), Error> {
-    remove_each(client, &names.jobs, |name| {
-        Ok(client.call(&request::ServiceRemove { name: get(client, name)?.name })?.subject)
-    })
+pub(crate) fn rm(client: &Client, Rm { names, flags }: &Rm) -> Result<(), Error> {
+    each(&names.jobs, |name| remove(client, &get(client, name)?.name, &names.jobs, flags))
 }
 
 fn hide_if_not_for_jobs(arg: clap::Arg) -> clap::Arg {

@@ -71,19 +71,24 @@ const MAY_BE_STDIN: [&str; 11] = [
     "value",
 ];
 /// Commands other than `prune` that may ask a question on a terminal.
-const ASKING: [&str; 13] = [
+const ASKING: [&str; 18] = [
     "compose create",
     "compose rm",
     "compose run",
     "compose scale",
     "compose up",
+    "job rm",
     "mesh backup",
+    "mesh down",
     "mesh evict",
     "mesh leave",
     "mesh restore",
     "mesh rotate-keys",
     "node drain",
     "node rm",
+    "service rm",
+    "service update",
+    "stack rm",
     "volume rm",
 ];
 
@@ -211,7 +216,9 @@ pub(super) fn stream(parsed: &Parsed<'_>, request: &mut Request) -> Result<Optio
 
 fn reads_stdin(parsed: &Parsed<'_>) -> bool {
     let name = parsed.short_name();
-    let may_ask = (name.ends_with("prune") || ASKING.contains(&name)) && !parsed.flag("force") && !parsed.flag("yes");
+    // Two commands have `--force` for another purpose.
+    let is_confirmed = parsed.flag("yes") || (parsed.flag("force") && !["node rm", "service update"].contains(&name));
+    let may_ask = (name.ends_with("prune") || ASKING.contains(&name)) && !is_confirmed;
     let is_in_foreground = || nix::unistd::tcgetpgrp(io::stdin()).is_ok_and(|group| group == nix::unistd::getpgrp());
     match name {
         "create" => false,

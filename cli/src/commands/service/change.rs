@@ -9,11 +9,13 @@ use super::options::{Shared, parse_env, parse_mount, parse_ports, words};
 use super::wait::{Wait, wait_for};
 use crate::commands::container::flags::pair;
 use crate::error::Error;
+use crate::output::each;
 use crate::output::listing::{Form, print_document};
-use crate::output::{each, plan};
+use crate::output::plan::{self, ServiceConsent};
 use clap::Args;
 use client::{Client, request};
 use docker::document::catalog::Catalog;
+use scheduler::disruption::DisruptionPlan;
 use service::{Constraint, GIVEN_PORTS, Mode, Port, Preference, ServiceSpec};
 
 /// Update a service
@@ -110,9 +112,11 @@ pub(crate) struct Update {
     shared: Shared,
     #[command(flatten)]
     wait: Wait,
-    /// Validate and print the new service configuration without applying it
+    /// Print the warnings and the new service configuration, and change nothing
     #[arg(long)]
     dry_run: bool,
+    #[command(flatten)]
+    consent: ServiceConsent,
     /// Service name or ID
     service: String,
 }
@@ -149,9 +153,18 @@ pub(crate) struct Rm {
     /// Service names or IDs
     #[arg(required = true)]
     services: Vec<String>,
-    /// Show what would be removed without removing it
+    #[command(flatten)]
+    flags: RmFlags,
+}
+
+/// The flags of the commands that remove services, jobs or stacks.
+#[derive(Debug, Args)]
+pub(crate) struct RmFlags {
+    /// Print what would be removed or stop, and change nothing
     #[arg(long)]
-    dry_run: bool,
+    pub(crate) dry_run: bool,
+    #[command(flatten)]
+    pub(crate) consent: ServiceConsent,
 }
 
 /// Updates a service.
@@ -168,8 +181,13 @@ pub(crate) fn update(client: &Client, update: Update) -> Result<(), Error> {
     // `--image` resolves the tag again, even if the name is unchanged.
     let resolve = if update.no_resolve_image { Some(false) } else { update.image.as_ref().map(|_| true) };
     let catalog = networks::catalog(client, !(update.network_add.is_empty() && update.network_rm.is_empty()))?;
-    let view =
-        client.change_service(&update.service, update.dry_run, resolve, &|spec| change(&update, spec, &catalog))?;
+    let send = |dry_run, resolve| {
+        client.change_service::<Error>(&update.service, dry_run, resolve, &|spec| change(&update, spec, &catalog))
+    };
+    if !update.dry_run {
+        update.consent.ask("Update the service anyway?", || Ok(send(true, Some(false))?.effects))?;
+    }
+    let view = send(update.dry_run, resolve)?;
     warn(&view);
     let spec = view.service.spec;
     let name = spec.name.clone();
@@ -327,40 +345,25 @@ pub(crate) fn restart(client: &Client, restart: &Restart) -> Result<(), Error> {
 
 /// Removes services, continuing with the rest if one fails.
 pub(crate) fn rm(client: &Client, rm: &Rm) -> Result<(), Error> {
-    remove_each(client, &rm.services, |name| {
-        let name = name.to_owned();
-        let plan = client.call(&request::ServiceRemovalPlan { name: name.clone() });
-        if rm.dry_run {
-            let plan = plan?;
-            eprintln!("{}", plan::preview(&plan));
-            return Ok(plan.subject);
-        }
-        // A service that the node cannot read has no plan, and can still be removed.
-        plan::announce(plan.iter().flat_map(|plan| &plan.effects));
-        Ok(client.call(&request::ServiceRemove { name })?.subject)
-    })
+    each(&rm.services, |name| remove(client, name, &rm.services, &rm.flags))
 }
 
-/// Runs `remove`, which returns the name of a service, for each of `names`. Then warns of the
-/// remaining jobs that run after a removed one.
-pub(crate) fn remove_each(
-    client: &Client,
-    names: &[String],
-    remove: impl Fn(&str) -> Result<String, Error>,
-) -> Result<(), Error> {
-    let jobs = client.call(&request::JobList)?;
-    let mut removed = Vec::new();
-    let result = each(names, |name| remove(name).inspect(|name| removed.push(name.clone())));
-    for job in jobs.iter().filter(|job| !removed.contains(&job.name)) {
-        if let Some(other) = job.schedule.after.iter().find(|other| removed.contains(*other)) {
-            let name = &job.name;
-            crate::output::warn(&[format!(
-                "job {name} runs after {other}, and will not start without it; give it another trigger with \
-                 `shoal job update`, or remove it with `shoal job rm {name}`"
-            )]);
-        }
+/// Removes a service as its plan describes, and returns its name. The command removes `all`.
+pub(crate) fn remove(client: &Client, name: &str, all: &[String], flags: &RmFlags) -> Result<String, Error> {
+    let mut plan = match client.call(&request::ServiceRemovalPlan { name: name.to_owned() }) {
+        // A service that the node cannot read has no plan, and can still be removed.
+        Err(_) if !flags.dry_run => DisruptionPlan::default(),
+        plan => plan?,
+    };
+    plan.effects.retain(|effect| !(effect.is_harm() && all.contains(&effect.subject.name)));
+    if flags.dry_run {
+        eprintln!("{}", plan::preview(&plan));
+        return Ok(plan.subject);
     }
-    result
+    flags.consent.ask(&format!("Remove {name} anyway?"), || Ok(plan.effects.clone()))?;
+    let done = client.call(&request::ServiceRemove { name: name.to_owned() })?;
+    plan::announce(&plan.effects);
+    Ok(done.subject)
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ use scheduler::core::causes::Cause;
 use scheduler::core::jobs::JobStatus;
 use scheduler::core::runs::ScheduleStatus;
 use scheduler::discovery::table::Backend;
+use scheduler::disruption::Effect;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use service::history::RevisionSummary;
@@ -66,6 +67,9 @@ pub struct ServiceView {
     /// Warnings about the requested change.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub warnings: Vec<String>,
+    /// In the dry run of an update or a rollback: its effects. `warnings` has their texts too.
+    #[serde(skip_serializing_if = "Vec::is_empty", default)]
+    pub effects: Vec<Effect>,
     /// Virtual addresses that the service's name resolves to; empty if the name resolves to the
     /// instances' own addresses.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]

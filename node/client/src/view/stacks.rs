@@ -4,6 +4,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use compose::stack::{Stack, StackFile, StackFileSource};
 use container::overlay::Overlay;
+use scheduler::disruption::Effect;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use service::stack::{Dependencies, OnFailure, StackRelease};
@@ -90,6 +91,9 @@ pub enum ResolveImage {
 pub struct StackChange {
     pub steps: Vec<StackStep>,
     pub warnings: Vec<String>,
+    /// In the dry run of a removal: the effects of removing the services.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub effects: Vec<Effect>,
     /// The release that was stored. Absent in a dry run, and if the stack is unchanged.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub release: Option<StackRelease>,

@@ -8,7 +8,7 @@ pub(super) mod forecast;
 mod instances;
 pub(super) mod networks;
 pub(super) mod promotion;
-mod removal;
+pub(super) mod removal;
 pub(super) mod schedule;
 pub(super) mod view;
 
@@ -21,6 +21,7 @@ use client::view::{Deployment, Done, PinView, ServiceView};
 use client::{Problem, request};
 use p2p::table::{Body as RowBody, Key, Row, Table};
 use scheduler::core::Core;
+use scheduler::disruption;
 use service::history::{History, RevisionOutcome, RevisionSummary, RollbackError};
 use service::random::{Rng, mix};
 use service::{Level, Ms, RolloutRow, RolloutState, Service, ServiceRow, ServiceSpec};
@@ -86,7 +87,7 @@ impl ServiceWrite for request::ServiceCreate {
         admission::check_constraints(context, &service).await?;
         let _quota = super::quotas::admit(context, call, &service).await?;
         warnings.extend(schedule::check(context, call, &spec, None).await?);
-        warnings.extend(effects(context, &service, None).await?);
+        warnings.extend(disruption::warnings(&forecast::effects(context, &service, None).await?));
         let now = context.clock.unix_ms();
         let rng = Rng::new(now ^ mix(&context.mesh.id().to_string(), &name));
         let id = context.query(move |core: &Core, _| free_id(core, rng, now)).await?;
@@ -309,11 +310,13 @@ async fn commit(
     warnings.extend(schedule::check(context, call, &row.spec, Some(before)).await?);
     warnings.extend(forecast::of_rollout(context, before, row, state).await?);
     warnings.extend(promotion::warning(before, row));
-    warnings.extend(effects(context, service, state).await?);
+    let effects = forecast::effects(context, service, state).await?;
+    warnings.extend(disruption::warnings(&effects));
     if dry_run {
         let row = row.clone();
         let service = service.clone();
-        let query = move |core: &Core, now: Ms| ServiceView { warnings, ..view::view(core, &row, &service, now) };
+        let query =
+            move |core: &Core, now: Ms| ServiceView { warnings, effects, ..view::view(core, &row, &service, now) };
         return context.query(query).await;
     }
     let name = row.spec.name.clone();
@@ -354,13 +357,6 @@ async fn commit(
     }
     let durability = write(context, call, row, Some(before)).await?;
     written(context, &name, durability, warnings).await
-}
-
-/// Returns the warnings about the effects of a change to `next`, whose rollout begins in `state`.
-async fn effects(context: &Context, next: &Service, state: Option<RolloutState>) -> Result<Vec<String>, Problem> {
-    let next = next.clone();
-    let effects = context.query(move |core, _| core.change_effects(&next, state)).await?;
-    Ok(effects.into_iter().map(|effect| effect.text).collect())
 }
 
 /// Applies the service spec that lost write conflict `id` as a new update of that service. Returns

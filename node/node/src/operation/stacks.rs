@@ -22,7 +22,7 @@ mod upload;
 pub(super) use direct::record_restore;
 
 use super::context::{Call, Context, Operation};
-use super::services::ServiceWrite as _;
+use super::services::{ServiceWrite as _, removal};
 use super::{confine, secrets};
 use crate::host::traits::Images;
 use crate::images::pin;
@@ -88,6 +88,13 @@ async fn remove(
     }
     let deployed = services(context, &stack.name).await?;
     let names: Vec<String> = deployed.into_iter().map(|row| row.spec.name).collect();
+    let effects = removal::effects(context, call, &names).await?;
+    let warnings = scheduler::disruption::warnings(&effects);
+    if stack.dry_run {
+        change.effects = effects;
+    } else if !warnings.is_empty() {
+        record(call, change, None, warnings).await?;
+    }
     for name in &names {
         apply(context, call, Step::Remove(name.clone()), stack.dry_run, change).await?;
     }
@@ -134,7 +141,7 @@ async fn record(
     mut warnings: Vec<String>,
 ) -> Result<(), Problem> {
     warnings.iter_mut().for_each(|warning| call.hide_foreign(warning));
-    let part = StackChange { steps: Vec::from_iter(step), warnings, release: None };
+    let part = StackChange { steps: Vec::from_iter(step), warnings, ..StackChange::default() };
     call.report(&part).await?;
     change.steps.extend(part.steps);
     change.warnings.extend(part.warnings);
@@ -289,7 +296,7 @@ mod tests {
     fn a_failed_deploy_reports_its_changes_and_warnings() {
         let step = |action, name: &str| StackStep::new(action, name.to_owned());
         let steps = vec![step(StackAction::Unchanged, "db"), step(StackAction::Create, "web")];
-        let done = StackChange { steps, warnings: vec!["port 80 is held".to_owned()], release: None };
+        let done = StackChange { steps, warnings: vec!["port 80 is held".to_owned()], ..StackChange::default() };
         let expected = Problem::conflict("app: exists (already changed: web)\nWARNING: port 80 is held");
         assert_eq!(finish(Err(Problem::conflict("app: exists")), done, true).unwrap_err(), expected);
     }

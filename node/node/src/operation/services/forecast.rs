@@ -4,7 +4,18 @@ use crate::operation::context::Context;
 use client::Problem;
 use routes::route::Kind;
 use scheduler::core::Core;
-use service::{RolloutState, ServiceRow, ServiceSpec};
+use scheduler::disruption::Effect;
+use service::{RolloutState, Service, ServiceRow, ServiceSpec};
+
+/// Returns the effects of a change to `next`, whose rollout begins in `state`.
+pub(super) async fn effects(
+    context: &Context,
+    next: &Service,
+    state: Option<RolloutState>,
+) -> Result<Vec<Effect>, Problem> {
+    let next = next.clone();
+    context.query(move |core, _| core.change_effects(&next, state)).await
+}
 
 /// Returns warnings about the change from `before` to `row`, whose rollout begins in `state`. Fails
 /// if the change is an update that can never end. A rollback is always tried.
@@ -34,7 +45,11 @@ pub(in crate::operation) async fn of_update(context: &Context, spec: &ServiceSpe
         Some((before.clone(), before.updated(spec.clone(), core.outcome(&spec.name), now)))
     };
     let Some((before, row)) = context.query(query).await? else { return Ok(Vec::new()) };
-    of_rollout(context, &before, &row, Some(RolloutState::Updating)).await
+    let mut warnings = of_rollout(context, &before, &row, Some(RolloutState::Updating)).await?;
+    let next = row.spec.accept().map_err(Problem::refused)?;
+    let harms = effects(context, &next, None).await?.into_iter().filter(Effect::is_harm);
+    warnings.extend(harms.map(|effect| effect.text));
+    Ok(warnings)
 }
 
 /// Returns a warning if a release gives a service fewer replicas than it has.

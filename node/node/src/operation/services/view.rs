@@ -101,6 +101,7 @@ pub(super) fn view(core: &Core, row: &ServiceRow, service: &Service, now: Ms) ->
         guarantee: guarantee(&row.spec),
         durability: None,
         warnings: Vec::new(),
+        effects: Vec::new(),
         lost_ports: core.lost_ports(row),
         conditions: core.service_conditions(&row.spec.name, now),
         virtual_addresses: Vec::new(),

@@ -8,6 +8,7 @@ use super::store::{Definition, Stored};
 use super::{driver, record, rehearse, services, start, undo};
 use crate::operation::context::{Call, Context};
 use crate::operation::quotas;
+use crate::operation::services::removal;
 use access::ProjectRole;
 use client::request::StackDeploy;
 use client::view::{StackAction, StackChange, StackStep};
@@ -101,7 +102,11 @@ impl Checked {
         let current = StackRelease { on_failure, staged, ..release::first(context.clock.unix_ms()) };
         let obsolete = |deployed: &[ServiceRow]| stack.prune.then(|| release::names(deployed));
         let mut draft = Draft::new(context, &stack.name, current, &definition, obsolete).await?;
-        let mut warnings = Vec::new();
+        let pruned = Vec::from_iter(draft.row.obsolete.iter().cloned());
+        let mut effects = removal::effects(context, call, &pruned).await?;
+        // The release gives its own jobs their new triggers.
+        effects.retain(|effect| !draft.row.steps.contains_key(&effect.subject.name));
+        let mut warnings = scheduler::disruption::warnings(&effects);
         for FileVersion { kind, name, .. } in before.map(|row| files.replaced_rotations(row)).unwrap_or_default() {
             release::add_change(&mut draft.row.current, &format!("replace rotated {kind} {name}"));
             warnings.push(format!(

@@ -115,3 +115,23 @@ async fn the_keys_of_a_service_are_safe_from_clients_and_go_after_it() {
     sweep(context, &unused).await.unwrap();
     assert_eq!(count().await, 0);
 }
+
+#[tokio::test]
+async fn the_removal_of_a_stack_harms_only_the_jobs_that_stay() {
+    let bench = Bench::start().await;
+    let job = |name: &str, schedule| ServiceSpec {
+        mode: Schedule::MODE,
+        schedule: Some(schedule),
+        ..ServiceSpec::new(name, "a:1")
+    };
+    let in_shop = |spec| ServiceSpec { labels: [(STACK_LABEL.to_owned(), "shop".to_owned())].into(), ..spec };
+    let first = Schedule { cron: vec!["0 0 29 2 *".to_owned()], ..Schedule::default() };
+    let after = Schedule { after: vec!["first".to_owned()], ..Schedule::default() };
+    for spec in [in_shop(job("first", first)), in_shop(job("inner", after.clone())), job("outer", after)] {
+        bench.call(create(spec)).await.unwrap();
+    }
+    let remove = |dry_run| request::StackRemove { name: "shop".to_owned(), dry_run, progress: false };
+    let effects = bench.call(remove(true)).await.unwrap().effects;
+    assert!(effects.len() == 1 && effects[0].is_harm() && effects[0].subject.name == "outer", "{effects:?}");
+    assert_eq!(bench.call(remove(false)).await.unwrap().warnings, [effects[0].text.as_str()]);
+}

@@ -191,3 +191,17 @@ fn the_removal_of_a_node_that_is_down_names_the_volume_of_a_global_service() {
     let texts = harms(case.core(case.home).volume_losses(&other, BTreeSet::new(), &BTreeMap::new(), &BTreeSet::new()));
     assert!(texts.concat().contains("volume spool has its only data"), "{texts:?}");
 }
+
+#[test]
+fn an_update_does_harm_only_if_it_drops_a_volume_that_stays_protected() {
+    let case = Case::new();
+    let kinds = |spec: ServiceSpec| -> Vec<EffectKind> {
+        let effects = case.core(case.home).change_effects(&spec.accept().unwrap(), None);
+        effects.iter().map(|effect| effect.kind).collect()
+    };
+    assert_eq!(kinds(with_standby()), []);
+    let mut renamed = with_standby();
+    "dta".clone_into(&mut renamed.template.container.mounts[0].source);
+    assert_eq!(kinds(renamed.clone()), [EffectKind::Outage]);
+    assert_eq!(kinds(ServiceSpec { standby: None, ..renamed }), [EffectKind::Warning]);
+}
