@@ -2,9 +2,12 @@
 //! the expansion of aliases are limited.
 
 use crate::{Error, Node, Place, Value, scalar};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
 use granit_parser::{ErrorKind, Event, Marker, Parser, ScalarStyle, ScanError, StrInput, Tag};
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::Arc;
 
 /// Maximum size of a text.
@@ -17,8 +20,8 @@ const DEPTH_MAX: usize = 64;
 /// Maximum memory that the values of one text may take. Without a limit, a few lines of aliases can
 /// expand to billions of values.
 const TREE_BYTES_MAX: usize = 64 << 20;
-/// Maximum number of spaces that [`parse`] inserts to accept text that go-yaml allows but YAML 1.2
-/// does not (see [`missing_space`]). The text is parsed again after each one.
+/// Maximum number of edits that [`parse`] makes to accept text that go-yaml allows but YAML 1.2
+/// does not (see [`repair`]). The text is parsed again after each one.
 const REPAIRS_MAX: usize = 64;
 
 /// Parses every document in `text`. `file` is the name that positions show.
@@ -41,24 +44,47 @@ pub fn parse(file: &str, text: &str) -> Result<Vec<Node>, Error> {
             Err(Failure::Invalid(error)) => return Err(error),
             Err(Failure::Syntax(error)) => error,
         };
-        match missing_space(&text, &error).filter(|_| repairs < REPAIRS_MAX) {
-            Some(offset) => text.to_mut().insert(offset, ' '),
+        match repair(&text, &error).filter(|_| repairs < REPAIRS_MAX) {
+            Some((range, replacement)) => text.to_mut().replace_range(range, replacement),
             None => return Err(Error { place: place(&file, error.marker()), reason: error.info() }),
         }
         repairs += 1;
     }
 }
 
-/// Returns the byte offset at which a space would mend `error`. go-yaml accepts two forms for which
-/// YAML 1.2 needs a space: a comment right after a quote or bracket, and `*alias:` as a key.
-fn missing_space(text: &str, error: &ScanError) -> Option<usize> {
+/// Returns the bytes whose replacement mends `error`. Unlike YAML 1.2, go-yaml accepts `*alias:` as
+/// a key, a lone `-` in brackets, the escape `\'`, and a comment directly after punctuation.
+fn repair(text: &str, error: &ScanError) -> Option<(Range<usize>, &'static str)> {
     let (offset, _) = text.char_indices().nth(error.marker().index())?;
-    let word = text[offset..].split(char::is_whitespace).next()?;
-    match error.kind() {
-        ErrorKind::UnknownAnchor if word.starts_with('*') => Some(offset + word.strip_suffix(':')?.len()),
-        _ if word.starts_with('#') && text[..offset].ends_with(['"', '\'', ']', '}']) => Some(offset),
-        _ => None,
+    let (before, rest) = text.split_at(offset);
+    let word = rest.split(char::is_whitespace).next()?;
+    let (skipped, length, replacement) = match error.kind() {
+        ErrorKind::UnknownAnchor if word.starts_with('*') => (word.strip_suffix(':')?.len(), 0, " "),
+        ErrorKind::PlainScalarStartsWithDashFlowIndicator if word.starts_with('-') => (0, 1, "'-'"),
+        ErrorKind::UnknownQuotedScalarEscape => (escaped_apostrophe(rest)?, 1, ""),
+        _ if word.starts_with('#') && before.ends_with(['"', '\'', '[', ']', '{', '}', ',']) => (0, 0, " "),
+        _ => return None,
+    };
+    let start = offset + skipped;
+    Some((start..start + length, replacement))
+}
+
+/// Returns the offset of the first `\'` in the double-quoted scalar at the start of `text`.
+fn escaped_apostrophe(text: &str) -> Option<usize> {
+    let mut bytes = text.bytes().enumerate().skip(1);
+    loop {
+        let (offset, _) = bytes.find(|(_, byte)| b"\"\\".contains(byte)).filter(|(_, byte)| *byte != b'"')?;
+        if bytes.next()?.1 == b'\'' {
+            return Some(offset);
+        }
     }
+}
+
+/// Decodes a scalar with the tag `!!binary`.
+fn binary(text: &str, place: &Place) -> Result<Value, Failure> {
+    let bytes = BASE64.decode(text.split_whitespace().collect::<String>()).ok();
+    let decoded = bytes.and_then(|bytes| String::from_utf8(bytes).ok());
+    decoded.map(Value::Text).ok_or_else(|| invalid(place, "!!binary needs UTF-8 text in base64"))
 }
 
 fn place(file: &Arc<str>, marker: &Marker) -> Place {
@@ -108,7 +134,9 @@ impl<'a> Reader<'a> {
             return Ok(node);
         }
         self.charge(event.scalar().map_or(0, |(text, _)| text.len()), &place, depth)?;
+        let is_binary = |tag: &Tag| tag.suffix_in_namespace("tag:yaml.org,2002:").is_some_and(|name| name == "binary");
         let value = match (&event, event.scalar()) {
+            (_, Some((text, _))) if event.tag().is_some_and(is_binary) => binary(text, &place)?,
             (_, Some((text, ScalarStyle::Plain { .. }))) if event.tag().and_then(Tag::core_suffix) != Some("str") => {
                 scalar::resolve(text)
             }

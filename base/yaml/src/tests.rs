@@ -21,6 +21,16 @@ fn forms_that_go_yaml_accepts_beyond_the_standard_are_read() {
     assert_eq!(read("a:\n  b: \"x\n  y\"\n"), json!({"a": {"b": "x y"}}));
     assert_eq!(read("ä: \"x\"#one\nb: [c]#two\n"), json!({"ä": "x", "b": ["c"]}));
     assert_eq!(read("&key a: b\nc:\n  *key: d\ne: *key\n"), json!({"a": "b", "c": {"a": "d"}, "e": "a"}));
+    assert_eq!(read("[ä, -, {b: -}, [-]]"), json!(["ä", "-", {"b": "-"}, ["-"]]));
+    assert_eq!(read("[#one\n a,#two\n b]"), json!(["a", "b"]));
+    assert_eq!(read(r#"['\', "\\' \"\'ä\'"]"#), json!(["\\", "\\' \"'ä'"]));
+    assert!(parse("f", r#"["\q", "\'"]"#).is_err());
+}
+
+#[test]
+fn binary_scalars_are_decoded() {
+    assert_eq!(read("a: !!binary aGk=\nb: !!binary |\n  aGVs\n  bG8=\n"), json!({"a": "hi", "b": "hello"}));
+    assert_eq!(parse("f", "!!binary /w==").unwrap_err().reason, "!!binary needs UTF-8 text in base64");
 }
 
 #[test]
