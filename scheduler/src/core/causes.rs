@@ -22,8 +22,10 @@ const ERROR_WORDS: [&str; 5] = ["fatal", "panic", "error", "exception", "emerg"]
 /// A replica is in a crash loop once its restart delay has grown to this. The delay doubles, so the
 /// replica has then crashed for about as long.
 const LOOP_DELAY_MS: Ms = 30_000;
-/// The least number of crashes in a loop, for a restart policy that begins with a long delay.
+/// The least number of crashes in a loop, for a restart delay that begins long or never grows.
 const LOOP_CRASHES_MIN: u32 = 3;
+/// The crash of an instance that has run this long is no part of a loop.
+const LOOP_RUN_MS: Ms = 60_000;
 /// Crashes are no loop for this long after a start in the stack, because a program may exit until
 /// its database is up.
 const LOOP_GRACE_MS: Ms = 20_000;
@@ -151,7 +153,7 @@ impl Core {
             let cause = failures.entry(text).or_insert(first);
             cause.count += count;
             cause.hopeless |= hopeless;
-            cause.crash_loop |= keeps_crashing(known, last) && last.created_ms >= *grace_until;
+            cause.crash_loop |= self.keeps_crashing(known, last, |row| row.created_ms >= *grace_until);
             if cause.node.is_none() || age_ms < cause.age_ms {
                 (cause.node, cause.age_ms) = (Some(node), age_ms);
                 cause.last_log.clone_from(&last.last_log);
@@ -160,6 +162,31 @@ impl Core {
         let mut failures: Vec<Cause> = failures.into_values().collect();
         failures.sort_by_key(|cause| cause.age_ms);
         unplaced.into_iter().chain(failures).collect()
+    }
+
+    /// Returns true if the exit of `last` shows a crash loop. Only the instances that `counts`
+    /// accepts are evidence. A spec with its own limit of attempts or of time has no loop.
+    fn keeps_crashing(&self, known: &Known, last: &InstanceRow, counts: impl Fn(&InstanceRow) -> bool) -> bool {
+        let spec = &known.service.spec;
+        let policy = spec.restart_policy();
+        let Next::After { wait_ms, attempt } = after_end(&policy, last) else { return false };
+        if policy.max_attempts != 0 || spec.update_deadline_ms.is_some() || last.exit_code.is_none() {
+            return false;
+        }
+        if wait_ms >= LOOP_DELAY_MS && attempt >= LOOP_CRASHES_MIN {
+            return counts(last);
+        }
+        // The delay never grows if it is zero, or if the program runs for a while each time.
+        let is_crash = |row: &InstanceRow| {
+            row.phase == Phase::Failed
+                && row.exit_code.is_some()
+                && row.ran_ms < LOOP_RUN_MS
+                && matches!(after_end(&policy, row), Next::After { wait_ms, .. } if wait_ms <= policy.delay_ms)
+                && counts(row)
+        };
+        let alike =
+            self.instances_of(&known.row.id).filter(|row| row.slot == last.slot && row.revision == last.revision);
+        is_crash(last) && alike.filter(|row| is_crash(row)).count() >= LOOP_CRASHES_MIN as usize
     }
 
     /// Returns the last time at which the service or its stack changed, another service of the
@@ -253,16 +280,6 @@ impl Core {
         };
         self.nodes().filter(is_choice).any(fits)
     }
-}
-
-/// Returns true if the exit of `last` has raised the restart delay to that of a crash loop. A spec
-/// with its own limit of attempts or of time has no loop.
-fn keeps_crashing(known: &Known, last: &InstanceRow) -> bool {
-    let spec = &known.service.spec;
-    let policy = spec.restart_policy();
-    let Next::After { wait_ms, attempt } = after_end(&policy, last) else { return false };
-    let has_own_limit = policy.max_attempts != 0 || spec.update_deadline_ms.is_some();
-    !has_own_limit && last.exit_code.is_some() && wait_ms >= LOOP_DELAY_MS && attempt >= LOOP_CRASHES_MIN
 }
 
 /// Returns the last of a program's `lines` that is not blank. An error before that line is put in

@@ -194,9 +194,10 @@ impl Sim {
                 }
                 self.running.insert((n, id.clone()), image.clone());
                 self.starts += 1;
-                for (word, code) in [("crash", 1), ("job", 0)] {
+                for (word, code, run_ms) in [("crash", 1, CONTAINER_MS), ("job", 0, CONTAINER_MS), ("dying", 1, 12_000)]
+                {
                     if image.contains(word) {
-                        self.at(now + CONTAINER_MS, Due::Ended(n, id.clone(), Some(code)));
+                        self.at(now + run_ms, Due::Ended(n, id.clone(), Some(code)));
                     }
                 }
                 let health = if image.contains("unready") { HealthStatus::Starting } else { HealthStatus::None };

@@ -138,6 +138,21 @@ fn a_crash_loop_counts_all_crashes_and_begins_after_the_starts_of_its_stack() {
 }
 
 #[test]
+fn crashes_are_a_loop_even_if_their_restart_delay_never_grows() {
+    let is_loop = |sim: &Sim| sim.cores[0].as_ref().unwrap().causes("web", sim.now).iter().any(|it| it.crash_loop);
+    for (image, delay_ms) in [("crash:1", 0), ("unready-dying:1", 1_000)] {
+        let mut sim = Sim::new(1, 1);
+        let mut web = spec(image, 1);
+        web.template.restart.delay_ms = delay_ms;
+        sim.put_service(web, 1, None);
+        sim.run(19_000);
+        assert!(!is_loop(&sim), "{image}");
+        sim.run(70_000);
+        assert!(is_loop(&sim), "{image}");
+    }
+}
+
+#[test]
 fn the_excerpt_of_a_log_has_the_error_before_a_shutdown() {
     let excerpt = |text: &str| crate::core::causes::log_excerpt(&Vec::from_iter(text.lines().map(str::to_owned)));
     assert_eq!(excerpt("up\nFATAL: no key\nHINT: add it\nshut down\n \n").unwrap(), "FATAL: no key … shut down");
