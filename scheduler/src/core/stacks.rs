@@ -56,10 +56,20 @@ impl Core {
     }
 
     pub(super) fn stack_changed(&mut self, name: String, row: Option<Box<StackRow>>) {
-        match row {
-            Some(row) => self.stacks.insert(name, *row),
-            None => self.stacks.remove(&name),
-        };
+        let before = self.stacks.remove(&name);
+        let Some(row) = row else { return };
+        // While its table is behind, a node takes steps only for an operator's command. A step then
+        // shows that a job is wanted, even if it leaves the job's row unchanged.
+        if self.startup.is_behind && row.driver == self.me {
+            let earlier = before.filter(|it| it.current.id == row.current.id).map(|it| it.steps).unwrap_or_default();
+            for (service, step) in row.steps.iter().filter(|(_, step)| step.generation.is_some()) {
+                if !step.is_skipped && earlier.get(service).is_none_or(|it| it.generation.is_none()) {
+                    self.row_written(service);
+                    self.touch(service);
+                }
+            }
+        }
+        self.stacks.insert(name, *row);
     }
 
     fn job_standing(&self, known: &Known, now: Ms) -> Standing {
@@ -72,13 +82,19 @@ impl Core {
         if job.completed == job.total {
             return standing(Stage::Ready, progress);
         }
-        let runs = |row: &InstanceRow| row.revision == known.service.revision && row.phase == Phase::Running;
-        let has_started = job.completed > 0 || self.instances_of(&known.row.id).any(runs);
-        let stage = if has_started { Stage::Started } else { Stage::Pending };
+        let runs = |row: &InstanceRow| {
+            row.revision == known.service.revision
+                && row.phase == Phase::Running
+                && self.standing_of(&known.service, row) != NodeEffect::Lost
+        };
+        let is_running = self.instances_of(&known.row.id).any(runs);
+        let is_held = !is_running && self.waits_for_table(known);
+        let stage = if is_running || (job.completed > 0 && !is_held) { Stage::Started } else { Stage::Pending };
         match self.troubled(known, stage, now) {
             Some(trouble) if job.failed > 0 => standing(Stage::Failed, trouble.detail),
             None if job.failed > 0 => standing(Stage::Failed, format!("{progress}, {} failed", job.failed)),
             Some(trouble) => trouble,
+            None if is_held => standing(stage, format!("{progress}; waits until this node reaches another member")),
             // A job may take any time while none of its tasks fails.
             None => standing(stage, progress),
         }

@@ -2,6 +2,8 @@
 
 use super::*;
 use crate::core::startup::ALONE_WAIT_MS;
+use crate::release::Stage;
+use service::stack::{ReleaseStep, StackRelease, StackRow};
 
 /// Restarts node 0 of two without its containers, and stops the process of the other. The disk has
 /// the row `service`, and copies of the other's rows.
@@ -99,4 +101,30 @@ fn a_replica_that_is_not_placed_or_not_started_names_its_wait() {
     sim.broadcast(|_| Event::Container { id: instance.clone(), seen: Observed::Starting });
     sim.run(1);
     assert!(explanation(&sim).ends_with("is being started"), "{}", explanation(&sim));
+}
+
+#[test]
+fn a_job_that_ran_on_a_lost_node_blocks_no_deploy_and_starts_with_its_step() {
+    let mut sim = Sim::new(2, 1);
+    let paused = NodePolicy { v: 1, availability: Availability::Pause, ..NodePolicy::default() };
+    sim.broadcast(|_| Event::Policy(id(0), Some(paused.clone())));
+    let mode = Mode::ReplicatedJob { completions: 1, max_concurrent: 1 };
+    sim.put_service(ServiceSpec { mode, ..spec("a:1", 0) }, 1, None);
+    sim.run(10_000);
+    assert_eq!(sim.on_node(1), 1);
+    let row = sim.cores[0].as_ref().unwrap().service("web").unwrap().0.clone();
+    start_alone(&mut sim, row);
+    sim.run(ALONE_WAIT_MS + 5_000);
+    sim.broadcast(|_| Event::Path(id(1), Path::Silent));
+    sim.run(600_000);
+    sim.broadcast(|_| Event::Tick);
+    sim.run(1);
+
+    let mut stack = StackRow::new("shop", StackRelease::default(), id(0));
+    stack.steps.insert("web".to_owned(), ReleaseStep { generation: Some(1), ..ReleaseStep::default() });
+    let standings = sim.cores[0].as_ref().unwrap().standings(&stack, sim.now);
+    assert_eq!((standings["web"].stage, sim.on_node(0)), (Stage::Pending, 0));
+    sim.broadcast(|_| Event::Stack("shop".to_owned(), Some(Box::new(stack.clone()))));
+    sim.run(60_000);
+    assert_eq!(sim.on_node(0), 1);
 }
