@@ -133,7 +133,7 @@ fn a_worker_refuses_requests_for_which_it_lacks_the_rows() {
 }
 
 #[test]
-fn a_deploy_reports_each_step_before_a_later_one_fails() {
+fn a_deploy_reports_each_step_and_takes_none_if_one_is_refused() {
     let bench = Bench::start();
     let spec = |name| service::ServiceSpec::new(name, "a:1");
     bench.client.call(&request::ServiceCreate { dry_run: false, resolve: Some(false), body: spec("taken") }).unwrap();
@@ -157,8 +157,8 @@ fn a_deploy_reports_each_step_before_a_later_one_fails() {
     let (reported, result) = deploy(&["app"]);
     assert_eq!((reported, result.unwrap().steps.len()), (vec!["create    app".to_owned()], 1));
     let (reported, result) = deploy(&["app", "db", "taken"]);
-    assert_eq!(reported, ["unchanged app", "create    db"]);
-    assert_eq!(result.unwrap_err().status(), Some(409));
+    assert_eq!((reported.len(), result.unwrap_err().status()), (0, Some(409)));
+    assert_eq!(deploy(&["app", "db"]).0, ["unchanged app", "create    db"]);
 }
 
 #[test]

@@ -32,6 +32,7 @@ use client::view::{FileView, ServiceView, StackAction, StackChange, StackStep};
 use client::{Problem, ProblemKind};
 use networks::Unused;
 use plan::{Image, Step};
+use scheduler::core::Core;
 use service::{FileKind, STACK_LABEL, ServiceRow, ServiceSpec};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -50,7 +51,8 @@ impl Operation for StackDeploy {
         check_owner(call, &self.name, deployed.iter().map(|row| row.spec.name.as_str()))?;
         confine::admit_stack(context, call, (&self.name, &mut self.body), &deployed).await?;
         check_ports(context, &self.name, &self.body.services).await?;
-        for spec in &self.body.services {
+        for (index, spec) in self.body.services.iter().enumerate() {
+            plan::check_ports(std::slice::from_ref(spec), &self.body.services[..index])?;
             super::templates::check_service(context, spec, &self.body.files).await?;
         }
         let mut warnings = networks::prepare(context, &mut self).await?;
@@ -162,7 +164,8 @@ async fn check_ports(context: &Context, stack: &str, specs: &[ServiceSpec]) -> R
     let specs = specs.to_vec();
     context
         .query(move |core, _| {
-            plan::check_ports(&specs, core.services().map(|(row, _)| row).filter(|row| !is_in(row, &name)))
+            let outside = core.services().map(|(row, _)| row).filter(|row| !is_in(row, &name));
+            plan::check_ports(&specs, outside.map(|row| &row.spec))
         })
         .await?
 }
@@ -211,16 +214,24 @@ fn may_release(call: &Call, stack: &str) -> bool {
     service::check_name(stack).is_ok() && call.rights.allows(ProjectRole::Developer, stack)
 }
 
-/// Tries `steps` without changing anything, so that a migration does not run for a release whose
-/// later steps will be refused. Returns their warnings.
+/// Tries `steps` without changing anything, so that no secret changes and no migration runs for a
+/// release whose later steps will be refused. Returns their warnings.
 async fn rehearse(context: &Arc<Context>, call: &Call, steps: &[Step]) -> Result<Vec<String>, Problem> {
     let mut warnings = Vec::new();
-    for step in steps.iter().filter(|step| matches!(step, Step::Create(_) | Step::Update(..))) {
-        match Box::pin(write(context, call, step.clone(), true)).await {
-            Ok(view) => warnings.extend(view.into_iter().flat_map(|view| view.warnings)),
-            // An earlier step may free the port or the address.
-            Err(problem) if problem.kind == ProblemKind::Conflict && matches!(step, Step::Update(..)) => {}
-            Err(problem) => return Err(Problem { detail: format!("{}: {problem}", step.name()), ..problem }),
+    for (index, step) in steps.iter().enumerate() {
+        let problem = match Box::pin(write(context, call, step.clone(), true)).await {
+            Ok(view) => {
+                warnings.extend(view.into_iter().flat_map(|view| view.warnings));
+                continue;
+            }
+            Err(problem) => problem,
+        };
+        let earlier = steps[..index].to_vec();
+        let is_freed = move |core: &Core, _| {
+            earlier.iter().any(|it| core.service(it.name()).is_some_and(|(row, _)| it.may_free(&row.spec)))
+        };
+        if problem.kind != ProblemKind::Conflict || !context.query(is_freed).await? {
+            return Err(Problem { detail: format!("{}: {problem}", step.name()), ..problem });
         }
     }
     Ok(warnings)
@@ -250,7 +261,8 @@ async fn write(context: &Arc<Context>, call: &Call, step: Step, dry_run: bool) -
         Step::Create(spec) => ServiceCreate { dry_run, resolve, body: *spec }.apply(context, call).await.map(Some),
         Step::Update(spec, generation) => {
             let name = spec.name.clone();
-            let request = ServiceUpdate { name, generation: Some(generation), dry_run, resolve, body: *spec };
+            let generation = (!dry_run).then_some(generation);
+            let request = ServiceUpdate { name, generation, dry_run, resolve, body: *spec };
             request.apply(context, call).await.map(Some)
         }
         Step::Remove(name) if !dry_run => ServiceRemove { name }.apply(context, call).await.map(|_| None),

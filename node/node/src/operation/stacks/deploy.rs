@@ -145,8 +145,10 @@ impl Checked {
     ) -> Result<Stored, Problem> {
         let mut row = self.draft.row.clone();
         self.files.store_values(context).await?;
+        let rehearsed = rehearse(context, call, &self.without_new_networks()).await?;
+        // A release without stages gets these warnings from its steps.
         if row.current.staged {
-            warnings.extend(rehearse(context, call, &self.without_new_networks()).await?);
+            warnings.extend(rehearsed);
         }
         // This report also fails if the caller has disconnected during the checks.
         record(call, change, None, warnings).await?;

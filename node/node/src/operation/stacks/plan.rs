@@ -32,6 +32,14 @@ impl Step {
             Self::Remove(_) => StackAction::Remove,
         }
     }
+
+    /// Returns true if the step may free a port or an address of the `deployed` service.
+    pub(super) fn may_free(&self, deployed: &ServiceSpec) -> bool {
+        let Self::Update(spec, _) = self else { return false };
+        spec.ports != deployed.ports
+            || spec.template.overlays != deployed.template.overlays
+            || spec.mode != deployed.mode
+    }
 }
 
 /// Returns the step that leads from the `deployed` service to `spec`. The counter of forced updates
@@ -99,13 +107,13 @@ fn keep_order<T: Clone + PartialEq>(new: &mut [T], deployed: &[T]) {
     }
 }
 
-/// Fails if one of the services outside the stack publishes a port of `specs`.
+/// Fails if one of the `others` publishes a port of `specs`.
 pub(super) fn check_ports<'a>(
     specs: &[ServiceSpec],
-    outside: impl IntoIterator<Item = &'a ServiceRow>,
+    others: impl IntoIterator<Item = &'a ServiceSpec>,
 ) -> Result<(), Problem> {
     let wanted: Vec<HostPort> = specs.iter().flat_map(fixed_ports).collect();
-    for ServiceRow { spec: other, .. } in outside {
+    for other in others {
         if let Some(port) = fixed_ports(other).find(|port| wanted.iter().any(|own| own.overlaps(port))) {
             return Err(Problem::conflict(format!("port {port} is published by service {}", other.name)));
         }
@@ -187,7 +195,7 @@ mod tests {
 
     #[test]
     fn a_port_of_another_service_is_a_conflict() {
-        let outside = [deployed(&publishing("other", 8080))];
+        let outside = [publishing("other", 8080)];
         assert!(check_ports(&[publishing("web", 8081), publishing("any", 0)], &outside).is_ok());
         let problem = check_ports(&[publishing("web", 8080)], &outside).unwrap_err();
         assert_eq!(problem.kind, client::ProblemKind::Conflict);

@@ -247,15 +247,33 @@ async fn a_removed_stack_returns_with_the_rotated_value_and_its_rollback_keeps_t
 async fn a_refused_release_stores_no_quota_secret_or_network() {
     let bench = Bench::start().await;
     bench.call(create(spec("a:1", 0))).await.unwrap();
-    let more = json!({
-        "on_failure": "rollback", "quota": {"replicas": 5}, "networks": [{"name": "shop_back"}],
-        "files": [{"kind": "secret", "name": "shop_key", "data": "YQ=="}],
-    });
-    assert_eq!(bench.call(deploy(&[("web", "a:1", 0)], more)).await.unwrap_err().kind, ProblemKind::Conflict);
-    assert!(bench.call(request::QuotaList).await.unwrap().is_empty());
-    for table in [Table::SECRET, Table::NETWORK] {
-        assert!(bench.context.mesh.rows(table).await.unwrap().iter().all(|row| !row.key.id.contains("shop_")));
+    for on_failure in ["rollback", "stop"] {
+        let more = json!({
+            "on_failure": on_failure, "quota": {"replicas": 5}, "networks": [{"name": "shop_back"}],
+            "files": [{"kind": "secret", "name": "shop_key", "data": "YQ=="}],
+        });
+        assert_eq!(bench.call(deploy(&[("web", "a:1", 0)], more)).await.unwrap_err().kind, ProblemKind::Conflict);
+        assert!(bench.call(request::QuotaList).await.unwrap().is_empty());
+        for table in [Table::SECRET, Table::NETWORK] {
+            assert!(bench.context.mesh.rows(table).await.unwrap().iter().all(|row| !row.key.id.contains("shop_")));
+        }
     }
+}
+
+#[tokio::test]
+async fn a_deploy_may_pass_a_port_to_a_later_service_but_not_publish_it_twice() {
+    let bench = Bench::start().await;
+    let request = |ports: &[(&str, u16)]| {
+        let mut request = deploy(&Vec::from_iter(ports.iter().map(|(name, _)| (*name, "a:1", 0))), json!({}));
+        for (spec, (_, published)) in request.body.services.iter_mut().zip(ports) {
+            spec.ports = vec![from_value(json!({"target": 80, "published": published})).unwrap()];
+        }
+        request
+    };
+    assert_eq!(bench.call(request(&[("a", 8080), ("b", 8080)])).await.unwrap_err().kind, ProblemKind::Conflict);
+    assert_eq!(bench.stack_rows().await, 0);
+    bench.call(request(&[("a", 8080)])).await.unwrap();
+    bench.call(request(&[("a", 8081), ("b", 8080)])).await.unwrap();
 }
 
 #[tokio::test]
