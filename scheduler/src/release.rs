@@ -98,6 +98,8 @@ pub struct Driver {
     failed_since: BTreeMap<String, Ms>,
     /// For each service, the time from which its deadline counts.
     unready_since: BTreeMap<String, Ms>,
+    /// The cause for each service whose step was refused.
+    refusals: BTreeMap<String, String>,
 }
 
 impl Driver {
@@ -107,16 +109,22 @@ impl Driver {
         Self { release: Some(row.current.id.clone()), acts_at: Some(0), ..Self::default() }
     }
 
-    /// Returns true if the driver follows no release.
+    /// Returns true if the driver follows no release, and waits for no repetition.
     #[must_use]
     pub fn is_idle(&self) -> bool {
-        self.release.is_none()
+        self.release.is_none() && self.refused_since.is_none()
     }
 
-    /// Notes that an undone release cannot be applied again now. Returns true if that has lasted
-    /// too long for missing rows to explain it.
+    /// Notes that a release of another side cannot be applied again now. Returns true if that has
+    /// lasted too long for missing rows to explain it.
     pub fn gives_up_repetition(&mut self, now: Ms) -> bool {
         now >= self.refused_since.get_or_insert(now).saturating_add(REPETITION_MS)
+    }
+
+    /// Notes that the step of `service` was refused. The release then fails, but only after the
+    /// steps that do not wait for this one.
+    pub fn refuse(&mut self, service: String, cause: String) {
+        self.refusals.insert(service, cause);
     }
 
     /// Returns the next step, or `None` if the release has to wait.
@@ -137,13 +145,14 @@ impl Driver {
             return None;
         }
         let failures = self.failures(now, &facts.services);
-        next(row, &facts.services, &failures)
+        next(row, &facts.services, &failures, &self.refusals)
     }
 
     fn claim(&mut self, now: Ms, facts: &Facts) -> Option<Action> {
         self.acts_at = None;
         self.failed_since.clear();
         self.unready_since.clear();
+        self.refusals.clear();
         let Some(rank) = facts.rank.filter(|_| !facts.driver_is_alive && facts.majority == Majority::Present) else {
             self.orphaned_since = None;
             return None;
@@ -181,7 +190,12 @@ fn lasted(since: &mut BTreeMap<String, Ms>, name: &str, holds: bool, now: Ms) ->
     now.saturating_sub(*since.entry(name.to_owned()).or_insert(now))
 }
 
-fn next(row: &StackRow, services: &BTreeMap<String, Standing>, failures: &BTreeMap<&str, String>) -> Option<Action> {
+fn next(
+    row: &StackRow,
+    services: &BTreeMap<String, Standing>,
+    failures: &BTreeMap<&str, String>,
+    refusals: &BTreeMap<String, String>,
+) -> Option<Action> {
     if row.prepares {
         return Some(Action::Prepare);
     }
@@ -200,13 +214,17 @@ fn next(row: &StackRow, services: &BTreeMap<String, Standing>, failures: &BTreeM
     let allows = |(name, dependency): (&String, &Dependency)| {
         is_met(*dependency, services.get(name)) || failures.contains_key(name.as_str())
     };
-    let due = waiting().filter(|(_, step)| step.depends_on.iter().all(allows));
+    let due = waiting().filter(|(name, step)| !refusals.contains_key(*name) && step.depends_on.iter().all(allows));
     let due: Vec<String> = due.map(|(name, _)| name.clone()).collect();
-    if waiting().next().is_some() {
-        return (!due.is_empty()).then_some(Action::Apply(due));
+    if !due.is_empty() {
+        return Some(Action::Apply(due));
     }
-    let is_complete =
-        row.steps.keys().all(|name| stage(name) == Some(Stage::Ready) || failures.contains_key(name.as_str()));
+    let is_done = |name: &String| stage(name) == Some(Stage::Ready) || failures.contains_key(name.as_str());
+    if waiting().next().is_some() {
+        let (service, cause) = refusals.first_key_value().filter(|_| services.keys().all(is_done))?;
+        return Some(Action::Fail { service: service.clone(), cause: cause.clone() });
+    }
+    let is_complete = row.steps.keys().all(is_done);
     if row.prunes && is_complete {
         return Some(Action::Prune);
     }

@@ -49,6 +49,19 @@ fn only_a_lasting_failure_of_a_required_service_ends_the_release() {
 }
 
 #[test]
+fn a_refused_step_holds_back_only_its_dependants_and_then_fails_the_release() {
+    let on = |name: &str| json!({"depends_on": {name: {}}});
+    let mut row = stack(json!({"cache": {}, "web": on("cache"), "db": {"generation": 1}, "api": on("db")}));
+    let mut driver = Driver::begin(&row);
+    driver.refuse("cache".into(), "why".into());
+    assert_eq!(driver.decide(0, &row, &facts(&[("db", Stage::Ready)])), Some(Action::Apply(vec!["api".into()])));
+    row.steps.get_mut("api").unwrap().generation = Some(1);
+    let mut decide = |api| driver.decide(0, &row, &facts(&[("db", Stage::Ready), ("api", api)]));
+    assert_eq!(decide(Stage::Started), None);
+    assert_eq!(decide(Stage::Ready), Some(Action::Fail { service: "cache".into(), cause: "why".into() }));
+}
+
+#[test]
 fn a_deadline_ends_the_wait_and_a_canary_has_none() {
     let row = stack(json!({"db": {"generation": 1}}));
     let mut facts = facts(&[("db", Stage::Pending)]);
@@ -301,4 +314,5 @@ fn a_repetition_is_given_up_only_after_its_rows_had_time_to_arrive() {
     let mut driver = Driver::default();
     let verdicts = [0, REPETITION_MS - 1, REPETITION_MS].map(|ms| driver.gives_up_repetition(60_000 + ms));
     assert_eq!(verdicts, [false, false, true]);
+    assert!(!driver.is_idle(), "the node keeps the timer between its attempts");
 }

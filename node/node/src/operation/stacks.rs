@@ -9,7 +9,7 @@ mod deploy;
 mod direct;
 pub(super) mod driver;
 mod files;
-mod merge;
+pub(super) mod merge;
 mod networks;
 mod plan;
 mod release;

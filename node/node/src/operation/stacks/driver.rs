@@ -117,7 +117,7 @@ pub(super) async fn advance(
                 prepare(context, call, stored, change).await?;
                 continue;
             }
-            Action::Apply(names) => apply_all(context, call, stored, &names, change).await?,
+            Action::Apply(names) => apply_all(context, call, driver, stored, &names, change).await?,
             Action::Prune => prune(context, call, stored, change).await?,
             Action::Succeed(remark) => {
                 let remark = if remark.is_empty() { stored.row.current.message.clone() } else { remark };
@@ -189,10 +189,12 @@ async fn store_objects(
     Ok(warnings)
 }
 
-/// Changes the services `names`. If one is refused, stores the failure and returns the refusal.
+/// Changes the services `names`. If one is refused, stores the failure and returns the refusal. A
+/// rotation continues instead, because the old value may be revoked.
 async fn apply_all(
     context: &Arc<Context>,
     call: &Call,
+    driver: &mut Driver,
     stored: &mut Stored,
     names: &[String],
     change: &mut StackChange,
@@ -210,6 +212,10 @@ async fn apply_all(
         let Outcome { action, generation, warnings } = match Box::pin(settle(context, call, &stored.row, spec)).await {
             Ok(outcome) => outcome,
             Err(problem) if problem.kind == ProblemKind::Unavailable => return Err(problem),
+            Err(problem) if stored.row.current.origin == ReleaseOrigin::Rotation => {
+                driver.refuse(name, problem.detail);
+                continue;
+            }
             Err(problem) => {
                 fail(context, &mut stored.row, Some(name.clone()), &problem.detail).await?;
                 stored.save(context).await?;

@@ -14,8 +14,6 @@ use scheduler::core::Core;
 use scheduler::release::Driver;
 use service::stack::{ReleaseState, StackRelease, StackRow};
 use service::{Ms, NodeId};
-use std::sync::Arc;
-use tracing::warn;
 
 /// Returns the stack that a row of the table `conflict` is about, if it is about one.
 pub(super) fn stack_of(conflict: &Row) -> Option<String> {
@@ -27,64 +25,71 @@ fn owner(key: &Key) -> Option<&str> {
 }
 
 /// Resolves the conflicts of `stack`. Returns false if another node has yet to do that.
-pub(super) async fn resolve(
-    context: &Arc<Context>,
-    call: &Call,
-    stack: &str,
-    driver: &mut Driver,
-) -> Result<bool, Problem> {
+pub(super) async fn resolve(context: &Context, call: &Call, stack: &str, driver: &mut Driver) -> Result<bool, Problem> {
     let mut conflicts = context.mesh.conflicts().await?;
     conflicts.retain(|conflict| owner(&conflict.key) == Some(stack));
     for Conflict { id, key, lost, stands: _ } in conflicts {
-        let stored = Stored::read(context, stack).await?;
-        if !is_own_turn(context, stack, stored.as_ref().map(|it| it.row.clone())).await? {
+        if !is_own_turn(context, stack, Stored::read(context, stack).await?.map(|it| it.row)).await? {
             return Ok(false);
         }
-        let lost = lost.body.parse::<StackRow>().ok().filter(|row| row.is_valid(&key.id));
-        if let Some((stored, lost)) = stored.zip(lost) {
-            Box::pin(merge(context, call, stored, &lost, driver)).await?;
+        if let Some(lost) = lost.body.parse::<StackRow>().ok().filter(|row| row.is_valid(&key.id)) {
+            Box::pin(merge(context, &lost, driver)).await?;
         }
         context.mesh.resolve_conflict(&id, Resolve::KeepCurrent, call.actor.clone()).await?;
     }
     Ok(true)
 }
 
-async fn merge(
-    context: &Arc<Context>,
-    call: &Call,
-    mut stored: Stored,
+/// Merges `lost` into the row of its stack, with one write. After an error nothing has changed, and
+/// the caller tries again, because rows of the other side may be in transit.
+pub(in crate::operation) async fn merge(
+    context: &Context,
     lost: &StackRow,
     driver: &mut Driver,
 ) -> Result<(), Problem> {
+    let Some(mut stored) = Stored::read(context, &lost.name).await? else { return Ok(()) };
     let (mut row, was_undone) = stored.row.merged(lost);
     let missed = [row.missed_rotations(lost), row.missed_rotations(&stored.row)].concat();
+    let mut gives_up =
+        |problem: &Problem| problem.kind != ProblemKind::Unavailable && driver.gives_up_repetition(context.clock.now());
     if was_undone && !row.is_running() {
-        let repeated = repetition(context, &row).await;
+        let undone = format!("another side of a partition has undone release {}", row.current.number);
+        let repeated = Box::pin(repetition(context, &row)).await;
         row = match repeated {
-            Err(problem)
-                if problem.kind != ProblemKind::Unavailable && driver.gives_up_repetition(context.clock.now()) =>
-            {
-                failed_repetition(row, &problem.detail, context.clock.unix_ms())
+            Err(problem) if gives_up(&problem) => {
+                let message = format!("{undone}, which cannot be applied again: {problem}");
+                failed_repetition(row, &message, context.clock.unix_ms())
             }
             other => other?,
         };
-        store::fit(&mut row)?;
+    }
+    for file in &missed {
+        let rotated = format!("another side of a partition has rotated {} {}", file.kind, file.name);
+        let current = context.worker.secrets().get(file.kind, &file.name).await?.map(|record| record.version);
+        // The id of a version begins with its time.
+        let in_transit = Problem::not_found(format!("{rotated}, whose record has not arrived"));
+        if current.as_ref().is_some_and(|version| *version < file.version) && !gives_up(&in_transit) {
+            return Err(in_transit);
+        }
+        if current.as_ref() != Some(&file.version) {
+            continue;
+        }
+        let repeated = Box::pin(rotation::added(context, &row, file)).await;
+        row = match repeated {
+            Err(problem) if gives_up(&problem) => {
+                row.add_rotation(file.clone());
+                let message = format!("{rotated}, and services keep the old value: {problem}");
+                failed_repetition(row, &message, context.clock.unix_ms())
+            }
+            other => other?,
+        };
     }
     if row != stored.row {
+        store::fit(&mut row)?;
         stored.row = row;
         stored.save(context).await?;
     }
-    let stack = stored.row.name.as_str();
-    for file in &missed {
-        if context.worker.secrets().get(file.kind, &file.name).await?.is_none_or(|it| it.version != file.version) {
-            continue;
-        }
-        let turn = (&mut *driver, Stored::read(context, stack).await?);
-        if let Err(problem) = rotation::update_stack(context, call, stack, turn, file, false).await {
-            warn!(stack, name = file.name, %problem, "failed to repeat a rotation");
-        }
-    }
-    if was_undone {
+    if was_undone || !missed.is_empty() {
         // Like a node that takes a release over, this one waits for the other side's rows.
         *driver = Driver::default();
     }
@@ -112,8 +117,8 @@ async fn repetition(context: &Context, row: &StackRow) -> Result<StackRow, Probl
     Ok(next)
 }
 
-/// Returns the row in which a failed release says why the current one of `row` stays undone.
-fn failed_repetition(row: StackRow, cause: &str, now: Ms) -> StackRow {
+/// Returns the row in which a failed release follows `row`, and says what the merge could not do.
+fn failed_repetition(row: StackRow, message: &str, now: Ms) -> StackRow {
     let number = row.current.number;
     let current = StackRelease {
         staged: true,
@@ -125,8 +130,7 @@ fn failed_repetition(row: StackRow, cause: &str, now: Ms) -> StackRow {
     };
     let mut next = StackRow::new(&row.name, current, row.driver.clone());
     next.follow(row);
-    let message = format!("another side of a partition has undone release {number}, which cannot be applied again");
-    next.end(ReleaseState::Failed, one_line(&format!("{message}: {cause}"), TEXT_CHARS_MAX), now);
+    next.end(ReleaseState::Failed, one_line(message, TEXT_CHARS_MAX), now);
     next
 }
 

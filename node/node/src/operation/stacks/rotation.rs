@@ -4,7 +4,7 @@
 //! the value becomes a part of it, so that a rotation neither waits for a deploy nor interrupts it.
 
 use super::plan::{self, Step};
-use super::store::{self, Definition, Stored};
+use super::store::{self, Definition};
 use super::{check_owner, may_release, rehearse, release, services, start};
 use crate::operation::context::{Call, Context, Operation};
 use crate::operation::secrets;
@@ -61,8 +61,7 @@ async fn update(
     let file = FileVersion { kind, name: change.file.name.clone(), version: change.file.version.clone() };
     let Updates { updated_services, releases, mut failures, warnings } =
         update_users(context, call, &file, None, dry_run).await?;
-    // A deploy that was checked before this update selects the value that it had found.
-    if !dry_run && context.worker.secrets().get(kind, &file.name).await?.is_none_or(|it| it.version != file.version) {
+    if !dry_run && !is_current(context, &file).await? {
         failures.push(format!("another command has changed {kind} {} at the same moment", file.name));
     }
     Ok(FileChange { updated_services, releases, failures, warnings, ..change })
@@ -103,14 +102,11 @@ pub(super) async fn update_users(
     stacks.retain(|stack| may_release(call, stack) && Some(stack.as_str()) != skipped);
     for stack in stacks {
         for attempt in 1..=ATTEMPTS_MAX {
-            let update = async {
-                let (mut driver, before) = start::turn(context, &stack).await?;
-                update_stack(context, call, &stack, (&mut *driver, before), file, dry_run).await
-            };
-            match Box::pin(update).await {
+            match Box::pin(update_stack(context, call, &stack, file, dry_run)).await {
                 Err(problem) if problem.kind == ProblemKind::Conflict && attempt < ATTEMPTS_MAX => continue,
                 Err(problem) => updates.failures.push(format!("failed to update stack {stack}: {problem}")),
-                Ok(Updates { updated_services, releases, warnings, failures: _ }) => {
+                Ok(Updates { updated_services, releases, warnings, failures }) => {
+                    updates.failures.extend(failures);
                     updates.updated_services.extend(updated_services);
                     updates.releases.extend(releases);
                     updates.warnings.extend(warnings);
@@ -154,26 +150,33 @@ async fn update_service(
     }
 }
 
-/// Stores the release that gives `file` to the services of `stack`, which the caller has locked.
-pub(super) async fn update_stack(
+/// Returns true if `file` is the current version of its secret or config.
+pub(super) async fn is_current(context: &Context, file: &FileVersion) -> Result<bool, Problem> {
+    Ok(context.worker.secrets().get(file.kind, &file.name).await?.is_some_and(|it| it.version == file.version))
+}
+
+/// Stores the release that gives `file` to the services of `stack`.
+async fn update_stack(
     context: &Arc<Context>,
     call: &Call,
     stack: &str,
-    (driver, before): (&mut Driver, Option<Stored>),
     file: &FileVersion,
     dry_run: bool,
 ) -> Result<Updates, Problem> {
-    let last = release::concluded(context, before.as_ref().map(|it| &it.row)).await?;
-    let joins = last.as_ref().is_some_and(|row| row.is_running() && row.current.origin != ReleaseOrigin::Direct);
-    let (mut row, mut definition) =
-        release::open(context, stack, last.as_ref(), ReleaseOrigin::Rotation, joins).await?;
-    let deployed = services(context, stack).await?;
-    let (steps, jobs) = include(&mut row, &mut definition, &deployed, file)?;
-    if steps.is_empty() && row.rotations.iter().any(|known| known.file == *file) {
+    let (mut driver, before) = start::turn(context, stack).await?;
+    if !dry_run && !is_current(context, file).await? {
         return Ok(Updates::default());
     }
-    // A rotation that reaches only jobs is a release too, so that the next deploy skips them.
-    if steps.is_empty() && jobs.is_empty() {
+    let planned = Planned::new(context, stack, before.as_ref().map(|it| &it.row), file).await?;
+    let Planned { row, steps, jobs, definition: _ } = &planned;
+    if steps.is_empty() && row.rotations.iter().any(|known| known.file == *file) {
+        // The running release may have taken the value by itself, and still be rolling it out.
+        let has_joined = !dry_run && before.is_some_and(|it| it.row.current.id == row.current.id);
+        let is_under_way = has_joined && row.rotated_since(row.current.number).any(|known| known == file);
+        let releases = is_under_way.then(|| (row.name.clone(), row.current.clone())).into_iter().collect();
+        return Ok(Updates { releases, ..Updates::default() });
+    }
+    if planned.is_empty() {
         // No service needs the value now, but a rollback must not bring the earlier one back.
         if let Some(mut stored) = before.filter(|_| !dry_run) {
             stored.row.add_rotation(file.clone());
@@ -184,25 +187,93 @@ pub(super) async fn update_stack(
     }
     check_owner(call, stack, steps.iter().map(Step::name).chain(jobs.iter().map(String::as_str)))?;
     let warning = |job: &String| format!("job {job} does not run again, and gets the new value with its next change");
-    let mut warnings: Vec<String> = jobs.iter().map(warning).collect();
+    let mut updates = Updates { warnings: jobs.iter().map(warning).collect(), ..Updates::default() };
     if dry_run {
-        let updated_services = steps.iter().map(|step| step.name().to_owned()).collect();
-        return Ok(Updates { updated_services, warnings, ..Updates::default() });
+        updates.updated_services = steps.iter().map(|step| step.name().to_owned()).collect();
+        return Ok(updates);
     }
-    warnings.extend(rehearse(context, call, &steps).await?);
-    let me = NodeId::new(context.id());
-    let copy = row.clone();
-    if !context.query(move |core, _| core.has_live_driver(&copy)).await? {
-        row.driver.clone_from(&me);
+    for step in steps {
+        match rehearse(context, call, std::slice::from_ref(step)).await {
+            Ok(warnings) => updates.warnings.extend(warnings),
+            // Another step of the running release may free the port or the address.
+            Err(problem) if problem.kind == ProblemKind::Conflict => {}
+            Err(problem) if problem.kind != ProblemKind::Refused => return Err(problem),
+            Err(problem) if row.current.origin == ReleaseOrigin::Rotation => updates.failures.push(format!(
+                "failed to update service {problem}; the services that wait for it keep the old value too, and the \
+                 others of stack {stack} get the new one"
+            )),
+            Err(problem) => {
+                let number = row.current.number;
+                return Err(Problem::refused(format!(
+                    "{problem}; that would fail release {number}, so wait for its end"
+                )));
+            }
+        }
     }
-    row.restart_steps();
-    row.add_rotation(file.clone());
-    release::amend(context, &mut row, &definition, &format!("rotate {} {}", file.kind, file.name)).await?;
+    let row = planned.finish(context, file).await?;
     let row = start::begin(context, call, row, before.as_ref()).await?.row;
-    if row.driver == me {
+    if row.driver == NodeId::new(context.id()) {
         *driver = Driver::begin(&row);
     }
-    Ok(Updates { releases: BTreeMap::from([(row.name, row.current)]), warnings, ..Updates::default() })
+    updates.releases.insert(row.name, row.current);
+    Ok(updates)
+}
+
+/// Returns `row` with a release that gives `file` to its services. The caller stores the row.
+pub(super) async fn added(context: &Context, row: &StackRow, file: &FileVersion) -> Result<StackRow, Problem> {
+    let planned = Planned::new(context, &row.name, Some(row), file).await?;
+    if !planned.is_empty() {
+        return planned.finish(context, file).await;
+    }
+    let mut row = row.clone();
+    row.add_rotation(file.clone());
+    store::fit(&mut row)?;
+    Ok(row)
+}
+
+/// The running release of a stack, or a new one, with the steps that give a value to its services.
+struct Planned {
+    row: StackRow,
+    definition: Definition,
+    steps: Vec<Step>,
+    /// The jobs that use the value, but do not run again.
+    jobs: Vec<String>,
+}
+
+impl Planned {
+    async fn new(
+        context: &Context,
+        stack: &str,
+        before: Option<&StackRow>,
+        file: &FileVersion,
+    ) -> Result<Self, Problem> {
+        let last = release::concluded(context, before).await?;
+        let joins = last.as_ref().is_some_and(|row| row.is_running() && row.current.origin != ReleaseOrigin::Direct);
+        let (mut row, mut definition) =
+            release::open(context, stack, last.as_ref(), ReleaseOrigin::Rotation, joins).await?;
+        let deployed = services(context, stack).await?;
+        let (steps, jobs) = include(&mut row, &mut definition, &deployed, file)?;
+        Ok(Self { row, definition, steps, jobs })
+    }
+
+    /// Returns true if the value needs no release. One that reaches only jobs does, so that the
+    /// next deploy skips them. So does one that the running release has yet to select.
+    fn is_empty(&self) -> bool {
+        self.steps.is_empty() && self.jobs.is_empty() && !self.row.prepares
+    }
+
+    /// Stores the definition, and returns the row that refers to it.
+    async fn finish(self, context: &Context, file: &FileVersion) -> Result<StackRow, Problem> {
+        let Self { mut row, definition, .. } = self;
+        let copy = row.clone();
+        if !context.query(move |core, _| core.has_live_driver(&copy)).await? {
+            row.driver = NodeId::new(context.id());
+        }
+        row.restart_steps();
+        row.add_rotation(file.clone());
+        release::amend(context, &mut row, &definition, &format!("rotate {} {}", file.kind, file.name)).await?;
+        Ok(row)
+    }
 }
 
 /// Adds `file` to the release in `row` and to its `definition`. Returns the steps of the services

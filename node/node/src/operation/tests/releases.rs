@@ -4,9 +4,11 @@ use super::*;
 use crate::operation::context::Call;
 use crate::operation::secrets;
 use crate::operation::stacks::driver::round;
+use crate::operation::stacks::merge::merge;
+use scheduler::release::Driver;
 use serde_json::{from_value, json};
 use service::stack::ReleaseState::Succeeded;
-use service::stack::{RELEASES_MAX, ReleaseState};
+use service::stack::{FileVersion, RELEASES_MAX, ReleaseState, StackRow};
 use service::{FileKind, FileRef};
 
 fn deploy(services: &[(&str, &str, u32)], more: Value) -> request::StackDeploy {
@@ -18,6 +20,11 @@ fn deploy(services: &[(&str, &str, u32)], more: Value) -> request::StackDeploy {
     let body = from_value(body).unwrap();
     let name = "shop".to_owned();
     request::StackDeploy { name, prune: true, dry_run: false, progress: false, body }
+}
+
+fn key_update(data: &str) -> request::SecretUpdate {
+    let body = from_value(json!({"data": data})).unwrap();
+    request::SecretUpdate { name: "key".into(), generation: None, dry_run: false, body }
 }
 
 impl Bench {
@@ -51,11 +58,16 @@ impl Bench {
         self.call(request::SecretCreate { dry_run: false, body }).await.unwrap();
     }
 
+    /// Stores a value of the secret `key` as `secret update` does, before that reaches the stacks.
+    async fn begin_rotation(&self, data: &str) -> FileVersion {
+        let call = Call::of_controller("test");
+        let change = secrets::update(&self.context, &call, FileKind::Secret, key_update(data), None).await.unwrap();
+        FileVersion { kind: FileKind::Secret, name: "key".into(), version: change.file.version }
+    }
+
     /// Gives the secret `key` a value, and returns its version.
     async fn rotate(&self, data: &str) -> String {
-        let body = from_value(json!({"data": data})).unwrap();
-        let request = request::SecretUpdate { name: "key".into(), generation: None, dry_run: false, body };
-        let change = self.call(request).await.unwrap();
+        let change = self.call(key_update(data)).await.unwrap();
         assert_eq!(change.failures, [""; 0]);
         change.file.version
     }
@@ -501,9 +513,7 @@ async fn a_rotation_fails_if_its_value_is_replaced_meanwhile() {
         secrets::select(&bench.context, &Call::of_controller("releases"), &first).await.unwrap();
         drop(turn);
     };
-    let body = from_value(json!({"data": "Yg=="})).unwrap();
-    let request = request::SecretUpdate { name: "key".into(), generation: None, dry_run: false, body };
-    let (change, ()) = tokio::join!(bench.call(request), overtake);
+    let (change, ()) = tokio::join!(bench.call(key_update("Yg==")), overtake);
     assert_eq!(change.unwrap().failures, ["another command has changed secret key at the same moment"]);
 }
 
@@ -549,4 +559,49 @@ async fn changes_of_single_services_share_a_release_until_one_changes_again() {
         bench.call(request::ServiceRemove { name: name.into() }).await.unwrap();
     }
     assert_eq!(bench.stack_rows().await, 0);
+}
+
+#[tokio::test]
+async fn a_refused_service_keeps_a_new_value_only_from_its_dependants() {
+    let bench = Bench::start().await;
+    bench.create_key().await;
+    let services = [("api", "a:1", 0), ("db", "a:1", 0), ("web", "a:1", 0)];
+    let mut request = deploy(&services, json!({"depends_on": {"web": {"api": {}}}}));
+    for spec in &mut request.body.services {
+        spec.template.files = vec![FileRef::new(FileKind::Secret, "key")];
+    }
+    bench.call(request).await.unwrap();
+    bench.end_releases().await;
+    let old = bench.key_of("db").await;
+    // A newer build may write a placeholder for which this node refuses every change.
+    let mut api = bench.shown("api").await.unwrap();
+    api.spec.template.container.env = vec!["A={{.Unknown}}".to_owned()];
+    bench.context.mesh.put(Key::global(Table::SERVICE, "api"), RowBody::json(&api).unwrap()).await.unwrap();
+    bench.context.handle.barrier.pass().await;
+    let change = bench.call(key_update("Yg==")).await.unwrap();
+    assert!(matches!(&change.failures[..], [text] if text.contains("service api")), "{:?}", change.failures);
+    bench.end_releases().await;
+    assert_eq!(bench.key_of("db").await, change.file.version);
+    assert_eq!([bench.key_of("api").await, bench.key_of("web").await], [old.as_str(); 2]);
+    assert_eq!(bench.release_states().await, [Succeeded, ReleaseState::Failed]);
+}
+
+#[tokio::test]
+async fn a_merge_repeats_a_rotation_once_its_rows_have_arrived() {
+    let bench = Bench::start().await;
+    bench.create_key().await;
+    bench.call(with_key("a:1", json!({}))).await.unwrap();
+    bench.end_releases().await;
+    let mesh = &bench.context.mesh;
+    let mut lost: StackRow = mesh.get(Key::global(Table::STACK, "shop")).await.unwrap().unwrap().body.parse().unwrap();
+    let file = bench.begin_rotation("Yg==").await;
+    lost.add_rotation(file.clone());
+    let piece = mesh.rows_with(Table::STACK, "shop/", true).await.unwrap().remove(0);
+    mesh.delete(piece.key.clone(), None).await.unwrap();
+    let mut driver = Driver::default();
+    assert!(merge(&bench.context, &lost, &mut driver).await.is_err());
+    mesh.put(piece.key, piece.body).await.unwrap();
+    merge(&bench.context, &lost, &mut driver).await.unwrap();
+    let release = bench.call(request::StackGet { name: "shop".into() }).await.unwrap().releases.remove(1);
+    assert!(release.state == ReleaseState::Running && release.definition.versions.contains(&file.version));
 }
