@@ -74,6 +74,8 @@ pub enum Action {
     Claim,
     /// Store the networks, secrets, configs and quota.
     Prepare,
+    /// Give the new secrets and configs to the services outside the stack that use them.
+    Share,
     /// Create or update these services, and record their generations.
     Apply(Vec<String>),
     /// Remove the obsolete services and networks.
@@ -198,6 +200,9 @@ fn next(
 ) -> Option<Action> {
     if row.prepares {
         return Some(Action::Prepare);
+    }
+    if !row.shares.is_empty() {
+        return Some(Action::Share);
     }
     let waiting = || row.steps.iter().filter(|(_, step)| step.generation.is_none());
     if row.prunes && !row.current.staged && waiting().next().is_none() {

@@ -44,6 +44,13 @@ pub struct StackRow {
     /// are its first changes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub prepares: bool,
+    /// The versions of secrets and configs that the checks of the current release have found, until
+    /// its first step. A version that has replaced one of them since is a rotation, and stays.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub found: Vec<FileVersion>,
+    /// The new values that the current release has yet to give to services outside the stack.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub shares: Vec<FileVersion>,
     /// The earlier state of the objects that the current release changes, if it may be rolled back
     /// automatically.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -93,8 +100,8 @@ pub struct StackRelease {
     pub failed_service: Option<String>,
     #[serde(default)]
     pub on_failure: OnFailure,
-    /// True if the release has dependencies or may be rolled back. It then continues after the
-    /// request has returned, and prunes only after its success.
+    /// True if the release has dependencies, may be rolled back, or gives a value to another stack.
+    /// It then continues after the request has returned, and prunes only after its success.
     #[serde(default)]
     pub staged: bool,
     /// The number of the restored release, if this is a rollback.
@@ -270,6 +277,8 @@ impl StackRow {
             obsolete: BTreeSet::new(),
             prunes: false,
             prepares: false,
+            found: Vec::new(),
+            shares: Vec::new(),
             undo: None,
             rotations: Vec::new(),
         }
@@ -283,6 +292,13 @@ impl StackRow {
     /// Returns the places of all definitions that the row refers to.
     pub fn definitions(&self) -> impl Iterator<Item = &DefinitionRef> {
         self.releases().map(|release| &release.definition).chain(&self.undo)
+    }
+
+    /// Returns true if a release or a rotation names this version of a secret or config.
+    #[must_use]
+    pub fn names_version(&self, version: &str) -> bool {
+        self.definitions().any(|place| place.versions.contains(version))
+            || self.rotations.iter().any(|rotation| rotation.file.version == version)
     }
 
     /// Returns true if this build may act on the row, which is stored under `key`.
@@ -355,6 +371,8 @@ impl StackRow {
         self.obsolete.clear();
         self.prunes = false;
         self.prepares = false;
+        self.found.clear();
+        self.shares.clear();
         if state == ReleaseState::Succeeded {
             self.steps.clear();
         }
@@ -364,6 +382,7 @@ impl StackRow {
     pub fn follow(&mut self, mut before: Self) {
         self.current.number = before.current.number.saturating_add(1);
         if before.is_running() {
+            self.shares.append(&mut before.shares);
             before.end(ReleaseState::Replaced, String::new(), self.current.created_ms);
             // Some services may still lack these values.
             for rotation in before.rotations.iter_mut().filter(|it| it.release == before.current.number) {

@@ -262,6 +262,7 @@ impl Model {
                 }
             }
             Action::Prepare => self.tables[me].row.prepares = false,
+            Action::Share => self.tables[me].row.shares.clear(),
             Action::Prune => {
                 self.has_pruned = true;
                 self.tables[me].row.prunes = false;

@@ -161,13 +161,23 @@ pub(super) async fn update(
 }
 
 /// Gives a secret or config the state that a release names. Returns the time of its last change.
-pub(super) async fn select(context: &Context, call: &Call, state: &FileState) -> Result<Ms, Problem> {
-    let FileVersion { kind, ref name, version: _ } = state.file;
-    let before = store(context).get(kind, name).await?;
-    if let Some(record) = before.as_ref().filter(|record| record.state(kind) == *state) {
+/// The value stays if it is no longer the version that the release has `found`.
+pub(super) async fn select(
+    context: &Context,
+    call: &Call,
+    state: &FileState,
+    found: Option<&FileVersion>,
+) -> Result<Ms, Problem> {
+    let kind = state.file.kind;
+    let before = store(context).get(kind, &state.file.name).await?;
+    let mut state = state.clone();
+    if let Some(record) = before.as_ref().filter(|record| found.is_some_and(|found| found.version != record.version)) {
+        state.file.version.clone_from(&record.version);
+    }
+    if let Some(record) = before.as_ref().filter(|record| record.state(kind) == state) {
         return Ok(record.updated_ms);
     }
-    let record = store(context).select(state, before.as_ref(), context.clock.unix_ms(), &call.actor).await?;
+    let record = store(context).select(&state, before.as_ref(), context.clock.unix_ms(), &call.actor).await?;
     if let Some(before) = &before {
         prune(context, kind, &record, before).await?;
     }

@@ -58,12 +58,14 @@ pub(super) async fn run(
     if begun.as_ref().is_err_and(|problem| problem.kind != ProblemKind::Unavailable) {
         checked.files.delete_values(context).await;
     }
-    let mut stored = begun?;
+    let (mut stored, rehearsed) = begun?;
     *driver = Driver::begin(&stored.row);
+    Box::pin(driver::prepare(context, call, &mut stored)).await?;
     change.release = Some(stored.row.current.clone());
-    Box::pin(driver::prepare(context, call, &mut stored, change)).await?;
     checked.report_objects(call, change).await?;
     if stored.row.current.staged {
+        // A release without stages gets these warnings from its steps.
+        record(call, change, None, rehearsed).await?;
         return checked.draft.report(context, call, &checked.definition, change).await;
     }
     let advanced = Box::pin(driver::advance(context, call, driver, &mut stored, change)).await;
@@ -83,7 +85,7 @@ impl Checked {
     ) -> Result<Self, Problem> {
         let body = &stack.body;
         let mut specs = body.services.clone();
-        let files = Files::plan(context, call, stack, &mut specs).await?;
+        let files = Files::plan(context, call, stack, before, &mut specs).await?;
         let mut objects = networks::plan(context, &body.networks).await?;
         objects.extend(files.steps.iter().cloned());
         if let Some(before) = before {
@@ -107,6 +109,7 @@ impl Checked {
         // The release gives its own jobs their new triggers.
         effects.retain(|effect| !draft.row.steps.contains_key(&effect.subject.name));
         let mut warnings = scheduler::disruption::warnings(&effects);
+        draft.row.found.clone_from(&files.found);
         for FileVersion { kind, name, .. } in before.map(|row| files.replaced_rotations(row)).unwrap_or_default() {
             release::add_change(&mut draft.row.current, &format!("replace rotated {kind} {name}"));
             warnings.push(format!(
@@ -134,22 +137,19 @@ impl Checked {
             && last.definition.digest == self.definition.digest()
     }
 
-    /// Stores the release, with the values and the definitions that it names.
+    /// Stores the release, with the values and the definitions that it names. Also returns the
+    /// warnings about its steps.
     async fn begin(
         &self,
         context: &Arc<Context>,
         call: &Call,
         before: Option<&Stored>,
-        mut warnings: Vec<String>,
+        warnings: Vec<String>,
         change: &mut StackChange,
-    ) -> Result<Stored, Problem> {
+    ) -> Result<(Stored, Vec<String>), Problem> {
         let mut row = self.draft.row.clone();
         self.files.store_values(context).await?;
         let rehearsed = rehearse(context, call, &self.without_new_networks()).await?;
-        // A release without stages gets these warnings from its steps.
-        if row.current.staged {
-            warnings.extend(rehearsed);
-        }
         // This report also fails if the caller has disconnected during the checks.
         record(call, change, None, warnings).await?;
         if let Some(before) = before.filter(|_| row.current.on_failure == OnFailure::Rollback) {
@@ -157,7 +157,7 @@ impl Checked {
             row.undo = Some(earlier.write(context, &row.name).await?);
         }
         row.current.definition = self.definition.write(context, &row.name).await?;
-        start::begin(context, call, row, before).await
+        Ok((start::begin(context, call, row, before).await?, rehearsed))
     }
 
     /// Returns the steps of the services, without the networks that do not exist yet. Their

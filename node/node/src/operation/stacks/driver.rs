@@ -114,7 +114,11 @@ pub(super) async fn advance(
                 stored.row.driver = NodeId::new(context.id());
             }
             Action::Prepare => {
-                prepare(context, call, stored, change).await?;
+                prepare(context, call, stored).await?;
+                continue;
+            }
+            Action::Share => {
+                Box::pin(share(context, call, stored, change)).await?;
                 continue;
             }
             Action::Apply(names) => apply_all(context, call, driver, stored, &names, change).await?,
@@ -134,32 +138,31 @@ pub(super) async fn advance(
 
 /// Stores the networks, secrets, configs and quota of the release. If one is refused, stores the
 /// failure and returns the refusal.
-pub(super) async fn prepare(
-    context: &Arc<Context>,
-    call: &Call,
-    stored: &mut Stored,
-    change: &mut StackChange,
-) -> Result<(), Problem> {
+pub(super) async fn prepare(context: &Arc<Context>, call: &Call, stored: &mut Stored) -> Result<(), Problem> {
     let definition = definition(context, stored).await?;
     check_current(context, stored).await?;
-    let outcome = Box::pin(store_objects(context, call, &stored.row, &definition)).await;
+    let outcome = Box::pin(store_objects(context, call, &mut stored.row, &definition)).await;
+    save_step(context, stored, outcome).await
+}
+
+/// Stores the row after a step, or the failure of the release if that is the `outcome`.
+async fn save_step(context: &Context, stored: &mut Stored, outcome: Result<(), Problem>) -> Result<(), Problem> {
     match &outcome {
-        Ok(_) => stored.row.prepares = false,
-        Err(problem) if problem.kind == ProblemKind::Unavailable => return Err(problem.clone()),
+        Ok(()) => {}
+        Err(problem) if problem.kind == ProblemKind::Unavailable => return outcome,
         Err(problem) => fail(context, &mut stored.row, None, &problem.detail).await?,
     }
     stored.save(context).await?;
-    record(call, change, None, outcome?).await
+    outcome
 }
 
-/// Does the work of [`prepare`], and returns warnings. A new value also updates the services
-/// outside the stack that use it.
+/// Does the work of [`prepare`].
 async fn store_objects(
     context: &Arc<Context>,
     call: &Call,
-    row: &StackRow,
+    row: &mut StackRow,
     definition: &Definition,
-) -> Result<Vec<String>, Problem> {
+) -> Result<(), Problem> {
     networks::create(context, call, &definition.networks).await?;
     let stored = quotas::stored(context, &row.name).await?.unwrap_or_default();
     match definition.quota.filter(|quota| *quota != stored) {
@@ -169,24 +172,68 @@ async fn store_objects(
         Some(quota) => quotas::store(context, call, &row.name, quota).await?,
         None => {}
     }
-    let mut warnings = Vec::new();
+    let mut new = std::mem::take(&mut row.shares);
     for state in &definition.files {
-        // An earlier attempt may have stored the value, and died before it updated those services.
-        if secrets::select(context, call, state).await? < row.current.created_ms {
+        let found = row.found.iter().find(|found| found.is_same_file(&state.file));
+        // An earlier attempt may have selected the value, and died before it saved the row.
+        if secrets::select(context, call, state, found).await? >= row.current.created_ms {
+            new.push(state.file.clone());
+        }
+    }
+    // A `secret update` since the checks may not have seen that the stack uses the value.
+    for found in std::mem::take(&mut row.found) {
+        let Some(record) = context.worker.secrets().get(found.kind, &found.name).await? else { continue };
+        if record.version != found.version && !row.current.definition.versions.contains(&record.version) {
+            *row = Box::pin(rotation::added(context, row, &record.state(found.kind).file)).await?;
+        }
+    }
+    for file in new {
+        let users = rotation::users(context, call, &file, Some(&row.name)).await?;
+        // A command that holds this stack must not wait for another one, which may wait for this
+        // one. It returns, and the controller continues.
+        row.current.staged |= !users.stacks.is_empty();
+        row.shares.extend((!users.stacks.is_empty() || !users.services.is_empty()).then_some(file));
+    }
+    row.prepares = false;
+    Ok(())
+}
+
+/// Gives the new secrets and configs to the services outside the stack. If one of those is refused,
+/// stores the failure and returns the refusal.
+async fn share(
+    context: &Arc<Context>,
+    call: &Call,
+    stored: &mut Stored,
+    change: &mut StackChange,
+) -> Result<(), Problem> {
+    check_current(context, stored).await?;
+    let mut outcome = Ok(());
+    let mut warnings = Vec::new();
+    for file in &stored.row.shares {
+        if !rotation::is_current(context, file).await? {
             continue;
         }
-        let updates = rotation::update_users(context, call, &state.file, Some(&row.name), false).await?;
+        let updates = rotation::update_users(context, call, file, Some(&stored.row.name), false).await?;
+        warnings.extend(updates.warnings);
         if !updates.failures.is_empty() {
-            return Err(Problem::failed(format!(
+            outcome = Err(Problem::failed(format!(
                 "{}; {1} {2} has the new value, and `shoal {1} update {2} FILE` gives it to the remaining services",
                 updates.failures.join("; "),
-                state.file.kind,
-                state.file.name
+                file.kind,
+                file.name
             )));
         }
-        warnings.extend(updates.warnings);
     }
-    Ok(warnings)
+    // Another stack may have added a value of its own to this release meanwhile.
+    let continues = |it: &Stored| {
+        it.row.is_running() && it.row.current.id == stored.row.current.id && it.row.driver == stored.row.driver
+    };
+    if let Some(newer) = Stored::read(context, &stored.row.name).await?.filter(continues) {
+        *stored = newer;
+    }
+    stored.row.shares.clear();
+    save_step(context, stored, outcome).await?;
+    record(call, change, None, warnings).await
 }
 
 /// Changes the services `names`. If one is refused, stores the failure and returns the refusal. A

@@ -10,7 +10,10 @@ use client::Problem;
 use client::request::{SecretUpdate, StackDeploy};
 use client::view::{FileCreate, FileDefinition, FileUpdate, FileView, StackAction, StackStep};
 use service::stack::{FileVersion, StackRow};
-use service::{STACK_LABEL, ServiceSpec};
+use service::{Ms, STACK_LABEL, ServiceSpec};
+
+/// The time that `secret update` has to reach a stack, after it has stored its value.
+const ROTATION_MS: Ms = 30_000;
 
 /// The secrets and configs of a deploy. It has no `Debug`, because it holds values.
 #[derive(Default)]
@@ -18,6 +21,8 @@ pub(super) struct Files {
     pub(super) steps: Vec<StackStep>,
     /// Those that belong to the stack, as the release leaves them.
     pub(super) own: Vec<FileState>,
+    /// The current versions of those that exist.
+    pub(super) found: Vec<FileVersion>,
     /// The current versions that the deploy replaces.
     replaced: Vec<FileVersion>,
     /// The versions that are not stored yet, with their values.
@@ -26,10 +31,12 @@ pub(super) struct Files {
 
 impl Files {
     /// Checks the secrets and configs of `stack`, and names a version in each reference of `specs`.
+    /// Fails if the deploy would replace a value that is on its way to the stack's row `before`.
     pub(super) async fn plan(
         context: &Context,
         call: &Call,
         stack: &StackDeploy,
+        before: Option<&StackRow>,
         specs: &mut [ServiceSpec],
     ) -> Result<Self, Problem> {
         let mut files = Self::default();
@@ -37,6 +44,11 @@ impl Files {
             let kind = given.kind;
             let existing = secrets::list(context, kind).await?.into_iter().find(|view| view.name == given.name);
             let stored = existing.as_ref().map(|view| view.version.clone());
+            let is_rotating = existing.as_ref().zip(before).is_some_and(|(view, row)| {
+                let is_recent = context.clock.unix_ms().abs_diff(view.updated_ms) < ROTATION_MS;
+                is_recent && view.generation > 1 && !row.names_version(&view.version)
+            });
+            files.found.extend(stored.clone().map(|version| FileVersion { kind, name: given.name.clone(), version }));
             let (action, view) = compare(context, call, &stack.name, given, existing).await?;
             let FileView { name, version, labels, templated, .. } = view;
             let references = specs.iter_mut().flat_map(|spec| &mut spec.template.files);
@@ -50,6 +62,13 @@ impl Files {
             };
             let file = FileVersion { kind, name, version };
             if stored.as_ref() != Some(&file.version) {
+                if is_rotating && !stack.dry_run {
+                    return Err(Problem::conflict(format!(
+                        "`shoal {kind} update` is giving {kind} {} a new value, which this deploy would replace; \
+                         nothing was changed; put that value into the {kind}'s source, and deploy again",
+                        file.name
+                    )));
+                }
                 files.values.push((file.clone(), secrets::decode(data)?));
                 files.replaced.extend(stored.map(|version| FileVersion { version, ..file.clone() }));
             }

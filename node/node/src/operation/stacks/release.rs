@@ -170,7 +170,8 @@ pub(super) async fn concluded(context: &Context, row: Option<&StackRow>) -> Resu
     let ended_ms = context.clock.unix_ms();
     let query = move |core: &Core, now| {
         let ready = core.standings(&row, now).into_values().filter(|it| it.stage == Stage::Ready).count();
-        if row.is_running() && !row.prepares && !row.prunes && ready == row.steps.len() {
+        let has_work = row.prepares || row.prunes || !row.shares.is_empty();
+        if row.is_running() && !has_work && ready == row.steps.len() {
             row.end(ReleaseState::Succeeded, String::new(), ended_ms);
         }
         Some(row)
@@ -224,8 +225,11 @@ pub(super) async fn open(
     Ok((row, Definition { depends_on, ..snapshot(context, stack).await? }))
 }
 
-/// Adds `change` to the summary of a release.
+/// Adds `change` to the summary of a release, unless that has it.
 pub(super) fn add_change(release: &mut StackRelease, change: &str) {
+    if release.changes.split(", ").any(|known| known == change) {
+        return;
+    }
     let separator = if release.changes.is_empty() { "" } else { ", " };
     release.changes = one_line(&format!("{}{separator}{change}", release.changes), SUMMARY_CHARS_MAX);
 }

@@ -75,18 +75,9 @@ pub(super) async fn update_users(
     skipped: Option<&str>,
     dry_run: bool,
 ) -> Result<Updates, Problem> {
-    let mut stacks = naming_stacks(context, file).await?;
-    let wanted = file.clone();
-    let query = move |core: &Core, _| -> Vec<(String, Option<String>)> {
-        let users = core.services().map(|(row, _)| &row.spec).filter(|it| !it.is_one_off() && wanted.is_lacking_in(it));
-        users.map(|spec| (spec.name.clone(), spec.stack().map(str::to_owned))).collect()
-    };
+    let Users { services, stacks } = users(context, call, file, skipped).await?;
     let mut updates = Updates::default();
-    for (name, stack) in context.query(query).await? {
-        if let Some(stack) = stack.filter(|stack| may_release(call, stack)) {
-            stacks.insert(stack);
-            continue;
-        }
+    for name in services {
         let done = if dry_run { Ok(Vec::new()) } else { Box::pin(update_service(context, call, &name, file)).await };
         match done {
             Ok(warnings) => {
@@ -99,7 +90,6 @@ pub(super) async fn update_users(
             }
         }
     }
-    stacks.retain(|stack| may_release(call, stack) && Some(stack.as_str()) != skipped);
     for stack in stacks {
         for attempt in 1..=ATTEMPTS_MAX {
             match Box::pin(update_stack(context, call, &stack, file, dry_run)).await {
@@ -118,16 +108,41 @@ pub(super) async fn update_users(
     Ok(updates)
 }
 
-/// Returns the stacks with a release that names another version than `file`. It may be running, or
-/// be the target of a rollback.
-async fn naming_stacks(context: &Context, file: &FileVersion) -> Result<BTreeSet<String>, Problem> {
+/// The users of the other versions of a secret or config.
+pub(super) struct Users {
+    /// The services that get a new version without a release.
+    pub(super) services: Vec<String>,
+    /// The stacks with such a service, or with a release that names such a version. That release
+    /// may be running, or be the target of a rollback.
+    pub(super) stacks: BTreeSet<String>,
+}
+
+/// Returns the users of other versions than `file`, except the stack `skipped`.
+pub(super) async fn users(
+    context: &Context,
+    call: &Call,
+    file: &FileVersion,
+    skipped: Option<&str>,
+) -> Result<Users, Problem> {
     let others = context.worker.secrets().other_versions(file).await?;
     context.handle.barrier.pass().await;
-    let query = move |core: &Core, _| -> BTreeSet<String> {
+    let wanted = file.clone();
+    let query = move |core: &Core, _| {
         let names_other = |row: &&StackRow| row.definitions().any(|place| !place.versions.is_disjoint(&others));
-        core.stacks().filter(names_other).map(|row| row.name.clone()).collect()
+        let stacks: BTreeSet<String> = core.stacks().filter(names_other).map(|row| row.name.clone()).collect();
+        let specs = core.services().map(|(row, _)| &row.spec).filter(|it| !it.is_one_off() && wanted.is_lacking_in(it));
+        (stacks, Vec::from_iter(specs.map(|spec| (spec.name.clone(), spec.stack().map(str::to_owned)))))
     };
-    context.query(query).await
+    let (mut stacks, lacking) = context.query(query).await?;
+    let mut services = Vec::new();
+    for (name, stack) in lacking {
+        match stack.filter(|stack| may_release(call, stack)) {
+            Some(stack) => stacks.extend([stack]),
+            None => services.push(name),
+        }
+    }
+    stacks.retain(|stack| may_release(call, stack) && Some(stack.as_str()) != skipped);
+    Ok(Users { services, stacks })
 }
 
 /// Updates a service outside the stacks, and returns the warnings about its update.

@@ -130,6 +130,8 @@ pub(super) async fn revert(context: &Context, row: &StackRow) -> Result<StackRow
     let draft = release::restore(context, stack, target.number, &definition, obsolete).await?;
     draft.check_quota(context, definition.quota).await?;
     let mut next = draft.row;
+    next.found = failed.files.iter().map(|own| own.file.clone()).collect();
+    next.found.retain(|file| definition.files.iter().any(|own| own.file.is_same_file(file)));
     for step in &draft.steps {
         if let Step::Keep(name) = step
             && let Some(terms) = next.steps.get_mut(name).filter(|_| !undone.contains(name))

@@ -510,7 +510,7 @@ async fn a_rotation_fails_if_its_value_is_replaced_meanwhile() {
     let turn = bench.context.state.releases.of("shop").lock_owned().await;
     let overtake = async {
         bench.eventually(async || state().await != first).await;
-        secrets::select(&bench.context, &Call::of_controller("releases"), &first).await.unwrap();
+        secrets::select(&bench.context, &Call::of_controller("releases"), &first, None).await.unwrap();
         drop(turn);
     };
     let (change, ()) = tokio::join!(bench.call(key_update("Yg==")), overtake);
@@ -604,4 +604,63 @@ async fn a_merge_repeats_a_rotation_once_its_rows_have_arrived() {
     merge(&bench.context, &lost, &mut driver).await.unwrap();
     let release = bench.call(request::StackGet { name: "shop".into() }).await.unwrap().releases.remove(1);
     assert!(release.state == ReleaseState::Running && release.definition.versions.contains(&file.version));
+}
+
+#[tokio::test]
+async fn a_deploy_does_not_replace_a_value_that_is_on_its_way_to_the_stack() {
+    let bench = Bench::start().await;
+    let request = |image: &str| with_key(image, json!({"files": [{"kind": "secret", "name": "key", "data": "YQ=="}]}));
+    bench.call(request("a:1")).await.unwrap();
+    bench.end_releases().await;
+    let file = bench.begin_rotation("Yg==").await;
+    assert_eq!(bench.call(request("a:2")).await.unwrap_err().kind, ProblemKind::Conflict);
+    assert_eq!(bench.rotate("Yg==").await, file.version);
+    bench.end_releases().await;
+    assert_eq!(bench.key_of("web").await, file.version);
+}
+
+#[tokio::test]
+async fn a_deploy_takes_over_a_value_that_was_rotated_after_its_checks() {
+    let bench = Bench::start().await;
+    let more = json!({"on_failure": "rollback", "files": [{"kind": "secret", "name": "key", "data": "YQ=="}]});
+    bench.call(with_key("a:1", more)).await.unwrap();
+    let current = async || bench.call(request::SecretGet { name: "key".into() }).await.unwrap().version;
+    // The release returns to the moment before its first step.
+    let key = Key::global(Table::STACK, "shop");
+    let mut row: StackRow = bench.context.mesh.get(key.clone()).await.unwrap().unwrap().body.parse().unwrap();
+    row.prepares = true;
+    row.found = vec![FileVersion { kind: FileKind::Secret, name: "key".into(), version: current().await }];
+    bench.context.mesh.put(key, RowBody::json(&row).unwrap()).await.unwrap();
+    let file = bench.begin_rotation("Yg==").await;
+    bench.end_releases().await;
+    assert_eq!([bench.key_of("web").await, current().await], [file.version.as_str(); 2]);
+}
+
+#[tokio::test]
+async fn two_stacks_that_use_each_others_secrets_deploy_new_values_at_once() {
+    let bench = Bench::start().await;
+    let request = |own: &str, data: &str, used: Option<&str>| {
+        let mut files = vec![json!({"kind": "secret", "name": own, "data": data})];
+        files.extend(used.map(|name| json!({"kind": "secret", "name": name})));
+        let mut request = deploy(&[(own, "a:1", 0)], json!({"files": files}));
+        request.body.services[0].template.files = Vec::from_iter(used.map(|name| FileRef::new(FileKind::Secret, name)));
+        request::StackDeploy { name: own.to_owned(), ..request }
+    };
+    for (own, used) in [("left", None), ("right", Some("left")), ("left", Some("right"))] {
+        bench.call(request(own, "YQ==", used)).await.unwrap();
+    }
+    let (left, right) = tokio::join!(
+        bench.call(request("left", "Yg==", Some("right"))),
+        bench.call(request("right", "Yg==", Some("left")))
+    );
+    assert!(left.unwrap().release.is_some() && right.unwrap().release.is_some());
+    let has_ended =
+        async || ![round(&bench.context, "left").await, round(&bench.context, "right").await].contains(&true);
+    bench.eventually(has_ended).await;
+    for (service, used) in [("left", "right"), ("right", "left")] {
+        assert_eq!(
+            bench.key_of(service).await,
+            bench.call(request::SecretGet { name: used.into() }).await.unwrap().version
+        );
+    }
 }
