@@ -398,6 +398,25 @@ impl Secrets {
         self.delete_parts(parts).await;
     }
 
+    /// Returns the rows of the users' versions that are neither current nor in `needed`. A name
+    /// whose record is unreadable keeps all its versions.
+    pub(crate) async fn unused_parts(&self, needed: &BTreeSet<String>) -> Result<BTreeSet<Key>, SecretError> {
+        let mut unused = BTreeSet::new();
+        for kind in FileKind::ALL {
+            for Row { key, .. } in self.mesh.rows_with(rows::table(kind), rows::PARTS, true).await? {
+                let Some((name, version)) = key.id.split('/').nth(1).zip(rows::version_of(&key)) else { continue };
+                if needed.contains(version) || internal::is_internal(name) {
+                    continue;
+                }
+                let record = self.mesh.get(rows::record_key(kind, name)).await?;
+                if record.is_none_or(|row| Record::parse(&row).is_some_and(|record| record.version != version)) {
+                    unused.insert(key);
+                }
+            }
+        }
+        Ok(unused)
+    }
+
     async fn part_keys(&self, kind: FileKind, name: &str) -> Result<Vec<Key>, mesh::Error> {
         let parts = self.mesh.rows_with(rows::table(kind), &rows::parts_prefix(name), true).await?;
         Ok(parts.into_iter().map(|row| row.key).collect())

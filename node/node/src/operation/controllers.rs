@@ -21,6 +21,7 @@ pub(crate) fn start(context: &Arc<Context>, tasks: &mut Supervisor) {
     tasks.spawn("service keys", super::service_keys::run(Arc::clone(context)));
     tasks.spawn("sessions", super::consistent::end_failed_sessions(Arc::clone(context)));
     tasks.spawn("releases", super::stacks::driver::run(Arc::clone(context)));
+    tasks.spawn("sweep", super::stacks::sweep::run(Arc::clone(context)));
     super::volume_standby::start(context, tasks);
     super::registry::start(context, tasks);
     tasks.spawn("autoscale", super::autoscale::run(Arc::clone(context)));

@@ -16,6 +16,7 @@ mod release;
 mod rotation;
 mod start;
 mod store;
+pub(super) mod sweep;
 mod undo;
 mod upload;
 

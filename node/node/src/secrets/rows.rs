@@ -14,6 +14,8 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(super) const FORMAT: u8 = 1;
 /// The common prefix of the keys of all records.
 pub(super) const RECORDS: &str = "name/";
+/// The common prefix of the keys of all parts.
+pub(super) const PARTS: &str = "data/";
 /// Maximum number of encrypted bytes in one row, well below the table's limit of 256 KiB.
 const PART_BYTES: usize = 192 * 1024;
 /// Number of hex digits at the start of a version id that hold its creation time.
@@ -90,7 +92,7 @@ pub(super) fn record_key(kind: FileKind, name: &str) -> Key {
 
 /// Returns the common prefix of the keys of all parts of all versions of `name`.
 pub(super) fn parts_prefix(name: &str) -> String {
-    format!("data/{name}/")
+    format!("{PARTS}{name}/")
 }
 
 pub(super) fn part_key(kind: FileKind, name: &str, version: &str, index: usize) -> Key {

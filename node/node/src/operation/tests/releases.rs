@@ -5,6 +5,7 @@ use crate::operation::context::Call;
 use crate::operation::secrets;
 use crate::operation::stacks::driver::round;
 use crate::operation::stacks::merge::merge;
+use crate::operation::stacks::sweep::sweep;
 use scheduler::release::Driver;
 use serde_json::{from_value, json};
 use service::stack::ReleaseState::Succeeded;
@@ -663,4 +664,25 @@ async fn two_stacks_that_use_each_others_secrets_deploy_new_values_at_once() {
             bench.call(request::SecretGet { name: used.into() }).await.unwrap().version
         );
     }
+}
+
+#[tokio::test]
+async fn the_second_sweep_deletes_the_rows_of_a_release_that_never_began() {
+    let bench = Bench::start().await;
+    bench.create_key().await;
+    bench.call(with_key("a:1", json!({}))).await.unwrap();
+    bench.end_releases().await;
+    bench.begin_rotation("Yg==").await;
+    let context = &bench.context;
+    let count = async || context.mesh.rows(Table::SECRET).await.unwrap().len() + bench.stack_rows().await;
+    let used = count().await;
+    for name in ["key", "new"] {
+        let file = FileVersion { kind: FileKind::Secret, name: name.into(), version: "1".into() };
+        context.worker.secrets().write_version(&file, b"value").await.unwrap();
+    }
+    context.mesh.put(Key::global(Table::STACK, "new/1/0000"), RowBody(vec![0])).await.unwrap();
+    let found = sweep(context, &Default::default()).await.unwrap();
+    assert_eq!(count().await, used + 3);
+    sweep(context, &found).await.unwrap();
+    assert_eq!(count().await, used);
 }
