@@ -173,6 +173,13 @@ impl Secrets {
         Ok(row.as_ref().and_then(Record::parse).filter(|_| !internal::is_internal(name)))
     }
 
+    /// Returns the current version of the user's secret or config whose record is the row `key`.
+    pub(crate) async fn version_at(&self, key: &Key) -> Result<Option<FileVersion>, SecretError> {
+        let kind = FileKind::ALL.into_iter().find(|kind| rows::table(*kind) == key.table);
+        let Some((kind, name)) = kind.zip(key.id.strip_prefix(rows::RECORDS)) else { return Ok(None) };
+        Ok(self.get(kind, name).await?.map(|record| record.state(kind).file))
+    }
+
     /// Finds a record by name, id or id prefix.
     pub(crate) async fn find(&self, kind: FileKind, wanted: &str) -> Result<Record, SecretError> {
         if let Some(record) = self.get(kind, wanted).await? {

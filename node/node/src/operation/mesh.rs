@@ -2,7 +2,7 @@
 
 use super::context::{Call, Context, Operation};
 use super::disruption::{self, Plan, Step};
-use super::{kv, services, tokens};
+use super::{kv, tokens};
 use crate::End;
 use crate::cluster::naming::is_called;
 use crate::cluster::{capacity, policy};
@@ -10,7 +10,7 @@ use crate::journal::{self, Subject};
 use client::view::{ConflictView, Done, HealthView, MemberView, StatusView, TokenMade};
 use client::{Problem, ProblemKind, Text, request};
 use p2p::admission::{REVOKED_SUFFIX, Token};
-use p2p::mesh::{Alarm, Conflict, Error, Resolve, TokenOptions};
+use p2p::mesh::{Alarm, Conflict, Error, TokenOptions};
 use p2p::table::{Key, Row, Table};
 use scheduler::condition::Condition;
 use scheduler::core::{Core, Event};
@@ -275,21 +275,6 @@ impl Operation for request::ConflictList {
         };
         let conflicts: Vec<ConflictView> = context.mesh.conflicts().await?.into_iter().map(shown).collect();
         Ok(conflicts)
-    }
-}
-
-impl Operation for request::ConflictResolve {
-    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
-        let id = self.id.as_str();
-        // If the user wants to restore the losing version of a service, `take_lost` applies that
-        // version as a normal rolling update. The restored version is then the current one, so
-        // close the conflict with `KeepCurrent`.
-        let how = match self.take.unwrap_or(Resolve::KeepCurrent) {
-            Resolve::TakeLost if services::take_lost(context, call, id).await?.is_some() => Resolve::KeepCurrent,
-            how => how,
-        };
-        context.mesh.resolve_conflict(id, how, call.actor.clone()).await?;
-        Ok(Done { subject: id.to_owned(), durability: None, count: None })
     }
 }
 

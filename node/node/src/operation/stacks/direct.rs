@@ -4,13 +4,15 @@
 //! Scaling and restarting a service are no releases. The restore of a backup is one.
 
 use super::store::{self, Stored};
-use super::{may_release, release, services, start};
+use super::{may_release, release, rotation, services, start};
 use crate::operation::context::{Call, Context, Operation};
 use crate::operation::services::ServiceWrite as _;
 use crate::operation::services::view::lookup;
-use client::request::{ServiceCreate, ServiceRemove, ServiceRollback, ServiceUpdate};
+use client::request::{ConflictResolve, ServiceCreate, ServiceRemove, ServiceRollback, ServiceUpdate};
 use client::view::{Done, ServiceView, StackAction};
 use client::{Problem, ProblemKind};
+use p2p::mesh::{Conflict, Resolve};
+use p2p::table::{Row, Table};
 use scheduler::release::Driver;
 use service::stack::{FileVersion, ReleaseOrigin, ReleaseStep, StackRow};
 use service::{NodeId, ServiceRow, ServiceSpec};
@@ -53,6 +55,40 @@ impl Operation for ServiceRemove {
         }
         Ok(done)
     }
+}
+
+impl Operation for ConflictResolve {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
+        let conflict = context.mesh.conflicts().await?.into_iter().find(|it| it.id.starts_with(&self.id));
+        match conflict.filter(|_| self.take == Some(Resolve::TakeLost)) {
+            Some(conflict) => Box::pin(take_lost(context, call, &self.id, conflict)).await?,
+            None => context.mesh.resolve_conflict(&self.id, Resolve::KeepCurrent, call.actor.clone()).await?,
+        }
+        Ok(Done { subject: self.id, durability: None, count: None })
+    }
+}
+
+/// Restores the losing row of a conflict. That of a service is an update, and that of a secret or
+/// config a rotation.
+async fn take_lost(context: &Arc<Context>, call: &Call, id: &str, conflict: Conflict) -> Result<(), Problem> {
+    let is_updated = crate::operation::services::take_lost(context, call, id).await?.is_some();
+    let how = if is_updated { Resolve::KeepCurrent } else { Resolve::TakeLost };
+    context.mesh.resolve_conflict(id, how, call.actor.clone()).await?;
+    context.handle.barrier.pass().await;
+    let Conflict { key, stands, .. } = conflict;
+    if let Some(file) = context.worker.secrets().version_at(&key).await? {
+        let failures = rotation::update_users(context, call, &file, None, false).await?.failures.join("; ");
+        let FileVersion { kind, name, .. } = file;
+        let advice = format!("`shoal {kind} update {name} FILE` gives the restored value to the remaining services");
+        return if failures.is_empty() { Ok(()) } else { Err(Problem::failed(format!("{failures}; {advice}"))) };
+    }
+    let service = |row: Option<Row>| row.filter(|it| it.key.table == Table::SERVICE)?.body.parse::<ServiceRow>().ok();
+    let before = service(stands).map(|row| row.spec);
+    let after = service(context.mesh.get(key).await?);
+    for warning in record_all(context, call, before.as_ref(), after.as_ref()).await {
+        warn!("{warning}");
+    }
+    Ok(())
 }
 
 /// Returns the spec of a service, if it is in a stack.

@@ -116,9 +116,12 @@ pub(super) async fn revert(context: &Context, row: &StackRow) -> Result<StackRow
             (Some(_), Some(earlier)) if !confinement::may_return(spec, earlier) => {
                 return Err(Problem::forbidden(format!("release {} is not confined; ask an operator", target.number)));
             }
-            (Some(_), Some(earlier)) => {
+            (Some(step), Some(earlier)) => {
+                let is_scaled =
+                    step.generation.is_some() && find(&failed, &spec.name).is_some_and(|it| it.mode != spec.mode);
+                let mode = if is_scaled { spec.mode } else { earlier.mode };
                 undone.insert(spec.name.clone());
-                definition.services.push(earlier.clone());
+                definition.services.push(ServiceSpec { mode, ..earlier.clone() });
             }
             _ if spec.is_one_off() => {}
             _ => definition.services.push(spec.clone()),

@@ -471,6 +471,23 @@ async fn an_automatic_rollback_keeps_an_update_that_came_before_the_step_of_its_
 }
 
 #[tokio::test]
+async fn an_automatic_rollback_keeps_a_count_that_was_set_after_the_step_of_its_service() {
+    let bench = Bench::start().await;
+    migrate(&bench, "a:1", "YQ==", "done").await;
+    bench.call(migration("a:2", "YQ==")).await.unwrap();
+    let has_image = async |service: &str, image: &str| {
+        round(&bench.context, "shop").await;
+        bench.shown(service).await.is_some_and(|row| row.spec.template.container.image == image)
+    };
+    bench.eventually(async || has_image("migrate", "a:2").await).await;
+    let mode = Mode::Replicated { replicas: 2 };
+    bench.call(update(ServiceSpec { mode, ..bench.shown("api").await.unwrap().spec })).await.unwrap();
+    bench.run_job("migrate", "failed").await;
+    bench.eventually(async || has_image("api", "a:1").await).await;
+    assert_eq!(bench.shown("api").await.unwrap().spec.mode, mode);
+}
+
+#[tokio::test]
 async fn a_rollback_keeps_a_value_that_was_rotated_while_no_service_used_it() {
     let bench = Bench::start().await;
     bench.create_key().await;
