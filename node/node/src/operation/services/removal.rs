@@ -24,7 +24,7 @@ pub(in crate::operation) async fn effects(
     call: &Call,
     names: &[String],
 ) -> Result<Vec<Effect>, Problem> {
-    let removed = names.to_vec();
+    let removed: Vec<String> = names.iter().filter(|name| call.rights.sees(name)).cloned().collect();
     let mut effects = context.query(move |core, _| core.removal_effects(&removed)).await?;
     effects.retain(|effect| effect.subject.of_type != SubjectType::Service || call.rights.sees(&effect.subject.name));
     // Floating addresses belong to no project.
