@@ -291,6 +291,15 @@ impl Core {
         effects.iter().filter(|effect| effect.kind == EffectKind::Loss).map(row).collect()
     }
 
+    /// Returns the losses of volumes in a removal of `node` that has no plan, except the open ones.
+    #[must_use]
+    pub fn unrecorded_losses(&self, node: &NodeId, now: Ms) -> Vec<LossRow> {
+        let effects = self.volume_losses(node, BTreeSet::new(), &BTreeMap::new(), &BTreeSet::new());
+        let mut losses = self.removal_losses(node, &effects, now);
+        losses.retain(|loss| self.losses().all(|open| open.name != loss.name));
+        losses
+    }
+
     /// Returns a volume that is on `node` or moves there, and whose loss `effects` do not announce.
     #[must_use]
     pub fn unannounced_volume(&self, node: &NodeId, effects: &[Effect]) -> Option<String> {

@@ -1,8 +1,11 @@
 //! Records the events that give up data, and takes their acknowledgements.
 
 use super::context::{Call, Context, Operation, durability_name};
+use crate::journal::{self, Subject};
 use client::view::Done;
 use client::{Problem, request};
+use p2p::admission::Revocation;
+use p2p::mesh::Change;
 use p2p::table::{Body, Key, Table};
 use service::{LossRow, Ms, NodeId};
 use std::sync::Arc;
@@ -33,6 +36,27 @@ pub(super) async fn record_all(context: &Context, losses: &[LossRow]) -> Result<
         record(context, loss).await?;
     }
     Ok(())
+}
+
+/// Records the volumes that are lost with the members that this node evicts by `--forget-after`.
+pub(super) async fn follow_forgotten(context: Arc<Context>) {
+    while let Ok(mut changes) = context.mesh.watch(Table::REVOKED).await {
+        while let Some(change) = changes.recv().await {
+            let Change::Row(row) = change else { continue };
+            let Ok(revocation) = Revocation::from_bytes(&row.body.0) else { continue };
+            // A command does not mark its eviction as `left`, and a leave is self-signed.
+            let me = context.id();
+            if !revocation.left || revocation.subject == me || p2p::NodeId::of_key(&revocation.issuer) != me {
+                continue;
+            }
+            let node = NodeId::new(revocation.subject);
+            let Ok(losses) = context.query(move |core, now| core.unrecorded_losses(&node, now)).await else { return };
+            if let Err(problem) = record_all(&context, &losses).await {
+                let text = format!("failed to record the volumes that are lost with it: {problem}");
+                journal::fault("member", Subject::Node(&row.key.id), &text);
+            }
+        }
+    }
 }
 
 impl Operation for request::LossAcknowledge {

@@ -14,7 +14,7 @@ use p2p::table::{Body, Key, Row, Table};
 use scheduler::core::{Core, Handout};
 use scheduler::home::{self, Claim};
 use service::{Assignment, FileRef, NodeId, VolumeHome};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -105,10 +105,7 @@ impl Server {
     /// The member finds the volumes itself, so that a worker can report only its own as lost.
     async fn record_losses(&self, worker: NodeId) -> Result<(), Refusal> {
         let now = kernel::time::now() / 1_000_000;
-        let query = move |core: &Core, _| {
-            let effects = core.volume_losses(&worker, BTreeSet::new(), &BTreeMap::new(), &BTreeSet::new());
-            core.removal_losses(&worker, &effects, now)
-        };
+        let query = move |core: &Core, _| core.unrecorded_losses(&worker, now);
         let losses = self.handle.query(query).await.ok_or_else(|| Refusal::new("the member is stopping"))?;
         for loss in losses {
             let body = Body::json(&loss)?;

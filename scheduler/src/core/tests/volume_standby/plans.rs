@@ -205,3 +205,14 @@ fn an_update_does_harm_only_if_it_drops_a_volume_that_stays_protected() {
     assert_eq!(kinds(renamed.clone()), [EffectKind::Outage]);
     assert_eq!(kinds(ServiceSpec { standby: None, ..renamed }), [EffectKind::Warning]);
 }
+
+#[test]
+fn a_removal_without_a_plan_records_each_loss_once() {
+    let mut case = Case::new();
+    case.set_liveness(case.home, NodeLiveness::Left);
+    let losses = |case: &Case| case.core(case.third()).unrecorded_losses(&id(case.home), 7);
+    let found = losses(&case);
+    assert!(found.len() == 1 && found[0].concerns("data"), "{found:?}");
+    case.send(&Event::Loss(found[0].name.clone(), Some(Box::new(found[0].clone()))));
+    assert_eq!(losses(&case), []);
+}
