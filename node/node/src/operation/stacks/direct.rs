@@ -197,7 +197,7 @@ async fn record(
 
 /// Records that the restore of a backup has written the services `names` of `stack`, and has given
 /// them the values `rotated` in place of the saved ones. That release replaces a running one, which
-/// would undo the restore. Returns a warning if it fails.
+/// would undo the restore. A rotation that it interrupts follows it. Returns a warning if it fails.
 pub(in crate::operation) async fn record_restore(
     context: &Context,
     stack: &str,
@@ -227,6 +227,9 @@ async fn store_restore(
     let (mut driver, before) = start::turn(context, stack).await?;
     let last = before.as_ref().map(|it| &it.row);
     let (mut row, definition) = release::open(context, stack, last, ReleaseOrigin::Direct, false).await?;
+    let is_lacking =
+        |file: &&FileVersion| definition.services.iter().any(|it| !it.runs_once() && file.is_lacking_in(it));
+    let interrupted = Vec::from_iter(row.rotated_since(row.current.number).filter(is_lacking).cloned());
     for ServiceRow { spec, generation, .. } in services(context, stack).await? {
         if names.contains(&spec.name) && !spec.runs_once() {
             let used = rotated.iter().filter(|it| spec.template.files.iter().any(|own| own.version == it.version));
@@ -234,8 +237,14 @@ async fn store_restore(
             row.steps.insert(spec.name, ReleaseStep { generation: Some(generation), ..ReleaseStep::default() });
         }
     }
-    *driver = Driver::default();
     release::amend(context, &mut row, &definition, "restore a backup").await?;
+    *driver = Driver::default();
+    for file in &interrupted {
+        if rotation::is_current(context, file).await? {
+            row = Box::pin(rotation::added(context, &row, file)).await?;
+            *driver = Driver::begin(&row);
+        }
+    }
     let stored = Stored::write(context, None, row, before.as_ref()).await?;
     store::collect(context, before.as_ref(), &stored.row).await
 }

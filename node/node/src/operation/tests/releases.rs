@@ -246,6 +246,17 @@ async fn a_restore_is_a_release_and_takes_a_rotation_back_only_on_request() {
 }
 
 #[tokio::test]
+async fn a_rotation_continues_after_a_restore_that_interrupts_it() {
+    let bench = Bench::start().await;
+    let (backup, _) = back_up_and_go_on(&bench).await;
+    let latest = bench.rotate("Yw==").await;
+    bench.call(restore(client::Binary(backup))).await.unwrap();
+    bench.end_releases().await;
+    assert_eq!(bench.shown("web").await.unwrap().spec.template.container.image, "a:1");
+    assert_eq!(bench.key_of("web").await, latest);
+}
+
+#[tokio::test]
 async fn a_removed_stack_returns_with_the_rotated_value_and_its_rollback_keeps_that() {
     let bench = Bench::start().await;
     let (backup, [_, rotated]) = back_up_and_go_on(&bench).await;
