@@ -174,7 +174,13 @@ async fn store_objects(
     }
     let mut new = std::mem::take(&mut row.shares);
     for state in &definition.files {
-        let found = row.found.iter().find(|found| found.is_same_file(&state.file));
+        // A replaced deploy may have selected its value late, which is no rotation.
+        let record = context.worker.secrets().get(state.file.kind, &state.file.name).await?;
+        let is_deployed = record.is_some_and(|record| {
+            row.past.iter().any(|release| release.definition.versions.contains(&record.version))
+                && row.rotations.iter().all(|rotation| rotation.file.version != record.version)
+        });
+        let found = row.found.iter().find(|found| !is_deployed && found.is_same_file(&state.file));
         // An earlier attempt may have selected the value, and died before it saved the row.
         if secrets::select(context, call, state, found).await? >= row.current.created_ms {
             new.push(state.file.clone());

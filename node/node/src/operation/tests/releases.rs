@@ -666,6 +666,30 @@ async fn a_deploy_takes_over_a_value_that_was_rotated_after_its_checks() {
 }
 
 #[tokio::test]
+async fn a_deploy_replaces_a_value_that_an_earlier_deploy_selects_after_its_checks() {
+    let bench = Bench::start().await;
+    let state = async || {
+        bench.context.worker.secrets().get(FileKind::Secret, "key").await.unwrap().unwrap().state(FileKind::Secret)
+    };
+    let mut states = Vec::new();
+    for data in ["YQ==", "Yg==", "Yw=="] {
+        let more = json!({"on_failure": "rollback", "files": [{"kind": "secret", "name": "key", "data": data}]});
+        bench.call(with_key("a:1", more)).await.unwrap();
+        states.push(state().await);
+    }
+    // The last release returns to the moment before its first step.
+    let key = Key::global(Table::STACK, "shop");
+    let mut row: StackRow = bench.context.mesh.get(key.clone()).await.unwrap().unwrap().body.parse().unwrap();
+    row.prepares = true;
+    row.found = vec![states[0].file.clone()];
+    bench.context.mesh.put(key, RowBody::json(&row).unwrap()).await.unwrap();
+    secrets::select(&bench.context, &Call::of_controller("releases"), &states[1], None).await.unwrap();
+    bench.end_releases().await;
+    assert_eq!(state().await, states[2]);
+    assert_eq!(bench.key_of("web").await, states[2].file.version);
+}
+
+#[tokio::test]
 async fn two_stacks_that_use_each_others_secrets_deploy_new_values_at_once() {
     let bench = Bench::start().await;
     let request = |own: &str, data: &str, used: Option<&str>| {
