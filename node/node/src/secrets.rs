@@ -173,11 +173,16 @@ impl Secrets {
         Ok(row.as_ref().and_then(Record::parse).filter(|_| !internal::is_internal(name)))
     }
 
-    /// Returns the current version of the user's secret or config whose record is the row `key`.
-    pub(crate) async fn version_at(&self, key: &Key) -> Result<Option<FileVersion>, SecretError> {
-        let kind = FileKind::ALL.into_iter().find(|kind| rows::table(*kind) == key.table);
-        let Some((kind, name)) = kind.zip(key.id.strip_prefix(rows::RECORDS)) else { return Ok(None) };
-        Ok(self.get(kind, name).await?.map(|record| record.state(kind).file))
+    /// Returns the version that `row` names, if it is the record of a user's secret or config.
+    /// Fails if that version was deleted.
+    pub(crate) async fn version_in(&self, row: &Row) -> Result<Option<FileVersion>, SecretError> {
+        let kind = FileKind::ALL.into_iter().find(|kind| rows::table(*kind) == row.key.table);
+        let record = Record::parse(row).filter(|record| !row.deleted && !internal::is_internal(&record.name));
+        let Some((kind, Record { name, version, .. })) = kind.zip(record) else { return Ok(None) };
+        if self.mesh.get(rows::part_key(kind, &name, &version, 0)).await?.is_none() {
+            return Err(SecretError::NoVersion { kind, name, version });
+        }
+        Ok(Some(FileVersion { kind, name, version }))
     }
 
     /// Finds a record by name, id or id prefix.

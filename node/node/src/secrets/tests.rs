@@ -157,3 +157,13 @@ async fn an_internal_secret_is_hidden_from_users_and_cannot_be_mounted() {
     let file = FileRef { version: record.version, ..FileRef::new(KIND, name) };
     assert!(matches!(node.secrets.contents(&[file]).await, Err(SecretError::Name(_))));
 }
+
+#[tokio::test]
+async fn a_record_whose_version_was_deleted_is_refused() {
+    let node = Node::start("n1", Intent::ResumeOrCreate).await;
+    let file = node.create("key", b"value").await.state(KIND).file;
+    let row = node.secrets.mesh.get(rows::record_key(KIND, "key")).await.unwrap().unwrap();
+    assert_eq!(node.secrets.version_in(&row).await.unwrap().as_ref(), Some(&file));
+    node.secrets.delete_version(&file).await;
+    assert!(matches!(node.secrets.version_in(&row).await, Err(SecretError::NoVersion { .. })));
+}

@@ -59,10 +59,11 @@ impl Operation for ServiceRemove {
 
 impl Operation for ConflictResolve {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
+        let how = self.take.unwrap_or(Resolve::KeepCurrent);
         let conflict = context.mesh.conflicts().await?.into_iter().find(|it| it.id.starts_with(&self.id));
-        match conflict.filter(|_| self.take == Some(Resolve::TakeLost)) {
+        match conflict.filter(|_| how == Resolve::TakeLost) {
             Some(conflict) => Box::pin(take_lost(context, call, &self.id, conflict)).await?,
-            None => context.mesh.resolve_conflict(&self.id, Resolve::KeepCurrent, call.actor.clone()).await?,
+            None => context.mesh.resolve_conflict(&self.id, how, call.actor.clone()).await?,
         }
         Ok(Done { subject: self.id, durability: None, count: None })
     }
@@ -71,12 +72,13 @@ impl Operation for ConflictResolve {
 /// Restores the losing row of a conflict. That of a service is an update, and that of a secret or
 /// config a rotation.
 async fn take_lost(context: &Arc<Context>, call: &Call, id: &str, conflict: Conflict) -> Result<(), Problem> {
+    let Conflict { key, stands, lost, .. } = conflict;
+    let file = context.worker.secrets().version_in(&lost).await?;
     let is_updated = crate::operation::services::take_lost(context, call, id).await?.is_some();
     let how = if is_updated { Resolve::KeepCurrent } else { Resolve::TakeLost };
     context.mesh.resolve_conflict(id, how, call.actor.clone()).await?;
     context.handle.barrier.pass().await;
-    let Conflict { key, stands, .. } = conflict;
-    if let Some(file) = context.worker.secrets().version_at(&key).await? {
+    if let Some(file) = file {
         let failures = rotation::update_users(context, call, &file, None, false).await?.failures.join("; ");
         let FileVersion { kind, name, .. } = file;
         let advice = format!("`shoal {kind} update {name} FILE` gives the restored value to the remaining services");
