@@ -106,7 +106,12 @@ impl Backups {
         let snapshots = self.list(own, Filter::default(), &quiet()).await.1?;
         // After a leave, no later attempt can make up for a store that is down or has vanished.
         let holders: Vec<NodeId> = match is_leaving {
-            true => self.repositories(&mesh).await?.repositories.into_iter().filter_map(|it| it.store).collect(),
+            true => {
+                let answered = self.repositories(&mesh).await?.repositories;
+                // A drained store may be leaving too, and may rely on this one in turn.
+                let active = choice::stores(nodes.clone());
+                answered.into_iter().filter_map(|it| it.store).filter(|node| active.contains(node)).collect()
+            }
             false => nodes.iter().map(|node| node.id.clone()).collect(),
         };
         let mut record = self.load_record().await?;

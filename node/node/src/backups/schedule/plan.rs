@@ -210,10 +210,22 @@ impl Plan {
         status.success.as_ref()?.copies().find(|place| !exists(&self.facts, place))
     }
 
+    /// Returns true if only drained or excluded stores got the last snapshot, and another store can
+    /// take one. The state of the mesh follows only new copies there.
+    fn needs_new_store(&self, backup: &Backup, status: &Status) -> bool {
+        let Facts { members, retired, .. } = &self.facts;
+        let is_retired = |place: &Place| place.node.as_ref().is_some_and(|node| retired.contains(node));
+        backup.target == BackupTarget::Mesh
+            && status.success.as_ref().is_some_and(|it| it.copies().next().is_some() && it.copies().all(is_retired))
+            && members
+                .iter()
+                .any(|(node, is_alive)| *is_alive && *node != backup.replica.home && !retired.contains(node))
+    }
+
     /// Returns the time of the next attempt.
     pub(super) fn due_ms(&self, backup: &Backup, status: &Status) -> Option<Ms> {
         let policy = &backup.replica.policy;
-        if status.failure.is_none() && self.lost_copy(status).is_some() {
+        if status.failure.is_none() && (self.lost_copy(status).is_some() || self.needs_new_store(backup, status)) {
             return status.succeeded_ms();
         }
         let has_hooks = !policy.before.is_empty() || !policy.after.is_empty();

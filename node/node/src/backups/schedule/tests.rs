@@ -199,6 +199,19 @@ fn a_drained_store_gets_no_state() {
 }
 
 #[test]
+fn a_backup_is_due_once_all_its_stores_are_drained_and_another_can_take_it() {
+    let is_due = |stores: &[&str], retired: &[&str]| {
+        let mut world = World::new();
+        world.backed_up(success(HOUR, stores), HOUR);
+        let mut plan = world.plan("n1", HOUR + MINUTE);
+        plan.facts.retired.extend(retired.iter().copied().map(NodeId::from));
+        !plan.steps(&"n1".into()).due.is_empty()
+    };
+    assert!(is_due(&["n2"], &["n2"]));
+    assert!(!is_due(&["n2", "n3"], &["n2"]) && !is_due(&["n2"], &["n2", "n3"]));
+}
+
+#[test]
 fn a_slow_backup_with_too_few_copies_does_not_undo_a_later_whole_one() {
     let mut world = World::new();
     let short = |began_ms, duration_ms| Attempt {
