@@ -64,6 +64,8 @@ struct Shared {
     /// Numbers the sockets of relays.
     relays: AtomicU32,
     creating_key: tokio::sync::Mutex<()>,
+    /// Held from reading the statuses until writing this node's rows, so that no outcome is lost.
+    writing_status: tokio::sync::Mutex<()>,
     /// The repositories that have all keys of the mesh, each with the number of those keys.
     keyed: Mutex<VecDeque<(String, usize)>>,
     /// The reason why this node's store, which takes no backups, was not copied to the others.

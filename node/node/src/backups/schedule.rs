@@ -89,15 +89,18 @@ pub(crate) async fn read(mesh: &Mesh, handle: &Handle) -> Option<Plan> {
 /// Runs this node's tasks until the node stops.
 pub(crate) async fn run(context: Context) {
     let context = Arc::new(context);
-    let Backups { mesh, handle, .. } = &context.backups;
+    let Backups { mesh, handle, shared, .. } = &context.backups;
     let mut versions = handle.version.subscribe();
     let mut started = BTreeMap::new();
-    while let Some(plan) = read(mesh, handle).await {
+    loop {
+        let writing = shared.writing_status.lock().await;
+        let Some(plan) = read(mesh, handle).await else { return };
         if plan.facts.knows_liveness {
             round(&context, &plan, &mut started).await;
-            if plan.is_idle() {
-                let _ = tokio::time::timeout(IDLE_MAX, versions.changed()).await;
-            }
+        }
+        drop(writing);
+        if plan.facts.knows_liveness && plan.is_idle() {
+            let _ = tokio::time::timeout(IDLE_MAX, versions.changed()).await;
         }
         tokio::time::sleep(ROUND_EVERY).await;
     }
@@ -154,6 +157,7 @@ impl Backups {
 
     /// Adds an attempt to the status of a task.
     async fn record(&self, key: &str, attempt: status::Attempt) {
+        let _writing = self.shared.writing_status.lock().await;
         let Some(plan) = read(&self.mesh, &self.handle).await else { return };
         let before = plan.statuses.get(key).cloned().unwrap_or_else(|| Status::new(plan.now));
         let after = before.after(attempt, &NodeId::new(self.mesh.id()), plan.now);

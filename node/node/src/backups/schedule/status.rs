@@ -108,10 +108,12 @@ impl Status {
 
     /// Returns the status after an attempt of `node` that ended at `now`.
     pub(super) fn after(&self, attempt: Attempt, node: &NodeId, now: Ms) -> Self {
-        // Another backup may have made all copies while this one ran.
+        // Another backup may have made all copies while this one or its retention ran.
         if let (Some(own), Some((FailureKind::CopiesMissing, _))) = (&attempt.success, &attempt.failure)
             && self.failure.is_none()
-            && self.succeeded_ms().is_some_and(|at_ms| (now.saturating_sub(own.duration_ms)..now).contains(&at_ms))
+            && self
+                .succeeded_ms()
+                .is_some_and(|at_ms| (now.saturating_sub(own.duration_ms).min(own.at_ms)..now).contains(&at_ms))
         {
             return self.clone();
         }

@@ -221,6 +221,8 @@ fn a_slow_backup_with_too_few_copies_does_not_undo_a_later_whole_one() {
     world.backed_up(success(HOUR + MINUTE, &["n2", "n3"]), HOUR + 2 * MINUTE);
     world.backed_up(short(HOUR, 3 * MINUTE), HOUR + 3 * MINUTE);
     assert_eq!(world.kinds(HOUR + 3 * MINUTE), []);
+    world.backed_up(short(HOUR, 2 * MINUTE), HOUR + 5 * MINUTE);
+    assert_eq!(world.kinds(HOUR + 5 * MINUTE), [], "the retention took three minutes");
     world.backed_up(short(2 * HOUR, MINUTE), 2 * HOUR + MINUTE);
     assert_eq!(world.kinds(2 * HOUR + MINUTE), [Kind::BackupCopiesMissing]);
 }
