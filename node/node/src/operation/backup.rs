@@ -337,6 +337,7 @@ pub(super) async fn write_rows(
     });
     let of_table = |table: Table| rows.iter().filter(move |row| row.key.table == table);
     let with_history: BTreeSet<String> = of_table(Table::STACK).map(|row| row.key.id.clone()).collect();
+    let with_quota: BTreeSet<String> = of_table(Table::QUOTA).map(|row| row.key.id.clone()).collect();
     let mut changed: Vec<ServiceSpec> =
         of_table(Table::SERVICE).filter_map(|row| Some(row.body.parse::<ServiceRow>().ok()?.spec)).collect();
     let mut count = rows.len();
@@ -353,7 +354,11 @@ pub(super) async fn write_rows(
             Err(problem) => failures.push(format!("failed to restore the consistent keys: {}", problem.detail)),
         }
     }
+    let checked = call.for_checked_release();
     for saved in &updates {
+        // The present quota does not count for a service that returns together with its own.
+        let brings_quota = |row: ServiceRow| row.spec.stack().is_some_and(|stack| with_quota.contains(stack));
+        let call = if saved.body.parse::<ServiceRow>().is_ok_and(brings_quota) { &checked } else { call };
         match services::restore(context, call, saved, dry_run).await {
             Ok(None) => {}
             Ok(Some(view)) => {

@@ -197,6 +197,33 @@ async fn a_restore_keeps_to_the_quota_of_a_stack() {
     assert!(bench.shown("web").await.is_none());
 }
 
+#[tokio::test]
+async fn a_restore_and_its_dry_run_ignore_the_quota_that_they_replace() {
+    let bench = Bench::start().await;
+    let limit = |replicas: u32| {
+        let body: service::Quota = from_value(json!({"replicas": replicas})).unwrap();
+        request::QuotaSet { stack: "shop".into(), body }
+    };
+    bench.call(deploy(&[("web", "a:1", 0)], json!({}))).await.unwrap();
+    bench.end_releases().await;
+    bench
+        .call(update(ServiceSpec { mode: spec("a:1", 3).mode, ..bench.shown("web").await.unwrap().spec }))
+        .await
+        .unwrap();
+    bench.call(limit(3)).await.unwrap();
+    let backup = bench.call(request::Backup).await.unwrap().0;
+    bench
+        .call(update(ServiceSpec { mode: spec("a:1", 0).mode, ..bench.shown("web").await.unwrap().spec }))
+        .await
+        .unwrap();
+    bench.call(limit(1)).await.unwrap();
+    for dry_run in [true, false] {
+        let request = request::Restore { dry_run, ..restore(client::Binary(backup.clone())) };
+        assert_eq!(bench.call(request).await.unwrap().failures, [""; 0]);
+    }
+    assert_eq!(bench.shown("web").await.unwrap().spec.replicas(), Some(3));
+}
+
 /// Deploys `a:1`, backs up, rotates the secret and deploys `a:2`. Returns the backup, and the
 /// versions of the secret.
 async fn back_up_and_go_on(bench: &Bench) -> (Vec<u8>, [String; 2]) {
