@@ -132,7 +132,7 @@ impl Core {
                 self.put_if_changed(row.clone());
                 self.actions.push_back(Action::Prepare(Box::new(row), Box::new(known.service.clone())));
             }
-        } else if self.settled() && self.predecessors(known, &row.slot).is_empty() {
+        } else if self.settled() && self.predecessors(known, &row.slot).is_empty() && !self.takes_over(&row) {
             // Only a confirmation under the lease rules out a promotion.
             self.own.entry(row.id.clone()).or_default().home_check = HomeCheck::NotAsked;
             row.standby = None;

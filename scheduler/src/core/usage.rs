@@ -11,11 +11,16 @@ impl Core {
     /// or a predecessor on its node has none until that one has ended.
     #[must_use]
     pub fn holds_resources(&self, row: &InstanceRow) -> bool {
+        !row.phase.ended() && !self.takes_over(row) && !self.awaits_victims(row)
+    }
+
+    /// Returns true if an instance on standby was admitted with the resources of one that has not
+    /// ended. That one keeps them even while it counts as lost or leaving.
+    pub(super) fn takes_over(&self, row: &InstanceRow) -> bool {
         let is_predecessor = |other: &InstanceRow| {
             other.node == row.node && other.slot == row.slot && other.standby.is_none() && !other.phase.ended()
         };
-        let takes_over = row.standby.is_some() && self.instances_of(&row.service_id).any(is_predecessor);
-        !row.phase.ended() && !takes_over && !self.awaits_victims(row)
+        row.standby.is_some() && self.instances_of(&row.service_id).any(is_predecessor)
     }
 
     /// Counts a node's reservations from scratch.

@@ -519,8 +519,8 @@ impl Services {
         }
     }
 
-    /// Checks invariant S6: no node reserves more memory than it has. An instance on standby has no
-    /// container, and takes over the memory of its slot, so the larger of the two counts.
+    /// Checks invariant S6: no node reserves more memory than it has. An instance on standby takes
+    /// over the memory of its slot, so the larger of the two counts while it has no container.
     fn check_capacity(&mut self) {
         for (at, worker) in self.workers.iter().enumerate() {
             let Some(core) = &worker.core else { continue };
@@ -529,9 +529,10 @@ impl Services {
             let mut slots: BTreeMap<(&str, &Slot), (u64, u64)> = BTreeMap::new();
             for row in own {
                 let (present, next) = slots.entry((row.service_id.as_str(), &row.slot)).or_default();
-                match row.standby {
-                    None => *present += row.reserved.memory_bytes,
-                    Some(_) => *next = row.reserved.memory_bytes.max(*next),
+                if row.standby.is_none() || worker.containers.contains_key(&row.id) {
+                    *present += row.reserved.memory_bytes;
+                } else {
+                    *next = row.reserved.memory_bytes.max(*next);
                 }
             }
             let memory: u64 = slots.into_values().map(|(present, next)| present.max(next)).sum();

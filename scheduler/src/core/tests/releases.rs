@@ -354,8 +354,8 @@ fn a_reboot_does_not_count_against_a_revision() {
     assert_eq!(observer(&sim).outcome("web"), RevisionOutcome::Healthy);
 }
 
-#[test]
-fn a_full_node_counts_a_successor_and_its_predecessor_once() {
+/// Begins the update of a replica that fills the only node.
+fn update_of_a_full_node() -> Sim {
     let large = |image| {
         let mut large = spec(image, 1);
         large.template.container.resources.reservations.memory_bytes = 4 << 30;
@@ -366,6 +366,26 @@ fn a_full_node_counts_a_successor_and_its_predecessor_once() {
     sim.put_service(large("a:1"), 1, None);
     sim.run(10_000);
     sim.put_service(large("a:2"), 2, Some(large("a:1")));
+    sim
+}
+
+#[test]
+fn a_successor_waits_for_a_predecessor_on_its_node_that_counts_as_lost() {
+    let mut sim = update_of_a_full_node();
+    let waits = |sim: &Sim| observer(sim).instances().any(|row| row.standby == Some(service::Standby::Prepared));
+    assert!((0..1_000).any(|_| {
+        sim.run(20);
+        waits(&sim)
+    }));
+    sim.hung = Some(0);
+    sim.cores[0].as_mut().unwrap().nodes.get_mut(&id(0)).unwrap().away = true;
+    sim.run(3_000);
+    assert!(waits(&sim));
+}
+
+#[test]
+fn a_full_node_counts_a_successor_and_its_predecessor_once() {
+    let mut sim = update_of_a_full_node();
     let mut has_overlapped = false;
     for _ in 0..1_000 {
         sim.run(20);
