@@ -269,7 +269,12 @@ impl Node {
 
     /// Publishes this node's certificate chain and self-description in the replicated table.
     fn introduce(&mut self, now: Now) {
-        let chain = self.setup.chain.clone();
+        self.publish_chain(now, self.setup.chain.clone());
+        self.write_facts(now);
+    }
+
+    /// Writes the certificates of a verified chain to the replicated table.
+    fn publish_chain(&mut self, now: Now, chain: Vec<Vec<u8>>) {
         // Publish the chain from the root downwards, because peers need an issuer's certificate to
         // verify the certificates that it signed.
         for bytes in chain.into_iter().rev() {
@@ -283,7 +288,6 @@ impl Node {
                 let _ = self.put(now, key, Some(Body(bytes)));
             }
         }
-        self.write_facts(now);
     }
 
     /// Publishes a new version of this node's self-description. The new version proves that the

@@ -217,8 +217,10 @@ impl Node {
     /// tables then merge as after a partition.
     pub(super) fn follow_abandonment(&mut self, now: Now, node: NodeId) {
         let abandoned = Some(Replacement::Abandoned(self.setup.facts.horizon.collected));
-        let has_abandoned = || self.facts(node).is_some_and(|facts| facts.horizon.replacement == abandoned);
-        if self.is_replacing() && self.role(node).is_trusted() && has_abandoned() {
+        // A member that has collected again has a current table, whatever it once abandoned.
+        let horizon = self.facts(node).map(|facts| facts.horizon).unwrap_or_default();
+        let has_abandoned = horizon.replacement == abandoned && horizon.collected == 0;
+        if self.is_replacing() && self.role(node).is_trusted() && has_abandoned {
             self.keep_old_rows(now);
         }
     }

@@ -318,6 +318,10 @@ impl Node {
         }
         if self.is_outdated(&hello) && leaf.role.min(self.role(self.setup.id)).is_trusted() {
             self.replace_old_rows(now, peer, hello.collected);
+            // An old node that takes the horizon from this one must know whom to wait for.
+            if self.certificate(peer).is_none() {
+                self.publish_chain(now, hello.chain);
+            }
         }
         if let Some((subject, verdict, of)) = self.view.record_message(peer, now.ms) {
             self.say(now, subject, verdict, of);

@@ -155,6 +155,31 @@ fn two_old_tables_merge_once_the_only_current_member_is_evicted() {
 }
 
 #[test]
+fn two_old_tables_wait_for_a_new_member_that_has_only_greeted_one_of_them() {
+    let (mut lab, _) = meet_horizon(3, 1);
+    lab.pass(100, |_, _, _| false);
+    let now = lab.now;
+    lab.of(1).handle(now, Input::Connected(id(2)));
+    lab.of(2).handle(now, Input::Connected(id(1)));
+    (0..100).for_each(|_| lab.pass(100, |_, to, _| to != id(3)));
+    assert!(lab.nodes.values().all(Node::is_replacing));
+}
+
+#[test]
+fn a_member_that_has_collected_since_it_kept_its_old_rows_ends_no_replacement() {
+    for (collected, is_replacing) in [(0, false), (today(), true)] {
+        let (mut lab, _) = meet_horizon(2, 1);
+        let now = lab.now;
+        let replacement = Some(tombstone::Replacement::Abandoned(today()));
+        lab.of(2).setup.facts.horizon = tombstone::Horizon { agreed: today(), collected, replacement };
+        lab.of(2).write_facts(now);
+        let row = lab.of(2).get(&Key::owned(Table::NODE, id(2), "")).unwrap();
+        let _ = lab.of(1).absorb(now, id(2), &codec::encode(&row)).unwrap();
+        assert_eq!(lab.of(1).is_replacing(), is_replacing);
+    }
+}
+
+#[test]
 fn a_member_that_has_collected_without_knowing_this_node_replaces_no_row() {
     for (your_epoch, is_kept) in [(0, true), (1, false)] {
         let (mut lab, old) = meet_horizon(3, your_epoch);
