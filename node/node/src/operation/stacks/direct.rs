@@ -8,6 +8,7 @@ use super::{may_release, release, rotation, services, start};
 use crate::operation::context::{Call, Context, Operation};
 use crate::operation::services::ServiceWrite as _;
 use crate::operation::services::view::lookup;
+use crate::secrets::SecretError;
 use client::request::{ConflictResolve, ServiceCreate, ServiceRemove, ServiceRollback, ServiceUpdate};
 use client::view::{Done, ServiceView, StackAction};
 use client::{Problem, ProblemKind};
@@ -73,7 +74,12 @@ impl Operation for ConflictResolve {
 /// config a rotation.
 async fn take_lost(context: &Arc<Context>, call: &Call, id: &str, conflict: Conflict) -> Result<(), Problem> {
     let Conflict { key, stands, lost, .. } = conflict;
-    let file = context.worker.secrets().version_in(&lost).await?;
+    let file = context.worker.secrets().version_in(&lost).await.map_err(|error| match error {
+        SecretError::NoVersion { kind, name, .. } => Problem::refused(format!(
+            "the lost value of {kind} {name} was deleted; keep the current one: shoal mesh conflicts resolve {id}"
+        )),
+        other => other.into(),
+    })?;
     let is_updated = crate::operation::services::take_lost(context, call, id).await?.is_some();
     let how = if is_updated { Resolve::KeepCurrent } else { Resolve::TakeLost };
     context.mesh.resolve_conflict(id, how, call.actor.clone()).await?;
