@@ -16,9 +16,10 @@ mod store;
 
 pub(crate) use repository::{Destination, OnEvent, Repository, quiet};
 
-use crate::host::traits::Engine;
+use crate::host::traits::{DataLoss, Engine, Volumes};
 use crate::secrets::Secrets;
 use crate::startup::Startup;
+use crate::volumes::homes::{is_data_missing, is_older};
 use crate::{Clock, Handle};
 use backup::{Action, Error, ErrorKind, Filter, Forgotten, Key, Outcome, Retention, Saved, SnapshotInfo, Verified};
 use futures::StreamExt as _;
@@ -145,6 +146,11 @@ impl Backups {
     /// Runs `Action::BackUp` or `Action::BackUpMesh` on this node, once for each copy. Fails if no
     /// copy was made.
     pub(crate) async fn back_up(&self, to: &Destination, action: Action, on_event: &OnEvent) -> Result<Copies, Error> {
+        if let Action::BackUp { volumes, .. } = &action {
+            for volume in volumes {
+                self.refuse_older(volume).await?;
+            }
+        }
         let run = hex::encode(rand::random::<[u8; 8]>());
         if let Some(repository) = self.direct(to) {
             let saved = vec![self.save(repository, action, &run, on_event).await?];
@@ -176,6 +182,22 @@ impl Backups {
             return Err(Error::new(kind, format!("no node took the backup: {}", copies.failures.join("; "))));
         }
         Ok(copies)
+    }
+
+    /// Fails if a volume is older than its standby. `shoal-backup` finds the other losses of data.
+    async fn refuse_older(&self, volume: &str) -> Result<(), Error> {
+        let name = volume.to_owned();
+        let me = self.me.clone();
+        let newest = self.handle.query(move |core, _| {
+            let homes = core.homes().filter(|row| row.volume == name && row.home() == Some(&me));
+            homes.filter_map(|row| core.newest_origin(row)).max()
+        });
+        let newest = newest.await.flatten();
+        let engine: Arc<dyn Volumes> = Arc::<dyn Engine>::clone(&self.engine);
+        if is_older(&engine, volume, newest).await && matches!(is_data_missing(&engine, volume).await, Ok(false)) {
+            return Err(Error::data_lost(volume, &self.name, &DataLoss::Older));
+        }
+        Ok(())
     }
 
     async fn stores(&self) -> Result<(Vec<choice::Candidate>, usize), Error> {
