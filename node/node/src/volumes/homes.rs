@@ -40,14 +40,9 @@ pub(crate) async fn claim(
             return written.map(|_| false).map_err(failed);
         }
     };
+    // The service must not start with stale data.
+    set_arrival_aside(mesh, engine, volume, name).await?;
     let rows = mesh.rows_with(Table::VOLUME_HOME, &format!("{volume}/"), true).await?;
-    if !is_named(rows.clone(), volume, &me) {
-        // Set aside any copy that a cancelled move left on this node, so that the service does not
-        // start with stale data.
-        let engine = Arc::clone(engine);
-        let name = name.to_owned();
-        blocking(move || engine.discard_arrival(&name, None)).await?;
-    }
     let others: Vec<VolumeHome> = homes(rows).map(|(_, home)| home).filter(|home| home.volume == volume).collect();
     let has_data = if others.iter().any(|home| home.home() == Some(&me)) {
         // The replica would create the volume, and so hide that another replica's data is missing.
@@ -78,6 +73,22 @@ pub(crate) async fn claim(
         Err(Error::Changed { .. }) => Ok(false),
         Err(error) => Err(failed(error)),
     }
+}
+
+/// Renames the copy of `volume` that a cancelled move has left on this node as `name`.
+pub(crate) async fn set_arrival_aside(
+    mesh: &Mesh,
+    engine: &Arc<dyn traits::Volumes>,
+    volume: &str,
+    name: &str,
+) -> Result<(), VolumeError> {
+    let rows = mesh.rows_with(Table::VOLUME_HOME, &format!("{volume}/"), true).await?;
+    if !is_named(rows, volume, &NodeId::new(mesh.id())) {
+        let engine = Arc::clone(engine);
+        let name = name.to_owned();
+        blocking(move || engine.discard_arrival(&name, None)).await?;
+    }
+    Ok(())
 }
 
 /// Returns the record with this key. Fails if it is unreadable, because it may name any node.

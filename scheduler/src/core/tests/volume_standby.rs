@@ -297,6 +297,18 @@ fn the_promotion_of_a_copy_from_an_earlier_home_is_completed_after_a_crash() {
 }
 
 #[test]
+fn a_copy_from_an_old_disk_image_is_not_promoted_a_second_time() {
+    let mut case = Case::new();
+    case.sim.put_home(promoted(&case.sim.homes["data/0"], &id(case.holder), 0));
+    case.sim.run(1_000);
+    assert_eq!(case.core(case.holder).unfinished_promotions().len(), 1);
+    case.row.home = id(case.holder);
+    case.copy_to(case.third(), 1);
+    assert_eq!(case.core(case.holder).unfinished_promotions(), []);
+    assert!(!case.core(case.holder).is_being_promoted(&case.sim.homes["data/0"]));
+}
+
+#[test]
 fn a_promoted_copy_that_cannot_be_installed_is_a_condition() {
     let mut case = Case::new();
     case.set_liveness(case.home, NodeLiveness::Down);

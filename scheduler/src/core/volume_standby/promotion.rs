@@ -268,7 +268,9 @@ impl Core {
     }
 
     fn is_promoted_from(&self, row: &StandbyRow, home: &VolumeHome) -> bool {
-        home.node == row.node && home.is_promoted() && row.copy.is_some() && self.is_about(row, home)
+        let fits = home.node == row.node && home.is_promoted() && row.copy.is_some() && self.is_about(row, home);
+        // A home sends no copy before it has installed its own. A disk image can bring `row` back.
+        fits && self.newest_origin(home).is_none()
     }
 
     /// Describes the writes that were given up when the copy in `row` became the home `done`.

@@ -9,6 +9,7 @@ use super::{Declined, me, mirror_id, pause, publish, query, replace_home, row_ke
 use crate::error::brief;
 use crate::journal::{self, Subject};
 use crate::operation::{Call, Context, losses};
+use crate::volumes::homes::set_arrival_aside;
 use p2p::mesh::Actor;
 use scheduler::core::Core;
 use scheduler::core::volume_standby::{Promotion, PromotionError, UnfinishedPromotion, promoted};
@@ -58,6 +59,10 @@ pub(super) async fn begin(
 ) -> Result<StandbyCopy, Declined> {
     let _turn = context.state.standbys.lock().await;
     let row = accepted(context, peer, sent, origins.clone()).await?;
+    // The volume of a cancelled move would block a promotion, and its source may have forgotten it.
+    for volume in row.volumes.keys() {
+        set_arrival_aside(&context.mesh, &context.volumes.engine, volume, volume).await.map_err(Declined::of)?;
+    }
     if stored_row(context, &row).await?.is_none() {
         // The row lets this node find and remove a copy that is never completed.
         publish(context, &row).await?;
@@ -95,7 +100,8 @@ struct Work {
 fn work(core: &Core, now: Ms) -> Work {
     // A node that has just started may not know yet that a home is back, or has lost its data.
     let is_current = core.is_current();
-    let unfinished = core.unfinished_promotions();
+    // Nor may it know the later copies, which show that a promotion has ended.
+    let unfinished = if core.settled() { core.unfinished_promotions() } else { Vec::new() };
     let is_held =
         |row: &&StandbyRow| is_current && !row.is_of_home() && unfinished.iter().all(|each| each.row != **row);
     let copies =
