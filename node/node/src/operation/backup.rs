@@ -13,7 +13,7 @@ pub(super) use accounts::Robots;
 use super::context::{Call, Context, Operation};
 use super::{lock_group, services, stacks};
 use crate::journal::{self, Subject};
-use crate::secrets::LockedKeys;
+use crate::secrets::{LockedKeys, Record};
 use client::view::{BACKUP_KEYS, BackupAsk, Done, Restored};
 use client::{Binary, Problem, request};
 use newer::Present;
@@ -306,7 +306,7 @@ async fn hold_jobs(
 /// Writes rows of a [`Selection`], and the consistent keys that are missing. A dry run only lists
 /// them, and checks the updates of services.
 pub(super) async fn write_rows(
-    context: &Context,
+    context: &Arc<Context>,
     call: &Call,
     mut rows: Vec<Row>,
     consistent_keys: Vec<locks::Command>,
@@ -340,6 +340,7 @@ pub(super) async fn write_rows(
     let with_quota: BTreeSet<String> = of_table(Table::QUOTA).map(|row| row.key.id.clone()).collect();
     let mut changed: Vec<ServiceSpec> =
         of_table(Table::SERVICE).filter_map(|row| Some(row.body.parse::<ServiceRow>().ok()?.spec)).collect();
+    let versions: BTreeSet<String> = of_table(Table::SECRET).filter_map(Record::parse).map(|it| it.version).collect();
     let mut count = rows.len();
     let mut planned = Vec::new();
     let mut failures = Vec::new();
@@ -377,20 +378,31 @@ pub(super) async fn write_rows(
                 warnings.extend(stacks::record_restore(context, &stack, &names, rotated).await);
             }
         }
-        warnings.extend(outdated_secrets(context, &changed).await?);
+        warnings.extend(Box::pin(follow_secrets(context, call, &changed, &versions)).await?);
     }
     let done = Done { subject: "backup".to_owned(), durability: None, count: Some(count) };
     Ok(Restored { done, planned, warnings, failures, waiting: Vec::new() })
 }
 
-/// Returns a warning for each restored service that lacks the current value of a secret, as after a
-/// rotation at the same moment.
-async fn outdated_secrets(context: &Context, specs: &[ServiceSpec]) -> Result<Vec<String>, Problem> {
+/// Gives the restored services the current value of each secret that they lack, as after a rotation
+/// at the same moment. A service that lacked one of the `restored` versions when it was saved gets
+/// only a warning, because it may not work with that value.
+async fn follow_secrets(
+    context: &Arc<Context>,
+    call: &Call,
+    specs: &[ServiceSpec],
+    restored: &BTreeSet<String>,
+) -> Result<Vec<String>, Problem> {
     let mut warnings = Vec::new();
     for record in context.worker.secrets().list(FileKind::Secret).await? {
         let file = record.state(FileKind::Secret).file;
         let name = &file.name;
-        for spec in specs.iter().filter(|spec| !spec.runs_once() && file.is_lacking_in(spec)) {
+        let lacking = Vec::from_iter(specs.iter().filter(|spec| !spec.runs_once() && file.is_lacking_in(spec)));
+        if !lacking.is_empty() && !restored.contains(&file.version) {
+            warnings.extend(stacks::update_restored(context, call, &file, &lacking).await?);
+            continue;
+        }
+        for spec in lacking {
             warnings.push(format!(
                 "service {} does not use the current value of secret {name}; to change that: shoal secret update {name} FILE",
                 spec.name

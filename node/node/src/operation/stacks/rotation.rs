@@ -75,7 +75,29 @@ pub(super) async fn update_users(
     skipped: Option<&str>,
     dry_run: bool,
 ) -> Result<Updates, Problem> {
-    let Users { services, stacks } = users(context, call, file, skipped).await?;
+    let users = users(context, call, file, skipped).await?;
+    Ok(update_each(context, call, file, users, dry_run).await)
+}
+
+/// Gives `file` to the `restored` services and their stacks, and returns the warnings about that.
+pub(in crate::operation) async fn update_restored(
+    context: &Arc<Context>,
+    call: &Call,
+    file: &FileVersion,
+    restored: &[&ServiceSpec],
+) -> Result<Vec<String>, Problem> {
+    let mut users = users(context, call, file, None).await?;
+    users.services.retain(|name| restored.iter().any(|spec| spec.name == *name));
+    users.stacks.retain(|stack| restored.iter().any(|spec| spec.stack() == Some(stack.as_str())));
+    let Updates { failures, mut warnings, .. } = update_each(context, call, file, users, false).await;
+    let FileVersion { kind, name, .. } = file;
+    let advice = format!("`shoal {kind} update {name} FILE` gives the current value to the remaining services");
+    warnings.extend(failures.iter().map(|failure| format!("{failure}; {advice}")));
+    Ok(warnings)
+}
+
+async fn update_each(context: &Arc<Context>, call: &Call, file: &FileVersion, users: Users, dry_run: bool) -> Updates {
+    let Users { services, stacks } = users;
     let mut updates = Updates::default();
     for name in services {
         let done = if dry_run { Ok(Vec::new()) } else { Box::pin(update_service(context, call, &name, file)).await };
@@ -105,7 +127,7 @@ pub(super) async fn update_users(
             break;
         }
     }
-    Ok(updates)
+    updates
 }
 
 /// The users of the other versions of a secret or config.

@@ -1,6 +1,7 @@
 //! Tests of the releases of stacks. No container runs, so only services without replicas are ready.
 
 use super::*;
+use crate::operation::backup::{Robots, Saved, select_rows, write_rows};
 use crate::operation::context::Call;
 use crate::operation::secrets;
 use crate::operation::stacks::driver::round;
@@ -278,6 +279,22 @@ async fn a_rotation_continues_after_a_restore_that_interrupts_it() {
     let (backup, _) = back_up_and_go_on(&bench).await;
     let latest = bench.rotate("Yw==").await;
     bench.call(restore(client::Binary(backup))).await.unwrap();
+    bench.end_releases().await;
+    assert_eq!(bench.shown("web").await.unwrap().spec.template.container.image, "a:1");
+    assert_eq!(bench.key_of("web").await, latest);
+}
+
+#[tokio::test]
+async fn a_restore_ends_on_a_value_that_was_rotated_after_its_selection() {
+    let bench = Bench::start().await;
+    let (backup, _) = back_up_and_go_on(&bench).await;
+    let tables = Saved::read(backup).await.unwrap().tables;
+    let wanted = tables.rows.iter().map(|row| row.key.clone()).collect();
+    let selection = select_rows(&bench.context, tables, wanted, Robots::LeftOut, false).await.unwrap();
+    let latest = bench.rotate("Yw==").await;
+    bench.end_releases().await;
+    let call = Call::of_controller("test");
+    write_rows(&bench.context, &call, selection.rows, Vec::new(), &selection.rotated, false).await.unwrap();
     bench.end_releases().await;
     assert_eq!(bench.shown("web").await.unwrap().spec.template.container.image, "a:1");
     assert_eq!(bench.key_of("web").await, latest);
