@@ -5,7 +5,7 @@ use super::networks::{self, Unused};
 use super::plan::{self, Step};
 use super::release::{self, Draft};
 use super::store::{Definition, Stored};
-use super::{driver, record, rehearse, services, start, undo};
+use super::{driver, record, rehearse, rotation, services, start, undo};
 use crate::operation::context::{Call, Context};
 use crate::operation::quotas;
 use crate::operation::services::removal;
@@ -58,13 +58,14 @@ pub(super) async fn run(
     if begun.as_ref().is_err_and(|problem| problem.kind != ProblemKind::Unavailable) {
         checked.files.delete_values(context).await;
     }
-    let (mut stored, rehearsed) = begun?;
+    let (mut stored, mut rehearsed) = begun?;
     *driver = Driver::begin(&stored.row);
     Box::pin(driver::prepare(context, call, &mut stored)).await?;
     change.release = Some(stored.row.current.clone());
     checked.report_objects(call, change).await?;
     if stored.row.current.staged {
         // A release without stages gets these warnings from its steps.
+        rehearsed.extend(rotation::rehearse_shares(context, call, &stored.row).await?);
         record(call, change, None, rehearsed).await?;
         return checked.draft.report(context, call, &checked.definition, change).await;
     }

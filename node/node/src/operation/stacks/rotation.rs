@@ -187,6 +187,39 @@ async fn update_service(
     }
 }
 
+/// Returns the warnings about the updates that give the shared values of `row` to services outside
+/// its stack. Changes nothing, and waits for no other stack.
+pub(super) async fn rehearse_shares(
+    context: &Arc<Context>,
+    call: &Call,
+    row: &StackRow,
+) -> Result<Vec<String>, Problem> {
+    let shares = row.shares.clone();
+    let stack = row.name.clone();
+    let query = move |core: &Core, _| -> Vec<ServiceSpec> {
+        let outside = core.services().map(|(row, _)| &row.spec).filter(|it| it.stack() != Some(stack.as_str()));
+        outside.filter(|it| !it.is_one_off() && shares.iter().any(|file| file.is_lacking_in(it))).cloned().collect()
+    };
+    let mut specs = context.query(query).await?;
+    specs.retain(|spec| call.rights.sees(&spec.name));
+    let mut warnings = Vec::new();
+    for mut body in specs {
+        if body.runs_once() && body.stack().is_some() {
+            warnings.push(job_warning(&body.name));
+            continue;
+        }
+        row.shares.iter().for_each(|file| file.apply_to(&mut body));
+        let request = ServiceUpdate { name: body.name.clone(), generation: None, dry_run: true, resolve: None, body };
+        // The release reports a refusal.
+        warnings.extend(Box::pin(request.apply(context, call)).await.into_iter().flat_map(|view| view.warnings));
+    }
+    Ok(warnings)
+}
+
+fn job_warning(job: &str) -> String {
+    format!("job {job} does not run again, and gets the new value with its next change")
+}
+
 /// Returns true if `file` is the current version of its secret or config.
 pub(super) async fn is_current(context: &Context, file: &FileVersion) -> Result<bool, Problem> {
     Ok(context.worker.secrets().get(file.kind, &file.name).await?.is_some_and(|it| it.version == file.version))
@@ -223,8 +256,7 @@ async fn update_stack(
         return Ok(Updates::default());
     }
     check_owner(call, stack, steps.iter().map(Step::name).chain(jobs.iter().map(String::as_str)))?;
-    let warning = |job: &String| format!("job {job} does not run again, and gets the new value with its next change");
-    let mut updates = Updates { warnings: jobs.iter().map(warning).collect(), ..Updates::default() };
+    let mut updates = Updates { warnings: jobs.iter().map(|job| job_warning(job)).collect(), ..Updates::default() };
     if dry_run {
         updates.updated_services = steps.iter().map(|step| step.name().to_owned()).collect();
         return Ok(updates);

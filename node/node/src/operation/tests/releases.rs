@@ -763,6 +763,22 @@ async fn two_stacks_that_use_each_others_secrets_deploy_new_values_at_once() {
 }
 
 #[tokio::test]
+async fn a_staged_deploy_warns_of_the_update_of_a_service_outside_the_stack() {
+    let bench = Bench::start().await;
+    let files = |data: &str| json!([{"kind": "secret", "name": "key", "data": data}]);
+    let request = |data: &str| with_key("a:1", json!({"on_failure": "rollback", "files": files(data)}));
+    bench.call(request("YQ==")).await.unwrap();
+    bench.end_releases().await;
+    let mut db = ServiceSpec { name: "db".into(), ..spec("a:1", 0) };
+    db.template.files = vec![FileRef::new(FileKind::Secret, "key")];
+    db.template.container.mounts = from_value(json!([{"kind": "volume", "source": "db", "target": "/db"}])).unwrap();
+    db.update.order = service::UpdateOrder::StartFirst;
+    bench.call(create(db)).await.unwrap();
+    let warnings = bench.call(request("Yg==")).await.unwrap().warnings;
+    assert!(warnings.iter().any(|text| text.contains("db uses stop-first")), "{warnings:?}");
+}
+
+#[tokio::test]
 async fn the_second_sweep_deletes_the_rows_of_a_release_that_never_began() {
     let bench = Bench::start().await;
     bench.create_key().await;
