@@ -520,6 +520,7 @@ pub(crate) async fn start(node: &mut Startup, fetches: Fetches) -> Result<Volume
     };
     node.defer("mirror sweeper", mirrors::sweep(volumes.clone()));
     node.defer("volume checker", missing::follow(context.clone()));
+    node.defer("arrival sweeper", moves::sweep_arrivals(context.clone()));
     node.defer("volume mover", moves::follow(context));
     Ok(volumes)
 }

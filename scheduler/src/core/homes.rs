@@ -109,6 +109,20 @@ impl Core {
             .collect()
     }
 
+    /// Returns the volumes that have a live home elsewhere, and whose records do not name this
+    /// node. A home that is out of reach may have handed its volume over to this node.
+    #[must_use]
+    pub fn foreign_volumes(&self) -> BTreeSet<String> {
+        let is_alive = |id: &NodeId| self.nodes.get(id).is_some_and(|node| node.liveness == NodeLiveness::Alive);
+        let is_foreign = |row: &VolumeHome| {
+            row.home().is_some_and(|home| *home != self.me && is_alive(home))
+                && row.moving_to.as_ref() != Some(&self.me)
+                && !row.left.contains(&self.me)
+        };
+        let rows = self.homes().filter(|row| self.is_current() && self.rows_of(&row.volume).all(is_foreign));
+        rows.map(|row| row.volume.clone()).collect()
+    }
+
     pub(super) fn rows_of<'a>(&'a self, volume: &str) -> impl Iterator<Item = &'a VolumeHome> + use<'a> {
         self.homes.range((volume.to_owned(), 0)..=(volume.to_owned(), u32::MAX)).map(|(_, row)| row)
     }

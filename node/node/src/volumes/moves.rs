@@ -11,7 +11,7 @@
 mod transfer;
 
 use super::error::VolumeError;
-use super::homes::{gone_to, homes, is_data_missing, is_named, is_older};
+use super::homes::{gone_to, homes, is_data_missing, is_named, is_older, set_arrival_aside};
 use super::{COPIED_TO, Volumes, hold};
 use crate::cluster::policy;
 use crate::journal::{self, Subject};
@@ -38,6 +38,8 @@ const ATTEMPTS_MAX: u32 = 3;
 /// The move request and the drain setting are replicated separately, and the request may arrive
 /// first.
 const ROWS_WITHIN: Duration = Duration::from_secs(5);
+/// Interval between two searches for the volumes that cancelled moves have left on this node.
+const SWEEP_EVERY: Duration = Duration::from_secs(10);
 /// The text inserted into the name of a volume's old local copy after the volume has moved to
 /// another node, as in `data.moved-2026-12-20`.
 const RETIRED: &str = ".moved-";
@@ -112,6 +114,29 @@ fn discard_given_up(context: &Context, rows: &[Row], moving: &BTreeSet<&String>)
             let discard = async move { drop(volumes.discard(&copy.to, copy.volume, id).await) };
             context.volumes.tasks.spawn("volume discard", discard);
         }
+    }
+}
+
+/// Renames the volumes that cancelled moves have left on this node, until the node stops. A source
+/// that has died asks for no deletion. Two searches must find a volume, because it can arrive
+/// before the record of its move.
+pub(super) async fn sweep_arrivals(context: Context) {
+    let Volumes { mesh, engine, .. } = &context.volumes;
+    let mut before = BTreeSet::new();
+    while let Some(mut found) = context.handle.query(|core, _| core.foreign_volumes()).await {
+        let host = Arc::clone(engine);
+        let local = crate::spawn_blocking(move || {
+            found.retain(|volume| !volume.starts_with('/') && host.has_volume(volume).unwrap_or(false));
+            found
+        });
+        let local = local.await.unwrap_or_default();
+        for volume in &local & &before {
+            if let Err(error) = set_arrival_aside(mesh, engine, &volume, &volume).await {
+                tracing::warn!("failed to rename the unused copy of volume {volume}: {error}");
+            }
+        }
+        before = local;
+        tokio::time::sleep(SWEEP_EVERY).await;
     }
 }
 

@@ -259,6 +259,28 @@ fn given_up_data_is_not_used_when_its_node_returns() {
 }
 
 #[test]
+fn a_volume_is_foreign_only_while_its_home_is_alive_and_keeps_it() {
+    let mut sim = Sim::new(3, 6);
+    let home = settled(&mut sim);
+    let target = (home + 1) % 3;
+    // An idle core reads the clock only with an event, as after each query in a node.
+    sim.broadcast(|_| Event::Tick);
+    sim.run(1);
+    let foreign = |sim: &Sim, n: usize| sim.cores[n].as_ref().unwrap().foreign_volumes().len();
+    assert_eq!((foreign(&sim, home), foreign(&sim, target)), (0, 1));
+    let row = sim.homes["data/0"].clone();
+    sim.put_home(VolumeHome { moving_to: Some(id(target)), is_copying: true, ..row.clone() });
+    sim.run(1_000);
+    assert_eq!(foreign(&sim, target), 0);
+    sim.put_home(row);
+    sim.run(1_000);
+    assert_eq!(foreign(&sim, target), 1);
+    sim.kill(home);
+    sim.run(20_000);
+    assert_eq!(foreign(&sim, target), 0);
+}
+
+#[test]
 fn abandoned_volume_waits_for_the_matching_service_update() {
     let mut sim = Sim::new(3, 6);
     let home = settled(&mut sim);
