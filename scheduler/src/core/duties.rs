@@ -36,6 +36,8 @@ const NOT_FOUND: i32 = 127;
 const STOP_AGAIN_MS: u64 = 2_000;
 /// An instance's row names a wait before its start once that wait has lasted this long.
 pub const SLOW_START_MS: u64 = 3_000;
+/// The wait of an instance whose service may have been removed while its node was down.
+const TABLE_WAIT: &str = "its node to compare its table with another member";
 
 impl Core {
     /// Accepts or refuses a request to run an instance on this node, based on this node's own
@@ -411,7 +413,7 @@ impl Core {
     /// Moves a local instance forward: starts it if it is only reserved, or sends it the stop
     /// signal if it is stopping and its delay has passed.
     fn drive(&mut self, id: &str) {
-        let Some(row) = self.instance(id).cloned() else { return };
+        let Some(mut row) = self.instance(id).cloned() else { return };
         if self.awaits_victims(&row) {
             self.sharing.awaiting.insert(row.service);
             return;
@@ -461,9 +463,13 @@ impl Core {
                 if self.waits_for_table(&known) {
                     match row.created_ms + SLOW_START_MS {
                         at if at > now => self.wake_own(at),
-                        _ => self.start_waits(id, "its node to compare its table with another member"),
+                        _ => self.start_waits(id, TABLE_WAIT),
                     }
                     return;
+                }
+                if row.message.ends_with(TABLE_WAIT) {
+                    row.message.clear();
+                    self.put(row.clone());
                 }
                 if row.standby.is_some() {
                     return self.drive_standby(row, &known);

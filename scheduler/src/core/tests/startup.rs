@@ -76,6 +76,21 @@ fn a_job_waits_for_a_member_or_for_an_operator() {
     }
 }
 
+#[test]
+fn an_instance_names_its_wait_for_the_table_only_while_that_lasts() {
+    let mut sim = Sim::new(2, 1);
+    sim.hung = Some(0);
+    sim.put_service(spec("a:1", 2), 1, None);
+    sim.run(5_000);
+    let row = sim.cores[0].as_ref().unwrap().service("web").unwrap().0.clone();
+    start_alone(&mut sim, row);
+    let waits = |sim: &Sim| sim.cores[0].as_ref().unwrap().instances().any(|row| row.message.contains("its table"));
+    sim.run(5_000);
+    assert!(waits(&sim));
+    sim.run(ALONE_WAIT_MS);
+    assert!(!waits(&sim));
+}
+
 fn explanation(sim: &Sim) -> String {
     let conditions = sim.cores[0].as_ref().unwrap().service_conditions("web", sim.now);
     conditions.into_iter().map(|condition| condition.cause).collect::<Vec<_>>().join("\n")
