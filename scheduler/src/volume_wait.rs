@@ -204,7 +204,11 @@ impl VolumeWait {
                  others with `shoal volume rm NODE:{volume}`"
             ),
             VolumeCause::TableIncomplete => "start another member, or use `shoal mesh restore FILE`".to_owned(),
-            VolumeCause::UpdatePending => "wait a moment".to_owned(),
+            VolumeCause::UpdatePending => {
+                format!(
+                    "wait a moment; if `shoal service update --force-new-volume {service}` has failed, repeat it with its flags"
+                )
+            }
         }
     }
 }

@@ -30,6 +30,12 @@ pub(super) enum Affinity {
     Nowhere(Box<VolumeWait>),
 }
 
+/// Returns true if the volume was given up for a later generation of the service.
+fn awaits_update(row: &VolumeHome, known: &Known) -> bool {
+    let unseen = |change: &ServiceChange| change.service_id == known.row.id && change.generation > known.row.generation;
+    row.given_up.as_ref().is_some_and(unseen)
+}
+
 impl Core {
     /// Returns the records of which node stores each volume, ordered by volume name and replica
     /// slot.
@@ -48,6 +54,13 @@ impl Core {
         let rows =
             self.services.get(service).into_iter().flat_map(|known| self.homes_of(&known.service, &known.row.id));
         rows.filter(|row| self.is_data_lost(row))
+    }
+
+    /// Returns the records of the service's volumes that were given up for an update that this node
+    /// has not seen.
+    pub fn homes_awaiting_update(&self, service: &str) -> Vec<&VolumeHome> {
+        let Some(known) = self.services.get(service) else { return Vec::new() };
+        self.homes_of(&known.service, &known.row.id).into_iter().filter(|row| awaits_update(row, known)).collect()
     }
 
     /// Describes each of [`Self::homes_away`], also if a replica has lost several volumes.
@@ -243,9 +256,7 @@ impl Core {
         }
         for row in mounts.iter().filter_map(|kept| self.home(&kept.volume, *number)) {
             let volume = row.volume.as_str();
-            let unseen =
-                |change: &ServiceChange| change.service_id == known.row.id && change.generation > known.row.generation;
-            if row.given_up.as_ref().is_some_and(unseen) {
+            if awaits_update(row, known) {
                 return nowhere(volume, VolumeCause::UpdatePending);
             }
             if let Some(cause) = self.missing_data(row) {

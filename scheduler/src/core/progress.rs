@@ -17,8 +17,8 @@ use text::quantity::show_duration;
 
 /// Delay before a rollout tries another replica after one that no node can run.
 const NEXT_SLOT_MS: Ms = 100;
-/// Time after which a rollout fails at a replica whose data is missing. `--force-new-volume` gives
-/// the data up in this time, just after it has changed the service.
+/// Time after which a rollout fails at a replica whose data is missing. The record that
+/// `--force-new-volume` writes before its update reaches the other nodes in this time.
 const MISSING_DATA_MS: Ms = 5_000;
 /// Maximum length of a cause in a rollout's message, which quotes text from other nodes.
 const CAUSE_CHARS_MAX: usize = 1_000;

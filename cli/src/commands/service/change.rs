@@ -172,11 +172,11 @@ pub(crate) fn update(client: &Client, update: Update) -> Result<(), Error> {
     if update.rollback {
         return roll_back(client, &update.service, None, update.dry_run, &update.wait);
     }
-    let give_up = |dry_run| client.call(&request::ServiceNewVolumes { name: update.service.clone(), dry_run });
+    let give_up = |await_update, dry_run| {
+        client.call(&request::ServiceNewVolumes { name: update.service.clone(), await_update, dry_run })
+    };
     if update.force_new_volume {
-        // `--force-new-volume` abandons the service's volumes after the update. Check with a dry
-        // run that this will be allowed, so that the command fails before it has changed anything.
-        warn(&give_up(true)?);
+        warn(&give_up(true, true)?);
     }
     // `--image` resolves the tag again, even if the name is unchanged.
     let resolve = if update.no_resolve_image { Some(false) } else { update.image.as_ref().map(|_| true) };
@@ -187,7 +187,18 @@ pub(crate) fn update(client: &Client, update: Update) -> Result<(), Error> {
     if !update.dry_run {
         update.consent.ask("Update the service anyway?", || Ok(send(true, Some(false))?.effects))?;
     }
-    let view = send(update.dry_run, resolve)?;
+    let mut given_up_at = None;
+    if update.force_new_volume && !update.dry_run {
+        // An update that is refused must cost no data, and one that finds the data missing fails.
+        // The replicas wait for the update, which may constrain the place of their new volumes.
+        send(true, resolve)?;
+        given_up_at = Some(give_up(true, false)?.service.generation);
+    }
+    let view = send(update.dry_run, resolve).inspect_err(|_| {
+        if given_up_at.is_some() {
+            eprintln!("WARNING: the volumes are given up, and their replicas wait until you repeat this command");
+        }
+    })?;
     warn(&view);
     let spec = view.service.spec;
     let name = spec.name.clone();
@@ -195,11 +206,9 @@ pub(crate) fn update(client: &Client, update: Update) -> Result<(), Error> {
         print_document(Form::Json, &spec)?;
         return Ok(());
     }
-    if update.force_new_volume {
-        // Abandon the old volumes only now that the spec is updated. Abandoning them makes
-        // replacement instances start, and those must use the new spec, which may for example have
-        // a new placement constraint.
-        let _ = give_up(false)?;
+    if given_up_at == Some(view.service.generation) {
+        // The update has changed nothing, so the replicas must not wait for it.
+        let _ = give_up(false, false)?;
     }
     println!("{name}");
     wait_for(client, &[name], &update.wait)

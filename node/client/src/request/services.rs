@@ -71,6 +71,8 @@ endpoints! {
 
     /// Abandon a service's lost volumes, and start with new ones
     ServiceNewVolumes(name): Developer[name] POST "/v1/services/{name}/new-volumes" => ServiceView, {
+        /// Start the replicas only after the service's next update, or a request without this
+        await_update: bool,
         /// Return the result without changing anything
         dry_run: bool,
     };

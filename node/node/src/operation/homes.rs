@@ -51,10 +51,13 @@ impl Operation for request::ServiceNewVolumes {
         let name = view.service.spec.name.clone();
         let wanted = name.clone();
         let query = move |core: &Core, _| -> Vec<(VolumeHome, String)> {
-            core.homes_away(&wanted).map(|row| (row.clone(), new_volume_warning(core, &wanted, row))).collect()
+            let rows = core.homes_away(&wanted).chain(core.homes_awaiting_update(&wanted));
+            rows.map(|row| (row.clone(), new_volume_warning(core, &wanted, row))).collect()
         };
+        context.handle.barrier.pass().await;
         let away = context.query(query).await?;
-        let change = ServiceChange { service_id: view.service.id.clone(), generation: view.service.generation };
+        let generation = view.service.generation + u64::from(self.await_update);
+        let change = ServiceChange { service_id: view.service.id.clone(), generation };
         if away.is_empty() {
             let text = format!(
                 "no volume of service {name} is missing or on a node that is down: nothing is given up. If only a node's process is stopped, \
@@ -64,20 +67,22 @@ impl Operation for request::ServiceNewVolumes {
             return Err(Problem::conflict(text));
         }
         for (row, warning) in away {
-            view.warnings.push(warning);
+            view.warnings.push(warning.clone());
             if self.dry_run {
                 continue;
             }
-            record_loss(context, &row, "all its data was given up for a new, empty volume".to_owned(), None).await?;
+            let is_new = row.home().is_some();
+            if is_new {
+                record_loss(context, &row, "all its data was given up for a new, empty volume".to_owned(), None)
+                    .await?;
+            }
             let key = key(&row);
             let body = RowBody::json(&home::give_up(&row, change.clone())).expect("the value serializes to JSON");
             let is_unchanged = move |get: &dyn Fn(&Key) -> Option<Row>| is_still(&row, get);
             let written = context.put_if(call, key, body, is_unchanged).await?;
             view.durability = Some(durability_name(written.durability));
-        }
-        if !self.dry_run {
-            for warning in &view.warnings {
-                journal::fault("volume", Subject::Volume(&name), warning);
+            if is_new {
+                journal::fault("volume", Subject::Volume(&name), &warning);
             }
         }
         Ok(view)

@@ -240,11 +240,19 @@ async fn dry_run_of_giving_up_a_volume_is_not_journaled() {
     let mount = r#"{"kind": "volume", "source": "data", "target": "/data"}"#;
     web.template.container.mounts.push(serde_json::from_str(mount).unwrap());
     bench.call(create(web)).await.unwrap();
-    let give_up = request::ServiceNewVolumes { name: "web".to_owned(), dry_run: true };
+    let give_up = request::ServiceNewVolumes { name: "web".to_owned(), await_update: true, dry_run: true };
     bench.eventually(async || bench.call(give_up.clone()).await.is_ok()).await;
     let log = tracing_subscriber::registry().with(bench.context.journal.layer());
     bench.call(give_up.clone()).with_subscriber(log).await.unwrap();
     assert_eq!(bench.context.journal.next(), 1, "the journal must stay empty");
+
+    // The replica waits for an update, until a second request says that none follows.
+    for await_update in [true, false] {
+        bench.call(request::ServiceNewVolumes { await_update, dry_run: false, ..give_up.clone() }).await.unwrap();
+        bench.context.handle.barrier.pass().await;
+        let awaiting = bench.context.query(|core, _| core.homes_awaiting_update("web").len()).await.unwrap();
+        assert_eq!(awaiting, usize::from(await_update));
+    }
 }
 
 #[tokio::test]
