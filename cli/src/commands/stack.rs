@@ -175,14 +175,14 @@ fn send(client: &Client, stack: Stack, plan: &Plan, dry_run: bool) -> Result<Sta
         ResolveImage::Never => view::ResolveImage::Never,
     };
     let request = request::StackDeploy { name, prune: plan.prune, dry_run, progress: true, body };
-    change(client, &request, StackStep::to_string)
+    change(client, &request, StackStep::to_string, &[])
 }
 
 pub(crate) fn rm(client: &Client, rm: &Rm) -> Result<(), Error> {
     each(&rm.stacks, |name| {
         let request = |dry_run, progress| request::StackRemove { name: name.to_owned(), dry_run, progress };
         if rm.flags.dry_run {
-            let effects = change(client, &request(true, true), StackStep::subject)?.effects;
+            let effects = change(client, &request(true, true), StackStep::subject, &[])?.effects;
             if !effects.is_empty() {
                 eprintln!("{}", crate::output::plan::preview(&DisruptionPlan::new(name.to_owned(), effects)));
             }
@@ -190,19 +190,21 @@ pub(crate) fn rm(client: &Client, rm: &Rm) -> Result<(), Error> {
         }
         // The removal itself reports an error, with its hint.
         let predict = || Ok(client.call(&request(true, false)).map(|change| change.effects).unwrap_or_default());
-        rm.flags.consent.ask(&format!("Remove {name} anyway?"), predict)?;
-        change(client, &request(false, true), StackStep::subject).map(|_| None)
+        let printed = rm.flags.consent.ask(&format!("Remove {name} anyway?"), predict)?;
+        change(client, &request(false, true), StackStep::subject, &printed).map(|_| None)
     })
 }
 
-/// Sends a request that changes a stack. Prints each step as `line` formats it, and each warning,
-/// as soon as the node reports them.
+/// Sends a request that changes a stack. Prints each step as `line` formats it, and each warning
+/// that is not `printed` yet, as soon as the node reports them.
 fn change<R: client::Request<Response = StackChange>>(
     client: &Client,
     request: &R,
     line: fn(&StackStep) -> String,
+    printed: &[String],
 ) -> Result<StackChange, Error> {
-    let print = |part: StackChange| {
+    let print = |mut part: StackChange| {
+        part.warnings.retain(|warning| !printed.contains(warning));
         part.steps.iter().for_each(|step| println!("{}", line(step)));
         warn(&part.warnings);
     };

@@ -62,12 +62,18 @@ pub(crate) struct ServiceConsent {
 
 impl ServiceConsent {
     /// On a terminal, gets the effects from `predict`, and fails unless the user accepts the harm.
-    pub(crate) fn ask(self, question: &str, predict: impl FnOnce() -> Result<Vec<Effect>, Error>) -> Result<(), Error> {
+    /// Returns the texts that it has printed, which the caller must not repeat.
+    pub(crate) fn ask(
+        self,
+        question: &str,
+        predict: impl FnOnce() -> Result<Vec<Effect>, Error>,
+    ) -> Result<Vec<String>, Error> {
         if self.yes || !std::io::stdin().is_terminal() {
-            return Ok(());
+            return Ok(Vec::new());
         }
         let harms: Vec<Effect> = predict()?.into_iter().filter(Effect::is_harm).collect();
         announce(&harms);
-        confirmed(question, harms.is_empty())
+        confirmed(question, harms.is_empty())?;
+        Ok(harms.into_iter().map(|harm| harm.text).collect())
     }
 }

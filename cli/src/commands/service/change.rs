@@ -184,9 +184,10 @@ pub(crate) fn update(client: &Client, update: Update) -> Result<(), Error> {
     let send = |dry_run, resolve| {
         client.change_service::<Error>(&update.service, dry_run, resolve, &|spec| change(&update, spec, &catalog))
     };
-    if !update.dry_run {
-        update.consent.ask("Update the service anyway?", || Ok(send(true, Some(false))?.effects))?;
-    }
+    let printed = match update.dry_run {
+        true => Vec::new(),
+        false => update.consent.ask("Update the service anyway?", || Ok(send(true, Some(false))?.effects))?,
+    };
     let mut given_up_at = None;
     if update.force_new_volume && !update.dry_run {
         // An update that is refused must cost no data, and one that finds the data missing fails.
@@ -194,11 +195,12 @@ pub(crate) fn update(client: &Client, update: Update) -> Result<(), Error> {
         send(true, resolve)?;
         given_up_at = Some(give_up(true, false)?.service.generation);
     }
-    let view = send(update.dry_run, resolve).inspect_err(|_| {
+    let mut view = send(update.dry_run, resolve).inspect_err(|_| {
         if given_up_at.is_some() {
             eprintln!("WARNING: the volumes are given up, and their replicas wait until you repeat this command");
         }
     })?;
+    view.warnings.retain(|warning| !printed.contains(warning));
     warn(&view);
     let spec = view.service.spec;
     let name = spec.name.clone();
@@ -369,9 +371,9 @@ pub(crate) fn remove(client: &Client, name: &str, all: &[String], flags: &RmFlag
         eprintln!("{}", plan::preview(&plan));
         return Ok(plan.subject);
     }
-    flags.consent.ask(&format!("Remove {name} anyway?"), || Ok(plan.effects.clone()))?;
+    let printed = flags.consent.ask(&format!("Remove {name} anyway?"), || Ok(plan.effects.clone()))?;
     let done = client.call(&request::ServiceRemove { name: name.to_owned() })?;
-    plan::announce(&plan.effects);
+    plan::announce(plan.effects.iter().filter(|effect| !printed.contains(&effect.text)));
     Ok(done.subject)
 }
 

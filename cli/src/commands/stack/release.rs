@@ -60,7 +60,7 @@ pub(crate) fn history(client: &Client, history: &History) -> Result<(), Error> {
 pub(crate) fn rollback(client: &Client, rollback: &Rollback) -> Result<(), Error> {
     let Rollback { ref stack, to, prune, dry_run, ref wait } = *rollback;
     let request = request::StackRollback { name: stack.clone(), to, prune, dry_run, progress: true };
-    let change = super::change(client, &request, StackStep::to_string)?;
+    let change = super::change(client, &request, StackStep::to_string, &[])?;
     change.release.map_or(Ok(()), |release| follow(client, stack, &release, wait))
 }
 
