@@ -180,7 +180,9 @@ impl VolumeWait {
                 ),
             },
             VolumeCause::HomeGone { copies } => {
-                format!("{promote}{}{}, or {start_empty}", use_copy(copies), restore("NODE"))
+                // The backups may have left with the home.
+                let check = if volume.starts_with('/') { "" } else { " if `shoal volume snapshots` lists one" };
+                format!("{promote}{}{}{check}, or {start_empty}", use_copy(copies), restore("NODE"))
             }
             VolumeCause::DataMissing { home, data, copies } => {
                 let give_up = match data.has_folder {

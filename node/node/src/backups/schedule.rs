@@ -146,6 +146,11 @@ impl Backups {
         read(&self.mesh, &self.handle).await.map(|plan| plan.views()).unwrap_or_default()
     }
 
+    /// Returns the state of the scheduled backups of the present data, for the lists.
+    pub(crate) async fn shown_statuses(&self) -> Vec<client::view::BackupStatus> {
+        read(&self.mesh, &self.handle).await.map(|plan| plan.shown_views()).unwrap_or_default()
+    }
+
     async fn write_status(&self, key: &str, status: Option<&Status>) -> Result<(), p2p::mesh::Error> {
         let key = Key::owned(Table::BACKUP_STATUS, self.mesh.id(), key);
         match status {

@@ -48,7 +48,7 @@ impl Operation for request::ServiceGet {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<ServiceView, Problem> {
         let mut view = find(context, &self.name).await?;
         if view.service.spec.backup.is_some() {
-            view.backups = context.backups.statuses().await;
+            view.backups = context.backups.shown_statuses().await;
             view.backups.retain(|backup| backup.service == view.service.spec.name);
         }
         Ok(view)
@@ -393,6 +393,8 @@ pub(super) async fn restore(
     if saved.spec.autoscale.is_some() && before.spec.autoscale.is_some() {
         saved.spec.mode = before.spec.mode;
     }
+    // A rotation raises the counter of a job, which alone is no change to undo.
+    saved.spec.number_job_run(&before.spec);
     if saved.spec == before.spec {
         return Ok(None);
     }

@@ -31,7 +31,7 @@ impl Operation for request::VolumeList {
         let mut standbys = context.query(|core, _| standbys(core)).await?;
         standbys.retain(|(home, _), _| self.node.is_none() || selected.contains(home));
         let losses: Vec<LossRow> = context.query(|core, _| core.losses().cloned().collect()).await?;
-        let backups = context.backups.statuses().await;
+        let backups = context.backups.shown_statuses().await;
         let mut view = VolumesView::default();
         for (node, answer) in context.volumes.list(selected).await {
             match answer {

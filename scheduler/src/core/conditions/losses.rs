@@ -22,6 +22,17 @@ fn cause_of(core: &Core, loss: &LossRow) -> String {
     )
 }
 
+/// Names the copies that earlier moves of a lost volume have left on members.
+fn moved_copies(core: &Core, loss: &LossRow) -> String {
+    let is_copy = |name: &&String| name.rsplit_once(".moved-").is_some_and(|(volume, _)| loss.concerns(volume));
+    let mut copies = Vec::new();
+    for node in core.nodes().filter(|node| !core.is_gone(&node.id)) {
+        let names = node.facts.volumes.iter().flat_map(|all| all.keys());
+        copies.extend(names.filter(is_copy).map(|name| format!("{}:{name}", node.name())));
+    }
+    if copies.is_empty() { String::new() } else { format!("; a move has left older data in {}", copies.join(", ")) }
+}
+
 fn describe(core: &Core, loss: &LossRow) -> Condition {
     let LossRow { name, from_ms, at_ms, .. } = loss;
     let cause = cause_of(core, loss);
@@ -29,7 +40,7 @@ fn describe(core: &Core, loss: &LossRow) -> Condition {
         Some(from_ms) => {
             format!("the writes from {} to {} are given up: {cause}", time(*from_ms), time(at_ms.saturating_add(999)))
         }
-        None => format!("at {}, {cause}", time(*at_ms)),
+        None => format!("at {}, {cause}{}", time(*at_ms), moved_copies(core, loss)),
     };
     Condition::new(Kind::DataLost, SubjectType::Loss.named(name), &cause)
         .remedy(&format!("recover what you need, then: shoal mesh acknowledge {name}"))

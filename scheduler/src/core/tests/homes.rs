@@ -527,3 +527,19 @@ fn an_update_fails_at_a_replica_whose_data_is_known_to_be_missing() {
     assert!(rollout.state == RolloutState::Paused && rollout.message.contains("emptied"), "{rollout:?}");
     assert_eq!(sim.count("a:1"), 1);
 }
+
+#[test]
+fn a_loss_names_the_copy_that_a_move_has_left() {
+    let mut sim = Sim::new(2, 1);
+    sim.run(10_000);
+    let mut facts = sim.cores[0].as_ref().unwrap().nodes().find(|node| node.id == id(1)).unwrap().facts.clone();
+    let names = ["data.moved-2026-12-30", "other.moved-2026-12-30"];
+    facts.volumes = Some(names.map(|name| (name.to_owned(), VolumeFacts { bytes: None, changed: None })).into());
+    let loss = service::LossRow::new("data", "event", "its node was removed".to_owned(), 1);
+    sim.broadcast(|_| Event::Facts(id(1), facts.clone()));
+    sim.broadcast(|_| Event::Loss(loss.name.clone(), Some(Box::new(loss.clone()))));
+    sim.run(2_000);
+    let conditions = sim.cores[0].as_ref().unwrap().conditions(sim.now);
+    let cause = &conditions.roots().find(|each| each.kind == crate::condition::Kind::DataLost).unwrap().cause;
+    assert!(cause.ends_with(":data.moved-2026-12-30") && !cause.contains("other"), "{cause}");
+}

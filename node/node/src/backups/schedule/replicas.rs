@@ -37,6 +37,8 @@ pub(super) struct Replica {
     pub(super) volumes: BTreeSet<String>,
     /// The last change of the service or of the home.
     pub(super) changed_ms: Ms,
+    /// The last open loss that gave up all data of one of the volumes, or zero.
+    pub(super) replaced_ms: Ms,
     pub(super) activity: Activity,
     /// True if the service was scaled down below this replica.
     pub(super) is_spare: bool,
@@ -135,10 +137,14 @@ impl Facts {
                 home_name: core.name_of(&found.node),
                 volumes: BTreeSet::new(),
                 changed_ms: row.updated_ms,
+                replaced_ms: 0,
                 activity: activity(instances.iter().copied().filter(|it| it.node == found.node)),
                 is_spare,
             });
-            replica.volumes.insert(core.volume_on(&found.volume, &found.node));
+            let volume = core.volume_on(&found.volume, &found.node);
+            let losses = core.losses().filter(|loss| loss.from_ms.is_none() && loss.volumes.contains(&volume));
+            replica.replaced_ms = losses.map(|loss| loss.at_ms).fold(replica.replaced_ms, Ms::max);
+            replica.volumes.insert(volume);
             replica.changed_ms = replica.changed_ms.max(found.since_ms);
             if found.is_moving {
                 replica.activity = Activity::Moving;

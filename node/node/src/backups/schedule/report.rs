@@ -82,6 +82,8 @@ impl Plan {
         let volumes: Vec<String> = replica.volumes.iter().map(|volume| format!("{home}:{volume}")).collect();
         let again = format!("shoal volume backup {}", volumes.join(" "));
         let is_alive = self.facts.is_alive(&replica.home);
+        let is_gone = !self.facts.members.contains_key(&replica.home);
+        let rehome = || format!("its volumes need a new home first: shoal service explain {}", replica.service);
         let failure = status.failure.as_ref();
         if let Some(failure) = failure.filter(|failure| is_alive && failure.kind != FailureKind::CopiesMissing) {
             let remedy = format!("correct that, then wait for the next attempt or run: {again}");
@@ -93,6 +95,7 @@ impl Plan {
                 true => {
                     (format!("{home} has not finished it"), format!("see shoal mesh events on {home}, or run: {again}"))
                 }
+                false if is_gone => (format!("its home {home} has left the mesh"), rehome()),
                 false => (
                     format!("its home {home} does not answer"),
                     format!("bring {home} back, or restore the data: shoal volume snapshots --from {target}"),
@@ -103,7 +106,7 @@ impl Plan {
         let lost = self.lost_copy(status).map(|place| format!("its copy in {} has left the mesh", place.name));
         let short = failure.filter(|failure| failure.kind == FailureKind::CopiesMissing);
         let cause = short.map(|failure| failure.error.clone()).or(lost)?;
-        let remedy = format!("repair those nodes or add one, then run: {again}");
+        let remedy = if is_gone { rehome() } else { format!("repair those nodes or add one, then run: {again}") };
         Some((Kind::BackupCopiesMissing, format!("{}: {cause}", replica.name()), remedy))
     }
 
@@ -133,6 +136,21 @@ impl Plan {
     /// Returns the status of each replica's backup to each of its targets.
     pub(crate) fn views(&self) -> Vec<BackupStatus> {
         self.backups.iter().filter(|backup| self.is_watched(backup)).map(|backup| self.view(backup)).collect()
+    }
+
+    /// Returns the views for people. A snapshot of data that was given up is not the last backup of
+    /// the present volumes, and neither is one whose copies have all left the mesh.
+    pub(super) fn shown_views(&self) -> Vec<BackupStatus> {
+        let shown = |backup: &Backup| {
+            let view = self.view(backup);
+            let is_lost = view.copies.is_empty() && self.lost_copy(&self.status(backup)).is_some();
+            if !is_lost && view.last_ms.is_none_or(|last_ms| last_ms >= backup.replica.replaced_ms) {
+                return view;
+            }
+            let copies = Vec::new();
+            BackupStatus { last_ms: None, duration_ms: 0, frozen_ms: 0, bytes: 0, copies, verified_ms: None, ..view }
+        };
+        self.backups.iter().filter(|backup| self.is_watched(backup)).map(shown).collect()
     }
 
     fn view(&self, backup: &Backup) -> BackupStatus {

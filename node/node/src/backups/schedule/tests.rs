@@ -354,3 +354,30 @@ fn only_a_whole_snapshot_of_the_replica_in_its_own_target_counts_after_a_restore
     assert!(!backup.has_made(&snapshot(0, "data"), &service::BackupTarget::Mesh, &home));
     assert!(!backup.has_made(&snapshot(0, "data"), &folder, &"n2".into()));
 }
+
+#[test]
+fn a_backup_of_abandoned_data_or_without_a_copy_is_not_shown() {
+    let mut world = World::new();
+    world.backed_up(success(HOUR, &["n2"]), HOUR);
+    let shown = |world: &World| world.plan("n1", 2 * HOUR).shown_views()[0].last_ms;
+    assert_eq!(shown(&world), Some(HOUR));
+    world.replicas[0].replaced_ms = HOUR + 1;
+    assert_eq!(shown(&world), None);
+    assert_eq!(world.plan("n1", 2 * HOUR).views()[0].last_ms, Some(HOUR), "a restore still knows it");
+    world.backed_up(success(HOUR + 2, &["n2"]), HOUR + 2);
+    assert_eq!(shown(&world), Some(HOUR + 2));
+    world.members.remove("n2");
+    assert_eq!(shown(&world), None);
+}
+
+#[test]
+fn no_hint_names_a_home_that_has_left() {
+    let mut world = World::new();
+    world.backed_up(success(HOUR, &["n1"]), HOUR);
+    world.members.remove("n1");
+    for now in [HOUR, 9 * HOUR] {
+        let symptoms = world.plan("n3", now).symptoms();
+        let [Symptom::Backup { remedy, .. }] = &symptoms[..] else { panic!("one symptom") };
+        assert!(remedy.ends_with("shoal service explain db") && !remedy.contains("n1"), "{remedy}");
+    }
+}

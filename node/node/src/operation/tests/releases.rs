@@ -274,6 +274,22 @@ async fn a_restore_is_a_release_and_takes_a_rotation_back_only_on_request() {
 }
 
 #[tokio::test]
+async fn a_restore_leaves_a_scheduled_job_alone_after_a_rotation() {
+    let bench = Bench::start().await;
+    bench.create_key().await;
+    let mut job = with_key("a:1", json!({})).body.services.remove(0);
+    job.mode = service::Schedule::MODE;
+    job.schedule = Some(service::Schedule { cron: vec!["@yearly".to_owned()], ..service::Schedule::default() });
+    bench.call(create(job)).await.unwrap();
+    let backup = bench.call(request::Backup).await.unwrap();
+    let rotated = bench.rotate("Yg==").await;
+    assert_eq!(bench.key_of("web").await, rotated);
+    let plan = bench.call(request::Restore { dry_run: true, ..restore(backup) }).await.unwrap();
+    assert_eq!(plan.failures, [""; 0]);
+    assert!(plan.planned.iter().all(|entry| entry != "service/web"), "{:?}", plan.planned);
+}
+
+#[tokio::test]
 async fn a_rotation_continues_after_a_restore_that_interrupts_it() {
     let bench = Bench::start().await;
     let (backup, _) = back_up_and_go_on(&bench).await;
