@@ -178,7 +178,10 @@ fn update(kind: FileKind, client: &Client, update: &Update) -> Result<(), Error>
 }
 
 fn rm(kind: FileKind, client: &Client, rm: &Rm) -> Result<(), Error> {
-    each(&rm.names, |name| Ok(client.remove_file(kind, name, rm.dry_run)?.subject))
+    each(&rm.names, |name| {
+        let name = client.remove_file(kind, name, rm.dry_run)?.subject;
+        Ok(if rm.dry_run { format!("would remove {kind} {name}") } else { name })
+    })
 }
 
 /// Reads a value from a file or stdin. An empty value is refused, as in docker, because it usually

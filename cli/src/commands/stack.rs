@@ -182,7 +182,8 @@ pub(crate) fn rm(client: &Client, rm: &Rm) -> Result<(), Error> {
     each(&rm.stacks, |name| {
         let request = |dry_run, progress| request::StackRemove { name: name.to_owned(), dry_run, progress };
         if rm.flags.dry_run {
-            let effects = change(client, &request(true, true), StackStep::subject, &[])?.effects;
+            let line = |step: &StackStep| format!("would remove {}", step.subject());
+            let effects = change(client, &request(true, true), line, &[])?.effects;
             if !effects.is_empty() {
                 eprintln!("{}", crate::output::plan::preview(&DisruptionPlan::new(name.to_owned(), effects)));
             }

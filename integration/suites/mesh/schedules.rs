@@ -115,8 +115,9 @@ volumes: {{data: {{}}}}
         (is_stopped && node.shoal(["job", "inspect", "slow"]).ok().contains("timed-out")).then_some(())
     });
     let _ = create(node, "next", &["--after", "slow"], "true").ok();
-    let plan = node.shoal(["job", "rm", "--dry-run", "slow"]).run().expect_success().stderr;
-    assert!(plan.contains("job next runs after slow"), "{plan}");
+    let plan = node.shoal(["job", "rm", "--dry-run", "slow"]).run().expect_success();
+    assert!(plan.stderr.contains("job next runs after slow"), "{}", plan.stderr);
+    assert_eq!(plan.stdout, "would remove slow\n");
     let warning = node.shoal(["job", "rm", "slow"]).run().expect_success().stderr;
     assert!(warning.contains("job next runs after slow"), "{warning}");
     let _ = node.shoal(["job", "rm", "next"]).ok();

@@ -414,7 +414,7 @@ impl Core {
         let Some(known) = self.services.get(name) else { return Vec::new() };
         let mut effects = Vec::new();
         for row in self.instances_of(&known.row.id).filter(|row| !row.phase.ended()) {
-            let text = format!("{} stops on {}", row.slot.task_name(name), self.name_of(&row.node));
+            let text = format!("{} would stop on {}", row.slot.task_name(name), self.name_of(&row.node));
             effects.push(of_service(EffectKind::Detail, name, &text));
         }
         for home in self.homes_of(&known.service, &known.row.id).into_iter().filter(|home| home.home().is_some()) {

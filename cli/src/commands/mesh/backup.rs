@@ -113,6 +113,7 @@ fn backup_to_file(client: &Client, file: &Path, args: &FileKeys) -> Result<(), E
         std::io::stdout().write_all(&bytes)?;
     } else {
         write_file(file, FOR_OWNER, |out| Ok(Write::write_all(out, &bytes)?))?;
+        println!("saved the definitions of the mesh in {}", file.display());
     }
     Ok(())
 }

@@ -327,7 +327,7 @@ pub(crate) fn scale(client: &Client, scale: &Scale) -> Result<(), Error> {
             .ok_or_else(|| Error::new(format!("{assignment:?} is not SERVICE=REPLICAS")).code(2))?;
         // Reread the spec on each attempt, so that concurrent changes are preserved.
         let spec = client.change_service(name, scale.dry_run, None, &|spec| replicated(spec, number))?.service.spec;
-        println!("{} scaled to {number}", spec.name);
+        println!("{} {} to {number}", spec.name, if scale.dry_run { "would be scaled" } else { "scaled" });
         names.push(spec.name);
     }
     if scale.dry_run {
@@ -345,7 +345,7 @@ pub(crate) fn restart(client: &Client, restart: &Restart) -> Result<(), Error> {
             Ok(())
         })?;
         warn(&view);
-        println!("{}", view.service.spec.name);
+        println!("{}{}", if restart.dry_run { "would restart " } else { "" }, view.service.spec.name);
         names.push(view.service.spec.name);
     }
     if restart.dry_run {
@@ -359,7 +359,7 @@ pub(crate) fn rm(client: &Client, rm: &Rm) -> Result<(), Error> {
     each(&rm.services, |name| remove(client, name, &rm.services, &rm.flags))
 }
 
-/// Removes a service as its plan describes, and returns its name. The command removes `all`.
+/// Removes a service as its plan describes, and returns its output. The command removes `all`.
 pub(crate) fn remove(client: &Client, name: &str, all: &[String], flags: &RmFlags) -> Result<String, Error> {
     let mut plan = match client.call(&request::ServiceRemovalPlan { name: name.to_owned() }) {
         // A service that the node cannot read has no plan, and can still be removed.
@@ -368,8 +368,10 @@ pub(crate) fn remove(client: &Client, name: &str, all: &[String], flags: &RmFlag
     };
     plan.effects.retain(|effect| !(effect.is_harm() && all.contains(&effect.subject.name)));
     if flags.dry_run {
-        eprintln!("{}", plan::preview(&plan));
-        return Ok(plan.subject);
+        if !plan.effects.is_empty() {
+            eprintln!("{}", plan::preview(&plan));
+        }
+        return Ok(format!("would remove {}", plan.subject));
     }
     let printed = flags.consent.ask(&format!("Remove {name} anyway?"), || Ok(plan.effects.clone()))?;
     let done = client.call(&request::ServiceRemove { name: name.to_owned() })?;

@@ -126,6 +126,9 @@ pub(super) fn forget(global: &Global, args: &Forget) -> Result<ExitCode, Error> 
     if let Some(error) = errors.into_iter().next() {
         return Err(error.maybe_hint((!found.is_empty()).then(|| "choose another repository with --from".to_owned())));
     }
+    if let Some(id) = args.snapshots.iter().find(|id| !found.iter().any(|(_, it)| it.id.starts_with(id.as_str()))) {
+        return Err(Error::new(format!("no such snapshot: {id:?}; `shoal volume snapshots` lists them")));
+    }
     let chosen = backup::choose_removal(&found, &args.snapshots, |target, it| host.container_needing(target, it));
     for (target, ids) in chosen.map_err(|error| Error::new(builder::excerpt::printable(&error.message)))? {
         let forgotten = with_progress(target, |show| host.remove(ids, target, show));

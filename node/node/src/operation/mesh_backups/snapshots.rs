@@ -14,11 +14,12 @@ fn chosen(ask: &MeshRestoreAsk) -> impl Iterator<Item = &str> {
 pub(super) fn prefer<T>(all: &mut [(T, SnapshotInfo)], ask: &MeshRestoreAsk) -> Result<(), Problem> {
     for start in chosen(ask) {
         let ids: BTreeSet<_> = all.iter().map(|(_, it)| &it.id).filter(|id| id.starts_with(start)).collect();
-        if ids.len() != 1 {
-            let count = ids.len();
-            let hint = "`shoal volume snapshots --from TARGET` lists them";
-            return Err(Problem::not_found(format!("the IDs of {count} snapshots begin with {start:?}; {hint}")));
-        }
+        let cause = match ids.len() {
+            0 => format!("no such snapshot: {start:?}"),
+            1 => continue,
+            count => format!("the IDs of {count} snapshots begin with {start:?}"),
+        };
+        return Err(Problem::not_found(format!("{cause}; `shoal volume snapshots --from TARGET` lists them")));
     }
     all.sort_by_key(|(_, snapshot)| chosen(ask).any(|start| snapshot.id.starts_with(start)));
     Ok(())
