@@ -8,6 +8,9 @@ use crate::condition::{Subject, TEXT_CHARS_MAX, one_line};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+/// Begins the last part of an effect's text, if that advice works only before the command.
+pub const PRIOR_ADVICE: &str = "; before this command, ";
+
 /// The way in which a node stops to work for the mesh.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Departure {
@@ -56,6 +59,13 @@ impl Effect {
     #[must_use]
     pub fn new(kind: EffectKind, subject: Subject, text: &str) -> Self {
         Self { kind, subject, text: one_line(text, TEXT_CHARS_MAX) }
+    }
+
+    /// Returns the effect without the advice that comes too late once the command goes ahead.
+    #[must_use]
+    pub fn without_prior_advice(&self) -> Self {
+        let text = self.text.split(PRIOR_ADVICE).next().unwrap_or_default().to_owned();
+        Self { text, ..self.clone() }
     }
 
     /// Returns true if the effect needs the operator's confirmation.

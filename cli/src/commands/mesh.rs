@@ -121,7 +121,8 @@ pub(super) fn leave(global: &Global, Leave { dry_run, confirm: Confirm { at, yes
             }
             eprintln!(
                 "WARNING: the node is not running, so nothing is handed over, and its volumes and backups are lost \
-                 to the mesh; to avoid that, start it first: shoal mesh up --detach"
+                 to the mesh; {}",
+                advice_without_node(*yes && !*dry_run)
             );
             return if *dry_run { Ok(()) } else { confirmed(question, *yes).and_then(|()| forget(global)) };
         }
@@ -134,6 +135,14 @@ pub(super) fn leave(global: &Global, Leave { dry_run, confirm: Confirm { at, yes
     plan::follow(&plan, Consent { question, always_asks: true, yes: *yes }, |confirm| {
         end(global, at, &request::Leave { dry_run: false, confirm }, ENDS_WITHIN)
     })
+}
+
+/// Returns the advice for the leave of a stopped node. After a leave, `mesh up` creates a new mesh.
+fn advice_without_node(is_decided: bool) -> &'static str {
+    match is_decided {
+        true => "this host keeps the files, so to save a volume, run: shoal volume export -o FILE VOLUME",
+        false => "to avoid that, do not continue, and start the node: shoal mesh up --detach",
+    }
 }
 
 /// Returns `true` if the local node may be running. The node counts as stopped only if its API
@@ -272,4 +281,15 @@ pub(super) fn remove(
 fn node_process(client: &Client) -> Result<Option<ProcessId>, Error> {
     let peer = nix::sys::socket::getsockopt(&client.connect()?, nix::sys::socket::sockopt::PeerCredentials)?;
     Ok(ProcessId::of(peer.pid()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_decided_leave_does_not_advise_to_start_the_node() {
+        assert!(advice_without_node(false).contains("mesh up"));
+        assert!(!advice_without_node(true).contains("mesh up"));
+    }
 }

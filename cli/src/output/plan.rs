@@ -37,18 +37,20 @@ pub(crate) struct Consent<'a> {
 }
 
 /// Announces `plan`, gets the user's consent, and calls `run` with true if the user accepts harm.
+/// With `--yes`, it leaves out the advice that the user has no time to follow.
 pub(crate) fn follow(
     plan: &DisruptionPlan,
     consent: Consent<'_>,
     run: impl FnOnce(bool) -> Result<DisruptionPlan, Error>,
 ) -> Result<(), Error> {
-    announce(&plan.effects);
+    let shown = |effect: &Effect| if consent.yes { effect.without_prior_advice() } else { effect.clone() };
+    announce(&plan.effects.iter().map(shown).collect::<Vec<_>>());
     if consent.always_asks || plan.has_harm() {
         confirmed(consent.question, consent.yes)?;
     }
     let done = run(consent.yes || plan.has_harm())?;
     let is_new = |effect: &&Effect| effect.kind >= EffectKind::Warning && !plan.effects.contains(effect);
-    announce(done.effects.iter().filter(is_new));
+    announce(&done.effects.iter().filter(is_new).map(Effect::without_prior_advice).collect::<Vec<_>>());
     Ok(())
 }
 

@@ -3,7 +3,7 @@
 use super::moves::Move;
 use super::{Core, Known};
 use crate::condition::SubjectType;
-use crate::disruption::{Departure, Effect, EffectKind};
+use crate::disruption::{Departure, Effect, EffectKind, PRIOR_ADVICE};
 use crate::home;
 use crate::relocate::{self, SlotWithData};
 use service::{
@@ -191,9 +191,10 @@ impl Core {
             Departure::Removal if is_compromised && self.is_data_lost(home) => {
                 (EffectKind::Loss, "loses its last copy".to_owned())
             }
-            Departure::Removal if self.is_data_lost(home) => {
-                (EffectKind::Loss, format!("loses its last copy; to use that first: shoal volume promote {volume}"))
-            }
+            Departure::Removal if self.is_data_lost(home) => (
+                EffectKind::Loss,
+                format!("loses its last copy{PRIOR_ADVICE}use that copy: shoal volume promote {volume}"),
+            ),
             Departure::Removal | Departure::Drain => {
                 (EffectKind::Warning, "needs another node for its standby copy".to_owned())
             }
@@ -235,14 +236,18 @@ impl Core {
         let slots = self.slots_with_data(node);
         let advice = |volume: &String| {
             let Some(alive) = alive else { return String::new() };
+            let export = match volume.starts_with('/') {
+                true => String::new(),
+                false => format!(
+                    "; its host keeps the files, so to save them, run there: shoal volume export -o FILE {volume}"
+                ),
+            };
             if alive.facts.missing_volumes.contains_key(volume) {
-                "; its data is already missing there, so first see: shoal mesh doctor".to_owned()
+                format!("; its data is already missing there{PRIOR_ADVICE}see: shoal mesh doctor")
             } else if slots.iter().any(|slot| slot.volumes.contains(volume)) {
-                format!("; to keep it, first run: shoal node drain --move-volumes {name}")
-            } else if volume.starts_with('/') {
-                String::new()
+                format!("{export}{PRIOR_ADVICE}you can move it: shoal node drain --move-volumes {name}")
             } else {
-                format!("; no drain moves it, so to keep it, first run: shoal volume export -o FILE {name}:{volume}")
+                export
             }
         };
         let homes = self.homes().filter(|home| home.home() == Some(node));

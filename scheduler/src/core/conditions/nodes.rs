@@ -50,7 +50,8 @@ fn silence(node: &Node, is_alone: bool) -> Option<Condition> {
     let name = node.name();
     let start = format!("start the node on {name}: shoal mesh up --detach");
     let condition = if node.away {
-        about(node, Kind::NodeStopped, &format!("{name} does not answer: its node process was stopped")).remedy(&start)
+        about(node, Kind::NodeStopped, &format!("{name} does not answer: its node process was stopped"))
+            .remedy(&format!("{start}; if that host has left the mesh, run instead: shoal mesh evict {name}"))
     } else if node.announces(AbsenceKind::Reboot) {
         about(node, Kind::NodeDown, &format!("{name} does not answer: it announced a reboot"))
             .remedy(&format!("wait for the host, then {start}"))

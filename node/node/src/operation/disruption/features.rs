@@ -8,7 +8,7 @@ use client::Problem;
 use client::view::DepartingNode;
 use scheduler::condition::SubjectType;
 use scheduler::core::Core;
-use scheduler::disruption::{Departure, Effect, EffectKind};
+use scheduler::disruption::{Departure, Effect, EffectKind, PRIOR_ADVICE};
 use service::{BackupTarget, FileKind, FloatingAddress, Node, NodeId, NodeLiveness, ServiceSpec};
 use std::collections::BTreeSet;
 
@@ -130,9 +130,11 @@ pub(super) async fn backups(case: &Case<'_>) -> Option<Effect> {
         return Some(case.effect(EffectKind::Handover, &text));
     }
     let advice = match (is_self, case.can_hand_over) {
-        (true, _) => "; no other store can take them, so keep its folder `backup-store` and the recovery key",
-        (false, true) => "; `shoal mesh leave` on that node copies them first",
-        (false, false) => "",
+        (true, _) => {
+            "; no other store can take them, so keep its folder `backup-store` and the recovery key".to_owned()
+        }
+        (false, true) => format!("{PRIOR_ADVICE}run `shoal mesh leave` on that node, which copies them"),
+        (false, false) => String::new(),
     };
     let text = format!("{name} takes its store of backups along, with the snapshots that no other store has{advice}");
     Some(case.effect(EffectKind::Loss, &text))

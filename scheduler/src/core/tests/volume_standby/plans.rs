@@ -124,7 +124,16 @@ fn a_removal_advises_a_drain_only_for_a_volume_that_a_drain_moves() {
     assert!(text(&case).contains("shoal node drain --move-volumes"), "{}", text(&case));
     case.sim.put_service(ServiceSpec { mode: Mode::Replicated { replicas: 0 }, ..with_standby() }, 2, None);
     case.sim.run(5_000);
-    assert!(text(&case).contains("shoal volume export"), "{}", text(&case));
+    assert!(text(&case).contains("shoal volume export") && !text(&case).contains("drain"), "{}", text(&case));
+}
+
+#[test]
+fn a_confirmed_removal_advises_only_an_export_without_the_node() {
+    let case = Case::new();
+    let core = case.core(case.third());
+    let effects = core.volume_losses(&id(case.home), BTreeSet::new(), &BTreeMap::new(), &BTreeSet::new());
+    let text = effects[0].without_prior_advice().text;
+    assert!(text.ends_with("run there: shoal volume export -o FILE data"), "{text}");
 }
 
 #[test]
@@ -173,7 +182,7 @@ fn a_removal_records_its_losses_without_the_advice() {
     let effects = core.volume_losses(&home, ["spool".to_owned()].into(), &BTreeMap::new(), &BTreeSet::new());
     let losses = core.removal_losses(&home, &effects, 7);
     assert!(losses.len() == 2 && losses[0].concerns("data") && losses[1].concerns("spool"), "{losses:?}");
-    assert!(losses.iter().all(|loss| !loss.cause.contains("first run")), "{losses:?}");
+    assert!(losses.iter().all(|loss| !loss.cause.contains("shoal ")), "{losses:?}");
 }
 
 #[test]
