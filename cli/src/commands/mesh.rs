@@ -172,7 +172,7 @@ fn forget(global: &Global) -> Result<(), Error> {
     if failures.is_empty() {
         return Ok(());
     }
-    Err(Error::new(failures.join("; ")).hint("the host has left the mesh; delete the rest by hand"))
+    Err(Error::new(failures.join("; ")).hint("the host has left the mesh; do the rest by hand"))
 }
 
 pub(super) fn down(global: &Global, down: &Down) -> Result<(), Error> {

@@ -15,6 +15,7 @@ pub(crate) mod state;
 mod store;
 
 pub(crate) use repository::{Destination, OnEvent, Repository, quiet};
+pub(crate) use store::set_store_aside;
 
 use crate::host::traits::{DataLoss, Engine, Volumes};
 use crate::secrets::Secrets;

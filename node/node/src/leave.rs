@@ -6,28 +6,30 @@ use std::path::Path;
 
 /// A part of the mesh's state that is still on the host.
 #[derive(Debug, thiserror::Error)]
-#[error("failed to delete {what}: {}", text::error::chain(&**cause))]
+#[error("failed to {step}: {}", text::error::chain(&**cause))]
 pub struct ForgetError {
-    what: &'static str,
+    step: &'static str,
     cause: Cause,
 }
 
 /// Deletes the registrations, the log of locks and the keys for secrets in the mesh's directory
-/// `folder`. With `roots`, also deletes the mesh's passwords and its part in the host's DNS. The
-/// node's tasks must not run. Continues after a failure, and returns all failures.
+/// `folder`. With `roots`, also deletes the mesh's passwords and its part in the host's DNS, and
+/// renames its store of backups. The node's tasks must not run. Continues after a failure, and
+/// returns all failures.
 #[must_use]
 pub fn forget_mesh(folder: &Path, roots: Option<&Roots>) -> Vec<ForgetError> {
     let mut failures = Vec::new();
-    let mut note = |what: &'static str, result: Result<(), Cause>| {
-        failures.extend(result.err().map(|cause| ForgetError { what, cause }));
+    let mut note = |step: &'static str, result: Result<(), Cause>| {
+        failures.extend(result.err().map(|cause| ForgetError { step, cause }));
     };
-    note("the registrations", crate::registrations::store::forget(folder).map_err(Cause::from));
-    note("the log of locks", crate::locks::forget(folder).map_err(Cause::from));
-    note("the keys for secrets", crate::secrets::forget_keys(folder).map_err(Cause::from));
+    note("delete the registrations", crate::registrations::store::forget(folder).map_err(Cause::from));
+    note("delete the log of locks", crate::locks::forget(folder).map_err(Cause::from));
+    note("delete the keys for secrets", crate::secrets::forget_keys(folder).map_err(Cause::from));
     if let Some(roots) = roots {
-        note("the passwords of the mesh", crate::accounts::forget(&roots.data).map_err(Cause::from));
+        note("delete the passwords of the mesh", crate::accounts::forget(&roots.data).map_err(Cause::from));
         let undelegated = Engine::open_existing(roots).networks().delegate_consul(None);
-        note("the delegation of *.consul", undelegated.map_err(Cause::from));
+        note("delete the delegation of *.consul", undelegated.map_err(Cause::from));
+        note("move the folder backup-store away", crate::backups::set_store_aside(roots).map_err(Cause::from));
     }
     failures
 }

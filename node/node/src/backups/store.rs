@@ -112,6 +112,27 @@ fn has_repository(folder: &Path, identities: &Path) -> Result<bool, Error> {
     Ok(has_config)
 }
 
+/// Renames the store of a host that has left its mesh, because the keys of its next mesh would not
+/// open the repository. The host then has no store, and misses none.
+pub(crate) fn set_store_aside(roots: &engine::Roots) -> io::Result<()> {
+    let folder = roots.data.join(FOLDER);
+    if !folder.join("config").try_exists()? && !folder.join("index").try_exists()? {
+        return Ok(());
+    }
+    let aside = |number: u32| roots.data.join(format!("{FOLDER}.old-{number}"));
+    let mut number = 1;
+    while aside(number).symlink_metadata().is_ok() {
+        number += 1;
+    }
+    std::fs::rename(&folder, aside(number))?;
+    // The name must match the file that `Identity::load` reads.
+    let name = format!("{:016x}", text::hash::fnv64(Target::Directory(folder).to_string().bytes()));
+    match std::fs::remove_file(Identity::folder(roots).join(name)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result,
+    }
+}
+
 impl Backups {
     /// Returns the path of this node's repository.
     pub(super) fn folder(&self) -> Result<PathBuf, Error> {
@@ -269,5 +290,28 @@ impl Backups {
         while self.mesh.members().await.is_ok_and(|members| members.iter().any(is_up)) {
             tokio::time::sleep(CHECK_EVERY).await;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_store_of_each_former_mesh_is_kept_and_not_missed() {
+        let scratch = tempfile::tempdir().unwrap();
+        let roots = engine::Roots::below(scratch.path());
+        let folder = roots.data.join(FOLDER);
+        let identities = Identity::folder(&roots);
+        for mesh in ["first", "second"] {
+            std::fs::create_dir_all(&folder).unwrap();
+            std::fs::write(folder.join("config"), mesh).unwrap();
+            assert_eq!(has_repository(&folder, &identities), Ok(true));
+            set_store_aside(&roots).unwrap();
+            assert_eq!(has_repository(&folder, &identities), Ok(false));
+        }
+        set_store_aside(&roots).unwrap();
+        let kept = |name: &str| std::fs::read_to_string(roots.data.join(name).join("config")).unwrap();
+        assert_eq!([kept("backup-store.old-1"), kept("backup-store.old-2")], ["first", "second"]);
     }
 }

@@ -356,8 +356,14 @@ impl Plan {
             let copied = context.registry.hand_over(node).await;
             copied.map_err(|error| format!("failed to copy the blobs of the registry: {error}"))?;
         }
-        if self.copies_backups {
-            context.backups.copy_store(true).await.map_err(|error| error.to_string())?;
+        if self.copies_backups
+            && let Err(error) = context.backups.copy_store(true).await
+        {
+            if error.kind != backup::ErrorKind::WrongKey {
+                return Err(error.to_string());
+            }
+            // The store is from an earlier mesh, so this one loses nothing with it.
+            self.warn("the store of backups was not copied, because no key of this mesh opens it; its host keeps it");
         }
         if let Err(failure) = volumes::hand_over(context, call, &NodeId::new(node), &self.volumes, limit).await {
             self.accept(failure, may_fail)?;

@@ -130,9 +130,7 @@ pub(super) async fn backups(case: &Case<'_>) -> Option<Effect> {
         return Some(case.effect(EffectKind::Handover, &text));
     }
     let advice = match (is_self, case.can_hand_over) {
-        (true, _) => {
-            "; no other store can take them, so keep its folder `backup-store` and the recovery key".to_owned()
-        }
+        (true, _) => "; no other store can take them, so keep `backup-store.old-N` and the recovery key".to_owned(),
         (false, true) => format!("{PRIOR_ADVICE}run `shoal mesh leave` on that node, which copies them"),
         (false, false) => String::new(),
     };
