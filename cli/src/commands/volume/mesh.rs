@@ -199,11 +199,21 @@ pub(super) fn remove(global: &Global, node: &str, volume: &str, force: bool) -> 
 
 /// Tells the mesh that a volume was removed from this host, or prints a warning.
 pub(super) fn forget(global: &Global, volume: &str) {
-    if !local_client(global).is_ok_and(|client| client.forget_volume(volume).is_ok()) {
-        eprintln!(
-            "shoal: warning: the mesh was not told that volume {volume} is gone: services that used it wait for its data; once the node runs: shoal volume rm self:{volume}"
-        );
+    if !local_client(global).is_ok_and(|client| client.forget_volume(volume).is_ok())
+        && let Some(warning) = roots(global).ok().and_then(|roots| unreported_removal(&roots, volume))
+    {
+        eprintln!("shoal: warning: {warning}");
     }
+}
+
+/// Returns the warning for a removal that no node has heard of, if the host is in a mesh.
+fn unreported_removal(roots: &engine::Roots, volume: &str) -> Option<String> {
+    has_joined(roots).then(|| {
+        format!(
+            "the mesh was not told that volume {volume} is gone: services that used it wait for its data; once the \
+             node runs: shoal volume rm self:{volume}"
+        )
+    })
 }
 
 /// Copies a volume from one node to another.
@@ -410,6 +420,16 @@ pub(crate) fn adopt(global: &Global, adopt: &Adopt) -> Result<(), Error> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_member_warns_that_the_mesh_missed_a_removal() {
+        let scratch = tempfile::tempdir().unwrap();
+        let roots = engine::Roots::below(scratch.path());
+        std::fs::create_dir_all(roots.data.join("mesh")).unwrap();
+        assert_eq!(unreported_removal(&roots, "data"), None);
+        std::fs::write(roots.data.join("mesh/cluster.json"), "").unwrap();
+        assert!(unreported_removal(&roots, "data").unwrap().ends_with("shoal volume rm self:data"));
+    }
 
     #[test]
     fn a_volume_is_named_with_or_without_its_node() {
