@@ -18,7 +18,7 @@ use routes::middleware::Middleware;
 use routes::route::Source;
 use routes::upstream::Endpoint;
 use scheduler::core::Core;
-use service::{FileKind, InstanceRow, ServiceRow, ServiceSpec};
+use service::{FileKind, InstanceRow, ServiceRow, ServiceSpec, VolumeHome};
 use std::ops::RangeInclusive;
 
 /// The most networks of one project, so that it cannot use up those of the mesh.
@@ -129,10 +129,34 @@ fn spec_of<'a>(rows: &'a [ServiceRow], name: &str) -> Option<&'a ServiceSpec> {
     rows.iter().map(|row| &row.spec).find(|spec| spec.name == name)
 }
 
-/// Fails unless the caller may run a command of its own with the template of `spec`.
-pub(super) fn check_task(call: &Call, spec: &ServiceSpec) -> Result<(), Problem> {
+/// Fails unless the caller may run a command with the template of `spec`, or give up its volumes.
+pub(super) fn check_confined(call: &Call, spec: &ServiceSpec) -> Result<(), Problem> {
     let Some(project) = call.project_for(&spec.name)? else { return Ok(()) };
     confinement::check_service(project, spec).map_err(needs_operator(&spec.name))
+}
+
+/// Fails unless the caller may give up the data of all `volumes`. The error names none of them.
+pub(super) fn check_volumes<'a>(call: &Call, volumes: impl IntoIterator<Item = &'a String>) -> Result<(), Problem> {
+    if volumes.into_iter().all(|volume| call.rights.allows(ProjectRole::Developer, volume)) {
+        return Ok(());
+    }
+    Err(Problem::forbidden("this needs an operator, because it also affects data outside your projects"))
+}
+
+/// Fails unless the caller may give up the data of `volume`, and of the volumes that share its
+/// standby copy. Such a copy is promoted, replaced and removed as a whole.
+pub(super) async fn check_data(context: &Context, call: &Call, volume: &str) -> Result<(), Problem> {
+    if call.rights.is_operator() {
+        return Ok(());
+    }
+    let volume = volume.to_owned();
+    let query = move |core: &Core, _| -> Vec<String> {
+        let is_named = |row: &&VolumeHome| row.volume == volume || core.volume_on(&row.volume, &row.node) == volume;
+        let standbys = core.homes().filter(is_named).filter_map(|row| core.standby_of(row));
+        standbys.flat_map(|(holder, _)| holder.volumes.keys().cloned()).chain([volume.clone()]).collect()
+    };
+    let affected = context.query(query).await?;
+    check_volumes(call, &affected)
 }
 
 /// Fails unless the caller may run commands in the instance with this id or container id. The

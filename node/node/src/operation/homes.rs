@@ -4,7 +4,7 @@
 
 use super::context::{Call, Context, Operation, durability_name, given};
 use super::services::view;
-use super::{losses, nodes};
+use super::{confine, losses, nodes};
 use crate::host::traits::{Content, ContentAdoption};
 use crate::journal::{self, Subject};
 use client::view::{Done, ServiceView};
@@ -48,6 +48,7 @@ async fn record_loss(context: &Context, row: &VolumeHome, event: String, from_ms
 impl Operation for request::ServiceNewVolumes {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<ServiceView, Problem> {
         let mut view = view::find(context, &self.name).await?;
+        confine::check_confined(call, &view.service.spec)?;
         let name = view.service.spec.name.clone();
         let wanted = name.clone();
         let query = move |core: &Core, _| -> Vec<(VolumeHome, String)> {
@@ -65,6 +66,9 @@ impl Operation for request::ServiceNewVolumes {
                  --move-volumes NODE"
             );
             return Err(Problem::conflict(text));
+        }
+        for (row, _) in &away {
+            confine::check_data(context, call, &row.volume).await?;
         }
         for (row, warning) in away {
             view.warnings.push(warning.clone());
@@ -113,6 +117,7 @@ fn new_volume_warning(core: &Core, service: &str, row: &VolumeHome) -> String {
 /// does.
 impl Operation for request::HomeAdopt {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
+        confine::check_data(context, call, &self.volume).await?;
         adopt(context, call, self, None).await
     }
 }
@@ -241,6 +246,7 @@ fn adoption(core: &Core, request: &request::HomeAdopt, node: &NodeId) -> Result<
 impl Operation for request::HomeForget {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
         let volume = self.volume;
+        confine::check_data(context, call, &volume).await?;
         let node = self.node.as_ref().ok_or_else(|| Problem::bad_request("missing query parameter `node`"))?;
         let node = match nodes::find(context, node).await {
             // Accept a well-formed node id even if the lookup fails, because an evicted node is no

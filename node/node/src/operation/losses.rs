@@ -63,8 +63,12 @@ impl Operation for request::LossAcknowledge {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
         let name = self.name;
         let key = Key::global(Table::LOSS, name.clone());
-        if context.mesh.get(key.clone()).await?.is_none_or(|row| row.deleted) {
+        let Some(row) = context.mesh.get(key.clone()).await?.filter(|row| !row.deleted) else {
             return Err(Problem::not_found(format!("no such loss: {name}; `shoal mesh doctor` lists the open ones")));
+        };
+        // A loss is named after one volume, and keeps the earlier snapshots of all its volumes.
+        if let Ok(loss) = row.body.parse::<LossRow>() {
+            super::confine::check_volumes(call, &loss.volumes)?;
         }
         let written = context.delete(call, key).await?;
         context.handle.barrier.pass().await;

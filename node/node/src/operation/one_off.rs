@@ -19,7 +19,7 @@ impl Operation for request::TaskStart {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<ServiceView, Problem> {
         let TaskCreate { args, entrypoint, env } = self.body;
         let service = find(context, &self.name).await?.service;
-        super::confine::check_task(call, &service.spec)?;
+        super::confine::check_confined(call, &service.spec)?;
         let own = &service.spec.template.container;
         let is_own_command = match entrypoint {
             None => args.is_empty() || args == own.args,

@@ -4,6 +4,7 @@
 mod backups;
 mod jobs;
 mod networks;
+mod projects;
 mod releases;
 
 use super::context::{Context, Operation, Principal};

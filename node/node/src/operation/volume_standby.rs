@@ -199,6 +199,7 @@ async fn replace_home(
 impl Operation for request::VolumePromote {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<VolumePromotion, Problem> {
         let Self { volume, replica, dry_run } = self;
+        super::confine::check_data(context, call, &volume).await?;
         let slot = replica.map(|replica| replica.checked_sub(1).and_then(|slot| u32::try_from(slot).ok()));
         let slot = slot.map(|slot| slot.ok_or_else(|| Problem::bad_request("replicas count from 1"))).transpose()?;
         let wanted = volume.clone();

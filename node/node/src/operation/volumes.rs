@@ -148,6 +148,7 @@ fn may_name(source: &str, volume: &str) -> bool {
 impl Operation for request::VolumeRemove {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
         let volume = self.volume.as_str();
+        super::confine::check_data(context, call, volume).await?;
         context.audit(call, &format!("remove volume {volume} on {}", self.node)).await?;
         let node = nodes::find(context, &self.node).await?;
         let before = context.volumes.status(&node.id, volume, &node.id).await;

@@ -18,22 +18,44 @@ impl Operation for request::ServiceRemovalPlan {
     }
 }
 
-/// Returns the effects of removing the services `names` together, as far as the caller may see.
+/// Returns the effects of removing the services `names` together. Those on objects that the caller
+/// may not see stay, without the names and the number of the objects.
 pub(in crate::operation) async fn effects(
     context: &Context,
     call: &Call,
     names: &[String],
 ) -> Result<Vec<Effect>, Problem> {
     let removed: Vec<String> = names.iter().filter(|name| call.rights.sees(name)).cloned().collect();
-    let mut effects = context.query(move |core, _| core.removal_effects(&removed)).await?;
-    effects.retain(|effect| effect.subject.of_type != SubjectType::Service || call.rights.sees(&effect.subject.name));
-    // Floating addresses belong to no project.
-    let addresses = if call.rights.mesh.is_some() { rows::addresses(&context.mesh).await? } else { Vec::new() };
+    let wanted = removed.clone();
+    let mut all = context.query(move |core, _| core.removal_effects(&wanted)).await?;
+    let addresses = rows::addresses(&context.mesh).await?;
     for address in addresses {
-        let Some(name) = address.service.as_ref().filter(|name| names.contains(name)) else { continue };
+        let Some(name) = address.service.as_ref().filter(|name| removed.contains(name)) else { continue };
         let ip = address.ip.to_string();
         let text = format!("the floating address {ip} follows service {name}; to remove it: shoal address rm {ip}");
-        effects.push(Effect::new(EffectKind::Warning, SubjectType::Address.named(&ip), &text));
+        all.push(Effect::new(EffectKind::Warning, SubjectType::Address.named(&ip), &text));
+    }
+    let mut effects: Vec<Effect> = Vec::new();
+    for effect in all {
+        let effect = anonymous(call, &effect).unwrap_or(effect);
+        if effect.subject.of_type != SubjectType::Mesh || !effects.contains(&effect) {
+            effects.push(effect);
+        }
     }
     Ok(effects)
+}
+
+/// Returns the replacement for an effect on an object of which the caller must not learn.
+fn anonymous(call: &Call, effect: &Effect) -> Option<Effect> {
+    let text = match effect.subject.of_type {
+        SubjectType::Service if !call.rights.sees(&effect.subject.name) => {
+            "a job outside your projects runs after a removed job, and will not start without it; ask an operator first"
+        }
+        // Floating addresses belong to no project.
+        SubjectType::Address if call.rights.mesh.is_none() => {
+            "a floating address follows a removed service; ask an operator to remove it"
+        }
+        _ => return None,
+    };
+    Some(Effect::new(effect.kind, SubjectType::Mesh.named("mesh"), text))
 }

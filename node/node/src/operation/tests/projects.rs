@@ -1,0 +1,53 @@
+//! Tests of a developer's operations that reach the objects of another project.
+
+use super::*;
+use crate::operation::losses;
+use serde_json::{from_value, json};
+use service::{LossRow, Schedule};
+
+fn developer() -> Principal {
+    let projects = [("shop".to_owned(), access::ProjectRole::Developer)].into();
+    Principal { rights: access::Rights { mesh: None, projects }, ..operator("ben") }
+}
+
+#[tokio::test]
+async fn a_developer_cannot_give_up_a_foreign_volume_through_a_service_of_its_project() {
+    let bench = Bench::start().await;
+    let home = json!({"v": 1, "volume": "bank_data", "slot": 0, "node": "0123456789abcdef", "since_ms": 0});
+    let key = Key::global(Table::VOLUME_HOME, "bank_data/0");
+    bench.context.mesh.put(key, RowBody::json(&home).unwrap()).await.unwrap();
+    let mut side = ServiceSpec { name: "shop_side".to_owned(), ..spec("a:1", 1) };
+    let mounts = json!([{"kind": "volume", "source": "bank_data", "target": "/data"}]);
+    side.template.container.mounts = from_value(mounts).unwrap();
+    bench.call(create(side)).await.unwrap();
+    let give_up = request::ServiceNewVolumes { name: "shop_side".to_owned(), await_update: false, dry_run: false };
+    let refusal = bench.context.call(&developer(), give_up.clone()).await.unwrap_err();
+    assert!(refusal.detail.contains("needs an operator"), "{refusal}");
+    bench.call(give_up).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_developer_acknowledges_only_the_loss_of_its_own_volumes() {
+    let bench = Bench::start().await;
+    for (other, is_allowed) in [("shop_b", true), ("bank_b", false)] {
+        let loss = LossRow::new("shop_a", other, "a standby was promoted".to_owned(), 1);
+        let loss = LossRow { volumes: ["shop_a".to_owned(), other.to_owned()].into(), ..loss };
+        losses::record(&bench.context, &loss).await.unwrap();
+        let result = bench.context.call(&developer(), request::LossAcknowledge { name: loss.name }).await;
+        assert_eq!(result.is_ok(), is_allowed, "{result:?}");
+    }
+}
+
+#[tokio::test]
+async fn the_plan_of_a_removal_warns_of_a_foreign_job_without_its_name() {
+    let bench = Bench::start().await;
+    let first = Schedule { cron: vec!["0 0 29 2 *".to_owned()], ..Schedule::default() };
+    let second = Schedule { after: ["shop_job".to_owned()].into(), ..Schedule::default() };
+    for (name, schedule) in [("shop_job", first), ("bank_report", second)] {
+        let job = ServiceSpec { mode: Schedule::MODE, schedule: Some(schedule), ..ServiceSpec::new(name, "a:1") };
+        bench.call(create(job)).await.unwrap();
+    }
+    let removal = request::ServiceRemovalPlan { name: "shop_job".to_owned() };
+    let plan = bench.context.call(&developer(), removal).await.unwrap();
+    assert!(plan.has_harm() && !format!("{plan:?}").contains("bank"), "{plan:?}");
+}
