@@ -296,7 +296,39 @@ impl Core {
         }
         let unlisted = self.nodes.values().filter(|node| lacks_volume_list(node));
         but.extend(unlisted.map(|node| (node.id.clone(), Obstacle::VolumesUnlisted)));
+        self.bar_for_other_users(known, &mounts, *number, &mut but);
         Affinity::Free(but)
+    }
+
+    /// Adds to `but` the nodes on which the other services that use a given-up volume may not run,
+    /// because they must follow its new home. If no node suits them all, it adds none.
+    fn bar_for_other_users(
+        &self,
+        known: &Known,
+        mounts: &[PersistentMount<'_>],
+        number: u32,
+        but: &mut BTreeMap<NodeId, Obstacle>,
+    ) {
+        let given_up: Vec<&VolumeHome> = mounts.iter().filter_map(|kept| self.home(&kept.volume, number)).collect();
+        if given_up.is_empty() {
+            return;
+        }
+        let mut barred = but.clone();
+        for other in self.services.values().filter(|other| other.row.id != known.row.id) {
+            let has_slot = other.service.spec.replicas().is_some_and(|count| number < count.max(1));
+            let volumes = volume_names(other, &Slot::Number(number));
+            if !has_slot || !given_up.iter().any(|row| volumes.contains(&row.volume)) {
+                continue;
+            }
+            for node in self.nodes() {
+                if let Err(obstacle) = allowed(&other.service, node) {
+                    barred.entry(node.id.clone()).or_insert(obstacle);
+                }
+            }
+        }
+        if self.nodes().any(|node| !barred.contains_key(&node.id) && eligible(&known.service, node).is_ok()) {
+            *but = barred;
+        }
     }
 
     /// Returns the record of an ongoing move of `volume` between two nodes, if the replica `slot`

@@ -16,7 +16,7 @@ use clap::Args;
 use client::{Client, request};
 use docker::document::catalog::Catalog;
 use scheduler::disruption::DisruptionPlan;
-use service::{Constraint, GIVEN_PORTS, Mode, Port, Preference, ServiceSpec};
+use service::{Constraint, GIVEN_PORTS, Mode, Port, Preference, RolloutRow, ServiceSpec};
 
 /// Update a service
 #[derive(Debug, Args)]
@@ -168,7 +168,7 @@ pub(crate) struct RmFlags {
 }
 
 /// Updates a service.
-pub(crate) fn update(client: &Client, update: Update) -> Result<(), Error> {
+pub(crate) fn update(client: &Client, mut update: Update) -> Result<(), Error> {
     if update.rollback {
         return roll_back(client, &update.service, None, update.dry_run, &update.wait);
     }
@@ -176,7 +176,10 @@ pub(crate) fn update(client: &Client, update: Update) -> Result<(), Error> {
         client.call(&request::ServiceNewVolumes { name: update.service.clone(), await_update, dry_run })
     };
     if update.force_new_volume {
-        warn(&give_up(true, true)?);
+        let view = give_up(true, true)?;
+        warn(&view);
+        // The missing data may have paused an update, which only a new revision takes up again.
+        update.force |= is_paused(view.rollout.as_ref(), &view.revision);
     }
     // `--image` resolves the tag again, even if the name is unchanged.
     let resolve = if update.no_resolve_image { Some(false) } else { update.image.as_ref().map(|_| true) };
@@ -214,6 +217,11 @@ pub(crate) fn update(client: &Client, update: Update) -> Result<(), Error> {
     }
     println!("{name}");
     wait_for(client, &[name], &update.wait)
+}
+
+/// Returns true if `rollout` is that of `revision`, and has failed.
+fn is_paused(rollout: Option<&RolloutRow>, revision: &str) -> bool {
+    rollout.is_some_and(|rollout| rollout.revision == revision && rollout.state.is_paused())
 }
 
 fn change(update: &Update, spec: &mut ServiceSpec, catalog: &Catalog) -> Result<(), Error> {
@@ -439,6 +447,26 @@ mod tests {
             assert_eq!(one, left, "{flag}: only one entry should be removed");
             assert_eq!(new, after(&left, &format!("--{flag}-rm {}", name(first))), "{flag}");
         }
+    }
+
+    #[test]
+    fn new_volumes_repeat_only_a_paused_update_of_the_current_revision() {
+        let paused = RolloutRow {
+            v: 1,
+            service_id: "id".to_owned(),
+            revision: "b".to_owned(),
+            generation: 2,
+            state: service::RolloutState::Paused,
+            message: String::new(),
+            failure: None,
+            started_ms: 0,
+            changed_ms: 0,
+            done: Default::default(),
+            failed: Default::default(),
+            runs: None,
+        };
+        assert!(is_paused(Some(&paused), "b") && !is_paused(Some(&paused), "c"));
+        assert!(!is_paused(Some(&RolloutRow { state: service::RolloutState::Completed, ..paused }), "b"));
     }
 
     #[test]

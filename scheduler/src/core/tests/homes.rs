@@ -543,3 +543,21 @@ fn a_loss_names_the_copy_that_a_move_has_left() {
     let cause = &conditions.roots().find(|each| each.kind == crate::condition::Kind::DataLost).unwrap().cause;
     assert!(cause.ends_with(":data.moved-2026-12-30") && !cause.contains("other"), "{cause}");
 }
+
+#[test]
+fn a_new_shared_volume_suits_the_constraints_of_all_its_services() {
+    for (seed, offset) in (0..5).flat_map(|seed| [(seed, 1), (seed, 2)]) {
+        let mut sim = Sim::new(3, seed);
+        let home = settled(&mut sim);
+        let mut other = ServiceSpec { name: "other".to_owned(), ..with_volume("a:1", 1) };
+        other.placement.constraints = vec![format!("node.name!=n{}", (home + offset) % 3)];
+        sim.put_service_as("sid2", other, 1, None);
+        sim.run(10_000);
+        sim.kill(home);
+        sim.run(20_000);
+        let change = ServiceChange { service_id: "sid".to_owned(), generation: 1 };
+        sim.put_home(crate::home::give_up(&sim.homes["data/0"], change));
+        sim.run(30_000);
+        assert_eq!(sim.on_node((home + 3 - offset) % 3), 2, "seed {seed}, offset {offset}");
+    }
+}
