@@ -141,6 +141,8 @@ fn a_missed_backup_is_made_at_the_start_and_damage_is_reported() {
     bench.ok(&format!("container backup {id}"));
     assert_eq!(bench.ok("volume snapshots -q").lines().count(), 1);
     bench.refused(&format!("volume forget {}", bench.ok("volume snapshots -q")), "the last backup of db");
+    let alias = format!("volume forget --from {}/. {}", repo.display(), bench.ok("volume snapshots -q"));
+    bench.refused(&alias, "the last backup of db");
 
     std::fs::remove_dir_all(repo.join("data")).expect("the repository has data");
     bench.refused("volume verify", "failed to verify");

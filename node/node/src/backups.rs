@@ -144,6 +144,20 @@ impl Backups {
         backup::host::Host::new(&engine::Engine::open_existing(self.roots.as_ref()?)).own_key().ok()?
     }
 
+    /// Returns the name of a container of this host whose own policy has no later backup.
+    pub(crate) async fn container_needing(&self, snapshot: SnapshotInfo) -> Result<Option<String>, Error> {
+        let roots = self.roots()?.clone();
+        let find = move || {
+            let host = backup::host::Host::new(&engine::Engine::open_existing(&roots));
+            host.targets().iter().find_map(|target| {
+                let name = host.container_needing(target, &snapshot)?;
+                let held = host.snapshots(None, target, &mut |_| ()).ok()?;
+                held.iter().any(|other| other.id == snapshot.id).then_some(name)
+            })
+        };
+        crate::spawn_blocking(find).await.map_err(|error| failed("read the policies of containers", error))
+    }
+
     /// Runs `Action::BackUp` or `Action::BackUpMesh` on this node, once for each copy. Fails if no
     /// copy was made.
     pub(crate) async fn back_up(&self, to: &Destination, action: Action, on_event: &OnEvent) -> Result<Copies, Error> {

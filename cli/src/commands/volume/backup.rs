@@ -47,7 +47,16 @@ pub(crate) fn snapshots(global: &Global, args: &Snapshots) -> Result<ExitCode, E
 pub(crate) fn forget(global: &Global, args: &Forget) -> Result<ExitCode, Error> {
     match node(global, &args.source.access, &[], &args.source.from)? {
         Some(client) => mesh::forget(&client, args),
-        None => host::forget(global, args),
+        None => {
+            let of_services = args::node(global, false).and_then(|client| match client {
+                Some(client) => mesh::statuses(&client),
+                None => Ok(Vec::new()),
+            });
+            if of_services.is_err() {
+                eprintln!("WARNING: the node does not name the last backups of services, so they are not protected");
+            }
+            host::forget(global, args, &of_services.unwrap_or_default())
+        }
     }
 }
 

@@ -27,6 +27,9 @@ pub struct BackupStatus {
     pub bytes: u64,
     /// The repositories that hold it.
     pub copies: Vec<String>,
+    /// The id of each of its copies.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub snapshots: Vec<String>,
     /// The oldest of the last verifications of these repositories. Absent if one had none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub verified_ms: Option<u64>,

@@ -10,6 +10,7 @@ use crate::error::Error;
 use backup::host::{Host, Plan, Problem};
 use backup::{Credentials, ErrorKind, Key, SnapshotInfo};
 use client::doctor::Check;
+use client::view::BackupStatus;
 use engine::Engine;
 use service::BackupTarget;
 use std::process::ExitCode;
@@ -120,7 +121,16 @@ pub(super) fn snapshots(global: &Global, args: &Snapshots) -> Result<ExitCode, E
     Ok(errors.iter().fold(ExitCode::SUCCESS, |_, error| error.report()))
 }
 
-pub(super) fn forget(global: &Global, args: &Forget) -> Result<ExitCode, Error> {
+/// Returns a container whose last backup this is. Its policy may have another name for `from`.
+fn container_needing(host: &Host, from: &BackupTarget, snapshot: &SnapshotInfo) -> Option<String> {
+    host.targets().iter().find_map(|target| {
+        let name = host.container_needing(target, snapshot)?;
+        let has_it = |all: Vec<SnapshotInfo>| all.iter().any(|other| other.id == snapshot.id);
+        (target == from || host.snapshots(None, target, &mut |_| ()).is_ok_and(has_it)).then_some(name)
+    })
+}
+
+pub(super) fn forget(global: &Global, args: &Forget, of_services: &[BackupStatus]) -> Result<ExitCode, Error> {
     let host = open_host(global, &args.source.access)?;
     let (found, errors) = find(&host, &args.source, None)?;
     if let Some(error) = errors.into_iter().next() {
@@ -129,7 +139,10 @@ pub(super) fn forget(global: &Global, args: &Forget) -> Result<ExitCode, Error> 
     if let Some(id) = args.snapshots.iter().find(|id| !found.iter().any(|(_, it)| it.id.starts_with(id.as_str()))) {
         return Err(Error::new(format!("no such snapshot: {id:?}; `shoal volume snapshots` lists them")));
     }
-    let chosen = backup::choose_removal(&found, &args.snapshots, |target, it| host.container_needing(target, it));
+    let chosen = backup::choose_removal(&found, &args.snapshots, |target, snapshot| {
+        let status = of_services.iter().find(|status| status.snapshots.contains(&snapshot.id));
+        status.map(|status| status.replica.clone()).or_else(|| container_needing(&host, target, snapshot))
+    });
     for (target, ids) in chosen.map_err(|error| Error::new(builder::excerpt::printable(&error.message)))? {
         let forgotten = with_progress(target, |show| host.remove(ids, target, show));
         output::forgotten(&target.to_string(), &forgotten.map_err(failed)?);

@@ -6,7 +6,7 @@ use crate::commands::volume::mesh::{Place, place};
 use crate::error::{Error, INTERRUPTED};
 use backup::{Owner, SnapshotInfo, VolumeInfo};
 use builder::excerpt::printable;
-use client::view::{BackupJob, Confidential, Repositories, SnapshotView};
+use client::view::{BackupJob, BackupStatus, Confidential, Repositories, SnapshotView};
 use client::view::{SnapshotsAsk, VolumeBackupAsk, VolumeForgetAsk, VolumeRestoreAsk};
 use client::{Client, Request, request};
 use kernel::process::Interrupts;
@@ -129,6 +129,17 @@ pub(super) fn snapshots(client: &Client, args: &Snapshots) -> Result<ExitCode, E
         output::snapshots(args, job.snapshots.iter().map(info).collect())?;
     }
     Ok(finish(&job))
+}
+
+/// Returns the state of the scheduled backups of all services.
+pub(super) fn statuses(client: &Client) -> Result<Vec<BackupStatus>, Error> {
+    let mut all = Vec::new();
+    for view in client.call(&request::ServiceList)? {
+        if view.service.spec.backup.is_some() {
+            all.extend(client.call(&request::ServiceGet { name: view.service.spec.name })?.backups);
+        }
+    }
+    Ok(all)
 }
 
 pub(super) fn forget(client: &Client, args: &Forget) -> Result<ExitCode, Error> {

@@ -173,6 +173,7 @@ impl Plan {
             bytes: last.bytes,
             verified_ms: copies.iter().map(verified_ms).min().flatten(),
             copies,
+            snapshots: last.snapshots,
             next_ms: self.due_ms(backup, &self.status(backup)),
             is_overdue: self.overdue(backup, &status).is_some(),
             failures: status.history().failures,

@@ -37,6 +37,8 @@ pub(super) struct Success {
     pub(super) duration_ms: Ms,
     pub(super) frozen_ms: Ms,
     pub(super) bytes: u64,
+    /// The id of each copy of the snapshot.
+    pub(super) snapshots: Vec<String>,
     /// The repositories that have got copies, the most recent first.
     pub(super) places: Vec<Place>,
     /// The reason why old snapshots could not be removed afterwards.

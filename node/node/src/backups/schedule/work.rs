@@ -186,6 +186,7 @@ impl Backups {
             duration_ms,
             frozen_ms: saved().map(|saved| saved.frozen_ms).max().unwrap_or(0),
             bytes: saved().map(|saved| saved.snapshot.bytes).max().unwrap_or(0),
+            snapshots: saved().map(|saved| saved.snapshot.id.clone()).collect(),
             places: copies.saved.iter().map(|(repository, _)| place(repository)).collect(),
             retention_error: None,
         };
