@@ -343,7 +343,7 @@ impl Node {
             let why = if self.met_ms >= since {
                 "is linked with this node, though some answer and close the connection at once: its key is in use on another machine too, or it was evicted; `shoal mesh status` on one of them shows which"
             } else {
-                "can be reached: this host's network is down, or they are; run `shoal mesh doctor`"
+                "can be reached: this host's network is down, or they are"
             };
             let text = format!(
                 "none of the {others} other members {why}; writes stay on this node until a member is reachable"

@@ -88,8 +88,11 @@ pub fn choose_removal<'a, T: Ord>(
         let found: Vec<_> = all.iter().filter(|(_, it)| !start.is_empty() && it.id.starts_with(start)).collect();
         let count = found.iter().map(|(_, it)| &it.id).collect::<BTreeSet<_>>().len();
         if count != 1 {
-            let hint = "`shoal volume snapshots` lists them";
-            return Err(refusal(format!("the IDs of {count} snapshots begin with {start:?}; {hint}")));
+            let cause = match count {
+                0 => format!("no such snapshot: {start:?}"),
+                _ => format!("the IDs of {count} snapshots begin with {start:?}"),
+            };
+            return Err(refusal(format!("{cause}; `shoal volume snapshots` lists them")));
         }
         for (repository, snapshot) in found {
             if let Some(owner) = needed_by(repository, snapshot) {
@@ -134,6 +137,8 @@ mod tests {
         };
         assert_eq!(repositories(["a1", "a2"]), Some(2));
         assert_eq!(["a", "b", "", "l"].map(|start| repositories(["a1", start])), [None; 4]);
+        let unknown = choose_removal(&all, &["b".to_owned()], |_, _| None).unwrap_err();
+        assert!(unknown.message.starts_with("no such snapshot"), "{unknown}");
     }
 
     #[test]

@@ -35,9 +35,21 @@ impl Identity {
         roots.data.join("repository-identities")
     }
 
+    fn path(folder: &Path, target: &Target) -> PathBuf {
+        folder.join(format!("{:016x}", text::hash::fnv64(target.to_string().bytes())))
+    }
+
+    /// Deletes the identity of `target` from `folder`, so that its repository is not missed.
+    pub fn forget(folder: &Path, target: &Target) -> io::Result<()> {
+        match std::fs::remove_file(Self::path(folder, target)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            result => result,
+        }
+    }
+
     /// Reads the identity of `target` from `folder`. The target may be new.
     pub fn load(folder: &Path, target: &Target) -> Result<Self, Error> {
-        let path = folder.join(format!("{:016x}", text::hash::fnv64(target.to_string().bytes())));
+        let path = Self::path(folder, target);
         let known = match file::load::<Record>(&path) {
             Ok(known) => Some(known).filter(|known| known.version == VERSION),
             Err(error) if error.is_missing() || matches!(error, FileError::Malformed { .. }) => None,

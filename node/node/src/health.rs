@@ -203,14 +203,9 @@ fn consul_api(process: &crate::fleet::NodeProcess) -> Option<Symptom> {
     Some(Symptom::ConsulApi { error })
 }
 
-/// Returns the text of an alarm for `mesh doctor`, which must not advise itself.
-fn without_doctor(text: &str) -> String {
-    brief(&text.replace("; run `shoal mesh doctor`", ""))
-}
-
 fn membership(status: &Status, members: &[Member], now: Ms) -> Vec<Symptom> {
     let alarms = status.alarms.iter().filter_map(|alarm| match alarm.kind.as_str() {
-        "alone" => Some(Symptom::Alone { text: without_doctor(&alarm.text) }),
+        "alone" => Some(Symptom::Alone { text: brief(&alarm.text) }),
         "outdated" if now < alarm.at_ms + OUTDATED_ALARM_MS => {
             Some(Symptom::TableOutdated { text: brief(&alarm.text) })
         }
@@ -271,11 +266,6 @@ fn failing_mirror(policy: &Policy, states: &[(NodeId, State)], sites: &BTreeSet<
 mod tests {
     use super::*;
     use serde_json::{from_value, json};
-
-    #[test]
-    fn the_doctor_does_not_advise_itself() {
-        assert_eq!(without_doctor("they are; run `shoal mesh doctor`; writes stay"), "they are; writes stay");
-    }
 
     #[test]
     fn a_mirror_that_fails_or_has_no_node_is_a_symptom() {

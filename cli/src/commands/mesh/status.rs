@@ -90,7 +90,8 @@ fn write_status(
     }
     for alarm in &status.alarms {
         let ago = show_ago(Duration::from_millis(crate::output::now_ms().saturating_sub(alarm.at_ms)));
-        writeln!(out, "alarm       {}, {}: {}", alarm.kind, ago.to_lowercase(), alarm.text)?;
+        let advice = if alarm.kind == "alone" { "; run `shoal mesh doctor`" } else { "" };
+        writeln!(out, "alarm       {}, {}: {}{advice}", alarm.kind, ago.to_lowercase(), alarm.text)?;
     }
     if brake_since_ms.is_some() {
         writeln!(out, "brake       on: many nodes went down together, slots are re-placed slowly")?;

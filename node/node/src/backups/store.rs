@@ -125,12 +125,7 @@ pub(crate) fn set_store_aside(roots: &engine::Roots) -> io::Result<()> {
         number += 1;
     }
     std::fs::rename(&folder, aside(number))?;
-    // The name must match the file that `Identity::load` reads.
-    let name = format!("{:016x}", text::hash::fnv64(Target::Directory(folder).to_string().bytes()));
-    match std::fs::remove_file(Identity::folder(roots).join(name)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        result => result,
-    }
+    Identity::forget(&Identity::folder(roots), &Target::Directory(folder))
 }
 
 impl Backups {

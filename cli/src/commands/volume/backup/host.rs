@@ -136,9 +136,6 @@ pub(super) fn forget(global: &Global, args: &Forget, of_services: &[BackupStatus
     if let Some(error) = errors.into_iter().next() {
         return Err(error.maybe_hint((!found.is_empty()).then(|| "choose another repository with --from".to_owned())));
     }
-    if let Some(id) = args.snapshots.iter().find(|id| !found.iter().any(|(_, it)| it.id.starts_with(id.as_str()))) {
-        return Err(Error::new(format!("no such snapshot: {id:?}; `shoal volume snapshots` lists them")));
-    }
     let chosen = backup::choose_removal(&found, &args.snapshots, |target, snapshot| {
         let status = of_services.iter().find(|status| status.snapshots.contains(&snapshot.id));
         status.map(|status| status.replica.clone()).or_else(|| container_needing(&host, target, snapshot))

@@ -36,10 +36,6 @@ pub(super) async fn run(context: &Context, ask: VolumeForgetAsk, job: &Job) -> R
         all.push((repository.name.clone(), snapshot));
         repositories.insert(repository.name.clone(), repository);
     }
-    if let Some(id) = ask.snapshots.iter().find(|id| !all.iter().any(|(_, it)| it.id.starts_with(id.as_str()))) {
-        let message = format!("no such snapshot: {id:?}; `shoal volume snapshots` lists them");
-        return Err(Error::new(backup::ErrorKind::Invalid, message));
-    }
     let statuses = context.backups.statuses().await;
     let now_ms = context.clock.unix_ms();
     let mut needed: BTreeMap<String, String> = BTreeMap::new();
