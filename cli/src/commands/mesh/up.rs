@@ -43,6 +43,8 @@ const LOG: &str = "node.log";
 const FROM_STDIN: &str = "-";
 /// Notice printed when an existing member is started with a join token.
 const ALREADY_MEMBER: &str = "this host is a member already; it also looks for the others at the token's addresses";
+/// Notice printed when the host was in no mesh and was given no join token.
+const CREATED: &str = "created a new mesh; to add a host to it, run: shoal mesh token create";
 /// Maximum number of bytes read for a token. Real tokens are a few hundred bytes long.
 const TOKEN_BYTES_MAX: u64 = 64 << 10;
 
@@ -103,6 +105,7 @@ pub(crate) fn run(global: &Global, up: Up) -> Result<(), Error> {
     let roots = roots(global)?;
     let listen = tls_listener(&up.settings, &roots);
     let stays = up.join.is_some() && !up.detached && is_member(&options.mesh.dir);
+    let creates = up.join.is_none() && !up.detached && !is_member(&options.mesh.dir);
     let engine = node::adapter::Host::open(&roots)
         .map_err(|error| Error::new(format!("failed to open the engine of this host: {error}")))?;
     let docker_api =
@@ -139,6 +142,8 @@ pub(crate) fn run(global: &Global, up: Up) -> Result<(), Error> {
             eprintln!("node {} of mesh {} serves on {}", mesh.id(), mesh.cluster(), socket.display());
             if stays {
                 eprintln!("{ALREADY_MEMBER}");
+            } else if creates {
+                eprintln!("{CREATED}");
             }
         };
         let mut process = native::start(options, listen, Arc::new(engine), journal).await?;
@@ -334,6 +339,7 @@ fn detach(global: &Global, options: &node::Options) -> Result<(), Error> {
         _ => None,
     };
     let stays = token.is_some() && is_member(folder);
+    let creates = token.is_none() && !is_member(folder);
     let mut child = std::process::Command::new("/proc/self/exe")
         .args(detached(std::env::args_os().skip(1), token))
         .stdin(if token.is_some() { Stdio::piped() } else { Stdio::null() })
@@ -357,6 +363,8 @@ fn detach(global: &Global, options: &node::Options) -> Result<(), Error> {
                 println!("{}", status?.id);
                 if stays {
                     eprintln!("{ALREADY_MEMBER}");
+                } else if creates {
+                    eprintln!("{CREATED}");
                 }
                 return Ok(());
             }

@@ -125,12 +125,16 @@ pub(super) async fn backups(case: &Case<'_>) -> Option<Effect> {
         return None;
     }
     let is_self = case.node == case.context.id();
+    let kept = "the host keeps the store as `backup-store.old-N`, which only this mesh's recovery key opens, and the \
+                leave deletes that key from the host";
     if is_self && case.can_hand_over && backups.has_other_store().await {
-        let text = format!("the backups in the store of {name} are copied to other stores");
+        let text = format!("the backups in the store of {name} are copied to other stores; {kept}");
         return Some(case.effect(EffectKind::Handover, &text));
     }
     let advice = match (is_self, case.can_hand_over) {
-        (true, _) => "; no other store can take them, so keep `backup-store.old-N` and the recovery key".to_owned(),
+        (true, _) => {
+            format!("; no other store can take them; {kept}{PRIOR_ADVICE}save the key: shoal volume recovery-key")
+        }
         (false, true) => format!("{PRIOR_ADVICE}run `shoal mesh leave` on that node, which copies them"),
         (false, false) => String::new(),
     };
