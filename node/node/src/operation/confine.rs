@@ -135,6 +135,22 @@ pub(super) fn check_confined(call: &Call, spec: &ServiceSpec) -> Result<(), Prob
     confinement::check_service(project, spec).map_err(needs_operator(&spec.name))
 }
 
+/// Fails if a developer would end the standby copies or backups of a service that is not confined,
+/// because its volumes may be foreign. The caller's role for the services is checked elsewhere.
+pub(super) async fn check_removal(context: &Context, call: &Call, names: &[String]) -> Result<(), Problem> {
+    if call.rights.is_operator() {
+        return Ok(());
+    }
+    let own: Vec<String> =
+        names.iter().filter(|name| call.rights.allows(ProjectRole::Developer, name)).cloned().collect();
+    let query = move |core: &Core, _| -> Vec<ServiceSpec> {
+        let specs = core.services().map(|(row, _)| &row.spec).filter(|spec| own.contains(&spec.name));
+        specs.filter(|spec| spec.standby.is_some() || spec.backup.is_some()).cloned().collect()
+    };
+    let with_copies = context.query(query).await?;
+    with_copies.iter().try_for_each(|spec| check_confined(call, spec))
+}
+
 /// Fails unless the caller may give up the data of all `volumes`. The error names none of them.
 pub(super) fn check_volumes<'a>(call: &Call, volumes: impl IntoIterator<Item = &'a String>) -> Result<(), Problem> {
     if volumes.into_iter().all(|volume| call.rights.allows(ProjectRole::Developer, volume)) {

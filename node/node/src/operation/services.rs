@@ -418,6 +418,7 @@ impl ServiceWrite for request::ServiceRemove {
                 _ => return Err(problem),
             },
         };
+        confine::check_removal(context, call, std::slice::from_ref(&name)).await?;
         let key = Key::global(Table::SERVICE, &name);
         let written = context.delete(call, key).await?;
         let gone = name.clone();

@@ -86,7 +86,9 @@ async fn remove(
     let driver = context.state.releases.of(&stack.name);
     let _driver = driver.lock().await;
     let has_releases = store::exists(context, &stack.name).await?;
-    check_owner(call, &stack.name, services(context, &stack.name).await?.iter().map(|row| row.spec.name.as_str()))?;
+    let present: Vec<String> = services(context, &stack.name).await?.into_iter().map(|row| row.spec.name).collect();
+    check_owner(call, &stack.name, present.iter().map(String::as_str))?;
+    super::confine::check_removal(context, call, &present).await?;
     if !stack.dry_run {
         store::remove(context, call, &stack.name).await?;
     }

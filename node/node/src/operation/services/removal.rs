@@ -25,6 +25,7 @@ pub(in crate::operation) async fn effects(
     call: &Call,
     names: &[String],
 ) -> Result<Vec<Effect>, Problem> {
+    crate::operation::confine::check_removal(context, call, names).await?;
     let removed: Vec<String> = names.iter().filter(|name| call.rights.sees(name)).cloned().collect();
     let wanted = removed.clone();
     let mut all = context.query(move |core, _| core.removal_effects(&wanted)).await?;

@@ -27,6 +27,20 @@ async fn a_developer_cannot_give_up_a_foreign_volume_through_a_service_of_its_pr
 }
 
 #[tokio::test]
+async fn a_developer_cannot_end_the_backups_of_a_foreign_volume() {
+    let bench = Bench::start().await;
+    let mut side = ServiceSpec { name: "shop_side".to_owned(), ..spec("a:1", 1) };
+    let mounts = json!([{"kind": "volume", "source": "bank_data", "target": "/data"}]);
+    side.template.container.mounts = from_value(mounts).unwrap();
+    side.backup = Some(service::BackupPolicy { schedule: "1h".to_owned(), ..service::BackupPolicy::default() });
+    bench.call(create(side)).await.unwrap();
+    let remove = || request::ServiceRemove { name: "shop_side".to_owned() };
+    let refusal = bench.context.call(&developer(), remove()).await.unwrap_err();
+    assert!(refusal.detail.contains("needs an operator"), "{refusal}");
+    bench.call(remove()).await.unwrap();
+}
+
+#[tokio::test]
 async fn a_developer_acknowledges_only_the_loss_of_its_own_volumes() {
     let bench = Bench::start().await;
     for (other, is_allowed) in [("shop_b", true), ("bank_b", false)] {
