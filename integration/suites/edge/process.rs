@@ -191,8 +191,14 @@ fn idle_connections_are_closed_in_favour_of_new_ones() {
     let openings: [&[u8]; 4] = [request.as_ref(), b"", b"GET /", http2];
     for opening in openings {
         let mut idle: Vec<_> = (0..20).map(|_| open(opening)).collect();
-        assert_eq!(proxy.get("/", &[]).status(), 200);
-        idle[0].read_to_end(&mut Vec::new()).expect("the oldest connection is closed");
+        idle[0].set_nonblocking(true).expect("an option");
+        // A connection is idle from the time at which its thread has taken or answered it. That can
+        // be late for the first one, so new clients keep coming until it has its turn.
+        eventually("the oldest connection is closed", PATIENCE, || {
+            idle.push(open(opening));
+            assert_eq!(proxy.get("/", &[]).status(), 200);
+            idle[0].read_to_end(&mut Vec::new()).ok()
+        });
     }
     assert!(exchange(&mut busy, "b").expect("an open request goes on").body.ends_with(b"ab"));
 }
