@@ -40,9 +40,18 @@ fn has(node: &Node, address: IpAddr) -> bool {
 
 /// Waits until exactly one node's interface has `address` and `accepts` that node.
 fn await_holder(mesh: &Mesh, address: IpAddr, within: Duration, accepts: impl Fn(&Node) -> bool) -> &Node {
-    eventually(&format!("the right node alone holds {address}"), within, || {
+    let found = soon(within, || {
         let [holder] = mesh.nodes.iter().filter(|node| has(node, address)).collect::<Vec<_>>()[..] else { return None };
         accepts(holder).then_some(holder)
+    });
+    found.unwrap_or_else(|| {
+        for node in &mesh.nodes {
+            println!("{} has the address: {}", node.name, has(node, address));
+            for command in ["ps", "address ls", "mesh doctor", "lock status"] {
+                println!("{}", shoal(node, command).run().stdout);
+            }
+        }
+        panic!("after {within:?}, the right node still does not hold {address} alone")
     })
 }
 
@@ -122,6 +131,8 @@ fn an_ipv6_address_survives_a_stop_a_drain_a_freeze_a_cut_and_a_power_failure() 
 #[test]
 fn an_address_follows_its_service_off_a_host_that_only_its_clients_reach() {
     let mesh = Mesh::new();
+    // The cut can come before the mesh has made its second copy of the image.
+    mesh.nodes.iter().for_each(Node::load_image);
     let address = on_lan(&mesh, 100);
     let first = &mesh.nodes[0];
     let has_replica = |node: &Node| !shoal(node, "ps -q").ok().trim().is_empty();
