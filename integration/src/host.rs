@@ -2,6 +2,8 @@
 
 mod power;
 
+pub use power::kill_all;
+
 use crate::overlay::OverlayRoot;
 use crate::{Cmd, Scratch, binaries};
 use power::Machine;
@@ -110,9 +112,8 @@ impl Drop for Host {
         }
         let pids = Cmd::new("ip").args(["netns", "pids", &self.netns]).attempt();
         let pids = pids.map(|out| out.stdout).unwrap_or_default();
-        for pid in pids.split_whitespace().filter_map(|pid| pid.parse().ok()) {
-            let _ = nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::Signal::SIGKILL);
-        }
+        let pids = pids.split_whitespace().filter_map(|pid| pid.parse().ok()).map(nix::unistd::Pid::from_raw);
+        kill_all(&pids.collect::<Vec<_>>());
         let _ = Cmd::new("ip").args(["netns", "del", &self.netns]).attempt();
     }
 }

@@ -102,9 +102,7 @@ impl Host {
         let _ = self.cmd("ip").args(["link", "set", "eth0", "down"]).run();
         let processes = self.stop_processes();
         self.disk().shut_down();
-        for pid in &processes {
-            let _ = kill(*pid, Signal::SIGKILL);
-        }
+        kill_all(&processes);
         eventually("the host's processes exit", EXIT_TIMEOUT, || processes.iter().all(has_exited).then_some(()));
 
         mount(self.disk());
@@ -156,6 +154,20 @@ impl Host {
             if stopped.len() == count {
                 return stopped;
             }
+        }
+    }
+}
+
+/// Kills processes, also those of a container that a backup has frozen. The freezer of cgroup v1
+/// holds even SIGKILL back.
+pub fn kill_all(processes: &[Pid]) {
+    for pid in processes {
+        let _ = kill(*pid, Signal::SIGKILL);
+    }
+    for pid in processes {
+        let groups = fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
+        if let Some((_, group)) = groups.lines().find_map(|line| line.split_once(":freezer:")) {
+            let _ = fs::write(format!("/sys/fs/cgroup/freezer{group}/freezer.state"), "THAWED");
         }
     }
 }

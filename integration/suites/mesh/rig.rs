@@ -129,9 +129,7 @@ impl Node {
     /// Simulates a power failure by killing every process of this host: the mesh node, the
     /// containers and their `shoal-monitor` processes.
     pub(crate) fn kill(&self) {
-        for pid in self.pids() {
-            let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
-        }
+        integration::host::kill_all(&self.pids().into_iter().map(Pid::from_raw).collect::<Vec<_>>());
     }
 
     /// Stops the node process by SIGTERM, which hands nothing over, and waits until it has ended.
