@@ -395,6 +395,7 @@ pub(crate) fn evidence(mesh: &Mesh, title: &str) -> String {
         "mesh doctor",
         "node ls",
         "stack history shop",
+        "mesh conflicts ls",
         "service ps --no-trunc shop_db shop_app",
         "volume ls",
         "lock status",

@@ -19,6 +19,9 @@ use std::time::{Duration, Instant};
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 /// The time that a step waits for a first failure of a client.
 const OBSERVATION: Duration = Duration::from_secs(4);
+/// The time in which the floating address follows a database that has become ready. Its move resets
+/// the connections, so its client fails once more when nothing is left to report.
+const ADDRESS_FOLLOWS: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A command that has not ended.
@@ -264,9 +267,10 @@ impl<'a> Step<'a> {
             let is_early =
                 |report: &Report| !report.is_success && requested_at < self.site.booted[report.node] + SILENCE_MAX;
             let Some(report) = wrong.into_iter().find(|report| !is_early(report)) else { continue };
-            eventually("the clients go on", PATIENCE, || self.clients.have_tried_since(answered).then_some(()));
+            let settled = answered + if client.node.is_none() { ADDRESS_FOLLOWS } else { Duration::ZERO };
+            eventually("the clients go on", PATIENCE, || self.clients.have_tried_since(settled).then_some(()));
             assert!(
-                self.clients.outages().get(client).is_none_or(|outage| outage.latest < answered),
+                self.clients.outages().get(client).is_none_or(|outage| outage.latest < settled),
                 "check 3: {client:?} has failed for {:.1?} ({}), but `mesh doctor` succeeds or names no cause that \
                  fits: {report:#?}",
                 outage.latest - outage.first,
