@@ -66,7 +66,14 @@ mod tests {
     fn a_backup_round_trips_and_invalid_backups_are_rejected() {
         let row = |key: Key, deleted| Row {
             key,
-            version: Version::Shared { generation: 1, time_ms: 1, writer: NodeId(1), id: 2, ancestors: Vec::new() },
+            version: Version::Shared {
+                generation: 1,
+                time_ms: 1,
+                writer: NodeId(1),
+                id: 2,
+                ancestors: Vec::new(),
+                writers: Vec::new(),
+            },
             deleted,
             body: Body(b"body".to_vec()),
         };

@@ -43,7 +43,14 @@ pub(super) fn signed_version(table: Table, body: &[u8]) -> Option<Version> {
         _ => return None,
     };
     let print = u64::from_be_bytes(blake3::hash(body).as_bytes()[..8].try_into().expect("eight of 32 bytes"));
-    Some(Version::Shared { generation: 1, time_ms, writer: NodeId::of_key(&issuer), id: print, ancestors: Vec::new() })
+    Some(Version::Shared {
+        generation: 1,
+        time_ms,
+        writer: NodeId::of_key(&issuer),
+        id: print,
+        ancestors: Vec::new(),
+        writers: Vec::new(),
+    })
 }
 
 fn hash_of(name: &str) -> u64 {

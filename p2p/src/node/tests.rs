@@ -62,7 +62,14 @@ fn shared(table: Table, name: &str, writer: u8, body: Vec<u8>) -> Vec<u8> {
     let number = u64::from_be_bytes(seed.as_bytes()[..8].try_into().unwrap());
     codec::encode(&Row {
         key: Key::global(table, name),
-        version: Version::Shared { generation: 1, time_ms: UNIX_MS, writer: id(writer), id: number, ancestors: vec![] },
+        version: Version::Shared {
+            generation: 1,
+            time_ms: UNIX_MS,
+            writer: id(writer),
+            id: number,
+            ancestors: vec![],
+            writers: vec![],
+        },
         deleted: false,
         body: Body(body),
     })
@@ -775,7 +782,14 @@ fn a_worker_cannot_replay_a_certificate_with_new_versions() {
     for n in 0..50 {
         let now = lab.now;
         let mut row = held.clone();
-        row.version = Version::Shared { generation: 9 + n, time_ms: UNIX_MS, writer: id(3), id: n, ancestors: vec![] };
+        row.version = Version::Shared {
+            generation: 9 + n,
+            time_ms: UNIX_MS,
+            writer: id(3),
+            id: n,
+            ancestors: vec![],
+            writers: vec![],
+        };
         lab.of(1).handle(
             now,
             Input::Message(id(2), Message::Push { until: id(1), ack: 0, rows: vec![codec::encode(&row)] }),

@@ -68,7 +68,14 @@ impl Node {
         let gone = self.replica.forget(&key);
         let version = match owner {
             Some(owner) => Version::Owned { owner, epoch: 1, seq: 1 },
-            None => Version::Shared { generation: 1, time_ms: 0, writer: NodeId(0), id: 1, ancestors: Vec::new() },
+            None => Version::Shared {
+                generation: 1,
+                time_ms: 0,
+                writer: NodeId(0),
+                id: 1,
+                ancestors: Vec::new(),
+                writers: Vec::new(),
+            },
         };
         match body.and_then(|body| self.replica.write_as(key, body, version).ok()) {
             Some(stored) => stored.iter().for_each(|row| self.stands(now, row)),

@@ -3,7 +3,7 @@
 //! The layout is `format|flags · table · [site] · id · version · body`. Integers are LEB128, and
 //! strings and bodies are length-prefixed. Lengths are checked before allocation.
 
-use super::row::{ANCESTORS_MAX, Body, KEY_ID_MAX, Key, Row, SITE_MAX, Scope, Table, Version};
+use super::row::{ANCESTORS_MAX, Body, KEY_ID_MAX, Key, Row, SITE_MAX, Scope, Table, Version, WRITERS_MAX};
 use crate::id::NodeId;
 
 /// The format's version, in the high nibble of the first byte.
@@ -11,7 +11,8 @@ pub const ROW_FORMAT: u8 = 1;
 const DELETED: u8 = 1;
 const SHARED: u8 = 2;
 const SITED: u8 = 4;
-const KNOWN_FLAGS: u8 = DELETED | SHARED | SITED;
+/// The list of earlier writers follows the ancestors.
+const WRITERS: u8 = 8;
 
 /// Table numbers must be below this value. The limit ensures that the digests of all tables fit
 /// into one sync message.
@@ -152,6 +153,7 @@ pub fn encode(row: &Row) -> Vec<u8> {
     first |= if row.deleted { DELETED } else { 0 };
     first |= if matches!(row.version, Version::Shared { .. }) { SHARED } else { 0 };
     first |= if matches!(row.key.scope, Scope::Site(_)) { SITED } else { 0 };
+    first |= if matches!(&row.version, Version::Shared { writers, .. } if !writers.is_empty()) { WRITERS } else { 0 };
     out.push(first);
     put_varint(&mut out, u64::from(row.key.table.0));
     if let Scope::Site(site) = &row.key.scope {
@@ -164,7 +166,7 @@ pub fn encode(row: &Row) -> Vec<u8> {
             put_varint(&mut out, *epoch);
             put_varint(&mut out, *seq);
         }
-        Version::Shared { generation, time_ms, writer, id, ancestors } => {
+        Version::Shared { generation, time_ms, writer, id, ancestors, writers } => {
             put_varint(&mut out, *generation);
             put_varint(&mut out, *time_ms);
             out.extend_from_slice(&writer.0.to_be_bytes());
@@ -172,6 +174,10 @@ pub fn encode(row: &Row) -> Vec<u8> {
             put_varint(&mut out, ancestors.len() as u64);
             for ancestor in ancestors {
                 out.extend_from_slice(&ancestor.to_be_bytes());
+            }
+            if !writers.is_empty() {
+                let words = writers.iter().flat_map(|(node, generation)| [node.0, *generation]);
+                put_sized(&mut out, &words.flat_map(u64::to_be_bytes).collect::<Vec<u8>>());
             }
         }
     }
@@ -206,9 +212,9 @@ pub struct Head<'a> {
 pub enum VersionHead<'a> {
     /// The fields of [`Version::Owned`]: `owner`, `epoch` and `seq`.
     Owned(NodeId, u64, u64),
-    /// The fields of [`Version::Shared`]: `generation`, `time_ms`, `writer`, `id` and `ancestors`.
-    /// The ancestors are still encoded, as eight bytes each.
-    Shared(u64, u64, NodeId, u64, &'a [u8]),
+    /// The fields of [`Version::Shared`]: `generation`, `time_ms`, `writer`, `id`, `ancestors` and
+    /// `writers`. The two lists are still encoded, with eight bytes for each number.
+    Shared(u64, u64, NodeId, u64, &'a [u8], &'a [u8]),
 }
 
 impl VersionHead<'_> {
@@ -223,9 +229,24 @@ impl VersionHead<'_> {
     pub fn descends_from(&self, id: u64) -> bool {
         match self {
             Self::Owned(..) => false,
-            Self::Shared(.., ancestors) => ancestors.chunks_exact(8).any(|chunk| chunk == id.to_be_bytes()),
+            Self::Shared(.., ancestors, _) => ancestors.chunks_exact(8).any(|chunk| chunk == id.to_be_bytes()),
         }
     }
+
+    /// Returns `true` if a write of `writer` with `generation` is too old for the list of ancestors,
+    /// and this version follows that or a later write of the node. The node has then built on the
+    /// write, or has itself recorded it as a conflict.
+    #[must_use]
+    pub fn has_outlived(&self, writer: NodeId, generation: u64) -> bool {
+        let Self::Shared(own, .., writers) = self else { return false };
+        own.saturating_sub(generation) > ANCESTORS_MAX as u64
+            && decode_writers(writers).any(|(node, last)| node == writer && last >= generation)
+    }
+}
+
+fn decode_writers(bytes: &[u8]) -> impl Iterator<Item = (NodeId, u64)> {
+    let mut reader = Reader::new(bytes);
+    std::iter::from_fn(move || Some((NodeId(reader.word().ok()?), reader.word().ok()?)))
 }
 
 /// Parses a row without copying. `bytes` must contain exactly one row.
@@ -240,7 +261,7 @@ pub fn head(bytes: &[u8]) -> Result<Head<'_>, RowError> {
 
 fn read_head<'a>(reader: &mut Reader<'a>) -> Result<Head<'a>, RowError> {
     let first = reader.byte()?;
-    if first >> 4 != ROW_FORMAT || first & 0x0f & !KNOWN_FLAGS != 0 {
+    if first >> 4 != ROW_FORMAT || first & (SHARED | WRITERS) == WRITERS {
         return Err(RowError::Format(first));
     }
     let text = |bytes: &'a [u8], what| std::str::from_utf8(bytes).map_err(|_| RowError::Malformed(what));
@@ -272,7 +293,11 @@ fn read_head<'a>(reader: &mut Reader<'a>) -> Result<Head<'a>, RowError> {
             return Err(RowError::Oversize { what: "ancestors", length: count, limit: ANCESTORS_MAX });
         }
         let ancestors = reader.take(usize::try_from(count).expect("at most sixteen") * 8)?;
-        VersionHead::Shared(generation, time, NodeId(writer), id, ancestors)
+        let writers = if first & WRITERS == 0 { &[] } else { reader.sized("writers", WRITERS_MAX * 16)? };
+        if first & WRITERS != 0 && (writers.is_empty() || writers.len() % 16 != 0) {
+            return Err(RowError::Malformed("version"));
+        }
+        VersionHead::Shared(generation, time, NodeId(writer), id, ancestors, writers)
     };
     let table = Table(table);
     let body = reader.sized("body", table.body_max())?;
@@ -294,7 +319,7 @@ impl Head<'_> {
         let scope = self.site.map_or(Scope::Global, |site| Scope::Site(site.to_owned()));
         let version = match self.version {
             VersionHead::Owned(owner, epoch, seq) => Version::Owned { owner, epoch, seq },
-            VersionHead::Shared(generation, time_ms, writer, id, ancestors) => Version::Shared {
+            VersionHead::Shared(generation, time_ms, writer, id, ancestors, writers) => Version::Shared {
                 generation,
                 time_ms,
                 writer,
@@ -303,6 +328,7 @@ impl Head<'_> {
                     .chunks_exact(8)
                     .map(|chunk| u64::from_be_bytes(chunk.try_into().expect("chunks of eight")))
                     .collect(),
+                writers: decode_writers(writers).collect(),
             },
         };
         Row {
@@ -333,6 +359,7 @@ mod tests {
                 writer: NodeId(7),
                 id: 99,
                 ancestors: vec![5, 6],
+                writers: vec![(NodeId(8), 2)],
             },
             deleted: false,
             body: Body(b"hello".to_vec()),

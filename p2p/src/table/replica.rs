@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::codec::{self, Head, RowError, VersionHead};
-use super::row::{ANCESTORS_MAX, Body, KEY_ID_MAX, Key, Row, SITE_MAX, Scope, Table, Version};
+use super::row::{ANCESTORS_MAX, Body, KEY_ID_MAX, Key, Row, SITE_MAX, Scope, Table, Version, WRITERS_MAX};
 use super::rows::{Merged, Position, Rows, position};
 use super::tombstone;
 use crate::id::NodeId;
@@ -184,7 +184,7 @@ impl Replica {
         };
         let (
             Version::Shared { generation: stood, time_ms: stood_ms, id: stood_id, .. },
-            Version::Shared { generation, time_ms, writer, id: parent, ancestors },
+            Version::Shared { generation, time_ms, writer, id: parent, ancestors, writers },
         ) = (stands.version, over.version)
         else {
             return Err(missing());
@@ -196,6 +196,7 @@ impl Replica {
             writer,
             id: named,
             ancestors: std::iter::once(parent).chain(ancestors).take(ANCESTORS_MAX).collect(),
+            writers: with_writer(writer, generation, &writers),
         };
         self.write_as(key, body, version)
     }
@@ -297,14 +298,21 @@ impl Replica {
     /// computed deterministically, so all nodes that detect the conflict store the same row.
     fn record_conflict(&mut self, at: Position, loser: &[u8], stand: &mut Vec<Row>) {
         let head = codec::head(loser).expect("it was read before it was merged");
-        let VersionHead::Shared(_, time_ms, writer, id, _) = head.version else { return };
+        let VersionHead::Shared(_, time_ms, writer, id, ..) = head.version else { return };
         if !head.table.keeps_losers() {
             return;
         }
         let named = codec::checksum(&[&id.to_be_bytes()[..], b"conflict"].concat());
         let row = Row {
             key: Self::conflict_key(at, head.site, id),
-            version: Version::Shared { generation: 1, time_ms, writer, id: named, ancestors: Vec::new() },
+            version: Version::Shared {
+                generation: 1,
+                time_ms,
+                writer,
+                id: named,
+                ancestors: Vec::new(),
+                writers: Vec::new(),
+            },
             deleted: false,
             body: Body(loser.to_vec()),
         };
@@ -322,7 +330,7 @@ impl Replica {
     /// `head` then knew of the losing write.
     fn drop_false_conflicts(&mut self, at: Position, head: &Head<'_>, stand: &mut Vec<Row>) {
         let class = super::rows::Class::of(Table::CONFLICT, head.site.is_some());
-        let VersionHead::Shared(_, time_ms, writer, _, ancestors) = head.version else { return };
+        let VersionHead::Shared(_, time_ms, writer, _, ancestors, _) = head.version else { return };
         if self.rows.sum(class).count == 0 || !head.table.keeps_losers() {
             return;
         }
@@ -423,21 +431,32 @@ impl Replica {
 /// if the row exists.
 fn shared_after(held: Option<&Version>, unix_ms: u64, writer: NodeId, id: u64) -> Version {
     match held {
-        Some(Version::Shared { generation, time_ms, id: parent, ancestors, .. }) => Version::Shared {
-            // Increment the row's write counter, but not beyond the largest value that the decoder
-            // accepts. The row stays writable at that limit, because a new write also wins by
-            // listing the write that it replaces in `ancestors`.
-            generation: generation.saturating_add(1).min(codec::COUNT_MAX),
-            // Use the later of the current time and the replaced row's timestamp, so that
-            // timestamps do not go backwards. Ignore the old timestamp if it is more than a day
-            // ahead, because it then came from a wrong clock.
-            time_ms: unix_ms.max(if *time_ms <= unix_ms.saturating_add(tombstone::DAY_MS) { *time_ms } else { 0 }),
-            writer,
-            id,
-            ancestors: std::iter::once(*parent).chain(ancestors.iter().copied()).take(ANCESTORS_MAX).collect(),
-        },
-        _ => Version::Shared { generation: 1, time_ms: unix_ms, writer, id, ancestors: Vec::new() },
+        Some(Version::Shared { generation, time_ms, writer: former, id: parent, ancestors, writers }) => {
+            Version::Shared {
+                // Increment the row's write counter, but not beyond the largest value that the decoder
+                // accepts. The row stays writable at that limit, because a new write also wins by
+                // listing the write that it replaces in `ancestors`.
+                generation: generation.saturating_add(1).min(codec::COUNT_MAX),
+                // Use the later of the current time and the replaced row's timestamp, so that
+                // timestamps do not go backwards. Ignore the old timestamp if it is more than a day
+                // ahead, because it then came from a wrong clock.
+                time_ms: unix_ms.max(if *time_ms <= unix_ms.saturating_add(tombstone::DAY_MS) { *time_ms } else { 0 }),
+                writer,
+                id,
+                ancestors: std::iter::once(*parent).chain(ancestors.iter().copied()).take(ANCESTORS_MAX).collect(),
+                writers: with_writer(*former, *generation, writers),
+            }
+        }
+        _ => {
+            Version::Shared { generation: 1, time_ms: unix_ms, writer, id, ancestors: Vec::new(), writers: Vec::new() }
+        }
     }
+}
+
+/// Returns the list of `writers` after the write of `node` with `generation`.
+fn with_writer(node: NodeId, generation: u64, writers: &[(NodeId, u64)]) -> Vec<(NodeId, u64)> {
+    let others = writers.iter().copied().filter(|(other, _)| *other != node);
+    std::iter::once((node, generation)).chain(others).take(WRITERS_MAX).collect()
 }
 
 #[cfg(test)]

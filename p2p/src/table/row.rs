@@ -16,12 +16,15 @@ pub const BODY_MAX: usize = 256 * 1024;
 /// Maximum body size in bytes in the `conflict` table. It exceeds [`BODY_MAX`] because such a body
 /// holds a complete encoded row, including its key and version.
 pub const CONFLICT_BODY_MAX: usize = BODY_MAX + 1_024;
-/// Maximum number of earlier writes that a row's version lists as its ancestors.
-///
-/// If a node misses more writes than this, its old copy of the row is no longer in the list. The
-/// node then takes that copy for a concurrent write and records a false conflict, but it loses no
-/// data.
+/// Maximum number of earlier writes that a row's version lists as its ancestors. An older copy of
+/// the row is recognized by its writer instead.
 pub const ANCESTORS_MAX: usize = 16;
+/// Maximum number of earlier writers that a row's version lists. With the longest key, more would
+/// not fit into [`CONFLICT_BODY_MAX`].
+///
+/// If more other nodes write a row while a node is away, its old copy counts as a concurrent write.
+/// That records a false conflict.
+pub const WRITERS_MAX: usize = 12;
 
 /// The set of nodes to which a row is replicated.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize, JsonSchema)]
@@ -75,6 +78,10 @@ pub enum Version {
         id: u64,
         /// Ids of the preceding writes, newest first, at most [`ANCESTORS_MAX`].
         ancestors: Vec<u64>,
+        /// A version vector: the writers of all preceding writes, each with the `generation` of its
+        /// last one. The most recent writer is first, and there are at most [`WRITERS_MAX`].
+        #[serde(skip)]
+        writers: Vec<(NodeId, u64)>,
     },
 }
 

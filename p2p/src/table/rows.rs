@@ -148,14 +148,14 @@ fn judge(held: &VersionHead<'_>, incoming: &VersionHead<'_>, bytes: impl Fn() ->
             std::cmp::Ordering::Equal => (bytes().is_gt(), false),
             order => (order.is_gt(), false),
         },
-        (VersionHead::Shared(g1, t1, w1, i1, _), VersionHead::Shared(g2, t2, w2, i2, _)) => {
+        (VersionHead::Shared(g1, t1, w1, i1, ..), VersionHead::Shared(g2, t2, w2, i2, ..)) => {
             if i1 == i2 {
                 return (bytes().is_gt(), false);
             }
-            if incoming.descends_from(i1) {
+            if incoming.descends_from(i1) || incoming.has_outlived(w1, g1) {
                 return (true, false);
             }
-            if held.descends_from(i2) {
+            if held.descends_from(i2) || held.has_outlived(w2, g2) {
                 return (false, false);
             }
             ((g2, t2, w2, i2) > (g1, t1, w1, i1), true)

@@ -103,7 +103,7 @@ pub(super) fn deleted_ms(row: Option<&Row>, unix_ms: u64) -> u64 {
 /// edits than the tombstone, but must not lose against a copy that another node still holds.
 #[must_use]
 pub fn is_recreated(row: &Head<'_>, tombstone: &Head<'_>) -> bool {
-    let (VersionHead::Shared(_, _, _, id, ancestors), VersionHead::Shared(..)) = (row.version, tombstone.version)
+    let (VersionHead::Shared(_, _, _, id, ancestors, _), VersionHead::Shared(..)) = (row.version, tombstone.version)
     else {
         return false;
     };

@@ -101,7 +101,8 @@ pub(crate) fn want(bytes: &[u8]) -> String {
 /// be rejected with an error, or be handled without the scheduler looping forever.
 pub(crate) fn rows(bytes: &[u8]) -> String {
     let node = NodeId(1);
-    let version = Version::Shared { generation: 1, time_ms: 1, writer: node, id: 1, ancestors: vec![] };
+    let version =
+        Version::Shared { generation: 1, time_ms: 1, writer: node, id: 1, ancestors: vec![], writers: vec![] };
     let mut outcome = String::new();
     if let Ok(means) = serde_json::from_slice::<HostCapacity>(bytes) {
         let site = Summary::of("s", [means.clone(), means.clone()].iter());

@@ -67,7 +67,14 @@ pub fn seed_with(seed: u64, bug: Bug) -> Result<(), String> {
 fn unknown_row(writer: NodeId) -> Row {
     Row {
         key: Key::global(Table(900), "of-a-newer-build"),
-        version: Version::Shared { generation: 1, time_ms: START_UNIX_MS, writer, id: 77, ancestors: vec![] },
+        version: Version::Shared {
+            generation: 1,
+            time_ms: START_UNIX_MS,
+            writer,
+            id: 77,
+            ancestors: vec![],
+            writers: vec![],
+        },
         deleted: false,
         body: Body(vec![1, 2, 3, 255]),
     }

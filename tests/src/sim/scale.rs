@@ -95,7 +95,14 @@ impl Probe {
     fn receive(&mut self, (key, body): (Key, Value)) -> Option<service::NodeId> {
         self.writes += 1;
         let seq = self.writes;
-        let shared = Version::Shared { generation: seq, time_ms: seq, writer: node_id(0), id: seq, ancestors: vec![] };
+        let shared = Version::Shared {
+            generation: seq,
+            time_ms: seq,
+            writer: node_id(0),
+            id: seq,
+            ancestors: vec![],
+            writers: vec![],
+        };
         let version = key.owner().map_or(shared, |owner| Version::Owned { owner, epoch: 1, seq });
         let row = Row { key, version, deleted: false, body: Body::json(&body).expect("the value is JSON") };
         let packed = codec::encode(&row);

@@ -253,6 +253,7 @@ impl World {
                     writer: id,
                     id: id.0,
                     ancestors: vec![],
+                    writers: vec![],
                 },
                 deleted: false,
                 body: Body(certificate),

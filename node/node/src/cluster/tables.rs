@@ -559,7 +559,7 @@ pub(crate) mod tests {
 
     fn row(table: Table, id: &str, deleted: bool) -> Row {
         let writer = p2p::NodeId(1);
-        let version = Version::Shared { generation: 1, time_ms: 1, writer, id: 1, ancestors: vec![] };
+        let version = Version::Shared { generation: 1, time_ms: 1, writer, id: 1, ancestors: vec![], writers: vec![] };
         Row { key: Key::global(table, id), version, deleted, body: Body(vec![]) }
     }
 

@@ -226,7 +226,14 @@ mod tests {
                 "v": 1, "id": "sid", "generation": generation, "spec": spec, "created_ms": 0, "updated_ms": 0
             });
             let writer = p2p::NodeId(1);
-            let version = p2p::table::Version::Shared { generation: 1, time_ms: 1, writer, id: 1, ancestors: vec![] };
+            let version = p2p::table::Version::Shared {
+                generation: 1,
+                time_ms: 1,
+                writer,
+                id: 1,
+                ancestors: vec![],
+                writers: vec![],
+            };
             Some(Row {
                 key: Key::global(Table::SERVICE, "web"),
                 version,

@@ -464,7 +464,14 @@ mod tests {
             serde_json::json!({"v": 1, "volume": volume, "slot": slot, "node": node, "moving_to": to, "since_ms": 1});
         Row {
             key: Key::global(Table::VOLUME_HOME, VolumeHome::key(volume, slot)),
-            version: Version::Shared { generation: 1, time_ms: 1, writer: p2p::NodeId(1), id: 1, ancestors: vec![] },
+            version: Version::Shared {
+                generation: 1,
+                time_ms: 1,
+                writer: p2p::NodeId(1),
+                id: 1,
+                ancestors: vec![],
+                writers: vec![],
+            },
             deleted: false,
             body: Body::json(&home).unwrap(),
         }

@@ -52,6 +52,24 @@ fn concurrent_writes_choose_the_same_winner_and_keep_the_loser() {
 }
 
 #[test]
+fn after_a_long_absence_only_a_write_that_the_others_lack_is_a_conflict() {
+    for writes_alone in [false, true] {
+        let mut absent = replica(1);
+        let mut other = replica(2);
+        let mut old = put(&mut absent, "x", "shared", 1);
+        other.merge(&old).unwrap();
+        if writes_alone {
+            old = put(&mut absent, "x", "alone", 2);
+        }
+        let newest = (10..50).map(|name| put(&mut other, "x", "new", name)).collect::<Vec<_>>().pop().unwrap();
+        absent.merge(&newest).unwrap();
+        other.merge(&old).unwrap();
+        assert_eq!(body(&absent, "x").as_deref(), Some("new"));
+        assert_eq!([conflicts(&absent), conflicts(&other)], [usize::from(writes_alone); 2]);
+    }
+}
+
+#[test]
 fn resolving_a_conflict_on_two_nodes_converges_and_swaps_the_loser() {
     let mut a = replica(1);
     let mut b = replica(2);
@@ -138,8 +156,12 @@ fn concurrent_maximum_size_writes_are_both_kept() {
     let mut c = node(3);
     let mut last = Vec::new();
     for (side, at) in [(&mut a, 1u64), (&mut b, 2)] {
-        // Write repeatedly to fill the row's list of preceding writes, so that the encoded row is
-        // as large as possible.
+        // Fill the row's lists of preceding writers and writes, so that the encoded row is as large
+        // as possible.
+        let writers = (10..).map(|n| (NodeId(n), n)).take(WRITERS_MAX).collect();
+        let first =
+            Version::Shared { generation: 99, time_ms: 0, writer: NodeId(at), id: at, ancestors: vec![], writers };
+        side.write_as(key.clone(), Body::default(), first).unwrap();
         for n in 0..=ANCESTORS_MAX as u64 {
             let size = if n == ANCESTORS_MAX as u64 { BODY_MAX } else { 1 };
             let body = Body(vec![u8::try_from(at).unwrap(); size]);
@@ -213,6 +235,7 @@ fn a_key_at_the_maximum_generation_stays_writable() {
             writer: NodeId(2),
             id,
             ancestors: vec![],
+            writers: vec![],
         };
         a.merge(&codec::encode(&Row { key, version, deleted: false, body: Body(vec![b'2']) })).unwrap();
     }
@@ -237,7 +260,14 @@ fn owned_rows_are_refused_from_everybody_else() {
     assert_eq!(a.merge(&row(2, 2, 2, 1)).unwrap().len(), 1);
     assert!(a.merge(&row(2, 2, 1, 99)).unwrap().is_empty(), "an earlier epoch never wins");
     let shared = codec::encode(&Row {
-        version: Version::Shared { generation: 1, time_ms: 0, writer: NodeId(2), id: 1, ancestors: vec![] },
+        version: Version::Shared {
+            generation: 1,
+            time_ms: 0,
+            writer: NodeId(2),
+            id: 1,
+            ancestors: vec![],
+            writers: vec![],
+        },
         ..codec::decode(&row(2, 2, 1, 1)).unwrap()
     });
     assert!(matches!(a.merge(&shared), Err(Refusal::WrongKind { .. })));
