@@ -141,6 +141,10 @@ pub struct Node {
     compare_at: u64,
     tombstones_at: u64,
     refute: bool,
+    /// The last writes of this process to the tables that [describe it](Table::describes_process).
+    descriptions: BTreeMap<Key, Option<Body>>,
+    /// The keys of those descriptions that a row of an earlier process has replaced.
+    overwritten: BTreeSet<Key>,
     /// Peers that have been notified of their eviction, each with the time at which to disconnect
     /// it.
     parting: BTreeMap<NodeId, u64>,
@@ -193,6 +197,8 @@ impl Node {
             recent: VecDeque::new(),
             changes: 0,
             roles: BTreeMap::new(),
+            descriptions: BTreeMap::new(),
+            overwritten: BTreeSet::new(),
             names: BTreeMap::new(),
             named_ms: now.ms,
             published: BTreeMap::new(),
@@ -425,6 +431,12 @@ impl Node {
                     self.write_facts(now);
                 }
             }
+        }
+        // After a return to an old disk image, the rows of the processes since that image have a
+        // higher epoch than the first rows of this one.
+        for key in std::mem::take(&mut self.overwritten) {
+            let body = self.descriptions.get(&key).cloned().flatten();
+            let _ = self.put(now, key, body);
         }
         // If the input changed the membership, update the rings along which broadcasts are
         // forwarded. Doing so now ensures that the next broadcast reaches a member that has just

@@ -192,6 +192,9 @@ impl Node {
                 self.alarm(now, "cloned-key", "another machine seems to use this node's key".into());
             }
         }
+        if self.descriptions.get(&row.key).is_some_and(|own| own.as_ref() != (!row.deleted).then_some(&row.body)) {
+            self.overwritten.insert(row.key.clone());
+        }
         match row.key.table {
             Table::CERTIFICATE => {
                 if let Ok(certificate) = Certificate::from_bytes(&row.body.0) {

@@ -689,6 +689,26 @@ fn a_peer_cannot_force_an_epoch_near_overflow() {
 }
 
 #[test]
+fn a_later_row_of_an_earlier_process_does_not_replace_the_description_of_this_one() {
+    // An old disk image can start with a lower epoch than the last process had, or with its epoch.
+    for epoch in [1, 5] {
+        let mut lab = Lab::new(&[1, 2]);
+        let now = lab.now;
+        let key = Key::owned(Table::NODE_FACTS, id(1), "");
+        let version = Version::Owned { owner: id(1), epoch, seq: 900 };
+        let earlier = Row { key: key.clone(), version, deleted: false, body: Body(b"old key".to_vec()) };
+        lab.of(2).absorb(now, id(1), &codec::encode(&earlier)).unwrap();
+        lab.of(1).put(now, key.clone(), Some(Body(b"new key".to_vec()))).unwrap();
+        for _ in 0..200 {
+            lab.pass(500, |_, _, _| true);
+        }
+        for n in [1, 2] {
+            assert_eq!(lab.of(n).row(&key).unwrap().body.0, b"new key", "epoch {epoch}, node {n}");
+        }
+    }
+}
+
+#[test]
 fn the_alarm_names_the_epoch_that_is_impossible() {
     let mut lab = Lab::new(&[1, 2]);
     let now = lab.now;

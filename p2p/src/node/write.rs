@@ -51,6 +51,9 @@ impl Node {
         if !self.role(self.setup.id).is_trusted() && !key.table.is_owned() && key.table != Table::CERTIFICATE {
             return Err(Refusal::Writer { key: key.to_string(), writer: self.setup.id });
         }
+        if key.table.describes_process() {
+            self.descriptions.insert(key.clone(), body.clone());
+        }
         let name = self.rng.next_u64();
         let held = self.row(&key);
         let signed = body.as_ref().filter(|_| held.is_none()).and_then(|body| signed_version(key.table, &body.0));

@@ -279,6 +279,13 @@ impl Table {
             )
     }
 
+    /// Returns `true` if a row describes the running process of its owner, so that the row of an
+    /// earlier process is wrong.
+    #[must_use]
+    pub fn describes_process(self) -> bool {
+        matches!(self, Self::CAPACITY | Self::NODE_FACTS | Self::NODE_REPORT)
+    }
+
     /// Returns `true` if each row may be written only by the node named in its key.
     #[must_use]
     pub fn is_owned(self) -> bool {
