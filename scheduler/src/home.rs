@@ -109,6 +109,7 @@ pub fn claim(stands: Option<VolumeHome>, volume: &str, slot: u32, me: &NodeId, n
             left: BTreeSet::new(),
             given_up: None,
             since_ms: now,
+            replaced_ms: None,
             moved_from: BTreeMap::new(),
             promotions: None,
             extra: BTreeMap::new(),
@@ -124,6 +125,7 @@ pub fn claim(stands: Option<VolumeHome>, volume: &str, slot: u32, me: &NodeId, n
             // volume. Any such copy here is gone, because the scheduler does not place the replica
             // on a node that still has one.
             row.left.remove(me);
+            row.replaced_ms = Some(now);
             row.moved_from.clear();
             Claim::Write(Box::new(row))
         }
@@ -191,6 +193,18 @@ mod tests {
 
     fn change() -> ServiceChange {
         ServiceChange { service_id: "sid".to_owned(), generation: 2 }
+    }
+
+    #[test]
+    fn the_record_keeps_the_time_at_which_a_new_volume_replaced_the_data() {
+        let claimed = |stands, node: &str, now| match claim(stands, "data", 0, &node.into(), now) {
+            Claim::Write(row) => *row,
+            other => panic!("{other:?}"),
+        };
+        let first = claimed(None, "a", 1);
+        assert_eq!(first.replaced_ms, None);
+        let second = claimed(Some(give_up(&first, change())), "b", 5);
+        assert_eq!(moved(&second, &"c".into(), 9).replaced_ms, Some(5));
     }
 
     #[test]

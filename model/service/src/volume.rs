@@ -48,6 +48,10 @@ pub struct VolumeHome {
     /// Time at which `node` became the volume's owner, in Unix milliseconds by the writing node's
     /// clock.
     pub since_ms: Ms,
+    /// The last time at which an empty volume or another copy replaced the data, in Unix
+    /// milliseconds. Earlier backups are not of the present data.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replaced_ms: Option<Ms>,
     /// The homes that the present data was moved from, each with the `since_ms` that it had.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub moved_from: BTreeMap<NodeId, Ms>,

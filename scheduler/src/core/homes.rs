@@ -30,12 +30,6 @@ pub(super) enum Affinity {
     Nowhere(Box<VolumeWait>),
 }
 
-/// Returns true if the volume was given up for a later generation of the service.
-fn awaits_update(row: &VolumeHome, known: &Known) -> bool {
-    let unseen = |change: &ServiceChange| change.service_id == known.row.id && change.generation > known.row.generation;
-    row.given_up.as_ref().is_some_and(unseen)
-}
-
 impl Core {
     /// Returns the records of which node stores each volume, ordered by volume name and replica
     /// slot.
@@ -60,7 +54,14 @@ impl Core {
     /// has not seen.
     pub fn homes_awaiting_update(&self, service: &str) -> Vec<&VolumeHome> {
         let Some(known) = self.services.get(service) else { return Vec::new() };
-        self.homes_of(&known.service, &known.row.id).into_iter().filter(|row| awaits_update(row, known)).collect()
+        self.homes_of(&known.service, &known.row.id).into_iter().filter(|row| self.awaits_update(row)).collect()
+    }
+
+    /// Returns true if the volume was given up for a later generation of one of its services. The
+    /// others wait too, because that update may constrain the place of the new volume.
+    fn awaits_update(&self, row: &VolumeHome) -> bool {
+        let Some(ServiceChange { service_id, generation }) = &row.given_up else { return false };
+        self.services.values().any(|known| known.row.id == *service_id && known.row.generation < *generation)
     }
 
     /// Describes each of [`Self::homes_away`], also if a replica has lost several volumes.
@@ -256,7 +257,7 @@ impl Core {
         }
         for row in mounts.iter().filter_map(|kept| self.home(&kept.volume, *number)) {
             let volume = row.volume.as_str();
-            if awaits_update(row, known) {
+            if self.awaits_update(row) {
                 return nowhere(volume, VolumeCause::UpdatePending);
             }
             if let Some(cause) = self.missing_data(row) {

@@ -37,7 +37,7 @@ pub(super) struct Replica {
     pub(super) volumes: BTreeSet<String>,
     /// The last change of the service or of the home.
     pub(super) changed_ms: Ms,
-    /// The last open loss that gave up all data of one of the volumes, or zero.
+    /// The last time at which other data replaced one of the volumes, or zero.
     pub(super) replaced_ms: Ms,
     pub(super) activity: Activity,
     /// True if the service was scaled down below this replica.
@@ -141,10 +141,8 @@ impl Facts {
                 activity: activity(instances.iter().copied().filter(|it| it.node == found.node)),
                 is_spare,
             });
-            let volume = core.volume_on(&found.volume, &found.node);
-            let losses = core.losses().filter(|loss| loss.from_ms.is_none() && loss.volumes.contains(&volume));
-            replica.replaced_ms = losses.map(|loss| loss.at_ms).fold(replica.replaced_ms, Ms::max);
-            replica.volumes.insert(volume);
+            replica.volumes.insert(core.volume_on(&found.volume, &found.node));
+            replica.replaced_ms = replica.replaced_ms.max(found.replaced_ms.unwrap_or_default());
             replica.changed_ms = replica.changed_ms.max(found.since_ms);
             if found.is_moving {
                 replica.activity = Activity::Moving;
@@ -158,6 +156,7 @@ struct Location {
     volume: String,
     node: NodeId,
     since_ms: Ms,
+    replaced_ms: Option<Ms>,
     is_moving: bool,
 }
 
@@ -167,11 +166,17 @@ fn locate(core: &Core, row: &ServiceRow, mount: &Mount, slot: &Slot) -> Option<L
         // The volumes of a global service have no record of their home.
         let has_run = |it: &&InstanceRow| it.slot == *slot && it.container.is_some();
         let since_ms = core.instances_of(&row.id).filter(has_run).map(|it| it.created_ms).min()?;
-        let location = Location { volume, node: node.clone(), since_ms, is_moving: false };
+        let location = Location { volume, node: node.clone(), since_ms, replaced_ms: None, is_moving: false };
         return (!is_shared(mount) && !core.is_gone(node)).then_some(location);
     }
     let home = core.home(&volume, slot.volume_number()?)?;
-    Some(Location { node: home.home()?.clone(), since_ms: home.since_ms, is_moving: home.moving_to.is_some(), volume })
+    Some(Location {
+        node: home.home()?.clone(),
+        since_ms: home.since_ms,
+        replaced_ms: home.replaced_ms,
+        is_moving: home.moving_to.is_some(),
+        volume,
+    })
 }
 
 /// Returns true if the options of a volume name a network file system.
