@@ -7,7 +7,7 @@ use super::{Core, HISTORY_MAX, Known};
 use crate::condition::{LAST_LOG, one_line};
 use crate::health::{FORGET_AFTER_MS, Next, after_end};
 use crate::place::{Used, allowed, check_resources, eligible, lacks_network};
-use crate::reconcile::wanted;
+use crate::reconcile::{NodeEffect, wanted};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use service::{FailureKind, InstanceRow, Ms, Node, NodeLiveness, Phase, Port, PortMode, ServiceRow, Slot};
@@ -231,6 +231,7 @@ impl Core {
         let works = |row: &InstanceRow| {
             row.slot == ended.slot
                 && row.revision == known.service.revision
+                && self.standing_of(&known.service, row) != NodeEffect::Lost
                 && self
                     .works_since
                     .get(&row.id)

@@ -7,7 +7,7 @@ use super::homes::Affinity;
 use super::stewardship::Wake;
 use super::{Core, Known};
 use crate::condition::LAST_LOG;
-use crate::reconcile::SlotView;
+use crate::reconcile::{NodeEffect, SlotView};
 use crate::rollout;
 use crate::volume_wait::VolumeCause;
 use service::{FailureKind, InstanceRow, Ms, Phase, RolloutFailure, RolloutState, Slot, Standby};
@@ -39,6 +39,8 @@ pub(super) struct Progress {
     pub(super) unplaced: BTreeMap<Slot, Ms>,
     /// The time from which the rollout has awaited its promotion.
     pub(super) awaiting_since: Option<Ms>,
+    /// True if the rollout [waited for a place](Core::waits_for_place) at the last look.
+    lacked_place: bool,
 }
 
 /// The replicas that failed during a rollout.
@@ -52,6 +54,14 @@ pub(super) struct Failures {
 }
 
 impl Core {
+    /// Returns true if the service has no instance, and no node can take one. Its rollout must not
+    /// end then, because only an instance can show that the revision works.
+    pub(super) fn waits_for_place(&self, known: &Known) -> bool {
+        let is_live =
+            |row: &InstanceRow| !row.phase.ended() && self.standing_of(&known.service, row) != NodeEffect::Lost;
+        !self.instances_of(&known.row.id).any(is_live) && self.no_fit(&known.row.spec.name).is_some()
+    }
+
     /// Restarts the deadline if the service's rollout has made progress.
     pub(super) fn track_progress(&mut self, known: &Known, slots: &BTreeMap<Slot, SlotView<'_>>) {
         let now = self.now;
@@ -59,6 +69,7 @@ impl Core {
         let config = rollout::config(&known.service, rollout);
         let generation = rollout.map(|rollout| rollout.generation);
         let is_awaiting = rollout.is_some_and(|rollout| rollout.state == RolloutState::AwaitingPromotion);
+        let lacks_place = rollout.is_some() && known.row.open_trial().is_none() && self.waits_for_place(known);
         let watch = self.watches.entry(known.row.spec.name.clone()).or_default();
         watch.progress.take_if(|progress| Some(progress.generation) != generation);
         let Some(generation) = generation else { return };
@@ -66,11 +77,12 @@ impl Core {
         let ready = slots.values().filter(|view| view.is_updated()).count();
         let vacated = slots.values().filter(|view| view.outdated.is_empty() && view.stopping.is_empty()).count();
         let steps = ready + vacated;
-        // The wait for a promotion does not count towards the deadline.
-        if is_awaiting || progress.awaiting_since.is_some() {
+        // The waits for a promotion and for a first place do not count towards the deadline.
+        if is_awaiting || progress.awaiting_since.is_some() || lacks_place || progress.lacked_place {
             progress.since = now;
             progress.steps = steps;
         }
+        progress.lacked_place = lacks_place;
         progress.awaiting_since = is_awaiting.then(|| progress.awaiting_since.unwrap_or(now));
         if steps > progress.steps {
             progress.since = now.saturating_add(if ready == 0 { 0 } else { config.delay_ms });

@@ -138,7 +138,10 @@ impl Core {
                 let remedy = crate::trial::remedy(&known.row, message);
                 standing(Stage::Pending, format!("awaits its promotion{doubt} ({remedy})"))
             }
-            Some(rollout) if rollout.state.is_running() => standing(Stage::Pending, format!("updating, {progress}")),
+            // A rollout has no deadline while it waits for a place, so the release sets its own.
+            Some(rollout) if rollout.state.is_running() && !self.waits_for_place(known) => {
+                standing(Stage::Pending, format!("updating, {progress}"))
+            }
             _ if ready == slots.len() => standing(Stage::Ready, progress),
             Some(rollout) if rollout.state.is_paused() => standing(Stage::Failed, rollout.message.clone()),
             _ if is_saturated() => standing(Stage::Ready, progress),

@@ -15,7 +15,8 @@ use crate::reconcile::{NodeEffect, wanted};
 use crate::trial::is_withheld;
 use crate::volume_wait::{VolumeCause, VolumeWait};
 use container::HealthStatus;
-use service::{InstanceRow, Ms, NodeId, NodeLiveness, Phase, Slot, Standby};
+use service::history::RevisionOutcome;
+use service::{InstanceRow, Ms, NodeId, NodeLiveness, Phase, RolloutState, Slot, Standby};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A replica that has been starting for longer counts as not ready.
@@ -119,12 +120,14 @@ impl Diagnosis<'_> {
             .caused_by(fault)
     }
 
+    /// Reports the drains that were given up. A failed handover leaves nothing to do: its command
+    /// has reported it, and the node has stayed or has come back.
     fn failed_moves(&self, replicas: &Replicas<'_>) -> Vec<Condition> {
         let mut found = Vec::new();
         for row in &replicas.serving {
             let Slot::Number(slot) = row.slot else { continue };
             for kept in crate::home::kept(&replicas.known.service.spec, &row.service_id, &row.slot) {
-                let home = self.core.home(&kept.volume, slot);
+                let home = self.core.home(&kept.volume, slot).filter(|home| !home.needs_no_drain);
                 let Some(failure) = home.and_then(|home| home.move_failure.as_ref()) else { continue };
                 let cause = format!("its move to {} failed: {}", self.core.name_of(&failure.to), failure.message);
                 let node = self.core.name_of(&row.node);
@@ -173,7 +176,17 @@ impl Diagnosis<'_> {
             None => about(known, Kind::ReplicaFailing, &cause.to_string()).remedy(&read_logs(known)),
         };
         let fault = last.and_then(|row| self.node_faults.get(&row.node).filter(|fault| is_disk_fault(fault)));
-        condition.since(self.now.saturating_sub(cause.age_ms)).caused_by(fault)
+        let remedy = format!("{}{}", condition.remedy, self.way_back(known).unwrap_or_default());
+        condition.remedy(&remedy).since(self.now.saturating_sub(cause.age_ms)).caused_by(fault)
+    }
+
+    /// Advises a rollback if the revision has never worked, although its update has completed. That
+    /// happens to a service that was updated while it had no replicas.
+    fn way_back(&self, known: &Known) -> Option<String> {
+        let name = &known.row.spec.name;
+        self.core.current_rollout(known).filter(|rollout| rollout.state == RolloutState::Completed)?;
+        let is_untried = self.core.outcome(name) == RevisionOutcome::Failed && known.row.rollback_target(None).is_ok();
+        is_untried.then(|| format!("; or go back: shoal service rollback {name}"))
     }
 
     fn failed_job(&self, known: &Known) -> Option<Condition> {

@@ -5,7 +5,7 @@ use crate::condition::{Condition, Kind, Severity, SubjectType};
 use crate::conflict::LostVersion;
 use crate::core::Known;
 use crate::trial;
-use service::{InstanceRow, Ms, NodeLiveness, Phase, RolloutState, check_new_name};
+use service::{InstanceRow, Ms, NodeLiveness, Phase, RolloutFailure, RolloutState, check_new_name};
 use std::time::Duration;
 use text::quantity::{show_duration, show_memory};
 
@@ -107,18 +107,23 @@ impl Diagnosis<'_> {
         let message = &rollout.message;
         let running = |what: &str, monitor_ms| {
             let monitor = show_duration(Duration::from_millis(monitor_ms));
-            about(
-                known,
-                Kind::Updating,
-                &format!("{what} is in progress; it ends {monitor} after the last replica is ready"),
-            )
-            .severity(Severity::Info)
-            .remedy(&format!("follow it: shoal service wait {name}"))
+            let cause = match self.core.waits_for_place(known) {
+                true => format!("{what} waits until a node can run a replica"),
+                false => format!("{what} is in progress; it ends {monitor} after the last replica is ready"),
+            };
+            about(known, Kind::Updating, &cause)
+                .severity(Severity::Info)
+                .remedy(&format!("follow it: shoal service wait {name}"))
         };
         let paused = |what: &str| {
-            about(known, Kind::UpdateFailed, &format!("{what} failed and is paused: {message}")).remedy(&format!(
-                "go back: shoal service rollback {name}; or correct it: shoal service update … {name}"
-            ))
+            let onward = match rollout.failure {
+                Some(RolloutFailure::NoFit) => {
+                    format!("repeat it once a node can run the replica: shoal service update --force {name}")
+                }
+                _ => format!("correct it: shoal service update … {name}"),
+            };
+            about(known, Kind::UpdateFailed, &format!("{what} failed and is paused: {message}"))
+                .remedy(&format!("go back: shoal service rollback {name}; or {onward}"))
         };
         let condition = match rollout.state {
             RolloutState::AwaitingPromotion if known.row.open_trial().is_some() => awaiting(known, message),

@@ -155,6 +155,10 @@ impl Core {
             return enter(RolloutState::Completed, String::new());
         }
         let Some((state, message)) = step.state.clone() else { return step };
+        let is_end = matches!(state, RolloutState::Completed | RolloutState::RollbackCompleted);
+        if is_end && self.waits_for_place(known) {
+            return Step::default();
+        }
         if state == RolloutState::Completed && self.may_be_overruled(known) {
             return Step::default();
         }

@@ -147,6 +147,44 @@ fn a_crash_loop_is_never_healthy() {
 }
 
 #[test]
+fn the_instance_on_a_dead_host_does_not_hide_the_failures_of_its_replacements() {
+    let mut sim = Sim::new(3, 1);
+    let home = 1;
+    let mut desired = spec(&format!("needs-{home}"), 1);
+    desired.placement.constraints = vec![format!("node.name==n{home}")];
+    sim.put_service(desired.clone(), 1, None);
+    sim.run(10_000);
+    desired.placement.constraints.clear();
+    sim.put_service(desired, 1, None);
+    sim.kill(home);
+    sim.run(30_000);
+    let conditions = sim.explanation();
+    assert!(conditions.iter().any(|each| each.cause.contains("/srv/data")), "{conditions:#?}");
+}
+
+#[test]
+fn a_revision_that_fails_after_its_update_has_the_way_back_in_its_remedy() {
+    let mut sim = Sim::serving(spec("a:1", 1));
+    sim.put_service(spec("crash:1", 0), 2, Some(spec("a:1", 1)));
+    sim.run(20_000);
+    sim.put_service(spec("crash:1", 1), 1, Some(spec("a:1", 1)));
+    sim.run(20_000);
+    let conditions = sim.explanation();
+    let failing = conditions.iter().find(|each| each.kind == Kind::ReplicaFailing).unwrap();
+    assert!(failing.remedy.ends_with("shoal service rollback web"), "{conditions:#?}");
+}
+
+#[test]
+fn a_failed_move_is_a_problem_only_if_it_has_ended_a_drain() {
+    for (needs_no_drain, expected) in [(false, &["warning move-failed data [web]"][..]), (true, &[])] {
+        let mut sim = Sim::serving(super::homes::with_volume("a:1", 1));
+        let failure = service::MoveFailure { to: "n9".to_owned(), message: "it is down".to_owned(), at_ms: sim.now };
+        sim.put_home(VolumeHome { needs_no_drain, move_failure: Some(failure), ..sim.homes["data/0"].clone() });
+        assert_eq!(sim.diagnose(&[]), expected);
+    }
+}
+
+#[test]
 fn an_old_crash_is_no_problem_for_a_node_that_starts() {
     let mut sim = Sim::serving(spec("a:1", 1));
     let (n, id) = sim.first_instance();

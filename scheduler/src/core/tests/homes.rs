@@ -561,3 +561,43 @@ fn a_new_shared_volume_suits_the_constraints_of_all_its_services() {
         assert_eq!(sim.on_node((home + 3 - offset) % 3), 2, "seed {seed}, offset {offset}");
     }
 }
+
+#[test]
+fn an_update_without_a_place_waits_and_is_judged_by_its_first_instance() {
+    for (image, end) in [("a:2", RolloutState::Completed), ("missing", RolloutState::Paused)] {
+        let mut sim = Sim::new(3, 6);
+        let home = settled(&mut sim);
+        sim.kill(home);
+        sim.run(20_000);
+        let next = ServiceSpec { update_deadline_ms: Some(8_000), ..with_volume(image, 1) };
+        sim.put_service(next, 2, Some(with_volume("a:1", 1)));
+        let state = |sim: &Sim| sim.cores.iter().flatten().next().unwrap().rollout("web").unwrap().state;
+        sim.run(60_000);
+        assert_eq!(state(&sim), RolloutState::Updating, "{image}");
+        sim.put_home(crate::home::adopt(&sim.homes["data/0"], &id((home + 1) % 3), sim.now));
+        sim.run(60_000);
+        assert_eq!(state(&sim), end, "{image}");
+    }
+}
+
+#[test]
+fn a_new_shared_volume_waits_for_the_update_of_the_service_that_gave_it_up() {
+    for offset in [1, 2] {
+        let mut sim = Sim::new(3, 6);
+        let home = settled(&mut sim);
+        sim.put_service_as("sid2", ServiceSpec { name: "other".to_owned(), ..with_volume("a:1", 1) }, 1, None);
+        sim.run(10_000);
+        sim.kill(home);
+        sim.run(20_000);
+        let change = ServiceChange { service_id: "sid".to_owned(), generation: 2 };
+        sim.put_home(crate::home::give_up(&sim.homes["data/0"], change));
+        sim.run(20_000);
+        assert!(sim.running.is_empty(), "the constraint has not arrived");
+        let next = (home + offset) % 3;
+        let mut pinned = with_volume("a:1", 1);
+        pinned.placement.constraints = vec![format!("node.name==n{next}")];
+        sim.put_service(pinned, 2, None);
+        sim.run(20_000);
+        assert_eq!((sim.on_node(next), sim.running.len()), (2, 2));
+    }
+}
