@@ -108,8 +108,11 @@ impl Server {
         let query = move |core: &Core, _| core.unrecorded_losses(&worker, now);
         let losses = self.handle.query(query).await.ok_or_else(|| Refusal::new("the member is stopping"))?;
         for loss in losses {
-            let body = Body::json(&loss)?;
-            self.mesh.put(Key::global(Table::LOSS, loss.name), body).await?;
+            let key = Key::global(Table::LOSS, loss.name.clone());
+            // A worker can ask again and again without leaving.
+            if !self.mesh.was_deleted(key.clone()).await? {
+                self.mesh.put(key, Body::json(&loss)?).await?;
+            }
         }
         Ok(())
     }

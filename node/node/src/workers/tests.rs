@@ -8,7 +8,7 @@ use crate::{Clock, Process};
 use p2p::Mesh;
 use p2p::membership::Role;
 use p2p::mesh::{Actor, Config, Intent, TokenOptions};
-use p2p::table::Table;
+use p2p::table::{Body, Key, Table};
 use serde_json::json;
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,6 +36,7 @@ async fn a_member_gives_a_worker_without_work_nothing() {
         assert!(ask(&worker, &request).await.unwrap_err().to_string().contains("no instance"));
     }
     assert!(member.rows(Table::VOLUME_HOME).await.unwrap().is_empty());
+    assert_an_acknowledged_loss_stays_so(&process, &worker).await;
     let blob = json!({"part": {"digest": "sha256:00", "offset": 0, "bytes": 1}});
     let calls = [
         ("/shoal/blob/1", blob),
@@ -51,4 +52,20 @@ async fn a_member_gives_a_worker_without_work_nothing() {
     futures::future::join_all(calls.map(call)).await;
     let offer = member.call(worker.id(), "/shoal/secret-keys/1", b"[]".to_vec()).await;
     assert!(offer.unwrap_err().to_string().contains("it is a worker"));
+}
+
+/// Lets a worker with a volume announce its leave twice, with an acknowledgement in between.
+async fn assert_an_acknowledged_loss_stays_so(process: &Process, worker: &Mesh) {
+    let context = process.context();
+    let home = json!({"v": 1, "volume": "data", "slot": 0, "node": worker.id().to_string(), "since_ms": 1});
+    context.mesh.put(Key::global(Table::VOLUME_HOME, "data/0"), Body::json(&home).unwrap()).await.unwrap();
+    for expected in [1, 0] {
+        context.handle.barrier.pass().await;
+        ask(worker, &Ask::Leave).await.unwrap();
+        let losses = context.mesh.rows(Table::LOSS).await.unwrap();
+        assert_eq!(losses.len(), expected);
+        for loss in losses {
+            context.mesh.delete(loss.key, None).await.unwrap();
+        }
+    }
 }
