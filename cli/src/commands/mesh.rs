@@ -124,12 +124,12 @@ pub(super) fn leave(global: &Global, Leave { dry_run, confirm: Confirm { at, yes
                  to the mesh; {}",
                 advice_without_node(*yes && !*dry_run)
             );
+            eprintln!(
+                "WARNING: the leave deletes this host's copy of the recovery key, without which nobody can read the \
+                 backups of this mesh; a running member prints it: shoal volume recovery-key"
+            );
             if roots(global)?.data.join("backup-store/config").exists() {
-                eprintln!(
-                    "WARNING: the host keeps its store of backups as `backup-store.old-N`, which only this mesh's \
-                     recovery key opens, and the leave deletes that key from the host; a running member prints it: \
-                     shoal volume recovery-key"
-                );
+                eprintln!("The host keeps its store of backups as `backup-store.old-N`.");
             }
             return if *dry_run { Ok(()) } else { confirmed(question, *yes).and_then(|()| forget(global)) };
         }

@@ -219,6 +219,47 @@ fn the_snapshots_of_a_removed_service_can_be_deleted() {
     assert_eq!(shoal(home, "volume snapshots -q data").ok(), "");
 }
 
+#[test]
+fn a_last_member_keeps_the_last_backup_and_leaves_only_with_a_saved_key() {
+    let mesh = Mesh::with(&[&[]]);
+    let node = &mesh.nodes[0];
+    let files = Scratch::new("repository");
+    let folder = files.join("repository").display().to_string();
+    let flags = format!("--mount type=volume,source=data,target=/data --backup @yearly --backup-to {folder}");
+    let _ = shoal(node, &format!("service create --name db {flags} --stop-grace-period 0s --wait {IMAGE} sleep 10000"))
+        .ok();
+    let last = shoal(node, "volume backup data").ok();
+    has(&messages(node, "mesh leave --yes", false), "shoal volume recovery-key");
+    fs::write(files.join("key"), shoal(node, "volume recovery-key").ok()).unwrap();
+
+    node.terminate();
+    let key = files.join("key").display().to_string();
+    let forget = format!("volume forget --local --from {folder} --key-file {key} {}", last.trim());
+    has(&messages(node, &forget, false), "the last backup of db.1");
+    node.up(None);
+    let _ = shoal(node, "mesh leave --yes").ok();
+    has(&messages(node, &forget, true), "1 deleted");
+}
+
+#[test]
+fn a_store_on_a_disk_of_its_own_serves_the_next_mesh() {
+    let mesh = Mesh::with(&[&[], &[]]);
+    let [home, other] = &mesh.nodes[..] else { panic!("two nodes") };
+    fs::create_dir(store(other)).unwrap();
+    let _ = other.host.cmd("mount").arg("--bind").args([store(other), store(other)]).ok();
+    let _ = shoal(home, &format!("run --rm -v data:/data {IMAGE} cp /bin/busybox /data")).ok();
+    let _ = shoal(home, "volume backup data").ok();
+    other.terminate();
+    let _ = shoal(other, "mesh leave --yes").ok();
+    assert!(store(other).join("backup-store.old-1/config").exists());
+
+    let _ = shoal(home, "mesh evict --yes n2").ok();
+    other.up(Some(&home.token("member")));
+    mesh.all_alive();
+    let _ = shoal(home, "volume backup data").ok();
+    assert!(store(other).join("config").exists());
+}
+
 /// Returns three nodes. Only the store of n2 has a backup of the volume `data` of n1.
 fn mesh_with_one_copy() -> Mesh {
     let mut mesh = Mesh::with(&[&[], &[]]);

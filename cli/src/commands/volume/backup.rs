@@ -52,10 +52,7 @@ pub(crate) fn forget(global: &Global, args: &Forget) -> Result<ExitCode, Error> 
                 Some(client) => mesh::statuses(&client),
                 None => Ok(Vec::new()),
             });
-            if of_services.is_err() {
-                eprintln!("WARNING: the node does not name the last backups of services, so they are not protected");
-            }
-            host::forget(global, args, &of_services.unwrap_or_default())
+            host::forget(global, args, of_services.ok().as_deref())
         }
     }
 }

@@ -143,7 +143,8 @@ impl Store for Directory {
         missing.into_iter().rev().try_for_each(make_folder).map_err(failed)?;
         for entry in fs::read_dir(&self.root).map_err(failed)? {
             let name = entry.map_err(failed)?.file_name();
-            if !Kind::ALL.map(Kind::entry).iter().chain(&[DRAFTS, "lost+found"]).any(|known| name == *known) {
+            let is_known = Kind::ALL.map(Kind::entry).iter().chain(&[DRAFTS, "lost+found"]).any(|known| name == *known);
+            if !is_known && !name.to_string_lossy().starts_with(super::FORMER_STORE) {
                 return Err(foreign(&name.to_string_lossy()));
             }
         }

@@ -9,7 +9,7 @@ use crate::calls::{self, CallError};
 use crate::streams::Peer;
 use crate::volumes::link::{self, TransferPort};
 use crate::volumes::with_thread;
-use backup::store::CONNECTIONS_MAX;
+use backup::store::{CONNECTIONS_MAX, FORMER_STORE, Kind};
 use backup::{Error, ErrorKind, Identity, Target};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
@@ -119,13 +119,28 @@ pub(crate) fn set_store_aside(roots: &engine::Roots) -> io::Result<()> {
     if !folder.join("config").try_exists()? && !folder.join("index").try_exists()? {
         return Ok(());
     }
-    let aside = |number: u32| roots.data.join(format!("{FOLDER}.old-{number}"));
-    let mut number = 1;
-    while aside(number).symlink_metadata().is_ok() {
-        number += 1;
+    match std::fs::rename(&folder, free_name(&roots.data)) {
+        Ok(()) => kernel::file::sync_folder(&roots.data)?,
+        // A mount point has a fixed name, so the files move into a folder on its own disk.
+        Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
+            let aside = free_name(&folder);
+            std::fs::DirBuilder::new().mode(0o700).create(&aside)?;
+            for name in Kind::ALL.map(Kind::entry) {
+                if folder.join(name).try_exists()? {
+                    std::fs::rename(folder.join(name), aside.join(name))?;
+                }
+            }
+            [&aside, &folder].into_iter().try_for_each(|changed| kernel::file::sync_folder(changed))?;
+        }
+        Err(error) => return Err(error),
     }
-    std::fs::rename(&folder, aside(number))?;
     Identity::forget(&Identity::folder(roots), &Target::Directory(folder))
+}
+
+/// Returns an unused path in `parent` for a former store.
+fn free_name(parent: &Path) -> PathBuf {
+    let mut paths = (1_u64..).map(|number| parent.join(format!("{FORMER_STORE}{number}")));
+    paths.find(|path| path.symlink_metadata().is_err()).expect("a folder has a finite number of entries")
 }
 
 impl Backups {

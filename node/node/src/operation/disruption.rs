@@ -104,8 +104,8 @@ pub(super) struct Plan {
     records_losses: bool,
     /// Shows the departure to other departures, as long as it is held.
     published: Option<Arc<DepartingNode>>,
-    /// The name of another node whose departure must end before this removal.
-    conflict: Option<String>,
+    /// The reason why the removal must wait, which no confirmation overrules.
+    obstacle: Option<Problem>,
     effects: Vec<Effect>,
     volumes: Targets,
     vote: Vote,
@@ -166,7 +166,7 @@ pub(super) async fn plan(context: &Arc<Context>, call: &Call, step: Step) -> Res
         can_hand_over: case.can_hand_over,
         records_losses: !is_expelled && !case.others.is_empty(),
         published: first.as_ref().map(|_| simultaneous::publish(context, &id, &volumes)),
-        conflict: None,
+        obstacle: None,
         effects,
         volumes,
         vote,
@@ -180,7 +180,15 @@ pub(super) async fn plan(context: &Arc<Context>, call: &Call, step: Step) -> Res
         if let Some(other) = departing.first().filter(|_| case.can_hand_over)
             && (plan.copies_blobs || context.backups.may_exist().await)
         {
-            plan.conflict = Some(case.name_of(&other.node));
+            plan.obstacle = Some(Problem::conflict(format!(
+                "{} is stopping or leaving right now, so backups or blobs could be copied to a node that goes too. \
+                 Nothing was changed; repeat the command when that has ended",
+                case.name_of(&other.node)
+            )));
+        }
+        if let Some(effect) = features::unsaved_key(&case).await {
+            plan.obstacle = Some(Problem::refused(format!("{}, then repeat the command", effect.text)));
+            plan.effects.push(effect);
         }
     }
     Ok(plan)
@@ -268,11 +276,8 @@ impl Plan {
 
     /// Fails if the departure must wait, or does harm that the caller has not confirmed.
     pub(super) fn check(&self, is_confirmed: bool) -> Result<(), Problem> {
-        if let Some(other) = &self.conflict {
-            return Err(Problem::conflict(format!(
-                "{other} is stopping or leaving right now, so backups or blobs could be copied to a node that goes \
-                 too. Nothing was changed; repeat the command when that has ended"
-            )));
+        if let Some(obstacle) = &self.obstacle {
+            return Err(obstacle.clone());
         }
         let harms = self.effects.iter().filter(|effect| effect.is_harm() && !is_confirmed);
         refuse_harm(harms, "to accept this, pass --yes (docker: --force; API: confirm=1)")

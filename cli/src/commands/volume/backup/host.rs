@@ -130,17 +130,44 @@ fn container_needing(host: &Host, from: &BackupTarget, snapshot: &SnapshotInfo) 
     })
 }
 
-pub(super) fn forget(global: &Global, args: &Forget, of_services: &[BackupStatus]) -> Result<ExitCode, Error> {
+/// Returns the replica of a service whose newest snapshot in `target` this is. A later one from a
+/// clock that was ahead does not count.
+fn newest_of(all: &[(BackupTarget, SnapshotInfo)], target: &BackupTarget, snapshot: &SnapshotInfo) -> Option<String> {
+    let replica = |it: &SnapshotInfo| {
+        let owner = it.owner.as_ref()?;
+        let slot = owner.slot.map_or_else(|| it.host.clone(), |slot| (u64::from(slot) + 1).to_string());
+        Some(format!("{}.{slot}", owner.service))
+    };
+    let own = replica(snapshot)?;
+    let now_ms = kernel::time::now() / 1_000_000;
+    let replaces = |other: &SnapshotInfo| {
+        (snapshot.time_ms.saturating_add(1)..=now_ms).contains(&other.time_ms)
+            && replica(other).as_ref() == Some(&own)
+            && snapshot.volumes.keys().all(|volume| other.volumes.contains_key(volume))
+    };
+    all.iter().all(|(place, other)| place != target || !replaces(other)).then_some(own)
+}
+
+/// Deletes snapshots. `of_services` is `None` if the host's node does not answer. Any service may
+/// then have a policy.
+pub(super) fn forget(global: &Global, args: &Forget, of_services: Option<&[BackupStatus]>) -> Result<ExitCode, Error> {
     let host = open_host(global, &args.source.access)?;
     let (found, errors) = find(&host, &args.source, None)?;
     if let Some(error) = errors.into_iter().next() {
         return Err(error.maybe_hint((!found.is_empty()).then(|| "choose another repository with --from".to_owned())));
     }
     let chosen = backup::choose_removal(&found, &args.snapshots, |target, snapshot| {
-        let status = of_services.iter().find(|status| status.snapshots.contains(&snapshot.id));
-        status.map(|status| status.replica.clone()).or_else(|| container_needing(&host, target, snapshot))
+        let replica = match of_services {
+            Some(all) => all.iter().find(|it| it.snapshots.contains(&snapshot.id)).map(|it| it.replica.clone()),
+            None => newest_of(&found, target, snapshot),
+        };
+        replica.or_else(|| container_needing(&host, target, snapshot))
     });
-    for (target, ids) in chosen.map_err(|error| Error::new(builder::excerpt::printable(&error.message)))? {
+    let hint = of_services.is_none().then(|| {
+        "only the node knows which services have a backup policy; start it: shoal mesh up --detach".to_owned()
+    });
+    let refused = |error: backup::Error| Error::new(builder::excerpt::printable(&error.message)).maybe_hint(hint);
+    for (target, ids) in chosen.map_err(refused)? {
         let forgotten = with_progress(target, |show| host.remove(ids, target, show));
         output::forgotten(&target.to_string(), &forgotten.map_err(failed)?);
     }

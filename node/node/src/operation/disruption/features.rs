@@ -142,6 +142,17 @@ pub(super) async fn backups(case: &Case<'_>) -> Option<Effect> {
     Some(case.effect(EffectKind::Loss, &text))
 }
 
+/// Returns the wait of a last member that would delete the only copy of the recovery key.
+pub(super) async fn unsaved_key(case: &Case<'_>) -> Option<Effect> {
+    let is_last = case.others.is_empty() && case.node == case.context.id();
+    let text = format!(
+        "{} cannot leave yet, because it would delete the only copy of the key that opens the backups; save the key \
+         with `shoal volume recovery-key`",
+        case.name
+    );
+    (is_last && case.context.backups.has_unseen_key().await).then(|| case.effect(EffectKind::Wait, &text))
+}
+
 /// Warns if only one member remains, while services need a second one for copies of their data.
 pub(super) async fn last_member(case: &Case<'_>) -> Result<Option<Effect>, Problem> {
     let ([last], false) = (case.others.as_slice(), case.is_worker) else { return Ok(None) };
