@@ -4,7 +4,7 @@
 mod show;
 
 use crate::commands::container::flags::pair;
-use crate::commands::service::wait::{Wait, wait_for};
+use crate::commands::service::wait::{Wait, wait_for_updates};
 use crate::commands::stack::file::check_size;
 use crate::commands::stack::release::follow;
 use crate::error::Error;
@@ -161,6 +161,7 @@ fn update(kind: FileKind, client: &Client, update: &Update) -> Result<(), Error>
     labels.extend(label_add.iter().map(|label| pair(label)));
     let body = FileUpdate { labels: Some(labels), data };
     let request = request::SecretUpdate { name: name.clone(), generation: Some(generation), dry_run: *dry_run, body };
+    let baseline = wait.baseline(client)?;
     let change = client.update_file(kind, request)?;
     change.warnings.iter().for_each(|warning| eprintln!("WARNING: {warning}"));
     if !change.failures.is_empty() {
@@ -174,7 +175,7 @@ fn update(kind: FileKind, client: &Client, update: &Update) -> Result<(), Error>
     }
     println!("{name}");
     change.releases.iter().try_for_each(|(stack, release)| follow(client, stack, release, wait))?;
-    wait_for(client, &change.updated_services, wait)
+    wait_for_updates(client, &change.updated_services, &baseline, wait)
 }
 
 fn rm(kind: FileKind, client: &Client, rm: &Rm) -> Result<(), Error> {

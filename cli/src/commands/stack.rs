@@ -11,7 +11,7 @@ use crate::commands::connection::HostFlag;
 use crate::commands::service::change::RmFlags;
 use crate::commands::service::list::{print_services, ps_of, warn_of_missing_sources};
 use crate::commands::service::logs;
-use crate::commands::service::wait::{Wait, wait_for};
+use crate::commands::service::wait::{Wait, wait_for_updates};
 use crate::error::Error;
 use crate::output::format::cell;
 use crate::output::listing::{Entry, Output};
@@ -146,6 +146,7 @@ pub(crate) fn deploy(global: &Global, deploy: &Deploy) -> Result<(), Error> {
     let has_routers = labels.any(|key| key.starts_with("traefik."));
     let names: Vec<String> = stack.services.iter().map(|spec| spec.name.clone()).collect();
     let name = stack.name.clone();
+    let baseline = deploy.wait.baseline(&client)?;
     let change = send(&client, stack, &deploy.plan, deploy.dry_run)?;
     if deploy.dry_run {
         return Ok(());
@@ -157,7 +158,7 @@ pub(crate) fn deploy(global: &Global, deploy: &Deploy) -> Result<(), Error> {
     if has_routers {
         crate::commands::route::list::warn_of_faults(&client, &names);
     }
-    if staged.is_some() { Ok(()) } else { wait_for(&client, &names, &deploy.wait) }
+    if staged.is_some() { Ok(()) } else { wait_for_updates(&client, &names, &baseline, &deploy.wait) }
 }
 
 /// Asks the node to deploy `stack`, and prints and returns its steps.

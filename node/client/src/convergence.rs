@@ -47,6 +47,8 @@ pub struct Progress {
     /// `true` once a poll has seen a rolling update in progress. Until then, a reported "paused" or
     /// "rolled back" state may belong to an earlier update instead of the one being waited for.
     begun: bool,
+    /// The service's generation before the command, if that may have started an update.
+    generation_before: Option<u64>,
     converged_since: Option<Instant>,
     paused_since: Option<Instant>,
     hopeless_since: Option<Instant>,
@@ -58,6 +60,12 @@ impl Progress {
     /// Begins to follow the service `name`.
     pub fn new(name: &str) -> Self {
         Self { name: name.to_owned(), ..Self::default() }
+    }
+
+    /// Begins to follow a change of the service `name`, which had `generation` before it. Any later
+    /// rollback is a failure, even if it has ended before the first poll.
+    pub fn of_change(name: &str, generation: Option<u64>) -> Self {
+        Self { generation_before: generation, ..Self::new(name) }
     }
 
     /// Processes one poll result. Returns the new lines to print and whether to keep waiting.
@@ -93,6 +101,9 @@ impl Progress {
             _ => {}
         }
         let state = view.rollout.as_ref().map(|rollout| rollout.state);
+        let origin = view.service.history.current.zip(self.generation_before);
+        let is_undone = origin.is_some_and(|(origin, before)| origin.restores.is_some() && origin.number > before);
+        self.begun |= is_undone;
         // A "paused" state may be left over from an earlier update, and must then not fail this
         // command. Assume that it is left over if the service is in its desired state and we have
         // not seen an update in progress.
@@ -124,14 +135,19 @@ impl Progress {
         if view.awaits_promotion() && delay_ms.is_none_or(|delay_ms| delay_ms > PROMOTION_WAIT_MS_MAX) {
             return Ok(Verdict::Done);
         }
-        if state == Some(RolloutState::RollbackCompleted)
-            && self.begun
-            && let Some(why) = failed_of(view)
-        {
-            return Err(Stuck {
-                message: format!("{name}: the update failed and was rolled back: {why}"),
-                hint: format!("for details, run: shoal service ps --no-trunc {name}"),
-            });
+        if state == Some(RolloutState::RollbackCompleted) && self.begun {
+            if let Some(why) = failed_of(view) {
+                return Err(Stuck {
+                    message: format!("{name}: the update failed and was rolled back: {why}"),
+                    hint: format!("for details, run: shoal service ps --no-trunc {name}"),
+                });
+            }
+            if is_undone {
+                return Err(Stuck {
+                    message: format!("{name}: another command has rolled the update back"),
+                    hint: format!("for details, run: shoal service history {name}"),
+                });
+            }
         }
         match view.causes.iter().find(|cause| cause.hopeless) {
             // Report a permanent failure only after it has persisted for a while, because a
@@ -240,6 +256,7 @@ mod tests {
     use super::*;
     use scheduler::core::causes::Cause;
     use serde_json::{Value, json};
+    use service::history::RevisionOrigin;
 
     fn view(current: usize, state: Option<&str>, causes: Value) -> ServiceView {
         let rollout = state.map(|state| {
@@ -335,6 +352,17 @@ mod tests {
     fn an_update_counts_the_old_replicas_as_serving() {
         let view = ServiceView { running: 2, ..view(0, Some("updating"), json!([])) };
         assert_eq!(progress(&view), "2 serving, 0 of 2 updated, updating");
+    }
+
+    #[test]
+    fn a_rollback_that_ends_before_the_first_poll_fails_only_the_change_that_it_undoes() {
+        let mut done = view(2, Some("rollback_completed"), json!([]));
+        done.service.history.current = Some(RevisionOrigin { number: 7, created_ms: 0, restores: Some(5) });
+        let verdict = |done: &ServiceView, before| Progress::of_change("web", before).update(done, Instant::now()).1;
+        assert!(verdict(&done, Some(5)).unwrap_err().to_string().contains("failed and was rolled back"));
+        assert!(verdict(&done, Some(7)).is_ok() && verdict(&done, None).is_ok());
+        done.rollout.as_mut().unwrap().message.clear();
+        assert!(verdict(&done, Some(5)).unwrap_err().to_string().contains("another command"));
     }
 
     #[test]

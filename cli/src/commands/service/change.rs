@@ -6,7 +6,7 @@ use super::history::roll_back;
 use super::list::warn;
 use super::networks;
 use super::options::{Shared, parse_env, parse_mount, parse_ports, words};
-use super::wait::{Wait, wait_for};
+use super::wait::{Wait, wait_for, wait_for_updates};
 use crate::commands::container::flags::pair;
 use crate::error::Error;
 use crate::output::each;
@@ -198,6 +198,7 @@ pub(crate) fn update(client: &Client, mut update: Update) -> Result<(), Error> {
         send(true, resolve)?;
         given_up_at = Some(give_up(true, false)?.service.generation);
     }
+    let baseline = update.wait.baseline(client)?;
     let mut view = send(update.dry_run, resolve).inspect_err(|_| {
         if given_up_at.is_some() {
             eprintln!("WARNING: the volumes are given up, and their replicas wait until you repeat this command");
@@ -216,7 +217,7 @@ pub(crate) fn update(client: &Client, mut update: Update) -> Result<(), Error> {
         let _ = give_up(false, false)?;
     }
     println!("{name}");
-    wait_for(client, &[name], &update.wait)
+    wait_for_updates(client, &[name], &baseline, &update.wait)
 }
 
 /// Returns true if `rollout` is that of `revision`, and has failed.
@@ -346,6 +347,7 @@ pub(crate) fn scale(client: &Client, scale: &Scale) -> Result<(), Error> {
 
 /// Replaces all instances of the services, following each service's update policy.
 pub(crate) fn restart(client: &Client, restart: &Restart) -> Result<(), Error> {
+    let baseline = restart.wait.baseline(client)?;
     let mut names = Vec::new();
     for name in &restart.services {
         let view = client.change_service::<Error>(name, restart.dry_run, None, &|spec| {
@@ -359,7 +361,7 @@ pub(crate) fn restart(client: &Client, restart: &Restart) -> Result<(), Error> {
     if restart.dry_run {
         return Ok(());
     }
-    wait_for(client, &names, &restart.wait)
+    wait_for_updates(client, &names, &baseline, &restart.wait)
 }
 
 /// Removes services, continuing with the rest if one fails.

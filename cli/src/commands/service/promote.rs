@@ -1,7 +1,7 @@
 //! `shoal service promote`, and the flags that make updates await it.
 
 use super::list::warn;
-use super::wait::{Wait, wait_for};
+use super::wait::{Wait, wait_for_updates};
 use crate::error::Error;
 use clap::{Args, ValueEnum};
 use client::convergence::{Progress, Verdict};
@@ -72,11 +72,12 @@ pub(crate) struct Promotions {
 /// Runs `shoal service promote`.
 pub(crate) fn run(client: &Client, promote: &Promote) -> Result<(), Error> {
     let Promote { service, wait, dry_run } = promote;
+    let baseline = wait.baseline(client)?;
     let view = client.call(&request::ServicePromote { name: service.clone(), dry_run: *dry_run })?;
     warn(&view);
     let name = view.service.spec.name;
     println!("{name}");
-    if *dry_run { Ok(()) } else { wait_for(client, &[name], wait) }
+    if *dry_run { Ok(()) } else { wait_for_updates(client, &[name], &baseline, wait) }
 }
 
 impl Promotions {

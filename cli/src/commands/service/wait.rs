@@ -6,6 +6,7 @@ use crate::error::Error;
 use clap::Args;
 use client::convergence::{Progress, Verdict};
 use client::{Client, request};
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use text::quantity::{parse_duration_ms, show_duration};
 
@@ -58,6 +59,24 @@ pub(crate) struct WaitFor {
     wait_timeout: u64,
 }
 
+/// The generations of the services before a command that can start updates.
+#[derive(Debug, Default)]
+pub(crate) struct Baseline(BTreeMap<String, u64>);
+
+impl Wait {
+    /// Returns true unless the flags disable waiting.
+    pub(crate) fn is_on(&self) -> bool {
+        !self.detach && self.wait != Some(false)
+    }
+
+    /// Reads the generations. Call it before the change, whose update can fail and be rolled back
+    /// before the node has answered.
+    pub(crate) fn baseline(&self, client: &Client) -> Result<Baseline, Error> {
+        let views = if self.is_on() { client.call(&request::ServiceList)? } else { Vec::new() };
+        Ok(Baseline(views.into_iter().map(|view| (view.service.spec.name, view.service.generation)).collect()))
+    }
+}
+
 /// Runs `shoal service wait`.
 pub(crate) fn run(client: &Client, wait: &WaitFor) -> Result<(), Error> {
     let how = Wait { wait_timeout: wait.wait_timeout, ..Wait::default() };
@@ -67,13 +86,24 @@ pub(crate) fn run(client: &Client, wait: &WaitFor) -> Result<(), Error> {
 /// Waits for services to converge, unless the flags disable waiting. Fails with exit code 1 on a
 /// permanent failure and 4 on timeout.
 pub(crate) fn wait_for(client: &Client, names: &[String], wait: &Wait) -> Result<(), Error> {
-    if wait.detach || wait.wait == Some(false) {
+    wait_for_updates(client, names, &Baseline::default(), wait)
+}
+
+/// Like [`wait_for`], and also fails if a service was rolled back since `baseline`.
+pub(crate) fn wait_for_updates(
+    client: &Client,
+    names: &[String],
+    baseline: &Baseline,
+    wait: &Wait,
+) -> Result<(), Error> {
+    if !wait.is_on() {
         return Ok(());
     }
     let patience = Duration::from_millis(wait.wait_timeout);
     let deadline = Instant::now() + patience;
     // Poll all services in turn, so that a slow service does not hide the failure of another.
-    let mut left: Vec<Progress> = names.iter().map(|name| Progress::new(name)).collect();
+    let mut left: Vec<Progress> =
+        names.iter().map(|name| Progress::of_change(name, baseline.0.get(name).copied())).collect();
     loop {
         let before = left.len();
         let mut next = Vec::new();

@@ -67,7 +67,7 @@ pub(crate) fn rollback(client: &Client, rollback: &Rollback) -> Result<(), Error
 /// Waits for a release and for the rollback that its failure causes, unless the flags disable
 /// waiting. Fails with exit code 1 if the release does not succeed, and 4 on timeout.
 pub(crate) fn follow(client: &Client, stack: &str, release: &StackRelease, wait: &Wait) -> Result<(), Error> {
-    if wait.detach || wait.wait == Some(false) {
+    if !wait.is_on() {
         return Ok(());
     }
     let deadline = Instant::now() + Duration::from_millis(wait.wait_timeout);
