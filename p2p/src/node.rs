@@ -59,6 +59,9 @@ pub const PARTING_MS: u64 = 500;
 /// the node itself does, and the node catches up. A larger difference than this limit is rejected
 /// as invalid.
 pub const EPOCH_STEP_MAX: u64 = 1 << 20;
+/// Maximum number of times that a process writes its descriptions again. An old disk image needs a
+/// few. Two machines with one key would answer each other forever.
+const REDESCRIPTIONS_MAX: u32 = 8;
 /// Maximum number of alarms that a node keeps. At the limit, the node finds the kind of alarm with
 /// the most entries and drops the oldest of them.
 pub const ALARMS_MAX: usize = 64;
@@ -143,8 +146,10 @@ pub struct Node {
     refute: bool,
     /// The last writes of this process to the tables that [describe it](Table::describes_process).
     descriptions: BTreeMap<Key, Option<Body>>,
-    /// The keys of those descriptions that a row of an earlier process has replaced.
-    overwritten: BTreeSet<Key>,
+    /// True if peers may have the description of an earlier process instead.
+    is_misdescribed: bool,
+    /// The number of times that [`Node::describe_again`] has written the descriptions.
+    redescriptions: u32,
     /// Peers that have been notified of their eviction, each with the time at which to disconnect
     /// it.
     parting: BTreeMap<NodeId, u64>,
@@ -198,7 +203,8 @@ impl Node {
             changes: 0,
             roles: BTreeMap::new(),
             descriptions: BTreeMap::new(),
-            overwritten: BTreeSet::new(),
+            is_misdescribed: false,
+            redescriptions: 0,
             names: BTreeMap::new(),
             named_ms: now.ms,
             published: BTreeMap::new(),
@@ -303,6 +309,18 @@ impl Node {
         let key = Key::owned(Table::NODE, self.setup.id, "");
         if let Err(refusal) = self.put(now, key, Some(body)) {
             self.alarm(now, "node-row", format!("this node's own row cannot be written: {refusal}"));
+        }
+    }
+
+    /// Writes the descriptions of this process again. After a return to an old disk image, the rows
+    /// written since that image have a higher epoch than the first rows of this process.
+    fn describe_again(&mut self, now: Now) {
+        if self.redescriptions < REDESCRIPTIONS_MAX {
+            self.redescriptions += 1;
+            for (key, body) in self.descriptions.clone() {
+                // Only the deletion of a missing row fails, because each write has succeeded before.
+                let _ = self.put(now, key, body);
+            }
         }
     }
 
@@ -432,11 +450,8 @@ impl Node {
                 }
             }
         }
-        // After a return to an old disk image, the rows of the processes since that image have a
-        // higher epoch than the first rows of this one.
-        for key in std::mem::take(&mut self.overwritten) {
-            let body = self.descriptions.get(&key).cloned().flatten();
-            let _ = self.put(now, key, body);
+        if std::mem::take(&mut self.is_misdescribed) {
+            self.describe_again(now);
         }
         // If the input changed the membership, update the rings along which broadcasts are
         // forwarded. Doing so now ensures that the next broadcast reaches a member that has just

@@ -362,6 +362,8 @@ impl Node {
         let epoch = seen + 1;
         self.replica.enter_epoch(epoch);
         self.out.push_back(Output::Epoch(epoch));
+        // A worker is never sent the earlier rows that its members have.
+        self.is_misdescribed = true;
         self.refute = true;
     }
 

@@ -193,7 +193,7 @@ impl Node {
             }
         }
         if self.descriptions.get(&row.key).is_some_and(|own| own.as_ref() != (!row.deleted).then_some(&row.body)) {
-            self.overwritten.insert(row.key.clone());
+            self.is_misdescribed = true;
         }
         match row.key.table {
             Table::CERTIFICATE => {

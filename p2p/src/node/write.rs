@@ -51,9 +51,7 @@ impl Node {
         if !self.role(self.setup.id).is_trusted() && !key.table.is_owned() && key.table != Table::CERTIFICATE {
             return Err(Refusal::Writer { key: key.to_string(), writer: self.setup.id });
         }
-        if key.table.describes_process() {
-            self.descriptions.insert(key.clone(), body.clone());
-        }
+        let description = key.table.describes_process().then(|| (key.clone(), body.clone()));
         let name = self.rng.next_u64();
         let held = self.row(&key);
         let signed = body.as_ref().filter(|_| held.is_none()).and_then(|body| signed_version(key.table, &body.0));
@@ -61,6 +59,7 @@ impl Node {
             (Some(version), Some(body)) => self.replica.write_as(key, body, version)?,
             (_, body) => self.replica.write_over(held, key, body, unix_ms, name)?,
         };
+        self.descriptions.extend(description);
         self.spread(now, &stand)
     }
 

@@ -3,7 +3,7 @@
 //! The layout is `format|flags · table · [site] · id · version · body`. Integers are LEB128, and
 //! strings and bodies are length-prefixed. Lengths are checked before allocation.
 
-use super::row::{ANCESTORS_MAX, Body, KEY_ID_MAX, Key, Row, SITE_MAX, Scope, Table, Version, WRITERS_MAX};
+use super::row::{ANCESTORS_MAX, Body, KEY_ID_MAX, Key, LastWrite, Row, SITE_MAX, Scope, Table, Version, WRITERS_MAX};
 use crate::id::NodeId;
 
 /// The format's version, in the high nibble of the first byte.
@@ -13,6 +13,8 @@ const SHARED: u8 = 2;
 const SITED: u8 = 4;
 /// The list of earlier writers follows the ancestors.
 const WRITERS: u8 = 8;
+/// The size of an encoded [`LastWrite`].
+const WRITER_BYTES: usize = 24;
 
 /// Table numbers must be below this value. The limit ensures that the digests of all tables fit
 /// into one sync message.
@@ -176,7 +178,7 @@ pub fn encode(row: &Row) -> Vec<u8> {
                 out.extend_from_slice(&ancestor.to_be_bytes());
             }
             if !writers.is_empty() {
-                let words = writers.iter().flat_map(|(node, generation)| [node.0, *generation]);
+                let words = writers.iter().flat_map(|last| [last.writer.0, last.generation, last.time_ms]);
                 put_sized(&mut out, &words.flat_map(u64::to_be_bytes).collect::<Vec<u8>>());
             }
         }
@@ -233,20 +235,25 @@ impl VersionHead<'_> {
         }
     }
 
-    /// Returns `true` if a write of `writer` with `generation` is too old for the list of ancestors,
-    /// and this version follows that or a later write of the node. The node has then built on the
-    /// write, or has itself recorded it as a conflict.
+    /// Returns `true` if `old` is too old for the list of ancestors, and its writer has made one of
+    /// the preceding writes at that point or later. The writer has then built on `old`, or has
+    /// itself recorded the conflict.
     #[must_use]
-    pub fn has_outlived(&self, writer: NodeId, generation: u64) -> bool {
-        let Self::Shared(own, .., writers) = self else { return false };
-        own.saturating_sub(generation) > ANCESTORS_MAX as u64
-            && decode_writers(writers).any(|(node, last)| node == writer && last >= generation)
+    pub fn supersedes(&self, old: &Self) -> bool {
+        let (Self::Shared(own, .., writers), Self::Shared(generation, time_ms, writer, ..)) = (*self, *old) else {
+            return false;
+        };
+        // A node on an old disk image writes low generations again, but at a later time.
+        let covers =
+            |last: LastWrite| last.writer == writer && last.generation >= generation && last.time_ms >= time_ms;
+        own.saturating_sub(generation) > ANCESTORS_MAX as u64 && decode_writers(writers).any(covers)
     }
 }
 
-fn decode_writers(bytes: &[u8]) -> impl Iterator<Item = (NodeId, u64)> {
+fn decode_writers(bytes: &[u8]) -> impl Iterator<Item = LastWrite> {
     let mut reader = Reader::new(bytes);
-    std::iter::from_fn(move || Some((NodeId(reader.word().ok()?), reader.word().ok()?)))
+    let mut word = move || reader.word().ok();
+    std::iter::from_fn(move || Some(LastWrite { writer: NodeId(word()?), generation: word()?, time_ms: word()? }))
 }
 
 /// Parses a row without copying. `bytes` must contain exactly one row.
@@ -293,8 +300,8 @@ fn read_head<'a>(reader: &mut Reader<'a>) -> Result<Head<'a>, RowError> {
             return Err(RowError::Oversize { what: "ancestors", length: count, limit: ANCESTORS_MAX });
         }
         let ancestors = reader.take(usize::try_from(count).expect("at most sixteen") * 8)?;
-        let writers = if first & WRITERS == 0 { &[] } else { reader.sized("writers", WRITERS_MAX * 16)? };
-        if first & WRITERS != 0 && (writers.is_empty() || writers.len() % 16 != 0) {
+        let writers = if first & WRITERS == 0 { &[] } else { reader.sized("writers", WRITERS_MAX * WRITER_BYTES)? };
+        if first & WRITERS != 0 && (writers.is_empty() || writers.len() % WRITER_BYTES != 0) {
             return Err(RowError::Malformed("version"));
         }
         VersionHead::Shared(generation, time, NodeId(writer), id, ancestors, writers)
@@ -359,7 +366,7 @@ mod tests {
                 writer: NodeId(7),
                 id: 99,
                 ancestors: vec![5, 6],
-                writers: vec![(NodeId(8), 2)],
+                writers: vec![LastWrite { writer: NodeId(8), generation: 2, time_ms: 5 }],
             },
             deleted: false,
             body: Body(b"hello".to_vec()),

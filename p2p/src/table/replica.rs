@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::codec::{self, Head, RowError, VersionHead};
-use super::row::{ANCESTORS_MAX, Body, KEY_ID_MAX, Key, Row, SITE_MAX, Scope, Table, Version, WRITERS_MAX};
+use super::row::{ANCESTORS_MAX, Body, KEY_ID_MAX, Key, LastWrite, Row, SITE_MAX, Scope, Table, Version, WRITERS_MAX};
 use super::rows::{Merged, Position, Rows, position};
 use super::tombstone;
 use crate::id::NodeId;
@@ -196,7 +196,7 @@ impl Replica {
             writer,
             id: named,
             ancestors: std::iter::once(parent).chain(ancestors).take(ANCESTORS_MAX).collect(),
-            writers: with_writer(writer, generation, &writers),
+            writers: with_write(LastWrite { writer, generation, time_ms }, &writers),
         };
         self.write_as(key, body, version)
     }
@@ -444,7 +444,7 @@ fn shared_after(held: Option<&Version>, unix_ms: u64, writer: NodeId, id: u64) -
                 writer,
                 id,
                 ancestors: std::iter::once(*parent).chain(ancestors.iter().copied()).take(ANCESTORS_MAX).collect(),
-                writers: with_writer(*former, *generation, writers),
+                writers: with_write(LastWrite { writer: *former, generation: *generation, time_ms: *time_ms }, writers),
             }
         }
         _ => {
@@ -453,10 +453,12 @@ fn shared_after(held: Option<&Version>, unix_ms: u64, writer: NodeId, id: u64) -
     }
 }
 
-/// Returns the list of `writers` after the write of `node` with `generation`.
-fn with_writer(node: NodeId, generation: u64, writers: &[(NodeId, u64)]) -> Vec<(NodeId, u64)> {
-    let others = writers.iter().copied().filter(|(other, _)| *other != node);
-    std::iter::once((node, generation)).chain(others).take(WRITERS_MAX).collect()
+/// Returns the list of `writers` after `write`.
+fn with_write(write: LastWrite, writers: &[LastWrite]) -> Vec<LastWrite> {
+    let (own, others): (Vec<LastWrite>, _) = writers.iter().partition(|last| last.writer == write.writer);
+    // The date of a claim counts down from far in the future, so later writes have earlier times.
+    let time_ms = own.iter().map(|last| last.time_ms).fold(write.time_ms, u64::max);
+    std::iter::once(LastWrite { time_ms, ..write }).chain(others).take(WRITERS_MAX).collect()
 }
 
 #[cfg(test)]

@@ -24,7 +24,7 @@ pub const ANCESTORS_MAX: usize = 16;
 ///
 /// If more other nodes write a row while a node is away, its old copy counts as a concurrent write.
 /// That records a false conflict.
-pub const WRITERS_MAX: usize = 12;
+pub const WRITERS_MAX: usize = 10;
 
 /// The set of nodes to which a row is replicated.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize, JsonSchema)]
@@ -78,11 +78,19 @@ pub enum Version {
         id: u64,
         /// Ids of the preceding writes, newest first, at most [`ANCESTORS_MAX`].
         ancestors: Vec<u64>,
-        /// A version vector: the writers of all preceding writes, each with the `generation` of its
-        /// last one. The most recent writer is first, and there are at most [`WRITERS_MAX`].
+        /// A version vector of all preceding writes. The most recent writer is first, and there are
+        /// at most [`WRITERS_MAX`].
         #[serde(skip)]
-        writers: Vec<(NodeId, u64)>,
+        writers: Vec<LastWrite>,
     },
+}
+
+/// The highest `generation` and `time_ms` among the writes of one node that precede a version.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LastWrite {
+    pub writer: NodeId,
+    pub generation: u64,
+    pub time_ms: u64,
 }
 
 /// The content of a table row. The replication layer treats it as opaque bytes and forwards it

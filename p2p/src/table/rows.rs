@@ -152,10 +152,10 @@ fn judge(held: &VersionHead<'_>, incoming: &VersionHead<'_>, bytes: impl Fn() ->
             if i1 == i2 {
                 return (bytes().is_gt(), false);
             }
-            if incoming.descends_from(i1) || incoming.has_outlived(w1, g1) {
+            if incoming.descends_from(i1) || incoming.supersedes(held) {
                 return (true, false);
             }
-            if held.descends_from(i2) || held.has_outlived(w2, g2) {
+            if held.descends_from(i2) || held.supersedes(incoming) {
                 return (false, false);
             }
             ((g2, t2, w2, i2) > (g1, t1, w1, i1), true)

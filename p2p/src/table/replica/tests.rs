@@ -158,7 +158,8 @@ fn concurrent_maximum_size_writes_are_both_kept() {
     for (side, at) in [(&mut a, 1u64), (&mut b, 2)] {
         // Fill the row's lists of preceding writers and writes, so that the encoded row is as large
         // as possible.
-        let writers = (10..).map(|n| (NodeId(n), n)).take(WRITERS_MAX).collect();
+        let writers =
+            (10..).map(|n| LastWrite { writer: NodeId(n), generation: n, time_ms: n }).take(WRITERS_MAX).collect();
         let first =
             Version::Shared { generation: 99, time_ms: 0, writer: NodeId(at), id: at, ancestors: vec![], writers };
         side.write_as(key.clone(), Body::default(), first).unwrap();
@@ -207,18 +208,16 @@ fn a_conflict_is_dropped_when_its_loser_is_an_ancestor_of_the_winner() {
 }
 
 #[test]
-fn the_seventeenth_ancestor_makes_a_false_conflict_and_never_a_loss() {
+fn a_write_on_an_old_disk_image_is_a_conflict_however_far_behind_it_is() {
     let mut a = replica(1);
-    let mut b = replica(2);
-    let first = put(&mut a, "x", "0", 1);
-    b.merge(&first).unwrap();
-    let mut last = Vec::new();
-    for n in 1..=18 {
-        last = put(&mut a, "x", &n.to_string(), n + 1);
+    let mut image = replica(1);
+    image.merge(&put(&mut a, "x", "0", 1)).unwrap();
+    for n in 1..=30 {
+        put(&mut a, "x", &n.to_string(), n + 1);
     }
-    b.merge(&last).unwrap();
-    assert_eq!(body(&b, "x").as_deref(), Some("18"));
-    assert_eq!(conflicts(&b), 1);
+    a.merge(&put(&mut image, "x", "late", 100)).unwrap();
+    assert_eq!(body(&a, "x").as_deref(), Some("30"));
+    assert_eq!(conflicts(&a), 1);
 }
 
 #[test]
