@@ -20,7 +20,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(10);
 /// The time that a step waits for a first failure of a client.
 const OBSERVATION: Duration = Duration::from_secs(4);
 /// The time in which the floating address follows a database that has become ready. Its move resets
-/// the connections, so its client fails once more when nothing is left to report.
+/// the connections, so its client fails once more after `mesh doctor` is already clean.
 const ADDRESS_FOLLOWS: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 

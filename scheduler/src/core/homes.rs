@@ -57,8 +57,8 @@ impl Core {
         self.homes_of(&known.service, &known.row.id).into_iter().filter(|row| self.awaits_update(row)).collect()
     }
 
-    /// Returns true if the volume was given up for a later generation of one of its services. The
-    /// others wait too, because that update may constrain the place of the new volume.
+    /// Returns true if the volume was given up for an update that this node has not seen. All
+    /// services that share the volume wait for it, because it may constrain the volume's place.
     fn awaits_update(&self, row: &VolumeHome) -> bool {
         let Some(ServiceChange { service_id, generation }) = &row.given_up else { return false };
         self.services.values().any(|known| known.row.id == *service_id && known.row.generation < *generation)

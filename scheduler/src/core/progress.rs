@@ -39,7 +39,7 @@ pub(super) struct Progress {
     pub(super) unplaced: BTreeMap<Slot, Ms>,
     /// The time from which the rollout has awaited its promotion.
     pub(super) awaiting_since: Option<Ms>,
-    /// True if the rollout [waited for a place](Core::waits_for_place) at the last look.
+    /// True if the rollout [waited for a place](Core::waits_for_place) at the last reconciliation.
     lacked_place: bool,
 }
 
@@ -54,12 +54,13 @@ pub(super) struct Failures {
 }
 
 impl Core {
-    /// Returns true if the service has no instance, and no node can take one. Its rollout must not
-    /// end then, because only an instance can show that the revision works.
+    /// Returns true if the service has no instance, and no node can or will take one.
     pub(super) fn waits_for_place(&self, known: &Known) -> bool {
         let is_live =
             |row: &InstanceRow| !row.phase.ended() && self.standing_of(&known.service, row) != NodeEffect::Lost;
-        !self.instances_of(&known.row.id).any(is_live) && self.no_fit(&known.row.spec.name).is_some()
+        let name = &known.row.spec.name;
+        let was_refused = self.watches.get(name).is_some_and(|watch| watch.no_fit.is_some());
+        !self.instances_of(&known.row.id).any(is_live) && (was_refused || self.no_fit(name).is_some())
     }
 
     /// Restarts the deadline if the service's rollout has made progress.

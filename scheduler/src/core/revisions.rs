@@ -50,6 +50,11 @@ impl Core {
             _ if known.service.spec.replicas() == Some(0) => RevisionOutcome::Unknown,
             Some(state) if state.is_running() => RevisionOutcome::Unfinished,
             _ if rows.iter().any(was_ready) => RevisionOutcome::Healthy,
+            // The rows that showed the success may be missing, as on a node that has started alone.
+            // A rollback must not pass over the revision for that.
+            Some(_) if !rows.iter().any(|row| row.phase == Phase::Failed && !row.has_vanished()) => {
+                RevisionOutcome::Unknown
+            }
             _ if rows.iter().any(|row| row.phase == Phase::Failed) => RevisionOutcome::Failed,
             _ => RevisionOutcome::Unfinished,
         }

@@ -120,8 +120,8 @@ impl Diagnosis<'_> {
             .caused_by(fault)
     }
 
-    /// Reports the drains that were given up. A failed handover leaves nothing to do: its command
-    /// has reported it, and the node has stayed or has come back.
+    /// Reports the drains that were given up. A failed handover needs no condition, because its
+    /// command has reported it and the operator has asked for no lasting change.
     fn failed_moves(&self, replicas: &Replicas<'_>) -> Vec<Condition> {
         let mut found = Vec::new();
         for row in &replicas.serving {
@@ -176,13 +176,13 @@ impl Diagnosis<'_> {
             None => about(known, Kind::ReplicaFailing, &cause.to_string()).remedy(&read_logs(known)),
         };
         let fault = last.and_then(|row| self.node_faults.get(&row.node).filter(|fault| is_disk_fault(fault)));
-        let remedy = format!("{}{}", condition.remedy, self.way_back(known).unwrap_or_default());
+        let remedy = format!("{}{}", condition.remedy, self.rollback_advice(known).unwrap_or_default());
         condition.remedy(&remedy).since(self.now.saturating_sub(cause.age_ms)).caused_by(fault)
     }
 
     /// Advises a rollback if the revision has never worked, although its update has completed. That
     /// happens to a service that was updated while it had no replicas.
-    fn way_back(&self, known: &Known) -> Option<String> {
+    fn rollback_advice(&self, known: &Known) -> Option<String> {
         let name = &known.row.spec.name;
         self.core.current_rollout(known).filter(|rollout| rollout.state == RolloutState::Completed)?;
         let is_untried = self.core.outcome(name) == RevisionOutcome::Failed && known.row.rollback_target(None).is_ok();

@@ -111,10 +111,15 @@ impl Core {
         };
         let verdict = open_trial.filter(|_| snapshot.rank == 0).map(|trial| self.verdict(known, trial));
         let review = verdict.as_ref().map(|verdict| Review { verdict, waited_ms: self.waited_ms(known, wake) });
-        let step = match open_trial {
+        let mut step = match open_trial {
             Some(_) => trial::step(&known.row, &facts, review.as_ref()),
             None => rollout::step(&facts),
         };
+        // Only an instance can show that the revision works, so a rollout that has skipped all
+        // replicas waits for the first one.
+        if settled.is_empty() && hopeless.iter().any(|slot| !self.is_over(snapshot, slot)) {
+            step.state.take_if(|(state, _)| matches!(state, RolloutState::Completed | RolloutState::RollbackCompleted));
+        }
         let is_reverted = matches!(verdict, Some(Verdict::Failing(_)));
         let failure = if is_reverted { Some(RolloutFailure::ErrorRatio) } else { failures.kind };
         let is_settled = |slot: &Slot| slots[slot].current.iter().any(|row| settled.contains(&row.id));
@@ -155,10 +160,6 @@ impl Core {
             return enter(RolloutState::Completed, String::new());
         }
         let Some((state, message)) = step.state.clone() else { return step };
-        let is_end = matches!(state, RolloutState::Completed | RolloutState::RollbackCompleted);
-        if is_end && self.waits_for_place(known) {
-            return Step::default();
-        }
         if state == RolloutState::Completed && self.may_be_overruled(known) {
             return Step::default();
         }
@@ -201,7 +202,7 @@ impl Core {
         if !snapshot.is_vacant(slot) {
             return false;
         }
-        if self.is_done(snapshot.known, slot) || snapshot.never_restarts(slot) {
+        if self.is_over(snapshot, slot) {
             return true;
         }
         let watch = self.watches.get(&snapshot.known.row.spec.name).filter(|watch| watch.no_fit.is_some());
@@ -211,6 +212,11 @@ impl Core {
             wake.at(at);
         }
         at <= self.now
+    }
+
+    /// Returns true if the slot must not get another instance.
+    fn is_over(&self, snapshot: &Snapshot<'_>, slot: &Slot) -> bool {
+        self.is_done(snapshot.known, slot) || snapshot.never_restarts(slot)
     }
 
     fn apply(

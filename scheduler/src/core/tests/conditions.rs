@@ -175,6 +175,18 @@ fn a_revision_that_fails_after_its_update_has_the_way_back_in_its_remedy() {
 }
 
 #[test]
+fn a_completed_update_stays_the_target_of_a_rollback_without_the_rows_of_its_instances() {
+    let mut sim = Sim::serving(spec("a:1", 1));
+    sim.put_service(spec("a:2", 1), 2, Some(spec("a:1", 1)));
+    sim.run(20_000);
+    let (node, instance) = sim.first_instance();
+    let core = sim.cores[(node + 1) % 3].as_mut().unwrap();
+    core.handle(sim.now, Event::InstanceGone { node: id(node), id: instance });
+    let next = core.service("web").unwrap().0.updated(spec("a:3", 1), core.outcome("web"), sim.now);
+    assert_eq!(next.rollback_target(None).unwrap().spec.template.container.image, "a:2");
+}
+
+#[test]
 fn a_failed_move_is_a_problem_only_if_it_has_ended_a_drain() {
     for (needs_no_drain, expected) in [(false, &["warning move-failed data [web]"][..]), (true, &[])] {
         let mut sim = Sim::serving(super::homes::with_volume("a:1", 1));
