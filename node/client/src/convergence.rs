@@ -49,6 +49,8 @@ pub struct Progress {
     begun: bool,
     /// The service's generation before the command, if that may have started an update.
     generation_before: Option<u64>,
+    /// The revision at the last poll.
+    revision: Option<String>,
     converged_since: Option<Instant>,
     paused_since: Option<Instant>,
     hopeless_since: Option<Instant>,
@@ -71,6 +73,12 @@ impl Progress {
     /// Processes one poll result. Returns the new lines to print and whether to keep waiting.
     pub fn update(&mut self, view: &ServiceView, now: Instant) -> (Vec<String>, Result<Verdict, Stuck>) {
         let mut news = Vec::new();
+        let is_replaced = self.revision.replace(view.revision.clone()).is_some_and(|last| last != view.revision);
+        if is_replaced && !view.service.rolled_back {
+            news.push(
+                "another command has changed the service meanwhile; this is the progress of that change".to_owned(),
+            );
+        }
         let line = progress(view);
         if line != self.shown {
             news.push(line.clone());
@@ -363,6 +371,15 @@ mod tests {
         assert!(verdict(&done, Some(7)).is_ok() && verdict(&done, None).is_ok());
         done.rollout.as_mut().unwrap().message.clear();
         assert!(verdict(&done, Some(5)).unwrap_err().to_string().contains("another command"));
+    }
+
+    #[test]
+    fn a_change_by_another_command_is_named() {
+        let mut progress = Progress::new("web");
+        let own = view(1, Some("updating"), json!([]));
+        let _ = progress.update(&own, Instant::now());
+        let (news, _) = progress.update(&ServiceView { revision: "other".to_owned(), ..own }, Instant::now());
+        assert!(news[0].starts_with("another command"), "{news:?}");
     }
 
     #[test]

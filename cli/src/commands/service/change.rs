@@ -191,6 +191,7 @@ pub(crate) fn update(client: &Client, mut update: Update) -> Result<(), Error> {
         true => Vec::new(),
         false => update.consent.ask("Update the service anyway?", || Ok(send(true, Some(false))?.effects))?,
     };
+    let baseline = update.wait.baseline(client)?;
     let mut given_up_at = None;
     if update.force_new_volume && !update.dry_run {
         // An update that is refused must cost no data, and one that finds the data missing fails.
@@ -198,7 +199,6 @@ pub(crate) fn update(client: &Client, mut update: Update) -> Result<(), Error> {
         send(true, resolve)?;
         given_up_at = Some(give_up(true, false)?.service.generation);
     }
-    let baseline = update.wait.baseline(client)?;
     let mut view = send(update.dry_run, resolve).inspect_err(|_| {
         if given_up_at.is_some() {
             eprintln!("WARNING: the volumes are given up, and their replicas wait until you repeat this command");
