@@ -125,8 +125,8 @@ pub(super) fn leave(global: &Global, Leave { dry_run, confirm: Confirm { at, yes
                 advice_without_node(*yes && !*dry_run)
             );
             eprintln!(
-                "WARNING: the leave deletes this host's copy of the recovery key, without which nobody can read the \
-                 backups of this mesh; a running member prints it: shoal volume recovery-key"
+                "WARNING: if this mesh has backups, the leave deletes this host's copy of the key that opens them; \
+                 any other member prints it: shoal volume recovery-key"
             );
             if roots(global)?.data.join("backup-store/config").exists() {
                 eprintln!("The host keeps its store of backups as `backup-store.old-N`.");

@@ -109,8 +109,8 @@ pub struct Range {
     pub length: u32,
 }
 
-/// The start of the name of a store whose host has left its mesh. A number follows. Such a folder
-/// may lie in the place of a new repository.
+/// The start of the name of a store whose host has left its mesh. A number follows. The folder of a
+/// new repository may contain such a store.
 pub const FORMER_STORE: &str = "backup-store.old-";
 
 /// Called whenever a store has moved some bytes, so that a slow target is told from a silent one.

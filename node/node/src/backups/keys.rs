@@ -132,7 +132,7 @@ impl Backups {
         for (record, _) in self.stored_keys().await?.into_iter().filter(|(_, key)| keys.contains(key)) {
             let mut labels = record.labels.clone();
             if labels.insert(SHOWN.to_owned(), String::new()).is_none() {
-                // A failure only repeats the reminder.
+                // After a failure, the key merely still counts as unsaved.
                 let _ = self.write_key(&record.name, Some(&record), labels, None, actor).await;
             }
         }

@@ -125,7 +125,8 @@ pub(crate) fn set_store_aside(roots: &engine::Roots) -> io::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
             let aside = free_name(&folder);
             std::fs::DirBuilder::new().mode(0o700).create(&aside)?;
-            for name in Kind::ALL.map(Kind::entry) {
+            // The configuration is last, so that an unfinished move still looks like a store.
+            for name in Kind::ALL.map(Kind::entry).into_iter().rev() {
                 if folder.join(name).try_exists()? {
                     std::fs::rename(folder.join(name), aside.join(name))?;
                 }

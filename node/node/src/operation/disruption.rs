@@ -187,7 +187,10 @@ pub(super) async fn plan(context: &Arc<Context>, call: &Call, step: Step) -> Res
             )));
         }
         if let Some(effect) = features::unsaved_key(&case).await {
-            plan.obstacle = Some(Problem::refused(format!("{}, then repeat the command", effect.text)));
+            plan.obstacle = Some(Problem::refused(format!(
+                "{} and repeat the command, or to lose the key, stop the node first",
+                effect.text
+            )));
             plan.effects.push(effect);
         }
     }

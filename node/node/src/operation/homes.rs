@@ -169,11 +169,14 @@ pub(super) async fn adopt(
     }
     let count = Some(lost.len().max(usize::from(has_changed && request.force)));
     let mut durability = None;
-    for row in lost {
-        let now = context.clock.unix_ms();
-        // A restored volume has the data of a backup, so that one counts.
-        let replaced_ms = as_of_ms.is_none().then_some(now);
-        let adopted = VolumeHome { replaced_ms, ..home::adopt(&row, &node.id, now) };
+    let now = context.clock.unix_ms();
+    // A restored volume has the data of a backup, so that backup stays valid.
+    let replaced_ms = as_of_ms.is_none().then_some(now);
+    let moved = lost.into_iter().map(|row| (home::adopt(&row, &node.id, now), row));
+    let refilled =
+        own.clone().filter(|_| is_missing && has_changed && as_of_ms.is_none()).map(|(row, _)| (row.clone(), row));
+    for (adopted, row) in moved.chain(refilled) {
+        let adopted = VolumeHome { replaced_ms, ..adopted };
         let body = RowBody::json(&adopted).expect("the value serializes to JSON");
         let is_unchanged = move |get: &dyn Fn(&Key) -> Option<Row>| is_still(&row, get);
         let written = context.put_if(call, key(&adopted), body, is_unchanged).await?;

@@ -130,8 +130,8 @@ fn container_needing(host: &Host, from: &BackupTarget, snapshot: &SnapshotInfo) 
     })
 }
 
-/// Returns the replica of a service whose newest snapshot in `target` this is. A later one from a
-/// clock that was ahead does not count.
+/// Returns the name of a service's replica if `snapshot` is its newest in `target`. Ignores later
+/// snapshots that are dated in the future.
 fn newest_of(all: &[(BackupTarget, SnapshotInfo)], target: &BackupTarget, snapshot: &SnapshotInfo) -> Option<String> {
     let replica = |it: &SnapshotInfo| {
         let owner = it.owner.as_ref()?;
@@ -164,7 +164,8 @@ pub(super) fn forget(global: &Global, args: &Forget, of_services: Option<&[Backu
         replica.or_else(|| container_needing(&host, target, snapshot))
     });
     let hint = of_services.is_none().then(|| {
-        "only the node knows which services have a backup policy; start it: shoal mesh up --detach".to_owned()
+        "while the node is stopped, the newest snapshot of each service stays; to start it: shoal mesh up --detach"
+            .to_owned()
     });
     let refused = |error: backup::Error| Error::new(builder::excerpt::printable(&error.message)).maybe_hint(hint);
     for (target, ids) in chosen.map_err(refused)? {

@@ -142,11 +142,12 @@ pub(super) async fn backups(case: &Case<'_>) -> Option<Effect> {
     Some(case.effect(EffectKind::Loss, &text))
 }
 
-/// Returns the wait of a last member that would delete the only copy of the recovery key.
+/// Returns the effect that blocks the leave of the last running member while nobody has saved the
+/// recovery key. The members that are down may never return.
 pub(super) async fn unsaved_key(case: &Case<'_>) -> Option<Effect> {
-    let is_last = case.others.is_empty() && case.node == case.context.id();
+    let is_last = case.can_hand_over && case.running.is_empty() && case.node == case.context.id();
     let text = format!(
-        "{} cannot leave yet, because it would delete the only copy of the key that opens the backups; save the key \
+        "{} cannot leave yet, because it is the only running member, and would delete the key that opens the backups; save the key \
          with `shoal volume recovery-key`",
         case.name
     );
