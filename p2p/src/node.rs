@@ -318,7 +318,7 @@ impl Node {
         if self.redescriptions < REDESCRIPTIONS_MAX {
             self.redescriptions += 1;
             for (key, body) in self.descriptions.clone() {
-                // Only the deletion of a missing row fails, because each write has succeeded before.
+                // Each of these writes has succeeded before, so only a second deletion fails.
                 let _ = self.put(now, key, body);
             }
         }

@@ -433,9 +433,9 @@ fn shared_after(held: Option<&Version>, unix_ms: u64, writer: NodeId, id: u64) -
     match held {
         Some(Version::Shared { generation, time_ms, writer: former, id: parent, ancestors, writers }) => {
             Version::Shared {
-                // Increment the row's write counter, but not beyond the largest value that the decoder
-                // accepts. The row stays writable at that limit, because a new write also wins by
-                // listing the write that it replaces in `ancestors`.
+                // Increment the row's write counter, but not beyond the largest value that the
+                // decoder accepts. The row stays writable at that limit, because a new write also
+                // wins by listing the write that it replaces in `ancestors`.
                 generation: generation.saturating_add(1).min(codec::COUNT_MAX),
                 // Use the later of the current time and the replaced row's timestamp, so that
                 // timestamps do not go backwards. Ignore the old timestamp if it is more than a day
@@ -456,7 +456,7 @@ fn shared_after(held: Option<&Version>, unix_ms: u64, writer: NodeId, id: u64) -
 /// Returns the list of `writers` after `write`.
 fn with_write(write: LastWrite, writers: &[LastWrite]) -> Vec<LastWrite> {
     let (own, others): (Vec<LastWrite>, _) = writers.iter().partition(|last| last.writer == write.writer);
-    // The date of a claim counts down from far in the future, so later writes have earlier times.
+    // A claim is dated far in the future, so a later write can have an earlier time.
     let time_ms = own.iter().map(|last| last.time_ms).fold(write.time_ms, u64::max);
     std::iter::once(LastWrite { time_ms, ..write }).chain(others).take(WRITERS_MAX).collect()
 }
