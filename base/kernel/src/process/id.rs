@@ -1,7 +1,6 @@
 //! Identifies a process by its PID and start time, because a PID alone can be reused.
 
 use super::{pidfd_open, pidfd_send_signal};
-use crate::file;
 use serde::{Deserialize, Serialize};
 use std::fs;
 use std::io;
@@ -29,16 +28,23 @@ impl ProcessId {
         Self::of(pid).unwrap_or(Self { pid, start: 0 })
     }
 
-    /// Returns true while any thread of the process is running. A zombie counts as dead.
+    /// Returns true while any thread of the process is running. A zombie counts as dead. A
+    /// process whose state cannot be read, as without a free file descriptor, counts as alive.
     pub fn alive(self) -> bool {
-        self.pid > 0 && start_time(self.pid) == Some(self.start)
+        self.pid > 0 && self.is_alive_by(read_stat(self.pid))
+    }
+
+    fn is_alive_by(self, stat: io::Result<Vec<u8>>) -> bool {
+        stat.map_or_else(|error| !is_gone(&error), |text| parse_start(&text) == Some(self.start))
     }
 
     /// Returns true if the process has exited or is exiting. The init process of a PID namespace
     /// stays [alive](Self::alive) until all other processes in it have been reaped.
     pub fn is_ending(self) -> bool {
-        let mut threads = fs::read_dir(format!("/proc/{}/task", self.pid)).into_iter().flatten().flatten();
-        threads.all(|thread| fs::read(thread.path().join("stat")).ok().is_none_or(|text| is_exiting(&text)))
+        let ends = |thread: fs::DirEntry| {
+            fs::read(thread.path().join("stat")).map_or_else(|error| is_gone(&error), |text| is_exiting(&text))
+        };
+        fs::read_dir(format!("/proc/{}/task", self.pid)).is_ok_and(|threads| threads.flatten().all(ends))
             || !self.alive()
     }
 
@@ -51,7 +57,8 @@ impl ProcessId {
     /// Opens a pidfd for the process. Returns `None` if it has exited.
     pub fn open(self) -> Option<OwnedFd> {
         let handle = pidfd_open(self.pid).ok()?;
-        self.alive().then_some(handle)
+        // Without the start time, the handle could be that of another process.
+        (start_time(self.pid) == Some(self.start)).then_some(handle)
     }
 
     /// Kills the process if it is alive, and waits up to `timeout` for it to exit.
@@ -72,8 +79,17 @@ impl ProcessId {
 
 /// Returns the start time from `/proc/PID/stat`, or `None` if the process has exited.
 fn start_time(pid: i32) -> Option<u64> {
-    let text = file::read(format!("/proc/{pid}/stat").as_ref(), file::DOCUMENT_BYTES_MAX).ok()?;
-    parse_start(&text)
+    parse_start(&read_stat(pid).ok()?)
+}
+
+fn read_stat(pid: i32) -> io::Result<Vec<u8>> {
+    fs::read(format!("/proc/{pid}/stat"))
+}
+
+/// Returns true unless the read of a file in `/proc/PID` has failed for lack of resources. A
+/// process that is hidden from this user is another one than the user has started.
+fn is_gone(error: &io::Error) -> bool {
+    !matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE | libc::ENOMEM))
 }
 
 /// Returns the process state, field 3 of `/proc/PID/stat`.
@@ -121,6 +137,12 @@ mod tests {
         assert_eq!(parse_start(b"garbage"), None);
         assert_eq!(state(line), Some(&b"S"[..]));
         assert_eq!(state(b"7 (x) T 1"), Some(&b"T"[..]));
+    }
+
+    #[test]
+    fn a_process_is_not_dead_for_lack_of_a_file_descriptor() {
+        let is_alive = |errno| ProcessId::own().is_alive_by(Err(io::Error::from_raw_os_error(errno)));
+        assert_eq!([libc::EMFILE, libc::ENOENT, libc::ESRCH].map(is_alive), [true, false, false]);
     }
 
     #[test]
