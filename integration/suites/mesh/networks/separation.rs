@@ -242,6 +242,28 @@ mod shared {
     }
 
     #[test]
+    fn a_stack_that_joins_the_network_of_its_twin_is_warned_and_the_advice_works() {
+        let mesh = Mesh::shared();
+        let _cleanup = mesh.cleanup(&["stack rm guest", "stack rm owner"]);
+        let first = &mesh.nodes[0];
+        let placement = "deploy: {placement: {constraints: [node.name==n1]}}";
+        let keys = format!("image: '{IMAGE}', command: {SERVE:?}, stop_signal: KILL, {placement}");
+        let own = format!("services: {{app: {{{keys}}}, db: {{{keys}}}}}");
+        let joined =
+            format!("services: {{db: {{{keys}}}}}\nnetworks: {{default: {{name: owner_default, external: true}}}}");
+        let deploy = |stack: &str, file: &str| {
+            shoal(first, &format!("stack deploy --wait -c - {stack}")).input(file).run().expect_success().stderr
+        };
+        deploy("owner", &own);
+        assert!(deploy("guest", &joined).contains("deploy owner again"));
+        deploy("owner", &own);
+        let app = Container::replica(first, "owner_app");
+        shoal(first, "service rm owner_db").ok();
+        app.await_no_name("db.owner.mesh");
+        assert_eq!(app.resolve("db"), BTreeSet::new());
+    }
+
+    #[test]
     fn an_internal_network_has_no_way_out_but_ports_and_routes_lead_into_every_network() {
         let mesh = Mesh::shared();
         let _cleanup =

@@ -40,16 +40,44 @@ pub(super) async fn prepare(context: &Context, stack: &mut StackDeploy) -> Resul
         )));
     }
     specs.iter_mut().for_each(|spec| normalize(spec, None, &known));
-    declare_names(&stack.name, &mut specs, &stack.body.networks);
+    let neighbours = neighbours(context, &stack.name, &specs).await?;
+    declare_names(&stack.name, &mut specs, &stack.body.networks, &neighbours);
+    warnings.extend(neighbours.iter().filter_map(|other| unprotected_name(other, &specs)));
     // Fixed addresses come first, so that no other service of the stack is given one of them.
     specs.sort_by_key(|spec| spec.fixed_addresses().next().is_none());
     stack.body.services = assign_all(context, specs, known).await?;
     Ok(warnings)
 }
 
-/// Gives the stack's DNS names to each service on a network that other stacks can share, so that
-/// those never answer for a service that is absent. Other services must not change with the list.
-fn declare_names(stack: &str, specs: &mut [ServiceSpec], created: &[Overlay]) {
+/// Returns the services outside `stack` that are on one of the networks of its `specs`.
+async fn neighbours(context: &Context, stack: &str, specs: &[ServiceSpec]) -> Result<Vec<ServiceSpec>, Problem> {
+    let stack = stack.to_owned();
+    let mut networks: BTreeSet<String> = specs.iter().flat_map(|spec| spec.template.overlays.keys()).cloned().collect();
+    networks.remove(NETWORK);
+    let is_neighbour = move |spec: &&ServiceSpec| {
+        spec.stack() != Some(stack.as_str()) && spec.template.overlays.keys().any(|name| networks.contains(name))
+    };
+    context
+        .query(move |core, _| core.services().map(|(row, _)| &row.spec).filter(is_neighbour).cloned().collect())
+        .await
+}
+
+/// Warns if one of `specs` would answer for the service `other` after its removal. Its stack has
+/// recorded no names, because nobody shared its networks when it was deployed.
+fn unprotected_name(other: &ServiceSpec, specs: &[ServiceSpec]) -> Option<String> {
+    let stack = other.stack().filter(|_| other.declared_names().next().is_none())?;
+    let (_, name) = other.stack_and_name()?;
+    let twin = specs.iter().find(|spec| spec.stack_and_name().is_some_and(|(_, own)| own == name))?;
+    Some(format!(
+        "the name {name} would lead stack {stack} to {} if {} is removed; to prevent that, deploy {stack} again",
+        twin.name, other.name
+    ))
+}
+
+/// Gives the stack's DNS names to each service on a network that other stacks share or can share,
+/// so that those never answer for a service that is absent. Other services must not change with the
+/// list.
+fn declare_names(stack: &str, specs: &mut [ServiceSpec], created: &[Overlay], neighbours: &[ServiceSpec]) {
     let mut names = BTreeSet::new();
     for spec in specs.iter() {
         let aliases = spec.template.overlays.values().flat_map(|own| &own.aliases).chain(&spec.aliases);
@@ -59,7 +87,11 @@ fn declare_names(stack: &str, specs: &mut [ServiceSpec], created: &[Overlay]) {
     }
     let list = Vec::from_iter(names).join(",");
     let prefix = format!("{stack}_");
-    let is_own = |name: &String| name.starts_with(&prefix) && created.iter().any(|network| network.name == *name);
+    let is_own = |name: &String| {
+        name.starts_with(&prefix)
+            && created.iter().any(|network| network.name == *name)
+            && neighbours.iter().all(|other| !other.template.overlays.contains_key(name))
+    };
     for spec in specs {
         let is_local = |network: &NetworkRef| matches!(network, NetworkRef::Named(name) if name != NETWORK);
         let shares = spec.template.overlays.keys().any(|name| name != NETWORK && !is_own(name))
