@@ -11,6 +11,8 @@ use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 
+const NETNS_DIR: &str = "/run/netns";
+
 static NEXT: AtomicU32 = AtomicU32::new(0);
 
 /// A simulated host, consisting of a network namespace and a root directory.
@@ -28,7 +30,11 @@ pub struct Host {
 impl Host {
     /// Creates a host that has only a loopback interface.
     pub fn new(what: &str) -> Self {
-        let netns = format!("sh{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
+        // A killed test leaves its namespaces behind, and this process may have its id.
+        let netns =
+            std::iter::repeat_with(|| format!("sh{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed)))
+                .find(|name| !Path::new(NETNS_DIR).join(name).exists())
+                .expect("the names do not end");
         let _ = Cmd::new("ip").args(["netns", "add", &netns]).ok();
         let host = Self {
             netns,
@@ -66,7 +72,7 @@ impl Host {
 
     /// Returns a path of the network namespace, for `setns` and `nsenter`.
     pub fn netns_path(&self) -> PathBuf {
-        Path::new("/run/netns").join(&self.netns)
+        Path::new(NETNS_DIR).join(&self.netns)
     }
 
     /// Returns a command that runs on this host. Uses `nsenter`, because `ip netns exec` would hide
