@@ -4,6 +4,7 @@
 use crate::registry::place::{Served, ballast, bytes_of, disk, noise, pulled, shoal, unfinished, upload};
 use crate::registry::proxy::Proxy;
 use integration::{Cmd, Scratch, eventually};
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,6 +21,13 @@ fn pull(root: &Path, name: &str) -> Cmd {
 fn is_clean(root: &Path) {
     let verify = shoal(root, &["image", "verify"]).ok();
     assert!(verify.ends_with("0 problems\n"), "{verify}");
+}
+
+/// Returns the bytes of the whole and partial blobs in a store. The partial ones have holes.
+fn downloaded(root: &Path) -> u64 {
+    let folders = ["partial", "blobs/sha256"].map(|name| std::fs::read_dir(root.join("data/images").join(name)));
+    let files = folders.into_iter().flatten().flatten().flatten();
+    files.filter_map(|file| file.metadata().ok()).map(|file| file.blocks() * 512).sum()
 }
 
 /// Starts `cmd` and kills it with SIGKILL as soon as `when` returns `true`.
@@ -63,13 +71,13 @@ fn killed_pull_resumes() {
     let registry = Served::theirs(&scratch);
     let (archive, digest) = noise(scratch.path(), 4, 24 * MEBIBYTE);
     upload(&registry, &archive, "noise:1");
-    // Pull through a throttled proxy. The test kills the client when the proxy has sent half the
-    // bytes, and throttling keeps that count close to what the client has really received.
+    // The proxy's count includes the bytes in socket buffers, which a busy machine fills. The test
+    // therefore kills the client when it has stored half.
     let proxy = Proxy::slow(&registry.address);
     let client = scratch.join("client");
     let name = format!("{}/noise:1", proxy.address);
     let bytes = bytes_of(&archive);
-    killed(&pull(&client, &name), || proxy.down() >= bytes / 2);
+    killed(&pull(&client, &name), || downloaded(&client) >= bytes / 2);
     assert!(shoal(&client, &["images", "-q"]).ok().is_empty(), "an incomplete image must not be tagged");
     proxy.reset();
     let outcome = pull(&client, &name).run().expect_success();
