@@ -338,8 +338,11 @@ impl Site {
             Fault::RegistryOutage => self.outside = Some(registries::start_outside(&self.mesh)),
             Fault::MissingVolumes => {
                 // Like a late mount, this hides all that was written to the folder meanwhile.
-                let _ = fs::remove_dir_all(disk.path().join("volumes"));
-                fs::rename(disk.path().join("unmounted"), disk.path().join("volumes")).expect("the folder was moved");
+                // The node may create the folder again for a standby copy at any moment.
+                eventually("the folder is back", PATIENCE, || {
+                    let _ = fs::remove_dir_all(disk.path().join("volumes"));
+                    fs::rename(disk.path().join("unmounted"), disk.path().join("volumes")).ok()
+                });
                 disk.flush();
             }
             // These fail if a power cut has already removed the rules or the process.
