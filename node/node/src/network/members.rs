@@ -4,27 +4,36 @@ use crate::error::HostError;
 use crate::host::traits::Engine;
 use crate::{Handle, blocking};
 use container::overlay::Memberships;
+use futures::FutureExt as _;
+use futures::future::join_all;
 use network::host::Reply;
 use p2p::Mesh;
+use p2p::mesh::{Durability, Written};
 use p2p::supervisor::Spawner;
 use p2p::table::{Body, Key, Table};
 use scheduler::core::Core;
 use scheduler::discovery::topology::Member;
 use service::{MemberRow, Ms, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, timeout};
 
 /// The longest request, and the time that a container has to send it.
 const REQUEST_BYTES_MAX: u64 = 256;
 const REQUEST_WITHIN: Duration = Duration::from_secs(5);
 /// The longest time that a container waits for its row to reach another node.
 const REPLICATED_WITHIN: Duration = Duration::from_secs(1);
+/// Maximum number of times that an offer is written again because other nodes have not stored it.
+const OFFER_REPEATS_MAX: usize = 5;
 /// The pause after a failure of the socket.
 const RETRY: Duration = Duration::from_secs(1);
+
+/// The time at which other nodes had stored a write, or the wait for them ended. Empty until then.
+pub(super) type ReplicatedAt = Arc<OnceLock<Instant>>;
 
 /// A container that waits for its admission.
 #[derive(Debug)]
@@ -33,8 +42,8 @@ pub(super) struct Join {
     pub(super) reply: oneshot::Sender<Reply>,
     /// The networks as the container asked for them, once they have been read.
     pub(super) requested: Option<Memberships>,
-    /// The addresses that it has been offered, and the time at which they become its own.
-    pub(super) offer: Option<(Memberships, Ms)>,
+    /// The addresses that it has been offered, and the time at which other nodes knew them.
+    pub(super) offer: Option<(Memberships, ReplicatedAt)>,
     /// Its entry from before the request, once that has been replaced.
     pub(super) former: Option<Local>,
 }
@@ -70,7 +79,7 @@ pub(super) async fn serve(engine: Arc<dyn Engine>, tasks: Spawner, joins: mpsc::
 async fn answer(mut stream: UnixStream, joins: mpsc::Sender<Notice>) {
     let mut line = String::new();
     let mut reader = BufReader::new((&mut stream).take(REQUEST_BYTES_MAX));
-    let _ = tokio::time::timeout(REQUEST_WITHIN, reader.read_line(&mut line)).await;
+    let _ = timeout(REQUEST_WITHIN, reader.read_line(&mut line)).await;
     let (reply, replied) = oneshot::channel();
     let notice = match line.strip_suffix('\n') {
         Some(container) => {
@@ -138,6 +147,14 @@ impl Local {
         self.0.extend(former.0);
     }
 
+    /// Dates the join of a container to `now`, here and in `rows`.
+    pub(super) fn date(&mut self, container: &str, now: Ms, rows: &mut [Arc<Member>]) {
+        if let Some(entry) = self.0.get_mut(container) {
+            (entry.since_ms, entry.described) = (now, None);
+        }
+        rows.iter_mut().filter(|own| own.container == container).for_each(|own| Arc::make_mut(own).row.since_ms = now);
+    }
+
     pub(super) fn name(&self, container: &str) -> Option<&String> {
         Some(&self.0.get(container)?.member.name)
     }
@@ -184,14 +201,15 @@ fn describe(me: &NodeId, member: &network::Member, instance: Option<String>, sin
 }
 
 /// Writes the differences between this node's rows and `local`. Sends `replies` once another node
-/// has the rows, so that a container's first connection finds its peers prepared. Returns true if
-/// there were differences.
+/// has the rows, so that a container's first connection finds its peers prepared, and then sets
+/// `replicated_at`. Returns true if there were differences.
 pub(super) async fn publish(
     mesh: &Mesh,
     handle: &Handle,
     published: &[&Member],
     local: &[Arc<Member>],
     replies: Vec<(Join, Reply)>,
+    replicated_at: ReplicatedAt,
 ) -> bool {
     let is_needed = |own: &&Member| {
         own.row.instance.is_none() || own.row.networks.values().any(|on| on.addresses().next().is_some())
@@ -208,11 +226,27 @@ pub(super) async fn publish(
         // The next update repeats a write that has failed.
         pending.extend(mesh.begin(Key::owned(Table::NETWORK_MEMBER, mesh.id(), &own.container), body).await.ok());
     }
-    if !replies.is_empty() {
+    let has_offers = Arc::strong_count(&replicated_at) > 1;
+    if has_offers || !replies.is_empty() {
+        let mesh = mesh.clone();
+        let written = join_all(pending.into_iter().map(|write| write.map(Result::ok))).shared();
         handle.tasks.spawn("network join", async move {
-            let _ = tokio::time::timeout(REPLICATED_WITHIN, futures::future::join_all(pending)).await;
+            let _ = timeout(REPLICATED_WITHIN, written.clone()).await;
             replies.into_iter().for_each(|(join, reply)| drop(join.reply.send(reply)));
+            if has_offers {
+                join_all(written.await.into_iter().map(|written| repeat(&mesh, written))).await;
+                let _ = replicated_at.set(Instant::now());
+            }
         });
     }
     has_writes
+}
+
+/// Repeats a write that other nodes have not stored in time, unless its row has changed since.
+async fn repeat(mesh: &Mesh, mut written: Option<Written>) {
+    for _ in 0..OFFER_REPEATS_MAX {
+        let Some(Written { row, durability: Durability::Local }) = written else { return };
+        let (key, body) = (row.key.clone(), row.body.clone());
+        written = mesh.put_if(None, key, body, move |get| get(&row.key).as_ref() == Some(&row)).await.ok();
+    }
 }

@@ -6,7 +6,7 @@
 
 use super::addresses::{self, Keeper};
 use super::carriers::{Carriers, Own, Ways};
-use super::members::{self, Join, Local, Notice};
+use super::members::{self, Join, Local, Notice, ReplicatedAt};
 use super::paths::{self, Targets};
 use super::rows::{Rows, Watcher};
 use super::subnet::{apply_inventory, claim, inventory, underlay};
@@ -62,7 +62,7 @@ const RELOAD_EVERY: Duration = Duration::from_secs(30);
 const SEARCH_EVERY: Duration = Duration::from_secs(1);
 
 /// The time in which a conflicting address of another node arrives, and the interval of the checks.
-const CONFIRM_MS: Ms = 300;
+const CONFIRM_AFTER: Duration = Duration::from_millis(300);
 const CONFIRM_EVERY: Duration = Duration::from_millis(100);
 
 /// The results that operations read.
@@ -195,6 +195,8 @@ struct DataPath {
     /// listens on them.
     held: Vec<Held>,
     rows: Arc<Rows>,
+    /// The last time at which `rows` were up to date.
+    rows_at: Option<Instant>,
     /// The networks that the engine knows.
     mirrored: Option<Vec<Overlay>>,
     /// The unfinished write of those networks. Traffic must follow the mesh while a disk hangs.
@@ -280,6 +282,7 @@ impl DataPath {
 
     /// Reads the tables if they have changed, and passes the networks to the engine.
     async fn read_rows(&mut self, context: &Context) {
+        self.rows_at = Some(Instant::now());
         if let Ok(Some(rows)) = context.rows.read().await {
             self.rows = Arc::new(rows);
             self.routed_on = None;
@@ -410,7 +413,7 @@ impl DataPath {
         }
         let routed = basis.routed.clone();
         let plan = move |core: &Core, inputs: &Inputs, memory: &mut Memory| plan(core, inputs, memory, own, &routed);
-        let Plan { mut traffic, targets, local } = self.query(context, carriers, plan).await?;
+        let Plan { mut traffic, targets, mut local } = self.query(context, carriers, plan).await?;
         let displaced: Vec<_> = traffic.parts.iter().flat_map(|(_, part)| part.displaced.clone()).collect();
         let has_displaced = !displaced.is_empty();
         self.check_ports(context, &traffic.parts).await;
@@ -422,8 +425,15 @@ impl DataPath {
         if let Some(error) = &self.apply_error {
             replies.iter_mut().for_each(|(_, reply)| *reply = Reply::Refused(error.clone()));
         }
-        let replies = self.confirm(replies, displaced, context.clock.now());
-        let has_written = members::publish(&context.mesh, &context.handle, published, &local, replies).await;
+        let replicated_at = ReplicatedAt::default();
+        let replies = self.confirm(replies, displaced, &replicated_at);
+        // The older offer wins. One that is published late must not beat a confirmed one.
+        let is_new = |join: &&Join| join.offer.as_ref().is_some_and(|(_, at)| Arc::ptr_eq(at, &replicated_at));
+        for join in self.joins.iter().filter(is_new) {
+            self.memory.local.date(&join.container, context.clock.unix_ms(), &mut local);
+        }
+        let has_written =
+            members::publish(&context.mesh, &context.handle, published, &local, replies, replicated_at).await;
         context.targets.send_if_modified(|known| std::mem::replace(known, targets) != *known);
         Some(!has_joins && !has_displaced && !has_written && self.held.is_empty() && self.apply_error.is_none())
     }
@@ -479,21 +489,25 @@ impl DataPath {
         Some(granted.map_or_else(Reply::Refused, Reply::Granted))
     }
 
-    /// Returns the replies that are final. Addresses in a subnet are first published for a moment,
-    /// because another node may have chosen them too. The container that loses tries again.
+    /// Returns the replies that are final. Another node may have chosen the same address in a
+    /// subnet, so it is only an offer until other nodes have known it for a moment. The container
+    /// that loses tries again. New offers wait for `replicated_at`.
     fn confirm(
         &mut self,
         replies: Vec<(Join, Reply)>,
         mut displaced: Vec<(String, IpAddr)>,
-        now: Ms,
+        replicated_at: &ReplicatedAt,
     ) -> Vec<(Join, Reply)> {
         let mut done = Vec::new();
+        let rows_at = self.rows_at;
+        let is_confirmed = |at: &ReplicatedAt| at.get().is_some_and(|at| Some(*at + CONFIRM_AFTER) <= rows_at);
         for (mut join, reply) in replies {
             let name = self.memory.local.name(&join.container);
             let has_lost = displaced.extract_if(.., |(loser, _)| Some(&*loser) == name).count() > 0;
             if let Reply::Granted(granted) = &reply
                 && granted.values().any(|own| own.addresses().next().is_some())
-                && (has_lost || now < join.offer.get_or_insert_with(|| (granted.clone(), now + CONFIRM_MS)).1)
+                && (has_lost
+                    || !is_confirmed(&join.offer.get_or_insert_with(|| (granted.clone(), Arc::clone(replicated_at))).1))
             {
                 join.offer.take_if(|_| has_lost);
                 self.joins.push(join);
