@@ -41,6 +41,8 @@ const OFFERS_MAX: usize = 16;
 const REQUESTS_MAX: usize = 4;
 /// Timeout of one exchange. It is short, because a user may be waiting.
 const EXCHANGE_WITHIN: Duration = Duration::from_secs(3);
+/// Maximum time to write the key file. A deploy that waits for it keeps its whole stack busy.
+const SAVE_WITHIN: Duration = Duration::from_secs(15);
 
 /// A handle to this node's keys; clones share them.
 #[derive(Debug, Clone)]
@@ -191,7 +193,12 @@ impl Keyring {
     async fn add(&self, new: Vec<MeshKey>, own: Option<OwnKey>) -> Result<(), SecretError> {
         let keyring = self.clone();
         let in_use = self.keys_in_use().await?;
-        crate::spawn_blocking(move || keyring.save(new, own, &in_use)).await.map_err(|_| mesh::Error::Stopped)?
+        let saving = crate::spawn_blocking(move || keyring.save(new, own, &in_use));
+        let Ok(saved) = tokio::time::timeout(SAVE_WITHIN, saving).await else {
+            let cause = io::Error::new(io::ErrorKind::TimedOut, "the disk hangs; run the command on another node");
+            return Err(SecretError::WriteKeys { path: self.path.clone(), cause });
+        };
+        saved.map_err(|_| mesh::Error::Stopped)?
     }
 
     /// Returns the ids of the keys that the records of secrets and configs name.
