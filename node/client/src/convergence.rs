@@ -109,8 +109,7 @@ impl Progress {
             _ => {}
         }
         let state = view.rollout.as_ref().map(|rollout| rollout.state);
-        let origin = view.service.history.current.zip(self.generation_before);
-        let is_undone = origin.is_some_and(|(origin, before)| origin.restores.is_some() && origin.number > before);
+        let is_undone = self.generation_before.is_some_and(|before| view.last_rollback > Some(before));
         self.begun |= is_undone;
         // A "paused" state may be left over from an earlier update, and must then not fail this
         // command. Assume that it is left over if the service is in its desired state and we have
@@ -264,7 +263,7 @@ mod tests {
     use super::*;
     use scheduler::core::causes::Cause;
     use serde_json::{Value, json};
-    use service::history::RevisionOrigin;
+    use service::history::RevisionOutcome;
 
     fn view(current: usize, state: Option<&str>, causes: Value) -> ServiceView {
         let rollout = state.map(|state| {
@@ -365,7 +364,16 @@ mod tests {
     #[test]
     fn a_rollback_that_ends_before_the_first_poll_fails_only_the_change_that_it_undoes() {
         let mut done = view(2, Some("rollback_completed"), json!([]));
-        done.service.history.current = Some(RevisionOrigin { number: 7, created_ms: 0, restores: Some(5) });
+        let labelled = |row: &service::ServiceRow| {
+            let mut spec = row.spec.clone();
+            spec.labels.insert("a".to_owned(), "b".to_owned());
+            row.updated(spec, RevisionOutcome::Healthy, 0)
+        };
+        done.service.generation = 5;
+        let changed = labelled(&done.service);
+        let restored = changed.restored(changed.rollback_target(None).unwrap(), RevisionOutcome::Failed, 0);
+        done.service = labelled(&restored);
+        done.last_rollback = done.service.history.last_rollback();
         let verdict = |done: &ServiceView, before| Progress::of_change("web", before).update(done, Instant::now()).1;
         assert!(verdict(&done, Some(5)).unwrap_err().to_string().contains("failed and was rolled back"));
         assert!(verdict(&done, Some(7)).is_ok() && verdict(&done, None).is_ok());

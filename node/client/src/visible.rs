@@ -160,6 +160,7 @@ impl Visible for view::ServiceView {
             scale: _,
             rollout,
             rollback: _,
+            last_rollback: _,
             no_fit,
             causes,
             conditions,

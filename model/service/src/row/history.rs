@@ -125,6 +125,13 @@ impl History {
         self.current.is_none() && self.past.is_empty() && self.trial.is_none()
     }
 
+    /// Returns the number of the newest revision that a rollback has made.
+    #[must_use]
+    pub fn last_rollback(&self) -> Option<u64> {
+        let origins = self.past.iter().map(|past| past.origin).chain(self.current);
+        origins.filter(|origin| origin.restores.is_some()).map(|origin| origin.number).max()
+    }
+
     /// Drops the earlier revisions, from a copy of a row that is sent but never stored.
     pub fn omit_past(&mut self) {
         self.past = Arc::default();

@@ -47,6 +47,9 @@ pub struct ServiceView {
     /// The revision that a rollback restores by default. Absent if there is none.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub rollback: Option<RevisionSummary>,
+    /// The number of the newest revision that a rollback has made.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub last_rollback: Option<u64>,
     /// The reason why a replica could not be scheduled on any node.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub no_fit: Option<String>,

@@ -96,6 +96,7 @@ pub(super) fn view(core: &Core, row: &ServiceRow, service: &Service, now: Ms) ->
         scale: core.scale(&row.spec.name).cloned(),
         rollout: rollout.cloned(),
         rollback: core.rollback_target(row, None).ok().map(|target| target.summary()),
+        last_rollback: row.history.last_rollback(),
         no_fit: core.no_fit(&row.spec.name),
         causes: core.causes(&row.spec.name, now),
         guarantee: guarantee(&row.spec),
