@@ -11,7 +11,7 @@ use crate::commands::connection::HostFlag;
 use crate::commands::service::change::RmFlags;
 use crate::commands::service::list::{print_services, ps_of, warn_of_missing_sources};
 use crate::commands::service::logs;
-use crate::commands::service::wait::{Wait, wait_for_updates};
+use crate::commands::service::wait::{Wait, wait_unless};
 use crate::error::Error;
 use crate::output::format::cell;
 use crate::output::listing::{Entry, Output};
@@ -151,14 +151,17 @@ pub(crate) fn deploy(global: &Global, deploy: &Deploy) -> Result<(), Error> {
     if deploy.dry_run {
         return Ok(());
     }
-    let staged = change.release.filter(|release| release.staged);
-    if let Some(release) = &staged {
+    let staged = change.release.as_ref().filter(|release| release.staged);
+    if let Some(release) = staged {
         release::follow(&client, &name, release, &deploy.wait)?;
     }
     if has_routers {
         crate::commands::route::list::warn_of_faults(&client, &names);
     }
-    if staged.is_some() { Ok(()) } else { wait_for_updates(&client, &names, &baseline, &deploy.wait) }
+    if staged.is_some() {
+        return Ok(());
+    }
+    wait_unless(&client, &names, &baseline, &deploy.wait, release::failure_check(&client, &name, change.release))
 }
 
 /// Asks the node to deploy `stack`, and prints and returns its steps.

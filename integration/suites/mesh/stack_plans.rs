@@ -40,6 +40,20 @@ mod shared {
     }
 
     #[test]
+    fn a_deploy_ends_with_its_release_if_a_replica_finds_no_node() {
+        let mesh = Mesh::shared();
+        let _cleanup = mesh.cleanup(&["stack rm crowded"]);
+        let file = format!(
+            "services:\n  web:\n    image: {IMAGE}\n    command: [sleep, '100']\n    stop_grace_period: 0s\n    \
+             x-mesh: {{update_deadline: 3s}}\n    deploy:\n      replicas: 2\n      \
+             placement: {{constraints: [node.name==n1], max_replicas_per_node: 1}}\n"
+        );
+        let deploy = mesh.nodes[0].shoal(["stack", "deploy", "-c", "-", "crowded"]).input(file);
+        let stderr = deploy.deadline(2 * PATIENCE).run().expect_code(1).stderr;
+        assert!(stderr.contains("release 1 of stack crowded failed"), "{stderr}");
+    }
+
+    #[test]
     fn a_plan_names_a_falling_count_and_an_update_without_a_place() {
         let mesh = Mesh::shared();
         let _cleanup = mesh.cleanup(&["stack rm planned"]);

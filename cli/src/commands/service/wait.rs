@@ -96,6 +96,17 @@ pub(crate) fn wait_for_updates(
     baseline: &Baseline,
     wait: &Wait,
 ) -> Result<(), Error> {
+    wait_unless(client, names, baseline, wait, || Ok(()))
+}
+
+/// Like [`wait_for_updates`], and calls `check` between the polls. Its error ends the wait.
+pub(crate) fn wait_unless(
+    client: &Client,
+    names: &[String],
+    baseline: &Baseline,
+    wait: &Wait,
+    mut check: impl FnMut() -> Result<(), Error>,
+) -> Result<(), Error> {
     if !wait.is_on() {
         return Ok(());
     }
@@ -122,6 +133,7 @@ pub(crate) fn wait_for_updates(
             eprintln!("{}", total(names.len(), &left));
         }
         let Some(first) = left.first() else { return Ok(()) };
+        check()?;
         if Instant::now() > deadline {
             let text = format!("{} has not converged after {}: {}", first.name, show_duration(patience), first.shown);
             return Err(Error::new(text)

@@ -15,6 +15,9 @@ use text::quantity::show_duration;
 
 /// Interval for polling the state of a release.
 const POLL_EVERY: Duration = Duration::from_millis(250);
+/// Interval for polling a release without stages. A failure counts one interval later, so that a
+/// failed service can first end the wait with its own details.
+const FAILURE_LOOK_EVERY: Duration = Duration::from_secs(5);
 
 /// List the releases of a stack
 #[derive(Debug, Args)]
@@ -110,6 +113,30 @@ pub(crate) fn follow(client: &Client, stack: &str, release: &StackRelease, wait:
             };
             Err(Error::new(format!("{failure}; {outcome}")).hint(format!("for details, run: {history}")))
         }
+    }
+}
+
+/// Returns a check that fails once `release` has failed. A wait for its services alone would not
+/// end if they only lack a node.
+pub(super) fn failure_check(
+    client: &Client,
+    stack: &str,
+    release: Option<StackRelease>,
+) -> impl FnMut() -> Result<(), Error> {
+    let mut looked_at = Instant::now();
+    let mut failed: Option<StackRelease> = None;
+    move || {
+        let Some(release) = release.as_ref().filter(|_| looked_at.elapsed() >= FAILURE_LOOK_EVERY) else {
+            return Ok(());
+        };
+        if let Some(StackRelease { number, message, .. }) = &failed {
+            let failure = Error::new(format!("release {number} of stack {stack} failed: {message}"));
+            return Err(failure.hint(format!("for details, run: shoal stack history {stack}")));
+        }
+        looked_at = Instant::now();
+        let releases = client.call(&request::StackGet { name: stack.to_owned() })?.releases;
+        failed = releases.into_iter().find(|it| it.id == release.id && it.state == ReleaseState::Failed);
+        Ok(())
     }
 }
 
