@@ -9,6 +9,7 @@ use client::request::{NetworkCreate, NetworkRemove, StackDeploy};
 use client::view::{StackAction, StackChange, StackStep};
 use container::overlay::{NETWORK, Overlay};
 use container::{DECLARED_NAMES, NetworkRef};
+use scheduler::core::Core;
 use service::{STACK_LABEL, ServiceSpec};
 use std::collections::BTreeSet;
 use std::mem::take;
@@ -42,49 +43,56 @@ pub(super) async fn prepare(context: &Context, stack: &mut StackDeploy) -> Resul
     specs.iter_mut().for_each(|spec| normalize(spec, None, &known));
     let neighbours = neighbours(context, &stack.name, &specs).await?;
     declare_names(&stack.name, &mut specs, &stack.body.networks, &neighbours);
-    warnings.extend(neighbours.iter().filter_map(|other| unprotected_name(other, &specs)));
+    warnings.extend(neighbours.iter().filter_map(|other| unprotected_name(other, &neighbours, &specs)));
     // Fixed addresses come first, so that no other service of the stack is given one of them.
     specs.sort_by_key(|spec| spec.fixed_addresses().next().is_none());
     stack.body.services = assign_all(context, specs, known).await?;
     Ok(warnings)
 }
 
-/// Returns the services outside `stack` that are on one of the networks of its `specs`.
+/// Returns the services outside `stack` that are on one of the networks of its `specs`, and the
+/// other services of their stacks.
 async fn neighbours(context: &Context, stack: &str, specs: &[ServiceSpec]) -> Result<Vec<ServiceSpec>, Problem> {
     let stack = stack.to_owned();
     let mut networks: BTreeSet<String> = specs.iter().flat_map(|spec| spec.template.overlays.keys()).cloned().collect();
     networks.remove(NETWORK);
-    let is_neighbour = move |spec: &&ServiceSpec| {
-        spec.stack() != Some(stack.as_str()) && spec.template.overlays.keys().any(|name| networks.contains(name))
+    let query = move |core: &Core, _| {
+        let others = || core.services().map(|(row, _)| &row.spec).filter(|spec| spec.stack() != Some(&stack));
+        let is_near = |spec: &ServiceSpec| spec.template.overlays.keys().any(|name| networks.contains(name));
+        let stacks: BTreeSet<&str> = others().filter(|spec| is_near(spec)).filter_map(ServiceSpec::stack).collect();
+        others().filter(|spec| is_near(spec) || spec.stack().is_some_and(|it| stacks.contains(it))).cloned().collect()
     };
-    context
-        .query(move |core, _| core.services().map(|(row, _)| &row.spec).filter(is_neighbour).cloned().collect())
-        .await
+    context.query(query).await
 }
 
-/// Warns if one of `specs` would answer for the service `other` after its removal. Its stack has
-/// recorded no names, because nobody shared its networks when it was deployed.
-fn unprotected_name(other: &ServiceSpec, specs: &[ServiceSpec]) -> Option<String> {
-    let stack = other.stack().filter(|_| other.declared_names().next().is_none())?;
-    let (_, name) = other.stack_and_name()?;
-    let twin = specs.iter().find(|spec| spec.stack_and_name().is_some_and(|(_, own)| own == name))?;
-    Some(format!(
-        "the name {name} would lead stack {stack} to {} if {} is removed; to prevent that, deploy {stack} again",
-        twin.name, other.name
-    ))
+/// Warns if one of `specs` would answer for the service `other` after its removal. That happens if
+/// its stack has recorded no names, because nobody shared its networks when it was deployed.
+fn unprotected_name(other: &ServiceSpec, neighbours: &[ServiceSpec], specs: &[ServiceSpec]) -> Option<String> {
+    let stack = other.stack()?;
+    let is_recorded = neighbours.iter().any(|it| it.stack() == Some(stack) && it.declared_names().next().is_some());
+    let name = short_names(other).find(|name| specs.iter().flat_map(short_names).any(|own| own == *name))?;
+    (!is_recorded).then(|| {
+        format!(
+            "the name {name} could lead stack {stack} to this stack if {} is removed; to prevent that, deploy {stack} \
+             again",
+            other.name
+        )
+    })
+}
+
+/// Returns the DNS names of a service inside its stack.
+fn short_names(spec: &ServiceSpec) -> impl Iterator<Item = String> {
+    let aliases = spec.template.overlays.values().flat_map(|own| &own.aliases).chain(&spec.aliases);
+    let hostname = Some(&spec.template.container.hostname).filter(|name| service::check_alias(name).is_ok());
+    let further = aliases.chain(hostname).map(String::as_str);
+    further.chain(spec.stack_and_name().map(|(_, inner)| inner)).map(str::to_ascii_lowercase)
 }
 
 /// Gives the stack's DNS names to each service on a network that other stacks share or can share,
 /// so that those never answer for a service that is absent. Other services must not change with the
 /// list.
 fn declare_names(stack: &str, specs: &mut [ServiceSpec], created: &[Overlay], neighbours: &[ServiceSpec]) {
-    let mut names = BTreeSet::new();
-    for spec in specs.iter() {
-        let aliases = spec.template.overlays.values().flat_map(|own| &own.aliases).chain(&spec.aliases);
-        let hostname = Some(&spec.template.container.hostname).filter(|name| service::check_alias(name).is_ok());
-        let further = aliases.chain(hostname).map(String::as_str);
-        names.extend(further.chain(spec.stack_and_name().map(|(_, inner)| inner)).map(str::to_ascii_lowercase));
-    }
+    let names: BTreeSet<String> = specs.iter().flat_map(short_names).collect();
     let list = Vec::from_iter(names).join(",");
     let prefix = format!("{stack}_");
     let is_own = |name: &String| {
