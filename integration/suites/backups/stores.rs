@@ -229,6 +229,8 @@ fn a_last_member_keeps_the_last_backup_and_leaves_only_with_a_saved_key() {
     let _ = shoal(node, &format!("service create --name db {flags} --stop-grace-period 0s --wait {IMAGE} sleep 10000"))
         .ok();
     let last = shoal(node, "volume backup data").ok();
+    let full_disk = fs::File::create("/dev/full").unwrap();
+    assert!(!shoal(node, "volume recovery-key").command().stdout(full_disk).output().unwrap().status.success());
     has(&messages(node, "mesh leave --yes", false), "shoal volume recovery-key");
     fs::write(files.join("key"), shoal(node, "volume recovery-key").ok()).unwrap();
 
@@ -237,7 +239,7 @@ fn a_last_member_keeps_the_last_backup_and_leaves_only_with_a_saved_key() {
     let forget = format!("volume forget --local --from {folder} --key-file {key} {}", last.trim());
     has(&messages(node, &forget, false), "the last backup of db.1");
     node.up(None);
-    let _ = shoal(node, "mesh leave --yes").ok();
+    has(&messages(node, "mesh leave --yes", true), "your copy of the recovery key");
     has(&messages(node, &forget, true), "1 deleted");
 }
 

@@ -54,5 +54,8 @@ endpoints! {
         needs_member: true;
 
     /// Get the recovery key of the mesh, and create it if there is none
-    RecoveryKeyShow: Operator POST "/v1/volume-backups/key" => RecoveryKeys where for_page: false, needs_member: true;
+    RecoveryKeyShow: Operator POST "/v1/volume-backups/key" => RecoveryKeys, {
+        /// Do not count the key as saved; repeat the request without this once it is
+        preview: bool,
+    } where for_page: false, needs_member: true;
 }

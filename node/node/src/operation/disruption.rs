@@ -186,13 +186,12 @@ pub(super) async fn plan(context: &Arc<Context>, call: &Call, step: Step) -> Res
                 case.name_of(&other.node)
             )));
         }
-        if let Some(effect) = features::unsaved_key(&case).await {
-            plan.obstacle = Some(Problem::refused(format!(
-                "{} and repeat the command, or to lose the key, stop the node first",
-                effect.text
-            )));
-            plan.effects.push(effect);
+        let key = features::recovery_key(&case).await;
+        if let Some(Effect { kind: EffectKind::Wait, text, .. }) = &key {
+            let advice = "and repeat the command, or to lose the key, stop the node first";
+            plan.obstacle = Some(Problem::refused(format!("{text} {advice}")));
         }
+        plan.effects.extend(key);
     }
     Ok(plan)
 }

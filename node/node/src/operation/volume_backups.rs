@@ -5,7 +5,7 @@
 mod back_up;
 mod forget;
 pub(super) mod jobs;
-mod replicas;
+pub(super) mod replicas;
 mod restore;
 
 use super::backup_jobs::Job;
@@ -102,7 +102,9 @@ impl Operation for request::BackupJobCancel {
 impl Operation for request::RecoveryKeyShow {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<RecoveryKeys, Problem> {
         context.audit(call, "show the recovery key").await?;
-        let keys = context.backups.show_keys(&call.actor).await.map_err(Problem::failed)?;
+        let backups = &context.backups;
+        let keys = if self.preview { backups.keys().await } else { backups.show_keys(&call.actor).await };
+        let keys = keys.map_err(Problem::failed)?;
         Ok(RecoveryKeys { keys: keys.iter().map(|key| Confidential(key.expose().to_owned())).collect() })
     }
 }

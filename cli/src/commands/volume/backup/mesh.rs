@@ -180,8 +180,15 @@ pub(super) fn verify(client: &Client, args: &Verify) -> Result<ExitCode, Error> 
 }
 
 pub(super) fn recovery_key(client: &Client) -> Result<ExitCode, Error> {
-    let keys = client.call(&request::RecoveryKeyShow)?.keys;
-    keys.iter().for_each(|key| println!("{}", key.0));
+    let first = client.call(&request::RecoveryKeyShow { preview: true })?.keys;
+    first.iter().for_each(|key| println!("{}", key.0));
+    crate::output::write(std::io::Write::flush);
+    if crate::output::closed() {
+        return Ok(ExitCode::SUCCESS);
+    }
+    // Only a key that was written counts as saved. Another one may have arrived meanwhile.
+    let keys = client.call(&request::RecoveryKeyShow { preview: false })?.keys;
+    keys.iter().filter(|key| first.iter().all(|known| known.0 != key.0)).for_each(|key| println!("{}", key.0));
     eprintln!("Keep this key outside the mesh, such as in a password manager. Nobody can restore without it.");
     if keys.len() > 1 {
         eprintln!("The mesh has several keys, so keep all lines. A key file holds one of them; try the first.");

@@ -142,16 +142,23 @@ pub(super) async fn backups(case: &Case<'_>) -> Option<Effect> {
     Some(case.effect(EffectKind::Loss, &text))
 }
 
-/// Returns the effect that blocks the leave of the last running member while nobody has saved the
-/// recovery key. The members that are down may never return.
-pub(super) async fn unsaved_key(case: &Case<'_>) -> Option<Effect> {
-    let is_last = case.can_hand_over && case.running.is_empty() && case.node == case.context.id();
+/// Returns the effect on the recovery key if no running member would keep it. The members that are
+/// down may never return. A wait means that nobody has saved the key.
+pub(super) async fn recovery_key(case: &Case<'_>) -> Option<Effect> {
+    let backups = &case.context.backups;
+    let is_last = case.can_hand_over && !case.is_worker && case.running.is_empty() && case.node == case.context.id();
+    if !is_last || !backups.may_exist().await {
+        return None;
+    }
+    if !backups.has_unseen_key().await {
+        return Some(case.effect(EffectKind::Warning, "only your copy of the recovery key will open the backups"));
+    }
     let text = format!(
-        "{} cannot leave yet, because it is the only running member, and would delete the key that opens the backups; save the key \
-         with `shoal volume recovery-key`",
+        "{} cannot leave yet, because no running member would keep the key that opens the backups; save the key with \
+         `shoal volume recovery-key`",
         case.name
     );
-    (is_last && case.context.backups.has_unseen_key().await).then(|| case.effect(EffectKind::Wait, &text))
+    Some(case.effect(EffectKind::Wait, &text))
 }
 
 /// Warns if only one member remains, while services need a second one for copies of their data.
