@@ -77,12 +77,20 @@ fn a_promoted_standby_serves_and_the_returning_home_only_keeps_its_data() {
     let refused = holder.shoal(["volume", "promote", "--force", "data"]).run().expect_failure();
     assert!(refused.stderr.contains(&format!("drain --move-volumes {}", home.name)), "{}", refused.stderr);
 
+    let _ = home.shoal(["volume", "backup", "data"]).deadline(2 * PATIENCE).ok();
+    renewed(&mesh, home);
+
     mesh.lan.cable(home.plug, false);
     inside(home, "echo lost >> /data/rows").expect("the replica runs on");
     home.kill();
     let third = mesh.nodes.iter().find(|node| node.name != home.name && node.name != holder.name).expect("three nodes");
     // The standby's node may count the home as lost only seconds later.
     eventually("the hint appears", PATIENCE, || explained(third).contains("shoal volume promote").then_some(()));
+    assert!(doctor(third).contains("shoal volume promote"), "{}", doctor(third));
+    for (command, reason) in [("restore", "is newer than the snapshot"), ("backup", "has no running home")] {
+        let refused = third.shoal(["volume", command, "data"]).run().expect_failure().stderr;
+        assert!(refused.contains(reason), "{refused}");
+    }
     let prompt = third.shoal(["volume", "promote", "log"]).run().expect_failure().stderr;
     assert!(prompt.contains("--force"), "{prompt}");
     assert!(prompt.contains("gives up the writes from") && container(holder).is_none(), "{prompt}");

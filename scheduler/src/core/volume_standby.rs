@@ -74,6 +74,13 @@ impl Core {
         copies.max_by_key(|(row, copy)| (self.is_alive(&row.node), is_current(row, copy, home), origin(copy, home)))
     }
 
+    /// Returns the node name and the time of the standby copy of a volume that has lost its data.
+    #[must_use]
+    pub fn remaining_copy(&self, home: &VolumeHome) -> Option<(String, Ms)> {
+        let (row, copy) = self.standby_of(home).filter(|_| self.is_data_lost(home))?;
+        Some((self.name_of(&row.node), copy.as_of_ms))
+    }
+
     /// Returns the origin of the newest copy that the present home has sent.
     #[must_use]
     pub fn newest_origin(&self, home: &VolumeHome) -> Option<StandbyOrigin> {

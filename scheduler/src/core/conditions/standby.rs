@@ -60,8 +60,9 @@ impl Diagnosis<'_> {
         let is_alive = core.nodes.get(&home.node).is_some_and(|node| node.liveness == NodeLiveness::Alive);
         if !is_alive || core.is_data_lost(home) {
             let (holder, _) = standby?;
-            let cause =
-                format!("its standby on {} is not promoted: {}", core.name_of(&holder.node), holder.problem.as_ref()?);
+            let is_manual = policy.max_loss_ms.is_none() && core.is_data_lost(home);
+            let problem = holder.problem.as_deref().or_else(|| is_manual.then_some("its service has no `max_loss`"))?;
+            let cause = format!("its standby on {} is not promoted: {problem}", core.name_of(&holder.node));
             let first = if is_alive { "bring the data back on" } else { "wait for" };
             let remedy =
                 format!("{first} {}, or accept the loss: shoal volume promote {volume}", core.name_of(&home.node));

@@ -5,11 +5,12 @@
 use super::replicas::{self, Homes, Replica, former_name_on};
 use crate::backups::delegate::Found;
 use crate::backups::state::SavedNode;
+use crate::operation::volume_backups::replicas::check_standby;
 use backup::SnapshotInfo;
 use scheduler::home::{self, Claim};
 use scheduler::home::{global_volumes, name_on};
 use scheduler::place::{Used, allowed, check_resources, filter::NoFit};
-use service::{Availability, Node, NodeFacts, NodeId, Service, ServiceRow, VolumeHome};
+use service::{Availability, Ms, Node, NodeFacts, NodeId, Service, ServiceRow, VolumeHome};
 use std::collections::{BTreeMap, BTreeSet};
 use text::quantity::show_total;
 
@@ -31,6 +32,10 @@ pub(super) struct Facts {
     /// The space for new volumes on each member that has measured it.
     pub(super) free_bytes: BTreeMap<NodeId, u64>,
     pub(super) homes: Homes,
+    /// The node name and the time of the standby copy of each lost volume, by its name and slot.
+    pub(super) standbys: BTreeMap<(String, u32), (String, Ms)>,
+    /// The services that have an instance, each with its node.
+    pub(super) running: BTreeSet<(String, NodeId)>,
     pub(super) replace: bool,
 }
 
@@ -111,6 +116,13 @@ pub(super) fn plan(facts: &Facts) -> Plan {
         global_volumes(&row.spec, &row.id).iter().for_each(|volume| planner.add_global(service, volume));
     }
     for node in &facts.nodes {
+        let restored: BTreeSet<&String> = planner.plan.steps.iter().map(|step| &step.name).collect();
+        let is_unused = |name: &&String| {
+            facts.found(node, name) == Some(&Found::Data)
+                && !planner.taken.contains(&(node.id.clone(), (*name).clone()))
+        };
+        let warn = |name| format!("{}:{name} is not used, and may have newer data than the backup", node.name());
+        planner.plan.warnings.extend(restored.into_iter().filter(is_unused).map(warn));
         let needed = planner.bytes_on(node, &[]);
         if let Some(free) = facts.free_bytes.get(&node.id).filter(|free| **free < needed) {
             planner.plan.warnings.push(format!(
@@ -358,6 +370,10 @@ impl<'a> Planner<'a> {
         let is_done = !is_home && facts.is_restored(node, volume, source.0);
         if facts.has_data(node, volume) && !is_done && !facts.replace {
             return Err(format!("{place} has other data; use it with `shoal volume adopt {place}`, or add --replace"));
+        }
+        for row in rows.iter().filter(|_| !facts.replace) {
+            let standby = facts.standbys.get(&(row.volume.clone(), row.slot));
+            check_standby(volume, standby, facts.snapshots[source.0].time_ms)?;
         }
         let users = group.replicas.iter().filter(|_| is_home).map(|it| facts.services[it.service].0.spec.name.clone());
         self.push(node, volume, source, is_done, rows.to_vec(), users.collect());

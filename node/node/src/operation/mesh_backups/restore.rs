@@ -20,6 +20,7 @@ use client::{Problem, request};
 use futures::StreamExt as _;
 use p2p::table::schema::InBackup;
 use p2p::table::{Body, Key, Row, Table};
+use scheduler::core::Core;
 use scheduler::home;
 use service::stack::FileVersion;
 use service::{BackupTarget, LossRow, Ms, Node, ServiceRow, VolumeHome};
@@ -163,7 +164,16 @@ impl Restore<'_> {
         let repositories = &*repositories;
         let run = |step: Step| async move {
             let repository = &repositories[step.source.0];
-            (if dry_run { Ok(None) } else { volume(context, call, ask, facts, repository, &step).await }, step)
+            let user = step.unguarded.iter().find(|name| facts.running.contains(&((*name).clone(), step.node.clone())));
+            let result = match user.filter(|_| facts.replace) {
+                Some(name) => Err(Problem::conflict(format!(
+                    "service {name} uses it; stop that with `shoal service scale {name}=0` or `shoal service rm \
+                     {name}`, and repeat the command"
+                ))),
+                None if dry_run => Ok(None),
+                None => volume(context, call, ask, facts, repository, &step).await,
+            };
+            (result, step)
         };
         let mut results = futures::stream::iter(steps).map(run).buffer_unordered(COPIED_AT_ONCE);
         let mut failed = BTreeSet::new();
@@ -271,7 +281,14 @@ impl Restore<'_> {
         let Self { context, out, facts, .. } = self;
         read_services(facts, rows)?;
         facts.homes = by_key(parsed(&context.mesh.rows_with(Table::VOLUME_HOME, "", true).await?, Table::VOLUME_HOME));
-        let nodes = context.query(|core, _| all_nodes(core)).await?;
+        let query = |core: &Core, _| {
+            let standby = |row: &VolumeHome| Some(((row.volume.clone(), row.slot), core.remaining_copy(row)?));
+            let running = core.instances().filter(|row| !row.phase.ended());
+            let running = running.map(|row| (row.service.clone(), row.node.clone())).collect();
+            (all_nodes(core), core.homes().filter_map(standby).collect(), running)
+        };
+        let nodes;
+        (nodes, facts.standbys, facts.running) = context.query(query).await?;
         let (workers, members): (Vec<Node>, Vec<Node>) = nodes.into_iter().partition(|node| node.is_worker);
         facts.nodes = members;
         facts.found = list_volumes(context, &facts.nodes, &mut out.report.warnings).await;

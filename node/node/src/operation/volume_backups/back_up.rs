@@ -36,7 +36,13 @@ pub(super) async fn node_with(context: &Context, volume: &str) -> Result<NodeId,
         Some(_) => Err(Problem::conflict(format!(
             "several nodes have a volume {volume}; name one as NODE:{volume} (`shoal volume ls` lists them)"
         ))),
-        None => Ok(me),
+        None if replicas.is_empty() => Ok(me),
+        None => Err(Problem::conflict(format!(
+            "volume {volume} of {} has no running home; see `shoal service explain {}`, or name another copy as \
+             NODE:{volume}",
+            replicas[0].name(),
+            replicas[0].service
+        ))),
     }
 }
 

@@ -4,7 +4,7 @@ use super::{Context, other};
 use backup::{Error, Owner};
 use scheduler::core::Core;
 use scheduler::home;
-use service::{Availability, BackupPolicy, Node, NodeId, NodeLiveness, Slot, VolumeHome};
+use service::{Availability, BackupPolicy, Ms, Node, NodeId, NodeLiveness, Slot, VolumeHome};
 
 /// A replica that has, or once had, a home for a volume.
 #[derive(Debug, Clone)]
@@ -29,6 +29,8 @@ pub(super) struct Held {
     pub(super) home: Option<NodeId>,
     /// True if the volume has no living home, or the home lacks the data.
     pub(super) is_lost: bool,
+    /// The node name and the time of the standby copy, if the volume is lost.
+    pub(super) standby: Option<(String, Ms)>,
 }
 
 impl Held {
@@ -105,5 +107,19 @@ fn held(core: &Core, row: &VolumeHome, me: &NodeId) -> Held {
         local: core.volume_on(&row.volume, me),
         home: row.home().filter(|id| !is_lost || is_alive(id)).cloned(),
         is_lost,
+        standby: core.remaining_copy(row),
     }
+}
+
+/// Fails if a restore of data from `snapshot_ms` would replace a newer `standby` copy of `volume`.
+pub(in crate::operation) fn check_standby(
+    volume: &str,
+    standby: Option<&(String, Ms)>,
+    snapshot_ms: Ms,
+) -> Result<(), String> {
+    let Some((node, _)) = standby.filter(|(_, as_of_ms)| *as_of_ms > snapshot_ms) else { return Ok(()) };
+    Err(format!(
+        "the standby of {volume} on {node} is newer than the snapshot, and the restored data would replace it; use \
+         it with `shoal volume promote {volume}`, or give it up with --replace"
+    ))
 }

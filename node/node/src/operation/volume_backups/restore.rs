@@ -165,7 +165,12 @@ async fn plan(
     let others = snapshot.volumes.keys().filter(|volume| name == ask.volume && *volume != name && is_lost(volume));
     let mut steps = Vec::new();
     for (volume, name) in others.map(|volume| (volume.as_str(), volume.as_str())).chain([(ask.volume.as_str(), name)]) {
-        let name = receivers.iter().find_map(|replica| replica.lost(name)).map_or(name, |held| held.local.as_str());
+        let lost = receivers.iter().find_map(|replica| replica.lost(name));
+        if let Some(held) = lost.filter(|_| !ask.replace) {
+            replicas::check_standby(&held.volume, held.standby.as_ref(), snapshot.time_ms)
+                .map_err(|message| Error::new(ErrorKind::Invalid, message))?;
+        }
+        let name = lost.map_or(name, |held| held.local.as_str());
         let found = content(context, name).await?;
         if found == Content::Filled && !ask.replace {
             let message = format!(
@@ -380,6 +385,7 @@ mod tests {
             local: "data".to_owned(),
             home: home.map(NodeId::from),
             is_lost: home.is_none(),
+            standby: None,
         };
         Replica { service: "db".to_owned(), slot, policy: None, volumes: vec![held], suitable: Vec::new() }
     }

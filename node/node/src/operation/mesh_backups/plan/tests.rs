@@ -166,3 +166,14 @@ fn a_name_with_variables_follows_its_node() {
     let facts = facts.snapshot("db", Some(0), "n1", &["v-old-n1"]).snapshot("agent", None, "n2", &["g-old-n2"]);
     assert_eq!(facts.steps(), ["a:g-new-a s2", "a:v-new-a s1"]);
 }
+
+#[test]
+fn data_that_may_be_newer_than_the_backup_is_named() {
+    let mut facts = Facts::on(&["n1", "n2"]).service("db", &["data"], &["n1"], &[]).holding("n2", "data", Found::Data);
+    assert_eq!(facts.steps(), ["n1:data s0"]);
+    assert_eq!(plan(&facts).warnings, ["n2:data is not used, and may have newer data than the backup"]);
+    facts.standbys.insert(("data".to_owned(), 0), ("n2".to_owned(), 1));
+    assert!(facts.steps().is_empty() && plan(&facts).failures[0].text.contains("shoal volume promote data"));
+    facts.replace = true;
+    assert_eq!(facts.steps(), ["n1:data s0"]);
+}
