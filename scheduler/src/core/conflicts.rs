@@ -7,7 +7,7 @@
 use super::{Action, Core, Known};
 use crate::conflict::{LostVersion, settle, settled};
 use crate::steward::PATIENCE_MS;
-use service::{Ms, NodeLiveness, ServiceRow};
+use service::{Ms, Node, NodeLiveness, ServiceRow};
 use std::collections::BTreeMap;
 
 /// Maximum number of discarded service versions that the scheduler keeps in memory. The limit does
@@ -74,7 +74,9 @@ impl Core {
     /// version supersedes. Also sets the row's format version.
     pub fn sign(&self, row: &mut ServiceRow) {
         row.set_version();
-        let alive = self.nodes.values().filter(|node| node.liveness == NodeLiveness::Alive || node.id == self.me);
+        // A node that has just started takes all members for alive, although it has reached none.
+        let is_seen = |node: &&Node| node.liveness == NodeLiveness::Alive && !self.startup.is_behind;
+        let alive = self.nodes.values().filter(|node| is_seen(node) || node.id == self.me);
         row.seen_alive = u32::try_from(alive.filter(|node| self.is_trusted(&node.id)).count()).unwrap_or(u32::MAX);
         row.settled = settled(self.conflicts.lost.values().filter(|version| version.service == row.spec.name));
     }

@@ -43,9 +43,10 @@ impl Core {
             _ if matches!(row.slot, Slot::Node(_)) => {
                 Err("its service runs once on each node, and every other node has its own".to_owned())
             }
-            Affinity::At(_, volume) => {
-                targets.get(&volume).cloned().ok_or_else(|| format!("its volume {volume} exists only on this node"))
-            }
+            Affinity::At(_, volume) => targets.get(&volume).cloned().ok_or_else(|| match known.service.spec.standby {
+                Some(_) => format!("its volume {volume} stays on this node, and the standby does not take over"),
+                None => format!("its volume {volume} exists only on this node"),
+            }),
             Affinity::Nowhere(wait) => Err(wait.problem()),
             Affinity::Free(but) => {
                 let mut placer = Placer::new(&known.service, &known.row.id, nodes.iter(), &used, &avoid);

@@ -21,9 +21,12 @@ impl Core {
     pub fn outcome(&self, name: &str) -> RevisionOutcome {
         let Some(known) = self.services.get(name) else { return RevisionOutcome::Unknown };
         let state = self.current_rollout(known).map(|rollout| rollout.state);
+        // An older instance on a node that new constraints exclude says nothing about them.
+        let changed = known.row.history.current.map_or(0, |origin| origin.number);
         let rows: Vec<&InstanceRow> = self
             .instances_of(&known.row.id)
-            .filter(|row| row.revision == known.service.revision && self.is_allowed(&known.service, row))
+            .filter(|row| row.revision == known.service.revision)
+            .filter(|row| row.generation >= changed || self.is_allowed(&known.service, row))
             .collect();
         // A node that has just started has not watched any instance for long, so the instance's own
         // start time counts too.

@@ -122,8 +122,11 @@ impl Diagnosis<'_> {
                 }
                 _ => format!("correct it: shoal service update … {name}"),
             };
-            about(known, Kind::UpdateFailed, &format!("{what} failed and is paused: {message}"))
-                .remedy(&format!("go back: shoal service rollback {name}; or {onward}"))
+            let remedy = match self.core.rollback_target(&known.row, None) {
+                Ok(_) => format!("go back: shoal service rollback {name}; or {onward}"),
+                Err(_) => onward,
+            };
+            about(known, Kind::UpdateFailed, &format!("{what} failed and is paused: {message}")).remedy(&remedy)
         };
         let condition = match rollout.state {
             RolloutState::AwaitingPromotion if known.row.open_trial().is_some() => awaiting(known, message),

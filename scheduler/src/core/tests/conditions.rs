@@ -187,6 +187,33 @@ fn a_completed_update_stays_the_target_of_a_rollback_without_the_rows_of_its_ins
 }
 
 #[test]
+fn a_revision_stays_healthy_when_its_node_loses_a_label() {
+    let mut sim = Sim::new(3, 1);
+    let labels = [("tier".to_owned(), "app".to_owned())].into();
+    let policy = NodePolicy { v: 1, labels, ..NodePolicy::default() };
+    sim.broadcast(|_| Event::Policy(id(1), Some(policy.clone())));
+    let mut desired = spec("a:1", 1);
+    desired.placement.constraints = vec!["node.labels.tier==app".to_owned()];
+    sim.put_service(desired, 1, None);
+    sim.run(20_000);
+    sim.broadcast(|_| Event::Policy(id(1), None));
+    sim.run(1_000);
+    assert_eq!(sim.cores[0].as_ref().unwrap().outcome("web"), service::history::RevisionOutcome::Healthy);
+}
+
+#[test]
+fn a_node_whose_table_is_behind_signs_a_change_as_seen_by_itself_alone() {
+    let mut sim = Sim::serving(spec("a:1", 1));
+    let core = sim.cores[0].as_mut().unwrap();
+    let mut row = core.service("web").unwrap().0.clone();
+    for (is_behind, seen_alive) in [(true, 1), (false, 3)] {
+        core.catch_up_changed(is_behind, &BTreeSet::new());
+        core.sign(&mut row);
+        assert_eq!(row.seen_alive, seen_alive);
+    }
+}
+
+#[test]
 fn a_failed_move_is_a_problem_only_if_it_has_ended_a_drain() {
     for (needs_no_drain, expected) in [(false, &["warning move-failed data [web]"][..]), (true, &[])] {
         let mut sim = Sim::serving(super::homes::with_volume("a:1", 1));
