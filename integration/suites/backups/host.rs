@@ -115,6 +115,10 @@ fn a_compose_schedule_reports_its_failure_recovers_and_keeps_few_snapshots() {
     eventually("four backups", PATIENCE, || runs().filter(|count| *count >= 4));
     bench.ok("compose exec db rm /data/go");
     bench.await_doctor("and last succeeded");
+    // A volume cannot be removed during a backup, and this schedule starts one every second.
+    let backups = Cmd::new("pgrep").args(["-f", &format!("container backup {}", bench.ok("compose ps -q"))]);
+    bench.ok("compose stop");
+    eventually("the last backup ends", PATIENCE, || (backups.run().status.code() == Some(1)).then_some(()));
     bench.ok("compose down -v");
     assert_eq!(bench.ok("volume snapshots --format {{.Owner}}"), "app-db-1\napp-db-1");
     let doctor = bench.cmd("system doctor").run().stdout;
