@@ -231,7 +231,9 @@ fn a_last_member_keeps_the_last_backup_and_leaves_only_with_a_saved_key() {
     let last = shoal(node, "volume backup data").ok();
     let full_disk = fs::File::create("/dev/full").unwrap();
     assert!(!shoal(node, "volume recovery-key").command().stdout(full_disk).output().unwrap().status.success());
-    has(&messages(node, "mesh leave --yes", false), "shoal volume recovery-key");
+    for flag in ["--dry-run", "--yes"] {
+        has(&messages(node, &format!("mesh leave {flag}"), false), "shoal volume recovery-key");
+    }
     fs::write(files.join("key"), shoal(node, "volume recovery-key").ok()).unwrap();
 
     node.terminate();

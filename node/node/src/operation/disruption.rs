@@ -104,8 +104,6 @@ pub(super) struct Plan {
     records_losses: bool,
     /// Shows the departure to other departures, as long as it is held.
     published: Option<Arc<DepartingNode>>,
-    /// The reason why the removal must wait, which no confirmation overrules.
-    obstacle: Option<Problem>,
     effects: Vec<Effect>,
     volumes: Targets,
     vote: Vote,
@@ -115,7 +113,8 @@ pub(super) struct Plan {
     copies_backups: bool,
 }
 
-/// Plans a stop, a reboot or a removal.
+/// Plans a stop, a reboot or a removal. Fails if a removal must wait whatever the caller confirms,
+/// so that its dry run fails too.
 pub(super) async fn plan(context: &Arc<Context>, call: &Call, step: Step) -> Result<Plan, Problem> {
     let Step { node, departure, purpose, .. } = step;
     let is_trusted = step.compromised.is_empty();
@@ -166,7 +165,6 @@ pub(super) async fn plan(context: &Arc<Context>, call: &Call, step: Step) -> Res
         can_hand_over: case.can_hand_over,
         records_losses: !is_expelled && !case.others.is_empty(),
         published: first.as_ref().map(|_| simultaneous::publish(context, &id, &volumes)),
-        obstacle: None,
         effects,
         volumes,
         vote,
@@ -180,18 +178,13 @@ pub(super) async fn plan(context: &Arc<Context>, call: &Call, step: Step) -> Res
         if let Some(other) = departing.first().filter(|_| case.can_hand_over)
             && (plan.copies_blobs || context.backups.may_exist().await)
         {
-            plan.obstacle = Some(Problem::conflict(format!(
+            return Err(Problem::conflict(format!(
                 "{} is stopping or leaving right now, so backups or blobs could be copied to a node that goes too. \
                  Nothing was changed; repeat the command when that has ended",
                 case.name_of(&other.node)
             )));
         }
-        let key = features::recovery_key(&case).await;
-        if let Some(Effect { kind: EffectKind::Wait, text, .. }) = &key {
-            let advice = "and repeat the command, or to lose the key, stop the node first";
-            plan.obstacle = Some(Problem::refused(format!("{text} {advice}")));
-        }
-        plan.effects.extend(key);
+        plan.effects.extend(features::recovery_key(&case).await?);
     }
     Ok(plan)
 }
@@ -276,11 +269,8 @@ impl Plan {
         DisruptionPlan::new(self.step.node.to_string(), self.effects.clone())
     }
 
-    /// Fails if the departure must wait, or does harm that the caller has not confirmed.
+    /// Fails if the departure does harm that the caller has not confirmed.
     pub(super) fn check(&self, is_confirmed: bool) -> Result<(), Problem> {
-        if let Some(obstacle) = &self.obstacle {
-            return Err(obstacle.clone());
-        }
         let harms = self.effects.iter().filter(|effect| effect.is_harm() && !is_confirmed);
         refuse_harm(harms, "to accept this, pass --yes (docker: --force; API: confirm=1)")
     }

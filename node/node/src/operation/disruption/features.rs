@@ -143,22 +143,21 @@ pub(super) async fn backups(case: &Case<'_>) -> Option<Effect> {
 }
 
 /// Returns the effect on the recovery key if no running member would keep it. The members that are
-/// down may never return. A wait means that nobody has saved the key.
-pub(super) async fn recovery_key(case: &Case<'_>) -> Option<Effect> {
+/// down may never return. Fails if nobody has saved the key.
+pub(super) async fn recovery_key(case: &Case<'_>) -> Result<Option<Effect>, Problem> {
     let backups = &case.context.backups;
     let is_last = case.can_hand_over && !case.is_worker && case.running.is_empty() && case.node == case.context.id();
     if !is_last || !backups.may_exist().await {
-        return None;
+        return Ok(None);
     }
     if !backups.has_unseen_key().await {
-        return Some(case.effect(EffectKind::Warning, "only your copy of the recovery key will open the backups"));
+        return Ok(Some(case.effect(EffectKind::Warning, "only your copy of the recovery key will open the backups")));
     }
-    let text = format!(
+    Err(Problem::refused(format!(
         "{} cannot leave yet, because no running member would keep the key that opens the backups; save the key with \
-         `shoal volume recovery-key`",
+         `shoal volume recovery-key` and repeat the command, or to lose the key, stop the node first",
         case.name
-    );
-    Some(case.effect(EffectKind::Wait, &text))
+    )))
 }
 
 /// Warns if only one member remains, while services need a second one for copies of their data.
