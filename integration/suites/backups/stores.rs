@@ -243,6 +243,7 @@ fn a_last_member_keeps_the_last_backup_and_leaves_only_with_a_saved_key() {
     node.up(None);
     has(&messages(node, "mesh leave --yes", true), "your copy of the recovery key");
     has(&messages(node, &forget, true), "1 deleted");
+    has(&messages(node, "volume recovery-key", true), "this is its own key");
 }
 
 #[test]

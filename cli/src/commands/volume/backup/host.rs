@@ -244,6 +244,9 @@ pub(super) fn recovery_key(global: &Global, args: &RecoveryKey) -> Result<ExitCo
     crate::output::write(std::io::Write::flush);
     if !crate::output::closed() {
         host.mark_key_shown()?;
+        if !args.local {
+            eprintln!("This host is in no mesh, so this is its own key. The backups of a mesh need that mesh's key.");
+        }
         eprintln!("Keep this key on another machine, such as in a password manager. Nobody can restore without it.");
     }
     Ok(ExitCode::SUCCESS)
