@@ -220,6 +220,29 @@ fn the_snapshots_of_a_removed_service_can_be_deleted() {
 }
 
 #[test]
+fn a_backup_is_not_shown_after_an_older_one_has_replaced_its_data() {
+    let mesh = Mesh::with(&[&[]]);
+    let node = &mesh.nodes[0];
+    let files = Scratch::new("repository");
+    let folder = files.join("repository").display().to_string();
+    let flags = format!("--mount type=volume,source=data,target=/data --backup @yearly --backup-to {folder}");
+    let _ = shoal(node, &format!("service create --name db {flags} --stop-grace-period 0s --wait {IMAGE} sleep 10000"))
+        .ok();
+    let await_pending = |expected: bool| {
+        let is_shown = || (shoal(node, "volume ls").ok().contains("pending") == expected).then_some(());
+        eventually(&format!("the backup is pending: {expected}"), PATIENCE, is_shown);
+    };
+    let [older, newer] = [(); 2].map(|()| shoal(node, "volume backup data").ok());
+    await_pending(false);
+    let _ = shoal(node, "service scale -d db=0").ok();
+    eventually("the replica has stopped", PATIENCE, || shoal(node, "ps -q").ok().is_empty().then_some(()));
+    for (snapshot, is_pending) in [(older, true), (newer, false)] {
+        let _ = shoal(node, &format!("volume restore data --replace --snapshot {}", snapshot.trim())).ok();
+        await_pending(is_pending);
+    }
+}
+
+#[test]
 fn a_last_member_keeps_the_last_backup_and_leaves_only_with_a_saved_key() {
     let mesh = Mesh::with(&[&[]]);
     let node = &mesh.nodes[0];

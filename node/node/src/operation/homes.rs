@@ -29,6 +29,13 @@ fn is_still(row: &VolumeHome, get: &dyn Fn(&Key) -> Option<Row>) -> bool {
     get(&key(row)).and_then(|found| found.body.parse::<VolumeHome>().ok()).as_ref() == Some(row)
 }
 
+/// Writes `next` if the table still contains `row`, and returns the name of the write's durability.
+async fn update(context: &Context, call: &Call, row: VolumeHome, next: &VolumeHome) -> Result<String, Problem> {
+    let body = RowBody::json(next).expect("the value serializes to JSON");
+    let is_unchanged = move |get: &dyn Fn(&Key) -> Option<Row>| is_still(&row, get);
+    Ok(durability_name(context.put_if(call, key(next), body, is_unchanged).await?.durability))
+}
+
 /// Records that `event` gives up the data of the home in `row`, or its writes since `from_ms`.
 async fn record_loss(context: &Context, row: &VolumeHome, event: String, from_ms: Option<Ms>) -> Result<(), Problem> {
     let row = row.clone();
@@ -80,11 +87,8 @@ impl Operation for request::ServiceNewVolumes {
                 record_loss(context, &row, "all its data was given up for a new, empty volume".to_owned(), None)
                     .await?;
             }
-            let key = key(&row);
-            let body = RowBody::json(&home::give_up(&row, change.clone())).expect("the value serializes to JSON");
-            let is_unchanged = move |get: &dyn Fn(&Key) -> Option<Row>| is_still(&row, get);
-            let written = context.put_if(call, key, body, is_unchanged).await?;
-            view.durability = Some(durability_name(written.durability));
+            let next = home::give_up(&row, change.clone());
+            view.durability = Some(update(context, call, row, &next).await?);
             if is_new {
                 journal::fault("volume", Subject::Volume(&name), &warning);
             }
@@ -170,17 +174,11 @@ pub(super) async fn adopt(
     let count = Some(lost.len().max(usize::from(has_changed && request.force)));
     let mut durability = None;
     let now = context.clock.unix_ms();
-    // A restored volume has the data of a backup, so that backup stays valid.
-    let replaced_ms = as_of_ms.is_none().then_some(now);
     let moved = lost.into_iter().map(|row| (home::adopt(&row, &node.id, now), row));
     let refilled =
         own.clone().filter(|_| is_missing && has_changed && as_of_ms.is_none()).map(|(row, _)| (row.clone(), row));
     for (adopted, row) in moved.chain(refilled) {
-        let adopted = VolumeHome { replaced_ms, ..adopted };
-        let body = RowBody::json(&adopted).expect("the value serializes to JSON");
-        let is_unchanged = move |get: &dyn Fn(&Key) -> Option<Row>| is_still(&row, get);
-        let written = context.put_if(call, key(&adopted), body, is_unchanged).await?;
-        durability = Some(durability_name(written.durability));
+        durability = Some(update(context, call, row, &home::replaced(adopted, as_of_ms, now)).await?);
     }
     if count != Some(0) {
         let text = format!("adopted on {} by {}", node.name, call.actor.who);
@@ -190,6 +188,32 @@ pub(super) async fn adopt(
         context.wait_within(REPORT_WITHIN, move |core| !core.is_data_lost(&row)).await;
     }
     Ok(Done { subject, durability, count })
+}
+
+/// Records that `volume` on `node` has got the data of a snapshot, if that node is its home. Later
+/// backups then no longer count as backups of its data. Without `snapshot_ms`, no backup counts.
+pub(super) async fn record_restore(
+    context: &Context,
+    node: NodeId,
+    volume: String,
+    snapshot_ms: Option<Ms>,
+) -> Result<(), Problem> {
+    let query = move |core: &Core, _| -> Vec<VolumeHome> {
+        let is_restored = |row: &&VolumeHome| row.home() == Some(&node) && core.volume_on(&row.volume, &node) == volume;
+        core.homes().filter(is_restored).cloned().collect()
+    };
+    context.handle.barrier.pass().await;
+    for row in context.query(query).await? {
+        let now = context.clock.unix_ms();
+        let key = key(&row);
+        let body = RowBody::json(&home::replaced(row.clone(), snapshot_ms, now)).expect("the value serializes to JSON");
+        let is_unchanged = move |get: &dyn Fn(&Key) -> Option<Row>| is_still(&row, get);
+        let mesh = context.mesh.clone();
+        // A claim loses against a concurrent change of the home, as from across a partition.
+        context.confirm(Box::pin(async move { mesh.claim_if(key, body, now, is_unchanged).await })).await?;
+    }
+    context.handle.barrier.pass().await;
+    Ok(())
 }
 
 /// Keeps a volume that was just restored on its home from counting as older than its standby.

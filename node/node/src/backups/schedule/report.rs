@@ -144,7 +144,8 @@ impl Plan {
         let shown = |backup: &Backup| {
             let view = self.view(backup);
             let is_lost = view.copies.is_empty() && self.lost_copy(&self.status(backup)).is_some();
-            if !is_lost && view.last_ms.is_none_or(|last_ms| last_ms >= backup.replica.replaced_ms) {
+            let is_replaced = |at_ms: Ms| backup.replica.replaced.iter().any(|period| period.contains(&at_ms));
+            if !is_lost && !view.last_ms.is_some_and(is_replaced) {
                 return view;
             }
             let copies = Vec::new();

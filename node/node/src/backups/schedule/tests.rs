@@ -361,7 +361,9 @@ fn a_backup_of_abandoned_data_or_without_a_copy_is_not_shown() {
     world.backed_up(success(HOUR, &["n2"]), HOUR);
     let shown = |world: &World| world.plan("n1", 2 * HOUR).shown_views()[0].last_ms;
     assert_eq!(shown(&world), Some(HOUR));
-    world.replicas[0].replaced_ms = HOUR + 1;
+    world.replicas[0].replaced.push(HOUR + 1..HOUR + 2);
+    assert_eq!(shown(&world), Some(HOUR), "the last backup itself was restored");
+    world.replicas[0].replaced.push(0..HOUR + 1);
     assert_eq!(shown(&world), None);
     assert_eq!(world.plan("n1", 2 * HOUR).views()[0].last_ms, Some(HOUR), "a restore still knows it");
     world.backed_up(success(HOUR + 2, &["n2"]), HOUR + 2);

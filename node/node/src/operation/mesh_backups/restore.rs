@@ -13,7 +13,7 @@ use crate::backups::Repository;
 use crate::backups::delegate::{Found, RestoreWork};
 use crate::backups::state::{Extent, SavedNode};
 use crate::operation::backup::{Robots, Saved, Selection, complete_registry, select_rows, write_rows};
-use crate::operation::losses;
+use crate::operation::{homes, losses};
 use backup::{ErrorKind, Filter, SnapshotInfo};
 use client::view::{MeshReport, MeshRestoreAsk, NodePatch};
 use client::{Problem, request};
@@ -349,14 +349,21 @@ async fn volume(
         let advise = |error| snapshots::advise(error, &facts.snapshots, (step.source.0, Some(&step.source.1)), ask);
         previous = context.backups.restore_on(&step.node, repository, work).await.map_err(advise)?;
         if let Some(row) = step.homes.iter().find(|row| row.node == step.node) {
-            crate::operation::homes::count_as_current(context, row.clone()).await?;
+            homes::count_as_current(context, row.clone()).await?;
         }
     }
     let was_empty = facts.found.get(&step.node).and_then(|all| all.get(&step.name)) == Some(&Found::Empty);
     let loss = loss(step, snapshot, previous.as_deref().filter(|_| !was_empty), context.clock.unix_ms());
     losses::record(context, &loss).await?;
+    if !step.is_done
+        && let Err(error) =
+            homes::record_restore(context, step.node.clone(), step.name.clone(), Some(snapshot.time_ms)).await
+    {
+        tracing::warn!("`shoal volume ls` may show a backup of the former data of {}: {error}", step.name);
+    }
     for before in step.homes.iter().filter(|row| row.node != step.node) {
-        let mut row = home::adopt(before, &step.node, context.clock.unix_ms());
+        let now = context.clock.unix_ms();
+        let mut row = home::replaced(home::adopt(before, &step.node, now), Some(snapshot.time_ms), now);
         row.left.retain(|id| facts.nodes.iter().any(|node| node.id == *id));
         put_home(context, call, Some(before.clone()), &row).await?;
     }
