@@ -99,7 +99,10 @@ fn a_host_that_rejoined_can_adopt_its_volume() {
     expect_wait(other, "shoal volume adopt n1:data");
     expect_text(&shoal(other, "mesh doctor").run().stdout, "n1 was removed from the mesh: volume data");
     let _ = shoal(other, "volume adopt n2:data").run().expect_failure();
-    let _ = shoal(other, "volume adopt n1:data").ok();
+    let _ = shoal(other, "service update -d --constraint-add node.labels.disk==ssd db").ok();
+    let adopted = shoal(other, "volume adopt n1:data").run().expect_success();
+    expect_text(&adopted.stderr, "db.1 cannot run on n1, which now has its volume (lack node.labels");
+    let _ = shoal(other, "service update -d --constraint-rm node.labels.disk==ssd db").ok();
     assert_eq!(files(home), ROW);
 }
 

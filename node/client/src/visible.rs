@@ -108,6 +108,7 @@ crate::visible! {
     view::RepositoryView: name,
     view::RetentionEntry: repository,
     view::TagView,
+    view::AdoptedVolume,
     view::ConsistentKeyView: key,
     view::CopyState: volume,
     view::Deployment,

@@ -11,7 +11,7 @@ use crate::output::{Column, Format};
 use crate::progress;
 use crate::remote::caller;
 use client::request;
-use client::view::{CopyState, Done, VolumeView, VolumesView};
+use client::view::{AdoptedVolume, CopyState, Done, VolumeView, VolumesView};
 use engine::{Engine, volume};
 use node::volumes::protocol::{Control, Transfer};
 use serde_json::{Value, json};
@@ -385,8 +385,9 @@ pub(crate) fn import(global: &Global, import: &Import) -> Result<(), Error> {
     // A host without a node has no replicas to release.
     let client = local_client(global)?;
     match client.call(&import.volume.adoption()) {
-        Ok(Done { subject, count: Some(1..), .. }) => {
-            eprintln!("the replicas that waited for {volume} now use {subject}")
+        Ok(AdoptedVolume { done: Done { subject, count: Some(1..), .. }, warnings }) => {
+            eprintln!("the replicas that waited for {volume} now use {subject}");
+            warnings.iter().for_each(|warning| eprintln!("shoal: warning: {warning}"));
         }
         Err(error) if error.status() == Some(409) => eprintln!("shoal: warning: {error}"),
         Ok(_) | Err(_) => {}
@@ -407,7 +408,8 @@ pub(crate) fn adopt(global: &Global, adopt: &Adopt) -> Result<(), Error> {
     } else {
         let request =
             request::HomeAdopt { replica: replica.map(u64::from), force: true, may_be_empty, ..place.adoption() };
-        let done = at.client(global)?.call(&request)?;
+        let AdoptedVolume { done, warnings } = at.client(global)?.call(&request)?;
+        warnings.iter().for_each(|warning| eprintln!("shoal: warning: {warning}"));
         (done.subject, done.count != Some(0))
     };
     if !has_changed {

@@ -2,7 +2,7 @@
 
 use crate::endpoint::{LARGE_BODY_BYTES_MAX, endpoints};
 use crate::payload::Binary;
-use crate::view::{CopyState, Done, KvView, MirrorView};
+use crate::view::{AdoptedVolume, CopyState, Done, KvView, MirrorView};
 use scheduler::mirror::Policy;
 
 endpoints! {
@@ -22,7 +22,7 @@ endpoints! {
 
     /// Use a node's copy of a volume whose home is gone; with `force`, also if it is down or lacks
     /// the data. On the home itself, take the present content for the data
-    HomeAdopt(volume): Developer[volume] POST "/v1/volume-homes/{*volume}" => Done, {
+    HomeAdopt(volume): Developer[volume] POST "/v1/volume-homes/{*volume}" => AdoptedVolume, {
         /// Restrict to this node: name, id or id prefix
         node: Option<String>,
         /// The number of the replica, counted from 1

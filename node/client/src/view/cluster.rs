@@ -400,6 +400,17 @@ pub struct Done {
     pub count: Option<usize>,
 }
 
+/// The result of adopting a volume.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
+pub struct AdoptedVolume {
+    #[serde(flatten)]
+    pub done: Done,
+    /// One line for each replica that cannot run on the new home.
+    #[serde(default)]
+    pub warnings: Vec<String>,
+}
+
 /// Progress of a copy of a volume.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "VolumeCopy")]

@@ -7,12 +7,14 @@ use super::services::view;
 use super::{confine, losses, nodes};
 use crate::host::traits::{Content, ContentAdoption};
 use crate::journal::{self, Subject};
-use client::view::{Done, ServiceView};
+use access::Rights;
+use client::view::{AdoptedVolume, Done, ServiceView};
 use client::{Problem, request};
 use p2p::table::{Body as RowBody, Key, Row, Table};
 use scheduler::core::Core;
 use scheduler::home;
-use service::{LossRow, Ms, NodeId, ServiceChange, StandbyOrigin, VolumeHome};
+use scheduler::place::eligible;
+use service::{LossRow, Ms, NodeId, ServiceChange, Slot, StandbyOrigin, VolumeHome};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -120,7 +122,7 @@ fn new_volume_warning(core: &Core, service: &str, row: &VolumeHome) -> String {
 /// Makes a node's copy of a volume the data of the replicas that need it. The count is 0 if none
 /// does.
 impl Operation for request::HomeAdopt {
-    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<AdoptedVolume, Problem> {
         confine::check_data(context, call, &self.volume).await?;
         adopt(context, call, self, None).await
     }
@@ -132,7 +134,7 @@ pub(super) async fn adopt(
     call: &Call,
     request: request::HomeAdopt,
     as_of_ms: Option<Ms>,
-) -> Result<Done, Problem> {
+) -> Result<AdoptedVolume, Problem> {
     let volume = request.volume.as_str();
     let node = nodes::find(context, given(&request.node).unwrap_or("self")).await?;
     let wanted = request.clone();
@@ -142,7 +144,7 @@ pub(super) async fn adopt(
     let subject = format!("{}:{volume}", node.name);
     let is_used = own.is_some() || !lost.is_empty();
     if !is_used && !request.force {
-        return Ok(Done { subject, durability: None, count: Some(0) });
+        return Ok(AdoptedVolume { done: Done { subject, durability: None, count: Some(0) }, warnings: Vec::new() });
     }
     let status = context.volumes.status(&node.id, volume, &node.id).await.map_err(|error| error.on(&node.name))?;
     if is_used && status.content == Content::Absent {
@@ -171,6 +173,10 @@ pub(super) async fn adopt(
         };
         record_loss(context, row, event, as_of_ms).await?;
     }
+    let rows = lost.clone();
+    let id = node.id.clone();
+    let rights = call.rights.clone();
+    let warnings = context.query(move |core, _| excluded_replicas(core, &rows, &id, &rights)).await?;
     let count = Some(lost.len().max(usize::from(has_changed && request.force)));
     let mut durability = None;
     let now = context.clock.unix_ms();
@@ -187,7 +193,29 @@ pub(super) async fn adopt(
     if let Some((row, _)) = own {
         context.wait_within(REPORT_WITHIN, move |core| !core.is_data_lost(&row)).await;
     }
-    Ok(Done { subject, durability, count })
+    Ok(AdoptedVolume { done: Done { subject, durability, count }, warnings })
+}
+
+/// Describes the replicas that use the volumes of `rows`, and cannot run on their new home `id`.
+fn excluded_replicas(core: &Core, rows: &[VolumeHome], id: &NodeId, rights: &Rights) -> Vec<String> {
+    let Some(node) = core.nodes().find(|node| node.id == *id) else { return Vec::new() };
+    let mut warnings = Vec::new();
+    for row in rows {
+        let slot = Slot::Number(row.slot);
+        for (user, service) in core.services().filter(|(user, _)| rights.sees(&user.spec.name)) {
+            let is_user = user.spec.replicas().is_some_and(|count| row.slot < count.max(1))
+                && home::kept(&user.spec, &user.id, &slot).iter().any(|kept| kept.volume == row.volume);
+            if is_user && let Err(obstacle) = eligible(service, node) {
+                let name = &user.spec.name;
+                warnings.push(format!(
+                    "{} cannot run on {}, which now has its volume ({obstacle}); see `shoal service explain {name}`",
+                    slot.task_name(name),
+                    node.name()
+                ));
+            }
+        }
+    }
+    warnings
 }
 
 /// Records that `volume` on `node` has got the data of a snapshot, if that node is its home. Later
