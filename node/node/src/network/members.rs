@@ -202,14 +202,14 @@ fn describe(me: &NodeId, member: &network::Member, instance: Option<String>, sin
 
 /// Writes the differences between this node's rows and `local`. Sends `replies` once another node
 /// has the rows, so that a container's first connection finds its peers prepared, and then sets
-/// `replicated_at`. Returns true if there were differences.
+/// `replicated_at`, if new offers wait for it. Returns true if there were differences.
 pub(super) async fn publish(
     mesh: &Mesh,
     handle: &Handle,
     published: &[&Member],
     local: &[Arc<Member>],
     replies: Vec<(Join, Reply)>,
-    replicated_at: ReplicatedAt,
+    replicated_at: Option<ReplicatedAt>,
 ) -> bool {
     let is_needed = |own: &&Member| {
         own.row.instance.is_none() || own.row.networks.values().any(|on| on.addresses().next().is_some())
@@ -226,14 +226,13 @@ pub(super) async fn publish(
         // The next update repeats a write that has failed.
         pending.extend(mesh.begin(Key::owned(Table::NETWORK_MEMBER, mesh.id(), &own.container), body).await.ok());
     }
-    let has_offers = Arc::strong_count(&replicated_at) > 1;
-    if has_offers || !replies.is_empty() {
+    if replicated_at.is_some() || !replies.is_empty() {
         let mesh = mesh.clone();
         let written = join_all(pending.into_iter().map(|write| write.map(Result::ok))).shared();
         handle.tasks.spawn("network join", async move {
             let _ = timeout(REPLICATED_WITHIN, written.clone()).await;
             replies.into_iter().for_each(|(join, reply)| drop(join.reply.send(reply)));
-            if has_offers {
+            if let Some(replicated_at) = replicated_at {
                 join_all(written.await.into_iter().map(|written| repeat(&mesh, written))).await;
                 let _ = replicated_at.set(Instant::now());
             }

@@ -429,9 +429,11 @@ impl DataPath {
         let replies = self.confirm(replies, displaced, &replicated_at);
         // The older offer wins. One that is published late must not beat a confirmed one.
         let is_new = |join: &&Join| join.offer.as_ref().is_some_and(|(_, at)| Arc::ptr_eq(at, &replicated_at));
+        let has_offers = self.joins.iter().any(|join| is_new(&join));
         for join in self.joins.iter().filter(is_new) {
             self.memory.local.date(&join.container, context.clock.unix_ms(), &mut local);
         }
+        let replicated_at = has_offers.then_some(replicated_at);
         let has_written =
             members::publish(&context.mesh, &context.handle, published, &local, replies, replicated_at).await;
         context.targets.send_if_modified(|known| std::mem::replace(known, targets) != *known);
