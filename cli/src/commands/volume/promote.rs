@@ -65,7 +65,7 @@ fn describe(lost: &LostWrites, home_answers: bool) -> String {
     format!(
         "This gives up the writes from {} to {} ({}), when {home} was last known to run.\n\
          {later}\n\
-         The data on {home} is kept under another name.",
+         The data on {home} is kept under another name. The recorded loss ends at the promotion.",
         time(*from_ms),
         time(until_ms.saturating_add(999)),
         span(until_ms.saturating_sub(*from_ms)),
