@@ -283,7 +283,11 @@ for u in {MASKED}; do ln -s /dev/null etc/systemd/system/$u; done
 : > etc/fstab
 : > etc/machine-id
 rm -f usr/sbin/policy-rc.d
+# If the new /tmp hides the sources, bind-mount them back into place.
+mkdir /top
+mount --bind /new{top} /top
 mount -t tmpfs -o mode=1777 tmp tmp
+[ -e /new{top} ] || {{ mkdir -p /new{top}; mount --bind /top /new{top}; }}
 mkdir -p usr/lib/modules shoal-vm
 mount --bind /new{modules} usr/lib/modules
 cp /command shoal-vm/command
@@ -310,6 +314,7 @@ umount /proc
 exec switch_root /new /lib/systemd/systemd
 ",
             modules = self.modules.display(),
+            top = shell::top().display(),
         )
     }
 }
