@@ -110,7 +110,6 @@ pub fn claim(stands: Option<VolumeHome>, volume: &str, slot: u32, me: &NodeId, n
             given_up: None,
             since_ms: now,
             replaced_ms: None,
-            snapshot_ms: None,
             moved_from: BTreeMap::new(),
             promotions: None,
             extra: BTreeMap::new(),
@@ -126,17 +125,11 @@ pub fn claim(stands: Option<VolumeHome>, volume: &str, slot: u32, me: &NodeId, n
             // volume. Any such copy here is gone, because the scheduler does not place the replica
             // on a node that still has one.
             row.left.remove(me);
+            row.replaced_ms = Some(now);
             row.moved_from.clear();
-            Claim::Write(Box::new(replaced(row, None, now)))
+            Claim::Write(Box::new(row))
         }
     }
-}
-
-/// Returns `row` after other data has replaced that of its volume. `snapshot_ms` is the time of
-/// the new data, if it comes from a backup.
-#[must_use]
-pub fn replaced(row: VolumeHome, snapshot_ms: Option<Ms>, now: Ms) -> VolumeHome {
-    VolumeHome { replaced_ms: Some(now), snapshot_ms, ..row }
 }
 
 /// Returns a copy of the ownership record `row` in which the current owner's data is marked as
@@ -209,10 +202,9 @@ mod tests {
             other => panic!("{other:?}"),
         };
         let first = claimed(None, "a", 1);
-        assert!(first.replaced_period().is_empty());
+        assert_eq!(first.replaced_ms, None);
         let second = claimed(Some(give_up(&first, change())), "b", 5);
-        assert_eq!(moved(&second, &"c".into(), 9).replaced_period(), 0..5);
-        assert_eq!(replaced(second.clone(), Some(6), 9).replaced_period(), 7..9);
+        assert_eq!(moved(&second, &"c".into(), 9).replaced_ms, Some(5));
     }
 
     #[test]

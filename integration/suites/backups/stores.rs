@@ -240,6 +240,42 @@ fn a_backup_is_not_shown_after_an_older_one_has_replaced_its_data() {
         let _ = shoal(node, &format!("volume restore data --replace --snapshot {}", snapshot.trim())).ok();
         await_pending(is_pending);
     }
+    let _ = shoal(node, "volume create other").ok();
+    let _ = shoal(node, &format!("volume backup other --to {folder}")).ok();
+    let _ = shoal(node, &format!("volume restore other --as data --replace --from {folder}")).ok();
+    await_pending(true);
+}
+
+#[test]
+fn restores_on_a_home_that_is_cut_off_do_not_undo_an_adoption() {
+    let mesh = Mesh::with(&[&[], &[]]);
+    let [home, heir] = &mesh.nodes[..] else { panic!("two nodes") };
+    let files = Scratch::new("repository");
+    let folder = files.join("repository").display().to_string();
+    let flags = format!("--mount src=data,dst=/data --backup @yearly --backup-to {folder} --stop-grace-period 0s");
+    let create = format!("service create --name db {flags} --constraint node.name==n1 --wait {IMAGE} sleep 10000");
+    let _ = shoal(home, &create).ok();
+    in_replica(home, "echo row >/data/row").unwrap();
+    let _ = shoal(home, "volume backup data").ok();
+    let _ = shoal(home, "service update -d --replicas 0 --constraint-rm node.name==n1 db").ok();
+    eventually("the replica has stopped", PATIENCE, || shoal(home, "ps -q").ok().is_empty().then_some(()));
+    let _ = shoal(home, "volume copy n1:data n2:data").ok();
+
+    mesh.lan.cable(home.plug, false);
+    let succeeds = |node, line: &str| shoal(node, line).run().status.success().then_some(());
+    eventually("the copy is adopted", 2 * PATIENCE, || succeeds(heir, "volume adopt n2:data"));
+    for _ in 0..2 {
+        let _ = shoal(home, &format!("volume restore data --replace --from {folder}")).ok();
+    }
+    for node in [home, heir] {
+        let _ = shoal(node, &format!("config create from-{} -", node.name)).input("written last").ok();
+    }
+    mesh.lan.cable(home.plug, true);
+    for (node, line) in [(home, "config inspect from-n2"), (heir, "config inspect from-n1")] {
+        eventually("the node has the rows of the other", 2 * PATIENCE, || succeeds(node, line));
+    }
+    let _ = shoal(heir, "service scale db=1").ok();
+    assert_eq!(in_replica(heir, "cat /data/row").as_deref(), Some("row\n"));
 }
 
 #[test]

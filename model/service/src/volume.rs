@@ -5,7 +5,6 @@ use crate::time::Ms;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Range;
 
 /// Records which node stores a replica's local volume. The record is kept after the service is
 /// removed, and services that mount the same volume name share it.
@@ -49,13 +48,10 @@ pub struct VolumeHome {
     /// Time at which `node` became the volume's owner, in Unix milliseconds by the writing node's
     /// clock.
     pub since_ms: Ms,
-    /// The last time at which an empty volume, another copy or a snapshot replaced the data, in
-    /// Unix milliseconds.
+    /// The last time at which an empty volume or another copy replaced the data, in Unix
+    /// milliseconds. Earlier backups are not of the present data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replaced_ms: Option<Ms>,
-    /// The time of the snapshot that replaced the data at `replaced_ms`, in Unix milliseconds.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub snapshot_ms: Option<Ms>,
     /// The homes that the present data was moved from, each with the `since_ms` that it had.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub moved_from: BTreeMap<NodeId, Ms>,
@@ -81,12 +77,6 @@ impl VolumeHome {
     #[must_use]
     pub fn next_since(&self, now: Ms) -> Ms {
         now.max(self.since_ms.saturating_add(1))
-    }
-
-    /// Returns the period whose backups hold data that was replaced since. It may be empty.
-    #[must_use]
-    pub fn replaced_period(&self) -> Range<Ms> {
-        self.snapshot_ms.map_or(0, |at_ms| at_ms.saturating_add(1))..self.replaced_ms.unwrap_or_default()
     }
 
     /// Returns true if a move has reached the phase in which the replica must not run.

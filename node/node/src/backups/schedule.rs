@@ -19,7 +19,7 @@ use p2p::table::{Body, Key, Row, Table};
 use plan::{Chore, Plan, Task};
 use replicas::Facts;
 use scheduler::condition::report::Symptom;
-use service::NodeId;
+use service::{Ms, NodeId};
 use status::{Status, Statuses};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -158,6 +158,24 @@ impl Backups {
             None => self.mesh.delete(key, None).await,
         }
         .map(drop)
+    }
+
+    /// Records that a snapshot has replaced `volume` on `node`, so that later backups do not count
+    /// as backups of its data. Without `snapshot_ms`, none counts. Returns a warning if that fails.
+    pub(crate) async fn record_restore(&self, node: &NodeId, volume: &str, snapshot_ms: Option<Ms>) -> Option<String> {
+        let warning = |cause: String| format!("`shoal volume ls` may show a backup of the former {volume}: {cause}");
+        // The restore may just have changed the volume's home.
+        self.handle.barrier.pass().await;
+        let _writing = self.shared.writing_status.lock().await;
+        let Some(plan) = read(&self.mesh, &self.handle).await else {
+            return Some(warning("the node is shutting down".to_owned()));
+        };
+        for (key, status) in plan.restored(node, volume, snapshot_ms) {
+            if let Err(error) = self.write_status(&key, Some(&status)).await {
+                return Some(warning(error.to_string()));
+            }
+        }
+        None
     }
 
     /// Adds an attempt to the status of a task.

@@ -180,11 +180,13 @@ pub(super) async fn adopt(
     let count = Some(lost.len().max(usize::from(has_changed && request.force)));
     let mut durability = None;
     let now = context.clock.unix_ms();
+    // A restored volume has the data of a backup, so that backup stays valid.
+    let replaced_ms = as_of_ms.is_none().then_some(now);
     let moved = lost.into_iter().map(|row| (home::adopt(&row, &node.id, now), row));
     let refilled =
         own.clone().filter(|_| is_missing && has_changed && as_of_ms.is_none()).map(|(row, _)| (row.clone(), row));
     for (adopted, row) in moved.chain(refilled) {
-        durability = Some(update(context, call, row, &home::replaced(adopted, as_of_ms, now)).await?);
+        durability = Some(update(context, call, row, &VolumeHome { replaced_ms, ..adopted }).await?);
     }
     if count != Some(0) {
         let text = format!("adopted on {} by {}", node.name, call.actor.who);
@@ -216,32 +218,6 @@ fn excluded_replicas(core: &Core, rows: &[VolumeHome], id: &NodeId, rights: &Rig
         }
     }
     warnings
-}
-
-/// Records that `volume` on `node` has got the data of a snapshot, if that node is its home. Later
-/// backups then no longer count as backups of its data. Without `snapshot_ms`, no backup counts.
-pub(super) async fn record_restore(
-    context: &Context,
-    node: NodeId,
-    volume: String,
-    snapshot_ms: Option<Ms>,
-) -> Result<(), Problem> {
-    let query = move |core: &Core, _| -> Vec<VolumeHome> {
-        let is_restored = |row: &&VolumeHome| row.home() == Some(&node) && core.volume_on(&row.volume, &node) == volume;
-        core.homes().filter(is_restored).cloned().collect()
-    };
-    context.handle.barrier.pass().await;
-    for row in context.query(query).await? {
-        let now = context.clock.unix_ms();
-        let key = key(&row);
-        let body = RowBody::json(&home::replaced(row.clone(), snapshot_ms, now)).expect("the value serializes to JSON");
-        let is_unchanged = move |get: &dyn Fn(&Key) -> Option<Row>| is_still(&row, get);
-        let mesh = context.mesh.clone();
-        // A claim loses against a concurrent change of the home, as from across a partition.
-        context.confirm(Box::pin(async move { mesh.claim_if(key, body, now, is_unchanged).await })).await?;
-    }
-    context.handle.barrier.pass().await;
-    Ok(())
 }
 
 /// Keeps a volume that was just restored on its home from counting as older than its standby.

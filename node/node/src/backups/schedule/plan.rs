@@ -1,7 +1,7 @@
 //! Decides which tasks exist, which node runs each, and when. The module does no I/O.
 
 use super::replicas::{Activity, Facts, Replica};
-use super::status::{Place, Status, Statuses};
+use super::status::{Place, Restore, Status, Statuses};
 use backup::SnapshotInfo;
 use service::random::mix;
 use service::{BackupTarget, Ms, NodeId};
@@ -203,6 +203,19 @@ impl Plan {
     /// Returns the status of a backup. Without a row, it counts from its replica's last change.
     pub(super) fn status(&self, backup: &Backup) -> Status {
         self.statuses.get(&backup.key).cloned().unwrap_or_else(|| Status::new(backup.replica.changed_ms))
+    }
+
+    /// Returns the rows to write after a snapshot has replaced `volume` on `node`. There are none
+    /// unless that node is the volume's home.
+    pub(super) fn restored(&self, node: &NodeId, volume: &str, snapshot_ms: Option<Ms>) -> Vec<(String, Status)> {
+        let is_affected = |backup: &&Backup| backup.replica.home == *node && backup.replica.volumes.contains(volume);
+        let row = |backup: &Backup| {
+            let mut status = self.statuses.get(&backup.key)?.clone();
+            let restore = Restore { at_ms: self.now, snapshot_ms, replaced_ms: backup.replica.replaced_ms };
+            status.restores.insert(volume.to_owned(), restore);
+            Some((backup.key.clone(), status))
+        };
+        self.backups.iter().filter(is_affected).filter_map(row).collect()
     }
 
     /// Returns a repository that got the last snapshot, and has left the mesh with its node.

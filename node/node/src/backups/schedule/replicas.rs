@@ -6,7 +6,6 @@ use scheduler::core::Core;
 use scheduler::placeholder::fill_for_slot;
 use service::{BackupPolicy, InstanceRow, Ms, NodeId, NodeLiveness, Phase, ServiceRow, Slot};
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Range;
 use std::sync::Arc;
 
 /// The scheduler's state, as far as backups depend on it.
@@ -38,8 +37,8 @@ pub(super) struct Replica {
     pub(super) volumes: BTreeSet<String>,
     /// The last change of the service or of the home.
     pub(super) changed_ms: Ms,
-    /// For each volume, the period whose backups hold data that was replaced since.
-    pub(super) replaced: Vec<Range<Ms>>,
+    /// The last time at which other data replaced one of the volumes, or zero.
+    pub(super) replaced_ms: Ms,
     pub(super) activity: Activity,
     /// True if the service was scaled down below this replica.
     pub(super) is_spare: bool,
@@ -138,12 +137,12 @@ impl Facts {
                 home_name: core.name_of(&found.node),
                 volumes: BTreeSet::new(),
                 changed_ms: row.updated_ms,
-                replaced: Vec::new(),
+                replaced_ms: 0,
                 activity: activity(instances.iter().copied().filter(|it| it.node == found.node)),
                 is_spare,
             });
             replica.volumes.insert(core.volume_on(&found.volume, &found.node));
-            replica.replaced.push(found.replaced);
+            replica.replaced_ms = replica.replaced_ms.max(found.replaced_ms.unwrap_or_default());
             replica.changed_ms = replica.changed_ms.max(found.since_ms);
             if found.is_moving {
                 replica.activity = Activity::Moving;
@@ -157,7 +156,7 @@ struct Location {
     volume: String,
     node: NodeId,
     since_ms: Ms,
-    replaced: Range<Ms>,
+    replaced_ms: Option<Ms>,
     is_moving: bool,
 }
 
@@ -167,14 +166,14 @@ fn locate(core: &Core, row: &ServiceRow, mount: &Mount, slot: &Slot) -> Option<L
         // The volumes of a global service have no record of their home.
         let has_run = |it: &&InstanceRow| it.slot == *slot && it.container.is_some();
         let since_ms = core.instances_of(&row.id).filter(has_run).map(|it| it.created_ms).min()?;
-        let location = Location { volume, node: node.clone(), since_ms, replaced: Range::default(), is_moving: false };
+        let location = Location { volume, node: node.clone(), since_ms, replaced_ms: None, is_moving: false };
         return (!is_shared(mount) && !core.is_gone(node)).then_some(location);
     }
     let home = core.home(&volume, slot.volume_number()?)?;
     Some(Location {
         node: home.home()?.clone(),
         since_ms: home.since_ms,
-        replaced: home.replaced_period(),
+        replaced_ms: home.replaced_ms,
         is_moving: home.moving_to.is_some(),
         volume,
     })

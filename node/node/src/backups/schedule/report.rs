@@ -143,9 +143,9 @@ impl Plan {
     pub(super) fn shown_views(&self) -> Vec<BackupStatus> {
         let shown = |backup: &Backup| {
             let view = self.view(backup);
-            let is_lost = view.copies.is_empty() && self.lost_copy(&self.status(backup)).is_some();
-            let is_replaced = |at_ms: Ms| backup.replica.replaced.iter().any(|period| period.contains(&at_ms));
-            if !is_lost && !view.last_ms.is_some_and(is_replaced) {
+            let status = self.status(backup);
+            let is_lost = view.copies.is_empty() && self.lost_copy(&status).is_some();
+            if !is_lost && !status.is_replaced(&backup.replica) {
                 return view;
             }
             let copies = Vec::new();

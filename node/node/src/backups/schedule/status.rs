@@ -3,6 +3,7 @@
 //! Each node writes the outcomes of its own tasks. Readers merge the rows of all nodes, so a task
 //! keeps its history when its volume moves.
 
+use super::replicas::Replica;
 use serde::{Deserialize, Serialize};
 use service::{BackupHistory, Ms, NodeId};
 use std::collections::BTreeMap;
@@ -25,6 +26,20 @@ pub(super) struct Status {
     pub(super) success: Option<Success>,
     /// The last attempt, if it failed or made too few copies.
     pub(super) failure: Option<Failure>,
+    /// The last restore of each volume. The record of the volume's home does not keep it, because a
+    /// write there by a home that is cut off could win against an adoption.
+    pub(super) restores: BTreeMap<String, Restore>,
+}
+
+/// A restore that has replaced the data of a volume.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Restore {
+    pub(super) at_ms: Ms,
+    /// The moment of the restored snapshot. The snapshot of another volume has none.
+    pub(super) snapshot_ms: Option<Ms>,
+    /// The replica's `replaced_ms` at that time. If that changes, the restored data is gone.
+    pub(super) replaced_ms: Ms,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -105,7 +120,7 @@ impl Success {
 
 impl Status {
     pub(super) fn new(since_ms: Ms) -> Self {
-        Self { v: VERSION, since_ms, success: None, failure: None }
+        Self { v: VERSION, since_ms, success: None, failure: None, restores: BTreeMap::new() }
     }
 
     /// Returns the status after an attempt of `node` that ended at `now`.
@@ -135,7 +150,20 @@ impl Status {
                 error: scheduler::condition::one_line(&error, ERROR_CHARS_MAX),
             },
         });
-        Self { success: success.or_else(|| self.success.clone()), failure, ..Self::new(self.since_ms) }
+        let restores = self.restores.clone();
+        Self { success: success.or_else(|| self.success.clone()), failure, restores, ..Self::new(self.since_ms) }
+    }
+
+    /// Returns true if other data has replaced what the last backup has of one of the replica's
+    /// volumes.
+    pub(super) fn is_replaced(&self, replica: &Replica) -> bool {
+        let Some(last_ms) = self.succeeded_ms() else { return false };
+        replica.volumes.iter().any(|volume| {
+            match self.restores.get(volume).filter(|restore| restore.replaced_ms == replica.replaced_ms) {
+                Some(restore) => restore.snapshot_ms < Some(last_ms) && last_ms < restore.at_ms,
+                None => last_ms < replica.replaced_ms,
+            }
+        })
     }
 
     pub(super) fn succeeded_ms(&self) -> Option<Ms> {
@@ -155,7 +183,8 @@ impl Status {
     }
 
     fn is_credible(&self, now: Ms) -> bool {
-        let latest = self.succeeded_ms().max(self.failed_ms()).unwrap_or(0).max(self.since_ms);
+        let restored_ms = self.restores.values().map(|restore| restore.at_ms).max();
+        let latest = self.succeeded_ms().max(self.failed_ms()).max(restored_ms).unwrap_or(0).max(self.since_ms);
         self.v == VERSION && latest <= now.saturating_add(AHEAD_MS_MAX)
     }
 
@@ -169,6 +198,11 @@ impl Status {
         }
         if self.failed_ms() < self.succeeded_ms() {
             self.failure = None;
+        }
+        for (volume, restore) in &other.restores {
+            if self.restores.get(volume).is_none_or(|own| own.at_ms < restore.at_ms) {
+                self.restores.insert(volume.clone(), restore.clone());
+            }
         }
     }
 }

@@ -361,15 +361,38 @@ fn a_backup_of_abandoned_data_or_without_a_copy_is_not_shown() {
     world.backed_up(success(HOUR, &["n2"]), HOUR);
     let shown = |world: &World| world.plan("n1", 2 * HOUR).shown_views()[0].last_ms;
     assert_eq!(shown(&world), Some(HOUR));
-    world.replicas[0].replaced.push(HOUR + 1..HOUR + 2);
-    assert_eq!(shown(&world), Some(HOUR), "the last backup itself was restored");
-    world.replicas[0].replaced.push(0..HOUR + 1);
+    world.replicas[0].replaced_ms = HOUR + 1;
     assert_eq!(shown(&world), None);
     assert_eq!(world.plan("n1", 2 * HOUR).views()[0].last_ms, Some(HOUR), "a restore still knows it");
     world.backed_up(success(HOUR + 2, &["n2"]), HOUR + 2);
     assert_eq!(shown(&world), Some(HOUR + 2));
     world.members.remove("n2");
     assert_eq!(shown(&world), None);
+}
+
+#[test]
+fn a_restore_hides_later_backups_until_other_data_replaces_the_volume() {
+    let mut world = World::new();
+    world.backed_up(success(HOUR, &["n2"]), HOUR);
+    let shown = |world: &World| world.plan("n3", 9 * HOUR).shown_views()[0].last_ms;
+    // n2 directs each restore, as it does for `mesh restore`.
+    let restore = |world: &mut World, node: &str, snapshot_ms, now| {
+        let rows = world.plan("n2", now).restored(&node.into(), "data", snapshot_ms);
+        world.rows.extend(rows.into_iter().map(|(key, status)| (("n2".into(), key), status)));
+        shown(world)
+    };
+    assert_eq!(restore(&mut world, "n3", Some(MINUTE), 2 * HOUR), Some(HOUR), "n3 is not the home");
+    assert_eq!(restore(&mut world, "n1", Some(MINUTE), 2 * HOUR), None);
+    world.backed_up(failure(FailureKind::Other), 2 * HOUR + 1);
+    world.due("n2", 2 * HOUR + 2);
+    assert_eq!(shown(&world), None, "a failed backup changes nothing");
+    assert_eq!(restore(&mut world, "n1", Some(HOUR), 4 * HOUR), Some(HOUR));
+    world.replicas[0].replaced_ms = 3 * HOUR;
+    assert_eq!(shown(&world), None, "the other side of a partition has adopted a copy");
+    assert_eq!(restore(&mut world, "n1", Some(HOUR), 5 * HOUR), Some(HOUR));
+    assert_eq!(restore(&mut world, "n1", None, 6 * HOUR), None, "the snapshot of another volume");
+    world.backed_up(success(7 * HOUR, &["n2"]), 7 * HOUR);
+    assert_eq!(shown(&world), Some(7 * HOUR));
 }
 
 #[test]

@@ -13,7 +13,7 @@ use crate::backups::Repository;
 use crate::backups::delegate::{Found, RestoreWork};
 use crate::backups::state::{Extent, SavedNode};
 use crate::operation::backup::{Robots, Saved, Selection, complete_registry, select_rows, write_rows};
-use crate::operation::{homes, losses};
+use crate::operation::losses;
 use backup::{ErrorKind, Filter, SnapshotInfo};
 use client::view::{MeshReport, MeshRestoreAsk, NodePatch};
 use client::{Problem, request};
@@ -178,13 +178,17 @@ impl Restore<'_> {
         let mut results = futures::stream::iter(steps).map(run).buffer_unordered(COPIED_AT_ONCE);
         let mut failed = BTreeSet::new();
         while let Some((previous, step)) = call.while_connected(results.next()).await? {
-            let Step { node_name, name, source: (at, _), unguarded, .. } = step;
+            let Step { node, node_name, name, source: (at, _), unguarded, is_done, .. } = step;
             let subject = format!("volume {node_name}:{name}");
             match previous {
                 Ok(previous) => {
                     let note =
                         |previous| format!("the former data of {subject} is now in volume {node_name}:{previous}");
                     out.report.warnings.extend(previous.map(note));
+                    if !dry_run && !is_done {
+                        let snapshot_ms = Some(facts.snapshots[at].time_ms);
+                        out.report.warnings.extend(context.backups.record_restore(&node, &name, snapshot_ms).await);
+                    }
                     out.step(subject, result, Some(&facts.snapshots[at])).await?;
                 }
                 Err(problem) => {
@@ -349,21 +353,14 @@ async fn volume(
         let advise = |error| snapshots::advise(error, &facts.snapshots, (step.source.0, Some(&step.source.1)), ask);
         previous = context.backups.restore_on(&step.node, repository, work).await.map_err(advise)?;
         if let Some(row) = step.homes.iter().find(|row| row.node == step.node) {
-            homes::count_as_current(context, row.clone()).await?;
+            crate::operation::homes::count_as_current(context, row.clone()).await?;
         }
     }
     let was_empty = facts.found.get(&step.node).and_then(|all| all.get(&step.name)) == Some(&Found::Empty);
     let loss = loss(step, snapshot, previous.as_deref().filter(|_| !was_empty), context.clock.unix_ms());
     losses::record(context, &loss).await?;
-    if !step.is_done
-        && let Err(error) =
-            homes::record_restore(context, step.node.clone(), step.name.clone(), Some(snapshot.time_ms)).await
-    {
-        tracing::warn!("`shoal volume ls` may show a backup of the former data of {}: {error}", step.name);
-    }
     for before in step.homes.iter().filter(|row| row.node != step.node) {
-        let now = context.clock.unix_ms();
-        let mut row = home::replaced(home::adopt(before, &step.node, now), Some(snapshot.time_ms), now);
+        let mut row = home::adopt(before, &step.node, context.clock.unix_ms());
         row.left.retain(|id| facts.nodes.iter().any(|node| node.id == *id));
         put_home(context, call, Some(before.clone()), &row).await?;
     }

@@ -315,11 +315,6 @@ pub(super) async fn run(context: &Arc<Context>, who: &str, ask: VolumeRestoreAsk
             };
             losses::record(context, &loss).await.map_err(failed)?;
         }
-        // With `--as`, the data is that of another volume.
-        let snapshot_ms = (name == ask.volume).then_some(snapshot.time_ms);
-        if let Err(error) = homes::record_restore(context, me.clone(), step.name.clone(), snapshot_ms).await {
-            job.warn(format!("`shoal volume ls` may show a backup of the former data of {}: {error}", step.name));
-        }
     }
     if receivers.is_empty() && !replicas.is_empty() {
         job.warn(format!(
@@ -328,6 +323,13 @@ pub(super) async fn run(context: &Arc<Context>, who: &str, ask: VolumeRestoreAsk
     }
     for replica in &receivers {
         hand_over(context, who, replica, &steps, snapshot.time_ms, job).await?;
+    }
+    // With `--as`, the data is that of another volume.
+    let snapshot_ms = (name == ask.volume).then_some(snapshot.time_ms);
+    for step in &steps {
+        if let Some(warning) = context.backups.record_restore(&me, &step.name, snapshot_ms).await {
+            job.warn(warning);
+        }
     }
     Ok(())
 }
