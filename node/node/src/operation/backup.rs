@@ -54,10 +54,34 @@ pub(super) struct Saved {
 /// The part of a backup that a restore writes.
 pub(super) struct Selection {
     pub(super) rows: Vec<Row>,
-    /// The values that services get in place of the saved ones.
-    pub(super) rotated: Vec<FileVersion>,
+    pub(super) secrets: SecretVersions,
     /// One line for each part that is left out or changed.
     pub(super) warnings: Vec<String>,
+}
+
+/// The versions of secrets that decide which values the restored services get.
+pub(super) struct SecretVersions {
+    /// The versions that were current in the backup, whether or not the restore writes them.
+    saved: BTreeSet<String>,
+    /// Those of them that a stack knows, and that no rotation is giving to its services.
+    settled: BTreeSet<String>,
+    /// The values that services get in place of the saved ones.
+    rotated: Vec<FileVersion>,
+}
+
+impl SecretVersions {
+    fn of(rows: &[Row]) -> Self {
+        let of_table = |table: Table| rows.iter().filter(move |row| row.key.table == table);
+        let saved: BTreeSet<String> = of_table(Table::SECRET).filter_map(Record::parse).map(|it| it.version).collect();
+        let stacks: Vec<StackRow> = of_table(Table::STACK).filter_map(|row| row.body.parse().ok()).collect();
+        // A service that lacks the value of a rotation has yet to get it.
+        let is_settled = |version: &&String| {
+            stacks
+                .iter()
+                .any(|row| row.names_version(version) && row.rotations.iter().all(|it| it.file.version != **version))
+        };
+        Self { settled: saved.iter().filter(is_settled).cloned().collect(), saved, rotated: Vec::new() }
+    }
 }
 
 fn checksum(document: &Map<String, Value>) -> Value {
@@ -131,7 +155,7 @@ impl Operation for request::Restore {
         let is_same_mesh = tables.cluster == context.mesh.cluster();
         let wanted = tables.rows.iter().map(|row| row.key.clone()).collect();
         let repositories = crate::registry::saved::manifests(&tables.rows).into_keys().collect();
-        let Selection { mut rows, rotated, mut warnings } =
+        let Selection { mut rows, secrets: versions, mut warnings } =
             select_rows(context, tables, wanted, Robots::LeftOut, replace).await?;
         if !all_tags {
             warnings.extend(leave_out_absent_images(context, &mut rows, is_same_mesh).await?);
@@ -139,7 +163,7 @@ impl Operation for request::Restore {
         if !dry_run && !keys.is_empty() {
             secrets.add_keys(keys).await?;
         }
-        let mut restored = write_rows(context, call, rows, consistent_keys, &rotated, dry_run).await?;
+        let mut restored = write_rows(context, call, rows, consistent_keys, &versions, dry_run).await?;
         warnings.append(&mut restored.warnings);
         if !dry_run {
             warnings.extend(complete_registry(context, repositories).await);
@@ -240,12 +264,12 @@ pub(super) async fn select_rows(
     }
     present.keep_releases(&rows, &mut wanted);
     let staying = present.keep_secrets(&rows, &mut wanted, replace, &mut warnings);
+    let mut secrets = SecretVersions::of(&rows);
     let results = hold_jobs(context, &rows, &mut wanted, &mut warnings).await?;
     super::quotas::check_restore(context, &rows, &wanted).await?;
     rows.retain(|row| wanted.contains(&row.key));
-    let mut rotated = Vec::new();
     for row in rows.iter_mut().filter(|row| row.key.table == Table::SERVICE) {
-        present.keep_versions(row, &staying, &mut rotated);
+        present.keep_versions(row, &staying, &mut secrets);
     }
     for row in &rows {
         if row.key.table == Table::SERVICE
@@ -255,7 +279,7 @@ pub(super) async fn select_rows(
         }
     }
     rows.extend(results);
-    Ok(Selection { rows, rotated, warnings })
+    Ok(Selection { rows, secrets, warnings })
 }
 
 /// Returns the rows that the mesh has in the tables of `saved`.
@@ -310,7 +334,7 @@ pub(super) async fn write_rows(
     call: &Call,
     mut rows: Vec<Row>,
     consistent_keys: Vec<locks::Command>,
-    rotated: &[FileVersion],
+    SecretVersions { saved: versions, rotated, .. }: &SecretVersions,
     dry_run: bool,
 ) -> Result<Restored, Problem> {
     // A service that still exists gets its saved spec as an update. Writing the saved rows
@@ -340,7 +364,6 @@ pub(super) async fn write_rows(
     let with_quota: BTreeSet<String> = of_table(Table::QUOTA).map(|row| row.key.id.clone()).collect();
     let mut changed: Vec<ServiceSpec> =
         of_table(Table::SERVICE).filter_map(|row| Some(row.body.parse::<ServiceRow>().ok()?.spec)).collect();
-    let versions: BTreeSet<String> = of_table(Table::SECRET).filter_map(Record::parse).map(|it| it.version).collect();
     let mut count = rows.len();
     let mut planned = Vec::new();
     let mut failures = Vec::new();
@@ -378,27 +401,27 @@ pub(super) async fn write_rows(
                 warnings.extend(stacks::record_restore(context, &stack, &names, rotated).await);
             }
         }
-        warnings.extend(Box::pin(follow_secrets(context, call, &changed, &versions)).await?);
+        warnings.extend(Box::pin(follow_secrets(context, call, &changed, versions)).await?);
     }
     let done = Done { subject: "backup".to_owned(), durability: None, count: Some(count) };
     Ok(Restored { done, planned, warnings, failures, waiting: Vec::new() })
 }
 
 /// Gives the restored services the current value of each secret that they lack, as after a rotation
-/// at the same moment. A service that lacked one of the `restored` versions when it was saved gets
+/// at the same moment. A service that lacked one of the `saved` versions in the backup gets
 /// only a warning, because it may not work with that value.
 async fn follow_secrets(
     context: &Arc<Context>,
     call: &Call,
     specs: &[ServiceSpec],
-    restored: &BTreeSet<String>,
+    saved: &BTreeSet<String>,
 ) -> Result<Vec<String>, Problem> {
     let mut warnings = Vec::new();
     for record in context.worker.secrets().list(FileKind::Secret).await? {
         let file = record.state(FileKind::Secret).file;
         let name = &file.name;
         let lacking = Vec::from_iter(specs.iter().filter(|spec| !spec.runs_once() && file.is_lacking_in(spec)));
-        if !lacking.is_empty() && !restored.contains(&file.version) {
+        if !lacking.is_empty() && !saved.contains(&file.version) {
             warnings.extend(stacks::update_restored(context, call, &file, &lacking).await?);
             continue;
         }

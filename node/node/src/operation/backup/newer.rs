@@ -1,6 +1,7 @@
 //! Keeps a restore from undoing a rotation unasked, or from cutting the history of a stack. The
 //! module does no I/O.
 
+use super::SecretVersions;
 use crate::secrets::Record;
 use p2p::table::{Body, Key, Row, Table};
 use service::stack::{FileVersion, StackRow};
@@ -74,7 +75,7 @@ impl Present {
         &self,
         row: &mut Row,
         staying: &BTreeMap<String, String>,
-        rotated: &mut Vec<FileVersion>,
+        secrets: &mut SecretVersions,
     ) {
         let Some(saved) = row.body.parse::<ServiceRow>().ok().filter(|it| !it.spec.runs_once()) else { return };
         let own = self.rows.get(&row.key).and_then(|own| own.body.parse::<ServiceRow>().ok());
@@ -84,9 +85,13 @@ impl Present {
             let Some(current) = staying.get(&file.source) else { continue };
             if let Some(own) = used.iter().find(|own| own.refers_to(file.kind, &file.source)) {
                 file.version.clone_from(&own.version);
-            } else if file.version != *current {
+            } else if file.version != *current && !secrets.settled.contains(current) {
                 file.version.clone_from(current);
-                rotated.push(FileVersion { kind: file.kind, name: file.source.clone(), version: current.clone() });
+                secrets.rotated.push(FileVersion {
+                    kind: file.kind,
+                    name: file.source.clone(),
+                    version: current.clone(),
+                });
             }
         }
         if changed != saved {

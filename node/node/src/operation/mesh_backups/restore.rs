@@ -12,7 +12,7 @@ use super::{
 use crate::backups::Repository;
 use crate::backups::delegate::{Found, RestoreWork};
 use crate::backups::state::{Extent, SavedNode};
-use crate::operation::backup::{Robots, Saved, Selection, complete_registry, select_rows, write_rows};
+use crate::operation::backup::{Robots, Saved, SecretVersions, Selection, complete_registry, select_rows, write_rows};
 use crate::operation::losses;
 use backup::{ErrorKind, Filter, SnapshotInfo};
 use client::view::{MeshReport, MeshRestoreAsk, NodePatch};
@@ -22,7 +22,6 @@ use p2p::table::schema::InBackup;
 use p2p::table::{Body, Key, Row, Table};
 use scheduler::core::Core;
 use scheduler::home;
-use service::stack::FileVersion;
 use service::{BackupTarget, LossRow, Ms, Node, ServiceRow, VolumeHome};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -242,7 +241,7 @@ impl Restore<'_> {
         let context = self.context;
         let in_registry = crate::registry::saved::manifests(&saved.tables.rows).into_keys().collect();
         let wanted = self.select(&saved.tables.rows, withheld).await?;
-        let Selection { rows, rotated, warnings } =
+        let Selection { rows, secrets, warnings } =
             select_rows(context, saved.tables, wanted, Robots::Restored, self.facts.replace).await?;
         self.out.report.warnings.extend(warnings);
         let services = rows.iter().filter(|row| row.key.table == Table::SERVICE).count();
@@ -252,7 +251,7 @@ impl Restore<'_> {
                 rows.into_iter().partition(|row| row.key.table.in_backup() == InBackup::RestoredLast);
             let first = early.iter().filter(|row| row.key.table.in_backup() == InBackup::RestoredFirst);
             let first: Vec<Key> = first.map(|row| row.key.clone()).collect();
-            self.write(early, saved.consistent_keys, &rotated).await?;
+            self.write(early, saved.consistent_keys, &secrets).await?;
             self.out.report.failures.extend(complete_registry(context, in_registry).await);
             // A node that saw a service before the home of its volume would start it on a new one,
             // and would repeat a job whose results it lacks.
@@ -263,7 +262,7 @@ impl Restore<'_> {
                 needed.extend(context.mesh.get(key).await?.map(|row| row.key));
             }
             await_rows(context, &self.facts.found, &needed).await?;
-            self.write(late, Vec::new(), &rotated).await?;
+            self.write(late, Vec::new(), &secrets).await?;
         }
         self.out.step(subject, self.result(), None).await
     }
@@ -272,9 +271,9 @@ impl Restore<'_> {
         &mut self,
         rows: Vec<Row>,
         consistent_keys: Vec<locks::Command>,
-        rotated: &[FileVersion],
+        secrets: &SecretVersions,
     ) -> Result<(), Problem> {
-        let restored = write_rows(self.context, self.out.call, rows, consistent_keys, rotated, false).await?;
+        let restored = write_rows(self.context, self.out.call, rows, consistent_keys, secrets, false).await?;
         self.out.report.warnings.extend(restored.warnings);
         self.out.report.failures.extend(restored.failures);
         Ok(())

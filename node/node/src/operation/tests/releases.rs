@@ -310,7 +310,7 @@ async fn a_restore_ends_on_a_value_that_was_rotated_after_its_selection() {
     let latest = bench.rotate("Yw==").await;
     bench.end_releases().await;
     let call = Call::of_controller("test");
-    write_rows(&bench.context, &call, selection.rows, Vec::new(), &selection.rotated, false).await.unwrap();
+    write_rows(&bench.context, &call, selection.rows, Vec::new(), &selection.secrets, false).await.unwrap();
     bench.end_releases().await;
     assert_eq!(bench.shown("web").await.unwrap().spec.template.container.image, "a:1");
     assert_eq!(bench.key_of("web").await, latest);
