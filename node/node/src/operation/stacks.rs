@@ -13,6 +13,7 @@ pub(super) mod merge;
 mod networks;
 mod plan;
 mod release;
+mod rollback;
 mod rotation;
 mod start;
 mod store;

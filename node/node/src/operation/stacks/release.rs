@@ -1,18 +1,17 @@
-//! Builds releases, rolls a stack back on request, and shows the releases of a stack.
+//! Builds releases, and shows the releases of a stack.
 
 use super::networks::{self, Unused};
 use super::plan::{self, Step};
 use super::store::{self, Definition, Stored};
-use super::{check_owner, check_ports, record, services, start};
-use crate::operation::confine;
+use super::{check_ports, record, services};
 use crate::operation::context::{Call, Context, Operation};
 use crate::operation::services::forecast;
 use client::Problem;
-use client::request::{StackGet, StackList, StackRollback};
+use client::request::{StackGet, StackList};
 use client::view::{StackAction, StackChange, StackStep, StackView};
 use scheduler::condition::one_line;
 use scheduler::core::Core;
-use scheduler::release::{Driver, Stage, is_met};
+use scheduler::release::{Stage, is_met};
 use service::stack::{ReleaseOrigin, ReleaseState, ReleaseStep, StackRelease, StackRow};
 use service::{Ms, NodeId, STACK_LABEL, ServiceRow};
 use std::collections::{BTreeMap, BTreeSet};
@@ -248,80 +247,6 @@ pub(super) async fn amend(
     store::fit(row)
 }
 
-impl Operation for StackRollback {
-    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<StackChange, Problem> {
-        let Self { name, to, prune, dry_run, progress: _ } = self;
-        let (mut driver, before) = start::turn(context, &name).await?;
-        let before = before.ok_or_else(|| no_releases(&name))?;
-        let target = match to {
-            Some(number) => before.row.releases().find(|release| release.number == number),
-            None => before.row.rollback_target(),
-        };
-        let target = target.ok_or_else(|| no_target(&before.row, to))?;
-        let mut definition = Definition { files: Vec::new(), quota: None, ..read(context, &name, target).await? };
-        let mut history = before.row.clone();
-        let mut warnings = keep_rotations(&mut history, target.number, &mut definition);
-        let obsolete = |deployed: &[ServiceRow]| prune.then(|| names(deployed));
-        let mut draft = restore(context, &name, target.number, &definition, obsolete).await?;
-        check_owner(call, &name, draft.steps.iter().map(Step::name))?;
-        // The node creates the networks with its own rights.
-        let networks = networks::plan(context, &definition.networks).await?;
-        for (network, step) in definition.networks.iter().zip(&networks) {
-            if step.action == StackAction::Create {
-                confine::check_network(context, call, network).await?;
-            }
-        }
-        let deployed = services(context, &name).await?;
-        confine::check_rollback(context, call, (&name, &definition.services), &deployed).await?;
-        draft.check_specs(context).await?;
-        draft.check_quota(context, None).await?;
-        follow(context, &mut draft.row, Some(&history)).await?;
-
-        let mut change = StackChange::default();
-        if target.state != ReleaseState::Succeeded {
-            warnings.push(format!("release {} is not known to work (state: {})", target.number, target.state));
-        }
-        let jobs = draft.row.steps.iter().filter(|(_, step)| step.is_skipped);
-        warnings.extend(jobs.map(|(job, _)| format!("job {job} is neither undone nor run again")));
-        record(call, &mut change, None, warnings).await?;
-        if !dry_run {
-            draft.row.current.definition = definition.write(context, &name).await?;
-            let stored = start::begin(context, call, draft.row.clone(), Some(&before)).await?;
-            *driver = Driver::begin(&stored.row);
-            change.release = Some(stored.row.current);
-        }
-        for step in networks {
-            record(call, &mut change, Some(step), Vec::new()).await?;
-        }
-        draft.report(context, call, &definition, &mut change).await?;
-        Ok(change)
-    }
-}
-
-/// Gives the definition of the release `target` the values that were rotated since, and returns a
-/// warning for each. If only rotations follow that release, the rollback is meant to undo them.
-fn keep_rotations(row: &mut StackRow, target: u64, definition: &mut Definition) -> Vec<String> {
-    if row.releases().all(|release| release.number <= target || release.origin == ReleaseOrigin::Rotation) {
-        // The row has only the latest rotation. The restored value takes its place, because it may
-        // itself have replaced a revoked one.
-        for rotation in row.rotations.iter_mut().filter(|rotation| rotation.release > target) {
-            let mut used = definition.services.iter().filter(|it| !it.runs_once()).flat_map(|it| &it.template.files);
-            if let Some(restored) = used.find(|file| file.refers_to(rotation.file.kind, &rotation.file.name)) {
-                rotation.release = target;
-                rotation.file.version.clone_from(&restored.version);
-            }
-        }
-    }
-    let mut warnings = Vec::new();
-    for file in row.rotated_since(target.saturating_add(1)) {
-        if definition.services.iter().any(|spec| !spec.runs_once() && file.is_lacking_in(spec)) {
-            warnings.push(format!("{} {} was rotated since then, and keeps its newer value", file.kind, file.name));
-        }
-        definition.rotate(file);
-    }
-    warnings
-}
-
 /// Plans a rollback to the release `number`, and checks that the secrets, configs and ports of its
 /// `definition` are available. The caller stores the definition.
 pub(super) async fn restore(
@@ -425,19 +350,6 @@ pub(super) fn describe(stack: &str, action: StackAction, service: &str) -> Strin
     format!("{action:?}").to_lowercase() + " " + service.strip_prefix(&format!("{stack}_")).unwrap_or(service)
 }
 
-fn no_releases(stack: &str) -> Problem {
+pub(super) fn no_releases(stack: &str) -> Problem {
     Problem::not_found(format!("stack {stack} has no releases; `shoal stack deploy` records them"))
-}
-
-fn no_target(row: &StackRow, wanted: Option<u64>) -> Problem {
-    let name = &row.name;
-    let reason = match (wanted, row.current.restores) {
-        (Some(number), _) => format!("it has no release {number}"),
-        (None, Some(number)) => format!("it is already rolled back to release {number}"),
-        (None, None) => "none of its earlier releases succeeded".to_owned(),
-    };
-    Problem::conflict(format!(
-        "failed to roll back stack {name}: {reason}; choose from `shoal stack history {name}` with `shoal stack rollback \
-         --to N {name}`"
-    ))
 }
