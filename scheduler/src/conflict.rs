@@ -88,8 +88,10 @@ pub fn settle<'a>(
     let open: Vec<(&LostVersion, &ServiceRow)> =
         lost.filter_map(|version| Some((version, version.open(stands)?))).collect();
     let (best, row) = open.iter().max_by_key(|(version, row)| (row.seen_alive, row.edit(), &version.id))?;
-    let (winner, lost) =
-        if row.seen_alive > stands.seen_alive { (*row, Some(best.id.clone())) } else { (stands, None) };
+    // All majorities count alike, because a node that has just been cut off still sees all members.
+    let has_majority = usize::try_from(stands.seen_alive).is_ok_and(|seen| seen * 2 > members);
+    let is_stronger = row.seen_alive > stands.seen_alive && !has_majority;
+    let (winner, lost) = if is_stronger { (*row, Some(best.id.clone())) } else { (stands, None) };
     let all = || open.iter().map(|(_, row)| *row).chain([stands]);
     // Recreate the replicas only if the conflict may stem from a network partition. Each version
     // records how many mesh members its writer saw alive. If every writer saw a majority, there was
@@ -189,10 +191,15 @@ mod tests {
         // resolved again. The version named "third" is not recorded, so it must count as a new
         // conflict.
         let third = version("third", 9, 5);
-        assert_eq!(
-            settle(&next, [lost("a", &alone), lost("t", &third)].iter(), MEMBERS).unwrap().lost.as_deref(),
-            Some("t")
-        );
+        let settled = settle(&next, [lost("a", &alone), lost("t", &third)].iter(), MEMBERS).unwrap();
+        assert!(settled.row.settled.contains(&third.edit()));
+    }
+
+    #[test]
+    fn a_node_that_has_not_noticed_its_partition_does_not_beat_the_majority() {
+        let majority = version("majority", 3, 4);
+        let settled = settle(&majority, [lost("u", &version("unaware", 2, 5))].iter(), MEMBERS).unwrap();
+        assert_eq!((settled.row.spec, settled.lost), (majority.spec, None));
     }
 
     #[test]
