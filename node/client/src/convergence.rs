@@ -49,6 +49,9 @@ pub struct Progress {
     begun: bool,
     /// The service's generation before the command, if that may have started an update.
     generation_before: Option<u64>,
+    /// The time of the command's change in ms since 1970, which identifies it among the conflicts.
+    /// If the command does not know it, the first poll of a later generation sets it.
+    pub written_ms: Option<u64>,
     /// The revision at the last poll.
     revision: Option<String>,
     converged_since: Option<Instant>,
@@ -73,6 +76,11 @@ impl Progress {
     /// Processes one poll result. Returns the new lines to print and whether to keep waiting.
     pub fn update(&mut self, view: &ServiceView, now: Instant) -> (Vec<String>, Result<Verdict, Stuck>) {
         let mut news = Vec::new();
+        // The resolution of a conflict can have the time of the version that has lost.
+        let is_resolution = view.conflicts.iter().any(|lost| lost.at_ms == view.service.updated_ms);
+        if !is_resolution && self.generation_before.is_some_and(|before| view.service.generation > before) {
+            self.written_ms.get_or_insert(view.service.updated_ms);
+        }
         let is_replaced = self.revision.replace(view.revision.clone()).is_some_and(|last| last != view.revision);
         if is_replaced && !view.service.rolled_back {
             news.push(
@@ -142,7 +150,9 @@ impl Progress {
         if view.awaits_promotion() && delay_ms.is_none_or(|delay_ms| delay_ms > PROMOTION_WAIT_MS_MAX) {
             return Ok(Verdict::Done);
         }
-        if state == Some(RolloutState::RollbackCompleted) && self.begun {
+        // A rollback that began before the command's change has undone another one.
+        let is_own = if self.generation_before.is_some() { is_undone } else { self.begun };
+        if state == Some(RolloutState::RollbackCompleted) && is_own {
             if let Some(why) = failed_of(view) {
                 return Err(Stuck {
                     message: format!("{name}: the update failed and was rolled back: {why}"),
@@ -155,6 +165,16 @@ impl Progress {
                     hint: format!("for details, run: shoal service history {name}"),
                 });
             }
+        }
+        // A rollback directly after `before` has undone an earlier update, and not this one.
+        let follows_change = |before: u64| view.last_rollback > Some(before.saturating_add(1));
+        if !view.service.rolled_back && self.generation_before.is_some_and(follows_change) {
+            return Err(Stuck {
+                message: format!(
+                    "{name}: the update was rolled back, and another command has changed the service since"
+                ),
+                hint: format!("for details, run: shoal service history {name}"),
+            });
         }
         match view.causes.iter().find(|cause| cause.hopeless) {
             // Report a permanent failure only after it has persisted for a while, because a
@@ -181,7 +201,13 @@ impl Progress {
         } else if lasts_for(&mut self.converged_since, steady(view)) {
             // Report success only after the service has stayed in its desired state for a while,
             // because a crash-looping instance looks healthy briefly after each start.
-            return Ok(Verdict::Done);
+            let Some(lost) = view.conflicts.iter().find(|it| Some(it.at_ms) == self.written_ms) else {
+                return Ok(Verdict::Done);
+            };
+            return Err(Stuck {
+                message: format!("{name}: the change has lost to another one that was written at the same time"),
+                hint: format!("to compare them, run: shoal mesh conflicts show {}", lost.id),
+            });
         }
         Ok(Verdict::Wait)
     }
@@ -379,6 +405,55 @@ mod tests {
         assert!(verdict(&done, Some(7)).is_ok() && verdict(&done, None).is_ok());
         done.rollout.as_mut().unwrap().message.clear();
         assert!(verdict(&done, Some(5)).unwrap_err().to_string().contains("another command"));
+    }
+
+    #[test]
+    fn a_later_change_does_not_hide_the_rollback_of_an_update() {
+        let mut later = ServiceView { last_rollback: Some(7), ..view(2, Some("completed"), json!([])) };
+        later.service.generation = 8;
+        let verdict = |before| Progress::of_change("web", Some(before)).update(&later, Instant::now()).1;
+        assert!(verdict(5).unwrap_err().to_string().contains("was rolled back"));
+        assert!(verdict(6).is_ok(), "the change of this command has followed the rollback");
+    }
+
+    #[test]
+    fn a_change_during_the_rollback_of_an_earlier_update_succeeds() {
+        let mut progress = Progress::of_change("web", Some(3));
+        for state in ["rollback_started", "rollback_completed"] {
+            let view = ServiceView { last_rollback: Some(3), ..view(2, Some(state), json!([])) };
+            assert!(progress.update(&view, Instant::now()).1.is_ok());
+        }
+    }
+
+    #[test]
+    fn a_change_that_loses_its_conflict_fails() {
+        let verdict = |lost_ms: u64| {
+            let mut progress = Progress::of_change("web", Some(1));
+            let begun = Instant::now();
+            let mut view = view(2, Some("completed"), json!([]));
+            view.service.updated_ms = 10;
+            assert_eq!(progress.update(&view, begun).1.unwrap(), Verdict::Wait);
+            view.service.updated_ms = 20;
+            let lost = json!({"id": "c1", "writer": "n3", "at_ms": lost_ms, "seen_alive": 1});
+            view.conflicts.push(serde_json::from_value(lost).unwrap());
+            progress.update(&view, begun + STEADY_UNCHECKED).1
+        };
+        assert!(verdict(10).unwrap_err().hint.ends_with("conflicts show c1"));
+        assert_eq!(verdict(9).unwrap(), Verdict::Done);
+    }
+
+    #[test]
+    fn a_conflict_that_is_resolved_before_the_first_poll_fails_only_its_loser() {
+        let mut resolved = view(2, Some("completed"), json!([]));
+        resolved.service.updated_ms = 20;
+        let lost = json!({"id": "c1", "writer": "n3", "at_ms": 20, "seen_alive": 3});
+        resolved.conflicts.push(serde_json::from_value(lost).unwrap());
+        for (written_ms, succeeds) in [(None, true), (Some(10), true), (Some(20), false)] {
+            let mut progress = Progress { written_ms, ..Progress::of_change("web", Some(1)) };
+            let begun = Instant::now();
+            let _ = progress.update(&resolved, begun);
+            assert_eq!(progress.update(&resolved, begun + STEADY_UNCHECKED).1.is_ok(), succeeds);
+        }
     }
 
     #[test]

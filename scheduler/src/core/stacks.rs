@@ -45,6 +45,12 @@ impl Core {
                 Some(known) if known.row.generation < generation => {
                     unready(known, Stage::Pending, "this node has not received the change".to_owned())
                 }
+                Some(_) if self.has_lost_step(row, name) => match self.conflicts.open.contains_key(name) {
+                    true => standing(Stage::Pending, "waits for the result of a conflict".to_owned()),
+                    false => {
+                        standing(Stage::Failed, "its change has lost a conflict (shoal mesh conflicts ls)".to_owned())
+                    }
+                },
                 Some(known) if known.service.spec.schedule.is_some() => standing(Stage::Ready, "scheduled".to_owned()),
                 Some(known) if known.service.spec.mode.is_job() => self.job_standing(known, now),
                 Some(known) => self.service_standing(known, generation, now),
@@ -53,6 +59,31 @@ impl Core {
         }
         self.suspend_failures(&mut standings);
         standings
+    }
+
+    /// Returns true if the change that the release in `row` has made to the service `name` has lost
+    /// a conflict with a different one.
+    #[must_use]
+    pub fn has_lost_step(&self, row: &StackRow, name: &str) -> bool {
+        let generation = row.steps.get(name).and_then(|step| step.generation);
+        let Some((current, _)) = self.service(name) else { return false };
+        let mut own =
+            self.conflicts(name).filter(|lost| lost.writer == row.driver).filter_map(|lost| lost.row.as_ref());
+        own.any(|lost| {
+            let mut spec = lost.spec.clone();
+            // The resolution of a conflict may restart the replicas.
+            spec.template.force = current.spec.template.force;
+            Some(lost.generation) == generation && spec != current.spec
+        })
+    }
+
+    /// Returns a service that was rolled back after its step in the running release of `stack`.
+    #[must_use]
+    pub fn rolled_back_step(&self, stack: &str) -> Option<&String> {
+        let row = self.stacks.get(stack).filter(|row| row.is_running())?;
+        let last_rollback = |name: &str| self.service(name)?.0.history.last_rollback();
+        let mut taken = row.steps.iter().filter(|(_, step)| step.generation.is_some() && !step.is_skipped);
+        taken.find(|(name, step)| last_rollback(name) > step.generation).map(|(name, _)| name)
     }
 
     pub(super) fn stack_changed(&mut self, name: String, row: Option<Box<StackRow>>) {
@@ -104,9 +135,12 @@ impl Core {
     fn service_standing(&self, known: &Known, generation: u64, now: Ms) -> Standing {
         let spec = &known.service.spec;
         let rollout = self.current_rollout(known);
-        if known.row.history.current.is_some_and(|origin| origin.restores.is_some() && origin.number > generation) {
-            let cause = rollout.map(|rollout| rollout.message.as_str()).filter(|message| !message.is_empty());
-            return standing(Stage::Failed, format!("its update was rolled back: {}", cause.unwrap_or("on request")));
+        if known.row.history.last_rollback() > Some(generation) {
+            let cause = match rollout.map(|rollout| rollout.message.as_str()).filter(|message| !message.is_empty()) {
+                _ if !known.row.rolled_back => "another command has changed the service since",
+                cause => cause.unwrap_or("on request"),
+            };
+            return standing(Stage::Failed, format!("its update was rolled back: {cause}"));
         }
         let slots = wanted(&known.service, self.nodes());
         let finished = self.finished(&spec.name);

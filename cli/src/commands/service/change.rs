@@ -6,7 +6,7 @@ use super::history::roll_back;
 use super::list::warn;
 use super::networks;
 use super::options::{Shared, parse_env, parse_mount, parse_ports, words};
-use super::wait::{Wait, wait_for, wait_for_updates};
+use super::wait::{Baseline, Wait, wait_for_updates};
 use crate::commands::container::flags::pair;
 use crate::error::Error;
 use crate::output::each;
@@ -191,7 +191,7 @@ pub(crate) fn update(client: &Client, mut update: Update) -> Result<(), Error> {
         true => Vec::new(),
         false => update.consent.ask("Update the service anyway?", || Ok(send(true, Some(false))?.effects))?,
     };
-    let baseline = update.wait.baseline(client)?;
+    let mut baseline = update.wait.baseline(client)?;
     let mut given_up_at = None;
     if update.force_new_volume && !update.dry_run {
         // An update that is refused must cost no data, and one that finds the data missing fails.
@@ -206,6 +206,7 @@ pub(crate) fn update(client: &Client, mut update: Update) -> Result<(), Error> {
     })?;
     view.warnings.retain(|warning| !printed.contains(warning));
     warn(&view);
+    baseline.add(&view);
     let spec = view.service.spec;
     let name = spec.name.clone();
     if update.dry_run {
@@ -329,20 +330,23 @@ fn replicated(spec: &mut ServiceSpec, replicas: u32) -> Result<(), Error> {
 /// Sets the replica count of services.
 pub(crate) fn scale(client: &Client, scale: &Scale) -> Result<(), Error> {
     let mut names = Vec::new();
+    let mut baseline = Baseline::default();
     for assignment in &scale.targets {
         let (name, number) = assignment
             .split_once('=')
             .and_then(|(name, number)| Some((name, number.parse::<u32>().ok()?)))
             .ok_or_else(|| Error::new(format!("{assignment:?} is not SERVICE=REPLICAS")).code(2))?;
         // Reread the spec on each attempt, so that concurrent changes are preserved.
-        let spec = client.change_service(name, scale.dry_run, None, &|spec| replicated(spec, number))?.service.spec;
+        let view = client.change_service(name, scale.dry_run, None, &|spec| replicated(spec, number))?;
+        baseline.add(&view);
+        let spec = view.service.spec;
         println!("{} {} to {number}", spec.name, if scale.dry_run { "would be scaled" } else { "scaled" });
         names.push(spec.name);
     }
     if scale.dry_run {
         return Ok(());
     }
-    wait_for(client, &names, &scale.wait)
+    wait_for_updates(client, &names, &baseline, &scale.wait)
 }
 
 /// Replaces all instances of the services, following each service's update policy.

@@ -5,6 +5,7 @@
 use crate::error::Error;
 use clap::Args;
 use client::convergence::{Progress, Verdict};
+use client::view::ServiceView;
 use client::{Client, request};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -59,9 +60,24 @@ pub(crate) struct WaitFor {
     wait_timeout: u64,
 }
 
-/// The generations of the services before a command that can start updates.
+/// The facts that tell the updates of a command from other changes.
 #[derive(Debug, Default)]
-pub(crate) struct Baseline(BTreeMap<String, u64>);
+pub(crate) struct Baseline {
+    /// The generations of the services before the command.
+    generations: BTreeMap<String, u64>,
+    /// The times of the writes that the command knows, in ms since 1970.
+    written_ms: BTreeMap<String, u64>,
+}
+
+impl Baseline {
+    /// Adds the answer to the command's change of a service.
+    pub(crate) fn add(&mut self, ServiceView { service, durability, .. }: &ServiceView) {
+        self.generations.entry(service.spec.name.clone()).or_insert(service.generation);
+        if durability.as_deref().is_some_and(|durability| durability != "unchanged") {
+            self.written_ms.insert(service.spec.name.clone(), service.updated_ms);
+        }
+    }
+}
 
 impl Wait {
     /// Returns true unless the flags disable waiting.
@@ -73,7 +89,8 @@ impl Wait {
     /// before the node has answered.
     pub(crate) fn baseline(&self, client: &Client) -> Result<Baseline, Error> {
         let views = if self.is_on() { client.call(&request::ServiceList)? } else { Vec::new() };
-        Ok(Baseline(views.into_iter().map(|view| (view.service.spec.name, view.service.generation)).collect()))
+        let generations = views.into_iter().map(|view| (view.service.spec.name, view.service.generation)).collect();
+        Ok(Baseline { generations, written_ms: BTreeMap::new() })
     }
 }
 
@@ -113,8 +130,12 @@ pub(crate) fn wait_unless(
     let patience = Duration::from_millis(wait.wait_timeout);
     let deadline = Instant::now() + patience;
     // Poll all services in turn, so that a slow service does not hide the failure of another.
-    let mut left: Vec<Progress> =
-        names.iter().map(|name| Progress::of_change(name, baseline.0.get(name).copied())).collect();
+    let follow = |name: &String| {
+        let mut progress = Progress::of_change(name, baseline.generations.get(name).copied());
+        progress.written_ms = baseline.written_ms.get(name).copied();
+        progress
+    };
+    let mut left: Vec<Progress> = names.iter().map(follow).collect();
     loop {
         let before = left.len();
         let mut next = Vec::new();

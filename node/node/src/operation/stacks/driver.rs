@@ -16,6 +16,7 @@ use client::{Problem, ProblemKind};
 use p2p::mesh::Change;
 use p2p::table::Table;
 use scheduler::condition::one_line;
+use scheduler::core::Core;
 use scheduler::release::{Action, Driver, Majority};
 use service::stack::{OnFailure, ReleaseOrigin, ReleaseState, StackRow};
 use service::{Ms, NodeId, Quota, ServiceRow, ServiceSpec};
@@ -375,8 +376,12 @@ async fn prune(
 /// Ends the release as failed, and follows it with a rollback if it asks for one.
 async fn fail(context: &Context, row: &mut StackRow, service: Option<String>, cause: &str) -> Result<(), Problem> {
     let message = service.as_ref().map_or_else(|| cause.to_owned(), |service| format!("{service}: {cause}"));
-    let rolls_back = row.current.on_failure == OnFailure::Rollback;
-    let majority = context.query(|core, now| core.majority(now)).await?;
+    let failed = row.clone();
+    let query =
+        move |core: &Core, now| (core.majority(now), failed.steps.keys().any(|name| core.has_lost_step(&failed, name)));
+    let (majority, has_lost) = context.query(query).await?;
+    // After a lost conflict, a rollback would undo the change that has won.
+    let rolls_back = row.current.on_failure == OnFailure::Rollback && !has_lost;
     if rolls_back && majority == Majority::Unsure {
         return Err(Problem::new(ProblemKind::Unavailable, "no majority", message));
     }

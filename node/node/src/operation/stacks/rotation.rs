@@ -13,14 +13,17 @@ use client::request::{ConfigUpdate, SecretUpdate, ServiceUpdate};
 use client::view::FileChange;
 use client::{Problem, ProblemKind};
 use scheduler::core::Core;
-use scheduler::release::Driver;
+use scheduler::release::{Driver, FAILURE_MS};
 use service::stack::{FileVersion, ReleaseOrigin, ReleaseStep, StackRelease, StackRow};
 use service::{FileKind, NodeId, ServiceRow, ServiceSpec};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 /// Maximum number of attempts to change a service or a stack that others change at the same time.
 const ATTEMPTS_MAX: usize = 3;
+/// The time in which a release ends after the rollback of one of its services.
+const FAILS_WITHIN: Duration = Duration::from_millis(2 * FAILURE_MS);
 
 /// The results of [`update_users`], as [`FileChange`] reports them.
 #[derive(Default)]
@@ -233,9 +236,18 @@ async fn update_stack(
     file: &FileVersion,
     dry_run: bool,
 ) -> Result<Updates, Problem> {
+    // A release that is about to fail must end first. Its step would bring the failed version back.
+    let name = stack.to_owned();
+    let failing = move |core: &Core| core.rolled_back_step(&name).cloned();
+    let is_failing = failing.clone();
+    context.wait_within(FAILS_WITHIN, move |core| is_failing(core).is_none()).await;
     let (mut driver, before) = start::turn(context, stack).await?;
     if !dry_run && !is_current(context, file).await? {
         return Ok(Updates::default());
+    }
+    if let Some(service) = context.query(move |core, _| failing(core)).await? {
+        let text = format!("service {service} was rolled back; repeat the command when the running release has ended");
+        return Err(Problem::conflict(text));
     }
     let planned = Planned::new(context, stack, before.as_ref().map(|it| &it.row), file).await?;
     let Planned { row, steps, jobs, definition: _ } = &planned;

@@ -328,6 +328,79 @@ async fn a_removed_stack_returns_with_the_rotated_value_and_its_rollback_keeps_t
 }
 
 #[tokio::test]
+async fn a_restore_gives_a_service_no_value_that_it_was_rolled_back_from() {
+    let bench = Bench::start().await;
+    bench.create_key().await;
+    bench.call(with_key("a:1", json!({}))).await.unwrap();
+    bench.end_releases().await;
+    let used = bench.key_of("web").await;
+    bench.rotate("Yg==").await;
+    bench.end_releases().await;
+    bench.roll_back(None).await;
+    let backup = bench.call(request::Backup).await.unwrap();
+    bench.call(request::StackRemove { name: "shop".into(), dry_run: false, progress: false }).await.unwrap();
+    let warnings = bench.call(restore(backup)).await.unwrap().warnings;
+    bench.end_releases().await;
+    assert_eq!(bench.key_of("web").await, used);
+    assert!(warnings.iter().any(|text| text.contains("does not use the current value of secret key")), "{warnings:?}");
+}
+
+#[tokio::test]
+async fn a_stack_that_was_saved_during_a_rotation_returns_with_the_new_value() {
+    let bench = Bench::start().await;
+    bench.create_key().await;
+    bench.call(with_key("a:1", json!({}))).await.unwrap();
+    bench.end_releases().await;
+    let rotated = bench.rotate("Yg==").await;
+    assert_ne!(bench.key_of("web").await, rotated);
+    let backup = bench.call(request::Backup).await.unwrap();
+    bench.call(request::StackRemove { name: "shop".into(), dry_run: false, progress: false }).await.unwrap();
+    bench.call(restore(backup)).await.unwrap();
+    assert_eq!(bench.key_of("web").await, rotated);
+}
+
+impl Bench {
+    /// Deploys [`with_key`] with the value `data`, and returns its version.
+    async fn deploy_key(&self, data: &str) -> String {
+        self.call(with_key("a:1", json!({"files": [{"kind": "secret", "name": "key", "data": data}]}))).await.unwrap();
+        self.end_releases().await;
+        self.current_key().await
+    }
+
+    async fn current_key(&self) -> String {
+        self.context.worker.secrets().get(FileKind::Secret, "key").await.unwrap().unwrap().version
+    }
+}
+
+#[tokio::test]
+async fn a_rollback_takes_back_the_deployed_value_of_a_secret_that_only_its_stack_uses() {
+    let bench = Bench::start().await;
+    let versions = [bench.deploy_key("YQ==").await, bench.deploy_key("Yg==").await];
+    for (release, version) in (1..).zip(&versions) {
+        bench.roll_back(Some(release)).await;
+        assert_eq!([bench.current_key().await, bench.key_of("web").await], [version.as_str(); 2]);
+    }
+    let mut outside = ServiceSpec { name: "outside".into(), ..spec("a:1", 0) };
+    outside.template.files = vec![FileRef::new(FileKind::Secret, "key")];
+    bench.call(create(outside)).await.unwrap();
+    bench.roll_back(Some(1)).await;
+    assert_eq!(bench.key_of("web").await, versions[0]);
+    assert_eq!([bench.current_key().await, bench.key_of("outside").await], [versions[1].as_str(); 2]);
+}
+
+#[tokio::test]
+async fn a_rollback_makes_no_value_current_that_a_rotation_has_replaced() {
+    let bench = Bench::start().await;
+    bench.deploy_key("YQ==").await;
+    let rotated = bench.rotate("Yg==").await;
+    bench.end_releases().await;
+    bench.roll_back(None).await;
+    assert_eq!(bench.deploy_key("Yg==").await, rotated);
+    bench.roll_back(Some(3)).await;
+    assert_eq!(bench.current_key().await, rotated);
+}
+
+#[tokio::test]
 async fn a_refused_release_stores_no_quota_secret_or_network() {
     let bench = Bench::start().await;
     bench.call(create(spec("a:1", 0))).await.unwrap();
@@ -556,6 +629,40 @@ async fn an_automatic_rollback_keeps_a_count_that_was_set_after_the_step_of_its_
     bench.run_job("migrate", "failed").await;
     bench.eventually(async || has_image("api", "a:1").await).await;
     assert_eq!(bench.shown("api").await.unwrap().spec.mode, mode);
+}
+
+#[tokio::test]
+async fn a_change_after_the_rollback_of_a_service_does_not_save_its_release() {
+    let bench = Bench::start().await;
+    for (image, replicas) in [("a:1", 0), ("a:2", 1)] {
+        bench.call(deploy(&[("web", image, 0), ("db", "a:1", replicas)], json!({}))).await.unwrap();
+    }
+    bench.call(request::ServiceRollback { name: "web".to_owned(), revision: Some(1), dry_run: false }).await.unwrap();
+    let mut later = bench.shown("web").await.unwrap().spec;
+    later.template.container.image = "a:3".to_owned();
+    bench.call(update(later)).await.unwrap();
+    bench.end_releases().await;
+    assert_eq!(bench.release_states().await.last(), Some(&ReleaseState::Failed));
+}
+
+#[tokio::test]
+async fn a_rotation_does_not_repeat_a_step_that_was_rolled_back() {
+    let bench = Bench::start().await;
+    bench.create_key().await;
+    for (image, replicas) in [("a:1", 0), ("a:2", 1)] {
+        let mut request = with_key(image, json!({}));
+        request.body.services.push(ServiceSpec { name: "db".into(), ..spec("a:1", replicas) });
+        bench.call(request).await.unwrap();
+    }
+    bench.call(request::ServiceRollback { name: "web".to_owned(), revision: Some(1), dry_run: false }).await.unwrap();
+    let has_failed = async || {
+        round(&bench.context, "shop").await;
+        bench.release_states().await.contains(&ReleaseState::Failed)
+    };
+    let (rotated, ()) = tokio::join!(bench.rotate("Yg=="), bench.eventually(has_failed));
+    round(&bench.context, "shop").await;
+    assert_eq!(bench.key_of("web").await, rotated);
+    assert_eq!(bench.shown("web").await.unwrap().spec.template.container.image, "a:1");
 }
 
 #[tokio::test]
