@@ -145,7 +145,10 @@ impl VolumeWait {
             ),
         };
         let promote = self.standby.as_ref().map_or_else(String::new, |holder| {
-            format!("use the standby on {holder}, which lacks the last writes (`shoal volume promote {volume}`), ")
+            format!(
+                "use the standby on {holder}, which lacks the last writes (`shoal volume promote {volume}`; any other \
+                 data replaces it), "
+            )
         });
         let start_elsewhere = || {
             let command = match volume.starts_with('/') {

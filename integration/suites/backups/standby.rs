@@ -119,6 +119,37 @@ fn a_promoted_standby_serves_and_the_returning_home_only_keeps_its_data() {
 }
 
 #[test]
+fn older_data_does_not_replace_the_standby_of_a_lost_home_unasked() {
+    let mesh = Mesh::new();
+    let (home, holder) = service(&mesh, "");
+    let third = mesh.nodes.iter().find(|node| node.name != home.name && node.name != holder.name).expect("three nodes");
+    let run = |line: &str| third.shoal(line.split(' ')).deadline(3 * PATIENCE).run();
+    let archive = home.host.root().join("data.tar").display().to_string();
+    let _ = home.shoal(["volume", "export", "-o", &archive, "data"]).ok();
+    let _ = home.shoal(["volume", "backup", "data"]).deadline(2 * PATIENCE).ok();
+
+    mesh.lan.cable(third.plug, false);
+    eventually("the home seems lost", 2 * PATIENCE, || explained(third).contains("volume promote").then_some(()));
+    eventually("the standby's node seems lost", PATIENCE, || {
+        (run("node ls").stdout.matches("Down").count() == 2).then_some(())
+    });
+    let refused = run("volume restore data").expect_failure().stderr;
+    assert!(refused.contains("may be newer than the snapshot"), "{refused}");
+    mesh.lan.cable(third.plug, true);
+    mesh.all_alive();
+
+    mesh.lan.cable(home.plug, false);
+    home.kill();
+    eventually("the home is lost", PATIENCE, || explained(third).contains("any other data replaces it").then_some(()));
+    let _ = run(&format!("mesh evict --yes {}", home.name)).expect_success();
+    let imported = run(&format!("volume import data {archive}")).expect_success().stderr;
+    assert!(imported.contains("no replica uses") && imported.contains("shoal volume promote data"), "{imported}");
+    let adopted = run(&format!("volume adopt {}:data", third.name)).expect_success().stderr;
+    assert!(adopted.contains(&format!("replaces the standby on {}", holder.name)), "{adopted}");
+    reported(third, "also in the standby on");
+}
+
+#[test]
 fn a_standby_takes_over_by_itself_after_the_lease_has_ended() {
     let mesh = Mesh::new();
     let (home, holder) = service(&mesh, "--partition single --lease 6s --standby-max-loss 2m");

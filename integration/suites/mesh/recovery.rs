@@ -84,7 +84,9 @@ fn a_restored_service_waits_until_its_volume_is_imported() {
     expect_text(&restored.stderr, "shoal volume import NODE:data");
     let _ = shoal(new, "volume import data").input("not an archive").run().expect_failure();
     assert_eq!(shoal(new, "volume ls -q").ok().trim(), "");
-    let _ = shoal(new, "volume import data").arg(&tar).ok();
+    let _ = shoal(new, "service update -d --constraint-add node.labels.disk==ssd db").ok();
+    expect_text(&shoal(new, "volume import data").arg(&tar).run().expect_success().stderr, "db.1 cannot run on n1");
+    let _ = shoal(new, "service update -d --constraint-rm node.labels.disk==ssd db").ok();
     assert_eq!(files(new), ROW);
     exports.iter().for_each(|export| expect_text(&export.stderr, "in use"));
 }

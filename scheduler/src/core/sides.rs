@@ -29,7 +29,7 @@ pub(super) struct Side {
 }
 
 impl Side {
-    fn is_majority(&self) -> bool {
+    pub(super) fn is_majority(&self) -> bool {
         2 * self.present > self.voters
     }
 }

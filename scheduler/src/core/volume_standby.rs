@@ -75,10 +75,12 @@ impl Core {
     }
 
     /// Returns the node name and the time of the standby copy of a volume that has lost its data.
+    /// The time is unknown if the home may still renew the copy on the other side of a partition.
     #[must_use]
-    pub fn remaining_copy(&self, home: &VolumeHome) -> Option<(String, Ms)> {
+    pub fn remaining_copy(&self, home: &VolumeHome) -> Option<(String, Option<Ms>)> {
         let (row, copy) = self.standby_of(home).filter(|_| self.is_data_lost(home))?;
-        Some((self.name_of(&row.node), copy.as_of_ms))
+        let is_known = self.is_alive(&row.node) || self.side.is_majority();
+        Some((self.name_of(&row.node), is_known.then_some(copy.as_of_ms)))
     }
 
     /// Returns the origin of the newest copy that the present home has sent.

@@ -95,6 +95,8 @@ const SLOW: &[&str] = &[
     "locks::group::two_voters_that_stop_at_once_keep_the_majority",
     "backups::standby::planned::a_home_and_its_standby_that_stop_at_once_stop_nothing_unasked",
     "backups::stores::a_store_that_leaves_hands_its_snapshots_over",
+    "backups::stores::restores_on_a_home_that_is_cut_off_do_not_undo_an_adoption",
+    "backups::standby::older_data_does_not_replace_the_standby_of_a_lost_home_unasked",
     "backups::stores::a_drained_store_copies_its_snapshots",
     "backups::stores::the_snapshots_of_a_removed_service_can_be_deleted",
     "backups::stores::a_signal_or_the_removal_of_the_policy_cancels_a_backup",

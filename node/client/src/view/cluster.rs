@@ -406,7 +406,7 @@ pub struct Done {
 pub struct AdoptedVolume {
     #[serde(flatten)]
     pub done: Done,
-    /// One line for each replica that cannot run on the new home.
+    /// One line for each replica that cannot run on the new home, and for a replaced standby.
     #[serde(default)]
     pub warnings: Vec<String>,
 }

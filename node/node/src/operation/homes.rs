@@ -139,7 +139,7 @@ pub(super) async fn adopt(
     let node = nodes::find(context, given(&request.node).unwrap_or("self")).await?;
     let wanted = request.clone();
     let id = node.id.clone();
-    let Adoption { is_known, own, is_missing, lost } =
+    let Adoption { is_known, own, is_missing, lost, standby } =
         context.query(move |core, _| adoption(core, &wanted, &id)).await??;
     let subject = format!("{}:{volume}", node.name);
     let is_used = own.is_some() || !lost.is_empty();
@@ -164,19 +164,21 @@ pub(super) async fn adopt(
     } else if !is_known {
         return Err(Problem::not_found(format!("no such replica has had a volume {volume}; see `shoal volume ls`")));
     }
+    let replacing = standby.as_ref().map_or_else(String::new, |node| format!(", also in the standby on {node}"));
     let restored = own.as_ref().map(|(row, _)| row).filter(|_| as_of_ms.is_some());
     // A record without a home has given its data up before.
     if let Some(row) = restored.or_else(|| lost.iter().find(|row| row.home().is_some())) {
         let event = match as_of_ms {
             Some(_) => format!("a backup was restored as {subject}"),
-            None => format!("the copy {subject} was adopted, and any writes that it lacks were given up"),
+            None => format!("the copy {subject} was adopted, and any writes that it lacks were given up{replacing}"),
         };
         record_loss(context, row, event, as_of_ms).await?;
     }
     let rows = lost.clone();
     let id = node.id.clone();
     let rights = call.rights.clone();
-    let warnings = context.query(move |core, _| excluded_replicas(core, &rows, &id, &rights)).await?;
+    let mut warnings = context.query(move |core, _| excluded_replicas(core, &rows, &id, &rights)).await?;
+    warnings.extend(standby.map(|node| format!("{subject} replaces the standby on {node}")));
     let count = Some(lost.len().max(usize::from(has_changed && request.force)));
     let mut durability = None;
     let now = context.clock.unix_ms();
@@ -242,6 +244,8 @@ struct Adoption {
     is_missing: bool,
     /// The records that change.
     lost: Vec<VolumeHome>,
+    /// The name of the node with a standby copy of the lost data.
+    standby: Option<String>,
 }
 
 fn adoption(core: &Core, request: &request::HomeAdopt, node: &NodeId) -> Result<Adoption, Problem> {
@@ -253,7 +257,13 @@ fn adoption(core: &Core, request: &request::HomeAdopt, node: &NodeId) -> Result<
     let selected: Vec<&VolumeHome> = core.homes().filter(is_selected).collect();
     if let Some(&row) = selected.iter().find(|row| row.home() == Some(node)) {
         let own = Some((row.clone(), core.newest_origin(row)));
-        return Ok(Adoption { is_known: true, own, is_missing: core.is_data_lost(row), lost: Vec::new() });
+        return Ok(Adoption {
+            is_known: true,
+            own,
+            is_missing: core.is_data_lost(row),
+            lost: Vec::new(),
+            standby: None,
+        });
     }
     let is_lost = |row: &&VolumeHome| match request.force {
         true => row.home().is_none() || core.is_data_lost(row),
@@ -273,7 +283,15 @@ fn adoption(core: &Core, request: &request::HomeAdopt, node: &NodeId) -> Result<
             core.name_of(node)
         )));
     }
-    Ok(Adoption { is_known: !selected.is_empty(), own: None, is_missing: false, lost })
+    let standby = lost.iter().find_map(|row| core.remaining_copy(row)).map(|(holder, _)| holder);
+    if let Some(holder) = standby.as_ref().filter(|_| !request.force) {
+        return Err(Problem::conflict(format!(
+            "no replica uses {0}:{volume} yet, because it would replace the standby on {holder}; use that with `shoal \
+             volume promote {volume}`, or give it up with `shoal volume adopt {0}:{volume}`",
+            core.name_of(node)
+        )));
+    }
+    Ok(Adoption { is_known: !selected.is_empty(), own: None, is_missing: false, lost, standby })
 }
 
 /// Records in the replicated table that a volume no longer exists on the given node.

@@ -33,7 +33,7 @@ pub(super) struct Facts {
     pub(super) free_bytes: BTreeMap<NodeId, u64>,
     pub(super) homes: Homes,
     /// The node name and the time of the standby copy of each lost volume, by its name and slot.
-    pub(super) standbys: BTreeMap<(String, u32), (String, Ms)>,
+    pub(super) standbys: BTreeMap<(String, u32), (String, Option<Ms>)>,
     /// The services that have an instance, each with its node.
     pub(super) running: BTreeSet<(String, NodeId)>,
     pub(super) replace: bool,

@@ -30,7 +30,7 @@ pub(super) struct Held {
     /// True if the volume has no living home, or the home lacks the data.
     pub(super) is_lost: bool,
     /// The node name and the time of the standby copy, if the volume is lost.
-    pub(super) standby: Option<(String, Ms)>,
+    pub(super) standby: Option<(String, Option<Ms>)>,
 }
 
 impl Held {
@@ -114,12 +114,18 @@ fn held(core: &Core, row: &VolumeHome, me: &NodeId) -> Held {
 /// Fails if a restore of data from `snapshot_ms` would replace a newer `standby` copy of `volume`.
 pub(in crate::operation) fn check_standby(
     volume: &str,
-    standby: Option<&(String, Ms)>,
+    standby: Option<&(String, Option<Ms>)>,
     snapshot_ms: Ms,
 ) -> Result<(), String> {
-    let Some((node, _)) = standby.filter(|(_, as_of_ms)| *as_of_ms > snapshot_ms) else { return Ok(()) };
-    Err(format!(
-        "the standby of {volume} on {node} is newer than the snapshot, and the restored data would replace it; use \
-         it with `shoal volume promote {volume}`, or give it up with --replace"
-    ))
+    match standby {
+        Some((node, Some(as_of_ms))) if *as_of_ms > snapshot_ms => Err(format!(
+            "the standby of {volume} on {node} is newer than the snapshot, and the restored data would replace it; \
+             use it with `shoal volume promote {volume}`, or give it up with --replace"
+        )),
+        Some((node, None)) => Err(format!(
+            "this node reaches neither {node} nor a majority, so the standby of {volume} there may be newer than the \
+             snapshot; repeat the command when {node} answers, or give that standby up with --replace"
+        )),
+        _ => Ok(()),
+    }
 }

@@ -172,7 +172,7 @@ fn data_that_may_be_newer_than_the_backup_is_named() {
     let mut facts = Facts::on(&["n1", "n2"]).service("db", &["data"], &["n1"], &[]).holding("n2", "data", Found::Data);
     assert_eq!(facts.steps(), ["n1:data s0"]);
     assert_eq!(plan(&facts).warnings, ["n2:data is not used, and may have newer data than the backup"]);
-    facts.standbys.insert(("data".to_owned(), 0), ("n2".to_owned(), 1));
+    facts.standbys.insert(("data".to_owned(), 0), ("n2".to_owned(), Some(1)));
     assert!(facts.steps().is_empty() && plan(&facts).failures[0].text.contains("shoal volume promote data"));
     facts.replace = true;
     assert_eq!(facts.steps(), ["n1:data s0"]);
