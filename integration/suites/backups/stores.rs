@@ -300,7 +300,9 @@ fn a_last_member_keeps_the_last_backup_and_leaves_only_with_a_saved_key() {
     let forget = format!("volume forget --local --from {folder} --key-file {key} {}", last.trim());
     has(&messages(node, &forget, false), "the last backup of db.1");
     node.up(None);
-    has(&messages(node, "mesh leave --yes", true), "your copy of the recovery key");
+    let left = messages(node, "mesh leave --yes", true);
+    has(&left, "your copy of the recovery key");
+    has(&left, "loses all its state (services: 1)");
     has(&messages(node, &forget, true), "1 deleted");
     has(&messages(node, "volume recovery-key", true), "this is its own key");
 }

@@ -223,6 +223,9 @@ fn wait_until_empty(client: &Client, node: &str, progress: &mut Progress) -> Res
         let mut instances = client.call(&request::Instances { node: Some(node.to_owned()), service: None })?;
         instances.retain(|view| !view.instance.phase.ended());
         if instances.is_empty() {
+            if progress.printed.is_some() {
+                eprintln!("{node}: no replica is left");
+            }
             return Ok(());
         }
         let names: Vec<String> = instances.into_iter().map(|view| view.name).collect();

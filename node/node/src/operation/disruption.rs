@@ -258,6 +258,7 @@ impl Plan {
             case.context.query(move |core, _| core.volume_losses(&node, listed, &targets, &compromised)).await?;
         self.effects.extend(losses.into_iter().chain(blobs).chain(backups));
         self.effects.extend(features::last_member(case).await?);
+        self.effects.extend(features::state(case).await?);
         if is_trusted && case.node != case.context.id() {
             self.effects.extend(features::secrets(case, call).await?);
         }

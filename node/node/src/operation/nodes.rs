@@ -49,7 +49,7 @@ fn idle_volumes(node: &NodeView) -> Vec<Effect> {
     let warning = |(volume, _): (&String, &Vec<String>)| {
         let text = format!(
             "volume {volume} stays on {}, because its service is removed or scaled down; to move it, create the \
-             service or scale it up, and repeat the drain",
+             service or scale it up with --detach, and repeat the drain",
             node.name
         );
         Effect::new(EffectKind::Warning, SubjectType::Volume.named(volume), &text)

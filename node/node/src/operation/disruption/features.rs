@@ -6,6 +6,7 @@ use crate::network::addresses::candidates;
 use crate::operation::context::Call;
 use client::Problem;
 use client::view::DepartingNode;
+use p2p::table::Table;
 use scheduler::condition::SubjectType;
 use scheduler::core::Core;
 use scheduler::disruption::{Departure, Effect, EffectKind, PRIOR_ADVICE};
@@ -158,6 +159,28 @@ pub(super) async fn recovery_key(case: &Case<'_>) -> Result<Option<Effect>, Prob
          `shoal volume recovery-key` and repeat the command, or to lose the key, stop the node first",
         case.name
     )))
+}
+
+/// Returns the loss of the mesh's state, if the node is the last member and there is any.
+pub(super) async fn state(case: &Case<'_>) -> Result<Option<Effect>, Problem> {
+    if !case.can_hand_over || case.is_worker || !case.others.is_empty() {
+        return Ok(None);
+    }
+    let context = case.context;
+    let mut counts = vec![("services".to_owned(), context.query(|core, _| core.services().count()).await?)];
+    for kind in FileKind::ALL {
+        counts.push((format!("{kind}s"), context.worker.secrets().list(kind).await?.len()));
+    }
+    counts.push(("keys".to_owned(), context.mesh.rows(Table::KV).await?.iter().filter(|row| !row.deleted).count()));
+    let lost =
+        Vec::from_iter(counts.iter().filter(|(_, count)| *count > 0).map(|(what, count)| format!("{what}: {count}")));
+    let text = format!(
+        "{} is the last member, so the mesh ends and loses all its state ({}){PRIOR_ADVICE}save it: shoal mesh backup \
+         --to FOLDER",
+        case.name,
+        lost.join(", ")
+    );
+    Ok((!lost.is_empty()).then(|| case.effect(EffectKind::Loss, &text)))
 }
 
 /// Warns if only one member remains, while services need a second one for copies of their data.
