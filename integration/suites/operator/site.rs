@@ -127,6 +127,13 @@ impl Site {
         self.files.join("key")
     }
 
+    /// Returns the names of the nodes whose kernel has the floating address.
+    pub(crate) fn address_holders(&self) -> Vec<&str> {
+        let args = ["-oneline", "addr", "show", "to", &self.mesh.on_lan(FLOATING).to_string()];
+        let holders = self.mesh.nodes.iter().filter(|node| !node.host.cmd("ip").args(args).ok().is_empty());
+        holders.map(|node| node.name.as_str()).collect()
+    }
+
     pub(crate) fn begin_step(&self, title: &str) {
         self.journal.borrow_mut().push(String::new());
         self.log(&format!("--- {title}"));

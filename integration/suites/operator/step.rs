@@ -19,9 +19,6 @@ use std::time::{Duration, Instant};
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 /// The time that a step waits for a first failure of a client.
 const OBSERVATION: Duration = Duration::from_secs(4);
-/// The time in which the floating address follows a database that has become ready. Its move resets
-/// the connections, so its client fails once more after `mesh doctor` is already clean.
-const ADDRESS_FOLLOWS: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A command that has not ended.
@@ -242,6 +239,7 @@ impl<'a> Step<'a> {
         if outages.is_empty() {
             return;
         }
+        let holders = self.site.address_holders();
         let requested_at = Instant::now();
         let was_down = Service::ALL.map(|service| (service, self.clients.is_down_after(service, self.began)));
         let reports = Report::of_live_nodes(self.site);
@@ -267,10 +265,12 @@ impl<'a> Step<'a> {
             let is_early =
                 |report: &Report| !report.is_success && requested_at < self.site.booted[report.node] + SILENCE_MAX;
             let Some(report) = wrong.into_iter().find(|report| !is_early(report)) else { continue };
-            let settled = answered + if client.node.is_none() { ADDRESS_FOLLOWS } else { Duration::ZERO };
-            eventually("the clients go on", PATIENCE, || self.clients.have_tried_since(settled).then_some(()));
+            eventually("the clients go on", PATIENCE, || self.clients.have_tried_since(answered).then_some(()));
+            let has_ended = self.clients.outages().get(client).is_none_or(|outage| outage.latest < answered);
+            // A move of the floating address resets connections, and the reports are older than it.
+            // The next round asks again.
             assert!(
-                self.clients.outages().get(client).is_none_or(|outage| outage.latest < settled),
+                has_ended || client.node.is_none() && self.site.address_holders() != holders,
                 "check 3: {client:?} has failed for {:.1?} ({}), but `mesh doctor` succeeds or names no cause that \
                  fits: {report:#?}",
                 outage.latest - outage.first,
