@@ -33,6 +33,8 @@ pub struct Member {
     pub name: String,
     pub site: String,
     pub is_alive: bool,
+    /// A counter that increases each time the node starts.
+    pub epoch: u64,
 }
 
 /// The mesh, as the group uses it.

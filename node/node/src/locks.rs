@@ -141,6 +141,7 @@ impl Host for MeshHost {
             let members = members.into_iter().map(|member| Member {
                 id: NodeId(member.id.0),
                 is_alive: member.is_self || member.liveness != Liveness::Down,
+                epoch: member.epoch,
                 name: member.name,
                 site: member.site,
             });

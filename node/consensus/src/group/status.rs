@@ -82,7 +82,9 @@ impl Group {
             None => is_reporter && !is_majority(&record.voters, is_present),
         };
         if is_leaderless {
-            troubles.push(Trouble::NoMajority(no_leader(record, &members, is_present)));
+            let reports = BTreeMap::from_iter(node.report().await.map(|report| (node.me, report)));
+            let text = rolled_back(record, &members, &reports);
+            troubles.push(Trouble::NoMajority(text.unwrap_or_else(|| no_leader(record, &members, is_present))));
         }
         if let Some(voter) = voter.filter(|voter| voter.leader() == Some(node.me)) {
             let silent = voter.silent_voters(TROUBLE_AFTER);
@@ -196,13 +198,32 @@ fn describe(record: &Record, members: &[Member], reports: &BTreeMap<NodeId, Repo
     } else {
         "bring them back, or if they are lost for good, run `shoal lock recover`"
     };
+    let problem = match rolled_back(record, members, reports) {
+        Some(text) => format!("{text}; run `shoal lock recover`"),
+        None => format!("{}; {remedy}", no_leader(record, members, is_present)),
+    };
     GroupStatus {
         generation: record.group.generation,
         leader: leader.map(|seat| listed(members, [seat.node])),
         voters,
         fence_seconds: best.and_then(|best| best.fence).map(|fence| fence.as_secs()),
-        problem: leader.is_none().then(|| format!("{}; {remedy}", no_leader(record, members, is_present))),
+        problem: leader.is_none().then_some(problem),
     }
+}
+
+/// Names the voters whose logs end before `record`, if they are a majority. A majority has stored
+/// that record, so one of these logs has lost entries.
+fn rolled_back(record: &Record, members: &[Member], reports: &BTreeMap<NodeId, Report>) -> Option<String> {
+    let is_outdated = |seat: Seat| {
+        let log = reports.get(&seat.node).filter(|report| report.seat == Some(seat)).and_then(|report| report.log);
+        log.is_some_and(|(group, end)| group == record.group && end.index < record.version)
+    };
+    let outdated = record.voters.iter().filter(|seat| is_outdated(**seat)).map(|seat| seat.node);
+    let text = format!(
+        "the group for locks has no leader: the log of {} has lost entries, as after a return to an old disk image",
+        listed(members, outdated)
+    );
+    (2 * record.voters.iter().filter(|seat| is_outdated(**seat)).count() > record.voters.len()).then_some(text)
 }
 
 fn no_leader(record: &Record, members: &[Member], is_present: impl Fn(Seat) -> bool) -> String {

@@ -158,6 +158,42 @@ async fn two_voters_that_stop_together_leave_the_third_a_majority() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn dismissed_voters_vote_again_as_soon_as_they_return() {
+    let (world, voters) = formed(3, 3).await;
+    let [staying, rebooted, cut_off] = voters[..] else { unreachable!() };
+    world.isolate(&[cut_off]);
+    assert!(world.group(rebooted).dismiss(&[cut_off, rebooted].map(|node| NodeId(node as u64))).await);
+    world.crash(rebooted);
+    world.start(rebooted).await;
+    world.isolate(&[]);
+    world.voters(staying, 3).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_only_voter_on_an_old_disk_image_asks_for_a_recovery() {
+    let (world, voters) = formed(3, 3).await;
+    let [only, learner, gone] = voters[..] else { unreachable!() };
+    let disk = world.lock().nodes[only].disk.clone();
+    let image = disk.crash(100);
+    disk.set_broken(false);
+    assert!(world.group(only).dismiss(&[NodeId(gone as u64)]).await);
+    world.remove(gone, only);
+    world.crash(gone);
+    put(&world.group(only), "k", 2).await.unwrap();
+    sleep(seconds(5)).await;
+    world.crash(only);
+    world.lock().nodes[only].disk = image;
+    world.start(only).await;
+    sleep(seconds(15)).await;
+    let cause = format!("the log of n{only} has lost entries");
+    assert!(matches!(&world.group(only).troubles().await[..], [Trouble::NoMajority(text)] if text.contains(&cause)));
+    let problem = world.group(learner).status().await.unwrap().problem.unwrap();
+    assert!(problem.contains(&cause) && problem.ends_with("run `shoal lock recover`"), "{problem}");
+    world.group(learner).recover(RecoveryOptions::default()).await.unwrap();
+    assert_eq!(get(&world.group(learner), Linearizable, "k").await, Ok(Some(2)));
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_group_grows_over_sites_and_shrinks_when_voters_leave() {
     let (world, _) = formed(1, 1).await;
     for (site, count) in [("a", 1), ("a", 3), ("a", 3), ("a", 5), ("b", 5)] {

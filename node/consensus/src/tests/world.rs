@@ -274,6 +274,7 @@ impl Host for SimulatedHost {
                 name: format!("n{node}"),
                 site: inner.nodes[*node].site.to_owned(),
                 is_alive: inner.reaches(self.node, *node),
+                epoch: inner.nodes[*node].boots.into(),
             };
             me.admitted.difference(&me.removed).map(member).collect()
         });

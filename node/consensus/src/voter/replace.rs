@@ -18,7 +18,7 @@ use crate::{Member, NodeId};
 const LOST_AFTER: Duration = Duration::from_secs(120);
 /// The silence after which a learner is dropped, and another node gets its chance.
 const LEARNER_LOST_AFTER: Duration = Duration::from_secs(30);
-/// The time for which a node that leaves is not chosen, and the longest such time after a failure.
+/// The longest time for which a node is not chosen after it was dismissed, or has failed to join.
 const EXCLUDE_FOR: Duration = Duration::from_secs(60);
 const ROUND_EVERY: Duration = Duration::from_secs(2);
 /// The pause between the steps of a change.
@@ -30,9 +30,26 @@ const ROUND_WITHIN: Duration = Duration::from_secs(20);
 /// A learner can vote when it lacks no more entries than this.
 const LAG_MAX: u64 = 32;
 
+/// A node that was dismissed, and has not returned since.
+#[derive(Debug)]
+struct Leaving {
+    since: Instant,
+    /// The node's epoch when the leader first planned without it.
+    epoch: Option<u64>,
+    was_down: bool,
+}
+
+impl Leaving {
+    fn has_returned(&mut self, member: &Member) -> bool {
+        self.was_down |= !member.is_alive;
+        let has_restarted = *self.epoch.get_or_insert(member.epoch) < member.epoch;
+        member.is_alive && (self.was_down || has_restarted)
+    }
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Exclusions {
-    leaving: BTreeMap<NodeId, Instant>,
+    leaving: BTreeMap<NodeId, Leaving>,
     /// The time of each node's last failure to join, and the pause until its next chance.
     failed: BTreeMap<NodeId, (Instant, Duration)>,
     /// The time since which this leader has expected answers from each seat.
@@ -53,10 +70,11 @@ impl Exclusions {
 }
 
 impl Voter {
-    /// Plans without `nodes` from now on. Returns true once they have no votes.
+    /// Plans without `nodes` until they return. Returns true once they have no votes.
     pub(super) fn let_leave(&self, nodes: &[NodeId]) -> bool {
-        let now = Instant::now();
-        locked(&self.exclusions).leaving.extend(nodes.iter().map(|node| (*node, now)));
+        let since = Instant::now();
+        let leaving = nodes.iter().map(|node| (*node, Leaving { since, epoch: None, was_down: false }));
+        locked(&self.exclusions).leaving.extend(leaving);
         self.replan.notify_one();
         // The next leader must hear of several nodes too, or it could give them a majority again.
         let needs_successor = nodes.len() > 1 && nodes.contains(&self.seat.node);
@@ -144,7 +162,10 @@ impl Voter {
     fn candidates<'a>(&self, membership: &Membership, members: &'a [Member]) -> Vec<Candidate<'a>> {
         let seats: BTreeSet<_> = membership.nodes().map(|(seat, _)| *seat).collect();
         let mut exclusions = locked(&self.exclusions);
-        exclusions.leaving.retain(|_, since| since.elapsed() < EXCLUDE_FOR);
+        exclusions.leaving.retain(|node, leaving| {
+            let member = members.iter().find(|member| member.id == *node);
+            leaving.since.elapsed() < EXCLUDE_FOR && !member.is_some_and(|member| leaving.has_returned(member))
+        });
         exclusions.failed.retain(|_, (since, pause)| since.elapsed() < *pause + EXCLUDE_FOR);
         exclusions.expected.retain(|seat, _| seats.contains(seat));
         locked(&self.contacts.answers).retain(|seat, _| seats.contains(seat));
@@ -164,10 +185,10 @@ impl Voter {
                 candidates.push(Candidate { id: seat.node, site: "", fitness: Fitness::Voter });
             }
         }
-        // In a rolling restart, the last node to stop needs a dismissed one that has returned.
+        // The last node to stop needs an heir, and a node dismissed earlier may still run.
         if candidates.iter().all(|candidate| exclusions.leaving.contains_key(&candidate.id)) {
-            let last = exclusions.leaving.values().copied().max();
-            exclusions.leaving.retain(|_, since| Some(*since) == last);
+            let last = exclusions.leaving.values().map(|leaving| leaving.since).max();
+            exclusions.leaving.retain(|_, leaving| Some(leaving.since) == last);
         }
         candidates.retain(|candidate| !exclusions.leaving.contains_key(&candidate.id));
         candidates

@@ -118,7 +118,7 @@ impl Diagnosis<'_> {
             Symptom::LocksNoMajority { .. } if self.has_leader_of_locks() => return None,
             Symptom::LocksNoMajority { text } => Condition::new(Kind::LocksNoMajority, mesh, text)
                 .severity(Severity::Critical)
-                .remedy("bring the missing voters back; if they are lost for good: shoal lock recover"),
+                .remedy("bring any missing voters back; if they or their logs are lost for good: shoal lock recover"),
             Symptom::LocksDisk { error, file } => about(node, Kind::LocksDiskFailing, &format!("{name}: {error}"))
                 .remedy(&format!("repair the disk; if {file} is damaged and shoal lock status shows a leader, delete it"))
                 .caused_by(fault),
