@@ -112,7 +112,7 @@ impl Node {
         let is_equal = |table: Table| {
             let class = Class::of(table, false);
             let theirs = sums.iter().find(|(other, _)| *other == class.0).map(|(_, sum)| *sum);
-            theirs.unwrap_or_default() == self.replica.rows().sum(class)
+            self.replica.rows().matches_except_old_tombstones(class, theirs.unwrap_or_default())
         };
         if TABLES.iter().map(|schema| schema.table).filter(matters).all(is_equal) {
             self.caught_up(now, peer);

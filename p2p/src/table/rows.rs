@@ -244,6 +244,19 @@ impl Rows {
         (at, loser.map_or(Merged::Replaced, Merged::Won))
     }
 
+    /// Returns true if `theirs` is the digest of `class`, with or without its oldest tombstones. A
+    /// peer may have collected those already.
+    #[must_use]
+    pub fn matches_except_old_tombstones(&self, class: Class, theirs: Sum) -> bool {
+        let mut sum = self.sum(class);
+        for period in self.tombstones.values() {
+            if sum.count > theirs.count {
+                period.range(class.first()..=class.last()).for_each(|at| sum.sub(self.map[at].print));
+            }
+        }
+        sum == theirs
+    }
+
     fn insert(&mut self, at: Position, packed: &[u8], tombstone: Option<u32>) {
         let print = codec::checksum(packed);
         if let Some(before) = self.map.insert(at, Entry { print, packed: packed.into() }) {

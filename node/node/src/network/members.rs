@@ -245,6 +245,9 @@ pub(super) async fn publish(
 async fn repeat(mesh: &Mesh, mut written: Option<Written>) {
     for _ in 0..OFFER_REPEATS_MAX {
         let Some(Written { row, durability: Durability::Local }) = written else { return };
+        if mesh.members().await.is_ok_and(|members| members.len() == 1) {
+            return;
+        }
         let key = row.key.clone();
         let body = row.body.clone();
         written = mesh.put_if(None, key, body, move |get| get(&row.key).as_ref() == Some(&row)).await.ok();

@@ -76,6 +76,26 @@ fn a_part_of_the_tombstones_that_the_others_have_dropped_is_dropped_too() {
     assert_eq!(collect(&mut lab), [0, 0]);
 }
 
+#[test]
+fn tombstones_that_the_others_have_dropped_do_not_delay_a_start() {
+    let mut lab = Lab::new(&[1, 2]);
+    let now = lab.now;
+    for body in [Some(Body(vec![1])), None] {
+        lab.of(1).put(now, Key::owned(Table::INSTANCE, id(1), "web"), body).unwrap();
+    }
+    let disk = disk_of(lab.of(1));
+    lab.now.unix_ms += 2 * tombstone::SHORT_MS;
+    (0..160).for_each(|_| lab.pass(500, |_, _, _| true));
+    assert_eq!(lab.of(2).replica().rows().tombstones(), 0);
+    restart(&mut lab, 1, disk);
+    let now = lab.now;
+    lab.of(2).handle(now, Input::Disconnected(id(1)));
+    lab.of(1).handle(now, Input::Connected(id(2)));
+    lab.of(2).handle(now, Input::Connected(id(1)));
+    (0..20).for_each(|_| lab.pass(100, |_, _, _| true));
+    assert!(!lab.of(1).is_behind());
+}
+
 /// Writes a row on node 1, which then hears that `peer` has collected the tombstones of today.
 fn meet_horizon(peer: u8, your_epoch: u64) -> (Lab, Key) {
     let mut lab = Lab::new(&[1, 2]);
