@@ -52,7 +52,9 @@ pub fn after_end(policy: &RestartPolicy, last: &InstanceRow) -> Next {
         return Next::Never;
     }
     let forget = if policy.window_ms == 0 { FORGET_AFTER_MS } else { policy.window_ms };
-    let attempt = if last.ran_ms >= forget { 1 } else { last.attempt.saturating_add(1) };
+    // Nobody has measured a run that ended with its host. Only a job never forgets its attempts.
+    let is_unmeasured = last.has_vanished() && last.ran_ms == 0 && forget < Ms::MAX;
+    let attempt = if last.ran_ms >= forget || is_unmeasured { 1 } else { last.attempt.saturating_add(1) };
     if policy.max_attempts != 0 && attempt > policy.max_attempts {
         return Next::Never;
     }
@@ -144,12 +146,21 @@ pub(crate) mod tests {
     }
 
     #[test]
+    fn restarts_of_the_host_use_up_no_attempts_and_lengthen_no_delay() {
+        let policy = RestartPolicy { max_attempts: 3, ..RestartPolicy::default() };
+        let last = InstanceRow { attempt: 3, container: Some("c".to_owned()), ..row("1", "a", Phase::Failed) };
+        assert_eq!(after_end(&policy, &last), Next::After { wait_ms: 1000, attempt: 1 });
+    }
+
+    #[test]
     fn a_long_run_does_not_reset_the_attempts_of_a_task() {
         use service::{Mode, ServiceSpec};
         let mut spec = ServiceSpec { mode: Mode::GlobalJob, ..ServiceSpec::new("job", "a") };
         spec.template.restart.max_attempts = 1;
         let mut last = row("1", "a", Phase::Failed);
         (last.attempt, last.ran_ms) = (1, 3_600_000);
+        assert_eq!(after_end(&spec.restart_policy(), &last), Next::Never);
+        (last.container, last.ran_ms) = (Some("c".to_owned()), 0);
         assert_eq!(after_end(&spec.restart_policy(), &last), Next::Never);
     }
 }

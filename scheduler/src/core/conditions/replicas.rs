@@ -47,7 +47,12 @@ impl Diagnosis<'_> {
         }
         found.extend(self.lost(&replicas));
         found.extend(self.waiting(&replicas));
-        if !found.iter().any(Condition::is_problem) {
+        // An instance that has vanished with its host does not explain the wait for the next one.
+        let is_past = |each: &Condition| {
+            let mut vanished = self.core.instances_of(&known.row.id).filter(|row| row.has_vanished());
+            each.kind == Kind::ReplicaFailing && vanished.any(|row| each.cause.ends_with(&reason(row)))
+        };
+        if !found.iter().any(|each| each.is_problem() && !is_past(each)) {
             found.extend(self.due(&replicas));
         }
         if replicas.serving.is_empty() && !replicas.missing.is_empty() {

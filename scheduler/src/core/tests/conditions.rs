@@ -224,6 +224,17 @@ fn a_failed_move_is_a_problem_only_if_it_has_ended_a_drain() {
 }
 
 #[test]
+fn a_restart_of_the_host_does_not_hide_the_wait_for_the_next_instance() {
+    let mut sim = Sim::serving(spec("a:1", 1));
+    let (n, id) = sim.first_instance();
+    let seen = Observed::Ended { code: None, message: "the host was restarted".to_owned() };
+    sim.at(sim.now, Due::Event(n, Box::new(Event::Container { id, seen })));
+    sim.run(300);
+    let kinds = Vec::from_iter(sim.explanation().iter().map(|each| each.kind));
+    assert!(kinds.contains(&Kind::ReplicaFailing) && kinds.contains(&Kind::ReplicaStarting), "{kinds:?}");
+}
+
+#[test]
 fn an_old_crash_is_no_problem_for_a_node_that_starts() {
     let mut sim = Sim::serving(spec("a:1", 1));
     let (n, id) = sim.first_instance();
