@@ -4,6 +4,7 @@ use super::Case;
 use crate::locks::Consistency;
 use crate::network::addresses::candidates;
 use crate::operation::context::Call;
+use crate::routes::edge::rows::ROUTE_PREFIX;
 use client::Problem;
 use client::view::DepartingNode;
 use p2p::table::Table;
@@ -15,6 +16,21 @@ use std::collections::BTreeSet;
 
 /// Maximum number of names in one effect, whose text has a limit.
 const NAMES_MAX: usize = 10;
+
+/// The objects in the table that can exist without a service, each with the prefix of its rows.
+const STATE: [(&str, Table, &str); 11] = [
+    ("keys", Table::KV, ""),
+    ("routes", Table::ROUTE, ROUTE_PREFIX),
+    ("floating addresses", Table::ADDRESS, ""),
+    ("users", Table::ACCOUNT, "user/"),
+    ("projects", Table::ACCOUNT, "project/"),
+    ("registry entries", Table::REGISTRY, ""),
+    ("mirrors", Table::MIRROR_POLICY, ""),
+    ("rule files", Table::ALERT_RULES, ""),
+    ("panels", Table::PANEL, ""),
+    ("quotas", Table::QUOTA, ""),
+    ("external nodes", Table::EXTERNAL_NODE, ""),
+];
 
 /// The fate of the node's vote in the group for locks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -171,7 +187,12 @@ pub(super) async fn state(case: &Case<'_>) -> Result<Option<Effect>, Problem> {
     for kind in FileKind::ALL {
         counts.push((format!("{kind}s"), context.worker.secrets().list(kind).await?.len()));
     }
-    counts.push(("keys".to_owned(), context.mesh.rows(Table::KV).await?.iter().filter(|row| !row.deleted).count()));
+    for (what, table, prefix) in STATE {
+        counts.push((what.to_owned(), context.mesh.rows_with(table, prefix, false).await?.len()));
+    }
+    // A node that cannot read its copy has none to lose.
+    let consistent = context.locks.read(Consistency::Stale, |state| state.saved_keys().count()).await.unwrap_or(0);
+    counts.push(("consistent keys".to_owned(), consistent));
     let lost =
         Vec::from_iter(counts.iter().filter(|(_, count)| *count > 0).map(|(what, count)| format!("{what}: {count}")));
     let text = format!(
