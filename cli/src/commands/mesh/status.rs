@@ -220,7 +220,13 @@ pub(crate) fn conflicts(client: &Client, output: &Output) -> Result<(), Error> {
     output.print(&["ID", "ROW", "LOSER"], &all, |conflict| {
         let id = text(&conflict["id"]);
         let lost = text(&conflict["lost"]["writer"]);
-        Entry { name: id.clone(), cells: vec![short(&id, output.no_trunc), text(&conflict["key"]), lost], id }
+        // The ids of the conflicts about one row begin alike.
+        let is_shared = all.iter().filter(|other| other["key"] == conflict["key"]).count() > 1;
+        Entry {
+            name: id.clone(),
+            cells: vec![short(&id, output.no_trunc || is_shared), text(&conflict["key"]), lost],
+            id,
+        }
     })
 }
 
@@ -228,11 +234,12 @@ pub(crate) fn conflicts(client: &Client, output: &Output) -> Result<(), Error> {
 pub(crate) fn conflict(client: &Client, one: &OneConflict) -> Result<(), Error> {
     let all: Vec<serde_json::Value> = client.call_as(&request::ConflictList)?;
     let fits = |conflict: &&serde_json::Value| conflict["id"].as_str().is_some_and(|id| id.starts_with(&one.id));
-    let found = all
-        .iter()
-        .find(fits)
-        .ok_or_else(|| Error::new(format!("no conflict {}", one.id)).hint("shoal mesh conflicts ls"))?;
-    print_document(one.output.output, found)
+    let problem = match Vec::from_iter(all.iter().filter(fits))[..] {
+        [found] => return print_document(one.output.output, found),
+        [] => format!("no conflict {}", one.id),
+        _ => format!("several conflicts begin with {}", one.id),
+    };
+    Err(Error::new(problem).hint("shoal mesh conflicts ls"))
 }
 
 /// Resolves a write conflict.
