@@ -5,6 +5,7 @@
 //! overrides that choice: the version from the node that saw more live mesh members wins, so the
 //! larger side of a partition prevails. The module does no I/O.
 
+use service::history::RevisionOutcome;
 use service::{Edit, Ms, NodeId, ServiceRow, TrialStage};
 
 /// Maximum number of entries in `ServiceRow::settled`, which lists the conflicting edits of a
@@ -39,6 +40,17 @@ impl LostVersion {
     pub fn counts(&self, stands: &ServiceRow) -> bool {
         let seen = self.row.as_ref().map_or(0, |row| row.seen_alive);
         self.at_ms != 0 || seen > stands.seen_alive
+    }
+
+    /// Returns false if the service's current version, `stands`, has the spec of the losing one.
+    #[must_use]
+    pub fn differs_from(&self, stands: &ServiceRow) -> bool {
+        self.row.as_ref().is_none_or(|lost| {
+            let mut spec = lost.spec.clone();
+            // The resolution of a conflict may restart the replicas.
+            spec.template.force = stands.spec.template.force;
+            spec != stands.spec
+        })
     }
 
     /// Returns the losing version if its conflict with the current version, `stands`, still has to
@@ -90,7 +102,12 @@ pub fn settle<'a>(
     let (best, row) = open.iter().max_by_key(|(version, row)| (row.seen_alive, row.edit(), &version.id))?;
     // All majorities count alike, because a node that has just been cut off still sees all members.
     let has_majority = usize::try_from(stands.seen_alive).is_ok_and(|seen| seen * 2 > members);
-    let is_stronger = row.seen_alive > stands.seen_alive && !has_majority;
+    // A side that has only failed at an update gains nothing by its edits.
+    let replaced = stands.revisions(RevisionOutcome::Unknown).into_iter().nth_back(1);
+    let has_only_failed = stands.rolled_back
+        && replaced.is_some_and(|revision| revision.outcome == RevisionOutcome::Failed)
+        && row.specs().any(|spec| spec.revision() == stands.spec.revision());
+    let is_stronger = row.seen_alive > stands.seen_alive && (!has_majority || has_only_failed && best.at_ms != 0);
     let (winner, lost) = if is_stronger { (*row, Some(best.id.clone())) } else { (stands, None) };
     let all = || open.iter().map(|(_, row)| *row).chain([stands]);
     // Recreate the replicas only if the conflict may stem from a network partition. Each version
@@ -200,6 +217,19 @@ mod tests {
         let majority = version("majority", 3, 4);
         let settled = settle(&majority, [lost("u", &version("unaware", 2, 5))].iter(), MEMBERS).unwrap();
         assert_eq!((settled.row.spec, settled.lost), (majority.spec, None));
+    }
+
+    #[test]
+    fn the_rollback_of_a_failed_update_does_not_beat_a_change_that_saw_more_members() {
+        let change = |row: &ServiceRow, image| row.updated(ServiceSpec::new("web", image), RevisionOutcome::Healthy, 1);
+        let first = version("first", 1, 4);
+        let operator = ServiceRow { seen_alive: 5, ..change(&first, "operator") };
+        // After a good update on that side, the operator's change would undo a success.
+        for (good, is_restored) in [(change(&first, "second"), false), (first, true)] {
+            let failed = change(&good, "bad");
+            let undone = failed.restored(failed.rollback_target(None).unwrap(), RevisionOutcome::Failed, 2);
+            assert_eq!(settle(&undone, [lost("o", &operator)].iter(), MEMBERS).unwrap().lost.is_some(), is_restored);
+        }
     }
 
     #[test]

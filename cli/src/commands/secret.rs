@@ -161,7 +161,7 @@ fn update(kind: FileKind, client: &Client, update: &Update) -> Result<(), Error>
     labels.extend(label_add.iter().map(|label| pair(label)));
     let body = FileUpdate { labels: Some(labels), data };
     let request = request::SecretUpdate { name: name.clone(), generation: Some(generation), dry_run: *dry_run, body };
-    let baseline = wait.baseline(client)?;
+    let mut baseline = wait.baseline(client)?;
     let change = client.update_file(kind, request)?;
     change.warnings.iter().for_each(|warning| eprintln!("WARNING: {warning}"));
     if !change.failures.is_empty() {
@@ -175,6 +175,7 @@ fn update(kind: FileKind, client: &Client, update: &Update) -> Result<(), Error>
     }
     println!("{name}");
     change.releases.iter().try_for_each(|(stack, release)| follow(client, stack, release, wait))?;
+    baseline.written_ms = change.written_ms;
     wait_for_updates(client, &change.updated_services, &baseline, wait)
 }
 

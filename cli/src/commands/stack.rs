@@ -11,7 +11,7 @@ use crate::commands::connection::HostFlag;
 use crate::commands::service::change::RmFlags;
 use crate::commands::service::list::{print_services, ps_of, warn_of_missing_sources};
 use crate::commands::service::logs;
-use crate::commands::service::wait::{Wait, wait_unless};
+use crate::commands::service::wait::{Wait, wait_for_updates, wait_unless};
 use crate::error::Error;
 use crate::output::format::cell;
 use crate::output::listing::{Entry, Output};
@@ -146,7 +146,7 @@ pub(crate) fn deploy(global: &Global, deploy: &Deploy) -> Result<(), Error> {
     let has_routers = labels.any(|key| key.starts_with("traefik."));
     let names: Vec<String> = stack.services.iter().map(|spec| spec.name.clone()).collect();
     let name = stack.name.clone();
-    let baseline = deploy.wait.baseline(&client)?;
+    let mut baseline = deploy.wait.baseline(&client)?;
     let change = send(&client, stack, &deploy.plan, deploy.dry_run)?;
     if deploy.dry_run {
         return Ok(());
@@ -161,7 +161,22 @@ pub(crate) fn deploy(global: &Global, deploy: &Deploy) -> Result<(), Error> {
     if staged.is_some() {
         return Ok(());
     }
-    wait_unless(&client, &names, &baseline, &deploy.wait, release::failure_check(&client, &name, change.release))
+    wait_unless(
+        &client,
+        &names,
+        &baseline,
+        &deploy.wait,
+        release::failure_check(&client, &name, change.release.clone()),
+    )?;
+    let Some(own) = change.release.filter(|_| deploy.wait.is_on()) else { return Ok(()) };
+    // After a conflict, the services may have converged to the version of another command.
+    baseline.written_ms.extend(change.steps.into_iter().filter_map(|step| Some((step.name, step.written_ms?))));
+    let is_kept = client.call(&request::StackGet { name: name.clone() })?.releases.iter().any(|it| it.id == own.id);
+    if is_kept && !client.call(&request::ServiceList)?.iter().any(|view| baseline.has_lost(view)) {
+        return Ok(());
+    }
+    release::follow(&client, &name, &own, &deploy.wait)?;
+    wait_for_updates(&client, &names, &baseline, &deploy.wait)
 }
 
 /// Asks the node to deploy `stack`, and prints and returns its steps.

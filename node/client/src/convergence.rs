@@ -50,7 +50,6 @@ pub struct Progress {
     /// The service's generation before the command, if that may have started an update.
     generation_before: Option<u64>,
     /// The time of the command's change in ms since 1970, which identifies it among the conflicts.
-    /// If the command does not know it, the first poll of a later generation sets it.
     pub written_ms: Option<u64>,
     /// The revision at the last poll.
     revision: Option<String>,
@@ -76,11 +75,6 @@ impl Progress {
     /// Processes one poll result. Returns the new lines to print and whether to keep waiting.
     pub fn update(&mut self, view: &ServiceView, now: Instant) -> (Vec<String>, Result<Verdict, Stuck>) {
         let mut news = Vec::new();
-        // The resolution of a conflict can have the time of the version that has lost.
-        let is_resolution = view.conflicts.iter().any(|lost| lost.at_ms == view.service.updated_ms);
-        if !is_resolution && self.generation_before.is_some_and(|before| view.service.generation > before) {
-            self.written_ms.get_or_insert(view.service.updated_ms);
-        }
         let is_replaced = self.revision.replace(view.revision.clone()).is_some_and(|last| last != view.revision);
         if is_replaced && !view.service.rolled_back {
             news.push(
@@ -201,7 +195,8 @@ impl Progress {
         } else if lasts_for(&mut self.converged_since, steady(view)) {
             // Report success only after the service has stayed in its desired state for a while,
             // because a crash-looping instance looks healthy briefly after each start.
-            let Some(lost) = view.conflicts.iter().find(|it| Some(it.at_ms) == self.written_ms) else {
+            let Some(lost) = view.conflicts.iter().find(|it| Some(it.at_ms) == self.written_ms && !it.is_in_effect)
+            else {
                 return Ok(Verdict::Done);
             };
             return Err(Stuck {
@@ -426,33 +421,16 @@ mod tests {
     }
 
     #[test]
-    fn a_change_that_loses_its_conflict_fails() {
-        let verdict = |lost_ms: u64| {
-            let mut progress = Progress::of_change("web", Some(1));
-            let begun = Instant::now();
-            let mut view = view(2, Some("completed"), json!([]));
-            view.service.updated_ms = 10;
-            assert_eq!(progress.update(&view, begun).1.unwrap(), Verdict::Wait);
-            view.service.updated_ms = 20;
-            let lost = json!({"id": "c1", "writer": "n3", "at_ms": lost_ms, "seen_alive": 1});
-            view.conflicts.push(serde_json::from_value(lost).unwrap());
-            progress.update(&view, begun + STEADY_UNCHECKED).1
-        };
-        assert!(verdict(10).unwrap_err().hint.ends_with("conflicts show c1"));
-        assert_eq!(verdict(9).unwrap(), Verdict::Done);
-    }
-
-    #[test]
-    fn a_conflict_that_is_resolved_before_the_first_poll_fails_only_its_loser() {
-        let mut resolved = view(2, Some("completed"), json!([]));
-        resolved.service.updated_ms = 20;
-        let lost = json!({"id": "c1", "writer": "n3", "at_ms": 20, "seen_alive": 3});
-        resolved.conflicts.push(serde_json::from_value(lost).unwrap());
-        for (written_ms, succeeds) in [(None, true), (Some(10), true), (Some(20), false)] {
-            let mut progress = Progress { written_ms, ..Progress::of_change("web", Some(1)) };
+    fn a_conflict_fails_only_the_change_that_has_lost_it_and_is_not_in_effect() {
+        for (written_ms, is_in_effect, succeeds) in [(10, false, true), (20, true, true), (20, false, false)] {
+            let mut resolved = view(2, Some("completed"), json!([]));
+            let lost = json!({"id": "c1", "writer": "n3", "at_ms": 20, "seen_alive": 3, "is_in_effect": is_in_effect});
+            resolved.conflicts.push(serde_json::from_value(lost).unwrap());
+            let mut progress = Progress { written_ms: Some(written_ms), ..Progress::of_change("web", Some(1)) };
             let begun = Instant::now();
             let _ = progress.update(&resolved, begun);
-            assert_eq!(progress.update(&resolved, begun + STEADY_UNCHECKED).1.is_ok(), succeeds);
+            let hint = progress.update(&resolved, begun + STEADY_UNCHECKED).1.err().map(|stuck| stuck.hint);
+            assert_eq!(hint.as_deref(), (!succeeds).then_some("to compare them, run: shoal mesh conflicts show c1"));
         }
     }
 

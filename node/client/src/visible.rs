@@ -231,10 +231,11 @@ impl Visible for view::FileView {
 
 impl Visible for view::FileChange {
     fn restrict(&mut self, rights: &Rights) -> bool {
-        let Self { file, changed: _, updated_services, releases, failures, warnings, durability: _ } = self;
+        let Self { file, changed: _, updated_services, written_ms, releases, failures, warnings, durability: _ } = self;
         releases.retain(|stack, _| rights.sees(stack));
         hide_all(releases.values_mut().map(|release| &mut release.message), rights);
         updated_services.retain(|name| rights.sees(name));
+        written_ms.retain(|name, _| rights.sees(name));
         hide_all(failures.iter_mut().chain(warnings), rights);
         file.restrict(rights)
     }

@@ -64,6 +64,12 @@ impl Core {
         of_it.filter(move |version| stands.is_none_or(|row| version.counts(row)))
     }
 
+    /// Returns true while the winner of a conflict between edits of a service is not written.
+    #[must_use]
+    pub fn has_open_conflicts(&self) -> bool {
+        self.conflicts.open.keys().any(|name| self.services.contains_key(name))
+    }
+
     /// Returns the versions of all services, also of removed ones, that lost an edit conflict.
     pub fn lost_versions(&self) -> impl Iterator<Item = &LostVersion> {
         self.conflicts.lost.values()

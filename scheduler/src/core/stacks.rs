@@ -67,14 +67,8 @@ impl Core {
     pub fn has_lost_step(&self, row: &StackRow, name: &str) -> bool {
         let generation = row.steps.get(name).and_then(|step| step.generation);
         let Some((current, _)) = self.service(name) else { return false };
-        let mut own =
-            self.conflicts(name).filter(|lost| lost.writer == row.driver).filter_map(|lost| lost.row.as_ref());
-        own.any(|lost| {
-            let mut spec = lost.spec.clone();
-            // The resolution of a conflict may restart the replicas.
-            spec.template.force = current.spec.template.force;
-            Some(lost.generation) == generation && spec != current.spec
-        })
+        let mut own = self.conflicts(name).filter(|lost| lost.writer == row.driver && lost.differs_from(current));
+        own.any(|lost| lost.row.as_ref().is_some_and(|lost| Some(lost.generation) == generation))
     }
 
     /// Returns a service that was rolled back after its step in the running release of `stack`.

@@ -351,7 +351,7 @@ pub(crate) fn scale(client: &Client, scale: &Scale) -> Result<(), Error> {
 
 /// Replaces all instances of the services, following each service's update policy.
 pub(crate) fn restart(client: &Client, restart: &Restart) -> Result<(), Error> {
-    let baseline = restart.wait.baseline(client)?;
+    let mut baseline = restart.wait.baseline(client)?;
     let mut names = Vec::new();
     for name in &restart.services {
         let view = client.change_service::<Error>(name, restart.dry_run, None, &|spec| {
@@ -359,6 +359,7 @@ pub(crate) fn restart(client: &Client, restart: &Restart) -> Result<(), Error> {
             Ok(())
         })?;
         warn(&view);
+        baseline.add(&view);
         println!("{}{}", if restart.dry_run { "would restart " } else { "" }, view.service.spec.name);
         names.push(view.service.spec.name);
     }

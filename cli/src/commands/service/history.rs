@@ -1,7 +1,7 @@
 //! `shoal service history|rollback`.
 
 use super::list::warn;
-use super::wait::{Wait, wait_for};
+use super::wait::{Baseline, Wait, wait_for_updates};
 use crate::error::Error;
 use crate::output::ago;
 use crate::output::listing::{Entry, Form, Output, print_document, shown_image};
@@ -76,5 +76,7 @@ pub(super) fn roll_back(
         return Ok(());
     }
     println!("{}", spec.name);
-    wait_for(client, std::slice::from_ref(&spec.name), wait)
+    let mut baseline = Baseline::default();
+    baseline.written_ms.extend(view.written_ms().map(|time| (spec.name.clone(), time)));
+    wait_for_updates(client, std::slice::from_ref(&spec.name), &baseline, wait)
 }

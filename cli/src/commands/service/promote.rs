@@ -72,9 +72,10 @@ pub(crate) struct Promotions {
 /// Runs `shoal service promote`.
 pub(crate) fn run(client: &Client, promote: &Promote) -> Result<(), Error> {
     let Promote { service, wait, dry_run } = promote;
-    let baseline = wait.baseline(client)?;
+    let mut baseline = wait.baseline(client)?;
     let view = client.call(&request::ServicePromote { name: service.clone(), dry_run: *dry_run })?;
     warn(&view);
+    baseline.add(&view);
     let name = view.service.spec.name;
     println!("{name}");
     if *dry_run { Ok(()) } else { wait_for_updates(client, &[name], &baseline, wait) }

@@ -65,17 +65,21 @@ pub(crate) struct WaitFor {
 pub(crate) struct Baseline {
     /// The generations of the services before the command.
     generations: BTreeMap<String, u64>,
-    /// The times of the writes that the command knows, in ms since 1970.
-    written_ms: BTreeMap<String, u64>,
+    /// The times of the command's writes, in ms since 1970.
+    pub(crate) written_ms: BTreeMap<String, u64>,
 }
 
 impl Baseline {
     /// Adds the answer to the command's change of a service.
-    pub(crate) fn add(&mut self, ServiceView { service, durability, .. }: &ServiceView) {
-        self.generations.entry(service.spec.name.clone()).or_insert(service.generation);
-        if durability.as_deref().is_some_and(|durability| durability != "unchanged") {
-            self.written_ms.insert(service.spec.name.clone(), service.updated_ms);
-        }
+    pub(crate) fn add(&mut self, view: &ServiceView) {
+        let name = &view.service.spec.name;
+        self.generations.entry(name.clone()).or_insert(view.service.generation);
+        self.written_ms.extend(view.written_ms().map(|time| (name.clone(), time)));
+    }
+
+    /// Returns true if the command's change of the service has lost a conflict.
+    pub(crate) fn has_lost(&self, view: &ServiceView) -> bool {
+        view.conflicts.iter().any(|lost| self.written_ms.get(&view.service.spec.name) == Some(&lost.at_ms))
     }
 }
 

@@ -3,6 +3,7 @@
 use super::{SLOW, deploy, history};
 use crate::mesh::rig::{IMAGE, Mesh, Node};
 use integration::{Scratch, eventually};
+use std::time::Duration;
 
 /// Three nodes with the stack `shop`, whose second release waits for its migration.
 struct Releasing {
@@ -105,4 +106,132 @@ fn a_deploy_on_the_smaller_side_outlasts_an_automatic_rollback_on_the_larger() {
     releasing.finish_migration("1:succeeded 2:failed 3:succeeded");
     deploy(releasing.lone(), &releasing.file(2, "three"), &[]).ok();
     releasing.heal("1:succeeded 2:replaced 3:succeeded 4:succeeded", "three");
+}
+
+/// Cuts n3 off, and waits until both sides have noticed that.
+fn cut(mesh: &Mesh) {
+    mesh.lan.cable(mesh.nodes[2].plug, false);
+    for (node, down) in [(&mesh.nodes[0], 1), (&mesh.nodes[2], 2)] {
+        eventually("the node sees the cut", SLOW, || (node.json(&["mesh", "status"])["down"] == down).then_some(()));
+    }
+}
+
+#[test]
+fn of_two_deploys_that_meet_before_their_ends_one_succeeds() {
+    let mesh = Mesh::new();
+    mesh.nodes.iter().for_each(Node::load_image);
+    let releasing = Releasing { mesh, state: Scratch::new("release") };
+    let Releasing { mesh, state } = &releasing;
+    let lone = releasing.lone();
+    let file = |schema: u32, version: &str| {
+        format!(
+            r#"
+services:
+  web:
+    image: {IMAGE}
+    command: [probe, serve, "8000"]
+    environment: {{VERSION: {version}}}
+    ports: ["8086:8000"]
+    stop_grace_period: 0s
+    deploy: {{update_config: {{monitor: 100ms}}}}
+  check:
+    image: {IMAGE}
+    command: [sh, -c, "while [ -e /state/hold ]; do sleep 0.1; done; echo {schema}"]
+    volumes: ["{}:/state:ro"]
+    depends_on: [web]
+    deploy: {{mode: replicated-job}}
+"#,
+            state.path().display()
+        )
+    };
+    deploy(&mesh.nodes[0], &file(1, "one"), &[]).ok();
+    std::fs::write(state.join("hold"), "").expect("the scratch folder is writable");
+    cut(mesh);
+    // The table keeps the release with more edits, and the service of the larger side.
+    for (node, version) in [(&mesh.nodes[0], "near"), (lone, "early"), (lone, "far")] {
+        deploy(node, &file(2, version), &["--detach"]).ok();
+        eventually("the release waits for its job", SLOW, || {
+            let has = |name: &str, text: &str| {
+                node.json(&["service", "inspect", name])[0]["service"]["spec"].to_string().contains(text)
+            };
+            (has("shop_web", version) && has("shop_check", "echo 2")).then_some(())
+        });
+    }
+    mesh.lan.cable(lone.plug, true);
+    eventually("the conflict about web is settled", SLOW, || {
+        lone.json(&["service", "inspect", "shop_web"])[0]["service"].get("settled").map(drop)
+    });
+    std::fs::remove_file(state.join("hold")).expect("the scratch folder is writable");
+    let ended = eventually("the release ends", SLOW, || Some(history(lone)).filter(|text| !text.ends_with("running")));
+    assert_eq!(ended, "1:succeeded 2:replaced 3:succeeded");
+    releasing.heal(&ended, "far");
+}
+
+#[test]
+fn services_end_with_the_current_value_after_a_rotation_on_both_sides() {
+    let mesh = Mesh::new();
+    mesh.nodes.iter().for_each(Node::load_image);
+    let [first, _, lone] = &mesh.nodes[..] else { panic!("three nodes") };
+    let _ = first.shoal(["secret", "create", "key", "-"]).input("one").ok();
+    let create = ["service", "create", "--name", "web", "--secret", "key", "--stop-grace-period", "0s"];
+    let _ = first.shoal(create).args([IMAGE, "sleep", "1000"]).deadline(SLOW).ok();
+    let api = format!("{{image: '{IMAGE}', command: [sleep, '1000'], secrets: [key], stop_grace_period: 0s}}");
+    deploy(first, &format!("services: {{api: {api}}}\nsecrets: {{key: {{external: true}}}}"), &[]).ok();
+    cut(&mesh);
+    // The record with more edits wins, although the other one is later.
+    for (node, value) in [(lone, "early"), (lone, "far"), (first, "near")] {
+        let _ = node.shoal(["secret", "update", "--detach", "key", "-"]).input(value).ok();
+    }
+    mesh.lan.cable(lone.plug, true);
+    mesh.all_alive();
+    let version = lone.json(&["secret", "inspect", "key"])[0]["version"].to_string();
+    for name in ["web", "shop_api"] {
+        eventually("the service has the current value after its conflict is settled", Duration::from_secs(25), || {
+            let service = &first.json(&["service", "inspect", name])[0]["service"];
+            let is_current = service.get("settled").is_some() && service["spec"].to_string().contains(&version);
+            let value = first.shoal(["service", "exec", name, "cat", "/run/secrets/key"]).run().stdout;
+            (is_current && value == "far").then_some(())
+        });
+    }
+    super::assert_says(&first.shoal(["mesh", "conflicts", "show", "0"]).run().expect_failure(), "several conflicts");
+}
+
+#[test]
+fn of_two_deploys_without_stages_only_the_one_in_effect_exits_with_zero() {
+    let mesh = Mesh::new();
+    mesh.nodes.iter().for_each(Node::load_image);
+    let [first, _, lone] = &mesh.nodes[..] else { panic!("three nodes") };
+    let state = Scratch::new("release");
+    let file = |version: &str| {
+        format!(
+            r#"
+services:
+  web:
+    image: {IMAGE}
+    command: [sleep, "1000"]
+    environment: {{VERSION: {version}}}
+    volumes: ["{}:/state:ro"]
+    stop_grace_period: 0s
+    healthcheck: {{test: "test ! -e /state/hold -o {version} = one", interval: 200ms, retries: 10000}}
+"#,
+            state.path().display()
+        )
+    };
+    let service = |node: &Node| node.json(&["service", "inspect", "shop_web"])[0]["service"].clone();
+    let has = |node: &Node, version: &str| service(node)["spec"].to_string().contains(&format!("VERSION={version}"));
+    deploy(first, &file("one"), &[]).ok();
+    std::fs::write(state.join("hold"), "").expect("the scratch folder is writable");
+    cut(&mesh);
+    let commands = [(first, "near"), (lone, "far")].map(|(node, version)| {
+        let command = deploy(node, &file(version), &[]);
+        let thread = std::thread::spawn(move || command.run());
+        eventually("the side has its version", SLOW, || has(node, version).then_some(()));
+        (version, thread)
+    });
+    mesh.lan.cable(lone.plug, true);
+    eventually("the conflict about web is settled", SLOW, || service(lone).get("settled").map(drop));
+    std::fs::remove_file(state.join("hold")).expect("the scratch folder is writable");
+    for (version, outcome) in commands.map(|(version, thread)| (version, thread.join().expect("the deploy ends"))) {
+        assert_eq!(outcome.status.success(), has(first, version), "{version}: {}", outcome.stderr);
+    }
 }

@@ -7,8 +7,8 @@ use super::{FileVersion, ReleaseState, StackRelease, StackRow};
 
 impl StackRow {
     /// Returns the row that replaces this one, which the table has preferred to `lost`. The flag is
-    /// true if the version that gives way has rolled services back, so that the current release
-    /// must be applied again.
+    /// true if the version that gives way has rolled services back, or has changed them in a deploy
+    /// that has not succeeded. The current release must then be applied again.
     #[must_use]
     pub fn merged(&self, lost: &Self) -> (Self, bool) {
         let Some(shared) = self.last_shared(lost) else { return (self.clone(), false) };
@@ -19,7 +19,12 @@ impl StackRow {
                 release.clone_from(twin);
             }
         }
-        let was_undone = loser.undoing().is_some_and(|undoing| undoing.number > shared)
+        let is_new = |release: &StackRelease| release.number > shared && release.is_command();
+        let has_interfered = row.command().is_some_and(is_new)
+            && is_new(&loser.current)
+            && loser.steps.values().any(|step| step.was_taken)
+            && !loser.releases().any(|release| is_new(release) && has_succeeded(release));
+        let was_undone = (has_interfered || loser.undoing().is_some_and(|undoing| undoing.number > shared))
             && row.undoing().is_none()
             && row.current.state != ReleaseState::Failed;
         if was_undone && row.is_running() {
@@ -102,6 +107,19 @@ mod tests {
         let later = row(&[("a", ReleaseState::Replaced), ("b", Running)]);
         assert_eq!(row(&[("a", Running)]).merged(&later), (later.clone(), false));
         assert_eq!(row(&[("a", Succeeded)]).merged(&later).0, row(&[("a", Succeeded), ("b", Running)]));
+    }
+
+    #[test]
+    fn the_winner_of_two_unfinished_deploys_takes_its_steps_again() {
+        let step = crate::stack::ReleaseStep { generation: Some(2), was_taken: true, ..Default::default() };
+        let [one, other] = ["b", "c"].map(|id| StackRow {
+            steps: [("web".to_owned(), step.clone())].into(),
+            ..row(&[("a", Succeeded), (id, Running)])
+        });
+        let (merged, is_repeated) = one.merged(&other);
+        assert!(is_repeated && merged.current == one.current && merged.has_steps_left());
+        assert!(one.merged(&row(&[("a", Succeeded), ("c", Succeeded)])).1);
+        assert!(!one.merged(&row(&[("a", Succeeded), ("c", Running)])).1);
     }
 
     #[test]

@@ -44,6 +44,10 @@ pub struct FileChange {
     /// The services outside stacks whose rolling update to the current version has started. A dry
     /// run also lists the services of stacks.
     pub updated_services: Vec<String>,
+    /// The time of each of these updates in ms since 1970, by the name of the service. It
+    /// identifies the update among the service's conflicts.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub written_ms: BTreeMap<String, u64>,
     /// The release that updates the services of each stack, by the name of the stack.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub releases: BTreeMap<String, StackRelease>,

@@ -91,6 +91,11 @@ pub struct ServiceView {
 }
 
 impl ServiceView {
+    /// Returns the time of the write that this view answers, in ms since 1970, if there was one.
+    pub fn written_ms(&self) -> Option<u64> {
+        self.durability.as_deref().filter(|durability| *durability != "unchanged").map(|_| self.service.updated_ms)
+    }
+
     /// Returns true if the service is in its desired state: every replica is up to date and ready
     /// (or has run to completion), and no surplus instance is still serving.
     #[must_use]
@@ -151,6 +156,9 @@ pub struct ServiceConflict {
     /// Number of mesh members that the writing node considered alive at the time, or 0 if unknown.
     /// A low number suggests that the node was cut off by a network partition.
     pub seen_alive: u32,
+    /// True if the service has the spec of the overwritten update anyway.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_in_effect: bool,
     /// The image that the overwritten update specified. Absent if that update removed the service.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub image: Option<String>,

@@ -112,6 +112,10 @@ pub struct StackStep {
     /// The services that this service waits for.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub after: Dependencies,
+    /// The time of the service's change in ms since 1970, if the request has written one. It
+    /// identifies the change among the service's conflicts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub written_ms: Option<u64>,
 }
 
 /// The action of one step of a plan.
@@ -163,7 +167,7 @@ impl StackDefinition {
 impl StackStep {
     /// Returns the step of a service that waits for no other.
     pub fn new(action: StackAction, name: String) -> Self {
-        Self { action, kind: None, is_network: false, name, after: Dependencies::new() }
+        Self { action, kind: None, is_network: false, name, after: Dependencies::new(), written_ms: None }
     }
 
     /// Returns the name of a service, or the kind and name of another object.

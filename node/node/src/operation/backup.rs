@@ -63,7 +63,10 @@ pub(super) struct Selection {
 pub(super) struct SecretVersions {
     /// The versions that were current in the backup, whether or not the restore writes them.
     saved: BTreeSet<String>,
-    /// Those of them that a stack knows, and that no rotation is giving to its services.
+    /// The stacks whose release was running, each with a version that it was giving to services.
+    pending: BTreeSet<(String, String)>,
+    /// The saved versions that came from a deploy or whose rotation was rolled back. A service
+    /// that lacks one is not meant to have it.
     settled: BTreeSet<String>,
     /// The values that services get in place of the saved ones.
     rotated: Vec<FileVersion>,
@@ -74,13 +77,16 @@ impl SecretVersions {
         let of_table = |table: Table| rows.iter().filter(move |row| row.key.table == table);
         let saved: BTreeSet<String> = of_table(Table::SECRET).filter_map(Record::parse).map(|it| it.version).collect();
         let stacks: Vec<StackRow> = of_table(Table::STACK).filter_map(|row| row.body.parse().ok()).collect();
-        // A service that lacks the value of a rotation has yet to get it.
+        let mut pending = BTreeSet::new();
+        for row in stacks.iter().filter(|row| row.is_running()) {
+            pending.extend(row.rotated_since(row.current.number).map(|file| (row.name.clone(), file.version.clone())));
+        }
         let is_settled = |version: &&String| {
             stacks
                 .iter()
                 .any(|row| row.names_version(version) && row.rotations.iter().all(|it| it.file.version != **version))
         };
-        Self { settled: saved.iter().filter(is_settled).cloned().collect(), saved, rotated: Vec::new() }
+        Self { settled: saved.iter().filter(is_settled).cloned().collect(), saved, pending, rotated: Vec::new() }
     }
 }
 
@@ -334,7 +340,7 @@ pub(super) async fn write_rows(
     call: &Call,
     mut rows: Vec<Row>,
     consistent_keys: Vec<locks::Command>,
-    SecretVersions { saved: versions, rotated, .. }: &SecretVersions,
+    versions: &SecretVersions,
     dry_run: bool,
 ) -> Result<Restored, Problem> {
     // A service that still exists gets its saved spec as an update. Writing the saved rows
@@ -397,8 +403,8 @@ pub(super) async fn write_rows(
     if !dry_run {
         for (stack, names) in by_stack(&changed) {
             // A history from the backup describes its services, unless they have got other values.
-            if !with_history.contains(&stack) || !rotated.is_empty() {
-                warnings.extend(stacks::record_restore(context, &stack, &names, rotated).await);
+            if !with_history.contains(&stack) || !versions.rotated.is_empty() {
+                warnings.extend(stacks::record_restore(context, &stack, &names, &versions.rotated).await);
             }
         }
         warnings.extend(Box::pin(follow_secrets(context, call, &changed, versions)).await?);
@@ -408,22 +414,26 @@ pub(super) async fn write_rows(
 }
 
 /// Gives the restored services the current value of each secret that they lack, as after a rotation
-/// at the same moment. A service that lacked one of the `saved` versions in the backup gets
-/// only a warning, because it may not work with that value.
+/// at the same moment. A service that lacked a value in the backup gets only a warning, because it
+/// may not work with that value, unless a release was about to give it that value.
 async fn follow_secrets(
     context: &Arc<Context>,
     call: &Call,
     specs: &[ServiceSpec],
-    saved: &BTreeSet<String>,
+    versions: &SecretVersions,
 ) -> Result<Vec<String>, Problem> {
     let mut warnings = Vec::new();
     for record in context.worker.secrets().list(FileKind::Secret).await? {
         let file = record.state(FileKind::Secret).file;
         let name = &file.name;
-        let lacking = Vec::from_iter(specs.iter().filter(|spec| !spec.runs_once() && file.is_lacking_in(spec)));
-        if !lacking.is_empty() && !saved.contains(&file.version) {
-            warnings.extend(stacks::update_restored(context, call, &file, &lacking).await?);
-            continue;
+        let is_due = |spec: &&ServiceSpec| {
+            let is_pending = |stack: &str| versions.pending.contains(&(stack.to_owned(), file.version.clone()));
+            !versions.saved.contains(&file.version) || spec.stack().is_some_and(is_pending)
+        };
+        let lacking = specs.iter().filter(|spec| !spec.runs_once() && file.is_lacking_in(spec));
+        let (due, lacking): (Vec<_>, Vec<_>) = lacking.partition(is_due);
+        if !due.is_empty() {
+            warnings.extend(stacks::update_only(context, call, &file, &due).await?);
         }
         for spec in lacking {
             warnings.push(format!(

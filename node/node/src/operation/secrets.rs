@@ -200,6 +200,7 @@ fn change(file: FileView, changed: bool, durability: Option<String>) -> FileChan
         file,
         changed,
         updated_services: Vec::new(),
+        written_ms: BTreeMap::new(),
         releases: BTreeMap::new(),
         failures: Vec::new(),
         warnings: Vec::new(),

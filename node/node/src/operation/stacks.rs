@@ -22,7 +22,7 @@ mod undo;
 mod upload;
 
 pub(super) use direct::record_restore;
-pub(super) use rotation::update_restored;
+pub(super) use rotation::update_only;
 
 use super::context::{Call, Context, Operation};
 use super::services::{ServiceWrite as _, removal};

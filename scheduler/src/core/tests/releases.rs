@@ -396,3 +396,25 @@ fn a_full_node_counts_a_successor_and_its_predecessor_once() {
     }
     assert!(has_overlapped && sim.count("a:2") == 1);
 }
+
+#[test]
+fn a_release_fails_if_its_change_has_lost_a_conflict_with_a_different_one() {
+    for (image, writer, has_failed) in [("a:2", 0, true), ("a:1", 0, false), ("a:2", 1, false)] {
+        let mut sim = Sim::new(2, 1);
+        sim.put_service(service::ServiceSpec::new("web", "a:1"), 1, None);
+        sim.run(15_000);
+        let mut row = Box::new(sim.cores[0].as_ref().unwrap().service("web").unwrap().0.clone());
+        row.spec.template.container.image = image.to_owned();
+        let service = "web".to_owned();
+        let lost =
+            crate::conflict::LostVersion { id: "c".into(), service, row: Some(row), writer: id(writer), at_ms: 1 };
+        sim.broadcast(|_| Event::Conflict(Box::new(lost.clone())));
+        sim.run(15_000);
+        let stack = serde_json::json!({
+            "v": 1, "name": "shop", "current": service::stack::StackRelease::default(), "driver": id(0),
+            "steps": {"web": {"generation": 1}},
+        });
+        let standings = sim.cores[0].as_ref().unwrap().standings(&serde_json::from_value(stack).unwrap(), sim.now);
+        assert_eq!(standings["web"].stage == crate::release::Stage::Failed, has_failed, "{image} of {writer}");
+    }
+}

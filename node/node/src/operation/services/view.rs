@@ -107,17 +107,18 @@ pub(super) fn view(core: &Core, row: &ServiceRow, service: &Service, now: Ms) ->
         conditions: core.service_conditions(&row.spec.name, now),
         virtual_addresses: Vec::new(),
         backups: Vec::new(),
-        conflicts: core.conflicts(&row.spec.name).map(|version| conflict(core, version)).collect(),
+        conflicts: core.conflicts(&row.spec.name).map(|version| conflict(core, version, row)).collect(),
     }
 }
 
-fn conflict(core: &Core, version: &LostVersion) -> ServiceConflict {
+fn conflict(core: &Core, version: &LostVersion, stands: &ServiceRow) -> ServiceConflict {
     let writer = core.nodes().find(|node| node.id == version.writer);
     ServiceConflict {
         id: version.id.clone(),
         writer: writer.map_or_else(|| version.writer.to_string(), |node| node.name().to_owned()),
         at_ms: version.row.as_ref().map_or(version.at_ms, |row| row.updated_ms),
         seen_alive: version.row.as_ref().map_or(0, |row| row.seen_alive),
+        is_in_effect: !version.differs_from(stands),
         image: version.row.as_ref().map(|row| row.spec.template.container.image.clone()),
     }
 }

@@ -28,6 +28,8 @@ use tracing::{debug, info, warn};
 
 /// The interval at which a running release is examined.
 const ROUND_EVERY: Duration = Duration::from_millis(250);
+/// The interval at which the services are compared with a secret or config that has a conflict.
+const REPEAT_EVERY: Duration = Duration::from_secs(3);
 /// Maximum number of attempts to change a service that others change at the same time.
 const ATTEMPTS_MAX: usize = 3;
 const RETRY_AFTER: Duration = Duration::from_millis(100);
@@ -45,6 +47,8 @@ pub(in crate::operation) async fn run(context: Arc<Context>) {
     let is_stack = |id: &String| !id.contains('/');
     let mut rounds = tokio::time::interval(ROUND_EVERY);
     rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut repetitions = tokio::time::interval(REPEAT_EVERY);
+    repetitions.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut active = BTreeSet::new();
     loop {
         let Ok(mut changes) = context.mesh.watch(Table::STACK).await else { return };
@@ -53,6 +57,8 @@ pub(in crate::operation) async fn run(context: Arc<Context>) {
         let Ok(mut conflicts) = context.mesh.watch(Table::CONFLICT).await else { return };
         let Ok(rows) = context.mesh.rows(Table::CONFLICT).await else { return };
         active.extend(rows.iter().filter_map(merge::stack_of));
+        let mut lost = merge::LostRecords::default();
+        rows.iter().for_each(|row| lost.update(row));
         loop {
             tokio::select! {
                 change = changes.recv() => match change {
@@ -61,10 +67,14 @@ pub(in crate::operation) async fn run(context: Arc<Context>) {
                     Some(Change::Lagged) | None => break,
                 },
                 change = conflicts.recv() => match change {
-                    Some(Change::Row(row)) => active.extend(merge::stack_of(&row)),
+                    Some(Change::Row(row)) => {
+                        active.extend(merge::stack_of(&row));
+                        lost.update(&row);
+                    }
                     Some(Change::Gone(_)) => {}
                     Some(Change::Lagged) | None => break,
                 },
+                _ = repetitions.tick(), if !lost.is_empty() => lost.repeat_rotations(&context).await,
                 _ = rounds.tick(), if !active.is_empty() => {
                     for stack in std::mem::take(&mut active) {
                         if round(&context, &stack).await {
@@ -263,19 +273,20 @@ async fn apply_all(
         let name = spec.name.clone();
         left.remove(&name);
         check_current(context, stored).await?;
-        let Outcome { action, generation, warnings } = match Box::pin(settle(context, call, &stored.row, spec)).await {
-            Ok(outcome) => outcome,
-            Err(problem) if problem.kind == ProblemKind::Unavailable => return Err(problem),
-            Err(problem) if stored.row.current.origin == ReleaseOrigin::Rotation => {
-                driver.refuse(name, problem.detail);
-                continue;
-            }
-            Err(problem) => {
-                fail(context, &mut stored.row, Some(name.clone()), &problem.detail).await?;
-                stored.save(context).await?;
-                return Err(Problem { detail: format!("{name}: {problem}"), ..problem });
-            }
-        };
+        let Outcome { action, generation, written_ms, warnings } =
+            match Box::pin(settle(context, call, &stored.row, spec)).await {
+                Ok(outcome) => outcome,
+                Err(problem) if problem.kind == ProblemKind::Unavailable => return Err(problem),
+                Err(problem) if stored.row.current.origin == ReleaseOrigin::Rotation => {
+                    driver.refuse(name, problem.detail);
+                    continue;
+                }
+                Err(problem) => {
+                    fail(context, &mut stored.row, Some(name.clone()), &problem.detail).await?;
+                    stored.save(context).await?;
+                    return Err(Problem { detail: format!("{name}: {problem}"), ..problem });
+                }
+            };
         // A removal of the stack through another node may have missed the new service, or lost
         // against the update.
         if action != StackAction::Unchanged && !store::exists(context, &stored.row.name).await? {
@@ -285,7 +296,7 @@ async fn apply_all(
         let step = stored.row.steps.entry(name.clone()).or_default();
         step.generation = Some(generation);
         step.was_taken = true;
-        record(call, change, Some(StackStep::new(action, name)), warnings).await?;
+        record(call, change, Some(StackStep { written_ms, ..StackStep::new(action, name) }), warnings).await?;
     }
     match left.first() {
         Some(name) => fail(context, &mut stored.row, Some((*name).clone()), "the definition lacks it").await,
@@ -297,6 +308,7 @@ async fn apply_all(
 struct Outcome {
     action: StackAction,
     generation: u64,
+    written_ms: Option<Ms>,
     warnings: Vec<String>,
 }
 
@@ -304,7 +316,7 @@ struct Outcome {
 async fn settle(context: &Arc<Context>, call: &Call, row: &StackRow, spec: ServiceSpec) -> Result<Outcome, Problem> {
     let terms = row.steps.get(&spec.name).cloned().unwrap_or_default();
     if terms.is_skipped {
-        return Ok(Outcome { action: StackAction::Unchanged, generation: 0, warnings: Vec::new() });
+        return Ok(Outcome { action: StackAction::Unchanged, generation: 0, written_ms: None, warnings: Vec::new() });
     }
     // The rollback of a service uses its rollback settings, and waits for no promotion.
     if row.current.restores.is_some()
@@ -323,12 +335,19 @@ async fn settle(context: &Arc<Context>, call: &Call, row: &StackRow, spec: Servi
             Err(problem) if problem.kind == ProblemKind::Conflict && attempts < ATTEMPTS_MAX => attempts += 1,
             Err(problem) => return Err(problem),
             Ok(Some(view)) => {
-                return Ok(Outcome { action, generation: view.service.generation, warnings: view.warnings });
+                let written_ms = view.written_ms();
+                return Ok(Outcome {
+                    action,
+                    generation: view.service.generation,
+                    written_ms,
+                    warnings: view.warnings,
+                });
             }
             Ok(None) => {
                 return Ok(Outcome {
                     action,
                     generation: deployed.map_or(0, |row| row.generation),
+                    written_ms: None,
                     warnings: Vec::new(),
                 });
             }

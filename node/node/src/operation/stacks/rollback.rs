@@ -83,9 +83,20 @@ async fn take_values_back(
     warnings: &mut Vec<String>,
 ) -> Result<Vec<FileVersion>, Problem> {
     let mut replaced = Vec::new();
-    let services = definition.services.iter().filter(|spec| !spec.runs_once());
-    let files = services.flat_map(|spec| &spec.template.files);
-    for ((kind, name), version) in BTreeMap::from_iter(files.map(|it| ((it.kind, &it.source), &it.version))) {
+    let mut versions = BTreeMap::new();
+    for spec in &definition.services {
+        for used in &spec.template.files {
+            if spec.runs_once() {
+                // A rotation leaves such a job alone. The id of a version begins with its time.
+                let rotation = row.rotations.iter().find(|it| used.refers_to(it.file.kind, &it.file.name));
+                let latest = rotation.map_or(&used.version, |it| (&it.file.version).max(&used.version));
+                versions.entry((used.kind, &used.source)).or_insert(latest);
+            } else {
+                versions.insert((used.kind, &used.source), &used.version);
+            }
+        }
+    }
+    for ((kind, name), version) in versions {
         let Some(record) = context.worker.secrets().get(kind, name).await? else { continue };
         let current = record.state(kind);
         let source = row.releases().find(|release| release.definition.versions.contains(&record.version));
@@ -97,7 +108,8 @@ async fn take_values_back(
         }
         let file = FileVersion { version: version.clone(), ..current.file.clone() };
         let outside = rotation::users(context, &Call::of_controller("rollback"), &file, Some(&row.name)).await?;
-        if is_deployed && outside.services.is_empty() && outside.stacks.is_empty() {
+        let exists = context.worker.secrets().other_versions(&current.file).await?.contains(version);
+        if is_deployed && exists && outside.services.is_empty() && outside.stacks.is_empty() {
             replaced.push(current.file);
             definition.files.push(FileState { file, ..current });
         } else {

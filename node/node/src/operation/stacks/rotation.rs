@@ -10,12 +10,12 @@ use crate::operation::context::{Call, Context, Operation};
 use crate::operation::secrets;
 use crate::operation::services::{ServiceWrite as _, view};
 use client::request::{ConfigUpdate, SecretUpdate, ServiceUpdate};
-use client::view::FileChange;
+use client::view::{FileChange, ServiceView};
 use client::{Problem, ProblemKind};
 use scheduler::core::Core;
 use scheduler::release::{Driver, FAILURE_MS};
 use service::stack::{FileVersion, ReleaseOrigin, ReleaseStep, StackRelease, StackRow};
-use service::{FileKind, NodeId, ServiceRow, ServiceSpec};
+use service::{FileKind, Ms, NodeId, ServiceRow, ServiceSpec};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,6 +29,7 @@ const FAILS_WITHIN: Duration = Duration::from_millis(2 * FAILURE_MS);
 #[derive(Default)]
 pub(super) struct Updates {
     updated_services: Vec<String>,
+    written_ms: BTreeMap<String, Ms>,
     releases: BTreeMap<String, StackRelease>,
     pub(super) failures: Vec<String>,
     pub(super) warnings: Vec<String>,
@@ -62,12 +63,12 @@ async fn update(
         return Ok(change);
     }
     let file = FileVersion { kind, name: change.file.name.clone(), version: change.file.version.clone() };
-    let Updates { updated_services, releases, mut failures, warnings } =
+    let Updates { updated_services, written_ms, releases, mut failures, warnings } =
         update_users(context, call, &file, None, dry_run).await?;
     if !dry_run && !is_current(context, &file).await? {
         failures.push(format!("another command has changed {kind} {} at the same moment", file.name));
     }
-    Ok(FileChange { updated_services, releases, failures, warnings, ..change })
+    Ok(FileChange { updated_services, written_ms, releases, failures, warnings, ..change })
 }
 
 /// Gives `file` to all services that use another version of it, except in the stack `skipped`.
@@ -82,16 +83,16 @@ pub(super) async fn update_users(
     Ok(update_each(context, call, file, users, dry_run).await)
 }
 
-/// Gives `file` to the `restored` services and their stacks, and returns the warnings about that.
-pub(in crate::operation) async fn update_restored(
+/// Gives `file` to the services `specs` and their stacks, and returns the warnings about that.
+pub(in crate::operation) async fn update_only(
     context: &Arc<Context>,
     call: &Call,
     file: &FileVersion,
-    restored: &[&ServiceSpec],
+    specs: &[&ServiceSpec],
 ) -> Result<Vec<String>, Problem> {
     let mut users = users(context, call, file, None).await?;
-    users.services.retain(|name| restored.iter().any(|spec| spec.name == *name));
-    users.stacks.retain(|stack| restored.iter().any(|spec| spec.stack() == Some(stack.as_str())));
+    users.services.retain(|name| specs.iter().any(|spec| spec.name == *name));
+    users.stacks.retain(|stack| specs.iter().any(|spec| spec.stack() == Some(stack.as_str())));
     let Updates { failures, mut warnings, .. } = update_each(context, call, file, users, false).await;
     let FileVersion { kind, name, .. } = file;
     let advice = format!("`shoal {kind} update {name} FILE` gives the current value to the remaining services");
@@ -103,11 +104,15 @@ async fn update_each(context: &Arc<Context>, call: &Call, file: &FileVersion, us
     let Users { services, stacks } = users;
     let mut updates = Updates::default();
     for name in services {
-        let done = if dry_run { Ok(Vec::new()) } else { Box::pin(update_service(context, call, &name, file)).await };
-        match done {
-            Ok(warnings) => {
+        if dry_run {
+            updates.updated_services.push(name);
+            continue;
+        }
+        match Box::pin(update_service(context, call, &name, file)).await {
+            Ok(view) => {
+                updates.written_ms.extend(view.written_ms().map(|time| (name.clone(), time)));
                 updates.updated_services.push(name);
-                updates.warnings.extend(warnings);
+                updates.warnings.extend(view.warnings);
             }
             Err(problem) => {
                 let detail = if call.rights.sees(&name) { &problem.detail } else { "ask an operator" };
@@ -120,7 +125,7 @@ async fn update_each(context: &Arc<Context>, call: &Call, file: &FileVersion, us
             match Box::pin(update_stack(context, call, &stack, file, dry_run)).await {
                 Err(problem) if problem.kind == ProblemKind::Conflict && attempt < ATTEMPTS_MAX => continue,
                 Err(problem) => updates.failures.push(format!("failed to update stack {stack}: {problem}")),
-                Ok(Updates { updated_services, releases, warnings, failures }) => {
+                Ok(Updates { updated_services, written_ms: _, releases, warnings, failures }) => {
                     updates.failures.extend(failures);
                     updates.updated_services.extend(updated_services);
                     updates.releases.extend(releases);
@@ -170,22 +175,25 @@ pub(super) async fn users(
     Ok(Users { services, stacks })
 }
 
-/// Updates a service outside the stacks, and returns the warnings about its update.
+/// Updates a service outside the stacks.
 async fn update_service(
     context: &Arc<Context>,
     call: &Call,
     name: &str,
     file: &FileVersion,
-) -> Result<Vec<String>, Problem> {
+) -> Result<ServiceView, Problem> {
     let mut attempts = 1;
     loop {
         let ServiceRow { spec: mut body, generation, .. } = view::find(context, name).await?.service;
+        if !is_current(context, file).await? {
+            return Err(Problem::conflict(format!("{} {} has got yet another value", file.kind, file.name)));
+        }
         file.apply_to(&mut body);
         let name = name.to_owned();
         let request = ServiceUpdate { name, generation: Some(generation), dry_run: false, resolve: None, body };
         match request.apply(context, call).await {
             Err(problem) if problem.kind == ProblemKind::Conflict && attempts < ATTEMPTS_MAX => attempts += 1,
-            done => return done.map(|view| view.warnings),
+            done => return done,
         }
     }
 }

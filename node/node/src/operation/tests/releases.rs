@@ -1,11 +1,12 @@
 //! Tests of the releases of stacks. No container runs, so only services without replicas are ready.
 
+mod restores;
+
 use super::*;
-use crate::operation::backup::{Robots, Saved, select_rows, write_rows};
 use crate::operation::context::Call;
 use crate::operation::secrets;
 use crate::operation::stacks::driver::round;
-use crate::operation::stacks::merge::merge;
+use crate::operation::stacks::merge::{merge, repeat_rotation};
 use crate::operation::stacks::sweep::sweep;
 use scheduler::release::Driver;
 use serde_json::{from_value, json};
@@ -172,191 +173,6 @@ async fn a_definition_larger_than_a_row_is_split() {
     assert!(bench.stack_rows().await > 2);
     round(&bench.context, "shop").await;
     assert_eq!(bench.release_states().await, [ReleaseState::Succeeded]);
-}
-
-#[tokio::test]
-async fn a_restored_release_does_not_continue() {
-    let bench = Bench::start().await;
-    bench.call(deploy(&[("web", "a:1", 0)], json!({"on_failure": "rollback"}))).await.unwrap();
-    let body = bench.call(request::Backup).await.unwrap();
-    bench.call(request::StackRemove { name: "shop".into(), dry_run: false, progress: false }).await.unwrap();
-    bench.call(restore(body)).await.unwrap();
-    assert!(!round(&bench.context, "shop").await);
-    assert_eq!(bench.release_states().await, [ReleaseState::Failed]);
-}
-
-#[tokio::test]
-async fn a_restore_keeps_to_the_quota_of_a_stack() {
-    let bench = Bench::start().await;
-    bench.call(deploy(&[("web", "a:1", 3)], json!({}))).await.unwrap();
-    let body = bench.call(request::Backup).await.unwrap();
-    bench.call(deploy(&[("api", "a:1", 0)], json!({}))).await.unwrap();
-    let quota = service::Quota { replicas: Some(2), ..Default::default() };
-    bench.call(request::QuotaSet { stack: "shop".into(), body: quota }).await.unwrap();
-    let problem = bench.call(restore(body)).await.unwrap_err();
-    assert!(problem.detail.contains("would exceed its quota"), "{problem}");
-    assert!(bench.shown("web").await.is_none());
-}
-
-#[tokio::test]
-async fn a_restore_and_its_dry_run_ignore_the_quota_that_they_replace() {
-    let bench = Bench::start().await;
-    let limit = |replicas: u32| {
-        let body: service::Quota = from_value(json!({"replicas": replicas})).unwrap();
-        request::QuotaSet { stack: "shop".into(), body }
-    };
-    bench.call(deploy(&[("web", "a:1", 0)], json!({}))).await.unwrap();
-    bench.end_releases().await;
-    bench
-        .call(update(ServiceSpec { mode: spec("a:1", 3).mode, ..bench.shown("web").await.unwrap().spec }))
-        .await
-        .unwrap();
-    bench.call(limit(3)).await.unwrap();
-    let backup = bench.call(request::Backup).await.unwrap().0;
-    bench
-        .call(update(ServiceSpec { mode: spec("a:1", 0).mode, ..bench.shown("web").await.unwrap().spec }))
-        .await
-        .unwrap();
-    bench.call(limit(1)).await.unwrap();
-    for dry_run in [true, false] {
-        let request = request::Restore { dry_run, ..restore(client::Binary(backup.clone())) };
-        assert_eq!(bench.call(request).await.unwrap().failures, [""; 0]);
-    }
-    assert_eq!(bench.shown("web").await.unwrap().spec.replicas(), Some(3));
-}
-
-/// Deploys `a:1`, backs up, rotates the secret and deploys `a:2`. Returns the backup, and the
-/// versions of the secret.
-async fn back_up_and_go_on(bench: &Bench) -> (Vec<u8>, [String; 2]) {
-    bench.create_key().await;
-    bench.call(with_key("a:1", json!({}))).await.unwrap();
-    bench.end_releases().await;
-    let saved = bench.key_of("web").await;
-    let backup = bench.call(request::Backup).await.unwrap().0;
-    let rotated = bench.rotate("Yg==").await;
-    bench.end_releases().await;
-    bench.call(with_key("a:2", json!({}))).await.unwrap();
-    bench.end_releases().await;
-    (backup, [saved, rotated])
-}
-
-#[tokio::test]
-async fn a_restore_is_a_release_and_takes_a_rotation_back_only_on_request() {
-    let bench = Bench::start().await;
-    let (backup, [saved, rotated]) = back_up_and_go_on(&bench).await;
-    let run = async |dry_run: bool, replace: bool| {
-        let request = request::Restore { dry_run, replace, ..restore(client::Binary(backup.clone())) };
-        let restored = bench.call(request).await.unwrap();
-        assert_eq!(restored.failures, [""; 0]);
-        restored
-    };
-    let image = async || bench.shown("web").await.unwrap().spec.template.container.image;
-    let versions = async || {
-        [bench.key_of("web").await, bench.call(request::SecretGet { name: "key".into() }).await.unwrap().version]
-    };
-    let names = |warnings: &[String], text: &str| warnings.iter().any(|it| it.contains(text) && it.ends_with(" key"));
-
-    let plan = run(true, false).await;
-    assert_eq!(plan.planned, ["service/web"]);
-    assert!(names(&plan.warnings, "keep their present values"), "{:?}", plan.warnings);
-    assert_eq!((image().await.as_str(), bench.release_states().await.len()), ("a:2", 3));
-
-    run(false, false).await;
-    assert_eq!((image().await.as_str(), bench.release_states().await.len()), ("a:1", 4));
-    assert_eq!(versions().await, [rotated.as_str(); 2]);
-    assert_eq!(run(false, false).await.done.count, Some(0));
-    bench.roll_back(None).await;
-    assert_eq!(image().await, "a:2");
-
-    let warnings = run(false, true).await.warnings;
-    assert!(names(&warnings, "replace the present ones"), "{warnings:?}");
-    assert_eq!(versions().await, [saved.as_str(); 2]);
-}
-
-#[tokio::test]
-async fn a_restore_leaves_a_scheduled_job_alone_after_a_rotation() {
-    let bench = Bench::start().await;
-    bench.create_key().await;
-    let mut job = with_key("a:1", json!({})).body.services.remove(0);
-    job.mode = service::Schedule::MODE;
-    job.schedule = Some(service::Schedule { cron: vec!["@yearly".to_owned()], ..service::Schedule::default() });
-    bench.call(create(job)).await.unwrap();
-    let backup = bench.call(request::Backup).await.unwrap();
-    let rotated = bench.rotate("Yg==").await;
-    assert_eq!(bench.key_of("web").await, rotated);
-    let plan = bench.call(request::Restore { dry_run: true, ..restore(backup) }).await.unwrap();
-    assert_eq!(plan.failures, [""; 0]);
-    assert!(plan.planned.iter().all(|entry| entry != "service/web"), "{:?}", plan.planned);
-}
-
-#[tokio::test]
-async fn a_rotation_continues_after_a_restore_that_interrupts_it() {
-    let bench = Bench::start().await;
-    let (backup, _) = back_up_and_go_on(&bench).await;
-    let latest = bench.rotate("Yw==").await;
-    bench.call(restore(client::Binary(backup))).await.unwrap();
-    bench.end_releases().await;
-    assert_eq!(bench.shown("web").await.unwrap().spec.template.container.image, "a:1");
-    assert_eq!(bench.key_of("web").await, latest);
-}
-
-#[tokio::test]
-async fn a_restore_ends_on_a_value_that_was_rotated_after_its_selection() {
-    let bench = Bench::start().await;
-    let (backup, _) = back_up_and_go_on(&bench).await;
-    let tables = Saved::read(backup).await.unwrap().tables;
-    let wanted = tables.rows.iter().map(|row| row.key.clone()).collect();
-    let selection = select_rows(&bench.context, tables, wanted, Robots::LeftOut, false).await.unwrap();
-    let latest = bench.rotate("Yw==").await;
-    bench.end_releases().await;
-    let call = Call::of_controller("test");
-    write_rows(&bench.context, &call, selection.rows, Vec::new(), &selection.secrets, false).await.unwrap();
-    bench.end_releases().await;
-    assert_eq!(bench.shown("web").await.unwrap().spec.template.container.image, "a:1");
-    assert_eq!(bench.key_of("web").await, latest);
-}
-
-#[tokio::test]
-async fn a_removed_stack_returns_with_the_rotated_value_and_its_rollback_keeps_that() {
-    let bench = Bench::start().await;
-    let (backup, [_, rotated]) = back_up_and_go_on(&bench).await;
-    bench.call(request::StackRemove { name: "shop".into(), dry_run: false, progress: false }).await.unwrap();
-    bench.call(restore(client::Binary(backup))).await.unwrap();
-    assert_eq!(bench.key_of("web").await, rotated);
-    bench.roll_back(Some(1)).await;
-    assert_eq!(bench.key_of("web").await, rotated);
-}
-
-#[tokio::test]
-async fn a_restore_gives_a_service_no_value_that_it_was_rolled_back_from() {
-    let bench = Bench::start().await;
-    bench.create_key().await;
-    bench.call(with_key("a:1", json!({}))).await.unwrap();
-    bench.end_releases().await;
-    let used = bench.key_of("web").await;
-    bench.rotate("Yg==").await;
-    bench.end_releases().await;
-    bench.roll_back(None).await;
-    let backup = bench.call(request::Backup).await.unwrap();
-    bench.call(request::StackRemove { name: "shop".into(), dry_run: false, progress: false }).await.unwrap();
-    let warnings = bench.call(restore(backup)).await.unwrap().warnings;
-    bench.end_releases().await;
-    assert_eq!(bench.key_of("web").await, used);
-    assert!(warnings.iter().any(|text| text.contains("does not use the current value of secret key")), "{warnings:?}");
-}
-
-#[tokio::test]
-async fn a_stack_that_was_saved_during_a_rotation_returns_with_the_new_value() {
-    let bench = Bench::start().await;
-    bench.create_key().await;
-    bench.call(with_key("a:1", json!({}))).await.unwrap();
-    bench.end_releases().await;
-    let rotated = bench.rotate("Yg==").await;
-    assert_ne!(bench.key_of("web").await, rotated);
-    let backup = bench.call(request::Backup).await.unwrap();
-    bench.call(request::StackRemove { name: "shop".into(), dry_run: false, progress: false }).await.unwrap();
-    bench.call(restore(backup)).await.unwrap();
-    assert_eq!(bench.key_of("web").await, rotated);
 }
 
 impl Bench {
@@ -920,4 +736,69 @@ async fn the_second_sweep_deletes_the_rows_of_a_release_that_never_began() {
     assert_eq!(count().await, used + 3);
     sweep(context, &found).await.unwrap();
     assert_eq!(count().await, used);
+}
+
+#[tokio::test]
+async fn a_rollback_takes_back_the_value_of_a_secret_that_only_a_job_uses() {
+    let bench = Bench::start().await;
+    let deploy_value = async |image: &str, data: &str, list: &str| {
+        let mut request = migration(image, data);
+        request.body.on_failure = service::stack::OnFailure::Stop;
+        request.body.services[1..].iter_mut().for_each(|spec| spec.template.files.clear());
+        bench.call(request).await.unwrap();
+        end_migration(&bench, image, list).await;
+        bench.current_key().await
+    };
+    let first = deploy_value("a:1", "YQ==", "done").await;
+    assert_ne!(deploy_value("a:2", "Yg==", "failed").await, first);
+    bench.roll_back(None).await;
+    assert_eq!(bench.current_key().await, first);
+
+    let rotated = bench.rotate("Yw==").await;
+    bench.end_releases().await;
+    deploy_value("a:3", "ZA==", "done").await;
+    bench.roll_back(Some(1)).await;
+    assert_eq!(bench.current_key().await, rotated);
+}
+
+#[tokio::test]
+async fn services_get_the_rotation_that_has_won_a_conflict_but_not_the_value_of_a_deploy() {
+    let bench = Bench::start().await;
+    bench.deploy_key("YQ==").await;
+    let record = async || bench.context.mesh.get(Key::global(Table::SECRET, "name/key")).await.unwrap().unwrap();
+    let lost = record().await;
+    let deployed = bench.key_of("web").await;
+    let file = bench.begin_rotation("Yg==").await;
+    repeat_rotation(&bench.context, &lost).await.unwrap();
+    bench.end_releases().await;
+    assert_eq!(bench.key_of("web").await, deployed);
+
+    let key = Key::global(Table::STACK, "shop");
+    let mut row: StackRow = bench.context.mesh.get(key.clone()).await.unwrap().unwrap().body.parse().unwrap();
+    row.add_rotation(file.clone());
+    bench.context.mesh.put(key.clone(), RowBody::json(&row).unwrap()).await.unwrap();
+    bench.context.handle.barrier.pass().await;
+    repeat_rotation(&bench.context, &lost).await.unwrap();
+    bench.end_releases().await;
+    assert_eq!(bench.key_of("web").await, file.version);
+    // Neither an operator's rollback nor a rotation that a change of labels has beaten is undone.
+    bench.roll_back(Some(1)).await;
+    assert_eq!(bench.key_of("web").await, deployed);
+    bench.context.mesh.put(key, RowBody::json(&row).unwrap()).await.unwrap();
+    bench.context.handle.barrier.pass().await;
+    assert_eq!(repeat_rotation(&bench.context, &lost).await.unwrap(), None);
+}
+
+#[tokio::test]
+async fn a_deploy_and_a_rotation_name_the_times_of_their_writes() {
+    let bench = Bench::start().await;
+    bench.create_key().await;
+    let steps = bench.call(with_key("a:1", json!({}))).await.unwrap().steps;
+    let written = steps.iter().find(|step| step.name == "web").unwrap().written_ms;
+    assert_eq!(written, Some(bench.shown("web").await.unwrap().updated_ms));
+    let mut outside = ServiceSpec { name: "outside".into(), ..spec("a:1", 0) };
+    outside.template.files = vec![FileRef::new(FileKind::Secret, "key")];
+    bench.call(create(outside)).await.unwrap();
+    let written = bench.call(key_update("Yg==")).await.unwrap().written_ms;
+    assert_eq!(written["outside"], bench.shown("outside").await.unwrap().updated_ms);
 }
