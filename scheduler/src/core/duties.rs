@@ -236,6 +236,10 @@ impl Core {
                 let message = format!("{path} does not exist on the node: create it there, or add a constraint");
                 Observed::Ended { code: None, message }
             }
+            // A power cut or an old disk image has lost the record of the container's start.
+            Observed::Starting if row.phase == Phase::Running && !own.start_sent => {
+                Observed::Ended { code: None, message: "its container no longer runs".to_owned() }
+            }
             seen => seen,
         };
         own.lease.may_have_container |= matches!(seen, Observed::Starting | Observed::Running { .. });
@@ -449,7 +453,8 @@ impl Core {
                     service.previous.as_deref().unwrap_or(&service.spec).template.container.stop_grace_ms
                 };
                 let grace_ms = own.grace_ms.or_else(kept).unwrap_or(STOP_GRACE_MS);
-                if own.start_sent || own.seen {
+                // A container that an earlier process has only created would never report an end.
+                if own.start_sent {
                     self.actions.push_back(Action::Stop { id: id.to_owned(), grace_ms });
                 } else {
                     self.container_seen(id, Observed::Ended { code: None, message: String::new() });

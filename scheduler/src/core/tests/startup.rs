@@ -143,3 +143,25 @@ fn a_job_that_ran_on_a_lost_node_blocks_no_deploy_and_starts_with_its_step() {
     sim.run(60_000);
     assert_eq!(sim.on_node(0), 1);
 }
+
+#[test]
+fn an_instance_ends_if_a_power_cut_has_left_its_container_unstarted() {
+    for phase in [Phase::Running, Phase::Stopping] {
+        let (sim, service) = serving(2);
+        let old = sim.cores[0].as_ref().unwrap();
+        let row = InstanceRow { phase, ..old.instances().find(|row| row.node == id(0)).unwrap().clone() };
+        let mut core = Core::new(Config { me: id(0), seed: 2 }, sim.now);
+        let events = [
+            Event::Member { node: id(0), liveness: NodeLiveness::Alive },
+            Event::Service(Box::new(service)),
+            Event::Instance(Box::new(row.clone())),
+            Event::TablesRead,
+            Event::Container { id: row.id.clone(), seen: Observed::Starting },
+            Event::ContainersListed,
+            Event::Tick,
+        ];
+        events.into_iter().for_each(|event| core.handle(sim.now, event));
+        while core.poll_action().is_some() {}
+        assert!(core.instance(&row.id).unwrap().phase.ended(), "{phase:?}");
+    }
+}
