@@ -81,7 +81,9 @@ services:
     assert_serves("two");
     assert!(!services().contains("shop_old"));
 
-    assert_says(&deploy(first, &file("bad", "three", ""), &[]).run().expect_code(1), "shop_migrate: failed on n1");
+    let failed = deploy(first, &file("bad", "three", ""), &[]).run().expect_code(1);
+    assert_says(&failed, "shop_migrate: failed on n1");
+    assert_says(&failed, "shoal service explain shop_migrate");
     assert_serves("two");
     assert!(first.shoal(["service", "explain", "shop_web"]).run().stdout.contains("release 3 failed"));
     let reverted = deploy(first, &file("4", "bad", ""), &["--on-failure", "rollback"]).run().expect_code(1);

@@ -93,8 +93,8 @@ pub(crate) fn follow(client: &Client, stack: &str, release: &StackRelease, wait:
             Err(Error::new(format!("release {number} of stack {stack} was replaced by another one")).hint(history))
         }
         (ReleaseState::Failed, None) => {
-            let logs = ended.failed_service.as_ref().map(|service| format!("shoal service logs {service}"));
-            Err(Error::new(failure).hint(format!("for details, run: {}", logs.unwrap_or(history))))
+            let details = ended.failed_service.as_ref().map(|service| format!("shoal service explain {service}"));
+            Err(Error::new(failure).hint(format!("for details, run: {}", details.unwrap_or(history))))
         }
         (ReleaseState::Failed, Some(rollback)) => {
             watch.say(&failure);

@@ -130,7 +130,7 @@ impl Diagnosis<'_> {
                 .remedy(&format!("upgrade {name}; shoal mesh status there names the rows")),
             Symptom::Conflicts { count } => {
                 Condition::new(Kind::WriteConflict, mesh, &format!("{count} write conflicts are unresolved"))
-                    .remedy("review them: shoal mesh conflicts ls")
+                    .remedy("review them: shoal mesh conflicts ls; then, for each: shoal mesh conflicts resolve ID")
             }
             Symptom::RouteInvalid { route, fault, services } => self
                 .failing(Condition::new(Kind::RouteInvalid, SubjectType::Route.named(route), fault), services)
