@@ -105,10 +105,14 @@ impl Core {
         let replicas = if self.no_fit(name).is_some() { serving.len() } else { wanted(next, self.nodes()).len() };
         let is_one_batch = config.parallelism == 0 || replicas <= config.parallelism as usize;
         let stops_first = "until its new version is ready, because the old one stops first";
-        let detail = if serving.iter().all(must_move) {
+        let can_move = || {
             let next = Known { row: ServiceRow { spec: spec.clone(), ..known.row.clone() }, service: next.clone() };
-            let can_move = serving.iter().all(|row| matches!(self.affinity(&next, &row.slot), Affinity::Free(_)));
-            (spec.mode == Mode::Global || (can_move && spec.stops_before_moving()))
+            serving.iter().all(|row| matches!(self.affinity(&next, &row.slot), Affinity::Free(_)))
+        };
+        // A replica that cannot leave its data is updated there, once its node is allowed again.
+        let is_updated = state.is_some() && serving.iter().all(|row| row.revision != next.revision);
+        let detail = if serving.iter().all(must_move) && (!is_updated || spec.mode == Mode::Global || can_move()) {
+            (spec.mode == Mode::Global || (can_move() && spec.stops_before_moving()))
                 .then(|| "while it moves to other nodes".to_owned())?
         } else if spec.order(config) == UpdateOrder::StartFirst {
             return None;

@@ -268,6 +268,16 @@ fn exactly_the_updates_with_downtime_are_announced() {
     }
 }
 
+#[test]
+fn an_update_that_must_wait_for_the_node_with_its_data_announces_its_downtime() {
+    let sim = serving(with_volume("data"));
+    let mut next = with_volume("data");
+    next.placement.constraints = vec!["node.labels.tier==app".to_owned()];
+    assert_eq!(observer(&sim).downtime_warning(&next.clone().accept().unwrap(), None), None);
+    next.template.container.image = "a:2".to_owned();
+    assert!(observer(&sim).downtime_warning(&next.accept().unwrap(), Some(RolloutState::Updating)).is_some());
+}
+
 /// Starts an update to `a:2`, and returns its first instance once `is_reached` accepts it.
 fn update_until(sim: &mut Sim, replicas: u32, is_reached: fn(&InstanceRow) -> bool) -> InstanceRow {
     sim.put_service(spec("a:2", replicas), 2, Some(spec("a:1", replicas)));
