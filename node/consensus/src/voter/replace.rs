@@ -185,7 +185,7 @@ impl Voter {
                 candidates.push(Candidate { id: seat.node, site: "", fitness: Fitness::Voter });
             }
         }
-        // The last node to stop needs an heir, and a node dismissed earlier may still run.
+        // If all nodes are dismissed, the earlier ones may vote again, because they may still run.
         if candidates.iter().all(|candidate| exclusions.leaving.contains_key(&candidate.id)) {
             let last = exclusions.leaving.values().map(|leaving| leaving.since).max();
             exclusions.leaving.retain(|_, leaving| Some(leaving.since) == last);

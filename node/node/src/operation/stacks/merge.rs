@@ -81,7 +81,7 @@ pub(in crate::operation) async fn merge(
             return Err(in_transit);
         }
         if current.as_ref() != Some(&file.version) {
-            // The services may have won their conflicts with the value that has lost.
+            // This rotation has lost, but a service may still have its value.
             if row.is_running() {
                 row.restart_steps();
             }
@@ -169,7 +169,7 @@ pub(in crate::operation) async fn repeat_rotation(
             |spec: &ServiceSpec, file: &FileVersion| spec.template.files.iter().any(|it| it.version == file.version);
         let services = core.services().map(|(row, _)| row);
         let behind = Vec::from_iter(services.filter(|row| !row.spec.runs_once() && uses(&row.spec, &lost)));
-        // The lost rotation has replaced that value, or a service was rolled back from it.
+        // A service that had the winning value before was rotated or rolled back on purpose.
         let was_left = behind.iter().flat_map(|row| row.specs()).any(|spec| uses(spec, &winner));
         // A value from a deploy belongs to that release, and must not reach the code of another.
         let owner = core.stacks().find(|row| record.labels.get(STACK_LABEL) == Some(&row.name));
