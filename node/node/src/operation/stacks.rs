@@ -9,6 +9,7 @@ mod deploy;
 mod direct;
 pub(super) mod driver;
 mod files;
+pub(super) mod lost_records;
 pub(super) mod merge;
 mod networks;
 mod plan;

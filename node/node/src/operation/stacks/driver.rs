@@ -3,6 +3,7 @@
 //! The controller looks at a stack only while its release runs. A deploy without stages calls
 //! [`advance`] itself, so that its caller sees each step.
 
+use super::lost_records::LostRecords;
 use super::networks::{self, Unused};
 use super::plan::{self, Step};
 use super::store::{self, Definition, Stored};
@@ -57,7 +58,7 @@ pub(in crate::operation) async fn run(context: Arc<Context>) {
         let Ok(mut conflicts) = context.mesh.watch(Table::CONFLICT).await else { return };
         let Ok(rows) = context.mesh.rows(Table::CONFLICT).await else { return };
         active.extend(rows.iter().filter_map(merge::stack_of));
-        let mut lost = merge::LostRecords::default();
+        let mut lost = LostRecords::default();
         rows.iter().for_each(|row| lost.update(row));
         loop {
             tokio::select! {

@@ -1,14 +1,13 @@
 //! Tests of the releases of stacks. No container runs, so only services without replicas are ready.
 
+mod merges;
 mod restores;
 
 use super::*;
 use crate::operation::context::Call;
 use crate::operation::secrets;
 use crate::operation::stacks::driver::round;
-use crate::operation::stacks::merge::{merge, repeat_rotation};
 use crate::operation::stacks::sweep::sweep;
-use scheduler::release::Driver;
 use serde_json::{from_value, json};
 use service::stack::ReleaseState::Succeeded;
 use service::stack::{FileVersion, RELEASES_MAX, ReleaseState, StackRow};
@@ -599,26 +598,6 @@ async fn a_refused_service_keeps_a_new_value_only_from_its_dependants() {
 }
 
 #[tokio::test]
-async fn a_merge_repeats_a_rotation_once_its_rows_have_arrived() {
-    let bench = Bench::start().await;
-    bench.create_key().await;
-    bench.call(with_key("a:1", json!({}))).await.unwrap();
-    bench.end_releases().await;
-    let mesh = &bench.context.mesh;
-    let mut lost: StackRow = mesh.get(Key::global(Table::STACK, "shop")).await.unwrap().unwrap().body.parse().unwrap();
-    let file = bench.begin_rotation("Yg==").await;
-    lost.add_rotation(file.clone());
-    let piece = mesh.rows_with(Table::STACK, "shop/", true).await.unwrap().remove(0);
-    mesh.delete(piece.key.clone(), None).await.unwrap();
-    let mut driver = Driver::default();
-    assert!(merge(&bench.context, &lost, &mut driver).await.is_err());
-    mesh.put(piece.key, piece.body).await.unwrap();
-    merge(&bench.context, &lost, &mut driver).await.unwrap();
-    let release = bench.call(request::StackGet { name: "shop".into() }).await.unwrap().releases.remove(1);
-    assert!(release.state == ReleaseState::Running && release.definition.versions.contains(&file.version));
-}
-
-#[tokio::test]
 async fn a_deploy_does_not_replace_a_value_that_is_on_its_way_to_the_stack() {
     let bench = Bench::start().await;
     let request = |image: &str| with_key(image, json!({"files": [{"kind": "secret", "name": "key", "data": "YQ=="}]}));
@@ -759,34 +738,6 @@ async fn a_rollback_takes_back_the_value_of_a_secret_that_only_a_job_uses() {
     deploy_value("a:3", "ZA==", "done").await;
     bench.roll_back(Some(1)).await;
     assert_eq!(bench.current_key().await, rotated);
-}
-
-#[tokio::test]
-async fn services_get_the_rotation_that_has_won_a_conflict_but_not_the_value_of_a_deploy() {
-    let bench = Bench::start().await;
-    bench.deploy_key("YQ==").await;
-    let record = async || bench.context.mesh.get(Key::global(Table::SECRET, "name/key")).await.unwrap().unwrap();
-    let lost = record().await;
-    let deployed = bench.key_of("web").await;
-    let file = bench.begin_rotation("Yg==").await;
-    repeat_rotation(&bench.context, &lost).await.unwrap();
-    bench.end_releases().await;
-    assert_eq!(bench.key_of("web").await, deployed);
-
-    let key = Key::global(Table::STACK, "shop");
-    let mut row: StackRow = bench.context.mesh.get(key.clone()).await.unwrap().unwrap().body.parse().unwrap();
-    row.add_rotation(file.clone());
-    bench.context.mesh.put(key.clone(), RowBody::json(&row).unwrap()).await.unwrap();
-    bench.context.handle.barrier.pass().await;
-    repeat_rotation(&bench.context, &lost).await.unwrap();
-    bench.end_releases().await;
-    assert_eq!(bench.key_of("web").await, file.version);
-    // Neither an operator's rollback nor a rotation that a change of labels has beaten is undone.
-    bench.roll_back(Some(1)).await;
-    assert_eq!(bench.key_of("web").await, deployed);
-    bench.context.mesh.put(key, RowBody::json(&row).unwrap()).await.unwrap();
-    bench.context.handle.barrier.pass().await;
-    assert_eq!(repeat_rotation(&bench.context, &lost).await.unwrap(), None);
 }
 
 #[tokio::test]
