@@ -351,6 +351,12 @@ fn an_interrupted_restore_continues_and_no_replica_starts_empty() {
     assert!(partial.stderr.contains("pinned.1 is not restored, so the replica waits: 0/1 nodes fit"), "{partial:?}");
     assert!(!await_logs(first, "db", &["found 1", "found 2"]).contains("EMPTY"));
 
+    // The other way out that the command names is a change of the constraint.
+    let _ = shoal(first, "service update -d --constraint-rm node.hostname==n2 pinned").ok();
+    let plan = restore.clone().arg("--dry-run").run();
+    assert!(plan.stdout.contains("n1:pinned: would be restored") && !plan.stderr.contains("fit pinned"), "{plan:?}");
+    let _ = shoal(first, "service update -d --constraint-add node.hostname==n2 pinned").ok();
+
     // The missing node arrives. Its replica waits for the repeated command, which keeps newer data.
     let _ = shoal(first, "service scale -d db=1").ok();
     let _ = shoal(first, "service rm agent").ok();

@@ -108,8 +108,10 @@ pub(super) fn plan(facts: &Facts) -> Plan {
     groups.iter().for_each(|group| planner.add_group(group));
     for (row, service) in &facts.services {
         if let Some(no_fit) = facts.no_fit(service) {
+            let remark = if facts.replace { ", which each --replace brings back" } else { "" };
             planner.plan.warnings.push(format!(
-                "{no_fit}; add such a node, or change the constraint: shoal service update --constraint-rm … {}",
+                "{no_fit}; add such a node, or change the constraint{remark}: shoal service update --constraint-rm \
+                 … {}",
                 row.spec.name
             ));
         }

@@ -283,6 +283,15 @@ impl Restore<'_> {
     async fn learn(&mut self, rows: &[Row]) -> Result<Vec<Node>, Problem> {
         let Self { context, out, facts, .. } = self;
         read_services(facts, rows)?;
+        // A service that exists keeps its definition, so its volumes go where that lets it run.
+        for (saved, service) in facts.services.iter_mut().filter(|_| !facts.replace) {
+            let name = saved.spec.name.clone();
+            let Some(kept) = context.query(move |core, _| Some(core.service(&name)?.0.spec.clone())).await? else {
+                continue;
+            };
+            saved.spec.placement = kept.placement;
+            *service = saved.accept().map_err(Problem::refused)?;
+        }
         facts.homes = by_key(parsed(&context.mesh.rows_with(Table::VOLUME_HOME, "", true).await?, Table::VOLUME_HOME));
         let query = |core: &Core, _| {
             let standby = |row: &VolumeHome| Some(((row.volume.clone(), row.slot), core.remaining_copy(row)?));
