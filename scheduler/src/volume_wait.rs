@@ -184,7 +184,10 @@ impl VolumeWait {
             },
             VolumeCause::HomeGone { copies } => {
                 // The backups may have left with the home.
-                let check = if volume.starts_with('/') { "" } else { " if `shoal volume snapshots` lists one" };
+                let check = match volume.starts_with('/') {
+                    true => "",
+                    false => " if `shoal volume snapshots` lists one (for another repository, add `--from`)",
+                };
                 format!("{promote}{}{}{check}, or {start_empty}", use_copy(copies), restore("NODE"))
             }
             VolumeCause::DataMissing { home, data, copies } => {

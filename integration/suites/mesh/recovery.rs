@@ -142,7 +142,10 @@ fn a_failed_move_never_stops_the_replica() {
     // The target cannot create the folder that receives the copy.
     fs::create_dir_all(target.host.root().join("data/volumes")).expect("the folder is writable");
     fs::write(target.host.root().join("data/volumes/.mirrors"), "").expect("the folder is writable");
+    let refused = shoal(home, "volume copy n1:data n2:other").run().expect_failure();
+    assert!(refused.stderr.contains("inconsistent") && !refused.stderr.contains("resume"), "{refused:?}");
     let late = shoal(home, "node drain --move-volumes --wait-timeout 3s n1").deadline(PATIENCE).run().expect_code(4);
+    assert!(!late.stderr.contains("inconsistent"), "the drain shows the error of the copy: {late:?}");
     expect_text(&late.stderr, "service db will be unavailable");
     let failed = shoal(home, "node drain --move-volumes n1").run().expect_code(1);
     expect_text(&failed.stderr, "db.1 keeps running");

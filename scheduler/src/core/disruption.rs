@@ -234,7 +234,8 @@ impl Core {
         let name = self.name_of(node);
         let alive = self.nodes.get(node).filter(|it| it.liveness == NodeLiveness::Alive && compromised.is_empty());
         let slots = self.slots_with_data(node);
-        let has_others = self.trusted().any(|other| other.id != *node && other.liveness == NodeLiveness::Alive);
+        let others = Vec::from_iter(self.trusted().filter(|it| it.id != *node && it.liveness == NodeLiveness::Alive));
+        let moves = relocate::plan(&slots, others.into_iter(), &mut self.used.clone(), |_, _| None);
         let advice = |volume: &String| {
             let Some(alive) = alive else { return String::new() };
             let export = match volume.starts_with('/') {
@@ -245,7 +246,7 @@ impl Core {
             };
             if alive.facts.missing_volumes.contains_key(volume) {
                 format!("; its data is already missing there{PRIOR_ADVICE}see: shoal mesh doctor")
-            } else if has_others && slots.iter().any(|slot| slot.volumes.contains(volume)) {
+            } else if moves.as_ref().is_ok_and(|moves| moves.contains_key(volume)) {
                 format!("{export}{PRIOR_ADVICE}you can move it: shoal node drain --move-volumes {name}")
             } else {
                 export

@@ -44,7 +44,7 @@ impl Core {
                 Err("its service runs once on each node, and every other node has its own".to_owned())
             }
             Affinity::At(_, volume) => targets.get(&volume).cloned().ok_or_else(|| match known.service.spec.standby {
-                Some(_) => format!("its volume {volume} stays on this node, and the standby does not take over"),
+                Some(_) => format!("its volume {volume} stays on this node, and no standby takes over"),
                 None => format!("its volume {volume} exists only on this node"),
             }),
             Affinity::Nowhere(wait) => Err(wait.problem()),

@@ -111,7 +111,9 @@ impl Core {
         };
         // A replica that cannot leave its data is updated there, once its node is allowed again.
         let is_updated = state.is_some() && serving.iter().all(|row| row.revision != next.revision);
-        let detail = if serving.iter().all(must_move) && (!is_updated || spec.mode == Mode::Global || can_move()) {
+        let all_must_move = serving.iter().all(must_move);
+        let waits = all_must_move && is_updated && spec.mode != Mode::Global && !can_move();
+        let detail = if all_must_move && !waits {
             (spec.mode == Mode::Global || (can_move() && spec.stops_before_moving()))
                 .then(|| "while it moves to other nodes".to_owned())?
         } else if spec.order(config) == UpdateOrder::StartFirst {
@@ -127,7 +129,9 @@ impl Core {
         } else {
             return None;
         };
-        Some(format!("service {name} will be unavailable {detail}"))
+        let wait =
+            if waits { " keeps its version until the node with its data meets its constraints, and then" } else { "" };
+        Some(format!("service {name}{wait} will be unavailable {detail}"))
     }
 
     /// Returns the rollout of the service's current revision.

@@ -182,7 +182,8 @@ fn follow_volumes(client: &Client, node: &NodeView, progress: &mut Progress) -> 
 
 fn copy_state(node: &NodeView, home: &VolumeHome, copies: Option<&[CopyState]>) -> String {
     let volume = &home.volume;
-    let copy = copies.map(|copies| copies.iter().filter(|copy| copy.volume == *volume).min_by_key(|copy| copy.ended));
+    // The copy of a move is listed only while it runs. An ended one is from `volume copy`.
+    let copy = copies.map(|copies| copies.iter().find(|copy| copy.volume == *volume && !copy.ended));
     let state = match copy {
         None => format!("{} does not answer", node.name),
         Some(None) => "the copy has not started".to_owned(),

@@ -232,9 +232,9 @@ pub(crate) fn copy(global: &Global, copy: &Copy) -> Result<(), Error> {
     loop {
         match client.call(&request) {
             Ok(CopyState { ended: true, problem: None, .. }) => break,
-            Ok(CopyState { ended: true, problem: Some(why), .. }) => {
+            Ok(CopyState { ended: true, problem: Some(why), done, .. }) => {
                 return Err(Error::new(format!("failed to copy volume {}: {why}", copy.from.volume))
-                    .maybe_hint(bar.is_begun().then(|| "run the same command again to resume".to_owned())));
+                    .maybe_hint((done > 0).then(|| "run the same command again to resume".to_owned())));
             }
             Ok(state) => {
                 bar.show(state.done, state.total);

@@ -134,7 +134,7 @@ impl Diagnosis<'_> {
             RolloutState::RollbackStarted => running("a rollback", spec.rollback.monitor_ms),
             RolloutState::Paused => paused("the update"),
             RolloutState::RollbackPaused => paused("the rollback"),
-            RolloutState::RollbackCompleted if !message.is_empty() => {
+            RolloutState::RollbackCompleted if !message.is_empty() && known.row.rolled_back => {
                 about(known, Kind::RolledBack, &format!("the last update failed and was rolled back: {message}"))
                     .severity(Severity::Info)
                     .remedy(&format!("compare the revisions: shoal service history {name}"))

@@ -169,6 +169,21 @@ fn a_release_that_never_becomes_ready_is_rolled_back_to_the_last_healthy_one() {
         assert_eq!(core.outcome("web"), RevisionOutcome::Healthy);
         let target = core.rollback_target(core.service("web").unwrap().0, None);
         assert_eq!(target, Err(RollbackError::AlreadyRestored { number: 1 }));
+
+        // A later change ends the note about the rollback, even if it replaces no instance.
+        let has_note = |sim: &Sim| {
+            observer(sim)
+                .service_conditions("web", sim.now)
+                .iter()
+                .any(|it| it.kind == crate::condition::Kind::RolledBack)
+        };
+        assert!(has_note(&sim));
+        let row = core.service("web").unwrap().0;
+        let labelled = ServiceSpec { labels: [("a".to_owned(), "b".to_owned())].into(), ..row.spec.clone() };
+        let row = row.updated(labelled, RevisionOutcome::Healthy, sim.now);
+        sim.broadcast(|_| Event::Service(Box::new(row.clone())));
+        sim.run(1_000);
+        assert!(!has_note(&sim));
     }
 }
 
@@ -275,7 +290,8 @@ fn an_update_that_must_wait_for_the_node_with_its_data_announces_its_downtime() 
     next.placement.constraints = vec!["node.labels.tier==app".to_owned()];
     assert_eq!(observer(&sim).downtime_warning(&next.clone().accept().unwrap(), None), None);
     next.template.container.image = "a:2".to_owned();
-    assert!(observer(&sim).downtime_warning(&next.accept().unwrap(), Some(RolloutState::Updating)).is_some());
+    let warning = observer(&sim).downtime_warning(&next.accept().unwrap(), Some(RolloutState::Updating)).unwrap();
+    assert!(warning.contains("meets its constraints, and then will be unavailable"), "{warning}");
 }
 
 /// Starts an update to `a:2`, and returns its first instance once `is_reached` accepts it.

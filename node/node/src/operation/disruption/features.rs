@@ -190,11 +190,19 @@ pub(super) async fn state(case: &Case<'_>) -> Result<Option<Effect>, Problem> {
     for (what, table, prefix) in STATE {
         counts.push((what.to_owned(), context.mesh.rows_with(table, prefix, false).await?.len()));
     }
-    // A node that cannot read its copy has none to lose.
-    let consistent = context.locks.read(Consistency::Stale, |state| state.saved_keys().count()).await.unwrap_or(0);
-    counts.push(("consistent keys".to_owned(), consistent));
-    let lost =
-        Vec::from_iter(counts.iter().filter(|(_, count)| *count > 0).map(|(what, count)| format!("{what}: {count}")));
+    counts.retain(|(_, count)| *count > 0);
+    let mut lost = Vec::from_iter(counts.iter().map(|(what, count)| format!("{what}: {count}")));
+    match context
+        .locks
+        .read(Consistency::Stale, |state| {
+            state.saved_keys().filter(|(key, _)| !key.starts_with(locks::NODE_KEYS)).count()
+        })
+        .await
+    {
+        Ok(0) => {}
+        Ok(count) => lost.push(format!("consistent keys: {count}")),
+        Err(_) => lost.push("consistent keys: unknown, see `shoal lock status`".to_owned()),
+    }
     let text = format!(
         "{} is the last member, so the mesh ends and loses all its state ({}){PRIOR_ADVICE}save it: shoal mesh backup \
          --to FOLDER",

@@ -101,6 +101,10 @@ async fn the_keys_of_a_service_are_safe_from_clients_and_go_after_it() {
     for key in [&starts, &promotions("web")] {
         context.locks.apply(command(key, Verb::Set(Content::default()))).await.unwrap();
     }
+    context.locks.apply(command("own", Verb::Set(Content::default()))).await.unwrap();
+    assert_eq!(count().await, 2);
+    let effects = bench.call(request::Leave { dry_run: true, confirm: false }).await.unwrap().effects;
+    assert!(effects.iter().any(|effect| effect.text.contains("(services: 1, consistent keys: 1)")), "{effects:?}");
     let client = operator("me");
     assert!(context.change_store(&client, command(&starts, Verb::Delete)).await.is_err());
     assert!(context.change_store(&client, command(NODE_KEYS, Verb::DeleteTree)).await.is_err());

@@ -156,6 +156,22 @@ fn no_hint_advises_to_move_or_await_a_volume_that_was_emptied() {
 }
 
 #[test]
+fn a_move_is_advised_only_if_another_node_can_run_the_replica() {
+    let mut case = Case::new();
+    let home = id(case.home);
+    let advises_move = |case: &Case| {
+        let losses = case.core(case.home).volume_losses(&home, BTreeSet::new(), &BTreeMap::new(), &BTreeSet::new());
+        harms(losses).concat().contains("--move-volumes")
+    };
+    assert!(advises_move(&case));
+    let mut pinned = with_standby();
+    pinned.placement.constraints = vec![format!("node.id=={home}")];
+    case.sim.put_service(pinned, 2, None);
+    case.sim.run(1_000);
+    assert!(!advises_move(&case));
+}
+
+#[test]
 fn the_eviction_of_compromised_nodes_counts_on_none_of_them() {
     let case = Case::new();
     let core = case.core(case.third());
