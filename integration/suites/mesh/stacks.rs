@@ -334,9 +334,10 @@ configs: {site: {content: ' and a config'}}",
         stack("plan").ok();
 
         write("password.txt", "two");
-        let plan = stack("plan").run().expect_code(10).stdout;
+        let plan = stack("plan").run().expect_code(10);
+        assert!(plan.stderr.contains("service vault_web will be unavailable"), "{plan:?}");
         assert_eq!(
-            plan,
+            plan.stdout,
             "unchanged network vault_default\nupdate    secret vault_password\n\
              unchanged config vault_site\nupdate    vault_web\n"
         );

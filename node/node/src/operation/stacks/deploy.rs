@@ -44,11 +44,16 @@ pub(super) async fn run(
     warnings.append(&mut checked.warnings);
     let is_released = before.as_ref().is_some_and(|before| checked.repeats(&before.row.current));
     let Some(driver) = driver.filter(|_| !is_released) else {
+        let mut steps = checked.without_new_networks();
+        steps.iter_mut().for_each(|step| checked.files.omit_if_new(step));
+        let mut rehearsed = rehearse(context, call, &steps).await?;
         record(call, change, None, warnings).await?;
         checked.report_objects(call, change).await?;
         let prunes_networks = stack.prune && !stack.dry_run;
         checked.draft.row.prunes &= stack.dry_run;
         checked.draft.report(context, call, &checked.definition, change).await?;
+        rehearsed.retain(|warning| !change.warnings.contains(warning));
+        record(call, change, None, rehearsed).await?;
         let unused = Unused { stack: &stack.name, wanted: release::networks_of(&checked.definition), replaced: &[] };
         return if prunes_networks { networks::remove(context, call, unused, false, change).await } else { Ok(()) };
     };

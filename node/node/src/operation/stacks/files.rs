@@ -3,6 +3,7 @@
 //! A new value is a version that nothing uses until the release selects it. A deploy that is
 //! refused therefore changes no secret.
 
+use super::plan::Step;
 use crate::operation::context::{Call, Context};
 use crate::operation::secrets;
 use crate::secrets::FileState;
@@ -92,6 +93,18 @@ impl Files {
     pub(super) fn replaced_rotations(&self, row: &StackRow) -> Vec<FileVersion> {
         let is_rotated = |file: &&FileVersion| row.rotations.iter().any(|rotation| rotation.file == **file);
         self.replaced.iter().filter(is_rotated).cloned().collect()
+    }
+
+    /// Removes the secrets and configs from `step` if one of their values is not stored yet, so
+    /// that a dry run can try the step.
+    pub(super) fn omit_if_new(&self, step: &mut Step) {
+        if let Step::Create(spec) | Step::Update(spec, _) = step
+            && self.values.iter().any(|(new, _)| spec.template.files.iter().any(|it| it.version == new.version))
+        {
+            spec.template.files.clear();
+            // The new value replaces the instances, even of a service that has no files yet.
+            spec.template.force = spec.template.force.saturating_add(1);
+        }
     }
 
     pub(super) async fn store_values(&self, context: &Context) -> Result<(), Problem> {
