@@ -181,6 +181,7 @@ mod tests {
             previous: None,
             history: Default::default(),
             rolled_back: false,
+            direct_changes: service::DirectChanges::default(),
             created_ms: 0,
             updated_ms,
             seen_alive,

@@ -46,7 +46,7 @@ pub use rebalance::{Handover, RebalanceConfig, RebalanceRow, RebalanceState};
 pub use request::{Answer, Release, Reserve};
 pub use rollout::{RolloutFailure, RolloutRow, RolloutState};
 pub use row::trial::{Trial, TrialStage};
-pub use row::{Edit, ServiceRow, history};
+pub use row::{DirectChanges, Edit, ServiceRow, history};
 pub use run::{Run, RunCursor, RunId, RunIdError, RunLog, RunState};
 pub use scale::{Hindrance, ScaleRow};
 pub use spec::{Autoscale, AutoscaleError, parse_percent};

@@ -36,6 +36,9 @@ pub struct ServiceRow {
     /// True if the last change was a rollback, so that its rollout is reported as one.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub rolled_back: bool,
+    /// The changes that a stack's service has got outside a deploy.
+    #[serde(default, skip_serializing_if = "DirectChanges::is_empty")]
+    pub direct_changes: DirectChanges,
     /// Creation time, in ms since 1970 on the node that handled the request.
     pub created_ms: Ms,
     /// Time of the last change.
@@ -63,6 +66,44 @@ impl ServiceRow {
     #[must_use]
     pub fn edit(&self) -> Edit {
         Edit { generation: self.generation, at_ms: self.updated_ms }
+    }
+
+    /// Updates `direct_changes` for the change from `before`, which is `None` for a new service.
+    /// `is_direct` is false for the step of a release. Restarts and rotations count for neither.
+    pub fn attribute_change(&mut self, before: Option<&ServiceSpec>, is_direct: bool) {
+        let settings = |spec: &ServiceSpec| {
+            let mut spec = spec.clone();
+            spec.mode = if spec.replicas().is_some() { self.spec.mode } else { spec.mode };
+            spec.template.force = 0;
+            spec.template.files.iter_mut().for_each(|file| file.version.clear());
+            spec.docker_spelling.clone_from(&self.spec.docker_spelling);
+            spec
+        };
+        let time = (is_direct && self.spec.stack().is_some()).then_some(self.updated_ms);
+        if before.map(settings) != Some(settings(&self.spec)) {
+            self.direct_changes.settings_ms = time;
+        }
+        if before.is_some_and(|before| before.replicas() != self.spec.replicas()) {
+            self.direct_changes.count_ms = time;
+        }
+    }
+}
+
+/// The times at which commands for single services have changed a service, in ms since 1970. A time
+/// is absent if a release has changed that part since.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct DirectChanges {
+    /// The last change of the number of replicas.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub count_ms: Option<Ms>,
+    /// The last change of any other part of the spec.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub settings_ms: Option<Ms>,
+}
+
+impl DirectChanges {
+    fn is_empty(&self) -> bool {
+        *self == Self::default()
     }
 }
 

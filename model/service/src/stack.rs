@@ -37,6 +37,12 @@ pub struct StackRow {
     /// The services that the current release removes at its end.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub obsolete: BTreeSet<String>,
+    /// The services that the releases in this row have removed, each with the release's number.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub pruned: BTreeMap<String, u64>,
+    /// The number of the last release that an operator has run with `--prune`, once it has pruned.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_prune: Option<u64>,
     /// True until the current release has removed `obsolete` and the networks that it lacks.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub prunes: bool,
@@ -190,10 +196,23 @@ pub struct ReleaseStep {
     /// True once this release, or an unfinished one that it has replaced, has taken the step.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub was_taken: bool,
+    /// Present if the step is taken again because another side of a partition may have undone it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub repetition: Option<Repetition>,
     /// The lowest counter of forced updates after the step. It runs a failed job again, and a step
     /// that is repeated does not raise it twice.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub force: Option<u64>,
+}
+
+/// The terms on which a step is taken again after a partition.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Repetition {
+    /// The service keeps its [direct changes](crate::DirectChanges) from this time on, in ms since
+    /// 1970. The deploys of both sides were meant to replace the earlier ones.
+    pub keeps_since_ms: Ms,
+    /// True if a release of the other side has removed the service. Only then is it created again.
+    pub was_pruned: bool,
 }
 
 /// The services that one service waits for, by name.
@@ -275,6 +294,8 @@ impl StackRow {
             driver,
             steps: BTreeMap::new(),
             obsolete: BTreeSet::new(),
+            pruned: BTreeMap::new(),
+            last_prune: None,
             prunes: false,
             prepares: false,
             found: Vec::new(),
@@ -323,6 +344,22 @@ impl StackRow {
     #[must_use]
     pub fn command(&self) -> Option<&StackRelease> {
         self.releases().rfind(|release| release.is_command())
+    }
+
+    /// Returns the last deploy or rollback of an operator that has succeeded or still runs.
+    #[must_use]
+    pub fn standing_command(&self) -> Option<&StackRelease> {
+        self.releases().rfind(|release| {
+            release.is_command() && matches!(release.state, ReleaseState::Succeeded | ReleaseState::Running)
+        })
+    }
+
+    /// Records that the current release has removed its obsolete services and networks.
+    pub fn end_prune(&mut self) {
+        let number = self.current.number;
+        self.pruned.extend(std::mem::take(&mut self.obsolete).into_iter().map(|name| (name, number)));
+        self.last_prune = self.current.is_command().then_some(number).or(self.last_prune);
+        self.prunes = false;
     }
 
     /// Returns the automatic rollback that followed the failure of [`Self::command`].
@@ -390,6 +427,8 @@ impl StackRow {
             }
         }
         self.rotations = before.rotations;
+        self.pruned = before.pruned;
+        self.last_prune = before.last_prune;
         self.past = before.past;
         self.past.push(before.current);
         while self.past.len() >= RELEASES_MAX && self.drop_oldest() {}
@@ -399,7 +438,9 @@ impl StackRow {
     pub fn drop_oldest(&mut self) -> bool {
         let target = self.rollback_target().map(|release| release.number);
         let oldest = self.past.iter().position(|release| Some(release.number) != target);
-        oldest.map(|index| self.past.remove(index)).is_some()
+        let Some(dropped) = oldest.map(|index| self.past.remove(index)) else { return false };
+        self.pruned.retain(|_, number| *number != dropped.number);
+        true
     }
 }
 

@@ -125,6 +125,7 @@ impl Sim {
             previous: previous.map(Box::new),
             history: Default::default(),
             rolled_back: false,
+            direct_changes: service::DirectChanges::default(),
             created_ms: 0,
             updated_ms: 0,
             seen_alive: 0,

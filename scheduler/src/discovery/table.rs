@@ -181,6 +181,7 @@ pub(crate) mod tests {
             previous: None,
             history: Default::default(),
             rolled_back: false,
+            direct_changes: service::DirectChanges::default(),
             created_ms,
             updated_ms: 0,
             seen_alive: 0,

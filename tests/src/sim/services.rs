@@ -178,6 +178,7 @@ impl Services {
             previous: None,
             history: Default::default(),
             rolled_back: false,
+            direct_changes: service::DirectChanges::default(),
             created_ms: 0,
             updated_ms: self.world.now_ms(),
             seen_alive: 0,

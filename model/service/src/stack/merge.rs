@@ -3,7 +3,7 @@
 //! The table keeps the version with more writes, which may be that of a side that failed the
 //! release and rolled it back. The rules here override that choice, so that a success is final.
 
-use super::{FileVersion, ReleaseState, StackRelease, StackRow};
+use super::{FileVersion, ReleaseState, Repetition, StackRelease, StackRow};
 
 impl StackRow {
     /// Returns the row that replaces this one, which the table has preferred to `lost`. The flag is
@@ -20,18 +20,32 @@ impl StackRow {
             }
         }
         let is_new = |release: &StackRelease| release.number > shared && release.is_command();
-        let has_interfered = row.command().is_some_and(is_new)
-            && is_new(&loser.current)
-            && loser.steps.values().any(|step| step.was_taken)
-            && !loser.releases().any(|release| is_new(release) && has_succeeded(release));
-        let was_undone = (has_interfered || loser.undoing().is_some_and(|undoing| undoing.number > shared))
-            && row.undoing().is_none()
-            && row.current.state != ReleaseState::Failed;
-        if was_undone && row.is_running() {
-            row.prepares = true;
-            row.restart_steps();
-        }
+        // Only the steps of the current release are known. An earlier one may have taken any.
+        let has_taken_steps =
+            loser.past.iter().any(is_new) || is_new(&loser.current) && loser.steps.values().any(|step| step.was_taken);
+        let has_own_command = row.command().is_some_and(is_new);
+        let has_interfered = has_own_command && has_taken_steps || loser.undoing().is_some_and(|it| it.number > shared);
+        // A failure leaves no version to repeat, unless it was rolled back. If both sides have
+        // rolled the same release back, they agree.
+        let has_version = row.current.state != ReleaseState::Failed
+            && (row.command().is_none_or(|it| it.state != ReleaseState::Failed)
+                || has_own_command && row.undoing().is_some());
+        let was_undone = has_interfered && has_version && !loser.releases().any(|it| is_new(it) && has_succeeded(it));
         (row, was_undone)
+    }
+
+    /// Makes the current release take its steps again, after it has won against `loser`.
+    pub fn repeat_steps(&mut self, loser: &Self) {
+        let commands = self.command().into_iter().chain(loser.command());
+        let keeps_since_ms = commands.map(|command| command.created_ms).min().unwrap_or_default();
+        let shared = self.last_shared(loser).unwrap_or_default();
+        for (name, step) in self.steps.iter_mut().filter(|(_, step)| step.was_taken && !step.is_skipped) {
+            let was_pruned = loser.obsolete.contains(name) || loser.pruned.get(name).is_some_and(|it| *it > shared);
+            // A third side may lose while the repetition runs.
+            let terms = step.repetition.get_or_insert(Repetition { keeps_since_ms, was_pruned });
+            terms.was_pruned |= was_pruned;
+        }
+        self.restart_steps();
     }
 
     /// Returns the rotations of `other` that this row lacks, unless an operator has undone them.
@@ -117,9 +131,22 @@ mod tests {
             ..row(&[("a", Succeeded), (id, Running)])
         });
         let (merged, is_repeated) = one.merged(&other);
-        assert!(is_repeated && merged.current == one.current && merged.has_steps_left());
+        assert!(is_repeated && merged.current == one.current);
         assert!(one.merged(&row(&[("a", Succeeded), ("c", Succeeded)])).1);
         assert!(!one.merged(&row(&[("a", Succeeded), ("c", Running)])).1);
+    }
+
+    #[test]
+    fn a_losing_deploy_counts_although_another_release_has_followed_it() {
+        let mut loser = row(&[("a", Succeeded), ("c", Failed), ("d", Succeeded)]);
+        loser.current.origin = crate::stack::ReleaseOrigin::Rotation;
+        let winner = row(&[("a", Succeeded), ("b", Succeeded)]);
+        assert_eq!(loser.merged(&winner), (winner, true));
+
+        let rolled_back = row(&[("a", Succeeded), ("b", Succeeded), ("e", Failed), ("undo", Succeeded)]);
+        assert_eq!(loser.merged(&rolled_back), (rolled_back.clone(), true));
+        let twin = row(&[("a", Succeeded), ("b", Succeeded), ("e", Failed), ("undo too", Succeeded)]);
+        assert!(!twin.merged(&rolled_back).1);
     }
 
     #[test]

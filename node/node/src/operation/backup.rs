@@ -352,6 +352,7 @@ pub(super) async fn write_rows(
     let existing = context.query(query).await?;
     let query = |core: &Core, _| -> Vec<LostVersion> { core.lost_versions().cloned().collect() };
     let lost = context.query(query).await?;
+    let stacks = context.query(|core, _| BTreeSet::from_iter(core.stacks().map(|row| row.name.clone()))).await?;
     let mut warnings = Vec::new();
     let mut updates = Vec::new();
     rows.retain_mut(|row| {
@@ -360,6 +361,7 @@ pub(super) async fn write_rows(
             updates.push(row.clone());
         } else if row.key.table == Table::SERVICE {
             supersede(&mut row.body, &lost);
+            mark_as_direct(&mut row.body, &stacks, context.clock.unix_ms());
         } else if row.key.table == Table::STACK {
             end_release(&mut row.body, context.clock.unix_ms());
         }
@@ -482,6 +484,15 @@ async fn waiting_volumes(context: &Context) -> Result<Vec<String>, Problem> {
         core.services().flat_map(|(row, _)| core.lost_volumes(&row.spec.name)).map(|wait| wait.to_string()).collect()
     };
     context.query(query).await
+}
+
+/// Counts the return of a saved service as a direct change, if it returns to one of `stacks`.
+fn mark_as_direct(saved: &mut RowBody, stacks: &BTreeSet<String>, now: service::Ms) {
+    let Some(mut row) = saved.parse::<ServiceRow>().ok().filter(|row| row.accept().is_ok()) else { return };
+    if row.spec.stack().is_some_and(|stack| stacks.contains(stack)) {
+        row.direct_changes.settings_ms = Some(now);
+        *saved = RowBody::json(&row).expect("the value serializes to JSON");
+    }
 }
 
 #[cfg(test)]

@@ -100,12 +100,14 @@ impl ServiceWrite for request::ServiceCreate {
             previous: None,
             history: History::default(),
             rolled_back: false,
+            direct_changes: service::DirectChanges::default(),
             created_ms: now,
             updated_ms: now,
             seen_alive: 0,
             settled: BTreeSet::new(),
             extra: BTreeMap::new(),
         };
+        row.attribute_change(None, !call.is_checked_release);
         row.set_version();
         context.require_level(row.level, &format!("service {name}")).await?;
         if self.dry_run {
@@ -213,7 +215,8 @@ impl ServiceWrite for request::ServiceUpdate {
         // Other nodes or other limits may be all that a paused rollout needs.
         let limits = |spec: &ServiceSpec| (spec.placement.clone(), spec.update, spec.update_deadline_ms, spec.rollout);
         let rolls_out = service.revision != old.revision || (is_paused && limits(&spec) != limits(&before.spec));
-        let row = before.updated(spec, outcome, context.clock.unix_ms());
+        let mut row = before.updated(spec, outcome, context.clock.unix_ms());
+        row.attribute_change(Some(&before.spec), !call.is_checked_release);
         let change = Change { before: &before, row: &row, service: &service, dry_run: self.dry_run };
         commit(context, call, change, rolls_out.then_some(RolloutState::Updating), warnings).await
     }
@@ -252,6 +255,7 @@ impl ServiceWrite for request::ServiceRollback {
         let held = held_ports(context, &row.spec, &before.spec.ports).await;
         let mut warnings = held.unwrap_or_else(|problem| vec![problem.detail]);
         warnings.extend(unproven);
+        row.attribute_change(Some(&before.spec), !call.is_checked_release);
         let service = row.spec.clone().accept().map_err(Problem::refused)?;
         let change = Change { before: &before, row: &row, service: &service, dry_run: self.dry_run };
         commit(context, call, change, Some(RolloutState::RollbackStarted), warnings).await
@@ -372,7 +376,8 @@ pub(super) async fn take_lost(context: &Context, call: &Call, id: &str) -> Resul
     let Stored { row: before, outcome, is_paused: _ } = stored(context, &conflict.key.id).await?;
     lost.spec.number_job_run(&before.spec);
     let service = lost.accept().map_err(Problem::refused)?;
-    let row = before.updated(lost.spec, outcome, context.clock.unix_ms());
+    let mut row = before.updated(lost.spec, outcome, context.clock.unix_ms());
+    row.attribute_change(Some(&before.spec), true);
     let change = Change { before: &before, row: &row, service: &service, dry_run: false };
     Ok(Some(commit(context, call, change, Some(RolloutState::Updating), Vec::new()).await?))
 }
@@ -402,7 +407,8 @@ pub(super) async fn restore(
     let service = saved.accept().map_err(|error| refused(error.to_string()))?;
     let is_current = before.accept().is_ok_and(|old| old.revision == service.revision);
     let state = (!is_current).then_some(RolloutState::Updating);
-    let row = before.updated(saved.spec, outcome, context.clock.unix_ms());
+    let mut row = before.updated(saved.spec, outcome, context.clock.unix_ms());
+    row.attribute_change(Some(&before.spec), true);
     let change = Change { before: &before, row: &row, service: &service, dry_run };
     commit(context, call, change, state, Vec::new()).await.map(Some)
 }

@@ -14,6 +14,7 @@ pub(super) mod merge;
 mod networks;
 mod plan;
 mod release;
+mod repetition;
 mod rollback;
 mod rotation;
 mod start;

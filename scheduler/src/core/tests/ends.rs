@@ -81,6 +81,7 @@ fn service_is_placed_after_another_fills_the_reservation_limit() {
             previous: None,
             history: Default::default(),
             rolled_back: false,
+            direct_changes: service::DirectChanges::default(),
             created_ms: 0,
             updated_ms: 0,
             seen_alive: 0,

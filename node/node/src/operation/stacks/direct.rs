@@ -155,7 +155,7 @@ async fn record_all(
                 Err(problem) => {
                     warnings.push(format!("failed to record the change in the releases of stack {stack}: {problem}"))
                 }
-                Ok(()) => {}
+                Ok(warning) => warnings.extend(warning),
             }
             break;
         }
@@ -163,21 +163,22 @@ async fn record_all(
     warnings
 }
 
-/// Records the change of the service `name`, which has left it as `after`.
+/// Records the change of the service `name`, which has left it as `after`. Returns a warning if
+/// the running deploy is going to replace the change.
 async fn record(
     context: &Context,
     call: &Call,
     stack: &str,
     (action, name): (StackAction, &str),
     after: Option<&ServiceRow>,
-) -> Result<(), Problem> {
+) -> Result<Option<String>, Problem> {
     let (mut driver, before) = start::turn(context, stack).await?;
     let last = before.as_ref().map(|it| &it.row);
     // `docker stack rm` removes the services one by one.
     if after.is_none() && last.and_then(StackRow::command).is_none() {
         let deployed = services(context, stack).await?;
         if release::names(&deployed).is_empty() {
-            return store::remove(context, call, stack).await;
+            return store::remove(context, call, stack).await.map(|()| None);
         }
     }
     let running = last.filter(|row| row.is_running());
@@ -185,7 +186,15 @@ async fn record(
     let step = running.and_then(|row| row.steps.get(name));
     // The running release will replace the change, or fail because of the removal.
     if !is_direct && step.is_some_and(|step| after.is_none() || (step.generation.is_none() && !step.is_skipped)) {
-        return Ok(());
+        let is_replaced = after.is_some() && step.is_some_and(|step| step.repetition.is_none());
+        let deploy = running.filter(|row| is_replaced && row.current.origin == ReleaseOrigin::Deploy);
+        return Ok(deploy.map(|row| {
+            format!(
+                "release {} of stack {stack} has yet to reach service {name}, and will replace this change; to keep \
+                 it, put it into the stack's file and deploy that",
+                row.current.number
+            )
+        }));
     }
     let joins = running.is_some() && (!is_direct || step.is_none());
     let (mut row, mut definition) = release::open(context, stack, last, ReleaseOrigin::Direct, joins).await?;
@@ -200,7 +209,7 @@ async fn record(
     }
     release::amend(context, &mut row, &definition, &release::describe(stack, action, name)).await?;
     let stored = Stored::write(context, None, row, before.as_ref()).await?;
-    store::collect(context, before.as_ref(), &stored.row).await
+    store::collect(context, before.as_ref(), &stored.row).await.map(|()| None)
 }
 
 /// Records that the restore of a backup has written the services `names` of `stack`, and has given

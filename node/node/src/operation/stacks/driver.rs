@@ -7,7 +7,7 @@ use super::lost_records::LostRecords;
 use super::networks::{self, Unused};
 use super::plan::{self, Step};
 use super::store::{self, Definition, Stored};
-use super::{apply, is_in, merge, record, release, rotation, start, undo, write};
+use super::{apply, is_in, merge, record, release, repetition, rotation, services, start, undo, write};
 use crate::operation::context::{Call, Context, Operation};
 use crate::operation::services::ServiceWrite as _;
 use crate::operation::{quotas, secrets};
@@ -135,10 +135,7 @@ pub(super) async fn advance(
             }
             Action::Apply(names) => apply_all(context, call, driver, stored, &names, change).await?,
             Action::Prune => prune(context, call, stored, change).await?,
-            Action::Succeed(remark) => {
-                let remark = if remark.is_empty() { stored.row.current.message.clone() } else { remark };
-                end(context, &mut stored.row, ReleaseState::Succeeded, &remark);
-            }
+            Action::Succeed(remark) => finish(context, &mut stored.row, remark).await?,
             Action::Fail { service, cause } => {
                 fail(context, &mut stored.row, Some(service), &cause).await?;
                 *driver = Driver::begin(&stored.row);
@@ -274,6 +271,12 @@ async fn apply_all(
         let name = spec.name.clone();
         left.remove(&name);
         check_current(context, stored).await?;
+        if repetition::terms(&stored.row, &name).is_some_and(|terms| !terms.was_pruned)
+            && deployed(context, &stored.row.name, &name).await?.is_none()
+        {
+            repetition::leave_removed(&mut stored.row, &name);
+            continue;
+        }
         let Outcome { action, generation, written_ms, warnings } =
             match Box::pin(settle(context, call, &stored.row, spec)).await {
                 Ok(outcome) => outcome,
@@ -322,7 +325,7 @@ async fn settle(context: &Arc<Context>, call: &Call, row: &StackRow, spec: Servi
     // The rollback of a service uses its rollback settings, and waits for no promotion.
     if row.current.restores.is_some()
         && let Some(deployed) = deployed(context, &row.name, &spec.name).await?
-        && let Some(number) = plan::revision_of(&spec, &deployed)
+        && let Some(number) = plan::revision_of(&wanted(row, &spec, Some(&deployed))?, &deployed)
     {
         let request = ServiceRollback { name: spec.name.clone(), revision: Some(number), dry_run: false };
         request.apply(context, &call.for_checked_release()).await?;
@@ -360,8 +363,8 @@ async fn settle(context: &Arc<Context>, call: &Call, row: &StackRow, spec: Servi
 /// Returns the spec that a service gets from the release. A rotation changes only the versions of
 /// secrets and configs, even if the service has changed since it began.
 fn wanted(row: &StackRow, spec: &ServiceSpec, deployed: Option<&ServiceRow>) -> Result<ServiceSpec, Problem> {
-    if row.current.origin != ReleaseOrigin::Rotation {
-        return Ok(spec.clone());
+    if row.current.origin != ReleaseOrigin::Rotation || repetition::terms(row, &spec.name).is_some() {
+        return Ok(deployed.map_or_else(|| spec.clone(), |deployed| repetition::wanted(row, spec, deployed)));
     }
     let mut spec = deployed.ok_or_else(|| Problem::not_found("the service was removed"))?.spec.clone();
     row.rotated_since(row.current.number).for_each(|file| file.apply_to(&mut spec));
@@ -378,6 +381,11 @@ async fn prune(
 ) -> Result<(), Problem> {
     let definition = definition(context, stored).await?;
     let stack = stored.row.name.clone();
+    for service in services(context, &stack).await? {
+        if repetition::spares(&stored.row, &service) {
+            stored.row.obsolete.remove(&service.spec.name);
+        }
+    }
     let obsolete = Vec::from_iter(stored.row.obsolete.clone());
     for name in &obsolete {
         check_current(context, stored).await?;
@@ -388,8 +396,26 @@ async fn prune(
     check_current(context, stored).await?;
     let unused = Unused { stack: &stack, wanted: release::networks_of(&definition), replaced: &obsolete };
     networks::remove(context, call, unused, false, change).await?;
-    stored.row.obsolete.clear();
-    stored.row.prunes = false;
+    stored.row.end_prune();
+    Ok(())
+}
+
+/// Ends a release whose services are all ready. It has succeeded if they have its version.
+async fn finish(context: &Context, row: &mut StackRow, remark: String) -> Result<(), Problem> {
+    let overridden = repetition::overridden(context, row).await?;
+    if overridden.is_empty() {
+        let remark = if remark.is_empty() { row.current.message.clone() } else { remark };
+        end(context, row, ReleaseState::Succeeded, &remark);
+        return Ok(());
+    }
+    let message = format!(
+        "after a partition, the release was applied again to all services but {}, where it would undo a `service \
+         update`, `rollback` or `rm`; put that change into the stack's file, and deploy it",
+        overridden.join(", ")
+    );
+    end(context, row, ReleaseState::Failed, &message);
+    // Only a staged release raises `release-failed`.
+    row.current.staged = true;
     Ok(())
 }
 
@@ -401,7 +427,9 @@ async fn fail(context: &Context, row: &mut StackRow, service: Option<String>, ca
         move |core: &Core, now| (core.majority(now), failed.steps.keys().any(|name| core.has_lost_step(&failed, name)));
     let (majority, has_lost) = context.query(query).await?;
     // After a lost conflict, a rollback would undo the change that has won.
-    let rolls_back = row.current.on_failure == OnFailure::Rollback && !has_lost;
+    let rolls_back = row.current.on_failure == OnFailure::Rollback
+        && !has_lost
+        && repetition::overridden(context, row).await?.is_empty();
     if rolls_back && majority == Majority::Unsure {
         return Err(Problem::new(ProblemKind::Unavailable, "no majority", message));
     }

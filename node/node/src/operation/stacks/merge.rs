@@ -3,8 +3,8 @@
 //! One node does that: the driver of the stack's release, or else the first live node. No node
 //! continues the release meanwhile.
 
-use super::store::{self, Stored};
-use super::{release, rotation};
+use super::store::{self, Definition, Stored};
+use super::{release, rotation, services};
 use crate::operation::context::{Call, Context};
 use crate::secrets::Record;
 use client::{Problem, ProblemKind};
@@ -13,7 +13,7 @@ use p2p::table::{Key, Row, Table, codec};
 use scheduler::condition::{TEXT_CHARS_MAX, one_line};
 use scheduler::core::Core;
 use scheduler::release::Driver;
-use service::stack::{FileVersion, ReleaseState, StackRelease, StackRow};
+use service::stack::{DefinitionRef, FileVersion, ReleaseOrigin, ReleaseState, StackRelease, StackRow};
 use service::{Ms, NodeId};
 
 /// Returns the stack that a row of the table `conflict` is about, if it is about one.
@@ -50,12 +50,13 @@ pub(in crate::operation) async fn merge(
 ) -> Result<(), Problem> {
     let Some(mut stored) = Stored::read(context, &lost.name).await? else { return Ok(()) };
     let (mut row, was_undone) = stored.row.merged(lost);
+    let loser = if row.current.id == lost.current.id { &stored.row } else { lost };
     let missed = [row.missed_rotations(lost), row.missed_rotations(&stored.row)].concat();
     let mut gives_up =
         |problem: &Problem| problem.kind != ProblemKind::Unavailable && driver.gives_up_repetition(context.clock.now());
-    if was_undone && !row.is_running() {
+    if was_undone {
         let undone = format!("another side of a partition has undone release {}", row.current.number);
-        let repeated = Box::pin(repetition(context, &row)).await;
+        let repeated = Box::pin(repetition(context, &row, loser)).await;
         row = match repeated {
             Err(problem) if gives_up(&problem) => {
                 let message = format!("{undone}, which cannot be applied again: {problem}");
@@ -75,7 +76,9 @@ pub(in crate::operation) async fn merge(
         }
         if current.as_ref() != Some(&file.version) {
             // This rotation has lost, but a service may still have its value.
-            if row.is_running() {
+            if row.is_running() && row.current.origin == ReleaseOrigin::Deploy {
+                row.repeat_steps(loser);
+            } else if row.is_running() {
                 row.restart_steps();
             }
             continue;
@@ -118,15 +121,64 @@ async fn is_own_turn(context: &Context, stack: &str, row: Option<StackRow>) -> R
     context.query(query).await
 }
 
-/// Returns the row in which a new release applies the current one of `row` again.
-async fn repetition(context: &Context, row: &StackRow) -> Result<StackRow, Problem> {
-    let definition = release::read(context, &row.name, &row.current).await?;
-    let mut next = release::restore(context, &row.name, row.current.number, &definition, |_| None).await?.row;
-    next.current.automatic = true;
-    next.current.definition = row.current.definition.clone();
-    next.current.message = format!("another side of a partition had undone release {}", row.current.number);
-    release::follow(context, &mut next, Some(row)).await?;
-    Ok(next)
+/// Returns the row that applies the current release of `winner` again.
+async fn repetition(context: &Context, winner: &StackRow, loser: &StackRow) -> Result<StackRow, Problem> {
+    let number = winner.current.number;
+    // A deploy that had ended before the partition neither prunes nor sets its quota again.
+    let contested = winner.standing_command().filter(|own| loser.releases().all(|theirs| theirs != *own));
+    let (definition, place) = whole_definition(context, winner, contested.is_some()).await?;
+    // A command may wait for a running deploy or rotation, so that release goes on.
+    let continues = winner.is_running() && winner.current.origin != ReleaseOrigin::Direct;
+    let mut row = if continues {
+        StackRow { prepares: true, ..winner.clone() }
+    } else {
+        let mut next = release::restore(context, &winner.name, number, &definition, |_| None).await?.row;
+        next.current.automatic = true;
+        next.current.message = format!("another side of a partition had undone release {number}");
+        release::follow(context, &mut next, Some(winner)).await?;
+        next
+    };
+    row.current.definition = place;
+    for spec in definition.services.iter().filter(|spec| !spec.runs_once()) {
+        let step = row.steps.entry(spec.name.clone()).or_default();
+        // Only a running deploy or rollback has services that it has yet to reach.
+        step.was_taken |= step.is_skipped || !continues || winner.current.origin == ReleaseOrigin::Rotation;
+        step.is_skipped = false;
+    }
+    row.repeat_steps(loser);
+    let prunes = |it: &StackRelease| winner.last_prune == Some(it.number) || it.number == number && winner.prunes;
+    if contested.is_some_and(prunes) && row.steps.values().any(|step| step.repetition.is_some()) {
+        let mut others = services(context, &row.name).await?;
+        others.retain(|it| definition.services.iter().all(|spec| spec.name != it.spec.name));
+        row.obsolete.extend(release::names(&others));
+        row.prunes |= !row.obsolete.is_empty();
+    }
+    Ok(row)
+}
+
+/// Returns the definition of the current release and its place. Only a deploy names all of the
+/// stack's own secrets and configs and its quota, so a later release gets those of the deploy.
+async fn whole_definition(
+    context: &Context,
+    row: &StackRow,
+    with_quota: bool,
+) -> Result<(Definition, DefinitionRef), Problem> {
+    let mut definition = release::read(context, &row.name, &row.current).await?;
+    let Some(deploy) = row.standing_command().filter(|deploy| deploy.number < row.current.number) else {
+        return Ok((definition, row.current.definition.clone()));
+    };
+    let mut deployed = release::read(context, &row.name, deploy).await?;
+    row.rotated_since(deploy.number).for_each(|file| deployed.rotate(file));
+    // A value that no service uses any more may have been removed or replaced.
+    let used = || definition.services.iter().flat_map(|spec| &spec.template.files);
+    deployed.files.retain(|own| used().any(|file| file.version == own.file.version));
+    deployed.files.retain(|own| definition.files.iter().all(|newer| !newer.file.is_same_file(&own.file)));
+    definition.files.append(&mut deployed.files);
+    if with_quota {
+        definition.quota = definition.quota.or(deployed.quota);
+    }
+    let place = definition.write(context, &row.name).await?;
+    Ok((definition, place))
 }
 
 /// Returns the row in which a failed release follows `row`, and says what the merge could not do.

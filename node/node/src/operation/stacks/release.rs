@@ -3,7 +3,7 @@
 use super::networks::{self, Unused};
 use super::plan::{self, Step};
 use super::store::{self, Definition, Stored};
-use super::{check_ports, record, services};
+use super::{check_ports, record, repetition, services};
 use crate::operation::context::{Call, Context, Operation};
 use crate::operation::services::forecast;
 use client::Problem;
@@ -54,7 +54,15 @@ impl Draft {
             steps.push(if is_skipped { Step::Keep(name.clone()) } else { plan::step(spec.clone(), row, force)? });
             let depends_on = definition.dependencies(name);
             let is_new = row.is_none();
-            let step = ReleaseStep { depends_on, generation: None, is_new, is_skipped, was_taken: false, force };
+            let step = ReleaseStep {
+                depends_on,
+                generation: None,
+                is_new,
+                is_skipped,
+                was_taken: false,
+                repetition: None,
+                force,
+            };
             if terms.insert(name.clone(), step).is_some() {
                 return Err(Problem::refused(format!("service {name} is defined twice")));
             }
@@ -167,10 +175,11 @@ impl Draft {
 pub(super) async fn concluded(context: &Context, row: Option<&StackRow>) -> Result<Option<StackRow>, Problem> {
     let Some(mut row) = row.cloned() else { return Ok(None) };
     let ended_ms = context.clock.unix_ms();
+    let is_whole = repetition::overridden(context, &row).await?.is_empty();
     let query = move |core: &Core, now| {
         let ready = core.standings(&row, now).into_values().filter(|it| it.stage == Stage::Ready).count();
         let has_work = row.prepares || row.prunes || !row.shares.is_empty();
-        if row.is_running() && !has_work && ready == row.steps.len() {
+        if row.is_running() && !has_work && is_whole && ready == row.steps.len() {
             row.end(ReleaseState::Succeeded, String::new(), ended_ms);
         }
         Some(row)

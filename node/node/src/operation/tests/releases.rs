@@ -131,6 +131,19 @@ async fn a_plan_names_a_count_that_will_fall() {
 }
 
 #[tokio::test]
+async fn a_plan_fails_if_the_deploy_would_be_refused() {
+    let bench = Bench::start().await;
+    let files = json!({"files": [{"kind": "secret", "name": "key", "data": "YQ=="}]});
+    let request = |dry_run| request::StackDeploy { dry_run, ..with_key("a:1", files.clone()) };
+    bench.call(request(true)).await.unwrap();
+    bench.call(create(spec("a:1", 0))).await.unwrap();
+    assert_eq!(
+        bench.call(request(true)).await.unwrap_err().detail,
+        bench.call(request(false)).await.unwrap_err().detail
+    );
+}
+
+#[tokio::test]
 async fn a_cycle_is_refused_before_anything_is_stored() {
     let bench = Bench::start().await;
     let cyclic = json!({"depends_on": {"web": {"db": {}}, "db": {"web": {}}}});
@@ -423,7 +436,8 @@ async fn an_automatic_rollback_keeps_an_update_that_came_before_the_step_of_its_
     bench.call(migration("a:2", "YQ==")).await.unwrap();
     let mut api = bench.shown("api").await.unwrap().spec;
     api.template.container.image = "b:1".into();
-    bench.call(update(api)).await.unwrap();
+    let warnings = bench.call(update(api)).await.unwrap().warnings;
+    assert!(warnings.iter().any(|text| text.contains("will replace this change")), "{warnings:?}");
     end_migration(&bench, "a:2", "failed").await;
     assert_eq!(bench.release_states().await, [Succeeded, ReleaseState::Failed, Succeeded]);
     assert_eq!(bench.shown("api").await.unwrap().spec.template.container.image, "b:1");

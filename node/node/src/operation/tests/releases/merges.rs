@@ -52,3 +52,184 @@ async fn services_get_the_rotation_that_has_won_a_conflict_but_not_the_value_of_
     bench.context.handle.barrier.pass().await;
     assert_eq!(repeat_rotation(&bench.context, &lost).await.unwrap(), None);
 }
+
+const SERVICES: [&str; 3] = ["api", "db", "web"];
+
+impl Bench {
+    async fn stack_row(&self) -> StackRow {
+        self.context.mesh.get(Key::global(Table::STACK, "shop")).await.unwrap().unwrap().body.parse().unwrap()
+    }
+
+    async fn put_stack_row(&self, row: &StackRow) {
+        self.context.mesh.put(Key::global(Table::STACK, "shop"), RowBody::json(row).unwrap()).await.unwrap();
+        self.context.handle.barrier.pass().await;
+    }
+
+    async fn edit(&self, service: &str, change: impl FnOnce(&mut ServiceSpec)) {
+        let mut spec = self.shown(service).await.unwrap().spec;
+        change(&mut spec);
+        self.call(update(spec)).await.unwrap();
+    }
+
+    async fn image_of(&self, service: &str) -> Option<String> {
+        Some(self.shown(service).await?.spec.template.container.image)
+    }
+
+    /// Deploys `a:2`, runs `then`, and returns the stack's row. The node then plays the other side,
+    /// whose deploy gives `a:3` to the services `losing`, removes the others, and never ends.
+    async fn deploy_on_both_sides(&self, then: impl AsyncFnOnce(), losing: &[&str]) -> StackRow {
+        self.create_key().await;
+        let mut rows = Vec::new();
+        for image in ["a:1", "a:2"] {
+            let mut request = with_key(image, json!({}));
+            request.body.services.extend(deploy(&[("api", image, 0), ("db", image, 0)], json!({})).body.services);
+            self.call(request).await.unwrap();
+            self.end_releases().await;
+            rows.push(self.stack_row().await);
+        }
+        then().await;
+        let winner = self.stack_row().await;
+        self.put_stack_row(&rows[0]).await;
+        let services = Vec::from_iter(losing.iter().map(|name| (*name, "a:3", 0)).chain([("stuck", "a:3", 1)]));
+        self.call(deploy(&services, json!({}))).await.unwrap();
+        winner
+    }
+
+    /// Merges `other` into the stack's row, and takes the steps that follow.
+    async fn heal(&self, other: &StackRow) {
+        merge(&self.context, other, &mut Driver::default()).await.unwrap();
+        *self.context.state.releases.of("shop").lock().await = Driver::begin(&self.stack_row().await);
+        round(&self.context, "shop").await;
+    }
+}
+
+#[tokio::test]
+async fn a_repetition_keeps_an_update_and_a_removal_of_the_other_side_and_says_so() {
+    let bench = Bench::start().await;
+    let winner = bench.deploy_on_both_sides(async || {}, &SERVICES).await;
+    bench.edit("api", |spec| spec.template.container.image = "fix:1".into()).await;
+    bench.call(request::ServiceRemove { name: "db".into() }).await.unwrap();
+    bench.heal(&winner).await;
+    bench.end_releases().await;
+    assert_eq!(bench.image_of("api").await.unwrap(), "fix:1");
+    assert_eq!(bench.image_of("db").await, None);
+    assert_eq!(bench.image_of("web").await.unwrap(), "a:2");
+    let release = bench.stack_row().await.current;
+    assert!(release.state == ReleaseState::Failed && release.message.contains("but api, db, "), "{release:?}");
+
+    bench.roll_back(Some(2)).await;
+    for name in SERVICES {
+        assert_eq!(bench.image_of(name).await.unwrap(), "a:2");
+        assert_eq!(bench.shown(name).await.unwrap().direct_changes.settings_ms, None);
+    }
+}
+
+#[tokio::test]
+async fn a_repetition_keeps_a_count_and_restores_a_pruned_service() {
+    let bench = Bench::start().await;
+    let winner = bench.deploy_on_both_sides(async || {}, &["api", "web"]).await;
+    assert_eq!(bench.image_of("db").await, None);
+    bench.edit("api", |spec| spec.mode = Mode::Replicated { replicas: 4 }).await;
+    bench.edit("web", |spec| spec.template.force += 1).await;
+    bench.heal(&winner).await;
+    for name in SERVICES {
+        assert_eq!(bench.image_of(name).await.unwrap(), "a:2");
+    }
+    assert_eq!(bench.shown("api").await.unwrap().spec.replicas(), Some(4));
+}
+
+#[tokio::test]
+async fn a_deploy_is_repeated_whole_although_the_update_of_one_service_has_followed_it() {
+    let bench = Bench::start().await;
+    let fix = async || bench.edit("api", |spec| spec.template.container.image = "fix:1".into()).await;
+    let winner = bench.deploy_on_both_sides(fix, &SERVICES).await;
+    assert!(winner.is_running());
+    bench.heal(&winner).await;
+    assert_eq!(bench.image_of("api").await.unwrap(), "fix:1");
+    assert_eq!(bench.image_of("web").await.unwrap(), "a:2");
+}
+
+#[tokio::test]
+async fn a_running_rotation_goes_on_and_repeats_the_deploy_before_it() {
+    let bench = Bench::start().await;
+    let winner = bench.deploy_on_both_sides(async || drop(bench.rotate("Yg==").await), &SERVICES).await;
+    assert!(winner.is_running());
+    bench.heal(&winner).await;
+    bench.end_releases().await;
+    let release = bench.stack_row().await.current;
+    assert_eq!((release.id, release.state), (winner.current.id, Succeeded));
+    assert_eq!(bench.image_of("api").await.unwrap(), "a:2");
+    assert_eq!(bench.key_of("web").await, bench.current_key().await);
+}
+
+#[tokio::test]
+async fn a_repetition_replaces_a_change_from_before_both_deploys() {
+    let bench = Bench::start().await;
+    let winner = bench.deploy_on_both_sides(async || {}, &SERVICES).await;
+    let mut api = bench.shown("api").await.unwrap();
+    api.direct_changes.settings_ms = Some(winner.current.created_ms - 1);
+    bench.context.mesh.put(Key::global(Table::SERVICE, "api"), RowBody::json(&api).unwrap()).await.unwrap();
+    bench.context.handle.barrier.pass().await;
+    bench.heal(&winner).await;
+    assert_eq!(bench.image_of("api").await.unwrap(), "a:2");
+}
+
+#[tokio::test]
+async fn a_repetition_does_not_pass_over_a_migration_that_was_removed() {
+    let bench = Bench::start().await;
+    migrate(&bench, "a:1", "YQ==", "done").await;
+    bench.call(migration("a:2", "YQ==")).await.unwrap();
+    let has_begun = async || round(&bench.context, "shop").await && bench.image_of("migrate").await.unwrap() == "a:2";
+    bench.eventually(has_begun).await;
+    let mut loser = bench.stack_row().await;
+    loser.current.id = "other".into();
+    bench.call(request::ServiceRemove { name: "migrate".into() }).await.unwrap();
+    bench.heal(&loser).await;
+    bench.end_releases().await;
+    assert_eq!(bench.image_of("migrate").await, None);
+    assert_eq!(bench.image_of("web").await.unwrap(), "a:1");
+}
+
+#[tokio::test]
+async fn a_repetition_prunes_the_services_of_the_losing_deploy_but_not_those_of_an_operator() {
+    let bench = Bench::start().await;
+    let winner = bench.deploy_on_both_sides(async || {}, &SERVICES).await;
+    let labels = bench.shown("api").await.unwrap().spec.labels;
+    bench.call(create(ServiceSpec { name: "own".into(), labels, ..spec("a:1", 0) })).await.unwrap();
+    bench.heal(&winner).await;
+    bench.end_releases().await;
+    assert!(bench.shown("stuck").await.is_none() && bench.shown("own").await.is_some());
+}
+
+#[tokio::test]
+async fn a_repetition_spares_a_service_that_is_restored_before_it_prunes() {
+    let bench = Bench::start().await;
+    let winner = bench.deploy_on_both_sides(async || {}, &SERVICES).await;
+    let backup = bench.call(request::Backup).await.unwrap();
+    bench.call(request::ServiceRemove { name: "stuck".into() }).await.unwrap();
+    bench.call(restore(backup)).await.unwrap();
+    bench.context.handle.barrier.pass().await;
+    bench.heal(&winner).await;
+    bench.end_releases().await;
+    assert_eq!(bench.image_of("web").await.unwrap(), "a:2");
+    assert!(bench.shown("stuck").await.is_some());
+}
+
+#[tokio::test]
+async fn a_repetition_passes_a_removed_service_and_its_job_but_repeats_no_old_prune() {
+    let bench = Bench::start().await;
+    migrate(&bench, "a:1", "YQ==", "done").await;
+    let shared = bench.stack_row().await;
+    migrate(&bench, "a:2", "YQ==", "failed").await;
+    let winner = bench.stack_row().await;
+    bench.put_stack_row(&shared).await;
+    let losing = deploy(&[("web", "a:3", 0), ("stuck", "a:3", 1)], json!({}));
+    bench.call(request::StackDeploy { prune: false, ..losing }).await.unwrap();
+    let loser = bench.stack_row().await;
+    bench.call(request::ServiceRemove { name: "api".into() }).await.unwrap();
+    bench.put_stack_row(&winner).await;
+    bench.heal(&loser).await;
+    bench.end_releases().await;
+    assert_eq!(bench.image_of("web").await.unwrap(), "a:1");
+    assert!(bench.shown("api").await.is_none() && bench.shown("stuck").await.is_some());
+}
