@@ -17,6 +17,14 @@ int clock_gettime(clockid_t clock, struct timespec *time) {
 }";
 /// The number of keys that are deleted. Other deletions are fewer.
 const KEYS: u64 = 20;
+/// The other objects that are deleted: the kind, the command that creates one, and its name.
+const OBJECTS: [(&str, &str, &str); 5] = [
+    ("user", "create former --role administrator --password-stdin", "former"),
+    ("robot", "create team/former --role developer", "team/former"),
+    ("secret", "create former -", "former"),
+    ("job", "create --name former --schedule @yearly localhost/mesh:1", "former"),
+    ("route", "add --name former / -s web:8000", "former"),
+];
 
 fn shoal(node: &Node, line: &str) -> Cmd {
     node.shoal(line.split(' '))
@@ -39,13 +47,18 @@ fn an_old_disk_image_brings_nothing_back() {
     mesh.nodes.iter().for_each(down);
     mesh.nodes.iter().for_each(up_in_the_past);
     let _ = shoal(restored, &format!("service create --detach --name web --replicas 0 {IMAGE}")).ok();
-    let _ = shoal(restored, "kv put kept 1").ok();
+    let creations = OBJECTS.map(|(kind, create, _)| format!("{kind} {create}"));
+    let kept = ["kv put kept 1", "project create team", "user create kept --role administrator --password-stdin"];
+    for line in kept.into_iter().chain(creations.iter().map(String::as_str)) {
+        let _ = shoal(restored, line).input("a long password").ok();
+    }
     (0..KEYS).for_each(|number| drop(shoal(restored, &format!("kv put key{number} 1")).ok()));
     down(restored);
     let folder = restored.host.root().join("data/mesh");
     let image = scratch.join("image");
     let _ = Cmd::new("cp").arg("-a").arg(&folder).arg(&image).ok();
     up_in_the_past(restored);
+    OBJECTS.iter().for_each(|(kind, _, name)| drop(shoal(restored, &format!("{kind} rm {name}")).ok()));
     let _ = shoal(restored, "service rm web").ok();
     (0..KEYS).for_each(|number| drop(shoal(restored, &format!("kv rm key{number}")).ok()));
 
@@ -64,7 +77,8 @@ fn an_old_disk_image_brings_nothing_back() {
     eventually("the restored node has the new rows", PATIENCE, || has_key(restored, "later").then_some(()));
     let returned = |node: &Node| {
         let objects = [("the key key0", has_key(node, "key0")), ("the service web", has_service(node))];
-        Vec::from_iter(objects.into_iter().filter(|(_, exists)| *exists).map(|(object, _)| object))
+        let others = OBJECTS.map(|(kind, ..)| (kind, shoal(node, &format!("{kind} ls")).ok().contains("former")));
+        Vec::from_iter(objects.into_iter().chain(others).filter(|(_, exists)| *exists).map(|(object, _)| object))
     };
     // After a timeout, the assertion names the objects.
     let _ = soon(PATIENCE, || returned(restored).is_empty().then_some(()));

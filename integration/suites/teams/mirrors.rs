@@ -1,12 +1,13 @@
 //! Tests mirrors of whole projects, pulls from a node's own site, and the pull-through cache.
 
-use crate::mesh::rig::{Mesh, PATIENCE, SERVE, archive};
+use crate::mesh::rig::{self, Mesh, PATIENCE, SERVE, archive};
 use crate::registry::place::{Process, noise, shoal};
 use crate::registry::proxy::Proxy;
 use integration::image::htpasswd;
 use integration::{Cmd, Scratch, binaries, eventually, unchanged};
 use serde_json::{Value, json};
-use std::io::{BufRead as _, BufReader};
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
@@ -315,10 +316,28 @@ mod shared {
         assert_eq!(deployed(), format!("{name}@{}", new.1));
 
         drop(registry);
-        for command in [deploy(), node.shoal(["service", "update", "--detach", "--image", &name, "outage_app"])] {
-            let outcome = command.run().expect_success();
-            assert_eq!(deployed(), format!("{name}@{}", new.1));
-            assert!(outcome.stderr.contains(&format!("using the deployed digest, {}", new.1)), "{outcome:?}");
+        let keeps_image = || {
+            for command in [deploy(), node.shoal(["service", "update", "--detach", "--image", &name, "outage_app"])] {
+                let outcome = command.run().expect_success();
+                assert_eq!(deployed(), format!("{name}@{}", new.1));
+                assert!(outcome.stderr.contains(&format!("using the deployed digest, {}", new.1)), "{outcome:?}");
+            }
+        };
+        keeps_image();
+        let listener = rig::at(&node.host.netns_path(), move || TcpListener::bind(address).expect("the port is free"));
+        listener.set_nonblocking(true).expect("the socket is open");
+        for status in [401, 429, 503] {
+            std::thread::scope(|scope| {
+                let commands = scope.spawn(keeps_image);
+                eventually("the commands end", 2 * PATIENCE, || {
+                    while let Ok((mut stream, _)) = listener.accept() {
+                        let _ = stream.read(&mut [0; 8192]);
+                        let _ =
+                            write!(stream, "HTTP/1.1 {status} No\r\ncontent-length: 0\r\nconnection: close\r\n\r\n");
+                    }
+                    commands.is_finished().then_some(())
+                });
+            });
         }
     }
 }

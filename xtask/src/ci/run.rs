@@ -84,6 +84,7 @@ const SLOW: &[&str] = &[
     "backups::standby::a_standby_takes_over_from_a_home_whose_disk_hangs",
     "mesh::disks::replicas_and_an_update_leave_a_disk_that_hangs_just_before_they_are_placed",
     "mesh::disks::a_drain_moves_a_volume_off_a_read_only_disk",
+    "mesh::networks::floating::an_address_leaves_a_host_whose_disk_is_read_only",
     "locks::classes::a_single_replica_outlasts_a_broken_link_to_the_leader",
     "mesh::networks::relays::the_third_member_relays_for_each_broken_link_until_its_repair",
     "locks::classes::a_name_that_an_unreachable_node_knows_cannot_be_created_as_single",

@@ -49,6 +49,14 @@ fn a_reboot_hands_the_replica_over_with_all_its_writes() {
     let mesh = Mesh::new();
     create(&mesh, FAILS_OVER);
     let (home, holder) = write_after_the_copy(&mesh);
+    let running = container(home);
+    for line in ["mesh down", "mesh down --reboot", "mesh leave", "node drain --move-volumes self"] {
+        let plan = shoal(home, &format!("{line} --dry-run")).ok();
+        assert!(plan.contains("volume data"), "{line}: {plan}");
+    }
+    let plan = shoal(home, "service rm db --dry-run").run().expect_success().stderr;
+    assert!(plan.contains("the standby copies of service db end"), "{plan}");
+    assert_eq!(container(home), running, "a dry run has stopped the replica");
     let output = shoal(home, "mesh down --reboot").run().expect_success().stderr;
     has_the_write(holder);
     assert!(output.contains(&format!("volume data moves to {}", holder.name)), "{output}");

@@ -3,7 +3,7 @@
 use super::{PORT, addresses_of, disconnect, ip, parse, reconnect, refused, serve, shoal};
 use crate::mesh::disks::api;
 use crate::mesh::rig::{Mesh, Node, PATIENCE, ask, at};
-use integration::{Cmd, Scratch, eventually, soon};
+use integration::{Cmd, Host, Scratch, eventually, soon};
 use serde_json::{Value, json};
 use std::net::{IpAddr, UdpSocket};
 use std::time::Duration;
@@ -145,6 +145,20 @@ fn an_address_follows_its_service_off_a_host_that_only_its_clients_reach() {
     await_holder(&mesh, address, 2 * PATIENCE, |node| node.name != former.name && has_replica(node));
     await_answers(&mesh, address);
     reconnect(&former.host);
+}
+
+#[test]
+fn an_address_leaves_a_host_whose_disk_is_read_only() {
+    let mesh = Mesh::of((0..2).map(|_| (Host::new("node").with_disk(2048), &[][..])).collect());
+    let address = on_lan(&mesh, 100);
+    let first = &mesh.nodes[0];
+    serve(first, "web", &format!("--global -p {PUBLISHED}:{PORT}"));
+    shoal(first, &format!("route add / -s web:{PORT}")).ok();
+    shoal(first, &format!("address add {address}")).ok();
+    let former = settle(&mesh, address);
+    former.host.disk().make_read_only();
+    await_holder(&mesh, address, 2 * PATIENCE, |node| node.name != former.name);
+    await_answers(&mesh, address);
 }
 
 #[test]
