@@ -70,11 +70,13 @@ impl StackRow {
         let is_new = |release: &&StackRelease| release.number > shared && release.is_command();
         let has_command = |row: &Self| row.releases().any(|release| is_new(&release));
         let has_success = |row: &Self| row.releases().filter(is_new).any(has_succeeded);
+        let is_deploying = |row: &Self| row.is_running() && row.current.is_command();
+        let prospect = |row: &Self| (has_success(row), is_deploying(row));
         let progress = |row: &Self| (row.command().is_some_and(has_succeeded), row.undoing().is_some());
         match (has_command(self), has_command(other)) {
             // A release that loses before it has changed anything was refused.
             (true, _) if self.prepares && is_new(&&self.current) && !has_success(self) => false,
-            (true, true) => has_success(self) && !has_success(other),
+            (true, true) => prospect(self) > prospect(other),
             (true, false) => true,
             (false, true) => false,
             (false, false) => progress(self) > progress(other),
@@ -134,6 +136,13 @@ mod tests {
         assert!(is_repeated && merged.current == one.current);
         assert!(one.merged(&row(&[("a", Succeeded), ("c", Succeeded)])).1);
         assert!(!one.merged(&row(&[("a", Succeeded), ("c", Running)])).1);
+    }
+
+    #[test]
+    fn a_failed_deploy_does_not_end_one_that_still_runs() {
+        let [running, failed] = [("b", Running), ("c", Failed)].map(|last| row(&[("a", Succeeded), last]));
+        assert_eq!(failed.merged(&running).0, running);
+        assert_eq!(running.merged(&failed).0, running);
     }
 
     #[test]
