@@ -67,6 +67,7 @@ const SLOW: &[&str] = &[
     "mesh::stack_releases::partitions::a_deploy_on_the_smaller_side_outlasts_an_automatic_rollback_on_the_larger",
     "mesh::stack_releases::partitions::of_two_deploys_that_meet_before_their_ends_one_succeeds",
     "mesh::stack_releases::partitions::of_two_deploys_without_stages_only_the_one_in_effect_exits_with_zero",
+    "mesh::stack_releases::partitions::a_failed_deploy_on_a_lone_node_ends_no_running_one",
     "mesh::stack_releases::partitions::services_end_with_the_current_value_after_a_rotation_on_both_sides",
     "mesh::stack_releases::rotations::an_automatic_rollback_keeps_a_rotated_secret",
     "mesh::stack_releases::rotations::of_two_simultaneous_deploys_a_refused_one_changes_nothing",

@@ -18,6 +18,9 @@ const POLL_EVERY: Duration = Duration::from_millis(250);
 /// Interval for polling a release without stages. A failure counts one interval later, so that a
 /// failed service can first end the wait with its own details.
 const FAILURE_LOOK_EVERY: Duration = Duration::from_secs(5);
+/// The time for which a release may be missing from the history. After a partition, the stack's
+/// row is that of the other side until a node has merged the two.
+const MERGE_WITHIN: Duration = Duration::from_secs(10);
 
 /// List the releases of a stack
 #[derive(Debug, Args)]
@@ -159,6 +162,7 @@ impl Watch<'_> {
         self.say(&format!("release {number} of stack {stack}{purpose} has begun"));
         let mut shown = BTreeMap::new();
         let mut promotions = Promotions::default();
+        let mut listed_at = Instant::now();
         loop {
             let StackView { releases, progress, .. } = match self.client.call(&request::StackGet { name: stack.into() })
             {
@@ -169,9 +173,15 @@ impl Watch<'_> {
                 Err(error) => return Err(Error::from(error).hint(continues)),
             };
             let mut from_own = releases.into_iter().skip_while(|other| other.id != release.id);
-            // A release that has lost against a concurrent one is not in the history.
-            let own =
-                from_own.next().unwrap_or_else(|| StackRelease { state: ReleaseState::Replaced, ..release.clone() });
+            let Some(own) = from_own.next() else {
+                // A release that has lost against a concurrent one is not in the history.
+                if Instant::now() > self.deadline.min(listed_at + MERGE_WITHIN) {
+                    return Ok((StackRelease { state: ReleaseState::Replaced, ..release.clone() }, None));
+                }
+                std::thread::sleep(POLL_EVERY);
+                continue;
+            };
+            listed_at = Instant::now();
             if own.state != ReleaseState::Running {
                 return Ok((own, from_own.next()));
             }

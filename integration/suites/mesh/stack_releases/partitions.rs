@@ -168,6 +168,28 @@ services:
 }
 
 #[test]
+fn a_failed_deploy_on_a_lone_node_ends_no_running_one() {
+    let releasing = Releasing { mesh: Mesh::new(), state: Scratch::new("release") };
+    let Releasing { mesh, state } = &releasing;
+    mesh.nodes.iter().for_each(Node::load_image);
+    let first = &mesh.nodes[0];
+    deploy(first, &releasing.file(1, "one"), &[]).ok();
+    for name in ["hold", "unfit"] {
+        std::fs::write(state.join(name), "").expect("the scratch folder is writable");
+    }
+    cut(mesh);
+    let command = deploy(first, &releasing.file(2, "two").replace("= n3", "= none"), &[]);
+    let command = std::thread::spawn(move || command.run());
+    // The table keeps the row with more writes.
+    for schema in [3, 4] {
+        let _ = deploy(releasing.lone(), &releasing.file(schema, "lost"), &[]).run().expect_code(1);
+    }
+    releasing.heal("1:succeeded 2:running", "one");
+    releasing.finish_migration("1:succeeded 2:succeeded");
+    let _ = command.join().expect("the deploy ends").expect_success();
+}
+
+#[test]
 fn services_end_with_the_current_value_after_a_rotation_on_both_sides() {
     let mesh = Mesh::new();
     mesh.nodes.iter().for_each(Node::load_image);
