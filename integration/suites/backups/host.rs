@@ -124,7 +124,8 @@ fn a_compose_schedule_reports_its_failure_recovers_and_keeps_few_snapshots() {
     let doctor = bench.cmd("system doctor").run().stdout;
     assert!(!doctor.contains(" backup"), "{doctor}");
     assert_eq!(bench.ok("volume restore app_data"), "app_data");
-    bench.read("app_data", "go");
+    // The last backup may have passed its hook just before `go` was removed.
+    bench.read("app_data", "runs");
 }
 
 #[test]

@@ -225,7 +225,8 @@ async fn a_repetition_passes_a_removed_service_and_its_job_but_repeats_no_old_pr
     bench.put_stack_row(&shared).await;
     let losing = deploy(&[("web", "a:3", 0), ("stuck", "a:3", 1)], json!({}));
     bench.call(request::StackDeploy { prune: false, ..losing }).await.unwrap();
-    let loser = bench.stack_row().await;
+    let mut loser = bench.stack_row().await;
+    loser.current.state = ReleaseState::Failed;
     bench.call(request::ServiceRemove { name: "api".into() }).await.unwrap();
     bench.put_stack_row(&winner).await;
     bench.heal(&loser).await;
