@@ -1,8 +1,8 @@
 //! The rules for a release that is applied again after a partition.
 //!
-//! A repetition undoes the deploys and rollbacks of that side, but no command for a single service,
-//! because such a command has reported its success. If that keeps a service from getting the
-//! release's version, the release takes all other steps and then fails.
+//! A repetition undoes the deploys and rollbacks of the losing side. It undoes no command for a
+//! single service, because such a command has reported its success. If a service therefore lacks
+//! the release's version, the release takes all other steps and then fails.
 
 use super::store::Definition;
 use super::{plan, services};
