@@ -196,6 +196,36 @@ client.recv(9999)
 client.sendall(b'HTTP/1.1 503 Busy\r\nRetry-After: 10800\r\nContent-Length: 0\r\n\r\n')
 ";
 
+/// An ACME server whose validation has failed by the time it answers the challenge. Pebble is that
+/// fast only at times. One object serves as directory, account, order, authorization and challenge.
+const HASTY: &str = r"
+import http.server, json, socketserver, ssl, sys
+state = dict(status='pending')
+class Handler(http.server.BaseHTTPRequestHandler):
+    def do_POST(self):
+        self.rfile.read(int(self.headers.get('Content-Length', 0)))
+        url = 'https://' + self.headers['Host'] + '/'
+        if self.path == '/challenge':
+            state.update(status='invalid', error=dict(status=400, detail='failed at once'))
+        challenge = dict(state, type='http-01', url=url + 'challenge', token='t' * 43)
+        links = dict.fromkeys(['newNonce', 'newAccount', 'newOrder', 'finalize'], url)
+        name = dict(type='dns', value='shop.test')
+        body = json.dumps(dict(challenge, **links, authorizations=[url], identifier=name, challenges=[challenge]))
+        self.send_response(200)
+        for header in ('Replay-Nonce', 'n'), ('Location', url), ('Content-Length', len(body)):
+            self.send_header(*header)
+        self.end_headers()
+        self.wfile.write(body.encode() if self.command != 'HEAD' else b'')
+    do_GET = do_HEAD = do_POST
+tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+tls.load_cert_chain(*sys.argv[1:])
+socketserver.TCPServer.allow_reuse_address = True
+server = socketserver.TCPServer(('', 14000), Handler)
+server.socket = tls.wrap_socket(server.socket, server_side=True)
+print('listening', flush=True)
+server.serve_forever()
+";
+
 #[test]
 fn the_delay_after_a_failed_order_follows_its_cause_and_a_command_ends_it() {
     let mesh = Mesh::with(&[&[]]);
@@ -222,11 +252,16 @@ fn the_delay_after_a_failed_order_follows_its_cause_and_a_command_ends_it() {
     });
     assert!(cert("retry").run().expect_failure().stderr.contains("no failed order"));
 
-    let mut server = pebble.processes.pop().unwrap();
-    server.kill().and_then(|()| server.wait()).unwrap();
-    pebble.spawn("busy.log", mesh.client.cmd("python3").args(["-c", BUSY]).arg(chain).arg(key));
-    eventually("the busy server listens", PATIENCE, || pebble.log("busy.log").contains("listening").then_some(()));
-    let _ = cert("rm").ok();
+    let mut order_from = |script: &str| {
+        let mut server = pebble.processes.pop().unwrap();
+        server.kill().and_then(|()| server.wait()).unwrap();
+        pebble.spawn("script.log", mesh.client.cmd("python3").args(["-c", script]).arg(&chain).arg(&key));
+        eventually("the server listens", PATIENCE, || pebble.log("script.log").contains("listening").then_some(()));
+        let _ = cert("rm").ok();
+    };
+    order_from(HASTY);
+    assert!((3..=5).contains(&minutes_after("failed at once")));
+    order_from(BUSY);
     assert!((178..=180).contains(&minutes_after("503")));
     let _ = cert("rm").ok();
     assert_eq!(minutes_after("Connection refused"), 0);

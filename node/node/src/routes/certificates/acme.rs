@@ -229,7 +229,10 @@ impl Run {
         if result.is_ok() && is_new {
             result = challenge.set_ready().await.map_err(CertificateError::from);
         }
-        if result.is_ok() {
+        // If the validation fails before the authority has answered, `set_ready` returns the
+        // challenge's error as if it were that of the request.
+        let may_have_failed = matches!(result, Err(CertificateError::Acme(instant_acme::Error::Api(_))));
+        if result.is_ok() || (may_have_failed && challenge_error(order).await.is_some()) {
             result = verdict(order).await;
         }
         if let Some(hook) = &hook
@@ -260,15 +263,17 @@ async fn verdict(order: &mut instant_acme::Order) -> Result<(), CertificateError
     }
 }
 
+/// Returns the cause of a failed validation, if the authority answers and has one.
+async fn challenge_error(order: &mut instant_acme::Order) -> Option<instant_acme::Problem> {
+    let mut authorizations = order.authorizations();
+    let mut authorization = authorizations.next().await?.ok()?;
+    authorization.refresh().await.ok()?.challenges.iter().find_map(|challenge| challenge.error.clone())
+}
+
 /// Returns the reason why an order is not ready. The challenge has the most useful one.
 async fn refusal(order: &mut instant_acme::Order) -> CertificateError {
     let status = order.state().status;
-    let mut problem = order.state().error.clone();
-    if let Some(Ok(mut authorization)) = order.authorizations().next().await
-        && let Ok(state) = authorization.refresh().await
-    {
-        problem = state.challenges.iter().find_map(|challenge| challenge.error.clone()).or(problem);
-    }
+    let problem = challenge_error(order).await.or_else(|| order.state().error.clone());
     CertificateError::Refused(match problem.and_then(|problem| problem.detail) {
         Some(detail) => format!("the authority refused the order: {detail}"),
         None => format!("the order has the status {status:?}, and cannot be completed"),
