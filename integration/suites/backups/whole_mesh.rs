@@ -359,12 +359,19 @@ fn an_interrupted_restore_continues_and_no_replica_starts_empty() {
 
     // The missing node arrives. Its replica waits for the repeated command, which keeps newer data.
     let _ = shoal(first, "service scale -d db=1").ok();
-    let _ = shoal(first, "service rm agent").ok();
     let host = Host::new("node");
     let address = new.lan.plug(&host);
     new.join(host, address, &[]);
     new.all_alive();
     let first = &new.nodes[0];
+    // Nothing makes a global service wait, so its new volume must not count as restored.
+    await_logs(first, "agent", &["EMPTY"]);
+    let partial = restore.run().expect_code(1);
+    assert!(partial.stderr.contains("`shoal service rm agent`, then `shoal volume rm agent` on n2"), "{partial:?}");
+    let _ = shoal(first, "service rm agent").ok();
+    eventually("the volume is free", SLOW, || {
+        shoal(&new.nodes[1], "volume rm agent").run().status.success().then_some(())
+    });
     let rest = restore.run().expect_success();
     assert!(rest.stdout.contains("volume n1:db-1: exists") && rest.stderr.contains("are kept"), "{rest:?}");
     assert!(!await_logs(first, "pinned", &["found 1"]).contains("EMPTY"));

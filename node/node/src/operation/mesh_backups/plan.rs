@@ -2,6 +2,8 @@
 //!
 //! Replicas that share a volume form a group, and all volumes of a group go to one node.
 
+mod global;
+
 use super::replicas::{self, Homes, Replica, former_name_on};
 use crate::backups::delegate::Found;
 use crate::backups::state::SavedNode;
@@ -107,15 +109,17 @@ pub(super) fn plan(facts: &Facts) -> Plan {
     });
     groups.iter().for_each(|group| planner.add_group(group));
     for (row, service) in &facts.services {
-        if let Some(no_fit) = facts.no_fit(service) {
+        let volumes = global_volumes(&row.spec, &row.id);
+        volumes.iter().for_each(|volume| planner.add_global(service, volume, &volumes));
+        if let Some(no_fit) = facts.no_fit(service).filter(|_| !planner.plan.withheld.contains(&row.spec.name)) {
             let remark = if facts.replace { ", which each --replace brings back" } else { "" };
+            // A new node would lack the volumes of a global service.
+            let add = if volumes.is_empty() { "add such a node, or " } else { "" };
             planner.plan.warnings.push(format!(
-                "{no_fit}; add such a node, or change the constraint{remark}: shoal service update --constraint-rm \
-                 … {}",
+                "{no_fit}; {add}change the constraint{remark}: shoal service update --constraint-rm … {}",
                 row.spec.name
             ));
         }
-        global_volumes(&row.spec, &row.id).iter().for_each(|volume| planner.add_global(service, volume));
     }
     for node in &facts.nodes {
         let restored: BTreeSet<&String> = planner.plan.steps.iter().map(|step| &step.name).collect();
@@ -396,48 +400,6 @@ impl<'a> Planner<'a> {
         let node_name = node.name().to_owned();
         self.taken.insert((node.id.clone(), name.clone()));
         self.plan.steps.push(Step { node: node.id.clone(), node_name, name, source, is_done, homes, unguarded });
-    }
-
-    /// Gives each node the volume of its namesake, and the remaining volumes to the other nodes.
-    fn add_global(&mut self, service: &Service, volume: &str) {
-        let facts = self.facts;
-        let name = &service.spec.name;
-        let of_host = |host: &'a SavedNode| {
-            let is_source =
-                |it: &SnapshotInfo| it.host == host.name && it.owner.as_ref().is_none_or(|it| it.service == *name);
-            Some((host.name.as_str(), facts.newest(volume, is_source)?))
-        };
-        let mut sources: BTreeMap<&str, _> = facts.saved_nodes.iter().filter_map(of_host).collect();
-        if sources.is_empty() && !facts.nodes.iter().any(|node| facts.found(node, volume).is_some()) {
-            self.plan.withheld.insert(name.clone());
-            let (host, empty) =
-                facts.nodes.first().map(|node| (node.name(), name_on(volume, node))).unwrap_or_default();
-            let text = format!(
-                "global service {name} is not restored: its volume {volume} has no backup; to start it without the \
-                 data, run `shoal volume create {empty}` on {host} and repeat the command"
-            );
-            return self.fail(name, volume, text);
-        }
-        let nodes = facts.nodes.iter().filter(|node| facts.accepts(service, node));
-        let namesakes: Vec<_> = nodes.map(|node| (node, sources.remove(node.name()))).collect();
-        for (node, source) in namesakes {
-            let place = format!("{}:{}", node.name(), name_on(volume, node));
-            match source.or_else(|| Some(sources.pop_first()?.1)) {
-                _ if self.taken.contains(&(node.id.clone(), name_on(volume, node))) => {}
-                Some(source) if facts.replace || !facts.has_data(node, volume) => {
-                    self.push(node, volume, source, false, Vec::new(), vec![name.clone()]);
-                }
-                _ if facts.found(node, volume).is_some() => self.plan.kept.push(place),
-                _ => {
-                    self.plan.warnings.push(format!("{place} of global service {name} has no backup, and starts empty"))
-                }
-            }
-        }
-        for host in sources.keys() {
-            let failure =
-                format!("{host}:{volume} of global service {name} is not restored: no node is left to take it");
-            self.fail(name, volume, failure);
-        }
     }
 }
 

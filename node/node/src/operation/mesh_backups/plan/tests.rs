@@ -159,6 +159,55 @@ fn a_global_service_gets_the_volumes_of_the_former_nodes_or_is_withheld() {
 }
 
 #[test]
+fn a_global_service_that_no_node_fits_is_withheld_until_a_node_has_its_volume() {
+    let facts = Facts::on(&["a"]).service("agent", &["state"], &[], &["node.hostname == n2"]);
+    let facts = facts.snapshot("agent", None, "n2", &["state"]);
+    let first = plan(&facts);
+    assert!(first.withheld.contains("agent") && first.warnings.is_empty(), "{first:?}");
+    assert!(first.failures[0].text.contains("`shoal volume create state` on a"));
+    let facts = facts.holding("a", "state", Found::Empty);
+    assert_eq!(facts.steps(), ["a:state s0"]);
+    let second = plan(&facts);
+    assert!(second.withheld.is_empty() && second.failures.is_empty() && second.warnings[0].contains("--constraint-rm"));
+}
+
+#[test]
+fn a_repeated_restore_accounts_for_each_saved_volume_of_a_global_service() {
+    let facts = Facts::on(&["n1", "b"]).service("agent", &["state"], &[], &[]);
+    let facts = facts.snapshot("agent", None, "n1", &["state"]).snapshot("agent", None, "n2", &["state"]);
+    let facts = facts.holding("b", "state", Found::Restored("s0".to_owned()));
+    assert_eq!(facts.steps(), ["n1:state s1"]);
+    let mut facts = facts.holding("n1", "state", Found::Data);
+    assert!(
+        plan(&facts).failures[0].text.starts_with("n2:state of global service agent is not restored: n1:state has")
+    );
+    // The data of the very node that was backed up is newer than its snapshot.
+    facts.saved_nodes[1].id = "new-n1".into();
+    assert!(plan(&facts).failures.is_empty() && plan(&facts).kept.len() == 2);
+    facts.nodes[0].policy.availability = Availability::Drain;
+    assert!(plan(&facts).failures.is_empty() && plan(&facts).kept.len() == 2);
+    let mut facts = facts.holding("b", "state", Found::Restored("pruned".to_owned()));
+    assert!(plan(&facts).failures.is_empty() && plan(&facts).warnings[0].ends_with("counts as the volume of n1"));
+    facts.found.remove("new-n1");
+    assert!(plan(&facts).failures[0].text.contains("n1 does not answer"));
+}
+
+#[test]
+fn a_global_service_waits_for_the_drained_node_that_fits() {
+    let facts = Facts::on(&["a", "n2"]).service("agent", &["state"], &[], &["node.hostname == n2"]);
+    let mut facts = facts.snapshot("agent", None, "n2", &["state"]).holding("a", "state", Found::Empty);
+    facts.nodes[1].policy.availability = Availability::Drain;
+    assert!(facts.steps().is_empty() && plan(&facts).withheld.contains("agent"));
+}
+
+#[test]
+fn all_volumes_of_a_global_replica_come_from_one_node() {
+    let facts = Facts::on(&["a", "b"]).service("agent", &["x", "y"], &[], &[]);
+    let facts = facts.snapshot("agent", None, "n1", &["x", "y"]).snapshot("agent", None, "n2", &["x", "y"]);
+    assert_eq!(facts.holding("b", "x", Found::Restored("s0".to_owned())).steps(), ["a:x s1", "a:y s1", "b:y s0"]);
+}
+
+#[test]
 fn a_name_with_variables_follows_its_node() {
     let mut facts = Facts::on(&["a"]).service("db", &["data"], &["n1"], &[]).service("agent", &["state"], &[], &[]);
     facts.services[0].0.spec.template.container.mounts[0].source = "v-{{.Node.ID}}".to_owned();
