@@ -90,7 +90,8 @@ impl ServiceRow {
 }
 
 /// The times at which commands for single services have changed a service, in ms since 1970. A time
-/// is absent if a release has changed that part since.
+/// is absent if a release has changed that part since. It only identifies the change: the clocks of
+/// nodes differ, so it does not tell the order of changes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct DirectChanges {
     /// The last change of the number of replicas.

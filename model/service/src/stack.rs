@@ -40,6 +40,10 @@ pub struct StackRow {
     /// The services that the releases in this row have removed, each with the release's number.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub pruned: BTreeMap<String, u64>,
+    /// The [direct changes](crate::DirectChanges) that the services had when a deploy or a rollback
+    /// in this row began, each with the release's number. The release was meant to replace them.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub seen_changes: BTreeMap<Ms, u64>,
     /// The number of the last release that an operator has run with `--prune`, once it has pruned.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_prune: Option<u64>,
@@ -208,9 +212,6 @@ pub struct ReleaseStep {
 /// The terms on which a step is taken again after a partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Repetition {
-    /// The service keeps its [direct changes](crate::DirectChanges) from this time on, in ms since
-    /// 1970. The deploys of both sides were meant to replace the earlier ones.
-    pub keeps_since_ms: Ms,
     /// True if a release of the other side has removed the service. Only then is it created again.
     pub was_pruned: bool,
 }
@@ -276,6 +277,12 @@ impl FileVersion {
 }
 
 impl StackRelease {
+    /// Appends `remark`, which may be empty, to the message.
+    pub fn add_remark(&mut self, remark: &str) {
+        let separator = if self.message.is_empty() || remark.is_empty() { "" } else { "; " };
+        self.message.extend([separator, remark]);
+    }
+
     /// Returns true for a deploy or a rollback that an operator has asked for.
     fn is_command(&self) -> bool {
         self.origin == ReleaseOrigin::Deploy && !self.automatic
@@ -295,6 +302,7 @@ impl StackRow {
             steps: BTreeMap::new(),
             obsolete: BTreeSet::new(),
             pruned: BTreeMap::new(),
+            seen_changes: BTreeMap::new(),
             last_prune: None,
             prunes: false,
             prepares: false,
@@ -428,6 +436,7 @@ impl StackRow {
         }
         self.rotations = before.rotations;
         self.pruned = before.pruned;
+        self.seen_changes = before.seen_changes;
         self.last_prune = before.last_prune;
         self.past = before.past;
         self.past.push(before.current);
@@ -440,6 +449,7 @@ impl StackRow {
         let oldest = self.past.iter().position(|release| Some(release.number) != target);
         let Some(dropped) = oldest.map(|index| self.past.remove(index)) else { return false };
         self.pruned.retain(|_, number| *number != dropped.number);
+        self.seen_changes.retain(|_, number| *number != dropped.number);
         true
     }
 }

@@ -251,7 +251,7 @@ impl Visible for view::StackChange {
 
 impl Visible for view::StackView {
     fn restrict(&mut self, rights: &Rights) -> bool {
-        let Self { name, releases, driver: _, progress } = self;
+        let Self { name, releases, driver: _, merging: _, progress } = self;
         progress.retain(|service, _| rights.sees(service));
         hide_all(progress.values_mut().chain(releases.iter_mut().map(|release| &mut release.message)), rights);
         rights.sees(name)

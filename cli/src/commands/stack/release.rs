@@ -18,9 +18,9 @@ const POLL_EVERY: Duration = Duration::from_millis(250);
 /// Interval for polling a release without stages. A failure counts one interval later, so that a
 /// failed service can first end the wait with its own details.
 const FAILURE_LOOK_EVERY: Duration = Duration::from_secs(5);
-/// The time for which a release may be missing from the history. After a partition, the stack's
-/// row is that of the other side until a node has merged the two.
-const MERGE_WITHIN: Duration = Duration::from_secs(10);
+/// The time for which a release may be missing from the history without a pending merge. After a
+/// partition, the other side's row of the stack may arrive before the conflict about it.
+const CONFLICT_WITHIN: Duration = Duration::from_secs(10);
 
 /// List the releases of a stack
 #[derive(Debug, Args)]
@@ -137,10 +137,18 @@ pub(super) fn failure_check(
             return Err(failure.hint(format!("for details, run: shoal stack history {stack}")));
         }
         looked_at = Instant::now();
-        let releases = client.call(&request::StackGet { name: stack.to_owned() })?.releases;
-        failed = releases.into_iter().find(|it| it.id == release.id && it.state == ReleaseState::Failed);
+        let view = client.call(&request::StackGet { name: stack.to_owned() })?;
+        failed = find(&view, release).map(|(own, _)| own).filter(|own| own.state == ReleaseState::Failed);
         Ok(())
     }
+}
+
+/// Returns `release` as it is now, and its successor. While the stack awaits a merge, only a
+/// success counts, because the merge may revise any other state.
+fn find(view: &StackView, release: &StackRelease) -> Option<(StackRelease, Option<StackRelease>)> {
+    let mut from_own = view.releases.iter().skip_while(|other| other.id != release.id).cloned();
+    let own = from_own.next().filter(|own| !view.merging || own.state == ReleaseState::Succeeded)?;
+    Some((own, from_own.next()))
 }
 
 /// One wait for the releases of a stack.
@@ -164,33 +172,31 @@ impl Watch<'_> {
         let mut promotions = Promotions::default();
         let mut listed_at = Instant::now();
         loop {
-            let StackView { releases, progress, .. } = match self.client.call(&request::StackGet { name: stack.into() })
-            {
+            let view = match self.client.call(&request::StackGet { name: stack.into() }) {
                 Ok(view) => view,
                 Err(error) if error.status() == Some(404) => {
                     return Err(Error::new(format!("stack {stack} was removed")));
                 }
                 Err(error) => return Err(Error::from(error).hint(continues)),
             };
-            let mut from_own = releases.into_iter().skip_while(|other| other.id != release.id);
-            let Some(own) = from_own.next() else {
+            match find(&view, release) {
+                Some((own, next)) if own.state != ReleaseState::Running => return Ok((own, next)),
+                Some((own, _)) => {
+                    listed_at = Instant::now();
+                    for (service, line) in view.progress.iter().filter(|(name, line)| shown.get(*name) != Some(*line)) {
+                        self.say(&format!("{service}: {line}"));
+                    }
+                    shown = view.progress;
+                    if promotions.hold_up(self.client, &shown)? {
+                        return Ok((own, None));
+                    }
+                }
+                None if view.merging => listed_at = Instant::now(),
                 // A release that has lost against a concurrent one is not in the history.
-                if Instant::now() > self.deadline.min(listed_at + MERGE_WITHIN) {
+                None if Instant::now() > self.deadline.min(listed_at + CONFLICT_WITHIN) => {
                     return Ok((StackRelease { state: ReleaseState::Replaced, ..release.clone() }, None));
                 }
-                std::thread::sleep(POLL_EVERY);
-                continue;
-            };
-            listed_at = Instant::now();
-            if own.state != ReleaseState::Running {
-                return Ok((own, from_own.next()));
-            }
-            for (service, line) in progress.iter().filter(|(service, line)| shown.get(*service) != Some(*line)) {
-                self.say(&format!("{service}: {line}"));
-            }
-            shown = progress;
-            if promotions.hold_up(self.client, &shown)? {
-                return Ok((own, None));
+                None => {}
             }
             if Instant::now() > self.deadline {
                 let patience = show_duration(Duration::from_millis(self.wait.wait_timeout));
@@ -205,5 +211,22 @@ impl Watch<'_> {
         if !self.wait.quiet {
             eprintln!("{line}");
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ReleaseState::{Failed, Running, Succeeded};
+
+    fn view(state: ReleaseState) -> StackView {
+        let releases = vec![StackRelease { state, ..StackRelease::default() }];
+        StackView { name: "shop".into(), releases, driver: None, merging: true, progress: BTreeMap::new() }
+    }
+
+    #[test]
+    fn only_a_success_counts_before_a_merge() {
+        let counts = |state| find(&view(state), &StackRelease::default()).is_some();
+        assert_eq!([Succeeded, Failed, Running].map(counts), [true, false, false]);
     }
 }

@@ -257,3 +257,13 @@ services:
         assert_eq!(outcome.status.success(), has(first, version), "{version}: {}", outcome.stderr);
     }
 }
+
+#[test]
+fn a_deploy_without_stages_returns_only_once_its_success_is_final() {
+    let mesh = Mesh::with(&[&[]]);
+    let node = &mesh.nodes[0];
+    node.load_image();
+    let web = format!("image: '{IMAGE}', command: [sleep, '1000'], stop_grace_period: 0s");
+    deploy(node, &format!("services: {{web: {{{web}, deploy: {{update_config: {{monitor: 8s}}}}}}}}"), &[]).ok();
+    assert_eq!(history(node), "1:succeeded");
+}

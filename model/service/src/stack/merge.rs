@@ -4,6 +4,8 @@
 //! release and rolled it back. The rules here override that choice, so that a success is final.
 
 use super::{FileVersion, ReleaseState, Repetition, StackRelease, StackRow};
+use crate::row::DirectChanges;
+use crate::time::Ms;
 
 impl StackRow {
     /// Returns the row that replaces this one, which the table has preferred to `lost`. The flag is
@@ -36,16 +38,28 @@ impl StackRow {
 
     /// Makes the current release take its steps again, after it has won against `loser`.
     pub fn repeat_steps(&mut self, loser: &Self) {
-        let commands = self.command().into_iter().chain(loser.command());
-        let keeps_since_ms = commands.map(|command| command.created_ms).min().unwrap_or_default();
         let shared = self.last_shared(loser).unwrap_or_default();
         for (name, step) in self.steps.iter_mut().filter(|(_, step)| step.was_taken && !step.is_skipped) {
             let was_pruned = loser.obsolete.contains(name) || loser.pruned.get(name).is_some_and(|it| *it > shared);
             // A third side may lose while the repetition runs.
-            let terms = step.repetition.get_or_insert(Repetition { keeps_since_ms, was_pruned });
+            let terms = step.repetition.get_or_insert(Repetition { was_pruned });
             terms.was_pruned |= was_pruned;
         }
         self.restart_steps();
+    }
+
+    /// Records that the current release replaces `changes`, if an operator has asked for it.
+    pub fn see_changes(&mut self, changes: DirectChanges) {
+        let DirectChanges { count_ms, settings_ms } = changes;
+        if self.current.is_command() {
+            self.seen_changes.extend(count_ms.into_iter().chain(settings_ms).map(|time| (time, self.current.number)));
+        }
+    }
+
+    /// Returns true if `change` is a direct change that no deploy or rollback of this row knew.
+    #[must_use]
+    pub fn has_missed(&self, change: Option<Ms>) -> bool {
+        change.is_some_and(|time| !self.seen_changes.contains_key(&time))
     }
 
     /// Returns the rotations of `other` that this row lacks, unless an operator has undone them.
@@ -132,8 +146,10 @@ mod tests {
             steps: [("web".to_owned(), step.clone())].into(),
             ..row(&[("a", Succeeded), (id, Running)])
         });
-        let (merged, is_repeated) = one.merged(&other);
+        let (mut merged, is_repeated) = one.merged(&other);
         assert!(is_repeated && merged.current == one.current);
+        merged.repeat_steps(&other);
+        assert!(merged.has_steps_left());
         assert!(one.merged(&row(&[("a", Succeeded), ("c", Succeeded)])).1);
         assert!(!one.merged(&row(&[("a", Succeeded), ("c", Running)])).1);
     }

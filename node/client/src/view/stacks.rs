@@ -142,6 +142,10 @@ pub struct StackView {
     /// The name of the node that carries out the current release, while that runs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub driver: Option<String>,
+    /// True until a node has merged the releases of two sides of a partition. Meanwhile `releases`
+    /// has those of one side, which may be the loser.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub merging: bool,
     /// One line about each service of the current release. Empty once that has succeeded.
     pub progress: BTreeMap<String, String>,
 }

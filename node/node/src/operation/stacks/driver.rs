@@ -381,11 +381,7 @@ async fn prune(
 ) -> Result<(), Problem> {
     let definition = definition(context, stored).await?;
     let stack = stored.row.name.clone();
-    for service in services(context, &stack).await? {
-        if repetition::spares(&stored.row, &service) {
-            stored.row.obsolete.remove(&service.spec.name);
-        }
-    }
+    repetition::spare(&mut stored.row, &services(context, &stack).await?);
     let obsolete = Vec::from_iter(stored.row.obsolete.clone());
     for name in &obsolete {
         check_current(context, stored).await?;
@@ -404,8 +400,9 @@ async fn prune(
 async fn finish(context: &Context, row: &mut StackRow, remark: String) -> Result<(), Problem> {
     let overridden = repetition::overridden(context, row).await?;
     if overridden.is_empty() {
-        let remark = if remark.is_empty() { row.current.message.clone() } else { remark };
-        end(context, row, ReleaseState::Succeeded, &remark);
+        row.current.add_remark(&remark);
+        let message = row.current.message.clone();
+        end(context, row, ReleaseState::Succeeded, &message);
         return Ok(());
     }
     let message = format!(
@@ -413,7 +410,9 @@ async fn finish(context: &Context, row: &mut StackRow, remark: String) -> Result
          update`, `rollback` or `rm`; put that change into the stack's file, and deploy it",
         overridden.join(", ")
     );
+    let earlier = row.current.message.clone();
     end(context, row, ReleaseState::Failed, &message);
+    row.current.add_remark(&one_line(&earlier, MESSAGE_CHARS_MAX));
     // Only a staged release raises `release-failed`.
     row.current.staged = true;
     Ok(())
@@ -448,7 +447,7 @@ async fn fail(context: &Context, row: &mut StackRow, service: Option<String>, ca
             Err(problem) => format!("not rolled back: {problem}"),
         },
     };
-    row.current.message += &one_line(&format!("; {remark}"), MESSAGE_CHARS_MAX);
+    row.current.add_remark(&one_line(&remark, MESSAGE_CHARS_MAX));
     Ok(())
 }
 

@@ -3,13 +3,14 @@
 //! One node does that: the driver of the stack's release, or else the first live node. No node
 //! continues the release meanwhile.
 
-use super::store::{self, Definition, Stored};
+use super::repetition::is_repeated;
+use super::store::{self, Definition, Stored, owner};
 use super::{release, rotation, services};
 use crate::operation::context::{Call, Context};
 use crate::secrets::Record;
 use client::{Problem, ProblemKind};
 use p2p::mesh::{Conflict, Resolve};
-use p2p::table::{Key, Row, Table, codec};
+use p2p::table::{Row, codec};
 use scheduler::condition::{TEXT_CHARS_MAX, one_line};
 use scheduler::core::Core;
 use scheduler::release::Driver;
@@ -19,10 +20,6 @@ use service::{Ms, NodeId};
 /// Returns the stack that a row of the table `conflict` is about, if it is about one.
 pub(super) fn stack_of(conflict: &Row) -> Option<String> {
     owner(&codec::decode(&conflict.body.0).ok()?.key).map(str::to_owned)
-}
-
-fn owner(key: &Key) -> Option<&str> {
-    key.id.split('/').next().filter(|_| key.table == Table::STACK)
 }
 
 /// Resolves the conflicts of `stack`. Returns false if another node has yet to do that.
@@ -147,7 +144,7 @@ async fn repetition(context: &Context, winner: &StackRow, loser: &StackRow) -> R
     }
     row.repeat_steps(loser);
     let prunes = |it: &StackRelease| winner.last_prune == Some(it.number) || it.number == number && winner.prunes;
-    if contested.is_some_and(prunes) && row.steps.values().any(|step| step.repetition.is_some()) {
+    if contested.is_some_and(prunes) && is_repeated(&row) {
         let mut others = services(context, &row.name).await?;
         others.retain(|it| definition.services.iter().all(|spec| spec.name != it.spec.name));
         row.obsolete.extend(release::names(&others));

@@ -180,17 +180,20 @@ pub(super) async fn concluded(context: &Context, row: Option<&StackRow>) -> Resu
         let ready = core.standings(&row, now).into_values().filter(|it| it.stage == Stage::Ready).count();
         let has_work = row.prepares || row.prunes || !row.shares.is_empty();
         if row.is_running() && !has_work && is_whole && ready == row.steps.len() {
-            row.end(ReleaseState::Succeeded, String::new(), ended_ms);
+            row.end(ReleaseState::Succeeded, row.current.message.clone(), ended_ms);
         }
         Some(row)
     };
     context.query(query).await
 }
 
-/// Puts the releases of `before` into the history of `row`.
+/// Puts the releases of `before` into the history of `row`, and records the present direct changes.
 pub(super) async fn follow(context: &Context, row: &mut StackRow, before: Option<&StackRow>) -> Result<(), Problem> {
     if let Some(before) = concluded(context, before).await? {
         row.follow(before);
+    }
+    for service in services(context, &row.name).await? {
+        row.see_changes(service.direct_changes);
     }
     store::fit(row)
 }
@@ -280,18 +283,27 @@ pub(super) async fn restore(
 
 impl Operation for StackList {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<StackView>, Problem> {
-        context.query(|core, now| core.stacks().map(|row| view(core, row, now)).collect()).await
+        let merging = merging(context).await?;
+        context.query(move |core, now| core.stacks().map(|row| view(core, row, &merging, now)).collect()).await
     }
 }
 
 impl Operation for StackGet {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<StackView, Problem> {
+        // A merge may begin or end while the row is read.
+        let mut stacks = merging(context).await?;
         let stored = Stored::read(context, &self.name).await?.ok_or_else(|| no_releases(&self.name))?;
-        context.query(move |core, now| view(core, &stored.row, now)).await
+        stacks.extend(merging(context).await?);
+        context.query(move |core, now| view(core, &stored.row, &stacks, now)).await
     }
 }
 
-fn view(core: &Core, row: &StackRow, now: Ms) -> StackView {
+/// Returns the stacks whose rows have a conflict.
+async fn merging(context: &Context) -> Result<BTreeSet<String>, Problem> {
+    Ok(context.mesh.conflicts().await?.iter().filter_map(|it| store::owner(&it.key)).map(str::to_owned).collect())
+}
+
+fn view(core: &Core, row: &StackRow, merging: &BTreeSet<String>, now: Ms) -> StackView {
     let standings = core.standings(row, now);
     let line = |name: &String, step: &ReleaseStep| {
         let open = step.depends_on.iter().filter(|(other, terms)| !is_met(**terms, standings.get(*other)));
@@ -308,6 +320,7 @@ fn view(core: &Core, row: &StackRow, now: Ms) -> StackView {
         name: row.name.clone(),
         releases: row.releases().cloned().collect(),
         driver: driver.map(|node| node.name().to_owned()),
+        merging: merging.contains(&row.name),
         progress: row.steps.iter().map(|(name, step)| (name.clone(), line(name, step))).collect(),
     }
 }

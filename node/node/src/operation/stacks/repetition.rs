@@ -1,13 +1,15 @@
 //! The rules for a release that is applied again after a partition.
 //!
 //! A repetition undoes the deploys and rollbacks of the losing side. It undoes no command for a
-//! single service, because such a command has reported its success. If a service therefore lacks
-//! the release's version, the release takes all other steps and then fails.
+//! single service that the winning deploy did not know, because such a command has reported its
+//! success. If a service therefore lacks the release's version, the release takes all other steps
+//! and then fails.
 
 use super::store::Definition;
 use super::{plan, services};
 use crate::operation::context::Context;
 use client::Problem;
+use scheduler::condition::{TEXT_CHARS_MAX, one_line};
 use service::stack::{Repetition, StackRow};
 use service::{ServiceRow, ServiceSpec};
 
@@ -26,15 +28,33 @@ pub(super) fn terms(row: &StackRow, name: &str) -> Option<Repetition> {
     row.steps.get(name)?.repetition
 }
 
-/// Returns true if a repetition must not prune `service`, because an operator has changed it.
-pub(super) fn spares(row: &StackRow, service: &ServiceRow) -> bool {
-    let changed_ms = service.direct_changes.settings_ms.max(service.direct_changes.count_ms);
-    row.steps.values().filter_map(|step| step.repetition).any(|terms| changed_ms >= Some(terms.keeps_since_ms))
+/// Keeps a repetition from pruning the `deployed` services that an operator has changed, and names
+/// them in the release's message.
+pub(super) fn spare(row: &mut StackRow, deployed: &[ServiceRow]) {
+    let mut spared = Vec::new();
+    for ServiceRow { spec, direct_changes, .. } in deployed {
+        let is_changed = row.has_missed(direct_changes.settings_ms) || row.has_missed(direct_changes.count_ms);
+        if is_changed && is_repeated(row) && row.obsolete.remove(&spec.name) {
+            spared.push(spec.name.as_str());
+        }
+    }
+    if !spared.is_empty() {
+        let names = one_line(&spared.join(", "), TEXT_CHARS_MAX);
+        row.current.add_remark(&format!(
+            "--prune has kept {names}, which an operator changed during a partition; for the removal, deploy \
+             with --prune again"
+        ));
+    }
+}
+
+/// Returns true if the current release takes steps again.
+pub(super) fn is_repeated(row: &StackRow) -> bool {
+    row.steps.values().any(|step| step.repetition.is_some())
 }
 
 /// Returns `spec` with the direct changes that the `deployed` service keeps.
 pub(super) fn wanted(row: &StackRow, spec: &ServiceSpec, deployed: &ServiceRow) -> ServiceSpec {
-    let is_kept = |time| terms(row, &spec.name).is_some_and(|terms| time >= Some(terms.keeps_since_ms));
+    let is_kept = |change| terms(row, &spec.name).is_some() && row.has_missed(change);
     let mode = if is_kept(deployed.direct_changes.count_ms) { deployed.spec.mode } else { spec.mode };
     if !is_kept(deployed.direct_changes.settings_ms) {
         return ServiceSpec { mode, ..spec.clone() };
@@ -51,7 +71,7 @@ pub(super) fn wanted(row: &StackRow, spec: &ServiceSpec, deployed: &ServiceRow) 
 
 /// Returns the services that lack the version of the running release because of a direct change.
 pub(super) async fn overridden(context: &Context, row: &StackRow) -> Result<Vec<String>, Problem> {
-    if !row.is_running() || row.steps.values().all(|step| step.repetition.is_none()) {
+    if !row.is_running() || !is_repeated(row) {
         return Ok(Vec::new());
     }
     let deployed = services(context, &row.name).await?;
@@ -59,7 +79,7 @@ pub(super) async fn overridden(context: &Context, row: &StackRow) -> Result<Vec<
         let Some(terms) = terms(row, &spec.name) else { return false };
         let Some(service) = deployed.iter().find(|it| it.spec.name == spec.name) else { return !terms.was_pruned };
         let mode = if service.direct_changes.count_ms.is_some() { service.spec.mode } else { spec.mode };
-        service.direct_changes.settings_ms >= Some(terms.keeps_since_ms)
+        row.has_missed(service.direct_changes.settings_ms)
             && !plan::keeps(&ServiceSpec { mode, ..spec.clone() }, Some(service), None)
     };
     // The release fails at its first step if it has no definition.

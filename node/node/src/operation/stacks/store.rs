@@ -170,6 +170,11 @@ pub(super) fn fit(row: &mut StackRow) -> Result<(), Problem> {
     Ok(())
 }
 
+/// Returns the stack that the row with `key` belongs to.
+pub(super) fn owner(key: &Key) -> Option<&str> {
+    key.id.split('/').next().filter(|_| key.table == Table::STACK)
+}
+
 /// Returns true if `stack` has a row, even an unreadable one.
 pub(super) async fn exists(context: &Context, stack: &str) -> Result<bool, Problem> {
     Ok(context.mesh.get(key(stack)).await?.is_some())

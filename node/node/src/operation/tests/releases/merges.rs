@@ -108,6 +108,7 @@ async fn a_repetition_keeps_an_update_and_a_removal_of_the_other_side_and_says_s
     let bench = Bench::start().await;
     let winner = bench.deploy_on_both_sides(async || {}, &SERVICES).await;
     bench.edit("api", |spec| spec.template.container.image = "fix:1".into()).await;
+    bench.edit("stuck", |spec| spec.mode = Mode::Replicated { replicas: 0 }).await;
     bench.call(request::ServiceRemove { name: "db".into() }).await.unwrap();
     bench.heal(&winner).await;
     bench.end_releases().await;
@@ -116,6 +117,7 @@ async fn a_repetition_keeps_an_update_and_a_removal_of_the_other_side_and_says_s
     assert_eq!(bench.image_of("web").await.unwrap(), "a:2");
     let release = bench.stack_row().await.current;
     assert!(release.state == ReleaseState::Failed && release.message.contains("but api, db, "), "{release:?}");
+    assert!(release.message.contains("--prune has kept stuck,"), "{release:?}");
 
     bench.roll_back(Some(2)).await;
     for name in SERVICES {
@@ -163,15 +165,22 @@ async fn a_running_rotation_goes_on_and_repeats_the_deploy_before_it() {
 }
 
 #[tokio::test]
-async fn a_repetition_replaces_a_change_from_before_both_deploys() {
+async fn a_repetition_replaces_only_the_changes_that_its_deploy_knew_whatever_the_clocks_say() {
     let bench = Bench::start().await;
+    let mark = async |name: &str, time| {
+        let mut service = bench.shown(name).await.unwrap();
+        service.direct_changes.settings_ms = Some(time);
+        bench.context.mesh.put(Key::global(Table::SERVICE, name), RowBody::json(&service).unwrap()).await.unwrap();
+        bench.context.handle.barrier.pass().await;
+    };
+    bench.call(deploy(&[("api", "a:0", 0)], json!({}))).await.unwrap();
+    mark("api", u64::MAX).await;
     let winner = bench.deploy_on_both_sides(async || {}, &SERVICES).await;
-    let mut api = bench.shown("api").await.unwrap();
-    api.direct_changes.settings_ms = Some(winner.current.created_ms - 1);
-    bench.context.mesh.put(Key::global(Table::SERVICE, "api"), RowBody::json(&api).unwrap()).await.unwrap();
-    bench.context.handle.barrier.pass().await;
+    mark("api", u64::MAX).await;
+    mark("db", 1).await;
     bench.heal(&winner).await;
     assert_eq!(bench.image_of("api").await.unwrap(), "a:2");
+    assert_eq!(bench.image_of("db").await.unwrap(), "a:3");
 }
 
 #[tokio::test]
@@ -199,6 +208,8 @@ async fn a_repetition_prunes_the_services_of_the_losing_deploy_but_not_those_of_
     bench.heal(&winner).await;
     bench.end_releases().await;
     assert!(bench.shown("stuck").await.is_none() && bench.shown("own").await.is_some());
+    let release = bench.stack_row().await.current;
+    assert!(release.state == Succeeded && release.message.contains("--prune has kept own,"), "{release:?}");
 }
 
 #[tokio::test]
