@@ -235,13 +235,16 @@ async fn find(mesh: &Mesh, want: &Want, reach: Reach) -> Result<(BTreeMap<String
     Ok((found, silent))
 }
 
-/// Returns the digests that the live peers have for an image name, each with the time at which it
-/// was set. The most common one is last.
-pub(crate) async fn tagged(mesh: &Mesh, image: &str) -> Result<Vec<(Digest, u64)>, Error> {
-    let (found, _) = find(mesh, &Want::Tagged { image: image.to_owned() }, Reach::Mesh).await?;
+/// The digest of an image name, and the time at which it was set.
+pub(crate) type Tagged = (Digest, u64);
+
+/// Returns the digests that the live peers have for an image name, with the most common one last,
+/// and the number of peers that did not answer.
+pub(crate) async fn tagged(mesh: &Mesh, image: &str) -> Result<(Vec<Tagged>, usize), Error> {
+    let (found, silent) = find(mesh, &Want::Tagged { image: image.to_owned() }, Reach::Mesh).await?;
     let mut found = Vec::from_iter(found);
     found.sort_by_key(|(_, peers)| peers.len());
-    Ok(found.iter().filter_map(|(answer, _)| serde_json::from_str(answer).ok()).collect())
+    Ok((found.iter().filter_map(|(answer, _)| serde_json::from_str(answer).ok()).collect(), silent))
 }
 
 /// Returns true if the mesh has a member at another site than this node.

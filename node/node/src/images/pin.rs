@@ -42,6 +42,8 @@ struct Known {
     held: Option<(Digest, Ms)>,
     /// The digest in this site's copy of the registry.
     copied: Option<Digest>,
+    /// The number of peers that did not say which digest they have.
+    silent: usize,
 }
 
 /// Pins an image name to its digest, or returns it unchanged with a warning. `rows` are the
@@ -74,9 +76,9 @@ pub(crate) async fn resolve(
         Err(why) => why,
     };
     let deployed = deployed(&reference, rows);
-    let held = newest(mesh, images, image, deployed.map_or(0, |(_, since)| since)).await?;
+    let (held, silent) = newest(mesh, images, image, deployed.map_or(0, |(_, since)| since)).await?;
     let copied = nearby(images, image).await;
-    substitute(&reference, Known { deployed, held, copied }, &why).ok_or(why)
+    substitute(&reference, Known { deployed, held, copied, silent }, &why).ok_or(why)
 }
 
 /// Returns the latest digest that `rows` have for a tag, and the time of its first deploy.
@@ -92,7 +94,7 @@ fn deployed(tag: &Reference, rows: &[ServiceRow]) -> Option<(Digest, Ms)> {
 
 /// Chooses a digest in place of the answer of a registry that has failed for the reason `why`.
 fn substitute(tag: &Reference, known: Known, why: &TagError) -> Option<Resolved> {
-    let Known { deployed, held, copied } = known;
+    let Known { deployed, held, copied, silent } = known;
     let newer = held.filter(|(_, at)| deployed.is_none_or(|(_, since)| *at > since)).map(|(digest, _)| digest);
     let (digest, source) = match (deployed, copied) {
         (Some((digest, _)), _) if newer.is_none_or(|newer| newer == digest) => (digest, "the deployed digest"),
@@ -105,9 +107,10 @@ fn substitute(tag: &Reference, known: Known, why: &TagError) -> Option<Resolved>
         format!("; another image here has this tag and may be older; to use it, name {}", pinned(tag, other))
     });
     // The nodes are the only source of an image without a registry.
-    let is_exact = matches!(why, TagError::NoRegistry) && held.is_some() && other.is_none();
-    let warning =
-        format!("failed to resolve image {name} ({why}); using {source}, {digest}{}", choice.unwrap_or_default());
+    let is_exact = matches!(why, TagError::NoRegistry) && held.is_some() && other.is_none() && silent == 0;
+    let doubt = (silent > 0).then(|| format!("; {silent} of the nodes did not answer, and may have a newer image"));
+    let notes: String = doubt.into_iter().chain(choice).collect();
+    let warning = format!("failed to resolve image {name} ({why}); using {source}, {digest}{notes}");
     let is_kept = deployed.is_some_and(|(own, _)| own == digest) && newer.is_none();
     Some(Resolved { image: pinned(tag, digest), is_kept, warning: (!is_exact).then_some(warning) })
 }
@@ -167,26 +170,26 @@ async fn nearby(images: &Arc<dyn Images>, image: &str) -> Option<Digest> {
 }
 
 /// Returns the digest of a name in this node's store if it was set after `since`, and otherwise the
-/// one that any node has set last. The second value is that time.
+/// one that any node has set last. The second value is the number of peers that did not answer.
 async fn newest(
     mesh: &Mesh,
     images: &Arc<dyn Images>,
     image: &str,
     since: Ms,
-) -> Result<Option<(Digest, Ms)>, HostError> {
+) -> Result<(Option<blobs::Tagged>, usize), HostError> {
     let own = Arc::clone(images);
     let name = image.to_owned();
     let here = blocking(move || own.tagged(&name)).await?;
     if here.is_some_and(|(_, at)| at > since) {
-        return Ok(here);
+        return Ok((here, 0));
     }
-    let peers = blobs::tagged(mesh, image).await.map_err(HostError::of)?;
-    Ok(peers.into_iter().chain(here).max_by_key(|(_, at)| *at))
+    let (peers, silent) = blobs::tagged(mesh, image).await.map_err(HostError::of)?;
+    Ok((peers.into_iter().chain(here).max_by_key(|(_, at)| *at), silent))
 }
 
 /// Returns the digest that this node or its peers are known to have for an image.
 pub(crate) async fn held(mesh: &Mesh, images: &Arc<dyn Images>, image: &str) -> Option<Digest> {
-    newest(mesh, images, image, 0).await.ok()?.map(|(digest, _)| digest)
+    newest(mesh, images, image, 0).await.ok()?.0.map(|(digest, _)| digest)
 }
 
 #[cfg(test)]
@@ -208,7 +211,8 @@ mod tests {
     fn a_failed_registry_never_brings_an_older_tag_back() {
         let tag: Reference = "r.test/app:prod".parse().unwrap();
         let [old, running, built] = [b"1", b"2", b"3"].map(|bytes| Digest::sha256(bytes));
-        let choose = |deployed, held, copied| substitute(&tag, Known { deployed, held, copied }, &TagError::Late);
+        let choose =
+            |deployed, held, copied| substitute(&tag, Known { deployed, held, copied, silent: 0 }, &TagError::Late);
         for (deployed, held, copied, expected) in [
             (Some((running, 20)), Some((old, 10)), None, running),
             (Some((running, 20)), None, Some(old), running),
@@ -226,11 +230,20 @@ mod tests {
     }
 
     #[test]
+    fn a_silent_peer_may_have_a_newer_image() {
+        let tag: Reference = "localhost/app:1".parse().unwrap();
+        let running = Digest::sha256(b"1");
+        let known = Known { deployed: Some((running, 20)), held: Some((running, 10)), copied: None, silent: 1 };
+        let warning = substitute(&tag, known, &TagError::NoRegistry).unwrap().warning.unwrap();
+        assert!(warning.contains("1 of the nodes did not answer"), "{warning}");
+    }
+
+    #[test]
     fn an_image_without_a_registry_warns_only_if_its_tag_is_not_taken() {
         let tag: Reference = "localhost/app:1".parse().unwrap();
         let [old, running] = [b"1", b"2"].map(|bytes| Digest::sha256(bytes));
         let warns = |held| {
-            let known = Known { deployed: Some((running, 20)), held, copied: None };
+            let known = Known { deployed: Some((running, 20)), held, copied: None, silent: 0 };
             substitute(&tag, known, &TagError::NoRegistry).unwrap().warning.is_some()
         };
         assert_eq!(
