@@ -144,18 +144,25 @@ impl Backups {
         backup::host::Host::new(&engine::Engine::open_existing(self.roots.as_ref()?)).own_key().ok()?
     }
 
-    /// Returns the name of a container of this host whose own policy has no later backup.
+    /// Returns the name of a container of this host whose own policy has no later backup. Fails if
+    /// the repository of such a policy is unreadable, because it may be the one with `snapshot`.
     pub(crate) async fn container_needing(&self, snapshot: SnapshotInfo) -> Result<Option<String>, Error> {
         let roots = self.roots()?.clone();
         let find = move || {
             let host = backup::host::Host::new(&engine::Engine::open_existing(&roots));
-            host.targets().iter().find_map(|target| {
-                let name = host.container_needing(target, &snapshot)?;
-                let held = host.snapshots(None, target, &mut |_| ()).ok()?;
-                held.iter().any(|other| other.id == snapshot.id).then_some(name)
-            })
+            for target in &host.targets() {
+                let Some(name) = host.container_needing(target, &snapshot) else { continue };
+                match host.snapshots(None, target, &mut |_| ()) {
+                    Ok(held) if held.iter().any(|other| other.id == snapshot.id) => return Ok(Some(name)),
+                    Err(error) if !matches!(error.kind, ErrorKind::NoRepository | ErrorKind::Vanished) => {
+                        return Err(failed(format!("look up the last backup of {name} in {target}"), error));
+                    }
+                    Ok(_) | Err(_) => {}
+                }
+            }
+            Ok(None)
         };
-        crate::spawn_blocking(find).await.map_err(|error| failed("read the policies of containers", error))
+        crate::spawn_blocking(find).await.map_err(|error| failed("read the policies of containers", error))?
     }
 
     /// Runs `Action::BackUp` or `Action::BackUpMesh` on this node, once for each copy. Fails if no
