@@ -306,3 +306,13 @@ fn a_command_starts_with_no_ignored_signals() {
         assert_eq!(line, "SigIgn:\t0000000000000000", "{run}");
     }
 }
+
+#[test]
+fn a_failed_mount_with_mapped_ids_leaves_the_files_of_a_container_alone() {
+    let place = Place::new("userns-mount");
+    let _ = place.ok("run --name box --network none --userns auto BB sh -c 'echo run >> /runs; cat /runs'");
+    let faults = ["-f", "-o", "/dev/null", "-e", "inject=mount_setattr,fchownat,fchown,lchown:error=ENOSPC"];
+    let start = place.host.cmd("strace").args(faults).arg(integration::binaries::shoal()).args(["start", "-a", "box"]);
+    let _ = start.run().expect_failure();
+    assert_eq!(place.ok("start -a box"), "run\nrun");
+}

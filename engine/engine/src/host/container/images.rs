@@ -142,8 +142,15 @@ impl Engine {
             let zero =
                 |map: &[LinuxIdMapping]| map.iter().find(|one| one.container_id == 0).map_or(0, |one| one.host_id);
             let mapping = rootfs::Mapping { userns: userns.as_fd(), user: zero(&uids), group: zero(&gids) };
-            if let Ok(made) = rootfs::prepare(&store, &image, &request, Some(mapping), &Silent) {
-                return Ok(made);
+            let error = match rootfs::prepare(&store, &image, &request, Some(mapping), &Silent) {
+                Ok(made) => return Ok(made),
+                Err(error) => error,
+            };
+            // An interrupted chown discards the writable layer, so it may begin only on an empty
+            // one. Files in the layer also show that an id-mapped mount has worked before.
+            let written = kernel::file::absent(fs::read_dir(request.dir.join("upper"))).map_err(io)?;
+            if written.is_some_and(|mut entries| entries.next().is_some()) {
+                return Err(failed(error));
             }
         }
         // An id-mapped mount is not possible here. Instead, chown every file of the rootfs to the
