@@ -243,7 +243,9 @@ fn find(store: &Store, name: &str, platform: &str) -> Result<ImageRecord, StoreE
     // A pull stores a short name under its alias or search registry. It also reports bad settings.
     let settings = image::remote::Settings::of_host(image::remote::environment).unwrap_or_default();
     let candidates = settings.config.qualify(name).unwrap_or_default();
-    candidates.iter().find_map(|full| find_exact(store, &full.to_string(), platform).ok()).map_or(found, Ok)
+    // An unreadable image must not give way to the image of a later registry.
+    let mut results = candidates.iter().map(|full| find_exact(store, &full.to_string(), platform));
+    results.find(|result| matches!(result, Ok(_) | Err(StoreError::Io { .. }))).unwrap_or(found)
 }
 
 fn find_exact(store: &Store, name: &str, platform: &str) -> Result<ImageRecord, StoreError> {
