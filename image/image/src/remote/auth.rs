@@ -317,9 +317,6 @@ impl AuthFile {
     pub fn erase(&self, registry: &str) -> Result<bool, AuthError> {
         let Some(mut document) = read(&self.path)? else { return Ok(false) };
         let mut known = false;
-        if let Some(helper) = helper_of(&document, registry) {
-            known = run_helper(&helper, "erase", registry, file_key(registry).as_bytes()).is_ok();
-        }
         let keys = keys(registry, "");
         if let Some(auths) = document.get_mut("auths").and_then(Value::as_object_mut) {
             let before = auths.len();
@@ -329,7 +326,13 @@ impl AuthFile {
                 known = true;
             }
         }
-        Ok(known)
+        let Some(helper) = helper_of(&document, registry) else { return Ok(known) };
+        match run_helper(&helper, "erase", registry, file_key(registry).as_bytes()) {
+            Ok(_) => Ok(true),
+            // Helpers also fail if there is nothing to erase, each with its own message.
+            Err(_) if matches!(query_helper(&helper, registry), Ok(Credentials::Anonymous)) => Ok(known),
+            Err(error) => Err(error),
+        }
     }
 
     fn write(&self, document: &Map<String, Value>) -> Result<(), AuthError> {
@@ -391,6 +394,14 @@ mod tests {
         assert!(find(&files, "r", "x").unwrap_err().to_string().contains("config.json is not valid"));
         let (_folder, files) = file(r#"{"auths":{"r":{"auth":"%%"}}}"#);
         assert!(find(&files, "r", "x").unwrap_err().to_string().contains("not base64"));
+    }
+
+    #[test]
+    fn logout_reports_a_failed_helper_and_still_clears_the_file() {
+        let (_folder, files) = file(r#"{"credsStore":"not-installed","auths":{"r":{"auth":"YTpi"}}}"#);
+        let auth = AuthFile { path: files[0].clone() };
+        assert!(matches!(auth.erase("r"), Err(AuthError::Helper { .. })));
+        assert!(!std::fs::read_to_string(&files[0]).unwrap().contains("YTpi"));
     }
 
     #[test]
