@@ -198,7 +198,7 @@ impl Engine {
         // `command` still owns the pipe ends that the child inherited. Drop it to close them, so
         // that we see end of file when the child exits.
         drop(command);
-        let status = pipes.carry(&mut child).map_err(EngineError::io("forward the program's output"))?;
+        let status = pipes.carry(&mut child).map_err(EngineError::io("forward the program's output or input"))?;
         use std::os::unix::process::ExitStatusExt;
         let code = status.code().or_else(|| status.signal().map(|signal| 128 + signal)).unwrap_or(255);
         // `rm -f` kills the process and then deletes the file with its PID.

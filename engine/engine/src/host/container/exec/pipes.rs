@@ -63,8 +63,8 @@ impl Pipes {
     /// Relays data until the process has exited and its output is drained. Does not wait for its
     /// children.
     ///
-    /// Fails if output could not be written (for example to a full disk), regardless of the exit
-    /// status.
+    /// Fails if output could not be written (for example to a full disk) or an input file could not
+    /// be read, regardless of the exit status.
     pub(super) fn carry(mut self, child: &mut Child) -> io::Result<ExitStatus> {
         let ended = kernel::process::pidfd_open(i32::try_from(child.id()).map_err(io::Error::other)?)?;
         let mut block = vec![0; BLOCK_BYTES];
@@ -77,7 +77,7 @@ impl Pipes {
             let mut readable = ready.outputs.iter();
             self.outputs
                 .retain_mut(|(from, to)| readable.next() != Some(&true) || pass_on(from, to, &mut block, &mut failed));
-            if self.input.is_some() && !self.feed(ready.input, &mut waiting, &mut block)? {
+            if self.input.is_some() && !self.feed(ready.input, &mut waiting, &mut block, &mut failed)? {
                 self.input = None;
             }
             last_reads += usize::from(over);
@@ -121,7 +121,13 @@ impl Pipes {
 
     /// Forwards one block of input. Returns false at end of input or if the process closed its
     /// stdin.
-    fn feed(&mut self, ready: bool, waiting: &mut Vec<u8>, block: &mut [u8]) -> io::Result<bool> {
+    fn feed(
+        &mut self,
+        ready: bool,
+        waiting: &mut Vec<u8>,
+        block: &mut [u8],
+        failed: &mut io::Result<()>,
+    ) -> io::Result<bool> {
         let Some((from, to)) = self.input.as_mut().filter(|_| ready) else { return Ok(true) };
         if waiting.is_empty() {
             if nobody_reads(to) {
@@ -131,7 +137,12 @@ impl Pipes {
                 Ok(0) => return Ok(false),
                 Ok(count) => waiting.extend_from_slice(&block[..count]),
                 Err(error) if is_later(&error) => return Ok(true),
-                // Treat an error reading our stdin as end of input instead of failing the `exec`,
+                // The program takes a part of the file for the whole, and may well succeed.
+                Err(error) if from.metadata().ok().is_none_or(|found| found.is_file()) => {
+                    *failed = Err(error);
+                    return Ok(false);
+                }
+                // Treat an error of any other stdin as end of input instead of failing the `exec`,
                 // because the program may not need any input.
                 Err(_) => return Ok(false),
             }
