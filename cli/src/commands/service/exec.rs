@@ -8,10 +8,10 @@ use client::{Client, request};
 use engine::host::terminal::{self, Raw};
 use scheduler::exec::{ExecRequest, Frame, Frames};
 use service::Phase;
-use std::io::{Read, Write};
+use std::io::{IsTerminal, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::process::ExitCode;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
 /// Buffer size for forwarding input and output.
@@ -72,9 +72,10 @@ pub(crate) fn run(client: &Client, exec: Exec) -> Result<ExitCode, Error> {
     let to = Arc::new(Mutex::new(to));
     send(&to, &Frame::Request(ask))?;
     let raw = if tty && interactive { Raw::enter()? } else { None };
+    let (failed, failure) = mpsc::sync_channel(1);
     if interactive {
         let to = Arc::clone(&to);
-        std::thread::spawn(move || feed(&to));
+        std::thread::spawn(move || feed(&to, &failed));
     }
     if tty {
         std::thread::spawn(move || follow_size(&to));
@@ -82,6 +83,9 @@ pub(crate) fn run(client: &Client, exec: Exec) -> Result<ExitCode, Error> {
     let code = print(&mut from);
     // Restore the terminal before any error is printed.
     drop(raw);
+    if let Ok(error) = failure.try_recv() {
+        return Err(Error::new(format!("failed to read stdin: {error}")).code(125));
+    }
     Ok(ExitCode::from(u8::try_from(code? & 0xff).unwrap_or(255)))
 }
 
@@ -111,15 +115,21 @@ fn send(to: &Mutex<UnixStream>, frame: &Frame) -> std::io::Result<()> {
     to.lock().map_err(|_| std::io::ErrorKind::BrokenPipe)?.write_all(&frame.encode())
 }
 
-/// Forwards stdin to the node, followed by an empty frame at EOF.
-fn feed(to: &Mutex<UnixStream>) {
+/// Forwards stdin to the node, followed by an empty frame at EOF. A read error also ends the input,
+/// and goes to `failed` unless stdin is a terminal.
+fn feed(to: &Mutex<UnixStream>, failed: &mpsc::SyncSender<std::io::Error>) {
     let mut stdin = std::io::stdin().lock();
+    let is_terminal = stdin.is_terminal();
     let mut block = vec![0; BLOCK_BYTES];
     loop {
         let count = match stdin.read(&mut block) {
             Ok(count) => count,
             Err(error) if error.kind() == std::io::ErrorKind::Interrupted => continue,
-            Err(_) => 0,
+            Err(_) if is_terminal => 0,
+            Err(error) => {
+                failed.try_send(error).ok();
+                0
+            }
         };
         if send(to, &Frame::Input(block[..count].to_vec())).is_err() || count == 0 {
             return;
