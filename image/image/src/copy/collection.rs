@@ -53,9 +53,18 @@ impl Collection {
             Self::Layout(path) => Ok(names(path)?.into_iter().map(|(name, _)| name).collect()),
             Self::Folders(path) => {
                 let failed = |source| CopyError::File { step: "list", path: path.clone(), source };
-                let entries = std::fs::read_dir(path).map_err(failed)?.flatten();
-                let images = entries.filter(|entry| entry.path().join(MANIFEST).exists());
-                let mut tags: Vec<String> = images.filter_map(|entry| entry.file_name().into_string().ok()).collect();
+                let mut tags: Vec<String> = Vec::new();
+                for entry in std::fs::read_dir(path).map_err(failed)? {
+                    let entry = entry.map_err(failed)?;
+                    let file = entry.path().join(MANIFEST);
+                    // Other names are no images, and `lost+found` is closed to most users.
+                    let is_tag = entry.file_name().to_str().is_some_and(oci::reference::is_tag);
+                    match std::fs::metadata(&file) {
+                        Ok(_) => tags.extend(entry.file_name().into_string().ok()),
+                        Err(error) if !is_tag || kernel::file::is_missing(&error) => {}
+                        Err(source) => return Err(CopyError::File { step: "read", path: file, source }),
+                    }
+                }
                 tags.sort();
                 Ok(tags)
             }
