@@ -91,7 +91,12 @@ pub(crate) fn provide(session: &Session, graph: &Graph, options: &Pull) -> Resul
         plan(&services, options.builds, &|image| found[&image.key()].is_some())?;
     session.each(&pulls.values().collect::<Vec<_>>(), |image| {
         match transfer(session, "pull", image, options.quiet_pull) {
-            Err(_) if buildable.contains_key(&image.key()) || image.is_buildable && found[&image.key()].is_some() => {
+            Err(error)
+                if buildable.contains_key(&image.key()) || image.is_buildable && found[&image.key()].is_some() =>
+            {
+                if found[&image.key()].is_some() && !builds.contains_key(&image.key()) {
+                    session.frontend.warn(&format!("using the stored image {}: {error}", image.name));
+                }
                 Ok(())
             }
             other => other,
