@@ -266,7 +266,12 @@ pub(crate) fn built(session: &Session, selects: impl Fn(&str) -> bool) -> Result
 /// Removes those of the images that exist and that no container uses (`down --rmi`).
 pub(crate) fn remove(session: &Session, names: &BTreeSet<String>) -> Result<(), Error> {
     let store = session.engine.images()?;
-    for name in names.iter().filter(|name| store.find(name).is_ok()) {
+    for name in names {
+        match store.find(name) {
+            Ok(_) => {}
+            Err(error @ image::StoreError::Io { .. }) => return Err(error.into()),
+            Err(_) => continue,
+        }
         session.progress.report(Object::Image, name, "Removing");
         if session.progress.dry_run {
             continue;
