@@ -185,19 +185,36 @@ impl Host {
         }
     }
 
-    /// Returns the name of a container whose policy has no later backup in `target` than this one.
-    pub fn container_needing(&self, target: &BackupTarget, snapshot: &SnapshotInfo) -> Option<String> {
-        let mut status = self.status();
-        let needs = |(container, policy): &(Container, BackupPolicy)| {
-            let attempts = status.attempts(container, target);
-            policy.to.contains(target)
-                && attempts.has_succeeded
-                && (attempts.history.since_ms..=now_ms()).contains(&snapshot.time_ms)
-                && snapshot.host == kernel::machine::hostname()
-                && volumes_of(container, policy).all(|name| snapshot.volumes.contains_key(&name))
-        };
-        let (container, _) = self.policies().into_iter().find(needs)?;
-        Some(container.name().to_owned())
+    /// Returns the name of a container whose policy has no later backup than `snapshot`. Fails if
+    /// the repository of such a policy is unreadable, because it may be the one with `snapshot`.
+    pub fn container_needing(&self, snapshot: &SnapshotInfo) -> Result<Option<String>, Error> {
+        for (container, policy) in &self.policies() {
+            let is_covered = snapshot.host == kernel::machine::hostname()
+                && volumes_of(container, policy).all(|name| snapshot.volumes.contains_key(&name));
+            if !is_covered {
+                continue;
+            }
+            let name = container.name();
+            let mut status = self.status_or_fail()?;
+            for target in &policy.to {
+                let attempts = status.attempts(container, target);
+                if !attempts.has_succeeded || !(attempts.history.since_ms..=now_ms()).contains(&snapshot.time_ms) {
+                    continue;
+                }
+                match self.snapshots(None, target, &mut |_| ()) {
+                    Ok(held) if held.iter().any(|other| other.id == snapshot.id) => return Ok(Some(name.to_owned())),
+                    Err(error) if !matches!(error.kind, ErrorKind::NoRepository | ErrorKind::Vanished) => {
+                        let message = format!(
+                            "failed to look up the last backup of {name} in {target}: {error}; make that repository \
+                             readable, or create {name} again without that target"
+                        );
+                        return Err(Error::new(ErrorKind::Other, message));
+                    }
+                    Ok(_) | Err(_) => {}
+                }
+            }
+        }
+        Ok(None)
     }
 
     /// Lists the snapshots of volumes, or only those that hold `volume`, oldest first.

@@ -148,6 +148,10 @@ fn a_missed_backup_is_made_at_the_start_and_damage_is_reported() {
     bench.refused(&format!("volume forget {}", bench.ok("volume snapshots -q")), "the last backup of db");
     let alias = format!("volume forget --from {}/. {}", repo.display(), bench.ok("volume snapshots -q"));
     bench.refused(&alias, "the last backup of db");
+    let intact = std::fs::read_to_string(bench.0.root().join("data/backups/status.json")).expect("the file exists");
+    bench.write("data/backups/status.json", "{");
+    bench.refused(&alias, "to skip this check, delete");
+    bench.write("data/backups/status.json", &intact);
 
     std::fs::remove_dir_all(repo.join("data")).expect("the repository has data");
     bench.refused("volume verify", "failed to verify");

@@ -148,20 +148,7 @@ impl Backups {
     /// the repository of such a policy is unreadable, because it may be the one with `snapshot`.
     pub(crate) async fn container_needing(&self, snapshot: SnapshotInfo) -> Result<Option<String>, Error> {
         let roots = self.roots()?.clone();
-        let find = move || {
-            let host = backup::host::Host::new(&engine::Engine::open_existing(&roots));
-            for target in &host.targets() {
-                let Some(name) = host.container_needing(target, &snapshot) else { continue };
-                match host.snapshots(None, target, &mut |_| ()) {
-                    Ok(held) if held.iter().any(|other| other.id == snapshot.id) => return Ok(Some(name)),
-                    Err(error) if !matches!(error.kind, ErrorKind::NoRepository | ErrorKind::Vanished) => {
-                        return Err(failed(format!("look up the last backup of {name} in {target}"), error));
-                    }
-                    Ok(_) | Err(_) => {}
-                }
-            }
-            Ok(None)
-        };
+        let find = move || backup::host::Host::new(&engine::Engine::open_existing(&roots)).container_needing(&snapshot);
         crate::spawn_blocking(find).await.map_err(|error| failed("read the policies of containers", error))?
     }
 

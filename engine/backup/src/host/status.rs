@@ -1,7 +1,8 @@
 //! `data/backups/status.json`: the outcomes of a host's backups.
 //!
-//! The file only decides when the next backup is due and what the health report says. A missing or
-//! unreadable file therefore counts as empty, and a failed write stops no backup.
+//! The file decides when the next backup is due and what the health report says. For both, a
+//! missing or unreadable file counts as empty, and a failed write stops no backup. Only the check
+//! for a container's last backup fails on an unreadable file.
 
 use super::Host;
 use crate::{Error, ErrorKind};
@@ -136,8 +137,20 @@ fn keep_newest<K: Ord + Clone, V>(map: &mut BTreeMap<K, V>, count: usize, time: 
 
 impl Host {
     pub(super) fn status(&self) -> Status {
-        let loaded = file::load::<Status>(&self.folder.join(FILE)).ok();
-        loaded.filter(|status| status.version == VERSION).unwrap_or_default()
+        self.status_or_fail().unwrap_or_default()
+    }
+
+    pub(super) fn status_or_fail(&self) -> Result<Status, Error> {
+        let path = self.folder.join(FILE);
+        let cause = match file::load::<Status>(&path) {
+            Ok(status) if status.version == VERSION => return Ok(status),
+            Ok(status) => format!("unknown version {}", status.version),
+            Err(error) if error.is_missing() => return Ok(Status::default()),
+            Err(error) => text::error::chain(&error),
+        };
+        let message =
+            format!("failed to look up the last backups: {cause}; to skip this check, delete {}", path.display());
+        Err(Error::new(ErrorKind::Other, message))
     }
 
     pub(super) fn update<T>(&self, change: impl FnOnce(&mut Status) -> T) -> T {

@@ -13,6 +13,7 @@ use client::doctor::Check;
 use client::view::BackupStatus;
 use engine::Engine;
 use service::BackupTarget;
+use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 /// Make the backups of a container that are due
@@ -121,15 +122,6 @@ pub(super) fn snapshots(global: &Global, args: &Snapshots) -> Result<ExitCode, E
     Ok(errors.iter().fold(ExitCode::SUCCESS, |_, error| error.report()))
 }
 
-/// Returns a container whose last backup this is. Its policy may have another name for `from`.
-fn container_needing(host: &Host, from: &BackupTarget, snapshot: &SnapshotInfo) -> Option<String> {
-    host.targets().iter().find_map(|target| {
-        let name = host.container_needing(target, snapshot)?;
-        let has_it = |all: Vec<SnapshotInfo>| all.iter().any(|other| other.id == snapshot.id);
-        (target == from || host.snapshots(None, target, &mut |_| ()).is_ok_and(has_it)).then_some(name)
-    })
-}
-
 /// Returns the name of a service's replica if `snapshot` is its newest in `target`. Ignores later
 /// snapshots that are dated in the future.
 fn newest_of(all: &[(BackupTarget, SnapshotInfo)], target: &BackupTarget, snapshot: &SnapshotInfo) -> Option<String> {
@@ -156,12 +148,18 @@ pub(super) fn forget(global: &Global, args: &Forget, of_services: Option<&[Backu
     if let Some(error) = errors.into_iter().next() {
         return Err(error.maybe_hint((!found.is_empty()).then(|| "choose another repository with --from".to_owned())));
     }
+    let mut needed: BTreeMap<String, String> = BTreeMap::new();
+    for (_, snapshot) in &found {
+        if args.snapshots.iter().any(|start| snapshot.id.starts_with(start)) {
+            needed.extend(host.container_needing(snapshot).map_err(failed)?.map(|name| (snapshot.id.clone(), name)));
+        }
+    }
     let chosen = backup::choose_removal(&found, &args.snapshots, |target, snapshot| {
         let replica = match of_services {
             Some(all) => all.iter().find(|it| it.snapshots.contains(&snapshot.id)).map(|it| it.replica.clone()),
             None => newest_of(&found, target, snapshot),
         };
-        replica.or_else(|| container_needing(&host, target, snapshot))
+        replica.or_else(|| needed.get(&snapshot.id).cloned())
     });
     let hint = of_services.is_none().then(|| {
         "while the node is stopped, the newest snapshot of each service stays; to start it: shoal mesh up --detach"
