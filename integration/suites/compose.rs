@@ -423,3 +423,15 @@ networks: {default: {ipam: {config: [{subnet: "10.${NET:-77}.0.0/24"}]}}}
     let _ = app.cmd("up -d").env("NET", "78").env("CAPABILITY", "NOSUCH").run().expect_code(1);
     assert_eq!((app.ok("ps -q"), app.ok("ps -aq")), (before.clone(), before));
 }
+
+#[test]
+fn a_failed_pull_names_the_stored_image_that_takes_its_place() {
+    let app = App::of_shoal(
+        "stale",
+        "services:\n  app: {image: '127.0.0.1:1/app', build: ., pull_policy: always, command: 'true'}\n",
+    );
+    app.write("Dockerfile", "FROM localhost/bb:1\n");
+    let _ = app.host.shoal(["tag", "localhost/bb:1", "127.0.0.1:1/app"]).ok();
+    let said = app.cmd("create").run().expect_success().stderr;
+    assert!(said.contains("using the stored image"), "{said}");
+}

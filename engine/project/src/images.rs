@@ -252,15 +252,21 @@ pub(crate) fn names(
 pub(crate) fn built(session: &Session, selects: impl Fn(&str) -> bool) -> Result<Vec<String>, Error> {
     let store = session.engine.images()?;
     let built = store.images()?.into_iter().filter_map(|image| {
-        let own = store.config(&image).ok()?.config.labels;
+        let own = match store.config(&image) {
+            Err(error @ image::StoreError::Io { .. }) => return Some(Err(error)),
+            read => read.ok()?.config.labels,
+        };
         let project = own.get(labels::PROJECT).filter(|project| **project == session.name)?;
         let name = format!("{project}-{}", own.get(labels::SERVICE).filter(|service| selects(service))?);
         if image.names.is_empty() && image.digests.is_empty() {
-            return Some(image.id.to_string());
+            return Some(Ok(image.id.to_string()));
         }
-        store.find(&name).is_ok_and(|named| named.id == image.id).then_some(name)
+        match store.find(&name) {
+            Err(error @ image::StoreError::Io { .. }) => Some(Err(error)),
+            found => found.is_ok_and(|named| named.id == image.id).then_some(Ok(name)),
+        }
     });
-    Ok(built.collect())
+    Ok(built.collect::<Result<Vec<String>, image::StoreError>>()?)
 }
 
 /// Removes those of the images that exist and that no container uses (`down --rmi`).

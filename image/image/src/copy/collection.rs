@@ -185,3 +185,18 @@ fn found<T>(answer: crate::remote::Result<T>, reference: &Reference) -> Result<O
 fn failed(step: &'static str, reference: &Reference) -> impl FnOnce(crate::remote::Error) -> CopyError {
     move |source| CopyError::Remote { step, place: reference.name(), source: Box::new(source) }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn an_unreadable_tag_fails_the_listing_of_a_folder() {
+        let folder = tempfile::tempdir().unwrap();
+        let collection = Collection::Folders(folder.path().to_owned());
+        std::os::unix::fs::symlink("lost+found", folder.path().join("lost+found")).unwrap();
+        assert!(collection.tags().await.unwrap().is_empty());
+        std::os::unix::fs::symlink("v1", folder.path().join("v1")).unwrap();
+        assert!(matches!(collection.tags().await, Err(CopyError::File { step: "read", .. })));
+    }
+}

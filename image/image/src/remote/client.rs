@@ -136,6 +136,7 @@ impl Repository {
                 && endpoint.resolves_tags
                 && let Ok(answer) = attempt(endpoint).await
             {
+                self.transport.report_partial(endpoint, &outage.to_string());
                 return Ok(answer);
             }
         }

@@ -263,6 +263,15 @@ impl Transport {
         true
     }
 
+    /// Notifies the user that a listing comes from a mirror, because the registry has failed.
+    pub(crate) fn report_partial(&self, endpoint: &Endpoint, reason: &str) {
+        let text = format!("using the list of the mirror {}, which may be incomplete: {reason}", endpoint.registry);
+        warn!("{text}");
+        if let Some(on_delay) = self.limits.on_delay {
+            on_delay(&text);
+        }
+    }
+
     fn report_skipped(&self, endpoint: &Endpoint, left: Duration, reason: &str) {
         let Some(on_delay) = self.limits.on_delay else { return };
         if self.mirrors.should_report(&endpoint.base) {

@@ -162,10 +162,13 @@ async fn a_registry_that_drops_packets_is_tried_once() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_mirror_lists_the_tags_of_an_unreachable_registry() {
+    static NOTICES: Mutex<Vec<String>> = Mutex::new(Vec::new());
     let registry = Closed::new();
     let mirror = FakeRegistry::start(|_| Reply::new(200, r#"{"tags":["1"]}"#));
-    let mut options = mirrored(registry.address(), mirror.address, |_| {});
+    let mut options =
+        mirrored(registry.address(), mirror.address, |text| NOTICES.lock().unwrap().push(text.to_owned()));
     options.limits.attempts = 1;
     let repository = options.repository(&format!("{}/a", registry.address()).parse().unwrap()).unwrap();
     assert_eq!(repository.tags().await.unwrap(), ["1"]);
+    assert!(NOTICES.lock().unwrap().iter().any(|text| text.contains("may be incomplete")));
 }

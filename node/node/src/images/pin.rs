@@ -171,7 +171,7 @@ async fn nearby(images: &Arc<dyn Images>, image: &str) -> Option<Digest> {
 
 /// Returns the digest of a name in this node's store if it was set after `since`, and otherwise the
 /// one that any node has set last. The second value is the number of peers that did not answer.
-async fn newest(
+pub(crate) async fn newest(
     mesh: &Mesh,
     images: &Arc<dyn Images>,
     image: &str,

@@ -183,11 +183,17 @@ async fn select(context: &Context, own: &OwnHosts, store: &Store, image: &str) -
             if !own.serve(&reference).await
                 && let Ok(digest) = pin::registry(&images, &reference, image).await
             {
-                let used = match reference.digest() {
-                    Some(pinned) => Some(*pinned),
-                    None => pin::held(&context.mesh, &images, image).await,
+                let (used, silent) = if let Some(pinned) = reference.digest() {
+                    (Some(*pinned), 0)
+                } else {
+                    let (newest, silent) =
+                        pin::newest(&context.mesh, &images, image, 0).await.map_err(|error| error.to_string())?;
+                    (newest.map(|(used, _)| used), silent)
                 };
                 if used.is_none_or(|used| used == digest) {
+                    if silent > 0 {
+                        return Err(format!("{silent} of the nodes did not answer, and may have their own build"));
+                    }
                     return Ok(Source::Outside);
                 }
             }

@@ -47,7 +47,10 @@ fn add_containers(roots: &Roots, in_use: &mut InUse) -> io::Result<()> {
     in_use.digests.extend(image::rootfs::used_manifests(&store).map_err(io::Error::other)?);
     for container in containers {
         in_use.add(&container.record.image);
-        in_use.digests.extend(store.find(&container.record.image_id).ok().map(|image| image.target.digest));
+        match store.find(&container.record.image_id) {
+            Err(error @ image::StoreError::Io { .. }) => return Err(io::Error::other(error)),
+            found => in_use.digests.extend(found.ok().map(|image| image.target.digest)),
+        }
     }
     Ok(())
 }
