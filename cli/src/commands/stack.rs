@@ -211,8 +211,12 @@ pub(crate) fn rm(client: &Client, rm: &Rm) -> Result<(), Error> {
             }
             return Ok(None);
         }
-        // The removal itself reports an error, with its hint.
-        let predict = || Ok(client.call(&request(true, false)).map(|change| change.effects).unwrap_or_default());
+        let predict = || match client.call(&request(true, false)) {
+            Ok(change) => Ok(change.effects),
+            // The removal itself reports a missing stack, with its hint.
+            Err(error) if error.status() == Some(404) => Ok(Vec::new()),
+            Err(error) => Err(Error::from(error)),
+        };
         let printed = rm.flags.consent.ask(&format!("Remove {name} anyway?"), predict)?;
         change(client, &request(false, true), StackStep::subject, &printed).map(|_| None)
     })

@@ -376,9 +376,13 @@ pub(crate) fn rm(client: &Client, rm: &Rm) -> Result<(), Error> {
 
 /// Removes a service as its plan describes, and returns its output. The command removes `all`.
 pub(crate) fn remove(client: &Client, name: &str, all: &[String], flags: &RmFlags) -> Result<String, Error> {
+    let mut failure = None;
     let mut plan = match client.call(&request::ServiceRemovalPlan { name: name.to_owned() }) {
         // A service that the node cannot read has no plan, and can still be removed.
-        Err(_) if !flags.dry_run => DisruptionPlan::default(),
+        Err(error) if !flags.dry_run => {
+            failure = (error.status() != Some(404)).then_some(error);
+            DisruptionPlan::default()
+        }
         plan => plan?,
     };
     plan.effects.retain(|effect| !(effect.is_harm() && all.contains(&effect.subject.name)));
@@ -388,8 +392,15 @@ pub(crate) fn remove(client: &Client, name: &str, all: &[String], flags: &RmFlag
         }
         return Ok(format!("would remove {}", plan.subject));
     }
-    let printed = flags.consent.ask(&format!("Remove {name} anyway?"), || Ok(plan.effects.clone()))?;
+    let predict = || match failure.take() {
+        Some(error) => Err(Error::from(error)),
+        None => Ok(plan.effects.clone()),
+    };
+    let printed = flags.consent.ask(&format!("Remove {name} anyway?"), predict)?;
     let done = client.call(&request::ServiceRemove { name: name.to_owned() })?;
+    if let Some(error) = failure {
+        eprintln!("WARNING: failed to predict the effects of removing {name}: {error}");
+    }
     plan::announce(plan.effects.iter().filter(|effect| !printed.contains(&effect.text)));
     Ok(done.subject)
 }
