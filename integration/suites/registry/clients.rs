@@ -256,3 +256,15 @@ fn self_signed_certificate_given_as_ca_is_trusted_like_curl_does() {
         assert!(refused.stderr.contains("certificate"), "{}", refused.stderr);
     }
 }
+
+#[test]
+fn logout_clears_later_files_after_a_failed_helper() {
+    let folder = integration::Scratch::new("logout");
+    let root = folder.path();
+    std::fs::create_dir(root.join("containers")).unwrap();
+    std::fs::write(root.join("containers/auth.json"), r#"{"credsStore":"not-installed"}"#).unwrap();
+    std::fs::write(root.join("config.json"), r#"{"auths":{"r.test":{"auth":"YTpi"}}}"#).unwrap();
+    let logout = shoal(root, &["logout", "r.test"]).env("REGISTRY_AUTH_FILE", "");
+    let _ = logout.env("XDG_CONFIG_HOME", root).env("DOCKER_CONFIG", root).run().expect_failure();
+    assert!(!std::fs::read_to_string(root.join("config.json")).unwrap().contains("YTpi"));
+}

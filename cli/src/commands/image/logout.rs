@@ -20,9 +20,11 @@ pub(crate) struct Args {
 pub(crate) fn run(_global: &Global, args: &Args) -> Result<(), Error> {
     let server = image::remote::auth::registry_host(&args.server);
     // Erase the entry from every auth file; otherwise a remaining copy would still be used.
+    let files = AuthFile::all(args.authfile.as_deref(), environment);
+    let outcomes: Vec<_> = files.iter().map(|file| file.erase(&server)).collect();
     let mut known = false;
-    for file in AuthFile::all(args.authfile.as_deref(), environment) {
-        known |= file.erase(&server)?;
+    for outcome in outcomes {
+        known |= outcome?;
     }
     if known {
         println!("Removed login credentials for {server}");
