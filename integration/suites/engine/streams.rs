@@ -305,3 +305,15 @@ fn tail_keeps_a_long_line_whole_across_many_lines_of_the_other_stream() {
     assert_eq!(place.ok("logs --tail 15000 box").len(), 100_000);
     assert_eq!(place.ok("logs --tail 15000 --until 0s box").len(), 100_000);
 }
+
+#[test]
+fn unreadable_input_ends_and_fails_only_for_a_file() {
+    let place = Place::new("unreadable");
+    let _ = place.ok("run -d --name box BB sleep 1000");
+    let file = place.file("input", "");
+    for command in ["exec -i box cat", "run --rm -i --network none localhost/bb:1 cat"] {
+        let _ = pipeline(&place, &format!("SHOAL {command} 0>/dev/zero")).expect_success();
+        let outcome = pipeline(&place, &format!("SHOAL {command} 0>{}", file.display())).expect_failure();
+        assert!(outcome.stderr.contains("Bad file descriptor"), "{command}: {}", outcome.stderr);
+    }
+}

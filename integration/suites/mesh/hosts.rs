@@ -181,6 +181,12 @@ fn killing_service_exec_terminates_the_remote_process() {
         ["service", "create", "--name", "web", "--constraint", "node.name == n1", "--wait", IMAGE, "sleep", "1000"];
     let _ = first.shoal(args).ok();
     let id = first.shoal(["ps", "-q", "--no-trunc"]).ok().trim().to_owned();
+    // An unreadable stdin fails the command only if it is a regular file.
+    for (path, code) in [(first.host.root().join("input"), 125), ("/dev/null".into(), 0)] {
+        let write_only = std::fs::File::create(path).expect("the path is writable");
+        let status = first.shoal(["service", "exec", "-i", "web", "cat"]).command().stdin(write_only).status();
+        assert_eq!(status.expect("shoal starts").code(), Some(code));
+    }
     let runs = || first.shoal(["top", &id]).ok().contains("sleep 4321");
     // Run `service exec` both on the container's own node and on another node. Try each with two
     // kinds of stdin: empty, and endless. The command never reads its stdin, so endless input fills

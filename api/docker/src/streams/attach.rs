@@ -76,7 +76,10 @@ fn replay_log(container: &Container, streams: Streams, until: Nanos, socket: &Un
         Stream::Stderr if !streams.stderr => Ok(()),
         stream => Framing::of(config.tty).write(&mut out, stream, &[&entry.text]),
     };
-    Query { tail: None, since: None, until: Some(until) }.read(&config.logging, &container.data, &mut send).ok();
+    let query = Query { tail: None, since: None, until: Some(until) };
+    if let Err(error @ engine::log::QueryError::Io { .. }) = query.read(&config.logging, &container.data, &mut send) {
+        tracing::warn!(container = container.name(), "failed to replay the log: {}", text::error::chain(&error));
+    }
     out.flush().ok();
 }
 

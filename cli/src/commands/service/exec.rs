@@ -8,7 +8,7 @@ use client::{Client, request};
 use engine::host::terminal::{self, Raw};
 use scheduler::exec::{ExecRequest, Frame, Frames};
 use service::Phase;
-use std::io::{IsTerminal, Read, Write};
+use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
 use std::process::ExitCode;
 use std::sync::{Arc, Mutex, mpsc};
@@ -116,16 +116,15 @@ fn send(to: &Mutex<UnixStream>, frame: &Frame) -> std::io::Result<()> {
 }
 
 /// Forwards stdin to the node, followed by an empty frame at EOF. A read error also ends the input,
-/// and goes to `failed` unless stdin is a terminal.
+/// and goes to `failed` if stdin is a regular file.
 fn feed(to: &Mutex<UnixStream>, failed: &mpsc::SyncSender<std::io::Error>) {
-    let mut stdin = std::io::stdin().lock();
-    let is_terminal = stdin.is_terminal();
     let mut block = vec![0; BLOCK_BYTES];
     loop {
-        let count = match stdin.read(&mut block) {
+        // `Stdin::read` would turn `EBADF` into the end of the input.
+        let count = match nix::unistd::read(std::io::stdin(), &mut block).map_err(std::io::Error::from) {
             Ok(count) => count,
             Err(error) if error.kind() == std::io::ErrorKind::Interrupted => continue,
-            Err(_) if is_terminal => 0,
+            Err(_) if !terminal::stdin_is_file() => 0,
             Err(error) => {
                 failed.try_send(error).ok();
                 0

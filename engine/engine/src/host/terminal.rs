@@ -42,3 +42,8 @@ pub fn size() -> Option<(u16, u16)> {
         .or_else(|_| kernel::terminal::window_size(io::stdin().as_fd()))
         .ok()
 }
+
+/// Returns true if stdin is a regular file. Only then does a read error mean that input is lost.
+pub fn stdin_is_file() -> bool {
+    nix::sys::stat::fstat(io::stdin().as_fd()).ok().is_none_or(|stat| stat.st_mode & libc::S_IFMT == libc::S_IFREG)
+}

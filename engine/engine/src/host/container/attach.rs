@@ -136,13 +136,20 @@ pub fn proxy(client: &mut Client, options: &AttachOptions) -> io::Result<AttachE
     }
     let before = mask.thread_swap_mask(nix::sys::signal::SigmaskHow::SIG_BLOCK)?;
     let signals = SignalFd::with_flags(&mask, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK)?;
-    let ended = carry(client, options, &signals);
+    let mut unread = None;
+    let ended = carry(client, options, &signals, &mut unread);
     before.thread_set_mask()?;
     drop(raw);
-    ended
+    unread.map_or(ended, |error| Err(io::Error::other(format!("failed to read stdin: {error}"))))
 }
 
-fn carry(client: &mut Client, options: &AttachOptions, signals: &SignalFd) -> io::Result<AttachEnd> {
+/// A read error ends the input, and goes to `unread` if stdin is a regular file.
+fn carry(
+    client: &mut Client,
+    options: &AttachOptions,
+    signals: &SignalFd,
+    unread: &mut Option<io::Error>,
+) -> io::Result<AttachEnd> {
     let stdin = io::stdin();
     let mut endings = 0;
     let mut reading = options.stdin;
@@ -199,7 +206,9 @@ fn carry(client: &mut Client, options: &AttachOptions, signals: &SignalFd) -> io
         if can_read && ready[2] {
             let mut bytes = [0u8; 8 * 1024];
             match nix::unistd::read(&stdin, &mut bytes) {
-                Ok(0) => {
+                Err(nix::Error::EINTR | nix::Error::EAGAIN) => {}
+                end @ (Ok(0) | Err(_)) => {
+                    *unread = end.err().filter(|_| terminal::stdin_is_file()).map(io::Error::from);
                     reading = false;
                     let held = keys.rest();
                     if !held.is_empty() {
@@ -214,8 +223,6 @@ fn carry(client: &mut Client, options: &AttachOptions, signals: &SignalFd) -> io
                     Some(bytes) => client.queue_stdin(&bytes),
                     None => return Ok(AttachEnd::Detached),
                 },
-                Err(nix::Error::EINTR | nix::Error::EAGAIN) => {}
-                Err(_) => reading = false,
             }
         }
         if ready[0] && !client.fill()? {
