@@ -188,7 +188,10 @@ impl Host {
     /// Returns the name of a container whose policy has no later backup than `snapshot`. Fails if
     /// the repository of such a policy is unreadable, because it may be the one with `snapshot`.
     pub fn container_needing(&self, snapshot: &SnapshotInfo) -> Result<Option<String>, Error> {
-        for (container, policy) in &self.policies() {
+        let all =
+            self.engine.all_or_fail().map_err(|error| Error::failed("read the policies of containers", &error))?;
+        for container in &all {
+            let Some(policy) = &policy_of(container) else { continue };
             let is_covered = snapshot.host == kernel::machine::hostname()
                 && volumes_of(container, policy).all(|name| snapshot.volumes.contains_key(&name));
             if !is_covered {
