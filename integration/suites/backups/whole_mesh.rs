@@ -368,6 +368,10 @@ fn an_interrupted_restore_continues_and_no_replica_starts_empty() {
     await_logs(first, "agent", &["EMPTY"]);
     let partial = restore.run().expect_code(1);
     assert!(partial.stderr.contains("`shoal service rm agent`, then `shoal volume rm agent` on n2"), "{partial:?}");
+    let folder = shoal(&new.nodes[1], "volume inspect --format {{.Mountpoint}} agent").ok();
+    fs::remove_file(format!("{}/id", folder.trim())).unwrap();
+    let plan = restore.clone().arg("--dry-run").run().expect_code(1);
+    assert!(plan.stderr.contains("stop that with `shoal service rm agent`"), "{plan:?}");
     let _ = shoal(first, "service rm agent").ok();
     eventually("the volume is free", SLOW, || {
         shoal(&new.nodes[1], "volume rm agent").run().status.success().then_some(())

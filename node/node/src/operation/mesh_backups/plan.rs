@@ -113,10 +113,9 @@ pub(super) fn plan(facts: &Facts) -> Plan {
         volumes.iter().for_each(|volume| planner.add_global(service, volume, &volumes));
         if let Some(no_fit) = facts.no_fit(service).filter(|_| !planner.plan.withheld.contains(&row.spec.name)) {
             let remark = if facts.replace { ", which each --replace brings back" } else { "" };
-            // A new node would lack the volumes of a global service.
-            let add = if volumes.is_empty() { "add such a node, or " } else { "" };
+            let add = if volumes.is_empty() { "add such a node, or" } else { "a new node would start it empty, so" };
             planner.plan.warnings.push(format!(
-                "{no_fit}; {add}change the constraint{remark}: shoal service update --constraint-rm … {}",
+                "{no_fit}; {add} change the constraint{remark}: shoal service update --constraint-rm CONSTRAINT {}",
                 row.spec.name
             ));
         }

@@ -164,11 +164,16 @@ impl Restore<'_> {
         let run = |step: Step| async move {
             let repository = &repositories[step.source.0];
             let user = step.unguarded.iter().find(|name| facts.running.contains(&((*name).clone(), step.node.clone())));
-            let result = match user.filter(|_| facts.replace) {
-                Some(name) => Err(Problem::conflict(format!(
-                    "service {name} uses it; stop that with `shoal service scale {name}=0` or `shoal service rm \
-                     {name}`, and repeat the command"
-                ))),
+            let exists = facts.found.get(&step.node).is_some_and(|all| all.contains_key(&step.name));
+            let result = match user.filter(|_| facts.replace || exists) {
+                Some(name) => {
+                    // Only the volume of a global service has no home, and that cannot be scaled.
+                    let stop = if step.homes.is_empty() { format!("rm {name}") } else { format!("scale {name}=0") };
+                    Err(Problem::conflict(format!(
+                        "service {name} uses it; stop that with `shoal service {stop}`, and repeat the command once \
+                         its containers are gone"
+                    )))
+                }
                 None if dry_run => Ok(None),
                 None => volume(context, call, ask, facts, repository, &step).await,
             };
@@ -208,6 +213,7 @@ impl Restore<'_> {
         let mut selected = BTreeSet::new();
         let mut differing = Vec::new();
         let placed: BTreeSet<Key> = self.facts.saved_homes.values().map(home_key).collect();
+        let spec = |body: &Body| body.parse::<ServiceRow>().ok().map(|row| row.spec);
         for Row { key, body, .. } in rows {
             let is_withheld = key.table == Table::SERVICE && withheld.contains(&key.id);
             let is_translated = key.table.in_backup() == InBackup::Translated && !placed.contains(key);
@@ -217,6 +223,7 @@ impl Restore<'_> {
             }
             match self.context.mesh.get(key.clone()).await? {
                 Some(held) if held.body == *body || key.table == Table::VOLUME_HOME => {}
+                Some(held) if !self.facts.replace && key.table == Table::SERVICE && spec(&held.body) == spec(body) => {}
                 // The scheduler changes these rows by itself.
                 Some(_) if !self.facts.replace && [Table::SCALE, Table::ROLLOUT, Table::STACK].contains(&key.table) => {
                 }

@@ -124,8 +124,8 @@ impl<'a> Planner<'a> {
                 );
                 self.fail(name, volume, text);
             }
-            (_, Some(_)) => self.plan.kept.push(place),
-            (_, None) => {
+            (_, Some(Found::Data | Found::Restored(_))) => self.plan.kept.push(place),
+            (_, None | Some(Found::Empty)) => {
                 let warning = format!("{place} of global service {name} has no backup, and starts empty");
                 return self.plan.warnings.push(warning);
             }
