@@ -23,7 +23,7 @@ use compose::stack::Stack;
 use file::File;
 use scheduler::disruption::DisruptionPlan;
 use service::STACK_LABEL;
-use service::stack::{OnFailure, ReleaseState};
+use service::stack::OnFailure;
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 
@@ -169,11 +169,8 @@ pub(crate) fn deploy(global: &Global, deploy: &Deploy) -> Result<(), Error> {
         release::failure_check(&client, &name, change.release.clone()),
     )?;
     let Some(own) = change.release.filter(|_| deploy.wait.is_on()) else { return Ok(()) };
-    // Only the success of the release is final. A later command that has replaced it knew of it.
-    let releases = client.call(&request::StackGet { name: name.clone() })?.releases;
-    if !releases.iter().any(|it| it.id == own.id && it.state == ReleaseState::Replaced) {
-        release::follow(&client, &name, &own, &Wait { quiet: true, ..deploy.wait.clone() })?;
-    }
+    // Only the success of the release is final.
+    release::follow(&client, &name, &own, &deploy.wait)?;
     // After a conflict, the services may have converged to the version of another command.
     baseline.written_ms.extend(change.steps.into_iter().filter_map(|step| Some((step.name, step.written_ms?))));
     if !client.call(&request::ServiceList)?.iter().any(|view| baseline.has_lost(view)) {

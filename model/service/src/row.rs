@@ -81,7 +81,8 @@ impl ServiceRow {
         };
         let time = (is_direct && self.spec.stack().is_some()).then_some(self.updated_ms);
         if before.map(settings) != Some(settings(&self.spec)) {
-            self.direct_changes.settings_ms = time;
+            // The spec of a release may contain the change, and that release may yet lose.
+            self.direct_changes.settings_ms = time.or(self.direct_changes.settings_ms);
         }
         if before.is_some_and(|before| before.replicas() != self.spec.replicas()) {
             self.direct_changes.count_ms = time;
@@ -90,11 +91,10 @@ impl ServiceRow {
 }
 
 /// The times at which commands for single services have changed a service, in ms since 1970. A time
-/// is absent if a release has changed that part since. It only identifies the change: the clocks of
-/// nodes differ, so it does not tell the order of changes.
+/// only identifies its change: the clocks of nodes differ, so it does not tell an order.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct DirectChanges {
-    /// The last change of the number of replicas.
+    /// The last change of the number of replicas, unless a release has set another one since.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub count_ms: Option<Ms>,
     /// The last change of any other part of the spec.

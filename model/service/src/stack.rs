@@ -19,6 +19,10 @@ pub const RELEASES_MAX: usize = 10;
 /// Number of rotated secrets and configs that a stack remembers, which keeps its row small.
 const ROTATIONS_MAX: usize = 64;
 
+/// The explanation of [`StackRow::is_mixed`] for operators.
+pub const MIXED: &str =
+    "different deploys have succeeded on two sides of a partition, so the services may be a mix of both";
+
 /// The releases of one stack.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StackRow {
@@ -40,10 +44,14 @@ pub struct StackRow {
     /// The services that the releases in this row have removed, each with the release's number.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub pruned: BTreeMap<String, u64>,
-    /// The [direct changes](crate::DirectChanges) that the services had when a deploy or a rollback
-    /// in this row began, each with the release's number. The release was meant to replace them.
+    /// The [direct changes](crate::DirectChanges) that a deploy or a rollback in this row has
+    /// found and was meant to replace, each with the release's number.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub seen_changes: BTreeMap<Ms, u64>,
+    /// True if different deploys have succeeded on two sides of a partition, so that the services
+    /// may be a mix of both. The next deploy or rollback ends that.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_mixed: bool,
     /// The number of the last release that an operator has run with `--prune`, once it has pruned.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_prune: Option<u64>,
@@ -303,6 +311,7 @@ impl StackRow {
             obsolete: BTreeSet::new(),
             pruned: BTreeMap::new(),
             seen_changes: BTreeMap::new(),
+            is_mixed: false,
             last_prune: None,
             prunes: false,
             prepares: false,
@@ -435,6 +444,7 @@ impl StackRow {
             }
         }
         self.rotations = before.rotations;
+        self.is_mixed = before.is_mixed && !self.current.is_command();
         self.pruned = before.pruned;
         self.seen_changes = before.seen_changes;
         self.last_prune = before.last_prune;

@@ -8,6 +8,7 @@ use client::convergence::{Progress, Verdict};
 use client::view::ServiceView;
 use client::{Client, request};
 use std::collections::BTreeMap;
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 use text::quantity::{parse_duration_ms, show_duration};
 
@@ -47,6 +48,9 @@ pub(crate) struct Wait {
     /// Maximum time to wait for the services to reach their desired state
     #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = parse_duration_ms)]
     pub(crate) wait_timeout: u64,
+    /// The start of the command's first wait.
+    #[arg(skip)]
+    pub(crate) since: OnceLock<Instant>,
 }
 
 /// Wait until services reach their desired state
@@ -87,6 +91,11 @@ impl Wait {
     /// Returns true unless the flags disable waiting.
     pub(crate) fn is_on(&self) -> bool {
         !self.detach && self.wait != Some(false)
+    }
+
+    /// Returns the time at which all waits of the command end.
+    pub(crate) fn deadline(&self) -> Instant {
+        *self.since.get_or_init(Instant::now) + Duration::from_millis(self.wait_timeout)
     }
 
     /// Reads the generations. Call it before the change, whose update can fail and be rolled back
@@ -132,7 +141,7 @@ pub(crate) fn wait_unless(
         return Ok(());
     }
     let patience = Duration::from_millis(wait.wait_timeout);
-    let deadline = Instant::now() + patience;
+    let deadline = wait.deadline();
     // Poll all services in turn, so that a slow service does not hide the failure of another.
     let follow = |name: &String| {
         let mut progress = Progress::of_change(name, baseline.generations.get(name).copied());
@@ -184,6 +193,12 @@ fn total(count: usize, left: &[Progress]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn all_waits_of_a_command_share_its_timeout() {
+        let wait = Wait::default();
+        assert_eq!(wait.deadline(), wait.clone().deadline());
+    }
 
     #[test]
     fn the_total_names_the_services_that_are_left() {

@@ -76,7 +76,7 @@ pub(crate) fn follow(client: &Client, stack: &str, release: &StackRelease, wait:
     if !wait.is_on() {
         return Ok(());
     }
-    let deadline = Instant::now() + Duration::from_millis(wait.wait_timeout);
+    let deadline = wait.deadline();
     let watch = Watch { client, stack, wait, deadline };
     let history = format!("shoal stack history {stack}");
     let (ended, next) = watch.until_end(release)?;
@@ -92,9 +92,7 @@ pub(crate) fn follow(client: &Client, stack: &str, release: &StackRelease, wait:
             watch.say(&format!("release {number} of stack {stack} continues after the promotion"));
             Ok(())
         }
-        (ReleaseState::Replaced, _) => {
-            Err(Error::new(format!("release {number} of stack {stack} was replaced by another one")).hint(history))
-        }
+        (ReleaseState::Replaced, _) => Err(replaced(stack, *number)),
         (ReleaseState::Failed, None) => {
             let details = ended.failed_service.as_ref().map(|service| format!("shoal service explain {service}"));
             Err(Error::new(failure).hint(format!("for details, run: {}", details.unwrap_or(history))))
@@ -119,14 +117,20 @@ pub(crate) fn follow(client: &Client, stack: &str, release: &StackRelease, wait:
     }
 }
 
-/// Returns a check that fails once `release` has failed. A wait for its services alone would not
-/// end if they only lack a node.
+fn replaced(stack: &str, number: u64) -> Error {
+    Error::new(format!("release {number} of stack {stack} was replaced by another one"))
+        .hint(format!("shoal stack history {stack}"))
+}
+
+/// Returns a check that fails once `release` has failed or was replaced. A wait for its services
+/// alone would not end if they only lack a node.
 pub(super) fn failure_check(
     client: &Client,
     stack: &str,
     release: Option<StackRelease>,
 ) -> impl FnMut() -> Result<(), Error> {
     let mut looked_at = Instant::now();
+    let mut listed_at = looked_at;
     let mut failed: Option<StackRelease> = None;
     move || {
         let Some(release) = release.as_ref().filter(|_| looked_at.elapsed() >= FAILURE_LOOK_EVERY) else {
@@ -138,7 +142,16 @@ pub(super) fn failure_check(
         }
         looked_at = Instant::now();
         let view = client.call(&request::StackGet { name: stack.to_owned() })?;
-        failed = find(&view, release).map(|(own, _)| own).filter(|own| own.state == ReleaseState::Failed);
+        let own = find(&view, release).map(|(own, _)| own);
+        if own.is_some() || view.merging {
+            listed_at = looked_at;
+        }
+        if looked_at - listed_at > CONFLICT_WITHIN
+            || own.as_ref().is_some_and(|own| own.state == ReleaseState::Replaced)
+        {
+            return Err(replaced(stack, release.number));
+        }
+        failed = own.filter(|own| own.state == ReleaseState::Failed);
         Ok(())
     }
 }
@@ -167,7 +180,9 @@ impl Watch<'_> {
         let number = release.number;
         let continues = format!("the release continues without this command; see `shoal stack history {stack}`");
         let purpose = release.restores.map(|target| format!(", a rollback to release {target},")).unwrap_or_default();
-        self.say(&format!("release {number} of stack {stack}{purpose} has begun"));
+        if release.staged {
+            self.say(&format!("release {number} of stack {stack}{purpose} has begun"));
+        }
         let mut shown = BTreeMap::new();
         let mut promotions = Promotions::default();
         let mut listed_at = Instant::now();

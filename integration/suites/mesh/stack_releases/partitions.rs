@@ -266,4 +266,14 @@ fn a_deploy_without_stages_returns_only_once_its_success_is_final() {
     let web = format!("image: '{IMAGE}', command: [sleep, '1000'], stop_grace_period: 0s");
     deploy(node, &format!("services: {{web: {{{web}, deploy: {{update_config: {{monitor: 8s}}}}}}}}"), &[]).ok();
     assert_eq!(history(node), "1:succeeded");
+
+    let nowhere = |mode| format!("{{{web}, deploy: {{mode: {mode}, placement: {{constraints: [node.name==none]}}}}}}");
+    let command =
+        deploy(node, &format!("services: {{job: {}, app: {}}}", nowhere("global-job"), nowhere("replicated")), &[]);
+    let command = std::thread::spawn(move || command.run());
+    eventually("the job says why it waits", SLOW, || {
+        node.shoal(["service", "explain", "shop_job"]).run().stdout.contains("meets its constraints").then_some(())
+    });
+    deploy(node, &format!("services: {{web: {{{web}}}}}"), &["--detach"]).ok();
+    super::assert_says(&command.join().expect("the deploy ends").expect_code(1), "was replaced");
 }

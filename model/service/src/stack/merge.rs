@@ -13,7 +13,16 @@ impl StackRow {
     /// that has not succeeded. The current release must then be applied again.
     #[must_use]
     pub fn merged(&self, lost: &Self) -> (Self, bool) {
-        let Some(shared) = self.last_shared(lost) else { return (self.clone(), false) };
+        let version =
+            |row: &Self| row.command().map(|it| (it.state == ReleaseState::Failed, it.definition.digest.clone()));
+        let differ = version(self) != version(lost);
+        let Some(shared) = self.last_shared(lost) else {
+            // Unless `lost` is an old copy, each side has created the stack.
+            let first = |row: &Self| row.releases().find(|it| it.number == 1).map(|it| it.id.clone());
+            let are_twins = first(self).zip(first(lost)).is_some_and(|(own, other)| own != other);
+            let is_mixed = are_twins && differ && lost.releases().any(|it| it.is_command() && has_succeeded(it));
+            return (Self { is_mixed: self.is_mixed || is_mixed, ..self.clone() }, false);
+        };
         let (winner, loser) = if lost.outranks(self, shared) { (lost, self) } else { (self, lost) };
         let mut row = winner.clone();
         for release in &mut row.past {
@@ -32,8 +41,16 @@ impl StackRow {
         let has_version = row.current.state != ReleaseState::Failed
             && (row.command().is_none_or(|it| it.state != ReleaseState::Failed)
                 || has_own_command && row.undoing().is_some());
-        let was_undone = has_interfered && has_version && !loser.releases().any(|it| is_new(it) && has_succeeded(it));
-        (row, was_undone)
+        let has_lost_success = loser.releases().any(|it| is_new(it) && has_succeeded(it));
+        row.is_mixed |= (has_lost_success && differ) || (loser.is_mixed && !has_own_command);
+        (row, has_interfered && has_version && !has_lost_success)
+    }
+
+    /// Returns true if the current release is a deploy or a rollback that cannot succeed, because
+    /// the stack has become [mixed](Self::is_mixed) since it began.
+    #[must_use]
+    pub fn has_met_success(&self) -> bool {
+        self.is_mixed && self.current.is_command()
     }
 
     /// Makes the current release take its steps again, after it has won against `loser`.
@@ -152,6 +169,20 @@ mod tests {
         assert!(merged.has_steps_left());
         assert!(one.merged(&row(&[("a", Succeeded), ("c", Succeeded)])).1);
         assert!(!one.merged(&row(&[("a", Succeeded), ("c", Running)])).1);
+    }
+
+    #[test]
+    fn different_successes_leave_the_stack_mixed_until_the_next_command() {
+        let [one, mut other] = ["b", "c"].map(|id| row(&[("a", Succeeded), (id, Succeeded)]));
+        assert!(!one.merged(&other).0.is_mixed);
+        assert!(!row(&[("a", Succeeded), ("b", Succeeded), ("d", Running)]).merged(&other).0.is_mixed);
+        other.current.definition.digest = "other".to_owned();
+        assert!(row(&[("z", Succeeded)]).merged(&other).0.is_mixed);
+        for (id, is_mixed) in [("undo", true), ("d", false)] {
+            let mut next = row(&[(id, Running)]);
+            next.follow(one.merged(&other).0);
+            assert_eq!(next.is_mixed, is_mixed);
+        }
     }
 
     #[test]

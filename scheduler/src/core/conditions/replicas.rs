@@ -43,6 +43,9 @@ impl Diagnosis<'_> {
         let mut found = self.obstacles(&replicas);
         if known.service.spec.mode.is_job() {
             found.extend(self.failed_job(known));
+            let has_no_task = known.service.spec.mode == service::Mode::GlobalJob
+                && self.core.finished(&known.row.spec.name).is_empty();
+            found.extend(self.without_node(known).filter(|_| has_no_task));
             return found;
         }
         found.extend(self.lost(&replicas));

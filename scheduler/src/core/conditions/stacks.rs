@@ -2,7 +2,7 @@
 
 use super::{Diagnosis, listed};
 use crate::condition::{Condition, Kind, Severity, SubjectType};
-use service::stack::{ReleaseOrigin, ReleaseState, StackRelease, StackRow};
+use service::stack::{MIXED, ReleaseOrigin, ReleaseState, StackRelease, StackRow};
 use std::collections::BTreeSet;
 
 impl Diagnosis<'_> {
@@ -57,6 +57,10 @@ fn of_stack(row: &StackRow) -> Option<Condition> {
             .since(release.ended_ms.unwrap_or(release.created_ms))
             .remedy(&format!("correct the cause and {again}{}", back.unwrap_or_default()))
     };
+    if row.is_mixed && row.current.state == ReleaseState::Succeeded {
+        let remedy = format!("choose the version and deploy again: shoal stack deploy --prune -c FILE {name}");
+        return Some(about(Kind::ReleaseFailed, MIXED).remedy(&remedy));
+    }
     // Neither a rotation nor a change of one service finishes a deploy that has failed.
     let unfinished = row.command().filter(|it| it.state == ReleaseState::Failed && it.staged && it.number < *number);
     if let Some(release) = unfinished.filter(|_| row.undoing().is_none() && row.current.state != ReleaseState::Failed) {
@@ -72,7 +76,7 @@ fn of_stack(row: &StackRow) -> Option<Condition> {
             };
             Some(about(Kind::Releasing, &cause).severity(Severity::Info))
         }
-        ReleaseState::Failed if waiting().next().is_some() || row.current.staged => {
+        ReleaseState::Failed if waiting().next().is_some() || row.current.staged || row.is_mixed => {
             let rest = waiting().next().map(|_| format!(" before it changed {}", held())).unwrap_or_default();
             Some(failed(&row.current, &rest))
         }

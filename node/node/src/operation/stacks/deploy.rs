@@ -42,7 +42,8 @@ pub(super) async fn run(
     let before = Stored::read(context, &stack.name).await?;
     let mut checked = Box::pin(Checked::new(context, call, stack, before.as_ref().map(|it| &it.row))).await?;
     warnings.append(&mut checked.warnings);
-    let is_released = before.as_ref().is_some_and(|before| checked.repeats(&before.row.current));
+    let is_released =
+        before.as_ref().is_some_and(|before| !before.row.is_mixed && checked.repeats(&before.row.current));
     let Some(driver) = driver.filter(|_| !is_released) else {
         let mut steps = checked.without_new_networks();
         steps.iter_mut().for_each(|step| checked.files.omit_if_new(step));

@@ -19,7 +19,7 @@ use p2p::table::Table;
 use scheduler::condition::one_line;
 use scheduler::core::Core;
 use scheduler::release::{Action, Driver, Majority};
-use service::stack::{OnFailure, ReleaseOrigin, ReleaseState, StackRow};
+use service::stack::{MIXED, OnFailure, ReleaseOrigin, ReleaseState, StackRow};
 use service::{Ms, NodeId, Quota, ServiceRow, ServiceSpec};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -271,11 +271,13 @@ async fn apply_all(
         let name = spec.name.clone();
         left.remove(&name);
         check_current(context, stored).await?;
-        if repetition::terms(&stored.row, &name).is_some_and(|terms| !terms.was_pruned)
-            && deployed(context, &stored.row.name, &name).await?.is_none()
-        {
-            repetition::leave_removed(&mut stored.row, &name);
-            continue;
+        match (repetition::terms(&stored.row, &name), deployed(context, &stored.row.name, &name).await?) {
+            (Some(terms), None) if !terms.was_pruned => {
+                repetition::leave_removed(&mut stored.row, &name);
+                continue;
+            }
+            (None, Some(service)) => stored.row.see_changes(service.direct_changes),
+            _ => {}
         }
         let Outcome { action, generation, written_ms, warnings } =
             match Box::pin(settle(context, call, &stored.row, spec)).await {
@@ -398,6 +400,10 @@ async fn prune(
 
 /// Ends a release whose services are all ready. It has succeeded if they have its version.
 async fn finish(context: &Context, row: &mut StackRow, remark: String) -> Result<(), Problem> {
+    if row.has_met_success() {
+        end(context, row, ReleaseState::Failed, &format!("{MIXED}; deploy again"));
+        return Ok(());
+    }
     let overridden = repetition::overridden(context, row).await?;
     if overridden.is_empty() {
         row.current.add_remark(&remark);
@@ -428,6 +434,7 @@ async fn fail(context: &Context, row: &mut StackRow, service: Option<String>, ca
     // After a lost conflict, a rollback would undo the change that has won.
     let rolls_back = row.current.on_failure == OnFailure::Rollback
         && !has_lost
+        && !row.is_mixed
         && repetition::overridden(context, row).await?.is_empty();
     if rolls_back && majority == Majority::Unsure {
         return Err(Problem::new(ProblemKind::Unavailable, "no majority", message));
@@ -437,6 +444,7 @@ async fn fail(context: &Context, row: &mut StackRow, service: Option<String>, ca
     let remark = match majority {
         Majority::Absent if rolls_back => format!("not rolled back: {NO_MAJORITY}"),
         Majority::Absent => NO_MAJORITY.to_owned(),
+        _ if row.is_mixed => format!("not rolled back: {MIXED}"),
         _ if !rolls_back => return Ok(()),
         Majority::Present | Majority::Unsure => match Box::pin(undo::revert(context, row)).await {
             Ok(next) => {

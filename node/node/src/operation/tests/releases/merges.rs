@@ -122,7 +122,7 @@ async fn a_repetition_keeps_an_update_and_a_removal_of_the_other_side_and_says_s
     bench.roll_back(Some(2)).await;
     for name in SERVICES {
         assert_eq!(bench.image_of(name).await.unwrap(), "a:2");
-        assert_eq!(bench.shown(name).await.unwrap().direct_changes.settings_ms, None);
+        assert!(!bench.stack_row().await.has_missed(bench.shown(name).await.unwrap().direct_changes.settings_ms));
     }
 }
 
@@ -244,4 +244,33 @@ async fn a_repetition_passes_a_removed_service_and_its_job_but_repeats_no_old_pr
     bench.end_releases().await;
     assert_eq!(bench.image_of("web").await.unwrap(), "a:1");
     assert!(bench.shown("api").await.is_none() && bench.shown("stuck").await.is_some());
+}
+
+#[tokio::test]
+async fn a_repetition_keeps_an_update_that_the_losing_deploy_has_built_on() {
+    let bench = Bench::start().await;
+    let winner = bench.deploy_on_both_sides(async || {}, &SERVICES).await;
+    bench.edit("api", |spec| spec.template.container.image = "fix:1".into()).await;
+    let mut losing = deploy(&[("api", "fix:1", 0), ("stuck", "a:3", 1)], json!({}));
+    losing.body.services[0].labels.insert("new".into(), "label".into());
+    bench.call(losing).await.unwrap();
+    bench.heal(&winner).await;
+    assert_eq!(bench.image_of("api").await.unwrap(), "fix:1");
+}
+
+#[tokio::test]
+async fn a_running_deploy_fails_if_it_meets_a_success_that_has_lost() {
+    let bench = Bench::start().await;
+    for image in ["a:1", "a:2"] {
+        bench.call(deploy(&[("web", image, 0)], json!({}))).await.unwrap();
+        bench.end_releases().await;
+    }
+    let mut other = bench.stack_row().await;
+    other.current.id = "other".into();
+    bench.call(deploy(&[("web", "a:3", 1)], json!({}))).await.unwrap();
+    bench.heal(&other).await;
+    bench.edit("web", |spec| spec.mode = Mode::Replicated { replicas: 0 }).await;
+    bench.end_releases().await;
+    let release = bench.stack_row().await.current;
+    assert!(release.state == ReleaseState::Failed && release.message.contains("a mix of both"), "{release:?}");
 }
