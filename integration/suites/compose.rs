@@ -432,6 +432,6 @@ fn a_failed_pull_names_the_stored_image_that_takes_its_place() {
     );
     app.write("Dockerfile", "FROM localhost/bb:1\n");
     let _ = app.host.shoal(["tag", "localhost/bb:1", "127.0.0.1:1/app"]).ok();
-    let said = app.cmd("create").run().expect_success().stderr;
-    assert!(said.contains("using the stored image"), "{said}");
+    let stderr = app.cmd("create").run().expect_success().stderr;
+    assert!(stderr.contains("using the stored image"), "{stderr}");
 }
