@@ -200,6 +200,8 @@ async fn record(
     let (mut row, mut definition) = release::open(context, stack, last, ReleaseOrigin::Direct, joins).await?;
     definition.services.retain(|spec| spec.name != name);
     definition.services.extend(after.map(|row| row.spec.clone()));
+    // The definition has the change now, so a repetition restores it.
+    row.seen_changes.extend(after.and_then(|it| it.direct_changes.settings_ms).map(|time| (time, row.current.number)));
     if is_direct {
         let step = after.map(|row| ReleaseStep { generation: Some(row.generation), ..ReleaseStep::default() });
         row.steps.extend(step.map(|step| (name.to_owned(), step)));
