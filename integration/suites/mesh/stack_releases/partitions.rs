@@ -267,9 +267,9 @@ fn a_deploy_without_stages_returns_only_once_its_success_is_final() {
     deploy(node, &format!("services: {{web: {{{web}, deploy: {{update_config: {{monitor: 8s}}}}}}}}"), &[]).ok();
     assert_eq!(history(node), "1:succeeded");
 
-    let nowhere = |mode| format!("{{{web}, deploy: {{mode: {mode}, placement: {{constraints: [node.name==none]}}}}}}");
-    let command =
-        deploy(node, &format!("services: {{job: {}, app: {}}}", nowhere("global-job"), nowhere("replicated")), &[]);
+    let job = format!("{web}, deploy: {{mode: global-job, placement: {{constraints: [node.name==none]}}}}");
+    let app = format!("{web}, healthcheck: {{test: 'false', start_period: 1h}}");
+    let command = deploy(node, &format!("services: {{job: {{{job}}}, app: {{{app}}}}}"), &[]);
     let command = std::thread::spawn(move || command.run());
     eventually("the job says why it waits", SLOW, || {
         node.shoal(["service", "explain", "shop_job"]).run().stdout.contains("meets its constraints").then_some(())
