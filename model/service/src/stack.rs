@@ -44,8 +44,8 @@ pub struct StackRow {
     /// The services that the releases in this row have removed, each with the release's number.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub pruned: BTreeMap<String, u64>,
-    /// The [direct changes](crate::DirectChanges) that a deploy or a rollback in this row has
-    /// found and was meant to replace, each with the release's number.
+    /// The [direct changes](crate::DirectChanges) that a release in this row contains or was meant
+    /// to replace, each with the release's number.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub seen_changes: BTreeMap<Ms, u64>,
     /// True if different deploys have succeeded on two sides of a partition, so that the services

@@ -73,7 +73,7 @@ impl StackRow {
         }
     }
 
-    /// Returns true if `change` is a direct change that no deploy or rollback of this row knew.
+    /// Returns true if `change` is a direct change that no release of this row knew.
     #[must_use]
     pub fn has_missed(&self, change: Option<Ms>) -> bool {
         change.is_some_and(|time| !self.seen_changes.contains_key(&time))
