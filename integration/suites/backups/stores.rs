@@ -315,11 +315,13 @@ fn a_store_on_a_disk_of_its_own_serves_the_next_mesh() {
     let _ = other.host.cmd("mount").arg("--bind").args([store(other), store(other)]).ok();
     let _ = shoal(home, &format!("run --rm -v data:/data {IMAGE} cp /bin/busybox /data")).ok();
     let _ = shoal(home, "volume backup data").ok();
+    let plan = shoal(home, "mesh evict --compromised --dry-run n2").run();
+    has(&(plan.stdout + &plan.stderr), "n2 is not asked");
     other.terminate();
     let _ = shoal(other, "mesh leave --yes").ok();
     assert!(store(other).join("backup-store.old-1/config").exists());
 
-    let _ = shoal(home, "mesh evict --yes n2").ok();
+    has(&messages(home, "mesh evict --yes n2", true), "its store of backups");
     other.up(Some(&home.token("member")));
     mesh.all_alive();
     let _ = shoal(home, "volume backup data").ok();

@@ -70,19 +70,9 @@ pub(super) async fn follow(backups: Backups) {
 }
 
 impl Backups {
-    /// Returns true if the node `id` has a store with a repository. If it does not answer, the last
-    /// scheduled backups decide.
-    pub(crate) async fn may_have_store(&self, id: &NodeId, name: &str) -> bool {
-        if !self.may_exist().await {
-            return false;
-        }
-        if let Ok(status) = self.status(id).await {
-            return status.has_repository;
-        }
-        let prefix = format!("{name}:");
-        let target = BackupTarget::Mesh.to_string();
-        let statuses = self.statuses().await;
-        statuses.iter().filter(|it| it.target == target).flat_map(|it| &it.copies).any(|copy| copy.starts_with(&prefix))
+    /// Returns true if the node `id` has a store with a repository. Fails if it does not answer.
+    pub(crate) async fn has_store(&self, id: &NodeId) -> Result<bool, Error> {
+        Ok(self.may_exist().await && self.status(id).await?.has_repository)
     }
 
     /// Returns false if the mesh has never made a backup.

@@ -244,6 +244,10 @@ impl Plan {
             true => futures::join!(needed_volumes(case, call), features::blobs(case), features::backups(case)),
             false => (Ok(BTreeSet::new()), None, None),
         };
+        if !is_trusted && !case.is_worker {
+            let text = format!("{} is not asked, so it may take further volumes, blobs and backups along", case.name);
+            self.effects.push(case.effect(EffectKind::Warning, &text));
+        }
         let is_handover = |effect: &Effect| effect.kind == EffectKind::Handover;
         self.copies_blobs = blobs.as_ref().is_some_and(is_handover);
         self.copies_backups = backups.as_ref().is_some_and(is_handover);

@@ -138,8 +138,20 @@ pub(super) async fn blobs(case: &Case<'_>) -> Option<Effect> {
 pub(super) async fn backups(case: &Case<'_>) -> Option<Effect> {
     let backups = &case.context.backups;
     let name = &case.name;
-    if case.is_worker || !backups.may_have_store(&NodeId::new(case.node), name).await {
+    if case.is_worker {
         return None;
+    }
+    match backups.has_store(&NodeId::new(case.node)).await {
+        Ok(false) => return None,
+        Err(error) if !case.can_hand_over => {
+            let text = format!(
+                "backups to `mesh` may be lost with {name}; `shoal volume snapshots` lists those of the other stores; \
+                 failed to ask {name} for its store of backups: {error}"
+            );
+            return Some(case.effect(EffectKind::Loss, &text));
+        }
+        // A running node is assumed to have a store, so that it is copied or the leave fails.
+        Ok(true) | Err(_) => {}
     }
     let is_self = case.node == case.context.id();
     let kept = "the host keeps the store as `backup-store.old-N`, which only this mesh's recovery key opens, and the \
