@@ -16,12 +16,14 @@ use thiserror::Error;
 
 /// Number of releases that a stack keeps.
 pub const RELEASES_MAX: usize = 10;
+/// Number of dropped releases whose ids a stack keeps. They take 3 KiB of its row.
+const DROPPED_MAX: usize = 90;
 /// Number of rotated secrets and configs that a stack remembers, which keeps its row small.
 const ROTATIONS_MAX: usize = 64;
 
 /// The explanation of [`StackRow::is_mixed`] for operators.
 pub const MIXED: &str =
-    "different deploys have succeeded on two sides of a partition, so the services may be a mix of both";
+    "the releases of two sides of a partition could not be merged, so the services may be a mix of both";
 
 /// The releases of one stack.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,6 +31,10 @@ pub struct StackRow {
     /// Format version, 1. A node does not act on a row of another version.
     pub v: u32,
     pub name: String,
+    /// The ids of the releases that were last dropped from `past`, with their states. They tell an
+    /// old copy of the row from one with releases of its own.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub dropped: Vec<(String, ReleaseState)>,
     /// The earlier releases, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub past: Vec<StackRelease>,
@@ -48,8 +54,8 @@ pub struct StackRow {
     /// to replace, each with the release's number.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub seen_changes: BTreeMap<Ms, u64>,
-    /// True if different deploys have succeeded on two sides of a partition, so that the services
-    /// may be a mix of both. The next deploy or rollback ends that.
+    /// True if two sides of a partition have made releases that cannot be merged, so that the
+    /// services may be a mix of both. The next deploy or rollback ends that.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_mixed: bool,
     /// The number of the last release that an operator has run with `--prune`, once it has pruned.
@@ -304,6 +310,7 @@ impl StackRow {
         Self {
             v: 1,
             name: name.to_owned(),
+            dropped: Vec::new(),
             past: Vec::new(),
             current,
             driver,
@@ -448,6 +455,7 @@ impl StackRow {
         self.pruned = before.pruned;
         self.seen_changes = before.seen_changes;
         self.last_prune = before.last_prune;
+        self.dropped = before.dropped;
         self.past = before.past;
         self.past.push(before.current);
         while self.past.len() >= RELEASES_MAX && self.drop_oldest() {}
@@ -460,6 +468,10 @@ impl StackRow {
         let Some(dropped) = oldest.map(|index| self.past.remove(index)) else { return false };
         self.pruned.retain(|_, number| *number != dropped.number);
         self.seen_changes.retain(|_, number| *number != dropped.number);
+        if self.dropped.len() >= DROPPED_MAX {
+            self.dropped.remove(0);
+        }
+        self.dropped.push((dropped.id, dropped.state));
         true
     }
 }

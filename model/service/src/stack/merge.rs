@@ -3,7 +3,7 @@
 //! The table keeps the version with more writes, which may be that of a side that failed the
 //! release and rolled it back. The rules here override that choice, so that a success is final.
 
-use super::{FileVersion, ReleaseState, Repetition, StackRelease, StackRow};
+use super::{FileVersion, ReleaseOrigin, ReleaseState, Repetition, StackRelease, StackRow};
 use crate::row::DirectChanges;
 use crate::time::Ms;
 
@@ -16,14 +16,16 @@ impl StackRow {
         let version =
             |row: &Self| row.command().map(|it| (it.state == ReleaseState::Failed, it.definition.digest.clone()));
         let differ = version(self) != version(lost);
-        let Some(shared) = self.last_shared(lost) else {
-            // Unless `lost` is an old copy, each side has created the stack.
-            let first = |row: &Self| row.releases().find(|it| it.number == 1).map(|it| it.id.clone());
-            let are_twins = first(self).zip(first(lost)).is_some_and(|(own, other)| own != other);
-            let is_mixed = are_twins && differ && lost.releases().any(|it| it.is_command() && has_succeeded(it));
+        // If each side has created the stack, all releases are new. But `lost` may belong to a
+        // stack that was removed since, so it never wins.
+        let first = |row: &Self| row.releases().find(|it| it.number == 1).map(|it| it.id.clone());
+        let are_twins = first(self).zip(first(lost)).is_some_and(|(own, other)| own != other);
+        let start = (are_twins && !lost.releases().any(has_succeeded)).then_some(0);
+        let Some(shared) = self.last_shared(lost).or(start) else {
+            let is_mixed = (differ || lost.is_mixed || lost.command().is_none()) && self.may_lack_deploy_of(lost);
             return (Self { is_mixed: self.is_mixed || is_mixed, ..self.clone() }, false);
         };
-        let (winner, loser) = if lost.outranks(self, shared) { (lost, self) } else { (self, lost) };
+        let (winner, loser) = if !are_twins && lost.outranks(self, shared) { (lost, self) } else { (self, lost) };
         let mut row = winner.clone();
         for release in &mut row.past {
             if let Some(twin) = loser.releases().find(|twin| twin.id == release.id && has_succeeded(twin)) {
@@ -49,7 +51,7 @@ impl StackRow {
     /// Returns true if the current release is a deploy or a rollback that cannot succeed, because
     /// the stack has become [mixed](Self::is_mixed) since it began.
     #[must_use]
-    pub fn has_met_success(&self) -> bool {
+    pub fn must_fail_as_mixed(&self) -> bool {
         self.is_mixed && self.current.is_command()
     }
 
@@ -87,8 +89,24 @@ impl StackRow {
         later.filter(|file| self.rotations.iter().all(|own| own.file != **file)).cloned().collect()
     }
 
+    /// Returns true unless this row knows every deploy and rollback of `other` that has begun, and
+    /// every success among them.
+    fn may_lack_deploy_of(&self, other: &Self) -> bool {
+        let knows = |id: &String, state: ReleaseState| {
+            let dropped = self.dropped.iter().map(|(id, state)| (id, *state));
+            let mut own = dropped.chain(self.releases().map(|it| (&it.id, it.state)));
+            own.any(|own| own.0 == id && (state != ReleaseState::Succeeded || own.1 != ReleaseState::Failed))
+        };
+        let was_refused = other.prepares && other.steps.values().all(|step| !step.was_taken);
+        let begun = other.releases().rev().skip(usize::from(was_refused));
+        let mut unknown = begun.take_while(|it| !knows(&it.id, it.state));
+        let has_dropped_own = other.dropped.last().is_some_and(|(id, state)| !knows(id, *state));
+        !knows(&other.current.id, other.current.state)
+            && (has_dropped_own || unknown.any(|it| it.origin == ReleaseOrigin::Deploy))
+    }
+
     /// Returns the number of the last release that both rows have, unless one of them has dropped
-    /// its successor. The other row is then an old copy.
+    /// its successor.
     fn last_shared(&self, other: &Self) -> Option<u64> {
         let shared = self.releases().rfind(|own| other.releases().any(|theirs| theirs.id == own.id))?.number;
         let continues =
@@ -186,6 +204,44 @@ mod tests {
     }
 
     #[test]
+    fn a_deploy_is_noticed_after_any_number_of_releases_on_either_side() {
+        let continued = |start: &StackRow, side: &str, origin, count: usize| {
+            (0..count).fold(start.clone(), |before, index| {
+                let mut next = row(&[(&format!("{side}{index}"), Succeeded)]);
+                next.current.origin = origin;
+                next.current.definition.digest = side.to_owned();
+                next.follow(before);
+                next
+            })
+        };
+        let old = row(&[("a", Succeeded)]);
+        let deployed = continued(&old, "far", ReleaseOrigin::Deploy, 1);
+        for (own, later) in [(11, 0), (11, 11), (300, 0), (1, 300)] {
+            let lost = continued(&deployed, "update", ReleaseOrigin::Direct, later);
+            for origin in [ReleaseOrigin::Deploy, ReleaseOrigin::Direct] {
+                assert!(continued(&old, "near", origin, own).merged(&lost).0.is_mixed, "{own} {later} {origin:?}");
+            }
+        }
+        let undone = continued(&row(&[("a", Failed), ("undo", Succeeded)]), "update", ReleaseOrigin::Direct, 11);
+        assert!(undone.merged(&old).0.is_mixed);
+        let mut repeating = StackRow { prepares: true, ..deployed };
+        assert!(!undone.merged(&StackRow { past: Vec::new(), ..repeating.clone() }).0.is_mixed);
+        repeating.steps.entry("web".to_owned()).or_default().was_taken = true;
+        let near = continued(&old, "near", ReleaseOrigin::Deploy, 50);
+        assert!(near.merged(&repeating).0.is_mixed);
+        assert!(!near.merged(&old).0.is_mixed);
+        assert!(!near.merged(&continued(&old, "update", ReleaseOrigin::Direct, 1)).0.is_mixed);
+    }
+
+    #[test]
+    fn the_winner_of_two_first_deploys_takes_its_steps_again() {
+        let step = crate::stack::ReleaseStep { was_taken: true, ..Default::default() };
+        let loser = StackRow { steps: [("web".to_owned(), step)].into(), ..row(&[("b", Running)]) };
+        assert!(row(&[("a", Succeeded)]).merged(&loser).1);
+        assert_eq!(row(&[("a", Failed)]).merged(&loser).0.current.id, "a");
+    }
+
+    #[test]
     fn a_failed_deploy_does_not_end_one_that_still_runs() {
         let [running, failed] = [("b", Running), ("c", Failed)].map(|last| row(&[("a", Succeeded), last]));
         assert_eq!(failed.merged(&running).0, running);
@@ -195,7 +251,7 @@ mod tests {
     #[test]
     fn a_losing_deploy_counts_although_another_release_has_followed_it() {
         let mut loser = row(&[("a", Succeeded), ("c", Failed), ("d", Succeeded)]);
-        loser.current.origin = crate::stack::ReleaseOrigin::Rotation;
+        loser.current.origin = ReleaseOrigin::Rotation;
         let winner = row(&[("a", Succeeded), ("b", Succeeded)]);
         assert_eq!(loser.merged(&winner), (winner, true));
 
@@ -223,7 +279,7 @@ mod tests {
         assert_eq!(stands.merged(&refused), (stands.clone(), false));
 
         let mut stands = row(&[("a", Succeeded), ("b", Failed), ("undo", Failed), ("c", Running)]);
-        stands.past.truncate(1);
+        while stands.drop_oldest() {}
         let old = row(&[("a", Succeeded), ("b", Failed), ("undo", Failed)]);
         assert_eq!(stands.merged(&old), (stands.clone(), false));
     }

@@ -400,7 +400,7 @@ async fn prune(
 
 /// Ends a release whose services are all ready. It has succeeded if they have its version.
 async fn finish(context: &Context, row: &mut StackRow, remark: String) -> Result<(), Problem> {
-    if row.has_met_success() {
+    if row.must_fail_as_mixed() {
         end(context, row, ReleaseState::Failed, &format!("{MIXED}; deploy again"));
         return Ok(());
     }

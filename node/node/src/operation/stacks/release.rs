@@ -175,7 +175,7 @@ impl Draft {
 pub(super) async fn concluded(context: &Context, row: Option<&StackRow>) -> Result<Option<StackRow>, Problem> {
     let Some(mut row) = row.cloned() else { return Ok(None) };
     let ended_ms = context.clock.unix_ms();
-    let is_whole = !row.has_met_success() && repetition::overridden(context, &row).await?.is_empty();
+    let is_whole = !row.must_fail_as_mixed() && repetition::overridden(context, &row).await?.is_empty();
     let query = move |core: &Core, now| {
         let ready = core.standings(&row, now).into_values().filter(|it| it.stage == Stage::Ready).count();
         let has_work = row.prepares || row.prunes || !row.shares.is_empty();
