@@ -114,10 +114,22 @@ pub(super) fn plan(facts: &Facts) -> Plan {
         if let Some(no_fit) = facts.no_fit(service).filter(|_| !planner.plan.withheld.contains(&row.spec.name)) {
             let remark = if facts.replace { ", which each --replace brings back" } else { "" };
             let add = if volumes.is_empty() { "add such a node, or" } else { "a new node would start it empty, so" };
-            planner.plan.warnings.push(format!(
-                "{no_fit}; {add} change the constraint{remark}: shoal service update --constraint-rm CONSTRAINT {}",
-                row.spec.name
-            ));
+            let unmet = |node: &Node| {
+                let unmet = service.constraints.iter().filter(|constraint| !constraint.holds(node));
+                Vec::from_iter(unmet.map(|it| format!("--constraint-rm '{}'", it.to_string().replace('\'', r"'\''"))))
+            };
+            let able = facts.nodes.iter().filter(|node| !node.is_worker || row.spec.member_only_option().is_none());
+            let name = &row.spec.name;
+            let warning = match able.map(unmet).filter(|flags| !flags.is_empty()).min_by_key(Vec::len) {
+                Some(flags) => {
+                    format!(
+                        "{no_fit}; {add} change the constraint{remark}: shoal service update {} {name}",
+                        flags.join(" ")
+                    )
+                }
+                None => format!("{no_fit}; for details, run: shoal service explain {name}"),
+            };
+            planner.plan.warnings.push(warning);
         }
     }
     for node in &facts.nodes {

@@ -237,7 +237,7 @@ impl Restore<'_> {
             let count = differing.len();
             let named = some_of(&differing);
             let warning =
-                format!("{count} entries differ from the backup and are kept; --replace resets them: {named}");
+                format!("entries that differ from the backup are kept ({count}); --replace resets them: {named}");
             self.out.report.warnings.push(warning);
         }
         Ok(selected)
@@ -252,7 +252,7 @@ impl Restore<'_> {
             select_rows(context, saved.tables, wanted, Robots::Restored, self.facts.replace).await?;
         self.out.report.warnings.extend(warnings);
         let services = rows.iter().filter(|row| row.key.table == Table::SERVICE).count();
-        let subject = format!("{services} services and {} other entries", rows.len() - services);
+        let subject = format!("services ({services}) and other entries ({})", rows.len() - services);
         if !self.dry_run {
             let (late, early): (Vec<Row>, Vec<Row>) =
                 rows.into_iter().partition(|row| row.key.table.in_backup() == InBackup::RestoredLast);

@@ -168,7 +168,8 @@ fn a_global_service_that_no_node_fits_is_withheld_until_a_node_has_its_volume() 
     let facts = facts.holding("a", "state", Found::Empty);
     assert_eq!(facts.steps(), ["a:state s0"]);
     let second = plan(&facts);
-    assert!(second.withheld.is_empty() && second.failures.is_empty() && second.warnings[0].contains("--constraint-rm"));
+    assert!(second.withheld.is_empty() && second.failures.is_empty());
+    assert!(second.warnings[0].ends_with("--constraint-rm 'node.name == n2' agent"), "{second:?}");
 }
 
 #[test]
