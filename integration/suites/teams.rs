@@ -5,5 +5,6 @@ mod confinement;
 mod mesh_registry;
 mod mirrors;
 mod oidc;
+mod ownership;
 mod permissions;
 mod workers;

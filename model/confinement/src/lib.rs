@@ -19,7 +19,7 @@ pub use allowance::Allowance;
 pub use names::{own_name, owns_check, owns_prefix, steers_proxy};
 pub use networks::{check_network, default_network};
 pub use route::{backends, check_backends};
-pub use services::{adopt, check_replica, check_service, may_return};
+pub use services::{adopt, check_owned, check_replica, check_service, may_return};
 
 /// A field that a member of a project may not set in this way.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -5,7 +5,7 @@ use crate::networks::default_network;
 use crate::{Verdict, containers, forbid, require, require_own};
 use container::overlay::{Membership, NETWORK};
 use container::{MountKind, NetworkRef};
-use service::{FileRef, ONE_OFF_LABEL, PROJECT_LABEL, Rendering, STACK_LABEL, ServiceSpec, Template};
+use service::{FileRef, ONE_OFF_LABEL, PROJECT_ID_LABEL, PROJECT_LABEL, Rendering, STACK_LABEL, ServiceSpec, Template};
 use std::collections::BTreeMap;
 
 /// The beginnings of the labels that shoal sets or interprets.
@@ -13,8 +13,9 @@ const RESERVED_LABELS: [&str; 3] = ["shoal.", "com.docker.compose.", "com.docker
 /// The beginning of the labels that name the service's own ports in DNS.
 const SRV_LABEL: &str = "shoal.srv.";
 
-/// Marks a member's spec with its project, and puts it on the project's network if it names none.
+/// Marks a spec with its project, and puts it on the project's network if it names none.
 pub fn adopt(project: &str, spec: &mut ServiceSpec) {
+    spec.docker_spelling.clear();
     let Template { container, overlays, .. } = &mut spec.template;
     container.labels.insert(PROJECT_LABEL.to_owned(), project.to_owned());
     if overlays.is_empty() && container.networks.iter().all(|network| *network == NetworkRef::Default) {
@@ -42,8 +43,13 @@ pub fn check_replica(project: &str, spec: &ServiceSpec) -> Verdict {
 /// Returns true if shoal may go back from `failed` to `earlier` by itself. A member can make a
 /// confined spec fail at will, which must not bring back one that is not confined.
 pub fn may_return(failed: &ServiceSpec, earlier: &ServiceSpec) -> bool {
-    let project = failed.project().filter(|project| check_service(project, failed).is_ok());
-    project.is_none_or(|project| check_service(project, earlier).is_ok())
+    let keeps_owner = (earlier.project(), earlier.project_id()) == (failed.project(), failed.project_id());
+    failed.project().is_none() || (keeps_owner && check_owned(earlier).is_ok())
+}
+
+/// Checks `spec` against the project that it stores, if any. The author of the spec plays no part.
+pub fn check_owned(spec: &ServiceSpec) -> Verdict {
+    spec.project().map_or(Ok(()), |project| check_service(project, spec))
 }
 
 /// Checks that the replicas of `spec` reach neither their host nor another project.
@@ -77,7 +83,7 @@ pub fn check_service(project: &str, spec: &ServiceSpec) -> Verdict {
         lost_after_ms: _,
         partition: _,
         rebalance: _,
-        // Docker's API shows these in place of the real fields, and only an operator can use it.
+        // `adopt` drops these, and Docker's API shows none for a project's service.
         docker_spelling: _,
     } = spec;
     let Template {
@@ -104,7 +110,8 @@ fn check_labels(project: &str, labels: &BTreeMap<String, String>) -> Verdict {
     labels.iter().try_for_each(|(key, value)| match key.as_str() {
         STACK_LABEL => require_own(project, "labels", value),
         PROJECT_LABEL => require(value == project || value.is_empty(), "labels", format_args!("remove {key}")),
-        ONE_OFF_LABEL | container::DECLARED_NAMES => Ok(()),
+        // The node compares the id with that of the project.
+        PROJECT_ID_LABEL | ONE_OFF_LABEL | container::DECLARED_NAMES => Ok(()),
         _ => {
             let is_reserved = RESERVED_LABELS.iter().any(|start| key.starts_with(start)) && !key.starts_with(SRV_LABEL);
             require(!is_reserved, "labels", format_args!("{key:?} is reserved; remove it"))

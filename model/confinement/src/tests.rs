@@ -154,5 +154,12 @@ fn a_confined_spec_returns_only_to_a_confined_one() {
     assert!(may_return(&plain, &privileged));
     adopt("test", &mut plain);
     adopt("test", &mut privileged);
-    assert!(may_return(&plain, &plain) && may_return(&privileged, &privileged) && !may_return(&plain, &privileged));
+    assert!(may_return(&plain, &plain) && !may_return(&privileged, &privileged) && !may_return(&plain, &privileged));
+    for (label, value) in [(service::PROJECT_LABEL, ""), (service::PROJECT_ID_LABEL, "earlier")] {
+        let mut earlier = plain.clone();
+        earlier.template.container.labels.insert(label.to_owned(), value.to_owned());
+        assert!(!may_return(&plain, &earlier), "{label}");
+        earlier.take_project(&plain);
+        assert_eq!(earlier, plain);
+    }
 }

@@ -51,7 +51,7 @@ pub use run::{Run, RunCursor, RunId, RunIdError, RunLog, RunState};
 pub use scale::{Hindrance, ScaleRow};
 pub use spec::{Autoscale, AutoscaleError, parse_percent};
 pub use spec::{BackupHistory, BackupPolicy, BackupPolicyError, BackupTarget, Retention};
-pub use spec::{CatchUp, ONE_OFF_LABEL, Overlap, PROJECT_LABEL, Schedule};
+pub use spec::{CatchUp, ONE_OFF_LABEL, Overlap, PROJECT_ID_LABEL, PROJECT_LABEL, Schedule};
 pub use spec::{
     Constraint, DOMAIN, EndpointMode, ExpressionError, FailureAction, Field, FileError, FileKind, FileRef, GIVEN_PORTS,
     LIST_MAX, Mode, NameError, Placeholder, PlaceholderError, Placement, Port, PortMode, Preference, Priority,

@@ -11,6 +11,7 @@ mod job;
 mod name;
 mod networks;
 mod one_off;
+mod owner;
 mod partition;
 mod placeholder;
 mod port;
@@ -29,6 +30,7 @@ pub use expression::{Constraint, ExpressionError, Field, Preference, oci_archite
 pub use files::{FileError, FileKind, FileRef, is_templated};
 pub use name::{DOMAIN, NameError, PROJECT_LABEL, STACK_LABEL, check_alias, check_name, check_new_name};
 pub use one_off::ONE_OFF_LABEL;
+pub use owner::PROJECT_ID_LABEL;
 pub use partition::{PartitionClass, PartitionPolicy};
 pub use placeholder::{Placeholder, PlaceholderError, walk_placeholders};
 pub use port::{GIVEN_PORTS, Port, PortMode};
@@ -536,19 +538,6 @@ impl ServiceSpec {
     pub fn declared_names(&self) -> impl Iterator<Item = &str> {
         let list = self.stack().and_then(|_| self.labels.get(container::DECLARED_NAMES));
         list.into_iter().flat_map(|list| list.split(','))
-    }
-
-    /// Returns the project to which nodes confine the service's templates, routes and catalog.
-    #[must_use]
-    pub fn project(&self) -> Option<&str> {
-        self.template.container.labels.get(PROJECT_LABEL).map(String::as_str).filter(|name| !name.is_empty())
-    }
-
-    /// Keeps the project of `before`, which this spec replaces. An empty label ends it.
-    pub fn keep_project(&mut self, before: &Self) {
-        if let Some(project) = before.project() {
-            self.template.container.labels.entry(PROJECT_LABEL.to_owned()).or_insert_with(|| project.to_owned());
-        }
     }
 
     /// Returns the service's stack and its name within the stack, such as `shop` and `web` for

@@ -131,6 +131,7 @@ impl Host {
         let network = self.network_state().network.is_some().then_some(NETWORK);
         let mut container = instance.container(network)?;
         if instance.service.spec.project().is_some() {
+            confinement::check_owned(&instance.service.spec).map_err(|refusal| HostError::NotConfined { refusal })?;
             container.mounts.iter().try_for_each(|mount| volumes::check_confined(&self.engine, mount))?;
         }
         self.wait_for_overlays(&instance.service.spec);

@@ -38,6 +38,9 @@ pub enum HostError {
     /// containers.
     #[error("network {name} exists but does not belong to the mesh; remove it: shoal network rm {name}")]
     ForeignNetwork { name: String },
+    /// The stored spec of a project's service breaks the rules for projects.
+    #[error("the service belongs to a project, but its spec is not confined ({refusal})")]
+    NotConfined { refusal: confinement::Refusal },
     /// The service of a project names a volume that stands for a folder or a device of the host.
     #[error("volume {name} is a folder or a device of this host, which a project cannot mount; use another name")]
     HostVolume { name: String },

@@ -59,7 +59,8 @@ pub(crate) fn spec(spec: &ServiceSpec, catalog: &Catalog) -> Value {
     let complete = service::spec(spec, catalog);
     let stored = printed(&complete, &FIELDS);
     let mut shown = stored.clone();
-    for (path, note) in &spec.docker_spelling {
+    // Clients send this document back, so a project's service shows only the checked fields.
+    for (path, note) in spec.docker_spelling.iter().filter(|_| spec.project().is_none()) {
         if let Some(Ok(sent)) = note.strip_prefix(&hash(&stored, path)).map(serde_json::from_str::<Value>) {
             set(&mut shown, path, sent);
         }

@@ -1,6 +1,9 @@
-//! Applies the rules of the crate `confinement` to the requests of callers who are no operators.
+//! Applies the rules of the crate `confinement` to members' requests and to projects' services.
 
 mod images;
+mod owner;
+
+pub(super) use owner::{check_owned, check_return};
 
 use super::context::{Call, Context};
 use crate::network::rows::{ID_CHARS, overlays};
@@ -49,10 +52,10 @@ pub(super) async fn admit_service(
     before: Option<&ServiceSpec>,
 ) -> Result<(), Problem> {
     let Some(project) = call.project_for(&spec.name)? else {
-        before.into_iter().for_each(|before| spec.keep_project(before));
-        return Ok(());
+        owner::mark_for_operator(context, spec, before)?;
+        return check_owned(spec);
     };
-    confinement::adopt(project, spec);
+    owner::mark_for_member(context, project, spec, before)?;
     check_reach(project, spec, before)?;
     if call.is_checked_release {
         return Ok(());
@@ -75,7 +78,12 @@ pub(super) async fn admit_stack(
     (stack, definition): (&str, &mut StackDefinition),
     deployed: &[ServiceRow],
 ) -> Result<(), Problem> {
-    let Some(project) = call.project_for(stack)? else { return Ok(()) };
+    let Some(project) = call.project_for(stack)? else {
+        return definition.services.iter_mut().try_for_each(|spec| {
+            let before = spec_of(deployed, &spec.name);
+            owner::mark_for_operator(context, spec, before)
+        });
+    };
     let StackDefinition {
         services,
         networks,
@@ -94,8 +102,8 @@ pub(super) async fn admit_stack(
     check_new_networks(context, project, networks).await?;
     let allowance = allowance(context, project).await?;
     for spec in &mut *services {
-        confinement::adopt(project, spec);
         let before = spec_of(deployed, &spec.name);
+        owner::mark_for_member(context, project, spec, before)?;
         check_reach(project, spec, before)?;
         allowance.check_service(spec, before).map_err(refused("service", &spec.name))?;
     }
@@ -104,7 +112,7 @@ pub(super) async fn admit_stack(
 
 /// Checks the services of a stack again, after the node has resolved the names of their networks.
 pub(super) fn recheck_stack(call: &Call, stack: &str, specs: &[ServiceSpec]) -> Result<(), Problem> {
-    let Some(project) = call.project_for(stack)? else { return Ok(()) };
+    let Some(project) = call.project_for(stack)? else { return specs.iter().try_for_each(check_owned) };
     specs.iter().try_for_each(|spec| check_reach(project, spec, None))
 }
 
@@ -115,10 +123,15 @@ pub(super) async fn check_rollback(
     (name, earlier): (&str, &[ServiceSpec]),
     deployed: &[ServiceRow],
 ) -> Result<(), Problem> {
-    let Some(project) = call.project_for(name)? else { return Ok(()) };
+    let project = call.project_for(name)?;
+    for spec in earlier {
+        check_return(spec_of(deployed, &spec.name).unwrap_or(spec), spec)?;
+    }
+    let Some(project) = project else { return Ok(()) };
     let allowance = allowance(context, project).await?;
     earlier.iter().try_for_each(|spec| {
         let before = spec_of(deployed, &spec.name);
+        before.into_iter().chain([spec]).try_for_each(|spec| owner::check_current(context, spec))?;
         confinement::check_replica(project, spec).map_err(needs_operator(&spec.name))?;
         check_reach(project, spec, before)?;
         allowance.check_service(spec, before).map_err(refused("service", &spec.name))
@@ -191,6 +204,7 @@ pub(super) async fn check_exec(context: &Context, call: &Call, id: &str) -> Resu
     let unknown = || Problem::forbidden("this needs an operator, because the spec of the instance is no longer known");
     let spec = context.query(query).await?.ok_or_else(unknown)?;
     let Some(project) = call.project_for(&spec.name)? else { return Ok(()) };
+    owner::check_current(context, &spec)?;
     confinement::check_replica(project, &spec).map_err(needs_operator(&spec.name))
 }
 

@@ -235,7 +235,8 @@ impl ServiceWrite for request::ServiceRollback {
         let number = self.revision;
         let current = before.clone();
         let target = context.handle.query(move |core: &Core, _| core.rollback_target(&current, number)).await;
-        let target = target.ok_or_else(Problem::ending)?.map_err(|error| no_rollback(&before.spec.name, &error))?;
+        let mut target = target.ok_or_else(Problem::ending)?.map_err(|error| no_rollback(&before.spec.name, &error))?;
+        target.spec.take_project(&before.spec);
         let unproven = (target.outcome != RevisionOutcome::Healthy).then(|| {
             format!("revision {} is not known to be healthy (outcome: {})", target.origin.number, target.outcome.word())
         });
@@ -303,6 +304,7 @@ async fn commit(
     mut warnings: Vec<String>,
 ) -> Result<ServiceView, Problem> {
     let Change { before, row, service, dry_run } = change;
+    confine::check_owned(&row.spec)?;
     // A member with a lower level may have joined later. It must not block changes to a service
     // that it cannot read anyway.
     if row.level > before.level {
@@ -374,6 +376,7 @@ pub(super) async fn take_lost(context: &Context, call: &Call, id: &str) -> Resul
     }
     let Ok(mut lost) = conflict.lost.body.parse::<ServiceRow>() else { return Ok(None) };
     let Stored { row: before, outcome, is_paused: _ } = stored(context, &conflict.key.id).await?;
+    lost.spec.take_project(&before.spec);
     lost.spec.number_job_run(&before.spec);
     let service = lost.accept().map_err(Problem::refused)?;
     let mut row = before.updated(lost.spec, outcome, context.clock.unix_ms());
@@ -394,6 +397,7 @@ pub(super) async fn restore(
     let Stored { row: before, outcome, is_paused: _ } = stored(context, &saved.key.id).await?;
     let saved = saved.body.parse::<ServiceRow>().ok().filter(|row| row.spec.name == before.spec.name);
     let mut saved = saved.ok_or_else(|| refused("its row in the backup is malformed".to_owned()))?;
+    saved.spec.take_project(&before.spec);
     // As in an update, a service that stays autoscaled keeps its first count.
     if saved.spec.autoscale.is_some() && before.spec.autoscale.is_some() {
         saved.spec.mode = before.spec.mode;

@@ -113,7 +113,7 @@ pub(super) async fn revert(context: &Context, row: &StackRow) -> Result<StackRow
             (Some(step), _) if step.is_new => {
                 created.insert(spec.name.clone());
             }
-            (Some(_), Some(earlier)) if !confinement::may_return(spec, earlier) => {
+            (Some(_), Some(earlier)) if crate::operation::confine::check_return(spec, earlier).is_err() => {
                 return Err(Problem::forbidden(format!("release {} is not confined; ask an operator", target.number)));
             }
             (Some(step), Some(earlier)) => {

@@ -1,0 +1,75 @@
+//! A project's service stays confined under every writer, and does not outlast its project.
+
+use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE};
+use crate::page::client::{Client, Reply};
+use integration::eventually;
+use serde_json::{Value, json};
+
+const PORT: u16 = 8443;
+
+fn mesh() -> Mesh {
+    Mesh::with(&[&["--api", &format!("127.0.0.1:{PORT}")]])
+}
+
+fn shoal(node: &Node, line: &str) -> String {
+    node.shoal(line.split(' ')).ok()
+}
+
+/// Creates the project `test`, and returns the clients of an operator and of a developer.
+fn clients(node: &Node) -> [Client; 2] {
+    shoal(node, "project create test");
+    let anonymous = Client::tls(&node.host, PORT, &node.host.root().join("data/api/certificate.pem"));
+    ["mesh token create --api --role operator", "robot create test/ci --role developer"].map(|line| {
+        let bearer = format!("Bearer {}", shoal(node, line).split_whitespace().last().unwrap());
+        anonymous.with(&[("authorization", &bearer)])
+    })
+}
+
+/// Returns a service whose program, as process 1, ignores SIGTERM.
+fn spec() -> Value {
+    let template = json!({"image": IMAGE, "args": ["sleep", "600"], "stop_grace_ms": 0, "networks": ["none"]});
+    json!({"name": "test_web", "template": template})
+}
+
+fn create(client: &Client, spec: &Value) -> Reply {
+    client.send("POST", "/v1/services", &spec.to_string())
+}
+
+#[track_caller]
+fn assert_reply(reply: Reply, status: u16, text: &str) {
+    assert!(reply.status == status && reply.body.contains(text), "{} {}", reply.status, reply.body);
+}
+
+/// Returns the container of `test_web` once it runs.
+fn running(operator: &Client) -> String {
+    eventually("the replica runs", PATIENCE, || {
+        let instance = operator.get("/v1/instances?service=test_web").json()[0]["instance"].clone();
+        instance["container"].as_str().filter(|_| instance["phase"] == "running").map(str::to_owned)
+    })
+}
+
+#[test]
+fn only_an_explicit_label_ends_the_confinement_of_a_service() {
+    let mesh = mesh();
+    let node = &mesh.nodes[0];
+    let [operator, developer] = clients(node);
+    let mut plain = spec();
+    plain["labels"] = json!({"com.docker.stack.namespace": "test"});
+    let mut noted = plain.clone();
+    noted["docker_spelling"] = json!({"/Labels": "marker"});
+    assert_reply(create(&developer, &noted), 403, "docker_spelling");
+    assert_reply(create(&developer, &plain), 201, "shoal.project-id");
+    running(&operator);
+
+    let update = |spec: &Value| operator.send("PUT", "/v1/services/test_web", &spec.to_string());
+    let mut wider = plain.clone();
+    wider["template"]["cap_add"] = json!(["SYS_PTRACE"]);
+    assert_reply(update(&wider), 403, "cap_add");
+    assert_reply(operator.send("PUT", "/v1/stacks/test", &json!({"services": [wider]}).to_string()), 403, "cap_add");
+    wider["template"]["labels"] = json!({"shoal.project": ""});
+    assert_reply(update(&wider), 200, "SYS_PTRACE");
+
+    plain["template"]["labels"] = json!({"shoal.project": "test"});
+    assert_reply(update(&plain), 200, "shoal.project-id");
+    assert_reply(operator.send("POST", "/v1/services/test_web/rollback?revision=2", "null"), 403, "cap_add");
+}

@@ -1,0 +1,92 @@
+//! Stores the owner of a service, and holds every writer to the rules of that project.
+
+use crate::operation::context::Context;
+use client::Problem;
+use service::{PROJECT_ID_LABEL, PROJECT_LABEL, ServiceSpec};
+
+impl Context {
+    /// Returns the id of the project that now has this name.
+    pub fn project_id(&self, name: &str) -> Option<String> {
+        let directory = self.fleet.identity().directory();
+        directory.projects.get(name).map(|project| project.id.clone())
+    }
+}
+
+/// Gives a member's spec to `project`, and refuses the fields that only the node sets.
+pub(super) fn mark_for_member(
+    context: &Context,
+    project: &str,
+    spec: &mut ServiceSpec,
+    before: Option<&ServiceSpec>,
+) -> Result<(), Problem> {
+    if !spec.docker_spelling.is_empty() && before.is_none_or(|before| before.docker_spelling != spec.docker_spelling) {
+        return Err(Problem::forbidden(format!(
+            "service {}: docker_spelling: this field is internal; remove it",
+            spec.name
+        )));
+    }
+    before.into_iter().try_for_each(|before| check_current(context, before))?;
+    mark(context, project, spec)?;
+    check_current(context, spec)
+}
+
+/// Gives an operator's spec to the project that it names, or else to that of `before`.
+pub(super) fn mark_for_operator(
+    context: &Context,
+    spec: &mut ServiceSpec,
+    before: Option<&ServiceSpec>,
+) -> Result<(), Problem> {
+    if let Some(before) = before.filter(|before| before.project().is_some()) {
+        spec.keep_project(before);
+        spec.docker_spelling.clear();
+    }
+    let Some(project) = spec.project().map(str::to_owned) else { return Ok(()) };
+    mark(context, &project, spec)
+}
+
+fn mark(context: &Context, project: &str, spec: &mut ServiceSpec) -> Result<(), Problem> {
+    confinement::adopt(project, spec);
+    if spec.project_id().is_none() {
+        let id = context.project_id(project).ok_or_else(|| {
+            Problem::refused(format!("service {}: no project {project}; `shoal project ls` lists them", spec.name))
+        })?;
+        spec.template.container.labels.insert(PROJECT_ID_LABEL.to_owned(), id);
+    }
+    Ok(())
+}
+
+/// Fails if `spec` belongs to another project than the one that now has its project's name.
+pub(super) fn check_current(context: &Context, spec: &ServiceSpec) -> Result<(), Problem> {
+    let Some((project, id)) = spec.project().zip(spec.project_id()) else { return Ok(()) };
+    if context.project_id(project).as_deref() == Some(id) {
+        return Ok(());
+    }
+    Err(Problem::forbidden(format!(
+        "service {}: its label {PROJECT_ID_LABEL} names an earlier project {project}; create the service anew \
+         without that label",
+        spec.name
+    )))
+}
+
+/// Fails if `spec` breaks the rules of the project that it stores.
+pub(in crate::operation) fn check_owned(spec: &ServiceSpec) -> Result<(), Problem> {
+    confinement::check_owned(spec).map_err(|refusal| leaves_project(&spec.name, &refusal.to_string()))
+}
+
+/// Fails if the return from `current` to `earlier` would take a service out of its project.
+pub(in crate::operation) fn check_return(current: &ServiceSpec, earlier: &ServiceSpec) -> Result<(), Problem> {
+    let mut spec = earlier.clone();
+    spec.keep_project(current);
+    check_owned(&spec)?;
+    if confinement::may_return(current, &spec) {
+        return Ok(());
+    }
+    Err(leaves_project(&spec.name, "it has another owner"))
+}
+
+fn leaves_project(name: &str, cause: &str) -> Problem {
+    Problem::forbidden(format!(
+        "service {name} belongs to a project, but this spec is not confined ({cause}); an operator can end the \
+         confinement with `shoal service update --container-label-add {PROJECT_LABEL}= {name}`"
+    ))
+}
