@@ -22,11 +22,19 @@ pub(crate) struct Policy {
     pub(crate) who: String,
     pub(crate) access: ConsulAccess,
     /// The project to which `access` is limited.
-    pub(crate) project: Option<String>,
+    pub(crate) project: Option<ContainerProject>,
     /// The owner of the registrations that arrive at this socket, also with a token.
     pub(crate) owner: Owner,
     /// The host names, besides addresses and `localhost`, under which such a caller may ask.
     pub(crate) names: Site,
+}
+
+/// The project in the labels of a container.
+#[derive(Debug)]
+pub(crate) struct ContainerProject {
+    pub(crate) name: String,
+    /// Empty if the container has no such label.
+    pub(crate) id: String,
 }
 
 /// An authenticated caller. Its role counts only for the routes of this crate.
@@ -84,7 +92,14 @@ impl Policy {
                 origin,
             ),
             Credential::Socket(role) => {
-                let rights = node::catalog::rights_of_container(self.project.as_deref(), *role);
+                if let Some(ContainerProject { name, id }) = &self.project
+                    && context.project_id(name).as_ref() != Some(id)
+                {
+                    let reason = format!("this container belongs to an earlier project {name}; create it anew");
+                    return Err(Error::denied(reason));
+                }
+                let project = self.project.as_ref().map(|project| project.name.as_str());
+                let rights = node::catalog::rights_of_container(project, *role);
                 Principal::new(Actor { who: self.who.clone(), from: origin }, rights)
             }
         };

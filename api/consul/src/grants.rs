@@ -2,7 +2,7 @@
 //!
 //! The sockets close with the node process, so a starting node looks for granted containers.
 
-use crate::auth::Policy;
+use crate::auth::{ContainerProject, Policy};
 use crate::request::Shared;
 use crate::server::{self, Budget, Listener};
 use container::consul::ADDRESS;
@@ -35,7 +35,7 @@ struct Server {
 enum Found {
     NoGrant,
     Served,
-    Opened { grant: Grant, project: Option<String>, namespace: u64, socket: std::net::TcpListener },
+    Opened { grant: Grant, project: Option<ContainerProject>, namespace: u64, socket: std::net::TcpListener },
 }
 
 pub(crate) struct Grants {
@@ -125,7 +125,10 @@ fn find(engine: &Engine, id: &str, served: Option<u64>) -> io::Result<Found> {
     }
     // These are the container's own labels, without those of its image.
     let labels = engine.load(id).map_err(io::Error::other)?.record.config.labels;
-    let project = labels.get(service::PROJECT_LABEL).filter(|name| !name.is_empty()).cloned();
+    let project = labels.get(service::PROJECT_LABEL).filter(|name| !name.is_empty()).map(|name| ContainerProject {
+        name: name.clone(),
+        id: labels.get(service::PROJECT_ID_LABEL).cloned().unwrap_or_default(),
+    });
     let socket = kernel::netlink::in_namespace(&grant.netns, || server::bind(ADDRESS.into()))??;
     Ok(Found::Opened { grant, project, namespace, socket })
 }

@@ -1,9 +1,11 @@
 //! A project's service stays confined under every writer, and does not outlast its project.
 
+use crate::consul::rig::Api;
 use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE};
 use crate::page::client::{Client, Reply};
 use integration::eventually;
 use serde_json::{Value, json};
+use std::net::Ipv4Addr;
 
 const PORT: u16 = 8443;
 
@@ -43,8 +45,9 @@ fn assert_reply(reply: Reply, status: u16, text: &str) {
 /// Returns the container of `test_web` once it runs.
 fn running(operator: &Client) -> String {
     eventually("the replica runs", PATIENCE, || {
-        let instance = operator.get("/v1/instances?service=test_web").json()[0]["instance"].clone();
-        instance["container"].as_str().filter(|_| instance["phase"] == "running").map(str::to_owned)
+        let views = operator.get("/v1/instances?service=test_web").json();
+        let view = views.as_array()?.iter().find(|view| view["instance"]["phase"] == "running")?;
+        view["instance"]["container"].as_str().map(str::to_owned)
     })
 }
 
@@ -72,4 +75,43 @@ fn only_an_explicit_label_ends_the_confinement_of_a_service() {
     plain["template"]["labels"] = json!({"shoal.project": "test"});
     assert_reply(update(&plain), 200, "shoal.project-id");
     assert_reply(operator.send("POST", "/v1/services/test_web/rollback?revision=2", "null"), 403, "cap_add");
+}
+
+#[test]
+fn a_container_does_not_outlast_its_project() {
+    let mesh = mesh();
+    let node = &mesh.nodes[0];
+    let [operator, developer] = clients(node);
+    let read_keys = |container: &str| {
+        let namespace = node.host.root().join("run/containers").join(container).join("netns");
+        Api::in_namespace(namespace, Ipv4Addr::LOCALHOST).get("/v1/kv/test/absent").status
+    };
+    let mut slow = spec();
+    slow["template"]["annotations"] = json!({"shoal.consul": "read"});
+    slow["template"]["networks"] = json!([]);
+    slow["template"]["stop_grace_ms"] = json!(86_400_000);
+    assert_reply(create(&developer, &slow), 403, "stop_grace_ms");
+    slow["template"]["stop_grace_ms"] = json!(120_000);
+    let mut stored = create(&developer, &slow).expect(201).json()["service"]["spec"].take();
+    let container = running(&operator);
+    assert_eq!(read_keys(&container), 404);
+
+    assert_reply(developer.send("DELETE", "/v1/services/test_web", ""), 200, "test_web");
+    let remove = || operator.send("DELETE", "/v1/projects/test", "");
+    eventually("the replica holds its project", PATIENCE, || {
+        remove().body.contains("stopping replica of test_web").then_some(())
+    });
+    let _ = node.shoal(["kill", container.as_str()]).run();
+    eventually("the project is removed", PATIENCE, || {
+        let _ = node.shoal(["network", "rm", "test_project"]).run();
+        (remove().status == 200).then_some(())
+    });
+
+    // The stored spec stands for a service that returns with a node that was cut off.
+    let [operator, successor] = clients(node);
+    stored["template"]["stop_grace_ms"] = json!(0);
+    assert_reply(create(&successor, &stored), 403, "earlier project");
+    assert_reply(create(&operator, &stored), 201, "test_web");
+    assert_eq!(read_keys(&running(&operator)), 403);
+    assert_reply(successor.send("PUT", "/v1/services/test_web", &spec().to_string()), 403, "earlier project");
 }

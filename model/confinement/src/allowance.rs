@@ -1,11 +1,12 @@
 //! The rules for the shared things that a project takes: ports, host names and capacity.
 
-use crate::{Verdict, forbid, require, require_own};
+use crate::{Verdict, forbid, numbers, require, require_own};
 use access::directory::covers_host;
 use routes::Route;
 use routes::route::Tls;
 use routes::snapshot::EntryPoint;
 use routes::traefik::{self, Workload};
+use serde_json::{Value, json};
 use service::{BackupPolicy, BackupTarget, Port, PortMode, Priority, ServiceSpec};
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -37,6 +38,7 @@ impl Allowance {
             ("priority", spec.priority > before.priority.max(Priority::default())),
             ("backup.to", outside_targets(spec).is_some() && outside_targets(spec) != outside_targets(before)),
         ])?;
+        numbers::check("spec", &json!(spec), &json!(before))?;
         spec.ports.iter().filter(|port| !before.ports.contains(port)).try_for_each(|port| self.check_port(port))?;
         let kept = self.routes_of(before);
         self.routes_of(spec).iter().filter(|route| !kept.contains(route)).try_for_each(|route| self.check_route(route))
@@ -70,6 +72,7 @@ impl Allowance {
             source: _,
             fault: _,
         } = route;
+        numbers::check("route", &json!(route), &Value::Null)?;
         let hosts = rule.required_hosts().unwrap_or_default();
         let reason = format_args!("the rule {rule} matches hosts of other projects; begin it with Host(`NAME`) &&");
         require(!hosts.is_empty(), "routes.rule", reason)?;

@@ -55,6 +55,8 @@ pub(crate) fn check(project: &str, spec: &ServiceSpec, container: &ContainerConf
         image: _,
         labels: _,
         networks: _,
+        // `Allowance` bounds this, like every other number.
+        stop_grace_ms: _,
         // These have an effect only inside the container, where health checks run too.
         args: _,
         entrypoint: _,
@@ -68,7 +70,6 @@ pub(crate) fn check(project: &str, spec: &ServiceSpec, container: &ContainerConf
         init: _,
         healthcheck: _,
         stop_signal: _,
-        stop_grace_ms: _,
         hostname: _,
         hosts: _,
         dns_search: _,

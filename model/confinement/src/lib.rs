@@ -10,6 +10,7 @@ mod allowance;
 mod containers;
 mod names;
 mod networks;
+mod numbers;
 mod route;
 mod services;
 #[cfg(test)]
@@ -18,6 +19,7 @@ mod tests;
 pub use allowance::Allowance;
 pub use names::{own_name, owns_check, owns_prefix, steers_proxy};
 pub use networks::{check_network, default_network};
+pub use numbers::STOP_GRACE_MS_MAX;
 pub use route::{backends, check_backends};
 pub use services::{adopt, check_owned, check_replica, check_service, may_return};
 

@@ -108,6 +108,12 @@ fn a_service_takes_only_what_its_project_was_given() {
         ("", label("Host(`a.apps.example.com`)")),
         ("ports", json!({"ports": [{"target": 80, "published": 22}]})),
         ("ports", json!({"ports": [{"target": 80, "mode": "host"}]})),
+        ("", json!({"lost_after_ms": u32::MAX, "template": {"stop_grace_ms": 120_000, "shm_size": 1_u64 << 34}})),
+        ("number", json!({"template": {"stop_grace_ms": 120_001}})),
+        ("number", json!({"template": {"force": u64::MAX}})),
+        ("number", json!({"template": {"healthcheck": {"test": [], "interval_ms": 1}}})),
+        ("number", json!({"template": {"mounts": [{"kind": "tmpfs", "target": "/a", "tmpfs_bytes": u64::MAX}]}})),
+        ("number", json!({"update": {"delay_ms": u64::MAX}})),
         ("priority", json!({"priority": 51})),
         ("backup.to", json!({"backup": {"to": ["/etc"]}})),
         ("backup.to", json!({"backup": {"credentials": "prod_s3"}})),
@@ -130,7 +136,7 @@ fn a_service_takes_only_what_its_project_was_given() {
 
 #[test]
 fn the_settings_of_an_operator_may_stay() {
-    let before = spec(json!({"ports": [{"target": 80, "published": 443}], "priority": 90}));
+    let before = spec(json!({"ports": [{"target": 80, "published": 443}], "priority": 90, "lost_after_ms": u64::MAX}));
     assert_eq!(allowance().check_service(&before, Some(&before)), Ok(()));
 }
 

@@ -34,6 +34,10 @@ impl Operation for request::TaskStart {
         }
         let mut spec = service.spec.one_off(rand::random(), &NodeId::new(context.id()));
         let container = &mut spec.template.container;
+        if !call.rights.is_operator() {
+            // An operator may have given the service more time than a member can give to a job.
+            container.stop_grace_ms = container.stop_grace_ms.map(|ms| ms.min(confinement::STOP_GRACE_MS_MAX));
+        }
         // Variables such as `{{.Service.Name}}` must select the service's volumes, not new ones.
         for mount in &mut container.mounts {
             for text in [&mut mount.source, &mut mount.subpath].into_iter().chain(&mut mount.driver_options) {

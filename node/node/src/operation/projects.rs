@@ -88,6 +88,7 @@ impl Operation for request::ProjectRemove {
         if let Some(problem) = objects.keys_error.take() {
             return Err(problem);
         }
+        objects.add_stopping_replicas(context).await?;
         remove(&context.fleet, call, &self.project, objects).await
     }
 }

@@ -6,6 +6,7 @@ use crate::routes::edge::rows::ROUTE_PREFIX;
 use access::rights::owns;
 use client::{Problem, request};
 use p2p::table::Table;
+use scheduler::core::Core;
 use service::FileKind;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -67,6 +68,17 @@ impl Objects {
         let repositories = Operation::run(request::RepositoryList::default(), context, call).await?;
         objects.add("repository", repositories.iter().map(|view| view.name.as_str()));
         Ok(objects)
+    }
+
+    /// Adds the replicas that outlast their service, and still have its access to the project.
+    pub(super) async fn add_stopping_replicas(&mut self, context: &Context) -> Result<(), Problem> {
+        let query = |core: &Core, _| -> Vec<String> {
+            let running = core.instances().filter(|row| !row.phase.ended() && !core.is_gone(&row.node));
+            running.filter(|row| core.service(&row.service).is_none()).map(|row| row.service.clone()).collect()
+        };
+        let services = context.query(query).await?;
+        self.add("stopping replica of", services.iter().map(String::as_str));
+        Ok(())
     }
 
     fn add<'a>(&mut self, kind: &str, names: impl Iterator<Item = &'a str>) {
