@@ -62,7 +62,7 @@ impl Core {
         // A move that only evens out the load is not worth a victim.
         let moving: BTreeSet<&Slot> = own().filter(|row| row.rebalancing).map(|row| &row.slot).collect();
         let mut occupants: BTreeMap<&NodeId, Vec<Occupant<'_>>> = BTreeMap::new();
-        for occupant in self.instances().filter_map(|row| self.occupant(row, spec.priority)) {
+        for occupant in self.instances().filter_map(|row| self.occupant(row, spec)) {
             occupants.entry(&occupant.row.node).or_default().push(occupant);
         }
         let nothing = Used::default();
@@ -108,7 +108,7 @@ impl Core {
         let present = self.active_local_instances().filter(|row| !ends_first(row));
         // The request can arrive before the change of the service that raised its priority.
         let others = present.filter(|row| row.service_id != service_id || row.phase == Phase::Stopping);
-        let occupants = others.filter_map(|row| self.occupant(row, service.spec.priority)).collect();
+        let occupants = others.filter_map(|row| self.occupant(row, &service.spec)).collect();
         let ending = choose_victims(service, service_id, node, &self.used_locally(&ends_first), occupants);
         ending.into_iter().flatten().map(|occupant| occupant.row.id.clone()).collect()
     }
@@ -132,14 +132,20 @@ impl Core {
             && row.awaits.iter().filter_map(|id| self.instance(id)).any(|row| !row.phase.ended())
     }
 
-    /// Returns an instance as an occupant, if a replica of `priority` may take its resources.
-    fn occupant<'a>(&self, row: &'a InstanceRow, priority: Priority) -> Option<Occupant<'a>> {
+    /// Returns an instance as an occupant, if a replica of `spec` may take its resources.
+    fn occupant<'a>(&self, row: &'a InstanceRow, spec: &ServiceSpec) -> Option<Occupant<'a>> {
         if row.phase >= Phase::Stopping {
             return (row.phase == Phase::Stopping).then_some(Occupant { row, priority: None });
         }
         let known = self.services.get(&row.service).filter(|known| known.row.id == row.service_id)?;
         let own = known.service.spec.priority;
-        (own < priority && !self.unreadable.contains(&row.service)).then_some(Occupant { row, priority: Some(own) })
+        // Only an operator can give a project's service more than the default priority.
+        let is_unprivileged = spec.project().is_some() && spec.priority <= Priority::default();
+        if is_unprivileged && known.service.spec.project().is_none() {
+            return None;
+        }
+        (own < spec.priority && !self.unreadable.contains(&row.service))
+            .then_some(Occupant { row, priority: Some(own) })
     }
 }
 

@@ -49,6 +49,22 @@ fn victims(sim: &Sim) -> Vec<&str> {
     sim.notes.iter().filter(|note| note.kind == "preempted").map(|note| note.subject.as_str()).collect()
 }
 
+#[test]
+fn a_project_preempts_an_operator_only_above_the_default_priority() {
+    let owned = |project: &str, mut spec: ServiceSpec| {
+        spec.template.container.labels.insert(service::PROJECT_LABEL.to_owned(), project.to_owned());
+        spec
+    };
+    for (owner, priority, expected) in [("", 50, [1, 0]), ("", 51, [0, 1]), ("shop", 50, [0, 1])] {
+        let mut sim = mesh(&[(1, 8), (0, 0), (0, 0)], 0);
+        deploy(&mut sim, 0, owned(owner, sized("batch", 10, 1, 1, 0)));
+        sim.run(10_000);
+        deploy(&mut sim, 0, owned("shop", sized("web", priority, 1, 1, 0)));
+        sim.run(30_000);
+        assert_eq!([sim.count("batch"), sim.count("web")], expected, "{owner:?}, {priority}");
+    }
+}
+
 /// Section 4.1 of Ghodsi et al., "Dominant Resource Fairness", NSDI 2011. In the first layout, the
 /// other nodes are only stewards.
 #[test]
