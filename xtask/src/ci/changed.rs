@@ -16,7 +16,7 @@ pub(super) const FEATURES: &[(&[&str], &[&str])] = &[
     (&["model/mesos"], &["docs::"]),
     (
         &["model/catalog", "model/templates", "api/consul"],
-        &["consul::", "docs::", "locks::", "teams::confinement::", "teams::permissions::"],
+        &["consul::", "docs::", "locks::", "teams::confinement::", "teams::ownership::", "teams::permissions::"],
     ),
     (&["network/floating"], &["mesh::networks::", "teams::confinement::"]),
     (&["engine/builder"], BUILDS),

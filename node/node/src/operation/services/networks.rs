@@ -23,7 +23,9 @@ pub(super) async fn classify(
     before: Option<&ServiceSpec>,
 ) -> Result<(), Problem> {
     if !spec.template.overlays.is_empty() || !spec.template.container.networks.is_empty() {
-        normalize(spec, before, &overlays(context).await?);
+        let mut known = overlays(context).await?;
+        confine::add_project_networks(std::slice::from_ref(&*spec), &mut known);
+        normalize(spec, before, &known);
     }
     Ok(())
 }
