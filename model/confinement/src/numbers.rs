@@ -21,7 +21,7 @@ const COUNT_MAX: u64 = 1_000_000_000;
 fn bounds(field: &str) -> (u64, u64) {
     match field {
         "stop_grace_ms" => (0, STOP_GRACE_MS_MAX),
-        "uid" | "gid" | "priority" => (0, u64::from(u32::MAX)),
+        "uid" | "gid" | "priority" => (0, u64::from(u32::MAX - 1)),
         "cpu_nanos" | "shm_size" | "memory_swap" | "memory_reservation" | "query_target" => (0, AMOUNT_MAX),
         _ if field.ends_with("_bytes") => (0, AMOUNT_MAX),
         _ if field.ends_with("interval_ms") => (INTERVAL_MS_MIN, DURATION_MS_MAX),
