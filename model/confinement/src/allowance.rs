@@ -40,6 +40,9 @@ impl Allowance {
         ])?;
         numbers::check("spec", &json!(spec), &json!(before))?;
         spec.ports.iter().filter(|port| !before.ports.contains(port)).try_for_each(|port| self.check_port(port))?;
+        let is_new = |job: &&String| before.schedule.as_ref().is_none_or(|schedule| !schedule.after.contains(*job));
+        let mut jobs = spec.schedule.iter().flat_map(|schedule| &schedule.after).filter(is_new);
+        jobs.try_for_each(|job| require_own(&self.project, "schedule.after", job))?;
         let kept = self.routes_of(before);
         self.routes_of(spec).iter().filter(|route| !kept.contains(route)).try_for_each(|route| self.check_route(route))
     }

@@ -64,10 +64,10 @@ pub fn check_service(project: &str, spec: &ServiceSpec) -> Verdict {
         routes: _,
         priority: _,
         backup: _,
+        schedule: _,
         // The quota limits the number of replicas, and a query reads only the project's metrics.
         autoscale: _,
         mode: _,
-        schedule: _,
         // Only the containers on the service's own networks resolve its names.
         aliases: _,
         endpoint_mode: _,

@@ -13,7 +13,7 @@ const LEFT_TO_THE_NODE: &str = "
     autoscale.query backup.volumes docker_spelling routes.fault
     routes.middlewares.error_page.page.service.endpoint.service routes.middlewares.forward_auth.address
     routes.middlewares.forward_auth.endpoint.service routes.name routes.source.compose routes.source.traefik
-    schedule.after template.files.version template.image";
+    template.files.version template.image";
 /// The texts that refer to no object of a project.
 const PLAIN_TEXTS: &str = "
     aliases backup.after backup.before backup.schedule backup.time_zone labels placement.constraints
