@@ -296,6 +296,9 @@ const CONTAINER: &[Command] = containers![
     command!("inspect", container::inspect::containers(&container::inspect::ContainerArgs)),
     command!("prune", container::prune::run(&container::prune::PruneArgs)),
     CLEANUP,
+    command!("exec-request", container::exec::run_request(&container::exec::RequestArgs))
+        .with_codes_of_the_container()
+        .hidden(),
     command!("terminal", container::terminal::run(container::terminal::Args)).hidden(),
     command!("backup", volume::backup::host::run_due(&volume::backup::host::Due)).hidden(),
     command!("scrape", container::prune::scrape(&container::prune::ScrapeArgs)).hidden(),

@@ -2,6 +2,7 @@
 mod accounts;
 mod accounts_registry;
 mod confinement;
+mod host_data;
 mod mesh_registry;
 mod mirrors;
 mod oidc;

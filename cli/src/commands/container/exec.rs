@@ -3,7 +3,7 @@
 use crate::error::Error;
 use crate::remote::caller;
 use engine::{Engine, EngineError, ExecOptions};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 /// Run a command in a running container
@@ -48,6 +48,26 @@ pub(crate) struct Args {
 pub(crate) struct SuperviseArgs {
     /// ID of the exec instance
     id: String,
+}
+
+/// Run a command that a node has received from a client
+#[derive(Debug, clap::Args)]
+pub(crate) struct RequestArgs {
+    /// File with the container and the command, which is removed
+    request: PathBuf,
+}
+
+/// Reads the container and the options that a node has written to `path`, and removes the file.
+pub(super) fn take_request(path: &Path) -> Result<(String, ExecOptions), Error> {
+    let bytes = std::fs::read(path).map_err(Error::io("read", path))?;
+    let request: (String, ExecOptions) = serde_json::from_slice(&bytes)?;
+    std::fs::remove_file(path).map_err(Error::io("remove", path))?;
+    Ok(request)
+}
+
+pub(crate) fn run_request(engine: &Engine, args: &RequestArgs) -> Result<ExitCode, Error> {
+    let (container, options) = take_request(&args.request)?;
+    execute(engine, &container, &options)
 }
 
 pub(crate) fn supervise(engine: &Engine, args: &SuperviseArgs) -> Result<(), Error> {

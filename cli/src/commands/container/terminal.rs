@@ -4,9 +4,9 @@
 use super::{exec, open};
 use crate::commands::Global;
 use crate::error::Error;
-use engine::ExecOptions;
 use nix::sys::signal::{SigSet, Signal, kill};
 use nix::unistd::Pid;
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
@@ -19,27 +19,13 @@ const LIST_EVERY: Duration = Duration::from_millis(20);
 /// Run a command on a terminal until the socket on stderr is closed
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// User to run the command as: NAME|ID[:GROUP]
-    #[arg(long)]
-    user: Option<String>,
-    /// Container name or ID
-    container: String,
-    /// Command to run, with its arguments
-    #[arg(required = true)]
-    command: Vec<String>,
+    /// File with the container and the command, which is removed
+    request: PathBuf,
 }
 
 pub(crate) fn run(global: &Global, args: Args) -> Result<ExitCode, Error> {
     let engine = open(global)?;
-    let Args { user, container, command } = args;
-    let options = ExecOptions {
-        args: command,
-        env: vec!["TERM=xterm-256color".to_owned()],
-        user: user.unwrap_or_default(),
-        tty: true,
-        interactive: true,
-        ..ExecOptions::default()
-    };
+    let (container, options) = exec::take_request(&args.request)?;
     let (sender, events) = mpsc::sync_channel(2);
     let exited = sender.clone();
     std::thread::spawn(move || exited.send(Some(exec::execute(&engine, &container, &options))).is_ok());

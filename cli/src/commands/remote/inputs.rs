@@ -279,13 +279,14 @@ mod tests {
             "source",
             "token_file",
         ];
-        const OF_SERVER: [&str; 10] = [
+        const OF_SERVER: [&str; 11] = [
             "access_log",
             "bundle",
             "cert_dir",
             "dir",
             "htpasswd",
             "listen",
+            "request",
             "root",
             "signature_policy",
             "tls_cert",

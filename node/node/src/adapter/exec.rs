@@ -1,15 +1,16 @@
-//! Runs `shoal exec` as a child process connected to pipes or a pseudo-terminal. Reusing the
-//! command keeps streams, exit codes and errors identical to a local exec.
+//! Runs the commands of clients in containers, each through a child process that is connected to
+//! pipes or a pseudo-terminal. The child reads the request from a file. A command line would
+//! complete it from this node's environment and `config.toml`, and show it to the host's users.
 
 use crate::host::traits::Running;
-use ::engine::Roots;
+use ::engine::{ExecOptions, Roots};
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::pty::{grantpt, posix_openpt, ptsname_r, unlockpt};
 use nix::sys::termios::{SetArg, cfmakeraw, tcgetattr, tcsetattr};
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process_group, pidfd_open, pidfd_send_signal};
 use scheduler::exec::ExecRequest;
 use std::fs::File;
-use std::io;
+use std::io::{self, Write as _};
 use std::net::Shutdown;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::OpenOptionsExt;
@@ -17,13 +18,19 @@ use std::os::unix::net::UnixStream;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
+use tempfile::TempPath;
 
 /// The running executable. This path works even after an upgrade has replaced the file.
 const SELF: &str = "/proc/self/exe";
+/// Ctrl-P and Ctrl-Q, the default keys of `shoal exec`.
+const DETACH_KEYS: [u8; 2] = [0x10, 0x11];
 
-/// Spawns `shoal exec` for a container.
+/// Spawns `shoal container exec-request` for a container.
 pub(super) fn begin(roots: &Roots, container: &str, ask: &ExecRequest) -> io::Result<Running> {
-    let mut command = command(roots, container, ask);
+    let ExecRequest { instance: _, args, env, workdir, user, tty, interactive, privileged, size: _ } = ask.clone();
+    let detach_keys = DETACH_KEYS.to_vec();
+    let options = ExecOptions { args, env, workdir, user, tty, interactive, detach: false, privileged, detach_keys };
+    let (mut command, request) = command(roots, "exec-request", container, &options)?;
     let terminal = ask.tty.then(|| open_pty(ask.size)).transpose()?;
     let (input, output, errors) = match &terminal {
         Some((ours, its)) => {
@@ -44,26 +51,37 @@ pub(super) fn begin(roots: &Roots, container: &str, ask: &ExecRequest) -> io::Re
             (input, Some(OwnedFd::from(out)), Some(OwnedFd::from(errors)))
         }
     };
-    spawn(command, [input, output, errors], terminal.map(|(ours, _)| ours))
+    spawn(command, request, [input, output, errors], terminal.map(|(ours, _)| ours))
 }
 
 /// Spawns `shoal container terminal` for the container that `ask.instance` names. Its stderr is a
 /// socket, and it ends the process in the container when that socket closes.
 pub(crate) fn terminal(roots: &Roots, ask: &ExecRequest) -> io::Result<Running> {
-    let mut command = shoal(roots);
-    command.args(["container", "terminal"]).arg(format!("--user={}", ask.user));
-    command.arg("--").arg(&ask.instance).args(&ask.args);
+    let options = ExecOptions {
+        args: ask.args.clone(),
+        env: vec!["TERM=xterm-256color".to_owned()],
+        user: ask.user.clone(),
+        tty: true,
+        interactive: true,
+        ..ExecOptions::default()
+    };
+    let (mut command, request) = command(roots, "terminal", &ask.instance, &options)?;
     let (ours, its) = open_pty(ask.size)?;
     let (control, its_control) = UnixStream::pair()?;
     command.stdin(its.try_clone()?).stdout(its).stderr(OwnedFd::from(its_control));
     let ends = [ours.try_clone()?.into(), ours.try_clone()?.into(), control.try_clone()?.into()].map(Some);
-    let running = spawn(command, ends, Some(ours))?;
+    let running = spawn(command, request, ends, Some(ours))?;
     Ok(Running { kill: Box::new(move || drop(control.shutdown(Shutdown::Write))), ..running })
 }
 
 /// Spawns a command. `ends` are our ends of its stdin, stdout and stderr, and `ours` is the master
 /// of its terminal.
-fn spawn(mut command: Command, ends: [Option<OwnedFd>; 3], ours: Option<File>) -> io::Result<Running> {
+fn spawn(
+    mut command: Command,
+    request: TempPath,
+    ends: [Option<OwnedFd>; 3],
+    ours: Option<File>,
+) -> io::Result<Running> {
     let [input, output, errors] = ends;
     for end in [&input, &output, &errors].into_iter().flatten() {
         fcntl(end, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
@@ -82,9 +100,11 @@ fn spawn(mut command: Command, ends: [Option<OwnedFd>; 3], ours: Option<File>) -
         input,
         output,
         errors,
-        wait: Box::new(move || match child.wait() {
-            Ok(status) => status.code().or_else(|| status.signal().map(|signal| 128 + signal)).unwrap_or(255),
-            Err(_) => 255,
+        wait: Box::new(move || {
+            let status = child.wait();
+            // The child removes the file, unless it fails before it has read it.
+            drop(request);
+            status.ok().and_then(|it| it.code().or_else(|| it.signal().map(|signal| 128 + signal))).unwrap_or(255)
         }),
         kill: Box::new(move || {
             let signal = if was_signalled.swap(true, Ordering::Relaxed) { Signal::KILL } else { Signal::TERM };
@@ -118,22 +138,16 @@ fn shoal(roots: &Roots) -> Command {
     command
 }
 
-fn command(roots: &Roots, container: &str, ask: &ExecRequest) -> Command {
+/// Returns the hidden command `verb`, and the file with its request, which only this user can read.
+fn command(roots: &Roots, verb: &str, container: &str, options: &ExecOptions) -> io::Result<(Command, TempPath)> {
+    if options.args.is_empty() {
+        return Err(io::Error::other("the request names no command"));
+    }
+    let mut file = tempfile::Builder::new().prefix("exec-request-").tempfile_in(&roots.run)?;
+    file.write_all(&serde_json::to_vec(&(container, options))?)?;
     let mut command = shoal(roots);
-    command.arg("exec");
-    for (flag, wanted) in [("-i", ask.interactive), ("-t", ask.tty), ("--privileged", ask.privileged)] {
-        if wanted {
-            command.arg(flag);
-        }
-    }
-    for (flag, value) in [("--user", &ask.user), ("--workdir", &ask.workdir)] {
-        if !value.is_empty() {
-            command.arg(format!("{flag}={value}"));
-        }
-    }
-    command.args(ask.env.iter().map(|entry| format!("--env={entry}")));
-    command.arg(container).args(&ask.args);
-    command
+    command.args(["container", verb]).arg(file.path());
+    Ok((command, file.into_temp_path()))
 }
 
 /// Opens a pseudo-terminal and returns its master and slave ends. The terminal is set to raw mode,

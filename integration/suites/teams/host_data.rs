@@ -1,0 +1,38 @@
+//! A developer's requests read nothing of the node's host.
+
+use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE};
+use crate::page::client::{Client, WEBSOCKET};
+use integration::eventually;
+use serde_json::{Value, json};
+
+#[test]
+fn a_developer_reads_nothing_of_the_host() {
+    let mesh = Mesh::with(&[&["--api", "127.0.0.1:8443"]]);
+    let node = &mesh.nodes[0];
+    let _ = shoal(node, "project create test");
+    let token = shoal(node, "robot create test/ci --role developer");
+    let developer = Client::tls(&node.host, 8443, &node.host.root().join("data/api/certificate.pem"))
+        .with(&[("authorization", &format!("Bearer {}", token.trim()))]);
+    let spec = json!({"name": "test_web", "template": {"image": IMAGE, "args": ["sleep", "600"]}});
+    let _ = developer.send("POST", "/v1/services", &spec.to_string()).expect(201);
+    let instance = eventually("the replica runs", PATIENCE, || {
+        let instances = developer.get("/v1/instances?service=test_web").json();
+        Some(instances[0]["instance"].clone()).filter(|instance| instance["phase"] == "running")
+    });
+    environment(&developer, &instance);
+}
+
+fn shoal(node: &Node, line: &str) -> String {
+    node.shoal(line.split(' ')).ok()
+}
+
+/// Every node of a test has the variable `SHOAL_ROOT`.
+fn environment(developer: &Client, instance: &Value) {
+    let id = instance["id"].as_str().unwrap();
+    let mut stream = developer.with(&WEBSOCKET).send("POST", &format!("/v1/instances/{id}/exec"), "").expect(101);
+    let args = ["sh", "-c", "echo $OWN,$SHOAL_ROOT,end"];
+    let request = json!({"instance": id, "args": args, "env": ["OWN=given", "SHOAL_ROOT"]}).to_string();
+    stream.write(&[&[0][..], &u32::try_from(request.len()).unwrap().to_be_bytes(), request.as_bytes()].concat());
+    let output = stream.read_to(",end");
+    assert!(output.contains("given,,end"), "{output}");
+}
