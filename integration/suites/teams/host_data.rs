@@ -20,6 +20,7 @@ fn a_developer_reads_nothing_of_the_host() {
         Some(instances[0]["instance"].clone()).filter(|instance| instance["phase"] == "running")
     });
     environment(&developer, &instance);
+    volumes(node, &developer);
 }
 
 fn shoal(node: &Node, line: &str) -> String {
@@ -35,4 +36,19 @@ fn environment(developer: &Client, instance: &Value) {
     stream.write(&[&[0][..], &u32::try_from(request.len()).unwrap().to_be_bytes(), request.as_bytes()].concat());
     let output = stream.read_to(",end");
     assert!(output.contains("given,,end"), "{output}");
+}
+
+fn volumes(node: &Node, developer: &Client) {
+    let folder = node.host.root().join("private");
+    std::fs::create_dir(&folder).unwrap();
+    std::fs::write(folder.join("marker"), "x").unwrap();
+    let _ = shoal(node, &format!("volume create -o type=none -o o=bind -o device={} test_bound", folder.display()));
+    let _ = shoal(node, "volume create test_plain");
+    let copy =
+        |name: &str| developer.send("POST", &format!("/v1/volumes/n1/{name}/copy?id={name}&to=n1&name={name}2"), "");
+    assert!(copy("test_bound").expect(403).body.contains("cannot mount"));
+    let state =
+        eventually("the copy ends", PATIENCE, || Some(copy("test_plain").json()).filter(|it| it["ended"] == true));
+    assert!(state["problem"].is_null(), "{state}");
+    let _ = developer.send("POST", "/v1/volume-homes/test_bound?force=true", "").expect(403);
 }

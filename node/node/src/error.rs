@@ -42,7 +42,9 @@ pub enum HostError {
     #[error("the service belongs to a project, but its spec is not confined ({refusal})")]
     NotConfined { refusal: confinement::Refusal },
     /// The service of a project names a volume that stands for a folder or a device of the host.
-    #[error("volume {name} is a folder or a device of this host, which a project cannot mount; use another name")]
+    #[error(
+        "volume {name} holds a folder or a device of a host, which a project cannot mount or copy; use another name"
+    )]
     HostVolume { name: String },
     /// Every candidate subnet for this node's containers is already in use on this host.
     #[error("no subnet is free")]

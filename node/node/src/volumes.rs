@@ -83,6 +83,8 @@ enum Ask {
     Listen,
     /// Return the [`VolumeStatus`] for the planned transfer `copy`.
     Status { volume: String, copy: String },
+    /// Return true if projects have no access to the data of a volume.
+    IsHostData { volume: String },
     /// Fetch an image in the background, and return its [`ImageState`].
     Fetch { image: String },
     /// List the mirrors that the node stores.
@@ -282,6 +284,24 @@ async fn hold(engine: &Arc<dyn traits::Volumes>, volume: &str, to: Option<&str>)
     blocking(move || engine.hold_volume(&volume, to.as_deref())).await
 }
 
+/// Returns true for a project's service, unless an operator has given its volumes driver options.
+pub(crate) fn is_confined(spec: &service::ServiceSpec) -> bool {
+    spec.project().is_some() && spec.template.container.mounts.iter().all(|mount| mount.driver_options.is_empty())
+}
+
+/// Fails if projects have no access to the data of one of this node's `volumes`.
+pub(crate) async fn refuse_host_data(engine: Arc<dyn traits::Engine>, volumes: Vec<String>) -> Result<(), HostError> {
+    blocking(move || {
+        for name in volumes {
+            if engine.is_host_data(&name)? {
+                return Err(HostError::HostVolume { name });
+            }
+        }
+        Ok(())
+    })
+    .await
+}
+
 /// Runs blocking `work` on a thread, with a socket whose data is copied to and from `stream`.
 pub(crate) async fn with_thread<T: Send + 'static>(
     mut stream: impl Stream + 'static,
@@ -392,6 +412,7 @@ impl Volumes {
             }
             Ask::Adopt(adoption) => serde_json::to_vec(&blocking(move || engine.adopt_content(&adoption)).await?),
             Ask::Copy(copy) => serde_json::to_vec(&self.copies.ask(self, copy)?),
+            Ask::IsHostData { volume } => serde_json::to_vec(&blocking(move || engine.is_host_data(&volume)).await?),
             Ask::Copies => serde_json::to_vec(&self.copies.all()),
             Ask::Status { volume, copy } => {
                 serde_json::to_vec(&blocking(move || engine.volume_status(&volume, &copy)).await?)
@@ -456,6 +477,11 @@ impl Volumes {
         source: &NodeId,
     ) -> Result<VolumeStatus, VolumeError> {
         self.ask(node, Ask::Status { volume: volume.to_owned(), copy: moves::copy_id(volume, source) }).await
+    }
+
+    /// Returns true if projects have no access to the data of a volume of `node`.
+    pub(crate) async fn is_host_data(&self, node: &NodeId, volume: &str) -> Result<bool, VolumeError> {
+        self.ask(node, Ask::IsHostData { volume: volume.to_owned() }).await
     }
 
     /// Asks a node to fetch an image. Repeat the request to get the result.

@@ -42,6 +42,9 @@ type Failure = Box<dyn std::error::Error + Send + Sync>;
 /// volume that this host received in a move that was then cancelled.
 const GIVEN_UP: &str = "another node";
 
+/// The label of a volume that a move or a standby copy has made from a folder of a host.
+const HOST_DATA: &str = "shoal.host-data";
+
 fn arrival(volumes: &Volumes, name: &str) -> Result<Option<Arrival>, ::engine::volume::Error> {
     Ok(volumes.arrived(name)?.and_then(|mark| serde_json::from_str(&mark).ok()))
 }
@@ -52,16 +55,26 @@ pub(super) fn check_confined(engine: &Engine, mount: &Mount) -> Result<(), HostE
     if mount.kind != MountKind::Volume || mount.source.is_empty() || !mount.driver_options.is_empty() {
         return Ok(());
     }
-    let options = match engine.volumes().find(&mount.source) {
-        Err(::engine::volume::Error::NotFound { .. }) => return Ok(()),
-        found => found.map_err(HostError::of)?.options,
-    };
+    if names_host_data(engine, &mount.source)? {
+        return Err(HostError::HostVolume { name: mount.source.clone() });
+    }
+    Ok(())
+}
+
+fn names_host_data(engine: &Engine, name: &str) -> Result<bool, HostError> {
+    match engine.volumes().find(name) {
+        Err(::engine::volume::Error::NotFound { .. }) => Ok(false),
+        found => Ok(is_host_data(&found.map_err(HostError::of)?)),
+    }
+}
+
+/// See [`traits::Volumes::is_host_data`].
+fn is_host_data(volume: &::engine::volume::Volume) -> bool {
+    let options = &volume.options;
     let is_remote = options.get("type").is_some_and(|kind| ["nfs", "nfs4", "cifs", "tmpfs"].contains(&kind.as_str()));
     let binds = options.get("o").is_some_and(|list| list.contains("bind"));
-    if options.is_empty() || (is_remote && !binds) {
-        return Ok(());
-    }
-    Err(HostError::HostVolume { name: mount.source.clone() })
+    let is_plain = options.is_empty() || (is_remote && !binds);
+    !is_plain || volume.labels.contains_key(HOST_DATA)
 }
 
 /// Lists the volumes that have data on this host.
@@ -133,7 +146,11 @@ fn hold(engine: &Engine, volume: &str, to: Option<&str>) -> Result<bool, EngineE
 }
 
 /// Returns the labels for a copy of `volume`, or an error if its content cannot be sent.
-fn labels_to_send(volumes: &Volumes, volume: &::engine::volume::Volume) -> Result<BTreeMap<String, String>, Failure> {
+fn labels_to_send(
+    volumes: &Volumes,
+    volume: &::engine::volume::Volume,
+    id: &MirrorId,
+) -> Result<BTreeMap<String, String>, Failure> {
     if volumes.is_elsewhere(volume) {
         let name = &volume.name;
         return Err(
@@ -141,7 +158,13 @@ fn labels_to_send(volumes: &Volumes, volume: &::engine::volume::Volume) -> Resul
         );
     }
     let mut labels = volume.labels.clone();
-    labels.retain(|key, _| ![MOVED, MOVED_AT, ANONYMOUS, ::engine::volume::SUPERSEDED].contains(&key.as_str()));
+    labels.retain(|key, _| {
+        ![MOVED, MOVED_AT, ANONYMOUS, HOST_DATA, ::engine::volume::SUPERSEDED].contains(&key.as_str())
+    });
+    // With `volume copy`, an operator hands the data over on purpose.
+    if id.copy_as.is_none() && is_host_data(volume) {
+        labels.insert(HOST_DATA.to_owned(), "true".to_owned());
+    }
     Ok(labels)
 }
 
@@ -233,6 +256,10 @@ fn flat(error: Failure) -> HostError {
 impl traits::Volumes for Host {
     fn keeps(&self, instance: &InstanceConfig, mount: &Mount) -> Result<bool, HostError> {
         let source = instance.filled(&mount.source)?;
+        // The replica is refused this volume, so the volume must not get a home through it.
+        if crate::volumes::is_confined(&instance.service.spec) && names_host_data(&self.engine, &source)? {
+            return Ok(false);
+        }
         match mount.kind {
             MountKind::Volume => self.engine.is_local_volume(&instance.filled_mount(mount)?).map_err(HostError::of),
             MountKind::Bind => ::engine::host::volume::local::is_local(source.as_ref())
@@ -302,6 +329,10 @@ impl traits::Volumes for Host {
             is_taken,
             free_bytes: space.map_or(0, |space| receivable_bytes(&space)),
         })
+    }
+
+    fn is_host_data(&self, volume: &str) -> Result<bool, HostError> {
+        names_host_data(&self.engine, volume)
     }
 
     fn has_volume(&self, volume: &str) -> Result<bool, HostError> {
@@ -420,6 +451,26 @@ mod tests {
         assert_eq!(std::fs::read(&rows).unwrap(), b"new");
         std::fs::remove_file(&rows).unwrap();
         assert_eq!(with_data(&to, &mut before).unwrap(), ["data"], "empty for a moment");
+    }
+
+    #[test]
+    fn a_folder_of_the_host_stays_closed_to_projects_after_a_move() {
+        let folder = tempfile::tempdir().unwrap();
+        let [from, to] = engines(folder.path());
+        let bound = tempfile::tempdir().unwrap();
+        std::fs::write(bound.path().join("marker"), "x").unwrap();
+        let options = [("type", "none"), ("o", "bind"), ("device", bound.path().to_str().unwrap())];
+        let options = BTreeMap::from(options.map(|(key, value)| (key.to_owned(), value.to_owned())));
+        from.volumes().create("bound", &options, &BTreeMap::new()).unwrap();
+        for (name, expected) in [("data", false), ("bound", true)] {
+            let job = MirrorJob {
+                id: MirrorId::new("a".into(), [name.to_owned()].into()),
+                pass: MirrorPass::Final([(name.to_owned(), format!("move/{name}"))].into()),
+            };
+            from.volumes().set_leaving(name, Some("b")).unwrap();
+            served(&to, |stream| mirrors::send(&from, &job, stream, &|_, _| {})).unwrap();
+            assert_eq!(names_host_data(&to, name).unwrap(), expected, "{name}");
+        }
     }
 
     #[test]

@@ -202,6 +202,9 @@ impl Volumes for Idle {
     fn volume_status(&self, _: &str, _: &str) -> Result<VolumeStatus, HostError> {
         Ok(VolumeStatus::default())
     }
+    fn is_host_data(&self, _: &str) -> Result<bool, HostError> {
+        Ok(false)
+    }
     fn has_volume(&self, _: &str) -> Result<bool, HostError> {
         Ok(false)
     }

@@ -188,6 +188,9 @@ pub trait Volumes: StandbyVolumes {
     fn adopt_content(&self, adoption: &ContentAdoption) -> Result<bool, HostError>;
     /// Describes a volume or host folder. `copy` is the id of a planned transfer to this host.
     fn volume_status(&self, volume: &str, copy: &str) -> Result<VolumeStatus, HostError>;
+    /// Returns true if a volume stands for a folder or a device of this host, or came from such a
+    /// volume by a move or a promotion. Projects have no access to its data.
+    fn is_host_data(&self, volume: &str) -> Result<bool, HostError>;
     /// Returns whether this host has a volume.
     fn has_volume(&self, volume: &str) -> Result<bool, HostError>;
     /// Removes a volume that no container uses. Succeeds if the volume does not exist.

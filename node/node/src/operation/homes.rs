@@ -5,6 +5,7 @@
 use super::context::{Call, Context, Operation, durability_name, given};
 use super::services::view;
 use super::{confine, losses, nodes};
+use crate::error::HostError;
 use crate::host::traits::{Content, ContentAdoption};
 use crate::journal::{self, Subject};
 use access::Rights;
@@ -128,6 +129,20 @@ impl Operation for request::HomeAdopt {
     }
 }
 
+/// Fails if the caller is a project's member, whose replicas may not mount `volume` on the node
+/// with this id and name.
+pub(super) async fn check_mountable(
+    context: &Context,
+    call: &Call,
+    (id, name): (&NodeId, &str),
+    volume: &str,
+) -> Result<(), Problem> {
+    if !call.rights.is_operator() && context.volumes.is_host_data(id, volume).await.map_err(|error| error.on(name))? {
+        return Err(Problem::forbidden(HostError::HostVolume { name: volume.to_owned() }.to_string()));
+    }
+    Ok(())
+}
+
 /// Carries out an adoption. `as_of_ms` is the time of the backup that the copy was restored from.
 pub(super) async fn adopt(
     context: &Context,
@@ -146,6 +161,7 @@ pub(super) async fn adopt(
     if !is_used && !request.force {
         return Ok(AdoptedVolume { done: Done { subject, durability: None, count: Some(0) }, warnings: Vec::new() });
     }
+    check_mountable(context, call, (&node.id, node.name.as_str()), volume).await?;
     let status = context.volumes.status(&node.id, volume, &node.id).await.map_err(|error| error.on(&node.name))?;
     if is_used && status.content == Content::Absent {
         return Err(Problem::not_found(format!("there is no volume {subject}; `shoal volume ls` lists them")));

@@ -208,6 +208,8 @@ impl Operation for request::VolumeCopy {
         }
         let from = nodes::find(context, &node).await?;
         let to = nodes::find(context, &to).await?;
+        // The target needs no check, because a copy replaces only an empty volume without options.
+        homes::check_mountable(context, call, (&from.id, from.name.as_str()), &volume).await?;
         let copy = Copy { id: format!("{id}/{}", call.actor.who), volume, to: to.id, new: name };
         let state = context.volumes.copy(&from.id, copy).await;
         state.map_err(|error| error.on(&from.name))

@@ -45,7 +45,7 @@ pub(super) fn send(
 ) -> Result<Sent, Failure> {
     let volumes = engine.volumes();
     let found = job.id.volumes.iter().map(|name| volumes.find(name)).collect::<Result<Vec<_>, _>>()?;
-    let labels = found.iter().map(|volume| labels_to_send(&volumes, volume)).collect::<Result<_, _>>()?;
+    let labels = found.iter().map(|volume| labels_to_send(&volumes, volume, &job.id)).collect::<Result<_, _>>()?;
     let held = engine.hold_volumes(&Vec::from_iter(&job.id.volumes))?;
     let (pass, install) = match &job.pass {
         MirrorPass::Live => (Pass::Live, None),

@@ -42,6 +42,8 @@ pub(super) struct Replica {
     pub(super) activity: Activity,
     /// True if the service was scaled down below this replica.
     pub(super) is_spare: bool,
+    /// True if the service has no access to the folders of hosts.
+    pub(super) is_confined: bool,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -140,6 +142,7 @@ impl Facts {
                 replaced_ms: 0,
                 activity: activity(instances.iter().copied().filter(|it| it.node == found.node)),
                 is_spare,
+                is_confined: crate::volumes::is_confined(&row.spec),
             });
             replica.volumes.insert(core.volume_on(&found.volume, &found.node));
             replica.replaced_ms = replica.replaced_ms.max(found.replaced_ms.unwrap_or_default());

@@ -64,6 +64,11 @@ async fn save(context: &Context, Backup { replica, target, key: _ }: &Backup) ->
         Some(Hook { container: container.clone(), command: command.clone() })
     };
     let backups = &context.backups;
+    if replica.is_confined {
+        let checked =
+            crate::volumes::refuse_host_data(Arc::clone(&backups.engine), replica.volumes.iter().cloned().collect());
+        checked.await.map_err(|error| Error::new(ErrorKind::Invalid, error.to_string()))?;
+    }
     let action = Action::BackUp {
         roots: backups.roots()?.into(),
         volumes: replica.volumes.iter().cloned().collect(),

@@ -10,7 +10,7 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use scheduler::core::Core;
 use scheduler::core::volume_standby::{Refusals, Renewal};
-use service::{Ms, NodeId, StandbyCopy, StandbyOrigins, StandbyRow};
+use service::{Ms, NodeId, Slot, StandbyCopy, StandbyOrigins, StandbyRow};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -96,6 +96,9 @@ async fn attempt(context: &Arc<Context>, mut renewal: Renewal) -> (String, Attem
 
 async fn renew(context: &Arc<Context>, renewal: &mut Renewal) -> Result<(), Declined> {
     let deadline_ms = context.clock.now().saturating_add(renewal.every_ms);
+    let own = renewal.row.clone();
+    let confined = query(context, move |core, _| volumes_of_projects(core, &own)).await?;
+    crate::volumes::refuse_host_data(context.worker.engine(), confined).await.map_err(Declined::of)?;
     let origins = local_origins(context, renewal).await.map_err(Declined::of)?;
     let origins = origins.ok_or_else(|| Declined::Early("the replica has not created its volumes yet".to_owned()))?;
     let row = renewal.row.clone();
@@ -127,6 +130,17 @@ async fn renew(context: &Arc<Context>, renewal: &mut Renewal) -> Result<(), Decl
         fetch(context, &target, image, deadline_ms).await.map_err(|error| on_target(&error))?;
     }
     Ok(())
+}
+
+/// Returns the volumes in `row` that only the services of projects mount.
+fn volumes_of_projects(core: &Core, row: &StandbyRow) -> Vec<String> {
+    let mut volumes = row.volumes.clone();
+    for (user, _) in core.services().filter(|(user, _)| !crate::volumes::is_confined(&user.spec)) {
+        volumes.retain(|volume, slot| {
+            scheduler::home::kept(&user.spec, &user.id, &Slot::Number(*slot)).iter().all(|kept| kept.volume != *volume)
+        });
+    }
+    volumes.into_keys().collect()
 }
 
 /// Returns the place of each local volume in its history, or `None` if one is still to be created.
