@@ -16,6 +16,7 @@ pub mod monitor;
 pub(crate) mod nss;
 pub mod objects;
 pub(crate) mod observe;
+pub mod pipe;
 pub mod process;
 pub mod program;
 pub mod record;

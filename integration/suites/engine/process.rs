@@ -243,6 +243,15 @@ fn userns_auto_assigns_disjoint_id_ranges() {
 }
 
 #[test]
+fn any_user_can_reopen_the_standard_streams() {
+    let place = Place::new("reopen");
+    let script = "echo error >/dev/stderr && echo output >/dev/stdout";
+    assert_eq!(place.sh("--network none --userns auto", script), "output");
+    let as_app = format!("echo app:x:77:77::/:/bin/sh >>/etc/passwd; busybox su app -c '{script}'");
+    assert_eq!(place.sh("--network none", &as_app), "output");
+}
+
+#[test]
 fn userns_auto_preserves_file_owners_inside_and_on_disk() {
     let place = Place::new("userns-files");
     let _ = place.ok("run -d --name box --userns auto -v data:/data -v etc:/etc BB sleep 1000");

@@ -3,6 +3,7 @@
 //! complete it from this node's environment and `config.toml`, and show it to the host's users.
 
 use crate::host::traits::Running;
+use ::engine::host::pipe;
 use ::engine::{ExecOptions, Roots};
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::pty::{grantpt, posix_openpt, ptsname_r, unlockpt};
@@ -38,11 +39,11 @@ pub(super) fn begin(roots: &Roots, container: &str, ask: &ExecRequest) -> io::Re
             (Some(ours.try_clone()?.into()), Some(ours.try_clone()?.into()), None)
         }
         None => {
-            let (out, its_out) = io::pipe()?;
-            let (errors, its_errors) = io::pipe()?;
+            let (out, its_out) = pipe::for_container()?;
+            let (errors, its_errors) = pipe::for_container()?;
             command.stdout(its_out).stderr(its_errors).stdin(Stdio::null());
             let input = if ask.interactive {
-                let (its_in, input) = io::pipe()?;
+                let (its_in, input) = pipe::for_container()?;
                 command.stdin(its_in);
                 Some(OwnedFd::from(input))
             } else {

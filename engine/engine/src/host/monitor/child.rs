@@ -153,7 +153,8 @@ pub(super) fn run_created(plan: &Plan) -> Result<(), StartError> {
 }
 
 fn pipe() -> io::Result<(OwnedFd, OwnedFd)> {
-    Ok(nix::unistd::pipe2(nix::fcntl::OFlag::O_CLOEXEC)?)
+    let (read, write) = crate::host::pipe::for_container()?;
+    Ok((read.into(), write.into()))
 }
 
 fn nonblocking(fd: &OwnedFd) -> io::Result<()> {

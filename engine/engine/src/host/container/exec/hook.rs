@@ -77,7 +77,7 @@ impl Engine {
         let mut command = self.exec_command(container, folder)?;
         command.arg("--pid-file").arg(folder.join("pid")).arg(container.id());
         let mut run = move || {
-            let (output, input) = io::pipe()?;
+            let (output, input) = crate::host::pipe::for_container()?;
             let mut child = command.stdin(Stdio::null()).stdout(input.try_clone()?).stderr(input).spawn()?;
             // `command` keeps the pipe open, so a read never meets its end.
             let watched = watch(&child, &output, timeout, is_cancelled);

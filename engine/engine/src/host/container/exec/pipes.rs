@@ -204,8 +204,8 @@ fn own(fd: BorrowedFd<'_>) -> io::Result<File> {
 }
 
 pub(super) fn pipe() -> io::Result<(File, File)> {
-    let (read, write) = nix::unistd::pipe2(OFlag::O_CLOEXEC)?;
-    Ok((read.into(), write.into()))
+    let (read, write) = crate::host::pipe::for_container()?;
+    Ok((OwnedFd::from(read).into(), OwnedFd::from(write).into()))
 }
 
 pub(super) fn set_nonblocking(file: &File) -> io::Result<()> {

@@ -99,6 +99,7 @@ impl Monitor {
             return Err(io::ErrorKind::NotFound.into());
         };
         let (output, write) = nix::unistd::pipe2(nix::fcntl::OFlag::O_CLOEXEC | nix::fcntl::OFlag::O_NONBLOCK)?;
+        crate::host::pipe::allow_reopening(std::os::fd::AsFd::as_fd(&write));
         let also = write.try_clone()?;
         self.probe_remains = None;
         let inside = ProbeScope::make(&self.plan.id, first);
