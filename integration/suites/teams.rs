@@ -1,4 +1,5 @@
 //! Users, projects, worker nodes, and the registry with accounts.
+mod absent_nodes;
 mod accounts;
 mod accounts_registry;
 mod confinement;
