@@ -16,7 +16,14 @@ fn the_disk_of_an_absent_member_is_not_overlooked() {
     let host = format!("--host https://{}:8443 --tls-pin {pin}", node.address);
     let _ = client(&format!("context create office {host} --user root --password-stdin")).input("correct-horse").ok();
 
+    let _ = shoal("project create test").ok();
+    let _ = mesh.nodes[2].shoal(["volume", "create", "test_data"]).ok();
     mesh.nodes[2].kill();
+    eventually("the removal names the node that is down", PATIENCE, || {
+        let removal = shoal("project rm test").run();
+        assert!(!removal.status.success(), "the project is removed, although n3 has its volume");
+        removal.stderr.contains("n3: the node is down").then_some(())
+    });
     let whoami = || client("--context office whoami");
     let _ = whoami().ok();
 
@@ -24,5 +31,9 @@ fn the_disk_of_an_absent_member_is_not_overlooked() {
     let _ = mesh.nodes[1].shoal("mesh up --detach --forget-after 1s".split(' ')).ok();
     eventually("the eviction ends the session", PATIENCE, || {
         whoami().run().stderr.contains("context login").then_some(())
+    });
+    eventually("the project is removed", PATIENCE, || {
+        let _ = shoal("project rm test").run();
+        (!shoal("project ls").ok().contains("test")).then_some(())
     });
 }

@@ -84,8 +84,10 @@ async fn create(
 impl Operation for request::ProjectRemove {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
         let mut objects = Objects::of_mesh(context, call, &self.project).await?;
-        // A later project of this name would get the keys that are left.
-        if let Some(problem) = objects.keys_error.take() {
+        let directory = current(&context.fleet).await?;
+        directory.project(&self.project).map_err(refused)?;
+        // A later project of this name would get the keys and the volumes that are left.
+        if let Some(problem) = objects.failure.take().filter(|_| directory.overlapping(&self.project).is_none()) {
             return Err(problem);
         }
         objects.add_stopping_replicas(context).await?;

@@ -5,6 +5,7 @@ use crate::operation::context::{Call, Context, FleetOperation, Operation};
 use crate::routes::edge::rows::ROUTE_PREFIX;
 use access::rights::owns;
 use client::{Problem, request};
+use p2p::membership::Liveness;
 use p2p::table::Table;
 use scheduler::core::Core;
 use service::FileKind;
@@ -19,8 +20,8 @@ pub(super) struct Objects {
     pub(super) found: BTreeSet<String>,
     /// The places that could not be searched.
     pub(super) warnings: Vec<String>,
-    /// The failure to list the consistent keys, as without a majority of the voters.
-    pub(super) keys_error: Option<Problem>,
+    /// A failure to list the consistent keys, or the volumes of a node.
+    pub(super) failure: Option<Problem>,
 }
 
 impl Objects {
@@ -57,14 +58,23 @@ impl Objects {
             Ok(keys) => objects.add("consistent key", keys.iter().map(|view| view.key.as_str())),
             Err(problem) => {
                 objects.warnings.push(format!("failed to list the consistent keys: {}", problem.detail));
-                objects.keys_error = Some(problem);
+                objects.failure = Some(problem);
             }
         }
-        let volumes = Operation::run(request::VolumeList::default(), context, call).await?;
+        // A list skips the nodes that are down. One may go down, or return, while it is made.
+        let mut members = context.mesh.members().await?;
+        let mut volumes = Operation::run(request::VolumeList::default(), context, call).await?;
         objects.add("volume", volumes.volumes.iter().map(|view| view.volume.name.as_str()));
-        let silent =
-            volumes.silent.iter().map(|(node, cause)| format!("failed to list the volumes of {node}: {cause}"));
-        objects.warnings.extend(silent);
+        members.extend(context.mesh.members().await?);
+        let down = members.into_iter().filter(|member| !member.is_self && member.liveness == Liveness::Down);
+        volumes.silent.extend(down.map(|member| (member.name, "the node is down".to_owned())));
+        for (node, cause) in volumes.silent {
+            let warning = format!("failed to list the volumes of {node}: {cause}");
+            let detail =
+                format!("{warning}; try again when it answers, or run `shoal mesh evict {node}` if it is lost");
+            objects.failure = Some(Problem::conflict(detail));
+            objects.warnings.push(warning);
+        }
         let repositories = Operation::run(request::RepositoryList::default(), context, call).await?;
         objects.add("repository", repositories.iter().map(|view| view.name.as_str()));
         Ok(objects)
