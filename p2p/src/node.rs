@@ -4,6 +4,7 @@
 //! [`Node`] consumes [`Input`]s and emits [`Output`]s. It is deterministic and does no I/O, so the
 //! real network task and the simulator drive the same code.
 
+mod audit;
 mod catch_up;
 pub mod event;
 pub mod gossip;
@@ -29,7 +30,7 @@ use write::Pending;
 
 pub use event::{Input, Now, Output, Setup};
 pub use rng::Rng;
-pub use write::{ACK_MS, AUDIT_MAX, OWED_MAX};
+pub use write::{ACK_MS, OWED_MAX};
 
 /// Average interval between anti-entropy rounds. In each round, a node compares the digest of its
 /// replicated table with that of one connected peer.
@@ -167,7 +168,7 @@ pub struct Node {
     over: Vec<Row>,
     alarms: VecDeque<Alarm>,
     counters: BTreeMap<&'static str, u64>,
-    audits: u64,
+    audits: audit::Slots,
 }
 
 impl Node {
@@ -245,7 +246,7 @@ impl Node {
             over: Vec::new(),
             alarms: VecDeque::new(),
             counters: BTreeMap::new(),
-            audits: 0,
+            audits: audit::Slots::default(),
             setup,
         };
         for certificate in
@@ -262,7 +263,7 @@ impl Node {
         }
         node.setup.facts.horizon = node.facts(node.setup.id).map(|facts| facts.horizon).unwrap_or_default();
         node.is_behind = !node.is_only_member();
-        node.audits = node.next_audit();
+        node.audits = node.audit_slots();
         if unread > 0 {
             node.alarm(
                 now,
@@ -376,15 +377,21 @@ impl Node {
         }
     }
 
-    /// Returns the index at which to write the next audit log entry. This node's entries form a
-    /// ring buffer, so this is the index after the newest entry.
-    fn next_audit(&self) -> u64 {
+    /// Returns the slots that this node's stored audit entries occupy.
+    fn audit_slots(&self) -> audit::Slots {
         let order = |row: &Row| match row.version {
             Version::Owned { epoch, seq, .. } => (epoch, seq),
             Version::Shared { .. } => (0, 0),
         };
-        let newest = self.own_rows(Table::AUDIT).into_iter().max_by_key(order);
-        newest.and_then(|row| row.key.rest().parse::<u64>().ok()).map_or(0, |slot| slot + 1)
+        let mut rows = self.own_rows(Table::AUDIT);
+        rows.sort_by_key(order);
+        let mut slots = audit::Slots::default();
+        for row in rows {
+            let Ok(slot) = row.key.rest().parse::<usize>() else { continue };
+            let body: serde_json::Value = row.body.parse().unwrap_or_default();
+            slots.occupy(slot, body["who"].as_str().unwrap_or_default());
+        }
+        slots
     }
 
     /// Marks a row as unparsable and raises an alarm.

@@ -18,8 +18,6 @@ const UNCONFIRMED_MS: u64 = 8_000;
 /// on the local disk. Above this limit, the oldest is dropped, and the peer that waits for it may
 /// report its write as not replicated.
 pub const OWED_MAX: usize = 65_536;
-/// Number of audit log entries kept per node. At the limit, a new entry overwrites the oldest.
-pub const AUDIT_MAX: u64 = 1_000;
 
 /// A write that is waiting for the local disk or for acknowledgements from peers.
 #[derive(Debug, Clone)]
@@ -116,8 +114,7 @@ impl Node {
 
     /// Writes an audit row that records an action, its actor and its origin.
     pub fn audit(&mut self, now: Now, who: &str, from: &str, what: &str) {
-        let slot = self.audits % AUDIT_MAX;
-        self.audits += 1;
+        let slot = self.audits.assign(who);
         let key = Key::owned(Table::AUDIT, self.setup.id, &format!("{slot:04}"));
         let what: String = what.chars().take(512).collect();
         let body = serde_json::json!({ "at_ms": now.unix_ms, "who": who, "from": from, "what": what });

@@ -111,7 +111,7 @@ tables! {
     /// Join tokens, keyed by token id. The tokens' secrets are not stored.
     TOKEN = 21 "token" Anyone =>
         LeftOut("the join tokens, which admit nodes to one mesh only; `shoal mesh token create` makes new ones");
-    /// The audit log. Each node has a ring buffer of entries, keyed by node id and buffer index.
+    /// The audit log. Each node has a bounded number of entries, keyed by node id and slot.
     AUDIT = 22 "audit" Owner =>
         LeftOut("the audit log, which belongs to the nodes that wrote it");
     /// Writes that lost against a concurrent write.

@@ -1,6 +1,6 @@
 //! `shoal mesh audit`: prints the audit log.
 //!
-//! Each node keeps its last 1000 entries. Entries of evicted nodes are retained.
+//! Each node keeps its last 1000 entries and 500 older ones. Entries of evicted nodes are retained.
 
 use crate::error::Error;
 use crate::output::listing::{Entry, Output};
