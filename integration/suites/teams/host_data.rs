@@ -21,6 +21,11 @@ fn a_developer_reads_nothing_of_the_host() {
     });
     environment(&developer, &instance);
     volumes(node, &developer);
+
+    // The node refuses to start a replica by hand, but the attempt is recorded.
+    let _ = developer.send("POST", &format!("/v1/containers/{}/start", instance["container"].as_str().unwrap()), "");
+    let audit = shoal(node, "project audit test");
+    assert!(audit.contains("exec in instance") && audit.contains("start container"), "{audit}");
 }
 
 fn shoal(node: &Node, line: &str) -> String {

@@ -1,7 +1,7 @@
 //! Operations that connect the caller to a process or a protocol on some node.
 
 use super::context::{Call, Context, Principal, given};
-use super::ownership::{Replicas, first_frame};
+use super::ownership::{Replicas, first_frame, of_service};
 use super::{nodes, tokens};
 use crate::error::HostError;
 use crate::fleet::Fleet;
@@ -91,7 +91,8 @@ impl Context {
             super::confine::check_exec(self, &call, &found.id).await?;
             (request.id, request.node) = (found.id, Some(node.id));
         }
-        let (process, action) = terminal_process(&request)?;
+        let owner = of_service(&self.fleet, &request.id).await;
+        let (process, action) = terminal_process(&request, &owner)?;
         let node = nodes::find(self, given(&request.node).unwrap_or("self")).await?;
         self.mesh.audit(call.actor.clone(), format!("{action} on {}", node.name)).await?;
         Ok((self.connect_exec(call, exec::Service::terminals(&self.worker), node.id, request.id), process))
@@ -174,7 +175,7 @@ impl Fleet {
         if !call.rights.is_operator() {
             return Err(Problem::forbidden("a terminal on a host without a node needs an operator"));
         }
-        let (process, action) = terminal_process(&request)?;
+        let (process, action) = terminal_process(&request, "")?;
         // Refuses the name of any other node.
         self.nodes(given(&request.node)).await?;
         self.audit(&call.actor, action).await?;
@@ -186,11 +187,12 @@ impl Fleet {
 }
 
 /// Validates a request for a terminal. Returns its process and the text for the audit log.
-fn terminal_process(request: &request::Terminal) -> Result<(ExecRequest, String), Problem> {
+/// `owner` is the result of [`of_service`].
+fn terminal_process(request: &request::Terminal, owner: &str) -> Result<(ExecRequest, String), Problem> {
     let container = word("the container", &request.id)?;
     let command = given(&request.command).map(|text| word("command", text)).transpose()?;
     let user = given(&request.user).map(|text| word("user", text)).transpose()?;
-    let mut action = format!("open a terminal in container {container}");
+    let mut action = format!("open a terminal in container {container}{owner}");
     action.extend(command.iter().map(|command| format!(" with {command}")));
     action.extend(user.iter().map(|user| format!(" as {user}")));
     let process = ExecRequest {

@@ -74,7 +74,8 @@ async fn change(
         return Err(Problem::conflict(format!("the container {} has been removed", found.name)));
     }
     let short_id = found.id.get(..12).unwrap_or_default();
-    fleet.audit(&call.actor, format!("{verb} container {} ({short_id}) on {}", found.name, node.name)).await?;
+    let owner = super::ownership::of_service(fleet, &found.id).await;
+    fleet.audit(&call.actor, format!("{verb} container {} ({short_id}){owner} on {}", found.name, node.name)).await?;
     let changed =
         fleet.ask(&node, &Change { id: found.id.clone(), verb }).await.map_err(|error| error.on(&node.name))?;
     Ok(ContainerChange { id: found.id, node: node.name, ..changed })

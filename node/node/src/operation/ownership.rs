@@ -116,6 +116,19 @@ impl Replicas {
     }
 }
 
+/// Returns ` of service NAME` if `container` is the id or the name of a replica. These words assign
+/// an audit entry to the service's project.
+pub(super) async fn of_service(fleet: &Fleet, container: &str) -> String {
+    let Some(process) = fleet.process() else { return String::new() };
+    let wanted = container.to_owned();
+    let query = move |core: &Core, _| {
+        let row =
+            core.instances().find(|row| row.container.as_ref() == Some(&wanted) || row.container_name() == wanted)?;
+        Some(format!(" of service {}", row.service))
+    };
+    process.handle.query(query).await.flatten().unwrap_or_default()
+}
+
 /// Reads the first frame of an exec stream, and returns its bytes. The frame names an instance once
 /// more and can ask for all capabilities, so this fails unless it stays within the checked request.
 pub(super) async fn first_frame(stream: &mut (impl AsyncRead + Unpin), instance: &str) -> Result<Vec<u8>, Problem> {

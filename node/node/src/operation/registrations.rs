@@ -63,7 +63,8 @@ impl AgentChange {
             Self::RemoveCheck { check } => format!("deregister the check {check}"),
             Self::Maintenance { service, reason } => {
                 let verb = if reason.is_some() { "begin" } else { "end" };
-                format!("{verb} the maintenance of {} in the catalog", service.as_deref().unwrap_or("the node"))
+                let subject = service.as_deref().map_or_else(|| "the node".to_owned(), |id| format!("service {id}"));
+                format!("{verb} the maintenance of {subject} in the catalog")
             }
             Self::Report { .. } => return None,
         })

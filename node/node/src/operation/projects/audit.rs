@@ -9,7 +9,9 @@ use client::{Problem, request};
 use p2p::table::Table;
 
 /// The words that an entry puts before the name of an object that projects can own.
-const KINDS: [&str; 13] = [
+const KINDS: [&str; 15] = [
+    "below",
+    "check",
     "image",
     "project",
     "service",
@@ -25,7 +27,8 @@ const KINDS: [&str; 13] = [
     "key",
 ];
 /// The start of the keys of the rows that projects can own.
-const ROWS: [&str; 10] = [
+const ROWS: [&str; 11] = [
+    "loss/",
     "service/",
     "stack/",
     "scale/",
@@ -63,7 +66,7 @@ fn object(what: &str) -> Option<&str> {
     let mut words =
         what.split(' ').skip(1).take_while(|word| !["user", "users", "panel", "shoal", "token"].contains(word));
     words.find(|word| KINDS.contains(word))?;
-    words.next()?.trim_matches([':', ',', '"']).split([':', '@']).next()
+    words.next()?.trim_matches([':', ',', '"']).trim_start_matches("service:").split([':', '@']).next()
 }
 
 #[cfg(test)]
@@ -80,6 +83,10 @@ mod tests {
             ("update project prod: make group:a project test viewer", Some("prod")),
             ("delete the consistent key test/a", Some("test/a")),
             ("exec in instance 12 of service test_web", Some("test_web")),
+            ("open a terminal in container 12 of service test_web with service as prod", Some("test_web")),
+            ("delete the consistent keys below \"test/\"", Some("test/")),
+            ("change the catalog: deregister the check service:test-a", Some("test-a")),
+            ("delete loss/test_data/12", Some("test_data/12")),
             ("run shoal service test", None),
             ("create user test with role none", None),
         ] {
