@@ -6,6 +6,7 @@ mod confinement;
 mod host_data;
 mod mesh_registry;
 mod mirrors;
+mod names;
 mod oidc;
 mod ownership;
 mod permissions;

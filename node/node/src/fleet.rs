@@ -450,9 +450,10 @@ pub(crate) async fn start(
     host: Option<Host>,
     edge: Edge,
     api: Option<SocketAddr>,
+    identity: Identity,
 ) -> Result<Fleet, p2p::mesh::Error> {
     let process = NodeProcess::new(node.mesh.clone(), node.handle.clone(), edge, api);
-    let fleet = Fleet::new(host, Some(process), crate::accounts::start(node).await?);
+    let fleet = Fleet::new(host, Some(process), identity);
     requests::serve(&fleet, &node.mesh, &mut node.tasks).await?;
     let spawner = node.tasks.spawner();
     let sampled = fleet.clone();

@@ -72,7 +72,8 @@ impl Process {
         let mut facts = host::facts(&node.options);
         let key = network::prepare(&node, &mut facts).await;
         let secrets = secrets::start(&mut node).await?;
-        let routes = routes::start(&mut node, secrets.clone()).await?;
+        let identity = crate::accounts::start(&mut node).await?;
+        let routes = routes::start(&mut node, secrets.clone(), identity.clone()).await?;
         crate::workers::start(&mut node, secrets.clone(), routes.edge.clone()).await?;
         let registry = crate::registry::start(&mut node).await?;
         let pushes = images::start(&mut node, secrets.clone(), Arc::clone(&registry.loopback)).await?;
@@ -84,7 +85,7 @@ impl Process {
         let volumes = volumes::start(&mut node, worker.fetches()).await?;
         let backups = crate::backups::start(&mut node, secrets.clone()).await?;
         let (address, tls_endpoint) = tls.unzip();
-        let fleet = fleet::start(&mut node, observed, routes.edge.clone(), address).await?;
+        let fleet = fleet::start(&mut node, observed, routes.edge.clone(), address, identity).await?;
         crate::recorder::start(&mut node, &fleet, &routes);
         crate::forward::start(&mut node, &fleet, secrets);
         let (network, symptoms) = network::start(&mut node, facts.clone(), key, routes.edge.clone());

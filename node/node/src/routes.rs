@@ -10,6 +10,7 @@ use crate::secrets::Secrets;
 use crate::startup::Startup;
 use certificates::Certificates;
 use edge::Edge;
+use identity::Identity;
 use std::sync::Arc;
 
 /// A handle to this node's proxy and certificates.
@@ -19,7 +20,7 @@ pub(crate) struct Routes {
 }
 
 /// Starts the tasks that check backends, keep the proxy current and order certificates.
-pub(crate) async fn start(node: &mut Startup, secrets: Secrets) -> Result<Routes, NodeError> {
+pub(crate) async fn start(node: &mut Startup, secrets: Secrets, identity: Identity) -> Result<Routes, NodeError> {
     let certificates = Certificates::start(&node.mesh, secrets, node.clock, node.options.acme.clone()).await?;
     let edge = Edge::new(node.engine.proxy_folder());
     edge::peers::serve(&node.mesh, &edge).await?;
@@ -28,6 +29,7 @@ pub(crate) async fn start(node: &mut Startup, secrets: Secrets) -> Result<Routes
     node.defer("checks", checks.clone().run(node.handle.clone(), node.me.clone(), move || checked.wake()));
     let context = edge::task::Context {
         checks,
+        identity,
         edge: edge.clone(),
         mesh: node.mesh.clone(),
         engine: Arc::<dyn Engine>::clone(&node.engine),

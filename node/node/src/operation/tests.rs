@@ -57,7 +57,8 @@ impl Bench {
         let (mut node, inputs) = Startup::new(options, mesh, Arc::new(Idle::default()), clock);
         let facts = NodeFacts { v: 1, name: "n1".to_owned(), ..NodeFacts::default() };
         let secrets = crate::secrets::start(&mut node).await.unwrap();
-        let routes = crate::routes::start(&mut node, secrets.clone()).await.unwrap();
+        let identity = crate::accounts::start(&mut node).await.unwrap();
+        let routes = crate::routes::start(&mut node, secrets.clone(), identity.clone()).await.unwrap();
         let pushes = crate::images::start(&mut node, secrets.clone(), Arc::default()).await.unwrap();
         let locks = crate::locks::start(&mut node).await.unwrap();
         let templates = crate::templates::Templates::start(&node, locks.clone()).await;
@@ -66,7 +67,7 @@ impl Bench {
         let worker = crate::instances::start(&mut node, facts.clone(), secrets, templates, &pushes, registry.clone());
         let worker = worker.await.unwrap();
         let volumes = crate::volumes::start(&mut node, worker.fetches()).await.unwrap();
-        let fleet = crate::fleet::start(&mut node, None, routes.edge.clone(), None).await.unwrap();
+        let fleet = crate::fleet::start(&mut node, None, routes.edge.clone(), None, identity).await.unwrap();
         let writer = crate::cluster::start(&mut node);
         crate::services::start(
             &mut node,

@@ -22,6 +22,5 @@ pub(crate) mod task;
 mod tests;
 
 pub(crate) use handle::{Edge, State};
-pub(crate) use names::REGISTRY;
-pub(crate) use plan::host_and_port;
+pub(crate) use names::{REGISTRY, host_and_port};
 pub use proxy::stop as stop_proxy;

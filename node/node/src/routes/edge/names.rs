@@ -2,7 +2,12 @@
 
 use super::cluster::{Cluster, Service};
 use crate::host::traits::{LocalContainer, compose_service};
+use access::directory::{Directory, Project};
+use access::rights::owns;
+use routes::Route;
+use routes::middleware::{ErrorPage, ForwardAuth, Middleware, Page};
 use routes::route::Source;
+use routes::upstream::Endpoint;
 use service::DOMAIN;
 
 /// Marks the name of local containers if a service of the mesh has the same name.
@@ -24,11 +29,12 @@ pub(super) struct Names<'a> {
     pub(super) containers: Vec<&'a LocalContainer>,
     /// The loopback port on which this node serves the mesh's registry.
     pub(super) registry_port: Option<u16>,
+    pub(super) directory: Option<&'a Directory>,
 }
 
 impl<'a> Names<'a> {
     pub(super) fn new(cluster: &'a Cluster, containers: &'a [LocalContainer]) -> Self {
-        Self { cluster, containers: standalone(containers).collect(), registry_port: None }
+        Self { cluster, containers: standalone(containers).collect(), registry_port: None, directory: None }
     }
 
     /// Returns the name by which the routes of `container` lead to it and its replicas.
@@ -63,33 +69,71 @@ impl<'a> Names<'a> {
         name == REGISTRY || self.cluster.services.contains_key(name) || self.containers(name).next().is_some()
     }
 
+    /// Returns the project whose members may change `route`, with the project's name.
+    pub(super) fn project_of(&self, route: &Route) -> Option<(&'a str, &'a Project)> {
+        let name = match &route.source {
+            Source::Command => &route.name,
+            Source::Compose(owner) | Source::Traefik(owner) => self.cluster.services.get_key_value(owner)?.0,
+        };
+        self.directory?.owner(name)
+    }
+
+    /// Ties the servers of a route's middlewares to services or containers, as the route's owner
+    /// sees them. Targets always have full names.
+    pub(super) fn resolve(&self, route: &mut Route) {
+        // The names in a member's stored route were admitted as they stand.
+        let admitted = self.project_of(route).filter(|_| route.source == Source::Command);
+        for middleware in &mut route.middlewares {
+            match middleware {
+                Middleware::ForwardAuth(ForwardAuth { address, endpoint: endpoint @ None, .. }) => {
+                    *endpoint = host_and_port(address)
+                        .and_then(|(host, port)| Some(Endpoint { service: self.host(&host, &route.source)?, port }));
+                }
+                Middleware::ErrorPage(ErrorPage { page: Page::Service { endpoint, .. }, .. }) => {
+                    let name = &endpoint.service;
+                    let is_final = admitted.is_some_and(|(project, _)| owns(project, name))
+                        || (self.exists(name) && !self.is_foreign(name, &route.source));
+                    if !is_final && let Some(service) = self.host(name, &route.source) {
+                        endpoint.service = service;
+                    }
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// Returns true if `name` is a service of another project than that of `source`.
+    fn is_foreign(&self, name: &str, source: &Source) -> bool {
+        let own = self.cluster.services.get(owner_of(source));
+        self.cluster.services.get(name).is_some_and(|other| !may_answer(other, own))
+    }
+
     /// Returns the service or container that the host of a URL means in a route from `source`. As
     /// in DNS, a short name leaves the source's stack only through a shared external network.
+    ///
+    /// Members choose the names and aliases of their services. Outside its project, such a service
+    /// therefore answers only to a host that names the project and cannot mean a machine.
     pub(super) fn host(&self, host: &str, source: &Source) -> Option<String> {
-        let owner = match source {
-            Source::Command => "",
-            Source::Compose(owner) | Source::Traefik(owner) => owner,
-        };
+        let owner = owner_of(source);
         let own = self.cluster.services.get(owner);
         let stack = own.and_then(|service| service.stack.as_deref());
-        let in_stack = |name: &str, stack: Option<&str>| self.by_alias(name, |other| other.stack.as_deref() == stack);
+        let is_in = |other: &Service, stack: Option<&str>| other.stack.as_deref() == stack && may_answer(other, own);
+        let in_stack = |name: &str, stack: Option<&str>| self.by_alias(name, |other| is_in(other, stack));
         let neighbour = || self.neighbour(self.containers(owner).next()?, host);
-        let in_domain = || match host.strip_suffix(DOMAIN)?.strip_suffix('.')? {
-            name if self.cluster.services.contains_key(name) => Some(name.to_owned()),
-            name => name.split_once('.').and_then(|(inner, stack)| in_stack(inner, Some(stack))),
+        let in_domain = || self.in_domain(host.strip_suffix(DOMAIN)?.strip_suffix('.')?, source);
+        let is_shared = |other: &Service| {
+            may_answer(other, own) && own.is_some_and(|own| !own.networks.is_disjoint(&other.networks))
         };
-        let is_shared = |other: &Service| own.is_some_and(|own| !own.networks.is_disjoint(&other.networks));
         let is_visible = |other: &Service| {
             is_shared(other) || other.stack.as_ref().is_some_and(|stack| host.starts_with(&format!("{stack}_")))
         };
         let is_full_name = match stack {
             Some(_) => self.cluster.services.get(host).is_some_and(is_visible),
-            None => self.exists(host),
+            None => self.exists(host) && (host.contains('_') || !self.is_foreign(host, source)),
         };
         // Another stack must not answer in place of a removed service. A name with a dot spells out
         // its stack, or belongs to an outside server.
-        let declares =
-            |other: &Service| other.stack.as_deref() == stack && other.declared.iter().any(|name| name == host);
+        let declares = |other: &Service| is_in(other, stack) && other.declared.iter().any(|name| name == host);
         let absent =
             || stack.filter(|_| self.cluster.services.values().any(declares)).map(|stack| format!("{stack}_{host}"));
         let is_short = !host.contains('.');
@@ -99,6 +143,16 @@ impl<'a> Names<'a> {
             .or_else(in_domain)
             .or_else(|| (is_short && is_full_name).then(|| host.to_owned()))
             .or_else(|| in_stack(host, stack).or_else(|| self.by_alias(host, is_shared)).filter(|_| is_short))
+    }
+
+    /// Returns the service that `NAME.mesh` means, where `name` is `SERVICE` or `SERVICE.STACK`.
+    fn in_domain(&self, name: &str, source: &Source) -> Option<String> {
+        let exact = self.cluster.services.contains_key(name).then(|| name.to_owned());
+        let Some((inner, stack)) = name.split_once('.') else { return exact };
+        let is_in_stack = |other: &Service| {
+            other.stack.as_deref() == Some(stack) && other.project.as_deref().is_none_or(|project| owns(project, stack))
+        };
+        exact.filter(|_| !self.is_foreign(name, source)).or_else(|| self.by_alias(inner, is_in_stack))
     }
 
     /// Returns the container that has the DNS name `host` on one of the networks of `own`.
@@ -133,4 +187,24 @@ impl<'a> Names<'a> {
             .filter(|(_, service)| is_candidate(service) && service.aliases.iter().any(|alias| alias == host));
         found.next().filter(|_| found.next().is_none()).map(|(name, _)| name.clone())
     }
+}
+
+/// Returns the name of the service or container that defines a route. A stored route has none.
+fn owner_of(source: &Source) -> &str {
+    match source {
+        Source::Command => "",
+        Source::Compose(owner) | Source::Traefik(owner) => owner,
+    }
+}
+
+/// Returns true if the names of `other` were chosen by an operator, or by the project of `own`.
+fn may_answer(other: &Service, own: Option<&Service>) -> bool {
+    other.project.is_none() || own.is_some_and(|own| own.project == other.project)
+}
+
+/// Returns the host of a URL, and its port or that of its scheme.
+pub(crate) fn host_and_port(url: &str) -> Option<(String, u16)> {
+    let url: hyper::Uri = url.parse().ok()?;
+    let default = if url.scheme_str() == Some("https") { 443 } else { 80 };
+    Some((url.host()?.to_owned(), url.port_u16().unwrap_or(default)))
 }

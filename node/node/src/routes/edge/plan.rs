@@ -8,7 +8,7 @@ use crate::instances::checks::Subject;
 use container::HostPort;
 use routes::Route;
 use routes::declared::{self, Declared};
-use routes::middleware::{ErrorPage, ForwardAuth, Middleware, Page};
+use routes::middleware::{ErrorPage, Middleware, Page};
 use routes::route::Source;
 use routes::snapshot::{Backend, EntryPoint, Pool};
 use routes::traefik::{self, Translation, Workload};
@@ -246,22 +246,7 @@ fn resolve(routes: &mut [Route], names: &Names<'_>) -> BTreeMap<String, BTreeSet
     let mut taken = BTreeSet::new();
     let each = |route: &mut Route| {
         route.name = unique(std::mem::take(&mut route.name), &mut taken);
-        for middleware in &mut route.middlewares {
-            match middleware {
-                Middleware::ForwardAuth(ForwardAuth { address, endpoint: endpoint @ None, .. }) => {
-                    *endpoint = host_and_port(address)
-                        .and_then(|(host, port)| Some(Endpoint { service: names.host(&host, &route.source)?, port }));
-                }
-                Middleware::ErrorPage(ErrorPage { page: Page::Service { endpoint, .. }, .. })
-                    if !names.exists(&endpoint.service) =>
-                {
-                    if let Some(service) = names.host(&endpoint.service, &route.source) {
-                        endpoint.service = service;
-                    }
-                }
-                _ => {}
-            }
-        }
+        names.resolve(route);
         confine(route, names.cluster);
         (route.name.clone(), endpoints_mut(route).map(|endpoint| endpoint.clone()).collect())
     };
@@ -283,13 +268,6 @@ fn endpoints_mut(route: &mut Route) -> impl Iterator<Item = &mut Endpoint> {
         _ => None,
     });
     route.targets.iter_mut().map(|target| &mut target.endpoint).chain(of_middlewares)
-}
-
-/// Returns the host of a URL, and its port or that of its scheme.
-pub(crate) fn host_and_port(url: &str) -> Option<(String, u16)> {
-    let url: hyper::Uri = url.parse().ok()?;
-    let default = if url.scheme_str() == Some("https") { 443 } else { 80 };
-    Some((url.host()?.to_owned(), url.port_u16().unwrap_or(default)))
 }
 
 /// Returns `name`, or `name` with a number if it is among the `taken` ones.

@@ -15,7 +15,9 @@ use crate::instances::checks::Checks;
 use crate::journal::{self, Subject};
 use crate::routes::certificates::Certificates;
 use crate::{Clock, Handle, blocking};
+use access::directory::Directory;
 use container::{HostPort, Protocol};
+use identity::Identity;
 use p2p::Mesh;
 use p2p::table::Table;
 use routes::Snapshot;
@@ -34,7 +36,8 @@ const SETTLE: Duration = Duration::from_millis(5);
 /// After a round that derived all routes, the next one waits this long for each route. A deploy of
 /// many services is then applied in batches.
 const PAUSE_PER_ROUTE: Duration = Duration::from_micros(100);
-/// The interval of rounds without a cause. They notice a new binary and nodes that turned silent.
+/// The interval of rounds without a cause. They notice a new binary, changed projects and nodes
+/// that turned silent.
 const ROUND_EVERY: Duration = Duration::from_secs(2);
 /// The containers are listed this often without an event, in case one was lost.
 const LIST_EVERY: Duration = Duration::from_secs(10);
@@ -47,6 +50,7 @@ pub(crate) struct Context {
     pub(crate) handle: Handle,
     pub(crate) certificates: Certificates,
     pub(crate) checks: Checks,
+    pub(crate) identity: Identity,
     pub(crate) clock: Clock,
     /// Wakes the task that opens the firewall for the proxies of other nodes.
     pub(crate) traffic: Arc<Notify>,
@@ -94,6 +98,7 @@ struct Task {
     me: NodeId,
     process: Process,
     stored: Stored,
+    directory: Arc<Directory>,
     /// The local containers, or `None` until the engine has listed them once.
     containers: Option<Vec<LocalContainer>>,
     /// The invalidation count at which `stored` was read.
@@ -132,6 +137,7 @@ impl Task {
             me: NodeId::new(context.mesh.id()),
             process: Process::new(context.edge.folder().map(Path::to_owned).unwrap_or_default()),
             stored: Stored::default(),
+            directory: Arc::default(),
             containers: None,
             read: None,
             listed: None,
@@ -208,6 +214,8 @@ impl Task {
             self.is_outdated = true;
             self.listed = None;
         }
+        let before = std::mem::replace(&mut self.directory, self.context.identity.directory());
+        self.is_outdated |= !Arc::ptr_eq(&before, &self.directory) && before.projects != self.directory.projects;
         let has_events = self.events.of_containers.swap(false, Ordering::SeqCst);
         self.listed = self.listed.filter(|at| !has_events && at.elapsed() < LIST_EVERY);
         if self.listed.is_some() {
@@ -243,7 +251,7 @@ impl Task {
 
     fn names(&self) -> Names<'_> {
         let names = Names::new(&self.follower.cluster, self.containers.as_deref().unwrap_or_default());
-        Names { registry_port: self.context.edge.registry_port(), ..names }
+        Names { registry_port: self.context.edge.registry_port(), directory: Some(&*self.directory), ..names }
     }
 
     /// Derives the routes, and gives them to the checks.

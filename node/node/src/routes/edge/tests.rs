@@ -172,6 +172,28 @@ fn a_short_host_leaves_its_stack_only_through_a_shared_network() {
 }
 
 #[test]
+fn outside_its_project_a_service_answers_only_to_its_full_name() {
+    let mut all = cluster("ops", "web");
+    for name in ["test-login", "test_web", "test.ops"] {
+        let mut spec = ServiceSpec::new(name, "a");
+        confinement::adopt("test", &mut spec);
+        spec.aliases.extend((name == "test-login").then(|| "sso".to_owned()));
+        all.services.insert(name.to_owned(), Service::new(&spec, Vec::new()));
+    }
+    all.services.get_mut("ops_web").unwrap().networks.insert("test_project".to_owned());
+    let names = Names::new(&all, &[]);
+    for source in [Source::Command, Source::Traefik("ops_web".to_owned())] {
+        for host in ["sso", "test-login", "test.ops.mesh"] {
+            assert_eq!(names.host(host, &source), None, "{host}");
+        }
+        for host in ["test_web", "test_web.mesh", "web.test.mesh"] {
+            assert_eq!(names.host(host, &source).as_deref(), Some("test_web"), "{host}");
+        }
+    }
+    assert_eq!(names.host("sso", &Source::Compose("test_web".to_owned())).as_deref(), Some("test-login"));
+}
+
+#[test]
 fn a_declared_host_name_can_mean_an_outside_server() {
     let mut web = container("shop", "web", 1, &[]);
     web.declared_names.insert("auth.example.com".to_owned(), "auth.example.com".to_owned());

@@ -1,0 +1,72 @@
+//! A name that a project uses never stands for the server, domain or image of somebody else.
+
+use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE};
+use crate::page::client::Client;
+use integration::eventually;
+use serde_json::{Value, json};
+
+const API: [&str; 2] = ["--api", "127.0.0.1:8443"];
+
+fn shoal(node: &Node, line: &str) -> String {
+    node.shoal(line.split(' ')).ok()
+}
+
+/// Creates the project `test`, and returns a client of one of its developers.
+fn developer(node: &Node) -> Client {
+    shoal(node, "project create test --domains a.example.com,b.example.com");
+    let token = shoal(node, "robot create --role developer test/ci");
+    let client = Client::tls(&node.host, 8443, &node.host.root().join("data/api/certificate.pem"));
+    client.with(&[("authorization", &format!("Bearer {}", token.trim()))])
+}
+
+/// Creates the service `test-web`, which answers every request with 200.
+fn deploy(developer: &Client, aliases: &[&str]) {
+    let template = json!({"image": IMAGE, "args": ["probe", "serve", "8000"]});
+    let spec = json!({"name": "test-web", "aliases": aliases, "template": template});
+    developer.send("POST", "/v1/services", &spec.to_string()).expect(201);
+}
+
+/// Stores a route to `test-web` with a high priority.
+fn put_route(developer: &Client, name: &str, rule: &str, middlewares: &Value) {
+    let targets = json!([{"endpoint": {"service": "test-web", "port": 8000}, "weight": 1}]);
+    let route = json!({"name": name, "rule": rule, "priority": 1000, "targets": targets, "middlewares": middlewares});
+    let reply = developer.send("PUT", &format!("/v1/http-routes/{name}"), &route.to_string());
+    assert!(reply.status < 300, "{}", reply.body);
+}
+
+/// Waits until the proxy answers a request for `NAME.example.com` with `status`.
+fn answers(node: &Node, name: &str, status: &str) {
+    let host = format!("Host: {name}.example.com");
+    eventually(&format!("{name} answers {status}"), PATIENCE, || {
+        let curl = node.host.cmd("curl").args(["-s", "--noproxy", "*", "-o", "/dev/null", "-w", "%{http_code}"]);
+        (curl.args(["-H", host.as_str(), "http://127.0.0.1/"]).run().stdout == status).then_some(())
+    });
+}
+
+#[test]
+fn the_names_in_a_route_do_not_cross_projects() {
+    let mesh = Mesh::with(&[&API]);
+    let node = &mesh.nodes[0];
+    let developer = developer(node);
+    deploy(&developer, &["sso"]);
+    // The host `sso` stands for a log-in server outside the mesh, which is down.
+    for (name, host) in [("closed", "sso"), ("open", "test-web.mesh")] {
+        shoal(
+            node,
+            &format!("route add {name}.example.com --service test-web:8000 --forward-auth http://{host}:8000/"),
+        );
+    }
+    answers(node, "open", "200");
+    answers(node, "closed", "500");
+
+    shoal(node, &format!("service create -d --replicas 0 --name prod_test {IMAGE} true"));
+    let page = json!({"service": {"endpoint": {"service": "test.prod.mesh", "port": 8000}, "path": "/"}});
+    put_route(
+        &developer,
+        "test-a",
+        "Host(`a.example.com`)",
+        &json!([{"error_page": {"statuses": [[500, 599]], "page": page}}]),
+    );
+    let route = shoal(node, "route inspect test-a");
+    assert!(route.contains("test.prod.mesh") && !route.contains("prod_test"), "{route}");
+}
