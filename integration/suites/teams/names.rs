@@ -70,3 +70,27 @@ fn the_names_in_a_route_do_not_cross_projects() {
     let route = shoal(node, "route inspect test-a");
     assert!(route.contains("test.prod.mesh") && !route.contains("prod_test"), "{route}");
 }
+
+#[test]
+fn routes_stop_on_a_domain_that_was_taken_from_their_project() {
+    let mesh = Mesh::with(&[&API]);
+    let node = &mesh.nodes[0];
+    let developer = developer(node);
+    deploy(&developer, &[]);
+    put_route(&developer, "test-a", "Host(`a.example.com`)", &json!([]));
+    put_route(&developer, "test-both", "Host(`a.example.com`) || Host(`b.example.com`)", &json!([]));
+    shoal(node, "route add c.example.com --name test-granted --service test-web:8000");
+    answers(node, "a", "200");
+
+    shoal(node, "project update test --domains b.example.com");
+    answers(node, "a", "503");
+    answers(node, "b", "503");
+    answers(node, "c", "200");
+    let route = developer.get("/v1/http-routes/test-a").body;
+    assert!(route.contains("a.example.com was taken from project test"), "{route}");
+    shoal(node, "route add a.example.com --name next --service test-web:8000");
+    answers(node, "a", "200");
+
+    shoal(node, "project update test --domains a.example.com,b.example.com");
+    answers(node, "b", "200");
+}

@@ -31,6 +31,8 @@ const MEMBERS_MAX: usize = 500;
 const ROBOTS_MAX: usize = 100;
 /// Maximum number of host names, and of port ranges, of one project.
 const PATTERNS_MAX: usize = 100;
+/// Maximum number of host names that a project has lost, which keeps its row small.
+const FORMER_HOSTS_MAX: usize = 500;
 /// The default lifetime of a robot account.
 pub const ROBOT_LIFETIME_MS: u64 = 90 * DAY_MS;
 /// The maximum lifetime of a robot account.
@@ -68,7 +70,7 @@ impl Directory {
         }
         self.check_limits(name, &limits)?;
         let Limits { hosts, ports, quota } = limits;
-        let row = ProjectRow { id: token::secret(), created_ms: now_ms, hosts, ports, quota };
+        let row = ProjectRow { id: token::secret(), created_ms: now_ms, hosts, former_hosts: Vec::new(), ports, quota };
         let settings = SettingsRow { project_id: row.id.clone(), is_public, registry: Default::default() };
         Ok(vec![Write::put(format!("settings/{name}"), &settings), Write::put(format!("project/{name}"), &row)])
     }
@@ -78,7 +80,19 @@ impl Directory {
         let project = self.project(name)?;
         self.check_limits(name, &limits)?;
         let Limits { hosts, ports, quota } = limits;
-        let row = ProjectRow { id: project.id.clone(), created_ms: project.created_ms, hosts, ports, quota };
+        let is_lost = |old: &&String| !hosts.iter().any(|host| covers_host(host, old));
+        let mut former_hosts =
+            Vec::from_iter(project.former_hosts.iter().chain(&project.hosts).filter(is_lost).cloned());
+        former_hosts.sort();
+        former_hosts.dedup();
+        if former_hosts.len() > FORMER_HOSTS_MAX {
+            return Err(Refusal::Conflict(format!(
+                "{name} would have over {FORMER_HOSTS_MAX} former host names; give it a *.NAME that covers several of \
+                 them, and remove that again"
+            )));
+        }
+        let row =
+            ProjectRow { id: project.id.clone(), created_ms: project.created_ms, hosts, former_hosts, ports, quota };
         Ok(self.update(format!("project/{name}"), &row))
     }
 

@@ -53,6 +53,8 @@ pub struct Project {
     pub is_public: bool,
     /// The host names that the project's routes may use: `NAME` or `*.NAME`.
     pub hosts: Vec<String>,
+    /// The entries that an operator has removed from `hosts`.
+    pub former_hosts: Vec<String>,
     /// The ports that the project's services may publish.
     pub ports: Vec<PortRange>,
     pub quota: Quota,
@@ -79,12 +81,23 @@ pub struct Quota {
     pub storage_bytes: Option<u64>,
 }
 
+impl Project {
+    /// Returns true if an operator has taken `host` from the project, and has not given it back.
+    pub fn has_lost(&self, host: &str) -> bool {
+        let host = host.to_ascii_lowercase();
+        let is_among = |patterns: &[String]| patterns.iter().any(|pattern| covers_host(pattern, &host));
+        is_among(&self.former_hosts) && !is_among(&self.hosts)
+    }
+}
+
 /// The row `project/NAME`, which operators edit.
 #[derive(Serialize, Deserialize)]
 pub(super) struct ProjectRow {
     pub(super) id: String,
     pub(super) created_ms: u64,
     pub(super) hosts: Vec<String>,
+    #[serde(default)]
+    pub(super) former_hosts: Vec<String>,
     pub(super) ports: Vec<PortRange>,
     pub(super) quota: Quota,
 }

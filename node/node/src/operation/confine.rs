@@ -316,11 +316,17 @@ async fn allowance(context: &Context, project: &str) -> Result<Allowance, Proble
     let settings = rows::read_settings(&context.mesh).await?;
     let starting = || Problem::conflict("this node has not loaded its routes yet; try again");
     let state = context.edge.refresh().await.or_else(|| context.edge.state()).ok_or_else(starting)?;
-    let is_foreign = |route: &&Route| match &route.source {
-        Source::Command => !owns(project, &route.name),
-        Source::Compose(owner) | Source::Traefik(owner) => !owns(project, owner),
-    };
-    let routed = state.plan.routes.iter().filter(is_foreign).flat_map(|route| route.rule.hosts());
+    let routed = state.plan.routes.iter().flat_map(|route| {
+        let owner = match &route.source {
+            Source::Command => &route.name,
+            Source::Compose(owner) | Source::Traefik(owner) => owner,
+        };
+        // A stopped route does not keep a host from its next project.
+        let stopped = directory.owner(owner).filter(|_| route.fault.is_some());
+        let mut used = route.rule.hosts();
+        used.retain(|host| !owns(project, owner) && stopped.is_none_or(|(_, other)| !other.has_lost(host)));
+        used
+    });
     let given = directory.projects.values().flat_map(|other| &other.hosts).filter(|host| !hosts.contains(host));
     Ok(Allowance {
         project: project.to_owned(),

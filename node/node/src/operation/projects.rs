@@ -20,7 +20,8 @@ use std::sync::Arc;
 const NAMED_MAX: usize = 10;
 
 fn view(name: &str, project: &Project) -> ProjectView {
-    let Project { id: _, created_ms, members, is_public, hosts, ports, quota, mut registry } = project.clone();
+    let Project { id: _, created_ms, members, is_public, hosts, former_hosts: _, ports, quota, mut registry } =
+        project.clone();
     registry.hide_secrets();
     ProjectView { name: name.to_owned(), created_ms, members, is_public, hosts, ports, quota, registry }
 }

@@ -5,11 +5,12 @@ use super::names::{Names, REGISTRY};
 use super::rows;
 use crate::host::traits::{LocalContainer, is_one_off};
 use crate::instances::checks::Subject;
+use access::directory::{Project, covers_host};
 use container::HostPort;
 use routes::Route;
 use routes::declared::{self, Declared};
 use routes::middleware::{ErrorPage, Middleware, Page};
-use routes::route::Source;
+use routes::route::{Kind, Source, Tls, TlsMode};
 use routes::snapshot::{Backend, EntryPoint, Pool};
 use routes::traefik::{self, Translation, Workload};
 use routes::upstream::{Endpoint, Target};
@@ -241,6 +242,40 @@ fn confine(route: &mut Route, cluster: &Cluster) {
     }
 }
 
+/// Makes a route answer 503 if one of its hosts was taken from the project `name`. The route gives
+/// way to all others on that host.
+fn stop_on_lost_hosts(route: &mut Route, name: &str, project: &Project) {
+    route.tls.domains.retain(|domain| !project.has_lost(domain));
+    let hosts = route.rule.required_hosts().unwrap_or_default().into_iter().map(str::to_owned);
+    let (lost, mut kept): (Vec<String>, Vec<String>) = hosts.partition(|host| project.has_lost(host));
+    let Some(first) = lost.first() else { return };
+    route.fault = Some(format!(
+        "{first} was taken from project {name}; remove it from the route, or ask an operator to give it back"
+    ));
+    route.targets.clear();
+    route.middlewares.clear();
+    route.tls.own_certificate = true;
+    // On its other hosts it keeps its requests, because a broader route may lack its log-in.
+    kept.extend(project.hosts.iter().filter(|own| lost.iter().any(|host| covers_host(host, own))).cloned());
+    let matcher = if route.kind == Kind::Http { "Host" } else { "HostSNI" };
+    let on_kept = Vec::from_iter(kept.iter().map(|host| format!("{matcher}(`{host}`)"))).join(" || ");
+    if !kept.is_empty()
+        && let Ok(rule) = format!("({on_kept}) && ({})", route.rule).parse()
+    {
+        route.rule = rule;
+        return;
+    }
+    // A TCP route or a demand for client certificates would act before priorities count.
+    if route.kind == Kind::Tcp
+        && let Ok(rule) = format!("Host(`{first}`)").parse()
+    {
+        route.kind = Kind::Http;
+        route.rule = rule;
+    }
+    route.tls = Tls { mode: TlsMode::Optional, own_certificate: true, domains: Vec::new(), client_ca: None };
+    route.priority = Some(i64::MIN);
+}
+
 /// Makes the routes' names unique and resolves their hosts. Returns the endpoints of each route.
 fn resolve(routes: &mut [Route], names: &Names<'_>) -> BTreeMap<String, BTreeSet<Endpoint>> {
     let mut taken = BTreeSet::new();
@@ -248,6 +283,9 @@ fn resolve(routes: &mut [Route], names: &Names<'_>) -> BTreeMap<String, BTreeSet
         route.name = unique(std::mem::take(&mut route.name), &mut taken);
         names.resolve(route);
         confine(route, names.cluster);
+        if let Some((name, project)) = names.project_of(route) {
+            stop_on_lost_hosts(route, name, project);
+        }
         (route.name.clone(), endpoints_mut(route).map(|endpoint| endpoint.clone()).collect())
     };
     routes.iter_mut().map(each).collect()
