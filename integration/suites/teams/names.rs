@@ -2,7 +2,8 @@
 
 use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE};
 use crate::page::client::Client;
-use integration::eventually;
+use crate::registry::place::{Process, noise};
+use integration::{Scratch, eventually};
 use serde_json::{Value, json};
 
 const API: [&str; 2] = ["--api", "127.0.0.1:8443"];
@@ -93,4 +94,28 @@ fn routes_stop_on_a_domain_that_was_taken_from_their_project() {
 
     shoal(node, "project update test --domains a.example.com,b.example.com");
     answers(node, "b", "200");
+}
+
+#[test]
+fn a_public_name_does_not_give_the_private_image_of_a_host() {
+    let mesh = Mesh::with(&[&API]);
+    let node = &mesh.nodes[0];
+    let developer = developer(node);
+    let scratch = Scratch::new("public");
+    let mut serve = mesh.client.shoal(["image", "serve", "--listen", "0.0.0.0:5000"]).command();
+    let _registry = Process(serve.spawn().unwrap());
+    // Nodes accept a registry without TLS at this address.
+    let address = mesh.on_lan(5);
+    mesh.client.cmd("ip").args(["addr", "add", &format!("{address}/24"), "dev", "eth0"]).ok();
+    let name = format!("{address}:5000/acme/app:1");
+    std::fs::create_dir(scratch.join("image")).unwrap();
+    let (archive, public) = noise(&scratch.join("image"), 1, 1000);
+    let sides = [format!("oci-archive:{}", archive.display()), format!("docker://{name}")];
+    eventually("the registry takes the image", PATIENCE, || {
+        node.shoal(["image", "copy", "-q"]).args(&sides).run().status.success().then_some(())
+    });
+    shoal(node, &format!("tag {IMAGE} {name}"));
+    let spec = json!({"name": "test-app", "template": {"image": name, "args": ["true"]}});
+    let created = developer.send("POST", "/v1/services?resolve=false", &spec.to_string()).expect(201).json();
+    assert_eq!(created["service"]["spec"]["template"]["image"], format!("{name}@{public}"));
 }

@@ -145,14 +145,14 @@ impl Images for Host {
         self.engine.images().map_err(HostError::of)?.tagged(&reference).map_err(HostError::of)
     }
 
-    fn check_public(&self, image: &str) -> Result<(), HostError> {
+    fn resolve_public(&self, image: &str) -> Result<Digest, HostError> {
         let reference: oci::Reference = image.parse().map_err(HostError::of)?;
         let mut options = PullOptions { identity: Default::default(), ..self.pull_options()? };
         options.limits = Limits { connect: RESOLVE_WITHIN, stall: RESOLVE_WITHIN, attempts: 1, ..options.limits };
         // Without the store's path, no token of an earlier pull is used.
         let fetch = async { options.settings().reader(&reference, None)?.manifest(&reference.identifier()).await };
         let in_time = block_on(async { tokio::time::timeout(4 * RESOLVE_WITHIN, fetch).await })?;
-        in_time.map_err(HostError::of)?.map(drop).map_err(HostError::of)
+        in_time.map_err(HostError::of)?.map(|manifest| *manifest.digest()).map_err(HostError::of)
     }
 
     fn pull(&self, image: &str, is_trusted: bool) -> Result<(), StartError> {

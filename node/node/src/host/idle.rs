@@ -81,7 +81,7 @@ impl Images for Idle {
     fn resolve(&self, _: &str) -> Result<Digest, HostError> {
         cannot()
     }
-    fn check_public(&self, _: &str) -> Result<(), HostError> {
+    fn resolve_public(&self, _: &str) -> Result<Digest, HostError> {
         cannot()
     }
     fn pull(&self, _: &str, _: bool) -> Result<(), StartError> {

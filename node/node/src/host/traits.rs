@@ -76,8 +76,8 @@ pub trait Images: Send + Sync + 'static {
     fn tagged(&self, _image: &str) -> Result<Option<(Digest, u64)>, HostError> {
         Ok(None)
     }
-    /// Fails unless the registry serves the image's manifest without credentials.
-    fn check_public(&self, image: &str) -> Result<(), HostError>;
+    /// Returns the digest of the manifest that the image's registry serves without credentials.
+    fn resolve_public(&self, image: &str) -> Result<Digest, HostError>;
     /// Fetches an image from its registry. Unless it `is_trusted`, it must not get the content of
     /// other images by naming their digests.
     fn pull(&self, image: &str, is_trusted: bool) -> Result<(), StartError>;

@@ -61,7 +61,7 @@ pub(super) async fn admit_service(
         return Ok(());
     }
     allowance(context, project).await?.check_service(spec, before).map_err(refused("service", &spec.name))?;
-    images::check(context, call, project, &[&*spec]).await
+    images::admit(context, call, project, std::slice::from_mut(spec)).await
 }
 
 fn check_reach(project: &str, spec: &ServiceSpec, before: Option<&ServiceSpec>) -> Result<(), Problem> {
@@ -107,7 +107,7 @@ pub(super) async fn admit_stack(
         check_reach(project, spec, before)?;
         allowance.check_service(spec, before).map_err(refused("service", &spec.name))?;
     }
-    images::check(context, call, project, &Vec::from_iter(&*services)).await
+    images::admit(context, call, project, services).await
 }
 
 /// Checks the services of a stack again, after the node has resolved the names of their networks.

@@ -16,12 +16,13 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-/// Checks the images of `specs`. An image that the project already runs needs no registry.
-pub(super) async fn check(
+/// Checks the images of `specs`, and pins those that pass only because they are public. An image
+/// that the project already runs needs no registry.
+pub(super) async fn admit(
     context: &Context,
     call: &Call,
     project: &str,
-    specs: &[&ServiceSpec],
+    specs: &mut [ServiceSpec],
 ) -> Result<(), Problem> {
     let mut images: BTreeSet<String> = specs.iter().map(|spec| spec.template.container.image.clone()).collect();
     let project = project.to_owned();
@@ -32,12 +33,17 @@ pub(super) async fn check(
         images
     };
     for image in context.query(query).await? {
-        check_image(context, call, &image).await?;
+        let Some(pinned) = check_image(context, call, &image).await? else { continue };
+        for spec in specs.iter_mut().filter(|spec| spec.template.container.image == image) {
+            spec.template.container.image.clone_from(&pinned);
+        }
     }
     Ok(())
 }
 
-async fn check_image(context: &Context, call: &Call, image: &str) -> Result<(), Problem> {
+/// Returns the name with its digest for a public image, because a host may have a private image
+/// under that tag.
+async fn check_image(context: &Context, call: &Call, image: &str) -> Result<Option<String>, Problem> {
     let refused = |reason: &str| Problem::forbidden(format!("image: failed to use {image}: {reason}"));
     let reference = image.parse::<Reference>().ok().filter(|_| !is_id(image));
     let reference = reference.ok_or_else(|| refused("expected the name of an image, and not its id"))?;
@@ -45,7 +51,7 @@ async fn check_image(context: &Context, call: &Call, image: &str) -> Result<(), 
     let may_pull = |repository: &str| call.rights.sees(repository) || is_public(&directory, repository) == Some(true);
     let foreign = || refused("it is not in a repository of your projects; `shoal search` lists those");
     if let Some(repository) = context.registry.repository_of(&reference) {
-        return if may_pull(&repository) { Ok(()) } else { Err(foreign()) };
+        return if may_pull(&repository) { Ok(None) } else { Err(foreign()) };
     }
     let path = reference.repository();
     let is_hub = reference.registry() == "docker.io";
@@ -54,22 +60,23 @@ async fn check_image(context: &Context, call: &Call, image: &str) -> Result<(), 
     // Images that were built or loaded on a host have such names.
     let is_local = bare.is_some() || is_loopback(reference.registry());
     if is_local && (may_pull(name) || is_public(&directory, name).is_none()) {
-        return Ok(());
+        return Ok(None);
     }
     if is_loopback(reference.registry()) {
         return Err(foreign());
     }
     let images: Arc<dyn Images> = context.worker.engine();
     let is_own_build = is_hub && may_pull(name) && pin::held(&context.mesh, &images, image).await.is_some();
-    let wanted = image.to_owned();
-    // The cause stays in the log, because the registry may be any server that this host reaches.
-    if !is_own_build && let Err(error) = crate::blocking(move || images.check_public(&wanted)).await {
-        tracing::info!(image, "refused the image of a project's member: {error}");
-        return Err(refused(
-            "its registry does not serve it without credentials; push it to a repository of your project",
-        ));
+    if is_own_build {
+        return Ok(None);
     }
-    Ok(())
+    let wanted = image.to_owned();
+    let digest = crate::blocking(move || images.resolve_public(&wanted)).await.map_err(|error| {
+        // The cause stays in the log, because the registry may be any server that the host reaches.
+        tracing::info!(image, "refused the image of a project's member: {error}");
+        refused("its registry does not serve it without credentials; push it to a repository of your project")
+    })?;
+    Ok(Some(reference.with_digest(digest).familiar()))
 }
 
 /// Returns whether the project that owns `repository` is public, or `None` if none owns it.
