@@ -109,6 +109,23 @@ async fn fetch_with<E: From<PullError>>(
     Err(unusable("its indexes are nested too deep".to_owned()).into())
 }
 
+/// Returns true if the stored image `target` gives a host of the platform `other` the same manifest
+/// as this host. An untrusted pull has checked no other entry of an index.
+pub fn is_same_for(store: &Store, target: &Descriptor, other: &Platform) -> bool {
+    let manifest_for = |wanted: &Platform| {
+        let mut next = target.clone();
+        for _ in 0..DEPTH_MAX {
+            let manifest = store.manifest(&next.digest, Some(&next.media_type)).ok()?;
+            let Some(index) = manifest.index() else { return Some(next.digest) };
+            next = platform::select(index, wanted)
+                .filter(|child| oci::manifest::media::is_document(&child.media_type))?
+                .clone();
+        }
+        None
+    };
+    manifest_for(other).is_some_and(|digest| manifest_for(&Platform::host()) == Some(digest))
+}
+
 /// Fetches one blob, unless the store has it. The caller must protect it from garbage collection.
 ///
 /// # Errors
@@ -183,6 +200,19 @@ mod tests {
         let manifest = holder.manifest(&target.digest, None).unwrap();
         let blobs = manifest.children().map(|blob| blob.size).sum::<u64>();
         assert_eq!(sent.load(Ordering::SeqCst), target.size + blobs, "no byte is fetched twice");
+    }
+
+    #[test]
+    fn a_host_vouches_only_for_its_own_entry_of_an_index() {
+        let (_here, store) = scratch();
+        let other = Platform::new("linux", "mips64le", None);
+        let own = Descriptor { platform: Some(Platform::base()), ..image(&store, b"own") };
+        assert!(is_same_for(&store, &own, &other));
+        let private = Descriptor { platform: Some(other.clone()), ..image(&store, b"private") };
+        let index = serde_json::to_vec(&oci::manifest::ImageIndex::new(vec![own, private])).unwrap();
+        let index = store.put(oci::manifest::media::OCI_INDEX, &index).unwrap();
+        assert!(is_same_for(&store, &index, &Platform::base()));
+        assert!(!is_same_for(&store, &index, &other));
     }
 
     #[tokio::test(flavor = "multi_thread")]

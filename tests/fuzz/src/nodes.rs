@@ -88,7 +88,7 @@ pub(crate) fn want(bytes: &[u8]) -> String {
             let text = serde_json::to_vec(&want).expect("a parsed request can be serialized");
             assert!(serde_json::from_slice::<Want>(&text).is_ok_and(|again| again == want));
             match want {
-                Want::Image { image } | Want::Tagged { image } => {
+                Want::Image { image, checked_for: _ } | Want::Tagged { image } => {
                     format!("image of {:b}", image.len().next_power_of_two())
                 }
                 Want::Part { .. } => "part".to_owned(),

@@ -175,6 +175,13 @@ impl Images for Host {
         serde_json::to_string(&record.target).ok()
     }
 
+    fn holds_for(&self, image: &str, platform: &oci::Platform) -> Option<String> {
+        let held = self.holds(image)?;
+        let target: Descriptor = serde_json::from_str(&held).ok()?;
+        let store = self.engine.images().ok()?;
+        image::peers::is_same_for(&store, &target, platform).then_some(held)
+    }
+
     fn protect_images(&self, images: &BTreeSet<String>) -> Result<(), HostError> {
         ::engine::host::images::protect(self.engine.roots(), images).map_err(HostError::of)
     }

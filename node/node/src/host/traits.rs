@@ -84,6 +84,10 @@ pub trait Images: Send + Sync + 'static {
     /// Returns the OCI descriptor of a locally stored image as JSON, or `None` if this host does
     /// not have the image.
     fn holds(&self, image: &str) -> Option<String>;
+    /// Like [`Self::holds`], but only if a host of that platform would run the same manifest.
+    fn holds_for(&self, _image: &str, _platform: &oci::Platform) -> Option<String> {
+        None
+    }
     /// Replaces the list of the images that `image prune` keeps.
     fn protect_images(&self, images: &BTreeSet<String>) -> Result<(), HostError>;
     /// Returns a part of a blob, at most `bytes` long.

@@ -10,7 +10,7 @@ use crate::{Handle, blocking, calls};
 use futures::future::BoxFuture;
 use image::Store;
 use image::store::Layout;
-use oci::Digest;
+use oci::{Digest, Platform};
 use p2p::Mesh;
 use p2p::membership::{Liveness, Member, Role};
 use p2p::mesh::{Error, Refusal};
@@ -51,6 +51,9 @@ pub enum Want {
     Image {
         /// The image name, as written in the service.
         image: String,
+        /// The caller's platform, if the peer must have checked the manifest for it.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        checked_for: Option<Box<Platform>>,
     },
     /// Requests the digest that an image name resolves to, and the time at which it was set.
     Tagged { image: String },
@@ -81,7 +84,10 @@ pub(crate) async fn serve(mesh: &Mesh, handle: Handle, images: Arc<dyn Images>) 
                     Role::Worker => return Err(Refusal::new(format!("node {peer} was given no such image"))),
                 }
                 let answer: Result<Vec<u8>, HostError> = match want {
-                    Want::Image { image } => {
+                    Want::Image { image, checked_for: Some(platform) } => {
+                        blocking(move || Ok(images.holds_for(&image, &platform).unwrap_or_default().into_bytes())).await
+                    }
+                    Want::Image { image, checked_for: None } => {
                         blocking(move || Ok(images.holds(&image).unwrap_or_default().into_bytes())).await
                     }
                     Want::Tagged { image } => {
@@ -105,7 +111,7 @@ async fn is_assigned(handle: &Handle, images: Arc<dyn Images>, peer: p2p::NodeId
     let names = handle.query(move |core, _| core.open_assignments(&node).map(|own| own.image.clone()).collect());
     let names: BTreeSet<String> = names.await.unwrap_or_default();
     match want {
-        Want::Image { image } | Want::Tagged { image } => names.contains(&image),
+        Want::Image { image, checked_for: _ } | Want::Tagged { image } => names.contains(&image),
         Want::Part { digest, .. } => {
             crate::spawn_blocking(move || super::entitled::has_blob(&*images, &names, &digest)).await.unwrap_or(false)
         }
@@ -252,9 +258,16 @@ pub(crate) async fn has_other_sites(mesh: &Mesh) -> bool {
     mesh.members().await.is_ok_and(|members| members.windows(2).any(|pair| pair[0].site != pair[1].site))
 }
 
-/// Returns the descriptor of an image as JSON, and the peers that hold it.
-pub(crate) async fn locate(mesh: &Mesh, image: &str, reach: Reach) -> Result<(String, Vec<p2p::NodeId>), FetchError> {
-    let want = Want::Image { image: image.to_owned() };
+/// Returns the descriptor of an image as JSON, and the peers that hold it. Unless the image
+/// `is_trusted`, only those count that have checked the manifest for this host's platform.
+pub(crate) async fn locate(
+    mesh: &Mesh,
+    image: &str,
+    reach: Reach,
+    is_trusted: bool,
+) -> Result<(String, Vec<p2p::NodeId>), FetchError> {
+    let checked_for = (!is_trusted).then(Platform::host).map(Box::new);
+    let want = Want::Image { image: image.to_owned(), checked_for };
     let (mut found, mut silent) = find(mesh, &want, reach).await?;
     for _ in 1..FIND_ROUNDS {
         if !found.is_empty() || silent == 0 {
@@ -280,8 +293,14 @@ pub(crate) fn import(store: &Store, from: &Layout, digest: &Digest) -> std::io::
 }
 
 /// Fetches an image from the peers that hold it.
-pub(crate) async fn fetch(mesh: &Mesh, images: &Arc<dyn Images>, image: &str, reach: Reach) -> Result<(), FetchError> {
-    let (target, peers) = locate(mesh, image, reach).await?;
+pub(crate) async fn fetch(
+    mesh: &Mesh,
+    images: &Arc<dyn Images>,
+    image: &str,
+    reach: Reach,
+    is_trusted: bool,
+) -> Result<(), FetchError> {
+    let (target, peers) = locate(mesh, image, reach, is_trusted).await?;
     debug!(image, holders = peers.len(), "fetching the image from other nodes");
     let holders = Holders::new(mesh, PROTOCOL, peers);
     let images = Arc::clone(images);

@@ -626,7 +626,7 @@ impl Worker {
             None | Some(Err(HostError::Unsigned { .. })) => {}
             Some(Ok(())) => return Ok(()),
             Some(Err(cause)) => {
-                let fetched = blobs::fetch(&self.mesh, &images, image, blobs::Reach::Mesh).await;
+                let fetched = blobs::fetch(&self.mesh, &images, image, blobs::Reach::Mesh, is_trusted).await;
                 return fetched.map_err(|peers| ImageError::Pull { cause: cause.into(), peers });
             }
         }
@@ -637,7 +637,7 @@ impl Worker {
         };
         let is_mirrored = images.is_mirrored_nearby(image);
         if (is_mirrored || blobs::has_other_sites(&self.mesh).await)
-            && blobs::fetch(&self.mesh, &images, image, blobs::Reach::Site).await.is_ok()
+            && blobs::fetch(&self.mesh, &images, image, blobs::Reach::Site, is_trusted).await.is_ok()
         {
             info!(image, "the image came from another node");
             return Ok(());
@@ -646,11 +646,14 @@ impl Worker {
         if matches!(pulled, Some(Ok(()))) {
             return Ok(());
         }
-        let Err(peers) = blobs::fetch(&self.mesh, &images, image, blobs::Reach::Mesh).await else {
+        // Only an operator can put an image without a registry on a host.
+        let is_local = crate::images::pin::names_no_registry(image);
+        let Err(peers) = blobs::fetch(&self.mesh, &images, image, blobs::Reach::Mesh, is_trusted || is_local).await
+        else {
             info!(image, "the image came from another node");
             return Ok(());
         };
-        if crate::images::pin::names_no_registry(image) {
+        if is_local {
             // Treat the image as permanently missing only if every node is alive and lacks it. An
             // unreachable node might have it.
             let is_missing = matches!(peers, FetchError::NotHeld) && self.all_are_here().await;

@@ -199,7 +199,7 @@ async fn select(context: &Context, own: &OwnHosts, store: &Store, image: &str) -
             }
         }
     }
-    let locate = || blobs::locate(&context.mesh, image, blobs::Reach::Mesh);
+    let locate = || blobs::locate(&context.mesh, image, blobs::Reach::Mesh, true);
     let (target, peers) = match held(&images, image).await {
         Some(target) if !media::is_index(&target.media_type) => (target, Vec::new()),
         // Peers may have further platforms. The caller reports a missing one that replicas need.
