@@ -3,6 +3,7 @@
 //! [`http1`] is a complete server. A server that needs more control over its connections calls
 //! [`accept`] and [`handshake`] itself.
 
+use crate::limiter::{Limiter, Party, Permit};
 use hyper::body::{Body, Incoming};
 use hyper::{Request, Response};
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -11,17 +12,19 @@ use std::convert::Infallible;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 
 /// The pause after `accept` fails, in which other connections can free their descriptors.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
+/// Maximum time for which a new connection waits until the displaced one has closed.
+const DISPLACE_WITHIN: Duration = Duration::from_secs(1);
 
 /// A stream that carries bytes in both directions.
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -95,6 +98,9 @@ pub enum WhenFull {
     Wait,
     /// It is closed at once.
     Close,
+    /// [`http1`] closes an anonymous [`Connection`] instead: the oldest one of the address that has
+    /// the most.
+    Displace,
 }
 
 impl Limits {
@@ -109,6 +115,30 @@ impl Limits {
 pub struct Slot {
     _total: OwnedSemaphorePermit,
     _address: Option<Arc<()>>,
+    connection: Arc<Connection>,
+}
+
+/// A connection, which is anonymous until [`Self::assign`] succeeds. With [`WhenFull::Displace`],
+/// each request has an `Arc<Connection>` as an extension.
+#[derive(Debug, Default)]
+pub struct Connection {
+    address: Option<IpAddr>,
+    /// Unset while the connection is anonymous, and `None` once it is displaced.
+    permit: OnceLock<Option<Permit>>,
+    displaced: Notify,
+}
+
+impl Connection {
+    /// Counts the connection towards the share of its first authenticated party, until it closes.
+    /// Returns false if that share is used up, or if the connection is already displaced.
+    pub fn assign(&self, limiter: &Limiter, party: &Party) -> bool {
+        if self.permit.get().is_none()
+            && let Some(permit) = limiter.try_acquire(party)
+        {
+            self.permit.set(Some(permit)).ok();
+        }
+        matches!(self.permit.get(), Some(Some(_)))
+    }
 }
 
 /// The open connections of a server.
@@ -117,9 +147,28 @@ struct Slots {
     free: Arc<Semaphore>,
     /// Each connection holds a strong reference to the entry of its address.
     addresses: HashMap<IpAddr, Weak<()>>,
+    /// The connections that can be displaced, oldest first.
+    anonymous: Vec<Weak<Connection>>,
 }
 
 impl Slots {
+    fn new(limits: Limits) -> Self {
+        let free = Arc::new(Semaphore::new(limits.connections));
+        Self { limits, free, addresses: HashMap::new(), anonymous: Vec::new() }
+    }
+
+    /// Makes one anonymous connection close. Returns false if there is none.
+    fn displace(&self) -> bool {
+        let mut candidates: Vec<_> = self.anonymous.iter().filter_map(Weak::upgrade).collect();
+        let mut counts: HashMap<_, usize> = HashMap::new();
+        for connection in &candidates {
+            *counts.entry(connection.address).or_default() += 1;
+        }
+        candidates.sort_by_cached_key(|connection| std::cmp::Reverse(counts[&connection.address]));
+        let chosen = candidates.iter().find(|connection| connection.permit.set(None).is_ok());
+        chosen.inspect(|connection| connection.displaced.notify_one()).is_some()
+    }
+
     /// Waits for a connection that the limits allow.
     async fn admit<L: Listener>(&mut self, listener: &mut L) -> (L::Stream, L::Peer, Slot) {
         loop {
@@ -128,7 +177,14 @@ impl Slots {
             }
             match listener.next().await {
                 Ok((stream, peer)) => {
+                    self.anonymous.retain(|entry| entry.upgrade().is_some_and(|open| open.permit.get().is_none()));
+                    if self.free.available_permits() == 0 && self.displace() {
+                        drop(tokio::time::timeout(DISPLACE_WITHIN, self.free.acquire()).await);
+                    }
                     if let Some(slot) = self.take(L::address(&peer)) {
+                        if self.limits.when_full == WhenFull::Displace {
+                            self.anonymous.push(Arc::downgrade(&slot.connection));
+                        }
                         return (stream, peer, slot);
                     }
                 }
@@ -142,13 +198,14 @@ impl Slots {
 
     fn take(&mut self, address: Option<IpAddr>) -> Option<Slot> {
         let total = Arc::clone(&self.free).try_acquire_owned().ok()?;
+        let connection = Arc::new(Connection { address, ..Connection::default() });
         let Some((address, limit)) = address.zip(self.limits.per_address) else {
-            return Some(Slot { _total: total, _address: None });
+            return Some(Slot { _total: total, _address: None, connection });
         };
         self.addresses.retain(|_, entry| entry.strong_count() > 0);
         let entry = self.addresses.get(&address).and_then(Weak::upgrade).unwrap_or_default();
         self.addresses.insert(address, Arc::downgrade(&entry));
-        (Arc::strong_count(&entry) <= limit).then_some(Slot { _total: total, _address: Some(entry) })
+        (Arc::strong_count(&entry) <= limit).then_some(Slot { _total: total, _address: Some(entry), connection })
     }
 }
 
@@ -160,7 +217,7 @@ pub async fn accept<L: Listener, F: Future<Output = ()> + Send + 'static>(
     stop: impl Future<Output = ()>,
     mut connection: impl FnMut(L::Stream, L::Peer, Slot) -> F,
 ) -> JoinSet<()> {
-    let mut slots = Slots { limits, free: Arc::new(Semaphore::new(limits.connections)), addresses: HashMap::new() };
+    let mut slots = Slots::new(limits);
     let mut tasks = JoinSet::new();
     tokio::pin!(stop);
     loop {
@@ -200,13 +257,24 @@ where
     F: Future<Output = Response<B>> + Send + 'static,
     B: Body<Data: Send, Error: Into<Box<dyn std::error::Error + Send + Sync>>> + Send + 'static,
 {
-    let connection = move |stream: L::Stream, peer: L::Peer, slot| {
+    let connection = move |stream: L::Stream, peer: L::Peer, slot: Slot| {
+        let connection = Arc::clone(&slot.connection);
+        let extension = (limits.when_full == WhenFull::Displace).then(|| Arc::clone(&connection));
         let handler = handler.clone();
-        let handler: Handler<B> = Box::new(move |request| {
+        let handler: Handler<B> = Box::new(move |mut request| {
+            if let Some(connection) = &extension {
+                request.extensions_mut().insert(Arc::clone(connection));
+            }
             let response = handler(request, peer.clone());
             Box::pin(async move { Ok(response.await) })
         });
-        http1_connection(Box::new(Counted { stream, _slot: slot }), tls.clone(), limits, handler)
+        let served = http1_connection(Box::new(Counted { stream, _slot: slot }), tls.clone(), limits, handler);
+        async move {
+            tokio::select! {
+                () = served => {}
+                () = connection.displaced.notified() => {}
+            }
+        }
     };
     accept(listener, limits, std::future::pending(), connection).await;
 }
@@ -301,7 +369,7 @@ mod tests {
     #[test]
     fn slots_are_limited_in_total_and_by_address() {
         let limits = Limits { per_address: Some(1), ..Limits::new(3) };
-        let mut slots = Slots { limits, free: Arc::new(Semaphore::new(3)), addresses: HashMap::new() };
+        let mut slots = Slots::new(limits);
         let mut take = |peer: &str| slots.take(TcpListener::address(&peer.parse().unwrap()));
         let first = [take("10.0.0.1:1").unwrap(), take("[fd00::1]:1").unwrap()];
         assert!(take("[::ffff:10.0.0.1]:2").is_none());
@@ -332,6 +400,35 @@ mod tests {
         assert!(upgrade().await.is_err());
         drop(stream);
         assert_eq!(upgrade().await.unwrap().status(), 101);
+    }
+
+    #[tokio::test]
+    async fn a_new_connection_displaces_the_oldest_anonymous_one() {
+        use tokio::io::AsyncWriteExt as _;
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let limiter = Limiter::new(4, 0);
+        let limits = Limits { when_full: WhenFull::Displace, ..Limits::new(3) };
+        tokio::spawn(http1(listener, None, limits, move |request, _| {
+            let is_assigned = request.extensions().get::<Arc<Connection>>().unwrap().assign(&limiter, &Party::Readers);
+            async move { Response::new(is_assigned.to_string()) }
+        }));
+        let connect = async || TcpStream::connect(address).await.unwrap();
+        let answers = async |stream: &mut TcpStream, body: &str| {
+            stream.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
+            let mut reply = Vec::new();
+            while !reply.ends_with(b"true") && !reply.ends_with(b"false") {
+                reply.push(stream.read_u8().await.unwrap());
+            }
+            assert!(reply.ends_with(body.as_bytes()));
+        };
+        let mut known = connect().await;
+        answers(&mut known, "true").await;
+        let [mut oldest, mut idle, mut new] = [connect().await, connect().await, connect().await];
+        answers(&mut new, "true").await;
+        answers(&mut known, "true").await;
+        answers(&mut idle, "false").await;
+        assert!(oldest.read_u8().await.is_err());
     }
 
     #[tokio::test]
