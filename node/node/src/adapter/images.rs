@@ -21,7 +21,7 @@ use std::collections::BTreeSet;
 use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
-/// Interval at which a running mirror job checks whether it has been cancelled.
+/// Interval at which a running pull or mirror job checks whether it has been cancelled.
 const UNWANTED_POLL: Duration = Duration::from_millis(200);
 /// Maximum time for a registry to resolve a tag.
 const RESOLVE_WITHIN: Duration = Duration::from_secs(3);
@@ -84,6 +84,21 @@ fn report(mirror: &str, outcomes: Outcomes) -> Report {
     report
 }
 
+/// Runs a transfer until it ends, or until `unwanted` returns true.
+fn block_on_unless<T>(unwanted: &(dyn Fn() -> bool + Sync), transfer: impl Future<Output = T>) -> Result<T, HostError> {
+    let ended = async {
+        while !unwanted() {
+            tokio::time::sleep(UNWANTED_POLL).await;
+        }
+    };
+    block_on(async {
+        tokio::select! {
+            done = transfer => Ok(done),
+            () = ended => Err(HostError::Unwanted),
+        }
+    })?
+}
+
 impl Host {
     /// Returns the copies of an image's repository at this node's site.
     fn replicas(&self, image: &oci::Reference) -> Vec<Replica> {
@@ -111,10 +126,11 @@ impl Host {
         &self,
         image: &oci::Reference,
         mut options: PullOptions,
+        unwanted: &(dyn Fn() -> bool + Sync),
         request: impl AsyncFn(&PullOptions) -> Result<T, PullError>,
     ) -> Result<Result<T, PullError>, HostError> {
         options.config.replicas = self.replicas(image);
-        block_on(async {
+        block_on_unless(unwanted, async {
             match request(&options).await {
                 Err(PullError::Remote { source, .. }) if source.is_outage() && !options.config.replicas.is_empty() => {
                     options.config.replicas.iter_mut().for_each(|replica| replica.resolves_tags = true);
@@ -155,7 +171,7 @@ impl Images for Host {
         in_time.map_err(HostError::of)?.map(|manifest| *manifest.digest()).map_err(HostError::of)
     }
 
-    fn pull(&self, image: &str, is_trusted: bool) -> Result<(), StartError> {
+    fn pull(&self, image: &str, is_trusted: bool, unwanted: &(dyn Fn() -> bool + Sync)) -> Result<(), StartError> {
         let reference: oci::Reference = image.parse().map_err(HostError::of)?;
         let store = self.engine.images().map_err(HostError::of)?;
         let options = self.pull_options()?;
@@ -164,7 +180,7 @@ impl Images for Host {
             false => image::pull::pull_untrusted(&store, &reference, options).await,
         };
         let record = self
-            .nearby_first(&reference, options, pull)?
+            .nearby_first(&reference, options, unwanted, pull)?
             .map_err(|error| StartError { kind: kind_of_pull(&error), cause: HostError::of(error) })?;
         Ok(tag_too(&store, &reference, &record.target)?)
     }
@@ -240,17 +256,7 @@ impl Images for Host {
         };
         let store = self.engine.images().map_err(HostError::of)?;
         let run = image::mirror::mirror_registry(&store, (&from, &to), &options, *ledger, &image::progress::Silent);
-        let ended = async {
-            while !unwanted() {
-                tokio::time::sleep(UNWANTED_POLL).await;
-            }
-        };
-        let done = block_on(async {
-            tokio::select! {
-                done = run => done.map_err(HostError::of),
-                () = ended => Err(HostError::Unwanted),
-            }
-        })?;
+        let done = block_on_unless(unwanted, run)?.map_err(HostError::of);
         Ok(report(&policy.name, done?))
     }
 }

@@ -84,7 +84,7 @@ impl Images for Idle {
     fn resolve_public(&self, _: &str) -> Result<Digest, HostError> {
         cannot()
     }
-    fn pull(&self, _: &str, _: bool) -> Result<(), StartError> {
+    fn pull(&self, _: &str, _: bool, _: &(dyn Fn() -> bool + Sync)) -> Result<(), StartError> {
         Ok(())
     }
     fn holds(&self, _: &str) -> Option<String> {

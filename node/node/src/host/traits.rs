@@ -79,8 +79,8 @@ pub trait Images: Send + Sync + 'static {
     /// Returns the digest of the manifest that the image's registry serves without credentials.
     fn resolve_public(&self, image: &str) -> Result<Digest, HostError>;
     /// Fetches an image from its registry. Unless it `is_trusted`, it must not get the content of
-    /// other images by naming their digests.
-    fn pull(&self, image: &str, is_trusted: bool) -> Result<(), StartError>;
+    /// other images by naming their digests. `unwanted` is polled, and cancels the pull.
+    fn pull(&self, image: &str, is_trusted: bool, unwanted: &(dyn Fn() -> bool + Sync)) -> Result<(), StartError>;
     /// Returns the OCI descriptor of a locally stored image as JSON, or `None` if this host does
     /// not have the image.
     fn holds(&self, image: &str) -> Option<String>;

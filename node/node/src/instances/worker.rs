@@ -4,6 +4,7 @@
 //! Operations on one instance run in order. Different instances run concurrently, up to a limit.
 
 mod prepare;
+mod pulls;
 
 use crate::error::{HostError, StartError};
 use crate::host::traits::{DataLoss, Engine, Images, Listing, Volumes};
@@ -18,8 +19,10 @@ use p2p::Mesh;
 use scheduler::core::{Event, SLOW_START_MS};
 use scheduler::home;
 use scheduler::workload::{InstanceConfig, LogPart, LogQuery, Observed};
-use service::{FailureKind, InstanceRow, NodeFacts, NodeId, Service};
+use serve::limiter::{Limiter, Party};
+use service::{FailureKind, InstanceRow, NodeFacts, NodeId, Service, ServiceSpec};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 use thiserror::Error;
@@ -29,9 +32,13 @@ use tracing::{Instrument as _, Span, info, warn};
 /// Maximum number of concurrent starts and removals. More would not help, because the kernel is the
 /// bottleneck.
 const OPERATIONS_MAX: usize = 8;
+/// The part of [`OPERATIONS_MAX`] that the starts of projects cannot use.
+const OPERATIONS_RESERVED: usize = 1;
 /// Maximum number of concurrent image pulls. They have their own limit, so that slow pulls cannot
 /// block containers whose image is present.
-const PULLS_MAX: usize = 8;
+const PULLS_MAX: usize = 10;
+/// The part of [`PULLS_MAX`] that projects cannot use.
+const PULLS_RESERVED: usize = 2;
 /// Maximum number of containers being stopped at once. The limit is high, because each stop only
 /// occupies a thread that waits for the container to exit.
 const STOPS_MAX: usize = 128;
@@ -63,10 +70,10 @@ pub struct Worker {
     engine: Arc<dyn Engine>,
     handle: Handle,
     state: Arc<Mutex<State>>,
-    permits: Arc<Semaphore>,
+    permits: Limiter,
     /// The permits for replacing lost replicas, which must not queue behind a deploy.
-    failovers: Arc<Semaphore>,
-    pulls: Arc<Semaphore>,
+    failovers: Limiter,
+    pulls: Limiter,
     registry: MeshRegistry,
     stops: Arc<Semaphore>,
     /// Wakes [`Self::watch`] when a read has become due earlier.
@@ -191,7 +198,6 @@ impl Worker {
         templates: Templates,
         registry: MeshRegistry,
     ) -> Self {
-        let bound = |count| Arc::new(Semaphore::new(count));
         Self {
             me,
             facts: Arc::new(facts),
@@ -199,10 +205,10 @@ impl Worker {
             handle,
             registry,
             state: Arc::default(),
-            permits: bound(OPERATIONS_MAX),
-            failovers: bound(OPERATIONS_MAX),
-            pulls: bound(PULLS_MAX),
-            stops: bound(STOPS_MAX),
+            permits: Limiter::new(OPERATIONS_MAX, OPERATIONS_RESERVED),
+            failovers: Limiter::new(OPERATIONS_MAX, OPERATIONS_RESERVED),
+            pulls: Limiter::new(PULLS_MAX, PULLS_RESERVED),
+            stops: Arc::new(Semaphore::new(STOPS_MAX)),
             rescheduled: Arc::default(),
             listing: Arc::default(),
             leases: Arc::default(),
@@ -448,7 +454,7 @@ impl Worker {
         &self,
         id: &str,
         request: InstanceConfig,
-        permits: &Semaphore,
+        permits: &Limiter,
         operations: &mut mpsc::Receiver<Operation>,
         next: &mut Option<Operation>,
     ) -> Result<(), Observed> {
@@ -474,11 +480,10 @@ impl Worker {
         if !present {
             self.send(id, Observed::Preparing).await;
             let worker = self.clone();
-            let image = request.instance.image.clone();
-            // Fetch the image in a separate task that owns the permit limiting concurrent pulls. A
-            // pull keeps running even if this start is abandoned, and must count against the limit
-            // until it ends.
-            let fetch = async move { worker.ensure_image(&image).await };
+            let config = Arc::clone(&request);
+            // A separate task owns the pull's permit. If this start is abandoned, the pull must
+            // count against the limit until it has stopped.
+            let fetch = async move { worker.ensure_image_of(&config).await };
             let mut fetched = self.handle.tasks.run("image fetch", fetch.in_current_span());
             let obtained = tokio::select! {
                 obtained = &mut fetched => obtained.unwrap_or(Err(ImageError::Ended)),
@@ -519,7 +524,8 @@ impl Worker {
             }
             operation = operations.recv() => return interrupted(operation, awaited),
         }
-        let Ok(permit) = self.announced(id, "other starts on its node", permits.acquire()).await else { return Ok(()) };
+        let party = party_of(&request.service.spec);
+        let permit = self.announced(id, "other starts on its node", permits.acquire(&party)).await;
         self.send(id, Observed::Starting).await;
         let engine = Arc::clone(&self.engine);
         let config = Arc::clone(&request);
@@ -596,17 +602,6 @@ impl Worker {
         Some(())
     }
 
-    /// Fetches an image unless this host has it.
-    pub(crate) async fn ensure_image(&self, image: &str) -> Result<(), ImageError> {
-        let engine = self.engine();
-        let name = image.to_owned();
-        if crate::spawn_blocking(move || engine.has_image(&name)).await.unwrap_or(false) {
-            return Ok(());
-        }
-        let _permit = self.pulls.acquire().await;
-        self.obtain(image).await
-    }
-
     /// Returns the end of an instance's output. The report of its exit waits for the result, so a
     /// slow disk gives `None`.
     async fn last_log(&self, id: &str) -> Option<String> {
@@ -618,7 +613,8 @@ impl Worker {
 
     /// Gets an image from the first that has it: the peers at this site, this site's copy of its
     /// registry (which falls back to the registry), all peers, its registry.
-    async fn obtain(&self, image: &str) -> Result<(), ImageError> {
+    /// Setting `unwanted` cancels a pull from a registry outside the mesh.
+    async fn obtain(&self, image: &str, unwanted: &Arc<AtomicBool>) -> Result<(), ImageError> {
         let images: Arc<dyn Images> = self.engine();
         let is_trusted = crate::images::is_trusted(&self.handle, image).await;
         // Under a policy that requires signatures, the image takes the route like any other.
@@ -633,7 +629,8 @@ impl Worker {
         let pull = || {
             let images = Arc::clone(&images);
             let name = image.to_owned();
-            blocking(move || images.pull(&name, is_trusted))
+            let unwanted = Arc::clone(unwanted);
+            blocking(move || images.pull(&name, is_trusted, &|| unwanted.load(Ordering::Relaxed)))
         };
         let is_mirrored = images.is_mirrored_nearby(image);
         if (is_mirrored || blobs::has_other_sites(&self.mesh).await)
@@ -706,7 +703,7 @@ impl Worker {
             state.removing.insert(id.to_owned());
             container
         };
-        let Ok(permit) = self.permits.acquire().await else { return };
+        let permit = self.permits.acquire(&Party::Operators).await;
         let engine = Arc::clone(&self.engine);
         let target = container.clone();
         let removed = blocking(move || engine.stop(&target, 0).and_then(|()| engine.remove(&target))).await;
@@ -739,7 +736,7 @@ pub(crate) enum ImageError {
     /// Neither a peer nor the registry sent the image.
     #[error("{cause} ({peers})")]
     Pull { cause: StartError, peers: FetchError },
-    /// The fetch task panicked, or the node is shutting down.
+    /// The fetch task panicked or was cancelled, or the node is shutting down.
     #[error("the image fetch was aborted")]
     Ended,
 }
@@ -754,6 +751,11 @@ impl ImageError {
             Self::Pull { .. } | Self::Ended => None,
         }
     }
+}
+
+/// Returns the party whose share a service uses.
+fn party_of(spec: &ServiceSpec) -> Party {
+    spec.project().map_or(Party::Operators, |project| Party::Project(project.to_owned()))
 }
 
 /// Describes an instance that ended without an exit code.

@@ -54,7 +54,7 @@ impl Worker {
         if let Some(volume) = self.missing_volume(config).await {
             return Err(Observed::Ended { code: None, message: VolumeError::Missing { volume }.to_string() });
         }
-        if let Err(error) = self.ensure_image(&config.instance.image).await {
+        if let Err(error) = self.ensure_image_of(config).await {
             return Err(Observed::NoImage { kind: error.kind(), message: error.to_string() });
         }
         let mut files = self.secrets.rendered(config).await.map_err(ended)?;
