@@ -4,7 +4,7 @@ use crate::route::Route;
 use crate::upstream::Endpoint;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 /// The snapshot's name in the proxy's directory. The node replaces the file atomically.
@@ -25,6 +25,9 @@ pub struct Snapshot {
     pub node: String,
     pub entry_points: Vec<EntryPoint>,
     pub routes: Vec<Route>,
+    /// The projects that have services. The routes of each have one share of the password checks.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub projects: BTreeSet<String>,
     /// One pool for each endpoint that a route mentions. A missing pool has no backends.
     pub pools: Vec<Pool>,
     pub certificates: Vec<Certificate>,

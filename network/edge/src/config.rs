@@ -87,7 +87,8 @@ impl Config {
             let uses = |pool: &&Pool| active.endpoints().any(|endpoint| *endpoint == pool.endpoint);
             if pools.iter().any(|pool| uses(&pool)) {
                 let pools = next.pools().filter(uses).cloned().collect();
-                let part = Snapshot { node: self.snapshot.node.clone(), pools, ..Snapshot::default() };
+                let projects = self.snapshot.projects.clone();
+                let part = Snapshot { node: self.snapshot.node.clone(), projects, pools, ..Snapshot::default() };
                 next.routes[position] = ActiveRoute::new(&active.route, &part, Some(active));
             }
         }

@@ -35,6 +35,7 @@ pub(crate) struct Chain {
 
 #[derive(Debug)]
 struct Link {
+    party: serve::limiter::Party,
     source: Middleware,
     step: Arc<Step>,
     /// The backends of the service that the middleware calls.
@@ -77,7 +78,8 @@ impl Chain {
                 Some(position) => old.remove(position).step.clone(),
                 None => Arc::new(Step::new(source)?),
             };
-            Ok(Link { source: source.clone(), step, backends: called_backends(source, snapshot) })
+            let party = basic_auth::party(route, &snapshot.projects);
+            Ok(Link { party, source: source.clone(), step, backends: called_backends(source, snapshot) })
         };
         let links: Result<_, Invalid> = route.middlewares.iter().map(link).collect();
         if let Err(error) = &links {
@@ -183,7 +185,7 @@ impl Link {
         let head = &mut request.head;
         let is_head = head.method == Method::HEAD;
         match &*self.step {
-            Step::BasicAuth(step) => context.user.set(Some(step.enter(&mut head.headers).await?)),
+            Step::BasicAuth(step) => context.user.set(Some(step.enter(&self.party, &mut head.headers).await?)),
             Step::ForwardAuth(step) => {
                 let cookies = Box::pin(step.enter(request, &self.backends, context)).await?;
                 return Ok((!cookies.is_empty()).then_some(Task::AuthCookies(cookies)));

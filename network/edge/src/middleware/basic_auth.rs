@@ -2,21 +2,35 @@
 
 use super::context::{self, Invalid, Refusal};
 use access::password::Hash;
+use access::rights::{SEPARATORS, owns};
 use http::header::{AUTHORIZATION, WWW_AUTHENTICATE};
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use kernel::sync::locked;
 use ring::hmac;
-use routes::middleware;
-use std::sync::Mutex;
+use routes::route::Source;
+use routes::{Route, middleware};
+use serve::limiter::{Limiter, Party};
+use std::collections::BTreeSet;
+use std::sync::{LazyLock, Mutex};
 use tokio::sync::Semaphore;
 
 /// The longest encoded credentials. The cost of an apr1 hash grows with the password's length.
 const CREDENTIALS_BYTES_MAX: usize = 1024;
 /// The passwords that one middleware hashes or queues at once. Further requests get 429.
 const CHECKS_MAX: usize = 256;
+/// The threads that hash passwords. Guessing at the routes of one party occupies half of them.
+const THREADS_MAX: usize = 4;
 
-/// The threads that hash passwords. Guessing therefore occupies at most two cores.
-static HASHING: Semaphore = Semaphore::const_new(2);
+/// No thread is reserved, because anybody can send passwords to an operator's route.
+static HASHING: LazyLock<Limiter> = LazyLock::new(|| Limiter::new(THREADS_MAX, 0));
+
+/// Returns the party whose share the password checks of a route use. Outside `projects`, the first
+/// word of the name decides, which is the same for all routes of a project without services.
+pub(super) fn party(route: &Route, projects: &BTreeSet<String>) -> Party {
+    let name = if let Source::Compose(owner) | Source::Traefik(owner) = &route.source { owner } else { &route.name };
+    let project = projects.iter().map(String::as_str).find(|project| owns(project, name));
+    Party::Project(project.or_else(|| name.split(SEPARATORS).next()).unwrap_or_default().to_owned())
+}
 
 #[derive(Debug)]
 pub(super) struct BasicAuth {
@@ -53,13 +67,13 @@ impl BasicAuth {
     }
 
     /// Returns the user's name if the password is right.
-    pub(super) async fn enter(&self, headers: &mut HeaderMap) -> Result<HeaderValue, Refusal> {
+    pub(super) async fn enter(&self, party: &Party, headers: &mut HeaderMap) -> Result<HeaderValue, Refusal> {
         let (name, password) = credentials(headers).ok_or_else(|| self.refusal())?;
         let known = self.users.iter().find(|user| user.name.as_bytes() == name);
         // An unknown name costs a hash too, so that the time does not reveal which names exist.
         let user = known.or_else(|| self.users.first()).ok_or_else(|| self.refusal())?;
         let is_cached = known.is_some() && self.is_cached(user, &password);
-        if !is_cached && !Box::pin(self.verify(user, known.is_some(), password)).await? {
+        if !is_cached && !Box::pin(self.verify(party, user, known.is_some(), password)).await? {
             return Err(self.refusal());
         }
         if self.remove_header {
@@ -82,9 +96,9 @@ impl BasicAuth {
     }
 
     /// Hashes the password on another thread. Without `is_known`, the answer is always false.
-    async fn verify(&self, user: &User, is_known: bool, password: Vec<u8>) -> Result<bool, StatusCode> {
+    async fn verify(&self, party: &Party, user: &User, is_known: bool, password: Vec<u8>) -> Result<bool, StatusCode> {
         let _place = self.checks.try_acquire().map_err(|_| StatusCode::TOO_MANY_REQUESTS)?;
-        let thread = HASHING.acquire().await.map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)?;
+        let thread = HASHING.acquire(party).await;
         // A parallel request of this client may have finished during the wait.
         if is_known && self.is_cached(user, &password) {
             return Ok(true);
@@ -119,4 +133,18 @@ fn credentials(headers: &HeaderMap) -> Option<(Vec<u8>, Vec<u8>)> {
         return None;
     }
     access::authorization::basic_bytes(header)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn more_routes_give_a_project_no_further_share() {
+        let projects = BTreeSet::from(["team-a".to_owned(), "team-b".to_owned()]);
+        for (name, expected) in [("team-a_x", "team-a"), ("team-b", "team-b"), ("new-x", "new"), ("new.y", "new")] {
+            let route = Route { name: name.to_owned(), ..Route::from_address("example.com").unwrap() };
+            assert_eq!(party(&route, &projects), Party::Project(expected.to_owned()));
+        }
+    }
 }

@@ -319,6 +319,7 @@ impl Task {
             node: plan.node.clone(),
             entry_points,
             routes: plan.routes.clone(),
+            projects: self.follower.cluster.services.values().filter_map(|service| service.project.clone()).collect(),
             pools: plan::pools(plan, &self.names(), &self.failing),
             certificates,
             challenges,
