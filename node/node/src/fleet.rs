@@ -24,6 +24,7 @@ pub(crate) mod summaries;
 pub mod targets;
 
 pub(crate) use error::{ErrorKind, FleetError};
+pub use scope::party;
 
 use crate::Handle;
 use crate::cluster::naming::is_called;
@@ -38,12 +39,13 @@ use p2p::membership::{Liveness, Member};
 use p2p::mesh::Actor;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serve::limiter::{Limiter, Party, Permit};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::Semaphore;
 
 /// Maximum number of nodes that one question is sent to at a time.
 const NODES_AT_ONCE: usize = 64;
@@ -54,6 +56,10 @@ const QUESTIONS_MAX: usize = 48;
 const FOLLOWERS_MAX: usize = 24;
 /// Maximum number of queries for graphs in progress. Each holds up to 5 MB of every node's points.
 const GRAPHS_MAX: usize = 4;
+/// Maximum number of clients' log searches in progress. More would only wait for a thread.
+const SEARCHES_MAX: usize = 12;
+/// One in this many followers, graphs, searches and queries is reserved for operators.
+const RESERVED_ONE_IN: usize = 6;
 /// Maximum time that a peer may take for a read, because the other answers wait for it.
 const READ_WITHIN: Duration = Duration::from_secs(15);
 /// Maximum time that a request waits for its turn before it is refused.
@@ -131,10 +137,11 @@ struct Shared {
     process: Option<NodeProcess>,
     identity: Identity,
     threads: [Arc<Semaphore>; THREADS.len()],
-    graphs: Semaphore,
-    queries: Arc<Semaphore>,
+    graphs: Limiter,
+    searches: Limiter,
+    queries: Limiter,
     questions: Semaphore,
-    followers: Arc<Semaphore>,
+    followers: Limiter,
     quota: std::sync::Mutex<summaries::Quota>,
     evaluations: Mutex<rules::Evaluations>,
 }
@@ -229,24 +236,30 @@ impl Fleet {
     pub(crate) fn new(host: Option<Host>, process: Option<NodeProcess>, identity: Identity) -> Self {
         let threads = THREADS.map(|count| Arc::new(Semaphore::new(count)));
         let questions = Semaphore::new(QUESTIONS_MAX);
-        let followers = Arc::new(Semaphore::new(FOLLOWERS_MAX));
+        let limiter = |total: usize| Limiter::new(total, total.div_ceil(RESERVED_ONE_IN));
         Self(Arc::new(Shared {
             host: host.map(Arc::new),
             process,
             identity,
             threads,
-            graphs: Semaphore::new(GRAPHS_MAX),
-            queries: Arc::new(Semaphore::new(promql::CLIENTS_MAX)),
+            graphs: limiter(GRAPHS_MAX),
+            searches: limiter(SEARCHES_MAX),
+            queries: limiter(promql::CLIENTS_MAX),
             questions,
-            followers,
+            followers: limiter(FOLLOWERS_MAX),
             quota: std::sync::Mutex::default(),
             evaluations: Mutex::default(),
         }))
     }
 
-    fn follower_permit(&self) -> Result<OwnedSemaphorePermit, FleetError> {
-        let message = format!("{FOLLOWERS_MAX} clients already follow logs through this node; use another node");
-        Arc::clone(&self.0.followers).try_acquire_owned().map_err(|_| FleetError::new(ErrorKind::Busy, message))
+    fn follower_permit(&self, party: &Party) -> Result<Permit, FleetError> {
+        let message = "your share of this node's log streams is used up; close one, or use another node";
+        self.0.followers.try_acquire(party).ok_or_else(|| FleetError::new(ErrorKind::Busy, message))
+    }
+
+    /// Waits for a client's turn to search logs.
+    pub(crate) async fn search_permit(&self, party: &Party) -> Result<Permit, FleetError> {
+        in_time(self.0.searches.acquire(party)).await
     }
 
     /// Returns this host. Its methods block, so call them through [`Self::blocking`].
@@ -275,7 +288,8 @@ impl Fleet {
         class: Work,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, FleetError> {
-        let permit = in_time(Arc::clone(&self.0.threads[class as usize]).acquire_owned()).await?;
+        let permit =
+            in_time(Arc::clone(&self.0.threads[class as usize]).acquire_owned()).await?.map_err(FleetError::failed)?;
         // The thread holds the permit, because it goes on if the client disconnects.
         crate::spawn_blocking(move || (work(), permit).0).await.map_err(FleetError::failed)
     }
@@ -336,7 +350,7 @@ impl Fleet {
         &self,
         requests: Vec<(Node, R)>,
     ) -> Result<Answers<R::Answer>, FleetError> {
-        let _permit = in_time(self.0.questions.acquire()).await?;
+        let _permit = in_time(self.0.questions.acquire()).await?.map_err(FleetError::failed)?;
         let budget = link::Budget::default();
         let mut calls = Vec::new();
         for (node, request) in requests {
@@ -438,9 +452,9 @@ pub(crate) fn millis(time: text::time::Nanos) -> Millis {
 }
 
 /// Waits for a permit, for at most [`QUEUE_WITHIN`].
-async fn in_time<T, E>(permit: impl Future<Output = Result<T, E>>) -> Result<T, FleetError> {
+async fn in_time<T>(permit: impl Future<Output = T>) -> Result<T, FleetError> {
     let busy = || FleetError::new(ErrorKind::Busy, "too many queries are in progress; try again");
-    tokio::time::timeout(QUEUE_WITHIN, permit).await.ok().and_then(Result::ok).ok_or_else(busy)
+    tokio::time::timeout(QUEUE_WITHIN, permit).await.map_err(|_| busy())
 }
 
 /// Starts answering other nodes, and recording samples and history. `api` is the address of the

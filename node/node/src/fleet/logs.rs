@@ -7,10 +7,10 @@ use super::{Caller, Fleet, FleetError, Node, QUEUE_WITHIN, READ_WITHIN, Request,
 use observe::logs::{Answer, Batch, Cursor, FOLLOW_INTERVAL, LIMIT_MAX, Line, Search};
 use observe::series::Millis;
 use serde::{Deserialize, Serialize};
+use serve::limiter::{Party, Permit};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use text::time::{Nanos, rfc3339};
-use tokio::sync::OwnedSemaphorePermit;
 
 /// In a large mesh, a follower pauses this long for each node, which limits it to 100 requests a
 /// second.
@@ -168,13 +168,19 @@ pub(crate) struct Follower {
     since: Nanos,
     /// The cursor of each node by its id.
     cursors: BTreeMap<String, Cursor>,
-    _permit: OwnedSemaphorePermit,
+    _permit: Permit,
 }
 
 impl Follower {
     /// Searches the past, and returns the answer with a follower that continues after it.
-    pub(crate) async fn start(fleet: &Fleet, wanted: Search, on: Option<&str>) -> Result<(Answer, Self), FleetError> {
-        let permit = fleet.follower_permit()?;
+    pub(crate) async fn start(
+        fleet: &Fleet,
+        party: &Party,
+        wanted: Search,
+        on: Option<&str>,
+    ) -> Result<(Answer, Self), FleetError> {
+        let permit = fleet.follower_permit(party)?;
+        let _searching = fleet.search_permit(party).await?;
         let wanted = Search { follow: true, ..wanted };
         let since = wanted.after.map_or_else(kernel::time::now, |id| id.time).max(wanted.since.unwrap_or(0));
         let mut answer = search(fleet, &wanted, on).await?;

@@ -3,6 +3,7 @@
 use super::{Caller, ErrorKind, Fleet, FleetError, Node, QUEUE_WITHIN, READ_WITHIN, Request, Work, in_time};
 use observe::metrics::{MESH_WIDE, MetricsAnswer, MetricsPart, MetricsQuery, NODE, QueryError, Scope};
 use serde::{Deserialize, Serialize};
+use serve::limiter::Party;
 use std::time::Duration;
 
 /// Number of living peers that are asked for the summaries of a silent node. It exceeds the number
@@ -46,9 +47,14 @@ impl From<QueryError> for FleetError {
 }
 
 /// Answers `query` for all nodes or for the node `on`. Summaries stand in for silent nodes.
-pub(crate) async fn query(fleet: &Fleet, query: &MetricsQuery, on: Option<&str>) -> Result<MetricsAnswer, FleetError> {
+pub(crate) async fn query(
+    fleet: &Fleet,
+    party: &Party,
+    query: &MetricsQuery,
+    on: Option<&str>,
+) -> Result<MetricsAnswer, FleetError> {
     query.check()?;
-    let _permit = in_time(fleet.0.graphs.acquire()).await?;
+    let _permit = in_time(fleet.0.graphs.acquire(party)).await?;
     let nodes = fleet.nodes(on).await?.into_iter().filter(|node| query.selector.allows(NODE, &node.name));
     let request = |node: &Node, summaries| Evaluate { query: query.clone(), node: node.name.clone(), summaries };
     let all = fleet.ask_each(nodes.map(|node| (node.clone(), request(&node, false))).collect()).await?;

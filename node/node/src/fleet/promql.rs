@@ -19,9 +19,9 @@ use observe::metrics::{QueryError, SampleBudget};
 use observe::select::{self, Found, Read, Want};
 use observe::series::Millis;
 use promql::{Answer, Error, Input, LabelSet, Limits, Query, Range, Selection};
+use serve::limiter::Permit;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::sync::OwnedSemaphorePermit;
 
 /// The title of the problem of a query that took too long.
 pub const TIMEOUT: &str = "query timed out";
@@ -94,7 +94,8 @@ impl Fleet {
         encode: impl FnOnce(Answer) -> T + Send + 'static,
     ) -> Result<T, Problem> {
         let timeout = timeout.unwrap_or(CLIENT_WITHIN).min(CLIENT_WITHIN);
-        let (query, timeout, _permit) = self.admit(timeout, move || text.parse::<Query>().map_err(problem)).await?;
+        let (query, timeout, _permit) =
+            self.admit(scope, timeout, move || text.parse::<Query>().map_err(problem)).await?;
         let selections = scope.selections(query.selections(range))?;
         let job = Job { selections, want: Want::Samples, is_for_rule: false, timeout };
         self.with_series(job, move |data| Ok(encode(evaluate(&query, range, data)?.answer))).await
@@ -115,7 +116,7 @@ impl Fleet {
             Ok(encode(labels, data.warnings))
         };
         let parse = move || selections(&selectors).map_err(Problem::bad_request);
-        let (selections, timeout, _permit) = self.admit(CLIENT_WITHIN, parse).await?;
+        let (selections, timeout, _permit) = self.admit(scope, CLIENT_WITHIN, parse).await?;
         let selections = scope.selections(selections)?;
         self.with_series(Job { selections, want, is_for_rule: false, timeout }, finish).await
     }
@@ -124,12 +125,13 @@ impl Fleet {
     /// time and megabytes, so a waiting request holds only its text. Also returns the time left.
     async fn admit<T: Send + 'static>(
         &self,
+        scope: &Scope,
         timeout: Duration,
         parse: impl FnOnce() -> Result<T, Problem> + Send + 'static,
-    ) -> Result<(T, Duration, OwnedSemaphorePermit), Problem> {
+    ) -> Result<(T, Duration, Permit), Problem> {
         let started = Instant::now();
-        let permit = tokio::time::timeout(timeout, Arc::clone(&self.0.queries).acquire_owned()).await;
-        let permit = permit.ok().and_then(Result::ok).ok_or_else(|| problem(Error::Timeout))?;
+        let permit = tokio::time::timeout(timeout, self.0.queries.acquire(&scope.party)).await;
+        let permit = permit.map_err(|_| problem(Error::Timeout))?;
         // The thread holds the permit, because it goes on if the client disconnects.
         let (parsed, permit) = crate::spawn_blocking(move || (parse(), permit)).await.map_err(Problem::failed)?;
         Ok((parsed?, timeout.saturating_sub(started.elapsed()), permit))
@@ -241,7 +243,7 @@ mod tests {
     #[tokio::test]
     async fn a_waiting_query_is_not_parsed() {
         let fleet = Fleet::new(None, None, identity::Identity::of_host("/nonexistent".as_ref()));
-        let _taken = fleet.0.queries.try_acquire_many(CLIENTS_MAX.try_into().unwrap()).unwrap();
+        let _taken = [(); CLIENTS_MAX].map(|()| fleet.0.queries.try_acquire(&Scope::ALL.party).unwrap());
         let late =
             fleet.promql_for_client(&Scope::ALL, "sum(".into(), Range::instant(0), Some(Duration::ZERO), drop).await;
         assert_eq!(late.unwrap_err().title, TIMEOUT);

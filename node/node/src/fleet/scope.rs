@@ -3,29 +3,45 @@
 //! The limit is part of the question that each node gets. Counts, histograms, label values and
 //! aggregates are therefore computed from the caller's own data alone.
 
-use access::Rights;
 use access::rights::SEPARATORS;
+use access::{Rights, Role};
 use client::Problem;
 use observe::logs::Search;
 use promql::Selection;
 use promql::selector::{Operator, Selector};
+use serve::limiter::Party;
+
+/// Returns the party whose share a caller uses. Each set of projects is a party of its own, so a
+/// project cannot tie a stranger to its used-up share by adding the stranger as a member.
+pub fn party(rights: &Rights) -> Party {
+    match rights.mesh {
+        Some(Role::Operator) => Party::Operators,
+        Some(Role::Reader) => Party::Readers,
+        None if rights.projects.is_empty() => Party::Unknown,
+        None => Party::Project(rights.projects.keys().map(String::as_str).collect::<Vec<_>>().join(",")),
+    }
+}
 
 /// The services whose logs and metrics a caller may read.
 #[derive(Debug, Clone)]
 pub(crate) struct Scope {
     /// `None` for a caller with a role in the whole mesh.
     projects: Option<Vec<String>>,
+    pub(super) party: Party,
 }
 
 impl Scope {
-    pub(crate) const ALL: Self = Self { projects: None };
+    pub(crate) const ALL: Self = Self { projects: None, party: Party::Operators };
 
     /// Fails for a caller without any role, because an empty filter would select everything.
     pub(crate) fn of(rights: &Rights) -> Result<Self, Problem> {
         if rights.mesh.is_none() && rights.projects.is_empty() {
             return Err(Problem::forbidden("you are in no project; ask the administrator of one to add you"));
         }
-        Ok(Self { projects: rights.mesh.is_none().then(|| rights.projects.keys().cloned().collect()) })
+        Ok(Self {
+            projects: rights.mesh.is_none().then(|| rights.projects.keys().cloned().collect()),
+            party: party(rights),
+        })
     }
 
     /// Adds the conditions that exclude the series of hosts and of other projects.
@@ -68,7 +84,7 @@ fn escaped(letters: impl IntoIterator<Item = char>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use access::{ProjectRole, Role};
+    use access::ProjectRole;
 
     fn scope() -> Scope {
         let projects = ["test", "my-app"].map(|name| (name.to_owned(), ProjectRole::Viewer));

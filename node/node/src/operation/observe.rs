@@ -40,7 +40,7 @@ impl FleetOperation for request::ObserveMetrics {
             aggregate: parsed("aggregate", given(&self.aggregate))?,
             by: list(given(&self.by)),
         };
-        let answer = fleet::metrics::query(fleet, &query, given(&self.node)).await?;
+        let answer = fleet::metrics::query(fleet, &fleet::party(&call.rights), &query, given(&self.node)).await?;
         Ok(MetricsView { answer, answered_by: fleet.me().await?.name })
     }
 }
@@ -53,6 +53,7 @@ impl FleetOperation for request::ObserveTasks {
 
 impl FleetOperation for request::ObserveLogs {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<LogsView, Problem> {
+        let _permit = fleet.search_permit(&fleet::party(&call.rights)).await?;
         let answer = fleet::logs::search(fleet, &search(&self, call)?, given(&self.node)).await?;
         Ok(LogsView { answer, answered_by: fleet.me().await?.name })
     }
@@ -118,7 +119,8 @@ impl Fleet {
         // Without a line, the stream resumes from the time at which it began.
         let began = present();
         let resumed = search.after;
-        let (answer, follower) = Follower::start(self, search, given(&request.node)).await?;
+        let (answer, follower) =
+            Follower::start(self, &fleet::party(&principal.rights), search, given(&request.node)).await?;
         let last = answer.lines.first().map(|line| line.id).or(resumed).unwrap_or(began).min(present());
         let stream = LogStream { follower, last, warnings: answer.warnings.clone() };
         let first = event("answer", last, &LogsView { answer, answered_by });
