@@ -12,14 +12,15 @@ use access::{Caller, Limit};
 use axum::body::Body;
 use client::remote::pin;
 use client::view::{ApiEndpoint, Login};
-use client::{Problem, Request as _, request};
+use client::{Problem, ProblemKind, Request as _, request};
 use hyper::body::Incoming;
 use hyper::header::{AUTHORIZATION, CONNECTION, HeaderMap, HeaderValue, WWW_AUTHENTICATE};
 use hyper::{Request, Response};
 use node::operation::tokens::{self, Credentials};
 use node::operation::{Context, Principal};
 use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair, PKCS_ECDSA_P256_SHA256};
-use serve::{Limits, WhenFull};
+use serve::limiter::Limiter;
+use serve::{Connection, Limits, WhenFull};
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -32,7 +33,11 @@ use web::session::Credential;
 
 /// Maximum number of concurrent TLS connections. The unix socket has its own limit, so remote
 /// clients cannot lock out local users.
-const CONNECTIONS_MAX: usize = 128;
+const CONNECTIONS_MAX: usize = 256;
+/// Maximum number of authenticated connections. The rest is for clients that have yet to log in.
+const AUTHENTICATED_MAX: usize = 160;
+/// The part of [`AUTHENTICATED_MAX`] that only operators can use.
+const AUTHENTICATED_RESERVED: usize = 32;
 /// Maximum number of concurrent connections from one IP address.
 const ADDRESS_MAX: usize = 32;
 /// Timeout for the TLS handshake, and for reading a request's headers.
@@ -180,17 +185,18 @@ fn certificate(
 pub(crate) async fn serve(listener: Listener, arguments: Vec<std::ffi::OsString>, context: Arc<Context>) {
     let arguments = ServerArguments(arguments.into());
     let browsers = Arc::new(Browsers::new(Site::Tls(listener.names.clone())));
+    let limiter = Limiter::new(AUTHENTICATED_MAX, AUTHENTICATED_RESERVED);
 
     let handler = move |mut request: Request<Incoming>, from| {
         let context = Arc::clone(&context);
         let browsers = Arc::clone(&browsers);
         request.extensions_mut().insert(arguments.clone());
+        request.extensions_mut().insert(limiter.clone());
         async move { call(&context, &browsers, request, from).await }
     };
     let Ok(socket) = tokio::net::TcpListener::from_std(listener.socket) else { return };
     let limits = Limits {
-        // Waiting for a free slot would delay all other clients.
-        when_full: WhenFull::Close,
+        when_full: WhenFull::Displace,
         per_address: Some(ADDRESS_MAX),
         headers_within: Some(HANDSHAKE_TIMEOUT),
         ..Limits::new(CONNECTIONS_MAX)
@@ -250,7 +256,23 @@ async fn call_with_token(
         }
     };
     let principal = Principal::of(tokens::authenticate(context, credentials, from.ip()).await?, from.to_string());
-    Ok(browser::protect(answer(Arc::clone(context), principal, request).await))
+    Ok(answer_within_share(context, principal, request).await)
+}
+
+/// Answers an authenticated request, unless the caller's projects have too many connections.
+async fn answer_within_share(
+    context: &Arc<Context>,
+    principal: Principal,
+    request: Request<Incoming>,
+) -> Response<Body> {
+    let party = node::fleet::party(&principal.rights);
+    let found = request.extensions().get::<Arc<Connection>>().zip(request.extensions().get::<Limiter>());
+    if !found.is_some_and(|(connection, limiter)| connection.assign(limiter, &party)) {
+        let detail = "your share of this node's connections is used up; close some, or use another node";
+        let problem = Problem::new(ProblemKind::Unavailable, "busy", detail);
+        return closing(browser::protect(reply::problem(problem, &context.request_id(None))));
+    }
+    browser::protect(answer(Arc::clone(context), principal, request).await)
 }
 
 async fn call_from_browser(
@@ -270,7 +292,7 @@ async fn call_from_browser(
         Admission::Call(user) => {
             let caller = context.fleet.identity().recheck(&user.caller.ok_or_else(browser::no_session)?).await;
             let principal = on_page(caller.map_err(|_| browser::no_session())?, from);
-            let response = browser::protect(answer(Arc::clone(context), principal, request).await);
+            let response = answer_within_share(context, principal, request).await;
             Ok(browser::stream_until(response, user.validity.ended()))
         }
     }
