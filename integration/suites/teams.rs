@@ -10,4 +10,5 @@ mod names;
 mod oidc;
 mod ownership;
 mod permissions;
+mod shares;
 mod workers;
