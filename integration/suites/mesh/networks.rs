@@ -1,6 +1,7 @@
 //! Tests overlay networks, their names, the tunnels between hosts and floating addresses.
 
 mod addresses;
+mod filters;
 mod floating;
 mod kernel;
 mod names;

@@ -164,6 +164,8 @@ pub struct Isolation {
     pub owners: BTreeMap<IpAddr, Ipv4Net>,
     /// This host's containers, except those that are on [`NETWORK`] alone.
     pub containers: BTreeSet<Isolated>,
+    /// The container subnets of the other members, which check the packets that they send.
+    pub trusted: BTreeSet<IpNet>,
 }
 
 impl Isolation {

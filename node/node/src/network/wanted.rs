@@ -6,7 +6,7 @@ use super::rows::Rows;
 use super::subnet::ADDRESSES_MAX;
 use super::tunnels::is_host;
 use container::overlay::{Isolation, Memberships};
-use ipnet::Ipv4Net;
+use ipnet::{IpNet, Ipv4Net};
 use scheduler::core::Core;
 use scheduler::discovery::addresses::Refusal;
 use scheduler::discovery::endpoint::{self, Endpoint};
@@ -119,9 +119,11 @@ impl Inputs {
             let remote = remote.filter(|remote| !core.is_worker(id) || !hosts.contains_key(remote));
             hosts.extend(remote.map(|remote| (remote, way.subnet)));
         }
+        let of_members = ways.peers.iter().filter(|(id, _)| !core.is_worker(id)).map(|(_, way)| way.subnet);
         let isolation = memory.planner.is_separated().then(|| Isolation {
             is_needed: true,
             subnets: rows.overlays.iter().flat_map(|overlay| &overlay.subnets).map(|own| own.subnet).collect(),
+            trusted: of_members.flat_map(|own| [IpNet::V4(own), IpNet::V6(subnet6(cluster, own))]).collect(),
             ..Isolation::default()
         });
         let frame = Frame {

@@ -3,8 +3,8 @@
 //!
 //! The table `inet shoal-mesh` checks routed packets, when they leave a local container and again
 //! when they arrive from a peer. The table `bridge shoal-mesh` ([`frames`]) checks the frames
-//! between local containers, and ties each address to its port. A container that neither table
-//! lists is on `mesh` alone.
+//! between local containers, and ties each address to its port. A local container that neither
+//! table lists is on `mesh` alone.
 
 mod frames;
 
@@ -182,13 +182,31 @@ impl Family<'_> {
         let mesh = BTreeSet::from([NETWORK.to_owned()]);
         let departure = [self.source().map(&self.name("from"), R1, 0)];
         rules.chain(&self.name("departure"), None, departure.into_iter().chain(self.leaving(&mesh, false)));
+        self.add_unknown(rules);
         let arrival = [
-            // The sender's node has checked a container that this node has not heard of yet.
-            accept(self.source().not_in_set(&self.name("known"), R1)),
+            self.source().not_in_set(&self.name("known"), R1).verdict(Verdict::Jump(&self.name("unknown"))),
             accept(self.version.to_published()),
             self.destination().map(&self.name("to"), R1, 0),
         ];
         rules.chain(&self.name("arrival"), None, arrival.into_iter().chain(self.arriving(&mesh)));
+    }
+
+    /// Adds the chain for arriving packets whose source is on no network. A packet that returns
+    /// from the chain reaches only published ports.
+    fn add_unknown(&self, rules: &mut Ruleset) {
+        let trusted = self.wanted.isolation.trusted.iter().map(IpNet::network).filter(|address| self.has(*address));
+        rules.set(&self.name("trusted"), self.version.address, Kind::Set, trusted.map(octets).map(Element::key));
+        let source = || self.version.rule().network_header(self.version.source, self.version.length, R1);
+        let host_bits = octets(self.subnet.hostmask());
+        let chain = [
+            // A member has checked its own container, which this node has not heard of yet.
+            accept(source().mask(R1, &octets(self.subnet.netmask())).in_set(&self.name("trusted"), R1)),
+            // The chain `unwrapped` limits hosts and outside clients to published ports and pings.
+            accept(source().mask(R1, &host_bits).equals(R1, &vec![0; host_bits.len()])),
+            self.version.rule().within(self.version.source, range_of(self.subnet.addr())).verdict(Verdict::Return),
+            accept(Rule::new()),
+        ];
+        rules.chain(&self.name("unknown"), None, chain);
     }
 
     /// Returns the rules for the packets that a container on `networks` sends.

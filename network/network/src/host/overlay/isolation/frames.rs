@@ -26,6 +26,7 @@ const VLAN: [u16; 2] = [0x8100, 0x88a8];
 const TO_MAC: u32 = 0;
 const FROM_MAC: u32 = 6;
 const ARP_SENDER: u32 = 14;
+const NEIGHBOUR_SOLICITATION: u8 = 135;
 const NEIGHBOUR_ADVERTISEMENT: u8 = 136;
 const LINK_LOCAL4: IpNet = IpNet::new_assert(IpAddr::V4(Ipv4Addr::new(169, 254, 0, 0)), 16);
 /// The block of link-local addresses, given by the one that every bridge has.
@@ -137,7 +138,25 @@ fn sources(rules: &mut Ruleset, wanted: &Wanted) {
         first.push(Rule::new().verdict(Verdict::Jump(&name)));
         rules.chain(&name, None, chain);
     }
+    // After DNAT, br_netfilter can bridge a routed frame without passing the input hook.
+    first.push(is_routed().verdict(Verdict::Jump("to-host")));
     rules.chain("prerouting", filter(0, -300), first);
+    rules.chain("input", filter(1, -200), [Rule::new().verdict(Verdict::Jump("to-host"))]);
+    rules.chain("to-host", None, to_host());
+}
+
+/// Returns the rules for the frames that the host receives or routes. The inet table knows a
+/// separated container by its own addresses, so a link-local source must stay on the bridge.
+fn to_host() -> Vec<Rule> {
+    let mut rules = vec![accept(Rule::new().meta(meta::IIFNAME, R1).not_in_set("ports", R1))];
+    for kind in [NEIGHBOUR_SOLICITATION, NEIGHBOUR_ADVERTISEMENT] {
+        rules.push(accept(icmp(of_type(IPV6), ICMPV6, kind)));
+    }
+    for claim in [Claim::Source4, Claim::Source6] {
+        let owned = format!("port-{}", claim.version().hosted);
+        rules.push(discard(claim.load().meta(meta::IIFNAME, R1).not_in_set(&owned, R1)));
+    }
+    rules
 }
 
 fn is_routed() -> Rule {
