@@ -270,6 +270,8 @@ pub mod ct {
     pub const MARK: u32 = 3;
     /// The conntrack zone. Connections in different zones are tracked separately.
     pub const ZONE: u32 = 17;
+    /// State bit of a connection that has had no reply yet.
+    pub const NEW: u32 = 8;
     /// State bit of ICMP errors and other packets that belong to another connection.
     pub const RELATED: u32 = 4;
     /// State bits of established and related connections.

@@ -199,8 +199,11 @@ impl Reader<'_> {
 
     fn projects(&mut self, is_user: impl Fn(&str, &str) -> bool) -> BTreeMap<String, Project> {
         let mut projects = BTreeMap::new();
-        for (name, ProjectRow { id, created_ms, hosts, former_hosts, ports, quota }) in self.read("project/") {
-            projects.insert(name, Project { id, created_ms, hosts, former_hosts, ports, quota, ..Project::default() });
+        for (name, ProjectRow { id, created_ms, hosts, former_hosts, ports, egress, quota }) in self.read("project/") {
+            projects.insert(
+                name,
+                Project { id, created_ms, hosts, former_hosts, ports, egress, quota, ..Project::default() },
+            );
         }
         for (name, SettingsRow { project_id, is_public, registry }) in self.read("settings/") {
             if let Some(project) = projects.get_mut(&name).filter(|project| project.id == project_id) {

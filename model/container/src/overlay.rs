@@ -20,6 +20,8 @@ pub const PREFIX6: u8 = 48;
 /// The name of the network that a service joins if it names no other. The local bridge that carries
 /// all overlay networks has this name too.
 pub const NETWORK: &str = "mesh";
+/// The label of a container that names the project to which it is confined.
+pub const PROJECT_LABEL: &str = "shoal.project";
 /// The UDP port of all traffic between the overlays of two hosts.
 pub const PORT: u16 = 4790;
 /// The MTU of the containers' interfaces: 1,500 bytes less the 50 of VXLAN.
@@ -130,6 +132,11 @@ pub fn is_on_mesh_alone(memberships: &Memberships) -> bool {
     memberships.keys().all(|name| name == NETWORK)
 }
 
+/// Returns the project to which a container is confined.
+pub fn confined_to(config: &crate::ContainerConfig) -> Option<String> {
+    config.labels.get(PROJECT_LABEL).filter(|name| !name.is_empty()).cloned()
+}
+
 impl Membership {
     /// Returns the addresses in the network's own subnets, IPv4 first.
     pub fn addresses(&self) -> impl Iterator<Item = IpAddr> + use<> {
@@ -166,6 +173,22 @@ pub struct Isolation {
     pub containers: BTreeSet<Isolated>,
     /// The container subnets of the other members, which check the packets that they send.
     pub trusted: BTreeSet<IpNet>,
+    pub egress: Egress,
+}
+
+/// The facts that decide what the containers of projects reach outside their networks.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Egress {
+    /// The addresses of the other hosts.
+    pub hosts: BTreeSet<IpAddr>,
+    /// The addresses of the other members, each with its container subnet of that IP version.
+    pub proxies: BTreeMap<IpAddr, IpNet>,
+    /// The TCP ports on which this host's proxy listens at all addresses.
+    pub proxy_ports: BTreeSet<u16>,
+    /// The subnets of the hosts' interfaces.
+    pub lans: BTreeSet<IpNet>,
+    /// The ranges that an operator has allowed, by project.
+    pub allowed: BTreeMap<String, BTreeSet<IpNet>>,
 }
 
 impl Isolation {
@@ -208,6 +231,8 @@ pub struct Isolated {
     pub networks: BTreeSet<String>,
     /// True if all its networks are internal.
     pub is_internal: bool,
+    /// The project to which the container is confined.
+    pub project: Option<String>,
 }
 
 #[cfg(test)]

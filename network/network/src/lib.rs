@@ -221,6 +221,8 @@ pub struct Attach {
     /// Links to other containers, as `NAME[:ALIAS]`.
     pub links: Vec<String>,
     pub project: Option<Project>,
+    /// The project of the mesh whose limits apply to the container's outgoing traffic.
+    pub confined_to: Option<String>,
     /// Domain name (`--domainname`).
     pub domain: String,
     /// Upstream DNS servers (`--dns`).
@@ -280,6 +282,9 @@ pub struct Attachment {
     pub domain: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub project: Option<Project>,
+    /// The project of the mesh whose limits apply to the container's outgoing traffic.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub confined_to: Option<String>,
     /// The published ports.
     #[serde(default)]
     pub ports: Vec<PublishedPort>,

@@ -429,6 +429,7 @@ mod tests {
                 aliases: aliases.iter().map(|alias| (*alias).to_owned()).collect(),
                 domain: String::new(),
                 project: None,
+                confined_to: None,
                 ports: Vec::new(),
                 overlays: BTreeMap::new(),
                 warnings: Vec::new(),

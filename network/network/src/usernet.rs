@@ -133,6 +133,7 @@ pub fn attachment(container: &str, connected: Connected, ports: Vec<PublishedPor
         hostname: String::new(),
         domain: String::new(),
         project: None,
+        confined_to: None,
         ports,
         overlays: std::collections::BTreeMap::new(),
         warnings: Vec::new(),

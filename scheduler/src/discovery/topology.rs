@@ -21,6 +21,8 @@ pub struct Member {
     pub row: MemberRow,
     /// The host's interface and the MAC address, if it is a local container.
     pub link: Option<(String, [u8; 6])>,
+    /// The project to which it is confined, if it is a local container.
+    pub project: Option<String>,
 }
 
 impl Member {
@@ -91,6 +93,7 @@ pub struct Container<'a> {
     /// Present for a replica.
     pub instance: Option<(&'a InstanceRow, &'a ServiceSpec)>,
     link: Option<&'a (String, [u8; 6])>,
+    project: Option<&'a str>,
     since_ms: u64,
 }
 
@@ -221,6 +224,7 @@ impl<'a> Topology<'a> {
                 addresses: addresses.collect(),
                 networks,
                 is_internal: self.is_internal(&own.networks),
+                project: own.project.map(str::to_owned),
             })
         });
         isolation.containers = isolated.collect();
@@ -267,7 +271,7 @@ impl<'a> Sources<'a> {
         let mut containers: Vec<Container<'a>> = replicas.collect();
         // A local replica stays on its networks while it outlives its service.
         let orphans = of_instances.into_values().filter(|own| own.node == *self.me);
-        for Member { node: id, container, row, link } in
+        for Member { node: id, container, row, link, project } in
             self.members.iter().copied().filter(|own| own.row.instance.is_none()).chain(orphans)
         {
             // A worker may give only its replicas a name and a place on a network.
@@ -281,6 +285,7 @@ impl<'a> Sources<'a> {
                 networks: row.networks.clone(),
                 instance: None,
                 link: link.as_ref(),
+                project: project.as_deref(),
                 since_ms: row.since_ms,
             });
         }
@@ -304,6 +309,7 @@ fn replica<'a>(
 ) -> Option<Container<'a>> {
     let id = member.map(|member| member.container.as_str()).or(row.container.as_deref())?;
     let link = member.and_then(|member| member.link.as_ref());
+    let project = member.and_then(|member| member.project.as_deref());
     let member = member.map(|member| &member.row);
     let name = row.container_name();
     let values = Values { instance: row, spec, node: &node.facts, task_name: &name };
@@ -316,7 +322,18 @@ fn replica<'a>(
     }
     let addresses = member.map_or(&row.addresses, |own| &own.addresses).clone();
     let since_ms = if node.is_worker { row.created_ms } else { member.map_or(0, |own| own.since_ms) };
-    Some(Container { id, node, name, hostname, addresses, networks, instance: Some((row, spec)), link, since_ms })
+    Some(Container {
+        id,
+        node,
+        name,
+        hostname,
+        addresses,
+        networks,
+        instance: Some((row, spec)),
+        link,
+        project,
+        since_ms,
+    })
 }
 
 #[cfg(test)]
@@ -379,6 +396,7 @@ pub(super) mod tests {
                 container: name.to_owned(),
                 row,
                 link: Some((name.to_owned(), [0; 6])),
+                project: None,
             });
         }
 

@@ -23,6 +23,9 @@ struct LimitFlags {
     /// Ports that the project's services may publish: PORT or FIRST-LAST, or `none`
     #[arg(long, value_name = "RANGES", value_delimiter = ',')]
     ports: Option<Vec<String>>,
+    /// Private address ranges that the project's containers may reach: ADDRESS/BITS, or `none`
+    #[arg(long, value_name = "RANGES", value_delimiter = ',')]
+    egress: Option<Vec<String>>,
     /// Maximum number of CPUs of all replicas together, or `none`
     #[arg(long, value_name = "N")]
     cpus: Option<String>,
@@ -143,7 +146,7 @@ fn limit<E: std::fmt::Display>(
 impl LimitFlags {
     /// Returns the limits that the flags change. `old` supplies the other parts of the quota.
     fn changes(&self, old: Quota) -> Result<ProjectLimits, Error> {
-        let Self { domains, ports, cpus, memory, replicas, storage } = self;
+        let Self { domains, ports, egress, cpus, memory, replicas, storage } = self;
         let given = |list: &Vec<String>| Vec::from_iter(list.iter().filter(|item| *item != NONE).cloned());
         let ranges =
             |list: Vec<String>| list.iter().map(|text| parsed("ports", text, str::parse::<PortRange>)).collect();
@@ -158,18 +161,20 @@ impl LimitFlags {
         Ok(ProjectLimits {
             hosts: domains.as_ref().map(given),
             ports: ports.transpose()?,
+            egress: egress.as_ref().map(given),
             quota: has_quota.then_some(quota),
         })
     }
 }
 
 pub(crate) fn create(accounts: &Accounts, Create { public, dry_run, limits, name }: Create) -> Result<(), Error> {
-    let ProjectLimits { hosts, ports, quota } = limits.changes(Quota::default())?;
+    let ProjectLimits { hosts, ports, egress, quota } = limits.changes(Quota::default())?;
     let body = NewProject {
         name,
         is_public: public,
         hosts: hosts.unwrap_or_default(),
         ports: ports.unwrap_or_default(),
+        egress: egress.unwrap_or_default(),
         quota: quota.unwrap_or_default(),
     };
     let created = accounts.call(request::ProjectCreate { dry_run, body })?;
@@ -184,7 +189,7 @@ pub(crate) fn create(accounts: &Accounts, Create { public, dry_run, limits, name
 
 pub(crate) fn update(accounts: &Accounts, Update { public, private, limits, name }: Update) -> Result<(), Error> {
     let body = limits.changes(accounts.call(request::ProjectGet { project: name.clone() })?.quota)?;
-    if body.hosts.is_some() || body.ports.is_some() || body.quota.is_some() {
+    if body.hosts.is_some() || body.ports.is_some() || body.egress.is_some() || body.quota.is_some() {
         accounts.call(request::ProjectLimitsSet { project: name.clone(), body })?;
     } else if !public && !private {
         return Err(Error::new("no change was given").hint("shoal project update --help").code(2));

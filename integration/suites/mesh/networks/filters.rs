@@ -1,10 +1,10 @@
 //! Tests the packet filters against senders that the mesh does not trust.
 
-use super::{Container, INBOX_PORT, Inbox, create_network, ip, parse, serve};
-use crate::mesh::rig::{Mesh, at};
-use integration::Host;
+use super::{Container, INBOX_PORT, Inbox, create_network, ip, parse, refused, serve, shoal};
+use crate::mesh::rig::{Mesh, PATIENCE, at};
+use integration::{Host, eventually};
 use std::collections::BTreeSet;
-use std::net::{IpAddr, UdpSocket};
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::path::Path;
 
 fn member_and_worker() -> Mesh {
@@ -45,4 +45,76 @@ fn an_unknown_source_is_on_no_network() {
     send_marker(&near.netns, parse("169.254.7.7"), client);
     outside.await_open(&control, &BTreeSet::from([client]));
     assert!(!outside.texts().contains("marker"), "a link-local source left the internal network");
+}
+
+/// Returns the status of an HTTP request, or `000` without an answer.
+fn status(sender: &Container, address: IpAddr, port: u16, path: &str) -> String {
+    let flags = "--silent --noproxy * --connect-timeout 0.5 --max-time 5 -o /dev/null -w %{http_code}";
+    sender
+        .cmd("curl")
+        .args(flags.split(' '))
+        .arg(format!("http://{}/{path}", SocketAddr::new(address, port)))
+        .run()
+        .stdout
+}
+
+#[test]
+fn a_project_reaches_only_the_internet_the_routes_and_its_allowed_ranges() {
+    let mesh = member_and_worker();
+    let [member, worker] = &mesh.nodes[..] else { panic!("two nodes") };
+    // The client is the hosts' router, and has the addresses of all outside servers.
+    let internet = BTreeSet::from(["203.0.113.9", "2001:db8:9::9"].map(parse));
+    let private = BTreeSet::from([IpAddr::V4(mesh.client_address), parse("fd09::9")]);
+    let mut closed = BTreeSet::from(["169.254.169.254", "2001:db8:1::9"].map(parse));
+    ip(&mesh.client, "addr add 2001:db8:1::9/64 dev eth0 nodad\n");
+    for address in ["203.0.113.9", "2001:db8:9::9", "fd09::9", "169.254.169.254"] {
+        ip(&mesh.client, &format!("addr add {address} dev lo\n"));
+    }
+    let six = ["2001:db8:1::1", "2001:db8:1::2"].map(parse);
+    for (node, address) in mesh.nodes.iter().zip(six) {
+        ip(&node.host, &format!("addr add {address}/64 dev eth0 nodad\nroute replace ::/0 via 2001:db8:1::9\n"));
+        ip(&node.host, &format!("route replace default via {}\n", mesh.client_address));
+    }
+    let lan = format!("{}/24", mesh.on_lan(0));
+    shoal(member, "project create test").ok();
+    create_network(&mesh.nodes[..1], "test_net", "--attachable");
+    serve(member, "test_web", "--global --network test_net --container-label shoal.project=test -p 8080:8000");
+    shoal(member, "route add /open --name open -s test_web:8000").ok();
+    shoal(member, &format!("route add /lan --name lan -s test_web:8000 --allow-ip {lan} --allow-ip 2001:db8:1::/64"))
+        .ok();
+
+    let outside = Inbox::open(&mesh.client.netns_path());
+    let host = Inbox::open(&member.host.netns_path());
+    let of_host = BTreeSet::from([IpAddr::V4(member.address), six[0]]);
+    let control = Container::run(member, "--network test_net");
+    outside.await_open(&control, &(&closed | &private));
+    host.await_open(&control, &of_host);
+    let replicas = [member, worker].map(|node| Container::replica(node, "test_web"));
+    for replica in &replicas {
+        replica.reach("test_web");
+        outside.await_open(replica, &internet);
+        assert!(outside.is_closed(replica, &private));
+    }
+
+    refused(member, "project update --egress 10.1.2.3/8 test", "invalid egress range");
+    shoal(member, &format!("project update --egress {lan},fd09::/64 test")).ok();
+    mesh.answers(member, 8080);
+    for replica in &replicas {
+        outside.await_open(replica, &private);
+        for address in of_host.iter().copied() {
+            for (path, code) in [("lan", "403"), ("open", "200")] {
+                let what = format!("{address} answers /{path} with {code}");
+                eventually(&what, PATIENCE, || (status(replica, address, 80, path) == code).then_some(()));
+            }
+        }
+        assert!(host.is_closed(replica, &of_host), "a range opens no host");
+        assert_eq!(status(replica, member.address.into(), 8080, ""), "000");
+    }
+
+    shoal(member, &format!("project update --egress {}/32 test", member.address)).ok();
+    closed.extend(private);
+    for replica in &replicas {
+        host.await_open(replica, &BTreeSet::from([IpAddr::V4(member.address)]));
+        assert!(outside.is_closed(replica, &closed));
+    }
 }

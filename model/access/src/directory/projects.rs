@@ -29,7 +29,7 @@ const NAME_BYTES_MAX: usize = 32;
 /// Maximum numbers for one project, so that its administrators cannot fill the directory.
 const MEMBERS_MAX: usize = 500;
 const ROBOTS_MAX: usize = 100;
-/// Maximum number of host names, and of port ranges, of one project.
+/// Maximum number of host names, of port ranges and of egress ranges of one project.
 const PATTERNS_MAX: usize = 100;
 /// Maximum number of host names that a project has lost, which keeps its row small.
 const FORMER_HOSTS_MAX: usize = 500;
@@ -43,6 +43,8 @@ const ROBOT_LIFETIME_MAX_MS: u64 = 3653 * DAY_MS;
 pub struct Limits {
     pub hosts: Vec<String>,
     pub ports: Vec<PortRange>,
+    /// Address ranges, which the caller has validated.
+    pub egress: Vec<String>,
     pub quota: Quota,
 }
 
@@ -69,17 +71,25 @@ impl Directory {
             return Err(Refusal::Conflict(format!("the projects {other} and {name} would own the same names")));
         }
         self.check_limits(name, &limits)?;
-        let Limits { hosts, ports, quota } = limits;
-        let row = ProjectRow { id: token::secret(), created_ms: now_ms, hosts, former_hosts: Vec::new(), ports, quota };
+        let Limits { hosts, ports, egress, quota } = limits;
+        let row = ProjectRow {
+            id: token::secret(),
+            created_ms: now_ms,
+            hosts,
+            former_hosts: Vec::new(),
+            ports,
+            egress,
+            quota,
+        };
         let settings = SettingsRow { project_id: row.id.clone(), is_public, registry: Default::default() };
         Ok(vec![Write::put(format!("settings/{name}"), &settings), Write::put(format!("project/{name}"), &row)])
     }
 
-    /// Replaces a project's host names, ports and quota.
+    /// Replaces a project's host names, ports, egress ranges and quota.
     pub fn set_limits(&self, name: &str, limits: Limits) -> Result<Write, Refusal> {
         let project = self.project(name)?;
         self.check_limits(name, &limits)?;
-        let Limits { hosts, ports, quota } = limits;
+        let Limits { hosts, ports, egress, quota } = limits;
         let is_lost = |old: &&String| !hosts.iter().any(|host| covers_host(host, old));
         let mut former_hosts =
             Vec::from_iter(project.former_hosts.iter().chain(&project.hosts).filter(is_lost).cloned());
@@ -91,8 +101,15 @@ impl Directory {
                  them, and remove that again"
             )));
         }
-        let row =
-            ProjectRow { id: project.id.clone(), created_ms: project.created_ms, hosts, former_hosts, ports, quota };
+        let row = ProjectRow {
+            id: project.id.clone(),
+            created_ms: project.created_ms,
+            hosts,
+            former_hosts,
+            ports,
+            egress,
+            quota,
+        };
         Ok(self.update(format!("project/{name}"), &row))
     }
 
@@ -108,7 +125,12 @@ impl Directory {
     }
 
     fn check_limits(&self, name: &str, limits: &Limits) -> Result<(), Refusal> {
-        let Limits { hosts, ports, quota: _ } = limits;
+        let Limits { hosts, ports, egress, quota: _ } = limits;
+        if egress.len() > PATTERNS_MAX {
+            return Err(Refusal::Invalid(format!(
+                "a project has at most {PATTERNS_MAX} egress ranges; use wider ones"
+            )));
+        }
         if hosts.len().max(ports.len()) > PATTERNS_MAX {
             return Err(Refusal::Invalid(format!("a project has at most {PATTERNS_MAX} host names and port ranges")));
         }

@@ -57,6 +57,8 @@ pub struct Project {
     pub former_hosts: Vec<String>,
     /// The ports that the project's services may publish.
     pub ports: Vec<PortRange>,
+    /// The address ranges that the project's containers may reach besides the internet.
+    pub egress: Vec<String>,
     pub quota: Quota,
     pub registry: crate::registry::Settings,
 }
@@ -99,6 +101,8 @@ pub(super) struct ProjectRow {
     #[serde(default)]
     pub(super) former_hosts: Vec<String>,
     pub(super) ports: Vec<PortRange>,
+    #[serde(default)]
+    pub(super) egress: Vec<String>,
     pub(super) quota: Quota,
 }
 

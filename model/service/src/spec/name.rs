@@ -7,7 +7,7 @@ pub const DOMAIN: &str = "mesh";
 /// The label that holds the name of a service's stack, as in docker.
 pub const STACK_LABEL: &str = "com.docker.stack.namespace";
 /// The container label that confines a service to the project that it names.
-pub const PROJECT_LABEL: &str = "shoal.project";
+pub const PROJECT_LABEL: &str = container::overlay::PROJECT_LABEL;
 
 /// An error from validating the name of a service, node or other mesh object.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]

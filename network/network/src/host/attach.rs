@@ -93,6 +93,7 @@ impl Networks {
             hostname: request.hostname.clone(),
             domain: request.domain.clone(),
             project: request.project.clone(),
+            confined_to: request.confined_to.clone(),
             ports: Vec::new(),
             overlays: request.overlays.clone(),
             warnings: Vec::new(),

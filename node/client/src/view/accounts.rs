@@ -135,6 +135,9 @@ pub struct ProjectView {
     pub hosts: Vec<String>,
     /// The ports that the project's services may publish.
     pub ports: Vec<PortRange>,
+    /// The address ranges that the project's containers may reach besides the internet.
+    #[serde(default)]
+    pub egress: Vec<String>,
     pub quota: Quota,
     /// The settings of the repositories, without the addresses and secrets of webhooks.
     #[schemars(extend("x-public" = "all"))]
@@ -151,6 +154,9 @@ pub struct NewProject {
     pub hosts: Vec<String>,
     #[serde(default)]
     pub ports: Vec<PortRange>,
+    /// The address ranges that the project's containers may reach besides the internet.
+    #[serde(default)]
+    pub egress: Vec<String>,
     #[serde(default)]
     pub quota: Quota,
 }
@@ -171,6 +177,8 @@ pub struct CreatedProject {
 pub struct ProjectLimits {
     pub hosts: Option<Vec<String>>,
     pub ports: Option<Vec<PortRange>>,
+    /// The address ranges that the project's containers may reach besides the internet.
+    pub egress: Option<Vec<String>>,
     pub quota: Option<Quota>,
 }
 

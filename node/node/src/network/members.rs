@@ -197,7 +197,13 @@ fn describe(me: &NodeId, member: &network::Member, instance: Option<String>, sin
     };
     let link =
         attachment.mac.parse::<container::MacAddress>().ok().map(|mac| (attachment.host_interface.clone(), mac.0));
-    Member { node: me.clone(), container: attachment.container.clone(), row, link }
+    Member {
+        node: me.clone(),
+        container: attachment.container.clone(),
+        row,
+        link,
+        project: attachment.confined_to.clone(),
+    }
 }
 
 /// Writes the differences between this node's rows and `local`. Sends `replies` once another node

@@ -1,13 +1,15 @@
 //! Reads the tables of networks, their members and floating addresses. Malformed rows are skipped.
 
+use access::directory::Directory;
 use container::overlay::{NETWORK, Overlay, overlap};
+use ipnet::IpNet;
 use p2p::Mesh;
 use p2p::mesh::Error;
 use p2p::table::{Body, Key, Row, Table};
 use scheduler::discovery::topology::Member;
 use serde::{Deserialize, Serialize};
 use service::{FloatingAddress, MemberRow, NodeId, check_name};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::Notify;
@@ -16,6 +18,36 @@ use tokio::sync::Notify;
 pub(crate) const ID_CHARS: usize = 25;
 /// The key of a [`Rotation`] in the table `network`. No network can have this name.
 const ROTATION: &str = "/rotation";
+
+/// The key of [`AllowedRanges`] in a worker's copy of the table `network`.
+pub(crate) const ALLOWED_RANGES: &str = "/egress";
+
+/// The address ranges that operators have opened to the containers of projects.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct AllowedRanges {
+    v: u32,
+    pub(crate) projects: BTreeMap<String, BTreeSet<IpNet>>,
+}
+
+/// Reads the ranges from the projects, or on a worker from the row that a member has sent.
+pub(crate) async fn allowed_ranges(mesh: &Mesh) -> Result<AllowedRanges, Error> {
+    if mesh.role(mesh.id()).await? == p2p::membership::Role::Worker {
+        let row = mesh.get(Key::global(Table::NETWORK, ALLOWED_RANGES)).await?;
+        return Ok(row
+            .and_then(|row| row.body.parse::<AllowedRanges>().ok())
+            .filter(|own| own.v == 1)
+            .unwrap_or_default());
+    }
+    let rows = mesh.rows_with(Table::ACCOUNT, "project/", true).await?.into_iter();
+    let rows = rows.map(|row| (row.key.id, row.body.parse::<serde_json::Value>().unwrap_or_default()));
+    let directory = Directory::from_rows(rows.collect());
+    let mut allowed = AllowedRanges { v: 1, projects: BTreeMap::new() };
+    for (name, project) in directory.projects.iter().filter(|(_, project)| !project.egress.is_empty()) {
+        let ranges = project.egress.iter().filter_map(|text| text.parse::<IpNet>().ok());
+        allowed.projects.insert(name.clone(), ranges.collect());
+    }
+    Ok(allowed)
+}
 
 /// A request that all nodes replace their WireGuard keys.
 #[derive(Debug, Serialize, Deserialize)]
@@ -53,6 +85,7 @@ pub(crate) async fn members(mesh: &Mesh) -> Result<Vec<Member>, Error> {
             container: row.key.rest().to_owned(),
             row: body,
             link: None,
+            project: None,
         })
     };
     let mut workers = mesh.members().await?;
@@ -69,7 +102,7 @@ pub(crate) async fn addresses(mesh: &Mesh) -> Result<Vec<FloatingAddress>, Error
     Ok(mesh.rows_with(Table::ADDRESS, "", true).await?.into_iter().filter_map(parse).collect())
 }
 
-/// The contents of the three tables.
+/// The contents of the tables.
 #[derive(Debug, Default)]
 pub(super) struct Rows {
     pub(super) overlays: Vec<Overlay>,
@@ -79,6 +112,7 @@ pub(super) struct Rows {
     pub(super) addresses: Vec<FloatingAddress>,
     /// The id of the last request for new keys, or an empty text.
     pub(super) rotation: String,
+    pub(super) allowed: AllowedRanges,
 }
 
 /// Removes the subnets that overlap one of an older network, as they can after a partition.
@@ -117,7 +151,7 @@ impl Watcher {
 
     /// Wakes the task after each change, until the mesh stops.
     pub(super) async fn follow(self) {
-        let tables = [Table::NETWORK, Table::NETWORK_MEMBER, Table::ADDRESS];
+        let tables = [Table::NETWORK, Table::NETWORK_MEMBER, Table::ADDRESS, Table::ACCOUNT];
         futures::future::join_all(tables.map(|table| self.follow_table(table))).await;
     }
 
@@ -148,6 +182,7 @@ impl Watcher {
             overlays,
             members: members(mesh).await?.into_iter().map(Arc::new).collect(),
             addresses: addresses(mesh).await?,
+            allowed: allowed_ranges(mesh).await?,
             rotation: rotation.map(|rotation| rotation.id).unwrap_or_default(),
         }))
     }

@@ -223,6 +223,10 @@ struct Basis {
     version: u64,
     ways: Arc<Ways>,
     routed: BTreeSet<routes::upstream::Endpoint>,
+    /// The ports on which this host's proxy listens at all addresses.
+    proxy_ports: BTreeSet<u16>,
+    /// The subnets of this host, which the scheduler does not keep for a worker.
+    lans: BTreeSet<IpNet>,
 }
 
 /// The traffic rules, and the values that are computed with them.
@@ -372,7 +376,15 @@ impl DataPath {
             }
         };
         let version = *context.handle.version.borrow();
-        let basis = Basis { version, ways: Arc::clone(&carriers.ways), routed: routes.plan.open_endpoints.clone() };
+        let open = routes.served.snapshot.entry_points.iter().filter(|own| own.address.is_none()).map(|own| own.port);
+        let proxy_ports = open.filter(|port| routes.pid.is_some() && !routes.closed.contains_key(port)).collect();
+        let basis = Basis {
+            version,
+            ways: Arc::clone(&carriers.ways),
+            routed: routes.plan.open_endpoints.clone(),
+            proxy_ports,
+            lans: context.facts.lans.clone(),
+        };
         let now = context.clock.now();
         let review = move |core: &Core, inputs: &Inputs, _: &mut Memory| review_mesh(core, inputs, own, now);
         let (addresses, findings) = self.query(context, carriers, review).await?;
@@ -418,6 +430,10 @@ impl DataPath {
         let has_displaced = !displaced.is_empty();
         self.check_ports(context, &traffic.parts).await;
         traffic.frame.held = self.held.iter().map(|held| held.port).collect();
+        if traffic.frame.isolation.is_needed {
+            traffic.frame.isolation.egress.proxy_ports.clone_from(&basis.proxy_ports);
+            traffic.frame.isolation.egress.lans.extend(&basis.lans);
+        }
         // A failed attempt may have left a part of its state behind.
         if self.apply_error.is_some() || self.applied.as_deref() != Some(&traffic) {
             self.apply(context, traffic).await;

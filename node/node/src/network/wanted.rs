@@ -5,7 +5,7 @@ use super::members::Local;
 use super::rows::Rows;
 use super::subnet::ADDRESSES_MAX;
 use super::tunnels::is_host;
-use container::overlay::{Isolation, Memberships};
+use container::overlay::{Egress, Isolation, Memberships};
 use ipnet::{IpNet, Ipv4Net};
 use scheduler::core::Core;
 use scheduler::discovery::addresses::Refusal;
@@ -92,6 +92,30 @@ impl Inputs {
         Some(topology.admit(&joiner, &all.collect()))
     }
 
+    /// Describes the hosts for the filter of projects. `reached` maps the addresses of the peers to
+    /// their container subnets.
+    fn egress(&self, core: &Core, reached: &BTreeMap<IpAddr, Ipv4Net>) -> Egress {
+        let hosts = reached.keys().copied().collect();
+        let mut egress = Egress { hosts, allowed: self.rows.allowed.projects.clone(), ..Egress::default() };
+        egress.hosts.extend(self.rows.addresses.iter().map(|floating| floating.ip));
+        for node in core.nodes().filter(|node| node.id != self.me && node.liveness != NodeLiveness::Left) {
+            let facts = &node.facts;
+            egress.lans.extend(&facts.lans);
+            egress.hosts.extend(facts.host_addresses.iter().chain(&facts.floating));
+            egress.hosts.extend(facts.overlay.map(|claim| IpAddr::V4(claim.underlay)));
+            let Some(way) = self.ways.peers.get(&node.id).filter(|_| !node.is_worker) else { continue };
+            let own = reached.iter().filter(|(_, subnet)| **subnet == way.subnet).map(|(address, _)| address);
+            for address in own.chain(facts.floating.iter().filter(|_| node.liveness == NodeLiveness::Alive)) {
+                let subnet = match address {
+                    IpAddr::V4(_) => IpNet::V4(way.subnet),
+                    IpAddr::V6(_) => IpNet::V6(subnet6(&self.cluster, way.subnet)),
+                };
+                egress.proxies.insert(*address, subnet);
+            }
+        }
+        egress
+    }
+
     /// Returns the desired state. `routed` are the service ports to which HTTP proxies connect.
     pub(super) fn traffic(
         &self,
@@ -124,6 +148,7 @@ impl Inputs {
             is_needed: true,
             subnets: rows.overlays.iter().flat_map(|overlay| &overlay.subnets).map(|own| own.subnet).collect(),
             trusted: of_members.flat_map(|own| [IpNet::V4(own), IpNet::V6(subnet6(cluster, own))]).collect(),
+            egress: self.egress(core, &hosts),
             ..Isolation::default()
         });
         let frame = Frame {

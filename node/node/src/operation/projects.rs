@@ -20,10 +20,17 @@ use std::sync::Arc;
 const NAMED_MAX: usize = 10;
 
 fn view(name: &str, project: &Project) -> ProjectView {
-    let Project { id: _, created_ms, members, is_public, hosts, former_hosts: _, ports, quota, mut registry } =
+    let Project { id: _, created_ms, members, is_public, hosts, former_hosts: _, ports, egress, quota, mut registry } =
         project.clone();
     registry.hide_secrets();
-    ProjectView { name: name.to_owned(), created_ms, members, is_public, hosts, ports, quota, registry }
+    ProjectView { name: name.to_owned(), created_ms, members, is_public, hosts, ports, egress, quota, registry }
+}
+
+/// Fails unless each of `ranges` is a network address with a prefix length.
+fn check_egress(ranges: &[String]) -> Result<(), Problem> {
+    let is_valid = |text: &str| text.parse::<ipnet::IpNet>().is_ok_and(|range| range == range.trunc());
+    let Some(text) = ranges.iter().find(|text| !is_valid(text)) else { return Ok(()) };
+    Err(Problem::refused(format!("invalid egress range {text:?}: expected a form like 10.1.0.0/16 or 10.1.2.3/32")))
 }
 
 /// Changes the project `name`, and returns its new state.
@@ -71,8 +78,9 @@ async fn create(
     request: request::ProjectCreate,
     objects: Objects,
 ) -> Result<CreatedProject, Problem> {
-    let NewProject { name, is_public, hosts, ports, quota } = request.body;
-    let limits = Limits { hosts, ports, quota };
+    let NewProject { name, is_public, hosts, ports, egress, quota } = request.body;
+    check_egress(&egress)?;
+    let limits = Limits { hosts, ports, egress, quota };
     let plan = |directory: &Directory| directory.create_project(&name, limits, is_public, now_ms());
     if request.dry_run {
         plan(&*current(fleet).await?).map_err(refused)?;
@@ -121,12 +129,14 @@ impl FleetOperation for request::ProjectLimitsSet {
         let name = &self.project;
         let mut changes = serde_json::to_value(&self.body).unwrap_or_default();
         changes.as_object_mut().into_iter().for_each(|fields| fields.retain(|_, value| !value.is_null()));
-        let ProjectLimits { hosts, ports, quota } = self.body;
+        let ProjectLimits { hosts, ports, egress, quota } = self.body;
+        check_egress(egress.as_deref().unwrap_or_default())?;
         let plan = |directory: &Directory| {
             let old = directory.project(name)?.clone();
             let limits = Limits {
                 hosts: hosts.unwrap_or(old.hosts),
                 ports: ports.unwrap_or(old.ports),
+                egress: egress.unwrap_or(old.egress),
                 quota: quota.unwrap_or(old.quota),
             };
             Ok(vec![directory.set_limits(name, limits)?])

@@ -111,7 +111,7 @@ impl World {
                 let link = Some((id.clone(), [slot; 6]));
                 self.members.insert(
                     id.clone(),
-                    Arc::new(Member { node: node.into(), container: format!("c-{id}"), row, link }),
+                    Arc::new(Member { node: node.into(), container: format!("c-{id}"), row, link, project: None }),
                 );
                 return;
             }

@@ -26,12 +26,16 @@ const MEMBERS: &str = "members";
 /// Name of the nftables set of allowed VXLAN senders. Each entry pairs a cluster member's host
 /// address with the MAC address of its overlay device.
 const SENDERS: &str = "senders";
+/// Name of the nftables set of the TCP ports on which this host's proxy listens.
+const PROXY_PORTS: &str = "proxy-ports";
 
 /// Packet priority that tags locally generated packets as they enter the overlay device. The tag
 /// lets the firewall tell real VXLAN packets from ones that a local program has forged.
 /// Unprivileged programs cannot set this priority themselves.
 pub(super) const OWN: u32 = 0x7368_6f76;
 
+/// `IPPROTO_TCP`.
+pub(super) const TCP: u8 = 6;
 /// `IPPROTO_UDP`.
 const UDP: u8 = 17;
 /// IP protocol number and message type of an echo request (ping), for ICMP and for ICMPv6.
@@ -126,6 +130,7 @@ pub(super) fn frame(batch: &mut Batch<'_>, local: &Local) {
     let hook = |number, priority| Some(Hook { kind: "filter", number, priority });
     let port = |address| Type::concat(&[address, Type::PROTOCOL, Type::PORT]);
     batch
+        .set(PROXY_PORTS, Type::PORT, Kind::Set)
         .set(MEMBERS, Type::IPV4_ADDR, Kind::Set)
         .set(SENDERS, Type::concat(&[Type::IPV4_ADDR, Type::ETHER_ADDR]), Kind::Set)
         .set(V4.origins, Type::concat(&[Type::ETHER_ADDR, Type::IPV4_ADDR]), Kind::Set)
@@ -170,6 +175,11 @@ pub(super) fn on_port(port: u16, offset: u32) -> Rule {
 pub(super) fn to_overlay_port(is_vxlan: bool) -> Rule {
     let flag = on_port(PORT, TO_PORT).transport_header(PAYLOAD, 1, R1).mask(R1, &[VXLAN_FLAG]);
     flag.equals(R1, &[if is_vxlan { VXLAN_FLAG } else { 0 }])
+}
+
+/// Extends `rule` to match packets to a port of this host's proxy.
+pub(super) fn to_proxy(rule: Rule) -> Rule {
+    rule.protocol(TCP).transport_header(TO_PORT, 2, R1).in_set(PROXY_PORTS, R1)
 }
 
 fn to_member(rule: Rule) -> Rule {
@@ -298,6 +308,11 @@ fn unwrapped(batch: &mut Batch<'_>, local: &Local) {
             .network_header(version.source, version.length, R1)
             .mask(R1, &of_host)
             .differs(R1, &vec![0; of_host.len()]);
+        // The containers of projects reach this host's routes at its gateway address.
+        let gateway = IpNet::from(crate::Subnet::new(subnet).gateway);
+        for sender in [origin(container.clone(), version, subnet).in_set(version.origins, R1), version.of_owner()] {
+            batch.rule("host", &to_proxy(sender.within(version.destination, gateway)).verdict(Verdict::Accept));
+        }
         let forged = origin(of_family().within(version.source, range_of(subnet.addr())), version, subnet);
         batch
             .rule("container", &origin(container, version, subnet).in_set(version.origins, R1).verdict(Verdict::Accept))
@@ -355,7 +370,7 @@ pub(super) fn fill(batch: &mut Batch<'_>, before: Option<&Wanted>, wanted: &Want
 
 /// Returns the name of each nftables set of the overlay filter, with the entries that it should
 /// contain.
-fn elements(wanted: &Wanted) -> [(&'static str, BTreeSet<Element>); 10] {
+fn elements(wanted: &Wanted) -> [(&'static str, BTreeSet<Element>); 11] {
     let padded = |subnet: Ipv4Net| part(&mac(subnet));
     let members = || wanted.members.iter().filter(|(address, _)| address.is_ipv4());
     let plain = wanted.peers.iter().filter(|peer| matches!(peer.carrier, Carrier::Plain { .. }));
@@ -376,7 +391,9 @@ fn elements(wanted: &Wanted) -> [(&'static str, BTreeSet<Element>); 10] {
     let origins6 = wanted.peers.iter().filter_map(|peer| {
         peer.subnet6.map(|subnet6| [padded(peer.subnet), octets(subnet6.network().into())].concat())
     });
+    let proxy_ports = wanted.isolation.egress.proxy_ports.iter();
     [
+        (PROXY_PORTS, proxy_ports.map(|port| Element::key(port.to_be_bytes().to_vec())).collect()),
         (MEMBERS, hosts().chain(tunnels.iter().copied()).map(|(address, _)| Element::key(octets(address))).collect()),
         (SENDERS, senders.map(Element::key).collect()),
         (V4.origins, origins4.map(Element::key).collect()),

@@ -6,6 +6,7 @@
 //! between local containers, and ties each address to its port. A local container that neither
 //! table lists is on `mesh` alone.
 
+mod egress;
 mod frames;
 
 use super::guard::Version;
@@ -105,9 +106,11 @@ fn packets(wanted: &Wanted) -> Ruleset {
         accept(Rule::new().ct_any(ct::STATE, ct::RELATED)),
         accept(Rule::new().ct(ct::DIRECTION, R1).equals(R1, &[1])),
     ];
+    let replies = first.clone();
     for subnet in local.subnets() {
         let family = Family { wanted, subnet, version: Version::of(subnet.addr()) };
         family.add(&mut rules);
+        family.add_egress(&mut rules, &replies);
         let rule = || family.version.rule();
         first.extend([
             rule().interface(meta::IIFNAME, &local.bridge).verdict(Verdict::Jump(&family.name("departure"))),
@@ -186,6 +189,8 @@ impl Family<'_> {
         let arrival = [
             self.source().not_in_set(&self.name("known"), R1).verdict(Verdict::Jump(&self.name("unknown"))),
             accept(self.version.to_published()),
+            // The chain `unwrapped` admits only the proxy's ports at the gateway.
+            accept(self.to(Subnet::new(self.subnet).gateway.into())),
             self.destination().map(&self.name("to"), R1, 0),
         ];
         rules.chain(&self.name("arrival"), None, arrival.into_iter().chain(self.arriving(&mesh)));

@@ -29,6 +29,8 @@ fn state(services: &BTreeMap<u8, u64>) -> Wanted {
         isolation: Isolation { is_needed: true, ..Isolation::default() },
         relayed: BTreeSet::new(),
     };
+    let allowed = ["192.168.1.0/24", "192.0.2.1/32", "fd01::1/128"].map(|text| text.parse::<IpNet>().unwrap());
+    wanted.isolation.egress.allowed.insert("team1".to_owned(), allowed.into());
     for (&service, shape) in services {
         let [replicas, on, network, has_ipv6, ..] = shape.to_be_bytes().map(usize::from);
         let network = [NETWORK, "front", "back"][network % 3].to_owned();
@@ -56,6 +58,7 @@ fn state(services: &BTreeMap<u8, u64>) -> Wanted {
                 addresses: addresses.iter().copied().collect(),
                 networks: [network.clone()].into(),
                 is_internal: false,
+                project: (service < 3).then(|| format!("team{service}")),
             }));
         }
     }
@@ -126,8 +129,14 @@ fn an_address_that_passes_to_another_local_container_needs_new_routes() {
     let held_by = |last: u8| {
         let addresses = [fixed, [10, 208, 1, last].into()].into();
         let networks = ["back".to_owned()].into();
-        let container =
-            Isolated { port: format!("veth{last}"), mac: [last; 6], addresses, networks, is_internal: false };
+        let container = Isolated {
+            port: format!("veth{last}"),
+            mac: [last; 6],
+            addresses,
+            networks,
+            is_internal: false,
+            project: None,
+        };
         let owners = [(fixed, "10.208.1.0/24".parse().unwrap())].into();
         Isolation { owners, containers: [container].into(), ..Isolation::default() }
     };
