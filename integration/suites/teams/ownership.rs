@@ -113,5 +113,42 @@ fn a_container_does_not_outlast_its_project() {
     assert_reply(create(&successor, &stored), 403, "earlier project");
     assert_reply(create(&operator, &stored), 201, "test_web");
     assert_eq!(read_keys(&running(&operator)), 403);
+    assert_reply(successor.get("/v1/services/test_web/logs"), 403, "earlier project");
     assert_reply(successor.send("PUT", "/v1/services/test_web", &spec().to_string()), 403, "earlier project");
+}
+
+#[test]
+fn a_project_reads_only_the_logs_and_series_with_its_id() {
+    let mesh = mesh();
+    let node = &mesh.nodes[0];
+    let paths = ["/v1/observe/logs", "/prometheus/api/v1/label/service/values"];
+    let start = |client: &Client, name: &str| {
+        let mut spec = spec();
+        spec["name"] = json!(name);
+        spec["template"]["args"] = json!(["sh", "-c", "echo marker; exec sleep 600"]);
+        assert_reply(create(client, &spec), 201, name);
+    };
+    let reads = |client: &Client, name: &str| {
+        eventually(&format!("{name} has a log and series"), PATIENCE, || {
+            paths.iter().all(|path| client.get(path).body.contains(name)).then_some(())
+        });
+    };
+    let [operator, developer] = clients(node);
+    start(&operator, "test-bench");
+    start(&developer, "test_web");
+    reads(&operator, "test-bench");
+    reads(&developer, "test_web");
+    for path in paths {
+        assert!(!developer.get(path).expect(200).body.contains("test-bench"), "{path}");
+    }
+
+    shoal(node, "service rm test-bench test_web");
+    eventually("the project is removed", PATIENCE, || {
+        (operator.send("DELETE", "/v1/projects/test", "").status == 200).then_some(())
+    });
+    let [_, successor] = clients(node);
+    reads(&operator, "test_web");
+    for path in paths {
+        assert!(!successor.get(path).expect(200).body.contains("test_web"), "{path}");
+    }
 }

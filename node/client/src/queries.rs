@@ -21,8 +21,9 @@ impl ObserveLogs {
             after_context,
             services,
             containers,
-            // The node derives this from the caller's rights.
+            // The node derives these two from the caller's rights.
             only_mesh: _,
+            project_ids: _,
             limit,
             buckets,
             count,

@@ -54,7 +54,7 @@ pub(crate) fn start(node: &mut Startup, fleet: &Fleet, edge: Edge) -> Problems {
     let problems = Problems::default();
     let Ok(host) = fleet.host() else { return problems };
     if let Some(folder) = edge.folder().map(std::path::Path::to_owned) {
-        node.defer("access log", requests::copy(Arc::clone(host), folder, edge, problems.clone()));
+        node.defer("access log", requests::copy(fleet.clone(), Arc::clone(host), folder, edge, problems.clone()));
     }
     if let Some(address) = node.options.gelf {
         node.defer("GELF", gelf::receive(Arc::clone(host), address, problems.clone()));

@@ -73,6 +73,9 @@ struct RequestRecorder {
 
 impl RequestRecorder {
     async fn round(&mut self, fleet: &Fleet, process: &NodeProcess, previous: Millis, now: Millis) {
+        if let Some(ledger) = &mut self.ledger {
+            ledger.set_owners(fleet.project_ids().await);
+        }
         self.read_proxy().await;
         let entries = self.ledger.as_mut().map(|ledger| ledger.take(now)).unwrap_or_default();
         if !entries.is_empty() {

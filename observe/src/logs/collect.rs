@@ -23,7 +23,7 @@ pub(super) fn file_id(origin: &Origin, rank: u64) -> LineId {
 pub(super) fn line(id: LineId, origin: &Origin, entry: &Entry) -> Line {
     let whole = without_ending(&entry.text);
     let kept = &whole[..whole.len().min(TEXT_BYTES_MAX)];
-    let Origin { node, id: container, name, service, slot } = origin.clone();
+    let Origin { node, id: container, name, service, slot, project_id: _ } = origin.clone();
     Line {
         id,
         time: String::new(),

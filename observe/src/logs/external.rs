@@ -5,6 +5,7 @@
 
 use super::origin::Source;
 use crate::Host;
+use crate::metrics::names::PROJECT_ID_LABEL;
 use engine::host::log::ExternalLog;
 use engine::log::{Entry, Stream};
 use engine::observe::{DESCRIPTION_VERSION, Description, Setup};
@@ -27,17 +28,28 @@ const RENEW_EVERY: Nanos = 3_600_000_000_000;
 pub struct Address {
     name: String,
     service: String,
+    project_id: String,
 }
 
 impl Address {
     /// Returns the log of the requests that `route` has sent to `service`. Both may be empty.
     pub fn route(route: &str, service: &str) -> Self {
-        Self { name: format!("route/{}", if route.is_empty() { "none" } else { route }), service: service.to_owned() }
+        Self {
+            name: format!("route/{}", if route.is_empty() { "none" } else { route }),
+            service: service.to_owned(),
+            project_id: String::new(),
+        }
+    }
+
+    /// Returns the separate log for the time in which the project with this id owns the service.
+    #[must_use]
+    pub fn in_project(self, id: &str) -> Self {
+        Self { project_id: id.to_owned(), ..self }
     }
 
     /// Returns the log of a GELF sender.
     pub(super) fn gelf(sender: &str) -> Self {
-        Self { name: format!("gelf/{sender}"), service: String::new() }
+        Self { name: format!("gelf/{sender}"), service: String::new(), project_id: String::new() }
     }
 
     /// Returns the name under which searches show the log.
@@ -52,7 +64,7 @@ impl Address {
     /// The zeros keep the ID apart from the abbreviated IDs of containers. A sender can provoke a
     /// collision only with another sender, whose name it could as well claim.
     fn id(&self) -> String {
-        let bytes = self.name.bytes().chain([0]).chain(self.service.bytes());
+        let bytes = self.name.bytes().chain([0]).chain(self.service.bytes()).chain(self.project_id.bytes());
         let hash =
             bytes.fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3));
         format!("00000{:x}{:010x}", u8::from(self.is_gelf()), (hash ^ (hash >> 40)) & 0xff_ffff_ffff)
@@ -119,12 +131,13 @@ impl Writer {
 }
 
 fn open(setup: &Setup, address: &Address) -> ExternalLog {
-    let service = Some(("shoal.service".to_owned(), address.service.clone())).filter(|(_, name)| !name.is_empty());
+    let labels = [("shoal.service", &address.service), (PROJECT_ID_LABEL, &address.project_id)];
+    let labels = labels.into_iter().filter(|(_, value)| !value.is_empty());
     let description = Description {
         version: DESCRIPTION_VERSION,
         id: address.id(),
         name: address.name.clone(),
-        labels: service.into_iter().collect(),
+        labels: labels.map(|(key, value)| (key.to_owned(), value.clone())).collect(),
         log_driver: "json-file".to_owned(),
         ..Description::default()
     };

@@ -1,6 +1,6 @@
 //! The container that wrote a log, and the selection of containers by name.
 
-use crate::metrics::names::container_labels;
+use crate::metrics::names::{PROJECT_ID, container_labels};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -50,14 +50,18 @@ pub struct Origin {
     pub service: String,
     /// The replica's slot, such as `2`, or empty.
     pub slot: String,
+    /// The id of the mesh's project that owned the service when the log began, or empty.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub project_id: String,
 }
 
 impl Origin {
     /// Describes a container by its ID, name and labels.
     pub fn new(id: &str, name: &str, labels: &BTreeMap<String, String>) -> Self {
         let mut known = container_labels(id, name, "", labels);
-        let [name, service, slot] = ["name", "service", "slot"].map(|key| known.remove(key).unwrap_or_default());
-        Self { node: String::new(), id: id.to_owned(), name, service, slot }
+        let [name, service, slot, project_id] =
+            ["name", "service", "slot", PROJECT_ID].map(|key| known.remove(key).unwrap_or_default());
+        Self { node: String::new(), id: id.to_owned(), name, service, slot, project_id }
     }
 
     /// Returns the part of a line's ID that names this log.

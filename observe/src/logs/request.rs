@@ -51,6 +51,8 @@ pub struct Search {
     pub containers: Vec<String>,
     /// Selects only the replicas and routes of a mesh, and no container of a host's own.
     pub only_mesh: bool,
+    /// The ids of projects, of which one must own the log. `None` selects all.
+    pub project_ids: Option<Vec<String>>,
     /// The number of lines to return, at most [`LIMIT_MAX`]. The newest lines are returned.
     pub limit: usize,
     /// The largest number of buckets in the histogram, or 0 for no histogram.
@@ -79,6 +81,7 @@ impl Default for Search {
             services: Vec::new(),
             containers: Vec::new(),
             only_mesh: false,
+            project_ids: None,
             limit: LIMIT_DEFAULT,
             buckets: 0,
             count: false,
@@ -153,6 +156,7 @@ impl Search {
     pub(super) fn selects(&self, origin: &Origin) -> bool {
         self.around.is_none_or(|id| id.container == origin.number())
             && (!self.only_mesh || origin.is_of_mesh())
+            && self.project_ids.as_ref().is_none_or(|ids| ids.contains(&origin.project_id))
             && (self.services.is_empty() || self.services.iter().any(|name| origin.is_service(name)))
             && (self.containers.is_empty() || self.containers.iter().any(|name| origin.is_container(name)))
     }

@@ -1,6 +1,7 @@
 //! Turns a program's page into the series to store, within limits.
 
 use super::failure::Failure;
+use crate::metrics::names::PROJECT_ID;
 use crate::series::{Labels, Millis, NAME, Series};
 use crate::store::MAX_HEAD_SERIES;
 use std::collections::HashMap;
@@ -20,7 +21,7 @@ const LABEL_BYTES_MAX: usize = 1024;
 const ALL_LABEL_BYTES_MAX: usize = 6 << 20;
 
 /// The labels that shoal sets. A program's label of such a name gets the prefix `exported_`.
-const RESERVED_LABELS: [&str; 8] = ["id", "name", "image", "service", "slot", "stack", "project", "node"];
+const RESERVED_LABELS: [&str; 9] = ["id", "name", "image", "service", "slot", "stack", "project", "node", PROJECT_ID];
 /// The beginnings of the names that shoal stores itself. A program's metric of such a name gets the
 /// prefix `exported_`, so that it cannot falsify the graphs of containers and nodes.
 const RESERVED_METRICS: [&str; 4] = ["container_", "machine_", "node_", "shoal_"];

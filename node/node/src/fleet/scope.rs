@@ -3,13 +3,39 @@
 //! The limit is part of the question that each node gets. Counts, histograms, label values and
 //! aggregates are therefore computed from the caller's own data alone.
 
+use super::Fleet;
 use access::rights::SEPARATORS;
 use access::{Rights, Role};
 use client::Problem;
 use observe::logs::Search;
+use observe::metrics::names::PROJECT_ID;
 use promql::Selection;
 use promql::selector::{Operator, Selector};
+use scheduler::core::Core;
 use serve::limiter::Party;
+use std::collections::BTreeMap;
+
+/// The id of the project of each service that has one, by the service's name.
+pub(crate) type ProjectIds = BTreeMap<String, String>;
+
+pub(crate) fn project_ids(core: &Core) -> ProjectIds {
+    core.services().filter_map(|(row, _)| Some((row.spec.name.clone(), row.spec.project_id()?.to_owned()))).collect()
+}
+
+impl Fleet {
+    /// Returns the scope of a caller, whose roles are in the projects that now have their names.
+    pub(crate) fn scope(&self, rights: &Rights) -> Result<Scope, Problem> {
+        let directory = self.identity().directory();
+        let projects = rights.projects.keys().filter_map(|name| directory.projects.get(name));
+        Scope::of(rights, projects.map(|project| project.id.clone()).collect())
+    }
+
+    /// Returns the owners of the services. A node that is stopping knows none.
+    pub(crate) async fn project_ids(&self) -> ProjectIds {
+        let Some(process) = self.process() else { return ProjectIds::new() };
+        process.handle.query(|core: &Core, _| project_ids(core)).await.unwrap_or_default()
+    }
+}
 
 /// Returns the party whose share a caller uses. Each set of projects is a party of its own, so a
 /// project cannot tie a stranger to its used-up share by adding the stranger as a member.
@@ -27,30 +53,33 @@ pub fn party(rights: &Rights) -> Party {
 pub(crate) struct Scope {
     /// `None` for a caller with a role in the whole mesh.
     projects: Option<Vec<String>>,
+    /// The ids of `projects`.
+    ids: Vec<String>,
     pub(super) party: Party,
 }
 
 impl Scope {
-    pub(crate) const ALL: Self = Self { projects: None, party: Party::Operators };
+    pub(crate) const ALL: Self = Self { projects: None, ids: Vec::new(), party: Party::Operators };
 
     /// Fails for a caller without any role, because an empty filter would select everything.
-    pub(crate) fn of(rights: &Rights) -> Result<Self, Problem> {
-        if rights.mesh.is_none() && rights.projects.is_empty() {
+    pub(crate) fn of(rights: &Rights, ids: Vec<String>) -> Result<Self, Problem> {
+        if rights.mesh.is_none() && (rights.projects.is_empty() || ids.is_empty()) {
             return Err(Problem::forbidden("you are in no project; ask the administrator of one to add you"));
         }
         Ok(Self {
             projects: rights.mesh.is_none().then(|| rights.projects.keys().cloned().collect()),
+            ids,
             party: party(rights),
         })
     }
 
     /// Adds the conditions that exclude the series of hosts and of other projects.
     pub(crate) fn selector(&self, selector: Selector) -> Result<Selector, Problem> {
-        let Some(projects) = &self.projects else { return Ok(selector) };
-        let names: Vec<String> = projects.iter().map(|name| escaped(name.chars())).collect();
-        let owned = format!("({})([{}].*)?", names.join("|"), escaped(SEPARATORS));
-        // A compose project on one host also labels its series with `service`.
-        selector.with("project", "").and("service", Operator::Matches, &owned).map_err(Problem::bad_request)
+        if self.projects.is_none() {
+            return Ok(selector);
+        }
+        let ids: Vec<String> = self.ids.iter().map(|id| escaped(id.chars())).collect();
+        selector.and(PROJECT_ID, Operator::Matches, &ids.join("|")).map_err(Problem::bad_request)
     }
 
     /// Applies [`Self::selector`] to each selection of a query.
@@ -71,7 +100,7 @@ impl Scope {
             let longer = projects.iter().flat_map(|project| SEPARATORS.map(|next| format!("{project}{next}*")));
             search.services = projects.iter().cloned().chain(longer).collect();
         }
-        Ok(Search { only_mesh: true, ..search })
+        Ok(Search { only_mesh: true, project_ids: Some(self.ids.clone()), ..search })
     }
 }
 
@@ -88,20 +117,19 @@ mod tests {
 
     fn scope() -> Scope {
         let projects = ["test", "my-app"].map(|name| (name.to_owned(), ProjectRole::Viewer));
-        Scope::of(&Rights { mesh: None, projects: projects.into() }).unwrap()
+        Scope::of(&Rights { mesh: None, projects: projects.into() }, vec!["a-1".to_owned(), "b_2".to_owned()]).unwrap()
     }
 
     #[test]
-    fn a_selector_matches_only_the_services_of_the_projects_also_after_it_was_sent() {
-        let sent = scope().selector(r#"up{service=~".*"}"#.parse().unwrap()).unwrap().to_string();
+    fn a_selector_matches_only_the_ids_of_the_projects_also_after_it_was_sent() {
+        let sent = scope().selector(r#"up{shoal_project_id=~".*"}"#.parse().unwrap()).unwrap().to_string();
         let selector: Selector = sent.parse().unwrap();
-        for own in ["test", "test_web", "test-shop_db", "my-app.x"] {
-            assert!(selector.allows("service", own), "{own}");
+        for own in ["a-1", "b_2"] {
+            assert!(selector.allows(PROJECT_ID, own), "{own}");
         }
-        for other in ["", "prod_web", "testing", "prod_test", "my", "my_app"] {
-            assert!(!selector.allows("service", other), "{other}");
+        for other in ["", "test", "a-12", "ab_2"] {
+            assert!(!selector.allows(PROJECT_ID, other), "{other}");
         }
-        assert!(!selector.allows("project", "shop"));
     }
 
     #[test]
@@ -114,8 +142,10 @@ mod tests {
 
     #[test]
     fn a_reader_sees_everything_and_a_caller_without_roles_nothing() {
-        let search = Scope::of(&Rights::of(Role::Reader)).unwrap().search(Search::default());
+        let search = Scope::of(&Rights::of(Role::Reader), Vec::new()).unwrap().search(Search::default());
         assert_eq!(search.unwrap(), Search::default());
-        assert!(Scope::of(&Rights::default()).is_err());
+        assert!(Scope::of(&Rights::default(), Vec::new()).is_err());
+        let projects = [("removed".to_owned(), ProjectRole::Viewer)].into();
+        assert!(Scope::of(&Rights { mesh: None, projects }, Vec::new()).is_err());
     }
 }

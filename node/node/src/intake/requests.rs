@@ -4,6 +4,8 @@
 //! archive's age limit and budget apply to it.
 
 use super::{Part, Problems};
+use crate::fleet::Fleet;
+use crate::fleet::scope::ProjectIds;
 use crate::routes::edge::{Edge, access_log};
 use engine::log::Stream;
 use kernel::file::Unsynced;
@@ -38,7 +40,7 @@ struct Request {
 }
 
 /// Copies new lines until the node stops.
-pub(super) async fn copy(host: Arc<Host>, folder: PathBuf, edge: Edge, problems: Problems) {
+pub(super) async fn copy(fleet: Fleet, host: Arc<Host>, folder: PathBuf, edge: Edge, problems: Problems) {
     let saved = host.engine().roots().run.join(POSITION);
     let position = std::fs::read_to_string(&saved).unwrap_or_else(|_| "0.0".to_owned());
     let log = folder.join(routes::control::ACCESS_LOG);
@@ -47,7 +49,8 @@ pub(super) async fn copy(host: Arc<Host>, folder: PathBuf, edge: Edge, problems:
         tokio::time::sleep(ROUND_EVERY).await;
         let end = std::fs::metadata(&log).map(|file| format!("{}.{}", file.ino(), file.len()));
         if let Some(state) = edge.state().filter(|_| end.is_ok_and(|end| end != copier.position)) {
-            let round = crate::spawn_blocking(move || (copier.round(&state.plan.routes), copier));
+            let owners = fleet.project_ids().await;
+            let round = crate::spawn_blocking(move || (copier.round(&state.plan.routes, &owners), copier));
             let Ok((result, returned)) = round.await else { return };
             copier = returned;
             let error = result.err().filter(|error| error.kind() != io::ErrorKind::Unsupported);
@@ -69,11 +72,11 @@ struct Copier {
 
 impl Copier {
     /// Copies the next lines. Lines that cannot be written are lost.
-    fn round(&mut self, routes: &[Route]) -> io::Result<()> {
+    fn round(&mut self, routes: &[Route], owners: &ProjectIds) -> io::Result<()> {
         let access_log::Part { lines, next, is_after_gap } = access_log::read(&self.folder, 0, Some(&self.position))?;
         self.gap = is_after_gap.then(Instant::now).or(self.gap);
         let now = kernel::time::now();
-        let written = self.writer.write(&self.host, records(lines, routes, now), now);
+        let written = self.writer.write(&self.host, records(lines, routes, owners, now), now);
         self.position = next;
         save(&self.saved, &self.position).and(written)
     }
@@ -89,7 +92,7 @@ fn save(path: &Path, position: &str) -> io::Result<()> {
 }
 
 /// Gives each line the time at which its request ended, and the service that it went to.
-fn records(lines: Vec<String>, routes: &[Route], now: Nanos) -> Vec<Record> {
+fn records(lines: Vec<String>, routes: &[Route], owners: &ProjectIds, now: Nanos) -> Vec<Record> {
     let routes: HashMap<&str, &Route> = routes.iter().map(|route| (route.name.as_str(), route)).collect();
     let record = |text: String| {
         let Request { time, duration_ms, route, backend } = serde_json::from_str(&text).unwrap_or_default();
@@ -101,7 +104,8 @@ fn records(lines: Vec<String>, routes: &[Route], now: Nanos) -> Vec<Record> {
         let duration = Duration::try_from_secs_f64(duration_ms / 1000.0).unwrap_or_default();
         let duration = Nanos::try_from(duration.as_nanos()).unwrap_or(0);
         let time = text::time::parse(&time, now).map_or(now, |began| began.saturating_add(duration));
-        Record { address: Address::route(&route, service), stream: Stream::Stdout, time, text }
+        let address = Address::route(&route, service).in_project(owners.get(service).map_or("", String::as_str));
+        Record { address, stream: Stream::Stdout, time, text }
     };
     lines.into_iter().map(record).collect()
 }
@@ -133,7 +137,7 @@ mod tests {
         let symptoms = [2, 1, 1, 2, 0].map(|rotations| {
             (0..rotations).for_each(|_| rotate());
             // An almost full disk fails the write, which does not matter here.
-            copier.round(&[]).ok();
+            copier.round(&[], &ProjectIds::new()).ok();
             problems.set(Part::Overload, copier.overload(Instant::now()));
             matches!(problems.symptoms()[..], [Symptom::AccessLog { is_overload: true, .. }])
         });
@@ -150,9 +154,10 @@ mod tests {
             r#"{"route":"shop","status":503}"#,
             r#"10.0.0.1 - - [01/Jan/1970:00:00:01 +0000] "GET / HTTP/1.1" 404 0 "-" "-""#,
         ];
-        let found = records(lines.map(str::to_owned).to_vec(), &[from_value(route).unwrap()], 7);
-        let expected = [("shop", "web2", 1_500_000_000), ("shop", "web", 7), ("", "", 7)];
-        let expected = expected.map(|(route, service, time)| (Address::route(route, service), time));
+        let owners = ProjectIds::from([("web2".to_owned(), "id".to_owned())]);
+        let found = records(lines.map(str::to_owned).to_vec(), &[from_value(route).unwrap()], &owners, 7);
+        let expected = [("shop", "web2", "id", 1_500_000_000), ("shop", "web", "", 7), ("", "", "", 7)];
+        let expected = expected.map(|(route, service, id, time)| (Address::route(route, service).in_project(id), time));
         assert_eq!(found.into_iter().map(|record| (record.address, record.time)).collect::<Vec<_>>(), expected);
     }
 }

@@ -208,6 +208,16 @@ pub(super) async fn check_exec(context: &Context, call: &Call, id: &str) -> Resu
     confinement::check_replica(project, &spec).map_err(needs_operator(&spec.name))
 }
 
+/// Fails if a member would read the logs of a service that has outlasted an earlier project.
+pub(super) async fn check_logs(context: &Context, call: &Call, id: &str) -> Result<(), Problem> {
+    if call.rights.mesh.is_some() {
+        return Ok(());
+    }
+    let id = id.to_owned();
+    let query = move |core: &Core, _| core.services().find(|(row, _)| row.id == id).map(|(row, _)| row.spec.clone());
+    context.query(query).await?.map_or(Ok(()), |spec| owner::check_current(context, &spec))
+}
+
 /// Fails if a new value of a secret or config would reach a service that is not confined.
 pub(super) async fn check_file_users(
     context: &Context,

@@ -4,7 +4,6 @@ use super::context::{Call, Context, FleetOperation, Principal, given};
 use super::stream::{Event, Events, KEEP_ALIVE};
 use super::tokens;
 use crate::fleet::logs::Follower;
-use crate::fleet::scope::Scope;
 use crate::fleet::targets::{self, PATH_LABEL};
 use crate::fleet::{self, Fleet, exposition, millis};
 use client::parameter::Parameters;
@@ -32,7 +31,7 @@ impl FleetOperation for request::ObserveMetrics {
             parsed("match", Some(self.r#match.as_str()).filter(|text| !text.is_empty()))?.ok_or_else(missing)?;
         let until = time("until", given(&self.until))?.map_or_else(fleet::now_ms, millis);
         let query = MetricsQuery {
-            selector: Scope::of(&call.rights)?.selector(selector)?,
+            selector: fleet.scope(&call.rights)?.selector(selector)?,
             since: time("since", given(&self.since))?.map_or_else(|| (until - RANGE_DEFAULT_MS).max(0), millis),
             until,
             step_ms: duration("step", given(&self.step))?.map(millis),
@@ -54,7 +53,7 @@ impl FleetOperation for request::ObserveTasks {
 impl FleetOperation for request::ObserveLogs {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<LogsView, Problem> {
         let _permit = fleet.search_permit(&fleet::party(&call.rights)).await?;
-        let answer = fleet::logs::search(fleet, &search(&self, call)?, given(&self.node)).await?;
+        let answer = fleet::logs::search(fleet, &search(fleet, &self, call)?, given(&self.node)).await?;
         Ok(LogsView { answer, answered_by: fleet.me().await?.name })
     }
 }
@@ -107,7 +106,7 @@ impl Fleet {
         request: &request::ObserveLogs,
         last_id: Option<&str>,
     ) -> Result<Events, Problem> {
-        let mut search = search(request, &principal.authorize(request)?)?;
+        let mut search = search(self, request, &principal.authorize(request)?)?;
         let answered_by = self.me().await?.name;
         if search.until.is_some() || search.before.is_some() {
             return Err(Problem::bad_request("follow=1 cannot be combined with `until` or `before`"));
@@ -136,10 +135,10 @@ fn present() -> LineId {
     id
 }
 
-fn search(request: &request::ObserveLogs, call: &Call) -> Result<Search, Problem> {
+fn search(fleet: &Fleet, request: &request::ObserveLogs, call: &Call) -> Result<Search, Problem> {
     let defaults = Search::default();
     let case = given(&request.case).map(|text| serde_json::from_value::<Case>(text.into()));
-    Scope::of(&call.rights)?.search(Search {
+    fleet.scope(&call.rights)?.search(Search {
         query: given(&request.q).unwrap_or_default().to_owned(),
         case: case
             .transpose()
@@ -155,6 +154,7 @@ fn search(request: &request::ObserveLogs, call: &Call) -> Result<Search, Problem
         services: list(given(&request.service)),
         containers: list(given(&request.container)),
         only_mesh: false,
+        project_ids: None,
         limit: request.limit.unwrap_or(defaults.limit),
         buckets: request.buckets.unwrap_or(defaults.buckets),
         count: request.count,

@@ -3,7 +3,6 @@
 use super::context::{Call, FleetOperation, Principal, given};
 use super::observe::{duration, time};
 use crate::fleet::promql::problem;
-use crate::fleet::scope::Scope;
 use crate::fleet::{self, Fleet, millis};
 use client::view::{QueryKind, QuerySeries, QueryView};
 use client::{Problem, Request as _, request};
@@ -37,7 +36,7 @@ impl FleetOperation for request::ObserveQuery {
             Range::new(since + (until - since).max(0) % step.max(1), until, step).map_err(problem)?
         };
         let encode = move |answer: Answer| check_size(&answer.value).map(|()| view(answer, range));
-        fleet.promql_for_client(&Scope::of(&call.rights)?, self.query, range, None, encode).await?
+        fleet.promql_for_client(&fleet.scope(&call.rights)?, self.query, range, None, encode).await?
     }
 }
 
@@ -52,7 +51,7 @@ impl Fleet {
         encode: impl FnOnce(Answer) -> T + Send + 'static,
     ) -> Result<T, Problem> {
         principal.check(request::ObserveQuery::ENDPOINT)?;
-        self.promql_for_client(&Scope::of(&principal.rights)?, text.to_owned(), range, timeout, encode).await
+        self.promql_for_client(&self.scope(&principal.rights)?, text.to_owned(), range, timeout, encode).await
     }
 
     /// Finds the series that match one of `selectors` between two times, or all series if there is
@@ -71,7 +70,7 @@ impl Fleet {
         }
         selectors.extend(selectors.is_empty().then(|| r#"{__name__!=""}"#.to_owned()));
         let selectors = selectors.into_iter().map(|text| (text, since, until)).collect();
-        self.labels_for_client(&Scope::of(&principal.rights)?, selectors, want, encode).await
+        self.labels_for_client(&self.scope(&principal.rights)?, selectors, want, encode).await
     }
 }
 

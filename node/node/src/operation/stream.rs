@@ -9,6 +9,7 @@ use super::tokens;
 use crate::cluster::tables::KnownKeys;
 use crate::journal::Journal;
 use access::Rights;
+use access::directory::Directory;
 use client::visible::{hide_foreign, sees_row};
 use client::{Problem, Request as _, request};
 use futures::StreamExt as _;
@@ -65,20 +66,30 @@ impl Context {
         };
         let first = std::iter::once(Event::Listening(journal.id(next - 1))).chain(reset);
         let rights = request::Events::ENDPOINT.permission.filter(&call.rights);
-        let batches = stream::unfold(next, move |next| read_journal(Arc::clone(&journal), next, rights.clone()));
+        let directory = self.fleet.identity().directory();
+        let batches = stream::unfold(next, move |next| {
+            read_journal(Arc::clone(&journal), next, rights.clone(), Arc::clone(&directory))
+        });
         Ok(tokens::while_valid(call.ended(self), stream::iter(first).chain(batches.flat_map(stream::iter)).boxed()))
     }
 }
 
 /// Waits for the entries from the number `next` on. Returns their events and the following number.
-async fn read_journal(journal: Arc<Journal>, mut next: u64, rights: Option<Rights>) -> Option<(Vec<Event>, u64)> {
+async fn read_journal(
+    journal: Arc<Journal>,
+    mut next: u64,
+    rights: Option<Rights>,
+    directory: Arc<Directory>,
+) -> Option<(Vec<Event>, u64)> {
     let Ok(entries) = tokio::time::timeout(KEEP_ALIVE, journal.read(next)).await else {
         return Some((vec![Event::KeepAlive], next));
     };
     let mut events = Vec::from_iter(entries.first().is_some_and(|entry| entry.serial > next).then(Event::reset));
     for entry in &entries {
         let id = Some(journal.id(entry.serial));
-        let json = rights.as_ref().map_or_else(|| Some(entry.data.clone()), |rights| own_entry(&entry.data, rights));
+        let json = rights
+            .as_ref()
+            .map_or_else(|| Some(entry.data.clone()), |rights| own_entry(&entry.data, rights, &directory));
         events.extend(json.map(|json| Event::Data { id, kind: entry.kind.to_string(), json }));
         next = entry.serial + 1;
     }
@@ -88,10 +99,13 @@ async fn read_journal(journal: Arc<Journal>, mut next: u64, rights: Option<Right
 }
 
 /// Returns a journal entry for a project member, if it is about one of its services or volumes.
-fn own_entry(json: &str, rights: &Rights) -> Option<String> {
+/// An entry from before the creation of the project is about an earlier owner of the name.
+fn own_entry(json: &str, rights: &Rights, directory: &Directory) -> Option<String> {
     let mut entry: Value = serde_json::from_str(json).ok()?;
     let is_named = entry["type"] == "service" || entry["type"] == "volume";
-    let is_own = entry["subject"].as_str()?.split(',').all(|name| rights.sees(name.trim()));
+    let time_ms = entry["time_ms"].as_u64()?;
+    let is_current = |name: &str| directory.owner(name).is_some_and(|(_, project)| project.created_ms <= time_ms);
+    let is_own = entry["subject"].as_str()?.split(',').map(str::trim).all(|name| rights.sees(name) && is_current(name));
     let Value::String(message) = entry.get_mut("message").filter(|_| is_named && is_own)? else { return None };
     hide_foreign(message, rights);
     Some(entry.to_string())

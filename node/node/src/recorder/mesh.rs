@@ -5,9 +5,11 @@
 
 use super::labels;
 use crate::fleet::NodeProcess;
+use crate::fleet::scope::project_ids;
 use crate::images::mirror;
 use crate::routes::certificates::Certificates;
 use client::view::BackupStatus;
+use observe::metrics::names::PROJECT_ID;
 use observe::metrics::{MESH_WIDE, NODE};
 use observe::series::{Millis, Series};
 use scheduler::condition::Severity;
@@ -67,9 +69,9 @@ pub(crate) fn sends_copies(core: &Core) -> bool {
 pub(super) async fn gauges(process: &NodeProcess, certificates: &Certificates, now: Millis) -> Option<Vec<Gauge>> {
     let query = |core: &Core, now| {
         let is_writer = core.knows_liveness() && core.rank_for(SUBJECT).is_some_and(|rank| rank < WRITERS);
-        is_writer.then(|| of_scheduler(core, now))
+        is_writer.then(|| (of_scheduler(core, now), project_ids(core)))
     };
-    let mut gauges = process.handle.query(query).await??;
+    let (mut gauges, owners) = process.handle.query(query).await??;
     let states = mirror::read_states(&process.mesh).await?;
     for policy in mirror::policies(&process.mesh).await? {
         let delay = mirror_delay(&policy, states.iter().map(|(_, state)| state), now.unsigned_abs());
@@ -77,6 +79,11 @@ pub(super) async fn gauges(process: &NodeProcess, certificates: &Certificates, n
     }
     let backups = crate::backups::schedule::read(&process.mesh, &process.handle).await?.views();
     gauges.extend(backups.iter().flat_map(of_backup));
+    for gauge in &mut gauges {
+        let service = gauge.labels.iter().find(|(label, _)| *label == "service");
+        let id = service.and_then(|(_, name)| owners.get(name)).cloned();
+        gauge.labels.extend(id.map(|id| (PROJECT_ID, id)));
+    }
     let mut ends = certificates.loaded();
     // Of two certificates with one name and different origins, the later end counts.
     ends.sort_by(|one, other| (&one.name, other.not_after_ms).cmp(&(&other.name, one.not_after_ms)));

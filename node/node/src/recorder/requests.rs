@@ -4,6 +4,8 @@
 //! a while. They add up the differences between readings, so they continue when the proxy restarts.
 
 use super::labels;
+use crate::fleet::scope::ProjectIds;
+use observe::metrics::names::PROJECT_ID;
 use observe::series::{Millis, Series};
 use routes::control::Answers;
 use routes::stats::{BackendCounts, Counts, LATENCY_BOUNDS_US, RouteCounts};
@@ -42,6 +44,7 @@ pub(super) struct Ledger {
     readings: BTreeMap<String, Reading>,
     /// The routes that are not idle.
     active: BTreeMap<String, Account>,
+    owners: ProjectIds,
 }
 
 #[derive(Debug, Default)]
@@ -66,6 +69,7 @@ struct Account {
 pub(super) struct Entry {
     route: String,
     service: String,
+    project_id: String,
     before: Option<Tally>,
     tally: Tally,
 }
@@ -74,7 +78,14 @@ impl Ledger {
     /// Returns a ledger that ignores the requests in `routes`, which an earlier process has stored.
     pub(super) fn after(routes: &[RouteCounts]) -> Self {
         let readings = routes.iter().map(|route| (route.name.clone(), Reading::of(route))).collect();
-        Self { readings, active: BTreeMap::new() }
+        Self { readings, active: BTreeMap::new(), owners: ProjectIds::new() }
+    }
+
+    /// Sets the owners of the services. The counters of a route start at zero when one of its
+    /// services changes its owner, so that a project inherits no requests.
+    pub(super) fn set_owners(&mut self, owners: ProjectIds) {
+        self.active.retain(|_, account| account.services.keys().all(|name| self.owners.get(name) == owners.get(name)));
+        self.owners = owners;
     }
 
     /// Takes the list of all routes that have ever answered, and returns those with new requests.
@@ -118,7 +129,8 @@ impl Ledger {
             let rest = Some((String::new(), account.rest())).filter(|(_, rest)| rest.requests() > 0);
             for (service, tally) in account.services.clone().into_iter().chain(rest) {
                 let before = account.stored.insert(service.clone(), tally);
-                entries.push(Entry { route: route.clone(), service, before, tally });
+                let project_id = self.owners.get(&service).cloned().unwrap_or_default();
+                entries.push(Entry { route: route.clone(), service, project_id, before, tally });
             }
         }
         // The coarse order changes rarely, and each change makes the store write all labels again.
@@ -160,7 +172,10 @@ impl Entry {
     /// Returns the samples for `now`. A new series also gets a zero for the `previous` round.
     pub(super) fn series(&self, previous: Millis, now: Millis) -> Vec<Series> {
         let series = |metric, label: (&str, &str), is_new: bool, value: f64| Series {
-            labels: labels(metric, [("route", &*self.route), ("service", &*self.service), label]),
+            labels: labels(
+                metric,
+                [("route", &*self.route), ("service", &*self.service), (PROJECT_ID, &*self.project_id), label],
+            ),
             samples: is_new.then_some((previous, 0.0)).into_iter().chain([(now, value)]).collect(),
         };
         let Tally(tally) = &self.tally;
@@ -263,6 +278,17 @@ mod tests {
         let second = round(&mut ledger, 20);
         assert_eq!(second(r#"{code="5xx"}"#), [(20, 85.0)]);
         assert_eq!(second(r#"{code="4xx"}"#), [(10, 0.0), (20, 1.0)]);
+    }
+
+    #[test]
+    fn a_project_inherits_no_requests() {
+        let mut ledger = Ledger::default();
+        for (id, total, own) in [("old", 5, 5.0), ("new", 7, 2.0)] {
+            ledger.set_owners([("web".to_owned(), id.to_owned())].into());
+            ledger.add(&route([0, total, 0, 0, 0]), &WEB, 10);
+            let found = round(&mut ledger, 10);
+            assert_eq!(found(&format!(r#"{{code="2xx",shoal_project_id="{id}"}}"#)), [(0, 0.0), (10, own)]);
+        }
     }
 
     #[test]

@@ -88,10 +88,13 @@ async fn queries(context: &Context, services: &BTreeMap<String, Facts>) -> BTree
 
 async fn evaluate(context: &Context, service: &str, text: String) -> Result<QueryResult, String> {
     let service = service.to_owned();
-    let rights =
-        move |core: &Core, _| Some(rights_of_container(core.service(&service)?.0.spec.project(), Role::Reader));
-    let rights = context.handle.query(rights).await.flatten().unwrap_or_default();
-    let scope = Scope::of(&rights).map_err(|problem| problem.detail)?;
+    let owner = move |core: &Core, _| {
+        let spec = &core.service(&service)?.0.spec;
+        Some((rights_of_container(spec.project(), Role::Reader), Vec::from_iter(spec.project_id().map(str::to_owned))))
+    };
+    let (rights, ids) = context.handle.query(owner).await.flatten().unwrap_or_default();
+    let scope =
+        Scope::of(&rights, ids).map_err(|_| "the id of its project is unknown; deploy the service again".to_owned())?;
     let query = crate::spawn_blocking(move || text.parse::<Query>()).await.map_err(|error| error.to_string())?;
     let query = query.map_err(|error| error.to_string())?;
     let outcome = context.fleet.promql_within(&scope, &query, Range::instant(now_ms())).await;

@@ -49,8 +49,9 @@ impl Operation for request::Instances {
 /// Collects the logs of a service's instances from their nodes. An unreachable node is reported as
 /// an error in its instances' entries.
 impl Operation for request::ServiceLogs {
-    async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<LogView>, Problem> {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Vec<LogView>, Problem> {
         let id = find_id(context, &self.name).await?;
+        crate::operation::confine::check_logs(context, call, &id).await?;
         let tail = self.tail.unwrap_or(usize::MAX);
         let since = self.since;
         let after = positions(self.after.as_deref().unwrap_or_default())?;
