@@ -120,8 +120,8 @@ impl<'a> Trial<'a> {
         for line in [
             "network create -d overlay prod_net",
             "network create -d overlay test_net",
-            "secret create prod_key -",
-            "secret create test_script -",
+            "secret create -l shoal.project=prod prod_key -",
+            "secret create -l shoal.project=test test_script -",
             "volume create -o type=none -o o=bind -o device=/etc test_etc",
             &format!("tag {IMAGE} localhost/prod/api:1"),
             &format!("service create -d --name prod_db --network prod_net {IMAGE} probe serve 8000"),

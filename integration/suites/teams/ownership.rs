@@ -152,3 +152,29 @@ fn a_project_reads_only_the_logs_and_series_with_its_id() {
         assert!(!successor.get(path).expect(200).body.contains("test_web"), "{path}");
     }
 }
+
+#[test]
+fn only_a_label_gives_an_operators_secret_or_config_to_a_project() {
+    let mesh = mesh();
+    let [operator, developer] = clients(&mesh.nodes[0]);
+    let mut service = spec();
+    service["name"] = json!("test-bench_web");
+    service["labels"] = json!({"com.docker.stack.namespace": "test-bench"});
+    for kind in ["secret", "config"] {
+        let path = format!("/v1/{kind}s");
+        let post = |client: &Client, name: &str, labels: Value| {
+            client.send("POST", &path, &json!({"name": name, "data": "eA==", "labels": labels}).to_string())
+        };
+        let stack = json!({"services": [service], "files": [{"kind": kind, "name": "test-bench_key", "data": "eA=="}]});
+        for (reply, text) in [
+            (post(&operator, "test.example.com.key", json!({})), "would belong to project test"),
+            (operator.send("PUT", "/v1/stacks/test-bench", &stack.to_string()), "would belong to project test"),
+            (post(&operator, "testing", json!({"shoal.project": "test"})), "no project owns"),
+        ] {
+            assert!(reply.status >= 400 && reply.body.contains(text), "{}", reply.body);
+        }
+        assert!(post(&operator, "test_given", json!({"shoal.project": "test"})).status < 300);
+        assert!(post(&developer, "test_own", json!({})).status < 300);
+        assert_eq!(developer.get(&path).json().as_array().unwrap().len(), 2);
+    }
+}

@@ -3,7 +3,7 @@
 mod images;
 mod owner;
 
-pub(super) use owner::{check_owned, check_return};
+pub(super) use owner::{check_new_file, check_owned, check_return};
 
 use super::context::{Call, Context};
 use crate::network::rows::{ID_CHARS, overlays};

@@ -1,8 +1,9 @@
 //! Stores the owner of a service, and holds every writer to the rules of that project.
 
-use crate::operation::context::Context;
+use crate::operation::context::{Call, Context};
 use client::Problem;
-use service::{PROJECT_ID_LABEL, PROJECT_LABEL, ServiceSpec};
+use service::{FileKind, PROJECT_ID_LABEL, PROJECT_LABEL, ServiceSpec};
+use std::collections::BTreeMap;
 
 impl Context {
     /// Returns the id of the project that now has this name.
@@ -66,6 +67,32 @@ pub(super) fn check_current(context: &Context, spec: &ServiceSpec) -> Result<(),
          without that label",
         spec.name
     )))
+}
+
+/// Fails unless an operator's new secret or config has the label of the project that would own it.
+pub(in crate::operation) fn check_new_file(
+    context: &Context,
+    call: &Call,
+    (kind, name): (FileKind, &str),
+    labels: &BTreeMap<String, String>,
+) -> Result<(), Problem> {
+    if !call.rights.is_operator() {
+        return Ok(());
+    }
+    let directory = context.fleet.identity().directory();
+    let owner = directory.owner(name).map(|(project, _)| project);
+    let given = labels.get(PROJECT_LABEL).map(String::as_str).filter(|project| !project.is_empty());
+    match (owner, given) {
+        (Some(project), _) if given != owner => Err(Problem::refused(format!(
+            "{kind} {name} would belong to project {project}, whose members could read it; choose another name, or \
+             give it to them with the label {PROJECT_LABEL}={project}"
+        ))),
+        (None, Some(project)) => Err(Problem::refused(format!(
+            "{kind} {name} has the label {PROJECT_LABEL}={project}, but no project owns its name; remove the label, \
+             or begin the name with that of a project in `shoal project ls`"
+        ))),
+        _ => Ok(()),
+    }
 }
 
 /// Fails if `spec` breaks the rules of the project that it stores.
