@@ -3,6 +3,7 @@ mod absent_nodes;
 mod accounts;
 mod accounts_registry;
 mod confinement;
+mod daily_work;
 mod host_data;
 mod mesh_registry;
 mod mirrors;

@@ -190,9 +190,12 @@ fn ssh_failure(mut child: Child) -> Error {
 
 fn https_failure(thread: JoinHandle<Result<(), RelayError>>) -> Error {
     match thread.join() {
-        Ok(Err(error @ RelayError::Refused { status: 401 | 403, .. })) => Error::from(error)
+        Ok(Err(error @ RelayError::Refused { status: 401, .. })) => Error::from(error)
+            .hint("log in again with `shoal context login`, or replace the token")
+            .hint("to run the command on this machine instead: shoal --context default COMMAND"),
+        Ok(Err(error @ RelayError::Refused { status: 403, .. })) => Error::from(error)
             .hint("to run the command on this machine instead: shoal --context default COMMAND")
-            .hint("to run it there, create a token on that node: shoal mesh token create --api --role operator"),
+            .hint("for the containers of a project, use `shoal service ps`, `service logs` or `service exec`"),
         Ok(Err(error)) => error.into(),
         Ok(Ok(())) | Err(_) => Error::new("the node closed the connection"),
     }

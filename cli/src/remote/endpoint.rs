@@ -46,7 +46,7 @@ impl Endpoint {
         let (host, port) = url.strip_prefix("https://").and_then(host_and_port).ok_or_else(invalid)?;
         let token = token.ok_or_else(|| {
             Error::new(format!("{url} needs an API token"))
-                .hint("create one on the node: shoal mesh token create --api --role operator")
+                .hint("a user gets one with `shoal user token create`, and a program with `shoal robot create`")
                 .hint("set SHOAL_TOKEN for --host, or use --token-file or --user for a context")
                 .code(2)
         })?;

@@ -1,0 +1,52 @@
+//! A developer works from another machine without an operator, and only in the own project.
+
+use crate::mesh::rig::{Mesh, PATIENCE};
+use integration::Cmd;
+
+/// A node with the projects `test` and `prod`.
+struct Team {
+    mesh: Mesh,
+    pin: String,
+    /// The token of a developer of `test`.
+    token: String,
+}
+
+#[test]
+fn a_developer_needs_no_operator() {
+    let team = Team::start();
+    refusals(&team);
+}
+
+impl Team {
+    fn start() -> Self {
+        let mesh = Mesh::with(&[&["--api", "0.0.0.0:8443"]]);
+        let shoal = |line: &str| mesh.nodes[0].shoal(line.split(' ')).ok();
+        let _ = (shoal("project create test"), shoal("project create prod"));
+        let token = shoal("robot create test/ci --role developer").trim().to_owned();
+        let status = shoal("mesh status");
+        let pin = status.split([' ', '\n', ')', ',']).find(|word| word.starts_with("sha256//")).expect("a pin");
+        Self { mesh, pin: pin.to_owned(), token }
+    }
+
+    fn with_token(&self, token: &str, line: &str) -> Cmd {
+        let host = format!("https://{}:8443", self.mesh.nodes[0].address);
+        let command = self.mesh.client.shoal(line.split(' ')).deadline(PATIENCE);
+        command.env("SHOAL_HOST", host).env("SHOAL_TLS_PIN", &self.pin).env("SHOAL_TOKEN", token)
+    }
+
+    fn developer(&self, line: &str) -> Cmd {
+        self.with_token(&self.token, line)
+    }
+
+    #[track_caller]
+    fn refused(&self, line: &str, reason: &str) {
+        let error = self.developer(line).run().expect_failure().stderr;
+        assert!(error.contains(reason) && !error.contains("--role operator"), "{line}: {error}");
+    }
+}
+
+fn refusals(team: &Team) {
+    team.refused("ps", "shoal service ps");
+    let error = team.with_token("wrong", "ps").run().expect_failure().stderr;
+    assert!(error.contains("context login") && !error.contains("--role operator"), "{error}");
+}
