@@ -14,6 +14,7 @@ use crate::remote::client::{Connection, Input, Outputs};
 use crate::remote::endpoint::Endpoint;
 use crate::remote::selection::Selection;
 use crate::remote::server;
+use client::remote::Target;
 use client::remote::protocol::{Request, Terminal};
 use engine::{CopyOptions, StagedCopy};
 use parsed::Parsed;
@@ -39,6 +40,10 @@ const ON_CLIENT: [&str; 12] = [
     "buildx install",
     "buildx uninstall",
 ];
+/// Commands that run on the client if its token is that of a user or a robot. No node builds for a
+/// client, so the image to push is on the client too.
+const BUILD_AND_PUSH: [&str; 8] =
+    ["build", "builder build", "builder bake", "buildx build", "buildx bake", "compose build", "push", "compose push"];
 /// Commands that systemd units start. Only a flag sends them to another host.
 const STARTED_BY_PROGRAMS: [&str; 4] = ["boot", "mesh up", "system service", "image serve"];
 /// Commands outside of [`Scope::Mesh`], or below `mesh`, that need nothing but a node's API.
@@ -121,6 +126,9 @@ pub(crate) fn select(flag: Option<Selection>, matches: &clap::ArgMatches) -> Res
     if selection.is_local() {
         return Ok(None);
     }
+    if BUILD_AND_PUSH.contains(&parsed.short_name()) && account_target(&selection)?.is_some() {
+        return Ok(None);
+    }
     // Only operators may run commands on a node, so the commands of users and robots run here.
     let group = matches.subcommand_name().unwrap_or_default();
     // Without `NODE:`, the volume may be that of a host without a mesh.
@@ -135,6 +143,14 @@ pub(crate) fn select(flag: Option<Selection>, matches: &clap::ArgMatches) -> Res
         return Ok(None);
     }
     Ok(Some(selection))
+}
+
+/// Returns the selected node if the token for it is that of a user or a robot.
+fn account_target(selection: &Selection) -> Result<Option<Target>, Error> {
+    Ok(match selection.endpoint()?.1 {
+        Endpoint::Https(target) if access::token::is_of_account(&target.token) => Some(target),
+        Endpoint::Https(_) | Endpoint::Ssh(_) => None,
+    })
 }
 
 /// Runs a command on another host. `words` are its arguments as the user typed them.

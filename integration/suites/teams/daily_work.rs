@@ -1,6 +1,6 @@
 //! A developer works from another machine without an operator, and only in the own project.
 
-use crate::mesh::rig::{Mesh, PATIENCE};
+use crate::mesh::rig::{IMAGE, Mesh, PATIENCE};
 use integration::Cmd;
 
 /// A node with the projects `test` and `prod`.
@@ -15,6 +15,7 @@ struct Team {
 fn a_developer_needs_no_operator() {
     let team = Team::start();
     refusals(&team);
+    builds(&team);
 }
 
 impl Team {
@@ -49,4 +50,14 @@ fn refusals(team: &Team) {
     team.refused("ps", "shoal service ps");
     let error = team.with_token("wrong", "ps").run().expect_failure().stderr;
     assert!(error.contains("context login") && !error.contains("--role operator"), "{error}");
+}
+
+fn builds(team: &Team) {
+    let folder = team.mesh.client.root().join("source");
+    std::fs::create_dir(&folder).unwrap();
+    std::fs::write(folder.join("Dockerfile"), "FROM scratch\nCOPY Dockerfile /\n").unwrap();
+    let _ = team.developer("build -t localhost/test/built").arg(&folder).ok();
+    assert!(team.mesh.client.shoal(["images"]).ok().contains("test/built"));
+    // The client's store answers, and the node's images stay out of reach.
+    team.refused(&format!("push --all-tags {IMAGE}"), "is in the store");
 }
