@@ -26,6 +26,11 @@ pub(crate) fn direct_target() -> Option<&'static Target> {
     DIRECT.get()
 }
 
+/// Returns a client for the target of [`call_directly`].
+pub(crate) fn direct_client() -> Option<Client> {
+    direct_target().cloned().map(Client::remote)
+}
+
 /// The `--host` flag, which selects the node to connect to.
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct HostFlag {

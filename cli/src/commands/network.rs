@@ -7,6 +7,9 @@ pub(crate) mod inspect;
 pub(super) mod ls;
 pub(super) mod prune;
 
+use crate::commands::Global;
+use crate::commands::connection::direct_client;
+use crate::commands::container::open;
 use crate::error::Error;
 use crate::output::each;
 use clap::Args;
@@ -31,14 +34,21 @@ pub(crate) struct Rm {
 #[derive(Debug, Args)]
 pub(crate) struct Reload {}
 
-pub(crate) fn rm(engine: &Engine, rm: &Rm) -> Result<(), Error> {
+pub(crate) fn rm(global: &Global, rm: &Rm) -> Result<(), Error> {
+    let remove_overlay = |client: &Client, name: &str, given: &str| match client
+        .call(&request::NetworkRemove { name: name.to_owned() })
+    {
+        Ok(_) => Ok(Some(given.to_owned())),
+        Err(error) if rm.force && error.status() == Some(404) => Ok(None),
+        Err(error) => Err(overlay_error("remove", given, error)),
+    };
+    if let Some(client) = direct_client() {
+        return each(&rm.networks, |name| remove_overlay(&client, name, name));
+    }
+    let engine = &open(global)?;
     each(&rm.networks, |name| {
         if let Some(overlay) = Entry::find(engine, name).ok().filter(Entry::is_overlay) {
-            return match Client::local(engine.roots()).call(&request::NetworkRemove { name: overlay.name }) {
-                Ok(_) => Ok(Some(name.to_owned())),
-                Err(error) if rm.force && error.status() == Some(404) => Ok(None),
-                Err(error) => Err(overlay_error("remove", name, error)),
-            };
+            return remove_overlay(&Client::local(engine.roots()), &overlay.name, name);
         }
         match engine.remove_network(name) {
             Ok(_) => Ok(Some(name.to_owned())),

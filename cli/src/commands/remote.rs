@@ -62,6 +62,8 @@ const API_ONLY: [&str; 13] = [
     "mesh conflicts ls",
     "volume promote",
 ];
+/// Commands that act on the node's host for an operator, and call the API for other accounts.
+const API_FOR_MEMBERS: [&str; 5] = ["volume ls", "volume rm", "network ls", "network create", "network rm"];
 /// Commands that call the API with any token, so that the audit log names the caller.
 const ABOUT_ACCOUNTS: [&str; 5] = ["oidc", "user", "project", "robot", "whoami"];
 /// Commands that call the API with any token, because they can end the token that they use. A node
@@ -127,6 +129,13 @@ pub(crate) fn select(flag: Option<Selection>, matches: &clap::ArgMatches) -> Res
         return Ok(None);
     }
     if BUILD_AND_PUSH.contains(&parsed.short_name()) && account_target(&selection)?.is_some() {
+        return Ok(None);
+    }
+    if API_FOR_MEMBERS.contains(&parsed.name.as_str())
+        && let Some(target) = account_target(&selection)?
+        && !client::Client::remote(target.clone()).call(&client::request::Session)?.rights.is_operator()
+    {
+        super::connection::call_directly(target);
         return Ok(None);
     }
     // Only operators may run commands on a node, so the commands of users and robots run here.

@@ -1,11 +1,12 @@
 //! The `shoal volume` commands.
 
 pub(crate) mod backup;
+mod member;
 pub(crate) mod mesh;
 pub(crate) mod promote;
 
 use crate::commands::Global;
-use crate::commands::connection::HostFlag;
+use crate::commands::connection::{HostFlag, direct_client};
 use crate::commands::container::open;
 use crate::commands::network::{invalid_filter, pair};
 use crate::error::Error;
@@ -154,6 +155,9 @@ pub(crate) fn create(engine: &Engine, args: Create) -> Result<(), Error> {
 }
 
 pub(crate) fn ls(global: &Global, args: &Ls) -> Result<(), Error> {
+    if let Some(client) = direct_client() {
+        return member::ls(&client, args);
+    }
     let plain = !args.quiet && args.format.is_none() && args.filter.is_empty();
     match plain.then(|| mesh::all(global)).flatten() {
         Some(view) => mesh::print(&view),
@@ -162,6 +166,9 @@ pub(crate) fn ls(global: &Global, args: &Ls) -> Result<(), Error> {
 }
 
 pub(crate) fn rm(global: &Global, args: &Rm) -> Result<(), Error> {
+    if let Some(client) = direct_client() {
+        return each(&args.volumes, |name| member::remove(global, &client, name, args.force));
+    }
     let engine = open(global)?;
     each(&args.volumes, |name| {
         if let Some((node, volume)) = name.rsplit_once(':') {

@@ -3,6 +3,8 @@
 use crate::mesh::rig::{IMAGE, Mesh, PATIENCE};
 use integration::Cmd;
 
+const FOREIGN: &str = "not a name of a project";
+
 /// A node with the projects `test` and `prod`.
 struct Team {
     mesh: Mesh,
@@ -16,6 +18,7 @@ fn a_developer_needs_no_operator() {
     let team = Team::start();
     refusals(&team);
     builds(&team);
+    volumes_and_networks(&team);
 }
 
 impl Team {
@@ -27,6 +30,10 @@ impl Team {
         let status = shoal("mesh status");
         let pin = status.split([' ', '\n', ')', ',']).find(|word| word.starts_with("sha256//")).expect("a pin");
         Self { mesh, pin: pin.to_owned(), token }
+    }
+
+    fn operator(&self, line: &str) -> String {
+        self.mesh.nodes[0].shoal(line.split(' ')).ok().trim().to_owned()
     }
 
     fn with_token(&self, token: &str, line: &str) -> Cmd {
@@ -60,4 +67,24 @@ fn builds(team: &Team) {
     assert!(team.mesh.client.shoal(["images"]).ok().contains("test/built"));
     // The client's store answers, and the node's images stay out of reach.
     team.refused(&format!("push --all-tags {IMAGE}"), "is in the store");
+}
+
+fn volumes_and_networks(team: &Team) {
+    for line in ["volume create test_data", "volume create prod_data", "network create -d overlay prod_net"] {
+        team.operator(line);
+    }
+    assert_eq!(team.developer("volume ls -q").ok().trim(), "n1:test_data");
+    team.refused("volume rm n1:prod_data", FOREIGN);
+    team.refused("volume rm prod_data", "no such volume");
+    team.refused("volume promote prod_data", FOREIGN);
+    let _ = team.developer("volume rm test_data").ok();
+    assert_eq!(team.operator("volume ls -q"), "prod_data");
+
+    let _ = team.developer("network create -d overlay test_net").ok();
+    assert_eq!(team.developer("network ls --format {{.Name}}").ok().trim(), "test_net");
+    team.refused("network create test_bridge", "--driver overlay");
+    team.refused("network create -d overlay prod_other", FOREIGN);
+    team.refused("network rm prod_net", FOREIGN);
+    let _ = team.developer("network rm test_net").ok();
+    assert_eq!(team.developer("network ls -q").ok().trim(), "");
 }

@@ -1,10 +1,12 @@
 //! `network create`.
 
 use super::{overlay_error, pair};
+use crate::commands::Global;
+use crate::commands::connection::{direct_target, local_client};
+use crate::commands::container::open;
 use crate::error::Error;
 use clap::Args;
-use client::{Client, request};
-use engine::Engine;
+use client::request;
 use network::Driver;
 use std::net::IpAddr;
 
@@ -60,8 +62,12 @@ pub(crate) struct Create {
 }
 
 /// Creates the network and prints its ID.
-pub(crate) fn run(engine: &Engine, args: &Create) -> Result<(), Error> {
+pub(crate) fn run(global: &Global, args: &Create) -> Result<(), Error> {
     let is_overlay = args.driver == Driver::Overlay;
+    if !is_overlay && direct_target().is_some() {
+        let text = format!("failed to create network {}: a project has only overlay networks", args.name);
+        return Err(Error::new(text).hint("use --driver overlay").code(2));
+    }
     if let Some(scope) = args.scope.as_ref().filter(|scope| (*scope == "swarm") != is_overlay) {
         let text = format!("a network with the driver {} cannot have the scope {scope}", args.driver);
         return Err(Error::new(text).hint("leave out --scope").code(2));
@@ -94,12 +100,12 @@ pub(crate) fn run(engine: &Engine, args: &Create) -> Result<(), Error> {
         options: args.opt.iter().cloned().collect(),
     };
     if is_overlay {
-        let created = Client::local(engine.roots()).call(&request::NetworkCreate { body: wanted.overlay()? });
+        let created = local_client(global)?.call(&request::NetworkCreate { body: wanted.overlay()? });
         let view = created.map_err(|error| overlay_error("create", &args.name, error))?;
         super::warn(&view.warnings);
         println!("{}", view.network.id);
     } else {
-        println!("{}", engine.create_network(&wanted)?.id);
+        println!("{}", open(global)?.create_network(&wanted)?.id);
     }
     Ok(())
 }

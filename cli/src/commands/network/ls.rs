@@ -1,11 +1,17 @@
 //! `network ls`.
 
+use crate::commands::Global;
+use crate::commands::connection::direct_client;
+use crate::commands::container::open;
 use crate::error::Error;
 use crate::output::{Column, Format, labels};
 use clap::Args;
+use client::view::NetworkView;
+use client::{Client, request};
+use container::overlay::NETWORK;
 use docker::document::network::Entry;
-use engine::Engine;
-use engine::filter::ListFilter;
+use engine::filter::{ListFilter, Subject};
+use network::Overlays;
 use serde_json::{Value, json};
 
 /// List networks
@@ -31,9 +37,12 @@ const MORE: [Column; 4] =
     [("CreatedAt", "CREATED AT"), ("IPv6", "IPV6"), ("Internal", "INTERNAL"), ("Labels", "LABELS")];
 
 /// Lists the networks.
-pub(crate) fn run(engine: &Engine, args: &Ls) -> Result<(), Error> {
+pub(crate) fn run(global: &Global, args: &Ls) -> Result<(), Error> {
     let filter = ListFilter::networks(&args.filter).map_err(super::invalid_filter)?;
-    let rows = Entry::list(engine, &filter)?;
+    let rows = match direct_client() {
+        Some(client) => overlays(&client, &filter)?,
+        None => Entry::list(&open(global)?, &filter)?,
+    };
     let short = |id: &String| if args.no_trunc { id.clone() } else { id.chars().take(12).collect() };
     if args.quiet && args.format.is_none() {
         rows.iter().for_each(|row| println!("{}", short(&row.id)));
@@ -57,4 +66,27 @@ pub(crate) fn run(engine: &Engine, args: &Ls) -> Result<(), Error> {
         .collect();
     print!("{}", Format::parse(args.format.as_deref())?.render(&rows, &COLUMNS, &MORE)?);
     Ok(())
+}
+
+/// Returns the overlay networks that a node shows to the caller, sorted by name.
+fn overlays(client: &Client, filter: &ListFilter) -> Result<Vec<Entry>, Error> {
+    let mut networks = Vec::new();
+    for NetworkView { network, services, containers, warnings: _ } in client.call(&request::NetworkList)? {
+        let built_in = network.name == NETWORK;
+        let is_unused = !built_in && services.is_empty() && containers.is_empty();
+        let subject = Subject {
+            id: &network.id,
+            name: &network.name,
+            driver: "overlay",
+            scope: "swarm",
+            labels: &network.labels,
+            built_in,
+        };
+        if filter.fits(&subject) && filter.dangling.is_none_or(|dangling| dangling == is_unused) {
+            networks.push(network);
+        }
+    }
+    networks.sort_by(|a, b| a.name.cmp(&b.name));
+    let overlays = Overlays { networks, ..Overlays::default() };
+    Ok(overlays.records().map(Entry::from).collect())
 }

@@ -78,7 +78,7 @@ pub(super) fn all(global: &Global) -> Option<VolumesView> {
     answer.ok()
 }
 
-const COLUMNS: [Column; 8] = [
+pub(super) const COLUMNS: [Column; 8] = [
     ("Driver", "DRIVER"),
     ("Name", "VOLUME NAME"),
     ("Node", "NODE"),
@@ -99,13 +99,13 @@ pub(super) fn print(view: &VolumesView) -> Result<(), Error> {
     Ok(())
 }
 
-fn warn_unreachable(view: &VolumesView) {
+pub(super) fn warn_unreachable(view: &VolumesView) {
     for (node, why) in &view.silent {
         eprintln!("shoal: warning: failed to list the volumes of {node}: {why}");
     }
 }
 
-fn row(view: &VolumeView) -> Value {
+pub(super) fn row(view: &VolumeView) -> Value {
     let volume = &view.volume;
     json!({
         "Driver": "local",
