@@ -189,6 +189,7 @@ impl Team {
     fn administrators_stay_within_their_rights(&self) {
         for (context, line, text) in [
             ("anna", "project member add prod anna", "not a name of a project"),
+            ("anna", "project member add test robot:prod/ci", "not a name of a project"),
             ("anna", "user update anna --role administrator", "needs an operator"),
             ("anna", "project update test --replicas none", "needs an operator"),
             ("anna", "robot create test/ci --role administrator", "viewer or a developer"),

@@ -19,6 +19,7 @@ fn a_developer_needs_no_operator() {
     refusals(&team);
     builds(&team);
     volumes_and_networks(&team);
+    second_project(&team);
 }
 
 impl Team {
@@ -87,4 +88,19 @@ fn volumes_and_networks(team: &Team) {
     team.refused("network rm prod_net", FOREIGN);
     let _ = team.developer("network rm test_net").ok();
     assert_eq!(team.developer("network ls -q").ok().trim(), "");
+}
+
+fn second_project(team: &Team) {
+    team.operator("kv put prod/color blue");
+    let token = team.operator("robot create test/release --role developer");
+    let reads = |token: &str| team.with_token(token, "kv get prod/color").run().stdout.contains("blue");
+    assert!(!reads(&token));
+    let add = "project member add prod robot:test/release";
+    let node = &team.mesh.nodes[0];
+    let _ = node.shoal(add.split(' ')).args(["--role", "developer"]).run().expect_failure();
+    team.operator(add);
+    assert!(reads(&token) && !reads(&team.token));
+    assert!(team.with_token(&token, "kv put prod/color red").run().expect_failure().stderr.contains(FOREIGN));
+    team.operator("robot rm test/release");
+    assert!(!reads(&team.operator("robot create test/release")));
 }

@@ -11,7 +11,9 @@ mod tests;
 mod users;
 
 pub use projects::{Limits, ROBOT_LIFETIME_MS};
-pub use records::{GROUP_PREFIX, Origin, PersonalToken, PortRange, Project, Quota, Robot, User, covers_host};
+pub use records::{
+    GROUP_PREFIX, Origin, PersonalToken, PortRange, Project, Quota, ROBOT_PREFIX, Robot, User, covers_host,
+};
 pub use users::ProviderLogin;
 
 use crate::rights::owns;
@@ -102,12 +104,13 @@ impl Directory {
         let mut reader = Reader { rows: &rows, unreadable: Vec::new() };
         let users: BTreeMap<String, User> = reader.read("user/");
         let is_user = |name: &str, id: &str| users.get(name).is_some_and(|user| user.id == id);
-        let projects = reader.projects(is_user);
+        let mut robots: BTreeMap<String, Robot> = reader.read("robot/");
+        let is_robot = |name: &str, id: &str| robots.get(id).is_some_and(|robot| robot.member_name() == name);
+        let projects = reader.projects(|name, id| is_user(name, id) || is_robot(name, id));
         let mut logins: BTreeMap<String, Login> = reader.read("login/");
         logins.retain(|name, login| is_user(name, &login.user_id));
         let mut tokens: BTreeMap<String, PersonalToken> = reader.read("token/");
         tokens.retain(|_, token| is_user(&token.user, &token.user_id));
-        let mut robots: BTreeMap<String, Robot> = reader.read("robot/");
         robots.retain(|_, robot| projects.get(&robot.project).is_some_and(|project| project.id == robot.project_id));
         let keys = reader.read(KEY_PREFIX);
         let ended = reader.read("ended/");
@@ -197,7 +200,7 @@ impl Reader<'_> {
         records
     }
 
-    fn projects(&mut self, is_user: impl Fn(&str, &str) -> bool) -> BTreeMap<String, Project> {
+    fn projects(&mut self, is_account: impl Fn(&str, &str) -> bool) -> BTreeMap<String, Project> {
         let mut projects = BTreeMap::new();
         for (name, ProjectRow { id, created_ms, hosts, former_hosts, ports, egress, quota }) in self.read("project/") {
             projects.insert(
@@ -213,7 +216,7 @@ impl Reader<'_> {
         }
         for (key, MemberRow { project_id, user_id, role }) in self.read("member/") {
             let Some((name, member)) = key.split_once('/') else { continue };
-            let exists = user_id.map_or_else(|| member.starts_with(GROUP_PREFIX), |id| is_user(member, &id));
+            let exists = user_id.map_or_else(|| member.starts_with(GROUP_PREFIX), |id| is_account(member, &id));
             if let Some(project) = projects.get_mut(name).filter(|project| exists && project.id == project_id) {
                 project.members.insert(member.to_owned(), role);
             }

@@ -110,7 +110,7 @@ pub(crate) struct AddMember {
     role: MemberRole,
     /// Name of the project
     project: String,
-    /// Users, or groups of the OIDC provider as group:NAME
+    /// Users, groups of the OIDC provider as group:NAME, or robots as robot:PROJECT/NAME
     #[arg(required = true)]
     members: Vec<String>,
 }
@@ -120,7 +120,7 @@ pub(crate) struct AddMember {
 pub(crate) struct RmMember {
     /// Name of the project
     project: String,
-    /// Users, or groups of the OIDC provider as group:NAME
+    /// Users, groups of the OIDC provider as group:NAME, or robots as robot:PROJECT/NAME
     #[arg(required = true)]
     members: Vec<String>,
 }

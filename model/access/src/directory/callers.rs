@@ -1,6 +1,6 @@
 //! Finds the subject of a token, and computes the current rights of a credential.
 
-use super::records::{Ended, GROUP_PREFIX, Origin};
+use super::records::{Ended, GROUP_PREFIX, MemberRow, Origin, Robot};
 use super::{Directory, Refusal, Write};
 use crate::caller::{Caller, Credential, Session, Subject};
 use crate::oidc::Provider;
@@ -27,7 +27,7 @@ impl Directory {
             }
             Subject::Robot { id } => {
                 let robot = self.robots.get(id).filter(|robot| now_ms < robot.expires_ms)?;
-                (format!("robot {}/{}", robot.project, robot.name), self.machine_rights(&robot.project, robot.role))
+                (format!("robot {}/{}", robot.project, robot.name), self.robot_rights(id, robot))
             }
             Subject::Job { name, document, project, role, .. } => {
                 self.job_subject(name, document, project, *role).filter(|current| *current == credential.subject)?;
@@ -65,6 +65,20 @@ impl Directory {
     /// Returns the provider of a user, unless it was removed or has another issuer now.
     fn provider_of(&self, origin: &Origin) -> Option<Provider> {
         self.document(&origin.document).filter(|provider: &Provider| origin.subject.starts_with(&provider.subject("")))
+    }
+
+    /// Adds the projects that a robot may read. After a partition two robots can have one name, so
+    /// the id decides.
+    fn robot_rights(&self, id: &str, robot: &Robot) -> Rights {
+        let mut rights = self.machine_rights(&robot.project, robot.role);
+        let member = robot.member_name();
+        for (name, _) in self.projects.iter().filter(|(_, project)| project.members.contains_key(&member)) {
+            let row = self.document::<MemberRow>(&format!("member/{name}/{member}"));
+            if row.is_some_and(|row| row.user_id.as_deref() == Some(id)) && self.overlapping(name).is_none() {
+                rights.projects.entry(name.clone()).or_insert(ProjectRole::Viewer);
+            }
+        }
+        rights
     }
 
     /// A program is never an administrator, so it cannot make its access last.

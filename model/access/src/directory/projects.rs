@@ -1,6 +1,8 @@
 //! Plans the changes of projects, their members and their robot accounts.
 
-use super::records::{GROUP_PREFIX, MemberRow, PortRange, Project, ProjectRow, Quota, Robot, SettingsRow, covers_host};
+use super::records::{
+    GROUP_PREFIX, MemberRow, PortRange, Project, ProjectRow, Quota, ROBOT_PREFIX, Robot, SettingsRow, covers_host,
+};
 use super::users::GROUP_BYTES_MAX;
 use super::{DAY_MS, Directory, Refusal, Write, check_name, expiry};
 use crate::ProjectRole;
@@ -167,12 +169,13 @@ impl Directory {
         Ok([vec![Write::delete(key)], parts].concat())
     }
 
-    /// Gives a user, or a group as `group:NAME`, a role in a project.
+    /// Gives a user, a `group:NAME` or a `robot:PROJECT/NAME` a role in a project.
     pub fn set_member(&self, project: &str, member: &str, role: ProjectRole) -> Result<Vec<Write>, Refusal> {
         let Project { id, members, .. } = self.project(project)?;
         let user_id = match member.strip_prefix(GROUP_PREFIX) {
             Some(group) if (1..=GROUP_BYTES_MAX).contains(&group.len()) && !group.contains(char::is_control) => None,
             Some(group) => return Err(Refusal::Invalid(format!("invalid group name {group:?}"))),
+            None if member.starts_with(ROBOT_PREFIX) => Some(self.reading_robot(project, member, role)?),
             None => Some(self.user(member)?.id.clone()),
         };
         if members.len() >= MEMBERS_MAX && !members.contains_key(member) {
@@ -182,6 +185,16 @@ impl Directory {
             self.check_not_last_administrator(project, member)?;
         }
         Ok(vec![Write::put(format!("member/{project}/{member}"), &MemberRow { project_id: id.clone(), user_id, role })])
+    }
+
+    /// Returns the id of the robot `member`, if it can have `role` in `project`.
+    fn reading_robot(&self, project: &str, member: &str, role: ProjectRole) -> Result<String, Refusal> {
+        let missing = || Refusal::NotFound(format!("there is no {member:?}; `shoal robot ls` lists the robots"));
+        let (id, robot) = self.robots.iter().find(|(_, robot)| robot.member_name() == member).ok_or_else(missing)?;
+        if role != ProjectRole::Viewer || robot.project == project {
+            return Err(Refusal::Invalid(format!("{member} can be added only to another project, and as a viewer")));
+        }
+        Ok(id.clone())
     }
 
     /// Removes a member from a project.
@@ -242,10 +255,14 @@ impl Directory {
         Ok((token, writes))
     }
 
-    /// Removes a robot account.
+    /// Removes a robot account, and its roles in other projects.
     pub fn remove_robot(&self, project: &str, name: &str) -> Result<Vec<Write>, Refusal> {
-        let writes =
-            self.delete_where(|key, row| key.starts_with("robot/") && row["project"] == project && row["name"] == name);
+        let member = format!("{ROBOT_PREFIX}{project}/{name}");
+        let writes = self.delete_where(|key, row| match key.split_once('/') {
+            Some(("robot", _)) => row["project"] == project && row["name"] == name,
+            Some(("member", rest)) => rest.split_once('/').is_some_and(|(_, own)| own == member),
+            _ => false,
+        });
         let missing = || Refusal::NotFound(format!("{project} has no robot {name:?}; `shoal robot ls` lists them"));
         Some(writes).filter(|writes| !writes.is_empty()).ok_or_else(missing)
     }

@@ -8,6 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The start of a member's name that stands for a group of the OIDC provider.
 pub const GROUP_PREFIX: &str = "group:";
+/// The start of a member's name that stands for a robot of another project: `robot:PROJECT/NAME`.
+pub const ROBOT_PREFIX: &str = "robot:";
 
 /// A user, in the row `user/NAME`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -118,7 +120,7 @@ pub(super) struct SettingsRow {
 #[derive(Serialize, Deserialize)]
 pub(super) struct MemberRow {
     pub(super) project_id: String,
-    /// `None` for a group.
+    /// The id of the user or of the robot's token. `None` for a group.
     pub(super) user_id: Option<String>,
     pub(super) role: ProjectRole,
 }
@@ -133,6 +135,13 @@ pub struct Robot {
     pub(super) verifier: String,
     pub created_ms: u64,
     pub expires_ms: u64,
+}
+
+impl Robot {
+    /// Returns the robot's name as a member of another project.
+    pub(super) fn member_name(&self) -> String {
+        format!("{ROBOT_PREFIX}{}/{}", self.project, self.name)
+    }
 }
 
 /// A user's personal token, in the row `token/ID`. `ID` is the public part of the token.

@@ -6,7 +6,7 @@ mod objects;
 use super::context::{Call, Context, FleetOperation, Operation};
 use super::users::{change, change_one, current, refused};
 use crate::fleet::Fleet;
-use access::directory::{Directory, Limits, Project, ROBOT_LIFETIME_MS, Refusal, Write};
+use access::directory::{Directory, Limits, Project, ROBOT_LIFETIME_MS, ROBOT_PREFIX, Refusal, Write};
 use client::permission::role_name;
 use client::view::{
     CreatedProject, Done, IssuedToken, NewProject, NewRobot, ProjectLimits, ProjectSettings, ProjectView, RobotView,
@@ -179,6 +179,10 @@ impl FleetOperation for request::ProjectSettingsSet {
 impl FleetOperation for request::ProjectMemberSet {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<ProjectView, Problem> {
         let Self { project, member, body } = self;
+        if let Some(robot) = member.strip_prefix(ROBOT_PREFIX) {
+            // Otherwise the answer would reveal the robots of other projects.
+            call.require(access::ProjectRole::Administrator, robot)?;
+        }
         let action = format!("make {member} {}", role_name(body.role));
         update(fleet, call, &project, action, |it| it.set_member(&project, &member, body.role)).await
     }
