@@ -148,6 +148,7 @@ pub(crate) fn select(flag: Option<Selection>, matches: &clap::ArgMatches) -> Res
         && let (_, Endpoint::Https(target)) = selection.endpoint()?
         && (ends_tokens || ABOUT_ACCOUNTS.contains(&group) || access::token::is_of_account(&target.token))
     {
+        super::accounts::robot::warn_of_expiry(&target);
         super::connection::call_directly(target);
         return Ok(None);
     }

@@ -20,6 +20,7 @@ fn a_developer_needs_no_operator() {
     builds(&team);
     volumes_and_networks(&team);
     second_project(&team);
+    expiry(&team);
 }
 
 impl Team {
@@ -103,4 +104,9 @@ fn second_project(team: &Team) {
     assert!(team.with_token(&token, "kv put prod/color red").run().expect_failure().stderr.contains(FOREIGN));
     team.operator("robot rm test/release");
     assert!(!reads(&team.operator("robot create test/release")));
+}
+
+fn expiry(team: &Team) {
+    let warns = |token: &str| team.with_token(token, "service ls").run().expect_success().stderr.contains("expires in");
+    assert!(warns(&team.operator("robot create test/short --ttl 3d")) && !warns(&team.token));
 }

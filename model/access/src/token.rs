@@ -119,7 +119,8 @@ impl AccountToken {
         format!("{}{}", self.0.prefix(), self.1.0)
     }
 
-    pub(crate) fn holder(&self) -> Holder {
+    /// Returns the kind of account that has the token.
+    pub fn holder(&self) -> Holder {
         self.0
     }
 

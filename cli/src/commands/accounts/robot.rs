@@ -3,12 +3,17 @@
 use super::{Accounts, MemberRole, expiry};
 use crate::error::Error;
 use crate::output::listing::{Entry, Output};
-use crate::output::{ago, each};
+use crate::output::{ago, each, now_ms, warn};
+use access::token::{AccountToken, Holder};
 use clap::Args;
 use client::permission::role_name;
-use client::request;
+use client::remote::Target;
 use client::view::NewRobot;
+use client::{Client, request};
 use text::quantity::parse_duration_ms;
+
+/// A robot's commands warn this long before it expires, so that a weekly job warns twice.
+const WARN_BEFORE_MS: u64 = 14 * 86_400_000;
 
 /// Create a robot account and print its token; it cannot be shown again
 ///
@@ -65,4 +70,15 @@ pub(crate) fn rm(accounts: &Accounts, args: &Rm) -> Result<(), Error> {
         let (project, robot) = split(name)?;
         Ok(accounts.call(request::RobotRemove { project, robot })?.subject)
     })
+}
+
+/// Warns if the token for `target` is that of a robot that expires soon. The command itself reports
+/// a node that does not answer.
+pub(crate) fn warn_of_expiry(target: &Target) {
+    if AccountToken::parse(&target.token).is_some_and(|token| token.holder() == Holder::Robot)
+        && let Ok(view) = Client::remote(target.clone()).call(&request::Session)
+        && let Some(end) = view.expires_ms.filter(|end| end.saturating_sub(now_ms()) < WARN_BEFORE_MS)
+    {
+        warn(&[format!("{} expires {}; replace it with `shoal robot create`", view.user, expiry(end))]);
+    }
 }

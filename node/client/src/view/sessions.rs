@@ -37,7 +37,7 @@ pub struct SessionView {
     pub role: Role,
     /// All rights.
     pub rights: Rights,
-    /// The end of the caller's session, if it holds one.
+    /// The end of the caller's session, or else of its robot account.
     #[serde(default)]
     pub expires_ms: Option<u64>,
     /// The caller's name in the audit log.

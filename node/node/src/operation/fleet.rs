@@ -128,10 +128,18 @@ impl FleetOperation for request::HostNetworkList {
 impl FleetOperation for request::Session {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<SessionView, Problem> {
         let mesh = fleet.process().map(|process| &process.mesh);
+        let expires_ms =
+            call.credential.as_ref().and_then(|credential| match (&credential.session, &credential.subject) {
+                (Some(session), _) => Some(session.expires_ms),
+                (None, access::Subject::Robot { id }) => {
+                    fleet.identity().directory().robots.get(id).map(|robot| robot.expires_ms)
+                }
+                (None, _) => None,
+            });
         Ok(SessionView {
             role: call.rights.mesh.unwrap_or_default(),
             rights: call.rights.clone(),
-            expires_ms: call.credential.as_ref().and_then(|it| Some(it.session.as_ref()?.expires_ms)),
+            expires_ms,
             user: call.actor.who.clone(),
             mesh: mesh.is_some(),
             node: fleet.me().await?.name,
