@@ -21,6 +21,7 @@ fn a_developer_needs_no_operator() {
     volumes_and_networks(&team);
     second_project(&team);
     expiry(&team);
+    silences(&team);
 }
 
 impl Team {
@@ -109,4 +110,21 @@ fn second_project(team: &Team) {
 fn expiry(team: &Team) {
     let warns = |token: &str| team.with_token(token, "service ls").run().expect_success().stderr.contains("expires in");
     assert!(warns(&team.operator("robot create test/short --ttl 3d")) && !warns(&team.token));
+}
+
+fn silences(team: &Team) {
+    let foreign = team.operator("alert silence service=test_db --for 1h");
+    let own = team.developer("alert silence service=test_web --for 1h").ok();
+    let listed = team.developer("alert silence ls").ok();
+    assert!(listed.contains("test_web") && !listed.contains("test_db"), "{listed}");
+    team.refused("alert silence service=prod_web --for 1h", FOREIGN);
+    for matcher in ["node=n1", "service!=test_web", "service=~test_web|prod_web"] {
+        team.refused(&format!("alert silence {matcher} --for 1h"), "service=NAME");
+    }
+    team.refused("alert silence service=test_web --for 8d", "7 days");
+    team.refused(&format!("alert silence rm {foreign}"), "no silence");
+    let remove = format!("alert silence rm {}", own.trim());
+    let other = team.operator("robot create prod/ci --role developer");
+    assert!(team.with_token(&other, &remove).run().expect_failure().stderr.contains("no silence"));
+    let _ = team.developer(&remove).ok();
 }

@@ -17,7 +17,7 @@ mod tests;
 
 pub use dispatch::{Action, Dispatcher, Entry, Facts};
 pub use history::{Delivery, History};
-pub use matcher::{Matcher, MatcherError, all_match};
+pub use matcher::{MATCHERS_MAX, Matcher, MatcherError, all_match};
 pub use message::{Notification, Reason};
 pub use mute::{Inhibition, Muting, Silence, SilenceState};
 pub use notice::{Notice, rfc3339};

@@ -144,6 +144,7 @@ impl Endpoint {
             "TemplateData" => json!({"reads": [{"path": format!("{name}_web"), "type": "key"}]}),
             "LockAcquire" => lock_claim(),
             "SecretCreate" | "ConfigCreate" => json!({"name": format!("{name}_new"), "data": base64("new")}),
+            "SilenceAdd" => json!({"duration_ms": 60_000, "matchers": [format!("service={name}_web")]}),
             "NetworkCreate" => json!({"name": format!("{name}_new")}),
             _ => {
                 let mut body = self.operation["requestBody"]["content"]["application/json"].get("example")?.clone();

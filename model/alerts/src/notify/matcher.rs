@@ -11,7 +11,7 @@ use std::str::FromStr;
 /// The longest matcher. An alternation of a hundred service names fits.
 const BYTES_MAX: usize = 4096;
 /// The most matchers in a silence, a route or one side of an inhibition.
-pub(super) const MATCHERS_MAX: usize = 16;
+pub const MATCHERS_MAX: usize = 16;
 /// All operators, ordered so that no symbol follows one of its prefixes.
 const OPERATORS: [(&str, Operator); 4] =
     [("=~", Operator::Matches), ("!~", Operator::NotMatches), ("!=", Operator::NotEqual), ("=", Operator::Equal)];

@@ -22,6 +22,9 @@ pub struct Silence {
     pub updated_ms: Ms,
     pub created_by: String,
     pub comment: String,
+    /// The id of the project whose member made the silence. An operator's silence has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub project_id: Option<String>,
 }
 
 /// The position of a silence's period relative to the present.
@@ -211,7 +214,8 @@ mod tests {
         let check = |matcher: &str, ends_ms| {
             let [id, created_by, comment] = [const { String::new() }; 3];
             let matchers = vec![matcher.parse().unwrap()];
-            Silence { id, matchers, starts_ms: 0, ends_ms, updated_ms: 0, created_by, comment }.check(10)
+            Silence { id, matchers, starts_ms: 0, ends_ms, updated_ms: 0, created_by, comment, project_id: None }
+                .check(10)
         };
         assert_eq!(check("a=b", 11), Ok(()));
         assert_eq!(check("a=b", 10), Err(Invalid::Period));

@@ -157,8 +157,16 @@ fn a_silence_delays_the_message_until_its_end() {
     let mut story = Story::new(RouteOptions::default());
     let [id, created_by, comment] = [const { String::new() }; 3];
     let matchers = vec!["Load".parse().unwrap()];
-    story.facts.silences =
-        vec![Silence { id, matchers, starts_ms: 0, ends_ms: 50_000, updated_ms: 0, created_by, comment }];
+    story.facts.silences = vec![Silence {
+        id,
+        matchers,
+        starts_ms: 0,
+        ends_ms: 50_000,
+        updated_ms: 0,
+        created_by,
+        comment,
+        project_id: None,
+    }];
     assert_eq!(story.fire("Load").fire("Disk").until(100), ["3 ops [FIRING] Disk", "53 ops [FIRING] Load"]);
 }
 

@@ -39,16 +39,16 @@ endpoints! {
         example: r#"[{"labels": {"alertname": "BackupFailed"}, "starts_ms": 0}]"#;
 
     /// List silences, including those that expired during the last day
-    SilenceList: Reader GET "/v1/alert-silences" => Vec<SilenceView>;
+    SilenceList: Viewer[?] GET "/v1/alert-silences" => Vec<SilenceView>;
 
     /// Create a silence, or change the one that `id` names
-    SilenceAdd: Operator POST "/v1/alert-silences" (SilenceAsk) => SilenceView where
+    SilenceAdd: Developer[?] POST "/v1/alert-silences" (SilenceAsk) => SilenceView where
         creates: true,
         needs_member: true,
         example: r#"{"comment": "new disk", "duration_ms": 7200000, "matchers": ["node=n3"]}"#;
 
     /// End a silence now; a unique prefix of its id is enough
-    SilenceExpire(id): Operator DELETE "/v1/alert-silences/{id}" => Done where needs_member: true;
+    SilenceExpire(id): Developer[?] DELETE "/v1/alert-silences/{id}" => Done where needs_member: true;
 
     /// List the inhibition rules, including the built-in ones
     InhibitionList: Reader GET "/v1/alert-inhibitions" => Vec<InhibitionView>;

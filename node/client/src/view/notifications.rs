@@ -62,6 +62,7 @@ pub struct FiringView {
 pub struct SilenceAsk {
     /// The silence to change.
     pub id: Option<String>,
+    #[serde(deserialize_with = "bounded_matchers")]
     pub matchers: Vec<Matcher>,
     /// In ms since 1970. The default is now.
     pub starts_ms: Option<u64>,
@@ -70,6 +71,13 @@ pub struct SilenceAsk {
     /// The default is the caller's name in the audit log.
     pub created_by: Option<String>,
     pub comment: String,
+}
+
+/// Compiles only enough matchers for the node to refuse their number, because each can be costly.
+fn bounded_matchers<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Vec<Matcher>, D::Error> {
+    let texts = Vec::<String>::deserialize(deserializer)?;
+    let first = texts.iter().take(alerts::notify::MATCHERS_MAX + 1);
+    first.map(|text| text.parse::<Matcher>().map_err(serde::de::Error::custom)).collect()
 }
 
 /// A silence and its state.

@@ -2,7 +2,8 @@
 
 use super::context::{Call, Context, Operation, durability_name};
 use crate::notifications::{inhibition_key, row_body, silence_key};
-use alerts::notify::{Facts, Inhibition, Silence, SilenceState, all_match};
+use access::ProjectRole;
+use alerts::notify::{Facts, Inhibition, Matcher, Operator, Silence, SilenceState, all_match};
 use client::view::{Done, InhibitionView, SilenceAsk, SilenceView};
 use client::{Problem, request};
 use p2p::mesh::Written;
@@ -11,18 +12,23 @@ use std::sync::Arc;
 
 /// The most silences that have not expired, and the most expired ones that are kept.
 const SILENCES_MAX: usize = 500;
+/// The most silences of one project. All projects together get half of [`SILENCES_MAX`].
+const PROJECT_SILENCES_MAX: usize = 20;
+/// A member's silence ends within this many days, because it also mutes the operators' receivers.
+const PROJECT_DAYS_MAX: Ms = 7;
 /// The time for which an expired silence is listed.
 const KEEP_MS: Ms = 86_400_000;
 /// The most inhibition rules. Each is compared with each alert.
 const INHIBITIONS_MAX: usize = 100;
 
 impl Operation for request::SilenceList {
-    async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<SilenceView>, Problem> {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Vec<SilenceView>, Problem> {
         let list = context.with_routing(|facts, _, now| {
             let recent = facts.silences.iter().filter(|silence| !is_old(silence, now));
             recent.map(|silence| view(silence.clone(), facts, now)).collect::<Vec<_>>()
         });
         let mut views = list.await?;
+        views.retain(|view| call.rights.mesh.is_some() || has_role(context, call, ProjectRole::Viewer, &view.silence));
         views.sort_by_key(|view| (view.state, view.silence.ends_ms));
         Ok(views)
     }
@@ -31,10 +37,11 @@ impl Operation for request::SilenceList {
 impl Operation for request::SilenceAdd {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<SilenceView, Problem> {
         let SilenceAsk { id, matchers, starts_ms, ends_ms, duration_ms, created_by, comment } = self.body;
+        let project_id = owner(context, call, &matchers)?;
         let store = context.notifications();
         let now = context.clock.unix_ms();
         let mut silences = store.silences().await?;
-        let before = id.map(|id| find(&silences, &id)).transpose()?;
+        let before = id.map(|id| find(context, call, &silences, &id)).transpose()?;
         let before = before.filter(|before| before.state(now) != SilenceState::Expired);
         let began = before.map(|before| before.starts_ms).filter(|start| *start <= now);
         let starts_ms = starts_ms.filter(|start| *start > now).or(began).unwrap_or(now);
@@ -44,9 +51,12 @@ impl Operation for request::SilenceAdd {
             _ => return Err(Problem::refused("a silence needs either `duration_ms` or `ends_ms`")),
         };
         let id = before.map_or_else(new_id, |before| before.id.clone());
-        let created_by = created_by.unwrap_or_else(|| call.actor.who.clone());
-        let silence = Silence { id, matchers, starts_ms, ends_ms, updated_ms: now, created_by, comment };
+        let created_by = created_by.filter(|_| project_id.is_none()).unwrap_or_else(|| call.actor.who.clone());
+        let silence = Silence { id, matchers, starts_ms, ends_ms, updated_ms: now, created_by, comment, project_id };
         silence.check(now).map_err(Problem::refused)?;
+        if silence.project_id.is_some() {
+            check_share(&silence, &silences, now)?;
+        }
         if silences.iter().filter(|other| other.ends_ms > now && other.id != silence.id).count() >= SILENCES_MAX {
             return Err(Problem::refused(format!("the mesh has reached the limit of {SILENCES_MAX} silences")));
         }
@@ -65,7 +75,7 @@ impl Operation for request::SilenceAdd {
 impl Operation for request::SilenceExpire {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
         let now = context.clock.unix_ms();
-        let silence = find(&context.notifications().silences().await?, &self.id)?.clone();
+        let silence = find(context, call, &context.notifications().silences().await?, &self.id)?.clone();
         if silence.ends_ms <= now {
             return Ok(Done { subject: silence.id, durability: None, count: None });
         }
@@ -110,9 +120,59 @@ impl Operation for request::InhibitionRemove {
     }
 }
 
-/// Finds a silence by its id or a unique prefix of it.
-fn find<'a>(silences: &'a [Silence], id: &str) -> Result<&'a Silence, Problem> {
-    let mut found = silences.iter().filter(|silence| !id.is_empty() && silence.id.starts_with(id));
+/// Returns the id of the project to which `matchers` confine a silence, or `None` for an operator.
+fn owner(context: &Context, call: &Call, matchers: &[Matcher]) -> Result<Option<String>, Problem> {
+    if call.rights.is_operator() {
+        return Ok(None);
+    }
+    let refused = || Problem::forbidden("a member's silence needs the matcher service=NAME, and no regular expression");
+    let mut service = None;
+    for matcher in matchers {
+        match matcher.parts() {
+            ("service", Operator::Equal, name) => service = Some(name),
+            (_, Operator::Equal | Operator::NotEqual, _) => {}
+            (_, Operator::Matches | Operator::NotMatches, _) => return Err(refused()),
+        }
+    }
+    // An alert must meet all matchers, so one of them is enough to confine the silence.
+    let service = service.ok_or_else(refused)?;
+    call.require(ProjectRole::Developer, service)?;
+    let directory = context.fleet.identity().directory();
+    let (_, project) = directory.owner(service).ok_or_else(refused)?;
+    Ok(Some(project.id.clone()))
+}
+
+/// Fails if a member's silence is too long, or one too many beside those that are `stored`.
+fn check_share(silence: &Silence, stored: &[Silence], now: Ms) -> Result<(), Problem> {
+    if silence.ends_ms.saturating_sub(now) > PROJECT_DAYS_MAX * 86_400_000 {
+        return Err(Problem::refused(format!("a member's silence must end within {PROJECT_DAYS_MAX} days")));
+    }
+    let others =
+        stored.iter().filter(|other| other.project_id.is_some() && other.ends_ms > now && other.id != silence.id);
+    let own = others.clone().filter(|other| other.project_id == silence.project_id).count();
+    let shared = SILENCES_MAX / 2;
+    if own >= PROJECT_SILENCES_MAX || others.count() >= shared {
+        return Err(Problem::refused(format!(
+            "a project can have {PROJECT_SILENCES_MAX} silences, and all projects {shared}; end one with \
+             `shoal alert silence rm`"
+        )));
+    }
+    Ok(())
+}
+
+/// Returns true if the caller has `role` in the project whose member made `silence`.
+fn has_role(context: &Context, call: &Call, role: ProjectRole, silence: &Silence) -> bool {
+    let Some(id) = &silence.project_id else { return false };
+    let directory = context.fleet.identity().directory();
+    directory.projects.iter().any(|(name, project)| project.id == *id && call.rights.allows(role, name))
+}
+
+/// Finds a silence that the caller may change, by its id or a unique prefix of it.
+fn find<'a>(context: &Context, call: &Call, silences: &'a [Silence], id: &str) -> Result<&'a Silence, Problem> {
+    let mut found = silences
+        .iter()
+        .filter(|silence| !id.is_empty() && silence.id.starts_with(id))
+        .filter(|silence| call.rights.is_operator() || has_role(context, call, ProjectRole::Developer, silence));
     match (found.next(), found.next()) {
         (Some(silence), None) => Ok(silence),
         (Some(_), Some(_)) => Err(Problem::conflict(format!("more than one silence has an id that begins with {id}"))),
