@@ -502,8 +502,12 @@ impl Core {
         forecast: &mut Option<Forecast>,
         wake: &mut Wake,
     ) -> Vec<Slot> {
-        self.limit_requests(known, &mut due, wake);
+        let wanted_count = due.len();
+        self.limit_requests(known, &mut due);
+        // An answer triggers an evaluation only of its own service, so the rest needs a timer.
+        let rest_at = (due.len() < wanted_count).then_some(self.now + CROWDED_MS);
         if due.is_empty() {
+            rest_at.into_iter().for_each(|at| wake.at(at));
             return Vec::new();
         }
         let standby = used_after.is_some();
@@ -525,6 +529,8 @@ impl Core {
         let preemption = if chosen.is_empty() { self.preemption(known, &due, standby, used, wake) } else { None };
         let preempt = preemption.is_some();
         chosen.extend(preemption);
+        // If no slot fits, an early retry would only examine the same slots again.
+        rest_at.filter(|_| !chosen.is_empty()).into_iter().for_each(|at| wake.at(at));
         let placed: Vec<Slot> = chosen.iter().map(|(slot, ..)| slot.clone()).collect();
         self.track_claim(known, &placed, why.is_some());
         self.report_no_fit(name, why.filter(|_| !preempt), wake);
@@ -549,7 +555,7 @@ impl Core {
     }
 
     /// Drops the slots that must wait because this node has too many unanswered requests.
-    fn limit_requests(&self, known: &Known, due: &mut Vec<(Slot, u32)>, wake: &mut Wake) {
+    fn limit_requests(&self, known: &Known, due: &mut Vec<(Slot, u32)>) {
         if self.pending.len() + due.len() <= PENDING_MAX {
             return;
         }
@@ -561,9 +567,6 @@ impl Core {
             let is_allowed = requests < if lost.contains(slot) { PENDING_FAILOVER_MAX } else { PENDING_MAX };
             if is_allowed {
                 requests += 1;
-            } else {
-                // An answer triggers an evaluation only of its own service, so set a timer.
-                wake.at(self.now + CROWDED_MS);
             }
             is_allowed
         });

@@ -277,3 +277,16 @@ fn a_quota_counts_global_services_and_unfinished_tasks_and_reports_an_excess() {
     assert_eq!(conditions[0].cause, "it exceeds its quota (replicas: 7 of 5), so it cannot grow");
     assert!(passes(&sim, web(1)) && !passes(&sim, web(3)));
 }
+
+#[test]
+fn many_replicas_that_fit_nowhere_let_the_scheduler_rest() {
+    let mut sim = mesh(&[(1, 8)], 0);
+    deploy(&mut sim, 0, sized("huge", 50, 300, 2, 0));
+    sim.run(10_000);
+    let mut wakes = std::collections::BTreeSet::new();
+    for _ in 0..20 {
+        sim.run(100);
+        wakes.insert(first(&sim).wakes.next().expect("the steward tries again"));
+    }
+    assert!(wakes.len() <= 2, "{wakes:?}");
+}
