@@ -11,5 +11,6 @@ mod names;
 mod oidc;
 mod ownership;
 mod permissions;
+mod safeguards;
 mod shares;
 mod workers;

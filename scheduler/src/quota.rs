@@ -62,6 +62,16 @@ pub fn check(owner: &str, quota: &Quota, before: &[Demand<'_>], after: &[Demand<
     Ok(())
 }
 
+/// Returns the number of replicas of `spec` that fit into the quota beside the other services.
+#[must_use]
+pub fn replicas_within(quota: &Quota, stack: &[Demand<'_>], spec: &ServiceSpec) -> u64 {
+    let others = Vec::from_iter(stack.iter().filter(|demand| demand.spec.name != spec.name).copied());
+    let fitting = |resource: Resource| {
+        resource.limit(quota)?.saturating_sub(resource.total(&others)).checked_div(resource.of_replica(spec))
+    };
+    Resource::ALL.into_iter().filter_map(fitting).min().unwrap_or(u64::MAX)
+}
+
 /// Describes the resources of which a stack asks for more than its quota, such as `replicas: 5 of
 /// 4`. Returns `None` if there are none.
 #[must_use]

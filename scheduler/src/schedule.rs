@@ -47,6 +47,8 @@ pub struct Step<'a> {
     /// The logs of the jobs in `schedule.after`. Empty if one of those jobs is missing.
     pub predecessors: &'a [&'a RunLog],
     pub attempts: &'a [Attempt<'a>],
+    /// Maximum number of active runs, if the job allows overlap.
+    pub active_max: usize,
     /// The time of the mesh, in ms since 1970.
     pub now: Ms,
 }
@@ -159,7 +161,10 @@ impl Step<'_> {
     fn activate(&self, log: &mut RunLog) {
         let mut open: Vec<&mut Run> = log.runs.values_mut().filter(|run| run.state.is_open()).collect();
         match self.schedule.overlap {
-            Overlap::Allow => {}
+            Overlap::Allow => {
+                open.sort_by_key(|run| run.state != RunState::Active);
+                open.truncate(self.active_max);
+            }
             Overlap::Replace => {
                 let newest = open.pop();
                 open.drain(..).for_each(|run| self.end(run, RunState::Replaced));

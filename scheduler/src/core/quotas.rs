@@ -4,7 +4,7 @@ use super::{Core, Known};
 use crate::quota::{self, Demand};
 use crate::reconcile::wanted;
 use access::rights::owns;
-use service::{Quota, Service, ServiceError, ServiceSpec};
+use service::{Overlap, Quota, Service, ServiceError, ServiceSpec};
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Debug, Default)]
@@ -89,6 +89,20 @@ impl Core {
         quota::check(&format!("stack {stack}"), &limits, if Some(limits) == stored { &before } else { &[] }, &after)
     }
 
+    /// Returns the number of runs that the quotas let a scheduled job have at once. Its first run
+    /// was counted when the job was stored.
+    pub(super) fn runs_within_quotas(&self, spec: &ServiceSpec) -> usize {
+        if spec.schedule.as_ref().is_none_or(|schedule| schedule.overlap != Overlap::Allow) {
+            return 1;
+        }
+        let of_stack = spec.stack().and_then(|stack| Some((self.quotas().get(stack)?, self.demands(stack))));
+        let of_project =
+            self.project_quota(&spec.name).map(|(project, limits)| (limits, self.project_demands(project)));
+        let quotas = of_stack.into_iter().chain(of_project);
+        let fitting = quotas.map(|(limits, demands)| quota::replicas_within(limits, &demands, spec)).min();
+        fitting.and_then(|count| usize::try_from(count.max(1)).ok()).unwrap_or(usize::MAX)
+    }
+
     /// Returns the number of replicas that may run at once if `service` is the stored spec.
     fn replicas_at_once(&self, service: &Service) -> u64 {
         if let Some(autoscale) = &service.spec.autoscale {
@@ -97,7 +111,8 @@ impl Core {
             return autoscale.limit(stored.spec.replicas().unwrap_or(1)).into();
         }
         if service.spec.schedule.is_some() {
-            return 1;
+            let active = self.services.get(&service.spec.name).map_or(0, |known| self.active_runs(known).len());
+            return active.max(1) as u64;
         }
         let mode = service.spec.mode;
         let same_run = self.services.get(&service.spec.name).filter(|known| known.service.revision == service.revision);

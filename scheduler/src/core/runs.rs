@@ -29,6 +29,8 @@ pub const ANNOUNCE_MS: Ms = 500;
 pub const SILENCE_MS: Ms = 30_000;
 /// Time after its start in which a node fetches the logs, and measures the clocks of its peers.
 pub const START_WAIT_MS: Ms = 6_000;
+/// Interval at which waiting runs check whether other services have freed a part of the quota.
+const QUOTA_RETRY_MS: Ms = 5_000;
 
 /// The state of all scheduled jobs on this node.
 #[derive(Debug, Default)]
@@ -187,7 +189,12 @@ impl Core {
         let predecessors = &predecessors.unwrap_or_default();
         let attempts: Vec<_> = self.instances_of(&known.row.id).filter_map(|row| self.attempt(known, row)).collect();
         let mut log = job.log.clone();
-        Step { schedule, timetable: &job.timetable, next_ms, predecessors, attempts: &attempts, now }.advance(&mut log);
+        let active_max = self.runs_within_quotas(&known.service.spec);
+        Step { schedule, timetable: &job.timetable, next_ms, predecessors, attempts: &attempts, active_max, now }
+            .advance(&mut log);
+        if schedule.overlap == Overlap::Allow && log.open() > active_max {
+            wake.at(self.now + QUOTA_RETRY_MS);
+        }
         Some(log)
     }
 
@@ -212,7 +219,7 @@ impl Core {
     }
 
     /// Returns the active runs that need an instance now, each with its number of failures.
-    pub(super) fn vacant_runs(&self, known: &Known, schedule: &Schedule, wake: &mut Wake) -> BTreeMap<Slot, u32> {
+    pub(super) fn vacant_runs(&self, known: &Known, wake: &mut Wake) -> BTreeMap<Slot, u32> {
         let mut vacant = BTreeMap::new();
         let Some(log) = self.run_log(&known.row.spec.name) else { return vacant };
         let mut taken: BTreeSet<&Slot> = BTreeSet::new();
@@ -223,9 +230,9 @@ impl Core {
             }
         }
         taken.extend(self.pending.values().filter(|each| each.service_id == known.row.id).map(|each| &each.slot));
-        let may_start = |vacant: &BTreeMap<Slot, u32>| {
-            schedule.overlap == Overlap::Allow || (taken.is_empty() && vacant.is_empty())
-        };
+        // The instance of a run that has timed out counts until it has stopped.
+        let at_once = self.runs_within_quotas(&known.service.spec);
+        let may_start = |vacant: &BTreeMap<Slot, u32>| taken.len() + vacant.len() < at_once;
         for id in log.in_state(RunState::Active) {
             let slot = Slot::Run(id);
             let failures = log.runs[&id].failures;

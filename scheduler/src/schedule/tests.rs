@@ -26,7 +26,16 @@ impl Job {
         let advance = |log: &mut RunLog| {
             let next_ms = timetable.next(log.cursor.planned_ms);
             let now = minute * MINUTE;
-            Step { schedule: &self.schedule, timetable, next_ms, predecessors, attempts: &attempts, now }.advance(log);
+            Step {
+                schedule: &self.schedule,
+                timetable,
+                next_ms,
+                predecessors,
+                attempts: &attempts,
+                active_max: usize::MAX,
+                now,
+            }
+            .advance(log);
         };
         advance(&mut self.log);
         let mut again = self.log.clone();

@@ -127,6 +127,12 @@ impl Core {
                 "an earlier run had not ended, and overlap is forbid".to_owned()
             }
             RunState::Skipped => format!("{OPEN_MAX} earlier runs had not ended"),
+            RunState::Queued
+                if schedule.overlap == Overlap::Allow
+                    && job.log.open() > self.runs_within_quotas(&known.service.spec) =>
+            {
+                "waits for its turn, because another run would exceed the quota".to_owned()
+            }
             RunState::Queued => "waits for its turn".to_owned(),
             RunState::Active => match last {
                 Some(row) if !row.phase.ended() => self.attempt_progress(row),

@@ -14,7 +14,7 @@ impl Core {
         let mut wake = Wake::default();
         self.settle_conflict(known, rank).into_iter().for_each(|at| wake.at(at));
         self.advance_runs(known, schedule, rank, &mut wake);
-        let vacant = self.vacant_runs(known, schedule, &mut wake);
+        let vacant = self.vacant_runs(known, &mut wake);
         self.track_missing(name, &vacant);
         let slots = vacant.keys().map(|slot| (slot.clone(), SlotView::default())).collect();
         let due = self.due(name, &vacant, &slots, rank, &mut wake);
