@@ -111,6 +111,7 @@ pub enum Kind {
     DiskFailing,
     DiskLow,
     InventoryFailing,
+    ProjectLimitsFailing,
     TableDamaged,
     LocksSplit,
     LocksNoMajority,

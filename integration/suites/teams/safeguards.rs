@@ -1,7 +1,9 @@
 //! The limits that nodes put on the running containers of a project.
 
 use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE};
-use integration::eventually;
+use integration::{Host, eventually};
+use std::fs;
+use std::path::{Path, PathBuf};
 
 const CONFINED: &str = "--network none --stop-grace-period 0s --container-label shoal.project=test";
 
@@ -23,4 +25,63 @@ fn overlapping_runs_stay_within_the_quota() {
     });
     shoal(node, "project update test --replicas 3");
     eventually("a third run starts", PATIENCE, || (running() == 3).then_some(()))
+}
+
+/// Creates a service at `member`, and returns its container on `host`.
+fn replica(member: &Node, host: &Node, name: &str, flags: &str) -> String {
+    shoal(member, &format!("service create -d --name {name} {flags} {CONFINED} {IMAGE} sleep 600"));
+    eventually("the replica runs", PATIENCE, || {
+        shoal(host, &format!("ps -q --filter name={name}")).lines().next().map(str::to_owned)
+    })
+}
+
+/// Returns whether a process of the container can gain privileges, and whether it has `NET_RAW`.
+fn privileges(node: &Node, container: &str, process: &str) -> [bool; 2] {
+    let status = shoal(node, &format!("exec {container} cat /proc/{process}/status"));
+    let number = |key: &str| {
+        u64::from_str_radix(status.lines().find_map(|line| line.strip_prefix(key)).unwrap().trim(), 16).unwrap()
+    };
+    [number("NoNewPrivs:") == 0, number("CapBnd:") & (1 << 13) != 0]
+}
+
+/// Returns the directory of the container's parent cgroup that limits its processes.
+fn parent_cgroup(node: &Node, container: &str) -> PathBuf {
+    let pid = node.shoal(["inspect", "--format", "{{.State.Pid}}", container]).ok();
+    let groups = fs::read_to_string(format!("/proc/{}/cgroup", pid.trim())).unwrap();
+    let own = groups.lines().find(|line| line.contains(container)).unwrap().split_once(":/").unwrap().1;
+    let mount = ["/sys/fs/cgroup/pids", "/sys/fs/cgroup"].into_iter().map(Path::new).find(|path| path.is_dir());
+    mount.unwrap().join(own).parent().unwrap().to_owned()
+}
+
+#[test]
+fn a_worker_applies_the_safeguards_and_limits_of_a_project() {
+    let mut mesh = Mesh::with(&[&[]]);
+    shoal(&mesh.nodes[0], "project create test --memory 32m");
+    let host = Host::new("worker");
+    let address = mesh.lan.plug(&host);
+    mesh.join_as("worker", host, address, &[]);
+    let [member, worker] = &mesh.nodes[..] else { panic!("two nodes") };
+    worker.load_image();
+    let flags = "--global --reserve-memory 8m";
+    let strict = replica(member, worker, "test_strict", flags);
+    for process in ["1", "self"] {
+        assert_eq!(privileges(worker, &strict, process), [false, false], "process {process}");
+    }
+    let parent = parent_cgroup(worker, &strict);
+    let processes = || fs::read_to_string(parent.join("pids.max")).unwrap();
+    assert_eq!(processes(), "8192\n");
+    let can_use = |size: &str| {
+        let script = format!("dd if=/dev/zero of=/dev/null bs={size} count=1 && echo marker");
+        worker.shoal(["exec", strict.as_str(), "sh", "-c", script.as_str()]).run().stdout.contains("marker")
+    };
+    assert!(can_use("1M") && !can_use("64M"));
+
+    shoal(member, "project update test --memory 256m --processes 100 --relax no-new-privileges,no-raw-sockets");
+    eventually("the limits follow", PATIENCE, || (processes() == "100\n" && can_use("64M")).then_some(()));
+    let relaxed = replica(member, worker, "test_relaxed", flags);
+    assert_eq!(privileges(worker, &relaxed, "1"), [true, true]);
+    assert_eq!(parent_cgroup(worker, &relaxed), parent);
+
+    shoal(member, "service rm test_strict test_relaxed");
+    eventually("the parent cgroup is removed", PATIENCE, || (!parent.exists()).then_some(()));
 }

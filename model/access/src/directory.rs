@@ -4,6 +4,7 @@
 //! and plan changes as [`Write`]s. Rows with other keys, such as those of OIDC, are *documents*.
 
 mod callers;
+pub mod policy;
 mod projects;
 mod records;
 #[cfg(test)]
@@ -202,10 +203,12 @@ impl Reader<'_> {
 
     fn projects(&mut self, is_account: impl Fn(&str, &str) -> bool) -> BTreeMap<String, Project> {
         let mut projects = BTreeMap::new();
-        for (name, ProjectRow { id, created_ms, hosts, former_hosts, ports, egress, quota }) in self.read("project/") {
+        for (name, ProjectRow { id, created_ms, hosts, former_hosts, ports, egress, relaxed, quota }) in
+            self.read("project/")
+        {
             projects.insert(
                 name,
-                Project { id, created_ms, hosts, former_hosts, ports, egress, quota, ..Project::default() },
+                Project { id, created_ms, hosts, former_hosts, ports, egress, relaxed, quota, ..Project::default() },
             );
         }
         for (name, SettingsRow { project_id, is_public, registry }) in self.read("settings/") {

@@ -3,6 +3,7 @@
 //! Service containers therefore appear in `shoal ps` and survive a crash of the node process.
 //! Images, volumes and networking are in submodules.
 
+mod cgroups;
 mod cleanups;
 pub(crate) mod exec;
 mod files;
@@ -21,6 +22,8 @@ use ::engine::host::lease::Leases;
 use ::engine::log::{Entry, Query, Stream};
 use ::engine::{Container, Engine, EngineError, Roots};
 use ::network::host::{foreign_routes, host_addresses};
+use access::directory::policy::{ContainerPolicy, Policies};
+use cgroups::ProjectCgroups;
 use cleanups::Cleanups;
 use container::overlay::NETWORK;
 use container::{ContainerConfig, Mount};
@@ -51,6 +54,7 @@ pub struct Host {
     filled: Mutex<BTreeSet<String>>,
     /// The argument of the last call to [`traits::Volumes::allow_emptying`].
     may_be_empty: Mutex<BTreeSet<String>>,
+    cgroups: ProjectCgroups,
     cleanups: Cleanups,
     files: Files,
     tracker: Arc<Tracker>,
@@ -86,6 +90,7 @@ impl Host {
                 environment("SHOAL_WIREGUARD").is_some_and(|value| value == "userspace"),
             )),
             filled: Mutex::default(),
+            cgroups: ProjectCgroups::new(roots),
             cleanups: Cleanups::new(roots),
             files: Files::new(&roots.run),
             tracker: Arc::new(Tracker::new().map_err(HostError::of)?),
@@ -127,12 +132,20 @@ impl Host {
 
     /// Creates the container of an instance and returns its id. `files` are the mounts of its
     /// secrets and configs.
-    fn create(&self, instance: &InstanceConfig, files: Vec<Mount>) -> Result<String, HostError> {
+    fn create(
+        &self,
+        instance: &InstanceConfig,
+        files: Vec<Mount>,
+        policy: &ContainerPolicy,
+    ) -> Result<String, HostError> {
         let network = self.network_state().network.is_some().then_some(NETWORK);
         let mut container = instance.container(network)?;
-        if instance.service.spec.project().is_some() {
+        if let Some(project) = instance.service.spec.project() {
             confinement::check_owned(&instance.service.spec).map_err(|refusal| HostError::NotConfined { refusal })?;
             container.mounts.iter().try_for_each(|mount| volumes::check_confined(&self.engine, mount))?;
+            confinement::harden(project, policy, &mut container)
+                .map_err(|refusal| HostError::NotConfined { refusal })?;
+            container.cgroup_parent = self.cgroups.parent_of(&instance.service.spec).unwrap_or_default();
         }
         self.wait_for_overlays(&instance.service.spec);
         container.mounts.extend(files);
@@ -192,7 +205,12 @@ impl Containers for Host {
         self.engine.missing_source(&instance.container(None).ok()?)
     }
 
-    fn start(&self, instance: &InstanceConfig, files: &[FileContent]) -> Result<String, StartError> {
+    fn start(
+        &self,
+        instance: &InstanceConfig,
+        files: &[FileContent],
+        policy: &ContainerPolicy,
+    ) -> Result<String, StartError> {
         let protected = self.files.protect();
         let files = self.files.write(&instance.instance.id, files).map_err(HostError::of)?;
         // Reuse a container with this name: it was created for this instance before the node
@@ -200,16 +218,21 @@ impl Containers for Host {
         let id = match self.engine.id_of(&instance.name) {
             Ok(Some(id)) => id,
             Ok(None) | Err(_) => {
-                self.create(instance, files).inspect_err(|_| self.files.remove(&instance.instance.id))?
+                self.create(instance, files, policy).inspect_err(|_| self.files.remove(&instance.instance.id))?
             }
         };
         drop(protected);
+        self.cgroups.prepare(&instance.service.spec, policy);
         let started = self.engine.start(&id);
         started.map_err(|error| StartError { kind: kind_of_start(&error), cause: HostError::of(error) })?;
         // Ignore a failure to open the ports, because the next update of the forwarding rules opens
         // them too. The first connections may then be delayed by up to a second.
         let _ = self.open_ports(&id, &instance.service.spec);
         Ok(id)
+    }
+
+    fn limit_projects(&self, policies: &Policies) -> Result<(), HostError> {
+        self.cgroups.update(&self.engine, policies).map_err(HostError::of)
     }
 
     fn stop(&self, container: &str, grace_ms: u64) -> Result<(), HostError> {
@@ -229,6 +252,7 @@ impl Containers for Host {
             Ok(()) | Err(EngineError::NoSuchContainer { .. }) => self.forget(container),
             Err(error) => return Err(HostError::of(error)),
         }
+        self.cgroups.container_removed();
         Ok(())
     }
 

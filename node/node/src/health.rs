@@ -55,6 +55,7 @@ struct Context {
     /// The current problems of the task that maintains container networking.
     network: watch::Receiver<Vec<Symptom>>,
     nfs: watch::Receiver<Vec<Symptom>>,
+    project_limits: watch::Receiver<Vec<Symptom>>,
     intake: crate::intake::Problems,
     fleet: Fleet,
     alerts: Alerts,
@@ -92,6 +93,9 @@ pub(crate) async fn start(
     let (servers, nfs) = watch::channel(Vec::new());
     let volumes = node.engine.roots().map(|roots| engine::host::volume::Volumes::new(&roots));
     node.defer("NFS monitor", nfs::follow(volumes, servers));
+    let (failures, project_limits) = watch::channel(Vec::new());
+    let limits = crate::project_policies::follow(node.mesh.clone(), node.engine.clone(), failures);
+    node.defer("project limits", limits);
     node.defer("OIDC issuers", fleet.identity().clone().retry_issuers());
     let context = Context {
         mesh: node.mesh.clone(),
@@ -101,6 +105,7 @@ pub(crate) async fn start(
         certificates: routes.certificates.clone(),
         network,
         nfs,
+        project_limits,
         intake,
         fleet,
         alerts: alerts.clone(),
@@ -142,6 +147,7 @@ impl Context {
         let mut symptoms = routes.check(&self.edge, self.clock.now()).await;
         symptoms.extend(self.network.borrow().iter().cloned());
         symptoms.extend(self.nfs.borrow().iter().cloned());
+        symptoms.extend(self.project_limits.borrow().iter().cloned());
         symptoms.extend(self.intake.symptoms());
         symptoms.extend(self.templates.symptoms());
         symptoms.extend(crate::locks::symptoms(&self.locks, &folder).await);

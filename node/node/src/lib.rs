@@ -35,6 +35,7 @@ mod notifications;
 pub mod operation;
 mod outbound;
 mod process;
+mod project_policies;
 mod recorder;
 mod registrations;
 mod registry;

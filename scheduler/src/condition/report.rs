@@ -54,6 +54,8 @@ pub enum Symptom {
     DiskLow { inodes: bool },
     /// The engine fails to list some of the host's images, networks, volumes or addresses.
     Inventory { error: String },
+    /// The limits of a project's parent cgroup could not be set.
+    ProjectLimits { error: String },
     /// Forwarding, the packet filter or the resolver could not be set up.
     Network { error: String },
     /// The proxy does not serve the current routes, which lead to `services`.

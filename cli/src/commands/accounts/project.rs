@@ -26,6 +26,9 @@ struct LimitFlags {
     /// Private address ranges that the project's containers may reach: ADDRESS/BITS, or `none`
     #[arg(long, value_name = "RANGES", value_delimiter = ',')]
     egress: Option<Vec<String>>,
+    /// Safeguards to turn off for new containers: no-new-privileges, no-raw-sockets, or `none`
+    #[arg(long, value_name = "NAMES", value_delimiter = ',')]
+    relax: Option<Vec<String>>,
     /// Maximum number of CPUs of all replicas together, or `none`
     #[arg(long, value_name = "N")]
     cpus: Option<String>,
@@ -35,6 +38,9 @@ struct LimitFlags {
     /// Maximum number of replicas of all services together, or `none`
     #[arg(long, value_name = "N")]
     replicas: Option<String>,
+    /// Maximum number of processes and threads on each node (8192 for a new project)
+    #[arg(long, value_name = "N")]
+    processes: Option<u64>,
     /// Maximum size of all repositories together, or `none`
     #[arg(long, value_name = "SIZE")]
     storage: Option<String>,
@@ -146,7 +152,7 @@ fn limit<E: std::fmt::Display>(
 impl LimitFlags {
     /// Returns the limits that the flags change. `old` supplies the other parts of the quota.
     fn changes(&self, old: Quota) -> Result<ProjectLimits, Error> {
-        let Self { domains, ports, egress, cpus, memory, replicas, storage } = self;
+        let Self { domains, ports, egress, relax, cpus, memory, replicas, processes, storage } = self;
         let given = |list: &Vec<String>| Vec::from_iter(list.iter().filter(|item| *item != NONE).cloned());
         let ranges =
             |list: Vec<String>| list.iter().map(|text| parsed("ports", text, str::parse::<PortRange>)).collect();
@@ -154,27 +160,30 @@ impl LimitFlags {
             cpu_nanos: limit("cpus", cpus.as_deref(), old.cpu_nanos, parse_cpus)?,
             memory_bytes: limit("memory", memory.as_deref(), old.memory_bytes, parse_bytes)?,
             replicas: limit("replicas", replicas.as_deref(), old.replicas, str::parse::<u64>)?,
+            processes: processes.or(old.processes),
             storage_bytes: limit("storage", storage.as_deref(), old.storage_bytes, parse_bytes)?,
         };
         let ports: Option<Result<Vec<PortRange>, Error>> = ports.as_ref().map(given).map(ranges);
-        let has_quota = [cpus, memory, replicas, storage].iter().any(|flag| flag.is_some());
+        let has_quota = processes.is_some() || [cpus, memory, replicas, storage].iter().any(|flag| flag.is_some());
         Ok(ProjectLimits {
             hosts: domains.as_ref().map(given),
             ports: ports.transpose()?,
             egress: egress.as_ref().map(given),
+            relaxed: relax.as_ref().map(given),
             quota: has_quota.then_some(quota),
         })
     }
 }
 
 pub(crate) fn create(accounts: &Accounts, Create { public, dry_run, limits, name }: Create) -> Result<(), Error> {
-    let ProjectLimits { hosts, ports, egress, quota } = limits.changes(Quota::default())?;
+    let ProjectLimits { hosts, ports, egress, relaxed, quota } = limits.changes(Quota::default())?;
     let body = NewProject {
         name,
         is_public: public,
         hosts: hosts.unwrap_or_default(),
         ports: ports.unwrap_or_default(),
         egress: egress.unwrap_or_default(),
+        relaxed: relaxed.unwrap_or_default(),
         quota: quota.unwrap_or_default(),
     };
     let created = accounts.call(request::ProjectCreate { dry_run, body })?;
@@ -189,7 +198,12 @@ pub(crate) fn create(accounts: &Accounts, Create { public, dry_run, limits, name
 
 pub(crate) fn update(accounts: &Accounts, Update { public, private, limits, name }: Update) -> Result<(), Error> {
     let body = limits.changes(accounts.call(request::ProjectGet { project: name.clone() })?.quota)?;
-    if body.hosts.is_some() || body.ports.is_some() || body.egress.is_some() || body.quota.is_some() {
+    if body.hosts.is_some()
+        || body.ports.is_some()
+        || body.egress.is_some()
+        || body.relaxed.is_some()
+        || body.quota.is_some()
+    {
         accounts.call(request::ProjectLimitsSet { project: name.clone(), body })?;
     } else if !public && !private {
         return Err(Error::new("no change was given").hint("shoal project update --help").code(2));
@@ -205,11 +219,12 @@ pub(crate) fn update(accounts: &Accounts, Update { public, private, limits, name
 pub(crate) fn ls(accounts: &Accounts, output: &Output) -> Result<(), Error> {
     let headings = ["NAME", "IMAGES", "MEMBERS", "DOMAINS", "PORTS", "QUOTA"];
     output.print(&headings, &accounts.call(request::ProjectList)?, |project| {
-        let Quota { cpu_nanos, memory_bytes, replicas, storage_bytes } = project.quota;
+        let Quota { cpu_nanos, memory_bytes, replicas, processes, storage_bytes } = project.quota;
         let quota = [
             cpu_nanos.map(|nanos| format!("{} CPUs", show_cpus(nanos))),
             memory_bytes.map(|bytes| format!("{} memory", show_memory(bytes))),
             replicas.map(|count| format!("{count} replicas")),
+            processes.map(|count| format!("{count} processes")),
             storage_bytes.map(|bytes| format!("{} storage", show_memory(bytes))),
         ];
         let cells = vec![

@@ -6,6 +6,7 @@
 pub mod counters;
 pub(crate) mod freezer;
 pub mod limits;
+pub mod parent;
 
 use std::fs;
 use std::path::{Path, PathBuf};

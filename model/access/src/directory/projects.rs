@@ -47,6 +47,7 @@ pub struct Limits {
     pub ports: Vec<PortRange>,
     /// Address ranges, which the caller has validated.
     pub egress: Vec<String>,
+    pub relaxed: Vec<String>,
     pub quota: Quota,
 }
 
@@ -73,7 +74,7 @@ impl Directory {
             return Err(Refusal::Conflict(format!("the projects {other} and {name} would own the same names")));
         }
         self.check_limits(name, &limits)?;
-        let Limits { hosts, ports, egress, quota } = limits;
+        let Limits { hosts, ports, egress, relaxed, quota } = limits;
         let row = ProjectRow {
             id: token::secret(),
             created_ms: now_ms,
@@ -81,17 +82,18 @@ impl Directory {
             former_hosts: Vec::new(),
             ports,
             egress,
+            relaxed,
             quota,
         };
         let settings = SettingsRow { project_id: row.id.clone(), is_public, registry: Default::default() };
         Ok(vec![Write::put(format!("settings/{name}"), &settings), Write::put(format!("project/{name}"), &row)])
     }
 
-    /// Replaces a project's host names, ports, egress ranges and quota.
+    /// Replaces a project's host names, ports, egress ranges, safeguards and quota.
     pub fn set_limits(&self, name: &str, limits: Limits) -> Result<Write, Refusal> {
         let project = self.project(name)?;
         self.check_limits(name, &limits)?;
-        let Limits { hosts, ports, egress, quota } = limits;
+        let Limits { hosts, ports, egress, relaxed, quota } = limits;
         let is_lost = |old: &&String| !hosts.iter().any(|host| covers_host(host, old));
         let mut former_hosts =
             Vec::from_iter(project.former_hosts.iter().chain(&project.hosts).filter(is_lost).cloned());
@@ -110,6 +112,7 @@ impl Directory {
             former_hosts,
             ports,
             egress,
+            relaxed,
             quota,
         };
         Ok(self.update(format!("project/{name}"), &row))
@@ -127,7 +130,8 @@ impl Directory {
     }
 
     fn check_limits(&self, name: &str, limits: &Limits) -> Result<(), Refusal> {
-        let Limits { hosts, ports, egress, quota: _ } = limits;
+        let Limits { hosts, ports, egress, relaxed, quota } = limits;
+        super::policy::check(relaxed, quota.processes)?;
         if egress.len() > PATTERNS_MAX {
             return Err(Refusal::Invalid(format!(
                 "a project has at most {PATTERNS_MAX} egress ranges; use wider ones"

@@ -61,6 +61,8 @@ pub struct Project {
     pub ports: Vec<PortRange>,
     /// The address ranges that the project's containers may reach besides the internet.
     pub egress: Vec<String>,
+    /// The safeguards that an operator has turned off.
+    pub relaxed: Vec<String>,
     pub quota: Quota,
     pub registry: crate::registry::Settings,
 }
@@ -81,6 +83,8 @@ pub struct Quota {
     pub cpu_nanos: Option<u64>,
     pub memory_bytes: Option<u64>,
     pub replicas: Option<u64>,
+    /// Processes and threads on each node. If absent, the limit is 8,192.
+    pub processes: Option<u64>,
     /// The size of the project's repositories.
     pub storage_bytes: Option<u64>,
 }
@@ -105,6 +109,8 @@ pub(super) struct ProjectRow {
     pub(super) ports: Vec<PortRange>,
     #[serde(default)]
     pub(super) egress: Vec<String>,
+    #[serde(default)]
+    pub(super) relaxed: Vec<String>,
     pub(super) quota: Quota,
 }
 

@@ -138,6 +138,9 @@ pub struct ProjectView {
     /// The address ranges that the project's containers may reach besides the internet.
     #[serde(default)]
     pub egress: Vec<String>,
+    /// The safeguards that an operator has turned off: `no-new-privileges` or `no-raw-sockets`.
+    #[serde(default)]
+    pub relaxed: Vec<String>,
     pub quota: Quota,
     /// The settings of the repositories, without the addresses and secrets of webhooks.
     #[schemars(extend("x-public" = "all"))]
@@ -157,6 +160,9 @@ pub struct NewProject {
     /// The address ranges that the project's containers may reach besides the internet.
     #[serde(default)]
     pub egress: Vec<String>,
+    /// The safeguards that an operator has turned off: `no-new-privileges` or `no-raw-sockets`.
+    #[serde(default)]
+    pub relaxed: Vec<String>,
     #[serde(default)]
     pub quota: Quota,
 }
@@ -179,6 +185,8 @@ pub struct ProjectLimits {
     pub ports: Option<Vec<PortRange>>,
     /// The address ranges that the project's containers may reach besides the internet.
     pub egress: Option<Vec<String>>,
+    /// The safeguards that an operator has turned off: `no-new-privileges` or `no-raw-sockets`.
+    pub relaxed: Option<Vec<String>>,
     pub quota: Option<Quota>,
 }
 

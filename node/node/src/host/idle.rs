@@ -6,6 +6,7 @@ use crate::host::traits::{
     Member, MirrorId, MirrorJob, MirrorSeen, Network, PlainContainer, Proxy, ReadPart, Registrator, Running, Settings,
     Term, TunnelConfig, TunnelStatus, VolumeStatus, Volumes,
 };
+use access::directory::policy::{ContainerPolicy, Policies};
 use container::{ContainerConfig, Mount};
 use ipnet::{Ipv4Net, Ipv6Net};
 use oci::Digest;
@@ -121,7 +122,10 @@ impl Containers for Idle {
     fn missing_source(&self, _: &InstanceConfig) -> Option<String> {
         None
     }
-    fn start(&self, _: &InstanceConfig, _: &[FileContent]) -> Result<String, StartError> {
+    fn limit_projects(&self, _: &Policies) -> Result<(), HostError> {
+        Ok(())
+    }
+    fn start(&self, _: &InstanceConfig, _: &[FileContent], _: &ContainerPolicy) -> Result<String, StartError> {
         Ok(cannot()?)
     }
     fn stop(&self, _: &str, _: u64) -> Result<(), HostError> {

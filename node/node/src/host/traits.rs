@@ -5,6 +5,7 @@
 //! method may block, so call them on a blocking thread.
 
 use crate::error::{HostError, StartError};
+use access::directory::policy::{ContainerPolicy, Policies};
 pub use catalog::registrator::Settings;
 use container::overlay::Overlay;
 use container::{ContainerConfig, HostPort, Mount};
@@ -117,7 +118,15 @@ pub trait Containers: Send + Sync + 'static {
     fn missing_source(&self, instance: &InstanceConfig) -> Option<String>;
     /// Creates and starts a container whose image is in the store. Returns the container's id.
     /// `files` are the instance's secrets and configs, which must never be written to a disk.
-    fn start(&self, instance: &InstanceConfig, files: &[FileContent]) -> Result<String, StartError>;
+    /// `policy` applies if the service belongs to a project.
+    fn start(
+        &self,
+        instance: &InstanceConfig,
+        files: &[FileContent],
+        policy: &ContainerPolicy,
+    ) -> Result<String, StartError>;
+    /// Brings the parent cgroups of projects up to date, and removes those without containers.
+    fn limit_projects(&self, policies: &Policies) -> Result<(), HostError>;
     /// Sends the container its stop signal, then SIGKILL after `grace_ms`. Also succeeds if the
     /// container is not running.
     fn stop(&self, container: &str, grace_ms: u64) -> Result<(), HostError>;

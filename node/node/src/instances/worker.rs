@@ -526,10 +526,11 @@ impl Worker {
         }
         let party = party_of(&request.service.spec);
         let permit = self.announced(id, "other starts on its node", permits.acquire(&party)).await;
+        let policy = crate::project_policies::of_service(&self.mesh, &request.service.spec).await.map_err(ended)?;
         self.send(id, Observed::Starting).await;
         let engine = Arc::clone(&self.engine);
         let config = Arc::clone(&request);
-        let started = blocking(move || engine.start(&config, &files)).await;
+        let started = blocking(move || engine.start(&config, &files, &policy)).await;
         drop(permit);
         match started {
             // The container has started. The scheduler learns its state only from listings of the

@@ -20,10 +20,32 @@ use std::sync::Arc;
 const NAMED_MAX: usize = 10;
 
 fn view(name: &str, project: &Project) -> ProjectView {
-    let Project { id: _, created_ms, members, is_public, hosts, former_hosts: _, ports, egress, quota, mut registry } =
-        project.clone();
+    let Project {
+        id: _,
+        created_ms,
+        members,
+        is_public,
+        hosts,
+        former_hosts: _,
+        ports,
+        egress,
+        relaxed,
+        quota,
+        mut registry,
+    } = project.clone();
     registry.hide_secrets();
-    ProjectView { name: name.to_owned(), created_ms, members, is_public, hosts, ports, egress, quota, registry }
+    ProjectView {
+        name: name.to_owned(),
+        created_ms,
+        members,
+        is_public,
+        hosts,
+        ports,
+        egress,
+        relaxed,
+        quota,
+        registry,
+    }
 }
 
 /// Fails unless each of `ranges` is a network address with a prefix length.
@@ -78,9 +100,9 @@ async fn create(
     request: request::ProjectCreate,
     objects: Objects,
 ) -> Result<CreatedProject, Problem> {
-    let NewProject { name, is_public, hosts, ports, egress, quota } = request.body;
+    let NewProject { name, is_public, hosts, ports, egress, relaxed, quota } = request.body;
     check_egress(&egress)?;
-    let limits = Limits { hosts, ports, egress, quota };
+    let limits = Limits { hosts, ports, egress, relaxed, quota };
     let plan = |directory: &Directory| directory.create_project(&name, limits, is_public, now_ms());
     if request.dry_run {
         plan(&*current(fleet).await?).map_err(refused)?;
@@ -129,7 +151,7 @@ impl FleetOperation for request::ProjectLimitsSet {
         let name = &self.project;
         let mut changes = serde_json::to_value(&self.body).unwrap_or_default();
         changes.as_object_mut().into_iter().for_each(|fields| fields.retain(|_, value| !value.is_null()));
-        let ProjectLimits { hosts, ports, egress, quota } = self.body;
+        let ProjectLimits { hosts, ports, egress, relaxed, quota } = self.body;
         check_egress(egress.as_deref().unwrap_or_default())?;
         let plan = |directory: &Directory| {
             let old = directory.project(name)?.clone();
@@ -137,6 +159,7 @@ impl FleetOperation for request::ProjectLimitsSet {
                 hosts: hosts.unwrap_or(old.hosts),
                 ports: ports.unwrap_or(old.ports),
                 egress: egress.unwrap_or(old.egress),
+                relaxed: relaxed.unwrap_or(old.relaxed),
                 quota: quota.unwrap_or(old.quota),
             };
             Ok(vec![directory.set_limits(name, limits)?])

@@ -116,7 +116,7 @@ fn of_project(context: &Context, name: &str) -> Option<(String, Quota)> {
 }
 
 fn limits(project: &Project) -> Option<Quota> {
-    let access::directory::Quota { cpu_nanos, memory_bytes, replicas, storage_bytes: _ } = project.quota;
+    let access::directory::Quota { cpu_nanos, memory_bytes, replicas, processes: _, storage_bytes: _ } = project.quota;
     Some(Quota { cpu_nanos, memory_bytes, replicas }).filter(|quota| *quota != Quota::default())
 }
 

@@ -159,6 +159,10 @@ impl Server {
         if !allowed.projects.is_empty() {
             copies.push(RowCopy::new(Table::NETWORK, ALLOWED_RANGES, &allowed));
         }
+        let policies = crate::project_policies::read(&self.mesh).await?;
+        if !policies.projects.is_empty() {
+            copies.push(RowCopy::new(Table::NETWORK, crate::project_policies::KEY, &policies));
+        }
         let compare = move || {
             let routes = state.plan.for_worker(&handout.names).into_iter();
             copies.extend(routes.map(|route| RowCopy::of(rows::route_key(&route.name), &rows::route_body(&route))));

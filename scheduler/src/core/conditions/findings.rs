@@ -83,6 +83,10 @@ impl Diagnosis<'_> {
             Symptom::Inventory { error } => about(node, Kind::InventoryFailing, &format!("{name} {error}"))
                 .remedy(&format!("correct that on {name}; the node keeps trying"))
                 .caused_by(fault),
+            Symptom::ProjectLimits { error } => {
+                about(node, Kind::ProjectLimitsFailing, &format!("{name} does not enforce a project's limits: {error}"))
+                    .remedy("enable the cgroup controllers memory and pids; if a quota was lowered, restart the project's replicas")
+            }
             Symptom::Network { error } => {
                 let local = self.core.instances().filter(|row| row.node == node.id && row.works());
                 self.failing(about(node, Kind::NetworkFailing, error), local.map(|row| &row.service))

@@ -1,0 +1,26 @@
+//! Applies a project's safeguards to a container that a node is about to create.
+
+use crate::{Refusal, require};
+use access::directory::policy::{ContainerPolicy, NO_NEW_PRIVILEGES, NO_RAW_SOCKETS};
+use container::{ContainerConfig, SecurityOption};
+
+/// Adds the safeguards that `policy` enforces. Fails if the container asks for their opposite.
+pub fn harden(project: &str, policy: &ContainerPolicy, container: &mut ContainerConfig) -> Result<(), Refusal> {
+    let advice = |value: &str, safeguard: &str| {
+        format!("remove {value}, or ask an operator for `shoal project update {project} --relax {safeguard}`")
+    };
+    if policy.enforces(NO_NEW_PRIVILEGES) {
+        let opts_out = container
+            .security_opt
+            .iter()
+            .any(|own| matches!(own.value(), Some(SecurityOption::NoNewPrivileges(false))));
+        require(!opts_out, "security_opt", advice("no-new-privileges=false", NO_NEW_PRIVILEGES))?;
+        container.security_opt.push("no-new-privileges".into());
+    }
+    if policy.enforces(NO_RAW_SOCKETS) {
+        let opts_out = container.cap_add.iter().any(|name| name.to_ascii_uppercase().ends_with("NET_RAW"));
+        require(!opts_out, "cap_add", advice("NET_RAW", NO_RAW_SOCKETS))?;
+        container.cap_drop.push("NET_RAW".to_owned());
+    }
+    Ok(())
+}

@@ -1,0 +1,61 @@
+//! Brings the safeguards and limits of projects to this node's containers.
+
+use crate::error::brief;
+use crate::host::traits::Engine;
+use access::directory::Directory;
+use access::directory::policy::{ContainerPolicy, Policies};
+use p2p::Mesh;
+use p2p::mesh::Error;
+use p2p::table::{Key, Table};
+use scheduler::condition::report::Symptom;
+use serde::{Deserialize, Serialize};
+use service::ServiceSpec;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+
+/// The key of [`PolicyRow`] in a worker's copy of the table `network`.
+pub(crate) const KEY: &str = "/policies";
+/// Interval at which the limits are written. This also restores those that were changed by hand.
+const APPLY_EVERY: Duration = Duration::from_secs(3);
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct PolicyRow {
+    v: u32,
+    pub(crate) projects: Policies,
+}
+
+/// Reads the policies from the projects, or on a worker from the row that a member has sent.
+pub(crate) async fn read(mesh: &Mesh) -> Result<PolicyRow, Error> {
+    if mesh.role(mesh.id()).await? == p2p::membership::Role::Worker {
+        let row = mesh.get(Key::global(Table::NETWORK, KEY)).await?;
+        return Ok(row.and_then(|row| row.body.parse::<PolicyRow>().ok()).filter(|own| own.v == 1).unwrap_or_default());
+    }
+    let rows = mesh.rows_with(Table::ACCOUNT, "project/", true).await?.into_iter();
+    let rows = rows.map(|row| (row.key.id, row.body.parse::<serde_json::Value>().unwrap_or_default()));
+    let directory = Directory::from_rows(rows.collect());
+    let projects = directory.projects.values().map(|own| (own.id.clone(), ContainerPolicy::of(own))).collect();
+    Ok(PolicyRow { v: 1, projects })
+}
+
+/// Returns the policy of a service's project. An unknown project has all safeguards.
+pub(crate) async fn of_service(mesh: &Mesh, spec: &ServiceSpec) -> Result<ContainerPolicy, Error> {
+    let Some(id) = spec.project_id() else { return Ok(ContainerPolicy::default()) };
+    Ok(read(mesh).await?.projects.remove(id).unwrap_or_default())
+}
+
+/// Keeps the parent cgroups up to date, and stores the latest failure in `health`.
+pub(crate) async fn follow(mesh: Mesh, engine: Arc<dyn Engine>, health: watch::Sender<Vec<Symptom>>) {
+    loop {
+        let engine = Arc::clone(&engine);
+        let error = match read(&mesh).await {
+            Ok(row) => {
+                let applied = crate::blocking(move || engine.limit_projects(&row.projects)).await;
+                applied.err().map(|error| error.to_string())
+            }
+            Err(error) => Some(error.to_string()),
+        };
+        health.send_replace(Vec::from_iter(error.map(|error| Symptom::ProjectLimits { error: brief(&error) })));
+        tokio::time::sleep(APPLY_EVERY).await;
+    }
+}
