@@ -4,12 +4,14 @@ use crate::error::brief;
 use crate::host::traits::Engine;
 use access::directory::Directory;
 use access::directory::policy::{ContainerPolicy, Policies};
+use ipnet::IpNet;
 use p2p::Mesh;
 use p2p::mesh::Error;
 use p2p::table::{Key, Table};
 use scheduler::condition::report::Symptom;
 use serde::{Deserialize, Serialize};
 use service::ServiceSpec;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -23,6 +25,8 @@ const APPLY_EVERY: Duration = Duration::from_secs(3);
 pub(crate) struct PolicyRow {
     v: u32,
     pub(crate) projects: Policies,
+    /// The address ranges that operators have opened, by the name of the project.
+    pub(crate) egress: BTreeMap<String, BTreeSet<IpNet>>,
 }
 
 /// Reads the policies from the projects, or on a worker from the row that a member has sent.
@@ -35,7 +39,9 @@ pub(crate) async fn read(mesh: &Mesh) -> Result<PolicyRow, Error> {
     let rows = rows.map(|row| (row.key.id, row.body.parse::<serde_json::Value>().unwrap_or_default()));
     let directory = Directory::from_rows(rows.collect());
     let projects = directory.projects.values().map(|own| (own.id.clone(), ContainerPolicy::of(own))).collect();
-    Ok(PolicyRow { v: 1, projects })
+    let opened = directory.projects.iter().filter(|(_, own)| !own.egress.is_empty());
+    let egress = opened.map(|(name, own)| (name.clone(), own.egress.iter().filter_map(|it| it.parse().ok()).collect()));
+    Ok(PolicyRow { v: 1, projects, egress: egress.collect() })
 }
 
 /// Returns the policy of a service's project. An unknown project has all safeguards.

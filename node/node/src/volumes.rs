@@ -284,11 +284,6 @@ async fn hold(engine: &Arc<dyn traits::Volumes>, volume: &str, to: Option<&str>)
     blocking(move || engine.hold_volume(&volume, to.as_deref())).await
 }
 
-/// Returns true for a project's service, unless an operator has given its volumes driver options.
-pub(crate) fn is_confined(spec: &service::ServiceSpec) -> bool {
-    spec.project().is_some() && spec.template.container.mounts.iter().all(|mount| mount.driver_options.is_empty())
-}
-
 /// Fails if projects have no access to the data of one of this node's `volumes`.
 pub(crate) async fn refuse_host_data(engine: Arc<dyn traits::Engine>, volumes: Vec<String>) -> Result<(), HostError> {
     blocking(move || {

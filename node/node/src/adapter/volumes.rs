@@ -257,7 +257,7 @@ impl traits::Volumes for Host {
     fn keeps(&self, instance: &InstanceConfig, mount: &Mount) -> Result<bool, HostError> {
         let source = instance.filled(&mount.source)?;
         // The replica is refused this volume, so the volume must not get a home through it.
-        if crate::volumes::is_confined(&instance.service.spec) && names_host_data(&self.engine, &source)? {
+        if instance.service.spec.project().is_some() && names_host_data(&self.engine, &source)? {
             return Ok(false);
         }
         match mount.kind {

@@ -1,6 +1,5 @@
 //! Reads the tables of networks, their members and floating addresses. Malformed rows are skipped.
 
-use access::directory::Directory;
 use container::overlay::{NETWORK, Overlay, overlap};
 use ipnet::IpNet;
 use p2p::Mesh;
@@ -18,36 +17,6 @@ use tokio::sync::Notify;
 pub(crate) const ID_CHARS: usize = 25;
 /// The key of a [`Rotation`] in the table `network`. No network can have this name.
 const ROTATION: &str = "/rotation";
-
-/// The key of [`AllowedRanges`] in a worker's copy of the table `network`.
-pub(crate) const ALLOWED_RANGES: &str = "/egress";
-
-/// The address ranges that operators have opened to the containers of projects.
-#[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct AllowedRanges {
-    v: u32,
-    pub(crate) projects: BTreeMap<String, BTreeSet<IpNet>>,
-}
-
-/// Reads the ranges from the projects, or on a worker from the row that a member has sent.
-pub(crate) async fn allowed_ranges(mesh: &Mesh) -> Result<AllowedRanges, Error> {
-    if mesh.role(mesh.id()).await? == p2p::membership::Role::Worker {
-        let row = mesh.get(Key::global(Table::NETWORK, ALLOWED_RANGES)).await?;
-        return Ok(row
-            .and_then(|row| row.body.parse::<AllowedRanges>().ok())
-            .filter(|own| own.v == 1)
-            .unwrap_or_default());
-    }
-    let rows = mesh.rows_with(Table::ACCOUNT, "project/", true).await?.into_iter();
-    let rows = rows.map(|row| (row.key.id, row.body.parse::<serde_json::Value>().unwrap_or_default()));
-    let directory = Directory::from_rows(rows.collect());
-    let mut allowed = AllowedRanges { v: 1, projects: BTreeMap::new() };
-    for (name, project) in directory.projects.iter().filter(|(_, project)| !project.egress.is_empty()) {
-        let ranges = project.egress.iter().filter_map(|text| text.parse::<IpNet>().ok());
-        allowed.projects.insert(name.clone(), ranges.collect());
-    }
-    Ok(allowed)
-}
 
 /// A request that all nodes replace their WireGuard keys.
 #[derive(Debug, Serialize, Deserialize)]
@@ -112,7 +81,8 @@ pub(super) struct Rows {
     pub(super) addresses: Vec<FloatingAddress>,
     /// The id of the last request for new keys, or an empty text.
     pub(super) rotation: String,
-    pub(super) allowed: AllowedRanges,
+    /// The address ranges that operators have opened, by the name of the project.
+    pub(super) allowed: BTreeMap<String, BTreeSet<IpNet>>,
 }
 
 /// Removes the subnets that overlap one of an older network, as they can after a partition.
@@ -182,7 +152,7 @@ impl Watcher {
             overlays,
             members: members(mesh).await?.into_iter().map(Arc::new).collect(),
             addresses: addresses(mesh).await?,
-            allowed: allowed_ranges(mesh).await?,
+            allowed: crate::project_policies::read(mesh).await?.egress,
             rotation: rotation.map(|rotation| rotation.id).unwrap_or_default(),
         }))
     }

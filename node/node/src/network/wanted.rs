@@ -96,7 +96,7 @@ impl Inputs {
     /// their container subnets.
     fn egress(&self, core: &Core, reached: &BTreeMap<IpAddr, Ipv4Net>) -> Egress {
         let hosts = reached.keys().copied().collect();
-        let mut egress = Egress { hosts, allowed: self.rows.allowed.projects.clone(), ..Egress::default() };
+        let mut egress = Egress { hosts, allowed: self.rows.allowed.clone(), ..Egress::default() };
         egress.hosts.extend(self.rows.addresses.iter().map(|floating| floating.ip));
         for node in core.nodes().filter(|node| node.id != self.me && node.liveness != NodeLiveness::Left) {
             let facts = &node.facts;

@@ -1,7 +1,6 @@
 //! Answers the requests of workers. Root on a worker can send any request.
 
 use super::copies::{Changes, RowCopy, fingerprint_of};
-use crate::network::rows::{ALLOWED_RANGES, allowed_ranges};
 use crate::routes::edge::{Edge, rows};
 use crate::secrets::Secrets;
 use crate::worker_calls::{Ask, PROTOCOL};
@@ -154,10 +153,6 @@ impl Server {
             let rows = self.mesh.rows_with(table, "", true).await?.into_iter();
             let is_foreign = |row: &Row| !table.is_owned() || row.key.owner() != Some(peer);
             copies.extend(rows.filter(is_foreign).map(|row| RowCopy::of(row.key, &row.body)));
-        }
-        let allowed = allowed_ranges(&self.mesh).await?;
-        if !allowed.projects.is_empty() {
-            copies.push(RowCopy::new(Table::NETWORK, ALLOWED_RANGES, &allowed));
         }
         let policies = crate::project_policies::read(&self.mesh).await?;
         if !policies.projects.is_empty() {

@@ -142,7 +142,7 @@ impl Facts {
                 replaced_ms: 0,
                 activity: activity(instances.iter().copied().filter(|it| it.node == found.node)),
                 is_spare,
-                is_confined: crate::volumes::is_confined(&row.spec),
+                is_confined: row.spec.project().is_some(),
             });
             replica.volumes.insert(core.volume_on(&found.volume, &found.node));
             replica.replaced_ms = replica.replaced_ms.max(found.replaced_ms.unwrap_or_default());

@@ -135,7 +135,7 @@ async fn renew(context: &Arc<Context>, renewal: &mut Renewal) -> Result<(), Decl
 /// Returns the volumes in `row` that only the services of projects mount.
 fn volumes_of_projects(core: &Core, row: &StandbyRow) -> Vec<String> {
     let mut volumes = row.volumes.clone();
-    for (user, _) in core.services().filter(|(user, _)| !crate::volumes::is_confined(&user.spec)) {
+    for (user, _) in core.services().filter(|(user, _)| user.spec.project().is_none()) {
         volumes.retain(|volume, slot| {
             scheduler::home::kept(&user.spec, &user.id, &Slot::Number(*slot)).iter().all(|kept| kept.volume != *volume)
         });
