@@ -17,8 +17,10 @@ fn users_and_jobs_sign_in_by_oidc_and_members_use_the_page() {
     }
     // The browser runs on this host, and cancels its requests when a network interface appears.
     for (name, replicas) in [("prod_web", "0"), ("test_web", "1")] {
-        let create = ["service", "create", "--stop-grace-period", "0s", "--name", name, "--replicas", replicas, IMAGE];
-        let _ = node.shoal(create).args(SERVE).ok();
+        let create = ["service", "create", "--stop-grace-period", "0s", "--name", name, "--replicas", replicas];
+        // Members see only the series of confined services.
+        let owner = format!("--container-label=shoal.project={}", name.trim_end_matches("_web"));
+        let _ = node.shoal(create).args([owner.as_str(), IMAGE]).args(SERVE).ok();
     }
     let steps = script(&node.host, &node.host, "teams.mjs").env("CLIENTS", clients_folder());
     print!("{}", steps.ok());
