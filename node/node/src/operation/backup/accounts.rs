@@ -47,6 +47,13 @@ pub(super) fn select(
         "the mesh has other accounts with these names, and keeps them",
         "their saved passwords, settings and memberships have no effect",
     );
+    let orphaned =
+        before.projects.iter().filter(|(name, it)| current.projects.get(*name).is_some_and(|own| own.id != it.id));
+    warn(
+        orphaned.map(|(name, _)| name.clone()).collect(),
+        "members cannot update or enter the services that the restore adds to these projects",
+        "hand each one over: shoal service update --container-label-add shoal.project-id= SERVICE",
+    );
     let robots_where = |is_back: bool| -> Vec<String> {
         let missing = before.robots.iter().filter(|(id, it)| now < it.expires_ms && !current.robots.contains_key(*id));
         let wanted = missing.filter(|(id, _)| after.robots.contains_key(*id) == is_back);
@@ -99,6 +106,7 @@ mod tests {
         assert!(!has_robot && warnings.contains("not restored: shop/ci"), "{warnings}");
         let (_, warnings) = restore(&shop(), Robots::Restored);
         assert!(warnings.contains("project shop") && warnings.contains("not restored: shop/ci"), "{warnings}");
+        assert!(warnings.contains("projects: shop; hand each one over"), "{warnings}");
         assert_eq!(restore(&old, Robots::Restored), (false, String::new()));
     }
 }
