@@ -178,3 +178,20 @@ fn only_a_label_gives_an_operators_secret_or_config_to_a_project() {
         assert_eq!(developer.get(&path).json().as_array().unwrap().len(), 2);
     }
 }
+
+#[test]
+fn a_registered_service_does_not_outlast_its_project() {
+    let mesh = crate::consul::rig::mesh(1);
+    let node = &mesh.nodes[0];
+    let consul = Api::of(&mesh, node);
+    shoal(node, "project create test");
+    for name in ["test-db", "other"] {
+        assert_eq!(consul.put("/v1/agent/service/register", &json!({"Name": name}).to_string()).status, 200);
+    }
+    let remove = || node.shoal(["project", "rm", "test"]).run();
+    eventually("the registration holds its project", PATIENCE, || {
+        remove().stderr.contains("Consul service test-db").then_some(())
+    });
+    assert_eq!(consul.put("/v1/agent/service/deregister/test-db", "").status, 200);
+    shoal(node, "project rm test");
+}

@@ -4,6 +4,7 @@ use crate::fleet::Fleet;
 use crate::operation::context::{Call, Context, FleetOperation, Operation};
 use crate::routes::edge::rows::ROUTE_PREFIX;
 use access::rights::owns;
+use catalog::registration::Registration;
 use client::{Problem, request};
 use p2p::membership::Liveness;
 use p2p::table::Table;
@@ -47,6 +48,9 @@ impl Objects {
             let rows = context.mesh.rows_with(table, &format!("{prefix}{project}"), true).await?;
             objects.add(kind, rows.iter().filter_map(|row| row.key.id.strip_prefix(prefix)));
         }
+        let rows = context.mesh.rows_with(Table::REGISTRATION, "", true).await?;
+        let registered = Vec::from_iter(rows.iter().filter_map(|row| Registration::parse(&row.body.0)?.service));
+        objects.add("Consul service", registered.iter().map(|service| service.name.as_str()));
         let stacks = Operation::run(request::StackList, context, call).await?;
         objects.add("stack", stacks.iter().map(|stack| stack.name.as_str()));
         for kind in [FileKind::Secret, FileKind::Config] {
