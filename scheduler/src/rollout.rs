@@ -65,9 +65,25 @@ pub struct Facts<'a> {
     pub rolled_back: bool,
 }
 
-/// Returns the revision to which a failed update goes back without a user's request.
+/// Returns the revision to which a failed update goes back without a user's request, with the
+/// present project of the service. [`project_obstacle`] may forbid that return.
 pub(crate) fn automatic_target(row: &ServiceRow) -> Option<Revision> {
-    row.rollback_target(None).ok().filter(|target| confinement::may_return(&row.spec, &target.spec))
+    let mut target = row.rollback_target(None).ok()?;
+    target.spec.take_project(&row.spec);
+    Some(target)
+}
+
+/// Returns the reason why the project of a service rules out its [`automatic_target`].
+pub(crate) fn project_obstacle(row: &ServiceRow) -> Option<String> {
+    let project = row.spec.project()?;
+    let target = automatic_target(row)?;
+    let number = target.origin.number;
+    if let Err(refusal) = confinement::check_owned(&target.spec) {
+        return Some(format!("revision {number} breaks the rules of project {project} ({refusal})"));
+    }
+    let failed = row.spec.revision();
+    let is_futile = target.spec.revision() == failed && row.rollback_target(None).ok()?.spec.revision() != failed;
+    is_futile.then(|| format!("the container of revision {number} differs only in the project's labels, which stay"))
 }
 
 /// Returns the rollback settings during a rollback, and the update settings otherwise.

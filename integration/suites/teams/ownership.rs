@@ -195,3 +195,22 @@ fn a_registered_service_does_not_outlast_its_project() {
     assert_eq!(consul.put("/v1/agent/service/deregister/test-db", "").status, 200);
     shoal(node, "project rm test");
 }
+
+#[test]
+fn a_failed_update_that_confines_a_service_rolls_back_inside_the_project() {
+    let mesh = mesh();
+    let node = &mesh.nodes[0];
+    shoal(node, "project create test");
+    let flags = "--network none --stop-grace-period 0s --update-failure-action rollback";
+    shoal(node, &format!("service create --wait --name test_web {flags} {IMAGE} sleep 600"));
+    shoal(node, "service update -d --container-label-add shoal.project=test --args false test_web");
+    let template = eventually("the earlier spec returns", PATIENCE, || {
+        Some(stored_template(node)).filter(|template| template["args"][0] == "sleep")
+    });
+    assert_eq!(template["labels"]["shoal.project"], "test");
+}
+
+/// Returns the template of the only service.
+fn stored_template(node: &Node) -> Value {
+    node.json(&["service", "ls"])[0]["service"]["spec"]["template"].clone()
+}

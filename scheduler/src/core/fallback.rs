@@ -5,7 +5,6 @@
 use super::leaving::MUST_LEAVE;
 use super::{Core, Known};
 use crate::reconcile::SlotView;
-use crate::rollout::automatic_target;
 use service::{InstanceRow, Phase, RolloutState, ServiceRow, ServiceSpec, Slot, UpdateOrder};
 
 impl Core {
@@ -15,7 +14,10 @@ impl Core {
         if !is_on_trial {
             self.current_rollout(known).filter(|rollout| rollout.state == RolloutState::Paused)?;
         }
-        let mut spec = ServiceSpec { mode: known.row.spec.mode, ..automatic_target(&known.row)?.spec };
+        // Nodes start only stored revisions, so this one cannot take the present project.
+        let target =
+            known.row.rollback_target(None).ok().filter(|it| confinement::may_return(&known.row.spec, &it.spec))?;
+        let mut spec = ServiceSpec { mode: known.row.spec.mode, ..target.spec };
         // Victims are chosen by the current priority. With another one here, two replicas could
         // preempt each other forever.
         spec.priority = known.row.spec.priority;

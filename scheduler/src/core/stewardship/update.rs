@@ -182,6 +182,9 @@ impl Core {
         if self.current_rollout(known).is_some_and(|row| row.message == rollout::CATCHING_UP) {
             return Some("it has succeeded on the other replicas".to_owned());
         }
+        if let Some(obstacle) = rollout::project_obstacle(&known.row) {
+            return Some(obstacle);
+        }
         let mut spec = known.row.restored(rollout::automatic_target(&known.row)?, RevisionOutcome::Failed, 0).spec;
         spec.keep_scale(&known.service.spec);
         if let Some(node) = self.unreachable_node().filter(|_| spec.is_single() && !known.row.spec.is_single()) {

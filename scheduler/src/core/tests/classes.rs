@@ -198,3 +198,28 @@ fn an_automatic_rollback_keeps_to_the_quota_of_the_stack() {
     sim.run(60_000);
     assert_not_rolled_back(&sim, "would exceed its quota");
 }
+
+#[test]
+fn an_automatic_rollback_keeps_the_project_or_says_why_it_cannot() {
+    let confined = |image: &str| {
+        let mut spec = spec(image, 1);
+        spec.template.container.networks.push(container::NetworkRef::None);
+        spec
+    };
+    for (before, is_allowed) in [(confined("a:1"), true), (spec("a:1", 1), false)] {
+        let mut sim = Sim::new(3, 1);
+        sim.put_service(before.clone(), 1, None);
+        sim.run(15_000);
+        let mut next = confined("crash:2");
+        next.update.failure_action = FailureAction::Rollback;
+        confinement::adopt("web", &mut next);
+        sim.put_service(next, 2, Some(before));
+        sim.run(60_000);
+        assert_eq!(core(&sim, 0).service("web").unwrap().0.spec.project(), Some("web"));
+        if is_allowed {
+            assert_eq!(core(&sim, 0).rollout("web").unwrap().state, RolloutState::RollbackCompleted);
+        } else {
+            assert_not_rolled_back(&sim, "breaks the rules of project web (networks");
+        }
+    }
+}
