@@ -214,3 +214,24 @@ fn a_failed_update_that_confines_a_service_rolls_back_inside_the_project() {
 fn stored_template(node: &Node) -> Value {
     node.json(&["service", "ls"])[0]["service"]["spec"]["template"].clone()
 }
+
+#[test]
+fn a_stack_returns_to_a_release_from_before_its_hand_over() {
+    let mesh = mesh();
+    let node = &mesh.nodes[0];
+    shoal(node, "project create test");
+    let labels = json!({"shoal.project": "test", "shoal.project-id": "earlier"});
+    let web = json!({
+        "image": IMAGE, "command": ["first"], "network_mode": "none", "labels": labels, "deploy": {"replicas": 0}
+    });
+    let file = node.host.root().join("compose.yaml");
+    std::fs::write(&file, json!({"services": {"web": web}}).to_string()).unwrap();
+    shoal(node, &format!("stack deploy -c {} test", file.display()));
+    shoal(node, "service update -d --container-label-add shoal.project-id= --args second test_web");
+    let handed = stored_template(node);
+    assert_ne!(handed["labels"]["shoal.project-id"], "earlier");
+    shoal(node, "stack rollback --to 1 test");
+    let restored = stored_template(node);
+    assert_eq!(restored["args"][0], "first");
+    assert_eq!(restored["labels"], handed["labels"]);
+}

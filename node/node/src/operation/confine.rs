@@ -3,7 +3,7 @@
 mod images;
 mod owner;
 
-pub(super) use owner::{check_new_file, check_owned, check_return};
+pub(super) use owner::{check_new_file, check_owned};
 
 use super::context::{Call, Context};
 use crate::network::rows::{ID_CHARS, overlays};
@@ -117,6 +117,7 @@ pub(super) fn recheck_stack(call: &Call, stack: &str, specs: &[ServiceSpec]) -> 
 }
 
 /// Checks the return of a service or a stack to `earlier` specs, which may be those of an operator.
+/// They must have taken the projects of the `deployed` services.
 pub(super) async fn check_rollback(
     context: &Context,
     call: &Call,
@@ -124,9 +125,7 @@ pub(super) async fn check_rollback(
     deployed: &[ServiceRow],
 ) -> Result<(), Problem> {
     let project = call.project_for(name)?;
-    for spec in earlier {
-        check_return(spec_of(deployed, &spec.name).unwrap_or(spec), spec)?;
-    }
+    earlier.iter().try_for_each(check_owned)?;
     let Some(project) = project else { return Ok(()) };
     let allowance = allowance(context, project).await?;
     earlier.iter().try_for_each(|spec| {
@@ -136,6 +135,15 @@ pub(super) async fn check_rollback(
         check_reach(project, spec, before)?;
         allowance.check_service(spec, before).map_err(refused("service", &spec.name))
     })
+}
+
+/// Gives each of the `earlier` specs the project that its service has now.
+pub(super) fn take_projects(earlier: &mut [ServiceSpec], deployed: &[ServiceRow]) {
+    for spec in earlier {
+        if let Some(current) = spec_of(deployed, &spec.name) {
+            spec.take_project(current);
+        }
+    }
 }
 
 fn spec_of<'a>(rows: &'a [ServiceRow], name: &str) -> Option<&'a ServiceSpec> {

@@ -100,17 +100,6 @@ pub(in crate::operation) fn check_owned(spec: &ServiceSpec) -> Result<(), Proble
     confinement::check_owned(spec).map_err(|refusal| leaves_project(&spec.name, &refusal.to_string()))
 }
 
-/// Fails if the return from `current` to `earlier` would take a service out of its project.
-pub(in crate::operation) fn check_return(current: &ServiceSpec, earlier: &ServiceSpec) -> Result<(), Problem> {
-    let mut spec = earlier.clone();
-    spec.keep_project(current);
-    check_owned(&spec)?;
-    if confinement::may_return(current, &spec) {
-        return Ok(());
-    }
-    Err(leaves_project(&spec.name, "it has another owner"))
-}
-
 fn leaves_project(name: &str, cause: &str) -> Problem {
     Problem::forbidden(format!(
         "service {name} belongs to a project, but this spec is not confined ({cause}); an operator can end the \

@@ -62,7 +62,12 @@ pub(super) fn revision_of(spec: &ServiceSpec, row: &ServiceRow) -> Option<u64> {
         return None;
     }
     let mut numbers = row.revisions(RevisionOutcome::Unknown).into_iter().map(|revision| revision.number);
-    numbers.rfind(|number| row.rollback_target(Some(*number)).is_ok_and(|earlier| has_container(&earlier.spec, spec)))
+    numbers.rfind(|number| {
+        row.rollback_target(Some(*number)).is_ok_and(|mut earlier| {
+            earlier.spec.take_project(&row.spec);
+            has_container(&earlier.spec, spec)
+        })
+    })
 }
 
 /// Returns true if a change from `deployed` to `spec` would replace no instance.

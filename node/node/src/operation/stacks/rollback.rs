@@ -28,6 +28,8 @@ impl Operation for StackRollback {
         };
         let target = target.ok_or_else(|| no_target(&before.row, to))?;
         let mut definition = Definition { files: Vec::new(), quota: None, ..read(context, &name, target).await? };
+        let deployed = services(context, &name).await?;
+        confine::take_projects(&mut definition.services, &deployed);
         let mut history = before.row.clone();
         let mut warnings = keep_rotations(&mut history, target.number, &mut definition);
         let replaced = take_values_back(context, call, &before.row, &mut definition, &mut warnings).await?;
@@ -42,7 +44,6 @@ impl Operation for StackRollback {
                 confine::check_network(context, call, network).await?;
             }
         }
-        let deployed = services(context, &name).await?;
         confine::check_rollback(context, call, (&name, &definition.services), &deployed).await?;
         draft.check_specs(context).await?;
         draft.check_quota(context, None).await?;

@@ -6,6 +6,7 @@
 use super::plan::{self, Step};
 use super::store::Definition;
 use super::{release, services};
+use crate::operation::confine;
 use crate::operation::context::Context;
 use crate::operation::quotas;
 use crate::secrets::FileState;
@@ -100,23 +101,23 @@ pub(super) async fn revert(context: &Context, row: &StackRow) -> Result<StackRow
     let stack = &row.name;
     let target = row.rollback_target().ok_or_else(|| Problem::conflict("no earlier release succeeded"))?;
     let failed = release::read(context, stack, &row.current).await?;
-    let base = stored_baseline(context, row).await?.ok_or_else(|| release::lost(row.current.number))?;
+    let mut base = stored_baseline(context, row).await?.ok_or_else(|| release::lost(row.current.number))?;
+    let present = services(context, stack).await?;
+    confine::take_projects(&mut base.services, &present);
     let mut definition = other_objects(context, stack, &base, &failed).await?;
     let mut undone = BTreeSet::new();
     let mut created = BTreeSet::new();
-    for deployed in services(context, stack).await? {
+    for deployed in &present {
         let spec = &deployed.spec;
         // A driver may have died between a step and its record.
-        let has_failed_spec = find(&failed, &spec.name).is_some_and(|new| plan::keeps(new, Some(&deployed), None));
+        let has_failed_spec = find(&failed, &spec.name).is_some_and(|new| plan::keeps(new, Some(deployed), None));
         let step = row.steps.get(&spec.name).filter(|step| (step.was_taken || has_failed_spec) && !spec.runs_once());
         match (step, find(&base, &spec.name)) {
             (Some(step), _) if step.is_new => {
                 created.insert(spec.name.clone());
             }
-            (Some(_), Some(earlier)) if crate::operation::confine::check_return(spec, earlier).is_err() => {
-                return Err(Problem::forbidden(format!("release {} is not confined; ask an operator", target.number)));
-            }
             (Some(step), Some(earlier)) => {
+                confine::check_owned(earlier)?;
                 let is_scaled =
                     step.generation.is_some() && find(&failed, &spec.name).is_some_and(|it| it.mode != spec.mode);
                 let mode = if is_scaled { spec.mode } else { earlier.mode };
@@ -144,6 +145,7 @@ pub(super) async fn revert(context: &Context, row: &StackRow) -> Result<StackRow
     }
     if let Some(mut restored) = Definition::read(context, stack, &target.definition).await? {
         row.rotated_since(target.number).for_each(|file| restored.rotate(file));
+        confine::take_projects(&mut restored.services, &present);
         next.current.message = remark(&definition, &restored);
     }
     next.current.automatic = true;
