@@ -14,6 +14,7 @@ use super::context::{Call, Context, Operation};
 use super::{lock_group, services, stacks};
 use crate::journal::{self, Subject};
 use crate::secrets::{LockedKeys, Record};
+use access::directory::Directory;
 use client::view::{BACKUP_KEYS, BackupAsk, Done, Restored};
 use client::{Binary, Problem, request};
 use newer::Present;
@@ -284,8 +285,26 @@ pub(super) async fn select_rows(
             warnings.extend(services::admission::check_new_single(context, &saved.spec).await?);
         }
     }
+    warnings.extend(orphans(&rows, &present, &current));
     rows.extend(results);
     Ok(Selection { rows, secrets, warnings })
+}
+
+/// Warns of each service in `rows` whose project is neither in `rows` nor in `current`.
+fn orphans(rows: &[Row], present: &Present, current: &Directory) -> Vec<String> {
+    let mut merged = current.rows().clone();
+    for row in rows.iter().filter(|row| row.key.table == Table::ACCOUNT) {
+        merged.insert(row.key.id.clone(), row.body.parse().unwrap_or_default());
+    }
+    let after = Directory::from_rows(merged);
+    let warning = |row: &Row| {
+        let mut spec = row.body.parse::<ServiceRow>().ok()?.spec;
+        if let Some(own) = present.rows.get(&row.key).and_then(|own| own.body.parse::<ServiceRow>().ok()) {
+            spec.take_project(&own.spec);
+        }
+        accounts::orphan_warning(&spec, &after)
+    };
+    rows.iter().filter(|row| row.key.table == Table::SERVICE).filter_map(warning).collect()
 }
 
 /// Returns the rows that the mesh has in the tables of `saved`.

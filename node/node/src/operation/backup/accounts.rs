@@ -2,7 +2,7 @@
 //! I/O.
 
 use access::directory::{Directory, KEY_PREFIX, Rows};
-use service::Ms;
+use service::{Ms, ServiceSpec};
 
 /// The treatment of robot accounts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -47,13 +47,6 @@ pub(super) fn select(
         "the mesh has other accounts with these names, and keeps them",
         "their saved passwords, settings and memberships have no effect",
     );
-    let orphaned =
-        before.projects.iter().filter(|(name, it)| current.projects.get(*name).is_some_and(|own| own.id != it.id));
-    warn(
-        orphaned.map(|(name, _)| name.clone()).collect(),
-        "members cannot update or enter the services that the restore adds to these projects",
-        "hand each one over: shoal service update --container-label-add shoal.project-id= SERVICE",
-    );
     let robots_where = |is_back: bool| -> Vec<String> {
         let missing = before.robots.iter().filter(|(id, it)| now < it.expires_ms && !current.robots.contains_key(*id));
         let wanted = missing.filter(|(id, _)| after.robots.contains_key(*id) == is_back);
@@ -74,6 +67,21 @@ pub(super) fn select(
     keys
 }
 
+/// Returns a warning if the project of a restored service is not in the directory `after`.
+pub(super) fn orphan_warning(spec: &ServiceSpec, after: &Directory) -> Option<String> {
+    let (project, id) = spec.project().zip(spec.project_id())?;
+    let advice = match after.projects.get(project) {
+        Some(present) if present.id == id => return None,
+        Some(_) => "hand it to the present one",
+        None => "remove the service, or create the project and hand it over",
+    };
+    let name = &spec.name;
+    Some(format!(
+        "service {name} belongs to an earlier project {project}, so no member can update or enter it; {advice}: \
+         shoal service update --container-label-add shoal.project-id= {name}"
+    ))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -92,6 +100,18 @@ mod tests {
     }
 
     #[test]
+    fn a_service_without_its_project_is_named() {
+        let old = shop();
+        let mut spec = ServiceSpec::new("shop_web", "a:1");
+        assert_eq!(orphan_warning(&spec, &Directory::default()), None);
+        confinement::adopt("shop", &mut spec);
+        spec.template.container.labels.insert(service::PROJECT_ID_LABEL.to_owned(), old.projects["shop"].id.clone());
+        assert_eq!(orphan_warning(&spec, &old), None);
+        assert!(orphan_warning(&spec, &shop()).unwrap().contains("hand it to the present one"));
+        assert!(orphan_warning(&spec, &Directory::default()).unwrap().contains("create the project"));
+    }
+
+    #[test]
     fn a_robot_is_restored_or_named() {
         let old = shop();
         let old = with(&old, old.create_robot("shop", "ci", ProjectRole::Developer, 10, 0).unwrap().1);
@@ -106,7 +126,6 @@ mod tests {
         assert!(!has_robot && warnings.contains("not restored: shop/ci"), "{warnings}");
         let (_, warnings) = restore(&shop(), Robots::Restored);
         assert!(warnings.contains("project shop") && warnings.contains("not restored: shop/ci"), "{warnings}");
-        assert!(warnings.contains("projects: shop; hand each one over"), "{warnings}");
         assert_eq!(restore(&old, Robots::Restored), (false, String::new()));
     }
 }
