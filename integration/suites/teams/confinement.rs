@@ -42,10 +42,12 @@ configs: {peers: {file: value}}
 const VALUE: &str = "{{range services}}{{.Name}} {{end}}";
 
 /// The refused field, the keys of a service, and further sections of the compose file.
-const ATTACKS: [(&str, &str, &str); 27] = [
+const ATTACKS: [(&str, &str, &str); 29] = [
     ("privileged", "privileged: true", ""),
     ("cap_add", "cap_add: [SYS_ADMIN]", ""),
     ("security_opt", "security_opt: ['seccomp=unconfined']", ""),
+    ("--relax", "cap_add: [NET_RAW]", ""),
+    ("--relax", "security_opt: ['no-new-privileges=false']", ""),
     ("pid", "pid: host", ""),
     ("networks", "network_mode: host", ""),
     ("devices", "devices: [/dev/null]", ""),

@@ -76,12 +76,17 @@ fn a_worker_applies_the_safeguards_and_limits_of_a_project() {
     };
     assert!(can_use("1M") && !can_use("64M"));
 
+    let raw = format!(
+        "service create -d --name test_raw --replicas 0 --reserve-memory 8m --cap-add NET_RAW {CONFINED} {IMAGE}"
+    );
+    assert!(member.shoal(raw.split(' ')).run().expect_failure().stderr.contains("no-raw-sockets"));
     shoal(member, "project update test --memory 256m --processes 100 --relax no-new-privileges,no-raw-sockets");
     eventually("the limits follow", PATIENCE, || (processes() == "100\n" && can_use("64M")).then_some(()));
+    shoal(member, &raw);
     let relaxed = replica(member, worker, "test_relaxed", flags);
     assert_eq!(privileges(worker, &relaxed, "1"), [true, true]);
     assert_eq!(parent_cgroup(worker, &relaxed), parent);
 
-    shoal(member, "service rm test_strict test_relaxed");
+    shoal(member, "service rm test_strict test_relaxed test_raw");
     eventually("the parent cgroup is removed", PATIENCE, || (!parent.exists()).then_some(()));
 }

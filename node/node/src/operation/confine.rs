@@ -53,13 +53,15 @@ pub(super) async fn admit_service(
 ) -> Result<(), Problem> {
     let Some(project) = call.project_for(&spec.name)? else {
         owner::mark_for_operator(context, spec, before)?;
-        return check_owned(spec);
+        check_owned(spec)?;
+        return if call.is_checked_release { Ok(()) } else { owner::check_safeguards(context, spec, before) };
     };
     owner::mark_for_member(context, project, spec, before)?;
     check_reach(project, spec, before)?;
     if call.is_checked_release {
         return Ok(());
     }
+    owner::check_safeguards(context, spec, before)?;
     allowance(context, project).await?.check_service(spec, before).map_err(refused("service", &spec.name))?;
     images::admit(context, call, project, std::slice::from_mut(spec)).await
 }
@@ -81,7 +83,8 @@ pub(super) async fn admit_stack(
     let Some(project) = call.project_for(stack)? else {
         return definition.services.iter_mut().try_for_each(|spec| {
             let before = spec_of(deployed, &spec.name);
-            owner::mark_for_operator(context, spec, before)
+            owner::mark_for_operator(context, spec, before)?;
+            owner::check_safeguards(context, spec, before)
         });
     };
     let StackDefinition {
@@ -105,6 +108,7 @@ pub(super) async fn admit_stack(
         let before = spec_of(deployed, &spec.name);
         owner::mark_for_member(context, project, spec, before)?;
         check_reach(project, spec, before)?;
+        owner::check_safeguards(context, spec, before)?;
         allowance.check_service(spec, before).map_err(refused("service", &spec.name))?;
     }
     images::admit(context, call, project, services).await

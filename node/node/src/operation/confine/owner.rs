@@ -1,6 +1,7 @@
 //! Stores the owner of a service, and holds every writer to the rules of that project.
 
 use crate::operation::context::{Call, Context};
+use access::directory::policy::ContainerPolicy;
 use client::Problem;
 use service::{FileKind, PROJECT_ID_LABEL, PROJECT_LABEL, ServiceSpec};
 use std::collections::BTreeMap;
@@ -98,6 +99,22 @@ pub(in crate::operation) fn check_new_file(
 /// Fails if `spec` breaks the rules of the project that it stores.
 pub(in crate::operation) fn check_owned(spec: &ServiceSpec) -> Result<(), Problem> {
     confinement::check_owned(spec).map_err(|refusal| leaves_project(&spec.name, &refusal.to_string()))
+}
+
+/// Fails if nodes would refuse the container of `spec` for a safeguard of its project. A service
+/// from the time of a relaxed safeguard can still be scaled, because its template stays.
+pub(super) fn check_safeguards(
+    context: &Context,
+    spec: &ServiceSpec,
+    before: Option<&ServiceSpec>,
+) -> Result<(), Problem> {
+    let is_changed = before.is_none_or(|before| before.template != spec.template);
+    let Some(project) = spec.project().filter(|_| is_changed) else { return Ok(()) };
+    let directory = context.fleet.identity().directory();
+    let owner = directory.projects.get(project).filter(|own| spec.project_id() == Some(own.id.as_str()));
+    let policy = owner.map(ContainerPolicy::of).unwrap_or_default();
+    let mut container = spec.template.container.clone();
+    confinement::harden(project, &policy, &mut container).map_err(super::refused("service", &spec.name))
 }
 
 fn leaves_project(name: &str, cause: &str) -> Problem {
