@@ -1,7 +1,7 @@
 //! A developer works from another machine without an operator, and only in the own project.
 
 use crate::mesh::rig::{IMAGE, Mesh, PATIENCE};
-use integration::Cmd;
+use integration::{Cmd, eventually};
 
 const FOREIGN: &str = "not a name of a project";
 
@@ -126,5 +126,14 @@ fn silences(team: &Team) {
     let remove = format!("alert silence rm {}", own.trim());
     let other = team.operator("robot create prod/ci --role developer");
     assert!(team.with_token(&other, &remove).run().expect_failure().stderr.contains("no silence"));
+
+    team.operator("project create brief");
+    let token = team.operator("robot create brief/ci --role developer");
+    let _ = team.with_token(&token, "alert silence service=brief_web --for 1h").ok();
+    team.operator("project rm brief");
+    let listed = eventually("the silence ends with its project", PATIENCE, || {
+        Some(team.operator("alert silence ls")).filter(|listed| !listed.contains("brief_web"))
+    });
+    assert!(listed.contains("test_web") && listed.contains("test_db"), "{listed}");
     let _ = team.developer(&remove).ok();
 }

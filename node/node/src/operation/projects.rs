@@ -116,13 +116,20 @@ impl Operation for request::ProjectRemove {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
         let mut objects = Objects::of_mesh(context, call, &self.project).await?;
         let directory = current(&context.fleet).await?;
-        directory.project(&self.project).map_err(refused)?;
+        let id = directory.project(&self.project).map_err(refused)?.id.clone();
         // A later project of this name would get the keys and the volumes that are left.
         if let Some(problem) = objects.failure.take().filter(|_| directory.overlapping(&self.project).is_none()) {
             return Err(problem);
         }
         objects.add_stopping_replicas(context).await?;
-        remove(&context.fleet, call, &self.project, objects).await
+        let done = remove(&context.fleet, call, &self.project, objects).await?;
+        super::silences::end_of_project(context, call, &id).await.map_err(|problem| {
+            Problem::failed(format!(
+                "failed to end the silences of the removed project {}: {}; use `shoal alert silence rm`",
+                self.project, problem.detail
+            ))
+        })?;
+        Ok(done)
     }
 }
 

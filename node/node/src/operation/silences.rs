@@ -85,6 +85,17 @@ impl Operation for request::SilenceExpire {
     }
 }
 
+/// Ends the silences that the members of a project have made.
+pub(super) async fn end_of_project(context: &Arc<Context>, call: &Call, project_id: &str) -> Result<(), Problem> {
+    let now = context.clock.unix_ms();
+    let mut silences = context.notifications().silences().await?;
+    silences.retain(|silence| silence.ends_ms > now && silence.project_id.as_deref() == Some(project_id));
+    for silence in silences {
+        request::SilenceExpire { id: silence.id }.run(context, call).await?;
+    }
+    Ok(())
+}
+
 impl Operation for request::InhibitionList {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<InhibitionView>, Problem> {
         let built_in = Inhibition::built_in();
