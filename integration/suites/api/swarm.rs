@@ -235,3 +235,29 @@ fn inspect_shows_a_service_as_it_was_sent_until_it_changes() {
     original["Mode"]["Replicated"]["Replicas"] = json!(2);
     assert_eq!(inspect("odd")["Spec"], original);
 }
+
+#[test]
+fn the_docker_cli_keeps_a_service_inside_its_project() {
+    if is_dockerd() {
+        return integration::skip("shoal-as-server");
+    }
+    let swarm = Swarm::start(Api::start());
+    swarm.shoal("project create test");
+    let flags = "--replicas 0 --network none --stop-grace-period 0s --container-label shoal.project=test";
+    swarm.shoal(&format!("service create -d --name test_web {flags} {IMAGE} sleep 600"));
+    swarm.docker("service scale -d test_web=1");
+    let spec = || swarm.stored("test_web")["service"]["spec"].clone();
+    let scaled = spec();
+    assert!(scaled["docker_spelling"].is_null(), "{scaled}");
+
+    let folder = swarm.api.host.root().join("marker");
+    std::fs::create_dir(&folder).unwrap();
+    let update = format!("service update -d --mount-add type=bind,src={},dst=/marker", folder.display());
+    for rest in ["test_web", "--container-label-rm shoal.project test_web"] {
+        let error = swarm.api.docker(format!("{update} {rest}").split(' ')).run().expect_failure().stderr;
+        assert!(error.contains("not confined (mounts"), "{error}");
+    }
+    assert_eq!(spec(), scaled);
+    swarm.docker(&format!("{update} --container-label-add shoal.project= test_web"));
+    assert_eq!(spec()["template"]["mounts"][0]["target"], "/marker");
+}

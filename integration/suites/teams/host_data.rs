@@ -28,6 +28,34 @@ fn a_developer_reads_nothing_of_the_host() {
     assert!(audit.contains("exec in instance") && audit.contains("start container"), "{audit}");
 }
 
+#[test]
+fn a_project_gets_no_standby_or_backup_of_a_folder_of_the_host() {
+    let mesh = Mesh::with(&[&[], &[]]);
+    let node = &mesh.nodes[0];
+    let _ = shoal(node, "project create test");
+    bind_folder(node);
+    // Only a service that is not confined yet can give the folder a home.
+    for name in ["test_bound", "test_plain"] {
+        let flags = format!(
+            "--network none --stop-grace-period 0s --constraint node.hostname==n1 --mount src={name},dst=/data"
+        );
+        let _ = shoal(node, &format!("service create --wait --name {name} {flags} {IMAGE} sleep 600"));
+        let flags = "--constraint-rm node.hostname==n1 --backup 2s --standby-every 1s";
+        let _ = shoal(node, &format!("service update -d --container-label-add shoal.project=test {flags} {name}"));
+    }
+    eventually("both copies of the folder are refused", PATIENCE, || {
+        let text = node.shoal(["service", "explain", "test_bound"]).run().stdout;
+        let is_refused = |copy: &str| text.lines().any(|line| line.contains(copy) && line.contains("cannot mount"));
+        (is_refused("no standby copy") && is_refused("the backup of")).then_some(())
+    });
+    let copies = |name: &str| {
+        let has_standby = shoal(node, "volume ls").lines().any(|line| line.contains(name) && line.contains("n2, "));
+        [has_standby, node.shoal(["volume", "snapshots"]).run().stdout.contains(name)]
+    };
+    eventually("the plain volume is copied", PATIENCE, || (copies("test_plain") == [true, true]).then_some(()));
+    assert_eq!(copies("test_bound"), [false, false]);
+}
+
 fn shoal(node: &Node, line: &str) -> String {
     node.shoal(line.split(' ')).ok()
 }
@@ -43,11 +71,16 @@ fn environment(developer: &Client, instance: &Value) {
     assert!(output.contains("given,,end"), "{output}");
 }
 
-fn volumes(node: &Node, developer: &Client) {
+/// Creates the volume `test_bound`, which is a folder of the host.
+fn bind_folder(node: &Node) {
     let folder = node.host.root().join("private");
     std::fs::create_dir(&folder).unwrap();
     std::fs::write(folder.join("marker"), "x").unwrap();
     let _ = shoal(node, &format!("volume create -o type=none -o o=bind -o device={} test_bound", folder.display()));
+}
+
+fn volumes(node: &Node, developer: &Client) {
+    bind_folder(node);
     let _ = shoal(node, "volume create test_plain");
     let copy =
         |name: &str| developer.send("POST", &format!("/v1/volumes/n1/{name}/copy?id={name}&to=n1&name={name}2"), "");
