@@ -63,7 +63,16 @@ const API_ONLY: [&str; 13] = [
     "volume promote",
 ];
 /// Commands that act on the node's host for an operator, and call the API for other accounts.
-const API_FOR_MEMBERS: [&str; 5] = ["volume ls", "volume rm", "network ls", "network create", "network rm"];
+const API_FOR_MEMBERS: [&str; 8] = [
+    "volume ls",
+    "volume rm",
+    "volume backup",
+    "volume snapshots",
+    "volume restore",
+    "network ls",
+    "network create",
+    "network rm",
+];
 /// Commands that call the API with any token, so that the audit log names the caller.
 const ABOUT_ACCOUNTS: [&str; 5] = ["oidc", "user", "project", "robot", "whoami"];
 /// Commands that call the API with any token, because they can end the token that they use. A node

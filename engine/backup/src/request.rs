@@ -153,6 +153,9 @@ pub struct Owner {
     /// True if a command made the snapshot, so that the retention of a policy leaves it alone.
     #[serde(default)]
     pub is_manual: bool,
+    /// The id of the project whose developers may list and restore the snapshot.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub project_id: Option<String>,
 }
 
 /// A command that runs in a container.
@@ -167,10 +170,12 @@ pub struct Hook {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Filter {
-    /// Selects the snapshots with this service and exactly this `slot`: those of its policy, or
-    /// with `manual` the others.
+    /// Selects the snapshots with this service and exactly this `slot` and `project_id`: those of
+    /// its policy, or with `manual` the others.
     pub service: Option<String>,
     pub slot: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub project_id: Option<String>,
     /// Selects the snapshots that hold this volume.
     pub volume: Option<String>,
     pub host: Option<String>,
@@ -185,9 +190,14 @@ pub struct Filter {
 impl Filter {
     /// Returns true if the snapshot meets every condition that is set.
     pub fn matches(&self, snapshot: &SnapshotInfo) -> bool {
-        let Self { service, slot, volume, host, mesh, manual, since_ms } = self;
+        let Self { service, slot, project_id, volume, host, mesh, manual, since_ms } = self;
         let owner = snapshot.owner.as_ref();
-        let wanted = service.clone().map(|service| Owner { service, slot: *slot, is_manual: *manual });
+        let wanted = service.clone().map(|service| Owner {
+            service,
+            slot: *slot,
+            is_manual: *manual,
+            project_id: project_id.clone(),
+        });
         wanted.is_none_or(|wanted| owner == Some(&wanted))
             && volume.as_ref().is_none_or(|volume| snapshot.volumes.contains_key(volume))
             && host.as_ref().is_none_or(|host| snapshot.host == *host)

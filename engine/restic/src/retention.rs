@@ -160,7 +160,8 @@ mod tests {
     use backup::Owner;
 
     fn snapshot(hour: u64, host: &str, slot: Option<u32>, volume: &str) -> SnapshotInfo {
-        let owner = slot.map(|slot| Owner { service: "db".into(), slot: Some(slot), is_manual: false });
+        let owner =
+            slot.map(|slot| Owner { service: "db".into(), slot: Some(slot), is_manual: false, project_id: None });
         let volumes = [(volume.to_owned(), backup::VolumeInfo::default())].into();
         SnapshotInfo { time_ms: hour * 3_600_000, host: host.into(), owner, volumes, ..SnapshotInfo::default() }
     }

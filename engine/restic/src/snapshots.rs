@@ -47,6 +47,7 @@ pub(crate) fn describe(file: &mut SnapshotFile, info: &SnapshotInfo) {
         owner.as_ref().map(|owner| format!("service={}", owner.service)),
         owner.as_ref().and_then(|owner| owner.slot).map(|slot| format!("slot={slot}")),
         owner.as_ref().filter(|owner| owner.is_manual).map(|_| MANUAL.to_owned()),
+        owner.as_ref().and_then(|owner| owner.project_id.as_ref()).map(|id| format!("project-id={id}")),
     ];
     tags.into_iter()
         .flatten()
@@ -61,11 +62,17 @@ pub(crate) fn info(file: &SnapshotFile) -> SnapshotInfo {
         description.filter(|found| found.version == VERSION).unwrap_or_default();
     let slot = values("slot=").find_map(|slot| slot.parse().ok());
     let is_manual = file.tags.contains(MANUAL);
+    let project_id = values("project-id=").next().map(str::to_owned);
     SnapshotInfo {
         id: our_id(&file.id).to_string(),
         time_ms: file.time.timestamp().as_millisecond().try_into().unwrap_or(0),
         host: file.hostname.clone(),
-        owner: values("service=").next().map(|service| Owner { service: service.to_owned(), slot, is_manual }),
+        owner: values("service=").next().map(|service| Owner {
+            service: service.to_owned(),
+            slot,
+            is_manual,
+            project_id,
+        }),
         run: values("run=").next().map(str::to_owned),
         parent: file.parent.as_ref().map(|id| our_id(id).to_string()),
         boot,

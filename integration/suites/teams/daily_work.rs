@@ -1,11 +1,13 @@
 //! A developer works from another machine without an operator, and only in the own project.
 
 use crate::mesh::rig::{IMAGE, Mesh, PATIENCE};
+use crate::page::client::Client;
 use integration::{Cmd, eventually};
 
+const API: &[&str] = &["--api", "0.0.0.0:8443"];
 const FOREIGN: &str = "not a name of a project";
 
-/// A node with the projects `test` and `prod`.
+/// A mesh with the projects `test` and `prod`.
 struct Team {
     mesh: Mesh,
     pin: String,
@@ -15,7 +17,7 @@ struct Team {
 
 #[test]
 fn a_developer_needs_no_operator() {
-    let team = Team::start();
+    let team = Team::start(&[API]);
     refusals(&team);
     builds(&team);
     volumes_and_networks(&team);
@@ -24,9 +26,60 @@ fn a_developer_needs_no_operator() {
     silences(&team);
 }
 
+#[test]
+fn a_developer_restores_only_the_backups_of_the_project() {
+    let team = Team::start(&[API, &[]]);
+    let prod = team.operator("robot create prod/ci --role developer");
+    // The jobs run on another node than the one that is asked.
+    let home = &team.mesh.nodes[1];
+    let flags =
+        "--constraint node.hostname==n2 --mount type=volume,source=test_data,target=/data --stop-grace-period 0s";
+    let _ = team.developer(&format!("service create --name test_db {flags} {IMAGE} sleep 600")).ok();
+    let marker = |volume: &str| home.host.root().join(format!("data/volumes/{volume}/_data/marker"));
+    std::fs::write(marker("test_data"), "own").unwrap();
+    let own = team.developer("volume backup n2:test_data").ok();
+    std::fs::write(marker("test_data"), "later").unwrap();
+    let foreign = team.operator("volume backup n2:test_data");
+    assert_eq!(team.developer("volume snapshots -q").ok().trim(), own.trim());
+    assert_eq!(team.with_token(&prod, "volume snapshots -q").ok().trim(), "");
+    let _ = team.developer("volume restore test_data --as n2:test_copy").ok();
+    assert_eq!(std::fs::read_to_string(marker("test_copy")).unwrap(), "own");
+
+    team.refused(&format!("volume restore test_data --as test_other --snapshot {foreign}"), "found no snapshot");
+    team.refused("volume backup test_data prod_data", FOREIGN);
+    team.refused("volume restore prod_data --as test_other", FOREIGN);
+    team.refused("volume restore test_data --as prod_data", FOREIGN);
+    team.refused("volume backup test_data --before id", "only the commands");
+    for line in ["backup --to", "snapshots --from", "restore --from"] {
+        team.refused(&format!("volume {line} /proc/none test_data"), "only the target `mesh`");
+    }
+    team.operator("volume create --label shoal.host-data=true test_host");
+    team.refused("volume backup test_host", "cannot mount");
+    team.refused("volume restore test_data --as test_host --replace", "cannot mount");
+    let _ = home.shoal(["create", "-v", "test_data:/a", "-v", "prod_data:/b", IMAGE, "true"]).ok();
+    team.refused("volume backup test_data", "needs an operator");
+
+    let host = &team.mesh.nodes[0].host;
+    let api = |token: &str| {
+        Client::tls(host, 8443, &host.root().join("data/api/certificate.pem"))
+            .with(&[("authorization", &format!("Bearer {token}"))])
+    };
+    let job = api(&team.token).send("POST", "/v1/volume-backups/list", "{}").expect(200).json();
+    let path = format!("/v1/volume-backups/jobs/n1/{}", job["id"].as_str().unwrap());
+    for method in ["GET", "DELETE"] {
+        let _ = api(&prod).send(method, &path, "").expect(404);
+        let _ = api(&team.token).send(method, &path, "").expect(200);
+    }
+
+    let _ = team.developer("service update --detach --backup 2s test_db").ok();
+    eventually("the policy's snapshot is listed", PATIENCE, || {
+        (team.developer("volume snapshots -q").run().stdout.lines().count() > 1).then_some(())
+    });
+}
+
 impl Team {
-    fn start() -> Self {
-        let mesh = Mesh::with(&[&["--api", "0.0.0.0:8443"]]);
+    fn start(nodes: &[&[&str]]) -> Self {
+        let mesh = Mesh::with(nodes);
         let shoal = |line: &str| mesh.nodes[0].shoal(line.split(' ')).ok();
         let _ = (shoal("project create test"), shoal("project create prod"));
         let token = shoal("robot create test/ci --role developer").trim().to_owned();

@@ -20,6 +20,14 @@ use std::process::ExitCode;
 /// Returns the client of the node that handles a command on these `volumes` and `targets`, or
 /// `None` if this host does.
 fn node(global: &Global, access: &Access, volumes: &[&str], targets: &[BackupTarget]) -> Result<Option<Client>, Error> {
+    if let Some(client) = crate::commands::connection::direct_client() {
+        if access.local {
+            return Err(Error::new("--local acts on a node's host, which needs an operator")
+                .hint("leave it out, or add --context default to act on this machine")
+                .code(2));
+        }
+        return Ok(Some(client));
+    }
     let host = Host::new(&open(global)?);
     let is_own = match targets {
         [] => volumes.iter().any(|volume| host.has_policy_for(volume)),

@@ -100,7 +100,7 @@ fn is_ready(container: &Container, policy: &BackupPolicy) -> bool {
 }
 
 fn owner(container: &Container) -> Owner {
-    Owner { service: container.name().to_owned(), slot: None, is_manual: false }
+    Owner { service: container.name().to_owned(), slot: None, is_manual: false, project_id: None }
 }
 
 fn plan(container: &Container, policy: &BackupPolicy) -> Plan {

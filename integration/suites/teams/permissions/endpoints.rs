@@ -122,7 +122,7 @@ impl Endpoint {
             (_, "member") => "group:spare".to_owned(),
             (_, "match") if self.target().is_some() => "container_memory_usage_bytes".to_owned(),
             (_, "query") => ALL_SERIES.to_owned(),
-            (_, "robot" | "tag" | "rule") | ("volumes", "id") => "spare".to_owned(),
+            (_, "robot" | "tag" | "rule") | ("volumes" | "volume-backups", "id") => "spare".to_owned(),
             _ if self.target().is_none() || self.path.contains("silence") => "spare".to_owned(),
             _ => panic!("{} {}: add a sample for `{parameter}` to this function", self.method, self.path),
         }
@@ -145,6 +145,8 @@ impl Endpoint {
             "LockAcquire" => lock_claim(),
             "SecretCreate" | "ConfigCreate" => json!({"name": format!("{name}_new"), "data": base64("new")}),
             "SilenceAdd" => json!({"duration_ms": 60_000, "matchers": [format!("service={name}_web")]}),
+            "VolumeBackup" => json!({"volumes": [format!("{name}_web")]}),
+            "VolumeSnapshots" | "VolumeRestore" => json!({"volume": format!("{name}_web")}),
             "NetworkCreate" => json!({"name": format!("{name}_new")}),
             _ => {
                 let mut body = self.operation["requestBody"]["content"]["application/json"].get("example")?.clone();

@@ -9,13 +9,13 @@ endpoints! {
     list volume_backup_endpoints;
 
     /// Start a backup of volumes
-    VolumeBackup: Operator POST "/v1/volume-backups" (VolumeBackupAsk) => BackupJob where
+    VolumeBackup: Developer[?] POST "/v1/volume-backups" (VolumeBackupAsk) => BackupJob where
         for_page: false,
         needs_member: true,
         example: r#"{"volumes": ["data"]}"#;
 
     /// Start to list the snapshots of volumes
-    VolumeSnapshots: Operator POST "/v1/volume-backups/list" (SnapshotsAsk) => BackupJob where
+    VolumeSnapshots: Developer[?] POST "/v1/volume-backups/list" (SnapshotsAsk) => BackupJob where
         for_page: false,
         needs_member: true,
         example: r#"{"volume": "data"}"#;
@@ -27,7 +27,7 @@ endpoints! {
         example: r#"{"snapshots": ["4f0c1a9e"]}"#;
 
     /// Start to restore a volume; a replica that waits for it then starts
-    VolumeRestore: Operator POST "/v1/volume-backups/restore" (VolumeRestoreAsk) => BackupJob where
+    VolumeRestore: Developer[?] POST "/v1/volume-backups/restore" (VolumeRestoreAsk) => BackupJob where
         for_page: false,
         needs_member: true,
         example: r#"{"volume": "data", "node": "n2"}"#;
@@ -41,7 +41,7 @@ endpoints! {
     /// Get the progress or the result of a backup, a listing, a restore or a verification
     ///
     /// The job continues without its caller. Its result is kept for ten minutes.
-    BackupJobGet(node, id): Operator GET "/v1/volume-backups/jobs/{node}/{id}" => BackupJob where
+    BackupJobGet(node, id): Developer[?] GET "/v1/volume-backups/jobs/{node}/{id}" => BackupJob where
         for_page: false,
         needs_member: true;
 
@@ -49,7 +49,7 @@ endpoints! {
     ///
     /// The job ends once it has thawed its containers, run the command `after` and removed its
     /// unfinished volumes.
-    BackupJobCancel(node, id): Operator DELETE "/v1/volume-backups/jobs/{node}/{id}" => BackupJob where
+    BackupJobCancel(node, id): Developer[?] DELETE "/v1/volume-backups/jobs/{node}/{id}" => BackupJob where
         for_page: false,
         needs_member: true;
 

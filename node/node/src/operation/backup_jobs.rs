@@ -1,17 +1,20 @@
 //! Remembers the progress and the results of the backups and restores that run on this node.
 
 use crate::backups::OnEvent;
-use backup::{Cancel, Event};
+use backup::{Cancel, Event, SnapshotInfo};
 use client::view::BackupJob;
 use client::{Problem, ProblemKind};
 use kernel::sync::locked;
-use std::collections::VecDeque;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::watch;
 
 /// Maximum number of running jobs. Each one starts processes.
 const RUNNING_MAX: usize = 16;
+/// Maximum number of running jobs of one project. All projects get half of [`RUNNING_MAX`].
+const PROJECT_RUNNING_MAX: usize = 2;
 /// Maximum number of remembered jobs. The oldest result goes first.
 const JOBS_MAX: usize = 64;
 /// Time for which one poll waits for the end of a job.
@@ -19,15 +22,46 @@ const POLL_WITHIN: Duration = Duration::from_millis(300);
 /// Maximum number of warnings of one job. A volume can have a million unreadable files.
 const WARNINGS_MAX: usize = 100;
 
+/// A developer for whom a job runs.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Member {
+    pub(super) who: String,
+    /// The id of each project, by its name.
+    pub(super) projects: BTreeMap<String, String>,
+}
+
+impl Member {
+    /// Returns the id of the member's project that owns `name`.
+    pub(super) fn id_for(&self, name: &str) -> Option<&str> {
+        self.projects.iter().find(|(project, _)| access::rights::owns(project, name)).map(|(_, id)| id.as_str())
+    }
+
+    /// Returns true if the snapshot and all its volumes belong to one of the member's projects.
+    pub(super) fn owns(&self, snapshot: &SnapshotInfo) -> bool {
+        let id = snapshot.owner.as_ref().and_then(|owner| owner.project_id.as_deref());
+        id.is_some() && !snapshot.volumes.is_empty() && snapshot.volumes.keys().all(|name| self.id_for(name) == id)
+    }
+}
+
 /// The running and the recently ended jobs of this node, oldest first.
 #[derive(Debug, Default)]
 pub(super) struct Jobs(Mutex<VecDeque<Job>>);
 
 /// The state of one job; clones share it.
 #[derive(Debug, Clone)]
-pub(super) struct Job(watch::Sender<BackupJob>, Cancel);
+pub(super) struct Job(watch::Sender<BackupJob>, Cancel, Option<Member>);
 
 impl Job {
+    /// Returns `None` for the job of an operator.
+    pub(super) fn member(&self) -> Option<&Member> {
+        self.2.as_ref()
+    }
+
+    fn shares_project(&self, member: Option<&Member>) -> bool {
+        let both = self.member().zip(member);
+        both.is_some_and(|(own, other)| own.projects.keys().any(|name| other.projects.contains_key(name)))
+    }
+
     /// Returns the handle that ends the job's requests to repositories.
     pub(super) fn cancellation(&self) -> &Cancel {
         &self.1
@@ -77,19 +111,36 @@ impl Job {
 }
 
 impl Jobs {
-    pub(super) fn add(&self, node: String) -> Result<Job, Problem> {
+    pub(super) fn add(&self, node: String, member: Option<Member>) -> Result<Job, Problem> {
         let mut jobs = locked(&self.0);
         if jobs.iter().filter(|job| !job.has_ended()).count() >= RUNNING_MAX {
             let detail = format!("{RUNNING_MAX} backups and restores are running on the node; try again later");
             return Err(Problem::new(ProblemKind::Unavailable, "busy", detail));
         }
-        if let Some(oldest) = jobs.iter().position(Job::has_ended).filter(|_| jobs.len() >= JOBS_MAX) {
+        let of_members = jobs.iter().filter(|job| !job.has_ended() && job.member().is_some()).count();
+        let of_project = jobs.iter().filter(|job| !job.has_ended() && job.shares_project(member.as_ref())).count();
+        if member.is_some() && (of_project >= PROJECT_RUNNING_MAX || of_members >= RUNNING_MAX / 2) {
+            let detail = "your project's share of the node's backups and restores is in use; try again later";
+            return Err(Problem::new(ProblemKind::Unavailable, "busy", detail));
+        }
+        // A project displaces its own results first.
+        let own = jobs.iter().position(|job| job.has_ended() && job.shares_project(member.as_ref()));
+        let oldest = own.or_else(|| jobs.iter().position(Job::has_ended));
+        if let Some(oldest) = oldest.filter(|_| jobs.len() >= JOBS_MAX) {
             jobs.remove(oldest);
         }
         let id = hex::encode(rand::random::<[u8; 12]>());
-        let job = Job(watch::Sender::new(BackupJob { node, id, ..BackupJob::default() }), Cancel::default());
+        let job = Job(watch::Sender::new(BackupJob { node, id, ..BackupJob::default() }), Cancel::default(), member);
         jobs.push_back(job.clone());
         Ok(job)
+    }
+
+    /// Returns true if `caller` has started the job, and is still a developer of its projects.
+    pub(super) fn is_of(&self, id: &str, caller: &Member) -> bool {
+        let is_caller = |own: &Member| {
+            own.who == caller.who && own.projects.iter().all(|(name, id)| caller.projects.get(name) == Some(id))
+        };
+        locked(&self.0).iter().find(|job| job.0.borrow().id == id).and_then(Job::member).is_some_and(is_caller)
     }
 
     pub(super) fn forget(&self, id: &str) {
@@ -114,10 +165,39 @@ impl Jobs {
 mod tests {
     use super::*;
 
+    fn member(who: &str, project: &str, id: &str) -> Member {
+        Member { who: who.to_owned(), projects: BTreeMap::from([(project.to_owned(), id.to_owned())]) }
+    }
+
+    #[test]
+    fn a_member_sees_only_own_jobs_and_leaves_slots_for_others() {
+        let jobs = Jobs::default();
+        let add = |member: Option<Member>| jobs.add(String::new(), member).map(|job| job.state().id);
+        let callers = [member("ann", "test", "1"), member("bob", "test", "1"), member("ann", "test", "2")];
+        let id = add(Some(callers[0].clone())).unwrap();
+        assert_eq!(callers.each_ref().map(|caller| jobs.is_of(&id, caller)), [true, false, false]);
+        assert!(add(Some(callers[1].clone())).is_ok() && add(Some(callers[0].clone())).is_err());
+        let others = (0..RUNNING_MAX).filter(|at| add(Some(member("eve", &format!("p{at}"), "3"))).is_ok());
+        assert_eq!(others.count(), RUNNING_MAX / 2 - PROJECT_RUNNING_MAX);
+        assert!(!jobs.is_of(&add(None).unwrap(), &callers[0]));
+    }
+
+    #[test]
+    fn a_snapshot_needs_the_id_of_the_present_project() {
+        let owns = |id: Option<&str>, volume: &str| {
+            let project_id = id.map(str::to_owned);
+            let owner = Some(backup::Owner { service: "test_db".to_owned(), slot: None, is_manual: false, project_id });
+            let volumes = BTreeMap::from([(volume.to_owned(), backup::VolumeInfo::default())]);
+            member("ann", "test", "2").owns(&SnapshotInfo { owner, volumes, ..SnapshotInfo::default() })
+        };
+        assert_eq!([Some("2"), Some("1"), None].map(|id| owns(id, "test_data")), [true, false, false]);
+        assert_eq!([Some("2"), None].map(|id| owns(id, "prod_data")), [false, false]);
+    }
+
     #[tokio::test]
     async fn a_running_job_is_never_forgotten() {
         let jobs = Jobs::default();
-        let add = || jobs.add(String::new());
+        let add = || jobs.add(String::new(), None);
         let first = add().unwrap().0.borrow().id.clone();
         (0..2 * JOBS_MAX).for_each(|_| add().unwrap().change(|state| state.ended = true));
         assert_eq!(locked(&jobs.0).len(), JOBS_MAX);

@@ -288,7 +288,7 @@ fn work(core: &Core, row: &ServiceRow, slot: Option<u32>, node: &NodeId, volumes
     let task = slot.map_or_else(|| service.clone(), |slot| format!("{service}.{}", u64::from(slot) + 1));
     let before = policy.and_then(|it| hook(&it.before));
     let after = policy.and_then(|it| hook(&it.after));
-    let work = BackupWork { volumes, owner: Owner { service, slot, is_manual: true }, before, after };
+    let work = BackupWork { volumes, owner: Owner { service, slot, is_manual: true, project_id: None }, before, after };
     Work { node: node.clone(), node_name: core.name_of(node), task, work }
 }
 

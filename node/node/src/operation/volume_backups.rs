@@ -5,10 +5,11 @@
 mod back_up;
 mod forget;
 pub(super) mod jobs;
+mod member;
 pub(super) mod replicas;
 mod restore;
 
-use super::backup_jobs::Job;
+use super::backup_jobs::{Job, Member};
 use super::context::{Call, Context, Operation, given};
 use super::nodes;
 use crate::backups::state::Rehearsal;
@@ -24,6 +25,8 @@ use text::quantity::show_total;
 
 /// Maximum number of volumes or targets in a request.
 const NAMES_MAX: usize = 256;
+/// The length of a snapshot's id.
+const ID_DIGITS: usize = 64;
 
 impl Operation for request::VolumeBackup {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<BackupJob, Problem> {
@@ -31,6 +34,15 @@ impl Operation for request::VolumeBackup {
         let Some(first) = ask.volumes.first().filter(|_| ask.volumes.len() <= NAMES_MAX) else {
             return Err(Problem::bad_request(format!("name between 1 and {NAMES_MAX} volumes")));
         };
+        let member = member::admit(context, call, &ask.volumes, &ask.to)?;
+        if let Some(member) = &member {
+            if ask.before.iter().chain(&ask.after).any(|command| !command.is_empty()) {
+                return Err(Problem::forbidden(
+                    "a member's backup runs only the commands of the service's policy; leave out --before and --after",
+                ));
+            }
+            member::check_services(context, member, first).await.map_err(|error| Problem::refused(error.message))?;
+        }
         let node = match given(&ask.node) {
             Some(node) => nodes::find(context, node).await?.id,
             None => back_up::node_with(context, first).await?,
@@ -38,14 +50,15 @@ impl Operation for request::VolumeBackup {
         let hooks = if ask.before.is_some() || ask.after.is_some() { ", with commands" } else { "" };
         let keep = ask.keep.map(|keep| format!(", keeping {keep}")).unwrap_or_default();
         let action = format!("back up volume {} to {}{hooks}{keep}", ask.volumes.join(", "), describe(&ask.to)?);
-        start(context, call, &node, &action, Work::BackUp(ask)).await
+        start(context, call, &node, &action, member, Work::BackUp(ask)).await
     }
 }
 
 impl Operation for request::VolumeSnapshots {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<BackupJob, Problem> {
+        let member = member::admit(context, call, self.body.volume.as_slice(), &self.body.from)?;
         let action = format!("list the snapshots in {}", describe(&self.body.from)?);
-        start(context, call, &NodeId::new(context.id()), &action, Work::List(self.body)).await
+        start(context, call, &NodeId::new(context.id()), &action, member, Work::List(self.body)).await
     }
 }
 
@@ -55,7 +68,7 @@ impl Operation for request::VolumeForget {
         let Some(first) = ask.snapshots.first() else { return Err(Problem::bad_request("name a snapshot")) };
         let count = ask.snapshots.len();
         let action = format!("delete {count} snapshots, starting with {first}, in {}", describe(&ask.from)?);
-        start(context, call, &NodeId::new(context.id()), &action, Work::Forget(ask)).await
+        start(context, call, &NodeId::new(context.id()), &action, None, Work::Forget(ask)).await
     }
 }
 
@@ -66,6 +79,11 @@ impl Operation for request::VolumeRestore {
         if ask.volume.is_empty() || ask.snapshot.as_deref() == Some("") {
             return Err(Problem::bad_request("`volume` and `snapshot` must not be empty"));
         }
+        let member = member::admit(context, call, &[ask.volume.clone(), name.to_owned()], &ask.from)?;
+        let is_id = |id: &str| id.len() <= ID_DIGITS && id.bytes().all(|byte| byte.is_ascii_hexdigit());
+        if member.is_some() && !ask.snapshot.as_deref().is_none_or(is_id) {
+            return Err(Problem::bad_request("`snapshot` is no id; `shoal volume snapshots` lists them"));
+        }
         let node = match given(&ask.node) {
             Some(node) => nodes::find(context, node).await?.id,
             None => restore::default_node(context, name).await?,
@@ -74,28 +92,34 @@ impl Operation for request::VolumeRestore {
         let replacing = if ask.replace { ", replacing its data," } else { "" };
         let action =
             format!("restore volume {} as {name}{replacing} from {snapshot} in {}", ask.volume, describe(&ask.from)?);
-        start(context, call, &node, &action, Work::Restore(ask)).await
+        start(context, call, &node, &action, member, Work::Restore(ask)).await
     }
 }
 
 impl Operation for request::VolumeVerify {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<BackupJob, Problem> {
         let action = format!("verify the backups in {}", describe(&self.body)?);
-        start(context, call, &NodeId::new(context.id()), &action, Work::Verify(self.body)).await
+        start(context, call, &NodeId::new(context.id()), &action, None, Work::Verify(self.body)).await
     }
 }
 
 impl Operation for request::BackupJobGet {
-    async fn run(self, context: &Arc<Context>, _: &Call) -> Result<BackupJob, Problem> {
-        jobs::get(context, &nodes::find(context, &self.node).await?.id, self.id, false).await
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<BackupJob, Problem> {
+        let node = nodes::find(context, &self.node).await?.id;
+        jobs::get(context, &node, member::of(context, call), self.id, false).await
     }
 }
 
 impl Operation for request::BackupJobCancel {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<BackupJob, Problem> {
         let node = nodes::find(context, &self.node).await?.id;
+        let member = member::of(context, call);
+        if member.is_some() {
+            // An invented id must not reach the audit log, where it could name another project.
+            jobs::get(context, &node, member.clone(), self.id.clone(), false).await?;
+        }
         context.audit(call, &format!("cancel the backup job {}", self.id)).await?;
-        jobs::get(context, &node, self.id, true).await
+        jobs::get(context, &node, member, self.id, true).await
     }
 }
 
@@ -114,12 +138,13 @@ async fn start(
     call: &Call,
     node: &NodeId,
     action: &str,
+    member: Option<Member>,
     work: Work,
 ) -> Result<BackupJob, Problem> {
     let id = node.clone();
     let name = context.query(move |core, _| core.name_of(&id)).await?;
     context.audit(call, &format!("{action}, on {name}")).await?;
-    jobs::start(context, node, &call.actor.who, work).await
+    jobs::start(context, node, &call.actor.who, member, work).await
 }
 
 /// Names the targets for the audit log.
@@ -170,6 +195,9 @@ async fn destination(
 
 /// Returns the targets that a request reads. A default target that lacks its secret is skipped.
 async fn sources(context: &Context, selection: &Repositories, job: &Job) -> Result<Vec<Destination>, Error> {
+    if job.member().is_some() {
+        return Ok(vec![destination(context, selection, &BackupTarget::Mesh, None, job).await?]);
+    }
     let known = known_targets(context).await?;
     let targets =
         if selection.targets.is_empty() { known.keys().cloned().collect() } else { selection.targets.clone() };
@@ -192,7 +220,8 @@ async fn snapshots(
     job: &Job,
 ) -> Result<Listing, Error> {
     let sources = sources(context, selection, job).await?;
-    let listing = context.backups.snapshots(&sources, &Filter { volume, ..Filter::default() }).await?;
+    let mut listing = context.backups.snapshots(&sources, &Filter { volume, ..Filter::default() }).await?;
+    listing.snapshots.retain(|(_, snapshot)| job.member().is_none_or(|member| member.owns(snapshot)));
     if job.cancellation().is_cancelled() {
         return Err(Error::new(ErrorKind::Cancelled, "the request was cancelled"));
     }
@@ -212,7 +241,9 @@ async fn list(context: &Context, ask: SnapshotsAsk, job: &Job) -> Result<(), Err
     if listing.snapshots.is_empty() && !listing.silent.is_empty() {
         return Err(other("no snapshot was found, and some repositories could not be read"));
     }
-    job.change(|state| state.snapshots = listing.snapshots.iter().map(|(at, snapshot)| view(at, snapshot)).collect());
+    job.change(|state| {
+        state.snapshots = listing.snapshots.iter().map(|(at, snapshot)| view(at, snapshot, job)).collect()
+    });
     Ok(())
 }
 
@@ -263,7 +294,7 @@ async fn verify(context: &Context, selection: Repositories, job: &Job) -> Result
     Ok(())
 }
 
-fn view(repository: &Repository, snapshot: &SnapshotInfo) -> SnapshotView {
+fn view(repository: &Repository, snapshot: &SnapshotInfo, job: &Job) -> SnapshotView {
     SnapshotView {
         id: snapshot.id.clone(),
         repository: repository.name.clone(),
@@ -274,6 +305,7 @@ fn view(repository: &Repository, snapshot: &SnapshotInfo) -> SnapshotView {
         volumes: snapshot.volumes.keys().cloned().collect(),
         mesh: snapshot.mesh,
         bytes: snapshot.bytes,
-        added_bytes: snapshot.added_bytes,
+        // All projects share a repository, so its growth tells whether another has the same data.
+        added_bytes: if job.member().is_some() { 0 } else { snapshot.added_bytes },
     }
 }

@@ -77,7 +77,7 @@ fn finish(job: &BackupJob) -> ExitCode {
 
 fn info(view: &SnapshotView) -> (String, SnapshotInfo) {
     let SnapshotView { id, repository, time_ms, host, service, slot, volumes, mesh, bytes, added_bytes } = view.clone();
-    let owner = service.map(|service| Owner { service, slot, is_manual: false });
+    let owner = service.map(|service| Owner { service, slot, is_manual: false, project_id: None });
     let volumes = volumes.into_iter().map(|name| (name, VolumeInfo::default())).collect();
     (
         printable(&repository),
@@ -114,8 +114,12 @@ pub(super) fn backup(client: &Client, args: &Backup) -> Result<ExitCode, Error> 
     let job = follow(client, &request::VolumeBackup { body })?;
     for (repository, snapshot) in job.snapshots.iter().map(info) {
         let size = show_total(snapshot.bytes);
-        let added = show_total(snapshot.added_bytes);
-        eprintln!("backed up {} to {repository}: {size}, {added} added", output::volumes(&snapshot));
+        // A node does not tell the members of projects by how much a repository grew.
+        let added = match crate::commands::connection::direct_target() {
+            Some(_) => String::new(),
+            None => format!(", {} added", show_total(snapshot.added_bytes)),
+        };
+        eprintln!("backed up {} to {repository}: {size}{added}", output::volumes(&snapshot));
         println!("{}", snapshot.short_id());
     }
     Ok(finish(&job))

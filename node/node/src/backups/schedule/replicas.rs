@@ -44,6 +44,7 @@ pub(super) struct Replica {
     pub(super) is_spare: bool,
     /// True if the service has no access to the folders of hosts.
     pub(super) is_confined: bool,
+    pub(super) project_id: Option<String>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -143,6 +144,7 @@ impl Facts {
                 activity: activity(instances.iter().copied().filter(|it| it.node == found.node)),
                 is_spare,
                 is_confined: row.spec.project().is_some(),
+                project_id: row.spec.project_id().map(str::to_owned),
             });
             replica.volumes.insert(core.volume_on(&found.volume, &found.node));
             replica.replaced_ms = replica.replaced_ms.max(found.replaced_ms.unwrap_or_default());

@@ -343,7 +343,7 @@ fn only_a_whole_snapshot_of_the_replica_in_its_own_target_counts_after_a_restore
     let folder = service::BackupTarget::Directory("/mnt".to_owned());
     let backup = super::plan::Backup { target: folder.clone(), ..World::new().plan("n1", 0).backups.remove(0) };
     let snapshot = |slot, volume: &str| backup::SnapshotInfo {
-        owner: Some(backup::Owner { service: "db".to_owned(), slot: Some(slot), is_manual: true }),
+        owner: Some(backup::Owner { service: "db".to_owned(), slot: Some(slot), is_manual: true, project_id: None }),
         volumes: [(volume.to_owned(), Default::default())].into(),
         ..backup::SnapshotInfo::default()
     };

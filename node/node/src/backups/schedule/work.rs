@@ -72,7 +72,12 @@ async fn save(context: &Context, Backup { replica, target, key: _ }: &Backup) ->
     let action = Action::BackUp {
         roots: backups.roots()?.into(),
         volumes: replica.volumes.iter().cloned().collect(),
-        owner: Some(Owner { service: replica.service.clone(), slot: replica.slot, is_manual: false }),
+        owner: Some(Owner {
+            service: replica.service.clone(),
+            slot: replica.slot,
+            is_manual: false,
+            project_id: replica.project_id.clone(),
+        }),
         before: hook(&replica.policy.before),
         after: hook(&replica.policy.after),
     };
@@ -89,8 +94,14 @@ async fn forget(backups: &Backups, backup: &Backup, repository: &Repository) -> 
     let replica = &backup.replica;
     let host = replica.slot.is_none().then(|| backups.name.clone());
     let since_ms = backups.last_loss_ms(replica.volumes.clone()).await;
-    let filter =
-        Filter { service: Some(replica.service.clone()), slot: replica.slot, host, since_ms, ..Filter::default() };
+    let filter = Filter {
+        service: Some(replica.service.clone()),
+        slot: replica.slot,
+        project_id: replica.project_id.clone(),
+        host,
+        since_ms,
+        ..Filter::default()
+    };
     let action = Action::Forget { filter, keep: replica.policy.retention(), prune: false };
     match backups.run(repository, action, &quiet()).await {
         // The next backup removes them.

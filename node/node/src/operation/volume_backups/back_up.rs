@@ -1,10 +1,10 @@
 //! Backs up volumes of this node on request.
 
 use super::replicas::{self, Replica};
-use super::{Context, destination, known_targets, other, view};
+use super::{Context, destination, known_targets, member, other, view};
 use crate::backups::Destination;
 use crate::journal::{self, Subject};
-use crate::operation::backup_jobs::Job;
+use crate::operation::backup_jobs::{Job, Member};
 use backup::{Action, Error, ErrorKind, Filter, Hook, Owner};
 use client::Problem;
 use client::view::VolumeBackupAsk;
@@ -85,8 +85,30 @@ fn hook(
     }
 }
 
+/// Checks a member's backup of `volumes`, which the `running` containers were seen to use, and
+/// returns the owner of its snapshot.
+async fn confine(
+    context: &Context,
+    member: &Member,
+    replica: Option<&Replica>,
+    volumes: &BTreeSet<String>,
+    running: &[(String, Option<String>)],
+) -> Result<Owner, Error> {
+    for volume in volumes {
+        member::check_volume(context, member, volume).await?;
+    }
+    let engine = Engine::open_existing(context.backups.roots()?);
+    let all: Vec<String> = volumes.iter().cloned().collect();
+    let frozen = crate::spawn_blocking(move || users(&engine, &all)).await.map_err(other)??.running;
+    let ids: Vec<String> = running.iter().chain(&frozen).map(|(id, _)| id.clone()).collect();
+    member::check_containers(context, member, ids).await?;
+    let unused = "a member backs up only the volumes of replicas, at their homes; `shoal volume ls` shows those";
+    let replica = replica.ok_or_else(|| other(unused))?;
+    Ok(Owner { project_id: replica.project_id.clone(), ..replica.owner() })
+}
+
 /// Returns the action and the policy that applies to the volumes.
-async fn plan(context: &Context, ask: &VolumeBackupAsk) -> Result<(Action, Option<BackupPolicy>), Error> {
+async fn plan(context: &Context, ask: &VolumeBackupAsk, job: &Job) -> Result<(Action, Option<BackupPolicy>), Error> {
     let roots = context.backups.roots()?;
     let engine = Engine::open_existing(roots);
     let named = ask.volumes.clone();
@@ -95,20 +117,26 @@ async fn plan(context: &Context, ask: &VolumeBackupAsk) -> Result<(Action, Optio
     let mut replicas = replicas::with(context, ask.volumes.first().map_or("", String::as_str)).await?;
     replicas.retain(|replica| replica.home() == Some(&me));
     let replica = replicas.into_iter().min_by_key(|replica| replica.policy.is_none());
-    let held = replica.iter().flat_map(|replica| &replica.volumes);
-    if let Some(lost) = held.clone().find(|held| held.is_lost && ask.volumes.contains(&held.volume)) {
+    let held = replica.as_ref().map(|replica| replica.volumes.as_slice()).unwrap_or_default();
+    if let Some(lost) = held.iter().find(|held| held.is_lost && ask.volumes.contains(&held.volume)) {
         return Err(other(format!("volume {0} has lost its data; run `shoal volume restore {0}`", lost.volume)));
     }
-    users.volumes.extend(held.filter(|it| !it.is_lost && !it.volume.starts_with('/')).map(|it| it.volume.clone()));
+    users
+        .volumes
+        .extend(held.iter().filter(|it| !it.is_lost && !it.volume.starts_with('/')).map(|it| it.volume.clone()));
     let mut volumes: BTreeSet<String> = ask.volumes.iter().cloned().collect();
     volumes.extend(users.volumes.into_iter().filter(|_| !ask.only));
     let service = replica.as_ref().map(|replica| replica.service.clone());
     let container = users.running.iter().min_by_key(|(_, own)| *own != service).map(|(id, _)| id.as_str());
-    let policy = replica.as_ref().and_then(|replica| replica.policy.clone()).or(users.policy);
+    let (owner, of_container) = match job.member() {
+        Some(member) => (Some(confine(context, member, replica.as_ref(), &volumes, &users.running).await?), None),
+        None => (replica.as_ref().map(Replica::owner), users.policy),
+    };
+    let policy = replica.as_ref().and_then(|replica| replica.policy.clone()).or(of_container);
     let action = Action::BackUp {
         roots: roots.into(),
         volumes: volumes.into_iter().collect(),
-        owner: replica.as_ref().map(Replica::owner),
+        owner,
         before: hook(ask.before.as_deref(), policy.as_ref().map(|policy| &*policy.before), container)?,
         after: hook(ask.after.as_deref(), policy.as_ref().map(|policy| &*policy.after), container)?,
     };
@@ -136,7 +164,9 @@ async fn open(
 }
 
 pub(super) async fn run(context: &Arc<Context>, who: &str, ask: VolumeBackupAsk, job: &Job) -> Result<(), Error> {
-    let (action, policy) = plan(context, &ask).await?;
+    let (action, policy) = plan(context, &ask, job).await?;
+    // An operator may have given the policy other targets, and their credentials.
+    let policy = policy.filter(|_| job.member().is_none());
     let default = policy.as_ref().map_or(&[BackupTarget::Mesh][..], BackupPolicy::targets);
     let names = ask.volumes.join(", ");
     for target in if ask.to.targets.is_empty() { default } else { &ask.to.targets } {
@@ -151,7 +181,7 @@ pub(super) async fn run(context: &Arc<Context>, who: &str, ask: VolumeBackupAsk,
             }
         }
     }
-    if job.has_snapshots() && context.backups.has_unseen_key().await {
+    if job.member().is_none() && job.has_snapshots() && context.backups.has_unseen_key().await {
         job.warn("without the recovery key, nobody can read the backups; keep a copy outside the mesh: shoal volume recovery-key");
     }
     Ok(())
@@ -167,7 +197,7 @@ async fn write(
     let began = std::time::Instant::now();
     let copies = context.backups.back_up(to, action, &job.on_event()).await?;
     context.backups.count_backup(&to.target, &copies, began).await;
-    job.change(|state| state.snapshots.extend(copies.saved.iter().map(|(at, saved)| view(at, &saved.snapshot))));
+    job.change(|state| state.snapshots.extend(copies.saved.iter().map(|(at, saved)| view(at, &saved.snapshot, job))));
     match copies.shortfall() {
         Some(shortfall) => job.warn(shortfall),
         None => {
@@ -181,10 +211,14 @@ async fn write(
     let since_ms = context.backups.last_loss_ms(snapshot.volumes.keys().cloned().collect()).await;
     let filter = Filter { volume: ask.volumes.first().cloned(), manual: true, since_ms, ..Filter::default() };
     let filter = match snapshot.owner.clone() {
-        Some(Owner { service, slot, is_manual: _ }) => Filter { service: Some(service), slot, ..filter },
+        Some(Owner { service, slot, is_manual: _, project_id }) => {
+            Filter { service: Some(service), slot, project_id, ..filter }
+        }
         None => Filter { host: Some(snapshot.host.clone()), ..filter },
     };
-    for (repository, result) in context.backups.forget(to, filter, keep, true, &job.on_event()).await?.results {
+    // Pruning makes the backups of all projects wait.
+    let prune = job.member().is_none();
+    for (repository, result) in context.backups.forget(to, filter, keep, prune, &job.on_event()).await?.results {
         let name = repository.name;
         match result {
             Ok(done) => job.note(format!("{name}: deleted {} snapshots and kept {}", done.removed.len(), done.kept)),

@@ -2,7 +2,7 @@
 
 use super::{Context, back_up, forget, restore};
 use crate::calls;
-use crate::operation::backup_jobs::Job;
+use crate::operation::backup_jobs::{Job, Member};
 use client::Problem;
 use client::view::{BackupJob, Repositories, SnapshotsAsk, VolumeBackupAsk, VolumeForgetAsk, VolumeRestoreAsk};
 use p2p::mesh::{Handler, Refusal};
@@ -31,18 +31,42 @@ pub(super) enum Work {
 enum Ask {
     Start { who: String, work: Box<Work> },
     Get { id: String, cancel: bool },
+    // A node that cannot confine a job refuses these variants, whereas it would ignore a field.
+    StartAsMember { member: Member, work: Box<Work> },
+    GetAsMember { member: Member, id: String, cancel: bool },
 }
 
 /// Starts a job on `node` in the name of the user `who`.
-pub(super) async fn start(context: &Arc<Context>, node: &NodeId, who: &str, work: Work) -> Result<BackupJob, Problem> {
-    let started = ask(context, node, Ask::Start { who: who.to_owned(), work: Box::new(work) }).await?;
+pub(super) async fn start(
+    context: &Arc<Context>,
+    node: &NodeId,
+    who: &str,
+    member: Option<Member>,
+    work: Work,
+) -> Result<BackupJob, Problem> {
+    let work = Box::new(work);
+    let request = match member {
+        Some(member) => Ask::StartAsMember { member, work },
+        None => Ask::Start { who: who.to_owned(), work },
+    };
+    let started = ask(context, node, request).await?;
     started.ok_or_else(|| Problem::failed("the node did not start the job"))
 }
 
 /// Returns the state of a job. With `cancel`, it first asks the job to end.
-pub(super) async fn get(context: &Arc<Context>, node: &NodeId, id: String, cancel: bool) -> Result<BackupJob, Problem> {
+pub(super) async fn get(
+    context: &Arc<Context>,
+    node: &NodeId,
+    member: Option<Member>,
+    id: String,
+    cancel: bool,
+) -> Result<BackupJob, Problem> {
     let detail = "the node has no such job, so it has restarted or the job ended long ago; run the command again";
-    ask(context, node, Ask::Get { id, cancel }).await?.ok_or_else(|| Problem::not_found(detail))
+    let request = match member {
+        Some(member) => Ask::GetAsMember { member, id, cancel },
+        None => Ask::Get { id, cancel },
+    };
+    ask(context, node, request).await?.ok_or_else(|| Problem::not_found(detail))
 }
 
 async fn ask(context: &Arc<Context>, node: &NodeId, ask: Ask) -> Result<Option<BackupJob>, Problem> {
@@ -63,16 +87,20 @@ async fn ask(context: &Arc<Context>, node: &NodeId, ask: Ask) -> Result<Option<B
 }
 
 async fn answer(context: &Arc<Context>, ask: Ask) -> Result<Option<BackupJob>, Problem> {
-    let (who, work) = match ask {
-        Ask::Get { id, cancel } => {
+    let (who, member, work) = match ask {
+        Ask::GetAsMember { member, id, cancel: _ } if !context.state.backup_jobs.is_of(&id, &member) => {
+            return Ok(None);
+        }
+        Ask::Get { id, cancel } | Ask::GetAsMember { member: _, id, cancel } => {
             if cancel {
                 context.state.backup_jobs.cancel(&id);
             }
             return Ok(context.state.backup_jobs.poll(&id).await);
         }
-        Ask::Start { who, work } => (who, *work),
+        Ask::Start { who, work } => (who, None, *work),
+        Ask::StartAsMember { member, work } => (member.who.clone(), Some(member), *work),
     };
-    let job = context.state.backup_jobs.add(context.id().to_string())?;
+    let job = context.state.backup_jobs.add(context.id().to_string(), member)?;
     let state = job.state();
     let result = context.tasks().run("backup job", perform(Arc::clone(context), who, work, job.clone()));
     let shared = Arc::clone(context);

@@ -10,6 +10,7 @@ use service::{Availability, BackupPolicy, Ms, Node, NodeId, NodeLiveness, Slot, 
 #[derive(Debug, Clone)]
 pub(super) struct Replica {
     pub(super) service: String,
+    pub(super) project_id: Option<String>,
     /// Counted from 0.
     pub(super) slot: u32,
     pub(super) policy: Option<BackupPolicy>,
@@ -45,9 +46,9 @@ impl Replica {
         format!("{}.{}", self.service, u64::from(self.slot) + 1)
     }
 
-    /// Returns the owner of a snapshot that a command makes.
+    /// Returns the owner of a snapshot that an operator's command makes.
     pub(super) fn owner(&self) -> Owner {
-        Owner { service: self.service.clone(), slot: Some(self.slot), is_manual: true }
+        Owner { service: self.service.clone(), slot: Some(self.slot), is_manual: true, project_id: None }
     }
 
     pub(super) fn has_lost(&self, volume: &str) -> bool {
@@ -88,6 +89,7 @@ fn find(core: &Core, volume: &str, me: &NodeId) -> Vec<Replica> {
             };
             replicas.push(Replica {
                 service: row.spec.name.clone(),
+                project_id: row.spec.project_id().map(str::to_owned),
                 slot,
                 policy: row.spec.backup.clone(),
                 volumes: kept.iter().filter_map(|kept| Some(held(core, core.home(&kept.volume, slot)?, me))).collect(),

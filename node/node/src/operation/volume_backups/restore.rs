@@ -4,7 +4,7 @@
 //! last one is complete, so the replica never starts with a part of its data.
 
 use super::replicas::{self, Replica};
-use super::{Call, Context, other, snapshots, view};
+use super::{Call, Context, member, other, snapshots, view};
 use crate::backups::{Listing, Repository, blames_repository, unexpected};
 use crate::host::traits::Content;
 use crate::journal::{self, Subject};
@@ -263,7 +263,11 @@ async fn restore_any<'a>(
     Err(failure)
 }
 
-fn with_remedy(mut error: Error, receivers: &[Replica]) -> Error {
+fn with_remedy(mut error: Error, receivers: &[Replica], job: &Job) -> Error {
+    if error.kind == ErrorKind::InUse && job.member().is_some() {
+        // The engine names the container, which may be an operator's.
+        error = Error::new(ErrorKind::InUse, "failed to replace the volume: a container or a move is using it");
+    }
     let services: BTreeSet<String> = receivers.iter().map(|replica| format!("{}=0", replica.service)).collect();
     match error.kind {
         ErrorKind::InUse if !services.is_empty() => {
@@ -280,6 +284,9 @@ pub(super) async fn run(context: &Arc<Context>, who: &str, ask: VolumeRestoreAsk
     let me = NodeId::new(context.id());
     let node = &context.backups.name;
     let name = ask.name.as_deref().filter(|name| !name.is_empty()).unwrap_or(&ask.volume);
+    if let Some(member) = job.member() {
+        member::check_volume(context, member, name).await?;
+    }
     let mut known = context.backups.statuses().await;
     known.retain(|status| status.volumes.contains(&ask.volume));
     let Listing { snapshots: listing, silent, .. } =
@@ -293,17 +300,23 @@ pub(super) async fn run(context: &Arc<Context>, who: &str, ask: VolumeRestoreAsk
     }
     let chosen = &listing[at];
     narrow(&mut receivers, &chosen.1)?;
-    if ask.snapshot.is_none() && ask.from.targets.is_empty() && !silent.is_empty() {
+    let is_partial = !silent.is_empty() || job.member().is_some();
+    if ask.snapshot.is_none() && ask.from.targets.is_empty() && is_partial {
         check_newest(&chosen.1, &receivers, &known)?;
     }
     let is_copy = |it: &SnapshotInfo| it.id == chosen.1.id || (it.run.is_some() && it.run == chosen.1.run);
     let mut copies: Vec<_> = listing.iter().rev().filter(|(_, snapshot)| is_copy(snapshot)).collect();
     copies.sort_by_key(|(_, snapshot)| snapshot.id != chosen.1.id);
     let mut steps = plan(context, &ask, name, &chosen.1, &receivers).await?;
+    if let Some(member) = job.member() {
+        for step in &steps {
+            member::check_volume(context, member, &step.name).await?;
+        }
+    }
     let restored = restore_any(context, &copies, &mut steps, job).await;
-    let (repository, snapshot) = restored.map_err(|error| with_remedy(error, &receivers))?;
+    let (repository, snapshot) = restored.map_err(|error| with_remedy(error, &receivers, job))?;
     job.change(|state| {
-        state.snapshots.push(view(repository, snapshot));
+        state.snapshots.push(view(repository, snapshot, job));
         state.volumes = steps.iter().map(|step| format!("{node}:{}", step.name)).collect();
     });
     for step in &steps {
@@ -394,7 +407,14 @@ mod tests {
             is_lost: home.is_none(),
             standby: None,
         };
-        Replica { service: "db".to_owned(), slot, policy: None, volumes: vec![held], suitable: Vec::new() }
+        Replica {
+            service: "db".to_owned(),
+            project_id: None,
+            slot,
+            policy: None,
+            volumes: vec![held],
+            suitable: Vec::new(),
+        }
     }
 
     fn snapshot(id: &str, slot: u32) -> SnapshotInfo {

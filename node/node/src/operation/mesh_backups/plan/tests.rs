@@ -47,7 +47,7 @@ impl Facts {
         self.snapshots.push(SnapshotInfo {
             id: format!("s{}", self.snapshots.len()),
             host: host.to_owned(),
-            owner: Some(Owner { service: service.to_owned(), slot, is_manual: false }),
+            owner: Some(Owner { service: service.to_owned(), slot, is_manual: false, project_id: None }),
             volumes: volumes.iter().map(|volume| ((*volume).to_owned(), Default::default())).collect(),
             ..SnapshotInfo::default()
         });
