@@ -24,6 +24,7 @@ fn a_developer_needs_no_operator() {
     second_project(&team);
     expiry(&team);
     silences(&team);
+    route_logs(&team);
 }
 
 #[test]
@@ -163,6 +164,27 @@ fn second_project(team: &Team) {
 fn expiry(team: &Team) {
     let warns = |token: &str| team.with_token(token, "service ls").run().expect_success().stderr.contains("expires in");
     assert!(warns(&team.operator("robot create test/short --ttl 3d")) && !warns(&team.token));
+}
+
+fn route_logs(team: &Team) {
+    let host = &team.mesh.nodes[0].host;
+    for name in ["prod", "test"] {
+        let flags = format!("--name {name}_web --replicas 0 --container-label shoal.project={name}");
+        team.operator(&format!("project update {name} --domains {name}.example.com"));
+        team.operator(&format!("service create --detach {flags} {IMAGE} true"));
+        team.operator(&format!("route add {name}.example.com --name {name}-www --service {name}_web:80"));
+        host.await_listener(80, PATIENCE);
+        eventually("the request is stored", PATIENCE, || {
+            let _ = Client::plain(host, 80).with(&[("host", &format!("{name}.example.com"))]).get("/marker");
+            let found = team.mesh.nodes[0].shoal(["grep", "marker"]).run().stdout;
+            found.contains(&format!("{name}-www")).then_some(())
+        });
+    }
+    for line in ["route logs", "route logs test-www"] {
+        let shown = team.developer(line).ok();
+        assert!(shown.contains("/marker") && !shown.contains("prod"), "{line}: {shown}");
+    }
+    team.refused("route logs prod-www", "prod-www");
 }
 
 fn silences(team: &Team) {

@@ -1,11 +1,15 @@
 //! `shoal route logs`: prints the access logs of all nodes.
 
 use super::output::{existing, printable, warn};
+use crate::commands::grep::print::{Layout, Printer};
+use crate::commands::grep::source::Source;
+use crate::commands::{connection, grep, log_query};
 use crate::error::Error;
 use clap::Args;
 use client::logs::POLL_INTERVAL;
 use client::view::NodeLog;
 use client::{Client, request};
+use observe::logs::Search;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The number of lines of each node that are searched for a route's requests.
@@ -38,6 +42,9 @@ struct Fields {
 
 pub(crate) fn run(client: &Client, logs: &Logs) -> Result<(), Error> {
     let routes = existing(client, &logs.routes)?;
+    if connection::direct_target().is_some() && client.call(&request::Session)?.rights.mesh.is_none() {
+        return show_to_member(client, logs, &routes);
+    }
     let tail = if routes.is_empty() { logs.tail } else { SEARCHED_LINES };
     let mut positions = BTreeMap::<String, String>::new();
     let mut warned = BTreeSet::new();
@@ -63,6 +70,30 @@ pub(crate) fn run(client: &Client, logs: &Logs) -> Result<(), Error> {
         }
         std::thread::sleep(POLL_INTERVAL);
     }
+}
+
+/// Prints requests from the log search, which the node confines to the caller's projects.
+fn show_to_member(
+    client: &Client,
+    Logs { routes: _, follow, tail, node }: &Logs,
+    routes: &[String],
+) -> Result<(), Error> {
+    let search = Search {
+        query: "source:access".to_owned(),
+        containers: routes.iter().map(|route| format!("route/{route}")).collect(),
+        timeout_ms: grep::TIMEOUT_MS,
+        ..Search::default()
+    };
+    let mut printer = Printer::new(Layout::Service { timestamps: false, raw: true }, log_query::check(&search)?);
+    let source = Source::mesh(client.clone(), node.clone());
+    let limit = grep::LINES_MAX.min(*tail);
+    if *follow {
+        return source.follow(&search, limit, &mut printer);
+    }
+    if source.show(&search, limit, &mut printer)?.lines.is_empty() {
+        eprintln!("shoal: found no request; members see only those to confined services, in the log format json");
+    }
+    Ok(())
 }
 
 /// Returns the lines of `routes` with their times. JSON lines gain the field `node`.
