@@ -7,7 +7,8 @@ use container::{ContainerConfig, SecurityOption};
 /// Adds the safeguards that `policy` enforces. Fails if the container asks for their opposite.
 pub fn harden(project: &str, policy: &ContainerPolicy, container: &mut ContainerConfig) -> Result<(), Refusal> {
     let advice = |value: &str, safeguard: &str| {
-        format!("remove {value}, or ask an operator for `shoal project update {project} --relax {safeguard}`")
+        let list = policy.relaxed_with(safeguard);
+        format!("remove {value}, or ask an operator for `shoal project update {project} --relax {list}`")
     };
     if policy.enforces(NO_NEW_PRIVILEGES) {
         let opts_out = container
@@ -23,4 +24,17 @@ pub fn harden(project: &str, policy: &ContainerPolicy, container: &mut Container
         container.cap_drop.push("NET_RAW".to_owned());
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_advice_keeps_relaxed_safeguards_off() {
+        let policy = ContainerPolicy { relaxed: vec![NO_NEW_PRIVILEGES.to_owned()], ..ContainerPolicy::default() };
+        let mut container = ContainerConfig { cap_add: vec!["NET_RAW".to_owned()], ..ContainerConfig::default() };
+        let refusal = harden("shop", &policy, &mut container).unwrap_err().to_string();
+        assert!(refusal.contains("--relax no-new-privileges,no-raw-sockets`"), "{refusal}");
+    }
 }

@@ -3,7 +3,7 @@
 use super::Refusal;
 use super::records::Project;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The safeguard that makes the kernel ignore setuid bits and file capabilities.
 pub const NO_NEW_PRIVILEGES: &str = "no-new-privileges";
@@ -46,6 +46,13 @@ impl ContainerPolicy {
     /// Returns true unless an operator has turned the safeguard off.
     pub fn enforces(&self, safeguard: &str) -> bool {
         !self.relaxed.iter().any(|name| name == safeguard)
+    }
+
+    /// Returns the value of `--relax` that turns `safeguard` off, and no other safeguard on.
+    pub fn relaxed_with(&self, safeguard: &str) -> String {
+        let mut names: BTreeSet<&str> = self.relaxed.iter().map(String::as_str).collect();
+        names.insert(safeguard);
+        Vec::from_iter(names).join(",")
     }
 }
 
