@@ -112,6 +112,7 @@ pub enum Kind {
     DiskLow,
     InventoryFailing,
     ProjectLimitsFailing,
+    UserNamespaceMissing,
     TableDamaged,
     LocksSplit,
     LocksNoMajority,

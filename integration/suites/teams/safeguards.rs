@@ -29,7 +29,8 @@ fn overlapping_runs_stay_within_the_quota() {
 
 /// Creates a service at `member`, and returns its container on `host`.
 fn replica(member: &Node, host: &Node, name: &str, flags: &str) -> String {
-    shoal(member, &format!("service create -d --name {name} {flags} {CONFINED} {IMAGE} sleep 600"));
+    let confined = CONFINED.replace("test", name.split_once('_').unwrap().0);
+    shoal(member, &format!("service create -d --name {name} {flags} {confined} {IMAGE} sleep 600"));
     eventually("the replica runs", PATIENCE, || {
         shoal(host, &format!("ps -q --filter name={name}")).lines().next().map(str::to_owned)
     })
@@ -80,13 +81,50 @@ fn a_worker_applies_the_safeguards_and_limits_of_a_project() {
         "service create -d --name test_raw --replicas 0 --reserve-memory 8m --cap-add NET_RAW {CONFINED} {IMAGE}"
     );
     assert!(member.shoal(raw.split(' ')).run().expect_failure().stderr.contains("no-raw-sockets"));
-    shoal(member, "project update test --memory 256m --processes 100 --relax no-new-privileges,no-raw-sockets");
+    shoal(
+        member,
+        "project update test --memory 256m --processes 100 --relax no-new-privileges,no-raw-sockets,user-namespace",
+    );
     eventually("the limits follow", PATIENCE, || (processes() == "100\n" && can_use("64M")).then_some(()));
     shoal(member, &raw);
     let relaxed = replica(member, worker, "test_relaxed", flags);
     assert_eq!(privileges(worker, &relaxed, "1"), [true, true]);
+    assert!(root_id(worker, &strict) > 0 && root_id(worker, &relaxed) == 0);
     assert_eq!(parent_cgroup(worker, &relaxed), parent);
 
     shoal(member, "service rm test_strict test_relaxed test_raw");
     eventually("the parent cgroup is removed", PATIENCE, || (!parent.exists()).then_some(()));
+}
+
+/// Returns the host's id for the container's root.
+fn root_id(node: &Node, container: &str) -> u32 {
+    shoal(node, &format!("exec {container} cat /proc/1/uid_map")).split_whitespace().nth(1).unwrap().parse().unwrap()
+}
+
+#[test]
+fn each_project_has_its_own_ids_and_volumes_keep_their_owners() {
+    let mesh = Mesh::with(&[&[]]);
+    let node = &mesh.nodes[0];
+    shoal(node, "project create test");
+    shoal(node, "project create other");
+    let as_host_root = |script: &str| {
+        node.shoal(["run", "--rm", "--network", "none", "-v", "test_data:/data", IMAGE, "sh", "-c", script]).ok()
+    };
+    let first = replica(node, node, "test_first", "--mount type=volume,src=test_data,dst=/data");
+    let second = replica(node, node, "test_second", "--sysctl net.core.somaxconn=999");
+    let other = replica(node, node, "other_web", "--replicas 1");
+    let [own, same, foreign] = [&first, &second, &other].map(|container| root_id(node, container));
+    assert!(own > 0 && own == same && foreign > 0 && own.abs_diff(foreign) >= 65_536, "{own} {same} {foreign}");
+
+    as_host_root("echo marker >/data/old; chmod 600 /data/old; chown -R 70:70 /data");
+    shoal(node, &format!("exec -u 70:70 {first} cp /data/old /data/new"));
+    assert_eq!(as_host_root("stat -c %u:%g /data/old /data/new; cat /data/new").trim(), "70:70\n70:70\nmarker");
+
+    assert_eq!(shoal(node, &format!("exec {second} cat /proc/sys/net/core/somaxconn")).trim(), "999");
+    let interfaces = shoal(node, &format!("exec {second} cat /proc/net/dev"));
+    let shown = shoal(node, &format!("exec {second} find /sys/class/net -type l"));
+    assert_eq!(shown.lines().count(), interfaces.matches(':').count(), "{shown}");
+
+    let refusal = node.shoal("project update test --relax no-raw-sockets".split(' ')).run().stderr;
+    assert!(refusal.contains("--relax no-raw-sockets,user-namespace"), "{refusal}");
 }

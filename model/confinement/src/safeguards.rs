@@ -5,6 +5,7 @@ use access::directory::policy::{ContainerPolicy, NO_NEW_PRIVILEGES, NO_RAW_SOCKE
 use container::{ContainerConfig, SecurityOption};
 
 /// Adds the safeguards that `policy` enforces. Fails if the container asks for their opposite.
+/// The node adds the user namespace, which depends on its host.
 pub fn harden(project: &str, policy: &ContainerPolicy, container: &mut ContainerConfig) -> Result<(), Refusal> {
     let advice = |value: &str, safeguard: &str| {
         let list = policy.relaxed_with(safeguard);
@@ -35,6 +36,6 @@ mod tests {
         let policy = ContainerPolicy { relaxed: vec![NO_NEW_PRIVILEGES.to_owned()], ..ContainerPolicy::default() };
         let mut container = ContainerConfig { cap_add: vec!["NET_RAW".to_owned()], ..ContainerConfig::default() };
         let refusal = harden("shop", &policy, &mut container).unwrap_err().to_string();
-        assert!(refusal.contains("--relax no-new-privileges,no-raw-sockets`"), "{refusal}");
+        assert!(refusal.contains("--relax no-new-privileges,no-raw-sockets,user-namespace`"), "{refusal}");
     }
 }

@@ -14,6 +14,7 @@ mod proxy;
 mod registrator;
 mod standby;
 mod tracker;
+mod user_namespaces;
 pub(crate) mod volumes;
 
 use crate::error::{HostError, StartError};
@@ -22,7 +23,7 @@ use ::engine::host::lease::Leases;
 use ::engine::log::{Entry, Query, Stream};
 use ::engine::{Container, Engine, EngineError, Roots};
 use ::network::host::{foreign_routes, host_addresses};
-use access::directory::policy::{ContainerPolicy, Policies};
+use access::directory::policy::{ContainerPolicy, Policies, USER_NAMESPACE};
 use cgroups::ProjectCgroups;
 use cleanups::Cleanups;
 use container::overlay::NETWORK;
@@ -37,6 +38,7 @@ use service::{FailureKind, PortMode, ServiceSpec};
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard};
 use tracker::Tracker;
+use user_namespaces::UserNamespaces;
 
 /// Maximum size of one container's log in a response.
 const LOG_BYTES_MAX: usize = 2 << 20;
@@ -55,6 +57,7 @@ pub struct Host {
     /// The argument of the last call to [`traits::Volumes::allow_emptying`].
     may_be_empty: Mutex<BTreeSet<String>>,
     cgroups: ProjectCgroups,
+    user_namespaces: UserNamespaces,
     cleanups: Cleanups,
     files: Files,
     tracker: Arc<Tracker>,
@@ -91,6 +94,7 @@ impl Host {
             )),
             filled: Mutex::default(),
             cgroups: ProjectCgroups::new(roots),
+            user_namespaces: UserNamespaces::default(),
             cleanups: Cleanups::new(roots),
             files: Files::new(&roots.run),
             tracker: Arc::new(Tracker::new().map_err(HostError::of)?),
@@ -146,6 +150,10 @@ impl Host {
             confinement::harden(project, policy, &mut container)
                 .map_err(|refusal| HostError::NotConfined { refusal })?;
             container.cgroup_parent = self.cgroups.parent_of(&instance.service.spec).unwrap_or_default();
+            if policy.enforces(USER_NAMESPACE) {
+                let project_id = instance.service.spec.project_id().unwrap_or(project);
+                self.user_namespaces.add(&self.engine, project_id, &mut container).map_err(HostError::of)?;
+            }
         }
         self.wait_for_overlays(&instance.service.spec);
         container.mounts.extend(files);
@@ -158,7 +166,9 @@ impl Host {
         // The engine rejects a CPU limit above the host's CPU count, so cap it.
         let limits = &mut container.resources.limits;
         limits.cpu_nanos = limits.cpu_nanos.min(host_cpu_nanos());
-        Ok(self.engine.create_to_start(&container).map_err(HostError::of)?.id)
+        let id = self.engine.create_to_start(&container).map_err(HostError::of)?.id;
+        self.user_namespaces.container_created(&id, &container);
+        Ok(id)
     }
 }
 
@@ -229,6 +239,10 @@ impl Containers for Host {
         // them too. The first connections may then be delayed by up to a second.
         let _ = self.open_ports(&id, &instance.service.spec);
         Ok(id)
+    }
+
+    fn missing_user_namespace(&self) -> Option<String> {
+        self.user_namespaces.missing(&self.engine)
     }
 
     fn limit_projects(&self, policies: &Policies) -> Result<(), HostError> {

@@ -50,9 +50,11 @@ pub(crate) async fn of_service(mesh: &Mesh, spec: &ServiceSpec) -> Result<Contai
     Ok(read(mesh).await?.projects.remove(id).unwrap_or_default())
 }
 
-/// Keeps the parent cgroups up to date, and stores the latest failure in `health`.
+/// Keeps the parent cgroups up to date, and stores the current failures in `health`.
 pub(crate) async fn follow(mesh: Mesh, engine: Arc<dyn Engine>, health: watch::Sender<Vec<Symptom>>) {
     loop {
+        let host = Arc::clone(&engine);
+        let reason = tokio::task::spawn_blocking(move || host.missing_user_namespace()).await.unwrap_or_default();
         let engine = Arc::clone(&engine);
         let error = match read(&mesh).await {
             Ok(row) => {
@@ -61,7 +63,9 @@ pub(crate) async fn follow(mesh: Mesh, engine: Arc<dyn Engine>, health: watch::S
             }
             Err(error) => Some(error.to_string()),
         };
-        health.send_replace(Vec::from_iter(error.map(|error| Symptom::ProjectLimits { error: brief(&error) })));
+        let limits = error.map(|error| Symptom::ProjectLimits { error: brief(&error) });
+        let users = reason.map(|reason| Symptom::UserNamespace { reason: brief(&reason) });
+        health.send_replace(limits.into_iter().chain(users).collect());
         tokio::time::sleep(APPLY_EVERY).await;
     }
 }

@@ -56,6 +56,8 @@ pub enum Symptom {
     Inventory { error: String },
     /// The limits of a project's parent cgroup could not be set.
     ProjectLimits { error: String },
+    /// A container runs without the user namespace that its project requires.
+    UserNamespace { reason: String },
     /// Forwarding, the packet filter or the resolver could not be set up.
     Network { error: String },
     /// The proxy does not serve the current routes, which lead to `services`.

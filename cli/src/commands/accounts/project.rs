@@ -26,7 +26,7 @@ struct LimitFlags {
     /// Private address ranges that the project's containers may reach: ADDRESS/BITS, or `none`
     #[arg(long, value_name = "RANGES", value_delimiter = ',')]
     egress: Option<Vec<String>>,
-    /// Safeguards to turn off for new containers: no-new-privileges, no-raw-sockets, or `none`
+    /// Safeguards to turn off: no-new-privileges, no-raw-sockets, user-namespace, or `none`
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     relax: Option<Vec<String>>,
     /// Maximum number of CPUs of all replicas together, or `none`

@@ -34,6 +34,7 @@ mod stop;
 mod takeover;
 mod template;
 mod top;
+mod user_namespace;
 
 pub use attach::{AttachEnd, AttachOptions, own_streams, proxy, stdin_is_terminal};
 pub use capture::HeldVolumes;
@@ -54,6 +55,7 @@ pub use prune::Pruned;
 pub use read::Change;
 pub use sandbox::{Sandbox, SandboxProcess};
 pub use stats::{Interface, Reading, Sample, Traffic};
+pub use user_namespace::ID_GROUP_ANNOTATION;
 
 use crate::container::Container;
 use crate::container::record::{RECORD_VERSION, Record, State, Status};

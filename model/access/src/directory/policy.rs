@@ -9,7 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 pub const NO_NEW_PRIVILEGES: &str = "no-new-privileges";
 /// The safeguard that drops `NET_RAW`.
 pub const NO_RAW_SOCKETS: &str = "no-raw-sockets";
-const SAFEGUARDS: [&str; 2] = [NO_NEW_PRIVILEGES, NO_RAW_SOCKETS];
+/// The safeguard that maps a container's users to unprivileged ids of the host.
+pub const USER_NAMESPACE: &str = "user-namespace";
+const SAFEGUARDS: [&str; 3] = [NO_NEW_PRIVILEGES, NO_RAW_SOCKETS, USER_NAMESPACE];
 /// A quarter of the process ids that the kernel has by default.
 const PROCESSES_DEFAULT: u64 = 8192;
 /// The largest limit that the kernel accepts.
@@ -52,6 +54,7 @@ impl ContainerPolicy {
     pub fn relaxed_with(&self, safeguard: &str) -> String {
         let mut names: BTreeSet<&str> = self.relaxed.iter().map(String::as_str).collect();
         names.insert(safeguard);
+        names.extend((safeguard == NO_RAW_SOCKETS).then_some(USER_NAMESPACE));
         Vec::from_iter(names).join(",")
     }
 }
@@ -59,6 +62,13 @@ impl ContainerPolicy {
 pub(super) fn check(relaxed: &[String], processes: Option<u64>) -> Result<(), Refusal> {
     if let Some(name) = relaxed.iter().find(|name| !SAFEGUARDS.contains(&name.as_str())) {
         return Err(Refusal::Invalid(format!("unknown safeguard {name:?}: use {}", SAFEGUARDS.join(" or "))));
+    }
+    let is_off = |safeguard: &str| relaxed.iter().any(|name| name == safeguard);
+    if is_off(NO_RAW_SOCKETS) && !is_off(USER_NAMESPACE) {
+        return Err(Refusal::Invalid(format!(
+            "a container in a user namespace cannot open raw sockets: use --relax {},{USER_NAMESPACE}",
+            relaxed.join(",")
+        )));
     }
     if processes.is_some_and(|count| !(1..=PROCESSES_MAX).contains(&count)) {
         return Err(Refusal::Invalid(format!("the limit of processes must be between 1 and {PROCESSES_MAX}")));

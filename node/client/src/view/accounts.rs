@@ -138,7 +138,7 @@ pub struct ProjectView {
     /// The address ranges that the project's containers may reach besides the internet.
     #[serde(default)]
     pub egress: Vec<String>,
-    /// The safeguards that an operator has turned off: `no-new-privileges` or `no-raw-sockets`.
+    /// The safeguards that are off: `no-new-privileges`, `no-raw-sockets` or `user-namespace`.
     #[serde(default)]
     pub relaxed: Vec<String>,
     pub quota: Quota,
@@ -160,7 +160,7 @@ pub struct NewProject {
     /// The address ranges that the project's containers may reach besides the internet.
     #[serde(default)]
     pub egress: Vec<String>,
-    /// The safeguards that an operator has turned off: `no-new-privileges` or `no-raw-sockets`.
+    /// The safeguards that are off: `no-new-privileges`, `no-raw-sockets` or `user-namespace`.
     #[serde(default)]
     pub relaxed: Vec<String>,
     #[serde(default)]
@@ -185,7 +185,7 @@ pub struct ProjectLimits {
     pub ports: Option<Vec<PortRange>>,
     /// The address ranges that the project's containers may reach besides the internet.
     pub egress: Option<Vec<String>>,
-    /// The safeguards that an operator has turned off: `no-new-privileges` or `no-raw-sockets`.
+    /// The safeguards that are off: `no-new-privileges`, `no-raw-sockets` or `user-namespace`.
     pub relaxed: Option<Vec<String>>,
     pub quota: Option<Quota>,
 }

@@ -122,6 +122,9 @@ impl Containers for Idle {
     fn missing_source(&self, _: &InstanceConfig) -> Option<String> {
         None
     }
+    fn missing_user_namespace(&self) -> Option<String> {
+        None
+    }
     fn limit_projects(&self, _: &Policies) -> Result<(), HostError> {
         Ok(())
     }

@@ -125,6 +125,8 @@ pub trait Containers: Send + Sync + 'static {
         files: &[FileContent],
         policy: &ContainerPolicy,
     ) -> Result<String, StartError>;
+    /// Returns the reason if a container runs without the user namespace that its project requires.
+    fn missing_user_namespace(&self) -> Option<String>;
     /// Brings the parent cgroups of projects up to date, and removes those without containers.
     fn limit_projects(&self, policies: &Policies) -> Result<(), HostError>;
     /// Sends the container its stop signal, then SIGKILL after `grace_ms`. Also succeeds if the

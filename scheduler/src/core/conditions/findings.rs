@@ -87,6 +87,11 @@ impl Diagnosis<'_> {
                 about(node, Kind::ProjectLimitsFailing, &format!("{name} does not enforce a project's limits: {error}"))
                     .remedy("enable the cgroup controllers memory and pids; if a quota was lowered, restart the project's replicas")
             }
+            Symptom::UserNamespace { reason } => {
+                let summary = format!("{name} runs a project's replica without a user namespace: {reason}");
+                about(node, Kind::UserNamespaceMissing, &summary)
+                    .remedy("correct that, or add user-namespace to the project's --relax; then replace the replicas")
+            }
             Symptom::Network { error } => {
                 let local = self.core.instances().filter(|row| row.node == node.id && row.works());
                 self.failing(about(node, Kind::NetworkFailing, error), local.map(|row| &row.service))

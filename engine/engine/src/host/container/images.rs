@@ -146,6 +146,10 @@ impl Engine {
                 Ok(made) => return Ok(made),
                 Err(error) => error,
             };
+            // Without id-mapped mounts, a group would write this host's ids into its volumes.
+            if record.config.annotations.contains_key(super::ID_GROUP_ANNOTATION) {
+                return Err(failed(error));
+            }
             // An interrupted chown discards the writable layer, so it may begin only on an empty
             // one. Files in the layer also show that an id-mapped mount has worked before.
             let written = kernel::file::absent(fs::read_dir(request.dir.join("upper"))).map_err(io)?;

@@ -206,6 +206,7 @@ impl Engine {
         }
         let prepared = Prepared { rootfs: rootfs.to_string_lossy().into_owned(), netns, mounts, labels, env };
         let mut spec = self.spec(container, &prepared)?;
+        self.apply_network_settings(container, &prepared, &mut spec)?;
         if let (Some(process), Some(size)) = (spec.process.as_mut(), self.initial_size(container, streams)) {
             // Set the terminal size up front so that the program sees it from the start.
             process.console_size = process.terminal.then(|| console_size(size));

@@ -286,13 +286,19 @@ pub(super) fn has_source(mount: &Mount) -> Result<(), EngineError> {
 /// unsafe: another container that uses the volume could replace the subdirectory with a symlink to
 /// a host directory before the runtime mounts it.
 fn pin(run: &Path, part: &OwnedFd) -> io::Result<PathBuf> {
+    let place = new_pin(run)?;
+    let from = format!("/proc/self/fd/{}", part.as_raw_fd());
+    let none = None::<&str>;
+    mount(Some(from.as_str()), &place, none, MsFlags::MS_BIND | MsFlags::MS_REC, none)?;
+    Ok(place)
+}
+
+/// Creates a mount point that [`unpin`] unmounts and removes.
+pub(super) fn new_pin(run: &Path) -> io::Result<PathBuf> {
     let pins = run.join(PINS);
     fs::create_dir_all(&pins)?;
     let place = pins.join(fs::read_dir(&pins)?.count().to_string());
     fs::create_dir(&place)?;
-    let from = format!("/proc/self/fd/{}", part.as_raw_fd());
-    let none = None::<&str>;
-    mount(Some(from.as_str()), &place, none, MsFlags::MS_BIND | MsFlags::MS_REC, none)?;
     Ok(place)
 }
 

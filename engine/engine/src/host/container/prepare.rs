@@ -1,8 +1,8 @@
 //! Builds the OCI runtime spec (`config.json`) from a container's record and the host's properties.
 
 use super::security::confinement;
-use super::slots::USER_IDS;
-use super::{Container, Engine};
+use super::slots::{SHARED_IDS, USER_IDS};
+use super::{Container, Engine, ID_GROUP_ANNOTATION};
 use crate::container::account;
 use crate::container::limits::{device_rule, resources};
 use crate::container::mounts;
@@ -26,9 +26,9 @@ use std::path::Path;
 const INIT: &str = "/sbin/docker-init";
 
 /// Number of ids in one `--userns auto` range.
-const IDS: u32 = 65_536;
+pub(super) const IDS: u32 = 65_536;
 /// The first host id for `--userns auto`, above ordinary users and the usual subordinate ranges.
-const IDS_FIRST: u32 = 0x1000_0000;
+pub(super) const IDS_FIRST: u32 = 0x1000_0000;
 
 /// Maximum number of device nodes when `--device` names a directory.
 const DEVICES_MAX: usize = 4096;
@@ -329,7 +329,11 @@ impl Engine {
                         config.userns
                     )));
                 }
-                let start = IDS_FIRST + self.claim(USER_IDS, container)? * IDS;
+                let slot = match config.annotations.get(ID_GROUP_ANNOTATION) {
+                    Some(group) => USER_IDS.count + self.claim_shared(container, group)?,
+                    None => self.claim(USER_IDS, container)?,
+                };
+                let start = IDS_FIRST + slot * IDS;
                 Ok((vec![one(0, start, size)], vec![one(0, start, size)]))
             }
         }
@@ -337,7 +341,8 @@ impl Engine {
 
     /// Returns the first host id of the container's `--userns auto` range, or 0 if it has none.
     pub(super) fn first_id(&self, container: &Container) -> u32 {
-        USER_IDS.of(container).map_or(0, |slot| IDS_FIRST + slot * IDS)
+        let shared = || SHARED_IDS.of(container).map(|slot| USER_IDS.count + slot);
+        USER_IDS.of(container).or_else(shared).map_or(0, |slot| IDS_FIRST + slot * IDS)
     }
 
     /// Returns the host id of the container's root user if the container uses id-mapped mounts, and

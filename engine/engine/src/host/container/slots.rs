@@ -3,16 +3,18 @@
 //!
 //! An index is claimed by creating the file `data/POOL/INDEX` with `O_EXCL` and writing the
 //! container id into it, so no lock is needed. The index is also saved in the container's own
-//! directory, and stays allocated until the container is removed.
+//! directory, and stays allocated until the container is removed. The index of a group of
+//! containers holds the name of the group, and is never freed.
 
 use super::{Container, Engine};
 use crate::container::selinux::PAIRS;
 use crate::error::EngineError;
+use nix::fcntl::{Flock, FlockArg};
 use std::fs;
 use std::io::{self, Write};
 
 /// A pool of indexes that identify user id ranges or SELinux category pairs. Each index is
-/// allocated to at most one container.
+/// allocated to at most one container or group.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Slots {
     /// The pool's name on disk. Allocations are files in `data/<kind>/`, and each container stores
@@ -28,6 +30,8 @@ pub(super) struct Slots {
 pub(super) const CATEGORIES: Slots = Slots { kind: "categories", count: PAIRS, what: "SELinux category pairs" };
 /// The allocator of `--userns auto` ranges. The last range ends below 2^31.
 pub(super) const USER_IDS: Slots = Slots { kind: "userns", count: 16_000, what: "ranges of user ids (--userns auto)" };
+/// The allocator of the ranges of groups. They follow [`USER_IDS`], and also end below 2^31.
+pub(super) const SHARED_IDS: Slots = Slots { kind: "userns-groups", count: 12_000, what: "shared ranges of user ids" };
 
 impl Slots {
     /// Returns the index allocated to the container from this pool, or `None` if it has none or the
@@ -41,6 +45,24 @@ impl Engine {
     /// Returns the index allocated to the container from the pool `slots`. Allocates a free index
     /// if the container has none yet.
     pub(super) fn claim(&self, slots: Slots, container: &Container) -> Result<u32, EngineError> {
+        self.claim_for(slots, container, container.id())
+    }
+
+    /// Gives the container the index of `group` in [`SHARED_IDS`].
+    pub(super) fn claim_shared(&self, container: &Container, group: &str) -> Result<u32, EngineError> {
+        if let Some(slot) = SHARED_IDS.of(container) {
+            return Ok(slot);
+        }
+        // Without the lock, a container could skip its group's file while that is still empty.
+        let folder = self.roots.data.join(SHARED_IDS.kind);
+        let _lock = fs::create_dir_all(&folder)
+            .and_then(|()| fs::File::open(&folder))
+            .and_then(|open| Flock::lock(open, FlockArg::LockExclusive).map_err(|(_, errno)| io::Error::from(errno)))
+            .map_err(EngineError::io(format!("lock {}", folder.display())))?;
+        self.claim_for(SHARED_IDS, container, group)
+    }
+
+    fn claim_for(&self, slots: Slots, container: &Container, owner: &str) -> Result<u32, EngineError> {
         if let Some(slot) = slots.of(container) {
             return Ok(slot);
         }
@@ -50,17 +72,17 @@ impl Engine {
         let folder = self.roots.data.join(slots.kind);
         let step = || EngineError::io(format!("claim one of the {} below {}", slots.what, folder.display()));
         fs::create_dir_all(&folder).map_err(step())?;
-        let first = container.id().bytes().fold(5_381_u32, |sum, byte| sum.wrapping_mul(33) ^ u32::from(byte));
+        let first = owner.bytes().fold(5_381_u32, |sum, byte| sum.wrapping_mul(33) ^ u32::from(byte));
         for turn in 0..slots.count {
             let slot = first.wrapping_add(turn) % slots.count;
             let path = folder.join(slot.to_string());
             match fs::OpenOptions::new().write(true).create_new(true).open(&path) {
-                Ok(mut file) => file.write_all(container.id().as_bytes()).map_err(step())?,
+                Ok(mut file) => file.write_all(owner.as_bytes()).map_err(step())?,
                 // The file for this index exists, so the index is allocated. Try the next one,
-                // unless the file names this same container, which happens if an earlier command
+                // unless the file names this owner: a group, or a container whose earlier command
                 // was interrupted.
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
-                    if fs::read_to_string(&path).ok().as_deref() != Some(container.id()) {
+                    if fs::read_to_string(&path).ok().as_deref() != Some(owner) {
                         continue;
                     }
                 }

@@ -1,0 +1,105 @@
+//! Checks that a host supports `--userns auto`, and sets up the network side of such a container.
+
+use super::mounts::new_pin;
+use super::prepare::{IDS, IDS_FIRST, Prepared, is_in_user_namespace};
+use super::{Container, Engine, security};
+use crate::container::mounts::entry;
+use crate::error::EngineError;
+use crate::host::userns::Holder;
+use kernel::netlink::in_namespace;
+use nix::mount::{MsFlags, mount};
+use oci::spec::{LinuxIdMapping, Spec};
+use rustix::mount::{OpenTreeFlags, open_tree};
+use std::os::fd::AsFd;
+use std::path::Path;
+use std::{fs, io};
+
+/// Containers with `--userns auto` and one value of this annotation share a range of ids. They
+/// start only with id-mapped mounts.
+pub const ID_GROUP_ANNOTATION: &str = "shoal.userns-group";
+/// An id-mapped root file system needs the option `lowerdir+` of overlayfs.
+const KERNEL_MIN: (u32, u32) = (6, 8);
+
+impl Engine {
+    /// Returns the reason why this host cannot run `--userns auto` with id-mapped mounts, if there
+    /// is one. A failure that may pass, such as a lack of memory, is an error.
+    pub fn user_namespace_obstacle(&self) -> Result<Option<String>, EngineError> {
+        if is_in_user_namespace() {
+            return Ok(Some("shoal does not run as the host's root".to_owned()));
+        }
+        if security::kernel() < KERNEL_MIN {
+            return Ok(Some(format!("Linux is older than {}.{}", KERNEL_MIN.0, KERNEL_MIN.1)));
+        }
+        if !self.runtime()?.ends_with("shoal-runtime") {
+            return Ok(Some("SHOAL_RUNTIME names another runtime".to_owned()));
+        }
+        let step = || EngineError::io("try an id-mapped mount");
+        let holder = match Holder::start(&self.monitor()?, false) {
+            Err(error) if error.raw_os_error().is_none() => return Ok(Some(error.to_string())),
+            started => started.map_err(step())?,
+        };
+        let range = [LinuxIdMapping { container_id: 0, host_id: IDS_FIRST, size: IDS }];
+        let userns = holder.map(&range, &range).and_then(|()| holder.user_namespace()).map_err(step())?;
+        let volumes = self.roots.data.join("volumes");
+        for folder in [&self.roots.data, &volumes, &self.roots.run].into_iter().filter(|folder| folder.exists()) {
+            let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
+            let tree = open_tree(rustix::fs::CWD, folder.as_path(), flags).map_err(io::Error::from).map_err(step())?;
+            match kernel::mount::set_idmap(tree.as_fd(), userns.as_fd(), false) {
+                Err(error) if matches!(error.raw_os_error(), Some(libc::EINVAL | libc::EPERM)) => {
+                    return Ok(Some(format!("the file system of {} has no id-mapped mounts", folder.display())));
+                }
+                mapped => mapped.map_err(step())?,
+            }
+        }
+        Ok(None)
+    }
+
+    /// Sets the network sysctls of a container with `--userns auto`, and mounts its `/sys`. Its
+    /// user namespace does not own the network namespace, so the runtime would fail at the sysctls,
+    /// and would show the host's `/sys` with the host's interfaces.
+    pub(super) fn apply_network_settings(
+        &self,
+        container: &Container,
+        prepared: &Prepared,
+        spec: &mut Spec,
+    ) -> Result<(), EngineError> {
+        let (Some(netns), Some(linux)) = (prepared.netns.as_deref().map(Path::new), spec.linux.as_mut()) else {
+            return Ok(());
+        };
+        if linux.uid_mappings.is_empty() || is_in_user_namespace() {
+            return Ok(());
+        }
+        let is_network = |name: &str| name.starts_with("net.") && !name.contains('/');
+        for (name, value) in linux.sysctl.iter().filter(|(name, _)| is_network(name)) {
+            let holds_ids = name == "net.ipv4.ping_group_range";
+            let value = if holds_ids { host_ids(value, self.first_id(container)) } else { value.clone() };
+            in_namespace(netns, || fs::write(format!("/proc/sys/{}", name.replace('.', "/")), value))
+                .flatten()
+                .map_err(EngineError::io(format!("set the sysctl {name}")))?;
+        }
+        linux.sysctl.retain(|name, _| !is_network(name));
+
+        let Some(sys) = spec.mounts.iter_mut().find(|own| own.kind.as_deref() == Some("sysfs")) else { return Ok(()) };
+        // The runtime refuses this for sysfs, but not for a bind mount.
+        if Path::new(&prepared.rootfs).join("sys").is_symlink() {
+            return Err(EngineError::Invalid("the image's /sys is a symbolic link: make it a directory".to_owned()));
+        }
+        let step = || EngineError::io(format!("mount /sys for {}", container.name()));
+        let place = new_pin(&container.run).map_err(step())?;
+        let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
+        let work = || mount(Some("sysfs"), &place, Some("sysfs"), flags, None::<&str>).map_err(io::Error::from);
+        in_namespace(netns, work).flatten().map_err(step())?;
+        *sys =
+            entry("/sys", "bind", &place.to_string_lossy(), &["bind", "rprivate", "ro", "nosuid", "nodev", "noexec"]);
+        Ok(())
+    }
+}
+
+/// Translates a container's ids in `text` to the range that begins at `first`.
+fn host_ids(text: &str, first: u32) -> String {
+    let shift = |word: &str| match word.parse::<u32>() {
+        Ok(id) => (first + id.min(IDS - 1)).to_string(),
+        Err(_) => word.to_owned(),
+    };
+    text.split_whitespace().map(shift).collect::<Vec<_>>().join(" ")
+}
