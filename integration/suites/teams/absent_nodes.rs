@@ -24,6 +24,7 @@ fn the_disk_of_an_absent_member_is_not_overlooked() {
         assert!(!removal.status.success(), "the project is removed, although n3 has its volume");
         removal.stderr.contains("n3: the node is down").then_some(())
     });
+    assert!(shoal("volume ls").run().stderr.contains("volumes of n3: the node is down"));
     let whoami = || client("--context office whoami");
     let _ = whoami().ok();
 

@@ -21,7 +21,7 @@ use crate::startup::Startup;
 use client::view::CopyState;
 use fetches::{Fetches, ImageState};
 use p2p::Mesh;
-use p2p::membership::{Liveness, Role};
+use p2p::membership::Role;
 use p2p::mesh::{Handler, Refusal};
 use p2p::supervisor::{Spawner, Supervisor};
 use p2p::table::Table;
@@ -508,15 +508,6 @@ impl Volumes {
     /// Returns the progress of a node's outgoing volume copies.
     pub(crate) async fn copies(&self, node: &NodeId) -> Result<Vec<CopyState>, VolumeError> {
         self.ask(node, Ask::Copies).await
-    }
-
-    /// Returns the nodes to ask for their volumes: all members that are not down and have not left,
-    /// including this node.
-    pub(crate) async fn nodes(&self) -> Result<Vec<NodeId>, p2p::mesh::Error> {
-        let members = self.mesh.members().await?.into_iter();
-        let lives = |liveness: Liveness| matches!(liveness, Liveness::Alive | Liveness::Suspect);
-        let has = members.filter(|member| member.is_self || lives(member.liveness));
-        Ok(has.map(|member| NodeId::new(member.id)).collect())
     }
 }
 

@@ -9,6 +9,7 @@ use crate::volumes::Copy;
 use client::view::{BackupStatus, CopyState, Done, VolumeStandby, VolumeView, VolumesView};
 use client::{Problem, request};
 use container::MountKind;
+use p2p::membership::Liveness;
 use p2p::table::Table;
 use scheduler::workload::VolumeSeen;
 use service::{LossRow, NodeId, ServiceRow, VolumeHome};
@@ -21,9 +22,18 @@ const COPIES_MAX: usize = 64;
 impl Operation for request::VolumeList {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<VolumesView, Problem> {
         let names = names(context).await?;
+        let mut view = VolumesView::default();
         let selected = match self.node.as_ref() {
             Some(node) => vec![nodes::find(context, node).await?.id],
-            None => context.volumes.nodes().await?,
+            None => {
+                let members = context.mesh.members().await?;
+                let down = members.iter().filter(|it| !it.is_self && it.liveness == Liveness::Down);
+                view.silent.extend(down.map(|it| (it.name.clone(), "the node is down".to_owned())));
+                let live = members
+                    .iter()
+                    .filter(|it| it.is_self || matches!(it.liveness, Liveness::Alive | Liveness::Suspect));
+                live.map(|it| NodeId::new(it.id)).collect()
+            }
         };
         let users = users(context).await?;
         let homes = homes(context).await?;
@@ -32,7 +42,6 @@ impl Operation for request::VolumeList {
         standbys.retain(|(home, _), _| self.node.is_none() || selected.contains(home));
         let losses: Vec<LossRow> = context.query(|core, _| core.losses().cloned().collect()).await?;
         let backups = context.backups.shown_statuses().await;
-        let mut view = VolumesView::default();
         for (node, answer) in context.volumes.list(selected).await {
             match answer {
                 Err(error) => drop(view.silent.insert(name(&node), error.to_string())),

@@ -6,7 +6,6 @@ use crate::routes::edge::rows::ROUTE_PREFIX;
 use access::rights::owns;
 use catalog::registration::Registration;
 use client::{Problem, request};
-use p2p::membership::Liveness;
 use p2p::table::Table;
 use scheduler::core::Core;
 use service::FileKind;
@@ -65,13 +64,8 @@ impl Objects {
                 objects.failure = Some(problem);
             }
         }
-        // A list skips the nodes that are down. One may go down, or return, while it is made.
-        let mut members = context.mesh.members().await?;
-        let mut volumes = Operation::run(request::VolumeList::default(), context, call).await?;
+        let volumes = Operation::run(request::VolumeList::default(), context, call).await?;
         objects.add("volume", volumes.volumes.iter().map(|view| view.volume.name.as_str()));
-        members.extend(context.mesh.members().await?);
-        let down = members.into_iter().filter(|member| !member.is_self && member.liveness == Liveness::Down);
-        volumes.silent.extend(down.map(|member| (member.name, "the node is down".to_owned())));
         for (node, cause) in volumes.silent {
             let warning = format!("failed to list the volumes of {node}: {cause}");
             let detail =
