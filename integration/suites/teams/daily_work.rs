@@ -47,6 +47,7 @@ fn a_developer_restores_only_the_backups_of_the_project() {
     assert_eq!(std::fs::read_to_string(marker("test_copy")).unwrap(), "own");
 
     team.refused(&format!("volume restore test_data --as test_other --snapshot {foreign}"), "found no snapshot");
+    team.refused("volume restore test_none", "an operator's --from");
     team.refused("volume backup test_data prod_data", FOREIGN);
     team.refused("volume restore prod_data --as test_other", FOREIGN);
     team.refused("volume restore test_data --as prod_data", FOREIGN);

@@ -142,7 +142,7 @@ impl Visible for Condition {
             return true;
         }
         *cause = format!("it has the problem {kind}");
-        "ask an operator of the mesh to run `shoal doctor`".clone_into(remedy);
+        "ask an operator of the mesh to run `shoal mesh doctor`".clone_into(remedy);
         !affects.is_empty()
     }
 }

@@ -74,7 +74,11 @@ fn select(snapshots: &[&SnapshotInfo], ask: &VolumeRestoreAsk, receivers: &[Repl
     let hint = format!("`shoal volume snapshots {volume}` lists them");
     let Some(&newest) = found.last() else {
         let id = ask.snapshot.as_ref().map(|id| format!(" {id}")).unwrap_or_default();
-        return Err(Error::new(ErrorKind::NotFound, format!("found no snapshot{id} of volume {volume}; {hint}")));
+        let elsewhere = "a folder or a bucket that no policy names needs an operator's --from";
+        return Err(Error::new(
+            ErrorKind::NotFound,
+            format!("found no snapshot{id} of volume {volume}; {hint}; {elsewhere}"),
+        ));
     };
     let is_ambiguous = if ask.snapshot.is_some() {
         found.iter().any(|at| snapshots[*at].id != snapshots[newest].id)
