@@ -155,12 +155,14 @@ impl Task {
     }
 
     /// Returns true if the task may start while `running` run. The hooks of one replica never
-    /// overlap, and neither do the chores of one repository.
+    /// overlap, and neither do the chores of one repository. A project runs one backup at a time,
+    /// because its hooks decide how long that takes.
     pub(super) fn fits<'a>(&self, running: impl Iterator<Item = &'a Self>) -> bool {
         let clashes: Vec<bool> = running
             .filter_map(|other| match (self, other) {
                 (Self::Backup(one), Self::Backup(other)) => Some(
                     one.replica.name() == other.replica.name()
+                        || (one.replica.project_id.is_some() && one.replica.project_id == other.replica.project_id)
                         || !one.replica.volumes.is_disjoint(&other.replica.volumes),
                 ),
                 (Self::Chore(_, one), Self::Chore(_, other)) => Some(one.place.name == other.place.name),

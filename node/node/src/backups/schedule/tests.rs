@@ -339,6 +339,19 @@ fn two_backups_run_at_once_but_not_of_one_replica() {
 }
 
 #[test]
+fn one_project_leaves_a_slot_for_the_backups_of_others() {
+    let backup = World::new().plan("n1", 0).backups.remove(0);
+    let task = |name: &str, project_id: Option<&str>| {
+        let replica =
+            Replica { service: name.to_owned(), project_id: project_id.map(str::to_owned), ..Replica::default() };
+        Task::Backup(super::plan::Backup { replica, ..backup.clone() })
+    };
+    let running = [task("slow", Some("a"))];
+    let fits = [Some("a"), Some("b"), None].map(|project_id| task("next", project_id).fits(running.iter()));
+    assert_eq!(fits, [false, true, true]);
+}
+
+#[test]
 fn only_a_whole_snapshot_of_the_replica_in_its_own_target_counts_after_a_restore() {
     let folder = service::BackupTarget::Directory("/mnt".to_owned());
     let backup = super::plan::Backup { target: folder.clone(), ..World::new().plan("n1", 0).backups.remove(0) };
