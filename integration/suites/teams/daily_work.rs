@@ -55,6 +55,9 @@ fn a_developer_restores_only_the_backups_of_the_project() {
     for line in ["backup --to", "snapshots --from", "restore --from"] {
         team.refused(&format!("volume {line} /proc/none test_data"), "only the target `mesh`");
     }
+    let global = "--mode global-job --mount type=volume,source=test_global,target=/data";
+    team.operator(&format!("service create --detach --name chore {global} {IMAGE} true"));
+    team.refused("volume restore test_data --as n1:test_global --replace", "needs an operator");
     team.operator("volume create --label shoal.host-data=true test_host");
     team.refused("volume backup test_host", "cannot mount");
     team.refused("volume restore test_data --as test_host --replace", "cannot mount");

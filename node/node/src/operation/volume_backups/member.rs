@@ -11,7 +11,8 @@ use backup::{Error, ErrorKind};
 use client::Problem;
 use client::view::Repositories;
 use scheduler::core::Core;
-use service::{BackupTarget, InstanceRow};
+use scheduler::placeholder::fill_for_slot;
+use service::{BackupTarget, InstanceRow, ServiceRow};
 
 /// Returns the caller with the projects in which it is a developer, or `None` for an operator.
 pub(super) fn of(context: &Context, call: &Call) -> Option<Member> {
@@ -60,9 +61,28 @@ pub(super) async fn check_services(context: &Context, member: &Member, volume: &
     if replicas.iter().all(|replica| replica.project_id.as_deref() == Some(id)) { Ok(()) } else { Err(shared()) }
 }
 
+/// Returns true if the service mounts `volume`. Unlike the homes, this covers global services.
+fn mounts(core: &Core, row: &ServiceRow, volume: &str) -> bool {
+    row.spec.template.container.mounts.iter().any(|mount| {
+        mount.source == volume
+            || core.instances_of(&row.id).any(|instance| {
+                fill_for_slot(&mount.source, &row.spec, &row.id, &instance.slot)
+                    .is_some_and(|name| core.volume_on(&name, &instance.node) == volume)
+            })
+    })
+}
+
 /// Fails unless the member may read and replace this node's `volume`.
 pub(super) async fn check_volume(context: &Context, member: &Member, volume: &str) -> Result<(), Error> {
     check_services(context, member, volume).await?;
+    let id = member.id_for(volume).ok_or_else(shared)?.to_owned();
+    let name = volume.to_owned();
+    let is_shared = move |core: &Core, _| {
+        core.services().any(|(row, _)| row.spec.project_id() != Some(id.as_str()) && mounts(core, row, &name))
+    };
+    if context.query(is_shared).await.map_err(other)? {
+        return Err(shared());
+    }
     let projects = member.projects.keys().map(|name| (name.clone(), ProjectRole::Developer)).collect();
     let mut call = Call::of_controller(&member.who);
     call.rights = Rights { mesh: None, projects };
