@@ -28,6 +28,7 @@ macro_rules! eprintln {
 
 pub(crate) mod backups;
 pub(crate) mod conditions;
+pub(crate) mod document;
 pub(crate) mod file;
 pub(crate) mod format;
 pub(crate) mod listing;

@@ -1,8 +1,8 @@
 //! `shoal forward`: sends the metrics or logs of all nodes to other systems.
 
 use crate::commands::alert::receiver::read_text;
-use crate::commands::route::output::printable;
 use crate::error::Error;
+use crate::output::document::printable;
 use crate::output::listing::{Entry, Output};
 use crate::output::{each, warn};
 use clap::{Args, ValueEnum};

@@ -2,8 +2,8 @@
 
 use crate::commands::Global;
 use crate::commands::connection::{HostFlag, roots};
-use crate::commands::route::output::{Document, printable, warn};
 use crate::error::Error;
+use crate::output::document::{Document, printable, warn};
 use crate::output::table::aligned;
 use crate::remote::caller;
 use access::Role;

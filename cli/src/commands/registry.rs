@@ -1,8 +1,8 @@
 //! `shoal registry`: the mesh's registry, or the repositories of `shoal image serve` on this host.
 
 use super::accounts::Accounts;
-use super::route::output::{Document, printable};
 use crate::error::Error;
+use crate::output::document::{Document, printable};
 use crate::output::listing::{Entry, Output};
 use crate::output::table::aligned;
 use crate::output::{each, now_ms, warn};

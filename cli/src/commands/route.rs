@@ -5,7 +5,7 @@ pub(super) mod change;
 mod flags;
 pub(super) mod list;
 pub(super) mod logs;
-pub(super) mod output;
+mod output;
 pub(super) mod settings;
 pub(super) mod stats;
 mod stats_table;

@@ -3,8 +3,8 @@
 //! A command names its subjects and a [`Source`] of metrics. This module asks for one [`Panel`]
 //! after another, and prints large graphs for one subject or a table of sparklines for several.
 
-use crate::commands::route::output::{Document, warn};
 use crate::error::Error;
+use crate::output::document::{Document, warn};
 use crate::remote::caller;
 use engine::host::clock;
 use observe::report::graph::{Period, Screen};

@@ -1,9 +1,9 @@
 //! `shoal stats --since`: draws the past of containers from this host's store, without a node.
 
 use crate::commands::Global;
-use crate::commands::route::output::Document;
 use crate::commands::stats_history::{History, Selection};
 use crate::error::Error;
+use crate::output::document::Document;
 use engine::observe::Description;
 use engine::{Container, Engine, EngineError, Filter, Roots};
 use observe::metrics::MetricsQuery;

@@ -1,8 +1,9 @@
 //! `shoal route add` and `shoal route rm`.
 
 use super::flags::Flags;
-use super::output::{find, route_name, warn};
+use super::output::{find, route_name};
 use crate::error::Error;
+use crate::output::document::warn;
 use crate::output::each;
 use clap::Args;
 use client::view::{RouteChange, RouteDetails};

@@ -1,7 +1,8 @@
 //! `shoal route ls` and `shoal route inspect`.
 
-use super::output::{Document, find, printable, section, warn};
+use super::output::{find, section};
 use crate::error::Error;
+use crate::output::document::{Document, printable, warn};
 use crate::output::listing::{Entry, Output};
 use clap::Args;
 use client::view::{RouteDetails, RouteList};

@@ -1,10 +1,11 @@
 //! `shoal route logs`: prints the access logs of all nodes.
 
-use super::output::{existing, printable, warn};
+use super::output::existing;
 use crate::commands::grep::print::{Layout, Printer};
 use crate::commands::grep::source::Source;
 use crate::commands::{connection, grep, log_query};
 use crate::error::Error;
+use crate::output::document::{printable, warn};
 use clap::Args;
 use client::logs::POLL_INTERVAL;
 use client::view::NodeLog;

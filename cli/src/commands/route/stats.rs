@@ -1,8 +1,9 @@
 //! `shoal route stats` and `shoal route metrics`.
 
-use super::output::{Document, existing, printable, warn};
+use super::output::existing;
 use super::stats_table::table;
 use crate::error::Error;
+use crate::output::document::{Document, printable, warn};
 use clap::Args;
 use client::view::NodeStats;
 use client::{Client, request};

@@ -1,7 +1,8 @@
 //! `shoal route test`: asks the proxy what it would do with a request.
 
-use super::output::{Document, section};
+use super::output::section;
 use crate::error::Error;
+use crate::output::document::Document;
 use clap::Args;
 use client::{Client, request};
 use routes::explain::{Explanation, Match, Question};

@@ -1,8 +1,8 @@
 //! `shoal service stats` and `shoal node stats`: draws graphs from the metrics of all nodes.
 
-use crate::commands::route::output::Document;
 use crate::commands::stats_history::{History, Selection};
 use crate::error::Error;
+use crate::output::document::Document;
 use clap::Args;
 use client::view::{NodeView, ServiceView};
 use client::{Client, request};
