@@ -315,8 +315,6 @@ fn a_store_on_a_disk_of_its_own_serves_the_next_mesh() {
     let _ = other.host.cmd("mount").arg("--bind").args([store(other), store(other)]).ok();
     let _ = shoal(home, &format!("run --rm -v data:/data {IMAGE} cp /bin/busybox /data")).ok();
     let _ = shoal(home, "volume backup data").ok();
-    let plan = shoal(home, "mesh evict --compromised --dry-run n2").run();
-    has(&(plan.stdout + &plan.stderr), "n2 is not asked");
     other.terminate();
     let _ = shoal(other, "mesh leave --yes").ok();
     assert!(store(other).join("backup-store.old-1/config").exists());
@@ -326,6 +324,10 @@ fn a_store_on_a_disk_of_its_own_serves_the_next_mesh() {
     mesh.all_alive();
     let _ = shoal(home, "volume backup data").ok();
     assert!(store(other).join("config").exists());
+
+    has(&messages(home, "mesh evict --compromised --yes n2", true), "n2 is not asked");
+    let doctor = || shoal(home, "mesh doctor").run().stdout;
+    assert!(soon(PATIENCE, || doctor().contains("n2 is not asked").then_some(())).is_some(), "{}", doctor());
 }
 
 /// Returns three nodes. Only the store of n2 has a backup of the volume `data` of n1.

@@ -245,8 +245,7 @@ impl Plan {
             false => (Ok(BTreeSet::new()), None, None),
         };
         if !is_trusted && !case.is_worker {
-            let text = format!("{} is not asked, so it may take further volumes, blobs and backups along", case.name);
-            self.effects.push(case.effect(EffectKind::Warning, &text));
+            self.effects.push(features::unlisted_data(case).await);
         }
         let is_handover = |effect: &Effect| effect.kind == EffectKind::Handover;
         self.copies_blobs = blobs.as_ref().is_some_and(is_handover);

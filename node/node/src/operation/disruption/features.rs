@@ -171,6 +171,14 @@ pub(super) async fn backups(case: &Case<'_>) -> Option<Effect> {
     Some(case.effect(EffectKind::Loss, &text))
 }
 
+/// Returns the effect on the data of a compromised member, which is asked for no list.
+pub(super) async fn unlisted_data(case: &Case<'_>) -> Effect {
+    let has_registry = !matches!(case.context.registry.load_settings().await, Ok(None));
+    let may_lose = has_registry || case.context.backups.may_exist().await;
+    let text = format!("{} is not asked, so it may take further volumes, blobs and backups along", case.name);
+    case.effect(if may_lose { EffectKind::Loss } else { EffectKind::Warning }, &text)
+}
+
 /// Returns the effect on the recovery key if no running member would keep it. The members that are
 /// down may never return. Fails if nobody has saved the key.
 pub(super) async fn recovery_key(case: &Case<'_>) -> Result<Option<Effect>, Problem> {
