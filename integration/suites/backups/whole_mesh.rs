@@ -379,7 +379,7 @@ fn an_interrupted_restore_continues_and_no_replica_starts_empty() {
     let rest = restore.run().expect_success();
     assert!(rest.stdout.contains("volume n1:db-1: exists") && rest.stderr.contains("are kept"), "{rest:?}");
     assert!(!await_logs(first, "pinned", &["found 1"]).contains("EMPTY"));
-    assert!(rest.stdout.contains("volume n2:agent: restored") && rest.stdout.contains("1 services"), "{rest:?}");
+    assert!(rest.stdout.contains("volume n2:agent: restored") && rest.stdout.contains("services (1)"), "{rest:?}");
 }
 
 #[test]

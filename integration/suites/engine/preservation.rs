@@ -239,8 +239,16 @@ fn exec_keeps_its_terminal_if_the_client_dies_during_the_start() {
 fn web_terminal_that_is_closed_during_its_start_leaves_no_process() {
     let place = Place::new("early-hang-up");
     let _ = place.ok("run -d --name box BB sleep 1000");
-    // The end of the file on stderr means that the browser has gone.
-    let _ = shell(&place, "for i in 1 2 3 4 5; do SHOAL container terminal box sleep 777 2</dev/null; done");
+    let options = serde_json::json!({
+        "args": ["sleep", "777"], "env": [], "workdir": "", "user": "", "tty": true, "interactive": true,
+        "detach": false, "privileged": false, "detach_keys": [],
+    });
+    let request = place.host.root().join("request");
+    for _ in 0..5 {
+        fs::write(&request, serde_json::json!(["box", options]).to_string()).expect("the test has permission");
+        // The end of the file on stderr means that the browser has gone.
+        let _ = shell(&place, &format!("SHOAL container terminal {} 2</dev/null", request.display()));
+    }
     assert!(place.ok("events --since 1h --until 0s").contains("exec_start"));
     eventually("the programs have ended", PATIENCE, || (!place.ok("top box").contains("sleep 777")).then_some(()));
 }
