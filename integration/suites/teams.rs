@@ -6,6 +6,7 @@ mod confinement;
 mod daily_work;
 mod host_data;
 mod mesh_registry;
+mod messages;
 mod mirrors;
 mod names;
 mod oidc;

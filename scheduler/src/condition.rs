@@ -5,6 +5,7 @@
 
 pub mod report;
 
+use access::{Message, Rights, Role};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use service::Ms;
@@ -27,6 +28,9 @@ pub struct Condition {
     pub subject: Subject,
     /// One line that says what is wrong and why.
     pub cause: String,
+    /// The source of `cause`, if that names other objects. A member gets it rendered anew.
+    #[serde(skip)]
+    pub message: Option<Message>,
     /// The earliest known time of the problem, in ms since 1970.
     pub since_ms: Ms,
     /// One line that says what to do next.
@@ -221,11 +225,23 @@ impl Condition {
             severity: Severity::Warning,
             subject,
             cause: one_line(cause, TEXT_CHARS_MAX),
+            message: None,
             since_ms: Ms::MAX,
             remedy: String::new(),
             affects: BTreeSet::new(),
             caused_by: None,
         }
+    }
+
+    /// Replaces the cause by one that names other objects than the subject.
+    pub(crate) fn naming(self, message: Message) -> Self {
+        let cause = one_line(&message.render(&Rights::of(Role::Reader)), TEXT_CHARS_MAX);
+        Self { cause, message: Some(message), ..self }
+    }
+
+    /// Returns the cause for all who see the subject.
+    pub(crate) fn anonymous_cause(&self) -> String {
+        self.message.as_ref().map_or_else(|| self.cause.clone(), |it| one_line(&it.anonymous(), TEXT_CHARS_MAX))
     }
 
     pub(crate) fn severity(self, severity: Severity) -> Self {

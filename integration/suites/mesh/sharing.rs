@@ -52,7 +52,7 @@ fn a_quota_refuses_growth_and_a_higher_priority_preempts() {
     let flags = "--name urgent --priority 80 --reserve-memory 900m --stop-grace-period 0s --wait";
     let _ = shoal(second, &format!("service create {flags} {IMAGE} sleep 1000")).ok();
     shows("service explain batch_b", "had to stop for urgent");
-    shows("service ps --no-trunc batch_b", "preempted by urgent (priority 80)");
+    shows("service ps --no-trunc batch_b", "preempted by a service with priority 80: urgent");
     shows("service explain batch_a", "served as specified");
     let _ = shoal(first, "service rm urgent").ok();
     shows("service explain batch_b", "served as specified");

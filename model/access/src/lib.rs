@@ -3,6 +3,7 @@
 pub mod authorization;
 pub mod caller;
 pub mod directory;
+mod message;
 pub mod oidc;
 pub mod password;
 pub mod registry;
@@ -13,6 +14,7 @@ mod throttle;
 pub mod token;
 
 pub use caller::{Caller, Credential, Limit, Subject};
+pub use message::Message;
 pub use rights::{ProjectRole, Rights};
 pub use role::Role;
 pub use throttle::Throttle;

@@ -100,6 +100,9 @@ pub struct Rotation {
     pub file: FileVersion,
 }
 
+/// Replaces the texts of a release for a caller who does not see its [`StackRelease::scope`].
+pub const WIDER_RELEASE: &str = "the release involves objects outside the stack; an operator sees the details";
+
 /// One change of a stack.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(extend("x-public" = true))]
@@ -139,6 +142,10 @@ pub struct StackRelease {
     /// A summary of the services that the release was to create, update or remove.
     #[serde(default)]
     pub changes: String,
+    /// The longest name that owns the stack and all objects that the texts can name. It is absent
+    /// if that is the stack's name, and empty if there is none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub scope: Option<String>,
     #[schemars(extend("x-public" = false))]
     pub definition: DefinitionRef,
 }

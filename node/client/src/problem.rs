@@ -1,5 +1,6 @@
 //! The error of an operation of a node.
 
+use access::{Message, Rights};
 use std::fmt::Display;
 
 /// The reason why an operation failed.
@@ -11,6 +12,9 @@ pub struct Problem {
     pub title: &'static str,
     /// The message for the user.
     pub detail: String,
+    /// The part of `detail` that names other objects. `detail` has it without the names until
+    /// [`Self::reveal`], and so can be quoted and stored.
+    pub message: Option<Message>,
 }
 
 /// The class of a [`Problem`]. The number is its status code in the HTTP API.
@@ -75,7 +79,21 @@ impl Problem {
 
     /// Creates an error with a title of its own.
     pub fn new(kind: ProblemKind, title: &'static str, detail: impl Display) -> Self {
-        Self { kind, title, detail: detail.to_string() }
+        Self { kind, title, detail: detail.to_string(), message: None }
+    }
+
+    /// Creates an error that names other objects. `create` is a function like [`Self::conflict`].
+    pub fn naming(create: impl FnOnce(String) -> Self, message: Message) -> Self {
+        let problem = create(message.anonymous());
+        Self { message: Some(message), ..problem }
+    }
+
+    /// Adds the names that a caller with `rights` may see to `detail`.
+    pub fn reveal(mut self, rights: &Rights) -> Self {
+        if let Some(message) = self.message.take() {
+            self.detail = self.detail.replacen(&message.anonymous(), &message.render(rights), 1);
+        }
+        self
     }
 
     /// Creates an error of the kind [`ProblemKind::BadRequest`].

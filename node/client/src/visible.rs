@@ -5,51 +5,15 @@
 use crate::permission::{Names, Rights, Visible};
 use crate::view;
 use routes::route::{Route, Source};
-use scheduler::condition::{Condition, LAST_LOG, SubjectType};
+use scheduler::condition::{Condition, Kind, SubjectType, TEXT_CHARS_MAX, one_line};
 use service::STACK_LABEL;
+use service::stack::{StackRelease, WIDER_RELEASE};
 use std::collections::BTreeMap;
 
 /// The words that stand for an object of which the caller must not learn.
 const FOREIGN: &str = "something outside your projects";
-/// The phrases after which a message about one object names others.
-const LEADS: [&str; 11] = [
-    "published by ",
-    "taken by ",
-    "held by ",
-    "in use by ",
-    "preempted by ",
-    "had to stop for ",
-    "is kept, because ",
-    "the subnet of ",
-    "for the backups of ",
-    "x-mesh.routes of ",
-    "the labels of ",
-];
-/// The texts that end the names after one of [`LEADS`].
-const ENDS: [&str; 6] = [";", "\n", " (", ", which", " on ", " uses it"];
-
-/// Replaces the names of foreign objects in a message, such as the service that holds a port. The
-/// result does not depend on which objects exist. The output of a container stays as it is.
-pub fn hide_foreign(text: &mut String, rights: &Rights) {
-    let (mut rest, log) = text.split_at(text.find(LAST_LOG).unwrap_or(text.len()));
-    let mut hidden = String::new();
-    while let Some(start) = LEADS.iter().filter_map(|lead| Some(rest.find(lead)? + lead.len())).min() {
-        let (before, after) = rest.split_at(start);
-        let (list, after) = after.split_at(ENDS.iter().filter_map(|end| after.find(end)).min().unwrap_or(after.len()));
-        let is_own = |item: &&str| item.rsplit(' ').next().is_some_and(|name| rights.sees(name));
-        let (mut own, foreign): (Vec<_>, Vec<_>) =
-            list.split(", ").flat_map(|part| part.split(" and ")).partition(is_own);
-        own.push(FOREIGN);
-        hidden += before;
-        hidden += &if foreign.is_empty() { list.to_owned() } else { own.join(", ") };
-        rest = after;
-    }
-    *text = [&hidden, rest, log].concat();
-}
-
-fn hide_all<'a>(texts: impl IntoIterator<Item = &'a mut String>, rights: &Rights) {
-    texts.into_iter().for_each(|text| hide_foreign(text, rights));
-}
+/// The remedy for a problem whose details the caller must not learn.
+const ASK_OPERATOR: &str = "ask an operator of the mesh to run `shoal mesh doctor`";
 
 /// Returns the name of an object, and the stack of which its labels make it a part.
 fn with_stack<'a>(name: &'a str, labels: &'a BTreeMap<String, String>) -> Vec<Option<&'a str>> {
@@ -91,6 +55,8 @@ impl Names for view::StackDefinition {
 
 crate::visible! {
     crate::Binary,
+    scheduler::core::runs::RunView,
+    scheduler::core::runs::ScheduleStatus,
     scheduler::disruption::DisruptionPlan,
     service::history::RevisionSummary,
     view::AuthorityView,
@@ -131,18 +97,25 @@ impl Visible for Condition {
             matches!(subject.of_type, Service | Stack | Volume | Route | Loss) && rights.sees(&subject.name)
         };
         let is_node = |of_type| matches!(of_type, SubjectType::Node | SubjectType::Path);
-        let Self { kind, severity: _, subject, cause, since_ms: _, remedy, affects, caused_by } = self;
+        let Self { kind, severity: _, subject, cause, message, since_ms: _, remedy, affects, caused_by } = self;
+        if let Some(message) = message.take() {
+            *cause = one_line(&message.render(rights), TEXT_CHARS_MAX);
+        }
+        // A service can inherit the remedy for a node's disk, which names any volume on that disk.
+        let is_of_disk = caused_by.as_ref().is_some_and(|root| matches!(root.kind, Kind::DiskFull | Kind::DiskFailing));
+        if is_of_disk && subject.of_type == SubjectType::Service {
+            ASK_OPERATOR.clone_into(remedy);
+        }
         affects.retain(|service| rights.sees(service));
         let root = caused_by.as_mut().map(|root| &mut root.subject);
         for subject in root.into_iter().chain([&mut *subject]).filter(|it| !is_own(it) && !is_node(it.of_type)) {
             *subject = SubjectType::Mesh.named(FOREIGN);
         }
         if is_own(subject) {
-            hide_all([cause, remedy], rights);
             return true;
         }
         *cause = format!("it has the problem {kind}");
-        "ask an operator of the mesh to run `shoal mesh doctor`".clone_into(remedy);
+        ASK_OPERATOR.clone_into(remedy);
         !affects.is_empty()
     }
 }
@@ -159,41 +132,24 @@ impl Visible for view::ServiceView {
             job: _,
             schedule,
             scale: _,
-            rollout,
+            rollout: _,
             rollback: _,
             last_rollback: _,
-            no_fit,
-            causes,
+            no_fit: _,
+            causes: _,
             conditions,
             guarantee: _,
             durability: _,
-            warnings,
+            warnings: _,
             effects: _,
             virtual_addresses: _,
-            lost_ports,
+            lost_ports: _,
             conflicts: _,
             backups: _,
         } = self;
         conditions.restrict(rights);
         schedule.restrict(rights);
-        hide_all(no_fit.iter_mut().chain(warnings).chain(lost_ports), rights);
-        hide_all(causes.iter_mut().map(|cause| &mut cause.text), rights);
-        hide_all(rollout.iter_mut().map(|rollout| &mut rollout.message), rights);
         rights.sees(&service.spec.name)
-    }
-}
-
-impl Visible for scheduler::core::runs::ScheduleStatus {
-    fn restrict(&mut self, rights: &Rights) -> bool {
-        hide_all(&mut self.waiting, rights);
-        self.runs.restrict(rights)
-    }
-}
-
-impl Visible for scheduler::core::runs::RunView {
-    fn restrict(&mut self, rights: &Rights) -> bool {
-        hide_foreign(&mut self.reason, rights);
-        true
     }
 }
 
@@ -206,7 +162,6 @@ impl Visible for view::JobView {
 impl Visible for view::InstanceView {
     fn restrict(&mut self, rights: &Rights) -> bool {
         let row = &mut self.instance;
-        hide_foreign(&mut row.message, rights);
         // These are the ids of the instances that it preempts.
         row.awaits.iter_mut().for_each(String::clear);
         row.preempted_by.iter_mut().filter(|name| !rights.sees(name)).for_each(|name| FOREIGN.clone_into(name));
@@ -231,21 +186,36 @@ impl Visible for view::FileView {
 
 impl Visible for view::FileChange {
     fn restrict(&mut self, rights: &Rights) -> bool {
-        let Self { file, changed: _, updated_services, written_ms, releases, failures, warnings, durability: _ } = self;
+        let Self { file, changed: _, updated_services, written_ms, releases, failures: _, warnings: _, durability: _ } =
+            self;
         releases.retain(|stack, _| rights.sees(stack));
-        hide_all(releases.values_mut().map(|release| &mut release.message), rights);
+        releases.retain(|_, release| release.restrict(rights));
         updated_services.retain(|name| rights.sees(name));
         written_ms.retain(|name, _| rights.sees(name));
-        hide_all(failures.iter_mut().chain(warnings), rights);
         file.restrict(rights)
+    }
+}
+
+fn sees_release(release: &StackRelease, rights: &Rights) -> bool {
+    release.scope.as_ref().is_none_or(|scope| rights.sees(scope))
+}
+
+impl Visible for StackRelease {
+    fn restrict(&mut self, rights: &Rights) -> bool {
+        if !sees_release(self, rights) {
+            for text in [&mut self.changes, &mut self.message].into_iter().filter(|text| !text.is_empty()) {
+                WIDER_RELEASE.clone_into(text);
+            }
+        }
+        self.failed_service.take_if(|name| !rights.sees(name));
+        true
     }
 }
 
 impl Visible for view::StackChange {
     fn restrict(&mut self, rights: &Rights) -> bool {
-        let Self { steps: _, warnings, effects: _, release } = self;
-        hide_all(warnings.iter_mut().chain(release.iter_mut().map(|release| &mut release.message)), rights);
-        true
+        let Self { steps: _, warnings: _, effects: _, release } = self;
+        release.restrict(rights)
     }
 }
 
@@ -253,7 +223,10 @@ impl Visible for view::StackView {
     fn restrict(&mut self, rights: &Rights) -> bool {
         let Self { name, releases, driver: _, merging: _, progress } = self;
         progress.retain(|service, _| rights.sees(service));
-        hide_all(progress.values_mut().chain(releases.iter_mut().map(|release| &mut release.message)), rights);
+        if releases.last().is_some_and(|release| !sees_release(release, rights)) {
+            progress.values_mut().for_each(|line| WIDER_RELEASE.clone_into(line));
+        }
+        releases.restrict(rights);
         rights.sees(name)
     }
 }
@@ -277,9 +250,8 @@ fn sees_route(route: &Route, rights: &Rights) -> bool {
 
 impl Visible for view::RouteDetails {
     fn restrict(&mut self, rights: &Rights) -> bool {
-        let Self { route, pools, warnings } = self;
+        let Self { route, pools, warnings: _ } = self;
         pools.retain(|pool| rights.sees(&pool.endpoint.service));
-        hide_all(warnings.iter_mut().chain(&mut route.fault), rights);
         sees_route(route, rights)
     }
 }
@@ -287,7 +259,9 @@ impl Visible for view::RouteDetails {
 impl Visible for view::RouteList {
     fn restrict(&mut self, rights: &Rights) -> bool {
         let Self { routes, proxy, traefik, warnings } = self;
-        hide_all(proxy.ports.iter_mut().flat_map(|port| &mut port.error), rights);
+        for error in proxy.ports.iter_mut().flat_map(|port| &mut port.error) {
+            *error = format!("the proxy cannot open this port; {ASK_OPERATOR}");
+        }
         traefik.iter_mut().for_each(|name| FOREIGN.clone_into(name));
         warnings.clear();
         routes.restrict(rights)
@@ -296,7 +270,6 @@ impl Visible for view::RouteList {
 
 impl Visible for view::RouteChange {
     fn restrict(&mut self, rights: &Rights) -> bool {
-        hide_all(&mut self.warnings, rights);
         sees_route(&self.route, rights)
     }
 }
@@ -381,27 +354,6 @@ mod tests {
         let mut rights = Rights::default();
         rights.projects.insert("test".to_owned(), ProjectRole::Viewer);
         rights
-    }
-
-    #[test]
-    fn messages_name_only_own_objects() {
-        for message in [
-            "port 80/tcp is published by service prod_web (already changed: test_db)",
-            "port 80/tcp is taken by service prod_web, which is older",
-            "test_db.1 is preempted by prod_web (priority 5)",
-            "test_db.1 had to stop for prod_a and test_b, which has a higher priority; no node has the memory",
-            "secret test_key is in use by these services: prod_a, test_b, prod_c; remove them",
-            "network test_net is kept, because container prod_tool on n1 uses it",
-            "subnet 10.0.0.0/24 overlaps 10.0.0.0/16, the subnet of network prod_net; choose another subnet",
-        ] {
-            let mut text = message.to_owned();
-            hide_foreign(&mut text, &member());
-            assert!(!text.contains("prod") && text.contains(FOREIGN), "{text}");
-            assert_eq!(text.matches("test_").count(), message.matches("test_").count(), "{text}");
-            let mut own = message.replace("prod", "test");
-            hide_foreign(&mut own, &member());
-            assert_eq!(own, message.replace("prod", "test"));
-        }
     }
 
     #[test]

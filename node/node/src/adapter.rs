@@ -73,6 +73,21 @@ fn kind_of_start(error: &EngineError) -> Option<FailureKind> {
     matches!(error, EngineError::Start { code: 126 | 127, .. }).then_some(FailureKind::MissingProgram)
 }
 
+/// Moves the holder of a port or an address from the error of a start to the node's log, because
+/// the members of a project read the rows of its instances.
+fn without_holder(error: EngineError) -> HostError {
+    use ::network::Error::{AddressTaken, PortOfService, PortTaken};
+    let resource = match &error {
+        EngineError::Network(PortTaken { port, .. } | PortOfService { port, .. }) => format!("host port {port}"),
+        EngineError::Network(AddressTaken { address, network, .. }) => {
+            format!("address {address} of network {network}")
+        }
+        _ => return HostError::of(error),
+    };
+    tracing::info!("failed to start a replica: {error}");
+    HostError::Taken { resource }
+}
+
 impl Host {
     /// Opens the engine with the state directories in `roots` and the host's registry
     /// configuration.
@@ -234,7 +249,7 @@ impl Containers for Host {
         drop(protected);
         self.cgroups.prepare(&instance.service.spec, policy);
         let started = self.engine.start(&id);
-        started.map_err(|error| StartError { kind: kind_of_start(&error), cause: HostError::of(error) })?;
+        started.map_err(|error| StartError { kind: kind_of_start(&error), cause: without_holder(error) })?;
         // Ignore a failure to open the ports, because the next update of the forwarding rules opens
         // them too. The first connections may then be delayed by up to a second.
         let _ = self.open_ports(&id, &instance.service.spec);

@@ -46,6 +46,9 @@ pub enum HostError {
         "volume {name} holds a folder or a device of a host, which a project cannot mount or copy; use another name"
     )]
     HostVolume { name: String },
+    /// Another container or service has a port or an address of the replica.
+    #[error("{resource} is already allocated; choose another, or find its holder in the node's log")]
+    Taken { resource: String },
     /// Every candidate subnet for this node's containers is already in use on this host.
     #[error("no subnet is free")]
     NoSubnet,

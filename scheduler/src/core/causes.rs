@@ -8,6 +8,7 @@ use crate::condition::{LAST_LOG, one_line};
 use crate::health::{FORGET_AFTER_MS, Next, after_end};
 use crate::place::{Used, allowed, check_resources, eligible, lacks_network};
 use crate::reconcile::{NodeEffect, wanted};
+use access::Message;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use service::{FailureKind, InstanceRow, Ms, Node, NodeLiveness, Phase, Port, PortMode, ServiceRow, Slot};
@@ -96,14 +97,15 @@ impl Core {
     /// publishes. The older service gets the traffic. Such a clash arises if the services were
     /// created concurrently or during a network partition.
     #[must_use]
-    pub fn lost_ports(&self, row: &ServiceRow) -> Vec<String> {
+    pub fn lost_ports(&self, row: &ServiceRow) -> Vec<Message> {
         let is_older = |other: &&ServiceRow| (other.created_ms, &other.spec.name) < (row.created_ms, &row.spec.name);
         let mut lost = Vec::new();
         for port in row.spec.ports.iter().filter(|port| port.mode == PortMode::Ingress) {
             let same = |other: &&Port| other.mode == PortMode::Ingress && other.on_host().overlaps(&port.on_host());
             let mut older = self.publishers(port.published).filter(|other| other.id != row.id).filter(is_older);
             if let Some(other) = older.find(|other| other.spec.ports.iter().any(|port| same(&port))) {
-                lost.push(format!("port {} is taken by service {}", port.on_host(), other.spec.name));
+                let holder = Message::object("service", &other.spec.name);
+                lost.push(Message::from(format!("port {} is taken by ", port.on_host())).and(holder));
             }
         }
         lost

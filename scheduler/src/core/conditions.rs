@@ -159,14 +159,15 @@ impl Core {
             let has_lasted = self.now >= condition.since_ms + EVENT_AFTER_MS;
             let is_due = has_lasted && condition.caused_by.is_none() && self.settled();
             if is_due && !was_announced {
-                let Condition { severity, kind, cause, .. } = &condition;
-                self.note("condition", &key.subject.name, format!("{severity} {kind}: {cause}"));
+                let Condition { severity, kind, .. } = &condition;
+                let cause = condition.anonymous_cause();
+                self.note("condition", &event_subject(&key), format!("{severity} {kind}: {cause}"));
             }
             let active = Active { since_ms: condition.since_ms, is_announced: was_announced || is_due };
             self.health.active.insert(key, active);
         }
         for (key, _) in before.into_iter().filter(|(_, active)| active.is_announced) {
-            self.note("condition", &key.subject.name, format!("resolved {}", key.kind));
+            self.note("condition", &event_subject(&key), format!("resolved {}", key.kind));
         }
     }
 }
@@ -238,6 +239,16 @@ impl<'a> Diagnosis<'a> {
         }
         self.found.sort_by_key(|each| (each.caused_by.is_some(), Reverse(each.severity), each.key()));
         self.found
+    }
+}
+
+/// Returns the subject of a condition's events. A project's members see those with its names, so
+/// the objects that no project can own get their type as a prefix.
+fn event_subject(key: &Key) -> String {
+    use crate::condition::SubjectType::{Forward, Mirror, Receiver, Rule};
+    match key.subject.of_type {
+        Forward | Mirror | Receiver | Rule => key.subject.to_string(),
+        _ => key.subject.name.clone(),
     }
 }
 

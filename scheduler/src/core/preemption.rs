@@ -115,7 +115,8 @@ impl Core {
 
     /// Stops the instances whose resources a new instance of `spec` takes over.
     pub(super) fn stop_victims(&mut self, ids: &[String], spec: &ServiceSpec) {
-        let reason = format!("preempted by {} (priority {})", spec.name, spec.priority);
+        // Other texts quote this one, so only `preempted_by` has the name.
+        let reason = format!("preempted by a service with priority {}", spec.priority);
         for id in ids {
             let Some(row) = self.instances.get_mut(id).filter(|row| row.phase < Phase::Stopping) else { continue };
             row.preempted_by = Some(spec.name.clone());

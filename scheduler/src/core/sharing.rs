@@ -11,6 +11,7 @@ use crate::health::{Next, after_end};
 use crate::place::{Placer, Used, admit, eligible, score};
 use crate::reconcile::NodeEffect;
 use crate::rollout;
+use access::Message;
 use container::Amount;
 use service::{InstanceRow, Node, NodeId, NodeLiveness, Phase, ServiceSpec, Slot, UpdateOrder};
 use std::collections::{BTreeMap, BTreeSet};
@@ -173,13 +174,18 @@ impl Core {
     /// Returns the reason why a slot waits although a node has capacity for it.
     pub(super) fn held_back(&self, known: &Known, slot: &Slot) -> Option<String> {
         self.no_fit_for(known, slot, &self.used_with_grants(known, &self.used)?, None)?;
+        let name = &known.row.spec.name;
+        Some(format!("{name} waits its turn: the free capacity goes first to a higher priority or a smaller share"))
+    }
+
+    /// Names the services that get free capacity before `known`, as the end of a sentence.
+    pub(super) fn rivals(&self, known: &Known) -> Message {
         let ahead = self.ahead_of(known, &self.used);
-        let names: Vec<&str> = ahead.iter().take(NAMES_MAX).map(|(other, _)| other.row.spec.name.as_str()).collect();
-        Some(format!(
-            "{} waits its turn: the free capacity goes first to {} (higher priority or smaller share)",
-            known.row.spec.name,
-            names.join(", ")
-        ))
+        if ahead.is_empty() {
+            return Message::default();
+        }
+        let names = ahead.iter().take(NAMES_MAX).map(|(other, _)| &other.row.spec.name);
+        Message::from("; ahead of it: ").and(Message::services(names))
     }
 
     /// Returns the other services whose capacity `known` must leave alone.

@@ -46,7 +46,10 @@ impl Topology<'_> {
                     return Err(Refusal::Outside { network: network(), address });
                 }
                 if let Some(holder) = holders.get(&address) {
-                    return Err(Refusal::Taken { network: network(), address, holder: holder.clone() });
+                    // The refusal of a replica goes into its row, which its project reads.
+                    let holder =
+                        if joiner.row.instance.is_some() { "another container or service" } else { holder.as_str() };
+                    return Err(Refusal::Taken { network: network(), address, holder: holder.to_owned() });
                 }
             }
             for subnet in overlay.subnets.iter().filter(|subnet| subnet.gateway.is_ipv4() || has_ipv6) {

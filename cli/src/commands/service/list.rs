@@ -233,7 +233,9 @@ pub(crate) fn print_instances(output: &Output, views: &[InstanceView], pending: 
             let error = match (row.phase, row.exit_code) {
                 (Phase::Failed, Some(code)) if row.message.is_empty() => format!("\"task: non-zero exit ({code})\""),
                 (Phase::Failed, _) => format!("\"{}\"", row.message),
-                _ if row.preempted_by.is_some() => format!("\"{}\"", row.message),
+                _ if row.preempted_by.is_some() => {
+                    format!("\"{}: {}\"", row.message, row.preempted_by.as_deref().unwrap_or_default())
+                }
                 (Phase::Running, _) => row.unready.as_ref().map(|cause| format!("\"{cause}\"")).unwrap_or_default(),
                 _ => String::new(),
             };

@@ -137,24 +137,9 @@ impl Call {
         permission::require(&self.rights, role, name)
     }
 
-    /// Returns `name` for a message, or other words if the caller must not learn of the object.
-    pub(super) fn shown<'a>(&self, name: &'a str) -> &'a str {
-        if self.rights.sees(name) { name } else { "(of another project)" }
-    }
-
-    /// Replaces the names of the objects of other projects in a message for the caller.
-    pub(super) fn hide_foreign(&self, text: &mut String) {
-        if self.rights.mesh.is_none() {
-            client::visible::hide_foreign(text, &self.rights);
-        }
-    }
-
     /// Reduces the result of an operation to the objects that the caller may see.
     pub(super) fn restrict<R: Request>(&self, result: Result<R::Response, Problem>) -> Result<R::Response, Problem> {
-        let mut response = result.map_err(|mut problem| {
-            self.hide_foreign(&mut problem.detail);
-            problem
-        })?;
+        let mut response = result.map_err(|problem| problem.reveal(&self.rights))?;
         match R::ENDPOINT.permission.filter(&self.rights) {
             Some(rights) if !R::restrict(&mut response, &rights) => {
                 Err(Problem::not_found("there is no such object in your projects"))

@@ -2,6 +2,7 @@
 
 use super::context::{Call, Context, Operation, durability_name};
 use crate::network::rows::{self, ID_CHARS};
+use access::Message;
 use client::view::{Done, NetworkView};
 use client::{Problem, request};
 use container::overlay::{NETWORK, Overlay, overlap};
@@ -144,8 +145,10 @@ pub(super) async fn check_new(
     let used = used_subnets(context, others, inventory).await?;
     for subnet in network.subnets.iter().map(|own| own.subnet) {
         if let Some((other, owner)) = used.iter().find(|(other, _)| overlap(other, &subnet)) {
-            let reason = format!("subnet {subnet} overlaps {other}, {owner}; choose another subnet");
-            return Err(Problem::conflict(failed(reason)));
+            let message = Message::from(failed(format!("subnet {subnet} overlaps ")))
+                .and(Message::about_host(format!("{other}, {owner}"), "one that is in use"))
+                .and("; choose another subnet");
+            return Err(Problem::naming(Problem::conflict, message));
         }
     }
     let unchecked = (inventory.networks.is_none() && !inventory.errors.is_empty()).then(|| {
@@ -190,9 +193,8 @@ impl Operation for request::NetworkRemove {
             return Err(Problem::forbidden(format!("{NETWORK} is a pre-defined network and cannot be removed")));
         }
         if let Some(user) = user(view) {
-            return Err(Problem::conflict(format!(
-                "network {name} is in use by {user}; disconnect or remove it first"
-            )));
+            let message = Message::from(format!("network {name} is in use by ")).and(user);
+            return Err(Problem::naming(Problem::conflict, message.and("; disconnect or remove it first")));
         }
         let durability =
             Some(durability_name(context.delete(call, Key::global(Table::NETWORK, name)).await?.durability));
@@ -203,7 +205,8 @@ impl Operation for request::NetworkRemove {
 }
 
 /// Names one service or container that is on the network.
-pub(super) fn user(view: &NetworkView) -> Option<String> {
-    let service = view.services.first().map(|name| format!("service {name}"));
-    service.or_else(|| view.containers.first().map(|name| format!("container {name}")))
+pub(super) fn user(view: &NetworkView) -> Option<Message> {
+    let service = view.services.first().map(|name| Message::object("service", name));
+    service
+        .or_else(|| view.containers.first().map(|name| Message::about_host(format!("container {name}"), "a container")))
 }

@@ -5,7 +5,7 @@ mod members;
 use super::context::{Call, Context, Principal};
 use crate::catalog::{IGNORED_META, SERVICE_META};
 use crate::registrations::probe::resolve;
-use access::Rights;
+use access::{Message, Rights};
 use catalog::Status;
 use catalog::definition::{CheckDefinition, Definition};
 use catalog::external::Edit;
@@ -105,7 +105,7 @@ impl Context {
             members::check(&call.rights, by, &change, &self.registrations.rows())?;
         }
         if let (AgentChange::Register { definition, .. }, Owner::Container { id, netns }) = (&mut change, by) {
-            self.check_service_name(id, &definition.service.name).await?;
+            self.check_service_name(id, &definition.service.name).await.map_err(|it| it.reveal(&call.rights))?;
             self.fill_address(id, netns, &mut definition.service).await?;
             // The container may replace one that has stopped a moment ago.
             self.registrations.sweep().await;
@@ -209,7 +209,9 @@ impl Context {
             .filter_map(|it| it.meta.get(SERVICE_META))
             .chain(&named)
             .find(|service| Some(*service) != own.as_ref());
-        other.map_or(Ok(()), |other| Err(Problem::forbidden(format!("the name {name} belongs to the service {other}"))))
+        let Some(other) = other else { return Ok(()) };
+        let owner = Message::about([other], format!("the service {other}"), "another service");
+        Err(Problem::naming(Problem::forbidden, Message::from(format!("the name {name} belongs to ")).and(owner)))
     }
 
     /// Gives a service its container's address, if it has none or a name of that container. Such a

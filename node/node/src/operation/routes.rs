@@ -6,6 +6,7 @@ use super::context::{Call, Context, Operation, durability_name};
 use super::nodes;
 use crate::routes::edge::peers::{self, Ask};
 use crate::routes::edge::{State, proxy, rows};
+use access::Message;
 use client::permission::Visible as _;
 use client::view::{Done, NodeLog, NodeStats, ProxySettings, RouteChange, RouteDetails, RouteList};
 use client::{Problem, ProblemKind, request};
@@ -60,7 +61,7 @@ impl Operation for request::HttpRoutePut {
         let is_allowed = move |get: &dyn Fn(&Key) -> Option<Row>| !must_create || get(&wanted).is_none();
         let written = context.put_if(call, key, body, is_allowed).await?;
         let warnings = match context.edge.refresh().await {
-            Some(state) => view::warnings(&route, &state),
+            Some(state) => view::warnings(&route, &state, &call.rights),
             None => vec!["the route is stored, but the proxy of this node has not confirmed it yet".to_owned()],
         };
         Ok(RouteChange { route, created, durability: Some(durability_name(written.durability)), warnings })
@@ -174,15 +175,13 @@ async fn check(context: &Context, route: &Route, name: &str, is_new: bool) -> Re
 /// Returns the error for an attempt to change a route that is not stored.
 fn defined_elsewhere(route: &Route) -> Problem {
     let name = &route.name;
-    match &route.source {
-        Source::Command => not_found(name),
-        Source::Compose(owner) => {
-            Problem::conflict(format!("route {name} comes from x-mesh.routes of {owner}; change it there"))
-        }
-        Source::Traefik(owner) => {
-            Problem::conflict(format!("route {name} comes from the labels of {owner}; change it there"))
-        }
-    }
+    let (place, owner) = match &route.source {
+        Source::Command => return not_found(name),
+        Source::Compose(owner) => ("x-mesh.routes", owner),
+        Source::Traefik(owner) => ("the labels", owner),
+    };
+    let message = Message::from(format!("route {name} comes from {place} of ")).and(Message::services([owner]));
+    Problem::naming(Problem::conflict, message.and("; change it there"))
 }
 
 fn find<'a>(state: &'a State, name: &str) -> Result<&'a Route, Problem> {

@@ -2,6 +2,7 @@
 
 use super::context::{Call, Context, Operation, durability_name};
 use crate::secrets::{Edit, FileState, Record, SecretError, Secrets};
+use access::Message;
 use base64::Engine as _;
 use client::request::{self, SecretUpdate};
 use client::view::{Done, FileChange, FileCreate, FileUpdate, FileView};
@@ -220,18 +221,21 @@ pub(super) async fn remove(
     let consumers = consumers(context).await?;
     let FileView { name, services, .. } = view(context, kind, record, &consumers);
     if let Some(consumer) = consumers.iter().find(|consumer| consumer.backs_up_with(kind, &name)) {
-        return Err(Problem::conflict(format!(
-            "{kind} {name} holds the credentials for the backups of {0}; run `shoal service update \
-             --backup-credentials OTHER {0}`, or end its backups with `shoal service update --no-backup {0}`",
-            consumer.row.spec.name
-        )));
+        let user = &consumer.row.spec.name;
+        let advice = format!(
+            "{user}; run `shoal service update --backup-credentials OTHER {user}`, or end its backups with \
+             `shoal service update --no-backup {user}`"
+        );
+        let message = Message::from(format!("{kind} {name} holds the credentials for the backups of "))
+            .and(Message::about([user], advice, "another service; ask an operator"));
+        return Err(Problem::naming(Problem::conflict, message));
     }
     if !services.is_empty() {
-        return Err(Problem::conflict(format!(
-            "{kind} {name} is in use by these services: {}; remove them, or run `shoal service update --{kind}-rm {name} \
-             SERVICE` and wait until the update is complete",
-            services.join(", ")
-        )));
+        let advice = format!(
+            "; remove them, or run `shoal service update --{kind}-rm {name} SERVICE` and wait until the update is complete"
+        );
+        let message = Message::from(format!("{kind} {name} is in use by these services: "));
+        return Err(Problem::naming(Problem::conflict, message.and(Message::services(services)).and(advice)));
     }
     let durability = match dry_run {
         true => None,

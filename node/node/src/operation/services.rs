@@ -80,7 +80,7 @@ impl ServiceWrite for request::ServiceCreate {
         let _one = one_at_a_time(context, &spec).await;
         settle_ports(context, &mut spec).await?;
         networks::assign(context, &mut spec).await?;
-        warnings.extend(held_ports(context, &spec, &[]).await?);
+        warnings.extend(held_ports(context, call, &spec, &[]).await?);
         warnings.extend(spec.order_warning());
         let service = spec.clone().accept_new().map_err(Problem::refused)?;
         warnings.extend(admission::check_new_single(context, &spec).await?);
@@ -203,7 +203,7 @@ impl ServiceWrite for request::ServiceUpdate {
         let _one = one_at_a_time(context, &spec).await;
         settle_ports(context, &mut spec).await?;
         networks::assign(context, &mut spec).await?;
-        warnings.extend(held_ports(context, &spec, &before.spec.ports).await?);
+        warnings.extend(held_ports(context, call, &spec, &before.spec.ports).await?);
         warnings.extend(spec.order_warning());
         spec.number_job_run(&before.spec);
         let accept = |spec: &ServiceSpec| spec.clone().accept().map_err(Problem::refused);
@@ -253,8 +253,8 @@ impl ServiceWrite for request::ServiceRollback {
         networks::assign(context, &mut row.spec).await?;
         // A port that a container has taken meanwhile must not block the way back to a healthy
         // release.
-        let held = held_ports(context, &row.spec, &before.spec.ports).await;
-        let mut warnings = held.unwrap_or_else(|problem| vec![problem.detail]);
+        let held = held_ports(context, call, &row.spec, &before.spec.ports).await;
+        let mut warnings = held.unwrap_or_else(|problem| vec![problem.reveal(&call.rights).detail]);
         warnings.extend(unproven);
         row.attribute_change(Some(&before.spec), !call.is_checked_release);
         let service = row.spec.clone().accept().map_err(Problem::refused)?;

@@ -31,7 +31,7 @@ use super::services::{ServiceWrite as _, removal};
 use super::{confine, secrets};
 use crate::host::traits::Images;
 use crate::images::pin;
-use access::ProjectRole;
+use access::{Message, ProjectRole};
 use client::request::{ServiceCreate, ServiceRemove, ServiceUpdate, StackDeploy, StackRemove};
 use client::view::{FileView, ServiceView, StackAction, StackChange, StackStep};
 use client::{Problem, ProblemKind};
@@ -60,7 +60,7 @@ impl Operation for StackDeploy {
             plan::check_ports(std::slice::from_ref(spec), &self.body.services[..index])?;
             super::templates::check_service(context, spec, &self.body.files).await?;
         }
-        let mut warnings = networks::prepare(context, &mut self).await?;
+        let mut warnings = networks::prepare(context, call, &mut self).await?;
         confine::recheck_stack(call, &self.name, &self.body.services)?;
         warnings.extend(pin_images(context, &mut self, &deployed).await?);
         self.body.services.sort_by_key(|spec| stages.get(&spec.name).copied());
@@ -114,7 +114,8 @@ async fn remove(
             }
             users.retain(|user| !names.contains(user));
             if !users.is_empty() {
-                let warning = format!("{kind} {name} is kept, because these services use it: {}", users.join(", "));
+                let users = Message::services(users).render(&call.rights);
+                let warning = format!("{kind} {name} is kept, because these services use it: {users}");
                 record(call, change, None, vec![warning]).await?;
                 continue;
             }
@@ -147,9 +148,8 @@ async fn record(
     call: &Call,
     change: &mut StackChange,
     step: Option<StackStep>,
-    mut warnings: Vec<String>,
+    warnings: Vec<String>,
 ) -> Result<(), Problem> {
-    warnings.iter_mut().for_each(|warning| call.hide_foreign(warning));
     let part = StackChange { steps: Vec::from_iter(step), warnings, ..StackChange::default() };
     call.report(&part).await?;
     change.steps.extend(part.steps);

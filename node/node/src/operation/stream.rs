@@ -10,7 +10,7 @@ use crate::cluster::tables::KnownKeys;
 use crate::journal::Journal;
 use access::Rights;
 use access::directory::Directory;
-use client::visible::{hide_foreign, sees_row};
+use client::visible::sees_row;
 use client::{Problem, Request as _, request};
 use futures::StreamExt as _;
 use futures::stream::{self, BoxStream};
@@ -101,14 +101,12 @@ async fn read_journal(
 /// Returns a journal entry for a project member, if it is about one of its services or volumes.
 /// An entry from before the creation of the project is about an earlier owner of the name.
 fn own_entry(json: &str, rights: &Rights, directory: &Directory) -> Option<String> {
-    let mut entry: Value = serde_json::from_str(json).ok()?;
+    let entry: Value = serde_json::from_str(json).ok()?;
     let is_named = entry["type"] == "service" || entry["type"] == "volume";
     let time_ms = entry["time_ms"].as_u64()?;
     let is_current = |name: &str| directory.owner(name).is_some_and(|(_, project)| project.created_ms <= time_ms);
     let is_own = entry["subject"].as_str()?.split(',').map(str::trim).all(|name| rights.sees(name) && is_current(name));
-    let Value::String(message) = entry.get_mut("message").filter(|_| is_named && is_own)? else { return None };
-    hide_foreign(message, rights);
-    Some(entry.to_string())
+    (is_named && is_own).then(|| json.to_owned())
 }
 
 /// Streams a replicated table as events. Sends a `row` event for each existing row and

@@ -6,6 +6,7 @@ use crate::fleet::{ErrorKind, Fleet, FleetError, Work};
 use crate::host::traits::Content;
 use crate::journal::{self, Subject};
 use crate::volumes::Copy;
+use access::Message;
 use client::view::{BackupStatus, CopyState, Done, VolumeStandby, VolumeView, VolumesView};
 use client::{Problem, request};
 use container::MountKind;
@@ -161,7 +162,16 @@ impl Operation for request::VolumeRemove {
         context.audit(call, &format!("remove volume {volume} on {}", self.node)).await?;
         let node = nodes::find(context, &self.node).await?;
         let before = context.volumes.status(&node.id, volume, &node.id).await;
-        context.volumes.remove(&node.id, volume).await.map_err(|error| error.on(&node.name))?;
+        context.volumes.remove(&node.id, volume).await.map_err(|error| {
+            let problem = error.on(&node.name);
+            if error.is_silence() {
+                return problem;
+            }
+            // The engine's error lists the containers that use the volume.
+            let advice = "if it is in use, remove those containers first; otherwise ask an operator";
+            let otherwise = format!("failed to remove volume {volume} on {}; {advice}", node.name);
+            Problem::naming(Problem::refused, Message::about_host(problem.detail, &otherwise))
+        })?;
         let (records, _) = homes::removed(context, call, volume, &node.id).await?;
         if records == 0 && before.is_ok_and(|status| status.content == Content::Absent) {
             return Err(Problem::not_found(format!(

@@ -14,6 +14,7 @@ use crate::presence::Presence;
 use crate::reconcile::{NodeEffect, wanted};
 use crate::trial::is_withheld;
 use crate::volume_wait::{VolumeCause, VolumeWait};
+use access::Message;
 use container::HealthStatus;
 use service::history::RevisionOutcome;
 use service::{InstanceRow, Ms, NodeId, NodeLiveness, Phase, RolloutState, Slot, Standby};
@@ -153,7 +154,8 @@ impl Diagnosis<'_> {
         let fault = self.fault_of_allowed_node(known).filter(|_| !cause.hopeless);
         let remedy =
             fault.map_or("add or activate a node, free resources, or loosen the constraints", |root| &root.remedy);
-        about(known, Kind::Unschedulable, &cause.text).remedy(remedy).caused_by(fault)
+        let message = Message::from(cause.text.as_str()).and(self.core.rivals(known));
+        about(known, Kind::Unschedulable, "").naming(message).remedy(remedy).caused_by(fault)
     }
 
     /// Reports a global service that no node can run. It wants no replica, so none is missing.

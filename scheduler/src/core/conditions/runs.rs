@@ -4,6 +4,7 @@ use super::Diagnosis;
 use super::services::about;
 use crate::condition::{Condition, Kind, Severity};
 use crate::core::Known;
+use access::Message;
 use service::{RunState, Schedule};
 
 impl Diagnosis<'_> {
@@ -46,7 +47,10 @@ impl Diagnosis<'_> {
         let (cause, remedy) = if let Some(other) = schedule.after.iter().find(|other| schedule_of(other).is_none()) {
             (format!("it runs after {other}, which is not a scheduled job"), format!("create that job, or: {change}"))
         } else if let Some(cycle) = schedule.cycle(name, schedule_of) {
-            (format!("the jobs wait for each other: {}", cycle.join(" after ")), format!("break the cycle: {change}"))
+            let names = Message::about(&cycle, format!(": {}", cycle.join(" after ")), "");
+            let cause = Message::from("the jobs wait for each other").and(names);
+            let remedy = format!("break the cycle: {change}");
+            return Some(about(known, Kind::ScheduleBlocked, "").naming(cause).remedy(&remedy));
         } else {
             let (time, can_resume) = self.core.planned_ahead(name, self.now)?;
             let step = if can_resume { format!("shoal job resume {name}") } else { "create the job again".to_owned() };

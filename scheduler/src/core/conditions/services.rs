@@ -87,8 +87,9 @@ impl Diagnosis<'_> {
         found.extend(self.rebalancing(known));
         found.extend(self.single_image(known));
         found.extend(self.core.conflicts(name).map(|version| self.conflict(known, version)));
-        found.extend(self.core.lost_ports(&known.row).iter().map(|lost| {
-            about(known, Kind::PortConflict, &format!("{lost}, which is older"))
+        found.extend(self.core.lost_ports(&known.row).into_iter().map(|lost| {
+            about(known, Kind::PortConflict, "")
+                .naming(lost.and(", which is older"))
                 .severity(Severity::Critical)
                 .remedy(&format!("publish another: shoal service update --publish-rm … --publish-add … {name}"))
         }));

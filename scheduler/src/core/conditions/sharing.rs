@@ -5,6 +5,7 @@ use super::{Diagnosis, listed};
 use crate::condition::{Condition, Kind, SubjectType};
 use crate::core::Known;
 use crate::quota::excess;
+use access::Message;
 use service::{InstanceRow, Phase, Slot};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -53,12 +54,12 @@ impl Diagnosis<'_> {
         let victims = || latest.values().filter(|row| row.phase >= Phase::Stopping && row.preempted_by.is_some());
         let since = victims().map(|row| row.changed_ms).min()?;
         let tasks: Vec<String> = victims().map(|row| row.slot.task_name(name)).collect();
-        let cause = format!(
-            "{} had to stop for {}, which has a higher priority; {no_fit}",
-            listed(tasks.iter().map(String::as_str)),
-            listed(victims().filter_map(|row| row.preempted_by.as_deref())),
-        );
+        let winners: BTreeSet<&str> = victims().filter_map(|row| row.preempted_by.as_deref()).collect();
+        let cause = Message::from(format!("{} had to stop for ", listed(tasks.iter().map(String::as_str))))
+            .and(Message::services(winners))
+            .and(format!(", which has a higher priority; {no_fit}"))
+            .and(self.core.rivals(known));
         let remedy = format!("it returns when a node has capacity; or: shoal service update --priority N {name}");
-        Some(about(known, Kind::Preempted, &cause).remedy(&remedy).since(since))
+        Some(about(known, Kind::Preempted, "").naming(cause).remedy(&remedy).since(since))
     }
 }

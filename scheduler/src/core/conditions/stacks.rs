@@ -2,7 +2,8 @@
 
 use super::{Diagnosis, listed};
 use crate::condition::{Condition, Kind, Severity, SubjectType};
-use service::stack::{MIXED, ReleaseOrigin, ReleaseState, StackRelease, StackRow};
+use access::Message;
+use service::stack::{MIXED, ReleaseOrigin, ReleaseState, StackRelease, StackRow, WIDER_RELEASE};
 use std::collections::BTreeSet;
 
 impl Diagnosis<'_> {
@@ -45,6 +46,9 @@ fn of_stack(row: &StackRow) -> Option<Condition> {
             .since(row.current.ended_ms.unwrap_or(row.current.created_ms))
             .remedy(&format!("details: shoal stack history {name}"))
     };
+    let quoting = |kind, release: &StackRelease, cause: String| {
+        about(kind, "").naming(Message::about(&release.scope, cause, WIDER_RELEASE))
+    };
     let waiting = || row.steps.iter().filter(|(_, step)| step.generation.is_none());
     let held = || listed(waiting().map(|(name, _)| name.as_str()));
     let failed = |release: &StackRelease, rest: &str| {
@@ -53,7 +57,7 @@ fn of_stack(row: &StackRow) -> Option<Condition> {
         let target = row.past.iter().rfind(|past| past.number < *number && past.state == ReleaseState::Succeeded);
         let target = release.restores.or_else(|| target.map(|past| past.number));
         let back = target.map(|target| format!("; or go back: shoal stack rollback --to {target} {name}"));
-        about(Kind::ReleaseFailed, &format!("release {number} failed{rest}: {message}"))
+        quoting(Kind::ReleaseFailed, release, format!("release {number} failed{rest}: {message}"))
             .since(release.ended_ms.unwrap_or(release.created_ms))
             .remedy(&format!("correct the cause and {again}{}", back.unwrap_or_default()))
     };
@@ -74,16 +78,17 @@ fn of_stack(row: &StackRow) -> Option<Condition> {
                 awaited if awaited.is_empty() => format!("release {number} is in progress"),
                 awaited => format!("release {number} waits for {awaited} before it changes {}", held()),
             };
-            Some(about(Kind::Releasing, &cause).severity(Severity::Info))
+            Some(quoting(Kind::Releasing, &row.current, cause).severity(Severity::Info))
         }
         ReleaseState::Failed if waiting().next().is_some() || row.current.staged || row.is_mixed => {
             let rest = waiting().next().map(|_| format!(" before it changed {}", held())).unwrap_or_default();
             Some(failed(&row.current, &rest))
         }
         ReleaseState::Succeeded if row.current.automatic => {
-            let StackRelease { number, message, .. } = row.past.last().filter(|it| it.state == ReleaseState::Failed)?;
+            let release = row.past.last().filter(|it| it.state == ReleaseState::Failed)?;
+            let StackRelease { number, message, .. } = release;
             let cause = format!("release {number} failed and was rolled back: {message}");
-            Some(about(Kind::RolledBack, &cause).severity(Severity::Info))
+            Some(quoting(Kind::RolledBack, release, cause).severity(Severity::Info))
         }
         ReleaseState::Running | ReleaseState::Failed | ReleaseState::Succeeded | ReleaseState::Replaced => None,
     }

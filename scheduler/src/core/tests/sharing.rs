@@ -180,7 +180,10 @@ fn a_preemptor_that_keeps_crashing_keeps_its_capacity() {
         sim.run(300_000);
         assert_eq!((sim.count("low"), victims(&sim).len()), (1, 1), "seed {seed}");
         let reason = first(&sim).no_fit("low").unwrap();
-        assert!(reason.starts_with("low waits its turn: the free capacity goes first to crash"), "{reason}");
+        assert!(reason.starts_with("low waits its turn") && !reason.contains("crash"), "{reason}");
+        let conditions = first(&sim).service_conditions("low", sim.now);
+        let named = conditions.iter().find(|condition| condition.cause.contains("ahead of it: crash")).unwrap();
+        assert!(!named.anonymous_cause().contains("crash"), "{named:?}");
     }
 }
 

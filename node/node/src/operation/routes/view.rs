@@ -1,6 +1,7 @@
 //! Describes the routes of this node, and the reasons why they are not served.
 
 use crate::routes::edge::State;
+use access::{Message, Rights};
 use client::view::{PortState, ProxyState, RouteDetails, RouteList};
 use routes::Route;
 use std::collections::BTreeSet;
@@ -25,8 +26,10 @@ pub(super) fn details(route: &Route, state: &State) -> RouteDetails {
 }
 
 /// Returns everything that keeps a route that was just stored from being served.
-pub(super) fn warnings(route: &Route, state: &State) -> Vec<String> {
-    proxy_warnings(state).chain(route_warnings(route, state)).collect()
+pub(super) fn warnings(route: &Route, state: &State, rights: &Rights) -> Vec<String> {
+    let otherwise = "the proxy of this node does not serve all its ports; ask an operator";
+    let of_proxy = proxy_warnings(state).map(|text| Message::about_host(text, otherwise).render(rights));
+    of_proxy.chain(route_warnings(route, state)).collect()
 }
 
 fn proxy_warnings(state: &State) -> impl Iterator<Item = String> {

@@ -3,7 +3,8 @@
 use crate::host::traits::{Content, Images};
 use crate::images::pin::pin as pin_image;
 use crate::instances::requests;
-use crate::operation::context::Context;
+use crate::operation::context::{Call, Context};
+use access::Message;
 use client::Problem;
 use container::HostPort;
 use p2p::table::{Key, Table};
@@ -138,7 +139,8 @@ fn settled_ports(
                 Problem::conflict(format!("every port {} is taken", Vec::from_iter(ranges).join(" and ")))
             })?;
         } else if let Some((port, other)) = holder(*port) {
-            return Err(Problem::conflict(format!("port {port} is published by service {other}")));
+            let message = Message::from(format!("port {port} is published by "));
+            return Err(Problem::naming(Problem::conflict, message.and(Message::object("service", other))));
         }
         taken.push((port.on_host(), name));
     }
@@ -148,7 +150,12 @@ fn settled_ports(
 /// Returns a warning for each newly published port that a program on some node already listens on.
 /// That program keeps the port, so the service cannot be reached through it on that node.
 /// Fails if a standalone container publishes such a port.
-pub(super) async fn held_ports(context: &Context, spec: &ServiceSpec, before: &[Port]) -> Result<Vec<String>, Problem> {
+pub(super) async fn held_ports(
+    context: &Context,
+    call: &Call,
+    spec: &ServiceSpec,
+    before: &[Port],
+) -> Result<Vec<String>, Problem> {
     let new = spec.ports.iter().filter(|port| port.mode == PortMode::Ingress && !before.contains(port));
     let ports: Vec<HostPort> = new.map(Port::on_host).collect();
     if ports.is_empty() {
@@ -168,11 +175,15 @@ pub(super) async fn held_ports(context: &Context, spec: &ServiceSpec, before: &[
     let answers = futures::future::join_all(pending).await;
     let mut warnings = Vec::new();
     for ((_, name), all) in nodes.iter().zip(answers) {
-        if let Some(held) = all.iter().find(|held| held.is_published) {
-            return Err(Problem::conflict(format!("{held} on {name}; stop the container, or publish another port")));
+        for held in all {
+            let taken = Message::about_host(held.to_string(), &format!("port {} is taken", held.port));
+            if held.is_published {
+                let message = taken.and(format!(" on {name}; stop the container, or publish another port"));
+                return Err(Problem::naming(Problem::conflict, message));
+            }
+            let warning = taken.and(format!(" on {name}: the service does not answer on that port there"));
+            warnings.push(warning.render(&call.rights));
         }
-        warnings
-            .extend(all.iter().map(|held| format!("{held} on {name}: the service does not answer on that port there")));
     }
     Ok(warnings)
 }

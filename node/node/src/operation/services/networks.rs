@@ -4,6 +4,7 @@ use crate::network::rows;
 use crate::operation::confine;
 use crate::operation::context::Context;
 use crate::operation::networks::{find, inventory, overlays, standalone_name};
+use access::Message;
 use client::Problem;
 use container::overlay::{Membership, Memberships, NETWORK, Overlay, Subnet};
 use container::{Endpoint, NetworkRef};
@@ -158,7 +159,7 @@ struct Claims<'a> {
     /// All other services, by name.
     others: BTreeMap<&'a str, &'a ServiceSpec>,
     /// The addresses of other services and of standalone containers, each with its holder.
-    taken: BTreeMap<IpAddr, String>,
+    taken: BTreeMap<IpAddr, Message>,
     /// The addresses of all running replicas, each with the name of its service.
     replicas: BTreeMap<IpAddr, &'a str>,
 }
@@ -168,7 +169,7 @@ impl<'a> Claims<'a> {
         let mut taken = BTreeMap::new();
         for (name, spec) in &others {
             let addresses = spec.fixed_addresses().chain(spec.virtual_addresses.iter().copied());
-            taken.extend(addresses.map(|address| (address, format!("service {name}"))));
+            taken.extend(addresses.map(|address| (address, Message::object("service", name))));
         }
         let names: BTreeMap<&String, &str> =
             core.services().map(|(row, _)| (&row.id, row.spec.name.as_str())).collect();
@@ -180,7 +181,8 @@ impl<'a> Claims<'a> {
             if let Some(service) = service {
                 replicas.extend(addresses.map(|address| (address, *service)));
             } else if let Some(name) = standalone_name(core, member) {
-                taken.extend(addresses.map(|address| (address, format!("container {name}"))));
+                let holder = Message::about_host(format!("container {name}"), "a container");
+                taken.extend(addresses.map(|address| (address, holder.clone())));
             }
         }
         Self { core, others, taken, replicas }
@@ -257,9 +259,9 @@ impl<'a> Claims<'a> {
             return Err(Problem::refused(failed(format!("it is reserved in {}; choose another", subnet.subnet))));
         }
         let replica = self.replicas.get(&address).filter(|service| self.others.contains_key(*service));
-        let holder = replica.map(|name| format!("a replica of service {name}"));
-        let holder = self.taken.get(&address).or(holder.as_ref());
-        holder.map_or(Ok(()), |holder| Err(Problem::conflict(failed(format!("it is in use by {holder}")))))
+        let holder = replica.map(|name| Message::from("a replica of ").and(Message::object("service", name)));
+        let Some(holder) = self.taken.get(&address).cloned().or(holder) else { return Ok(()) };
+        Err(Problem::naming(Problem::conflict, Message::from(failed("it is in use by ".to_owned())).and(holder)))
     }
 
     /// Returns the number of addresses in `subnet` that nodes choose for the replicas of `spec`.

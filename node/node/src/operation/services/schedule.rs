@@ -1,6 +1,7 @@
 //! Checks the schedule of a job against the time and the other jobs.
 
 use crate::operation::context::{Call, Context};
+use access::Message;
 use client::Problem;
 use scheduler::core::Core;
 use service::{Ms, Schedule, ServiceError, ServiceRow, ServiceSpec};
@@ -63,7 +64,9 @@ fn check_triggers<'a>(
     let fires = schedule.timetable(created_ms.unwrap_or(now)).and_then(|timetable| timetable.check_fires(now));
     fires.map_err(|error| refuse(error.field(), error.to_string()))?;
     if let Some(cycle) = schedule.cycle(name, |other| others(other)?.schedule.as_ref()) {
-        return Err(refuse("schedule.after", format!("the jobs would wait for each other: {}", cycle.join(" after "))));
+        let names = Message::about(&cycle, format!(": {}", cycle.join(" after ")), "");
+        let message = Message::from("the jobs would wait for each other").and(names);
+        return Err(Problem::naming(|reason| refuse("schedule.after", reason), message));
     }
     let plain = schedule.after.iter().find(|other| others(other).is_some_and(|spec| spec.schedule.is_none()));
     plain.map_or(Ok(()), |other| Err(refuse("schedule.after", format!("{other} is not a scheduled job"))))

@@ -103,7 +103,7 @@ pub(super) fn view(core: &Core, row: &ServiceRow, service: &Service, now: Ms) ->
         durability: None,
         warnings: Vec::new(),
         effects: Vec::new(),
-        lost_ports: core.lost_ports(row),
+        lost_ports: core.lost_ports(row).iter().map(access::Message::anonymous).collect(),
         conditions: core.service_conditions(&row.spec.name, now),
         virtual_addresses: Vec::new(),
         backups: Vec::new(),

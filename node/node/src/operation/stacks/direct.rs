@@ -209,6 +209,7 @@ async fn record(
         // The wait of a new driver keeps the release open for the next change.
         *driver = Driver::default();
     }
+    release::involve(&mut row.current, stack, [name]);
     release::amend(context, &mut row, &definition, &release::describe(stack, action, name)).await?;
     let stored = Stored::write(context, None, row, before.as_ref()).await?;
     store::collect(context, before.as_ref(), &stored.row).await.map(|()| None)

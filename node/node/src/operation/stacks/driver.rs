@@ -224,6 +224,7 @@ async fn share(
     check_current(context, stored).await?;
     let mut outcome = Ok(());
     let mut warnings = Vec::new();
+    let mut named: Vec<String> = Vec::new();
     for file in &stored.row.shares {
         if !rotation::is_current(context, file).await? {
             continue;
@@ -231,6 +232,8 @@ async fn share(
         let updates = rotation::update_users(context, call, file, Some(&stored.row.name), false).await?;
         warnings.extend(updates.warnings);
         if !updates.failures.is_empty() {
+            let left = rotation::users(context, call, file, Some(&stored.row.name)).await?;
+            named.extend(left.services.into_iter().chain(left.stacks));
             outcome = Err(Problem::failed(format!(
                 "{}; {1} {2} has the new value, and `shoal {1} update {2} FILE` gives it to the remaining services",
                 updates.failures.join("; "),
@@ -247,6 +250,7 @@ async fn share(
         *stored = newer;
     }
     stored.row.shares.clear();
+    release::involve(&mut stored.row.current, &stored.row.name, named);
     save_step(context, stored, outcome).await?;
     record(call, change, None, warnings).await
 }

@@ -186,6 +186,7 @@ fn failed_repetition(row: StackRow, message: &str, now: Ms) -> StackRow {
         restores: Some(number),
         automatic: true,
         services: row.current.services,
+        scope: row.current.scope.clone(),
         definition: row.current.definition.clone(),
         ..release::first(now)
     };

@@ -4,6 +4,7 @@ use super::record;
 use crate::operation::context::{Call, Context, Operation};
 use crate::operation::networks::{check_new, inventory, list, overlays, user};
 use crate::operation::services::networks::{assign_all, missing_on_hosts, normalize};
+use access::Message;
 use client::Problem;
 use client::request::{NetworkCreate, NetworkRemove, StackDeploy};
 use client::view::{StackAction, StackChange, StackStep};
@@ -17,7 +18,7 @@ use std::sync::Arc;
 
 /// Checks the networks and addresses of a stack, and gives its specs the form in which they are
 /// stored. Changes nothing in the mesh, and returns warnings.
-pub(super) async fn prepare(context: &Context, stack: &mut StackDeploy) -> Result<Vec<String>, Problem> {
+pub(super) async fn prepare(context: &Context, call: &Call, stack: &mut StackDeploy) -> Result<Vec<String>, Problem> {
     let mut known = overlays(context).await?;
     let mut warnings = Vec::new();
     let inventory = inventory(context).await;
@@ -43,7 +44,9 @@ pub(super) async fn prepare(context: &Context, stack: &mut StackDeploy) -> Resul
     specs.iter_mut().for_each(|spec| normalize(spec, None, &known));
     let neighbours = neighbours(context, &stack.name, &specs).await?;
     declare_names(&stack.name, &mut specs, &stack.body.networks, &neighbours);
-    warnings.extend(neighbours.iter().filter_map(|other| unprotected_name(other, &neighbours, &specs)));
+    warnings.extend(
+        neighbours.iter().filter_map(|other| Some(unprotected_name(other, &neighbours, &specs)?.render(&call.rights))),
+    );
     // Fixed addresses come first, so that no other service of the stack is given one of them.
     specs.sort_by_key(|spec| spec.fixed_addresses().next().is_none());
     stack.body.services = assign_all(context, specs, known).await?;
@@ -67,16 +70,18 @@ async fn neighbours(context: &Context, stack: &str, specs: &[ServiceSpec]) -> Re
 
 /// Warns if one of `specs` would answer for the service `other` after its removal. That happens if
 /// its stack has recorded no names, because nobody shared its networks when it was deployed.
-fn unprotected_name(other: &ServiceSpec, neighbours: &[ServiceSpec], specs: &[ServiceSpec]) -> Option<String> {
+fn unprotected_name(other: &ServiceSpec, neighbours: &[ServiceSpec], specs: &[ServiceSpec]) -> Option<Message> {
     let stack = other.stack()?;
     let is_recorded = neighbours.iter().any(|it| it.stack() == Some(stack) && it.declared_names().next().is_some());
     let name = short_names(other).find(|name| specs.iter().flat_map(short_names).any(|own| own == *name))?;
     (!is_recorded).then(|| {
-        format!(
+        let text = format!(
             "the name {name} could lead stack {stack} to this stack if {} is removed; to prevent that, deploy {stack} \
              again",
             other.name
-        )
+        );
+        let otherwise = "a name of this stack could mislead another stack on its network; tell an operator";
+        Message::about([stack, other.name.as_str()], text, otherwise)
     })
 }
 
@@ -176,6 +181,7 @@ pub(super) async fn remove(
         }
         view.services.retain(|service| !replaced.contains(service));
         if let Some(user) = user(&view) {
+            let user = user.render(&call.rights);
             record(call, change, None, vec![format!("network {name} is kept, because {user} uses it")]).await?;
             continue;
         }

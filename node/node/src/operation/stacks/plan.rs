@@ -1,5 +1,6 @@
 //! Compares the services of a stack with the deployed ones. This module does no I/O.
 
+use access::Message;
 use client::Problem;
 use client::view::{ResolveImage, StackAction};
 use container::{ContainerConfig, HostPort};
@@ -120,7 +121,8 @@ pub(super) fn check_ports<'a>(
     let wanted: Vec<HostPort> = specs.iter().flat_map(fixed_ports).collect();
     for other in others {
         if let Some(port) = fixed_ports(other).find(|port| wanted.iter().any(|own| own.overlaps(port))) {
-            return Err(Problem::conflict(format!("port {port} is published by service {}", other.name)));
+            let message = Message::from(format!("port {port} is published by "));
+            return Err(Problem::naming(Problem::conflict, message.and(Message::object("service", &other.name))));
         }
     }
     Ok(())
@@ -204,6 +206,8 @@ mod tests {
         assert!(check_ports(&[publishing("web", 8081), publishing("any", 0)], &outside).is_ok());
         let problem = check_ports(&[publishing("web", 8080)], &outside).unwrap_err();
         assert_eq!(problem.kind, client::ProblemKind::Conflict);
+        assert!(problem.detail.ends_with("is published by another service"), "{problem}");
+        let problem = problem.reveal(&access::Rights::of(access::Role::Operator));
         assert!(problem.detail.ends_with("is published by service other"), "{problem}");
     }
 

@@ -6,6 +6,7 @@ use super::store::{self, Definition, Stored};
 use super::{check_ports, record, repetition, services};
 use crate::operation::context::{Call, Context, Operation};
 use crate::operation::services::forecast;
+use access::rights::{SEPARATORS, owns};
 use client::Problem;
 use client::request::{StackGet, StackList};
 use client::view::{StackAction, StackChange, StackStep, StackView};
@@ -74,6 +75,8 @@ impl Draft {
         steps.extend(obsolete.iter().cloned().map(Step::Remove));
         current.services = terms.len();
         current.changes = summary(stack, &steps);
+        involve(&mut current, stack, terms.keys().chain(deployed.iter().map(|row| &row.spec.name)));
+        involve(&mut current, stack, definition.files.iter().map(|own| &own.file.name));
         let row = StackRow::new(stack, current, NodeId::new(context.id()));
         Ok(Self { row: StackRow { steps: terms, obsolete, prunes, prepares: true, ..row }, steps })
     }
@@ -236,6 +239,17 @@ pub(super) async fn open(
     Ok((row, Definition { depends_on, ..snapshot(context, stack).await? }))
 }
 
+/// Records that the texts of a release can name the objects `names`.
+pub(super) fn involve(release: &mut StackRelease, stack: &str, names: impl IntoIterator<Item = impl AsRef<str>>) {
+    let mut scope = release.scope.as_deref().unwrap_or(stack);
+    for name in names {
+        while !scope.is_empty() && !owns(scope, name.as_ref()) {
+            scope = &scope[..scope.rfind(SEPARATORS).unwrap_or(0)];
+        }
+    }
+    release.scope = (scope != stack).then(|| scope.to_owned());
+}
+
 /// Adds `change` to the summary of a release, unless that has it.
 pub(super) fn add_change(release: &mut StackRelease, change: &str) {
     if release.changes.split(", ").any(|known| known == change) {
@@ -254,6 +268,7 @@ pub(super) async fn amend(
 ) -> Result<(), Problem> {
     let current = &mut row.current;
     add_change(current, change);
+    involve(current, &row.name, definition.services.iter().map(|spec| &spec.name));
     current.services = definition.services.len();
     current.definition = definition.write(context, &row.name).await?;
     store::fit(row)
@@ -374,4 +389,20 @@ pub(super) fn describe(stack: &str, action: StackAction, service: &str) -> Strin
 
 pub(super) fn no_releases(stack: &str) -> Problem {
     Problem::not_found(format!("stack {stack} has no releases; `shoal stack deploy` records them"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_scope_of_a_release_owns_all_its_objects_and_never_narrows() {
+        let mut release = StackRelease::default();
+        for (name, scope) in
+            [("test-a_web", None), ("test_db", Some("test")), ("testing", Some("")), ("test-a_db", Some(""))]
+        {
+            involve(&mut release, "test-a", [name]);
+            assert_eq!(release.scope.as_deref(), scope, "{name}");
+        }
+    }
 }

@@ -9,6 +9,7 @@ use super::{check_owner, may_release, rehearse, release, services, start};
 use crate::operation::context::{Call, Context, Operation};
 use crate::operation::secrets;
 use crate::operation::services::{ServiceWrite as _, view};
+use access::Message;
 use client::request::{ConfigUpdate, SecretUpdate, ServiceUpdate};
 use client::view::{FileChange, ServiceView};
 use client::{Problem, ProblemKind};
@@ -111,12 +112,15 @@ async fn update_each(context: &Arc<Context>, call: &Call, file: &FileVersion, us
         match Box::pin(update_service(context, call, &name, file)).await {
             Ok(view) => {
                 updates.written_ms.extend(view.written_ms().map(|time| (name.clone(), time)));
+                if call.rights.sees(&name) {
+                    updates.warnings.extend(view.warnings);
+                }
                 updates.updated_services.push(name);
-                updates.warnings.extend(view.warnings);
             }
             Err(problem) => {
-                let detail = if call.rights.sees(&name) { &problem.detail } else { "ask an operator" };
-                updates.failures.push(format!("failed to update service {}: {detail}", call.shown(&name)));
+                let failure = format!("failed to update service {name}: {problem}");
+                let failure = Message::about([&name], failure, "failed to update another service; ask an operator");
+                updates.failures.push(failure.render(&call.rights));
             }
         }
     }
@@ -254,8 +258,8 @@ async fn update_stack(
         return Ok(Updates::default());
     }
     if let Some(service) = context.query(move |core, _| failing(core)).await? {
-        let text = format!("service {service} was rolled back; repeat the command when the running release has ended");
-        return Err(Problem::conflict(text));
+        let text = " was rolled back; repeat the command when the running release has ended";
+        return Err(Problem::conflict(Message::object("service", &service).and(text).render(&call.rights)));
     }
     let planned = Planned::new(context, stack, before.as_ref().map(|it| &it.row), file).await?;
     let Planned { row, steps, jobs, definition: _ } = &planned;
