@@ -122,6 +122,7 @@ pub(crate) struct Task {
     pub(crate) swarm: Swarm<Behaviour>,
     pub(crate) control: libp2p_stream::Control,
     pub(crate) node: Node,
+    pub(crate) project_of: commands::ProjectOf,
     pub(crate) store: Option<Store>,
     pub(crate) progress: latest::Sender<Progress>,
     pub(crate) storage: storage::Storage,

@@ -51,4 +51,15 @@ fn clashes_with_another_project_do_not_name_it() {
     ] {
         assert!(reply.body.contains(expected) && !reply.body.contains(MARKER), "{expected}: {}", reply.body);
     }
+
+    // The audit log follows the objects of an action, whatever its text says.
+    let silence = json!({"matchers": ["service=test_low"], "duration_ms": 60_000, "comment": "upgrade"});
+    let reply = developer.send("POST", "/v1/alert-silences", &silence.to_string());
+    assert!(reply.status < 300, "{}", reply.body);
+    let _ = shoal("volume create test_data");
+    let _ = shoal(&format!("volume export -o {} n1:test_data", node.host.root().join("data.tar").display()));
+    let audit = shoal("project audit test");
+    for expected in ["create project test", "service/test_low", "muting/silence/", "export volume test_data"] {
+        assert!(audit.contains(expected) && !audit.contains(MARKER), "{expected}: {audit}");
+    }
 }

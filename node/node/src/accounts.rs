@@ -125,10 +125,38 @@ pub(crate) async fn end_sessions(identity: &Identity) -> Result<Arc<Directory>, 
     identity.change(|directory| Ok(directory.session_keys().keys().map(delete).collect())).await
 }
 
+/// The start of the keys of the rows that projects can own.
+const OWNED_ROWS: [&str; 11] = [
+    "loss/",
+    "service/",
+    "stack/",
+    "scale/",
+    "quota/",
+    "network/",
+    "kv/",
+    "volume-home/",
+    "route/route/",
+    "secret/name/",
+    "config/name/",
+];
+
+/// Returns the id of the project that owns a row.
+fn project_of_row(directory: &Directory, key: &Key, body: Option<&p2p::table::Body>) -> Option<String> {
+    if key.table == Table::MUTING {
+        let silence: serde_json::Value = body?.parse().ok()?;
+        return silence["project_id"].as_str().map(str::to_owned);
+    }
+    let key = key.to_string();
+    let name = OWNED_ROWS.iter().find_map(|prefix| key.strip_prefix(prefix))?;
+    directory.owner(name).map(|(_, project)| project.id.clone())
+}
+
 /// Loads the accounts, and starts following their changes.
 pub(crate) async fn start(node: &mut Startup) -> Result<Identity, p2p::mesh::Error> {
     let mesh = node.mesh.clone();
     let identity = Identity::new(MeshStore(mesh.clone()));
+    let directory = identity.watch();
+    mesh.attribute_writes(move |key, body| project_of_row(&directory.borrow(), key, body)).await?;
     let mut accounts = mesh.watch(Table::ACCOUNT).await?;
     let mut api_tokens = mesh.watch(Table::API_TOKEN).await?;
     let mut evictions = mesh.watch(Table::REVOKED).await?;

@@ -387,9 +387,19 @@ impl Fleet {
     /// Records an action before it is carried out: in the mesh's audit log or, without a node, in
     /// the engine's events.
     pub(crate) async fn audit(&self, actor: &Actor, what: String) -> Result<(), FleetError> {
+        self.audit_about(actor, what, &[]).await
+    }
+
+    /// Like [`Self::audit`]. The entry belongs to the projects that own the names `objects` now.
+    pub(crate) async fn audit_about(&self, actor: &Actor, what: String, objects: &[String]) -> Result<(), FleetError> {
         let what = plain(&what);
         if let Some(process) = self.process() {
-            return Ok(process.mesh.audit(actor.clone(), what).await?);
+            let directory = self.identity().directory();
+            let id = |name: &String| directory.owner(name).map(|(_, project)| project.id.clone()).unwrap_or_default();
+            let mut projects: Vec<String> = objects.iter().map(id).collect();
+            projects.sort_unstable();
+            projects.dedup();
+            return Ok(process.mesh.audit_for(actor.clone(), what, projects).await?);
         }
         let attributes = BTreeMap::from([("who".into(), actor.who.clone()), ("from".into(), actor.from.clone())]);
         let record = move |host: &Host| {

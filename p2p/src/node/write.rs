@@ -114,10 +114,16 @@ impl Node {
 
     /// Writes an audit row that records an action, its actor and its origin.
     pub fn audit(&mut self, now: Now, who: &str, from: &str, what: &str) {
+        self.audit_for(now, who, from, what, &[]);
+    }
+
+    /// Writes an audit row with the ids of the `projects` whose objects the action touches.
+    pub fn audit_for(&mut self, now: Now, who: &str, from: &str, what: &str, projects: &[String]) {
         let slot = self.audits.assign(who);
         let key = Key::owned(Table::AUDIT, self.setup.id, &format!("{slot:04}"));
         let what: String = what.chars().take(512).collect();
-        let body = serde_json::json!({ "at_ms": now.unix_ms, "who": who, "from": from, "what": what });
+        let body =
+            serde_json::json!({ "at_ms": now.unix_ms, "who": who, "from": from, "what": what, "projects": projects });
         if let Ok(body) = Body::json(&body) {
             let _ = self.put(now, key, Some(body));
         }

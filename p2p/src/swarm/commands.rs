@@ -23,6 +23,9 @@ pub(crate) enum Command {
 /// The channel for the result of a request.
 pub(crate) type Reply<T> = oneshot::Sender<Result<T, Error>>;
 
+/// Returns the id of the project that owns a row, for the audit entry of a write.
+pub(crate) type ProjectOf = Box<dyn Fn(&Key, Option<&Body>) -> Option<String> + Send + Sync>;
+
 fn refused(key: &Key, reason: impl std::fmt::Display) -> Error {
     // Avoid repeating the key if the reason already starts with it.
     let key = key.to_string();
@@ -78,11 +81,12 @@ impl Task {
 
     pub(super) fn put(&mut self, key: Key, body: Option<Body>, actor: Option<&Actor>, answer: Reply<Written>) {
         let verb = if body.is_some() { "put" } else { "delete" };
+        let project = actor.and_then(|_| (self.project_of)(&key, body.as_ref()));
         let written = self.write(&key, body);
         if self.written(written, answer)
             && let Some(actor) = actor
         {
-            self.audit(actor, &format!("{verb} {key}"));
+            self.audit_for(actor, &format!("{verb} {key}"), project.as_slice());
         }
     }
 
@@ -108,8 +112,12 @@ impl Task {
     }
 
     pub(crate) fn audit(&mut self, actor: &Actor, what: &str) {
+        self.audit_for(actor, what, &[]);
+    }
+
+    pub(super) fn audit_for(&mut self, actor: &Actor, what: &str, projects: &[String]) {
         let now = self.clock.now();
-        self.node.audit(now, &actor.who, &actor.from, what);
+        self.node.audit_for(now, &actor.who, &actor.from, what, projects);
     }
 
     /// Returns a member's libp2p peer id, and starts dialling the member if it is not connected.

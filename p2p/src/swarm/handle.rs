@@ -105,6 +105,20 @@ impl Mesh {
         self.query(move |task| task.audit(&actor, &what)).await
     }
 
+    /// Like [`Self::audit`], with the ids of the `projects` whose objects the action touches.
+    pub async fn audit_for(&self, actor: Actor, what: String, projects: Vec<String>) -> Result<(), Error> {
+        self.query(move |task| task.audit_for(&actor, &what, &projects)).await
+    }
+
+    /// Sets the function that finds the project's id for the audit entry of a written row. It runs
+    /// in the mesh task, and so must be quick.
+    pub async fn attribute_writes(
+        &self,
+        project_of: impl Fn(&Key, Option<&Body>) -> Option<String> + Send + Sync + 'static,
+    ) -> Result<(), Error> {
+        self.query(move |task| task.project_of = Box::new(project_of)).await
+    }
+
     /// Like [`Mesh::put`], but writes only if `check` returns `true`.
     ///
     /// The check and the write are atomic on this node. `check` can look up rows and must be fast.

@@ -536,6 +536,7 @@ async fn task(
     // node was joining, never received our `Hello` handshake. The end of this function disconnects
     // them, so that they reconnect and do the handshake.
     let mut task = Task {
+        project_of: Box::new(|_, _| None),
         control,
         node,
         store: Some(store),

@@ -1,12 +1,13 @@
 //! Operations that connect the caller to a process or a protocol on some node.
 
 use super::context::{Call, Context, Principal, given};
-use super::ownership::{Replicas, first_frame, of_service};
+use super::ownership::{Replicas, first_frame, service_of};
 use super::{nodes, tokens};
 use crate::error::HostError;
 use crate::fleet::Fleet;
 use crate::instances::exec;
 use crate::journal::{self, Subject};
+use crate::volumes::protocol::{self, Control};
 use access::ProjectRole;
 use client::{Problem, ProblemKind, request};
 use futures::future::BoxFuture;
@@ -67,6 +68,7 @@ impl Context {
         // Only an operator's attempt is recorded, so that members cannot write any text there.
         if found.is_some() || call.rights.is_operator() {
             let of = found.as_ref().map(|(_, service)| format!(" of service {service}")).unwrap_or_default();
+            let call = call.about(found.as_ref().map(|(_, service)| service));
             self.audit(&call, &format!("exec in instance {}{of}", request.id)).await?;
         }
         let Some((node, _)) = found else {
@@ -91,10 +93,11 @@ impl Context {
             super::confine::check_exec(self, &call, &found.id).await?;
             (request.id, request.node) = (found.id, Some(node.id));
         }
-        let owner = of_service(&self.fleet, &request.id).await;
+        let service = service_of(&self.fleet, &request.id).await;
+        let owner = service.as_ref().map(|name| format!(" of service {name}")).unwrap_or_default();
         let (process, action) = terminal_process(&request, &owner)?;
         let node = nodes::find(self, given(&request.node).unwrap_or("self")).await?;
-        self.mesh.audit(call.actor.clone(), format!("{action} on {}", node.name)).await?;
+        self.audit(&call.about(service), &format!("{action} on {}", node.name)).await?;
         Ok((self.connect_exec(call, exec::Service::terminals(&self.worker), node.id, request.id), process))
     }
 
@@ -125,8 +128,27 @@ impl Context {
         self.audit(&call, &format!("export or import volumes on {}", request.node)).await?;
         let node = nodes::find(self, &request.node).await?;
         journal::note("volume", Subject::Node(&node.name), &format!("content asked for by {}", call.actor.who));
-        let volumes = self.volumes.clone();
-        Ok(Connection::new(|far| async move { volumes.pass(far, &node.id).await }).while_valid(self, call))
+        let context = Arc::clone(self);
+        let caller = call.clone();
+        let serve = move |far: DuplexStream| async move {
+            let (mut input, output) = tokio::io::split(far);
+            // Only the first message names the volume.
+            let Ok((first, control)) = protocol::first_control(&mut input).await else { return };
+            let named = match control {
+                Some(Control::Export { volume }) => Some(("export", volume)),
+                Some(Control::Import { volume, .. }) => Some(("import", volume)),
+                _ => None,
+            };
+            if let Some((verb, volume)) = named {
+                let action = format!("{verb} volume {volume} on {}", node.name);
+                if context.audit(&caller.about([volume]), &action).await.is_err() {
+                    return;
+                }
+            }
+            let stream = tokio::io::join(std::io::Cursor::new(first).chain(input), output);
+            context.volumes.pass(stream, &node.id).await;
+        };
+        Ok(Connection::new(serve).while_valid(self, call))
     }
 
     /// Starts this program with `arguments` and a command's name, and connects to its stdin and
@@ -187,7 +209,7 @@ impl Fleet {
 }
 
 /// Validates a request for a terminal. Returns its process and the text for the audit log.
-/// `owner` is the result of [`of_service`].
+/// `owner` is ` of service NAME` for a replica.
 fn terminal_process(request: &request::Terminal, owner: &str) -> Result<(ExecRequest, String), Problem> {
     let container = word("the container", &request.id)?;
     let command = given(&request.command).map(|text| word("command", text)).transpose()?;

@@ -91,6 +91,7 @@ impl Context {
         };
         principal.check_keys(operations)?;
         for KeyOperation { key, verb } in operations.iter().filter(|operation| operation.verb.writes()) {
+            let call = call.about([key]);
             match verb {
                 Verb::DeleteTree if call.actor.who.starts_with(Principal::CONTAINER) => {
                     self.audit_routine(&call, "delete the consistent keys below", &key.escape_debug());
@@ -137,8 +138,9 @@ impl Context {
         let entry = format!("{action} {subject} (more of this kind are not recorded for an hour)");
         let fleet = self.fleet.clone();
         let actor = call.actor.clone();
+        let objects = call.objects.clone();
         self.tasks().spawn("audit", async move {
-            if let Err(error) = fleet.audit(&actor, entry).await {
+            if let Err(error) = fleet.audit_about(&actor, entry, &objects).await {
                 tracing::warn!("failed to write an audit entry: {error}");
             }
         });

@@ -73,6 +73,8 @@ pub struct Call {
     pub(super) progress: Option<mpsc::Sender<(&'static str, String)>>,
     /// True for the steps of a release whose result was checked for its quota and its schedules.
     pub(super) is_checked_release: bool,
+    /// The names whose projects get the call's audit entries. They begin as those of the request.
+    pub(super) objects: Vec<String>,
 }
 
 impl Principal {
@@ -120,18 +122,23 @@ impl Principal {
     pub(super) fn authorize<R: Request>(&self, request: &R) -> Result<Call, Problem> {
         let call = self.admit(R::ENDPOINT)?;
         R::ENDPOINT.permission.check_names(&self.rights, &request.names())?;
-        Ok(call)
+        Ok(call.about(request.names().into_iter().flatten()))
     }
 
     /// Does the first half of [`Self::authorize`]. The caller must check the request's names.
     pub(super) fn admit(&self, endpoint: &Endpoint) -> Result<Call, Problem> {
         self.check(endpoint)?;
         let Self { actor, rights, credential, is_page: _ } = self.clone();
-        Ok(Call { actor, rights, credential, progress: None, is_checked_release: false })
+        Ok(Call { actor, rights, credential, progress: None, is_checked_release: false, objects: Vec::new() })
     }
 }
 
 impl Call {
+    /// Returns the call for an action on the objects `names`, if its request does not declare them.
+    pub(super) fn about(&self, names: impl IntoIterator<Item = impl ToString>) -> Self {
+        Self { objects: names.into_iter().map(|name| name.to_string()).collect(), ..self.clone() }
+    }
+
     /// Fails unless the caller has `role` for the object `name`.
     pub(super) fn require(&self, role: ProjectRole, name: &str) -> Result<(), Problem> {
         permission::require(&self.rights, role, name)
@@ -325,7 +332,7 @@ impl Context {
 
     /// Records an action that writes no row in the audit log.
     pub(super) async fn audit(&self, call: &Call, action: &str) -> Result<(), Problem> {
-        Ok(self.fleet.audit(&call.actor, action.to_owned()).await?)
+        Ok(self.fleet.audit_about(&call.actor, action.to_owned(), &call.objects).await?)
     }
 
     /// Writes a row and its audit entry if `check` accepts the current rows.

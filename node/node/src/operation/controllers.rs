@@ -45,6 +45,13 @@ impl Call {
     /// Returns the call of the controller `name`, which the audit log shows as the user.
     pub(super) fn of_controller(name: &str) -> Self {
         let actor = Actor { who: name.to_owned(), from: "node".to_owned() };
-        Self { actor, rights: Rights::of(Role::Operator), credential: None, progress: None, is_checked_release: false }
+        Self {
+            actor,
+            rights: Rights::of(Role::Operator),
+            credential: None,
+            progress: None,
+            is_checked_release: false,
+            objects: Vec::new(),
+        }
     }
 }

@@ -74,8 +74,10 @@ async fn change(
         return Err(Problem::conflict(format!("the container {} has been removed", found.name)));
     }
     let short_id = found.id.get(..12).unwrap_or_default();
-    let owner = super::ownership::of_service(fleet, &found.id).await;
-    fleet.audit(&call.actor, format!("{verb} container {} ({short_id}){owner} on {}", found.name, node.name)).await?;
+    let service = super::ownership::service_of(fleet, &found.id).await;
+    let owner = service.as_ref().map(|name| format!(" of service {name}")).unwrap_or_default();
+    let action = format!("{verb} container {} ({short_id}){owner} on {}", found.name, node.name);
+    fleet.audit_about(&call.actor, action, service.as_slice()).await?;
     let changed =
         fleet.ask(&node, &Change { id: found.id.clone(), verb }).await.map_err(|error| error.on(&node.name))?;
     Ok(ContainerChange { id: found.id, node: node.name, ..changed })
@@ -99,7 +101,8 @@ impl FleetOperation for request::ImageRemove {
         let image = &self.image;
         let nodes = fleet.nodes(given(&self.node)).await?;
         let place = if let [node] = nodes.as_slice() { node.name.as_str() } else { "all nodes" };
-        fleet.audit(&call.actor, format!("remove image {image} on {place}")).await?;
+        let repository = image.split([':', '@']).next().map(str::to_owned);
+        fleet.audit_about(&call.actor, format!("remove image {image} on {place}"), repository.as_slice()).await?;
         let mut all = fleet.ask_all(nodes, &Remove { image: image.to_owned(), force: self.force }).await?;
         all.failures.retain(|(_, error)| error.kind != ErrorKind::NotFound);
         let warnings = all.warnings();

@@ -176,7 +176,9 @@ pub(super) async fn adopt(
     let content = ContentAdoption { volume: volume.to_owned(), may_be_empty: request.may_be_empty, origin };
     let has_changed = context.volumes.adopt(&node.id, content).await.map_err(|error| error.on(&node.name))?;
     if has_changed {
-        context.audit(call, &format!("adopt the present content of volume {volume} on {}", node.name)).await?;
+        context
+            .audit(&call.about([&volume]), &format!("adopt the present content of volume {volume} on {}", node.name))
+            .await?;
     } else if !is_known {
         return Err(Problem::not_found(format!("no such replica has had a volume {volume}; see `shoal volume ls`")));
     }

@@ -82,7 +82,7 @@ async fn change_log<T: Send + 'static>(
         Ok::<_, Problem>((name, row, result))
     };
     let (name, row, result) = context.query(query).await??;
-    context.audit(call, &format!("{verb} job {name}")).await?;
+    context.audit(&call.about([&name]), &format!("{verb} job {name}")).await?;
     let mesh = context.mesh.clone();
     let key = Key::global(Table::ROLLOUT, &name);
     let body = Body::json(&row).expect("the value serializes to JSON");

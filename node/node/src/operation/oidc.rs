@@ -127,12 +127,13 @@ impl FleetOperation for request::JobExchange {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<IssuedToken, Problem> {
         let project = &self.body.project;
         let issued = fleet.identity().admit_job(project, self.body.token.trim()).await.map_err(problem)?;
-        hand_out(fleet, call, issued, format!("enter project {project} with an ID token")).await
+        hand_out(fleet, &call.about([project]), issued, format!("enter project {project} with an ID token")).await
     }
 }
 
 /// Records a new session in the audit log, under the name of its holder.
 async fn hand_out(fleet: &Fleet, call: &Call, issued: Issued, action: String) -> Result<IssuedToken, Problem> {
-    fleet.audit(&Actor { who: issued.caller.name, from: call.actor.from.clone() }, action).await?;
+    let actor = Actor { who: issued.caller.name, from: call.actor.from.clone() };
+    fleet.audit_about(&actor, action, &call.objects).await?;
     Ok(IssuedToken { token: issued.token, expires_ms: issued.expires_ms })
 }

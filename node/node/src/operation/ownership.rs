@@ -38,7 +38,7 @@ impl Context {
             }
             None => permission.check_names(&call.rights, &names)?,
         }
-        Ok(call)
+        Ok(call.about(names.into_iter().flatten()))
     }
 
     /// Returns the name of the object below the path `kind` that `given` selects.
@@ -116,17 +116,16 @@ impl Replicas {
     }
 }
 
-/// Returns ` of service NAME` if `container` is the id or the name of a replica. These words assign
-/// an audit entry to the service's project.
-pub(super) async fn of_service(fleet: &Fleet, container: &str) -> String {
-    let Some(process) = fleet.process() else { return String::new() };
+/// Returns the name of the service, if `container` is the id or the name of a replica.
+pub(super) async fn service_of(fleet: &Fleet, container: &str) -> Option<String> {
+    let process = fleet.process()?;
     let wanted = container.to_owned();
     let query = move |core: &Core, _| {
         let row =
             core.instances().find(|row| row.container.as_ref() == Some(&wanted) || row.container_name() == wanted)?;
-        Some(format!(" of service {}", row.service))
+        Some(row.service.clone())
     };
-    process.handle.query(query).await.flatten().unwrap_or_default()
+    process.handle.query(query).await.flatten()
 }
 
 /// Reads the first frame of an exec stream, and returns its bytes. The frame names an instance once

@@ -64,7 +64,7 @@ async fn update(
     plan: impl FnOnce(&Directory) -> Result<Vec<Write>, Refusal>,
 ) -> Result<ProjectView, Problem> {
     let action = format!("update project {name}: {action}");
-    let ((), directory) = change(fleet, call, action, |directory| Ok(((), plan(directory)?))).await?;
+    let ((), directory) = change(fleet, &call.about([name]), action, |directory| Ok(((), plan(directory)?))).await?;
     Ok(view(name, directory.project(name).map_err(refused)?))
 }
 
@@ -107,7 +107,9 @@ async fn create(
     if request.dry_run {
         plan(&*current(fleet).await?).map_err(refused)?;
     } else {
-        change_one(fleet, call, format!("create project {name}"), &name, plan).await?;
+        // The entry follows the change, because it stores the id of the new project.
+        fleet.identity().change(plan).await.map_err(super::users::store_problem)?;
+        fleet.audit_about(&call.actor, format!("create project {name}"), std::slice::from_ref(&name)).await?;
     }
     Ok(CreatedProject { name, adopted: objects.found.into_iter().collect(), warnings: objects.warnings })
 }

@@ -54,6 +54,18 @@ pub enum AgentChange {
 }
 
 impl AgentChange {
+    /// Returns the name or the id that ties the change to a project.
+    fn object(&self) -> Option<&str> {
+        let name = match self {
+            Self::Register { definition, .. } => &definition.service.name,
+            Self::Deregister { service } => service,
+            Self::AddCheck { check, .. } => &check.id,
+            Self::RemoveCheck { check } | Self::Report { check, .. } => check,
+            Self::Maintenance { service, .. } => service.as_ref()?,
+        };
+        Some(name.trim_start_matches("service:"))
+    }
+
     /// Returns the text for the audit log, unless the change is routine.
     fn action(&self) -> Option<String> {
         Some(match self {
@@ -111,6 +123,7 @@ impl Context {
             self.registrations.sweep().await;
         }
         let action = change.action();
+        let call = call.about(change.object());
         let is_changed = self.registrations.change(|registry, now| match change {
             AgentChange::Register { definition, replaces_checks } => {
                 registry.register(by, definition, replaces_checks, now)

@@ -44,7 +44,7 @@ pub(super) async fn change<T>(
 ) -> Result<(T, Arc<Directory>), Problem> {
     let edit = fleet.identity().edit().await.map_err(store_problem)?;
     let (result, writes) = plan(&edit.directory).map_err(refused)?;
-    fleet.audit(&call.actor, action).await?;
+    fleet.audit_about(&call.actor, action, &call.objects).await?;
     Ok((result, edit.commit(writes).await.map_err(store_problem)?))
 }
 

@@ -50,7 +50,7 @@ impl Operation for request::VolumeBackup {
         let hooks = if ask.before.is_some() || ask.after.is_some() { ", with commands" } else { "" };
         let keep = ask.keep.map(|keep| format!(", keeping {keep}")).unwrap_or_default();
         let action = format!("back up volume {} to {}{hooks}{keep}", ask.volumes.join(", "), describe(&ask.to)?);
-        start(context, call, &node, &action, member, Work::BackUp(ask)).await
+        start(context, &call.about(&ask.volumes), &node, &action, member, Work::BackUp(ask)).await
     }
 }
 
@@ -92,6 +92,7 @@ impl Operation for request::VolumeRestore {
         let replacing = if ask.replace { ", replacing its data," } else { "" };
         let action =
             format!("restore volume {} as {name}{replacing} from {snapshot} in {}", ask.volume, describe(&ask.from)?);
+        let call = &call.about([ask.volume.as_str(), name]);
         start(context, call, &node, &action, member, Work::Restore(ask)).await
     }
 }

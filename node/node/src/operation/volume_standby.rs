@@ -226,7 +226,9 @@ impl Operation for request::VolumePromote {
         if dry_run {
             return Ok(view);
         }
-        context.audit(call, &format!("promote the standby of volume {volume} on {}", view.node)).await?;
+        context
+            .audit(&call.about([&volume]), &format!("promote the standby of volume {volume} on {}", view.node))
+            .await?;
         let slot = plan.holder.volumes.get(&volume).copied().unwrap_or_default();
         let request = Ask::Promote { volume: volume.clone(), slot, who: call.actor.who.clone() };
         loop {

@@ -121,6 +121,29 @@ fn bad(reason: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, reason.into())
 }
 
+/// Reads the control message with which a stream begins, if it does. Also returns the bytes read.
+pub(crate) async fn first_control(
+    stream: &mut (impl tokio::io::AsyncRead + Unpin),
+) -> io::Result<(Vec<u8>, Option<Control>)> {
+    use tokio::io::AsyncReadExt as _;
+    loop {
+        let kind = stream.read_u8().await?;
+        if kind != 0 {
+            return Ok((vec![kind], None));
+        }
+        let length = stream.read_u32().await?;
+        if length as usize > FRAME_BYTES_MAX {
+            return Err(bad("a frame is too long"));
+        }
+        let mut body = vec![0; length as usize];
+        stream.read_exact(&mut body).await?;
+        let control: Option<Control> = serde_json::from_slice(&body).ok();
+        if control != Some(Control::Busy) {
+            return Ok(([&[kind][..], &length.to_be_bytes()[..], &body[..]].concat(), control));
+        }
+    }
+}
+
 impl<S: Read + Write> Transfer<S> {
     /// Starts the protocol on a stream.
     pub fn new(stream: S) -> Self {

@@ -56,9 +56,10 @@ impl Cluster for MeshCluster {
     fn audit(&self, event: &Event) {
         let Ok(context) = self.context() else { return };
         let (actor, what) = describe(event);
+        let objects = [event.repository.clone()];
         let pushed = (event.kind != EventKind::Quota).then(|| request::Pushed { repository: event.repository.clone() });
         context.tasks().clone().spawn("registry event", async move {
-            let _ = context.fleet.audit(&actor, what).await;
+            let _ = context.fleet.audit_about(&actor, what, &objects).await;
             if let Some(pushed) = pushed {
                 let _ = pushed.run(&context, &Call::of_controller("registry")).await;
             }
