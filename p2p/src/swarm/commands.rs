@@ -116,6 +116,8 @@ impl Task {
     }
 
     pub(super) fn audit_for(&mut self, actor: &Actor, what: &str, projects: &[String]) {
+        // The table is bounded, so only a collector of this log can keep every entry.
+        tracing::info!(who = actor.who.as_str(), from = actor.from.as_str(), what, "audit");
         let now = self.clock.now();
         self.node.audit_for(now, &actor.who, &actor.from, what, projects);
     }
