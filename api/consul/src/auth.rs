@@ -30,7 +30,7 @@ pub(crate) struct Policy {
 }
 
 /// The project in the labels of a container.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct ContainerProject {
     pub(crate) name: String,
     /// Empty if the container has no such label.
@@ -43,6 +43,20 @@ pub(crate) struct Caller {
     pub(crate) principal: Principal,
     pub(crate) owner: Owner,
     has_token: bool,
+    /// The project of a container that calls without a token.
+    project: Option<ContainerProject>,
+}
+
+impl Caller {
+    /// Fails for a container that has outlasted its project.
+    pub(crate) fn check_project(&self, context: &Context) -> Result<(), Error> {
+        match &self.project {
+            Some(ContainerProject { name, id }) if context.project_id(name).as_ref() != Some(id) => {
+                Err(Error::denied(format!("this container belongs to an earlier project {name}; create it anew")))
+            }
+            _ => Ok(()),
+        }
+    }
 }
 
 /// The result of the checks that need no table.
@@ -92,19 +106,16 @@ impl Policy {
                 origin,
             ),
             Credential::Socket(role) => {
-                if let Some(ContainerProject { name, id }) = &self.project
-                    && context.project_id(name).as_ref() != Some(id)
-                {
-                    let reason = format!("this container belongs to an earlier project {name}; create it anew");
-                    return Err(Error::denied(reason));
-                }
                 let project = self.project.as_ref().map(|project| project.name.as_str());
                 let rights = node::catalog::rights_of_container(project, *role);
                 Principal::new(Actor { who: self.who.clone(), from: origin }, rights)
             }
         };
         let has_token = matches!(credential, Credential::Token(_));
-        Ok(Caller { principal, owner: self.owner.clone(), has_token })
+        let project = self.project.clone().filter(|_| !has_token);
+        let caller = Caller { principal, owner: self.owner.clone(), has_token, project };
+        caller.check_project(context)?;
+        Ok(caller)
     }
 }
 

@@ -33,7 +33,7 @@ impl Wait<'_> {
         self.deadline.saturating_duration_since(Instant::now())
     }
 
-    /// Waits for `change` or the deadline. Fails if the caller's token ends first.
+    /// Waits for `change` or the deadline. Fails if the caller's token or project ends first.
     pub(crate) async fn until<T>(&self, change: impl Future<Output = T>) -> Result<Option<T>, Error> {
         Ok(self.while_allowed(Box::pin(tokio::time::timeout_at(self.deadline, change))).await?.ok())
     }
@@ -44,7 +44,7 @@ impl Wait<'_> {
         tokio::select! {
             biased;
             () = shared.revocations.wait(&shared.context, caller) => Err(Error::unknown_token()),
-            done = work => Ok(done),
+            done = work => caller.check_project(&shared.context).map(|()| done),
         }
     }
 }

@@ -95,6 +95,10 @@ fn a_container_does_not_outlast_its_project() {
     let mut stored = create(&developer, &slow).expect(201).json()["service"]["spec"].take();
     let container = running(&operator);
     assert_eq!(read_keys(&container), 404);
+    let resolves = |container: &str| {
+        node.shoal(["exec", container, "nslookup", "test_web.service.consul"]).run().stdout.contains("Name:")
+    };
+    eventually("the container finds its service", PATIENCE, || resolves(&container).then_some(()));
 
     assert_reply(developer.send("DELETE", "/v1/services/test_web", ""), 200, "test_web");
     let remove = || operator.send("DELETE", "/v1/projects/test", "");
@@ -113,6 +117,7 @@ fn a_container_does_not_outlast_its_project() {
     assert_reply(create(&successor, &stored), 403, "earlier project");
     assert_reply(create(&operator, &stored), 201, "test_web");
     assert_eq!(read_keys(&running(&operator)), 403);
+    assert!(!resolves(&running(&operator)));
     assert_reply(successor.get("/v1/services/test_web/logs"), 403, "earlier project");
     assert_reply(successor.send("PUT", "/v1/services/test_web", &spec().to_string()), 403, "earlier project");
 }

@@ -22,6 +22,8 @@ pub const PREFIX6: u8 = 48;
 pub const NETWORK: &str = "mesh";
 /// The label of a container that names the project to which it is confined.
 pub const PROJECT_LABEL: &str = "shoal.project";
+/// The label of a container or a volume with the id of its project.
+pub const PROJECT_ID_LABEL: &str = "shoal.project-id";
 /// The UDP port of all traffic between the overlays of two hosts.
 pub const PORT: u16 = 4790;
 /// The MTU of the containers' interfaces: 1,500 bytes less the 50 of VXLAN.
@@ -132,9 +134,10 @@ pub fn is_on_mesh_alone(memberships: &Memberships) -> bool {
     memberships.keys().all(|name| name == NETWORK)
 }
 
-/// Returns the project to which a container is confined.
+/// Returns the id of the project to which a container is confined, or its name if it has no id.
 pub fn confined_to(config: &crate::ContainerConfig) -> Option<String> {
-    config.labels.get(PROJECT_LABEL).filter(|name| !name.is_empty()).cloned()
+    let label = |key: &str| config.labels.get(key).filter(|value| !value.is_empty());
+    label(PROJECT_LABEL).map(|name| label(PROJECT_ID_LABEL).unwrap_or(name).clone())
 }
 
 impl Membership {
@@ -187,7 +190,7 @@ pub struct Egress {
     pub proxy_ports: BTreeSet<u16>,
     /// The subnets of the hosts' interfaces.
     pub lans: BTreeSet<IpNet>,
-    /// The ranges that an operator has allowed, by project.
+    /// The ranges that an operator has allowed, by the project's id.
     pub allowed: BTreeMap<String, BTreeSet<IpNet>>,
 }
 
@@ -231,13 +234,25 @@ pub struct Isolated {
     pub networks: BTreeSet<String>,
     /// True if all its networks are internal.
     pub is_internal: bool,
-    /// The project to which the container is confined.
+    /// The id of the project to which the container is confined.
     pub project: Option<String>,
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn filters_know_a_container_by_the_id_of_its_project() {
+        let owner = |name: &str, id: &str| {
+            let labels =
+                [(PROJECT_LABEL, name), (PROJECT_ID_LABEL, id)].map(|(key, it)| (key.to_owned(), it.to_owned()));
+            confined_to(&crate::ContainerConfig { labels: labels.into(), ..Default::default() })
+        };
+        assert_eq!(owner("test", "1").as_deref(), Some("1"));
+        assert_eq!(owner("test", "").as_deref(), Some("test"));
+        assert_eq!(owner("", "1"), None);
+    }
 
     #[test]
     fn slots_and_tunnel_addresses_are_unique_within_a_range() {

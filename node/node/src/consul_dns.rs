@@ -67,6 +67,7 @@ struct Server {
     catalog: Catalogs,
     network: Network,
     handle: Handle,
+    mesh: p2p::Mesh,
     problems: Problems,
 }
 
@@ -75,11 +76,13 @@ pub(crate) fn start(node: &mut Startup, network: &Network) -> Problems {
     let catalog = node.catalog.clone();
     let problems = Problems::default();
     let handle = node.handle.clone();
+    let mesh = node.mesh.clone();
     let server = |port| Server {
         port,
         catalog: catalog.clone(),
         network: network.clone(),
         handle: handle.clone(),
+        mesh: mesh.clone(),
         problems: problems.clone(),
     };
     let engine = Arc::clone(&node.engine);
@@ -197,6 +200,9 @@ impl Server {
     /// Returns the catalog. A container on the networks of one project sees only its part.
     async fn catalog_for(&self, client: IpAddr) -> Option<Arc<catalog::Catalog>> {
         let catalog = self.catalog.current().await.ok()?;
+        if let Some(id) = self.project_id_of(client) {
+            return Some(seen_by(catalog, &self.rights_of_project(id).await?));
+        }
         let networks = self.network.traffic().map_or_else(Vec::new, |traffic| {
             let own = listed(&traffic.parts).filter(|(_, members)| members.contains(&client));
             own.map(|(name, _)| name.to_owned()).collect()
@@ -210,6 +216,28 @@ impl Server {
             rights_of_container(project, access::Role::Reader)
         };
         Some(seen_by(catalog, &self.handle.query(query).await?))
+    }
+
+    /// Returns the id of the project to which a container of this host is confined.
+    fn project_id_of(&self, client: IpAddr) -> Option<String> {
+        let traffic = self.network.traffic()?;
+        let mut containers = traffic.parts.iter().flat_map(|(_, part)| &part.isolation.containers);
+        containers.find(|own| own.addresses.contains(&client))?.project.clone()
+    }
+
+    /// A container has no rights after the end of its project, or of all the project's services.
+    async fn rights_of_project(&self, id: String) -> Option<access::Rights> {
+        let wanted = id.clone();
+        let query = move |core: &Core, _| {
+            let (row, _) = core.services().find(|(row, _)| row.spec.project_id() == Some(wanted.as_str()))?;
+            row.spec.project().map(str::to_owned)
+        };
+        if let Some(name) = self.handle.query(query).await?
+            && crate::project_policies::is_current(&self.mesh, &name, &id).await.ok()?
+        {
+            return Some(rights_of_container(Some(name.as_str()), access::Role::Reader));
+        }
+        Some(access::Rights::default())
     }
 
     fn fill(

@@ -25,7 +25,7 @@ const APPLY_EVERY: Duration = Duration::from_secs(3);
 pub(crate) struct PolicyRow {
     v: u32,
     pub(crate) projects: Policies,
-    /// The address ranges that operators have opened, by the name of the project.
+    /// The address ranges that operators have opened, by the id of the project.
     pub(crate) egress: BTreeMap<String, BTreeSet<IpNet>>,
 }
 
@@ -39,9 +39,18 @@ pub(crate) async fn read(mesh: &Mesh) -> Result<PolicyRow, Error> {
     let rows = rows.map(|row| (row.key.id, row.body.parse::<serde_json::Value>().unwrap_or_default()));
     let directory = Directory::from_rows(rows.collect());
     let projects = directory.projects.values().map(|own| (own.id.clone(), ContainerPolicy::of(own))).collect();
-    let opened = directory.projects.iter().filter(|(_, own)| !own.egress.is_empty());
-    let egress = opened.map(|(name, own)| (name.clone(), own.egress.iter().filter_map(|it| it.parse().ok()).collect()));
+    let opened = directory.projects.values().filter(|own| !own.egress.is_empty());
+    let egress = opened.map(|own| (own.id.clone(), own.egress.iter().filter_map(|it| it.parse().ok()).collect()));
     Ok(PolicyRow { v: 1, projects, egress: egress.collect() })
+}
+
+/// Returns true if the project `name` still has this id. Its containers can outlast it.
+pub(crate) async fn is_current(mesh: &Mesh, name: &str, id: &str) -> Result<bool, Error> {
+    if mesh.role(mesh.id()).await? == p2p::membership::Role::Worker {
+        return Ok(read(mesh).await?.projects.contains_key(id));
+    }
+    let row = mesh.get(Key::global(Table::ACCOUNT, format!("project/{name}"))).await?;
+    Ok(row.and_then(|row| row.body.parse::<serde_json::Value>().ok()).is_some_and(|project| project["id"] == id))
 }
 
 /// Returns the policy of a service's project. An unknown project has all safeguards.

@@ -133,6 +133,7 @@ fn stored(instance: &InstanceConfig, content: &FileContent) -> Result<Stored, Re
         v: rendered::FORMAT,
         service: instance.instance.service.clone(),
         project: instance.service.spec.project().map(str::to_owned),
+        project_id: instance.service.spec.project_id().map(str::to_owned),
         file: content.file.clone(),
         text: String::from_utf8(content.bytes.clone()).map_err(not_text)?,
         variables: entries.filter_map(|(name, value)| Some((name.to_owned(), instance.filled(value).ok()?))).collect(),

@@ -5,7 +5,7 @@
 
 use super::origin::Source;
 use crate::Host;
-use crate::metrics::names::PROJECT_ID_LABEL;
+use container::overlay::PROJECT_ID_LABEL;
 use engine::host::log::ExternalLog;
 use engine::log::{Entry, Stream};
 use engine::observe::{DESCRIPTION_VERSION, Description, Setup};

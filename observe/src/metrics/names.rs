@@ -111,8 +111,6 @@ pub fn host_metric(field: HostField) -> Metric {
 
 /// The label of a series with the id of the mesh's project whose members may read it.
 pub const PROJECT_ID: &str = "shoal_project_id";
-/// The label of a container from which [`PROJECT_ID`] comes.
-pub(crate) const PROJECT_ID_LABEL: &str = "shoal.project-id";
 
 /// Returns the labels of all series of a container whose own labels are `own`: `id`, `name`,
 /// `image`, and where they apply `service`, `slot`, `stack`, `project` and [`PROJECT_ID`].
@@ -132,7 +130,7 @@ pub fn container_labels(id: &str, name: &str, image: &str, own: &BTreeMap<String
         ("stack", label("com.docker.stack.namespace")),
         // A replica inherits this label from an image that compose has built.
         ("project", label("com.docker.compose.project").filter(|_| label("shoal.service").is_none())),
-        (PROJECT_ID, label(PROJECT_ID_LABEL)),
+        (PROJECT_ID, label(container::overlay::PROJECT_ID_LABEL)),
     ];
     let present = labels.into_iter().filter_map(|(name, value)| Some((name, value.filter(|value| !value.is_empty())?)));
     present

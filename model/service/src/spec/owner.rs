@@ -2,9 +2,7 @@
 //! each container has its owner, also after the service is removed.
 
 use super::{PROJECT_LABEL, ServiceSpec};
-
-/// The container label with the id of the project. A later project of that name has another id.
-pub const PROJECT_ID_LABEL: &str = "shoal.project-id";
+pub use container::overlay::PROJECT_ID_LABEL;
 
 impl ServiceSpec {
     /// Returns the name of the project to which nodes confine the service.

@@ -33,6 +33,8 @@ pub(crate) struct Stored {
     /// The project whose services the template sees, unless it sees all.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) project: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) project_id: Option<String>,
     pub(crate) file: FileRef,
     pub(crate) text: String,
     pub(crate) variables: BTreeMap<String, String>,
@@ -162,6 +164,7 @@ mod tests {
             v: FORMAT,
             service: String::new(),
             project: None,
+            project_id: None,
             file,
             text: String::new(),
             variables: BTreeMap::new(),

@@ -81,7 +81,7 @@ pub(super) struct Rows {
     pub(super) addresses: Vec<FloatingAddress>,
     /// The id of the last request for new keys, or an empty text.
     pub(super) rotation: String,
-    /// The address ranges that operators have opened, by the name of the project.
+    /// The address ranges that operators have opened, by the id of the project.
     pub(super) allowed: BTreeMap<String, BTreeSet<IpNet>>,
 }
 

@@ -136,6 +136,9 @@ impl Renderer {
         let first = self.sources.changed(&self.reads, rights, self.known, wait).await?;
         let Some(mut snapshot) = first else { return Ok(None) };
         for _ in 0..PASSES_MAX {
+            if !self.reads.is_empty() {
+                self.sources.check_project(&self.subject.stored).await?;
+            }
             self.known = Some(snapshot.digest());
             let now_ms = kernel::time::now() / 1_000_000;
             let subject = Arc::clone(&self.subject);

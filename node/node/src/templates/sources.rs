@@ -2,6 +2,7 @@
 
 use crate::Handle;
 use crate::catalog::Catalogs;
+use crate::host::rendered::Stored;
 use crate::locks::{Consistency, Locks};
 use access::Rights;
 use catalog::Topic;
@@ -87,6 +88,15 @@ impl Sources {
             }
             sleep(JOIN_FOR).await;
         }
+    }
+
+    /// Fails if the names in a template no longer mean the data of its project.
+    pub(super) async fn check_project(&self, stored: &Stored) -> Result<(), Problem> {
+        let (Some(name), Some(id)) = (&stored.project, &stored.project_id) else { return Ok(()) };
+        if crate::project_policies::is_current(&self.mesh, name, id).await? {
+            return Ok(());
+        }
+        Err(Problem::forbidden(format!("the service belongs to an earlier project {name}; create it anew")))
     }
 
     /// Waits until a consistent key in `reads` changes. Other writes, such as those of locks, do
