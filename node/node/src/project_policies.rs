@@ -6,20 +6,20 @@ use access::directory::Directory;
 use access::directory::policy::{ContainerPolicy, Policies};
 use ipnet::IpNet;
 use p2p::Mesh;
-use p2p::mesh::Error;
-use p2p::table::{Key, Table};
+use p2p::mesh::{Change, Error};
+use p2p::table::{Key, Row, Table};
 use scheduler::condition::report::Symptom;
 use serde::{Deserialize, Serialize};
 use service::ServiceSpec;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 
 /// The key of [`PolicyRow`] in a worker's copy of the table `network`.
 pub(crate) const KEY: &str = "/policies";
-/// Interval at which the limits are written. This also restores those that were changed by hand.
-const APPLY_EVERY: Duration = Duration::from_secs(3);
+/// Interval at which unused cgroups are removed, and limits that were changed by hand are restored.
+const REPAIR_EVERY: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct PolicyRow {
@@ -61,20 +61,36 @@ pub(crate) async fn of_service(mesh: &Mesh, spec: &ServiceSpec) -> Result<Contai
 
 /// Keeps the parent cgroups up to date, and stores the current failures in `health`.
 pub(crate) async fn follow(mesh: Mesh, engine: Arc<dyn Engine>, health: watch::Sender<Vec<Symptom>>) {
-    loop {
-        let host = Arc::clone(&engine);
-        let reason = tokio::task::spawn_blocking(move || host.missing_user_namespace()).await.unwrap_or_default();
-        let engine = Arc::clone(&engine);
-        let error = match read(&mesh).await {
-            Ok(row) => {
-                let applied = crate::blocking(move || engine.limit_projects(&row.projects)).await;
-                applied.err().map(|error| error.to_string())
+    // Each round subscribes before it reads, so it misses no change. Only a stopped mesh fails.
+    while let Ok(mut accounts) = mesh.watch(Table::ACCOUNT).await
+        && let Ok(mut copies) = mesh.watch(Table::NETWORK).await
+        && let Ok(row) = read(&mesh).await
+    {
+        loop {
+            health.send_replace(apply(Arc::clone(&engine), row.projects.clone()).await);
+            tokio::select! {
+                () = changed(&mut accounts, "project/") => break,
+                () = changed(&mut copies, KEY) => break,
+                () = tokio::time::sleep(REPAIR_EVERY) => {}
             }
-            Err(error) => Some(error.to_string()),
-        };
-        let limits = error.map(|error| Symptom::ProjectLimits { error: brief(&error) });
-        let users = reason.map(|reason| Symptom::UserNamespace { reason: brief(&reason) });
-        health.send_replace(limits.into_iter().chain(users).collect());
-        tokio::time::sleep(APPLY_EVERY).await;
+        }
     }
+}
+
+/// Waits until a row below `prefix` changes, or changes may have been lost.
+async fn changed(rows: &mut mpsc::Receiver<Change>, prefix: &str) {
+    while let Some(Change::Row(Row { key, .. }) | Change::Gone(key)) = rows.recv().await {
+        if key.id.starts_with(prefix) {
+            break;
+        }
+    }
+}
+
+async fn apply(engine: Arc<dyn Engine>, policies: Policies) -> Vec<Symptom> {
+    let host = Arc::clone(&engine);
+    let reason = tokio::task::spawn_blocking(move || host.missing_user_namespace()).await.unwrap_or_default();
+    let applied = crate::blocking(move || engine.limit_projects(&policies)).await;
+    let limits = applied.err().map(|error| Symptom::ProjectLimits { error: brief(&error.to_string()) });
+    let users = reason.map(|reason| Symptom::UserNamespace { reason: brief(&reason) });
+    limits.into_iter().chain(users).collect()
 }
