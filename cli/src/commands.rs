@@ -506,6 +506,7 @@ const PROJECT: &[Command] = &[
     command!("ls" | "list", accounts::project::ls(&Output)).about("List projects"),
     command!("inspect", accounts::project::inspect(accounts::project::Inspect)),
     command!("update", accounts::project::update(accounts::project::Update)),
+    command!("adopt", accounts::project::adopt(&accounts::project::Adopt)),
     command!("rm" | "remove", accounts::project::rm(&accounts::project::Rm)),
     command!("audit", accounts::project::audit(accounts::project::Listing))
         .about("Show who changed what in a project, oldest first"),

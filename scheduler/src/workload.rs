@@ -121,12 +121,45 @@ pub struct Inventory {
     pub errors: Vec<String>,
 }
 
+/// The owner that a volume stores. Its name alone gives it to no project.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum VolumeOwner {
+    /// No project owns the volume.
+    #[default]
+    Operators,
+    /// The volume is a folder or a device of a host, or came from one by a move or a promotion.
+    Host,
+    /// A label gives the volume to the project that owns its name, which is yet to use it.
+    Offered,
+    /// The project with this id owns the volume.
+    Project(String),
+}
+
+impl VolumeOwner {
+    /// Returns true if the project with this id, which owns the volume's name, may use its data.
+    #[must_use]
+    pub fn admits(&self, project_id: &str) -> bool {
+        match self {
+            Self::Operators | Self::Host => false,
+            Self::Offered => true,
+            Self::Project(id) => id == project_id,
+        }
+    }
+
+    fn is_operators(&self) -> bool {
+        *self == Self::Operators
+    }
+}
+
 /// A volume of one host, as reported by the host's engine.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "HostVolume")]
 pub struct VolumeSeen {
     /// The volume's name.
     pub name: String,
+    #[serde(default, skip_serializing_if = "VolumeOwner::is_operators")]
+    pub owner: VolumeOwner,
     /// Name of the service that last used the volume; empty if none did.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub service: String,

@@ -158,6 +158,14 @@ fn provide_volume(
     let VolumeSettings { options, labels } = settings;
     let mut effect = Effect::None;
     if let Some(found) = find_volume(session, name)? {
+        if found.labels.contains_key(container::overlay::PROJECT_ID_LABEL)
+            && !found.labels.contains_key(labels::PROJECT)
+        {
+            return Err(Error::new(format!(
+                "volume {name} belongs to a project of the mesh, whose members can read it"
+            ))
+            .hint("choose another name with --project-name, or set `external: true` to share the volume"));
+        }
         if !is_ours(session, "volume", name, &found.labels) || found.options == *options {
             return Ok(effect);
         }

@@ -45,6 +45,11 @@ fn a_developer_restores_only_the_backups_of_the_project() {
     assert_eq!(team.with_token(&prod, "volume snapshots -q").ok().trim(), "");
     let _ = team.developer("volume restore test_data --as n2:test_copy").ok();
     assert_eq!(std::fs::read_to_string(marker("test_copy")).unwrap(), "own");
+    let _ = home.shoal(["create", "-v", "test_copy:/a", IMAGE, "true"]).ok();
+    team.refused("volume restore test_data --as n2:test_copy --replace", "needs an operator");
+    team.operator(&format!("volume restore test_data --as n2:test_kept --snapshot {foreign}"));
+    let listed = team.developer("volume ls -q").ok();
+    assert!(listed.contains("test_copy") && !listed.contains("test_kept"), "{listed}");
 
     team.refused(&format!("volume restore test_data --as test_other --snapshot {foreign}"), "found no snapshot");
     team.refused("volume restore test_none", "an operator's --from");
@@ -58,6 +63,7 @@ fn a_developer_restores_only_the_backups_of_the_project() {
     let global = "--mode global-job --mount type=volume,source=test_global,target=/data";
     team.operator(&format!("service create --detach --name chore {global} {IMAGE} true"));
     team.refused("volume restore test_data --as n1:test_global --replace", "needs an operator");
+    team.refused(&format!("service create --detach --name test_chore {global} {IMAGE} true"), "is in use");
     team.operator("volume create --label shoal.host-data=true test_host");
     team.refused("volume backup test_host", "cannot mount");
     team.refused("volume restore test_data --as test_host --replace", "cannot mount");
@@ -134,6 +140,9 @@ fn volumes_and_networks(team: &Team) {
     for line in ["volume create test_data", "volume create prod_data", "network create -d overlay prod_net"] {
         team.operator(line);
     }
+    assert_eq!(team.developer("volume ls -q").ok().trim(), "");
+    team.refused("volume rm n1:test_data", "does not own");
+    team.operator("project adopt test test_data");
     assert_eq!(team.developer("volume ls -q").ok().trim(), "n1:test_data");
     team.refused("volume rm n1:prod_data", FOREIGN);
     team.refused("volume rm prod_data", "no such volume");

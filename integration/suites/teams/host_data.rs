@@ -40,6 +40,7 @@ fn a_project_gets_no_standby_or_backup_of_a_folder_of_the_host() {
             "--network none --stop-grace-period 0s --constraint node.hostname==n1 --mount src={name},dst=/data"
         );
         let _ = shoal(node, &format!("service create --wait --name {name} {flags} {IMAGE} sleep 600"));
+        assert_eq!(node.shoal(["project", "adopt", "test", name]).run().status.success(), name == "test_plain");
         let flags = "--constraint-rm node.hostname==n1 --backup 2s --standby-every 1s";
         let _ = shoal(node, &format!("service update -d --container-label-add shoal.project=test {flags} {name}"));
     }
@@ -81,7 +82,7 @@ fn bind_folder(node: &Node) {
 
 fn volumes(node: &Node, developer: &Client) {
     bind_folder(node);
-    let _ = shoal(node, "volume create test_plain");
+    let _ = shoal(node, "volume create --label shoal.project=test test_plain");
     let copy =
         |name: &str| developer.send("POST", &format!("/v1/volumes/n1/{name}/copy?id={name}&to=n1&name={name}2"), "");
     assert!(copy("test_bound").expect(403).body.contains("cannot mount"));

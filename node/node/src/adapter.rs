@@ -161,12 +161,12 @@ impl Host {
         let mut container = instance.container(network)?;
         if let Some(project) = instance.service.spec.project() {
             confinement::check_owned(&instance.service.spec).map_err(|refusal| HostError::NotConfined { refusal })?;
-            container.mounts.iter().try_for_each(|mount| volumes::check_confined(&self.engine, mount))?;
+            let project_id = instance.service.spec.project_id().unwrap_or(project);
+            container.mounts.iter().try_for_each(|mount| volumes::check_confined(&self.engine, mount, project_id))?;
             confinement::harden(project, policy, &mut container)
                 .map_err(|refusal| HostError::NotConfined { refusal })?;
             container.cgroup_parent = self.cgroups.parent_of(&instance.service.spec).unwrap_or_default();
             if policy.enforces(USER_NAMESPACE) {
-                let project_id = instance.service.spec.project_id().unwrap_or(project);
                 self.user_namespaces.add(&self.engine, project_id, &mut container).map_err(HostError::of)?;
             }
         }

@@ -49,6 +49,12 @@ pub enum HostError {
     /// Another container or service has a port or an address of the replica.
     #[error("{resource} is already allocated; choose another, or find its holder in the node's log")]
     Taken { resource: String },
+    /// A volume has a name of a project, but stores another owner.
+    #[error(
+        "the project does not own volume {name}; use another name, or ask an operator to run `shoal project adopt \
+         PROJECT NODE:{name}`"
+    )]
+    ForeignVolume { name: String },
     /// Every candidate subnet for this node's containers is already in use on this host.
     #[error("no subnet is free")]
     NoSubnet,

@@ -26,7 +26,7 @@ use p2p::mesh::{Handler, Refusal};
 use p2p::supervisor::{Spawner, Supervisor};
 use p2p::table::Table;
 use protocol::PROTOCOL;
-use scheduler::workload::VolumeSeen;
+use scheduler::workload::{VolumeOwner, VolumeSeen};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serve::Stream;
@@ -83,8 +83,10 @@ enum Ask {
     Listen,
     /// Return the [`VolumeStatus`] for the planned transfer `copy`.
     Status { volume: String, copy: String },
-    /// Return true if projects have no access to the data of a volume.
-    IsHostData { volume: String },
+    /// Return the [`VolumeOwner`], if the volume exists.
+    Owner { volume: String },
+    /// Give a volume to a project.
+    Give { volume: String, project_id: String },
     /// Fetch an image in the background, and return its [`ImageState`].
     Fetch { image: String },
     /// List the mirrors that the node stores.
@@ -284,11 +286,30 @@ async fn hold(engine: &Arc<dyn traits::Volumes>, volume: &str, to: Option<&str>)
     blocking(move || engine.hold_volume(&volume, to.as_deref())).await
 }
 
-/// Fails if projects have no access to the data of one of this node's `volumes`.
+/// Resolves a project's reference to the volume `name`, whose `owner` is `None` if it is absent.
+pub(crate) fn check_owner(name: &str, owner: Option<VolumeOwner>, project_id: &str) -> Result<(), HostError> {
+    match owner {
+        Some(VolumeOwner::Host) => Err(HostError::HostVolume { name: name.to_owned() }),
+        Some(owner) if !owner.admits(project_id) => Err(HostError::ForeignVolume { name: name.to_owned() }),
+        _ => Ok(()),
+    }
+}
+
+/// Applies [`check_owner`] to `volumes` of this node.
+pub(crate) async fn refuse_foreign(
+    engine: Arc<dyn traits::Engine>,
+    volumes: Vec<String>,
+    project_id: String,
+) -> Result<(), HostError> {
+    blocking(move || volumes.iter().try_for_each(|name| check_owner(name, engine.volume_owner(name)?, &project_id)))
+        .await
+}
+
+/// Fails if one of this node's `volumes` is a folder or a device of a host.
 pub(crate) async fn refuse_host_data(engine: Arc<dyn traits::Engine>, volumes: Vec<String>) -> Result<(), HostError> {
     blocking(move || {
         for name in volumes {
-            if engine.is_host_data(&name)? {
+            if engine.volume_owner(&name)? == Some(VolumeOwner::Host) {
                 return Err(HostError::HostVolume { name });
             }
         }
@@ -407,7 +428,10 @@ impl Volumes {
             }
             Ask::Adopt(adoption) => serde_json::to_vec(&blocking(move || engine.adopt_content(&adoption)).await?),
             Ask::Copy(copy) => serde_json::to_vec(&self.copies.ask(self, copy)?),
-            Ask::IsHostData { volume } => serde_json::to_vec(&blocking(move || engine.is_host_data(&volume)).await?),
+            Ask::Owner { volume } => serde_json::to_vec(&blocking(move || engine.volume_owner(&volume)).await?),
+            Ask::Give { volume, project_id } => {
+                serde_json::to_vec(&blocking(move || engine.give_volume(&volume, &project_id)).await?)
+            }
             Ask::Copies => serde_json::to_vec(&self.copies.all()),
             Ask::Status { volume, copy } => {
                 serde_json::to_vec(&blocking(move || engine.volume_status(&volume, &copy)).await?)
@@ -474,9 +498,14 @@ impl Volumes {
         self.ask(node, Ask::Status { volume: volume.to_owned(), copy: moves::copy_id(volume, source) }).await
     }
 
-    /// Returns true if projects have no access to the data of a volume of `node`.
-    pub(crate) async fn is_host_data(&self, node: &NodeId, volume: &str) -> Result<bool, VolumeError> {
-        self.ask(node, Ask::IsHostData { volume: volume.to_owned() }).await
+    /// Returns the owner of a volume of `node`, if the volume exists.
+    pub(crate) async fn owner(&self, node: &NodeId, volume: &str) -> Result<Option<VolumeOwner>, VolumeError> {
+        self.ask(node, Ask::Owner { volume: volume.to_owned() }).await
+    }
+
+    /// Gives a volume of `node` to a project.
+    pub(crate) async fn give(&self, node: &NodeId, volume: &str, project_id: &str) -> Result<(), VolumeError> {
+        self.ask(node, Ask::Give { volume: volume.to_owned(), project_id: project_id.to_owned() }).await
     }
 
     /// Asks a node to fetch an image. Repeat the request to get the result.

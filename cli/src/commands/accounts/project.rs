@@ -91,6 +91,20 @@ pub(crate) struct Inspect {
     name: String,
 }
 
+/// Give existing volumes to the project that owns their names
+///
+/// The project's members can then mount, back up and remove them.
+///
+/// Example: shoal project adopt shop n2:shop_data
+#[derive(Debug, Args)]
+pub(crate) struct Adopt {
+    /// Name of the project
+    project: String,
+    /// Volumes as NODE:VOLUME, or as VOLUME on the node that is asked
+    #[arg(required = true)]
+    volumes: Vec<String>,
+}
+
 /// Remove projects that own no objects, with their members and robot accounts
 #[derive(Debug, Args)]
 pub(crate) struct Rm {
@@ -241,6 +255,14 @@ pub(crate) fn ls(accounts: &Accounts, output: &Output) -> Result<(), Error> {
 
 pub(crate) fn inspect(accounts: &Accounts, Inspect { output, name }: Inspect) -> Result<(), Error> {
     print_document(output, &accounts.call(request::ProjectGet { project: name })?)
+}
+
+pub(crate) fn adopt(accounts: &Accounts, args: &Adopt) -> Result<(), Error> {
+    each(&args.volumes, |name| {
+        let (node, volume) = name.split_once(':').unwrap_or(("self", name));
+        let project = args.project.clone();
+        Ok(accounts.call(request::ProjectAdopt { project, node: node.to_owned(), volume: volume.to_owned() })?.subject)
+    })
 }
 
 pub(crate) fn rm(accounts: &Accounts, args: &Rm) -> Result<(), Error> {

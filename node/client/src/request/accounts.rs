@@ -125,6 +125,10 @@ endpoints! {
         dry_run: bool,
     } where creates: true, needs_member: true, example: r#"{"name": "shop", "hosts": ["shop.example.com"]}"#;
 
+    /// Give a node's volume to the project that owns its name
+    ProjectAdopt(project, node, volume): Operator POST "/v1/projects/{project}/volumes/{node}/{volume}" => Done where
+        needs_member: true;
+
     /// Remove a project with its members and robot accounts
     ///
     /// Fails while the project owns objects.

@@ -13,9 +13,10 @@ use crate::volumes::protocol::{Arrival, Control, SILENCE_MAX, Transfer};
 use ::engine::host::volume::Volumes;
 use ::engine::volume::{ANONYMOUS, MOVED, MOVED_AT, SERVICE};
 use ::engine::{Engine, EngineError};
+use container::overlay::{PROJECT_ID_LABEL, PROJECT_LABEL, confined_to};
 use container::{Mount, MountKind};
 use kernel::sync::locked;
-use scheduler::workload::{InstanceConfig, VolumeSeen};
+use scheduler::workload::{InstanceConfig, VolumeOwner, VolumeSeen};
 use service::VolumeFacts;
 use snapshot::mirror::{Sent, receivable_bytes};
 use std::collections::{BTreeMap, BTreeSet};
@@ -49,26 +50,44 @@ fn arrival(volumes: &Volumes, name: &str) -> Result<Option<Arrival>, ::engine::v
     Ok(volumes.arrived(name)?.and_then(|mark| serde_json::from_str(&mark).ok()))
 }
 
-/// Fails if `mount` names a volume of this host that stands for one of its folders or devices. The
-/// spec of a project's service does not show that.
-pub(super) fn check_confined(engine: &Engine, mount: &Mount) -> Result<(), HostError> {
-    if mount.kind != MountKind::Volume || mount.source.is_empty() || !mount.driver_options.is_empty() {
+/// Fails if `mount` names a volume of this host that the project does not own. The spec of its
+/// service does not show that.
+pub(super) fn check_confined(engine: &Engine, mount: &Mount, project_id: &str) -> Result<(), HostError> {
+    if mount.kind != MountKind::Volume || mount.source.is_empty() {
         return Ok(());
     }
-    if names_host_data(engine, &mount.source)? {
-        return Err(HostError::HostVolume { name: mount.source.clone() });
+    match find_owner(engine, &mount.source)? {
+        Some(VolumeOwner::Offered) => give(engine, &mount.source, project_id),
+        owner => crate::volumes::check_owner(&mount.source, owner, project_id),
     }
-    Ok(())
 }
 
-fn names_host_data(engine: &Engine, name: &str) -> Result<bool, HostError> {
+/// See [`traits::Volumes::give_volume`].
+pub(crate) fn give(engine: &Engine, name: &str, project_id: &str) -> Result<(), HostError> {
+    let volumes = engine.volumes();
+    if is_host_data(&volumes.find(name).map_err(HostError::of)?) {
+        return Err(HostError::HostVolume { name: name.to_owned() });
+    }
+    volumes.label(name, PROJECT_ID_LABEL, project_id).map_err(HostError::of)
+}
+
+fn find_owner(engine: &Engine, name: &str) -> Result<Option<VolumeOwner>, HostError> {
     match engine.volumes().find(name) {
-        Err(::engine::volume::Error::NotFound { .. }) => Ok(false),
-        found => Ok(is_host_data(&found.map_err(HostError::of)?)),
+        Err(::engine::volume::Error::NotFound { .. }) => Ok(None),
+        found => Ok(Some(owner_of(&found.map_err(HostError::of)?))),
     }
 }
 
-/// See [`traits::Volumes::is_host_data`].
+fn owner_of(volume: &::engine::volume::Volume) -> VolumeOwner {
+    match (volume.labels.get(PROJECT_ID_LABEL), volume.labels.get(PROJECT_LABEL)) {
+        _ if is_host_data(volume) => VolumeOwner::Host,
+        (Some(id), _) => VolumeOwner::Project(id.clone()),
+        (None, Some(project)) if access::rights::owns(project, &volume.name) => VolumeOwner::Offered,
+        (None, _) => VolumeOwner::Operators,
+    }
+}
+
+/// See [`VolumeOwner::Host`].
 fn is_host_data(volume: &::engine::volume::Volume) -> bool {
     let options = &volume.options;
     let is_remote = options.get("type").is_some_and(|kind| ["nfs", "nfs4", "cifs", "tmpfs"].contains(&kind.as_str()));
@@ -121,6 +140,7 @@ pub(crate) fn seen(engine: &Engine) -> Result<Vec<VolumeSeen>, EngineError> {
         let ended = containers.iter().map(|container| container.state.finished.max(container.state.started)).max();
         let used = if running { kernel::time::now() } else { ended.unwrap_or(0).max(usage.changed) };
         all.push(VolumeSeen {
+            owner: owner_of(&volume),
             service: volume.labels.get(SERVICE).cloned().unwrap_or_default(),
             superseded_by: volume.labels.get(::engine::volume::SUPERSEDED).cloned(),
             moved_to: volume.labels.get(MOVED).cloned(),
@@ -161,7 +181,7 @@ fn labels_to_send(
     labels.retain(|key, _| {
         ![MOVED, MOVED_AT, ANONYMOUS, HOST_DATA, ::engine::volume::SUPERSEDED].contains(&key.as_str())
     });
-    // With `volume copy`, an operator hands the data over on purpose.
+    // With `volume copy`, an operator makes a plain volume on purpose.
     if id.copy_as.is_none() && is_host_data(volume) {
         labels.insert(HOST_DATA.to_owned(), "true".to_owned());
     }
@@ -257,7 +277,9 @@ impl traits::Volumes for Host {
     fn keeps(&self, instance: &InstanceConfig, mount: &Mount) -> Result<bool, HostError> {
         let source = instance.filled(&mount.source)?;
         // The replica is refused this volume, so the volume must not get a home through it.
-        if instance.service.spec.project().is_some() && names_host_data(&self.engine, &source)? {
+        if let Some(id) = confined_to(&instance.service.spec.template.container)
+            && find_owner(&self.engine, &source)?.is_some_and(|owner| !owner.admits(&id))
+        {
             return Ok(false);
         }
         match mount.kind {
@@ -331,8 +353,12 @@ impl traits::Volumes for Host {
         })
     }
 
-    fn is_host_data(&self, volume: &str) -> Result<bool, HostError> {
-        names_host_data(&self.engine, volume)
+    fn volume_owner(&self, volume: &str) -> Result<Option<VolumeOwner>, HostError> {
+        find_owner(&self.engine, volume)
+    }
+
+    fn give_volume(&self, volume: &str, project_id: &str) -> Result<(), HostError> {
+        give(&self.engine, volume, project_id)
     }
 
     fn has_volume(&self, volume: &str) -> Result<bool, HostError> {
@@ -469,8 +495,23 @@ mod tests {
             };
             from.volumes().set_leaving(name, Some("b")).unwrap();
             served(&to, |stream| mirrors::send(&from, &job, stream, &|_, _| {})).unwrap();
-            assert_eq!(names_host_data(&to, name).unwrap(), expected, "{name}");
+            assert_eq!(is_host_data(&to.volumes().find(name).unwrap()), expected, "{name}");
         }
+    }
+
+    #[test]
+    fn a_project_mounts_only_the_volumes_with_its_id() {
+        let folder = tempfile::tempdir().unwrap();
+        let [engine, _] = engines(folder.path());
+        let mounts = |name: &str, id: &str| {
+            let mount = Mount { kind: MountKind::Volume, source: name.to_owned(), ..Mount::default() };
+            check_confined(&engine, &mount, id).is_ok()
+        };
+        assert!(mounts("absent", "1") && !mounts("data", "1"));
+        engine.volumes().label("data", PROJECT_LABEL, "data").unwrap();
+        assert!(mounts("data", "1") && !mounts("data", "2"));
+        give(&engine, "data", "2").unwrap();
+        assert!(mounts("data", "2") && !mounts("data", "1"));
     }
 
     #[test]

@@ -13,7 +13,7 @@ use oci::Digest;
 use scheduler::discovery::traffic::Traffic;
 use scheduler::exec::ExecRequest;
 use scheduler::mirror::Report;
-use scheduler::workload::{InstanceConfig, Inventory, LogPart, LogQuery, VolumeSeen};
+use scheduler::workload::{InstanceConfig, Inventory, LogPart, LogQuery, VolumeOwner, VolumeSeen};
 use service::VolumeFacts;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -209,8 +209,11 @@ impl Volumes for Idle {
     fn volume_status(&self, _: &str, _: &str) -> Result<VolumeStatus, HostError> {
         Ok(VolumeStatus::default())
     }
-    fn is_host_data(&self, _: &str) -> Result<bool, HostError> {
-        Ok(false)
+    fn volume_owner(&self, _: &str) -> Result<Option<VolumeOwner>, HostError> {
+        Ok(None)
+    }
+    fn give_volume(&self, _: &str, _: &str) -> Result<(), HostError> {
+        Ok(())
     }
     fn has_volume(&self, _: &str) -> Result<bool, HostError> {
         Ok(false)

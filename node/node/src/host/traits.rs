@@ -20,7 +20,7 @@ use scheduler::core::volume_standby::Superseded;
 use scheduler::discovery::traffic::Traffic;
 use scheduler::exec::ExecRequest;
 use scheduler::mirror::{Policy, Report};
-use scheduler::workload::{InstanceConfig, Inventory, LogPart, LogQuery, Observed, VolumeSeen};
+use scheduler::workload::{InstanceConfig, Inventory, LogPart, LogQuery, Observed, VolumeOwner, VolumeSeen};
 use serde::{Deserialize, Serialize};
 use service::{FileRef, VolumeFacts};
 use std::collections::{BTreeMap, BTreeSet};
@@ -203,9 +203,10 @@ pub trait Volumes: StandbyVolumes {
     fn adopt_content(&self, adoption: &ContentAdoption) -> Result<bool, HostError>;
     /// Describes a volume or host folder. `copy` is the id of a planned transfer to this host.
     fn volume_status(&self, volume: &str, copy: &str) -> Result<VolumeStatus, HostError>;
-    /// Returns true if a volume stands for a folder or a device of this host, or came from such a
-    /// volume by a move or a promotion. Projects have no access to its data.
-    fn is_host_data(&self, volume: &str) -> Result<bool, HostError>;
+    /// Returns the owner of a volume, or `None` if the volume does not exist.
+    fn volume_owner(&self, volume: &str) -> Result<Option<VolumeOwner>, HostError>;
+    /// Gives an existing volume to a project. Fails for a folder or a device of a host.
+    fn give_volume(&self, volume: &str, project_id: &str) -> Result<(), HostError>;
     /// Returns whether this host has a volume.
     fn has_volume(&self, volume: &str) -> Result<bool, HostError>;
     /// Removes a volume that no container uses. Succeeds if the volume does not exist.

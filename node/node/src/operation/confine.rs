@@ -63,6 +63,7 @@ pub(super) async fn admit_service(
     }
     owner::check_safeguards(context, spec, before)?;
     allowance(context, project).await?.check_service(spec, before).map_err(refused("service", &spec.name))?;
+    owner::check_new_mounts(context, spec, before).await?;
     images::admit(context, call, project, std::slice::from_mut(spec)).await
 }
 
@@ -110,6 +111,7 @@ pub(super) async fn admit_stack(
         check_reach(project, spec, before)?;
         owner::check_safeguards(context, spec, before)?;
         allowance.check_service(spec, before).map_err(refused("service", &spec.name))?;
+        owner::check_new_mounts(context, spec, before).await?;
     }
     images::admit(context, call, project, services).await
 }

@@ -5,7 +5,6 @@
 use super::context::{Call, Context, Operation, durability_name, given};
 use super::services::view;
 use super::{confine, losses, nodes};
-use crate::error::HostError;
 use crate::host::traits::{Content, ContentAdoption};
 use crate::journal::{self, Subject};
 use access::Rights;
@@ -137,10 +136,12 @@ pub(super) async fn check_mountable(
     (id, name): (&NodeId, &str),
     volume: &str,
 ) -> Result<(), Problem> {
-    if !call.rights.is_operator() && context.volumes.is_host_data(id, volume).await.map_err(|error| error.on(name))? {
-        return Err(Problem::forbidden(HostError::HostVolume { name: volume.to_owned() }.to_string()));
+    if call.rights.is_operator() {
+        return Ok(());
     }
-    Ok(())
+    let owner = context.volumes.owner(id, volume).await.map_err(|error| error.on(name))?;
+    let project_id = context.fleet.owner_id(volume).unwrap_or_default();
+    crate::volumes::check_owner(volume, owner, &project_id).map_err(|error| Problem::forbidden(error.to_string()))
 }
 
 /// Carries out an adoption. `as_of_ms` is the time of the backup that the copy was restored from.

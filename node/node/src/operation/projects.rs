@@ -1,5 +1,6 @@
 //! Operations for projects, their members and their robot accounts.
 
+mod adoption;
 mod audit;
 mod objects;
 
@@ -83,15 +84,29 @@ impl FleetOperation for request::ProjectGet {
 impl Operation for request::ProjectCreate {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<CreatedProject, Problem> {
         let objects = Objects::of_mesh(context, call, &self.body.name).await?;
-        create(&context.fleet, call, self, objects).await
+        let adoptions = if self.dry_run { Vec::new() } else { objects.adoptions.clone() };
+        let mut created = create(&context.fleet, call, self, objects).await?;
+        for adoption in adoptions {
+            created.warnings.extend(Operation::run(adoption, context, call).await.err().map(not_adopted));
+        }
+        Ok(created)
     }
 }
 
 impl FleetOperation for request::ProjectCreate {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<CreatedProject, Problem> {
         let objects = Objects::of_host(fleet, call, &self.body.name).await?;
-        create(fleet, call, self, objects).await
+        let adoptions = if self.dry_run { Vec::new() } else { objects.adoptions.clone() };
+        let mut created = create(fleet, call, self, objects).await?;
+        for adoption in adoptions {
+            created.warnings.extend(FleetOperation::run(adoption, fleet, call).await.err().map(not_adopted));
+        }
+        Ok(created)
     }
+}
+
+fn not_adopted(problem: Problem) -> String {
+    format!("failed to give a volume to the project: {}; see `shoal project adopt --help`", problem.detail)
 }
 
 async fn create(

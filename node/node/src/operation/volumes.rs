@@ -21,7 +21,7 @@ use std::sync::{Arc, Mutex};
 const COPIES_MAX: usize = 64;
 
 impl Operation for request::VolumeList {
-    async fn run(self, context: &Arc<Context>, _: &Call) -> Result<VolumesView, Problem> {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<VolumesView, Problem> {
         let names = names(context).await?;
         let mut view = VolumesView::default();
         let selected = match self.node.as_ref() {
@@ -64,6 +64,7 @@ impl Operation for request::VolumeList {
                 })),
             }
         }
+        view.volumes.retain(|it| call.rights.mesh.is_some() || is_of_project(&context.fleet, &it.volume));
         view.standbys = standbys.into_values().collect();
         view.volumes.sort_by(|a, b| (&a.volume.name, &a.node_name).cmp(&(&b.volume.name, &b.node_name)));
         Ok(view)
@@ -72,9 +73,10 @@ impl Operation for request::VolumeList {
 
 /// Lists the volumes of a host on which no node runs.
 impl FleetOperation for request::VolumeList {
-    async fn run(self, fleet: &Fleet, _: &Call) -> Result<VolumesView, Problem> {
+    async fn run(self, fleet: &Fleet, call: &Call) -> Result<VolumesView, Problem> {
         let node = fleet.nodes(Some(given(&self.node).unwrap_or("self"))).await?.remove(0);
-        let seen = fleet.blocking(Work::Search, |host| Ok(crate::adapter::volumes::seen(host.engine())?)).await?;
+        let mut seen = fleet.blocking(Work::Search, |host| Ok(crate::adapter::volumes::seen(host.engine())?)).await?;
+        seen.retain(|volume| call.rights.mesh.is_some() || is_of_project(fleet, volume));
         let view = |volume| VolumeView {
             node: node.id.clone(),
             node_name: node.name.clone(),
@@ -87,6 +89,11 @@ impl FleetOperation for request::VolumeList {
         };
         Ok(VolumesView { volumes: seen.into_iter().map(view).collect(), silent: BTreeMap::new(), standbys: Vec::new() })
     }
+}
+
+/// Returns true if a volume belongs to the project that owns its name.
+fn is_of_project(fleet: &Fleet, volume: &VolumeSeen) -> bool {
+    fleet.owner_id(&volume.name).is_some_and(|id| volume.owner.admits(&id))
 }
 
 /// Returns the newest standby copy of each volume, by its home and name.
@@ -161,6 +168,7 @@ impl Operation for request::VolumeRemove {
         super::confine::check_data(context, call, volume).await?;
         context.audit(call, &format!("remove volume {volume} on {}", self.node)).await?;
         let node = nodes::find(context, &self.node).await?;
+        homes::check_mountable(context, call, (&node.id, node.name.as_str()), volume).await?;
         let before = context.volumes.status(&node.id, volume, &node.id).await;
         context.volumes.remove(&node.id, volume).await.map_err(|error| {
             let problem = error.on(&node.name);
@@ -190,6 +198,12 @@ impl FleetOperation for request::VolumeRemove {
         let Self { node, volume } = self;
         let node = fleet.nodes(Some(&node)).await?.remove(0);
         let subject = format!("{}:{volume}", node.name);
+        if !call.rights.is_operator() {
+            let seen = fleet.blocking(Work::Search, |host| Ok(crate::adapter::volumes::seen(host.engine())?)).await?;
+            let owner = seen.into_iter().find(|it| it.name == volume).map(|it| it.owner);
+            crate::volumes::check_owner(&volume, owner, &fleet.owner_id(&volume).unwrap_or_default())
+                .map_err(|error| Problem::forbidden(error.to_string()))?;
+        }
         fleet.audit(&call.actor, format!("remove volume {volume} on {}", node.name)).await?;
         fleet.blocking(Work::Action, move |host| host.engine().remove_volume(&volume).map_err(refusal)).await?;
         Ok(Done { subject, durability: None, count: None })
@@ -227,11 +241,26 @@ impl Operation for request::VolumeCopy {
         }
         let from = nodes::find(context, &node).await?;
         let to = nodes::find(context, &to).await?;
-        // The target needs no check, because a copy replaces only an empty volume without options.
         homes::check_mountable(context, call, (&from.id, from.name.as_str()), &volume).await?;
-        let copy = Copy { id: format!("{id}/{}", call.actor.who), volume, to: to.id, new: name };
-        let state = context.volumes.copy(&from.id, copy).await;
-        state.map_err(|error| error.on(&from.name))
+        // The copy arrives with the owner of its source.
+        let source_id = context.fleet.owner_id(&volume).unwrap_or_default();
+        if !call.rights.is_operator() {
+            let owner = context.volumes.owner(&to.id, &name).await.map_err(|error| error.on(&to.name))?;
+            if owner.is_some_and(|owner| !owner.admits(&source_id)) {
+                homes::check_mountable(context, call, (&to.id, to.name.as_str()), &name).await?;
+            }
+        }
+        let copy = Copy { id: format!("{id}/{}", call.actor.who), volume, to: to.id.clone(), new: name.clone() };
+        let state = context.volumes.copy(&from.id, copy).await.map_err(|error| error.on(&from.name))?;
+        // A developer of two projects may copy from one to the other.
+        let target_id = context.fleet.owner_id(&name).filter(|id| *id != source_id);
+        if let Some(target_id) = target_id.filter(|_| state.ended && !call.rights.is_operator()) {
+            let owner = context.volumes.owner(&to.id, &name).await.map_err(|error| error.on(&to.name))?;
+            if owner.is_some_and(|owner| owner.admits(&source_id)) {
+                context.volumes.give(&to.id, &name, &target_id).await.map_err(|error| error.on(&to.name))?;
+            }
+        }
+        Ok(state)
     }
 }
 

@@ -11,6 +11,7 @@ use crate::host::rootfs::Rootfs;
 use crate::host::volume::Volumes;
 use crate::host::volume::local::has_local_storage;
 use crate::volume;
+use container::overlay::{PROJECT_ID_LABEL, confined_to};
 use container::{Mount, MountKind, is_socket};
 use kernel::file::absent;
 use nix::errno::Errno;
@@ -57,6 +58,7 @@ impl Engine {
                 record.config.mounts.push(Mount { target: path, ..Mount::default() });
             }
         }
+        let project_id = confined_to(&record.config);
         for mount in &mut record.config.mounts {
             if mount.kind == MountKind::Volume {
                 mount.anonymous |= mount.source.is_empty();
@@ -65,6 +67,11 @@ impl Engine {
                         "volume driver {:?}: only local is supported; create the volume {:?} first, for example on NFS",
                         mount.driver, mount.source
                     )));
+                }
+                // Only a new volume gets the project's id. An existing one keeps its owner.
+                if let Some(id) = project_id.as_ref().filter(|_| !mount.source.is_empty()) {
+                    let labels = BTreeMap::from([(PROJECT_ID_LABEL.to_owned(), id.clone())]);
+                    self.volumes().create(&mount.source, &volume_options(mount), &labels)?;
                 }
                 mount.source = self.volumes().obtain(&mount.source, &volume_options(mount), &record.id)?.name;
             }

@@ -17,9 +17,9 @@ impl Engine {
         let volumes = self.volumes();
         volumes.check_exchangeable(name)?;
         drop(self.lock_stopped_users(name)?);
-        // This label keeps `volume prune` from the former data of a service.
+        // The former data keeps its owner, and the label that protects it from `volume prune`.
         let mut labels = volumes.find(name)?.labels;
-        labels.retain(|key, _| key == SERVICE);
+        labels.retain(|key, _| key == SERVICE || key == container::overlay::PROJECT_ID_LABEL);
         let other = volumes.create_filled(&volumes.replaced_name(name)?, &labels, fill)?.name;
         let locked = self.lock_stopped_users(name).inspect_err(|_| drop(volumes.remove(&other)))?;
         let stopped: Vec<_> = locked.iter().map(|locked| locked.container.id().to_owned()).collect();

@@ -65,8 +65,9 @@ async fn save(context: &Context, Backup { replica, target, key: _ }: &Backup) ->
     };
     let backups = &context.backups;
     if replica.is_confined {
+        let id = replica.project_id.clone().unwrap_or_default();
         let checked =
-            crate::volumes::refuse_host_data(Arc::clone(&backups.engine), replica.volumes.iter().cloned().collect());
+            crate::volumes::refuse_foreign(Arc::clone(&backups.engine), replica.volumes.iter().cloned().collect(), id);
         checked.await.map_err(|error| Error::new(ErrorKind::Invalid, error.to_string()))?;
     }
     let action = Action::BackUp {

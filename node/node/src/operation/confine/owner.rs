@@ -3,8 +3,17 @@
 use crate::operation::context::{Call, Context};
 use access::directory::policy::ContainerPolicy;
 use client::Problem;
+use scheduler::core::Core;
 use service::{FileKind, PROJECT_ID_LABEL, PROJECT_LABEL, ServiceSpec};
 use std::collections::BTreeMap;
+
+impl crate::fleet::Fleet {
+    /// Returns the id of the project that owns the name of an object.
+    pub(in crate::operation) fn owner_id(&self, name: &str) -> Option<String> {
+        let directory = self.identity().directory();
+        directory.owner(name).map(|(_, project)| project.id.clone())
+    }
+}
 
 impl Context {
     /// Returns the id of the project that now has this name.
@@ -94,6 +103,34 @@ pub(in crate::operation) fn check_new_file(
         ))),
         _ => Ok(()),
     }
+}
+
+/// Fails if a member's spec adds a volume that a service of another owner mounts. On a node that
+/// lacks the volume, the member would otherwise be the first to create it.
+pub(super) async fn check_new_mounts(
+    context: &Context,
+    spec: &ServiceSpec,
+    before: Option<&ServiceSpec>,
+) -> Result<(), Problem> {
+    let is_new = |name: &&String| before.is_none_or(|before| sources(before).all(|old| old != *name));
+    let added: Vec<String> = sources(spec).filter(is_new).cloned().collect();
+    if added.is_empty() {
+        return Ok(());
+    }
+    let id = spec.project_id().map(str::to_owned);
+    let query = move |core: &Core, _| {
+        let others = core.services().map(|(row, _)| &row.spec).filter(|other| other.project_id() != id.as_deref());
+        others.flat_map(sources).find(|name| added.contains(*name)).cloned()
+    };
+    let Some(name) = context.query(query).await? else { return Ok(()) };
+    Err(Problem::forbidden(format!(
+        "service {}: mounts: {name} is in use by a service that is not confined to the project; choose another name",
+        spec.name
+    )))
+}
+
+fn sources(spec: &ServiceSpec) -> impl Iterator<Item = &String> {
+    spec.template.container.mounts.iter().map(|mount| &mount.source).filter(|name| !name.is_empty())
 }
 
 /// Fails if `spec` breaks the rules of the project that it stores.

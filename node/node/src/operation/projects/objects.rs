@@ -5,6 +5,7 @@ use crate::operation::context::{Call, Context, FleetOperation, Operation};
 use crate::routes::edge::rows::ROUTE_PREFIX;
 use access::rights::owns;
 use catalog::registration::Registration;
+use client::view::VolumeView;
 use client::{Problem, request};
 use p2p::table::Table;
 use scheduler::core::Core;
@@ -18,6 +19,8 @@ pub(super) struct Objects {
     project: String,
     /// The kind and the name of each object.
     pub(super) found: BTreeSet<String>,
+    /// The requests that give the volumes in `found` to the project.
+    pub(super) adoptions: Vec<request::ProjectAdopt>,
     /// The places that could not be searched.
     pub(super) warnings: Vec<String>,
     /// A failure to list the consistent keys, or the volumes of a node.
@@ -29,7 +32,7 @@ impl Objects {
     pub(super) async fn of_host(fleet: &Fleet, call: &Call, project: &str) -> Result<Self, Problem> {
         let mut objects = Self { project: project.to_owned(), ..Self::default() };
         let volumes = FleetOperation::run(request::VolumeList::default(), fleet, call).await?.volumes;
-        objects.add("volume", volumes.iter().map(|view| view.volume.name.as_str()));
+        objects.add_volumes(&volumes, |_| "self".to_owned());
         let repositories = FleetOperation::run(request::RepositoryList::default(), fleet, call).await?;
         objects.add("repository", repositories.iter().map(|view| view.name.as_str()));
         Ok(objects)
@@ -65,7 +68,7 @@ impl Objects {
             }
         }
         let volumes = Operation::run(request::VolumeList::default(), context, call).await?;
-        objects.add("volume", volumes.volumes.iter().map(|view| view.volume.name.as_str()));
+        objects.add_volumes(&volumes.volumes, |view| view.node.clone());
         for (node, cause) in volumes.silent {
             let warning = format!("failed to list the volumes of {node}: {cause}");
             let detail =
@@ -87,6 +90,15 @@ impl Objects {
         let services = context.query(query).await?;
         self.add("stopping replica of", services.iter().map(String::as_str));
         Ok(())
+    }
+
+    fn add_volumes(&mut self, views: &[VolumeView], node: fn(&VolumeView) -> String) {
+        self.add("volume", views.iter().map(|view| view.volume.name.as_str()));
+        let project = &self.project;
+        for view in views.iter().filter(|view| owns(project, &view.volume.name)) {
+            let volume = view.volume.name.clone();
+            self.adoptions.push(request::ProjectAdopt { project: project.clone(), node: node(view), volume });
+        }
     }
 
     fn add<'a>(&mut self, kind: &str, names: impl Iterator<Item = &'a str>) {

@@ -87,7 +87,25 @@ pub(super) async fn check_volume(context: &Context, member: &Member, volume: &st
     let mut call = Call::of_controller(&member.who);
     call.rights = Rights { mesh: None, projects };
     confine::check_data(context, &call, volume).await.map_err(other)?;
-    crate::volumes::refuse_host_data(context.worker.engine(), vec![volume.to_owned()]).await.map_err(other)
+    let id = member.id_for(volume).ok_or_else(shared)?.to_owned();
+    crate::volumes::refuse_foreign(context.worker.engine(), vec![volume.to_owned()], id).await.map_err(other)
+}
+
+/// Fails if a container outside the member's project has this node's `volume`, even a stopped one.
+pub(super) async fn check_users(context: &Context, member: &Member, volume: &str) -> Result<(), Error> {
+    let id = member.id_for(volume).ok_or_else(shared)?.to_owned();
+    let engine = engine::Engine::open_existing(context.backups.roots()?);
+    let volume = volume.to_owned();
+    let check = move || -> Result<(), Error> {
+        for user in engine.volumes().users(&volume).map_err(other)? {
+            let config = engine.load(&user).map_err(|_| shared())?.record.config;
+            if container::overlay::confined_to(&config).as_ref() != Some(&id) {
+                return Err(shared());
+            }
+        }
+        Ok(())
+    };
+    crate::spawn_blocking(check).await.map_err(other)?
 }
 
 /// Fails unless each of these containers is a confined replica of the member's project. A backup

@@ -315,6 +315,7 @@ pub(super) async fn run(context: &Arc<Context>, who: &str, ask: VolumeRestoreAsk
     if let Some(member) = job.member() {
         for step in &steps {
             member::check_volume(context, member, &step.name).await?;
+            member::check_users(context, member, &step.name).await?;
         }
     }
     let restored = restore_any(context, &copies, &mut steps, job).await;
@@ -333,6 +334,7 @@ pub(super) async fn run(context: &Arc<Context>, who: &str, ask: VolumeRestoreAsk
             losses::record(context, &loss).await.map_err(failed)?;
         }
     }
+    settle_owners(context, &steps, job).await?;
     if receivers.is_empty() && !replicas.is_empty() {
         job.warn(format!(
             "no replica uses {node}:{name}, because its home is running; if that node fails: shoal volume adopt {node}:{name}"
@@ -346,6 +348,22 @@ pub(super) async fn run(context: &Arc<Context>, who: &str, ask: VolumeRestoreAsk
     for step in &steps {
         if let Some(warning) = context.backups.record_restore(&me, &step.name, snapshot_ms).await {
             job.warn(warning);
+        }
+    }
+    Ok(())
+}
+
+/// Gives a member's restored volumes to its project. An operator's restore gives nothing away.
+async fn settle_owners(context: &Context, steps: &[Step], job: &Job) -> Result<(), Error> {
+    let me = NodeId::new(context.id());
+    for Step { name, .. } in steps {
+        if let Some(id) = job.member().and_then(|member| member.id_for(name)) {
+            context.volumes.give(&me, name, id).await.map_err(other)?;
+        } else if let Some(id) = context.fleet.owner_id(name) {
+            let owner = context.volumes.owner(&me, name).await.map_err(other)?;
+            if let Err(error) = crate::volumes::check_owner(name, owner, &id) {
+                job.warn(error.to_string());
+            }
         }
     }
     Ok(())
