@@ -166,7 +166,7 @@ impl Team {
         let node = self.node(0);
         let program = [IMAGE, "sh", "-c", "echo started in prod; exec sleep 1000"];
         let create = "service create -d --name prod_web --stop-grace-period 0s --constraint node.role==manager";
-        let _ = node.shoal(create.split(' ')).args(program).ok();
+        let _ = node.shoal(create.split(' ')).arg("--container-label=shoal.project=").args(program).ok();
         // A compose service on one host may have the name of a project.
         let labels = "-l com.docker.compose.project=prod -l com.docker.compose.service=test";
         let _ = node.shoal(format!("run -d --name prod-test-1 {labels}").split(' ')).args(program).ok();

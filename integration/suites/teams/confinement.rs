@@ -119,17 +119,19 @@ impl<'a> Trial<'a> {
         post("/v1/projects", json!({"name": "prod"}));
         let robot = post("/v1/projects/test/robots", json!({"name": "ci", "role": "developer"}));
         let token = robot["token"].as_str().unwrap_or_else(|| panic!("{robot}")).to_owned();
+        let unconfined = "--container-label=shoal.project=";
         for line in [
-            "network create -d overlay prod_net",
-            "network create -d overlay test_net",
+            "network create -d overlay --label shoal.project=prod prod_net",
+            "network create -d overlay --label shoal.project=test test_net",
             "secret create -l shoal.project=prod prod_key -",
             "secret create -l shoal.project=test test_script -",
             "volume create -o type=none -o o=bind -o device=/etc test_etc",
             &format!("tag {IMAGE} localhost/prod/api:1"),
-            &format!("service create -d --name prod_db --network prod_net {IMAGE} probe serve 8000"),
+            &format!("service create -d --name prod_db {unconfined} --network prod_net {IMAGE} probe serve 8000"),
             &format!("service create -d --name shared {IMAGE} probe serve 8000"),
             &format!(
-                "service create -d --name test_agent --network test_net --cap-add SYS_PTRACE --secret test_script {IMAGE} sleep 600"
+                "service create -d --name test_agent {unconfined} --network test_net --cap-add SYS_PTRACE \
+                 --secret test_script {IMAGE} sleep 600"
             ),
         ] {
             shoal(line);

@@ -137,7 +137,11 @@ fn builds(team: &Team) {
 }
 
 fn volumes_and_networks(team: &Team) {
-    for line in ["volume create test_data", "volume create prod_data", "network create -d overlay prod_net"] {
+    for line in [
+        "volume create test_data",
+        "volume create prod_data",
+        "network create -d overlay --label shoal.project=prod prod_net",
+    ] {
         team.operator(line);
     }
     assert_eq!(team.developer("volume ls -q").ok().trim(), "");

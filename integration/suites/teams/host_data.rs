@@ -39,7 +39,10 @@ fn a_project_gets_no_standby_or_backup_of_a_folder_of_the_host() {
         let flags = format!(
             "--network none --stop-grace-period 0s --constraint node.hostname==n1 --mount src={name},dst=/data"
         );
-        let _ = shoal(node, &format!("service create --wait --name {name} {flags} {IMAGE} sleep 600"));
+        let _ = shoal(
+            node,
+            &format!("service create --wait --name {name} --container-label=shoal.project= {flags} {IMAGE} sleep 600"),
+        );
         assert_eq!(node.shoal(["project", "adopt", "test", name]).run().status.success(), name == "test_plain");
         let flags = "--constraint-rm node.hostname==n1 --backup 2s --standby-every 1s";
         let _ = shoal(node, &format!("service update -d --container-label-add shoal.project=test {flags} {name}"));

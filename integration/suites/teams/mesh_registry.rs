@@ -122,7 +122,7 @@ fn copies(status: &Value) -> Vec<u64> {
 
 /// The worker and a member run an image that is in no node's image store.
 fn deploy(member: &Node) {
-    let fast = "--stop-grace-period 0s --update-monitor 100ms -p 8080:8000";
+    let fast = "--stop-grace-period 0s --update-monitor 100ms -p 8080:8000 --container-label=shoal.project=";
     let create =
         format!("service create --name test_web {fast} --constraint node.name==n4 {HOST}/test/api:1 probe serve 8000");
     let _ = shoal(member, &create).ok();

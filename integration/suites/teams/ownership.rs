@@ -130,6 +130,7 @@ fn a_project_reads_only_the_logs_and_series_with_its_id() {
     let start = |client: &Client, name: &str| {
         let mut spec = spec();
         spec["name"] = json!(name);
+        spec["template"]["labels"] = json!({"shoal.project": ""});
         spec["template"]["args"] = json!(["sh", "-c", "echo marker; exec sleep 600"]);
         assert_reply(create(client, &spec), 201, name);
     };
@@ -159,12 +160,23 @@ fn a_project_reads_only_the_logs_and_series_with_its_id() {
 }
 
 #[test]
-fn only_a_label_gives_an_operators_secret_or_config_to_a_project() {
+fn only_a_label_gives_an_operators_object_to_a_project() {
     let mesh = mesh();
     let [operator, developer] = clients(&mesh.nodes[0]);
     let mut service = spec();
     service["name"] = json!("test-bench_web");
     service["labels"] = json!({"com.docker.stack.namespace": "test-bench"});
+    for reply in [
+        create(&operator, &spec()),
+        operator.send("PUT", "/v1/stacks/test-bench", &json!({"services": [service]}).to_string()),
+    ] {
+        assert!(reply.status >= 400 && reply.body.contains("would belong to project test"), "{}", reply.body);
+    }
+    for line in ["network create -d overlay test-bench", "route add a.example.com --name test-a --service other:80"] {
+        let said = mesh.nodes[0].shoal(line.split(' ')).run().stderr;
+        assert!(said.contains("to project test"), "{line}: {said}");
+    }
+    service["template"]["labels"] = json!({"shoal.project": "test"});
     for kind in ["secret", "config"] {
         let path = format!("/v1/{kind}s");
         let post = |client: &Client, name: &str, labels: Value| {
@@ -206,7 +218,8 @@ fn a_failed_update_that_confines_a_service_rolls_back_inside_the_project() {
     let mesh = mesh();
     let node = &mesh.nodes[0];
     shoal(node, "project create test");
-    let flags = "--network none --stop-grace-period 0s --update-failure-action rollback";
+    let flags =
+        "--network none --stop-grace-period 0s --update-failure-action rollback --container-label=shoal.project=";
     shoal(node, &format!("service create --wait --name test_web {flags} {IMAGE} sleep 600"));
     shoal(node, "service update -d --container-label-add shoal.project=test --args false test_web");
     let template = eventually("the earlier spec returns", PATIENCE, || {

@@ -221,7 +221,7 @@ impl Trial<'_> {
         }
         let _ = mesh.nodes[0]
             .shoal(["service", "create", "--detach", "--name", "test_last", "--restart-condition", "none"])
-            .args([IMAGE, "true"])
+            .args(["--container-label=shoal.project=", IMAGE, "true"])
             .ok();
         let texts = streams.iter_mut().map(|stream| stream.read_to("test_last")).chain([rows.read_to("synced")]);
         for text in texts {

@@ -41,7 +41,7 @@ impl SlowRegistry {
         let listener = at(&node.host.netns_path(), || TcpListener::bind("127.0.0.1:0")).unwrap();
         listener.set_nonblocking(true).unwrap();
         let image = format!("{}/slow:1", listener.local_addr().unwrap());
-        shoal(node, &format!("network create -d overlay {project}_net"));
+        shoal(node, &format!("network create -d overlay --label shoal.project={project} {project}_net"));
         let owner = format!("--name {project}_slow --network {project}_net --container-label shoal.project={project}");
         shoal(node, &format!("service create -d --no-resolve-image --replicas {replicas} {owner} {image}"));
         Self { listener, pulls: Vec::new() }

@@ -77,7 +77,7 @@ fn a_project_reaches_only_the_internet_the_routes_and_its_allowed_ranges() {
     }
     let lan = format!("{}/24", mesh.on_lan(0));
     shoal(member, "project create test").ok();
-    create_network(&mesh.nodes[..1], "test_net", "--attachable");
+    create_network(&mesh.nodes[..1], "test_net", "--attachable --label shoal.project=test");
     serve(member, "test_web", "--global --network test_net --container-label shoal.project=test -p 8080:8000");
     shoal(member, "route add /open --name open -s test_web:8000").ok();
     shoal(member, &format!("route add /lan --name lan -s test_web:8000 --allow-ip {lan} --allow-ip 2001:db8:1::/64"))

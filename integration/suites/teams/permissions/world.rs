@@ -157,7 +157,19 @@ fn fill(node: &Node, operator: &Client, developer: &Client, project: &str) {
     let robot = json!({"name": "spare", "role": "viewer", "ttl_ms": 3_600_000});
     change(operator, "POST", &format!("/v1/projects/{project}/robots"), &robot);
     let job = format!("{project}_job");
-    let _ = node.shoal(["job", "create", "--name", &job, "--schedule", "@every 24h", IMAGE, "true"]).ok();
+    let _ = node
+        .shoal([
+            "job",
+            "create",
+            "--name",
+            &job,
+            "--schedule",
+            "@every 24h",
+            "--container-label=shoal.project=",
+            IMAGE,
+            "true",
+        ])
+        .ok();
 }
 
 fn running(operator: &Client, name: &'static str) -> Project {

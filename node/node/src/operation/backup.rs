@@ -251,6 +251,7 @@ pub(super) async fn select_rows(
     let saved = rows.iter().filter(|row| row.key.table == Table::ACCOUNT);
     let saved: access::directory::Rows =
         saved.map(|row| (row.key.id.clone(), row.body.parse().unwrap_or_default())).collect();
+    let earlier = Directory::from_rows(saved.clone());
     wanted.retain(|key| key.table != Table::ACCOUNT);
     if !is_same_mesh || current.is_empty() {
         let ids = accounts::select(saved, &current, robots, context.clock.unix_ms(), &mut warnings);
@@ -286,6 +287,7 @@ pub(super) async fn select_rows(
         }
     }
     warnings.extend(orphans(&rows, &present, &current));
+    warnings.extend(accounts::new_owner_warning(rows.iter().map(|row| &row.key), &earlier, &current));
     rows.extend(results);
     Ok(Selection { rows, secrets, warnings })
 }

@@ -3,7 +3,7 @@
 mod images;
 mod owner;
 
-pub(super) use owner::{check_new_file, check_owned};
+pub(super) use owner::{check_new_object, check_owned, new_route_warning};
 
 use super::context::{Call, Context};
 use crate::network::rows::{ID_CHARS, overlays};
@@ -52,6 +52,9 @@ pub(super) async fn admit_service(
     before: Option<&ServiceSpec>,
 ) -> Result<(), Problem> {
     let Some(project) = call.project_for(&spec.name)? else {
+        if before.is_none() {
+            owner::check_new_service(context, call, spec)?;
+        }
         owner::mark_for_operator(context, spec, before)?;
         check_owned(spec)?;
         return if call.is_checked_release { Ok(()) } else { owner::check_safeguards(context, spec, before) };
@@ -82,8 +85,15 @@ pub(super) async fn admit_stack(
     deployed: &[ServiceRow],
 ) -> Result<(), Problem> {
     let Some(project) = call.project_for(stack)? else {
+        let existing = overlays(&context.mesh).await?;
+        for network in definition.networks.iter().filter(|new| existing.iter().all(|old| old.name != new.name)) {
+            owner::check_new_network(context, call, network, Some(stack))?;
+        }
         return definition.services.iter_mut().try_for_each(|spec| {
             let before = spec_of(deployed, &spec.name);
+            if before.is_none() {
+                owner::check_new_service(context, call, spec)?;
+            }
             owner::mark_for_operator(context, spec, before)?;
             owner::check_safeguards(context, spec, before)
         });
@@ -256,7 +266,10 @@ pub(super) async fn check_file_users(
 
 /// Checks a network that the caller creates.
 pub(super) async fn check_network(context: &Context, call: &Call, network: &Overlay) -> Result<(), Problem> {
-    let Some(project) = call.project_for(&network.name)? else { return Ok(()) };
+    let Some(project) = call.project_for(&network.name)? else {
+        let stack = network.labels.get(service::STACK_LABEL).map(String::as_str);
+        return owner::check_new_network(context, call, network, stack);
+    };
     confinement::check_network(project, network).map_err(refused("network", &network.name))?;
     check_new_networks(context, project, std::slice::from_ref(network)).await
 }

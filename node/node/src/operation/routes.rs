@@ -53,17 +53,19 @@ impl Operation for request::HttpRoutePut {
             let name = &route.name;
             return Err(Problem::conflict(format!("route {name} exists; `shoal route rm {name}` removes it")));
         }
+        let given = super::confine::new_route_warning(context, call, &route.name).filter(|_| created);
         if self.dry_run {
-            return Ok(RouteChange { route, created, durability: None, warnings: Vec::new() });
+            return Ok(RouteChange { route, created, durability: None, warnings: Vec::from_iter(given) });
         }
         let body = rows::route_body(&route);
         let wanted = key.clone();
         let is_allowed = move |get: &dyn Fn(&Key) -> Option<Row>| !must_create || get(&wanted).is_none();
         let written = context.put_if(call, key, body, is_allowed).await?;
-        let warnings = match context.edge.refresh().await {
+        let mut warnings = match context.edge.refresh().await {
             Some(state) => view::warnings(&route, &state, &call.rights),
             None => vec!["the route is stored, but the proxy of this node has not confirmed it yet".to_owned()],
         };
+        warnings.extend(given);
         Ok(RouteChange { route, created, durability: Some(durability_name(written.durability)), warnings })
     }
 }

@@ -101,7 +101,7 @@ pub(super) async fn create(
     if store(context).get(kind, &name).await?.is_some() {
         return Err(SecretError::Exists { kind, name }.into());
     }
-    super::confine::check_new_file(context, call, (kind, name.as_str()), &labels)?;
+    super::confine::check_new_object(context, call, (kind, name.as_str()), &labels)?;
     let edit = Edit {
         kind,
         name: &name,

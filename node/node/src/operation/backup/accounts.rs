@@ -2,6 +2,7 @@
 //! I/O.
 
 use access::directory::{Directory, KEY_PREFIX, Rows};
+use p2p::table::{Key, Table};
 use service::{Ms, ServiceSpec};
 
 /// The treatment of robot accounts.
@@ -82,6 +83,36 @@ pub(super) fn orphan_warning(spec: &ServiceSpec, after: &Directory) -> Option<St
     ))
 }
 
+/// Names the restored objects that go to a project which did not own them in the backup.
+pub(super) fn new_owner_warning<'a>(
+    keys: impl Iterator<Item = &'a Key>,
+    saved: &Directory,
+    current: &Directory,
+) -> Option<String> {
+    let tables = [
+        (Table::SERVICE, ""),
+        (Table::SECRET, "name/"),
+        (Table::CONFIG, "name/"),
+        (Table::NETWORK, ""),
+        (Table::ROUTE, crate::routes::edge::rows::ROUTE_PREFIX),
+        (Table::KV, ""),
+    ];
+    let describe = |key: &Key| {
+        let (table, prefix) = tables.iter().find(|(table, _)| *table == key.table)?;
+        let name = key.id.strip_prefix(*prefix)?;
+        let (_, owner) = current.owner(name)?;
+        saved.owner(name).is_none_or(|(_, earlier)| earlier.id != owner.id).then(|| format!("{table} {name}"))
+    };
+    let names: Vec<String> = keys.filter_map(describe).collect();
+    (!names.is_empty()).then(|| {
+        format!(
+            "the names of these objects belong to projects that the backup lacks: {}; remove those that the members \
+             must not see",
+            names.join(", ")
+        )
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -109,6 +140,16 @@ mod tests {
         assert_eq!(orphan_warning(&spec, &old), None);
         assert!(orphan_warning(&spec, &shop()).unwrap().contains("hand it to the present one"));
         assert!(orphan_warning(&spec, &Directory::default()).unwrap().contains("create the project"));
+    }
+
+    #[test]
+    fn a_secret_that_goes_to_a_later_project_is_named() {
+        let keys = ["name/shop.key", "name/other"].map(|id| Key::global(Table::SECRET, id));
+        let current = shop();
+        assert_eq!(new_owner_warning(keys.iter(), &current, &current), None);
+        for saved in [Directory::default(), shop()] {
+            assert!(new_owner_warning(keys.iter(), &saved, &current).unwrap().contains(": secret shop.key;"));
+        }
     }
 
     #[test]

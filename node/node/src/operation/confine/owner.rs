@@ -3,8 +3,9 @@
 use crate::operation::context::{Call, Context};
 use access::directory::policy::ContainerPolicy;
 use client::Problem;
+use container::overlay::Overlay;
 use scheduler::core::Core;
-use service::{FileKind, PROJECT_ID_LABEL, PROJECT_LABEL, ServiceSpec};
+use service::{ONE_OFF_LABEL, PROJECT_ID_LABEL, PROJECT_LABEL, ServiceSpec};
 use std::collections::BTreeMap;
 
 impl crate::fleet::Fleet {
@@ -79,11 +80,11 @@ pub(super) fn check_current(context: &Context, spec: &ServiceSpec) -> Result<(),
     )))
 }
 
-/// Fails unless an operator's new secret or config has the label of the project that would own it.
-pub(in crate::operation) fn check_new_file(
+/// Fails unless an operator's new object has the label of the project that would own it.
+pub(in crate::operation) fn check_new_object(
     context: &Context,
     call: &Call,
-    (kind, name): (FileKind, &str),
+    (kind, name): (impl std::fmt::Display, &str),
     labels: &BTreeMap<String, String>,
 ) -> Result<(), Problem> {
     if !call.rights.is_operator() {
@@ -94,7 +95,7 @@ pub(in crate::operation) fn check_new_file(
     let given = labels.get(PROJECT_LABEL).map(String::as_str).filter(|project| !project.is_empty());
     match (owner, given) {
         (Some(project), _) if given != owner => Err(Problem::refused(format!(
-            "{kind} {name} would belong to project {project}, whose members could read it; choose another name, or \
+            "{kind} {name} would belong to project {project}, whose members could use it; choose another name, or \
              give it to them with the label {PROJECT_LABEL}={project}"
         ))),
         (None, Some(project)) => Err(Problem::refused(format!(
@@ -103,6 +104,45 @@ pub(in crate::operation) fn check_new_file(
         ))),
         _ => Ok(()),
     }
+}
+
+/// Applies [`check_new_object`] to a service and its stack. An empty label is a choice too.
+pub(super) fn check_new_service(context: &Context, call: &Call, spec: &ServiceSpec) -> Result<(), Problem> {
+    let labels = &spec.template.container.labels;
+    // A one-off task has the owner of its service.
+    if call.is_checked_release || labels.contains_key(PROJECT_LABEL) || spec.labels.contains_key(ONE_OFF_LABEL) {
+        return Ok(());
+    }
+    let mut names = spec.stack().map(|stack| ("stack", stack)).into_iter().chain([("service", spec.name.as_str())]);
+    names.try_for_each(|name| check_new_object(context, call, name, labels)).map_err(|problem| {
+        Problem::refused(format!(
+            "{} on the containers of {} (--container-label); with {PROJECT_LABEL}= they stay unconfined",
+            problem.detail, spec.name
+        ))
+    })
+}
+
+/// Applies [`check_new_object`] to a network, unless it is part of a stack of the same project.
+pub(super) fn check_new_network(
+    context: &Context,
+    call: &Call,
+    network: &Overlay,
+    stack: Option<&str>,
+) -> Result<(), Problem> {
+    if stack.is_some_and(|stack| context.fleet.owner_id(stack) == context.fleet.owner_id(&network.name)) {
+        return Ok(());
+    }
+    check_new_object(context, call, ("network", network.name.as_str()), &network.labels)
+}
+
+/// Returns a warning for an operator's new route, which has no labels, if a project owns its name.
+pub(in crate::operation) fn new_route_warning(context: &Context, call: &Call, name: &str) -> Option<String> {
+    let directory = context.fleet.identity().directory();
+    let (project, _) = directory.owner(name).filter(|_| call.rights.is_operator())?;
+    Some(format!(
+        "route {name} belongs to project {project}, whose members can change it; to keep it from them, remove it and \
+         add it with another --name"
+    ))
 }
 
 /// Fails if a member's spec adds a volume that a service of another owner mounts. On a node that
