@@ -253,3 +253,27 @@ fn a_stack_returns_to_a_release_from_before_its_hand_over() {
     assert_eq!(restored["args"][0], "first");
     assert_eq!(restored["labels"], handed["labels"]);
 }
+
+#[test]
+fn a_project_keeps_no_port_or_lock_that_it_has_lost() {
+    let mesh = mesh();
+    let node = &mesh.nodes[0];
+    let [operator, developer] = clients(node);
+    shoal(node, "project update test --ports 8100-8101");
+    let flags = "--replicas 0 -p 8100:80 --container-label shoal.project=test";
+    shoal(node, &format!("service create -d --name test_web {flags} {IMAGE} true"));
+    let refusal = node.shoal("project update test --ports none".split(' ')).run().expect_failure().stderr;
+    assert!(refusal.contains("service test_web uses 8100"), "{refusal}");
+    shoal(node, "project update test --ports 8100");
+    shoal(node, "service rm test_web");
+
+    let claim = json!({"holder": "a", "id": "8f14e45f-ceea-467f-a0e6-1c2d3b4a5f60", "ttl_ms": 600_000}).to_string();
+    assert_eq!(developer.send("POST", "/v1/locks/test_lock", &claim).json()["acquired"], true);
+    assert_eq!(operator.send("POST", "/v1/locks/other_lock", &claim).json()["acquired"], true);
+    eventually("the project is removed", PATIENCE, || {
+        let _ = node.shoal(["network", "rm", "test_project"]).run();
+        (operator.send("DELETE", "/v1/projects/test", "").status == 200).then_some(())
+    });
+    let locks = operator.get("/v1/locks").body;
+    assert!(locks.contains("other_lock") && !locks.contains("test_lock"), "{locks}");
+}

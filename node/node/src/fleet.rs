@@ -151,7 +151,7 @@ struct Shared {
 pub(crate) struct NodeProcess {
     pub(crate) mesh: Mesh,
     pub(crate) handle: Handle,
-    edge: Edge,
+    pub(crate) edge: Edge,
     /// The address of the API's TLS listener, if there is one.
     api: Option<SocketAddr>,
     /// The last address that each member gave for its API, by node id.

@@ -3,6 +3,7 @@
 mod adoption;
 mod audit;
 mod objects;
+mod withdrawal;
 
 use super::context::{Call, Context, FleetOperation, Operation};
 use super::users::{change, change_one, current, refused};
@@ -139,6 +140,11 @@ impl Operation for request::ProjectRemove {
             return Err(problem);
         }
         objects.add_stopping_replicas(context).await?;
+        let ends_locks = objects.found.is_empty() && directory.overlapping(&self.project).is_none();
+        // Without a majority, this fails while the project still exists.
+        if ends_locks {
+            withdrawal::end_locks(context, &self.project).await?;
+        }
         let done = remove(&context.fleet, call, &self.project, objects).await?;
         super::silences::end_of_project(context, call, &id).await.map_err(|problem| {
             Problem::failed(format!(
@@ -146,6 +152,15 @@ impl Operation for request::ProjectRemove {
                 self.project, problem.detail
             ))
         })?;
+        // Members could take locks until the removal.
+        if ends_locks {
+            withdrawal::end_locks(context, &self.project).await.map_err(|problem| {
+                Problem::failed(format!(
+                    "failed to end the locks of the removed project {}: {}; use `shoal lock break --force`",
+                    self.project, problem.detail
+                ))
+            })?;
+        }
         Ok(done)
     }
 }
@@ -177,6 +192,9 @@ impl FleetOperation for request::ProjectLimitsSet {
         changes.as_object_mut().into_iter().for_each(|fields| fields.retain(|_, value| !value.is_null()));
         let ProjectLimits { hosts, ports, egress, relaxed, quota } = self.body;
         check_egress(egress.as_deref().unwrap_or_default())?;
+        if let Some(kept) = &ports {
+            withdrawal::check_ports(fleet, name, kept).await?;
+        }
         let plan = |directory: &Directory| {
             let old = directory.project(name)?.clone();
             let limits = Limits {
