@@ -4,10 +4,12 @@ use super::context::{Call, Context, Operation, durability_name};
 use crate::alerts::files::{self, FILES_MAX, File};
 use crate::alerts::rows;
 use crate::fleet;
+use access::directory::Project;
 use alerts::Alert;
 use alerts::rule::{BUILTIN, BUILTIN_NAME, Group, Kind, Rule};
 use client::view::{AlertView, Done, NewRule, RuleFileText, RuleFileView, RuleGroupView, RuleKind, RuleView};
 use client::{Problem, request};
+use observe::metrics::names::PROJECT_ID;
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,7 +19,7 @@ use std::time::Duration;
 const LISTED_WITHIN: Duration = Duration::from_secs(1);
 
 impl Operation for request::AlertList {
-    async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<AlertView>, Problem> {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Vec<AlertView>, Problem> {
         let current = context.alerts.current();
         let list = context.with_routing(move |facts, posted, now| {
             let muting = facts.muting(now);
@@ -33,9 +35,23 @@ impl Operation for request::AlertList {
             current.iter().chain(&posted.filter(is_new).collect::<Vec<_>>()).map(view).collect::<Vec<_>>()
         });
         let mut views = list.await?;
+        if call.rights.mesh.is_none() {
+            let services = context.visible_services(call).await?;
+            let directory = context.fleet.identity().directory();
+            views.retain(|AlertView { alert, .. }| {
+                let service = alert.labels.get("service").filter(|name| services.contains(*name));
+                service.and_then(|name| directory.owner(name)).is_some_and(|(_, project)| is_about(alert, project))
+            });
+        }
         views.sort_by(|one, other| other.state.cmp(&one.state).then_with(|| one.alert.labels.cmp(&other.alert.labels)));
         Ok(views)
     }
+}
+
+/// Tells a project from an earlier one of its name: by the id, or else by the time.
+fn is_about(alert: &Alert, project: &Project) -> bool {
+    let is_later = u64::try_from(alert.active_ms).is_ok_and(|began_ms| began_ms >= project.created_ms);
+    alert.labels.get(PROJECT_ID).map_or(is_later, |id| *id == project.id)
 }
 
 impl Operation for request::RuleFileList {
@@ -203,6 +219,18 @@ fn no_file(name: &str) -> Problem {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_alert_of_an_earlier_project_is_not_about_the_present_one() {
+        let project = Project { id: "new".to_owned(), created_ms: 5, ..Project::default() };
+        for (id, active_ms, expected) in
+            [(Some("new"), 1, true), (Some("old"), 9, false), (None, 1, false), (None, 9, true)]
+        {
+            let labels = id.map(|id| (PROJECT_ID.to_owned(), id.to_owned())).into_iter().collect();
+            let alert = Alert { labels, annotations: BTreeMap::new(), active_ms, fired_ms: None, value: String::new() };
+            assert_eq!(is_about(&alert, &project), expected, "{id:?} {active_ms}");
+        }
+    }
 
     #[test]
     fn a_new_rule_becomes_a_file_that_reads_back() {

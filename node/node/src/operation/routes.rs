@@ -17,6 +17,7 @@ use routes::explain::Explanation;
 use routes::route::Source;
 use scheduler::core::Core;
 use service::{NodeId, NodeLiveness};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// The most stored routes. Every change rewrites the whole snapshot on every node.
@@ -103,15 +104,34 @@ impl Operation for request::ProxyExplain {
 }
 
 impl Operation for request::ProxyStats {
-    async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<NodeStats>, Problem> {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Vec<NodeStats>, Problem> {
         let each = async |(id, node): (NodeId, String)| match peers::ask(&context.mesh, &context.edge, &id, Ask::Stats)
             .await
         {
             Ok(stats) => NodeStats { node, stats, error: None },
             Err(error) => NodeStats { node, stats: None, error: Some(error) },
         };
-        Ok(futures::future::join_all(proxy_nodes(context, self.node.as_deref()).await?.into_iter().map(each)).await)
+        let mut nodes =
+            futures::future::join_all(proxy_nodes(context, self.node.as_deref()).await?.into_iter().map(each)).await;
+        if call.rights.mesh.is_none() {
+            let own = own_routes(context, call).await?;
+            for stats in nodes.iter_mut().filter_map(|node| node.stats.as_mut()) {
+                stats.routes.retain(|route| own.contains(&route.name));
+            }
+        }
+        Ok(nodes)
     }
+}
+
+/// Returns the present routes of a member's projects. A route from labels can have any name.
+async fn own_routes(context: &Context, call: &Call) -> Result<BTreeSet<String>, Problem> {
+    let services = context.visible_services(call).await?;
+    let Some(state) = context.edge.state() else { return Ok(BTreeSet::new()) };
+    let is_own = |route: &&Route| match &route.source {
+        Source::Command => call.rights.sees(&route.name),
+        Source::Compose(owner) | Source::Traefik(owner) => services.contains(owner),
+    };
+    Ok(state.plan.routes.iter().filter(is_own).map(|route| route.name.clone()).collect())
 }
 
 impl Operation for request::ProxyLog {

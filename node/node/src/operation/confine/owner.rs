@@ -6,7 +6,7 @@ use client::Problem;
 use container::overlay::Overlay;
 use scheduler::core::Core;
 use service::{ONE_OFF_LABEL, PROJECT_ID_LABEL, PROJECT_LABEL, ServiceSpec};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 impl crate::fleet::Fleet {
     /// Returns the id of the project that owns the name of an object.
@@ -17,6 +17,16 @@ impl crate::fleet::Fleet {
 }
 
 impl Context {
+    /// Returns the services that the caller sees, without those of earlier projects.
+    pub(in crate::operation) async fn visible_services(&self, call: &Call) -> Result<BTreeSet<String>, Problem> {
+        let query = |core: &Core, _| -> Vec<(String, Option<String>)> {
+            core.services().map(|(row, _)| (row.spec.name.clone(), row.spec.project_id().map(str::to_owned))).collect()
+        };
+        let mut services = self.query(query).await?;
+        services.retain(|(name, id)| call.rights.sees(name) && (id.is_none() || *id == self.fleet.owner_id(name)));
+        Ok(services.into_iter().map(|(name, _)| name).collect())
+    }
+
     /// Returns the id of the project that now has this name.
     pub fn project_id(&self, name: &str) -> Option<String> {
         let directory = self.fleet.identity().directory();
