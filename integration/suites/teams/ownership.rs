@@ -173,8 +173,8 @@ fn only_a_label_gives_an_operators_object_to_a_project() {
         assert!(reply.status >= 400 && reply.body.contains("would belong to project test"), "{}", reply.body);
     }
     for line in ["network create -d overlay test-bench", "route add a.example.com --name test-a --service other:80"] {
-        let said = mesh.nodes[0].shoal(line.split(' ')).run().stderr;
-        assert!(said.contains("to project test"), "{line}: {said}");
+        let stderr = mesh.nodes[0].shoal(line.split(' ')).run().stderr;
+        assert!(stderr.contains("to project test"), "{line}: {stderr}");
     }
     service["template"]["labels"] = json!({"shoal.project": "test"});
     for kind in ["secret", "config"] {

@@ -134,8 +134,13 @@ pub fn is_on_mesh_alone(memberships: &Memberships) -> bool {
     memberships.keys().all(|name| name == NETWORK)
 }
 
-/// Returns the id of the project to which a container is confined, or its name if it has no id.
+/// Returns the project to which a container is confined.
 pub fn confined_to(config: &crate::ContainerConfig) -> Option<String> {
+    config.labels.get(PROJECT_LABEL).filter(|name| !name.is_empty()).cloned()
+}
+
+/// Returns the id of the project to which a container is confined, or its name if it has no id.
+pub fn owner_id(config: &crate::ContainerConfig) -> Option<String> {
     let label = |key: &str| config.labels.get(key).filter(|value| !value.is_empty());
     label(PROJECT_LABEL).map(|name| label(PROJECT_ID_LABEL).unwrap_or(name).clone())
 }
@@ -247,7 +252,7 @@ mod tests {
         let owner = |name: &str, id: &str| {
             let labels =
                 [(PROJECT_LABEL, name), (PROJECT_ID_LABEL, id)].map(|(key, it)| (key.to_owned(), it.to_owned()));
-            confined_to(&crate::ContainerConfig { labels: labels.into(), ..Default::default() })
+            owner_id(&crate::ContainerConfig { labels: labels.into(), ..Default::default() })
         };
         assert_eq!(owner("test", "1").as_deref(), Some("1"));
         assert_eq!(owner("test", "").as_deref(), Some("test"));

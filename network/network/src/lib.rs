@@ -223,6 +223,8 @@ pub struct Attach {
     pub project: Option<Project>,
     /// The project of the mesh whose limits apply to the container's outgoing traffic.
     pub confined_to: Option<String>,
+    /// The id of the project in `confined_to`.
+    pub owner_id: Option<String>,
     /// Domain name (`--domainname`).
     pub domain: String,
     /// Upstream DNS servers (`--dns`).
@@ -285,6 +287,9 @@ pub struct Attachment {
     /// The project of the mesh whose limits apply to the container's outgoing traffic.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub confined_to: Option<String>,
+    /// The id of the project in `confined_to`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub owner_id: Option<String>,
     /// The published ports.
     #[serde(default)]
     pub ports: Vec<PublishedPort>,

@@ -430,6 +430,7 @@ mod tests {
                 domain: String::new(),
                 project: None,
                 confined_to: None,
+                owner_id: None,
                 ports: Vec::new(),
                 overlays: BTreeMap::new(),
                 warnings: Vec::new(),

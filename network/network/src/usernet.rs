@@ -134,6 +134,7 @@ pub fn attachment(container: &str, connected: Connected, ports: Vec<PublishedPor
         domain: String::new(),
         project: None,
         confined_to: None,
+        owner_id: None,
         ports,
         overlays: std::collections::BTreeMap::new(),
         warnings: Vec::new(),

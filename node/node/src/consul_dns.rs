@@ -328,7 +328,9 @@ mod tests {
         let handle =
             Handle { inputs, tasks: Default::default(), version: Default::default(), barrier: Default::default() };
         let catalog = Catalogs::default();
-        let server = Server { port: Port::Hosts, catalog, network, handle, problems: Problems::default() };
+        let folder = tempfile::tempdir().unwrap();
+        let mesh = p2p::Mesh::start(crate::process::tests::options(folder.path()).mesh).await.unwrap();
+        let server = Server { port: Port::Hosts, catalog, network, handle, mesh, problems: Problems::default() };
         for (name, flags) in [("web.service.consul", [0x87, 0]), ("example.org", [0x81, 5])] {
             let query = dns::query(7, name, dns::kind::ANY);
             let reply = server.reply(&query, ([203, 0, 113, 1], 53).into(), true).await.unwrap();

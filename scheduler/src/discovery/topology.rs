@@ -21,7 +21,7 @@ pub struct Member {
     pub row: MemberRow,
     /// The host's interface and the MAC address, if it is a local container.
     pub link: Option<(String, [u8; 6])>,
-    /// The project to which it is confined, if it is a local container.
+    /// The id of the project to which it is confined, if it is a local container.
     pub project: Option<String>,
 }
 

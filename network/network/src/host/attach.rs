@@ -94,6 +94,7 @@ impl Networks {
             domain: request.domain.clone(),
             project: request.project.clone(),
             confined_to: request.confined_to.clone(),
+            owner_id: request.owner_id.clone(),
             ports: Vec::new(),
             overlays: request.overlays.clone(),
             warnings: Vec::new(),

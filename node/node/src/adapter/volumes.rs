@@ -13,7 +13,7 @@ use crate::volumes::protocol::{Arrival, Control, SILENCE_MAX, Transfer};
 use ::engine::host::volume::Volumes;
 use ::engine::volume::{ANONYMOUS, MOVED, MOVED_AT, SERVICE};
 use ::engine::{Engine, EngineError};
-use container::overlay::{PROJECT_ID_LABEL, PROJECT_LABEL, confined_to};
+use container::overlay::{PROJECT_ID_LABEL, PROJECT_LABEL, owner_id};
 use container::{Mount, MountKind};
 use kernel::sync::locked;
 use scheduler::workload::{InstanceConfig, VolumeOwner, VolumeSeen};
@@ -277,7 +277,7 @@ impl traits::Volumes for Host {
     fn keeps(&self, instance: &InstanceConfig, mount: &Mount) -> Result<bool, HostError> {
         let source = instance.filled(&mount.source)?;
         // The replica is refused this volume, so the volume must not get a home through it.
-        if let Some(id) = confined_to(&instance.service.spec.template.container)
+        if let Some(id) = owner_id(&instance.service.spec.template.container)
             && find_owner(&self.engine, &source)?.is_some_and(|owner| !owner.admits(&id))
         {
             return Ok(false);

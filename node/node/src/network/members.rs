@@ -202,7 +202,7 @@ fn describe(me: &NodeId, member: &network::Member, instance: Option<String>, sin
         container: attachment.container.clone(),
         row,
         link,
-        project: attachment.confined_to.clone(),
+        project: attachment.owner_id.clone().or_else(|| attachment.confined_to.clone()),
     }
 }
 

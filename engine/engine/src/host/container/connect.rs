@@ -80,6 +80,7 @@ impl Engine {
                     domain: locked.container.record.config.domainname.clone(),
                     project: network::Project::of(&locked.container.record.config),
                     confined_to: container::overlay::confined_to(&locked.container.record.config),
+                    owner_id: container::overlay::owner_id(&locked.container.record.config),
                     dns: locked.container.record.config.dns.iter().filter_map(|text| text.parse().ok()).collect(),
                     default_route: leads_out,
                     overlays: (network.driver == Driver::Overlay).then_some(place).into_iter().collect(),

@@ -307,6 +307,7 @@ impl Engine {
                 domain: config.domainname.clone(),
                 project: network::Project::of(config),
                 confined_to: container::overlay::confined_to(config),
+                owner_id: container::overlay::owner_id(config),
                 dns: config.dns.iter().filter_map(|text| text.parse().ok()).collect(),
                 default_route: leads_out,
                 ports: if leads_out { network.bound(self.ports(container)?) } else { Vec::new() },

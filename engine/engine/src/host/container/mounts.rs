@@ -11,7 +11,7 @@ use crate::host::rootfs::Rootfs;
 use crate::host::volume::Volumes;
 use crate::host::volume::local::has_local_storage;
 use crate::volume;
-use container::overlay::{PROJECT_ID_LABEL, confined_to};
+use container::overlay::{PROJECT_ID_LABEL, owner_id};
 use container::{Mount, MountKind, is_socket};
 use kernel::file::absent;
 use nix::errno::Errno;
@@ -58,7 +58,7 @@ impl Engine {
                 record.config.mounts.push(Mount { target: path, ..Mount::default() });
             }
         }
-        let project_id = confined_to(&record.config);
+        let project_id = owner_id(&record.config);
         for mount in &mut record.config.mounts {
             if mount.kind == MountKind::Volume {
                 mount.anonymous |= mount.source.is_empty();

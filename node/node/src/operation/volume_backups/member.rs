@@ -99,7 +99,7 @@ pub(super) async fn check_users(context: &Context, member: &Member, volume: &str
     let check = move || -> Result<(), Error> {
         for user in engine.volumes().users(&volume).map_err(other)? {
             let config = engine.load(&user).map_err(|_| shared())?.record.config;
-            if container::overlay::confined_to(&config).as_ref() != Some(&id) {
+            if container::overlay::owner_id(&config).as_ref() != Some(&id) {
                 return Err(shared());
             }
         }
