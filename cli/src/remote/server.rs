@@ -18,7 +18,7 @@ use nix::unistd::Pid;
 use std::fs::{self, File};
 use std::io::{self, IsTerminal, Read, Write};
 use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -29,6 +29,10 @@ use std::time::{Duration, Instant};
 
 /// The hidden command that runs [`start`].
 const START_COMMAND: &str = "__start-remote";
+/// The start of the name of a command's private directory.
+const FOLDER_PREFIX: &str = "shoal-remote-";
+/// The file that a server creates in its private directory once it has locked that directory.
+const LOCKED_FILE: &str = "locked";
 /// Interval at which the server looks for the file of `--cidfile` while the command runs.
 const ID_FILE_EVERY: Duration = Duration::from_millis(100);
 /// Time that the client has to close the connection after the last frame. If the server closed it
@@ -107,8 +111,7 @@ fn parse(json: &[u8], root: Option<&Path>) -> Result<Request, Error> {
 
 /// Runs the command and returns its exit code. `connected` is dropped when the client disconnects.
 fn run(request: &Request, shared: &Arc<Shared>, input: File, connected: SyncSender<()>) -> Result<u8, Error> {
-    let private = fs::Permissions::from_mode(0o700);
-    let folder = tempfile::Builder::new().prefix("shoal-remote-").permissions(private).tempdir()?;
+    let (folder, _lock) = private_folder(&std::env::temp_dir())?;
     fs::write(folder.path().join(REQUEST_FILE), serde_json::to_vec(request)?)?;
     fs::write(folder.path().join(LOGINS_FILE), serde_json::json!({ "auths": request.logins }).to_string())?;
     let terminal = open_terminal(request.terminal)?;
@@ -147,6 +150,28 @@ fn run(request: &Request, shared: &Arc<Shared>, input: File, connected: SyncSend
     image::store::remove_tree(folder.path()).ok();
     relayed?;
     Ok(u8::try_from(status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or(0))).unwrap_or(u8::MAX))
+}
+
+/// Creates and locks a private directory in `parent`, and removes those of killed servers.
+fn private_folder(parent: &Path) -> io::Result<(tempfile::TempDir, File)> {
+    let user = nix::unistd::geteuid().as_raw();
+    for entry in fs::read_dir(parent).into_iter().flatten().flatten() {
+        if entry.file_name().as_encoded_bytes().starts_with(FOLDER_PREFIX.as_bytes())
+            && entry.metadata().is_ok_and(|found| found.is_dir() && found.uid() == user)
+            && entry.path().join(LOCKED_FILE).exists()
+            && let Ok(left) = File::open(entry.path())
+            && left.try_lock().is_ok()
+        {
+            // A directory that cannot be removed must not stop every later command.
+            image::store::remove_tree(&entry.path()).ok();
+        }
+    }
+    let private = fs::Permissions::from_mode(0o700);
+    let folder = tempfile::Builder::new().prefix(FOLDER_PREFIX).permissions(private).tempdir_in(parent)?;
+    let lock = File::open(folder.path())?;
+    lock.lock()?;
+    fs::write(folder.path().join(LOCKED_FILE), "")?;
+    Ok((folder, lock))
 }
 
 /// Opens a pseudo-terminal and returns its master, if one of the client's streams is a terminal.
@@ -272,4 +297,19 @@ fn send_output(
 
 fn read_id(path: &Path) -> Option<Vec<u8>> {
     kernel::file::read(path, BODY_BYTES_MAX as u64).ok().filter(|id| !id.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_folder_of_a_killed_server_is_removed() {
+        let parent = tempfile::tempdir().unwrap();
+        let (running, _held) = private_folder(parent.path()).unwrap();
+        let (killed, lock) = private_folder(parent.path()).unwrap();
+        lock.unlock().unwrap();
+        let _next = private_folder(parent.path()).unwrap();
+        assert!(running.path().exists() && !killed.path().exists());
+    }
 }
