@@ -47,8 +47,9 @@ async fn back_up(context: &Context, backup: &Backup) -> Attempt {
     let mut attempt = context.backups.attempt_of(target, &copies, elapsed_ms(began));
     for (repository, saved) in &copies.saved {
         let id = saved.snapshot.short_id();
-        let added = show_total(saved.snapshot.added_bytes);
-        let text = format!("backed up {} to {} as {id}, {added} new", replica.name(), repository.name);
+        // Members read this event. The added size would tell them what other projects have stored.
+        let size = show_total(saved.snapshot.bytes);
+        let text = format!("backed up {} to {} as {id}, {size} in total", replica.name(), repository.name);
         journal::note(EVENT, subject(), &text);
         let error = forget(&context.backups, backup, repository).await.err();
         if let Some((success, error)) = attempt.success.as_mut().zip(error) {
