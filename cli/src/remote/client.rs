@@ -42,6 +42,8 @@ pub(crate) struct Outputs<'a> {
 /// A connection to a host that is ready to run one command.
 pub(crate) struct Connection {
     url: String,
+    /// The command's name, such as `volume prune`.
+    name: String,
     shared: Arc<Shared>,
     carrier: Option<Carrier>,
 }
@@ -97,7 +99,7 @@ impl Connection {
             }
         };
         let shared = Shared { socket, writing: Mutex::new(()), started: false.into(), aborted: OnceLock::new() };
-        let mut connection = Self { url, shared: Arc::new(shared), carrier: Some(carrier) };
+        let mut connection = Self { url, name: name.to_owned(), shared: Arc::new(shared), carrier: Some(carrier) };
         let shared = Arc::clone(&connection.shared);
         std::thread::spawn(move || forward_signals(&signals, &shared));
         let mut greeting = [0; GREETING.len()];
@@ -157,7 +159,10 @@ impl Connection {
         self.shared.socket.shutdown(Shutdown::Both).ok();
         let cause = match self.carrier.take_if(|_| is_closed) {
             Some(Carrier::Ssh(child)) => ssh_failure(child),
-            Some(Carrier::Https(thread)) => https_failure(thread),
+            Some(Carrier::Https(thread)) => match thread.join() {
+                Ok(Err(RelayError::Refused { status: 403, detail })) => return refusal(&self.name, &self.url, detail),
+                outcome => https_failure(outcome),
+            },
             None if error.kind() == WouldBlock => Error::new("the host stopped answering"),
             None => error.into(),
         };
@@ -188,14 +193,25 @@ fn ssh_failure(mut child: Child) -> Error {
     }
 }
 
-fn https_failure(thread: JoinHandle<Result<(), RelayError>>) -> Error {
-    match thread.join() {
+/// Explains that the node at `url` does not run the command `name` for this caller.
+fn refusal(name: &str, url: &str, detail: String) -> Error {
+    let error = Error::new(detail).context(format!("you may not run `shoal {name}` on {url}"));
+    let local = format!("to run the command on this machine instead: shoal --context default {name}");
+    match name.split(' ').next().unwrap_or_default() {
+        "volume" | "network" | "mesh" => error.hint("ask an operator to run it; `shoal whoami` shows your roles"),
+        "compose" => error.hint("a project deploys a compose file with `shoal stack deploy`").hint(local),
+        "container" | "ps" | "logs" | "exec" | "inspect" | "top" | "stats" => error
+            .hint("for the containers of a project, use `shoal service ps`, `service logs` or `service exec`")
+            .hint(local),
+        _ => error.hint(local),
+    }
+}
+
+fn https_failure(outcome: std::thread::Result<Result<(), RelayError>>) -> Error {
+    match outcome {
         Ok(Err(error @ RelayError::Refused { status: 401, .. })) => Error::from(error)
             .hint("log in again with `shoal context login`, or replace the token")
             .hint("to run the command on this machine instead: shoal --context default COMMAND"),
-        Ok(Err(error @ RelayError::Refused { status: 403, .. })) => Error::from(error)
-            .hint("to run the command on this machine instead: shoal --context default COMMAND")
-            .hint("for the containers of a project, use `shoal service ps`, `service logs` or `service exec`"),
         Ok(Err(error)) => error.into(),
         Ok(Ok(())) | Err(_) => Error::new("the node closed the connection"),
     }

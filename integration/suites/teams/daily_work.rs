@@ -52,6 +52,7 @@ fn a_developer_restores_only_the_backups_of_the_project() {
     assert!(listed.contains("test_copy") && !listed.contains("test_kept"), "{listed}");
 
     team.refused(&format!("volume restore test_data --as test_other --snapshot {foreign}"), "found no snapshot");
+    team.refused("volume rm test_data", "service test_db used last");
     team.refused("volume restore test_none", "an operator's --from");
     team.refused("volume backup test_data prod_data", FOREIGN);
     team.refused("volume restore prod_data --as test_other", FOREIGN);
@@ -122,6 +123,8 @@ impl Team {
 
 fn refusals(team: &Team) {
     team.refused("ps", "shoal service ps");
+    team.refused("volume prune -f", "you may not run `shoal volume prune`");
+    team.refused("route add www.example.com --service test_web:80", "--name test-www");
     let error = team.with_token("wrong", "ps").run().expect_failure().stderr;
     assert!(error.contains("context login") && !error.contains("--role operator"), "{error}");
 }

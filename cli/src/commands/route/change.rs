@@ -5,6 +5,7 @@ use super::output::{find, route_name};
 use crate::error::Error;
 use crate::output::document::warn;
 use crate::output::each;
+use access::ProjectRole;
 use clap::Args;
 use client::view::{RouteChange, RouteDetails};
 use client::{Client, request};
@@ -34,7 +35,10 @@ pub(crate) struct Rm {
 pub(crate) fn add(client: &Client, Add { dry_run, flags }: Add) -> Result<(), Error> {
     let route = flags.into_route()?;
     let request = request::HttpRoutePut { name: route_name(&route.name), create: false, dry_run, body: route };
-    let RouteChange { route, created, durability: _, warnings } = client.call(&request)?;
+    let RouteChange { route, created, durability: _, warnings } = client.call(&request).map_err(|error| {
+        let hint = if error.status() == Some(403) { name_hint(client, &request.name) } else { None };
+        Error::from(error).maybe_hint(hint)
+    })?;
     if dry_run {
         eprintln!("would {} route {}", if created { "add" } else { "replace" }, route.name);
         println!("{}", serde_json::to_string_pretty(&route)?);
@@ -51,6 +55,14 @@ pub(crate) fn add(client: &Client, Add { dry_run, flags }: Add) -> Result<(), Er
         );
     }
     Ok(())
+}
+
+/// Advises `--name` to a developer whose projects do not own the route's `name`.
+fn name_hint(client: &Client, name: &str) -> Option<String> {
+    let rights = client.call(&request::Session).ok()?.rights;
+    let (project, _) = rights.projects.iter().find(|(_, role)| **role >= ProjectRole::Developer)?;
+    let is_own = rights.allows(ProjectRole::Developer, name);
+    (!is_own).then(|| format!("give the route a name of your project, such as --name {project}-www"))
 }
 
 pub(crate) fn rm(client: &Client, rm: &Rm) -> Result<(), Error> {

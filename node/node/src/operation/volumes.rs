@@ -166,6 +166,9 @@ impl Operation for request::VolumeRemove {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
         let volume = self.volume.as_str();
         super::confine::check_data(context, call, volume).await?;
+        if let Some(problem) = still_mounted(context, call, &self.node, volume).await {
+            return Err(problem);
+        }
         context.audit(call, &format!("remove volume {volume} on {}", self.node)).await?;
         let node = nodes::find(context, &self.node).await?;
         homes::check_mountable(context, call, (&node.id, node.name.as_str()), volume).await?;
@@ -190,6 +193,22 @@ impl Operation for request::VolumeRemove {
         journal::note("volume", Subject::Volume(volume), &format!("removed from {} by {}", node.name, call.actor.who));
         Ok(Done { subject: format!("{}:{volume}", node.name), durability: None, count: None })
     }
+}
+
+/// Tells a member which service keeps `volume`. The engine's error has only the ids of containers.
+async fn still_mounted(context: &Context, call: &Call, node: &str, volume: &str) -> Option<Problem> {
+    if call.rights.is_operator() {
+        return None;
+    }
+    let node = nodes::find(context, node).await.ok()?.id;
+    let listed = context.volumes.list(vec![node.clone()]).await.remove(&node)?.ok()?;
+    let service = listed.into_iter().find(|seen| seen.name == volume && seen.containers > 0)?.service;
+    call.rights.sees(&service).then(|| {
+        Problem::refused(format!(
+            "a container still mounts volume {volume}, which service {service} used last; remove that service, and \
+             wait until its replicas are gone"
+        ))
+    })
 }
 
 /// Removes a volume of a host on which no node runs.
