@@ -63,7 +63,7 @@ const API_ONLY: [&str; 13] = [
     "volume promote",
 ];
 /// Commands that act on the node's host for an operator, and call the API for other accounts.
-const API_FOR_MEMBERS: [&str; 8] = [
+const API_FOR_MEMBERS: [&str; 10] = [
     "volume ls",
     "volume rm",
     "volume backup",
@@ -72,6 +72,8 @@ const API_FOR_MEMBERS: [&str; 8] = [
     "network ls",
     "network create",
     "network rm",
+    "network inspect",
+    "network check",
 ];
 /// Commands that call the API with any token, so that the audit log names the caller.
 const ABOUT_ACCOUNTS: [&str; 5] = ["oidc", "user", "project", "robot", "whoami"];

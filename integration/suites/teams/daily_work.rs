@@ -61,6 +61,7 @@ fn a_developer_restores_only_the_backups_of_the_project() {
     for line in ["backup --to", "snapshots --from", "restore --from"] {
         team.refused(&format!("volume {line} /proc/none test_data"), "only the target `mesh`");
     }
+    paths(&team);
     let global = "--mode global-job --mount type=volume,source=test_global,target=/data";
     team.operator(&format!("service create --detach --name chore {global} {IMAGE} true"));
     team.refused("volume restore test_data --as n1:test_global --replace", "needs an operator");
@@ -162,8 +163,21 @@ fn volumes_and_networks(team: &Team) {
     team.refused("network create test_bridge", "--driver overlay");
     team.refused("network create -d overlay prod_other", FOREIGN);
     team.refused("network rm prod_net", FOREIGN);
+    assert_eq!(team.developer("network inspect -f {{.Driver}} test_net").ok().trim(), "overlay");
+    team.refused("network inspect prod_net", "no network");
     let _ = team.developer("network rm test_net").ok();
     assert_eq!(team.developer("network ls -q").ok().trim(), "");
+}
+
+/// The sender `test_db` runs on another node than the one that is asked.
+fn paths(team: &Team) {
+    team.operator(&format!("service create --detach --name hidden --replicas 0 {IMAGE} true"));
+    assert!(team.developer("network check test_db test_db").ok().contains("both are on test_project"));
+    team.refused("network check hidden test_db", FOREIGN);
+    let failure = |to: &str| team.developer(&format!("network check test_db {to}")).run().expect_failure().stdout;
+    let host = failure(&format!("{}:8443", team.mesh.nodes[1].address));
+    assert!(host.contains("--egress"), "{host}");
+    assert_eq!(failure("hidden"), failure("absent").replace("absent", "hidden"));
 }
 
 fn second_project(team: &Team) {
@@ -205,6 +219,9 @@ fn route_logs(team: &Team) {
         assert!(shown.contains("/marker") && !shown.contains("prod"), "{line}: {shown}");
     }
     team.refused("route logs prod-www", "prod-www");
+    assert!(team.developer("route test http://test.example.com").ok().contains("test-www"));
+    let foreign = team.developer("route test http://prod.example.com").run().expect_failure().stdout;
+    assert!(foreign.contains("no route of your projects") && !foreign.contains("prod-www"), "{foreign}");
 }
 
 fn silences(team: &Team) {

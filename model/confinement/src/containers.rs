@@ -181,7 +181,7 @@ fn is_namespaced(key: &str) -> bool {
 
 /// The resolver asks a container's DNS servers from the host, which reaches all containers. So this
 /// must refuse every block that the filter of a project's outgoing traffic drops.
-fn is_public_address(text: &str) -> bool {
+pub fn is_public_address(text: &str) -> bool {
     text.parse::<IpAddr>().is_ok_and(|address| match address {
         IpAddr::V4(ip) => {
             let is_special = matches!(

@@ -18,6 +18,7 @@ mod services;
 mod tests;
 
 pub use allowance::Allowance;
+pub use containers::is_public_address;
 pub use names::{own_name, owns_check, owns_prefix, steers_proxy};
 pub use networks::{check_network, default_network};
 pub use numbers::STOP_GRACE_MS_MAX;

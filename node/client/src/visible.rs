@@ -83,6 +83,8 @@ crate::visible! {
     view::LockAttempt: lock.name,
     view::LockView: name,
     view::LogView: task,
+    // The node that tries the path considers only the member's project.
+    view::PathCheck,
     view::ProxySettings,
     view::QuotaView: stack,
     view::RouteView: ingress.service,

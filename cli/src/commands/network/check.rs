@@ -33,7 +33,13 @@ fn receiver(text: &str) -> Result<(String, Option<NonZeroU16>), &'static str> {
 
 pub(crate) fn run(client: &Client, Check { format, from, to: (to, port) }: &Check) -> Result<ExitCode, Error> {
     let port = port.map(|port| port.get().into());
-    let check = client.call(&request::NetworkCheck { from: from.clone(), to: to.clone(), port, local: false })?;
+    let check = client.call(&request::NetworkCheck {
+        from: from.clone(),
+        to: to.clone(),
+        port,
+        local: false,
+        project: None,
+    })?;
     match format.as_deref() {
         Some("json") => println!("{}", serde_json::to_string(&check)?),
         Some(text) => println!("{}", Template::parse(text)?.render(&serde_json::to_value(&check)?)?),

@@ -69,7 +69,7 @@ pub(crate) fn run(global: &Global, args: &Ls) -> Result<(), Error> {
 }
 
 /// Returns the overlay networks that a node shows to the caller, sorted by name.
-fn overlays(client: &Client, filter: &ListFilter) -> Result<Vec<Entry>, Error> {
+pub(super) fn overlays(client: &Client, filter: &ListFilter) -> Result<Vec<Entry>, Error> {
     let mut networks = Vec::new();
     for NetworkView { network, services, containers, warnings: _ } in client.call(&request::NetworkList)? {
         let built_in = network.name == NETWORK;

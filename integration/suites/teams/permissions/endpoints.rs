@@ -115,6 +115,7 @@ impl Endpoint {
             ("stacks", "name") | (_, "project" | "stack") => name.to_owned(),
             ("jobs", "name") => format!("{name}_job"),
             ("volumes", "name") => format!("{name}_copy"),
+            ("network-check", "from" | "to") => format!("{name}_web"),
             ("api", "name") => "service".to_owned(),
             (_, "name" | "key" | "volume" | "service") => format!("{name}_web"),
             (_, "repository") => format!("{name}/web"),

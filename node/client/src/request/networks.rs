@@ -20,7 +20,7 @@ endpoints! {
     NetworkRemove(name): Developer[name] DELETE "/v1/networks/{name}" => Done;
 
     /// Try the path from one service or container to another
-    NetworkCheck: Reader GET "/v1/network-check" => PathCheck, {
+    NetworkCheck: Viewer[from] GET "/v1/network-check" => PathCheck, {
         /// The name of a service, a replica or a container
         from: String,
         /// The name under which the sender looks for the receiver
@@ -29,6 +29,8 @@ endpoints! {
         port: Option<u64>,
         /// Use a sender on this node
         local: bool,
+        /// Consider only this project's replicas and networks; always set for its members
+        project: Option<String>,
     };
 
     /// List the floating addresses with their holders

@@ -49,7 +49,7 @@ endpoints! {
     HttpRouteRemove(name): Developer[name] DELETE "/v1/http-routes/{name}" => Done;
 
     /// Tell which route would take a request, and why
-    ProxyExplain: Reader POST "/v1/proxy/explain" (Question) => Explanation where
+    ProxyExplain: Viewer[?] POST "/v1/proxy/explain" (Question) => Explanation where
         example: r#"{"client": "192.0.2.1", "method": "GET", "url": "https://shop.example.com/cart"}"#;
 
     /// Get the statistics of the proxies of all nodes or of one

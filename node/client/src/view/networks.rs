@@ -74,7 +74,7 @@ pub struct PathCheck {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(extend("x-public" = true))]
 pub struct CheckStep {
-    /// `sender`, `network`, `name`, `replicas`, `path` or `connection`.
+    /// `sender`, `network`, `name`, `replicas`, `path`, `egress` or `connection`.
     pub step: String,
     /// One line that says what was found.
     pub finding: String,

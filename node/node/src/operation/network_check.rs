@@ -5,10 +5,11 @@
 use super::context::{Call, Context, Operation};
 use super::member_api;
 use crate::network::rows;
+use access::rights::owns;
 use client::view::{CheckStep, PathCheck};
 use client::{Problem, request};
-use container::overlay::NETWORK;
 use container::overlay::directory::Target;
+use container::overlay::{Egress, NETWORK};
 use network::dns::{self, kind};
 use scheduler::core::Core;
 use scheduler::discovery::names::domain;
@@ -37,6 +38,16 @@ struct Sender {
     description: String,
     owner: Owner,
     domain: String,
+    /// The project to which the container is confined.
+    project: Option<String>,
+    /// True if the report may name only the networks of that project.
+    is_for_member: bool,
+}
+
+impl Sender {
+    fn shows(&self, network: &str) -> bool {
+        !self.is_for_member || self.project.as_deref().is_some_and(|project| owns(project, network))
+    }
 }
 
 /// The object that decides on the networks of a sender, with its name.
@@ -59,8 +70,10 @@ impl Owner {
     }
 }
 
-/// Finds a running container of `name` on a live node, preferably on `me`.
-fn find_sender(core: &Core, members: &[Member], name: &str, me: &NodeId) -> Option<Sender> {
+/// Finds a running container of `name` on a live node, preferably on `me`. With `project_id`, only
+/// the confined replicas of that project count.
+fn find_sender(core: &Core, members: &[Member], name: &str, me: &NodeId, project_id: Option<&str>) -> Option<Sender> {
+    let is_for_member = project_id.is_some();
     let describe = |name: &str, node: &NodeId| format!("{name} on {}", core.name_of(node));
     let replicas = core.instances().filter(|row| row.phase == Phase::Running).filter_map(|row| {
         let task = row.slot.task_name(&row.service);
@@ -70,19 +83,36 @@ fn find_sender(core: &Core, members: &[Member], name: &str, me: &NodeId) -> Opti
             .replace(row.node.as_str(), &core.name_of(&row.node));
         let names =
             [format!("{label}.{}", row.service), format!("{}.{label}", row.service), task.clone(), row.service.clone()];
-        let spec = &core.service(&row.service).filter(|_| names.iter().any(|own| own == name))?.0.spec;
+        let (stored, _) = core.service(&row.service).filter(|_| names.iter().any(|own| own == name))?;
+        let spec = &stored.spec;
+        let running = stored.specs().find(|spec| stored.id == row.service_id && spec.revision() == row.revision);
+        if is_for_member && running?.project_id() != project_id {
+            return None;
+        }
+        let project = running.unwrap_or(spec).project().map(str::to_owned);
         let owner =
             spec.labels.get(STACK_LABEL).cloned().map_or_else(|| Owner::Service(row.service.clone()), Owner::Stack);
         let container = row.container.clone()?;
         let description = describe(&task, &row.node);
-        Some(Sender { node: row.node.clone(), container, description, owner, domain: domain(spec) })
+        Some(Sender {
+            node: row.node.clone(),
+            container,
+            description,
+            owner,
+            domain: domain(spec),
+            project,
+            is_for_member,
+        })
     });
-    let containers = members.iter().filter(|own| own.row.name == name).map(|Member { node, container, .. }| Sender {
+    let named = members.iter().filter(|own| !is_for_member && own.row.name == name);
+    let containers = named.map(|Member { node, container, .. }| Sender {
         node: node.clone(),
         container: container.clone(),
         description: describe(name, node),
         owner: Owner::Container(name.to_owned()),
         domain: String::new(),
+        project: None,
+        is_for_member,
     });
     let is_alive =
         |sender: &Sender| core.nodes().any(|node| node.id == sender.node && node.liveness == NodeLiveness::Alive);
@@ -90,7 +120,14 @@ fn find_sender(core: &Core, members: &[Member], name: &str, me: &NodeId) -> Opti
 }
 
 impl Operation for request::NetworkCheck {
-    async fn run(self, context: &Arc<Context>, _: &Call) -> Result<PathCheck, Problem> {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<PathCheck, Problem> {
+        // Another node gets this request with a reader's rights, so the request names the project.
+        let project = match call.rights.mesh {
+            Some(_) => self.project.clone(),
+            None => Some(call.rights.project_of(&self.from).unwrap_or_default().to_owned()),
+        };
+        let unknown = || Problem::not_found("there is no such project; `shoal project ls` lists them");
+        let id = project.as_deref().map(|name| context.project_id(name).ok_or_else(unknown)).transpose()?;
         let parse = |port| {
             u16::try_from(port)
                 .ok()
@@ -101,7 +138,7 @@ impl Operation for request::NetworkCheck {
         let members = rows::members(&context.mesh).await?;
         let from = self.from.clone();
         let me = NodeId::new(context.id());
-        let sender = context.query(move |core, _| find_sender(core, &members, &from, &me)).await?;
+        let sender = context.query(move |core, _| find_sender(core, &members, &from, &me, id.as_deref())).await?;
         let mut report = Report::default();
         let Some(sender) = sender else {
             let finding = format!("no running replica or container on an overlay network is called {}", self.from);
@@ -122,8 +159,9 @@ impl Operation for request::NetworkCheck {
         };
         let node =
             sender.node.parse().ok().filter(|_| !self.local).ok_or_else(|| failed(&"the container has moved"))?;
-        let answer =
-            member_api::call(context, node, &Self { local: true, ..self }).await.map_err(|error| failed(&error))?;
+        let answer = member_api::call(context, node, &Self { local: true, project, ..self })
+            .await
+            .map_err(|error| failed(&error))?;
         let detail = answer["detail"].as_str().unwrap_or("its answer is malformed").to_owned();
         serde_json::from_value(answer).map_err(|_| failed(&detail))
     }
@@ -157,17 +195,29 @@ impl Report {
             Err(_) => inside(&namespace, move || resolve(&name)).await.ok().flatten(),
         };
         let Some(address) = self.find(&traffic, sender, to, resolved) else { return Ok(()) };
-        let endpoint = parts(&traffic).flat_map(|part| &part.virtual_addresses).find(|(own, _)| *own == address);
+        let is_inside = is_on_network(&traffic, sender, address);
+        // A member must not learn whether an address belongs to a foreign service.
+        let is_hidden = sender.is_for_member && !is_inside;
+        let endpoint =
+            parts(&traffic).flat_map(|part| &part.virtual_addresses).find(|(own, _)| !is_hidden && *own == address);
         let backends = endpoint.map_or_else(|| [address].into(), |(_, backends)| backends.clone());
         if backends.is_empty() {
             self.fail("replicas", format!("{to} has no ready replica"), "`shoal mesh doctor` names the cause");
-        } else if self.paths(context, &traffic, &backends).await? {
+        } else if is_hidden || self.paths(context, &traffic, &backends).await? {
             let target = SocketAddr::new(address, port.unwrap_or(DISCARD_PORT));
-            self.connection(
-                target,
-                port.is_some(),
-                inside(&namespace, move || TcpStream::connect_timeout(&target, ANSWER_WITHIN)).await.err(),
-            );
+            let error = inside(&namespace, move || TcpStream::connect_timeout(&target, ANSWER_WITHIN)).await.err();
+            let is_lost = !is_inside && error.as_ref().is_some_and(|error| error.kind() == io::ErrorKind::TimedOut);
+            match &sender.project {
+                Some(project) if is_lost && is_filtered(&traffic.frame.isolation.egress, project, target) => {
+                    let range = ipnet::IpNet::from(address);
+                    let remedy = format!(
+                        "unless it is on another overlay network, an operator can add {range} to the ranges of \
+                         `shoal project update {project} --egress`"
+                    );
+                    self.fail("egress", format!("the containers of project {project} may not reach {target}"), &remedy);
+                }
+                _ => self.connection(target, port.is_some(), error),
+            }
         }
         Ok(())
     }
@@ -177,7 +227,7 @@ impl Report {
         let own = parts(traffic)
             .find_map(|part| part.directory.clients.get(&sender.container))
             .map_or_else(|| [NETWORK.to_owned()].into(), |own| own.networks.clone());
-        let zones = || parts(traffic).flat_map(|part| &part.directory.zones);
+        let zones = || parts(traffic).flat_map(|part| &part.directory.zones).filter(|(name, _)| sender.shows(name));
         let has = |target: &Target| resolved.is_some_and(|address| target.addresses.contains(&address));
         let mut theirs: BTreeSet<String> =
             zones().filter(|(_, zone)| zone.targets.iter().any(has)).map(|(name, _)| name.clone()).collect();
@@ -274,6 +324,25 @@ impl Report {
     }
 }
 
+/// Returns true if `address` is on an overlay network that the report may name.
+fn is_on_network(traffic: &Traffic, sender: &Sender, address: IpAddr) -> bool {
+    let mut zones = parts(traffic).flat_map(|part| &part.directory.zones);
+    zones.any(|(name, zone)| sender.shows(name) && zone.targets.iter().any(|it| it.addresses.contains(&address)))
+}
+
+/// Returns true if the limits on the outgoing traffic of `project` explain that `target` is silent.
+fn is_filtered(egress: &Egress, project: &str, target: SocketAddr) -> bool {
+    let address = target.ip();
+    let mut allowed = egress.allowed.get(project).into_iter().flatten();
+    if egress.hosts.contains(&address) {
+        let is_route = egress.proxies.contains_key(&address) && egress.proxy_ports.contains(&target.port());
+        return !is_route && allowed.all(|range| *range != ipnet::IpNet::from(address));
+    }
+    let is_private =
+        !confinement::is_public_address(&address.to_string()) || egress.lans.iter().any(|lan| lan.contains(&address));
+    is_private && !allowed.any(|range| range.contains(&address))
+}
+
 /// Runs blocking work in a network namespace.
 async fn inside<T: Send + 'static>(
     namespace: &std::path::Path,
@@ -298,4 +367,18 @@ fn resolve(name: &str) -> io::Result<Option<IpAddr>> {
 
 fn parts(traffic: &Traffic) -> impl Iterator<Item = &Part> {
     traffic.parts.iter().map(|(_, part)| part)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_allowed_range_opens_private_addresses_but_no_host() {
+        let mut egress = Egress::default();
+        egress.hosts.insert([10, 1, 0, 1].into());
+        egress.allowed.entry("test".to_owned()).or_default().insert("10.1.0.0/16".parse().unwrap());
+        let targets = ["9.9.9.9:53", "10.1.0.2:22", "10.1.0.1:22", "10.2.0.1:22"];
+        assert_eq!(targets.map(|to| is_filtered(&egress, "test", to.parse().unwrap())), [false, false, true, true]);
+    }
 }

@@ -85,7 +85,7 @@ impl Operation for request::HttpRouteRemove {
 }
 
 impl Operation for request::ProxyExplain {
-    async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Explanation, Problem> {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Explanation, Problem> {
         let question = self.body;
         let state = fresh(context).await?;
         let Some(folder) = context.edge.folder().filter(|_| !state.plan.routes.is_empty()) else {
@@ -93,7 +93,8 @@ impl Operation for request::ProxyExplain {
             return Ok(Explanation { reason, ..Explanation::default() });
         };
         match proxy::ask::<Explanation>(folder, Request::Explain(question)).await {
-            Ok(explanation) => Ok(explanation),
+            Ok(explanation) if call.rights.mesh.is_some() => Ok(explanation),
+            Ok(explanation) => Ok(for_member(explanation, &state, call)),
             Err(proxy::ProxyError::Refused(reason)) => Err(Problem::refused(reason)),
             Err(error) => {
                 let detail = state.error.clone().unwrap_or_else(|| error.to_string());
@@ -101,6 +102,27 @@ impl Operation for request::ProxyExplain {
             }
         }
     }
+}
+
+/// Reduces an explanation to the caller's routes. A foreign route counts as none.
+fn for_member(explanation: Explanation, state: &State, call: &Call) -> Explanation {
+    let Explanation { route, mut others, middlewares, path, backends, backend, status, reason } = explanation;
+    let is_own = |name: &str| find(state, name).is_ok_and(|route| view::details(route, state).restrict(&call.rights));
+    others.retain(|other| is_own(&other.name));
+    let Some(chosen) = route.filter(|chosen| is_own(&chosen.name)) else {
+        let reason = "no route of your projects takes the request".to_owned();
+        return Explanation { others, reason, ..Explanation::default() };
+    };
+    // An operator's route with a project's name can have foreign backends, and a fault can name any
+    // object.
+    let mut endpoints = state.plan.endpoints.get(&chosen.name).into_iter().flatten();
+    if endpoints.all(|endpoint| call.rights.sees(&endpoint.service))
+        && find(state, &chosen.name).is_ok_and(|route| route.fault.is_none())
+    {
+        return Explanation { route: Some(chosen), others, middlewares, path, backends, backend, status, reason };
+    }
+    let reason = format!("`shoal route inspect {}` has the details", chosen.name);
+    Explanation { route: Some(chosen), others, middlewares, path, backends: Vec::new(), backend: None, status, reason }
 }
 
 impl Operation for request::ProxyStats {
