@@ -106,7 +106,7 @@ fn a_connection_is_upgraded_over_tls_too() {
     let api = bench.client.call(&request::Status).unwrap().api.unwrap();
     let port = api.url.rsplit(':').next().unwrap().parse().unwrap();
     let trust = Trust::Ca(std::fs::read_to_string(api.certificate).unwrap());
-    let mut request = request::VolumeContent { node: "self".to_owned() }.to_http().unwrap();
+    let mut request = request::VolumeContent { node: "self".to_owned(), volume: None }.to_http().unwrap();
     request.headers_mut().insert("authorization", format!("Bearer {token}").parse().unwrap());
     bench.runtime.block_on(async {
         let stream = connect_tls("localhost", port, &trust).await.unwrap();

@@ -63,9 +63,14 @@ const API_ONLY: [&str; 13] = [
     "volume promote",
 ];
 /// Commands that act on the node's host for an operator, and call the API for other accounts.
-const API_FOR_MEMBERS: [&str; 10] = [
+const API_FOR_MEMBERS: [&str; 15] = [
     "volume ls",
     "volume rm",
+    "volume create",
+    "volume inspect",
+    "volume export",
+    "volume import",
+    "volume copy",
     "volume backup",
     "volume snapshots",
     "volume restore",

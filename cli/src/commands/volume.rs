@@ -146,7 +146,11 @@ pub(crate) struct Adopt {
     at: HostFlag,
 }
 
-pub(crate) fn create(engine: &Engine, args: Create) -> Result<(), Error> {
+pub(crate) fn create(global: &Global, args: Create) -> Result<(), Error> {
+    if let Some(client) = direct_client() {
+        return member::create(&client, args);
+    }
+    let engine = open(global)?;
     let options = args.opt.into_iter().collect();
     let labels = args.label.into_iter().collect();
     let volume = engine.create_volume(args.name.as_deref().unwrap_or_default(), &options, &labels)?;
@@ -213,7 +217,11 @@ fn list(engine: &Engine, args: &Ls) -> Result<(), Error> {
 const COLUMNS: [Column; 2] = [("Driver", "DRIVER"), ("Name", "VOLUME NAME")];
 const MORE: [Column; 3] = [("Scope", "SCOPE"), ("Mountpoint", "MOUNTPOINT"), ("Labels", "LABELS")];
 
-pub(crate) fn inspect(engine: &Engine, args: &Inspect) -> Result<ExitCode, Error> {
+pub(crate) fn inspect(global: &Global, args: &Inspect) -> Result<ExitCode, Error> {
+    if let Some(client) = direct_client() {
+        return crate::output::inspect(&args.volumes, args.format.as_deref(), &|name| member::inspect(&client, name));
+    }
+    let engine = open(global)?;
     let volumes = engine.volumes();
     crate::output::inspect(&args.volumes, args.format.as_deref(), &|name| {
         Ok(document::volume::inspect(&volumes, &volumes.find(name)?))

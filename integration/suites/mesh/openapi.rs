@@ -55,8 +55,11 @@ pub(crate) fn are_as_described(node: &Node) {
         if pattern == "/v1/consistent-kv" {
             let _ = node.shoal(["kv", "--consistent", "put", "color", "blue"]).ok();
         }
+        if pattern.contains("{volume}") {
+            let _ = node.shoal(["volume", "create", "inspected"]).ok();
+        }
         let path = PARTS.iter().fold(pattern.clone(), |path, (part, name)| path.replace(part, name));
-        let path = path.replace("{project}", "described");
+        let path = path.replace("{project}", "described").replace("{volume}", "inspected");
         let path = match path.as_str() {
             "/v1/containers/{id}" => "/v1/containers/described".to_owned(),
             "/v1/network-check" => format!("{path}?from=web&to=web"),
@@ -75,6 +78,7 @@ pub(crate) fn are_as_described(node: &Node) {
     }
     let _ = node.shoal(["rm", "described"]).ok();
     let _ = node.shoal(["project", "rm", "described"]).ok();
+    let _ = node.shoal(["volume", "rm", "inspected"]).ok();
     assert!(responses.len() >= 15, "{}", responses.len());
     let input = json!([document["components"], responses]).to_string();
     let errors = integration::Cmd::new("/usr/bin/python3").args(["-c", VALIDATE]).input(input).ok();

@@ -62,12 +62,14 @@ fn a_developer_restores_only_the_backups_of_the_project() {
         team.refused(&format!("volume {line} /proc/none test_data"), "only the target `mesh`");
     }
     paths(&team);
+    archives(&team);
     let global = "--mode global-job --mount type=volume,source=test_global,target=/data";
     team.operator(&format!("service create --detach --name chore {global} {IMAGE} true"));
     team.refused("volume restore test_data --as n1:test_global --replace", "needs an operator");
     team.refused(&format!("service create --detach --name test_chore {global} {IMAGE} true"), "is in use");
     team.operator("volume create --label shoal.host-data=true test_host");
     team.refused("volume backup test_host", "cannot mount");
+    team.refused("volume export n1:test_host", "cannot mount");
     team.refused("volume restore test_data --as test_host --replace", "cannot mount");
     let _ = home.shoal(["create", "-v", "test_data:/a", "-v", "prod_data:/b", IMAGE, "true"]).ok();
     team.refused("volume backup test_data", "needs an operator");
@@ -178,6 +180,25 @@ fn paths(team: &Team) {
     let host = failure(&format!("{}:8443", team.mesh.nodes[1].address));
     assert!(host.contains("--egress"), "{host}");
     assert_eq!(failure("hidden"), failure("absent").replace("absent", "hidden"));
+}
+
+/// The volume `test_data` on `n2` has the file `marker`.
+fn archives(team: &Team) {
+    let _ = team.developer("volume create --label tier=db n2:test_made").ok();
+    assert_eq!(team.developer("volume ls -q --filter label=tier=db").ok().trim(), "n2:test_made");
+    assert_eq!(team.developer("volume inspect -f {{.Labels.tier}} test_made").ok().trim(), "db");
+    let archive = team.mesh.client.root().join("data.tar");
+    let _ = team.developer("volume export test_data -o").arg(&archive).ok();
+    let _ = team.developer("volume import test_made").arg(&archive).ok();
+    assert!(team.mesh.nodes[1].host.root().join("data/volumes/test_made/_data/marker").exists());
+    for verb in ["create", "inspect", "export", "import"] {
+        team.refused(&format!("volume {verb} n2:prod_data"), FOREIGN);
+    }
+    team.refused("volume create --label shoal.service=prod_db test_other", "reserved");
+    team.refused("volume promote test_data", "is intact");
+    let flags = "--replicas 0 --mount type=volume,source=test_idle,target=/data";
+    team.operator(&format!("service create --detach --name idle {flags} {IMAGE} true"));
+    team.refused("volume import test_idle", "not confined");
 }
 
 fn second_project(team: &Team) {

@@ -61,7 +61,7 @@ impl Trial<'_> {
     /// Sends a request, and checks its status and that a member learns nothing foreign. An error
     /// about a foreign name may repeat it, and [`Self::foreign`] compares such errors.
     fn ask(&self, role: &str, method: &str, target: &str, body: &str, accepts: impl Fn(u16) -> bool) -> Reply {
-        let upgrades = target.contains("/terminal") || target.contains("/exec");
+        let upgrades = ["/terminal", "/exec", "/content"].into_iter().any(|end| target.contains(end));
         let reply = self.world.clients[role].with(if upgrades { &WEBSOCKET } else { &[] }).send(method, target, body);
         let request = format!("{role}: {method} {target}");
         self.check(accepts(reply.status), || format!("{request}: unexpected {} {:.300}", reply.status, reply.body));

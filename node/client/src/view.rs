@@ -29,6 +29,7 @@ mod stacks;
 mod standby;
 mod templates;
 mod volume_backups;
+mod volume_details;
 
 pub use self::accounts::*;
 pub use self::alerts::*;
@@ -57,3 +58,4 @@ pub use self::stacks::*;
 pub use self::standby::*;
 pub use self::templates::*;
 pub use self::volume_backups::*;
+pub use self::volume_details::*;

@@ -88,6 +88,9 @@ crate::visible! {
     view::ProxySettings,
     view::QuotaView: stack,
     view::RouteView: ingress.service,
+    view::VolumeDetails: name,
+    // The operation that opens a stream confines its content.
+    crate::payload::Stream,
     view::VolumeStandby: volume,
 }
 

@@ -65,8 +65,10 @@ mod stacks;
 mod stream;
 mod templates;
 pub mod tokens;
+mod transfer_slots;
 mod users;
 mod volume_backups;
+mod volume_content;
 mod volume_standby;
 mod volumes;
 

@@ -18,7 +18,7 @@ use super::error::HostError;
 use super::streams::Peer;
 use crate::host::traits::{self, ContentAdoption, MirrorId, MirrorJob, MirrorPass, VolumeStatus};
 use crate::startup::Startup;
-use client::view::CopyState;
+use client::view::{CopyState, VolumeDetails};
 use fetches::{Fetches, ImageState};
 use p2p::Mesh;
 use p2p::membership::Role;
@@ -63,6 +63,10 @@ const DRAIN_WITHIN: Duration = Duration::from_secs(10);
 enum Ask {
     /// List the node's volumes.
     List,
+    /// Create a volume, unless it exists.
+    Create { volume: String, labels: BTreeMap<String, String> },
+    /// Return the [`VolumeDetails`] of a volume, if it exists.
+    Details { volume: String },
     /// Remove a volume that no container uses.
     Remove { volume: String },
     /// Start copying a volume to another node, unless a copy with the same id was already started.
@@ -415,6 +419,10 @@ impl Volumes {
         let engine = Arc::clone(&self.engine);
         Ok(match ask {
             Ask::List => serde_json::to_vec(&blocking(move || engine.volumes()).await?),
+            Ask::Create { volume, labels } => {
+                serde_json::to_vec(&blocking(move || engine.create_volume(&volume, &labels)).await?)
+            }
+            Ask::Details { volume } => serde_json::to_vec(&blocking(move || engine.volume_details(&volume)).await?),
             Ask::Remove { volume } => serde_json::to_vec(&blocking(move || engine.remove_volume(&volume)).await?),
             Ask::Discard { volume, copy } => {
                 // Refuse to discard the volume if the replicated table says that this node owns it
@@ -516,6 +524,21 @@ impl Volumes {
     /// Has a node take the present content of a volume for its data. Returns true for a change.
     pub(crate) async fn adopt(&self, node: &NodeId, adoption: ContentAdoption) -> Result<bool, VolumeError> {
         self.ask(node, Ask::Adopt(adoption)).await
+    }
+
+    /// Creates a volume on a node, unless it exists.
+    pub(crate) async fn create(
+        &self,
+        node: &NodeId,
+        volume: &str,
+        labels: BTreeMap<String, String>,
+    ) -> Result<(), VolumeError> {
+        self.ask(node, Ask::Create { volume: volume.to_owned(), labels }).await
+    }
+
+    /// Returns the record of a volume of a node, if it exists.
+    pub(crate) async fn details(&self, node: &NodeId, volume: &str) -> Result<Option<VolumeDetails>, VolumeError> {
+        self.ask(node, Ask::Details { volume: volume.to_owned() }).await
     }
 
     /// Removes a volume of a node.

@@ -2,7 +2,7 @@
 
 use super::{Adopt, Copy, Export, Import};
 use crate::commands::Global;
-use crate::commands::connection::{has_joined, local_client, roots};
+use crate::commands::connection::{direct_client, has_joined, local_client, roots};
 use crate::commands::container::open;
 use crate::error::Error;
 use crate::output::file::{FOR_OWNER, write_file};
@@ -10,9 +10,9 @@ use crate::output::prompt::agreed;
 use crate::output::{Column, Format};
 use crate::progress;
 use crate::remote::caller;
-use client::request;
 use client::view::{AdoptedVolume, CopyState, Done, VolumeView, VolumesView};
-use engine::{Engine, volume};
+use client::{Client, request};
+use engine::volume;
 use node::volumes::protocol::{Control, Transfer};
 use serde_json::{Value, json};
 use std::io::{self, IsTerminal, Read, Write};
@@ -43,6 +43,12 @@ impl Place {
         self.node.as_deref().unwrap_or("self").to_owned()
     }
 
+    /// Adds the node for a member of a project, who has no host of the mesh.
+    fn located(&self, find: fn(&Client, &Self) -> Result<String, Error>) -> Result<Self, Error> {
+        let Some(client) = direct_client() else { return Ok(self.clone()) };
+        Ok(Self { node: Some(find(&client, self)?), volume: self.volume.clone() })
+    }
+
     /// Returns the request that gives this volume to the replicas that wait for it.
     fn adoption(&self) -> request::HomeAdopt {
         request::HomeAdopt {
@@ -65,6 +71,38 @@ pub(crate) fn place(text: &str) -> Result<Place, String> {
         return Err("VOLUME or NODE:VOLUME is expected".to_owned());
     }
     Ok(Place { node, volume: volume.to_owned() })
+}
+
+/// Returns the node that `place` names, or else the only node that has the volume.
+pub(super) fn node_of(client: &Client, Place { node, volume }: &Place) -> Result<Option<String>, Error> {
+    if node.is_some() {
+        return Ok(node.clone());
+    }
+    let mut view = client.call(&request::VolumeList::default())?;
+    view.volumes.retain(|it| it.volume.name == *volume);
+    if let Some(node) = view.silent.keys().next() {
+        return Err(not_found(volume, &format!("{node} does not answer, and may have a volume of this name")));
+    }
+    match view.volumes.as_slice() {
+        [] => Ok(None),
+        [only] => Ok(Some(only.node_name.clone())),
+        _ => Err(not_found(volume, "several nodes have a volume of this name")),
+    }
+}
+
+fn not_found(volume: &str, reason: &str) -> Error {
+    Error::new(format!("failed to find volume {volume}: {reason}"))
+        .hint("give it as NODE:VOLUME; `shoal volume ls` lists both")
+}
+
+/// Returns the node of a volume that must exist.
+pub(super) fn source(client: &Client, place: &Place) -> Result<String, Error> {
+    node_of(client, place)?.ok_or_else(|| not_found(&place.volume, "your projects have no such volume"))
+}
+
+/// Returns the node of a volume. A new one belongs on the node that is asked.
+pub(super) fn destination(client: &Client, place: &Place) -> Result<String, Error> {
+    Ok(node_of(client, place)?.unwrap_or_else(|| "self".to_owned()))
 }
 
 /// Returns the volumes of all nodes, or `None` if the request to the local node fails.
@@ -221,7 +259,7 @@ pub(crate) fn copy(global: &Global, copy: &Copy) -> Result<(), Error> {
     let client = copy.at.client(global)?;
     let id = format!("{}-{}", std::process::id(), kernel::time::now());
     let request = request::VolumeCopy {
-        node: copy.from.node_or_self(),
+        node: copy.from.located(source)?.node_or_self(),
         volume: copy.from.volume.clone(),
         id,
         to: copy.to.node_or_self(),
@@ -265,9 +303,10 @@ pub(super) fn missing(global: &Global, volume: &str, error: volume::Error) -> Er
     Error::from(error).maybe_hint(hint)
 }
 
-fn conversation(global: &Global, node: &str) -> Result<Transfer<Duplex>, Error> {
+fn conversation(global: &Global, node: &str, volume: &str) -> Result<Transfer<Duplex>, Error> {
     let client = local_client(global)?;
-    let (from, to) = client.upgrade(&request::VolumeContent { node: node.to_owned() })?;
+    let (from, to) =
+        client.upgrade(&request::VolumeContent { node: node.to_owned(), volume: Some(volume.to_owned()) })?;
     Ok(Transfer::new(Duplex { from, to }))
 }
 
@@ -296,9 +335,9 @@ impl Write for Duplex {
 
 /// Writes a volume's content as a tar to a file or to stdout.
 pub(crate) fn export(global: &Global, export: &Export) -> Result<(), Error> {
-    let engine = &open(global)?;
-    let Place { node, volume } = &export.volume;
-    if is_in_use(global, engine, &export.volume).unwrap_or(false) {
+    let place = export.volume.located(source)?;
+    let Place { node, volume } = &place;
+    if is_in_use(global, &place).unwrap_or(false) {
         eprintln!(
             "shoal: warning: volume {volume} is in use, so the copy may be inconsistent; stop its containers first"
         );
@@ -310,36 +349,30 @@ pub(crate) fn export(global: &Global, export: &Export) -> Result<(), Error> {
                     .hint("--output FILE, or a pipe")
                     .code(2));
             }
-            content(global, engine, node.as_deref(), volume, &mut io::stdout().lock())?;
+            content(global, node.as_deref(), volume, &mut io::stdout().lock())?;
         }
         Some(file) => {
-            write_file(file, FOR_OWNER, |out| content(global, engine, node.as_deref(), volume, out))?;
+            write_file(file, FOR_OWNER, |out| content(global, node.as_deref(), volume, out))?;
         }
     }
     Ok(())
 }
 
-fn is_in_use(global: &Global, engine: &Engine, place: &Place) -> Result<bool, Error> {
-    let Some(node) = &place.node else { return Ok(engine.running_with(&place.volume)?.is_some()) };
+fn is_in_use(global: &Global, place: &Place) -> Result<bool, Error> {
+    let Some(node) = &place.node else { return Ok(open(global)?.running_with(&place.volume)?.is_some()) };
     let view = local_client(global)?.call(&request::VolumeList { node: Some(node.to_owned()) })?;
     Ok(view.volumes.iter().any(|view| view.volume.name == place.volume && view.volume.running))
 }
 
-fn content(
-    global: &Global,
-    engine: &Engine,
-    node: Option<&str>,
-    volume: &str,
-    out: &mut (impl Write + ?Sized),
-) -> Result<(), Error> {
+fn content(global: &Global, node: Option<&str>, volume: &str, out: &mut (impl Write + ?Sized)) -> Result<(), Error> {
     match node {
         None => {
             let out = io::BufWriter::with_capacity(BLOCK_BYTES, out);
-            let written = engine.volumes().export(volume, out);
+            let written = open(global)?.volumes().export(volume, out);
             drop(written.map_err(|error| missing(global, volume, error))?);
         }
         Some(node) => {
-            let mut talk = conversation(global, node)?;
+            let mut talk = conversation(global, node, volume)?;
             let failed = |error: io::Error| Error::new(format!("failed to export volume {volume} of {node}: {error}"));
             talk.say(&Control::Export { volume: volume.to_owned() }).map_err(failed)?;
             let _ = io::copy(&mut talk.receive(), out).map_err(failed)?;
@@ -350,12 +383,13 @@ fn content(
 
 /// Extracts a tar archive from a file or stdin into a volume, creating the volume if needed.
 pub(crate) fn import(global: &Global, import: &Import) -> Result<(), Error> {
-    let engine = open(global)?;
-    let Place { node, volume } = &import.volume;
+    let place = import.volume.located(destination)?;
+    let Place { node, volume } = &place;
     let failed = |error| Error::new(format!("failed to open {}: {error}", import.source.display()));
     let mut input = caller::open_or_stdin(&import.source).map_err(failed)?;
     match node {
         None => {
+            let engine = open(global)?;
             let volumes = engine.volumes();
             if !import.force
                 && let Some(container) = engine.running_with(volume)?
@@ -365,7 +399,7 @@ pub(crate) fn import(global: &Global, import: &Import) -> Result<(), Error> {
             volumes.import_or_create(volume, input)?;
         }
         Some(node) => {
-            let mut talk = conversation(global, node)?;
+            let mut talk = conversation(global, node, volume)?;
             let mut send = || {
                 talk.say(&Control::Import { volume: volume.clone(), force: import.force })?;
                 let mut out = io::BufWriter::with_capacity(BLOCK_BYTES, talk.send());
@@ -384,7 +418,7 @@ pub(crate) fn import(global: &Global, import: &Import) -> Result<(), Error> {
     }
     // A host without a node has no replicas to release.
     let client = local_client(global)?;
-    match client.call(&import.volume.adoption()) {
+    match client.call(&place.adoption()) {
         Ok(AdoptedVolume { done: Done { subject, count: Some(1..), .. }, warnings }) => {
             eprintln!("the replicas that waited for {volume} now use {subject}");
             warnings.iter().for_each(|warning| eprintln!("shoal: warning: {warning}"));

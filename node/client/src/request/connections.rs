@@ -106,9 +106,10 @@ endpoints! {
     /// parts until `{"end":{"bytes":N,"digest":BLAKE3}}`; or send `{"import":{"volume":NAME}}`, the
     /// parts and an `end` message, and wait for `"done"`. `"busy"` is a keep-alive,
     /// `{"failed":WHY}` ends the stream.
-    VolumeContent(node): Operator POST "/v1/volumes/{node}/content" => Stream where
-        protocol: Some("shoal-volume/1"),
-        for_page: false;
+    VolumeContent(node): Developer[volume] POST "/v1/volumes/{node}/content" => Stream, {
+        /// The only volume that a member's stream may name
+        volume: Option<String>,
+    } where protocol: Some("shoal-volume/1"), for_page: false;
 
     /// Stream this node's events as server-sent events
     ///

@@ -2,7 +2,7 @@
 
 use crate::endpoint::{LARGE_BODY_BYTES_MAX, endpoints};
 use crate::payload::Binary;
-use crate::view::{AdoptedVolume, CopyState, Done, KvView, MirrorView};
+use crate::view::{AdoptedVolume, CopyState, Done, KvView, MirrorView, NewVolume, VolumeDetails};
 use scheduler::mirror::Policy;
 
 endpoints! {
@@ -70,6 +70,14 @@ endpoints! {
         /// The repository that was pushed to
         repository: String,
     };
+
+    /// Create a volume without driver options, unless it exists
+    VolumeCreate(node, volume): Developer[volume] PUT "/v1/volumes/{node}/{volume}" (NewVolume) => Done where
+        needs_member: true,
+        example: r#"{"labels": {"tier": "database"}}"#;
+
+    /// Get the labels and the creation time of a volume
+    VolumeGet(node, volume): Viewer[volume] GET "/v1/volumes/{node}/{volume}/details" => VolumeDetails;
 
     /// List a node's outgoing volume copies
     VolumeCopies(node): Viewer[*] GET "/v1/volumes/{node}/copies" => Vec<CopyState>;

@@ -13,6 +13,7 @@ use crate::volumes::protocol::{Arrival, Control, SILENCE_MAX, Transfer};
 use ::engine::host::volume::Volumes;
 use ::engine::volume::{ANONYMOUS, MOVED, MOVED_AT, SERVICE};
 use ::engine::{Engine, EngineError};
+use client::view::VolumeDetails;
 use container::overlay::{PROJECT_ID_LABEL, PROJECT_LABEL, owner_id};
 use container::{Mount, MountKind};
 use kernel::sync::locked;
@@ -366,6 +367,19 @@ impl traits::Volumes for Host {
             Err(::engine::volume::Error::NotFound { .. }) => Ok(false),
             found => found.map(|_| true).map_err(HostError::of),
         }
+    }
+
+    fn create_volume(&self, volume: &str, labels: &BTreeMap<String, String>) -> Result<(), HostError> {
+        self.engine.create_volume(volume, &BTreeMap::new(), labels).map(drop).map_err(HostError::of)
+    }
+
+    fn volume_details(&self, volume: &str) -> Result<Option<VolumeDetails>, HostError> {
+        let mut found = match self.engine.volumes().find(volume) {
+            Err(::engine::volume::Error::NotFound { .. }) => return Ok(None),
+            found => found.map_err(HostError::of)?,
+        };
+        found.labels.retain(|key, _| !key.starts_with("shoal."));
+        Ok(Some(VolumeDetails { name: found.name, created_ms: found.created / 1_000_000, labels: found.labels }))
     }
 
     fn remove_volume(&self, volume: &str) -> Result<(), HostError> {

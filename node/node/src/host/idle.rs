@@ -218,6 +218,12 @@ impl Volumes for Idle {
     fn has_volume(&self, _: &str) -> Result<bool, HostError> {
         Ok(false)
     }
+    fn create_volume(&self, _: &str, _: &BTreeMap<String, String>) -> Result<(), HostError> {
+        cannot()
+    }
+    fn volume_details(&self, _: &str) -> Result<Option<client::view::VolumeDetails>, HostError> {
+        Ok(None)
+    }
     fn remove_volume(&self, _: &str) -> Result<(), HostError> {
         cannot()
     }

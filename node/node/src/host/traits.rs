@@ -209,6 +209,10 @@ pub trait Volumes: StandbyVolumes {
     fn give_volume(&self, volume: &str, project_id: &str) -> Result<(), HostError>;
     /// Returns whether this host has a volume.
     fn has_volume(&self, volume: &str) -> Result<bool, HostError>;
+    /// Creates a volume without driver options, unless it exists.
+    fn create_volume(&self, volume: &str, labels: &BTreeMap<String, String>) -> Result<(), HostError>;
+    /// Returns the record of a volume, if it exists.
+    fn volume_details(&self, volume: &str) -> Result<Option<client::view::VolumeDetails>, HostError>;
     /// Removes a volume that no container uses. Succeeds if the volume does not exist.
     fn remove_volume(&self, volume: &str) -> Result<(), HostError>;
     /// Marks a volume as moving to node `to`, so that no new container can start with it. If `to`

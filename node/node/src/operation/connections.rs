@@ -2,7 +2,7 @@
 
 use super::context::{Call, Context, Principal, given};
 use super::ownership::{Replicas, first_frame, service_of};
-use super::{nodes, tokens};
+use super::{nodes, tokens, volume_content};
 use crate::error::HostError;
 use crate::fleet::Fleet;
 use crate::instances::exec;
@@ -125,6 +125,19 @@ impl Context {
         request: request::VolumeContent,
     ) -> Result<Connection, Problem> {
         let call = principal.authorize(&request)?;
+        if !call.rights.is_operator() {
+            let volume = request.volume.unwrap_or_default();
+            let permit = self.state.transfers.enter(&call.rights)?;
+            let node = nodes::find(self, &request.node).await?;
+            let labels = volume_content::admit(self, &call, (&node.id, node.name.as_str()), &volume).await?;
+            self.audit(&call, &format!("export or import volume {volume} on {}", node.name)).await?;
+            let volumes = self.volumes.clone();
+            let connection = Connection::new(|far| async move {
+                volume_content::pass(&volumes, far, &node.id, &volume, labels).await;
+                drop(permit);
+            });
+            return Ok(connection.while_valid(self, call));
+        }
         self.audit(&call, &format!("export or import volumes on {}", request.node)).await?;
         let node = nodes::find(self, &request.node).await?;
         journal::note("volume", Subject::Node(&node.name), &format!("content asked for by {}", call.actor.who));

@@ -208,6 +208,7 @@ pub(crate) struct State {
     pub(super) runs_retention: std::sync::atomic::AtomicBool,
     /// The time at which each one-off task is removed, by the name of its job.
     pub(super) one_offs: Mutex<scheduler::one_off::Leases>,
+    pub(super) transfers: super::transfer_slots::Transfers,
     /// The actor and the description of the latest volume copies.
     pub(super) copies: Mutex<VecDeque<(String, String)>>,
     /// Prevents two concurrent requests from assigning the same published port, address or subnet,

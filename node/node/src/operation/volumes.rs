@@ -153,6 +153,26 @@ fn unneeded(volume: &VolumeSeen, users: &[User], names: &BTreeMap<NodeId, String
     gone.then(|| format!("service {} no longer exists", volume.service))
 }
 
+/// Fails if a service of another owner names `volume`. It would start with the member's files.
+pub(super) async fn check_users(context: &Context, project_id: String, volume: String) -> Result<(), Problem> {
+    let query = move |core: &scheduler::core::Core, _| {
+        core.services().any(|(row, _)| {
+            let spec = &row.spec;
+            let names = |source: &str| may_name(&source.replace("{{.Service.Name}}", &spec.name), &volume);
+            // The volumes of a confined service have names of its project.
+            spec.project().is_none_or(|project| access::rights::owns(project, &volume))
+                && spec.project_id() != Some(project_id.as_str())
+                && spec.template.container.mounts.iter().any(|mount| names(&mount.source))
+        })
+    };
+    if context.query(query).await? {
+        return Err(Problem::forbidden(
+            "this needs an operator, because a service that is not confined uses the volume",
+        ));
+    }
+    Ok(())
+}
+
 /// Returns true if the mount source `source` could refer to `volume`. Template variables in the
 /// source, such as `{{.Task.Slot}}`, match any text.
 fn may_name(source: &str, volume: &str) -> bool {
@@ -252,6 +272,9 @@ impl Operation for request::VolumeCopy {
         let action = format!("copy volume {volume} on {node} to {name} on {to} ({id})");
         if is_new_copy(&context.state.copies, &call.actor.who, &action) {
             context.audit(call, &action).await?;
+        }
+        if let Some(project) = call.rights.project_of(&name).filter(|_| !call.rights.is_operator()) {
+            check_users(context, context.project_id(project).unwrap_or_default(), name.clone()).await?;
         }
         for (parameter, value) in [("id", &id), ("name", &name), ("to", &to)] {
             if value.is_empty() {
