@@ -63,7 +63,9 @@ const API_ONLY: [&str; 13] = [
     "volume promote",
 ];
 /// Commands that act on the node's host for an operator, and call the API for other accounts.
-const API_FOR_MEMBERS: [&str; 15] = [
+const API_FOR_MEMBERS: [&str; 17] = [
+    "cp",
+    "container cp",
     "volume ls",
     "volume rm",
     "volume create",

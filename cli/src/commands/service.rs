@@ -4,6 +4,7 @@ mod autoscale;
 mod backup;
 pub(super) mod change;
 mod container_flags;
+pub(super) mod copy;
 pub(super) mod create;
 pub(super) mod exec;
 pub(super) mod explain;

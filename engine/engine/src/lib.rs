@@ -18,6 +18,7 @@ pub mod roots;
 pub mod volume;
 
 pub use self::container::Container;
+pub use self::container::copy::TargetKind;
 pub use self::container::{ExecOptions, Filter};
 pub use error::EngineError;
 pub use host::container::*;

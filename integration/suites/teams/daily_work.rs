@@ -63,6 +63,7 @@ fn a_developer_restores_only_the_backups_of_the_project() {
     }
     paths(&team);
     archives(&team);
+    copies(&team);
     let global = "--mode global-job --mount type=volume,source=test_global,target=/data";
     team.operator(&format!("service create --detach --name chore {global} {IMAGE} true"));
     team.refused("volume restore test_data --as n1:test_global --replace", "needs an operator");
@@ -199,6 +200,17 @@ fn archives(team: &Team) {
     let flags = "--replicas 0 --mount type=volume,source=test_idle,target=/data";
     team.operator(&format!("service create --detach --name idle {flags} {IMAGE} true"));
     team.refused("volume import test_idle", "not confined");
+}
+
+fn copies(team: &Team) {
+    let file = team.mesh.client.root().join("copied");
+    let _ = team.developer("cp test_db:/data/marker").arg(&file).ok();
+    assert_eq!(std::fs::read_to_string(&file).unwrap(), "later");
+    std::os::unix::fs::chown(&file, Some(1234), None).unwrap();
+    let _ = team.developer("cp").arg(&file).arg("test_db.1:/renamed").ok();
+    let _ = team.developer("cp -a").arg(&file).arg("test_db:/data").ok();
+    assert_eq!(team.developer("service exec test_db stat -c %u /renamed /data/copied").ok().trim(), "0\n1234");
+    team.refused("cp prod_db:/data -", FOREIGN);
 }
 
 fn second_project(team: &Team) {

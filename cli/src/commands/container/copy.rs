@@ -137,9 +137,13 @@ impl<'a> End<'a> {
     }
 }
 
-pub(crate) fn cp(engine: &Engine, args: &CpArgs) -> Result<(), Error> {
+/// Runs `cp` with `copy`, which works like [`transfer`].
+pub(crate) fn cp(
+    args: &CpArgs,
+    copy: impl FnOnce(End<'_>, End<'_>, CopyOptions) -> Result<Option<u64>, Error>,
+) -> Result<(), Error> {
     let options = CopyOptions { archive: args.archive, follow: args.follow_link, absolute_root: false };
-    let bytes = transfer(engine, End::parse(&args.source), End::parse(&args.destination), options)?;
+    let bytes = copy(End::parse(&args.source), End::parse(&args.destination), options)?;
     // Like docker, print a summary for interactive users.
     if let Some(bytes) = bytes.filter(|_| !args.quiet && std::io::stderr().is_terminal()) {
         eprintln!("Successfully copied {} to {}", show_size(bytes), args.destination);

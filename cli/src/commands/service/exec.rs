@@ -91,7 +91,7 @@ pub(crate) fn run(client: &Client, exec: Exec) -> Result<ExitCode, Error> {
 
 /// Finds a running instance by service name, by replica name (such as `web.2`), or by the ID shown
 /// in `service ps`.
-fn find(client: &Client, target: &str) -> Result<InstanceView, Error> {
+pub(super) fn find(client: &Client, target: &str) -> Result<InstanceView, Error> {
     let all = client.call(&request::Instances::default())?;
     let is_meant = |view: &InstanceView| {
         let row = &view.instance;
@@ -152,12 +152,17 @@ fn follow_size(to: &Mutex<UnixStream>) {
 
 /// Prints the remote process's output and returns its exit code.
 fn print(from: &mut impl Read) -> Result<i32, Error> {
+    receive(from, &mut std::io::stdout())
+}
+
+/// Like [`print()`], but writes the process's stdout to `out`.
+pub(super) fn receive(from: &mut impl Read, out: &mut impl Write) -> Result<i32, Error> {
     let mut frames = Frames::default();
     let mut block = vec![0; BLOCK_BYTES];
     loop {
         while let Some(frame) = frames.next_frame().map_err(|error| Error::new(error.to_string()))? {
             let written = match frame {
-                Frame::Output(bytes) => whole(&mut std::io::stdout().lock(), &bytes),
+                Frame::Output(bytes) => whole(out, &bytes),
                 Frame::Errors(bytes) => whole(&mut std::io::stderr().lock(), &bytes),
                 Frame::End(code) => return Ok(code),
                 Frame::Failed(reason) => return Err(Error::new(reason).code(125)),

@@ -2,7 +2,7 @@
 
 /// The type of the existing file at the target path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum TargetKind {
+pub enum TargetKind {
     Nothing,
     File,
     Directory,

@@ -1,7 +1,8 @@
 //! The two halves of a `cp` between machines. One machine writes a tar archive. The other unpacks
 //! it into a staging directory and copies from there, by the rules of a local `cp`.
 
-use super::{CopyOptions, End, absolute, copy};
+use super::{CopyOptions, End, ResolvedPath, absolute, copy};
+use crate::container::copy::{Place, TargetKind, place};
 use crate::host::copy::{Merge, Owners, SAME};
 use crate::host::rootfs::Rootfs;
 use image::layer::extract::{Extractor, Options, Whiteouts};
@@ -27,17 +28,24 @@ impl StagedCopy {
     /// Writes the file or directory `source` of this host to `out`, with the same entry names as
     /// [`crate::Engine::copy_out_tar`]. With `follow`, a final symlink is followed.
     pub fn pack(source: &Path, follow: bool, out: impl Write) -> io::Result<()> {
-        let root = Rootfs::open(Path::new("/"))?;
-        let path = absolute(source)?;
-        let from = End { root: &root, path: &path };
-        let found = from.spot(follow)?;
-        if found.stat.is_none() {
-            return Err(Errno::ENOENT.into());
-        }
-        if from.is_directory() && !found.is(SFlag::S_IFDIR) {
-            return Err(Errno::ENOTDIR.into());
-        }
+        let found = find(source, follow)?;
         diff::write_entry(&found.parent, &found.name, name_in_archive(source).as_bytes(), 0, out)?.flush()
+    }
+
+    /// Writes an archive that copies `source` to `to` by the rules of `cp`. It must be unpacked in
+    /// `to` if `existing` is a directory, and else in the parent of `to`.
+    pub fn pack_for(source: &Path, follow: bool, to: &Path, existing: TargetKind, out: impl Write) -> io::Result<()> {
+        let found = find(source, follow)?;
+        let own = name_in_archive(source);
+        let as_directory = to.as_os_str().as_bytes().ends_with(b"/") || name_in_archive(to) == ".";
+        let name =
+            match place(found.is(SFlag::S_IFDIR), own == ".", existing, as_directory).map_err(io::Error::other)? {
+                // An entry for the directory itself would change the owner and the mode of `to`.
+                Place::Content => return diff::write(&found.path, diff::Form::Whole, out)?.flush(),
+                Place::Into => own,
+                Place::As => to.file_name().ok_or(Errno::ENOENT)?,
+            };
+        diff::write_entry(&found.parent, &found.name, name.as_bytes(), 0, out)?.flush()
     }
 
     /// Creates the directory `folder` and unpacks the archive of `source` into it. No entry can
@@ -75,6 +83,21 @@ impl StagedCopy {
         let host = Rootfs::open(Path::new("/"))?;
         copy(&End { root: &staged, path: &self.name }, &End { root: &host, path: &absolute(to)? }, false, merge)
     }
+}
+
+/// Resolves a source on this host.
+fn find(source: &Path, follow: bool) -> io::Result<ResolvedPath> {
+    let root = Rootfs::open(Path::new("/"))?;
+    let path = absolute(source)?;
+    let from = End { root: &root, path: &path };
+    let found = from.spot(follow)?;
+    if found.stat.is_none() {
+        return Err(Errno::ENOENT.into());
+    }
+    if from.is_directory() && !found.is(SFlag::S_IFDIR) {
+        return Err(Errno::ENOTDIR.into());
+    }
+    Ok(found)
 }
 
 fn name_in_archive(source: &Path) -> &OsStr {
