@@ -40,11 +40,10 @@ pub fn check_replica(project: &str, spec: &ServiceSpec) -> Verdict {
     require(!relies_on_mark || spec.project() == Some(project), "labels", reason)
 }
 
-/// Returns true if shoal may go back from `failed` to `earlier` by itself. A member can make a
-/// confined spec fail at will, which must not bring back one that is not confined.
+/// Returns true if shoal may replace a lost replica of `earlier` during an update to `failed`. A
+/// member can make a confined spec fail at will, which must not restart one that breaks the rules.
 pub fn may_return(failed: &ServiceSpec, earlier: &ServiceSpec) -> bool {
-    let keeps_owner = (earlier.project(), earlier.project_id()) == (failed.project(), failed.project_id());
-    failed.project().is_none() || (keeps_owner && check_owned(earlier).is_ok())
+    failed.project().is_none_or(|project| check_service(project, earlier).is_ok())
 }
 
 /// Checks `spec` against the project that it stores, if any. The author of the spec plays no part.

@@ -169,7 +169,9 @@ fn a_confined_spec_returns_only_to_a_confined_one() {
     for (label, value) in [(service::PROJECT_LABEL, ""), (service::PROJECT_ID_LABEL, "earlier")] {
         let mut earlier = plain.clone();
         earlier.template.container.labels.insert(label.to_owned(), value.to_owned());
-        assert!(!may_return(&plain, &earlier), "{label}");
+        assert!(may_return(&plain, &earlier), "{label}");
+        privileged.template.container.labels.clone_from(&earlier.template.container.labels);
+        assert!(!may_return(&plain, &privileged), "{label}");
         earlier.take_project(&plain);
         assert_eq!(earlier, plain);
     }

@@ -61,7 +61,20 @@ impl Core {
         // Only an operator may start the old program on data that a newer one has opened.
         let has_newer_data = spec.has_exclusive_mount()
             && other.iter().any(|row| row.generation > last.generation && row.container.is_some());
-        (!has_newer_data && (last.phase != Phase::Shutdown || last.message == MUST_LEAVE)).then_some(last)
+        (!has_newer_data && !was_retired(last)).then_some(last)
+    }
+
+    /// Returns true if `slot` may get an instance of `fallback`. Without the present owner's
+    /// labels, that revision lacks the project's safeguards, so it only keeps its slots.
+    pub(super) fn may_fall_back(&self, known: &Known, fallback: &Known, slot: &Slot) -> bool {
+        let new = &known.row.spec;
+        let old = &fallback.row.spec;
+        if new.project().is_none() || (old.project(), old.project_id()) == (new.project(), new.project_id()) {
+            return true;
+        }
+        let is_old = |row: &&InstanceRow| row.slot == *slot && row.revision == fallback.service.revision;
+        let last = self.instances_of(&known.row.id).filter(is_old).max_by_key(|row| (row.generation, row.id.clone()));
+        last.is_some_and(|row| !was_retired(row))
     }
 
     /// Returns true if an instance was reserved after the current rollout began. If it has an
@@ -70,4 +83,9 @@ impl Core {
         let rollout = self.services.get(&row.service).and_then(|known| self.current_rollout(known));
         rollout.is_some_and(|rollout| row.generation >= rollout.generation)
     }
+}
+
+/// Returns true if an update or a lower count has stopped the instance.
+fn was_retired(row: &InstanceRow) -> bool {
+    row.phase == Phase::Shutdown && row.message != MUST_LEAVE
 }

@@ -198,7 +198,8 @@ impl Core {
             let attempt = if let Some(trial) = snapshot.known.row.open_trial() {
                 // The rollout places the candidates.
                 missing.falling_back.insert(slot.clone());
-                snapshot.fallback.as_ref().filter(|_| !snapshot.pending.contains(slot)).and_then(|fallback| {
+                let fallback = snapshot.fallback.as_ref().filter(|old| self.may_fall_back(snapshot.known, old, slot));
+                fallback.filter(|_| !snapshot.pending.contains(slot)).and_then(|fallback| {
                     self.next_attempt(fallback, &self.lacks_old_instance(fallback, trial, slot, view)?, wake)
                 })
             } else if let Some(fallback) = &snapshot.fallback

@@ -223,3 +223,32 @@ fn an_automatic_rollback_keeps_the_project_or_says_why_it_cannot() {
         }
     }
 }
+
+/// Runs three replicas of `before`, and then an update that fails and adds the project's label.
+fn fail_to_confine(sim: &mut Sim, mut before: ServiceSpec, action: FailureAction) {
+    let mut next = spec("crash:2", 3);
+    for spec in [&mut before, &mut next] {
+        spec.template.container.networks.push(container::NetworkRef::None);
+    }
+    sim.put_service(before.clone(), 1, None);
+    sim.run(15_000);
+    next.update.order = service::UpdateOrder::StartFirst;
+    next.update.failure_action = action;
+    confinement::adopt("web", &mut next);
+    sim.put_service(next, 2, Some(before));
+    sim.run(60_000);
+}
+
+#[test]
+fn a_lost_replica_returns_while_an_update_that_confines_it_is_paused() {
+    let mut sim = Sim::new(3, 1);
+    fail_to_confine(&mut sim, spec("a:1", 3), FailureAction::Pause);
+    assert_eq!(core(&sim, 0).rollout("web").unwrap().state, RolloutState::Paused);
+    sim.kill(2);
+    sim.run(60_000);
+    assert_eq!(sim.count("a:1"), 3);
+    let core = core(&sim, 0);
+    let known = &core.services["web"];
+    let fallback = core.fallback(known).unwrap();
+    assert_eq!([0, 3].map(|slot| core.may_fall_back(known, &fallback, &Slot::Number(slot))), [true, false]);
+}
