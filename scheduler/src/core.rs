@@ -173,6 +173,8 @@ pub enum Event {
     Quota(String, Option<service::Quota>),
     /// The quotas of all projects that have one.
     ProjectQuotas(BTreeMap<String, service::Quota>),
+    /// The safeguards that operators have turned off, by the id of the project.
+    RelaxedSafeguards(BTreeMap<String, Vec<String>>),
     /// A request to run an instance on this node. The number is a call id for [`Action::Answer`].
     Reserve(u64, Box<Reserve>),
     /// A request to stop an instance on this node.
@@ -573,6 +575,7 @@ impl Core {
             Event::HomeConfirmed(id) => self.home_confirmed(&id),
             Event::Quota(stack, quota) => self.quota_changed(stack, quota),
             Event::ProjectQuotas(quotas) => self.project_quotas_changed(quotas),
+            Event::RelaxedSafeguards(relaxed) => self.quotas.relaxed = relaxed,
             Event::Reserve(call, reserve) => self.handle_reserve(call, *reserve),
             Event::Release(call, release) => self.handle_release(call, &release),
             Event::Reserved { id, answer } => self.reserve_answered(&id, answer),

@@ -74,11 +74,13 @@ pub(crate) fn automatic_target(row: &ServiceRow) -> Option<Revision> {
 }
 
 /// Returns the reason why the project of a service rules out its [`automatic_target`].
-pub(crate) fn project_obstacle(row: &ServiceRow) -> Option<String> {
+pub(crate) fn project_obstacle(row: &ServiceRow, relaxed: Vec<String>) -> Option<String> {
     let project = row.spec.project()?;
     let target = automatic_target(row)?;
     let number = target.origin.number;
-    if let Err(refusal) = confinement::check_owned(&target.spec) {
+    let policy = access::directory::policy::ContainerPolicy { relaxed, ..Default::default() };
+    let hardened = confinement::harden(project, &policy, &mut target.spec.template.container.clone());
+    if let Err(refusal) = confinement::check_owned(&target.spec).and(hardened) {
         return Some(format!("revision {number} breaks the rules of project {project} ({refusal})"));
     }
     let failed = row.spec.revision();

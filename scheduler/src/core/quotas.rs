@@ -11,6 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(super) struct Quotas {
     by_stack: BTreeMap<String, Quota>,
     pub(super) by_project: BTreeMap<String, Quota>,
+    /// The safeguards that operators have turned off, by the id of the project.
+    pub(super) relaxed: BTreeMap<String, Vec<String>>,
     /// The stack and the name of each service that is in a stack.
     members: BTreeSet<(String, String)>,
 }

@@ -292,7 +292,8 @@ pub(super) async fn select_rows(
     Ok(Selection { rows, secrets, warnings })
 }
 
-/// Warns of each service in `rows` whose project is neither in `rows` nor in `current`.
+/// Warns of each service in `rows` whose project is neither in `rows` nor in `current`, or has a
+/// safeguard that the service contradicts.
 fn orphans(rows: &[Row], present: &Present, current: &Directory) -> Vec<String> {
     let mut merged = current.rows().clone();
     for row in rows.iter().filter(|row| row.key.table == Table::ACCOUNT) {
@@ -304,7 +305,10 @@ fn orphans(rows: &[Row], present: &Present, current: &Directory) -> Vec<String> 
         if let Some(own) = present.rows.get(&row.key).and_then(|own| own.body.parse::<ServiceRow>().ok()) {
             spec.take_project(&own.spec);
         }
-        accounts::orphan_warning(&spec, &after)
+        accounts::orphan_warning(&spec, &after).or_else(|| {
+            let refusal = super::confine::check_safeguards_in(&after, &spec).err()?;
+            Some(format!("{refusal}; until then, no replica of its saved spec can start"))
+        })
     };
     rows.iter().filter(|row| row.key.table == Table::SERVICE).filter_map(warning).collect()
 }

@@ -3,7 +3,9 @@
 mod images;
 mod owner;
 
-pub(super) use owner::{check_new_object, check_owned, new_route_warning};
+pub(super) use owner::{
+    check_new_object, check_owned, check_return, check_safeguards, check_safeguards_in, new_route_warning,
+};
 
 use super::context::{Call, Context};
 use crate::network::rows::{ID_CHARS, overlays};
@@ -141,7 +143,12 @@ pub(super) async fn check_rollback(
     deployed: &[ServiceRow],
 ) -> Result<(), Problem> {
     let project = call.project_for(name)?;
-    earlier.iter().try_for_each(check_owned)?;
+    for spec in earlier {
+        check_return(context, spec, spec_of(deployed, &spec.name))?;
+        if deployed.iter().all(|row| row.spec.name != spec.name && row.spec.project_id() != spec.project_id()) {
+            owner::check_current(context, spec)?;
+        }
+    }
     let Some(project) = project else { return Ok(()) };
     let allowance = allowance(context, project).await?;
     earlier.iter().try_for_each(|spec| {
@@ -153,11 +160,19 @@ pub(super) async fn check_rollback(
     })
 }
 
-/// Gives each of the `earlier` specs the project that its service has now.
+/// Gives each of the `earlier` specs the project that its service has now. A removed service
+/// follows the others of its release, if they were handed to a new project of the same name.
 pub(super) fn take_projects(earlier: &mut [ServiceSpec], deployed: &[ServiceRow]) {
-    for spec in earlier {
-        if let Some(current) = spec_of(deployed, &spec.name) {
-            spec.take_project(current);
+    let heir = |spec: &ServiceSpec| {
+        let id = spec.project_id()?;
+        let siblings = earlier.iter().filter(|other| other.project_id() == Some(id));
+        let mut present = siblings.filter_map(|other| spec_of(deployed, &other.name));
+        present.find(|other| other.project() == spec.project() && other.project_id() != Some(id))
+    };
+    let owners = Vec::from_iter(earlier.iter().map(|spec| spec_of(deployed, &spec.name).or_else(|| heir(spec))));
+    for (spec, owner) in earlier.iter_mut().zip(owners) {
+        if let Some(owner) = owner {
+            spec.take_project(owner);
         }
     }
 }

@@ -136,6 +136,7 @@ async fn check_project(
 pub(super) async fn follow_projects(context: Arc<Context>) {
     let mut directories = context.fleet.identity().watch();
     let mut known = BTreeMap::new();
+    let mut known_relaxed = BTreeMap::new();
     loop {
         let directory = Arc::clone(&directories.borrow_and_update());
         let quotas = directory.projects.iter().filter_map(|(name, project)| Some((name.clone(), limits(project)?)));
@@ -143,6 +144,13 @@ pub(super) async fn follow_projects(context: Arc<Context>) {
         if quotas != known {
             known.clone_from(&quotas);
             context.handle.event(Event::ProjectQuotas(quotas)).await;
+        }
+        let relaxing = directory.projects.values().filter(|project| !project.relaxed.is_empty());
+        let relaxed: BTreeMap<String, Vec<String>> =
+            relaxing.map(|own| (own.id.clone(), own.relaxed.clone())).collect();
+        if relaxed != known_relaxed {
+            known_relaxed.clone_from(&relaxed);
+            context.handle.event(Event::RelaxedSafeguards(relaxed)).await;
         }
         if directories.changed().await.is_err() {
             return;

@@ -305,6 +305,9 @@ async fn commit(
 ) -> Result<ServiceView, Problem> {
     let Change { before, row, service, dry_run } = change;
     confine::check_owned(&row.spec)?;
+    if !call.is_checked_release {
+        confine::check_safeguards(context, &row.spec, Some(&before.spec))?;
+    }
     // A member with a lower level may have joined later. It must not block changes to a service
     // that it cannot read anyway.
     if row.level > before.level {
@@ -407,6 +410,7 @@ pub(super) async fn restore(
     if saved.spec == before.spec {
         return Ok(None);
     }
+    confine::check_safeguards(context, &saved.spec, Some(&before.spec))?;
     saved.spec.check_mode_change(&before.spec).map_err(|error| refused(error.to_string()))?;
     let service = saved.accept().map_err(|error| refused(error.to_string()))?;
     let is_current = before.accept().is_ok_and(|old| old.revision == service.revision);

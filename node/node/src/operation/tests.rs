@@ -6,6 +6,7 @@ mod jobs;
 mod networks;
 mod projects;
 mod releases;
+mod rollbacks;
 
 use super::context::{Context, Operation, Principal};
 use super::stream::Event;

@@ -182,7 +182,8 @@ impl Core {
         if self.current_rollout(known).is_some_and(|row| row.message == rollout::CATCHING_UP) {
             return Some("it has succeeded on the other replicas".to_owned());
         }
-        if let Some(obstacle) = rollout::project_obstacle(&known.row) {
+        let relaxed = known.row.spec.project_id().and_then(|id| self.quotas.relaxed.get(id));
+        if let Some(obstacle) = rollout::project_obstacle(&known.row, relaxed.cloned().unwrap_or_default()) {
             return Some(obstacle);
         }
         let mut spec = known.row.restored(rollout::automatic_target(&known.row)?, RevisionOutcome::Failed, 0).spec;

@@ -252,3 +252,14 @@ fn a_lost_replica_returns_while_an_update_that_confines_it_is_paused() {
     let fallback = core.fallback(known).unwrap();
     assert_eq!([0, 3].map(|slot| core.may_fall_back(known, &fallback, &Slot::Number(slot))), [true, false]);
 }
+
+#[test]
+fn an_automatic_rollback_keeps_to_the_safeguards_of_the_project() {
+    let mut sim = Sim::new(3, 1);
+    let mut before = spec("a:1", 3);
+    before.template.container.cap_add.push("NET_RAW".to_owned());
+    fail_to_confine(&mut sim, before, FailureAction::Rollback);
+    assert_not_rolled_back(&sim, "remove NET_RAW");
+    let relaxed = vec![access::directory::policy::NO_RAW_SOCKETS.to_owned()];
+    assert_eq!(crate::rollout::project_obstacle(&core(&sim, 0).services["web"].row, relaxed), None);
+}

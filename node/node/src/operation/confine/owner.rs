@@ -1,6 +1,7 @@
 //! Stores the owner of a service, and holds every writer to the rules of that project.
 
 use crate::operation::context::{Call, Context};
+use access::directory::Directory;
 use access::directory::policy::ContainerPolicy;
 use client::Problem;
 use container::overlay::Overlay;
@@ -190,14 +191,30 @@ pub(in crate::operation) fn check_owned(spec: &ServiceSpec) -> Result<(), Proble
 
 /// Fails if nodes would refuse the container of `spec` for a safeguard of its project. A service
 /// from the time of a relaxed safeguard can still be scaled, because its template stays.
-pub(super) fn check_safeguards(
+pub(in crate::operation) fn check_safeguards(
     context: &Context,
     spec: &ServiceSpec,
     before: Option<&ServiceSpec>,
 ) -> Result<(), Problem> {
     let is_changed = before.is_none_or(|before| before.template != spec.template);
-    let Some(project) = spec.project().filter(|_| is_changed) else { return Ok(()) };
-    let directory = context.fleet.identity().directory();
+    if is_changed { check_safeguards_in(&context.fleet.identity().directory(), spec) } else { Ok(()) }
+}
+
+/// Fails if the project of `earlier` rules out a return to it from `present`.
+pub(in crate::operation) fn check_return(
+    context: &Context,
+    earlier: &ServiceSpec,
+    present: Option<&ServiceSpec>,
+) -> Result<(), Problem> {
+    check_owned(earlier)?;
+    // The rollback of a stack runs no job again, and keeps the counter of forced updates.
+    let stays = earlier.runs_once() || present.is_some_and(|own| own.template.container == earlier.template.container);
+    if stays { Ok(()) } else { check_safeguards(context, earlier, None) }
+}
+
+/// Fails if the container of `spec` contradicts a safeguard that its project has in `directory`.
+pub(in crate::operation) fn check_safeguards_in(directory: &Directory, spec: &ServiceSpec) -> Result<(), Problem> {
+    let Some(project) = spec.project() else { return Ok(()) };
     let owner = directory.projects.get(project).filter(|own| spec.project_id() == Some(own.id.as_str()));
     let policy = owner.map(ContainerPolicy::of).unwrap_or_default();
     let mut container = spec.template.container.clone();

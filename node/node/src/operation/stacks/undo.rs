@@ -117,7 +117,7 @@ pub(super) async fn revert(context: &Context, row: &StackRow) -> Result<StackRow
                 created.insert(spec.name.clone());
             }
             (Some(step), Some(earlier)) => {
-                confine::check_owned(earlier)?;
+                confine::check_return(context, earlier, Some(spec))?;
                 let is_scaled =
                     step.generation.is_some() && find(&failed, &spec.name).is_some_and(|it| it.mode != spec.mode);
                 let mode = if is_scaled { spec.mode } else { earlier.mode };
