@@ -5,6 +5,8 @@
 
 use crate::{Verdict, require};
 use serde_json::Value;
+use std::collections::BTreeSet;
+use text::quantity::parse_bytes;
 
 /// The longest time for which a member's container can delay its preemption or its removal.
 pub const STOP_GRACE_MS_MAX: u64 = 120_000;
@@ -16,6 +18,16 @@ const DURATION_MS_MAX: u64 = 366 * 86_400_000;
 const AMOUNT_MAX: u64 = 1 << 44;
 /// The sum of a few such numbers fits into 32 bits, and the product of two into 64.
 const COUNT_MAX: u64 = 1_000_000_000;
+/// The bound for open files and pending signals, which is the kernel's default for `fs.nr_open`.
+const HANDLES_MAX: u64 = 1 << 20;
+/// The bound for the bytes of one log file, queue or buffer.
+const BUFFER_MAX: u64 = 1 << 30;
+/// Each rotation renames all files of a log.
+const LOG_FILES_MAX: u64 = 100;
+/// Most sysctls are an `int` in the kernel.
+const SYSCTL_MAX: u64 = (1 << 31) - 1;
+/// The highest number of a CPU in Linux.
+const CPU_MAX: u64 = 8191;
 
 /// Returns the smallest and the largest magnitude of a field, apart from 0.
 fn bounds(field: &str) -> (u64, u64) {
@@ -34,8 +46,14 @@ fn bounds(field: &str) -> (u64, u64) {
 pub(crate) fn check(path: &str, value: &Value, before: &Value) -> Verdict {
     match value {
         _ if value == before => Ok(()),
-        Value::Null | Value::Bool(_) | Value::String(_) => Ok(()),
-        Value::Array(items) => items.iter().enumerate().try_for_each(|(index, item)| check(path, item, &before[index])),
+        Value::Null | Value::Bool(_) => Ok(()),
+        Value::String(text) => check_text(path, text),
+        Value::Array(items) => {
+            // An item of an operator may have moved.
+            let kept = BTreeSet::from_iter(before.as_array().into_iter().flatten().map(Value::to_string));
+            let mut changed = items.iter().enumerate().filter(|(_, item)| !kept.contains(&item.to_string()));
+            changed.try_for_each(|(index, item)| check(path, item, &before[index]))
+        }
         Value::Object(fields) => {
             fields.iter().try_for_each(|(name, field)| check(&format!("{path}.{name}"), field, &before[name]))
         }
@@ -45,5 +63,40 @@ pub(crate) fn check(path: &str, value: &Value, before: &Value) -> Verdict {
                 number.as_f64().is_some_and(|size| size == 0.0 || (min as f64..=max as f64).contains(&size.abs()));
             require(fits, "number", format_args!("{path} is {number}; use a value from {min} to {max}"))
         }
+    }
+}
+
+/// Checks the numbers in the texts that reach the kernel or a log driver.
+fn check_text(path: &str, text: &str) -> Verdict {
+    let Some(field) = path.strip_prefix("spec.template.") else { return Ok(()) };
+    let within = |number: &str, min: u64, max: u64| {
+        let fits = parse_bytes(number).is_ok_and(|size| (min..=max).contains(&size));
+        require(fits, "number", format_args!("{path} has {text:?}; use a decimal value from {min} to {max}"))
+    };
+    // The kernel also reads hexadecimal numbers, so each word that begins with a digit must parse.
+    let all_up_to = |max: u64| {
+        let words = text.split(|character: char| !character.is_ascii_alphanumeric());
+        let mut numbers = words.filter(|word| word.starts_with(|first: char| first.is_ascii_digit()));
+        numbers.try_for_each(|number| within(number, 0, max))
+    };
+    let (name, value) = text.split_once('=').unwrap_or_default();
+    match (field, name) {
+        ("ulimits", "nofile" | "sigpending") => value.split(':').try_for_each(|limit| within(limit, 0, HANDLES_MAX)),
+        ("ulimits", "msgqueue") => value.split(':').try_for_each(|limit| within(limit, 0, BUFFER_MAX)),
+        // Cgroups limit these resources, or they are unlimited by default. So -1 passes.
+        ("ulimits", _) => all_up_to(AMOUNT_MAX),
+        // A tmpfs and a log take 0 for no limit.
+        ("mounts.options", "size") => match value.strip_suffix('%') {
+            Some(percent) => within(percent, 1, 100),
+            None => within(value, 1, AMOUNT_MAX),
+        },
+        ("mounts.options", "nr_inodes") => within(value, 1, COUNT_MAX),
+        ("mounts.options", _) => all_up_to(bounds(name).1),
+        ("logging.options.max-size" | "logging.options.max-buffer-size", _) => within(text, 1024, BUFFER_MAX),
+        ("logging.options.max-file", _) => within(text, 1, LOG_FILES_MAX),
+        _ if field.starts_with("resources.limits.cpuset_") => all_up_to(CPU_MAX),
+        _ if field.starts_with("sysctls.kernel.shm") => all_up_to(AMOUNT_MAX),
+        _ if field.starts_with("sysctls.") => all_up_to(SYSCTL_MAX),
+        _ => Ok(()),
     }
 }

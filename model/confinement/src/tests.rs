@@ -100,6 +100,24 @@ fn a_container_reaches_neither_its_host_nor_another_project() {
     }
 }
 
+#[test]
+fn numbers_in_texts_have_bounds() {
+    for (template, good, bad) in [
+        (json!({"ulimits": ["nofile=1024:N"]}), "1048576", ["1048577", "-1"]),
+        (json!({"ulimits": ["stack=N"]}), "-1", ["99999999999999", "1:99999999999999"]),
+        (json!({"sysctls": {"net.ipv4.ping_group_range": "0 N"}}), "2147483647", ["2147483648", "0x10"]),
+        (json!({"logging": {"options": {"max-size": "N"}}}), "1g", ["2g", "-1"]),
+        (json!({"logging": {"options": {"max-file": "N"}}}), "100", ["101", "0"]),
+        (json!({"resources": {"limits": {"cpuset_cpus": "0-N"}}}), "3,7", ["8192", "1,8192"]),
+        (tmpfs("/a", "size=N"), "50%", ["101%", "1p"]),
+        (tmpfs("/a", "nr_inodes=N"), "4k", ["0", "2g"]),
+    ] {
+        let document = json!({"template": template}).to_string();
+        let verdict = |number: &str| refused(serde_json::from_str(&document.replace('N', number)).unwrap());
+        assert_eq!((verdict(good), bad.map(verdict)), ("", ["number"; 2]), "{document}");
+    }
+}
+
 fn route(rule: &str, service: &str) -> Value {
     json!({"routes": [{"name": "a", "rule": rule, "targets": [{"endpoint": {"service": service, "port": 80}, "weight": 1}]}]})
 }
