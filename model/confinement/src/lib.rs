@@ -6,6 +6,7 @@
 //! [`check_service`] judges what a replica can reach. [`Allowance`] judges what a service or a
 //! route takes from the mesh, such as ports and host names.
 
+mod admitted;
 mod allowance;
 mod containers;
 mod names;
@@ -17,6 +18,7 @@ mod services;
 #[cfg(test)]
 mod tests;
 
+pub use admitted::Admitted;
 pub use allowance::Allowance;
 pub use containers::is_public_address;
 pub use names::{own_name, owns_check, owns_prefix, steers_proxy};

@@ -110,11 +110,12 @@ impl ServiceWrite for request::ServiceCreate {
         row.attribute_change(None, !call.is_checked_release);
         row.set_version();
         context.require_level(row.level, &format!("service {name}")).await?;
+        let admitted = confine::admit_row(call, &row, None)?;
         if self.dry_run {
             let query = move |core: &Core, now: Ms| ServiceView { warnings, ..view::view(core, &row, &service, now) };
             return context.query(query).await;
         }
-        let durability = write(context, call, &row, None).await?;
+        let durability = write(context, call, admitted, None).await?;
         written(context, &name, durability, warnings).await
     }
 }
@@ -304,7 +305,7 @@ async fn commit(
     mut warnings: Vec<String>,
 ) -> Result<ServiceView, Problem> {
     let Change { before, row, service, dry_run } = change;
-    confine::check_owned(&row.spec)?;
+    let admitted = confine::admit_row(call, row, Some(before))?;
     if !call.is_checked_release {
         confine::check_safeguards(context, &row.spec, Some(&before.spec))?;
     }
@@ -359,12 +360,12 @@ async fn commit(
             std::task::Poll::Ready(done) => drop(done?),
             std::task::Poll::Pending => {
                 let (durability, _) =
-                    futures::try_join!(write(context, call, row, Some(before)), context.confirm(put))?;
+                    futures::try_join!(write(context, call, admitted, Some(before)), context.confirm(put))?;
                 return written(context, &name, durability, warnings).await;
             }
         }
     }
-    let durability = write(context, call, row, Some(before)).await?;
+    let durability = write(context, call, admitted, Some(before)).await?;
     written(context, &name, durability, warnings).await
 }
 
@@ -462,9 +463,10 @@ impl Operation for request::ServiceDeployments {
 async fn write(
     context: &Context,
     call: &Call,
-    row: &ServiceRow,
+    admitted: confinement::Admitted<'_>,
     before: Option<&ServiceRow>,
 ) -> Result<String, Problem> {
+    let row = admitted.row();
     confine::create_project_network(context, call, &row.spec).await?;
     let mut signed = row.clone();
     let sign = move |core: &Core, _| {

@@ -4,9 +4,10 @@ use crate::operation::context::{Call, Context};
 use access::directory::Directory;
 use access::directory::policy::ContainerPolicy;
 use client::Problem;
+use confinement::Admitted;
 use container::overlay::Overlay;
 use scheduler::core::Core;
-use service::{ONE_OFF_LABEL, PROJECT_ID_LABEL, PROJECT_LABEL, ServiceSpec};
+use service::{ONE_OFF_LABEL, PROJECT_ID_LABEL, PROJECT_LABEL, ServiceRow, ServiceSpec};
 use std::collections::{BTreeMap, BTreeSet};
 
 impl crate::fleet::Fleet {
@@ -182,6 +183,19 @@ pub(super) async fn check_new_mounts(
 
 fn sources(spec: &ServiceSpec) -> impl Iterator<Item = &String> {
     spec.template.container.mounts.iter().map(|mount| &mount.source).filter(|name| !name.is_empty())
+}
+
+/// Checks the finished `row`, which replaces `before`, and returns the proof that its write needs.
+pub(in crate::operation) fn admit_row<'a>(
+    call: &Call,
+    row: &'a ServiceRow,
+    before: Option<&ServiceRow>,
+) -> Result<Admitted<'a>, Problem> {
+    let name = &row.spec.name;
+    match call.project_for(name)? {
+        Some(project) => Admitted::of_member(project, row, before).map_err(super::refused("service", name)),
+        None => Admitted::of_operator(row).map_err(|refusal| leaves_project(name, &refusal.to_string())),
+    }
 }
 
 /// Fails if `spec` breaks the rules of the project that it stores.
