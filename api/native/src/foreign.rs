@@ -1,9 +1,8 @@
 //! The APIs of other tools, for their existing clients.
 //!
 //! These routes share authentication, roles and forwarding with the node's own endpoints. They
-//! differ in three ways: they accept unknown parameters, the OpenAPI document lists only their
-//! permissions, and no schema redacts their responses. A handler must itself leave out what a
-//! reader may not see.
+//! differ in two ways: they accept unknown parameters, and the OpenAPI document lists only their
+//! permissions.
 //!
 //! To add a route, write a handler that translates to an operation, and add a line to [`ROUTES`].
 

@@ -86,8 +86,11 @@ fn on_node_or_host<R: Operation + FleetOperation>() -> Route {
 }
 
 async fn call_node<R: Operation>(backend: Backend, call: Call) -> Answer {
-    let response = backend.node(&call)?.call(&call.principal, call.parse::<R>()?).await?;
-    Ok(reply::with_status(call.status(), &response))
+    let answer = backend.node(&call)?.answer(&call.principal, call.parse::<R>()?).await?;
+    if !answer.is_reduced() {
+        return Ok(reply::answer(call.status(), answer));
+    }
+    encode_apart(Box::new(move || reply::answer(call.status(), answer))).await
 }
 
 async fn call_with_progress<R: Operation<Response: serde::Serialize>>(backend: Backend, call: Call) -> Answer {
@@ -98,9 +101,12 @@ async fn call_with_progress<R: Operation<Response: serde::Serialize>>(backend: B
 }
 
 async fn call_fleet<R: FleetOperation>(backend: Backend, call: Call) -> Answer {
-    let response = backend.fleet().call(&call.principal, call.parse::<R>()?).await?;
-    // A graph or a search can have megabytes, which would occupy a thread of the runtime.
-    let encode: Box<dyn FnOnce() -> _ + Send> = Box::new(move || reply::with_status(call.status(), &response));
+    let answer = backend.fleet().answer(&call.principal, call.parse::<R>()?).await?;
+    encode_apart(Box::new(move || reply::answer(call.status(), answer))).await
+}
+
+/// Runs `encode` on a thread for blocking work, because a graph or a search can have megabytes.
+async fn encode_apart(encode: Box<dyn FnOnce() -> axum::response::Response + Send>) -> Answer {
     tokio::task::spawn_blocking(encode).await.map_err(|_| Problem::ending())
 }
 
@@ -139,7 +145,7 @@ async fn logs(backend: Backend, call: Call) -> Answer {
 
 async fn targets(backend: Backend, call: Call) -> Answer {
     let own = call.header("host").filter(|_| matches!(backend, Backend::Host { .. }));
-    Ok(reply::ok(&backend.fleet().targets(&call.principal, &call.parse()?, own).await?))
+    Ok(reply::answer(200, backend.fleet().targets(&call.principal, &call.parse()?, own).await?))
 }
 
 async fn exec(backend: Backend, call: Call) -> Answer {

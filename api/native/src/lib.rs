@@ -12,7 +12,6 @@ mod call;
 mod foreign;
 mod handlers;
 mod openapi;
-mod redact;
 mod reply;
 mod router;
 mod server;

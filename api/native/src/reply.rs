@@ -11,7 +11,7 @@ use hyper::body::Incoming;
 use hyper::header::{CACHE_CONTROL, CONNECTION, CONTENT_TYPE, HeaderValue, UPGRADE};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
-use node::operation::{Connection, Event, Events};
+use node::operation::{self, AnswerStream, Connection, Event};
 use p2p::supervisor::Spawner;
 use std::convert::Infallible;
 
@@ -27,6 +27,11 @@ pub(crate) fn with_status<T: Payload>(status: u16, payload: &T) -> Response<Body
     build(status, T::MEDIA_TYPE, payload.to_bytes().into())
 }
 
+/// Builds the response to an operation.
+pub(crate) fn answer<T: Payload>(status: u16, answer: operation::Answer<T>) -> Response<Body> {
+    build(status, T::MEDIA_TYPE, answer.into_bytes().into())
+}
+
 pub(crate) fn problem(problem: Problem, request_id: &str) -> Response<Body> {
     let status = problem.kind as u16;
     let bytes = serde_json::to_vec(&problem.document(Some(request_id))).expect("the value serializes to JSON");
@@ -34,7 +39,7 @@ pub(crate) fn problem(problem: Problem, request_id: &str) -> Response<Body> {
 }
 
 /// Builds a stream of server-sent events, each in a frame of its own.
-pub(crate) fn events(events: Events) -> Response<Body> {
+pub(crate) fn events(events: AnswerStream) -> Response<Body> {
     let texts = events.map(|event| match event {
         Event::Data { id: Some(id), kind, json } => format!("id: {id}\nevent: {kind}\ndata: {json}\n\n"),
         Event::Data { id: None, kind, json } => format!("event: {kind}\ndata: {json}\n\n"),

@@ -1,10 +1,10 @@
 //! Finds the endpoint of a request, with a router that is built from the declared endpoints.
 
-use crate::backend::{Backend, Route};
+use crate::backend::Route;
 use crate::call::{Call, unknown_path};
+use crate::foreign;
 use crate::handlers::ROUTES;
 use crate::reply::Answer;
-use crate::{foreign, redact};
 use axum::body::Body;
 use axum::routing::any;
 use axum::{Extension, Router};
@@ -56,12 +56,6 @@ pub(crate) async fn route(server: Arc<dyn Dispatch>, principal: Principal, mut r
     // A problem leaves the router as an extension, because only the server knows the request's id.
     let Some(problem) = response.extensions_mut().remove() else { return Ok(response) };
     foreign::error(uri.path(), &problem).ok_or(problem)
-}
-
-/// Runs the handler of a route, and returns the part of its response that the caller may see.
-pub(crate) async fn run(route: &Route, backend: Backend, call: Call) -> Answer {
-    let rights = call.principal.rights.clone();
-    Ok(redact::answer(route.endpoint, rights, (route.handler)(backend, call).await?).await)
 }
 
 async fn enter(routes: &[&'static Route], caller: Caller, request: Request<Body>) -> Answer {

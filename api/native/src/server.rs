@@ -101,7 +101,7 @@ impl Dispatch for Context {
     fn dispatch(self: Arc<Self>, route: &'static Route, call: Call) -> BoxFuture<'static, Answer> {
         Box::pin(async move {
             self.check_member(route.endpoint).await?;
-            router::run(route, Backend::Node(self), call).await
+            (route.handler)(Backend::Node(self), call).await
         })
     }
 }

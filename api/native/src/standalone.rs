@@ -213,10 +213,11 @@ impl Server {
     async fn describe(&self, principal: &Principal) -> Result<SessionView, Problem> {
         let view = match self.upstream.describe().await {
             Some(view) => view,
-            None if self.membership.exists() => {
-                SessionView { via: Via::Fallback, ..self.host.fleet().call(principal, request::Session).await? }
-            }
-            None => self.host.fleet().call(principal, request::Session).await?,
+            None if self.membership.exists() => SessionView {
+                via: Via::Fallback,
+                ..self.host.fleet().answer(principal, request::Session).await?.into_value()?
+            },
+            None => self.host.fleet().answer(principal, request::Session).await?.into_value()?,
         };
         Ok(SessionView { role: self.role, rights: Rights::of(self.role), user: self.who.clone(), proof: None, ..view })
     }
@@ -237,7 +238,7 @@ impl Server {
                                   the audit log; try again, or use the command line";
                     return Err(Problem::new(ProblemKind::Unavailable, "the node did not answer", detail));
                 }
-                let response = router::run(route, self.host.clone(), request).await?;
+                let response = (route.handler)(self.host.clone(), request).await?;
                 return Ok(browser::stream_until(response, self.upstream.until_answers(true)));
             }
             let sent = tokio::select! {

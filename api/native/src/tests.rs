@@ -2,6 +2,7 @@
 
 #[path = "../../../node/node/src/host/idle.rs"]
 mod idle;
+mod readers;
 
 use client::remote::{Trust, connect_tls};
 use client::view::{ApiTokenAsk, ResolveImage, StackDefinition, TokenAsk};

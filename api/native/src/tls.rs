@@ -322,7 +322,7 @@ pub(crate) async fn open_session(
     caller: Caller,
     from: SocketAddr,
 ) -> Answer {
-    let view = context.fleet.call(&on_page(caller.clone(), from), request::Session).await?;
+    let view = context.fleet.answer(&on_page(caller.clone(), from), request::Session).await?.into_value()?;
     Ok(browsers.open(headers, view, Some(caller)))
 }
 

@@ -61,7 +61,8 @@ impl Accounts {
         let actor = Actor { who: format!("uid {}", nix::unistd::getuid()), from: "command line".to_owned() };
         // The registry blocks in place, which needs this kind of runtime.
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
-        let result = runtime.block_on(fleet.call(&Principal::new(actor, Rights::of(Role::Operator)), request));
+        let result = runtime.block_on(fleet.answer(&Principal::new(actor, Rights::of(Role::Operator)), request));
+        let result = result.and_then(node::operation::Answer::into_value);
         Ok(result.map_err(|problem| ClientError::Refused { status: problem.kind as u16, detail: problem.detail })?)
     }
 }

@@ -75,9 +75,10 @@ fn ask(global: &Global, at: &HostFlag, request: ObserveQuery) -> Result<QueryVie
         warn("the node on this host does not answer, so the result is only about this host");
     }
     let fleet = Fleet::standalone(observe::Host::open(&roots(global)?)?);
-    let principal = Principal::new(Actor::default(), access::Rights::of(Role::Reader));
+    let principal = Principal::new(Actor::default(), access::Rights::of(Role::Operator));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
-    runtime.block_on(fleet.call(&principal, request)).map_err(|problem| Error::new(problem.detail))
+    let answer = runtime.block_on(fleet.answer(&principal, request));
+    answer.and_then(node::operation::Answer::into_value).map_err(|problem| Error::new(problem.detail))
 }
 
 fn show(view: &QueryView) -> String {

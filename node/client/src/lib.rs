@@ -17,6 +17,7 @@ pub mod permission;
 mod problem;
 pub mod public;
 mod queries;
+pub mod redact;
 pub mod remote;
 pub mod request;
 pub mod socket;

@@ -18,9 +18,6 @@
 //! `"x-owner" = POINTER` on a type is the JSON pointer to the object's name. The developers of the
 //! project that owns this name see the whole value.
 
-use schemars::{JsonSchema, SchemaGenerator};
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 
 /// The schema keyword that holds a mark.
@@ -29,16 +26,6 @@ pub const MARK: &str = "x-public";
 const OWNER: &str = "x-owner";
 /// The replacement of a text that is not public.
 const HIDDEN: &str = "(hidden)";
-
-/// Returns the public part of a value.
-pub fn part_of<T: JsonSchema + Serialize + DeserializeOwned>(value: &T) -> serde_json::Result<T> {
-    let mut generator = SchemaGenerator::default();
-    let schema = generator.subschema_for::<T>();
-    let mut value = serde_json::to_value(value)?;
-    let types = Types { definitions: generator.take_definitions(true), rows: Value::Null };
-    types.reduce(&mut value, schema.as_value(), &|_| false);
-    serde_json::from_value(value)
-}
 
 /// The schemas that other schemas refer to.
 #[derive(Debug)]
@@ -206,8 +193,8 @@ pub fn public_fields(names: &[&str]) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde::Deserialize;
-
+    use schemars::{JsonSchema, SchemaGenerator};
+    use serde::{Deserialize, Serialize};
     use std::collections::BTreeMap;
 
     #[derive(Serialize, Deserialize, JsonSchema)]
@@ -229,9 +216,13 @@ mod tests {
 
     #[test]
     fn text_is_hidden_unless_its_own_type_is_marked() {
-        let value =
+        let mut value =
             json!({"name": "a", "untyped": "b", "inner": {"count": 1, "text": "c", "map": {"d": 1}}, "new": "e"});
-        let public = part_of::<Marked>(&serde_json::from_value(value).unwrap()).unwrap();
+        let mut generator = SchemaGenerator::default();
+        let schema = generator.subschema_for::<Marked>();
+        let types = Types { definitions: generator.take_definitions(true), rows: Value::Null };
+        types.reduce(&mut value, schema.as_value(), &|_| false);
+        let public: Marked = serde_json::from_value(value).unwrap();
         let expected = json!({"name": "a", "untyped": null, "inner": {"count": 1, "text": HIDDEN, "map": {}}});
         assert_eq!(json!(public), expected);
     }

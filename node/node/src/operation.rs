@@ -1,15 +1,16 @@
 //! The operations of a node: everything that a user, a program or an API can ask it to do.
 //!
 //! Each request type of [`client::request`] implements [`Operation`], or [`FleetOperation`] if it
-//! also works without a mesh. [`Context::call`] authorizes the caller, and the operation validates
-//! its arguments and writes the audit entry. Streams are methods of [`Context`].
+//! also works without a mesh. [`Context::answer`] authorizes the caller, and the operation
+//! validates its arguments and writes the audit entry. Streams are methods of [`Context`].
 //!
-//! Results are complete. An API must reduce them with [`client::public`] before a reader sees them.
+//! An API gets a result as an [`Answer`] or an [`AnswerStream`], which hide what is not public.
 //!
 //! An operation may use several parts of the node, so this module lies above all of them.
 
 mod addresses;
 mod alerts;
+mod answer;
 mod autoscale;
 mod backup;
 mod backup_jobs;
@@ -72,11 +73,11 @@ mod volume_content;
 mod volume_standby;
 mod volumes;
 
+pub use answer::{Answer, AnswerStream, Event};
 pub use connections::Connection;
 pub use context::{Call, Context, FleetOperation, Operation, Principal};
 pub use registrations::AgentChange;
 pub use registry::host_cluster;
-pub use stream::{Event, Events};
 
 #[cfg(test)]
 mod tests;

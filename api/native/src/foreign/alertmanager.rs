@@ -142,18 +142,12 @@ pub(super) async fn expire_silence(backend: Backend, call: Call) -> Answer {
 }
 
 /// Runs an operation, and leaves out what a reader may not see.
-async fn run<R>(backend: &Backend, call: &Call, request: R) -> Result<R::Response, Problem>
-where
-    R: Operation<Response: serde::Serialize + DeserializeOwned + schemars::JsonSchema>,
-{
-    let response = backend.node(call)?.call(&call.principal, request).await.map_err(|problem| match problem.kind {
+async fn run<R: Operation>(backend: &Backend, call: &Call, request: R) -> Result<R::Response, Problem> {
+    let answer = backend.node(call)?.answer(&call.principal, request).await.map_err(|problem| match problem.kind {
         ProblemKind::Refused => Problem::bad_request(problem),
         _ => problem,
     })?;
-    match call.principal.rights.is_operator() {
-        true => Ok(response),
-        false => client::public::part_of(&response).map_err(Problem::failed),
-    }
+    answer.into_value()
 }
 
 /// Returns the alerts that the query selects, and its condition on the name of a receiver.

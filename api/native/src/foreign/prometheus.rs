@@ -112,7 +112,7 @@ pub(super) async fn metadata(backend: Backend, call: Call) -> Answer {
     let limit = form.get("limit").and_then(|limit| limit.parse().ok()).unwrap_or(usize::MAX);
     // A project member may not read the host's page, and gets the names without help texts.
     let page = match call.principal.rights.mesh {
-        Some(_) => backend.fleet().call(&call.principal, request::NodeMetrics).await?.0,
+        Some(_) => backend.fleet().answer(&call.principal, request::NodeMetrics).await?.into_value()?.0,
         None => String::new(),
     };
     let encode = move |names: Vec<LabelSet>, _| {

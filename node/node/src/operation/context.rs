@@ -41,13 +41,13 @@ const VISIBLE_POLL: Duration = Duration::from_millis(5);
 
 /// An operation that needs a running node.
 pub trait Operation: Request {
-    /// Carries the operation out. Only other operations call this; see [`Context::call`].
+    /// Carries the operation out. Only other operations call this; see [`Context::answer`].
     fn run(self, context: &Arc<Context>, call: &Call) -> impl Future<Output = Result<Self::Response, Problem>> + Send;
 }
 
 /// An operation that also works on a host without a node.
 pub trait FleetOperation: Request {
-    /// Carries the operation out. Only other operations call this; see [`Fleet::call`].
+    /// Carries the operation out. Only other operations call this; see [`Fleet::answer`].
     fn run(self, fleet: &Fleet, call: &Call) -> impl Future<Output = Result<Self::Response, Problem>> + Send;
 }
 
@@ -157,8 +157,12 @@ impl Call {
 }
 
 impl Fleet {
-    /// Runs an operation on behalf of `principal`.
-    pub async fn call<R: FleetOperation>(&self, principal: &Principal, request: R) -> Result<R::Response, Problem> {
+    /// Like [`Self::answer`], but the result still has the parts that are not public.
+    pub(super) async fn call<R: FleetOperation>(
+        &self,
+        principal: &Principal,
+        request: R,
+    ) -> Result<R::Response, Problem> {
         let call = principal.authorize(&request)?;
         call.restrict::<R>(request.run(self, &call).await)
     }
@@ -229,8 +233,8 @@ pub(crate) struct State {
 }
 
 impl Context {
-    /// Runs an operation on behalf of `principal`.
-    pub async fn call<R: Operation>(
+    /// Like [`Self::answer`], but the result still has the parts that are not public.
+    pub(super) async fn call<R: Operation>(
         self: &Arc<Self>,
         principal: &Principal,
         request: R,

@@ -1,7 +1,8 @@
 //! Operations for the key-value store, and for read-only access to any replicated table.
 
+use super::answer::AnswerStream;
 use super::context::{Call, Context, Operation, Principal, durability_name};
-use super::stream::{self, Events};
+use super::stream;
 use super::tokens::without_secrets;
 use client::view::{Done, KvView, RowView};
 use client::{Binary, Problem, request};
@@ -121,9 +122,11 @@ impl Context {
         principal: &Principal,
         request: request::Rows,
         last_id: Option<String>,
-    ) -> Result<Events, Problem> {
+    ) -> Result<AnswerStream, Problem> {
         let call = principal.authorize(&request)?;
-        stream::table(self, call, table(&request.table)?, request.prefix, last_id, |row| json!(shown(row))).await
+        let events =
+            stream::table(self, call, table(&request.table)?, request.prefix, last_id, |row| json!(shown(row))).await?;
+        Ok(principal.stream::<request::Rows>(events))
     }
 
     /// Streams the keys and their changes, or the changes after the event `last_id`.
@@ -132,10 +135,12 @@ impl Context {
         principal: &Principal,
         request: request::KvList,
         last_id: Option<String>,
-    ) -> Result<Events, Problem> {
+    ) -> Result<AnswerStream, Problem> {
         let show =
             |row: &Row| if row.deleted { json!({"key": row.key.id, "deleted": true}) } else { json!(view(row, None)) };
-        stream::table(self, principal.authorize(&request)?, Table::KV, request.prefix, last_id, show).await
+        let events =
+            stream::table(self, principal.authorize(&request)?, Table::KV, request.prefix, last_id, show).await?;
+        Ok(principal.stream::<request::KvList>(events))
     }
 }
 

@@ -1,8 +1,8 @@
 //! Operations for metrics, logs and the history of tasks.
 
+use super::answer::{Answer, AnswerStream};
 use super::context::{Call, Context, FleetOperation, Principal, given};
-use super::stream::{Event, Events, KEEP_ALIVE};
-use super::tokens;
+use super::stream::{Event, KEEP_ALIVE};
 use crate::fleet::logs::Follower;
 use crate::fleet::targets::{self, PATH_LABEL};
 use crate::fleet::{self, Fleet, exposition, millis};
@@ -77,9 +77,9 @@ impl Context {
         principal: &Principal,
         request: &request::ObserveLogs,
         last_id: Option<&str>,
-    ) -> Result<Events, Problem> {
+    ) -> Result<AnswerStream, Problem> {
         let events = self.fleet.follow_logs(principal, request, last_id).await?;
-        Ok(tokens::while_valid(principal.ended(self), events))
+        Ok(events.while_valid(principal, self))
     }
 }
 
@@ -91,12 +91,12 @@ impl Fleet {
         principal: &Principal,
         request: &request::ObserveTargets,
         own: Option<&str>,
-    ) -> Result<Vec<TargetGroup>, Problem> {
+    ) -> Result<Answer<Vec<TargetGroup>>, Problem> {
         principal.authorize(request)?;
-        Ok(match request.kind {
+        Ok(principal.answer::<request::ObserveTargets>(match request.kind {
             None | Some(TargetKind::Nodes) => targets::nodes(self, own).await?,
             Some(TargetKind::Programs) => targets::programs(self).await?.into_iter().map(with_parameters).collect(),
-        })
+        }))
     }
 
     /// Streams the result of a search, and then new lines. `last_id` resumes an earlier stream.
@@ -105,7 +105,7 @@ impl Fleet {
         principal: &Principal,
         request: &request::ObserveLogs,
         last_id: Option<&str>,
-    ) -> Result<Events, Problem> {
+    ) -> Result<AnswerStream, Problem> {
         let mut search = search(self, request, &principal.authorize(request)?)?;
         let answered_by = self.me().await?.name;
         if search.until.is_some() || search.before.is_some() {
@@ -123,7 +123,8 @@ impl Fleet {
         let last = answer.lines.first().map(|line| line.id).or(resumed).unwrap_or(began).min(present());
         let stream = LogStream { follower, last, warnings: answer.warnings.clone() };
         let first = event("answer", last, &LogsView { answer, answered_by });
-        Ok(futures::stream::iter([first]).chain(futures::stream::unfold(stream, LogStream::next)).boxed())
+        let events = futures::stream::iter([first]).chain(futures::stream::unfold(stream, LogStream::next));
+        Ok(principal.stream::<request::ObserveLogs>(events.boxed()))
     }
 }
 

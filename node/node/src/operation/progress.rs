@@ -1,8 +1,8 @@
 //! Runs an operation with several steps, and streams the steps to the caller as they happen.
 
+use super::answer::AnswerStream;
 use super::context::{Call, Context, Operation, Principal};
-use super::stream::{Event, Events, KEEP_ALIVE};
-use super::tokens;
+use super::stream::{Event, KEEP_ALIVE};
 use client::Problem;
 use futures::StreamExt as _;
 use serde::Serialize;
@@ -18,7 +18,7 @@ impl Context {
         self: &Arc<Self>,
         principal: &Principal,
         request: R,
-    ) -> Result<Events, Problem> {
+    ) -> Result<AnswerStream, Problem> {
         let (sender, receiver) = mpsc::channel(1);
         let call = Call { progress: Some(sender.clone()), ..self.authorize(principal, &request).await? };
         self.check_member(R::ENDPOINT).await?;
@@ -43,7 +43,7 @@ impl Context {
             };
             Some((event, (context, receiver)))
         });
-        Ok(tokens::while_valid(principal.ended(self), events.boxed()))
+        Ok(principal.stream::<R>(events.boxed()).while_valid(principal, self))
     }
 
     /// Waits for the interval of keep-alives, and then for an answer of the scheduler and the mesh.

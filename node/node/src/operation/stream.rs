@@ -3,6 +3,8 @@
 //! A client resumes with `Last-Event-ID` after losing its connection. If that id is too old, it
 //! gets a `reset` event followed by everything available.
 
+pub(super) use super::answer::Event;
+use super::answer::{AnswerStream, Events};
 use super::context::{Call, Context, Principal};
 use super::feed::Feed;
 use super::tokens;
@@ -13,7 +15,7 @@ use access::directory::Directory;
 use client::visible::sees_row;
 use client::{Problem, Request as _, request};
 use futures::StreamExt as _;
-use futures::stream::{self, BoxStream};
+use futures::stream;
 use p2p::Mesh;
 use p2p::mesh::Change;
 use p2p::table::{Key, Row, Table};
@@ -25,20 +27,6 @@ use tokio::sync::broadcast::error::RecvError;
 
 /// Interval between keep-alive comments, which detect dead connections.
 pub(super) const KEEP_ALIVE: Duration = Duration::from_secs(15);
-
-/// A stream of events. It ends when the node stops or the caller's token becomes invalid.
-pub type Events = BoxStream<'static, Event>;
-
-/// An item of a stream.
-#[derive(Debug)]
-pub enum Event {
-    /// A JSON document. It has an id only if a client can resume from it.
-    Data { id: Option<String>, kind: String, json: String },
-    /// The id from which a client can resume if it disconnects before the first document.
-    Listening(String),
-    /// Nothing has happened for some time.
-    KeepAlive,
-}
 
 impl Event {
     /// Returns the event that tells a client that it has missed entries.
@@ -55,7 +43,7 @@ impl Context {
         principal: &Principal,
         request: &request::Events,
         last_id: Option<&str>,
-    ) -> Result<Events, Problem> {
+    ) -> Result<AnswerStream, Problem> {
         let call = principal.authorize(request)?;
         let journal = Arc::clone(&self.journal);
         let (next, reset) = match last_id.map(|id| journal.after(id)) {
@@ -70,7 +58,8 @@ impl Context {
         let batches = stream::unfold(next, move |next| {
             read_journal(Arc::clone(&journal), next, rights.clone(), Arc::clone(&directory))
         });
-        Ok(tokens::while_valid(call.ended(self), stream::iter(first).chain(batches.flat_map(stream::iter)).boxed()))
+        let events = stream::iter(first).chain(batches.flat_map(stream::iter)).boxed();
+        Ok(principal.stream::<request::Events>(tokens::while_valid(call.ended(self), events)))
     }
 }
 

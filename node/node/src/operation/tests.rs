@@ -1,6 +1,7 @@
 //! Tests of operations on a real single-node mesh and scheduler, with a fake engine that runs no
 //! containers.
 
+mod answers;
 mod backups;
 mod jobs;
 mod networks;

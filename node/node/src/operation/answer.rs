@@ -1,0 +1,119 @@
+//! The types in which the results of operations leave this crate.
+//!
+//! A result has passed [`client::permission::Visible`] when it gets here, and these types yield it
+//! only through [`client::public`]. An API thus cannot skip either filter.
+
+use super::context::{Context, FleetOperation, Operation, Principal};
+use crate::fleet::Fleet;
+use client::payload::Payload;
+use client::redact::Filter;
+use client::{Problem, Request};
+use futures::stream::BoxStream;
+use futures::{Stream, StreamExt as _};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::Poll;
+
+/// A stream of events. It ends when the node stops or the caller's token becomes invalid.
+pub(super) type Events = BoxStream<'static, Event>;
+
+/// An item of a stream.
+#[derive(Debug)]
+pub enum Event {
+    /// A JSON document. It has an id only if a client can resume from it.
+    Data { id: Option<String>, kind: String, json: String },
+    /// The id from which a client can resume if it disconnects before the first document.
+    Listening(String),
+    /// Nothing has happened for some time.
+    KeepAlive,
+}
+
+impl Context {
+    /// Runs an operation on behalf of `principal`.
+    pub async fn answer<R: Operation>(
+        self: &Arc<Self>,
+        principal: &Principal,
+        request: R,
+    ) -> Result<Answer<R::Response>, Problem> {
+        self.call(principal, request).await.map(|response| principal.answer::<R>(response))
+    }
+}
+
+impl Fleet {
+    /// Runs an operation on behalf of `principal`.
+    pub async fn answer<R: FleetOperation>(
+        &self,
+        principal: &Principal,
+        request: R,
+    ) -> Result<Answer<R::Response>, Problem> {
+        self.call(principal, request).await.map(|response| principal.answer::<R>(response))
+    }
+}
+
+impl Principal {
+    /// Wraps a response that holds only the objects that this caller may see.
+    pub(super) fn answer<R: Request>(&self, response: R::Response) -> Answer<R::Response> {
+        Answer { response, filter: Filter::new(R::ENDPOINT, &self.rights) }
+    }
+
+    /// Wraps events that concern only the objects that this caller may see.
+    pub(super) fn stream<R: Request>(&self, events: Events) -> AnswerStream {
+        let Some(filter) = Filter::new(R::ENDPOINT, &self.rights) else { return AnswerStream(events) };
+        let reduce = move |event: Event| match event {
+            Event::Data { id, kind, json } => Event::Data { id, kind, json: filter.event(&json) },
+            Event::Listening(_) | Event::KeepAlive => event,
+        };
+        AnswerStream(events.map(reduce).boxed())
+    }
+}
+
+/// The response of an operation for one caller.
+#[expect(missing_debug_implementations, reason = "that would show the response without the filter")]
+pub struct Answer<T> {
+    response: T,
+    filter: Option<Filter>,
+}
+
+impl<T: Payload> Answer<T> {
+    /// Returns true if the caller sees only a part. Reducing a large response takes long.
+    pub fn is_reduced(&self) -> bool {
+        self.filter.is_some()
+    }
+
+    /// Encodes the part that the caller may see.
+    pub fn into_bytes(self) -> Vec<u8> {
+        let bytes = self.response.to_bytes();
+        match self.filter {
+            Some(filter) => filter.body(T::MEDIA_TYPE, bytes),
+            None => bytes,
+        }
+    }
+
+    /// Returns the part that the caller may see. Fails if that is no longer a valid `T`.
+    pub fn into_value(self) -> Result<T, Problem> {
+        if !self.is_reduced() {
+            return Ok(self.response);
+        }
+        T::from_response(self.into_bytes())
+            .map_err(|error| Problem::failed(format!("failed to reduce the answer to its public part: {error}")))
+    }
+}
+
+/// The events of an operation, reduced to the parts that one caller may see.
+#[expect(missing_debug_implementations, reason = "a stream has nothing to show")]
+pub struct AnswerStream(Events);
+
+impl AnswerStream {
+    /// Ends the stream when the caller's token becomes invalid.
+    pub(super) fn while_valid(self, principal: &Principal, context: &Context) -> Self {
+        Self(super::tokens::while_valid(principal.ended(context), self.0))
+    }
+}
+
+impl Stream for AnswerStream {
+    type Item = Event;
+
+    fn poll_next(mut self: Pin<&mut Self>, task: &mut std::task::Context<'_>) -> Poll<Option<Event>> {
+        self.0.poll_next_unpin(task)
+    }
+}
