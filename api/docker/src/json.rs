@@ -82,7 +82,10 @@ impl<'de> Deserializer<'de> for Lenient {
         let members = match self.value {
             Value::Object(members) => members,
             Value::Null => serde_json::Map::new(),
-            _ => return Err(in_field(self.field, serde::de::Error::custom("expected an object"))),
+            _ => {
+                let text = format!("expected an object with the fields {}", fields.join(", "));
+                return Err(in_field(self.field, serde::de::Error::custom(text)));
+            }
         };
         let mut known = BTreeMap::new();
         for (key, value) in members.into_iter().filter(|(_, value)| !value.is_null()) {

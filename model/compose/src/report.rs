@@ -33,6 +33,8 @@ impl fmt::Display for Diagnostic {
 pub struct Report {
     pub errors: BTreeSet<Diagnostic>,
     pub warnings: BTreeSet<Diagnostic>,
+    /// The keys of the last section that had an unknown one. Tests find all keys this way.
+    pub expected_keys: &'static [&'static str],
     /// The bytes counted by [`Self::allow_copy`] so far.
     copied: usize,
 }

@@ -1,7 +1,5 @@
 //! Tests of the rules, with specs in their JSON form.
 
-mod fields;
-
 use super::*;
 use serde_json::{Value, json};
 use service::ServiceSpec;

@@ -112,6 +112,7 @@ impl Merge for RouteEntry {
                 }
                 Err(error) if RouteOptions::KEYS.contains(&key) => reader.fail(&node.place, format!("{key}: {error}")),
                 Err(_) => {
+                    reader.report.expected_keys = RouteOptions::KEYS;
                     let hint = suggestion(key, RouteOptions::KEYS.iter().copied());
                     reader.fail(place, format!("unknown key {key}{hint}"));
                 }

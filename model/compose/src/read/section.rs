@@ -66,7 +66,10 @@ pub(crate) fn merge_keys<T: Section>(section: &mut T, node: &Node, reader: &mut 
             None if key.starts_with("x-") => {
                 reader.apply(key, extensions.entry(key.to_owned()).or_default(), node, super::Merge::merge);
             }
-            None => reader.fail(place, format!("unknown key {key}{}", suggestion(key, T::KEYS.iter().copied()))),
+            None => {
+                reader.report.expected_keys = T::KEYS;
+                reader.fail(place, format!("unknown key {key}{}", suggestion(key, T::KEYS.iter().copied())));
+            }
         }
     }
 }

@@ -1,8 +1,11 @@
 //! Puts a foreign name into every text of a spec, and the maximum into every number. The fields
 //! come from the type's schema, so a new one fails until it is refused or listed here.
 
-use super::allowance;
-use crate::{adopt, check_service};
+#[path = "fields/front_ends.rs"]
+mod front_ends;
+
+use client::Request as _;
+use confinement::{Allowance, adopt, check_service};
 use serde_json::{Value, json};
 use service::ServiceSpec;
 use std::sync::LazyLock;
@@ -134,18 +137,27 @@ fn probes(path: &str, schema: &Value) -> Vec<Probe> {
 
 fn is_accepted(mut spec: ServiceSpec) -> bool {
     adopt("test", &mut spec);
-    check_service("test", &spec).and_then(|()| allowance().check_service(&spec, None)).is_ok()
+    let hosts = vec!["test.example.com".to_owned()];
+    let allowance = Allowance { project: "test".to_owned(), hosts, ports: vec![8000..=8009], ..Allowance::default() };
+    check_service("test", &spec).and_then(|()| allowance.check_service(&spec, None)).is_ok()
+}
+
+/// Returns true if a member may send `document` to `POST /v1/services`.
+fn passes_api(document: &Value) -> bool {
+    let input = client::endpoint::Input { body: document.to_string().into_bytes(), ..Default::default() };
+    client::request::ServiceCreate::from_http(&input).is_ok_and(|request| is_accepted(request.body))
 }
 
 #[test]
 fn no_field_takes_a_foreign_name_or_the_largest_number() {
-    assert!(is_accepted(serde_json::from_value(minimal("", &SCHEMA)).unwrap()));
+    assert!(passes_api(&minimal("", &SCHEMA)));
     let probes = probes("", &SCHEMA);
     let listed = Vec::from_iter(PLAIN_TEXTS.split_whitespace().chain(LEFT_TO_THE_NODE.split_whitespace()));
     let absent = listed.iter().filter(|path| probes.iter().all(|probe| probe.path != **path));
     let mut faults = Vec::from_iter(absent.map(|path| format!("{path} is listed, but is no field")));
     for Probe { path, marker, document } in probes {
-        match serde_json::from_value::<ServiceSpec>(document).map(is_accepted) {
+        let passes = passes_api(&document);
+        match serde_json::from_value::<ServiceSpec>(document).map(|spec| passes || is_accepted(spec)) {
             Ok(false) => {}
             Ok(true) if marker.is_string() && listed.contains(&path.as_str()) => {}
             Ok(true) => faults.push(format!("{path} accepts {marker}")),
