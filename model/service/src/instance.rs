@@ -209,6 +209,7 @@ pub struct InstanceRow {
     /// The replica of the service that this instance runs as.
     pub slot: Slot,
     /// The hash of the template that the instance was created from.
+    #[schemars(extend("x-public" = "keyed"))]
     pub revision: String,
     /// The service's generation when the instance was scheduled. A rolling update uses it to ignore
     /// failures of instances from before the update.

@@ -16,6 +16,7 @@ pub struct RolloutRow {
     /// The service's random id.
     pub service_id: String,
     /// The target revision.
+    #[schemars(extend("x-public" = "keyed"))]
     pub revision: String,
     /// The service generation that started the update.
     pub generation: u64,

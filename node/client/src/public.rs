@@ -10,6 +10,7 @@
 //! | `"names"` | The names in `NAME=VALUE`, `NAME:VALUE`, pairs and maps |
 //! | `[KEY, …]` | The keys of a map, and the values of the listed keys |
 //! | `"program"` | The first word of a command |
+//! | `"keyed"` | A hash with a secret key, which shows only whether two texts are equal |
 //! | `"row"` | The body of a row, reduced by the type of the table that the field `table` names |
 //! | `"all"` | The whole value, even without a type |
 //!
@@ -19,6 +20,8 @@
 //! project that owns this name see the whole value.
 
 use serde_json::{Map, Value, json};
+use sha2::{Digest as _, Sha256};
+use std::sync::LazyLock;
 
 /// The schema keyword that holds a mark.
 pub const MARK: &str = "x-public";
@@ -176,12 +179,23 @@ impl Reduction<'_> {
 
 fn reduce_text(text: &mut String, mark: &Value) {
     let end = match mark.as_str() {
+        Some("keyed") if !text.is_empty() => {
+            *text = keyed(text);
+            None
+        }
         Some("names") => text.find(['=', ':']),
         Some("program") => text.find(|character: char| character.is_whitespace() || character == '='),
         _ if mark.as_bool() == Some(true) || text.is_empty() => None,
         _ => return HIDDEN.clone_into(text),
     };
     text.truncate(end.unwrap_or(text.len()));
+}
+
+/// Replaces a hash of hidden texts, with which a reader could otherwise test guesses of them.
+fn keyed(text: &str) -> String {
+    static KEY: LazyLock<[u8; 32]> = LazyLock::new(kernel::random::bytes);
+    let hash = Sha256::digest([KEY.as_slice(), text.as_bytes()].concat());
+    format!("{:016x}", hash.iter().take(8).fold(0_u64, |number, byte| (number << 8) | u64::from(*byte)))
 }
 
 /// Returns the schema of an object that has no Rust type.

@@ -97,3 +97,16 @@ fn every_type_with_text_states_whether_it_is_public() {
     let names: BTreeSet<String> = unmarked.map(|(name, _)| name).collect();
     assert!(names.is_empty(), "mark these types as node/client/src/public.rs describes: {names:?}");
 }
+
+#[test]
+fn readers_can_only_compare_the_hashes_of_templates() {
+    let history = json!({"template_hash": "hunter2", "trial": {"stage": "open", "stable": "hunter22"}});
+    let view = json!({"revision": "hunter2", "rollout": {"revision": "hunter2"}, "service": {"history": history}});
+    let shown: Value = serde_json::from_str(&text(request::ServiceGet::ENDPOINT, &view)).unwrap();
+    assert_eq!(shown["revision"], shown["rollout"]["revision"]);
+    assert_ne!(shown["revision"], shown["service"]["history"]["trial"]["stable"]);
+    for (name, schema) in schemas().flat_map(|(_, schemas)| schemas.types.definitions) {
+        let revision = &schema["properties"]["revision"];
+        assert!(revision["type"] != "string" || revision[MARK] == "keyed", "{name}");
+    }
+}

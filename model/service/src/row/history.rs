@@ -33,6 +33,7 @@ pub struct History {
     /// The hash of the template that `current` describes. If the service has another template, it
     /// was changed by the resolution of a conflict.
     #[serde(default)]
+    #[schemars(extend("x-public" = "keyed"))]
     template_hash: String,
     /// The earlier revisions, oldest first. Copies of a row share the list.
     #[serde(default, serialize_with = "write_shared", deserialize_with = "read_shared")]

@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 pub struct Trial {
     pub stage: TrialStage,
     /// The hash of the last healthy template, which replaces lost old instances.
+    #[schemars(extend("x-public" = "keyed"))]
     pub stable: String,
     /// The service generation that began the trial.
     pub first_generation: u64,

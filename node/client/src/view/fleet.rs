@@ -259,6 +259,7 @@ pub struct Task {
     pub phase: Phase,
     pub health: HealthStatus,
     /// The hash of the template that the instance was created from.
+    #[schemars(extend("x-public" = "keyed"))]
     pub revision: String,
     pub image: String,
     /// The id of the container, once there is one.
@@ -279,6 +280,7 @@ pub struct Deployment {
     /// The time of the change, by the clock of the node that made it.
     pub at_ms: u64,
     /// The hash of the template. It stays the same if the service was only scaled.
+    #[schemars(extend("x-public" = "keyed"))]
     pub revision: String,
     pub image: String,
     /// The desired number of replicas, unless the service runs on every node.

@@ -21,6 +21,7 @@ pub struct ServiceView {
     pub service: ServiceRow,
     /// The hash of the service's current container template. Instances are replaced when it
     /// changes.
+    #[schemars(extend("x-public" = "keyed"))]
     pub revision: String,
     /// Number of instances that are running and ready. If the service is scaled to 0, this counts
     /// all instances that have not exited yet.
