@@ -34,6 +34,7 @@ cases! { "hostile":
     unread_terminal_input_does_not_block_exit,
     closed_terminal_does_not_cause_busy_waiting ["runc": "1.1 stops relaying the terminal", "crun": "1.8 stops relaying the terminal"],
     orphans_of_a_foreground_container_are_reaped,
+    a_link_leads_no_mount_onto_kernel_files ["runc": "has other rules and messages", "crun": "has other rules and messages"],
 }
 
 /// An unrelated host process in its own cgroups. Both are removed on drop.
@@ -618,4 +619,20 @@ fn orphans_of_a_foreground_container_are_reaped(subject: &Subject) {
     let _ = subject.cmd(["delete", "--force", bundle.id()]).run();
     let _ = child.wait();
     gone.expect("no dead process is left");
+}
+
+fn a_link_leads_no_mount_onto_kernel_files(subject: &Subject) {
+    let run = |target: &str| {
+        let mut bundle = Bundle::new(&["probe", "true"]);
+        symlink(target, bundle.rootfs().join("link")).expect("the path is unused");
+        bundle.mount(json!({"destination": "/link", "type": "tmpfs", "source": "marker"}));
+        subject.run(&bundle)
+    };
+    for target in ["/tmp", "missing/folder", "/dev/shm"] {
+        let _ = run(target).expect_success();
+    }
+    for target in ["tmp/../sys/kernel", "/dev/pts", "/"] {
+        let error = run(target).expect_failure().stderr;
+        assert!(error.contains("a symbolic link leads"), "{target}: {error}");
+    }
 }

@@ -27,6 +27,15 @@ pub fn harden(project: &str, policy: &ContainerPolicy, container: &mut Container
     Ok(())
 }
 
+/// Applies the ban on mount targets to the volumes that a container's image declares.
+pub fn check_image_volumes<'a>(paths: impl IntoIterator<Item = &'a String>) -> Result<(), Refusal> {
+    // The engine ignores relative paths.
+    paths.into_iter().filter(|path| path.starts_with('/')).try_for_each(|path| {
+        let reason = format!("its volume {path:?} could cover /proc, /sys or /dev; use an image without that VOLUME");
+        require(crate::containers::is_plain_target(path), "image", reason)
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -37,5 +46,11 @@ mod tests {
         let mut container = ContainerConfig { cap_add: vec!["NET_RAW".to_owned()], ..ContainerConfig::default() };
         let refusal = harden("shop", &policy, &mut container).unwrap_err().to_string();
         assert!(refusal.contains("--relax no-new-privileges,no-raw-sockets,user-namespace`"), "{refusal}");
+    }
+
+    #[test]
+    fn an_image_declares_no_volume_on_kernel_files() {
+        assert!(check_image_volumes(&["/data".to_owned()]).is_ok());
+        assert!(check_image_volumes(&["/sys/kernel".to_owned()]).is_err());
     }
 }

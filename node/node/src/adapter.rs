@@ -247,6 +247,11 @@ impl Containers for Host {
             }
         };
         drop(protected);
+        if instance.service.spec.project().is_some() {
+            let created = self.engine.find(&id).map_err(HostError::of)?;
+            confinement::check_image_volumes(&created.record.defaults.volumes)
+                .map_err(|refusal| HostError::NotConfined { refusal })?;
+        }
         self.cgroups.prepare(&instance.service.spec, policy);
         let started = self.engine.start(&id);
         started.map_err(|error| StartError { kind: kind_of_start(&error), cause: without_holder(error) })?;

@@ -39,6 +39,41 @@ impl RootDir {
         openat2(self.root.as_fd(), inside(path).as_bytes(), flags, 0, RESOLVE)
     }
 
+    /// Like [`Self::open`], but fails with `ELOOP` if any component is a symlink.
+    pub fn open_plain(&self, path: &str, flags: i32) -> nix::Result<OwnedFd> {
+        openat2(self.root.as_fd(), inside(path).as_bytes(), flags, 0, RESOLVE | libc::RESOLVE_NO_SYMLINKS)
+    }
+
+    /// Returns the absolute path without symlinks to which the existing `path` leads. Open it with
+    /// [`Self::open_plain`], because the files can change meanwhile.
+    pub fn resolve(&self, path: &str) -> nix::Result<String> {
+        let mut rest = parts(path);
+        rest.reverse();
+        let mut done: Vec<String> = Vec::new();
+        let mut links = 0;
+        while let Some(part) = rest.pop() {
+            if part == ".." {
+                done.pop();
+                continue;
+            }
+            let parent = self.open_plain(&done.join("/"), libc::O_PATH)?;
+            match readlinkat(&parent, part.as_str()) {
+                Err(Errno::EINVAL) => done.push(part),
+                Err(errno) => return Err(errno),
+                Ok(_) if links == LINKS_MAX => return Err(Errno::ELOOP),
+                Ok(target) => {
+                    links += 1;
+                    let target = target.to_str().ok_or(Errno::EILSEQ)?;
+                    if target.starts_with('/') {
+                        done.clear();
+                    }
+                    rest.extend(parts(target).into_iter().rev());
+                }
+            }
+        }
+        Ok(format!("/{}", done.join("/")))
+    }
+
     /// Opens the directory `path`, creating it and its parents if missing. `path` must not contain
     /// `..`. Fails with `ELOOP` if any component is a symlink, even one created concurrently.
     pub fn plain_directory(&self, path: &str, mode: u32) -> nix::Result<OwnedFd> {

@@ -101,6 +101,21 @@ impl Mount {
         matches!(self.source, Source::Bind { .. })
     }
 
+    /// Checks the path to which symlinks in the destination lead. The bans of the runtime and of
+    /// its callers have judged the written path, so a link must not lead into a guarded tree.
+    pub fn check_resolved(&self, resolved: &str) -> Result<()> {
+        let written = clean(&self.destination);
+        let tree = guarded_tree(&written);
+        if tree != Some(written.as_str()) && guarded_tree(resolved).is_none_or(|entered| tree == Some(entered)) {
+            return Ok(());
+        }
+        let reason = format!(
+            "{written:?} cannot be mounted because a symbolic link leads it to {resolved:?}: remove the link, or \
+             choose another destination"
+        );
+        Err(Error::refusal(format!("mounts[{}].destination", self.index), reason))
+    }
+
     /// Returns a description such as `mount proc on /proc`.
     pub fn describe(&self) -> String {
         match &self.source {
@@ -108,6 +123,18 @@ impl Mount {
             Source::Bind { path, .. } => format!("bind mount {path} on {}", self.destination),
             Source::Cgroup { .. } => format!("mount cgroup on {}", self.destination),
         }
+    }
+}
+
+/// Returns the tree of kernel files that contains the clean `path`, or `/` for the root itself.
+fn guarded_tree(path: &str) -> Option<&'static str> {
+    // Ordinary images link `/run/shm` and their log files to these.
+    const OPEN: [&str; 3] = ["/dev/shm", "/dev/stdout", "/dev/stderr"];
+    let contains = |tree: &&str| Path::new(path).starts_with(tree);
+    match path {
+        "/" => Some("/"),
+        _ if OPEN.iter().any(contains) => None,
+        _ => ["/proc", "/sys", "/dev"].into_iter().find(contains),
     }
 }
 
@@ -250,4 +277,21 @@ fn forbid_inside_proc(field: &str, destination: &str, mount: &spec::Mount) -> Re
 /// time.
 fn is_bind_of_proc(mount: &spec::Mount) -> bool {
     mount.source.as_deref() == Some("/proc") && mount.options.iter().any(|word| word == "bind" || word == "rbind")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_link_may_stay_in_a_guarded_tree_but_not_enter_one() {
+        let is_allowed = |written: &str, resolved: &str| {
+            let source = Source::Bind { path: "/marker".to_owned(), recursive: false };
+            Mount::plain(0, written, source).check_resolved(resolved).is_ok()
+        };
+        assert!(is_allowed("/proc/net/dev", "/proc/1/net/dev"));
+        assert!(is_allowed("/link", "/process"));
+        assert!(!is_allowed("/link", "/proc/marker"));
+        assert!(!is_allowed("/dev", "/marker"));
+    }
 }

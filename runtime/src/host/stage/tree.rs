@@ -347,7 +347,9 @@ impl Tree {
                 Ok(detached)
             }
             Ok(detached) if wanted.copy_up => {
-                if let Ok(old) = self.root_dir.open(&wanted.destination, libc::O_RDONLY | libc::O_DIRECTORY) {
+                let flags = libc::O_RDONLY | libc::O_DIRECTORY;
+                if self.root_dir.open(&wanted.destination, flags).is_ok() {
+                    let old = self.open_target(wanted, flags)?;
                     super::super::copy_up::copy(&old, &detached)
                         .during(|| format!("copy {} into its tmpfs", wanted.destination))?;
                 }
@@ -407,7 +409,8 @@ impl Tree {
             };
         }
         if wanted.is_bind() && super::super::root_dir::is_directory(detached.as_fd()).is_ok_and(|is| !is) {
-            return self.root_dir.file(path).during(operation);
+            self.root_dir.file(path).during(operation)?;
+            return self.open_target(wanted, libc::O_PATH);
         }
         if clean(path) == "/proc" {
             let kind = fstatfs(detached).during(operation)?.filesystem_type();
@@ -415,7 +418,20 @@ impl Tree {
                 return Err(Error::refusal(format!("mounts[{}].source", wanted.index), "is not a procfs"));
             }
         }
-        self.root_dir.directory(path, 0o755).during(operation)
+        self.root_dir.directory(path, 0o755).during(operation)?;
+        self.open_target(wanted, libc::O_PATH | libc::O_DIRECTORY)
+    }
+
+    /// Opens an existing mount point, unless symlinks lead it to a forbidden place.
+    fn open_target(&self, wanted: &Mount, flags: i32) -> Result<OwnedFd> {
+        let operation = || wanted.describe();
+        match self.root_dir.open_plain(&wanted.destination, flags) {
+            Err(Errno::ELOOP) => {}
+            found => return found.during(operation),
+        }
+        let resolved = self.root_dir.resolve(&wanted.destination).during(operation)?;
+        wanted.check_resolved(&resolved)?;
+        self.root_dir.open_plain(&resolved, flags).during(operation)
     }
 
     /// Creates a device node.
