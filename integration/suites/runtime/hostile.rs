@@ -34,6 +34,8 @@ cases! { "hostile":
     unread_terminal_input_does_not_block_exit,
     closed_terminal_does_not_cause_busy_waiting ["runc": "1.1 stops relaying the terminal", "crun": "1.8 stops relaying the terminal"],
     orphans_of_a_foreground_container_are_reaped,
+    a_user_namespace_clears_no_flag_of_a_submount ["runc": "has other messages", "crun": "has other messages"],
+    a_bind_source_in_the_rootfs_resolves_there ["runc": "has other rules", "crun": "has other rules"],
     a_link_leads_no_mount_onto_kernel_files ["runc": "has other rules and messages", "crun": "has other rules and messages"],
 }
 
@@ -635,4 +637,34 @@ fn a_link_leads_no_mount_onto_kernel_files(subject: &Subject) {
         let error = run(target).expect_failure().stderr;
         assert!(error.contains("a symbolic link leads"), "{target}: {error}");
     }
+}
+
+fn a_bind_source_in_the_rootfs_resolves_there(subject: &Subject) {
+    for users in [false, true] {
+        let mut bundle = Bundle::new(&["cat", "/seen"]);
+        if users {
+            own_users(&mut bundle);
+        }
+        let source = bundle.rootfs().join("link");
+        std::fs::write(bundle.rootfs().join("shoal-marker"), "inside").expect("writable");
+        symlink("/shoal-marker", &source).expect("the path is unused");
+        bundle.mount(json!({"destination": "/seen", "type": "bind", "source": source, "options": ["bind"]}));
+        assert_eq!(subject.run(&bundle).expect_success().stdout, "inside");
+    }
+}
+
+fn a_user_namespace_clears_no_flag_of_a_submount(subject: &Subject) {
+    let shared = Shared::new();
+    let _ = Cmd::new("mount").args(["-t", "tmpfs", "-o", "nosuid", "marker"]).arg(shared.0.join("below")).ok();
+    let run = |option: &str| {
+        let mut bundle = Bundle::new(&["probe", "true"]);
+        own_users(&mut bundle);
+        let source = shared.0.path();
+        bundle.mount(json!({"destination": "/shared", "type": "bind", "source": source, "options": ["rbind", option]}));
+        subject.run(&bundle)
+    };
+    let _ = run("rrw").expect_success();
+    let error = run("rsuid").expect_failure().stderr;
+    assert!(error.contains("below the source is nosuid"), "{error}");
+    assert!(shared.is_reached(), "the host has lost its mount");
 }

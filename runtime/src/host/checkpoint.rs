@@ -5,6 +5,7 @@
 //! `descriptors.json` next to the images.
 
 use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use nix::fcntl::OFlag;
@@ -75,12 +76,32 @@ const RESTORE_LOG: &str = "restore.log";
 /// existing namespace. Each is paired with the name that identifies it in the checkpoint images.
 const EXTERNAL: [(Namespace, &str); 2] = [(Namespace::Network, "extRootNetNS"), (Namespace::Pid, "extRootPidNS")];
 
-fn directory(path: &Path, make: bool) -> Result<OwnedFd> {
-    if make {
-        std::fs::create_dir_all(path).during(|| format!("create {}", path.display()))?;
-    }
+fn directory(path: &Path) -> Result<OwnedFd> {
     let flags = OFlag::O_DIRECTORY | OFlag::O_RDONLY | OFlag::O_CLOEXEC;
     nix::fcntl::open(path, flags, Mode::empty()).during(|| format!("open {}", path.display()))
+}
+
+/// Creates and opens a directory for CRIU's output. Fails if a symlink could redirect that output.
+fn output_directory(path: &Path) -> Result<OwnedFd> {
+    let created = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(path);
+    created.during(|| format!("create {}", path.display()))?;
+    let open = directory(path)?;
+    let operation = || format!("examine {}", path.display());
+    let refuse = |cause: &str| {
+        Error::state(format!("cannot let CRIU write to {}: {cause}; use a new directory", path.display()))
+    };
+    let found = super::root_dir::stat(open.as_fd()).during(operation)?;
+    if found.st_uid != nix::unistd::geteuid().as_raw() || found.st_mode & 0o022 != 0 {
+        return Err(refuse("another user can change it"));
+    }
+    for entry in std::fs::read_dir(format!("/proc/self/fd/{}", open.as_raw_fd())).during(operation)? {
+        let entry = entry.during(operation)?;
+        // CRIU itself links `parent` to the previous dump.
+        if entry.file_type().during(operation)?.is_symlink() && entry.file_name() != "parent" {
+            return Err(refuse("it contains a symbolic link"));
+        }
+    }
+    Ok(open)
 }
 
 impl Options {
@@ -154,8 +175,8 @@ pub fn checkpoint(root: &Root, id: &ContainerId, options: &Options) -> Result<Ve
         }
     }
     let spec = lock.config()?;
-    let images = directory(&options.image_path, true)?;
-    let work = directory(options.work_path(), true)?;
+    let images = output_directory(&options.image_path)?;
+    let work = output_directory(options.work_path())?;
     let mut message = options.message(DUMP_LOG, &images, &work);
     message
         .number(2, record.pid.into())
@@ -234,8 +255,8 @@ pub fn restore(
     // mount namespace. CRIU creates a mount in one of these directories, and that fails if the
     // descriptor was opened in another mount namespace.
     bind_rootfs(Path::new(&record.rootfs))?;
-    let images = directory(&options.image_path, false)?;
-    let work = directory(options.work_path(), true)?;
+    let images = directory(&options.image_path)?;
+    let work = output_directory(options.work_path())?;
     let directory = request.root.create(&request.id)?;
     let mut warnings = Vec::new();
     let made = rebuild(prepared, console, options, [&images, &work], &directory, &mut record, &mut warnings);
@@ -350,4 +371,24 @@ fn bind_rootfs(rootfs: &Path) -> Result<()> {
     let none: Option<&str> = None;
     let flags = nix::mount::MsFlags::MS_BIND | nix::mount::MsFlags::MS_REC;
     nix::mount::mount(Some(rootfs), rootfs, none, flags, none).during(operation)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::os::unix::fs::{PermissionsExt, symlink};
+
+    #[test]
+    fn output_goes_only_to_a_closed_directory_without_links() {
+        let path = std::env::temp_dir().join(format!("shoal-criu-output-{}", std::process::id()));
+        output_directory(&path).expect("it is new");
+        symlink("marker", path.join("parent")).expect("free");
+        for (mode, is_accepted) in [(0o1777, false), (0o755, true)] {
+            std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode)).expect("ours");
+            assert_eq!(output_directory(&path).is_ok(), is_accepted);
+        }
+        symlink("marker", path.join("link")).expect("free");
+        assert!(output_directory(&path).is_err());
+        std::fs::remove_dir_all(&path).expect("ours");
+    }
 }

@@ -36,7 +36,8 @@ pub fn add(root: &Root, id: &ContainerId, wanted: &[Wanted]) -> Result<()> {
         let reason = "is the root itself, which can only be mounted over when the container is created";
         return Err(Error::refusal(format!("mounts[{}].destination", odd.index), reason));
     }
-    let sources: Vec<Option<OwnedFd>> = compiled.iter().map(source::clone).collect::<Result<_>>()?;
+    let sources: Vec<Option<OwnedFd>> =
+        compiled.iter().map(|mount| source::clone(mount, &container.rootfs)).collect::<Result<_>>()?;
     inside(&container, &target, |root| {
         let mut tree = Tree::inside(root, sources).for_container(&container.namespaces, &container.rootfs);
         for (count, mount) in compiled.iter().enumerate() {

@@ -5,6 +5,7 @@
 //! created relative to their parent's descriptor, never by full path.
 
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::path::Path;
 
 use nix::errno::Errno;
 use nix::fcntl::{AtFlags, readlinkat};
@@ -210,6 +211,14 @@ impl RootDir {
         }
         Ok(here)
     }
+}
+
+/// Returns the part of the host's `path` below `rootfs`, unless that is the host's own root.
+pub fn path_in_rootfs(path: &str, rootfs: &Path) -> Option<String> {
+    let rootfs = text::path::clean(rootfs.to_str()?);
+    let path = text::path::clean(path);
+    let rest = Path::new(&path).strip_prefix(&rootfs).ok()?.to_str()?;
+    (rootfs != "/").then(|| rest.to_owned())
 }
 
 /// Returns the file status of an open descriptor.

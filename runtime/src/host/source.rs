@@ -10,6 +10,7 @@ use nix::fcntl::{AT_FDCWD, OFlag};
 use nix::sys::stat::Mode;
 
 use super::procfs::Procfs;
+use super::root_dir::{RootDir, path_in_rootfs};
 use super::sys::clone::{Side, clone3, exit_now, pidfd_send_signal};
 use super::sys::mount::{self, Attr};
 use super::{idmap, unsupported};
@@ -40,7 +41,7 @@ pub fn open(plan: &Plan, facts: &HostFacts, rootfs: &Path, procfs: &Procfs) -> R
         if comes_later || !foreign && wanted.idmap.is_none() {
             continue;
         }
-        let tree = match clone(wanted) {
+        let tree = match clone(wanted, rootfs) {
             // EPERM means that the runtime is not privileged over its current mount namespace, so
             // it cannot clone mounts. Leave this bind mount source to the init process, which can
             // open it in the container's own mount namespace.
@@ -87,9 +88,15 @@ pub fn root(plan: &Plan, facts: &HostFacts, rootfs: &Path) -> Result<Option<Owne
 ///
 /// Unless the mount options request shared propagation, the new mount is a slave. Mounts that the
 /// host later makes below the source then appear in the container, but not the other way round.
-pub(super) fn clone(wanted: &Mount) -> Result<Option<OwnedFd>> {
+pub(super) fn clone(wanted: &Mount, rootfs: &Path) -> Result<Option<OwnedFd>> {
     let Source::Bind { path, recursive } = &wanted.source else { return Ok(None) };
-    let tree = mount::clone_tree(AT_FDCWD, path.as_bytes(), *recursive).during(|| wanted.describe())?;
+    let tree = match path_in_rootfs(path, rootfs) {
+        Some(inside) => nix::fcntl::open(rootfs, OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())
+            .and_then(|root| RootDir::new(root).open(&inside, libc::O_PATH))
+            .and_then(|source| mount::clone_tree(source.as_fd(), b"", *recursive)),
+        None => mount::clone_tree(AT_FDCWD, path.as_bytes(), *recursive),
+    }
+    .during(|| wanted.describe())?;
     if !wanted.propagation.iter().any(|change| change.flag == PropagationFlag::Shared) {
         let slave = Attr { propagation: libc::MS_SLAVE, ..Attr::default() };
         mount::setattr(tree.as_fd(), slave, true).during(|| format!("set slave propagation: {}", wanted.describe()))?;

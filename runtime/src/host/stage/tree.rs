@@ -16,10 +16,11 @@ use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, AtFlags, OFlag, readlinkat};
 use nix::sys::stat::{Mode, SFlag, makedev, mknodat};
 use nix::sys::statfs::{PROC_SUPER_MAGIC, fstatfs};
+use nix::sys::statvfs::{FsFlags, fstatvfs};
 use nix::unistd::{UnlinkatFlags, fchdir, fchownat, symlinkat, unlinkat};
 
 use self::cgroup_mount::Known;
-use super::super::root_dir::{RootDir, is_directory, stat};
+use super::super::root_dir::{RootDir, is_directory, path_in_rootfs, stat};
 use super::super::sys::mount::{self, Attr};
 use super::super::unsupported::{self, lacking};
 use super::views::Views;
@@ -225,16 +226,15 @@ impl Tree {
 
     /// Returns a detached bind mount of the host path `path`.
     ///
-    /// In a user namespace, a path inside the rootfs is resolved relative to the open rootfs
-    /// descriptor. The container's root user may lack permission to traverse the host directories
-    /// above the rootfs.
+    /// A path inside the rootfs is resolved there, so that the image's symlinks cannot lead to the
+    /// host's files.
     fn source(&self, path: &str, recursive: bool) -> nix::Result<OwnedFd> {
-        match Path::new(&clean(path)).strip_prefix(&self.rootfs).ok().and_then(Path::to_str) {
-            Some(inside) if self.keeps_flags => {
-                let source = self.root_dir.open(inside, libc::O_PATH)?;
+        match path_in_rootfs(path, &self.rootfs) {
+            Some(inside) => {
+                let source = self.root_dir.open(&inside, libc::O_PATH)?;
                 mount::clone_tree(source.as_fd(), b"", recursive)
             }
-            _ => mount::clone_tree(AT_FDCWD, path.as_bytes(), recursive),
+            None => mount::clone_tree(AT_FDCWD, path.as_bytes(), recursive),
         }
     }
 
@@ -246,17 +246,23 @@ impl Tree {
         if (wanted.is_bind() || wanted.copy_up) && (wanted.replaces_source_flags || !wanted.attr.is_empty()) {
             self.set_attributes(detached, wanted)?;
         }
+        let mut kept = 0;
         if !wanted.recursive_attr.is_empty() {
+            let mut attr = wanted.recursive_attr;
             if self.keeps_flags && wanted.is_bind() {
-                refuse_lifting_locked_flags(detached, wanted.recursive_attr, wanted)?;
+                refuse_lifting_locked_flags(detached, attr, wanted)?;
+                kept = attr.clear & LOCKED.iter().fold(0, |all: u64, row| all | row.0);
+                attr.clear &= !kept;
             }
-            mount::setattr(detached.as_fd(), wanted.recursive_attr, true).during(operation)?;
+            mount::setattr(detached.as_fd(), attr, true).during(operation)?;
         }
         if wanted.is_bind() && clean(&wanted.destination) == "/" {
-            return self.cover(wanted, detached);
+            self.cover(wanted, detached)?;
+            return refuse_kept_flags(detached, kept, wanted);
         }
         let target = self.target(wanted, detached)?;
         mount::attach(detached.as_fd(), target.as_fd()).during(operation)?;
+        refuse_kept_flags(detached, kept, wanted)?;
         self.views.cover(&wanted.destination);
         set_propagation(detached, wanted)
     }
@@ -522,6 +528,10 @@ impl Tree {
     /// Makes one path read-only.
     pub fn readonly_path(&mut self, path: &str) -> Result<()> {
         let operation = || format!("make {path} read-only");
+        // A second mount on top would hide a procfs or sysfs from the final check.
+        if let Some(root) = self.views.root_at(path) {
+            return mount::setattr(root.as_fd(), RDONLY, false).during(operation);
+        }
         let Some(target) = self.there(path).during(operation)? else { return Ok(()) };
         let detached = mount::clone_tree(target.as_fd(), b"", true).during(operation)?;
         mount::setattr(detached.as_fd(), RDONLY, false).during(operation)?;
@@ -652,16 +662,53 @@ impl Tree {
     }
 }
 
+/// The flags of a host's mount that a container in a user namespace must not clear.
+const LOCKED: [(u64, FsFlags, &str); 4] = [
+    (libc::MOUNT_ATTR_RDONLY, FsFlags::ST_RDONLY, "ro"),
+    (libc::MOUNT_ATTR_NOSUID, FsFlags::ST_NOSUID, "nosuid"),
+    (libc::MOUNT_ATTR_NODEV, FsFlags::ST_NODEV, "nodev"),
+    (libc::MOUNT_ATTR_NOEXEC, FsFlags::ST_NOEXEC, "noexec"),
+];
+
+/// Detaches the mount and fails if a mount below it has one of the flags `kept`, which its options
+/// ask to clear. The kernel lists those mounts only once they are attached.
+fn refuse_kept_flags(attached: &OwnedFd, kept: u64, wanted: &Mount) -> Result<()> {
+    if kept == 0 {
+        return Ok(());
+    }
+    let top = mount::file_id(attached.as_fd(), "").during(|| wanted.describe())?.mount.to_string();
+    let mountinfo = super::super::procfs::read_file("/proc/self/mountinfo")?;
+    let options = options_below(&mountinfo, &top);
+    let Some((_, _, word)) = LOCKED.into_iter().find(|row| kept & row.0 != 0 && options.contains(&row.2)) else {
+        return Ok(());
+    };
+    let link = format!("/proc/self/fd/{}", attached.as_raw_fd());
+    // Without private propagation, the unmount could reach the host's mounts.
+    let private = Attr { propagation: libc::MS_PRIVATE, ..Attr::default() };
+    let _ = mount::setattr(attached.as_fd(), private, true)
+        .and_then(|()| nix::mount::umount2(link.as_str(), nix::mount::MntFlags::MNT_DETACH));
+    let operation =
+        format!("{}: a mount below the source is {word}, which a user namespace cannot change", wanted.describe());
+    Err(Error::Failed { operation, errno: libc::EPERM })
+}
+
+/// Returns the options of all mounts below the one with the id `top`.
+fn options_below<'a>(mountinfo: &'a str, top: &'a str) -> Vec<&'a str> {
+    let mut rows: Vec<Vec<&str>> = mountinfo.lines().map(|line| line.split(' ').collect()).collect();
+    let mut parents = vec![top];
+    let mut options = Vec::new();
+    while let Some(parent) = parents.pop() {
+        for row in rows.extract_if(.., |row| row.len() > 5 && row[1] == parent) {
+            parents.push(row[0]);
+            options.extend(row[5].split(','));
+        }
+    }
+    options
+}
+
 /// Fails if `requested` would clear `ro`, `nosuid`, `nodev` or `noexec` on the mount's source, or
 /// would change its atime mode. A container in a user namespace must not change these flags.
 fn refuse_lifting_locked_flags(source: &OwnedFd, requested: Attr, wanted: &Mount) -> Result<()> {
-    use nix::sys::statvfs::{FsFlags, fstatvfs};
-    const LOCKED: [(u64, FsFlags, &str); 4] = [
-        (libc::MOUNT_ATTR_RDONLY, FsFlags::ST_RDONLY, "ro"),
-        (libc::MOUNT_ATTR_NOSUID, FsFlags::ST_NOSUID, "nosuid"),
-        (libc::MOUNT_ATTR_NODEV, FsFlags::ST_NODEV, "nodev"),
-        (libc::MOUNT_ATTR_NOEXEC, FsFlags::ST_NOEXEC, "noexec"),
-    ];
     let has = fstatvfs(source).during(|| wanted.describe())?.flags();
     let lifted = LOCKED.iter().find(|(attr, flag, _)| requested.clear & attr != 0 && has.contains(*flag));
     let access_time = match has {

@@ -55,18 +55,23 @@ impl Views {
         Some(openat2(view.root.as_fd(), rest.as_bytes(), libc::O_PATH, 0, rules))
     }
 
+    /// Returns the root of the tracked mount whose mount point is `path`.
+    pub(super) fn root_at(&mut self, path: &str) -> Option<&OwnedFd> {
+        let path = clean(path);
+        let view = self.0.iter_mut().find(|view| view.point == path)?;
+        view.used = true;
+        Some(&view.root)
+    }
+
     /// Verifies that each procfs or sysfs mount in which paths were masked or made read-only is
     /// still at its mount point. Fails if anything else is there, even another mount of the same
     /// file system.
     pub(super) fn check(&self, root_dir: &RootDir) -> Result<()> {
         for view in self.0.iter().filter(|view| view.used) {
             let operation = || format!("examine {}", view.point);
-            // Look up the file that is now at the mount point. The lookup may follow symlinks out
-            // of the rootfs. That is harmless, because the file is not opened and only its mount
-            // id, device and inode are compared.
-            let there = match file_id(root_dir.root(), view.point.trim_start_matches('/')) {
+            let there = match root_dir.open_plain(&view.point, libc::O_PATH) {
                 Err(Errno::ENOENT | Errno::ENOTDIR | Errno::ELOOP) => None,
-                found => Some(found.during(operation)?),
+                found => Some(found.and_then(|open| file_id(open.as_fd(), "")).during(operation)?),
             };
             if there != Some(file_id(view.root.as_fd(), "").during(operation)?) {
                 return Err(Error::state(format!(
