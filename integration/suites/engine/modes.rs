@@ -39,6 +39,7 @@ fn no_other_user_reaches_anything_below_the_root_folders() {
     let root = place.host.root();
     let mode = |path: &Path| std::fs::symlink_metadata(path).expect("the path exists").permissions().mode() & 0o777;
     assert_eq!([mode(&root.join("data")), mode(&root.join("run"))], [0o700; 2]);
+    assert_eq!(mode(&root.join("data/volumes/data")), 0o700);
     let mut closed = BTreeSet::new();
     collect_closed(&root.join("data"), root, &mut closed);
     collect_closed(&root.join("run"), root, &mut closed);

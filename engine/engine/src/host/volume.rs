@@ -143,6 +143,11 @@ impl Volumes {
                 fs::create_dir(draft.join("users"))?;
                 File::create(draft.join("users").join(&volume.maker))?;
             }
+            // The files can be setuid programs of root, and `volumes` may lie on a disk that the
+            // host's users can enter.
+            if kernel::user::rootless().is_none() {
+                fs::set_permissions(&draft, std::os::unix::fs::PermissionsExt::from_mode(0o700))?;
+            }
             fs::create_dir(draft.join("_data"))?;
             // Set mode 0755 explicitly, so that every user in the container can enter the volume
             // whatever our umask is.
