@@ -250,6 +250,12 @@ impl<'a> Placer<'a> {
     /// Like [`Self::place`], but excludes the nodes listed in `but`.
     pub fn place_but(&mut self, but: &BTreeMap<NodeId, Obstacle>) -> Result<NodeId, NoFit> {
         let mut tier = self.best_tier(but);
+        if self.service.spec.project().is_some() {
+            keep_if_any(&mut tier, |index| {
+                let candidate = &self.candidates[*index];
+                !candidate.node.facts.lacks_user_namespaces && candidate.failed_at.is_none()
+            });
+        }
         if let Some(near) = &self.near {
             keep_if_any(&mut tier, |index| self.candidates[*index].node.facts.images.contains(&self.image));
             keep_if_any(&mut tier, |index| self.candidates[*index].node.id == *near);
@@ -604,5 +610,16 @@ mod tests {
         let (placed, why) = place_all(spec, &nodes, 10);
         assert_eq!(placed.len(), 6);
         assert!(why.unwrap().to_string().contains("3 short of memory"));
+    }
+
+    #[test]
+    fn a_project_prefers_user_namespaces_after_spreading() {
+        let mut spec = ServiceSpec::new("shop_web", "a");
+        spec.template.container.labels.insert("shoal.project".to_owned(), "shop".to_owned());
+        for lacking in 0..2 {
+            let mut nodes = nodes(2);
+            nodes[lacking].facts.lacks_user_namespaces = true;
+            assert_eq!(place_all(spec.clone(), &nodes, 2).0[1], nodes[lacking].id);
+        }
     }
 }

@@ -111,6 +111,8 @@ pub struct Inventory {
     pub networks: Option<Vec<String>>,
     /// GPUs and other CDI devices.
     pub devices: container::DeviceCatalog,
+    /// See [`service::NodeFacts::lacks_user_namespaces`].
+    pub lacks_user_namespaces: bool,
     /// Named volumes whose data exists on this host alone.
     pub volumes: Option<Vec<String>>,
     /// Addresses of the host's interfaces, without link-local ones and those of container bridges.

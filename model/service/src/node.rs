@@ -142,6 +142,9 @@ pub struct NodeFacts {
     /// The host's GPUs and other CDI devices.
     #[serde(default, skip_serializing_if = "DeviceCatalog::is_empty")]
     pub devices: DeviceCatalog,
+    /// True if the host cannot run the replicas of projects in user namespaces.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lacks_user_namespaces: bool,
     /// The generic resources that the node offers, each as `KIND=COUNT` or `KIND=NAME`.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub generic_resources: BTreeSet<String>,

@@ -116,6 +116,7 @@ impl Enrolment {
             images: claimed.images,
             networks: claimed.networks,
             devices: claimed.devices,
+            lacks_user_namespaces: claimed.lacks_user_namespaces,
             generic_resources: claimed.generic_resources,
             missing_volumes: claimed.missing_volumes,
             absence: claimed.absence,

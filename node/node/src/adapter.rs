@@ -210,6 +210,7 @@ impl traits::Engine for Host {
             networks: networks.map(|networks| networks.into_iter().map(|network| network.name).collect()),
             volumes: listed("volumes", volumes, &mut errors),
             devices: engine::host::cdi::registry().catalog(),
+            lacks_user_namespaces: self.user_namespaces.are_lacking(&self.engine),
             addresses: listed("addresses", host_addresses(), &mut errors),
             errors,
         }

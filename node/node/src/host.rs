@@ -35,6 +35,7 @@ pub fn facts(options: &Options) -> NodeFacts {
         images: BTreeSet::new(),
         networks: None,
         devices: container::DeviceCatalog::default(),
+        lacks_user_namespaces: false,
         generic_resources: options.generic_resources.clone(),
         volumes: None,
         missing_volumes: BTreeMap::new(),

@@ -15,6 +15,8 @@ const MISSING_ANNOTATION: &str = "shoal.userns-missing";
 pub(super) struct UserNamespaces {
     /// Set once the host has passed the check, so that no later failure drops the safeguard.
     supported: OnceLock<()>,
+    /// The result of the check at the node's start.
+    was_lacking: OnceLock<bool>,
     /// The reasons by the id of their container, once the containers have been read.
     missing: Mutex<Option<BTreeMap<String, String>>>,
 }
@@ -35,6 +37,12 @@ impl UserNamespaces {
             config.annotations.insert(ID_GROUP_ANNOTATION.to_owned(), project_id.to_owned());
         }
         Ok(())
+    }
+
+    /// Returns true if the host is known to lack user namespaces. This only guides placement.
+    pub(super) fn are_lacking(&self, engine: &Engine) -> bool {
+        let check = || matches!(engine.user_namespace_obstacle(), Ok(Some(_)));
+        self.supported.get().is_none() && *self.was_lacking.get_or_init(check)
     }
 
     fn obstacle(&self, engine: &Engine, config: &ContainerConfig) -> Result<Option<String>, EngineError> {

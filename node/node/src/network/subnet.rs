@@ -139,6 +139,7 @@ pub(super) fn apply_inventory(facts: &mut NodeFacts, inventory: Inventory) {
     let names = inventory.image_names.iter().map(|name| image_key(name));
     facts.images = digests.chain(names).take(IMAGES_MAX).collect();
     facts.devices = inventory.devices;
+    facts.lacks_user_namespaces = inventory.lacks_user_namespaces;
     if let Some(networks) = inventory.networks {
         facts.networks = Some(networks.into_iter().collect());
     }

@@ -206,6 +206,9 @@ impl Engine {
         }
         let prepared = Prepared { rootfs: rootfs.to_string_lossy().into_owned(), netns, mounts, labels, env };
         let mut spec = self.spec(container, &prepared)?;
+        if let Some(process) = &spec.process {
+            super::user_namespace::check_ids(&container.record.config, &process.user)?;
+        }
         self.apply_network_settings(container, &prepared, &mut spec)?;
         if let (Some(process), Some(size)) = (spec.process.as_mut(), self.initial_size(container, streams)) {
             // Set the terminal size up front so that the program sees it from the start.

@@ -4,12 +4,13 @@
 //! An index is claimed by creating the file `data/POOL/INDEX` with `O_EXCL` and writing the
 //! container id into it, so no lock is needed. The index is also saved in the container's own
 //! directory, and stays allocated until the container is removed. The index of a group of
-//! containers holds the name of the group, and is never freed.
+//! containers holds the name of the group, and passes to another group only when the pool is full.
 
 use super::{Container, Engine};
 use crate::container::selinux::PAIRS;
 use crate::error::EngineError;
 use nix::fcntl::{Flock, FlockArg};
+use std::collections::BTreeSet;
 use std::fs;
 use std::io::{self, Write};
 
@@ -59,7 +60,26 @@ impl Engine {
             .and_then(|()| fs::File::open(&folder))
             .and_then(|open| Flock::lock(open, FlockArg::LockExclusive).map_err(|(_, errno)| io::Error::from(errno)))
             .map_err(EngineError::io(format!("lock {}", folder.display())))?;
-        self.claim_for(SHARED_IDS, container, group)
+        self.claim_or_take_over(SHARED_IDS, container, group)
+    }
+
+    /// If the pool is full, takes an index that no container has. Deleting such files instead would
+    /// end the search of another group before it reaches its own.
+    fn claim_or_take_over(&self, slots: Slots, container: &Container, group: &str) -> Result<u32, EngineError> {
+        let full = match self.claim_for(slots, container, group) {
+            Err(full @ EngineError::Invalid(_)) => full,
+            claimed => return claimed,
+        };
+        let step = || EngineError::io(format!("reuse one of the {}", slots.what));
+        let mut used = BTreeSet::<u32>::new();
+        for entry in fs::read_dir(self.roots.data.join("containers")).map_err(step())? {
+            let file = entry.map_err(step())?.path().join(slots.kind);
+            let text = kernel::file::absent(fs::read_to_string(file)).map_err(step())?;
+            used.extend(text.and_then(|text| text.trim().parse::<u32>().ok()));
+        }
+        let slot = (0..slots.count).find(|slot| !used.contains(slot)).ok_or(full)?;
+        fs::write(self.roots.data.join(slots.kind).join(slot.to_string()), group).map_err(step())?;
+        self.claim_for(slots, container, group)
     }
 
     fn claim_for(&self, slots: Slots, container: &Container, owner: &str) -> Result<u32, EngineError> {
@@ -147,6 +167,13 @@ mod tests {
         assert_eq!(engine.claim(few, &first).expect("the claim is recovered"), slots[0]);
         engine.release_slots(&first);
         assert_eq!(engine.claim(few, &third).expect("one is free again"), slots[0]);
+
+        let single = Slots { count: 1, ..SHARED_IDS };
+        engine.claim_or_take_over(single, &first, "old").expect("it is free");
+        assert!(engine.claim_or_take_over(single, &second, "new").is_err());
+        fs::remove_dir_all(&first.data).expect("it was made here");
+        engine.claim_or_take_over(single, &second, "new").expect("no container has it");
+        assert!(engine.claim_or_take_over(single, &third, "old").is_err());
         fs::remove_dir_all(scratch).expect("it was made here");
     }
 }

@@ -6,9 +6,10 @@ use super::{Container, Engine, security};
 use crate::container::mounts::entry;
 use crate::error::EngineError;
 use crate::host::userns::Holder;
+use container::ContainerConfig;
 use kernel::netlink::in_namespace;
 use nix::mount::{MsFlags, mount};
-use oci::spec::{LinuxIdMapping, Spec};
+use oci::spec::{LinuxIdMapping, Spec, User};
 use rustix::mount::{OpenTreeFlags, open_tree};
 use std::os::fd::AsFd;
 use std::path::Path;
@@ -102,4 +103,31 @@ fn host_ids(text: &str, first: u32) -> String {
         Err(_) => word.to_owned(),
     };
     text.split_whitespace().map(shift).collect::<Vec<_>>().join(" ")
+}
+
+/// Fails if a project's container has a user or a group that its user namespace lacks.
+pub(super) fn check_ids(config: &ContainerConfig, user: &User) -> Result<(), EngineError> {
+    let highest = user.additional_gids.iter().copied().fold(user.uid.max(user.gid), u32::max);
+    if highest < IDS || !config.annotations.contains_key(ID_GROUP_ANNOTATION) {
+        return Ok(());
+    }
+    Err(EngineError::Invalid(format!(
+        "the user or group {highest} does not exist in a user namespace: use an id below {IDS}, or ask an operator \
+         to add user-namespace to the list of `shoal project update --relax`"
+    )))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_error_for_a_high_id_names_the_safeguard() {
+        let user = |gid| User { gid, ..User::default() };
+        let mut config = ContainerConfig::default();
+        check_ids(&config, &user(IDS)).unwrap();
+        config.annotations.insert(ID_GROUP_ANNOTATION.to_owned(), "id".to_owned());
+        check_ids(&config, &user(IDS - 1)).unwrap();
+        assert!(check_ids(&config, &user(IDS)).unwrap_err().to_string().contains("--relax"));
+    }
 }
