@@ -212,3 +212,18 @@ fn shell_on_failure_has_the_files_and_mounts_of_the_step() {
     assert!(!status.success() && screen().contains("HALF") && screen().contains("code 3"), "{}", screen());
     assert!(!screen().contains("hint:"), "{}", screen());
 }
+
+#[test]
+fn a_step_has_limits_for_processes_and_memory_by_default() {
+    let project = Project::new(
+        "run-default-limits",
+        "FROM base
+RUN cd /sys/fs/cgroup; cat pids.max pids/pids.max memory.max memory/memory.limit_in_bytes > /seen; true",
+    );
+    for (flag, wanted) in [("", "8192"), (" --resource pids=99", "99")] {
+        let _ = project.shoal(&format!("build --no-cache --network none{flag} -t app .")).ok();
+        let seen = project.sh("cat /seen");
+        let (processes, memory) = seen.trim().split_once('\n').expect("two limits");
+        assert!(processes == wanted && memory.parse::<u64>().is_ok_and(|bytes| bytes < 1 << 50), "{seen}");
+    }
+}

@@ -141,7 +141,7 @@ impl Request {
         Ok(())
     }
 
-    /// Applies a value of `--resource`: `NAME=VALUE`. As in docker, zero sets no limit.
+    /// Applies a value of `--resource`: `NAME=VALUE`. Zero keeps the default.
     pub fn set_resource(&mut self, text: &str) -> Result<(), BuildError> {
         fn given<T: Default + PartialEq>(value: T) -> Option<T> {
             (value != T::default()).then_some(value)
@@ -151,13 +151,14 @@ impl Request {
         match text.split_once('=').unwrap_or_default() {
             ("memory", size) => limits.memory_bytes = parse_bytes(size).map_err(|error| refuse(&error))?,
             ("memory-swap", size) => limits.memory_swap = given(parse_limit(size).map_err(|error| refuse(&error))?),
+            ("pids", number) => limits.pids = number.parse::<i64>().map_err(|error| refuse(&error))?,
             ("cpu-shares", number) => limits.cpu_shares = given(number.parse().map_err(|error| refuse(&error))?),
             ("cpu-period", number) => limits.cpu_period = given(number.parse().map_err(|error| refuse(&error))?),
             ("cpu-quota", number) => limits.cpu_quota = given(number.parse().map_err(|error| refuse(&error))?),
             ("cpuset-cpus", list) => list.clone_into(&mut limits.cpuset_cpus),
             ("cpuset-mems", list) => list.clone_into(&mut limits.cpuset_mems),
             _ => {
-                let names = "memory, memory-swap, cpu-shares, cpu-period, cpu-quota, cpuset-cpus or cpuset-mems";
+                let names = "memory, memory-swap, pids, cpu-shares, cpu-period, cpu-quota, cpuset-cpus or cpuset-mems";
                 return Err(refuse(&format!("expected NAME=VALUE with {names}")));
             }
         }

@@ -44,6 +44,13 @@ pub fn hierarchy(controller: &str) -> Option<PathBuf> {
     Some(Path::new(MOUNT).join(controller)).filter(|own| own.is_dir())
 }
 
+/// Returns true if this process can create cgroups with `controller` below the root.
+pub(crate) fn is_enabled(controller: &str) -> bool {
+    let enabled = fs::read_to_string(Path::new(MOUNT).join("cgroup.subtree_control")).unwrap_or_default();
+    let is_writable = nix::unistd::access(&folder(controller, ""), nix::unistd::AccessFlags::W_OK).is_ok();
+    is_writable && (hierarchy(controller).is_some() || enabled.split_whitespace().any(|name| name == controller))
+}
+
 /// Returns the number of processes that the OOM killer has killed in this cgroup.
 pub fn oom_kills(cgroup: &str) -> u64 {
     let folder = folder("memory", cgroup);

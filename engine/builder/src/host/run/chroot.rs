@@ -58,7 +58,7 @@ pub(super) fn check(run: &Run, network: Network, settings: &RunSettings) -> Resu
         (network == Network::Default && settings.network_name.is_some(), "--network=NAME"),
         (run.insecure, "--security=insecure"),
         (!run.devices.is_empty(), "--device"),
-        (settings.limits != container::Limits::default(), "a limit for memory or CPUs"),
+        (settings.limits != container::Limits::default(), "a limit for memory, processes or CPUs"),
     ];
     features.into_iter().find(|(is_set, _)| *is_set).map_or(Ok(()), |(_, flag)| {
         let hint = Some("run shoal on the host, or in a privileged container".to_owned());

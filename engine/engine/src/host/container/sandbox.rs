@@ -12,7 +12,8 @@ use super::{Container, Engine, lock_file};
 use crate::container::record::{Record, State};
 use crate::container::selinux::Labels;
 use crate::error::EngineError;
-use container::{ContainerConfig, DeviceRequest};
+use crate::host::cgroup;
+use container::{ContainerConfig, DeviceRequest, Limits};
 use kernel::random;
 use network::Mode;
 use nix::fcntl::{Flock, FlockArg};
@@ -28,6 +29,23 @@ use std::process::{Child, Command, Stdio};
 const SANDBOXES: &str = "sandboxes";
 /// Maximum number of attempts to lock a new directory, which a concurrent sweep may remove first.
 const CLAIMS_MAX: usize = 16;
+/// A quarter of the process ids that the kernel has by default.
+const PROCESSES_DEFAULT: i64 = 8192;
+/// The share of the host's memory that a sandbox may use by default. The rest keeps the host alive.
+const MEMORY_PERCENT_DEFAULT: u64 = 90;
+
+/// Fills in the missing limits for processes and memory, where the runtime can set them.
+fn add_default_limits(limits: &mut Limits) {
+    let can_limit = |controller: &str| !is_in_user_namespace() && cgroup::is_enabled(controller);
+    if limits.pids == 0 && can_limit("pids") {
+        limits.pids = PROCESSES_DEFAULT;
+    }
+    if limits.memory_bytes == 0 && limits.memory_swap.is_none_or(|bytes| bytes < 0) && can_limit("memory") {
+        limits.memory_bytes = kernel::machine::memory_bytes() / 100 * MEMORY_PERCENT_DEFAULT;
+        // Zero leaves swap alone: small hosts need it to build, and some kernels cannot limit it.
+        limits.memory_swap = Some(0);
+    }
+}
 
 /// A network namespace and an id under which processes run. Dropping it releases both.
 #[derive(Debug)]
@@ -58,7 +76,8 @@ pub struct SandboxProcess {
 impl Engine {
     /// Creates a sandbox that is not connected yet. `config` has the settings that all its
     /// processes share, such as the network and the limits.
-    pub fn sandbox(&self, config: ContainerConfig) -> Result<Sandbox, EngineError> {
+    pub fn sandbox(&self, mut config: ContainerConfig) -> Result<Sandbox, EngineError> {
+        add_default_limits(&mut config.resources.limits);
         let step = || EngineError::io("create a sandbox");
         let (id, lock) = self.claim_directory().map_err(step())?;
         // `remove` makes the release of the network quick.
