@@ -37,6 +37,12 @@ pub(crate) async fn start(
     Ok(pushes)
 }
 
+/// Returns true if an operator has chosen or built `image`. Of any other index, a node has checked
+/// only its own entry.
+pub(crate) async fn trusts_all_entries(handle: &crate::Handle, image: &str) -> bool {
+    pin::names_no_registry(image) || is_trusted(handle, image).await
+}
+
 /// Returns true if a service outside all projects has `image`, so that an operator has chosen it.
 pub(crate) async fn is_trusted(handle: &crate::Handle, image: &str) -> bool {
     let image = image.to_owned();

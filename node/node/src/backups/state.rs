@@ -48,6 +48,9 @@ pub(crate) struct Manifest {
     /// The saved platforms of those images that are indexes.
     #[serde(default)]
     pub(crate) platforms: BTreeMap<String, Vec<Platform>>,
+    /// For each index that only projects use, the platforms whose entries a member has checked.
+    #[serde(default)]
+    pub(crate) checked: BTreeMap<String, Vec<Platform>>,
     /// The images of services that are left to a registry outside the mesh.
     #[serde(default)]
     pub(crate) outside: BTreeSet<String>,
@@ -208,7 +211,8 @@ fn fingerprint(state: &State) -> String {
         rows.sort_by(|a, b| a.as_str().cmp(&b.as_str()));
     }
     // The encryption of the keys is random, and a new key changes a row anyway.
-    let Manifest { v, nodes, workers, images, platforms: _, outside, registry, blobs, keys: _, gaps } = &state.manifest;
+    let Manifest { v, nodes, workers, images, platforms: _, checked: _, outside, registry, blobs, keys: _, gaps } =
+        &state.manifest;
     let images: Vec<_> = images.iter().map(|(name, target)| (name, target.digest)).collect();
     let all = (document, v, nodes, workers, images, outside, registry, blobs, gaps);
     let all = serde_json::to_vec(&all).expect("the value serializes to JSON");

@@ -113,7 +113,12 @@ async fn is_assigned(handle: &Handle, images: Arc<dyn Images>, peer: p2p::NodeId
     match want {
         Want::Image { image, checked_for: _ } | Want::Tagged { image } => names.contains(&image),
         Want::Part { digest, .. } => {
-            crate::spawn_blocking(move || super::entitled::has_blob(&*images, &names, &digest)).await.unwrap_or(false)
+            let mut given = Vec::new();
+            for name in names {
+                let is_trusted = super::trusts_all_entries(handle, &name).await;
+                given.push((name, is_trusted));
+            }
+            crate::spawn_blocking(move || super::entitled::has_blob(&*images, &given, &digest)).await.unwrap_or(false)
         }
     }
 }
@@ -279,6 +284,13 @@ pub(crate) async fn locate(
     // Peers may have different images under this name. Take the one that the most peers have.
     let common = found.into_iter().max_by_key(|(_, peers)| peers.len());
     common.ok_or(if silent > 0 { FetchError::Silent { count: silent } } else { FetchError::NotHeld })
+}
+
+/// Returns true if a peer has checked the entry for `platform` in the index `digest` of `image`.
+pub(crate) async fn is_checked(mesh: &Mesh, image: &str, digest: Digest, platform: Platform) -> bool {
+    let want = Want::Image { image: image.to_owned(), checked_for: Some(Box::new(platform)) };
+    let Ok((found, _)) = find(mesh, &want, Reach::Mesh).await else { return false };
+    found.keys().any(|target| serde_json::from_str::<oci::Descriptor>(target).is_ok_and(|own| own.digest == digest))
 }
 
 /// Copies a blob of a backup into a store, and protects it for as long as that handle lives.

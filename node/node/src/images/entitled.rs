@@ -1,19 +1,37 @@
 //! Decides which images and blobs a worker may fetch: those of the instances that it was given.
 
 use crate::host::traits::Images;
+use oci::Platform;
+use oci::manifest::ImageIndex;
 use serde_json::Value;
-use std::collections::BTreeSet;
 
 /// Maximum size of a manifest or an index.
 const MANIFEST_BYTES_MAX: u64 = 4 << 20;
 /// Maximum number of manifests and indexes that are read for one image.
 const MANIFESTS_MAX: usize = 256;
 
-/// Returns true if the blob `digest` is a part of one of the stored images `names`.
-pub(super) fn has_blob(images: &dyn Images, names: &BTreeSet<String>, digest: &str) -> bool {
-    let read = |digest: &str| serde_json::from_slice(&images.blob(digest, 0, MANIFEST_BYTES_MAX).ok()?).ok();
-    let mut targets = names.iter().filter_map(|name| serde_json::from_str(&images.holds(name)?).ok());
-    targets.any(|target| leads_to(&target, digest, read))
+/// Returns true if the blob `digest` is a part of one of the stored images `names`. Each name
+/// comes with true if all entries of its index count.
+pub(super) fn has_blob(images: &dyn Images, names: &[(String, bool)], digest: &str) -> bool {
+    let read = |digest: &str| serde_json::from_slice::<Value>(&images.blob(digest, 0, MANIFEST_BYTES_MAX).ok()?).ok();
+    names.iter().any(|(name, is_trusted)| {
+        let target = images.holds(name).and_then(|text| serde_json::from_str::<Value>(&text).ok()).unwrap_or_default();
+        leads_to(&target, digest, |next| if *is_trusted { read(next) } else { read(next).and_then(checked_part) })
+    })
+}
+
+/// Reduces an index to this host's entry. Its other entries can name another project's image.
+fn checked_part(document: Value) -> Option<Value> {
+    if document["manifests"].is_null() {
+        return Some(document);
+    }
+    // The pull may have read such a document as an image, and checked no entry.
+    if !document["config"].is_null() {
+        return None;
+    }
+    let index: ImageIndex = serde_json::from_value(document).ok()?;
+    let own = image::platform::select(&index, &Platform::host())?;
+    Some(serde_json::json!({"manifests": [own]}))
 }
 
 /// Returns true if the descriptor `target` is `wanted`, or if its manifests name that digest.
@@ -48,5 +66,17 @@ mod tests {
         let is_found = |wanted| leads_to(&json!({"digest": "index"}), wanted, read);
         assert!(["index", "manifest", "config", "layer"].into_iter().all(is_found));
         assert!(!is_found("foreign"));
+    }
+
+    #[test]
+    fn only_the_entry_of_this_host_counts_as_checked() {
+        let entry = |digit: &str, platform: Platform| {
+            let digest = format!("sha256:{}", digit.repeat(64));
+            json!({"mediaType": oci::manifest::media::OCI_MANIFEST, "digest": digest, "size": 1, "platform": platform})
+        };
+        let entries = [entry("1", Platform::new("linux", "mips64le", None)), entry("2", Platform::base())];
+        let part = checked_part(json!({"schemaVersion": 2, "manifests": entries})).unwrap();
+        assert_eq!(part["manifests"][0]["digest"], entries[1]["digest"]);
+        assert!(part["manifests"][1].is_null());
     }
 }

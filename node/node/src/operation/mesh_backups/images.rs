@@ -27,6 +27,8 @@ use std::time::Duration;
 const ASKED_AT_ONCE: usize = 8;
 /// Maximum number of manifests of one image.
 const MANIFESTS_MAX: usize = 256;
+/// Maximum number of one image's platforms about which the peers are asked.
+const PLATFORMS_MAX: usize = 16;
 /// Maximum time for the lookup of a registry's name.
 const LOOKUP_WITHIN: Duration = Duration::from_secs(4);
 
@@ -213,6 +215,33 @@ async fn select(context: &Context, own: &OwnHosts, store: &Store, image: &str) -
     Ok(Source::Backup(Box::new(gathered)))
 }
 
+/// Returns the platforms whose entry in the index `digest` this node or a peer has checked.
+async fn checked_platforms(context: &Context, image: &str, digest: Digest, saved: &[Platform]) -> Vec<Platform> {
+    let images: Arc<dyn Images> = context.worker.engine();
+    let is_held = held(&images, image).await.is_some_and(|own| own.digest == digest);
+    let mut checked = Vec::from_iter(is_held.then(Platform::host));
+    let candidates = [vec![Platform::host()], saved.to_vec()].concat();
+    for platform in candidates.into_iter().take(PLATFORMS_MAX) {
+        if !checked.contains(&platform) && blobs::is_checked(&context.mesh, image, digest, platform.clone()).await {
+            checked.push(platform);
+        }
+    }
+    checked
+}
+
+/// Fails unless this host runs the same entry of the index `target` as one of `checked`. Another
+/// entry can name another project's image.
+fn require_checked(store: &Store, target: &Descriptor, checked: &[Platform]) -> Result<(), HostError> {
+    if checked.iter().any(|platform| image::peers::is_same_for(store, target, platform)) {
+        return Ok(());
+    }
+    Err(HostError::of(std::io::Error::other(format!(
+        "a project has chosen it, and no member had checked it for {}; restore at a node of the platform that \
+         ran it, or push it again",
+        Platform::host()
+    ))))
+}
+
 /// Adds the images of the services that no registry is known to have. Those that no member has
 /// either become gaps.
 pub(super) async fn add(
@@ -236,6 +265,12 @@ pub(super) async fn add(
             Ok(Source::Outside) => drop(manifest.outside.insert(image)),
             Ok(Source::Backup(gathered)) => {
                 let Gathered { target, blobs, platforms, lacking } = *gathered;
+                if media::is_index(&target.media_type)
+                    && !crate::images::trusts_all_entries(&context.handle, &image).await
+                {
+                    let checked = checked_platforms(context, &image, target.digest, &platforms).await;
+                    manifest.checked.insert(image.clone(), checked);
+                }
                 needed.retain(|arch| lacking.contains(arch) && platforms.iter().all(|it| it.architecture != *arch));
                 let gaps = needed.iter().map(|arch| format!("image {image} for {arch}: no live member has it"));
                 manifest.gaps.extend(gaps);
@@ -251,7 +286,14 @@ pub(super) async fn add(
 
 /// Stores an image as one from a peer, which verifies its blobs and applies the signature policy.
 /// The other platforms of an index are stored too, because the other nodes fetch theirs from here.
-fn load(images: &dyn Images, store: &Store, from: &Layout, image: &str, target: &Descriptor) -> Result<(), HostError> {
+fn load(
+    images: &dyn Images,
+    store: &Store,
+    from: &Layout,
+    image: &str,
+    target: &Descriptor,
+    checked: Option<&[Platform]>,
+) -> Result<(), HostError> {
     let is_index = media::is_index(&target.media_type);
     let mut next = Vec::from_iter(is_index.then(|| target.clone()));
     let mut seen = BTreeSet::new();
@@ -263,6 +305,9 @@ fn load(images: &dyn Images, store: &Store, from: &Layout, image: &str, target: 
                 next.extend(manifest.children().cloned());
             }
         }
+    }
+    if let Some(checked) = checked {
+        require_checked(store, target, checked)?;
     }
     let part = |digest: Digest, range: Range<u64>| {
         let mut bytes = vec![0; usize::try_from((range.end - range.start).min(PART_BYTES)).map_err(HostError::of)?];
@@ -339,7 +384,9 @@ pub(super) async fn restore(
             let layout = Arc::clone(layout);
             let name = image.clone();
             let target = target.clone();
-            if let Err(error) = crate::blocking(move || load(&*images, &store, &layout, &name, &target)).await {
+            let checked = manifest.checked.get(image).cloned();
+            let work = move || load(&*images, &store, &layout, &name, &target, checked.as_deref());
+            if let Err(error) = crate::blocking(work).await {
                 out.report.failures.push(format!("failed to restore image {image}: {error}"));
                 continue;
             }
