@@ -474,19 +474,26 @@ async fn move_blob(
 ) -> Result<bool, CopyError> {
     let repository = sink.reference();
     if sink.has(blob).await? || sink.mount(blob, None).await {
+        // A local destination shares its blobs between repositories.
+        if repository.is_none() {
+            source.may_reuse(blob).await?;
+        }
         batch.record(repository, blob);
         return Ok(false);
     }
     let mut turn = batch.blobs.lock(&blob.digest).await;
     if let Some(holder) = batch.holder(repository, blob) {
         drop(turn);
-        if repository.is_some_and(|own| own.repository() == holder) || sink.mount(blob, Some(&holder)).await {
+        if repository.is_some_and(|own| own.repository() == holder)
+            || (source.may_reuse(blob).await? && sink.mount(blob, Some(&holder)).await)
+        {
             return Ok(false);
         }
         turn = batch.blobs.lock(&blob.digest).await;
     }
     // Another image may have brought the blob to a local destination in the meantime.
     if repository.is_none() && sink.has(blob).await? {
+        source.may_reuse(blob).await?;
         return Ok(false);
     }
     let _permit = batch.permit(blob).await;

@@ -173,4 +173,21 @@ mod tests {
             assert_eq!((fetched.is_ok(), store.image(&name).unwrap().is_some()), (is_honest, is_honest), "{fetched:?}");
         }
     }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_copy_reuses_no_blob_that_its_source_lacks() {
+        use crate::copy::{CopyOptions, Place, copy};
+        let (dir, store) = scratch();
+        let private = image(&store, b"private");
+        let layer = store.record(&private, &Platform::host()).unwrap().layers[0].digest;
+        let mut options = CopyOptions::default();
+        options.from.config.insecure = true;
+        for to in [Place::Dir(dir.path().join("out")), Place::Store("t/copy:1".to_owned())] {
+            for withheld in [Some(layer), None] {
+                let from = Place::Registry(serve(&store, &private, withheld));
+                let copied = copy(&store, &from, &to, &options, &Silent).await;
+                assert_eq!(copied.is_ok(), withheld.is_none(), "{to:?}: {copied:?}");
+            }
+        }
+    }
 }

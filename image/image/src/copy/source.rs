@@ -194,6 +194,18 @@ impl Source {
         }
     }
 
+    /// Returns true if a copy of the blob from elsewhere may stand in for the source's. Fails if
+    /// the source's repository lacks it, because a manifest can name the blob of another project.
+    pub(super) async fn may_reuse(&self, blob: &Descriptor) -> Result<bool, CopyError> {
+        // Local files have no owners to keep apart.
+        let Kind::Registry { repository, .. } = &self.kind else { return Ok(true) };
+        if media::is_foreign_layer(&blob.media_type) {
+            return Ok(false);
+        }
+        let failed = |source| CopyError::Remote { step: "read", place: self.place.clone(), source: Box::new(source) };
+        repository.confirm_blob(blob).await.map(|()| true).map_err(failed)
+    }
+
     /// Opens a blob. Returns `None` for a foreign layer that the source does not store.
     pub(super) async fn blob(&self, blob: &Descriptor, progress: &dyn Progress) -> Result<Option<File>, CopyError> {
         let place = || self.place.clone();
@@ -201,6 +213,9 @@ impl Source {
             Kind::Registry { repository, .. } => {
                 if media::is_foreign_layer(&blob.media_type) {
                     return Ok(None);
+                }
+                if self.store.has(&blob.digest).unwrap_or(true) {
+                    self.may_reuse(blob).await?;
                 }
                 fetch_blob(&self.store, repository, blob, &Unfinished(progress)).await.map_err(
                     |failure| match failure {

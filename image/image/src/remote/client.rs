@@ -254,6 +254,21 @@ impl Repository {
         Err(Error::Digest { host, digest: blob.digest.to_string(), found })
     }
 
+    /// Fails unless this repository serves the blob. Downloads no content.
+    pub async fn confirm_blob(&self, blob: &Descriptor) -> Result<()> {
+        self.try_endpoints(false, |endpoint| self.confirm_blob_at(endpoint, blob).boxed()).await
+    }
+
+    async fn confirm_blob_at(&self, endpoint: &Endpoint, blob: &Descriptor) -> Result<()> {
+        let request = self.request(endpoint, Method::HEAD, &format!("/blobs/{}", blob.digest));
+        let answer = self.transport.send(endpoint, &request).await;
+        if answer.is_ok_and(|response| response.status() == StatusCode::OK && !is_login(&response)) {
+            return Ok(());
+        }
+        // Some caches and signed redirects answer only GET.
+        self.blob(endpoint, blob, None).await.map(drop)
+    }
+
     /// Returns a blob's size, or `None` if it does not exist. Bypasses mirrors.
     pub async fn blob_size(&self, digest: &Digest) -> Result<Option<u64>> {
         let request = self.request(&self.target, Method::HEAD, &format!("/blobs/{digest}"));
