@@ -120,6 +120,7 @@ impl Translator<'_> {
         route.source = Source::Traefik(self.labels.workload.name.clone());
         // Traefik waits for a response without limit, and no label could raise a limit.
         route.limits.response_ms = None;
+        let entry_label = section.label("entrypoints");
         let may_protect = kind == Kind::Http && section.has("middlewares");
         // Each runs even if another fails, so that a route with a fault takes the right requests.
         let selection = [
@@ -138,18 +139,31 @@ impl Translator<'_> {
             }
             check(&route)?;
         }
+        // In Traefik's configuration, the unknown name may stand for a default port.
+        if let Some(problem) =
+            self.unknown_entry_point(&route, &entry_label).filter(|_| may_protect && may_restrict(&route))
+        {
+            refuse(&mut route, &problem);
+            route.entry_points.extend(["web", "websecure"].map(str::to_owned));
+            route.tls.mode = TlsMode::Optional;
+            return Ok(route);
+        }
         if route.tls.mode == TlsMode::Optional && self.yields_https(&route) {
             route.tls.mode = TlsMode::Off;
         }
         Ok(route)
     }
 
+    fn unknown_entry_point(&self, route: &Route, label: &str) -> Option<String> {
+        let is_unknown = |name: &&String| !self.entry_points.iter().any(|entry| is_named(entry, name));
+        let name = route.entry_points.iter().find(is_unknown)?;
+        Some(format!("the label {label} names the entry point {name}, which shoal's settings do not define"))
+    }
+
     fn entry_points(&mut self, route: &mut Route, section: &mut Section<'_>) -> Read<()> {
         let label = section.label("entrypoints");
         route.entry_points = section.list("entrypoints");
-        let is_unknown = |name: &&String| !self.entry_points.iter().any(|entry| is_named(entry, name));
-        let Some(name) = route.entry_points.iter().find(is_unknown) else { return Ok(()) };
-        let problem = format!("the label {label} names the entry point {name}, which shoal's settings do not define");
+        let Some(problem) = self.unknown_entry_point(route, &label) else { return Ok(()) };
         if route.ports(self.entry_points).is_empty() {
             return Err(problem);
         }

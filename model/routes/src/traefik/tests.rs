@@ -202,6 +202,16 @@ fn a_router_with_middlewares_and_no_known_entry_point_blocks_the_default_ports()
 }
 
 #[test]
+fn a_protecting_router_with_one_unknown_entry_point_blocks_the_default_ports() {
+    let route =
+        |step: &str| one(&[RULE, "http.routers.r.entrypoints=web,secure", "http.routers.r.middlewares=m", step]);
+    let guard = route("http.middlewares.m.ipallowlist.sourcerange=10.0.0.0/8");
+    assert!(guard.fault.is_some() && guard.tls.mode == TlsMode::Optional);
+    assert!(guard.entry_points.iter().any(|name| name == "websecure"));
+    assert_eq!(route("http.middlewares.m.retry.attempts=2").fault, None);
+}
+
+#[test]
 fn chains_of_chains_are_bounded() {
     let chain = |level| format!("http.middlewares.m{level}.chain.middlewares=m{0},m{0}", level + 1);
     let chains: Vec<String> = (0..40).map(chain).collect();
