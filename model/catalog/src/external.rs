@@ -94,7 +94,7 @@ impl Addition {
 fn place(node: &mut ExternalNode, service: Option<&str>) -> usize {
     let is_wanted = |entry: &Registration| entry.service.as_ref().map(|own| own.id.as_str()) == service;
     node.registrations.iter().position(is_wanted).unwrap_or_else(|| {
-        node.registrations.push(Registration { v: VERSION, service: None, checks: Vec::new() });
+        node.registrations.push(Registration { v: VERSION, service: None, checks: Vec::new(), is_derived: false });
         node.registrations.len() - 1
     })
 }

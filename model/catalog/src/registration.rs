@@ -58,6 +58,9 @@ pub struct Registration {
     pub service: Option<Service>,
     /// In a row, each output is from the time when the status last changed.
     pub checks: Vec<Check>,
+    /// True if Registrator has made the row, and not a client.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_derived: bool,
 }
 
 /// A row of the table `external-node`: a host that runs no shoal. The key is its name in lower

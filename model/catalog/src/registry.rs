@@ -150,7 +150,8 @@ impl Entry {
         let checks = self.stored.checks.iter().zip(&self.states).map(|(check, state)| state.view(check));
         let mut checks = Vec::from_iter(checks);
         checks.sort_by(|one, other| one.id.cmp(&other.id));
-        Registration { v: VERSION, service: self.stored.service.clone(), checks }
+        let is_derived = matches!(self.stored.owner, Owner::Registrator(_));
+        Registration { v: VERSION, service: self.stored.service.clone(), checks, is_derived }
     }
 }
 

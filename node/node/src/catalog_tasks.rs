@@ -1,6 +1,7 @@
 //! The tasks that fill the catalog: one derives it from the scheduler's state and the rows of
 //! registrations, and Registrator registers this host's containers.
 
+mod client_names;
 mod registrator;
 mod replicas;
 mod sources;

@@ -201,5 +201,5 @@ fn the_row_of_a_peer_is_validated_like_a_request() {
     let parse = |row: &Registration| Registration::parse(&serde_json::to_vec(row).unwrap());
     assert_eq!(parse(&row).as_ref(), Some(&row));
     let service = row.service.map(|service| Service { address: "a; include /etc/shadow".to_owned(), ..service });
-    assert_eq!(parse(&Registration { service, v: VERSION, checks: Vec::new() }), None);
+    assert_eq!(parse(&Registration { service, v: VERSION, ..Registration::default() }), None);
 }

@@ -3,6 +3,7 @@
 //! Every node derives the entries of replicas from their specs. The replica's own node registers
 //! it only to add checks, or the settings in its image.
 
+use super::client_names::ClientNames;
 use super::replicas::{self, Source};
 use crate::catalog::IGNORED_META;
 use crate::error::brief;
@@ -12,6 +13,7 @@ use catalog::definition::{CheckDefinition, Definition, Probe};
 use catalog::registration::Service;
 use catalog::registrator::{self, Origin, Port, Settings, Subject};
 use container::Protocol;
+use p2p::table::Table;
 use routes::upstream::Endpoint;
 use scheduler::condition::report::Symptom;
 use scheduler::core::Core;
@@ -39,7 +41,7 @@ struct Wanted {
     subjects: BTreeMap<String, String>,
     /// The subject and the text of each problem.
     problems: BTreeSet<(String, String)>,
-    /// The names of the mesh's services, in lower case.
+    /// The names of the mesh's services and of clients' registrations, in lower case.
     services: BTreeSet<String>,
 }
 
@@ -54,6 +56,8 @@ pub(super) async fn run(context: Arc<Context>) {
     let mut plain = Arc::default();
     let mut images = BTreeMap::new();
     let mut applied = None;
+    let Some(mut registered) = ClientNames::watch(&context.mesh, Table::REGISTRATION).await else { return };
+    let Some(mut external) = ClientNames::watch(&context.mesh, Table::EXTERNAL_NODE).await else { return };
     loop {
         versions.mark_unchanged();
         routes.mark_unchanged();
@@ -69,7 +73,10 @@ pub(super) async fn run(context: Arc<Context>) {
                 }
             }
         }
-        let Some(wanted) = round(&context, &plain, &mut images).await else { return };
+        let Some(mut taken) = registered.current(&context.mesh).await else { return };
+        let Some(more) = external.current(&context.mesh).await else { return };
+        taken.extend(more);
+        let Some(wanted) = round(&context, &plain, &mut images, taken).await else { return };
         if let Some(wanted) = wanted.filter(|wanted| applied.as_ref() != Some(wanted)) {
             let refused = context.registrations.set_derived(wanted.definitions.clone()).await.into_iter();
             let refused = refused.filter_map(|(id, error)| Some((wanted.subjects.get(&id)?.clone(), error)));
@@ -83,6 +90,8 @@ pub(super) async fn run(context: Arc<Context>) {
             _ = containers.changed() => containers.mark_changed(),
             _ = versions.changed() => {}
             _ = routes.changed() => {}
+            Some(()) = registered.changed() => {}
+            Some(()) = external.changed() => {}
         }
     }
 }
@@ -93,6 +102,7 @@ async fn round(
     context: &Context,
     plain: &Arc<Vec<PlainContainer>>,
     images: &mut BTreeMap<String, Settings>,
+    taken: BTreeSet<String>,
 ) -> Option<Option<Wanted>> {
     let me = NodeId::new(context.id());
     let own = me.clone();
@@ -110,7 +120,7 @@ async fn round(
     let images = images.clone();
     let describe = move |core: &Core, _| {
         let node = core.nodes().find(|node| node.id == me).filter(|node| core.ready() && node.facts.v > 0)?;
-        let services = core.services().map(|(row, _)| row.spec.name.to_ascii_lowercase()).collect();
+        let services = core.services().map(|(row, _)| row.spec.name.to_ascii_lowercase()).chain(taken).collect();
         let mut wanted = Wanted { services, ..Wanted::default() };
         plain.iter().for_each(|container| wanted.add_plain(node, container));
         for (id, row) in running(core, &me) {

@@ -200,7 +200,7 @@ mod tests {
     fn row(name: &str, meta: &[(&str, &str)]) -> Registration {
         let meta = meta.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
         let service = Service { id: name.to_owned(), name: name.to_owned(), meta, ..Service::default() };
-        Registration { v: 1, service: Some(service), checks: Vec::new() }
+        Registration { v: 1, service: Some(service), ..Registration::default() }
     }
 
     fn listed(sources: &mut Sources) -> Vec<String> {
