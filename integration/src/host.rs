@@ -121,6 +121,28 @@ impl Drop for Host {
         let pids = pids.split_whitespace().filter_map(|pid| pid.parse().ok()).map(nix::unistd::Pid::from_raw);
         kill_all(&pids.collect::<Vec<_>>());
         let _ = Cmd::new("ip").args(["netns", "del", &self.netns]).attempt();
+        remove_project_cgroups(self.root());
+    }
+}
+
+/// Removes the parent cgroups that a killed node has left. The engine names them after the FNV-1a
+/// hash of its run directory.
+pub(crate) fn remove_project_cgroups(root: &Path) {
+    fn folders(parent: &Path) -> Vec<PathBuf> {
+        let paths = std::fs::read_dir(parent).into_iter().flatten().flatten().map(|entry| entry.path());
+        paths.filter(|path| path.is_dir()).collect()
+    }
+    fn remove(cgroup: &Path) {
+        for child in folders(cgroup) {
+            remove(&child);
+        }
+        let _ = std::fs::remove_dir(cgroup);
+    }
+    let step = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
+    let hash = root.join("run").as_os_str().as_encoded_bytes().iter().fold(0xcbf2_9ce4_8422_2325, step);
+    let top = Path::new("/sys/fs/cgroup");
+    for hierarchy in folders(top).into_iter().chain([top.to_owned()]) {
+        remove(&hierarchy.join(format!("shoal/{hash:016x}-projects")));
     }
 }
 

@@ -67,6 +67,7 @@ fn sweep() {
             owner(&entry.file_name().to_string_lossy()).is_some_and(|pid| !Path::new("/proc").join(pid).exists());
         if gone {
             unmount_below(&entry.path());
+            crate::host::remove_project_cgroups(&entry.path());
             let _ = std::fs::remove_dir_all(entry.path());
         }
     }

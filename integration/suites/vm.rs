@@ -136,3 +136,8 @@ fn oom_protection_and_health_check_cleanup_work_on_pure_cgroup_v2() {
 fn services_use_volumes_on_an_nfs_server() {
     inside(&["--drivers"], &["nfs::"], 1);
 }
+
+#[test]
+fn a_project_has_its_parent_cgroup_on_pure_cgroup_v2() {
+    inside(&["--drivers"], &["teams::safeguards::a_node_limits_a_project_or_says_what_it_lacks"], 1);
+}

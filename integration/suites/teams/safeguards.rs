@@ -1,7 +1,7 @@
 //! The limits that nodes put on the running containers of a project.
 
 use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE};
-use integration::{Host, eventually};
+use integration::{Cmd, Host, binaries, eventually};
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -127,4 +127,55 @@ fn each_project_has_its_own_ids_and_volumes_keep_their_owners() {
 
     let refusal = node.shoal("project update test --relax no-raw-sockets".split(' ')).run().stderr;
     assert!(refusal.contains("--relax no-raw-sockets,user-namespace"), "{refusal}");
+}
+
+/// Makes each write to a file fail, until it is dropped.
+struct Unwritable(PathBuf);
+
+impl Unwritable {
+    fn new(file: PathBuf) -> Self {
+        let _ = Cmd::new("mount").args(["--bind", "/dev/full"]).arg(&file).ok();
+        Self(file)
+    }
+}
+
+impl Drop for Unwritable {
+    fn drop(&mut self) {
+        let _ = Cmd::new("umount").arg("--lazy").arg(&self.0).attempt();
+    }
+}
+
+/// `suites/vm.rs` runs this test on cgroup v2 too.
+#[test]
+fn a_node_limits_a_project_or_says_what_it_lacks() {
+    // Under another name, the runtime counts as one without id-mapped mounts.
+    let host = Host::new("node");
+    let runtime = host.root().join("other-runtime");
+    std::os::unix::fs::symlink(binaries::folder().join("shoal-runtime"), &runtime).unwrap();
+    let host = host.with_env("SHOAL_RUNTIME", runtime.display().to_string().leak());
+    let flags: &[&str] = &[];
+    let mesh = Mesh::of(vec![(host, flags)]);
+    let node = &mesh.nodes[0];
+    let await_conditions = |wanted: [bool; 2]| {
+        eventually(&format!("the conditions are {wanted:?}"), PATIENCE, || {
+            let report = node.shoal(["mesh", "doctor"]).run().stdout;
+            let found = ["project-limits-failing", "user-namespace-missing"].map(|kind| report.contains(kind));
+            (found == wanted).then_some(())
+        });
+    };
+    shoal(node, "project create test --memory 32m");
+    let container = replica(node, node, "test_web", "--reserve-memory 8m");
+    let parent = parent_cgroup(node, &container);
+    assert_eq!(fs::read_to_string(parent.join("pids.max")).unwrap(), "8192\n");
+    for (size, fits) in [("1M", true), ("64M", false)] {
+        let line = format!("exec {container} dd if=/dev/zero of=/dev/null bs={size} count=1");
+        assert_eq!(node.shoal(line.split(' ')).run().status.success(), fits, "{size}");
+    }
+
+    let fault = Unwritable::new(parent.join("pids.max"));
+    await_conditions([true, true]);
+    drop(fault);
+    shoal(node, "service rm test_web");
+    await_conditions([false, false]);
+    eventually("the parent cgroup is removed", PATIENCE, || (!parent.exists()).then_some(()));
 }

@@ -48,6 +48,7 @@ const SLOW: &[&str] = &[
     "vm::containers_are_kept_apart_by_selinux",
     "vm::oom_protection_and_health_check_cleanup_work_on_pure_cgroup_v2",
     "vm::services_use_volumes_on_an_nfs_server",
+    "vm::a_project_has_its_parent_cgroup_on_pure_cgroup_v2",
     "dist::the_tarball_and_the_debian_package_install_and_uninstall",
     "docs::patroni",
     // Tests of scale, and long mixes of faults.
