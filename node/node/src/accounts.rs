@@ -21,8 +21,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tracing::{info, warn};
 
-/// The pause before the node tries again to write its copy of the accounts.
-const COPY_AGAIN: Duration = Duration::from_secs(5);
+/// The pause before the node tries again to write the accounts or its copy of them.
+const WRITE_AGAIN: Duration = Duration::from_secs(5);
+/// The field of a session key's row that lists the members that were evicted before its creation.
+const EVICTED: &str = "evicted";
 
 /// The current problem with the host's file of accounts.
 pub(crate) type Health = Arc<Mutex<Option<Symptom>>>;
@@ -84,7 +86,17 @@ impl Store for MeshStore {
     fn write(&self, writes: Vec<Write>) -> BoxFuture<'_, Result<(), StoreError>> {
         Box::pin(async {
             let mut pending = Vec::new();
-            for Write { key, value } in writes {
+            for Write { key, mut value } in writes {
+                if let Some(row) = value.as_mut().filter(|row| row.is_object() && key.starts_with(KEY_PREFIX)) {
+                    // A node whose certificate has yet to arrive may have been a member.
+                    let mut ids = Vec::new();
+                    for node in evicted(&self.0).await.map_err(failed)? {
+                        if !self.0.is_worker(node).await.map_err(failed)? {
+                            ids.push(node.to_string());
+                        }
+                    }
+                    row[EVICTED] = ids.into();
+                }
                 let body = value.map(|value| Body(value.to_string().into_bytes()));
                 pending.push(self.0.begin(Key::global(Table::ACCOUNT, key), body).await.map_err(failed)?);
             }
@@ -151,6 +163,47 @@ fn project_of_row(directory: &Directory, key: &Key, body: Option<&p2p::table::Bo
     directory.owner(name).map(|(_, project)| project.id.clone())
 }
 
+/// Returns the nodes that have not left by themselves, and so have not deleted their keys.
+async fn evicted(mesh: &Mesh) -> Result<Vec<p2p::NodeId>, p2p::mesh::Error> {
+    let rows = mesh.rows(Table::REVOKED).await?;
+    let revocations = rows.iter().filter_map(|row| Revocation::from_bytes(&row.body.0).ok());
+    Ok(revocations.filter(|it| p2p::NodeId::of_key(&it.issuer) != it.subject).map(|it| it.subject).collect())
+}
+
+/// Deletes the session keys that may be on the disk of an evicted member.
+async fn delete_exposed_keys(mesh: &Mesh, identity: &Identity) -> Result<(), StoreError> {
+    let mut members = Vec::new();
+    for node in evicted(mesh).await.map_err(failed)? {
+        if mesh.role(node).await.map_err(failed)? >= MeshRole::Member {
+            members.push(serde_json::Value::from(node.to_string()));
+        }
+    }
+    let mut writes = Vec::new();
+    for (key, row) in identity.directory().rows().iter().filter(|(key, _)| key.starts_with(KEY_PREFIX)) {
+        if !members.iter().all(|id| row[EVICTED].as_array().is_some_and(|earlier| earlier.contains(id))) {
+            writes.push(Write::delete(key));
+        }
+    }
+    if writes.is_empty() {
+        return Ok(());
+    }
+    identity.change(|_| Ok(writes)).await.map(drop)
+}
+
+/// Ends the sessions after each eviction. Every member does so, because the evicting one can crash.
+async fn follow_evictions(mesh: Mesh, identity: Identity) {
+    let mut changes = identity.watch();
+    loop {
+        if let Err(error) = delete_exposed_keys(&mesh, &identity).await {
+            warn!("failed to end the sessions after an eviction: {error}");
+            tokio::time::sleep(WRITE_AGAIN).await;
+        } else {
+            // An eviction refreshes the directory too.
+            let _ = changes.changed().await;
+        }
+    }
+}
+
 /// Loads the accounts, and starts following their changes.
 pub(crate) async fn start(node: &mut Startup) -> Result<Identity, p2p::mesh::Error> {
     let mesh = node.mesh.clone();
@@ -166,6 +219,7 @@ pub(crate) async fn start(node: &mut Startup) -> Result<Identity, p2p::mesh::Err
         failure.iter().for_each(|error| warn!("the mesh does not know the accounts of this host: {error}"));
         node.tasks.spawn("copy of the accounts", keep_copy(identity.clone(), file, failure, node.accounts.clone()));
     }
+    node.tasks.spawn("session keys", follow_evictions(mesh.clone(), identity.clone()));
     let follower = identity.clone();
     // A change of an API token also refreshes, because that makes open streams check their caller.
     node.tasks.spawn("accounts", async move {
@@ -256,7 +310,7 @@ async fn keep_copy(identity: Identity, file: FileStore, unadopted: Option<StoreE
             Err(error) => {
                 warn!("{error}");
                 *kernel::sync::locked(&health) = Some(symptom(Some(&error)));
-                tokio::time::sleep(COPY_AGAIN).await;
+                tokio::time::sleep(WRITE_AGAIN).await;
             }
         }
     }
@@ -371,5 +425,27 @@ mod tests {
             assert_eq!(update_copy(&file, new), Ok(true));
             assert_eq!(read(&file), (false, rows(&EARLIER)), "the host's own accounts stay");
         }
+    }
+
+    #[tokio::test]
+    async fn only_the_session_keys_from_before_an_eviction_are_deleted() {
+        use p2p::mesh::{Actor, Config, Intent, TokenOptions};
+        let data = tempfile::tempdir().unwrap();
+        let config = |name: &str, intent: Intent| {
+            let dir = data.path().join(name);
+            std::fs::create_dir(&dir).unwrap();
+            Config { dir, name: name.to_owned(), listen: vec!["127.0.0.1:0".to_owned()], intent, ..Config::default() }
+        };
+        let mesh = Mesh::start(config("n1", Intent::ResumeOrCreate)).await.unwrap();
+        let options = TokenOptions { role: MeshRole::Member, ttl_ms: None, uses: None };
+        let token = mesh.token_create(options, Actor::default()).await.unwrap();
+        let other = Mesh::start(config("n2", Intent::Join(token))).await.unwrap();
+        let identity = Identity::new(MeshStore(mesh.clone()));
+        let key = access::session::Key::generate();
+        identity.change(|_| Ok(vec![Write::put("key/old", &key)])).await.unwrap();
+        mesh.evict(other.id(), Actor::default()).await.unwrap();
+        identity.change(|_| Ok(vec![Write::put("key/new", &key)])).await.unwrap();
+        delete_exposed_keys(&mesh, &identity).await.unwrap();
+        assert!(identity.directory().session_keys().keys().eq(["new"]));
     }
 }

@@ -38,8 +38,7 @@ pub(super) async fn record_all(context: &Context, losses: &[LossRow]) -> Result<
     Ok(())
 }
 
-/// Follows the members that this node evicts by `--forget-after`. Ends the sessions, whose keys are
-/// on their disks, and records the volumes that are lost with them.
+/// Records the volumes that are lost with the members that this node evicts by `--forget-after`.
 pub(super) async fn follow_forgotten(context: Arc<Context>) {
     while let Ok(mut changes) = context.mesh.watch(Table::REVOKED).await {
         while let Some(change) = changes.recv().await {
@@ -49,11 +48,6 @@ pub(super) async fn follow_forgotten(context: Arc<Context>) {
             let me = context.id();
             if !revocation.left || revocation.subject == me || p2p::NodeId::of_key(&revocation.issuer) != me {
                 continue;
-            }
-            let is_worker = context.mesh.is_worker(revocation.subject).await.unwrap_or(false);
-            if !is_worker && let Err(error) = crate::accounts::end_sessions(context.fleet.identity()).await {
-                let text = format!("failed to end the sessions: {error}; run `shoal mesh rotate-keys`");
-                journal::fault("member", Subject::Node(&row.key.id), &text);
             }
             let node = NodeId::new(revocation.subject);
             let Ok(losses) = context.query(move |core, now| core.unrecorded_losses(&node, now)).await else { return };
