@@ -19,7 +19,7 @@ pub use users::ProviderLogin;
 
 use crate::rights::owns;
 use crate::session::Key;
-use records::{Ended, Login, MemberRow, ProjectRow, SettingsRow};
+use records::{Ended, Login, MemberRow, ProjectRow, Removal, SettingsRow};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -110,6 +110,13 @@ impl Directory {
         let projects = reader.projects(|name, id| is_user(name, id) || is_robot(name, id));
         let mut logins: BTreeMap<String, Login> = reader.read("login/");
         logins.retain(|name, login| is_user(name, &login.user_id));
+        for (name, reset) in reader.read::<Login>("reset/") {
+            if let Some(login) =
+                logins.get_mut(&name).filter(|it| it.user_id == reset.user_id && it.reset != reset.reset)
+            {
+                *login = reset;
+            }
+        }
         let mut tokens: BTreeMap<String, PersonalToken> = reader.read("token/");
         tokens.retain(|_, token| is_user(&token.user, &token.user_id));
         robots.retain(|_, robot| projects.get(&robot.project).is_some_and(|project| project.id == robot.project_id));
@@ -163,7 +170,7 @@ impl Directory {
     /// Deletes every password, token, robot account and session key.
     pub fn revoke_all(&self) -> Vec<Write> {
         self.delete_where(|key, _| {
-            [KEY_PREFIX, "login/", "token/", "robot/", "ended/"].iter().any(|prefix| key.starts_with(prefix))
+            [KEY_PREFIX, "login/", "reset/", "token/", "robot/", "ended/"].iter().any(|prefix| key.starts_with(prefix))
         })
     }
 
@@ -217,7 +224,14 @@ impl Reader<'_> {
                 project.registry = registry;
             }
         }
-        for (key, MemberRow { project_id, user_id, role }) in self.read("member/") {
+        let removals: BTreeMap<String, Removal> = self.read("removed/");
+        for (key, MemberRow { project_id, user_id, role, removal }) in self.read("member/") {
+            if removals
+                .get(&key)
+                .is_some_and(|last| last.project_id == project_id && removal.as_ref() != Some(&last.id))
+            {
+                continue;
+            }
             let Some((name, member)) = key.split_once('/') else { continue };
             let exists = user_id.map_or_else(|| member.starts_with(GROUP_PREFIX), |id| is_account(member, &id));
             if let Some(project) = projects.get_mut(name).filter(|project| exists && project.id == project_id) {

@@ -32,7 +32,7 @@ pub struct Contents {
 /// Keeps only the users, the projects and their members. These admit nobody, but keep a registry
 /// from becoming open to all.
 pub fn drop_credentials(rows: &mut Rows) {
-    rows.retain(|key, _| ["user/", "project/", "member/"].iter().any(|kept| key.starts_with(kept)));
+    rows.retain(|key, _| ["user/", "project/", "member/", "removed/"].iter().any(|kept| key.starts_with(kept)));
 }
 
 impl Contents {

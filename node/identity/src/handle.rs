@@ -124,6 +124,7 @@ impl Edit {
             return Ok(self.directory);
         }
         let added = writes.iter().filter(|write| !rows.contains_key(&write.key)).count();
+        let added = added.saturating_sub(writes.iter().filter(|write| write.value.is_none()).count());
         if added > 0 && rows.len() + added > ROWS_MAX {
             let detail = format!("the accounts have reached {ROWS_MAX} rows; remove users, members or tokens");
             return Err(Refusal::Conflict(detail).into());

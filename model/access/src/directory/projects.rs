@@ -1,7 +1,8 @@
 //! Plans the changes of projects, their members and their robot accounts.
 
 use super::records::{
-    GROUP_PREFIX, MemberRow, PortRange, Project, ProjectRow, Quota, ROBOT_PREFIX, Robot, SettingsRow, covers_host,
+    GROUP_PREFIX, MemberRow, PortRange, Project, ProjectRow, Quota, ROBOT_PREFIX, Removal, Robot, SettingsRow,
+    covers_host,
 };
 use super::users::GROUP_BYTES_MAX;
 use super::{DAY_MS, Directory, Refusal, Write, check_name, expiry};
@@ -9,6 +10,8 @@ use crate::ProjectRole;
 use crate::rights::owns;
 use crate::token::{self, AccountToken, Holder};
 
+/// Number of removed members that a project remembers, so that it cannot fill the directory.
+const REMOVALS_MAX: u64 = 256;
 /// The names of objects that shoal itself creates or treats specially. No project may own one.
 const RESERVED: [&str; 14] = [
     "shoal",
@@ -188,7 +191,9 @@ impl Directory {
         if role < ProjectRole::Administrator {
             self.check_not_last_administrator(project, member)?;
         }
-        Ok(vec![Write::put(format!("member/{project}/{member}"), &MemberRow { project_id: id.clone(), user_id, role })])
+        let removal = self.document::<Removal>(&format!("removed/{project}/{member}")).map(|last| last.id);
+        let row = MemberRow { project_id: id.clone(), user_id, role, removal };
+        Ok(vec![Write::put(format!("member/{project}/{member}"), &row)])
     }
 
     /// Returns the id of the robot `member`, if it can have `role` in `project`.
@@ -201,13 +206,28 @@ impl Directory {
         Ok(id.clone())
     }
 
-    /// Removes a member from a project.
+    /// Removes a member from a project. This wins over a change of the role on another node.
     pub fn remove_member(&self, project: &str, member: &str) -> Result<Vec<Write>, Refusal> {
         if !self.project(project)?.members.contains_key(member) {
             return Err(Refusal::NotFound(format!("{member:?} is not a member of {project}")));
         }
         self.check_not_last_administrator(project, member)?;
-        Ok(vec![Write::delete(format!("member/{project}/{member}"))])
+        let Project { id, members, .. } = self.project(project)?;
+        let earlier = self.documents::<Removal>(&format!("removed/{project}/"));
+        let number = earlier.values().map(|it| it.number.saturating_add(1)).max().unwrap_or(0);
+        let removal = Removal { project_id: id.clone(), id: token::secret(), number };
+        let mut writes = vec![
+            Write::put(format!("removed/{project}/{member}"), &removal),
+            Write::delete(format!("member/{project}/{member}")),
+        ];
+        for (name, _) in earlier.iter().filter(|(name, it)| *name != member && number - it.number >= REMOVALS_MAX) {
+            // A row that the removal overrides would count again without it.
+            if !members.contains_key(name) {
+                writes.push(Write::delete(format!("member/{project}/{name}")));
+            }
+            writes.push(Write::delete(format!("removed/{project}/{name}")));
+        }
+        Ok(writes)
     }
 
     /// A disabled user is no substitute for `member`.

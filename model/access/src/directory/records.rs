@@ -35,12 +35,15 @@ pub struct Origin {
     pub subject: String,
 }
 
-/// A password or the result of the latest log-in at a provider, in the row `login/NAME`.
+/// A password or the result of the latest log-in at a provider, in the row `login/NAME`. The row
+/// `reset/NAME` keeps the password that an operator has set last.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Login {
     pub(super) user_id: String,
     pub(super) hash: Option<String>,
     pub(super) groups: BTreeSet<String>,
+    /// The random id of the last reset that the writer knew. Any other reset overrides this row.
+    pub(super) reset: Option<String>,
 }
 
 /// A project, assembled from the rows `project/NAME`, `settings/NAME` and `member/NAME/MEMBER`.
@@ -129,6 +132,17 @@ pub(super) struct MemberRow {
     /// The id of the user or of the robot's token. `None` for a group.
     pub(super) user_id: Option<String>,
     pub(super) role: ProjectRole,
+    /// The id of the last [`Removal`] that the writer knew. Any other removal overrides this row.
+    pub(super) removal: Option<String>,
+}
+
+/// The last removal of a member, in the row `removed/PROJECT/MEMBER`.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Removal {
+    pub(super) project_id: String,
+    pub(super) id: String,
+    /// Orders the removals of one project.
+    pub(super) number: u64,
 }
 
 /// A robot account, in the row `robot/ID`. `ID` is the public part of its token.

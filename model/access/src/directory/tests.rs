@@ -153,3 +153,18 @@ fn rows_of_a_newer_release_grant_nothing_and_keep_their_fields() {
     it.apply(|it| it.update_user("ben", None, true));
     assert_eq!(it.rows["user/ben"]["new"], 1);
 }
+
+#[test]
+fn a_reset_and_a_removal_win_over_later_changes_on_the_other_side() {
+    let mut it = team();
+    let other = it.clone();
+    let state = |it: &Directory| (it.logins["ben"].hash.clone().unwrap(), it.rights("ben").unwrap().role_for("test"));
+    it.apply(|it| it.reset_password("ben", "reset".into()));
+    it.apply(|it| it.remove_member("test", "ben"));
+    it.apply(|_| other.set_password("ben", "stolen".into()));
+    it.apply(|_| other.set_member("test", "ben", Administrator));
+    assert_eq!(state(&it), ("reset".to_owned(), None));
+    it.apply(|it| it.set_password("ben", "own".into()));
+    it.apply(|it| it.set_member("test", "ben", Viewer));
+    assert_eq!(state(&it), ("own".to_owned(), Some(Viewer)));
+}

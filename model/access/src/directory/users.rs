@@ -74,7 +74,7 @@ impl Directory {
             }
         };
         let groups = groups.iter().filter(|group| group.len() <= GROUP_BYTES_MAX).take(GROUPS_MAX).cloned().collect();
-        let login = Login { user_id, hash: None, groups };
+        let login = Login { user_id, hash: None, groups, reset: None };
         if self.logins.get(name) != Some(&login) {
             writes.push(Write::put(format!("login/{name}"), &login));
         }
@@ -93,12 +93,22 @@ impl Directory {
 
     /// Replaces a user's password, which ends the user's sessions.
     pub fn set_password(&self, name: &str, hash: String) -> Result<Vec<Write>, Refusal> {
+        let reset = self.logins.get(name).and_then(|login| login.reset.clone());
+        Ok(vec![Write::put(format!("login/{name}"), &self.new_login(name, hash, reset)?)])
+    }
+
+    /// Replaces a password for an operator. This wins over the user's change on another node.
+    pub fn reset_password(&self, name: &str, hash: String) -> Result<Vec<Write>, Refusal> {
+        let login = self.new_login(name, hash, Some(token::secret()))?;
+        Ok(vec![Write::put(format!("reset/{name}"), &login), Write::put(format!("login/{name}"), &login)])
+    }
+
+    fn new_login(&self, name: &str, hash: String, reset: Option<String>) -> Result<Login, Refusal> {
         let user = self.user(name)?;
         if user.provider.is_some() {
             return Err(Refusal::Conflict(format!("{name} logs in at the OIDC provider, and has no password here")));
         }
-        let login = Login { user_id: user.id.clone(), hash: Some(hash), ..Login::default() };
-        Ok(vec![Write::put(format!("login/{name}"), &login)])
+        Ok(Login { user_id: user.id.clone(), hash: Some(hash), groups: BTreeSet::new(), reset })
     }
 
     /// Removes a user with the memberships and tokens. It also removes an unreadable row.

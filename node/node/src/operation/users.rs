@@ -99,20 +99,21 @@ impl FleetOperation for request::SignOut {
 
 impl FleetOperation for request::PasswordChange {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<Done, Problem> {
-        set_password(fleet, call, with_password(call)?, self.body.password).await
+        let user: &str = with_password(call)?;
+        let hash = fleet.identity().hash_password(self.body.password).await.map_err(refused)?;
+        change_one(fleet, call, format!("set the password of user {user}"), user, |it| it.set_password(user, hash))
+            .await
     }
 }
 
 impl FleetOperation for request::PasswordSet {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<Done, Problem> {
         call.check_may_issue()?;
-        set_password(fleet, call, &self.user, self.body.password).await
+        let user = self.user.as_str();
+        let hash = fleet.identity().hash_password(self.body.password).await.map_err(refused)?;
+        change_one(fleet, call, format!("set the password of user {user}"), user, |it| it.reset_password(user, hash))
+            .await
     }
-}
-
-async fn set_password(fleet: &Fleet, call: &Call, user: &str, password: String) -> Result<Done, Problem> {
-    let hash = fleet.identity().hash_password(password).await.map_err(refused)?;
-    change_one(fleet, call, format!("set the password of user {user}"), user, |it| it.set_password(user, hash)).await
 }
 
 impl FleetOperation for request::PersonalTokenList {
