@@ -17,6 +17,7 @@ pub use records::{
 };
 pub use users::ProviderLogin;
 
+use crate::password::Hash;
 use crate::rights::owns;
 use crate::session::Key;
 use records::{Ended, Login, MemberRow, ProjectRow, Removal, SettingsRow};
@@ -87,6 +88,8 @@ pub struct Directory {
     pub tokens: BTreeMap<String, PersonalToken>,
     /// The keys of the rows that are malformed or have another version.
     pub unreadable: Vec<String>,
+    /// The highest bcrypt cost among the passwords, or 0.
+    pub password_cost: u8,
     logins: BTreeMap<String, Login>,
     keys: BTreeMap<String, Key>,
     ended: BTreeMap<String, Ended>,
@@ -123,7 +126,9 @@ impl Directory {
         let keys = reader.read(KEY_PREFIX);
         let ended = reader.read("ended/");
         let unreadable = reader.unreadable;
-        Self { users, projects, robots, tokens, unreadable, logins, keys, ended, rows }
+        let costs = logins.values().filter_map(|login| Hash::parse(login.hash.as_deref()?)?.bcrypt_cost());
+        let password_cost = costs.max().unwrap_or(0);
+        Self { users, projects, robots, tokens, unreadable, password_cost, logins, keys, ended, rows }
     }
 
     /// Returns all rows, including password hashes and keys.

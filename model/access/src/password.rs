@@ -12,6 +12,8 @@ pub const COST: u8 = 10;
 pub const COST_MAX: u8 = 14;
 /// The permitted lengths of a new password in bytes. bcrypt ignores further bytes.
 const LENGTHS: std::ops::RangeInclusive<usize> = 8..=71;
+/// The longest password that htpasswd accepts. The work of apr1 grows with the length.
+const IMPORTED_BYTES_MAX: usize = 256;
 
 /// A new password that is too short or too long, or that has the form of a token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -26,13 +28,28 @@ pub fn hash(password: &str) -> Result<String, Unsuitable> {
     Ok(bcrypt::hash_with_salt(password, COST.into(), rand::random()).map_err(|_| Unsuitable)?.to_string())
 }
 
-/// Verifies a password, and takes at least as long as for a hash of [`COST`]. The time thus does
-/// not reveal that an account has no hash.
-pub fn verify_slowly(hash: Option<&Hash>, password: &[u8]) -> bool {
-    if hash.and_then(Hash::bcrypt_cost) < Some(COST) {
-        std::hint::black_box(bcrypt::hash_with_salt(password, COST.into(), [0; 16]).is_ok());
+/// Verifies a password. A wrong one always takes the work of one apr1 hash and one bcrypt hash of
+/// the `highest` cost among the accounts. The time thus reveals nothing about this account.
+pub fn verify_slowly(hash: Option<&Hash>, password: &[u8], highest: u8) -> bool {
+    let password = &password[..password.len().min(IMPORTED_BYTES_MAX)];
+    if hash.is_some_and(|hash| hash.verify(password)) {
+        return true;
     }
-    hash.is_some_and(|hash| hash.verify(password))
+    if !matches!(hash, Some(Hash::Apr1 { .. })) {
+        std::hint::black_box(apr1(password, &[0; 8]));
+    }
+    for cost in padding(hash.and_then(Hash::bcrypt_cost), highest.clamp(COST, COST_MAX)) {
+        std::hint::black_box(bcrypt::hash_with_salt(password, cost.into(), [0; 16]).is_ok());
+    }
+    false
+}
+
+/// Returns the costs of the hashes that raise the work from the cost `spent` to `wanted`.
+fn padding(spent: Option<u8>, wanted: u8) -> std::ops::Range<u8> {
+    match spent {
+        Some(spent) => spent..wanted,
+        None => wanted..wanted + 1,
+    }
 }
 
 /// A password hash in one of the formats of htpasswd.
@@ -134,6 +151,13 @@ mod tests {
     fn plain_text_is_no_hash() {
         for text in ["secret", "", "$apr1$", "$2y$05$short", "{SHA}!"] {
             assert!(Hash::parse(text).is_none(), "{text}");
+        }
+    }
+
+    #[test]
+    fn every_wrong_password_takes_the_same_rounds() {
+        for spent in [None, Some(4), Some(COST), Some(12)] {
+            assert_eq!(padding(spent, 12).chain(spent).map(|cost| 1_u32 << cost).sum::<u32>(), 1 << 12);
         }
     }
 }

@@ -79,7 +79,7 @@ impl Identity {
             Some(Subject::User { stamp, .. }) => directory.password(name).map(|hash| (hash, stamp.clone())),
             _ => None,
         };
-        self.0.passwords.check(name, password, stored, client).await?;
+        self.0.passwords.check(name, password, stored, directory.password_cost, client).await?;
         subject.ok_or(AuthError::Invalid)
     }
 

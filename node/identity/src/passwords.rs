@@ -58,12 +58,13 @@ impl Default for Passwords {
 
 impl Passwords {
     /// Checks a password against `stored`, the hash of the account `name` with the stamp of its
-    /// subject.
+    /// subject. A wrong password takes as long as with a hash of `cost`.
     pub(crate) async fn check(
         &self,
         name: &str,
         password: &str,
         stored: Option<(Hash, String)>,
+        cost: u8,
         client: IpAddr,
     ) -> Result<(), AuthError> {
         let (hash, stamp) = stored.unzip();
@@ -85,7 +86,7 @@ impl Passwords {
         // The thread records the result, so a client cannot avoid that by disconnecting.
         let check = move || {
             let _thread = thread;
-            let is_correct = password::verify_slowly(hash.as_ref(), password.as_bytes());
+            let is_correct = password::verify_slowly(hash.as_ref(), password.as_bytes(), cost);
             let mut state = locked(&state);
             if is_correct {
                 state.throttle.succeeded(&name, client);
