@@ -24,6 +24,8 @@ impl Counter {
     fn all(account: &str, address: IpAddr) -> [Self; 3] {
         let account: String = account.chars().take(NAME_CHARS_MAX).collect();
         let address = match address.to_canonical() {
+            // A local process can choose among all loopback addresses.
+            address if address.is_loopback() => IpAddr::from([127, 0, 0, 1]),
             // One host often has a whole /64.
             IpAddr::V6(address) => Ipv6Addr::from_bits((address.to_bits() >> 64) << 64).into(),
             address @ IpAddr::V4(_) => address,
@@ -126,5 +128,12 @@ mod tests {
         let mut throttle = Throttle::default();
         (0..5).for_each(|host| throttle.failed("anna", format!("fd00::{host}").parse().unwrap(), 0));
         assert!(throttle.wait_ms("anna", "fd00::99".parse().unwrap(), 0).is_some());
+    }
+
+    #[test]
+    fn all_loopback_addresses_count_as_one() {
+        let mut throttle = Throttle::default();
+        (1..=5_u8).for_each(|last| throttle.failed("anna", [127, 0, 0, last].into(), 0));
+        assert!(throttle.wait_ms("anna", Ipv6Addr::LOCALHOST.into(), 0).is_some());
     }
 }

@@ -3,6 +3,8 @@
 
 use serde::{Deserialize, Serialize};
 
+/// The user and group id of the proxy. Distributions do not assign it.
+pub const USER: u32 = 65_530;
 /// The socket's name in the proxy's directory.
 pub const SOCKET: &str = "control.sock";
 /// The access log's name in the proxy's directory.

@@ -1,15 +1,14 @@
 //! Drops the privileges of the process before it reads anything from the network.
 
 use kernel::seccomp::FileAccess;
-use routes::{control, snapshot};
+use routes::control::{self, USER};
+use routes::snapshot;
 use rustix::fs::Mode;
 use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt, lchown};
 use std::path::Path;
 
-/// The user and group id of the proxy. Distributions do not assign it.
-const USER: u32 = 65_530;
 /// The mode bits that share the directory with the proxy's group. The node's new files inherit the
 /// group, and the sticky bit keeps the proxy from replacing them.
 const SHARED: u32 = 0o3070;

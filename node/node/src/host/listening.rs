@@ -11,7 +11,7 @@ use kernel::socket::{TCP_LISTEN, UDP_BOUND, parse_table};
 use network::host::{container_ports, forwarded_ports, is_resolver};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 use std::{fmt, io};
 
@@ -22,6 +22,8 @@ const REQUEST_BYTES: usize = 56;
 /// The address families `AF_INET` and `AF_INET6`.
 const INET: u8 = 2;
 const INET6: u8 = 10;
+/// The state of an open TCP connection.
+const ESTABLISHED: u8 = 1;
 /// Timeout for the netlink reply, which is normally immediate.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 
@@ -182,6 +184,25 @@ fn ask_kernel() -> io::Result<Vec<Socket>> {
     Ok(found)
 }
 
+/// Returns the user whose socket has an open connection from `client` to `port` of 127.0.0.1.
+pub(crate) fn user_of_client(client: SocketAddr, port: u16) -> Option<u32> {
+    let IpAddr::V4(address) = client.ip() else { return None };
+    let mut request = [0_u8; REQUEST_BYTES];
+    request[..2].copy_from_slice(&[INET, Protocol::Tcp.number()]);
+    request[8..10].copy_from_slice(&client.port().to_be_bytes());
+    request[10..12].copy_from_slice(&port.to_be_bytes());
+    request[12..16].copy_from_slice(&address.octets());
+    request[28..32].copy_from_slice(&Ipv4Addr::LOCALHOST.octets());
+    // This is `INET_DIAG_NOCOOKIE`.
+    request[48..].fill(u8::MAX);
+    let mut socket = netlink::Socket::open(Family::Sockets).ok()?;
+    socket.set_timeout(ANSWER_WITHIN).ok()?;
+    let answer = socket.query(&netlink::message::Buffer::message(BY_FAMILY, 0, &request)).ok()?.pop()?;
+    // The state is at byte 1 and the user at 64. A closed socket seems to belong to root.
+    let user = u32::from_ne_bytes(*answer.payload.get(64..)?.first_chunk()?);
+    (answer.payload[1] == ESTABLISHED).then_some(user)
+}
+
 /// Reads the listening sockets from the tables below `process`, a directory in `/proc`.
 fn read_tables(process: &str, protocol: Protocol) -> io::Result<Vec<Socket>> {
     let read = |end: &str| std::fs::read_to_string(format!("{process}/net/{}{end}", protocol.name()));
@@ -252,5 +273,16 @@ mod tests {
         let [found] = found.as_slice() else { panic!("one: {found:?}") };
         assert_eq!(found.port, HostPort::any(port, Protocol::Tcp));
         assert!(found.program.ends_with(&format!("({})", me())), "{found}");
+    }
+
+    #[test]
+    fn only_an_open_connection_has_a_user() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let server = listener.local_addr().unwrap();
+        let client = TcpStream::connect(server).unwrap();
+        let from = client.local_addr().unwrap();
+        assert_eq!(user_of_client(from, server.port()), Some(rustix::process::geteuid().as_raw()));
+        client.shutdown(std::net::Shutdown::Both).unwrap();
+        assert_eq!(user_of_client(from, server.port()), None);
     }
 }

@@ -3,6 +3,7 @@
 //! The address of an upload names that member in its query, which clients send back unchanged.
 
 use super::handle::MeshRegistry;
+use crate::host::listening::user_of_client;
 use crate::streams::Peer;
 use ::registry::api::{Answer, Authenticated, Client};
 use ::registry::error::{Code, Refusal};
@@ -20,7 +21,7 @@ use p2p::membership::{Liveness, Member};
 use p2p::{Mesh, NodeId};
 use serve::{Limits, Listener};
 use std::io;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -31,6 +32,8 @@ use tokio::sync::mpsc;
 const UPLOADS: &str = "/shoal/registry-upload/1";
 /// The query parameter that names that member.
 const NODE: &str = "node";
+/// The header in which the proxy names the client.
+const REAL_IP: &str = "x-real-ip";
 /// The loopback ports that are tried. The proxy outlives the node, and only root can take one of
 /// these to read the passwords that it then sends.
 const PORTS: RangeInclusive<u16> = 601..=630;
@@ -94,7 +97,7 @@ pub(crate) async fn run(registry: MeshRegistry, served: Arc<Registry>, announce:
     let server = Server { registry, served };
     let for_proxy = server.clone();
     tokio::join!(
-        serve::http1(listener, None, limits, move |request, _| for_proxy.clone().route(request)),
+        serve::http1(listener, None, limits, move |request, peer| for_proxy.clone().route(request, peer)),
         serve::http1(members, None, limits, move |request, ()| server.clone().answer(request)),
     );
 }
@@ -127,7 +130,11 @@ fn refuse(refusal: &Refusal) -> Answer {
 }
 
 impl Server {
-    async fn route(self, request: Request<Incoming>) -> Answer {
+    async fn route(self, mut request: Request<Incoming>, peer: SocketAddr) -> Answer {
+        // Any other local process could name a new address for each guess of a password.
+        if request.headers().contains_key(REAL_IP) && !self.is_proxy(peer) {
+            request.headers_mut().remove(REAL_IP);
+        }
         let Some(owner) = owner(&request).filter(|owner| *owner != self.registry.mesh.id()) else {
             return self.answer(request).await;
         };
@@ -144,7 +151,7 @@ impl Server {
             return refuse(&refusal.status(StatusCode::SERVICE_UNAVAILABLE));
         }
         // The proxy replaces this header, unless it comes from another proxy that it trusts.
-        let client = request.headers().get("x-real-ip").and_then(|value| value.to_str().ok()?.parse::<IpAddr>().ok());
+        let client = request.headers().get(REAL_IP).and_then(|value| value.to_str().ok()?.parse::<IpAddr>().ok());
         request.extensions_mut().insert(Client(client.unwrap_or_else(|| Ipv4Addr::LOCALHOST.into())));
         if self.is_from_this_process(&request) {
             let account = Account { name: "mirror".to_owned(), rights: Rights::of(Role::Operator) };
@@ -158,6 +165,12 @@ impl Server {
             answer.headers_mut().insert(LOCATION, location);
         }
         answer
+    }
+
+    /// A proxy that cannot change its user runs as that of the node.
+    fn is_proxy(&self, peer: SocketAddr) -> bool {
+        let user = self.registry.loopback.get().and_then(|own| user_of_client(peer, own.port));
+        user.is_some_and(|user| user == ::routes::control::USER || user == rustix::process::geteuid().as_raw())
     }
 
     fn is_from_this_process(&self, request: &Request<Incoming>) -> bool {
