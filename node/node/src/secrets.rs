@@ -139,13 +139,20 @@ impl Secrets {
     }
 
     async fn lacks_keys(&self) -> bool {
+        let mut lacks_older = false;
         for kind in FileKind::ALL {
             let records = self.records(kind).await.unwrap_or_default();
-            if records.iter().flat_map(|record| &record.keys).any(|id| self.keyring.get(id).is_none()) {
+            lacks_older |= records.iter().flat_map(|record| &record.keys).any(|id| self.keyring.get(id).is_none());
+            if records.iter().any(|record| !record.keys.is_empty() && !self.can_decrypt(record)) {
                 return true;
             }
         }
-        false
+        if !lacks_older {
+            return false;
+        }
+        // A record also names the keys of deleted versions, which no member may have any more.
+        let needed = self.keyring.keys_of_values().await.unwrap_or_default();
+        needed.iter().flatten().any(|id| self.keyring.get(id).is_none())
     }
 
     /// Returns the users' records of one kind, sorted by name.
@@ -212,6 +219,12 @@ impl Secrets {
     /// Replaces the key with which this node encrypts new values.
     pub(crate) async fn rotate_key(&self) -> Result<(), SecretError> {
         self.keyring.rotate().await
+    }
+
+    /// Deletes this node's keys that have long been unused. Its table must be current.
+    pub(crate) async fn sweep_keys(&self, now_ms: u64) -> Result<(), SecretError> {
+        // The losing row of a conflict can still be taken.
+        if self.mesh.conflicts().await?.is_empty() { self.keyring.sweep(now_ms).await } else { Ok(()) }
     }
 
     /// Returns true if the version that `file` refers to exists.

@@ -6,7 +6,7 @@
 //! A node encrypts only with a key that it generated itself, so nodes need not agree on a key. It
 //! generates a new one after any node has left or was evicted.
 
-use super::cipher::MeshKey;
+use super::cipher::{self, MeshKey};
 use super::error::SecretError;
 use super::rows::{self, Record};
 use crate::calls;
@@ -26,12 +26,14 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 /// The protocol for exchanging keys. The request is a JSON list of keys that the caller offers, and
-/// the response is the list of all keys of the called node.
+/// the response is the list of the called node's keys, apart from the unused ones.
 const PROTOCOL: &str = "/shoal/secret-keys/1";
 /// The name of the key file in the mesh's directory.
 const FILE: &str = "secret-keys.json";
-/// Format version of the key file.
-const FORMAT: u32 = 1;
+/// Format version of the key file. Version 1 lacks `unused`, and is written while that is empty.
+const FORMAT: u32 = 2;
+/// The time for which an unused key stays, so that a recent backup without keys can be restored.
+pub(super) const UNUSED_MS: u64 = 30 * 24 * 60 * 60 * 1000;
 /// Maximum number of keys. A response with this many stays below 1 MB.
 pub(super) const KEYS_MAX: usize = 10_000;
 /// Number of members that are sent a new key at once. The others fetch it when they see a record
@@ -58,6 +60,8 @@ pub(super) struct Keyring {
 struct Keys {
     by_id: BTreeMap<String, MeshKey>,
     own: Option<OwnKey>,
+    /// The time since which no stored value has needed a key, by its id.
+    unused: BTreeMap<String, u64>,
 }
 
 /// Identifies the key with which this node encrypts.
@@ -77,6 +81,8 @@ struct KeyFile {
     v: u32,
     keys: Vec<MeshKey>,
     own: Option<OwnKey>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    unused: BTreeMap<String, u64>,
 }
 
 /// Deletes the key file in the mesh's directory `folder`. A node does this when it leaves the mesh.
@@ -111,7 +117,7 @@ impl Keyring {
                 // An evicted node's connection stays open for a moment, so check for eviction here.
                 // Copy the keys before the check. In the opposite order, the peer could be evicted
                 // in between and receive a key that was generated after its eviction.
-                let keys = keyring.all();
+                let keys = keyring.shared().await?;
                 if keyring.mesh.get(Key::global(Table::REVOKED, peer.to_string())).await?.is_some() {
                     return Err(Refusal::new(format!("node {peer} is no longer a member")));
                 }
@@ -129,6 +135,53 @@ impl Keyring {
     /// Returns all keys of this node.
     pub(super) fn all(&self) -> Vec<MeshKey> {
         self.lock().by_id.values().cloned().collect()
+    }
+
+    /// Returns the keys for other members. An unused one would return to those that deleted it.
+    async fn shared(&self) -> Result<Vec<MeshKey>, SecretError> {
+        let Keys { mut by_id, own: _, unused } = self.lock().clone();
+        if !unused.is_empty()
+            && let Some(needed) = self.keys_of_values().await?
+        {
+            by_id.retain(|id, _| needed.contains(id) || !unused.contains_key(id));
+        }
+        Ok(by_id.into_values().collect())
+    }
+
+    /// Returns the ids of the keys of all stored versions, or `None` if one is unreadable.
+    pub(super) async fn keys_of_values(&self) -> Result<Option<BTreeSet<String>>, SecretError> {
+        let mut ids = BTreeSet::new();
+        for kind in FileKind::ALL {
+            let parts = self.mesh.rows_with(rows::table(kind), rows::PARTS, true).await?;
+            for part in parts.iter().filter(|part| part.key.id.ends_with("/0")) {
+                let Some(id) = rows::parse_part(&part.body.0).and_then(|(_, bytes)| cipher::key_id(bytes)) else {
+                    return Ok(None);
+                };
+                ids.insert(id.to_owned());
+            }
+        }
+        Ok(Some(ids))
+    }
+
+    /// Notes the keys that no value needs, and deletes them after [`UNUSED_MS`].
+    pub(super) async fn sweep(&self, now_ms: u64) -> Result<(), SecretError> {
+        let Some(needed) = self.keys_of_values().await? else { return Ok(()) };
+        let keyring = self.clone();
+        crate::spawn_blocking(move || keyring.expire(&needed, now_ms)).await.map_err(|_| mesh::Error::Stopped)?
+    }
+
+    fn expire(&self, needed: &BTreeSet<String>, now_ms: u64) -> Result<(), SecretError> {
+        let _saving = self.saving.lock().expect("the lock is not poisoned");
+        let Keys { mut by_id, own, unused: before } = self.lock().clone();
+        let since = |id: &String| before.get(id).copied().unwrap_or(now_ms);
+        by_id.retain(|id, _| needed.contains(id) || now_ms.saturating_sub(since(id)) < UNUSED_MS);
+        let unused: BTreeMap<String, u64> =
+            by_id.keys().filter(|id| !needed.contains(*id)).map(|id| (id.clone(), since(id))).collect();
+        if unused == before {
+            return Ok(());
+        }
+        // The other members are going to delete an unused key, so it must encrypt nothing more.
+        self.replace(Keys { by_id, own: own.filter(|own| needed.contains(&own.id)), unused })
     }
 
     /// Returns the key for encrypting a new value. If there is none yet, or a departed node may
@@ -217,9 +270,12 @@ impl Keyring {
     fn save(&self, new: Vec<MeshKey>, own: Option<OwnKey>, in_use: &BTreeSet<String>) -> Result<(), SecretError> {
         let _saving = self.saving.lock().expect("the lock is not poisoned");
         let mut keys = self.lock().clone();
-        let count = keys.by_id.len();
-        keys.by_id.extend(new.into_iter().map(|key| (key.id(), key)));
-        if keys.by_id.len() == count {
+        let counts = (keys.by_id.len(), keys.unused.len());
+        for key in new {
+            keys.unused.remove(&key.id());
+            keys.by_id.insert(key.id(), key);
+        }
+        if (keys.by_id.len(), keys.unused.len()) == counts {
             return Ok(());
         }
         keys.own = own.or(keys.own);
@@ -229,7 +285,18 @@ impl Keyring {
         if keys.by_id.len() > KEYS_MAX {
             return Err(SecretError::TooManyKeys { limit: KEYS_MAX });
         }
-        let file = KeyFile { v: FORMAT, keys: keys.by_id.values().cloned().collect(), own: keys.own.clone() };
+        self.replace(keys)
+    }
+
+    /// Writes the key file. The caller holds `saving`.
+    fn replace(&self, keys: Keys) -> Result<(), SecretError> {
+        let v = if keys.unused.is_empty() { 1 } else { FORMAT };
+        let file = KeyFile {
+            v,
+            keys: keys.by_id.values().cloned().collect(),
+            own: keys.own.clone(),
+            unused: keys.unused.clone(),
+        };
         let bytes = serde_json::to_vec(&file).expect("the value serializes to JSON");
         replace_private(&self.path, &bytes)
             .map_err(|cause| SecretError::WriteKeys { path: self.path.clone(), cause })?;
@@ -245,7 +312,7 @@ impl Keyring {
 fn read(path: &Path) -> io::Result<Keys> {
     let Some(bytes) = absent(std::fs::read(path))? else { return Ok(Keys::default()) };
     // Discard the JSON parser's error message, because it could contain part of a secret key.
-    let file = serde_json::from_slice::<KeyFile>(&bytes).ok().filter(|file| file.v == FORMAT);
+    let file = serde_json::from_slice::<KeyFile>(&bytes).ok().filter(|file| (1..=FORMAT).contains(&file.v));
     let file = file.ok_or_else(|| io::Error::other("it is damaged, or a newer version of shoal wrote it"))?;
-    Ok(Keys { by_id: file.keys.into_iter().map(|key| (key.id(), key)).collect(), own: file.own })
+    Ok(Keys { by_id: file.keys.into_iter().map(|key| (key.id(), key)).collect(), own: file.own, unused: file.unused })
 }

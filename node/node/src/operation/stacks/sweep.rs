@@ -18,12 +18,18 @@ use tracing::debug;
 /// The pause between two sweeps. It far exceeds the time between the writes of one command.
 const SWEEP_EVERY: Duration = Duration::from_secs(600);
 
-/// Sweeps on one node of the mesh, for as long as the node runs.
+/// Sweeps on one node of the mesh, for as long as the node runs. Each node sweeps its own keys.
 pub(in crate::operation) async fn run(context: Arc<Context>) {
     let mut found = BTreeSet::new();
     loop {
         tokio::time::sleep(SWEEP_EVERY).await;
         let earlier = std::mem::take(&mut found);
+        let is_whole = |core: &Core, _| core.is_current() && core.unreachable_node().is_none();
+        if context.query(is_whole).await.unwrap_or(false)
+            && let Err(error) = context.worker.secrets().sweep_keys(context.clock.unix_ms()).await
+        {
+            tracing::warn!("failed to delete the unused keys for secrets: {error}");
+        }
         let is_due = |core: &Core, _| {
             core.is_current() && core.unreachable_node().is_none() && core.rank_for("sweep") == Some(0)
         };
