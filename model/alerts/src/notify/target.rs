@@ -116,9 +116,19 @@ impl Access {
 }
 
 impl Target {
-    /// Returns the scheme, the host and the port, which may be shown.
+    /// Returns the scheme, the end of the host and the port, which may be shown.
     pub fn server(&self) -> String {
-        self.url[..url::Position::AfterPort].to_owned()
+        let server = &self.url[..url::Position::AfterPort];
+        match self.subdomain() {
+            Some(subdomain) => server.replacen(&format!("://{subdomain}"), "://*", 1),
+            None => server.to_owned(),
+        }
+    }
+
+    /// Returns the labels of a web server's name before the last two. They can hold a token.
+    fn subdomain(&self) -> Option<&str> {
+        let is_public = |name: &str| self.mail.is_some() || matches!(name, "hooks.slack.com" | "api.telegram.org");
+        self.url.domain().filter(|name| !is_public(name))?.trim_end_matches('.').rsplitn(3, '.').nth(2)
     }
 
     /// Makes one short line of an answer or an error. A server may quote the request, so the
@@ -126,6 +136,7 @@ impl Target {
     pub fn scrub(&self, answer: &str, more: &[&str]) -> String {
         let tail = if self.mail.is_some() { "" } else { &self.url[url::Position::BeforePath..] };
         let parts = tail.split(['/', '?', '&', '=', '#']).flat_map(|part| [part.to_owned(), decoded(part)]);
+        let parts = parts.chain(self.subdomain().unwrap_or_default().split('.').map(str::to_owned));
         let mut secrets: Vec<String> = parts.filter(|part| part.len() >= SECRET_BYTES_MIN).collect();
         secrets.extend(self.password.iter().cloned().chain(more.iter().map(|text| (*text).to_owned())));
         secrets.retain(|secret| !secret.is_empty());
@@ -252,5 +263,13 @@ pub(super) mod tests {
         let target = target("https://u:pw@host/v1/hunter2?k=s%2Bcret").unwrap();
         let answer = "Cannot POST /v1/hunter2?k=s%2Bcret\n(s+cret, pw, dTpwdw==)\x1b[2J";
         assert_eq!(target.scrub(answer, &["dTpwdw=="]), "Cannot POST /v1/…?k=… (…, …, …) [2J");
+    }
+
+    #[test]
+    fn a_token_in_the_host_name_is_hidden() {
+        assert_eq!(target("http://10.0.0.1/").unwrap().server(), "http://10.0.0.1");
+        let target = target("https://hunter2.m.a.example:8443/").unwrap();
+        assert_eq!(target.server(), "https://*.a.example:8443");
+        assert_eq!(target.scrub("no address for hunter2.m.a.example", &[]), "no address for ….m.a.example");
     }
 }
