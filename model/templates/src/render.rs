@@ -104,6 +104,9 @@ impl Template {
             (result, notes) = self.pass(snapshot, setting);
         }
         reads.append(&mut notes.reads);
+        if matches!(setting.owner, Owner::Service(..)) && notes.uses_variables && !notes.is_incomplete {
+            self.hide_variables(snapshot, setting, result.as_mut().err(), &mut notes.missing);
+        }
         match result {
             _ if notes.is_incomplete => Outcome::Incomplete,
             _ if !notes.missing.0.is_empty() => Outcome::Waiting(notes.missing),
@@ -114,6 +117,35 @@ impl Template {
                 Outcome::Failed(LineError { line: 1, reason })
             }
             Ok(text) => Outcome::Changed(text),
+        }
+    }
+
+    /// Keeps only the messages that also arise with other values of the variables. Readers see a
+    /// service's conditions, and a search for the values would miss those that were transformed.
+    fn hide_variables(
+        &self,
+        snapshot: &Snapshot,
+        setting: Setting<'_>,
+        error: Option<&mut LineError>,
+        missing: &mut Missing,
+    ) {
+        if error.is_none() && missing.0.is_empty() {
+            return;
+        }
+        let mut variables = setting.variables.clone();
+        variables.values_mut().filter(|value| !value.is_empty()).for_each(|value| *value = String::from("1"));
+        let Setting { owner, variables: _, now_ms, current } = setting;
+        let (result, notes) = self.pass(snapshot, Setting { owner, variables: &variables, now_ms, current });
+        if let Some(error) = error
+            && result.as_ref().err() != Some(&*error)
+        {
+            error.reason = String::from(
+                "the error may quote a variable; `shoal template --dry-run` with the same variables shows it",
+            );
+        }
+        if !missing.0.is_subset(&notes.missing.0) {
+            missing.0.retain(|name| notes.missing.0.contains(name));
+            missing.0.insert("data whose name may quote a variable".to_owned());
         }
     }
 

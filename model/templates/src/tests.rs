@@ -192,3 +192,15 @@ fn only_the_keys_that_are_read_change_their_version() {
         assert_eq!(keys_version(&reads, &state) != before, is_read, "{key}");
     }
 }
+
+#[test]
+fn the_messages_of_a_service_quote_no_variable() {
+    let rendering = Rendering { keys: vec!["app/".to_owned()], ..Rendering::default() };
+    let render = |text| shown(outcome(text, Owner::Service("web", &rendering), None));
+    for text in [r#"{{env "GREETING" | toUpper | key}}"#, r#"{{env "GREETING" | print "app/" | key}}"#] {
+        let message = render(text).to_lowercase();
+        assert!(message.contains("may quote a variable") && !message.contains("hello"), "{message}");
+    }
+    assert_eq!(render(r#"{{env "GREETING"}}{{key "app/x"}}"#), "waiting for key app/x");
+    assert!(render(r#"{{env "GREETING"}}{{mustEnv "BLANK"}}"#).contains("BLANK is empty"));
+}
