@@ -11,6 +11,7 @@ mod render;
 mod tokens;
 
 pub use functions::{call, same, shown, truth};
+pub use render::{MAP_BYTES, memory};
 
 use functions::FORMAT_FUNCTIONS;
 use serde_json::{Map, Value};

@@ -13,6 +13,14 @@ const WORK_MAX: usize = 32 << 20;
 const STEP_WORK: usize = 64;
 /// The work that each element of a value counts for, besides its text.
 const ELEMENT_WORK: usize = 8;
+/// The most bytes of memory that count for one unit of work.
+const MEMORY_PER_WORK: usize = 4;
+/// The memory of one node of a map, which even a single entry needs.
+pub const MAP_BYTES: usize = 640;
+/// The usual number of entries in one node of a large map.
+const MAP_ENTRIES: usize = 8;
+/// The allocator's overhead for a text.
+const TEXT_BYTES: usize = 16;
 /// Maximum number of open blocks at a `{{template}}`, which bounds the stack of a recursion.
 const CALL_DEPTH_MAX: usize = 64;
 /// The number of blocks that `executeTemplate` counts for, because parentheses use the stack too.
@@ -275,7 +283,7 @@ impl Scope<'_> {
     /// Adds an intermediate value to the work.
     fn counted(&self, value: Value) -> Result<Value, TemplateError> {
         if self.work.is_some() {
-            self.count(STEP_WORK + size(&value, 0)?)?;
+            self.count(STEP_WORK + size(&value, 0)?.max(memory(&value) / MEMORY_PER_WORK))?;
         }
         Ok(value)
     }
@@ -307,4 +315,17 @@ fn size(value: &Value, depth: usize) -> Result<usize, TemplateError> {
         Value::Null | Value::Bool(_) | Value::Number(_) => Ok(0),
     };
     Ok(ELEMENT_WORK + inner?)
+}
+
+/// Estimates the bytes that a copy of `value` allocates.
+pub fn memory(value: &Value) -> usize {
+    match value {
+        Value::String(text) => TEXT_BYTES + text.len(),
+        Value::Array(items) => items.iter().map(|item| size_of::<Value>() + memory(item)).sum(),
+        Value::Object(map) => {
+            let entries: usize = map.iter().map(|(key, item)| TEXT_BYTES + key.len() + memory(item)).sum();
+            map.len().div_ceil(MAP_ENTRIES) * MAP_BYTES + entries
+        }
+        Value::Null | Value::Bool(_) | Value::Number(_) => 0,
+    }
 }

@@ -4,7 +4,10 @@ use super::Effort;
 use crate::OUTPUT_BYTES_MAX;
 use serde_json::{Map, Value};
 use std::fmt::Display;
-use text::template::TemplateError;
+use text::template::{MAP_BYTES, TemplateError};
+
+/// Maximum memory of the maps that one call creates. The engine counts them only afterwards.
+pub(super) const MAPS_BYTES_MAX: usize = 64 << 20;
 
 /// A call of the function `name`.
 pub(crate) struct Arguments<'a> {
@@ -54,6 +57,11 @@ impl Arguments<'_> {
     pub(super) fn integer(&self, value: &Value) -> Result<i64, TemplateError> {
         let text = value.as_str().map(str::to_owned).or_else(|| Some(value.as_f64()?.to_string()));
         value.as_i64().or_else(|| text?.parse().ok()).ok_or_else(|| self.fail("expected a whole number"))
+    }
+
+    /// Fails if `count` new maps or lists take too much memory.
+    pub(super) fn check_maps(&self, count: usize) -> Result<(), TemplateError> {
+        if count > MAPS_BYTES_MAX / MAP_BYTES { Err(self.fail("the result is too large")) } else { Ok(()) }
     }
 
     /// Fails if a result would hold `count` pieces of `bytes` each, and that is too large.

@@ -17,6 +17,16 @@ const REGEX_BYTES: [usize; 3] = [16 << 10, 128 << 10, 1 << 20];
 const COMPILE_EFFORT: usize = 4;
 /// A search costs one unit for each byte of text and for each this many bytes of the size limit.
 const SEARCH_DIVISOR: usize = 256;
+/// Maximum length of a pattern. The size limit applies only after the pattern has been parsed.
+const PATTERN_BYTES_MAX: usize = 8 << 10;
+/// The effort of parsing one byte of a pattern, which can stand for a large class of characters.
+const PARSE_EFFORT: usize = 4 << 10;
+/// The effort of making one class of characters ignore case.
+const FOLD_EFFORT: usize = 8 << 20;
+/// Maximum number of capturing groups. A search copies them at each step.
+const GROUPS_MAX: usize = 32;
+/// The effort of a search for each byte of text and of a pattern without counted repetitions.
+const STEP_EFFORT: usize = 4;
 /// Maximum number of compiled regular expressions that are kept for the next round of a loop.
 const REGEXES_MAX: usize = 16;
 
@@ -55,10 +65,36 @@ impl Arguments<'_> {
         Ok(Rc::clone(regex))
     }
 
+    /// Returns the effort of each byte that the search for one match may read beyond that match.
+    pub(super) fn reread_effort(&self, pattern: &str) -> usize {
+        // A final repetition of one character ends where the match ends.
+        let start = pattern.strip_suffix(['*', '+']).filter(|_| !pattern.contains(')')).unwrap_or(pattern);
+        let by_size = self.effort.regexes.borrow().get(pattern).map_or(usize::MAX, |(_, bytes)| bytes / SEARCH_DIVISOR);
+        if start.contains('{') {
+            by_size
+        } else if start.contains(['*', '+']) {
+            by_size.min(pattern.len() * STEP_EFFORT)
+        } else {
+            0
+        }
+    }
+
     fn compile(&self, pattern: &str) -> Result<(Rc<Regex>, usize), TemplateError> {
+        if pattern.len() > PATTERN_BYTES_MAX {
+            return Err(self.fail(format!("the regular expression is longer than {PATTERN_BYTES_MAX} bytes")));
+        }
+        let has_flag = |rest: &str| rest.chars().take_while(char::is_ascii_alphabetic).any(|flag| flag == 'i');
+        let ignores_case = pattern.split('?').skip(1).any(has_flag);
+        let classes: usize =
+            ["[", "&&", "--", "~~", "\\p", "\\P"].into_iter().map(|sign| pattern.matches(sign).count()).sum();
         for bytes in REGEX_BYTES {
+            self.spend(pattern.len(), PARSE_EFFORT)?;
+            self.spend(if ignores_case { classes } else { 0 }, FOLD_EFFORT)?;
             self.spend(bytes, COMPILE_EFFORT)?;
             match RegexBuilder::new(pattern).size_limit(bytes).build() {
+                Ok(regex) if regex.captures_len() > GROUPS_MAX + 1 => {
+                    return Err(self.fail(format!("more than {GROUPS_MAX} groups capture; write (?:…) for some")));
+                }
                 Ok(regex) => return Ok((Rc::new(regex), bytes)),
                 Err(regex::Error::CompiledTooBig(_)) => {}
                 Err(error) => return Err(self.fail(error)),

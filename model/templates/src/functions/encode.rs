@@ -20,6 +20,7 @@ pub(super) fn call(arguments: &Arguments<'_>) -> Result<Value, TemplateError> {
         "parseJSON" => {
             let text = arguments.text(value)?;
             arguments.check_size(text.matches(['{', ',']).count(), ELEMENT_BYTES)?;
+            arguments.check_maps(text.matches(['{', '[']).count())?;
             with_floats(serde_json::from_str(text).map_err(|error| arguments.fail(error))?)
         }
         "parseYAML" => yaml::from_str(arguments.text(value)?).map_err(|error| arguments.fail(error))?,

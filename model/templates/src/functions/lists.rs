@@ -1,10 +1,11 @@
 //! The functions that search, group and merge lists and maps.
 
 use super::Arguments;
+use super::arguments::MAPS_BYTES_MAX;
 use super::texts::ELEMENT_BYTES;
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
-use text::template::{TemplateError, same, shown, truth};
+use text::template::{TemplateError, memory, same, shown, truth};
 
 pub(super) const NAMES: &str = ".Contains byKey byMeta byPort byTag contains containsAll containsAny containsNone \
     containsNotAll explode explodeMap in loop mergeMap mergeMapWithOverride";
@@ -88,8 +89,8 @@ fn group(
     let mut bytes = 0;
     for item in items {
         let labels = labels(item)?;
-        bytes += labels.len().saturating_sub(1) * item.to_string().len();
-        if bytes > crate::OUTPUT_BYTES_MAX {
+        bytes += labels.len().saturating_sub(1) * memory(item);
+        if bytes > MAPS_BYTES_MAX {
             return Err(TemplateError("the groups are too large".to_owned()));
         }
         labels.into_iter().for_each(|label| groups.entry(label).or_default().push(item.clone()));
@@ -114,6 +115,7 @@ fn explode<'a>(
     entries: impl Iterator<Item = (Option<&'a str>, &'a Value)>,
 ) -> Result<Value, TemplateError> {
     let mut root = Map::new();
+    let mut folders = 0;
     for (path, value) in entries {
         let path = path.ok_or_else(|| arguments.fail("expected the result of `tree` or `ls`"))?;
         if path.matches('/').count() > FOLDERS_MAX {
@@ -123,6 +125,8 @@ fn explode<'a>(
         let last = names.next_back().unwrap_or_default();
         let mut here = &mut root;
         for name in names {
+            folders += usize::from(!here.contains_key(name));
+            arguments.check_maps(folders)?;
             let folder = here.entry(name).or_insert_with(|| Map::new().into()).as_object_mut();
             here = folder.ok_or_else(|| arguments.fail(format!("{name:?} in {path:?} is both a key and a folder")))?;
         }
