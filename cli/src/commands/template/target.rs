@@ -7,12 +7,13 @@
 use super::command::Commands;
 use crate::error::Error;
 use kernel::file::{DOCUMENT_BYTES_MAX, Draft, absent};
+use rustix::fs::{Mode, OFlags};
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::io::{self, Write as _};
+use std::io::{self, Read as _, Write as _};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown};
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 use std::str::FromStr;
 use std::time::{Duration, UNIX_EPOCH};
 use templates::{FILE_VARIABLE, Outcome, Owner, Pace, Read, Setting, Snapshot, Template, difference};
@@ -24,6 +25,8 @@ const TARGET_VARIABLE: &str = "SHOAL_TEMPLATE_TARGET";
 const NEW_MODE: u32 = 0o644;
 /// The ending of the hidden file that marks a first file whose command has not succeeded.
 const OWED: &str = "shoal-owed";
+/// Maximum number of symbolic links in a path, as in Linux.
+const LINKS_MAX: usize = 40;
 
 /// The argument `IN:OUT[:COMMAND]`.
 #[derive(Debug, Clone)]
@@ -77,7 +80,7 @@ impl Target {
     pub(super) fn open(pair: Pair, mut pace: Pace) -> Result<Self, Error> {
         let template = Template::parse(&read_text(&pair.input)?);
         let template = template.map_err(|error| Error::new(format!("{}:{error}", pair.input.display())))?;
-        let path = fs::canonicalize(&pair.output).or_else(|_| std::path::absolute(&pair.output))?;
+        let path = resolve(&pair.output, &trusted_users()).map_err(Error::io("resolve", &pair.output))?;
         if fs::metadata(&path).is_ok_and(|found| !found.is_file()) || fs::canonicalize(&pair.input)? == path {
             return Err(
                 Error::new(format!("{} must be a regular file other than the template", path.display())).code(2)
@@ -229,16 +232,20 @@ impl Target {
 
     /// Returns the content of the output file, and the time of its last change in ms.
     fn current(&self) -> io::Result<(Vec<u8>, u64)> {
-        let modified = fs::metadata(&self.path)?.modified()?.duration_since(UNIX_EPOCH).unwrap_or_default();
-        Ok((fs::read(&self.path)?, u64::try_from(modified.as_millis()).unwrap_or(0)))
+        let mut file = open_regular(&self.path)?;
+        let modified = file.metadata()?.modified()?.duration_since(UNIX_EPOCH).unwrap_or_default();
+        let mut bytes = Vec::new();
+        file.read_to_end(&mut bytes)?;
+        Ok((bytes, u64::try_from(modified.as_millis()).unwrap_or(0)))
     }
 
     /// Writes a hidden file with the owner and the permissions of the output file.
     fn draft(&self, text: &str, rendered_ms: u64) -> io::Result<Draft> {
+        resolve(&self.path, &trusted_users())?;
         self.path.parent().map(fs::create_dir_all).transpose()?;
         let mut draft = Draft::private(&self.path)?;
         draft.file.write_all(text.as_bytes())?;
-        let old = absent(fs::metadata(&self.path))?;
+        let old = absent(fs::symlink_metadata(&self.path))?.filter(fs::Metadata::is_file);
         if let Some(old) = &old {
             fchown(&draft.file, Some(old.uid()), Some(old.gid()))?;
         }
@@ -254,14 +261,60 @@ impl Target {
     }
 }
 
+fn trusted_users() -> [u32; 2] {
+    [0, nix::unistd::geteuid().as_raw()]
+}
+
+/// Returns `path` without symbolic links. Fails at a link of a user who is not `trusted`.
+fn resolve(path: &Path, trusted: &[u32]) -> io::Result<PathBuf> {
+    let mut path = std::path::absolute(path)?;
+    for _ in 0..LINKS_MAX {
+        let mut resolved = PathBuf::new();
+        let mut rest = path.components();
+        let owner = loop {
+            match rest.next() {
+                None => return Ok(resolved),
+                Some(Component::ParentDir) => {
+                    resolved.pop();
+                }
+                Some(part) => resolved.push(part),
+            }
+            if let Some(link) = absent(fs::symlink_metadata(&resolved))?.filter(fs::Metadata::is_symlink) {
+                break link.uid();
+            }
+        };
+        if !trusted.contains(&owner) {
+            let link = resolved.display();
+            return Err(io::Error::other(format!(
+                "{link} is a symbolic link of user {owner}; name its target instead"
+            )));
+        }
+        let target = fs::read_link(&resolved)?;
+        resolved.pop();
+        path = resolved.join(target).join(rest.as_path());
+    }
+    Err(rustix::io::Errno::LOOP.into())
+}
+
+/// Opens a file for reading, unless a link or a pipe has taken its place.
+fn open_regular(path: &Path) -> io::Result<fs::File> {
+    let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    let file = fs::File::from(rustix::fs::open(path, flags, Mode::empty())?);
+    if file.metadata()?.is_file() { Ok(file) } else { Err(io::Error::other("it is not a regular file")) }
+}
+
 fn hidden(output: &Path, ending: &str) -> PathBuf {
     output.with_file_name(format!(".{}.{ending}", output.file_name().unwrap_or_default().to_string_lossy()))
 }
 
 /// Copies a file. A failure leaves no part of it, which a later run would take for the old file.
 fn copy_whole(from: &Path, to: &Path) -> io::Result<()> {
-    let draft = Draft::private(to)?;
-    fs::copy(from, draft.path())?;
+    let mut old = open_regular(from)?;
+    let found = old.metadata()?;
+    let mut draft = Draft::private(to)?;
+    io::copy(&mut old, &mut draft.file)?;
+    fchown(&draft.file, Some(found.uid()), Some(found.gid()))?;
+    draft.file.set_permissions(found.permissions())?;
     draft.place()
 }
 
@@ -323,5 +376,19 @@ mod tests {
         assert_eq!(target.due_ms(), Some(0), "a later run owes the command");
         target.finish(None, 0);
         assert_eq!(rendered(folder.path()).due_ms(), None);
+    }
+
+    #[test]
+    fn only_a_trusted_link_that_exists_at_the_start_is_followed() {
+        let folder = tempfile::tempdir().unwrap();
+        let target = rendered(folder.path());
+        let other = target.path.with_file_name("other");
+        fs::write(&other, "private").unwrap();
+        fs::set_permissions(&other, fs::Permissions::from_mode(0o700)).unwrap();
+        std::os::unix::fs::symlink("other", &target.path).unwrap();
+        assert_eq!(resolve(&target.path, &trusted_users()).unwrap(), other);
+        assert!(resolve(&target.path, &[]).is_err() && target.current().is_err());
+        target.replace(None, COMMANDS).unwrap();
+        assert_eq!(fs::metadata(&target.path).unwrap().mode() & 0o777, NEW_MODE);
     }
 }
