@@ -99,7 +99,7 @@ pub enum WhenFull {
     /// It is closed at once.
     Close,
     /// [`http1`] closes an anonymous [`Connection`] instead: the oldest one of the address that has
-    /// the most.
+    /// the most. An address at its own limit loses its own oldest one.
     Displace,
 }
 
@@ -157,9 +157,10 @@ impl Slots {
         Self { limits, free, addresses: HashMap::new(), anonymous: Vec::new() }
     }
 
-    /// Makes one anonymous connection close. Returns false if there is none.
-    fn displace(&self) -> bool {
+    /// Makes one anonymous connection close, from `only` if given. Returns false if there is none.
+    fn displace(&self, only: Option<IpAddr>) -> bool {
         let mut candidates: Vec<_> = self.anonymous.iter().filter_map(Weak::upgrade).collect();
+        candidates.retain(|connection| only.is_none() || connection.address == only);
         let mut counts: HashMap<_, usize> = HashMap::new();
         for connection in &candidates {
             *counts.entry(connection.address).or_default() += 1;
@@ -178,10 +179,15 @@ impl Slots {
             match listener.next().await {
                 Ok((stream, peer)) => {
                     self.anonymous.retain(|entry| entry.upgrade().is_some_and(|open| open.permit.get().is_none()));
-                    if self.free.available_permits() == 0 && self.displace() {
+                    let address = L::address(&peer);
+                    let is_at_limit = self.is_at_limit(address);
+                    if is_at_limit && !self.displace(address) {
+                        continue;
+                    }
+                    if self.free.available_permits() == 0 && (is_at_limit || self.displace(None)) {
                         drop(tokio::time::timeout(DISPLACE_WITHIN, self.free.acquire()).await);
                     }
-                    if let Some(slot) = self.take(L::address(&peer)) {
+                    if let Some(slot) = self.take(address) {
                         if self.limits.when_full == WhenFull::Displace {
                             self.anonymous.push(Arc::downgrade(&slot.connection));
                         }
@@ -196,16 +202,21 @@ impl Slots {
         }
     }
 
+    fn is_at_limit(&self, address: Option<IpAddr>) -> bool {
+        let open = address.and_then(|address| self.addresses.get(&address)).map(Weak::strong_count);
+        open.zip(self.limits.per_address).is_some_and(|(open, limit)| open >= limit)
+    }
+
     fn take(&mut self, address: Option<IpAddr>) -> Option<Slot> {
         let total = Arc::clone(&self.free).try_acquire_owned().ok()?;
         let connection = Arc::new(Connection { address, ..Connection::default() });
-        let Some((address, limit)) = address.zip(self.limits.per_address) else {
+        let Some(address) = address.filter(|_| self.limits.per_address.is_some()) else {
             return Some(Slot { _total: total, _address: None, connection });
         };
         self.addresses.retain(|_, entry| entry.strong_count() > 0);
         let entry = self.addresses.get(&address).and_then(Weak::upgrade).unwrap_or_default();
         self.addresses.insert(address, Arc::downgrade(&entry));
-        (Arc::strong_count(&entry) <= limit).then_some(Slot { _total: total, _address: Some(entry), connection })
+        Some(Slot { _total: total, _address: Some(entry), connection })
     }
 }
 
@@ -370,7 +381,10 @@ mod tests {
     fn slots_are_limited_in_total_and_by_address() {
         let limits = Limits { per_address: Some(1), ..Limits::new(3) };
         let mut slots = Slots::new(limits);
-        let mut take = |peer: &str| slots.take(TcpListener::address(&peer.parse().unwrap()));
+        let mut take = |peer: &str| {
+            let address = TcpListener::address(&peer.parse().unwrap());
+            if slots.is_at_limit(address) { None } else { slots.take(address) }
+        };
         let first = [take("10.0.0.1:1").unwrap(), take("[fd00::1]:1").unwrap()];
         assert!(take("[::ffff:10.0.0.1]:2").is_none());
         assert!(take("[fd00::2]:1").is_none());
@@ -404,11 +418,16 @@ mod tests {
 
     #[tokio::test]
     async fn a_new_connection_displaces_the_oldest_anonymous_one() {
+        check_displacement(Limits::new(3)).await;
+        check_displacement(Limits { per_address: Some(3), ..Limits::new(9) }).await;
+    }
+
+    async fn check_displacement(limits: Limits) {
         use tokio::io::AsyncWriteExt as _;
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let limiter = Limiter::new(4, 0);
-        let limits = Limits { when_full: WhenFull::Displace, ..Limits::new(3) };
+        let limits = Limits { when_full: WhenFull::Displace, ..limits };
         tokio::spawn(http1(listener, None, limits, move |request, _| {
             let is_assigned = request.extensions().get::<Arc<Connection>>().unwrap().assign(&limiter, &Party::Readers);
             async move { Response::new(is_assigned.to_string()) }
