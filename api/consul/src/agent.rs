@@ -147,7 +147,7 @@ impl Local {
         let filter = request.query.get("filter").unwrap_or_default().to_owned();
         let rights = request.rights().clone();
         let work = move |filter: &Filter| render(&Self::new(node, &context, &rights), filter, is_pretty);
-        request.shared.answers.render(filter, work).await
+        request.shared.answers.render(request.party(), filter, work).await
     }
 
     fn new(node: String, context: &Context, rights: &access::Rights) -> Self {

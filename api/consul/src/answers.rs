@@ -8,10 +8,11 @@ use bytes::Bytes;
 use catalog::{Catalog, Index, Topic};
 use client::Problem;
 use kernel::sync::locked;
+use serve::limiter::{Limiter, Party, Permit};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
-use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore};
+use tokio::sync::OnceCell;
 
 /// The cache starts again when it holds more answers or bytes.
 const ANSWERS_MAX: usize = 8192;
@@ -21,27 +22,29 @@ const BYTES_MAX: usize = 16 << 20;
 const RENDERS_MAX: usize = 1;
 /// The most bytes in large answers that are cached or not yet sent. A client may read slowly.
 const UNSENT_BYTES_MAX: usize = 512 << 20;
-/// The largest answer that only the number of connections limits.
+/// The part of [`UNSENT_BYTES_MAX`] that only operators can use.
+const RESERVED_BYTES: usize = 64 << 20;
+/// The largest answer that only the number of connections limits. Larger ones count in this unit.
 const SMALL_BYTES_MAX: usize = 64 << 10;
 
 /// A share of the memory for answers.
 #[derive(Debug)]
-pub(crate) struct Reservation(Option<OwnedSemaphorePermit>);
+pub(crate) struct Reservation(Vec<Permit>);
 
 impl Reservation {
     /// Keeps the share for as long as the body of `reply` exists.
     pub(crate) fn attach(self, mut reply: Reply) -> Reply {
         struct Body {
             bytes: Bytes,
-            _permit: OwnedSemaphorePermit,
+            _permits: Vec<Permit>,
         }
         impl AsRef<[u8]> for Body {
             fn as_ref(&self) -> &[u8] {
                 &self.bytes
             }
         }
-        if let Some(permit) = self.0 {
-            reply.body = Bytes::from_owner(Body { bytes: reply.body, _permit: permit });
+        if !self.0.is_empty() {
+            reply.body = Bytes::from_owner(Body { bytes: reply.body, _permits: self.0 });
         }
         reply
     }
@@ -86,9 +89,9 @@ impl Arguments {
 #[derive(Debug)]
 pub(crate) struct Answers {
     cache: Mutex<Cache>,
-    renders: Arc<Semaphore>,
-    filtered_renders: Arc<Semaphore>,
-    unsent: Arc<Semaphore>,
+    renders: Limiter,
+    filtered_renders: Limiter,
+    unsent: Limiter,
     /// The last time at which this node was found to be a member.
     pub(crate) member_at: Mutex<Option<Instant>>,
 }
@@ -120,15 +123,15 @@ impl Cache {
 
 impl Default for Answers {
     fn default() -> Self {
-        let [renders, filtered_renders, unsent] =
-            [RENDERS_MAX, RENDERS_MAX, UNSENT_BYTES_MAX].map(|count| Arc::new(Semaphore::new(count)));
+        let [renders, filtered_renders] = [RENDERS_MAX; 2].map(|count| Limiter::new(count, 0));
+        let unsent = Limiter::new(UNSENT_BYTES_MAX / SMALL_BYTES_MAX, RESERVED_BYTES / SMALL_BYTES_MAX);
         Self { cache: Mutex::default(), renders, filtered_renders, unsent, member_at: Mutex::default() }
     }
 }
 
 impl Answers {
     /// Returns the answer to a query, and renders it unless another request has.
-    pub(crate) async fn get(&self, catalog: Arc<Catalog>, view: &View, key: Key) -> Answer {
+    pub(crate) async fn get(&self, party: Party, catalog: Arc<Catalog>, view: &View, key: Key) -> Answer {
         let slot = locked(&self.cache).slot(&key, catalog.index(&view.topic));
         if let Some(reply) = slot.get() {
             return Ok(reply.clone());
@@ -140,7 +143,7 @@ impl Answers {
                 None => render(&catalog, &key.1, filter),
                 Some(own) => render(&catalog.only(|name| own.iter().any(|it| owns(it, name))), &key.1, filter),
             };
-            let reply = self.render(text, work).await?;
+            let reply = self.render(party, text, work).await?;
             locked(&self.cache).bytes += reply.body.len();
             Ok::<_, Error>(reply)
         };
@@ -148,26 +151,31 @@ impl Answers {
     }
 
     /// Runs `work` with the parsed `filter` on another thread.
-    pub(crate) async fn render(&self, filter: String, work: impl FnOnce(&Filter) -> Answer + Send + 'static) -> Answer {
+    pub(crate) async fn render(
+        &self,
+        party: Party,
+        filter: String,
+        work: impl FnOnce(&Filter) -> Answer + Send + 'static,
+    ) -> Answer {
         let threads = if filter.is_empty() { &self.renders } else { &self.filtered_renders };
-        let permit = Arc::clone(threads).acquire_owned().await;
+        let permit = threads.acquire(&party).await;
         let work = move || {
             let _permit = permit;
             work(&Filter::parse(&filter)?)
         };
-        self.hold(tokio::task::spawn_blocking(work).await.map_err(|_| Problem::ending())??)
+        self.hold(&party, tokio::task::spawn_blocking(work).await.map_err(|_| Problem::ending())??)
     }
 
     /// Reserves the memory for an answer of about `bytes` bytes.
-    pub(crate) fn reserve(&self, bytes: usize) -> Result<Reservation, Error> {
-        let take = || Arc::clone(&self.unsent).try_acquire_many_owned(u32::try_from(bytes).unwrap_or(u32::MAX));
-        let permit = (bytes > SMALL_BYTES_MAX).then(take).transpose();
-        permit.map(Reservation).map_err(|_| Error::new(429, "too many large answers are being sent; try again"))
+    pub(crate) fn reserve(&self, party: &Party, bytes: usize) -> Result<Reservation, Error> {
+        let units = if bytes > SMALL_BYTES_MAX { bytes.div_ceil(SMALL_BYTES_MAX) } else { 0 };
+        let permits: Option<Vec<Permit>> = (0..units).map(|_| self.unsent.try_acquire(party)).collect();
+        permits.map(Reservation).ok_or_else(|| Error::new(429, "too many large answers are being sent; try again"))
     }
 
     /// Counts a finished answer towards the memory for answers.
-    pub(crate) fn hold(&self, reply: Reply) -> Answer {
-        Ok(self.reserve(reply.body.len())?.attach(reply))
+    pub(crate) fn hold(&self, party: &Party, reply: Reply) -> Answer {
+        Ok(self.reserve(party, reply.body.len())?.attach(reply))
     }
 }
 
@@ -194,12 +202,16 @@ mod tests {
     #[test]
     fn a_large_answer_counts_until_its_last_copy_is_gone() {
         let answers = Answers::default();
-        let reply = answers.reserve(UNSENT_BYTES_MAX).unwrap().attach(Reply::bytes("text/plain", "large"));
+        let reply =
+            answers.reserve(&Party::Operators, UNSENT_BYTES_MAX).unwrap().attach(Reply::bytes("text/plain", "large"));
         let body = reply.body.clone();
         drop(reply);
-        assert!(answers.reserve(SMALL_BYTES_MAX).is_ok() && answers.reserve(SMALL_BYTES_MAX + 1).is_err());
+        assert!(
+            answers.reserve(&Party::Operators, SMALL_BYTES_MAX).is_ok()
+                && answers.reserve(&Party::Operators, SMALL_BYTES_MAX + 1).is_err()
+        );
         drop(body);
-        assert!(answers.reserve(UNSENT_BYTES_MAX).is_ok());
+        assert!(answers.reserve(&Party::Operators, UNSENT_BYTES_MAX).is_ok());
     }
 
     #[test]
@@ -210,5 +222,13 @@ mod tests {
             cache.slot(&("service", Arguments { name: number.to_string(), ..Arguments::default() }), index);
         }
         assert_eq!(cache.answers.len(), 1);
+    }
+
+    #[test]
+    fn a_project_leaves_memory_to_others() {
+        let answers = Answers::default();
+        let reserve = |name: &str| answers.reserve(&Party::Project(name.to_owned()), 1 << 20).ok();
+        let held: Vec<_> = std::iter::from_fn(|| reserve("a")).collect();
+        assert_eq!((held.len(), reserve("b").is_some()), (224, true));
     }
 }

@@ -7,6 +7,7 @@ use crate::request::Shared;
 use crate::server::{self, Budget, Listener};
 use container::consul::ADDRESS;
 use engine::{Engine, Grant};
+use serve::limiter::Party;
 use std::collections::{BTreeSet, HashMap};
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
@@ -102,7 +103,8 @@ impl Grants {
             Found::NoGrant => drop(self.servers.remove(id)),
             Found::Served => {}
             Found::Opened { grant, project, namespace, socket } => {
-                let listener = Listener::new(socket, self.budget.get_or_insert_with(Budget::new).clone())?;
+                let party = project.as_ref().map_or(Party::Operators, |project| Party::Project(project.name.clone()));
+                let listener = Listener::new(socket, self.budget.get_or_insert_with(Budget::new).clone(), party)?;
                 let who = format!("{}{}", node::operation::Principal::CONTAINER, grant.name);
                 let owner = catalog::registry::Owner::Container { id: id.to_owned(), netns: grant.netns };
                 let policy = Policy { who, access: grant.access, project, owner, names: Site::Loopback };

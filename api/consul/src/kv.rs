@@ -58,7 +58,7 @@ pub(crate) async fn get(request: Request) -> Answer {
         }
         Some(entry) => request.json(&[Pair::new(key.to_owned(), entry)]),
     };
-    request.shared.answers.hold(reply.with_index(index))
+    request.shared.answers.hold(&request.party(), reply.with_index(index))
 }
 
 async fn tree(request: &Request) -> Answer {

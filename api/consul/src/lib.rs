@@ -32,6 +32,7 @@ use container::consul::ConsulAccess;
 use engine::{Engine, Roots};
 use node::Process;
 use request::Shared;
+use serve::limiter::Party;
 use server::{Budget, Listener};
 use std::io;
 use std::net::{SocketAddr, TcpListener};
@@ -76,7 +77,7 @@ async fn serve(Listen { address, mut socket, tls, anonymous, names }: Listen, sh
     let report = |error: Option<&str>| shared.context.report_consul_listener("--consul", error);
     let listener = loop {
         let opened = socket.take().map_or_else(|| bind(address), Ok);
-        match opened.and_then(|socket| Listener::new(socket, budget.clone())) {
+        match opened.and_then(|socket| Listener::new(socket, budget.clone(), Party::Operators)) {
             Ok(listener) => break listener,
             Err(error) => report(Some(&format!("failed to listen on {address}: {error}"))),
         }

@@ -49,7 +49,9 @@ impl Request {
             catalog = wait.while_allowed(changed).await??;
         }
         let index = catalog::toggle_site(catalog.index(&view.topic).answer(known), &site);
-        let reply = Box::pin(self.shared.answers.get(catalog, &view, (view.name, arguments))).await?.with_index(index);
+        let reply = Box::pin(self.shared.answers.get(self.party(), catalog, &view, (view.name, arguments)))
+            .await?
+            .with_index(index);
         // Every answer comes from this node's memory and is current.
         Ok(if self.query.has("cached") { reply.with_header("x-cache", "HIT").with_header("age", 0) } else { reply })
     }

@@ -32,6 +32,11 @@ pub(crate) struct Request {
 }
 
 impl Request {
+    /// Returns the party whose shares the request uses.
+    pub(crate) fn party(&self) -> serve::limiter::Party {
+        node::fleet::party(self.rights())
+    }
+
     pub(crate) fn context(&self) -> &Arc<Context> {
         &self.shared.context
     }

@@ -11,13 +11,13 @@ use futures::future::BoxFuture;
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 use hyper::body::Incoming;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use serve::{Limits, WhenFull};
+use serve::limiter::{Limiter, Party, Permit};
+use serve::{Connection, Limits, WhenFull};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_rustls::TlsAcceptor;
 
 /// Maximum number of connections to the address of `--consul`, and again of all granted containers
@@ -25,6 +25,8 @@ use tokio_rustls::TlsAcceptor;
 const CONNECTIONS_MAX: u64 = 8192;
 /// The further connections of each listener, so that no other containers can lock a container out.
 const RESERVED_CONNECTIONS: usize = 16;
+/// Only operators can use this fraction of the connections.
+const OPERATOR_SHARE: usize = 64;
 /// Each of these two sets may use this fraction of the node's file descriptors.
 const DESCRIPTOR_SHARE: u64 = 4;
 /// Watchers reconnect all at once after a restart of the node.
@@ -42,7 +44,7 @@ const PROGRESS_WITHIN: Duration = Duration::from_secs(30);
 #[derive(Debug, Clone)]
 pub(crate) struct Budget {
     total: usize,
-    free: Arc<Semaphore>,
+    free: Limiter,
 }
 
 impl Budget {
@@ -56,7 +58,7 @@ impl Budget {
             descriptors = raised;
         }
         let total = usize::try_from(CONNECTIONS_MAX.min(descriptors / DESCRIPTOR_SHARE)).unwrap_or_default();
-        Self { total, free: Arc::new(Semaphore::new(total)) }
+        Self { total, free: Limiter::new(total, total / OPERATOR_SHARE) }
     }
 }
 
@@ -74,30 +76,33 @@ pub fn bind(address: SocketAddr) -> io::Result<std::net::TcpListener> {
 pub(crate) struct Listener {
     socket: TcpListener,
     budget: Budget,
-    reserved: Arc<Semaphore>,
+    reserved: Limiter,
+    /// The owner of the socket, whose share of the budget its connections use.
+    party: Party,
     is_loopback: bool,
 }
 
 impl Listener {
-    pub(crate) fn new(socket: std::net::TcpListener, budget: Budget) -> io::Result<Self> {
+    pub(crate) fn new(socket: std::net::TcpListener, budget: Budget, party: Party) -> io::Result<Self> {
         let is_loopback = socket.local_addr()?.ip().is_loopback();
-        let reserved = Arc::new(Semaphore::new(RESERVED_CONNECTIONS));
-        Ok(Self { socket: TcpListener::from_std(socket)?, budget, reserved, is_loopback })
+        let reserved = Limiter::new(RESERVED_CONNECTIONS, 0);
+        Ok(Self { socket: TcpListener::from_std(socket)?, budget, reserved, party, is_loopback })
     }
 
     /// Serves the API until the future is dropped.
     pub(crate) async fn serve(self, tls: Option<TlsAcceptor>, policy: Policy, shared: Arc<Shared>) {
         let limits = Limits {
             connections: self.budget.total,
-            when_full: WhenFull::Close,
+            when_full: WhenFull::Displace,
             per_address: Some(self.budget.total / 2),
             headers_within: Some(HEADERS_WITHIN),
             header_bytes: Some(HEADER_BYTES_MAX),
         };
         let policy = Arc::new(policy);
+        let callers = Limiter::new(self.budget.total, self.budget.total / OPERATOR_SHARE);
         let handler = move |request, (from, _permit)| {
             // A blocked query keeps only the future of its handler, because this box is freed.
-            let admitted = Box::pin(admit(Arc::clone(&shared), Arc::clone(&policy), request, from));
+            let admitted = Box::pin(admit(Arc::clone(&shared), Arc::clone(&policy), callers.clone(), request, from));
             async move {
                 let answer = async { admitted.await?.await };
                 answer.await.unwrap_or_else(Reply::from).into_response()
@@ -110,15 +115,15 @@ impl Listener {
 impl serve::Listener for Listener {
     type Stream = TcpStream;
     /// The server keeps this value for as long as the connection.
-    type Peer = (SocketAddr, Arc<OwnedSemaphorePermit>);
+    type Peer = (SocketAddr, Arc<Permit>);
 
     async fn next(&mut self) -> io::Result<(TcpStream, Self::Peer)> {
         loop {
             let (stream, peer) = serve::Listener::next(&mut self.socket).await?;
             // With the sysctl `route_localnet`, neighbours can reach a loopback address.
             let is_allowed = !self.is_loopback || peer.ip().is_loopback();
-            let take = |places: &Arc<Semaphore>| Arc::clone(places).try_acquire_owned();
-            if is_allowed && let Ok(permit) = take(&self.reserved).or_else(|_| take(&self.budget.free)) {
+            let reserved = self.reserved.try_acquire(&Party::Operators);
+            if is_allowed && let Some(permit) = reserved.or_else(|| self.budget.free.try_acquire(&self.party)) {
                 return Ok((stream, (peer, Arc::new(permit))));
             }
         }
@@ -135,6 +140,7 @@ impl serve::Listener for Listener {
 async fn admit(
     shared: Arc<Shared>,
     policy: Arc<Policy>,
+    callers: Limiter,
     request: hyper::Request<Incoming>,
     from: SocketAddr,
 ) -> Result<BoxFuture<'static, Answer>, Error> {
@@ -142,6 +148,10 @@ async fn admit(
     let mut query = Query::decode(head.uri.query().unwrap_or_default())?;
     let credential = policy.credential(&head.headers, query.take("token"))?;
     let caller = policy.caller(&shared.context, credential, from).await?;
+    let party = node::fleet::party(&caller.principal.rights);
+    if !head.extensions.get::<Arc<Connection>>().is_some_and(|connection| connection.assign(&callers, &party)) {
+        return Err(Error::new(429, "your share of this node's connections is used up; close some"));
+    }
     let path = head.uri.path();
     let (route, rest) = router::find(head.method.as_str(), path)?;
     // The handlers limit a member to the names of its projects.
@@ -196,7 +206,9 @@ mod tests {
     async fn a_container_connects_although_others_have_used_up_the_budget() {
         let socket = bind(([127, 0, 0, 1], 0).into()).unwrap();
         let _client = TcpStream::connect(socket.local_addr().unwrap()).await.unwrap();
-        let mut listener = Listener::new(socket, Budget { total: 8, free: Arc::new(Semaphore::new(0)) }).unwrap();
+        let free = Limiter::new(1, 0);
+        let _taken = free.try_acquire(&Party::Operators).unwrap();
+        let mut listener = Listener::new(socket, Budget { total: 8, free }, Party::Unknown).unwrap();
         tokio::time::timeout(PROGRESS_WITHIN, serve::Listener::next(&mut listener)).await.unwrap().unwrap();
     }
 }

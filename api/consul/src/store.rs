@@ -54,7 +54,7 @@ impl Request {
     /// Encodes a body of about `bytes` bytes, on another thread if that takes long.
     pub(crate) async fn large_json(&self, bytes: usize, value: impl serde::Serialize + Send + 'static) -> Answer {
         const INLINE_BYTES_MAX: usize = 256 << 10;
-        let reservation = self.shared.answers.reserve(bytes)?;
+        let reservation = self.shared.answers.reserve(&self.party(), bytes)?;
         if bytes <= INLINE_BYTES_MAX {
             return Ok(reservation.attach(self.json(&value)));
         }

@@ -320,22 +320,28 @@ impl Registry {
     }
 
     /// Expires TTL checks, and removes the services that have been critical for too long. Returns
-    /// up to `limit` probes that are due, with the most overdue first.
-    pub fn poll(&mut self, now: u64, limit: usize) -> Vec<Job> {
+    /// the due probes that `admit` accepts, with the most overdue first. `admit` gets the name of
+    /// the service, unless an operator has registered it.
+    pub fn poll(&mut self, now: u64, mut admit: impl FnMut(Option<&str>) -> bool) -> Vec<Job> {
         self.remove_where(|entry| deregistration(entry).is_some_and(|at| at <= now));
         let mut due = Vec::new();
         for (key, entry) in &mut self.entries {
             for (check, state) in entry.stored.checks.iter().zip(&mut entry.states) {
                 let Some(at) = state.due.filter(|at| *at <= now) else { continue };
                 if check.probe != Probe::Ttl {
-                    due.push((at, check, state, &entry.stored.owner));
+                    due.push((at, check, state, &entry.stored));
                 } else if state.expire(now) {
                     self.dirty.entry(key.clone()).or_default();
                 }
             }
         }
         due.sort_by_key(|(at, ..)| *at);
-        let start = |(_, check, state, owner): (u64, &CheckDefinition, &mut Tracked, &Owner)| {
+        due.retain(|(.., stored)| {
+            let service = stored.service.as_ref().filter(|_| stored.owner != Owner::Operator);
+            admit(service.map(|service| service.name.as_str()))
+        });
+        let start = |(_, check, state, stored): (u64, &CheckDefinition, &mut Tracked, &Stored)| {
+            let owner = &stored.owner;
             state.due = None;
             Job {
                 probe: check.probe.clone(),
@@ -346,7 +352,7 @@ impl Registry {
                 serial: state.serial,
             }
         };
-        due.into_iter().take(limit).map(start).collect()
+        due.into_iter().map(start).collect()
     }
 
     /// Returns false if the check of a probe has been changed or removed.

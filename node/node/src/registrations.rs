@@ -18,6 +18,7 @@ use futures::stream::FuturesUnordered;
 use kernel::sync::locked;
 use scheduler::condition::one_line;
 use scheduler::condition::report::Symptom;
+use serve::limiter::{Limiter, Party, Permit};
 use service::Ms;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -26,6 +27,8 @@ use tokio::sync::{Notify, watch};
 
 /// The most probes at a time. Each holds a socket.
 const PROBES_MAX: usize = 256;
+/// The part of [`PROBES_MAX`] that only the registrations of operators can use.
+const PROBES_RESERVED: usize = 32;
 /// The shortest time between two searches for due checks, each of which reads all checks.
 const ROUND_MS_MIN: Ms = 100;
 /// The longest time until the registrations of a stopped container end. It is also the shortest
@@ -69,6 +72,12 @@ pub(crate) async fn start(node: &mut Startup) -> Result<Registrations, p2p::mesh
     node.defer("registered checks", registrations.clone().run_checks());
     node.defer("registrations", store.follow(registrations.clone()));
     Ok(registrations)
+}
+
+/// Returns the share for the probes of a service. All names of a project have the same first word.
+fn party_of(service: Option<&str>) -> Party {
+    let word = service.and_then(|name| name.split(|letter: char| !letter.is_ascii_alphanumeric()).next());
+    word.map_or(Party::Operators, |word| Party::Project(word.to_ascii_lowercase()))
 }
 
 impl Registrations {
@@ -182,7 +191,7 @@ impl Registrations {
 
     /// A probe ends early if its check changes. Otherwise a client could occupy all places for
     /// probes by redefining one check again and again.
-    async fn probe(&self, job: Job) -> ((Status, String), Job) {
+    async fn probe(&self, job: Job, _place: Permit) -> ((Status, String), Job) {
         let is_awaited = || self.registry().awaits(&job);
         let outdated = async {
             while is_awaited() {
@@ -198,12 +207,18 @@ impl Registrations {
 
     async fn run_checks(self) {
         let clock = self.0.clock;
+        let limiter = Limiter::new(PROBES_MAX, PROBES_RESERVED);
         let mut probes = FuturesUnordered::new();
         loop {
             let has_containers = self.sweep().await;
-            let limit = PROBES_MAX - probes.len();
-            let (jobs, due) = self.update(|registry, now| (registry.poll(now, limit), registry.next_due()));
-            probes.extend(jobs.into_iter().map(|job| self.probe(job)));
+            let mut places = Vec::new();
+            let admit = |service: Option<&str>| {
+                let Some(place) = limiter.try_acquire(&party_of(service)) else { return false };
+                places.push(place);
+                true
+            };
+            let (jobs, due) = self.update(|registry, now| (registry.poll(now, admit), registry.next_due()));
+            probes.extend(jobs.into_iter().zip(places).map(|(job, place)| self.probe(job, place)));
             let began = clock.now();
             let mut next = due.into_iter().chain(has_containers.then_some(began + ROUND_MS)).min();
             loop {

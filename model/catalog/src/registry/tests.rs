@@ -31,7 +31,7 @@ fn statuses(registry: &Registry) -> Vec<Status> {
 /// Runs the next probe with `result`, and returns the status afterwards.
 fn probe(registry: &mut Registry, result: Status) -> Status {
     let now = registry.next_due().unwrap();
-    let job = registry.poll(now, 9).remove(0);
+    let job = registry.poll(now, |_| true).remove(0);
     registry.finish(&job, result, &format!("at {now}"), now);
     statuses(registry)[0]
 }
@@ -71,12 +71,12 @@ fn a_ttl_expires_and_a_critical_service_is_removed_after_at_least_a_minute() {
     let mut registry = with(OPERATOR, check);
     assert_eq!(registry.report(OPERATOR, "service:pg/1", Passing, &"é\n".repeat(999), 5_000), Ok(true));
     assert_eq!(registry.next_due(), Some(15_000));
-    assert_eq!((registry.poll(15_000, 9), statuses(&registry)), (vec![], vec![Critical]));
+    assert_eq!((registry.poll(15_000, |_| true), statuses(&registry)), (vec![], vec![Critical]));
     let output = registry.rows().remove(0).checks.remove(0).output;
     assert!(output.starts_with("TTL expired (last") && output.len() <= 512 && !output.contains('\n'));
-    registry.poll(74_999, 9);
+    registry.poll(74_999, |_| true);
     assert_eq!(registry.next_due(), Some(75_000));
-    registry.poll(75_000, 9);
+    registry.poll(75_000, |_| true);
     assert_eq!(registry.rows(), []);
     assert_eq!(
         with(OPERATOR, tcp()).report(OPERATOR, "service:pg/1", Passing, "", 0),
@@ -88,8 +88,8 @@ fn a_ttl_expires_and_a_critical_service_is_removed_after_at_least_a_minute() {
 fn a_redefined_check_keeps_its_status_and_drops_the_probe_under_way() {
     let mut registry = with(OPERATOR, tcp());
     probe(&mut registry, Passing);
-    let job = registry.poll(10_000, 9).remove(0);
-    assert_eq!(registry.poll(99_000, 9), []);
+    let job = registry.poll(10_000, |_| true).remove(0);
+    assert_eq!(registry.poll(99_000, |_| true), []);
     assert!(registry.awaits(&job));
     registry.register(OPERATOR, service("pg/1", [CheckDefinition { interval_ms: 1, ..tcp() }]), false, 99_000).unwrap();
     assert!(!registry.awaits(&job));
@@ -104,7 +104,7 @@ fn a_container_changes_only_its_own_registrations_and_they_end_with_it() {
     let own = container("a");
     let other = container("b");
     let mut registry = with(&own, tcp());
-    assert_eq!(registry.poll(0, 9)[0].netns, Some("a".into()));
+    assert_eq!(registry.poll(0, |_| true)[0].netns, Some("a".into()));
     let foreign = Err(Refusal::Foreign("service pg/1".to_owned()));
     assert_eq!(registry.register(&other, service("pg/1", []), true, 0), foreign);
     assert_eq!(registry.deregister(&other, "pg/1"), foreign);
@@ -126,7 +126,7 @@ fn a_container_changes_only_its_own_registrations_and_they_end_with_it() {
 fn the_checks_of_a_container_never_run_on_the_host() {
     let mut registry = with(&container("a"), tcp());
     registry.register(OPERATOR, service("pg/1", []), false, 0).unwrap();
-    assert_eq!(registry.poll(0, 9), []);
+    assert_eq!(registry.poll(0, |_| true), []);
 }
 
 #[test]
@@ -202,4 +202,11 @@ fn the_row_of_a_peer_is_validated_like_a_request() {
     assert_eq!(parse(&row).as_ref(), Some(&row));
     let service = row.service.map(|service| Service { address: "a; include /etc/shadow".to_owned(), ..service });
     assert_eq!(parse(&Registration { service, v: VERSION, ..Registration::default() }), None);
+}
+
+#[test]
+fn a_probe_without_a_place_stays_due() {
+    let mut registry = with(&container("a"), tcp());
+    assert!(registry.poll(10_000, |service| service != Some("pg")).is_empty());
+    assert_eq!(registry.poll(10_000, |_| true).len(), 1);
 }

@@ -221,7 +221,7 @@ mod tests {
         let service = Service { name: "web".to_owned(), ..Service::default() };
         let mut registry = Registry::default();
         registry.register(&Owner::Operator, Definition { service, checks }, false, 0).unwrap();
-        registry.poll(0, 1).remove(0)
+        registry.poll(0, |_| true).remove(0)
     }
 
     /// Answers one request, and returns it.
@@ -266,7 +266,7 @@ mod tests {
         let mut registry = Registry::default();
         registry
             .set_derived(vec![("id".to_owned(), Definition { service, checks: vec![CheckDefinition::new(probe)] })], 0);
-        let job = registry.poll(0, 1).remove(0);
+        let job = registry.poll(0, |_| true).remove(0);
         let redirect = "307 Temporary Redirect\r\nLocation: http://127.0.0.1:1/";
         let server = async { answer(listener.accept().await.unwrap().0, redirect).await };
         let ((_, output), _) = tokio::join!(run(&job), server);
