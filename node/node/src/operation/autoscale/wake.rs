@@ -16,6 +16,9 @@ use tokio::net::unix::pipe::Receiver;
 
 /// The longest line. It holds a number and the name of a service.
 const LINE_BYTES_MAX: u64 = 512;
+/// The node pauses after this many lines, so that the proxy cannot keep the scheduler busy.
+const BATCH_LINES: usize = 32;
+const BATCH_PAUSE: Duration = Duration::from_millis(10);
 /// The pause after the pipe has failed.
 const OPEN_AGAIN: Duration = Duration::from_secs(5);
 
@@ -35,11 +38,16 @@ pub(super) async fn listen(context: Arc<Context>) {
 async fn read(context: &Context, folder: &Path) -> io::Result<()> {
     let mut pipe = BufReader::new(open(folder)?);
     let mut line = Vec::new();
+    let mut count = 0;
     while (&mut pipe).take(LINE_BYTES_MAX).read_until(b'\n', &mut line).await? > 0 {
         if let Some(signal) = str::from_utf8(&line).ok().and_then(Signal::from_line) {
             handle(context, signal).await;
         }
         line.clear();
+        count = (count + 1) % BATCH_LINES;
+        if count == 0 {
+            tokio::time::sleep(BATCH_PAUSE).await;
+        }
     }
     Ok(())
 }
