@@ -1,9 +1,14 @@
-//! Tracks the connections of clients, so that idle ones can be closed in favour of new ones.
+//! Tracks the connections of clients, so that idle ones can be closed in favour of new ones, and
+//! so that one address cannot take all of them.
 
 use crate::activity::{Activity, Idle};
+use crate::config::Config;
+use kernel::sync::locked;
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
+use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
@@ -16,6 +21,49 @@ const SILENT_MIN: Duration = Duration::from_secs(10);
 const BATCH_DIVISOR: usize = 32;
 /// The shortest time between two passes, each of which reads all connections.
 const PASS_INTERVAL: Duration = Duration::from_millis(40);
+/// The connections that one address may have once two thirds of all are in use. The descriptors
+/// then still suffice for one backend connection each.
+const CROWDED_ADDRESS_MAX: usize = 64;
+
+/// The number of connections of each IPv4 address and IPv6 /64. Clones share it.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Addresses(Arc<Mutex<HashMap<IpAddr, usize>>>);
+
+/// Counts one connection of an address until it is dropped.
+#[derive(Debug)]
+pub(crate) struct Admitted(Addresses, IpAddr);
+
+impl Addresses {
+    /// Counts a new connection. Refuses it if the address `is_limited` and has its share.
+    pub(crate) fn admit(&self, peer: SocketAddr, is_limited: bool) -> Option<Admitted> {
+        let address = <tokio::net::TcpListener as serve::Listener>::address(&peer)?;
+        let mut counts = locked(&self.0);
+        let count = counts.entry(address).or_default();
+        if is_limited && *count >= CROWDED_ADDRESS_MAX {
+            return None;
+        }
+        *count += 1;
+        Some(Admitted(self.clone(), address))
+    }
+}
+
+impl Drop for Admitted {
+    fn drop(&mut self) {
+        let mut counts = locked(&self.0.0);
+        if let Some(count) = counts.remove(&self.1).filter(|count| *count > 1) {
+            counts.insert(self.1, count - 1);
+        }
+    }
+}
+
+/// Returns true if `peer` gets only its share while `open` of `max` connections are in use. Other
+/// proxies and local tunnels stand for many clients, and have no such limit.
+pub(crate) fn is_limited(config: &Config, peer: SocketAddr, open: usize, max: usize) -> bool {
+    let ip = peer.ip().to_canonical();
+    let senders = config.snapshot.entry_points.iter().flat_map(|entry_point| &entry_point.proxy_protocol);
+    let mut proxies = senders.chain(&config.snapshot.settings.trusted_proxies);
+    open >= max / 3 * 2 && !ip.is_loopback() && !proxies.any(|network| network.contains(&ip))
+}
 
 /// Connections that one thread serves and that count towards the same limit.
 #[derive(Debug, Default)]
@@ -95,5 +143,15 @@ mod tests {
         assert_eq!(closed(&[silent(90), unused(0)]), None);
         assert_eq!(closed(&[silent(20), silent(90)]), Some(1));
         assert_eq!(closed(&[silent(5)]), None);
+    }
+
+    #[test]
+    fn a_crowded_proxy_refuses_only_the_address_with_many_connections() {
+        let addresses = Addresses::default();
+        let admit = |last: u8, is_limited: bool| addresses.admit(SocketAddr::from(([10, 0, 0, last], 1)), is_limited);
+        let held: Vec<_> = (0..CROWDED_ADDRESS_MAX).map(|_| admit(1, true).unwrap()).collect();
+        assert!(admit(1, true).is_none() && admit(1, false).is_some() && admit(2, true).is_some());
+        drop(held);
+        assert!(locked(&addresses.0).is_empty());
     }
 }

@@ -10,7 +10,7 @@ mod relay;
 mod request;
 
 use crate::activity::{Activity, STREAMS_MAX};
-use crate::clients::Clients;
+use crate::clients::{self, Addresses, Clients};
 use crate::http2::fields::SECTION_BYTES_MAX;
 use crate::message::{Client, Handler};
 use crate::proxy::Proxy;
@@ -65,8 +65,16 @@ pub(crate) fn serve(
     let runtime = Arc::new(quinn::TokioRuntime);
     let endpoint = Endpoint::new_with_abstract_socket(settings, Some(base.clone()), relay.clone(), runtime)?;
     let local = SocketAddr::new(endpoint.local_addr()?.ip(), port);
-    let listener =
-        Listener { endpoint, relay, base, local, proxy, handshakes: Activity::new(), clients: Rc::default() };
+    let listener = Listener {
+        endpoint,
+        relay,
+        base,
+        local,
+        proxy,
+        handshakes: Activity::new(),
+        clients: Rc::default(),
+        addresses: Addresses::default(),
+    };
     Ok(async move {
         while let Some(incoming) = listener.endpoint.accept().await {
             listener.accept(incoming);
@@ -96,6 +104,7 @@ struct Listener {
     proxy: Rc<Proxy>,
     handshakes: Rc<Activity>,
     clients: Rc<Clients>,
+    addresses: Addresses,
 }
 
 impl Listener {
@@ -109,6 +118,10 @@ impl Listener {
         if self.handshakes.count() >= HANDSHAKES_WITHOUT_RETRY_MAX && !incoming.remote_address_validated() {
             return drop(incoming.retry());
         }
+        let peer = incoming.remote_address();
+        let is_limited =
+            clients::is_limited(&self.proxy.config(), peer, self.endpoint.open_connections(), CONNECTIONS_MAX);
+        let Some(admitted) = self.addresses.admit(peer, is_limited) else { return incoming.refuse() };
         let Ok(crypto) = handshake::settings(self.proxy.config()) else { return };
         let mut settings = self.base.clone();
         settings.crypto = crypto;
@@ -127,7 +140,7 @@ impl Listener {
                 }
                 Ok(Err(_)) | Err(_) => drop(proxy.totals.handshakes_failed.fetch_add(1, Ordering::Relaxed)),
             }
-            drop(counted);
+            drop((counted, admitted));
         });
     }
 }

@@ -157,7 +157,7 @@ async fn accept(listener: TcpListener, port: u16, workers: Rc<Workers>, connecti
             continue;
         }
         match listener.accept().await {
-            Ok((tcp, peer)) => workers.dispatch(tcp, peer, port).await,
+            Ok((tcp, peer)) => workers.dispatch(tcp, peer, port, connections_max).await,
             Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
             Err(error) => {
                 tracing::debug!("failed to accept a connection on port {port}: {error}");

@@ -3,6 +3,7 @@
 use super::Error;
 use crate::accept;
 use crate::access_log::AccessLog;
+use crate::clients::{self, Addresses, Admitted};
 use crate::config::Config;
 use crate::proxy::Proxy;
 use crate::stats::{OpenConnection, Totals};
@@ -28,6 +29,7 @@ enum Message {
 struct Open {
     load: Arc<AtomicUsize>,
     _counted: OpenConnection,
+    _admitted: Admitted,
 }
 
 impl Drop for Open {
@@ -43,6 +45,7 @@ pub(super) struct Workers {
     others: Vec<mpsc::Sender<Message>>,
     /// The open connections of each worker, starting with the first.
     loads: Vec<Arc<AtomicUsize>>,
+    addresses: Addresses,
 }
 
 impl Workers {
@@ -69,7 +72,12 @@ impl Workers {
             others.push(sender);
         }
         let loads = (0..=others.len()).map(|_| Arc::default()).collect();
-        Ok(Self { first: Proxy::new(config.clone(), totals, log.clone()), others, loads })
+        Ok(Self {
+            first: Proxy::new(config.clone(), totals, log.clone()),
+            others,
+            loads,
+            addresses: Addresses::default(),
+        })
     }
 
     /// Returns the number of open client connections.
@@ -99,10 +107,16 @@ impl Workers {
         }
     }
 
-    /// Gives a new connection to the worker that has the fewest.
-    pub(super) async fn dispatch(&self, tcp: TcpStream, peer: SocketAddr, port: u16) {
+    /// Gives a new connection to the worker that has the fewest, unless its address has too many.
+    pub(super) async fn dispatch(&self, tcp: TcpStream, peer: SocketAddr, port: u16, connections_max: usize) {
+        let is_limited = clients::is_limited(&self.first.config(), peer, self.tcp_connections(), connections_max);
+        let Some(admitted) = self.addresses.admit(peer, is_limited) else { return };
         let least = (0..self.loads.len()).min_by_key(|at| self.loads[*at].load(Ordering::Relaxed)).unwrap_or(0);
-        let open = Open { load: self.loads[least].clone(), _counted: OpenConnection::new(self.first.totals.clone()) };
+        let open = Open {
+            load: self.loads[least].clone(),
+            _counted: OpenConnection::new(self.first.totals.clone()),
+            _admitted: admitted,
+        };
         open.load.fetch_add(1, Ordering::Relaxed);
         if least == 0 {
             spawn(&self.first, tcp, peer, port, open);
