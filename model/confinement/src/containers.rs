@@ -182,16 +182,7 @@ fn is_namespaced(key: &str) -> bool {
 /// The resolver asks a container's DNS servers from the host, which reaches all containers. So this
 /// must refuse every block that the filter of a project's outgoing traffic drops.
 pub fn is_public_address(text: &str) -> bool {
-    text.parse::<IpAddr>().is_ok_and(|address| match address {
-        IpAddr::V4(ip) => {
-            let is_special = matches!(
-                ip.octets(),
-                [0 | 224.., ..] | [100, 64..128, ..] | [168, 63, 129, 16] | [192, 0, 0, _] | [198, 18..20, ..]
-            );
-            !(is_special || ip.is_private() || ip.is_loopback() || ip.is_link_local())
-        }
-        IpAddr::V6(ip) => (0x2000..0x4000).contains(&ip.segments()[0]),
-    })
+    text.parse::<IpAddr>().is_ok_and(|address| container::overlay::is_public(address.into()))
 }
 
 fn check_resources(Resources { reservations: _, limits }: &Resources) -> Verdict {

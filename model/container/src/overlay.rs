@@ -61,6 +61,34 @@ impl Channel {
     pub const ALL: [Self; 3] = [Self::WIREGUARD, Self::PROBES, Self::HEARTBEATS];
 }
 
+/// The blocks that are not the internet. The single address is Azure's service for its hosts.
+const PRIVATE: [&str; 14] = [
+    "0.0.0.0/8",
+    "10.0.0.0/8",
+    "100.64.0.0/10",
+    "127.0.0.0/8",
+    "168.63.129.16/32",
+    "169.254.0.0/16",
+    "172.16.0.0/12",
+    "192.0.0.0/24",
+    "192.168.0.0/16",
+    "198.18.0.0/15",
+    "224.0.0.0/3",
+    "::/3",
+    "4000::/2",
+    "8000::/1",
+];
+
+/// Returns the blocks that the containers of projects do not reach by default.
+pub fn private_blocks() -> impl Iterator<Item = IpNet> {
+    PRIVATE.into_iter().map(|text| text.parse().expect("the constant is a subnet"))
+}
+
+/// Returns true if none of the [`private_blocks`] contains `range`.
+pub fn is_public(range: IpNet) -> bool {
+    !private_blocks().any(|block| block.contains(&range))
+}
+
 /// Returns the range of the mesh to which a container's or a node's address belongs.
 pub fn range_of(address: IpAddr) -> IpNet {
     IpNet::new_assert(address, if address.is_ipv4() { DEFAULT_RANGE.prefix_len() } else { PREFIX6 }).trunc()

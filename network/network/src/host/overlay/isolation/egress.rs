@@ -7,28 +7,11 @@
 use super::{Family, accept, discard, filter, named};
 use crate::Subnet;
 use crate::host::overlay::guard::{TCP, TO_PORT, Version, to_proxy};
-use container::overlay::Egress;
+use container::overlay::{Egress, is_public, private_blocks};
 use ipnet::IpNet;
 use kernel::nftables::{Data, Element, Hook, Kind, R1, R32, Rule, Ruleset, Type, Verdict, ct, meta, octets};
 use std::net::IpAddr;
 
-/// The blocks that are not the internet. The single address is Azure's service for its hosts.
-const PRIVATE: [&str; 14] = [
-    "0.0.0.0/8",
-    "10.0.0.0/8",
-    "100.64.0.0/10",
-    "127.0.0.0/8",
-    "168.63.129.16/32",
-    "169.254.0.0/16",
-    "172.16.0.0/12",
-    "192.0.0.0/24",
-    "192.168.0.0/16",
-    "198.18.0.0/15",
-    "224.0.0.0/3",
-    "::/3",
-    "4000::/2",
-    "8000::/1",
-];
 /// Multicast and broadcast, which are never routed. With br_netfilter, they pass these rules on
 /// their way to other containers.
 const GROUPS: [&str; 3] = ["224.0.0.0/4", "255.255.255.255/32", "ff00::/8"];
@@ -127,10 +110,9 @@ impl Family<'_> {
             discard(self.destination().in_set(&self.name("hosts"), R1)),
             self.source().map(&self.name("allowed"), R1, 0),
         ]);
-        let private = self.blocks(&PRIVATE);
-        let is_public = |lan: &&IpNet| self.has(lan.addr()) && !private.iter().any(|block| block.contains(*lan));
-        let lans = self.wanted.isolation.egress.lans.iter().filter(is_public);
-        rules.extend(private.iter().chain(lans).map(|block| discard(self.to(*block))));
+        let lans = self.wanted.isolation.egress.lans.iter().copied().filter(|lan| is_public(*lan));
+        let closed = private_blocks().chain(lans).filter(|block| self.has(block.addr()));
+        rules.extend(closed.map(|block| discard(self.to(block))));
         rules
     }
 }
