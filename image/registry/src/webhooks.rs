@@ -201,10 +201,14 @@ pub(crate) struct Guard {
     containers: Vec<route::Listed>,
 }
 
+fn leads_to_containers(interface: &str, group: u32) -> bool {
+    interface.starts_with(DEVICE_PREFIX) || group == link::BRIDGE_GROUP
+}
+
 fn container_routes() -> io::Result<Vec<route::Listed>> {
     let mut socket = Socket::open(Family::Route)?;
     let mut links = link::list(&mut socket)?;
-    links.retain(|link| link.name.starts_with(DEVICE_PREFIX));
+    links.retain(|link| leads_to_containers(&link.name, link.group));
     let mut routes = route::list(&mut socket)?;
     // The default routes among them carry only the answers to other nodes.
     routes.retain(|own| own.destination.prefix_len() > 0 && links.iter().any(|link| link.index == own.interface));
@@ -318,5 +322,11 @@ mod tests {
     fn the_signature_is_the_hmac_of_rfc_4231() {
         let expected = "sha256=5bdcc146bf60754e6a042426089575c75a003f089d2739839dec58b964ec3843";
         assert_eq!(signature("Jefe", b"what do ya want for nothing?"), expected);
+    }
+
+    #[test]
+    fn a_bridge_with_its_own_name_leads_to_containers() {
+        assert!(leads_to_containers("br-shop", link::BRIDGE_GROUP) && leads_to_containers("sh-vxlan", 0));
+        assert!(!leads_to_containers("br0", 0));
     }
 }

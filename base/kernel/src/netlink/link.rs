@@ -40,6 +40,9 @@ const IFLA_VXLAN_COLLECT_METADATA: u16 = 25;
 const IFF_UP: u32 = 1;
 const IFF_LOWER_UP: u32 = 1 << 16;
 
+/// The interface group of shoal's bridges whose custom name does not identify them.
+pub const BRIDGE_GROUP: u32 = 0x7368_6272;
+
 /// A MAC address.
 pub type Mac = [u8; 6];
 
@@ -71,6 +74,8 @@ pub struct Link {
     /// The type of a virtual interface, such as `bridge`, `veth` or `vxlan`. Empty for a physical
     /// one.
     pub kind: String,
+    /// The interface group, which is 0 by default.
+    pub group: u32,
 }
 
 /// One end of a new veth pair.
@@ -241,6 +246,7 @@ fn parse(payload: &[u8]) -> Option<Link> {
         master: Attributes::find(attributes, IFLA_MASTER).map_or(0, |value| ne32(value, 0)),
         address: Attributes::find(attributes, IFLA_ADDRESS).map(<[u8]>::to_vec).unwrap_or_default(),
         mtu: Attributes::find(attributes, IFLA_MTU).map_or(0, |value| ne32(value, 0)),
+        group: Attributes::find(attributes, IFLA_GROUP).map_or(0, |value| ne32(value, 0)),
         up: ne32(payload, 8) & IFF_UP != 0,
         has_carrier: ne32(payload, 8) & IFF_LOWER_UP != 0,
         kind: Attributes::find(attributes, IFLA_LINKINFO)

@@ -76,7 +76,7 @@ mod tests {
     fn link(index: u32, name: &str, kind: &str, master: u32) -> Link {
         let name = name.to_owned();
         let kind = kind.to_owned();
-        Link { index, name, kind, master, address: Vec::new(), mtu: 1500, up: true, has_carrier: true }
+        Link { index, name, kind, master, address: Vec::new(), mtu: 1500, up: true, has_carrier: true, group: 0 }
     }
 
     fn address(interface: u32, address: &str) -> HostAddress {

@@ -8,9 +8,6 @@ use std::path::Path;
 /// The interface group of the host's ends of all veth pairs. The firewall drops its IP input.
 pub(super) const PORT_GROUP: u32 = 0x7368_7665;
 
-/// The interface group of shoal's bridges whose custom name does not identify them.
-pub(super) const BRIDGE_GROUP: u32 = 0x7368_6272;
-
 /// Makes the host's end of a veth pair a pure bridge port, which takes no IP packets itself.
 pub(super) fn seal(host: &mut Socket, port: &str) -> io::Result<()> {
     link::set_group(host, port, PORT_GROUP)?;

@@ -15,13 +15,13 @@ pub use ports::forwarded_ports;
 
 use super::firewall::table::LEASE;
 use super::firewall::{GETRULE, conntrack};
-use super::interface::BRIDGE_GROUP;
 use super::sources::Sources;
 use crate::overlay::{DEVICE, Local, MARK, OpenPort, Peer, TABLE, Wanted, mark, source_towards_home};
 use crate::plan::BRIDGE_PREFIX;
 use crate::{Error, Step};
 use container::overlay::mac;
 use ipnet::IpNet;
+use kernel::netlink::link::BRIDGE_GROUP;
 use kernel::netlink::message::{Buffer, DUMP};
 use kernel::netlink::{Family, Socket};
 use kernel::nftables::{

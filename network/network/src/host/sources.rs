@@ -127,6 +127,7 @@ mod tests {
             mtu: 1500,
             up: true,
             has_carrier: true,
+            group: 0,
         }
     }
 

@@ -2,7 +2,7 @@
 
 use super::super::firewall::table::{ForeignInterfaces, NetworkRules};
 use super::super::firewall::{Firewall, ForeignDrop};
-use super::super::interface::{BRIDGE_GROUP, disable_router_advertisements, is, set};
+use super::super::interface::{disable_router_advertisements, is, set};
 use crate::{Driver, Error, Network, Step, plan};
 use ipnet::{IpNet, Ipv6Net};
 use kernel::netlink::{Family, Socket, link, route};
@@ -36,7 +36,7 @@ pub(super) fn build(
         bridge.mtu = mtu;
     }
     if !name.starts_with(plan::BRIDGE_PREFIX) {
-        link::set_group(host, name, BRIDGE_GROUP).step(|| format!("set the group of bridge {name}"))?;
+        link::set_group(host, name, link::BRIDGE_GROUP).step(|| format!("set the group of bridge {name}"))?;
     }
     // Assign the gateway addresses even if the bridge already existed. Another process may have
     // just created it and not assigned them yet.
