@@ -398,7 +398,7 @@ enum Source {
     Names,
     Udp(usize),
     Tcp(usize),
-    Upstream(usize),
+    Upstream(u64),
 }
 
 /// The DNS server's sockets and the state of its poll loop.
@@ -466,7 +466,7 @@ impl Server {
         let mut sources = vec![(self.watch.as_fd(), read, Source::Names)];
         sources.extend(self.udp.iter().enumerate().map(|(at, socket)| (socket.as_fd(), read, Source::Udp(at))));
         sources.extend(self.tcp.iter().enumerate().map(|(at, socket)| (socket.as_fd(), read, Source::Tcp(at))));
-        let upstreams = self.forwarder.sockets().enumerate();
+        let upstreams = self.forwarder.sockets();
         sources.extend(upstreams.map(|(at, socket)| (socket.as_fd(), read, Source::Upstream(at))));
         kernel::poll::ready(&sources, self.forwarder.timeout()).step(|| "wait for queries".to_owned())
     }

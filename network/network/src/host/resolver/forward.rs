@@ -1,26 +1,23 @@
 //! Forwards DNS queries to upstream servers over UDP and relays the replies with the client's query
 //! id.
 //!
-//! Pending queries and sockets are bounded. There is no recursion and no caching.
+//! Each attempt has its own socket, whose port the kernel chooses at random (RFC 5452). Pending
+//! queries are bounded. There is no recursion and no caching.
 
 use crate::dns::{self, Code, Query};
 use crate::resolv;
 use std::collections::HashMap;
+use std::collections::hash_map::Entry;
 use std::fs;
 use std::hash::{BuildHasher, RandomState};
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::{Duration, Instant, SystemTime};
 
-/// Maximum number of pending queries, which bounds memory to about 1,024 × 512 bytes. Further
-/// queries get SERVFAIL.
-const PENDING_MAX: usize = 1024;
+/// Maximum number of pending queries. Their sockets must fit into the usual limit of 1,024 open
+/// files. Further queries get SERVFAIL.
+const PENDING_MAX: usize = 768;
 /// Maximum pending queries per client, so that one container cannot starve the others.
-const PENDING_OF_ONE_MAX: usize = PENDING_MAX / 4;
-/// Number of sockets per upstream server. Queries are spread over several source ports to make
-/// replies harder to spoof.
-const SOCKETS_PER_SERVER: usize = 4;
-/// Maximum number of upstream sockets, enough for 16 servers.
-const SOCKETS_MAX: usize = 64;
+const PENDING_OF_ONE_MAX: usize = PENDING_MAX / 3;
 /// How long to wait for an upstream DNS server before trying again. Clients typically give up after
 /// 5 s, which leaves time for three attempts.
 const TIMEOUT: Duration = Duration::from_millis(1500);
@@ -48,24 +45,25 @@ struct Pending {
     question: Question,
     servers: Vec<SocketAddr>,
     attempt: usize,
-    deadline: Instant,
 }
 
+/// One attempt of a query.
 #[derive(Debug)]
-struct Slot {
-    server: SocketAddr,
+struct Sent {
+    pending: Pending,
     socket: UdpSocket,
+    id: u16,
+    deadline: Instant,
 }
 
 /// A forwarder that tracks upstream servers and pending queries.
 #[derive(Debug, Default)]
 pub(super) struct Forwarder {
     own: Vec<IpAddr>,
-    slots: Vec<Slot>,
-    pending: HashMap<(usize, u16), Pending>,
+    pending: HashMap<u64, Sent>,
     host: Vec<SocketAddr>,
     host_stamp: Option<SystemTime>,
-    /// Secret key of [`Forwarder::next_random`], seeded by the kernel.
+    /// Secret key of [`Forwarder::next_id`], seeded by the kernel.
     key: RandomState,
     counter: u64,
 }
@@ -95,9 +93,9 @@ impl Forwarder {
         Self { own, ..Self::default() }
     }
 
-    /// Returns the sockets to poll. [`Forwarder::receive`] takes an index into this sequence.
-    pub(super) fn sockets(&self) -> impl Iterator<Item = &UdpSocket> {
-        self.slots.iter().map(|slot| &slot.socket)
+    /// Returns the sockets to poll, each with its number for [`Forwarder::receive`].
+    pub(super) fn sockets(&self) -> impl Iterator<Item = (u64, &UdpSocket)> {
+        self.pending.iter().map(|(number, sent)| (*number, &sent.socket))
     }
 
     /// Returns the time until the next pending query times out.
@@ -134,11 +132,11 @@ impl Forwarder {
             fail(&question, listeners);
             return;
         }
-        self.attempt(Pending { question, servers, attempt: 0, deadline: Instant::now() }, listeners);
+        self.attempt(Pending { question, servers, attempt: 0 }, listeners);
     }
 
     fn floods(&self, client: IpAddr) -> bool {
-        let of_client = || self.pending.values().filter(|pending| pending.question.client.ip() == client).count();
+        let of_client = || self.pending.values().filter(|sent| sent.pending.question.client.ip() == client).count();
         self.pending.len() >= PENDING_OF_ONE_MAX && of_client() >= PENDING_OF_ONE_MAX
     }
 
@@ -163,91 +161,54 @@ impl Forwarder {
         while pending.attempt < attempts {
             let server = pending.servers[pending.attempt % pending.servers.len()];
             pending.attempt += 1;
-            let Some(at) = self.slot(server) else { continue };
-            let Some(id) = self.free_id(at) else { continue };
+            // A connected socket discards packets from any address other than this DNS server's.
+            let Ok(socket) = kernel::socket::connect_udp(server) else { continue };
+            let id = self.next_id();
             let mut message = pending.question.message.clone();
             message[..2].copy_from_slice(&id.to_be_bytes());
-            if self.slots[at].socket.send(&message).is_err() {
+            if socket.send(&message).is_err() {
                 continue;
             }
-            pending.deadline = Instant::now() + TIMEOUT;
-            self.pending.insert((at, id), pending);
+            self.pending.insert(self.counter, Sent { pending, socket, id, deadline: Instant::now() + TIMEOUT });
             return;
         }
         fail(&pending.question, listeners);
     }
 
-    /// Returns an unpredictable number for choosing query ids and sockets. It is a keyed hash of a
-    /// counter, so an attacker cannot derive future values from past ones.
-    fn next_random(&mut self) -> u64 {
+    /// Returns an unpredictable query id. It is a keyed hash of a counter, so an attacker cannot
+    /// derive future values from past ones.
+    fn next_id(&mut self) -> u16 {
         self.counter += 1;
-        self.key.hash_one(self.counter)
+        u16::try_from(self.key.hash_one(self.counter) >> 48).unwrap_or_default()
     }
 
-    fn free_id(&mut self, at: usize) -> Option<u16> {
-        (0..8).find_map(|_| {
-            let id = u16::try_from(self.next_random() >> 48).unwrap_or_default();
-            (!self.pending.contains_key(&(at, id))).then_some(id)
-        })
-    }
-
-    fn slot(&mut self, server: SocketAddr) -> Option<usize> {
-        let of: Vec<usize> = (0..self.slots.len()).filter(|at| self.slots[*at].server == server).collect();
-        if of.len() >= SOCKETS_PER_SERVER || (self.slots.len() >= SOCKETS_MAX && !of.is_empty()) {
-            let choice = usize::try_from(self.next_random() >> 33).unwrap_or_default() % of.len();
-            return Some(of[choice]);
-        }
-        // A connected socket discards packets from any address other than this DNS server's.
-        let socket = kernel::socket::connect_udp(server).ok()?;
-        if self.slots.len() < SOCKETS_MAX {
-            self.slots.push(Slot { server, socket });
-            return Some(self.slots.len() - 1);
-        }
-        // The socket limit has been reached, so replace a socket that has no pending queries. This
-        // can happen after the host's DNS servers have changed.
-        let at = (0..self.slots.len()).find(|at| !self.pending.keys().any(|(slot, _)| slot == at))?;
-        self.slots[at] = Slot { server, socket };
-        Some(at)
-    }
-
-    /// Reads upstream replies from socket `at` and relays them to the clients.
-    pub(super) fn receive(&mut self, at: usize, buffer: &mut [u8], listeners: &[UdpSocket]) {
-        loop {
-            let length = match self.slots[at].socket.recv(buffer) {
-                Ok(length) => length,
-                Err(error) if error.kind() == std::io::ErrorKind::ConnectionRefused => {
-                    self.refused(at, listeners);
-                    return;
-                }
-                Err(_) => return,
-            };
-            let reply = &buffer[..length];
-            let Some(id) = reply.get(..2).map(|bytes| u16::from_be_bytes([bytes[0], bytes[1]])) else { continue };
-            let fits = self.pending.get(&(at, id)).is_some_and(|pending| answers(reply, &pending.question.message));
-            if fits && let Some(pending) = self.pending.remove(&(at, id)) {
-                let mut reply = reply.to_vec();
-                reply[..2].copy_from_slice(&pending.question.query.id.to_be_bytes());
-                let reply = match pending.question.fallback {
-                    Some(fallback) if !knows(&reply) => fallback,
-                    _ => reply,
-                };
-                let _ = listeners[pending.question.listener].send_to(&reply, pending.question.client);
+    /// Reads one datagram from the socket `number`, and relays it if it is the reply. After
+    /// "connection refused", the query goes to the next DNS server.
+    pub(super) fn receive(&mut self, number: u64, buffer: &mut [u8], listeners: &[UdpSocket]) {
+        let Entry::Occupied(entry) = self.pending.entry(number) else { return };
+        let reply = match entry.get().socket.recv(buffer) {
+            Ok(length) => &mut buffer[..length],
+            Err(error) if error.kind() == std::io::ErrorKind::ConnectionRefused => {
+                let pending = entry.remove().pending;
+                self.attempt(pending, listeners);
+                return;
             }
+            Err(_) => return,
+        };
+        if reply.starts_with(&entry.get().id.to_be_bytes()) && answers(reply, &entry.get().pending.question.message) {
+            let question = entry.remove().pending.question;
+            reply[..2].copy_from_slice(&question.query.id.to_be_bytes());
+            let reply: &[u8] = reply;
+            let reply = question.fallback.as_deref().filter(|_| !knows(reply)).unwrap_or(reply);
+            let _ = listeners[question.listener].send_to(reply, question.client);
         }
-    }
-
-    /// Handles "connection refused" on the upstream socket `at` by resending each of its pending
-    /// queries to the next DNS server.
-    fn refused(&mut self, at: usize, listeners: &[UdpSocket]) {
-        let refused: Vec<_> = self.pending.extract_if(|(slot, _), _| *slot == at).collect();
-        refused.into_iter().for_each(|(_, pending)| self.attempt(pending, listeners));
     }
 
     /// Retries timed-out queries on the next server.
     pub(super) fn expire(&mut self, listeners: &[UdpSocket]) {
         let now = Instant::now();
-        let late: Vec<_> = self.pending.extract_if(|_, pending| pending.deadline <= now).collect();
-        late.into_iter().for_each(|(_, pending)| self.attempt(pending, listeners));
+        let late: Vec<_> = self.pending.extract_if(|_, sent| sent.deadline <= now).collect();
+        late.into_iter().for_each(|(_, sent)| self.attempt(sent.pending, listeners));
     }
 }
 
@@ -282,7 +243,7 @@ mod tests {
 
     #[test]
     fn query_ids_differ_between_queries_and_forwarders() {
-        let ids = |forwarder: &mut Forwarder| [0; 8].map(|at| forwarder.free_id(at));
+        let ids = |forwarder: &mut Forwarder| [0; 8].map(|_| forwarder.next_id());
         let mut forwarder = Forwarder::new(Vec::new());
         let first = ids(&mut forwarder);
         assert_ne!(first, ids(&mut forwarder));
@@ -332,7 +293,7 @@ mod tests {
             server.send_to(&buffer[..length], from).expect("sent");
             // No wait is needed here, because a loopback packet is delivered before `send_to`
             // returns.
-            let at = (0..forwarder.slots.len()).find(|at| forwarder.slots[*at].socket.local_addr().ok() == Some(from));
+            let at = forwarder.sockets().map(|(number, _)| number).next();
             forwarder.receive(at.expect("the socket that asked"), &mut buffer, &listeners);
             let length = client.recv(&mut buffer).expect("a reply");
             assert_eq!(buffer[..length] != *b"fallback", from_server, "code {code}");
@@ -359,6 +320,9 @@ mod tests {
         let under_way = (0..2 * PENDING_OF_ONE_MAX).map(|_| send_query(&flood)).max();
         assert_eq!(under_way, Some(PENDING_OF_ONE_MAX));
         assert_eq!(send_query(&other), PENDING_OF_ONE_MAX + 1);
+        let ports: std::collections::BTreeSet<u16> =
+            forwarder.sockets().map(|(_, socket)| socket.local_addr().expect("bound").port()).collect();
+        assert_eq!(ports.len(), PENDING_OF_ONE_MAX + 1, "each query has its own source port");
     }
 
     #[test]
