@@ -435,6 +435,15 @@ fn containers_do_not_turn_the_host_into_a_router() {
         let _ = host.shoal(repair).ok();
         assert!(!reaches(&client.netns_path(), outer), "traffic is forwarded after {repair:?}");
     }
+    // Under a new name, the client's interface counts as one that was added later.
+    let classify =
+        r#"table ip qos { chain post { type filter hook postrouting priority -150; meta priority set "1:1"; }; }"#;
+    let _ = host.cmd("nft").arg(classify).ok();
+    for change in ["eth0 down", "eth0 name late0", "late0 up"] {
+        let _ = host.cmd("ip").args(["link", "set"]).args(change.split(' ')).ok();
+    }
+    assert!((0..3).any(|_| reaches(&client.netns_path(), address)), "the renamed interface must work");
+    assert!(!reaches(&client.netns_path(), outer), "classified traffic of a later interface is forwarded");
     // If other software (a hotspot, VMs, another engine) sets up NAT, its traffic must still be
     // forwarded.
     let nat = "table ip nat { chain post { type nat hook postrouting priority 100; oifname eth1 masquerade; }; }";

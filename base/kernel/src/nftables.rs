@@ -65,6 +65,8 @@ impl Type {
     pub const IFNAME: Self = Self { number: 41, bytes: 16 };
     /// An integer, as produced by `numgen`.
     pub const INTEGER: Self = Self { number: 4, bytes: 4 };
+    /// An address family, such as [`IPV4`].
+    pub const FAMILY: Self = Self { number: 2, bytes: 1 };
 
     /// Encodes the "user data" attribute of an nftables set, from which the `nft` tool learns the
     /// byte order of the set's keys. The attribute holds one type-length-value entry, whose value
@@ -240,6 +242,8 @@ pub mod meta {
     pub const PRIORITY: u32 = 2;
     /// The packet's mark.
     pub const MARK: u32 = 3;
+    /// The index of the incoming interface.
+    pub const IIF: u32 = 4;
     /// The incoming interface's name.
     pub const IIFNAME: u32 = 6;
     /// The outgoing interface's name.

@@ -159,7 +159,7 @@ fn rules(network: &Network) -> NetworkRules {
 ///
 /// The forwarding sysctl is global and would turn the host into a router between all of its
 /// interfaces. To prevent that, this function first adds firewall entries that block forwarding
-/// between the host's existing interfaces.
+/// between the host's own interfaces.
 fn forwarding(network: &Network, run: &Path, host: &mut Socket, firewall: &mut Firewall) -> io::Result<()> {
     let bridge = &network.bridge;
     let families = [(false, FORWARD4), (true, FORWARD6)];
@@ -204,7 +204,7 @@ fn keep_apart(run: &Path, host: &mut Socket, firewall: &mut Firewall, ipv6: bool
         is(&format!("/proc/sys/net/{}", switch.replace("NAME", name)), "1")
     };
     let links = link::list(host)?.into_iter().map(|link| link.name);
-    let all: Vec<String> = links.filter(|name| name != "lo" && !ours(name)).collect();
+    let all: Vec<String> = links.filter(|name| !ours(name)).collect();
     let apart = ForeignInterfaces { from: all.iter().filter(|name| !leads(name)).cloned().collect(), all };
     let boot_id = kernel::boot::id().unwrap_or_default();
     fs::write(record(run, ipv6), serde_json::to_vec(&(boot_id, &apart))?)?;

@@ -3,6 +3,7 @@
 //! Ports and networks are set elements, so the rules stay unchanged as containers start and stop.
 
 use crate::host::interface::PORT_GROUP;
+use crate::plan::BRIDGE_PREFIX;
 use container::Protocol;
 use ipnet::IpNet;
 use kernel::nftables::{
@@ -19,15 +20,7 @@ pub(crate) const TABLE: &str = "shoal";
 /// renewed within this time.
 pub(crate) const LEASE: Duration = Duration::from_secs(60);
 /// Name of an empty chain that marks the version of the rules. A table without it gets new rules.
-pub(crate) const GENERATION: &str = "generation-8";
-
-/// Tag for packets that are forwarded from one of the host's own interfaces to another. The
-/// `forward` chain sets the tag, and the `apart` chain later drops tagged packets unless they use
-/// NAT.
-///
-/// The tag is stored in the packet's priority field, because other software may be using the packet
-/// mark.
-const LED: u32 = 0x7368_6f61;
+pub(crate) const GENERATION: &str = "generation-9";
 
 /// A published port, as an entry in an nftables DNAT map. The host address and the container
 /// address must be of the same IP family.
@@ -119,6 +112,7 @@ fn sets(batch: &mut Batch<'_>) {
         .set("bridges", Type::IFNAME, Kind::Set)
         .set("internal", Type::IFNAME, Kind::Set)
         .set("routed", Type::IFNAME, Kind::Set)
+        .set("apart-families", Type::FAMILY, Kind::Set)
         .set("apart4", Type::IFNAME, Kind::Set)
         .set("apart6", Type::IFNAME, Kind::Set)
         .set("others4", Type::IFNAME, Kind::Set)
@@ -136,6 +130,7 @@ fn chains(batch: &mut Batch<'_>) {
     batch
         .chain(GENERATION, None)
         .chain("publish", None)
+        .chain("transit", None)
         .chain("raw", Some(prerouting("filter", -300)))
         .chain("prerouting", Some(prerouting("nat", -100)))
         .chain("output", Some(Hook { kind: "nat", number: 3, priority: -100 }))
@@ -211,17 +206,7 @@ fn rules(batch: &mut Batch<'_>) {
         .rule("forward", &from_bridge().meta(meta::OIFNAME, R1).in_set("bridges", R1).verdict(Verdict::Drop))
         .rule("forward", &Rule::new().meta(meta::OIFNAME, R1).in_set("routed", R1).verdict(Verdict::Accept))
         .rule("forward", &to_bridge().verdict(Verdict::Drop));
-    // Block forwarding between the host's own interfaces, so that enabling IP forwarding does not
-    // turn the host into a router. Connections that use NAT stay allowed, because someone
-    // configured them deliberately, for example for a hotspot or for virtual machines.
-    for (family, from, to) in [(IPV4, "apart4", "others4"), (IPV6, "apart6", "others6")] {
-        let from = Rule::new().family(family).meta(meta::IIFNAME, R1).in_set(from, R1);
-        batch.rule("forward", &from.meta(meta::OIFNAME, R1).in_set(to, R1).meta_set_value(meta::PRIORITY, LED));
-    }
-    let led = || Rule::new().meta(meta::PRIORITY, R1).equals(R1, &LED.to_ne_bytes());
-    batch
-        .rule("apart", &led().ct_any(ct::STATUS, ct::NAT).meta_set_value(meta::PRIORITY, 0).verdict(Verdict::Accept))
-        .rule("apart", &led().verdict(Verdict::Drop));
+    apart(batch);
 
     // Masquerade connections from a container to a published port (hairpin NAT). Otherwise the
     // target container would reply directly over the bridge, and the client would see a reply from
@@ -259,14 +244,58 @@ fn rules(batch: &mut Batch<'_>) {
         .rule("postrouting", &out6().masquerade());
 }
 
+/// Blocks forwarding between the host's own interfaces, so that enabling IP forwarding does not
+/// turn the host into a router. Connections that use NAT stay allowed, because someone configured
+/// them deliberately, for example for a hotspot or for virtual machines.
+///
+/// Source NAT shows only after routing. The rules there use no mark or priority of the packet,
+/// because other programs change those.
+fn apart(batch: &mut Batch<'_>) {
+    // This host's own packets can have an incoming interface too, such as their tunnel.
+    batch
+        .rule("apart", &Rule::new().ct_any(ct::STATE, ct::ESTABLISHED_RELATED).verdict(Verdict::Accept))
+        .rule("apart", &Rule::new().meta(meta::SKUID, R1).differs(R1, &[0xff; 4]).verdict(Verdict::Accept))
+        .rule("apart", &Rule::new().claims_this_host().verdict(Verdict::Accept))
+        .rule("apart", &Rule::new().verdict(Verdict::Jump("transit")));
+    // The kernel refuses a forged local source only in IPv4.
+    batch.rule("forward", &Rule::new().family(IPV6).claims_this_host().verdict(Verdict::Jump("transit")));
+    let source =
+        |family, (offset, _): (u32, u32), length| Rule::new().family(family).network_header(offset, length, R1);
+    let exempt = [
+        Rule::new().ct_any(ct::STATUS, ct::NAT),
+        // A frame between the ports of a bridge has no incoming interface after routing.
+        Rule::new().meta(meta::IIF, R1).equals(R1, &[0; 4]),
+        Rule::new().interface(meta::OIFNAME, "lo"),
+        Rule::new().interface_prefix(meta::IIFNAME, BRIDGE_PREFIX),
+        Rule::new().interface_prefix(meta::OIFNAME, BRIDGE_PREFIX),
+        Rule::new().meta(meta::IIFNAME, R1).in_set("bridges", R1),
+        Rule::new().meta(meta::OIFNAME, R1).in_set("bridges", R1),
+        Rule::new().meta(meta::IIFNAME, R1).meta(meta::OIFNAME, R2).in_set("same", R1),
+        // The kernel forwards no unspecified source, and no link-local one of IPv6.
+        source(IPV4, SOURCE4, 4).equals(R1, &[0; 4]),
+        source(IPV6, SOURCE6, 16).equals(R1, &[0; 16]),
+        source(IPV6, SOURCE6, 2).mask(R1, &[0xff, 0xc0]).equals(R1, &[0xfe, 0x80]),
+    ];
+    for rule in exempt {
+        batch.rule("transit", &rule.verdict(Verdict::Return));
+    }
+    for (family, blocked, known) in [(IPV4, "apart4", "others4"), (IPV6, "apart6", "others6")] {
+        let from = |set: &str| Rule::new().family(family).meta(meta::IIFNAME, R1).in_set(set, R1);
+        batch.rule("transit", &from(blocked).verdict(Verdict::Drop));
+        batch.rule("transit", &from(known).verdict(Verdict::Return));
+    }
+    // The interface has appeared after shoal enabled forwarding.
+    batch.rule("transit", &Rule::new().meta(meta::NFPROTO, R1).in_set("apart-families", R1).verdict(Verdict::Drop));
+}
+
 /// Names of the host interfaces to isolate from each other, recorded before shoal enabled
 /// forwarding.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ForeignInterfaces {
-    /// All interfaces except loopback and shoal's own.
+    /// All interfaces except shoal's own. Empty if shoal has not enabled forwarding.
     pub(crate) all: Vec<String>,
     /// The interfaces in `all` that did not forward packets before shoal enabled forwarding. The
-    /// firewall blocks forwarding only for packets that arrive on one of these.
+    /// firewall blocks forwarding for packets that arrive on one of these, or on a later interface.
     pub(crate) from: Vec<String>,
 }
 
@@ -275,11 +304,12 @@ pub(crate) struct ForeignInterfaces {
 ///
 /// Each interface may still forward to itself, because with br_netfilter traffic between the ports
 /// of a bridge also passes the `forward` chain.
-pub(crate) fn apart_elements(apart: &ForeignInterfaces, ipv6: bool) -> [(&'static str, Vec<Element>); 3] {
+pub(crate) fn apart_elements(apart: &ForeignInterfaces, ipv6: bool) -> [(&'static str, Vec<Element>); 4] {
     let keys = |names: &[String]| names.iter().map(|name| Element::key(ifname(name))).collect();
     let pairs = apart.all.iter().map(|name| Element::key([ifname(name), ifname(name)].concat())).collect();
     let (from, to) = if ipv6 { ("apart6", "others6") } else { ("apart4", "others4") };
-    [(from, keys(&apart.from)), (to, keys(&apart.all)), ("same", pairs)]
+    let family = (!apart.all.is_empty()).then(|| Element::key(vec![if ipv6 { IPV6 } else { IPV4 }]));
+    [("apart-families", Vec::from_iter(family)), (from, keys(&apart.from)), (to, keys(&apart.all)), ("same", pairs)]
 }
 
 /// Returns the nftables set entries for a network's bridge and subnets, grouped by set name.
