@@ -31,6 +31,11 @@ impl SecretKey {
         Self(kernel::random::bytes())
     }
 
+    /// Returns the secret that only this node and `peer` can compute. Hash it before use.
+    pub fn shared_with(&self, peer: PublicKey) -> [u8; 32] {
+        x25519::StaticSecret::from(self.0).diffie_hellman(&x25519::PublicKey::from(peer.0)).to_bytes()
+    }
+
     /// Derives the public key.
     pub fn public(&self) -> PublicKey {
         PublicKey(x25519::PublicKey::from(&x25519::StaticSecret::from(self.0)).to_bytes())

@@ -122,7 +122,7 @@ impl Carriers {
 
     /// Reviews the path to each peer in [`Self::seen`], and updates [`Self::ways`].
     pub(super) async fn review(&mut self, own: &Own<'_>) {
-        let answers = self.probes.collect(self.key.secret.public());
+        let answers = self.probes.collect(&self.key.secret, self.seen.values().map(|peer| peer.key));
         let mut links = std::mem::take(&mut self.links);
         links.retain(|node, _| self.seen.contains_key(node));
         let peers = self.seen.iter().map(|(node, peer)| {
