@@ -194,10 +194,19 @@ impl From<&crate::Endpoint> for Membership {
     }
 }
 
+/// The clients outside a container's networks to which one of its ports is open.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Audience {
+    /// The port is published, so every node forwards connections to it.
+    Anyone,
+    /// A route leads to the port. Only members run proxies.
+    Members,
+}
+
 /// The facts from which one host's firewall decides who may talk to whom.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Isolation {
-    /// False while all containers of the mesh are on [`NETWORK`] alone. All else is then empty.
+    /// False while all containers of the mesh are on [`NETWORK`] alone. Only `trusted` is then set.
     pub is_needed: bool,
     /// The addresses of the containers and services on each network.
     pub networks: BTreeMap<String, BTreeSet<IpAddr>>,

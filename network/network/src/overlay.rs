@@ -8,7 +8,7 @@
 //! mark to route replies back through A, and A reverses the DNAT.
 
 use crate::{Create, Driver};
-use container::overlay::{Isolation, MTU, Slot, TunnelAddress, range_of, slot};
+use container::overlay::{Audience, Isolation, MTU, Slot, TunnelAddress, range_of, slot};
 use container::{HostPort, Protocol};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use std::collections::{BTreeMap, BTreeSet};
@@ -82,8 +82,8 @@ pub struct Backend {
     pub port: u16,
 }
 
-/// A container port open to clients, as (container address, protocol, container port).
-pub type OpenPort = (IpAddr, Protocol, u16);
+/// A container port open to clients, as (container address, protocol, container port, clients).
+pub type OpenPort = (IpAddr, Protocol, u16, Audience);
 
 /// The complete desired state of the overlay.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -26,7 +26,7 @@ use ::network::host::{foreign_routes, host_addresses};
 use access::directory::policy::{ContainerPolicy, Policies, USER_NAMESPACE};
 use cgroups::ProjectCgroups;
 use cleanups::Cleanups;
-use container::overlay::NETWORK;
+use container::overlay::{Audience, NETWORK};
 use container::{ContainerConfig, Mount};
 use files::Files;
 use image::pull::PullOptions;
@@ -143,9 +143,11 @@ impl Host {
     fn open_ports(&self, id: &str, spec: &ServiceSpec) -> Result<(), HostError> {
         let addresses = self.addresses(&self.engine.find(id).map_err(HostError::of)?);
         let published = spec.ports.iter().filter(|port| port.mode == PortMode::Ingress);
-        let routed = self.routed_ports(&spec.name).into_iter().map(|port| (container::Protocol::Tcp, port));
-        let ports = published.map(|port| (port.protocol, port.target)).chain(routed);
-        let each = ports.flat_map(|(protocol, port)| addresses.iter().map(move |address| (*address, protocol, port)));
+        let routed =
+            self.routed_ports(&spec.name).into_iter().map(|port| (container::Protocol::Tcp, port, Audience::Members));
+        let ports = published.map(|port| (port.protocol, port.target, Audience::Anyone)).chain(routed);
+        let each =
+            ports.flat_map(|(protocol, port, to)| addresses.iter().map(move |address| (*address, protocol, port, to)));
         self.network_state().overlay.open(&each.collect()).map_err(HostError::of)
     }
 

@@ -10,7 +10,7 @@ use crate::discovery::endpoint::{self, Endpoint};
 use crate::discovery::topology::{Member, Sources, Stacks, Topology};
 use crate::discovery::{names, table};
 use container::overlay::directory::Directory;
-use container::overlay::{Isolation, Overlay};
+use container::overlay::{Audience, Isolation, Overlay};
 use container::{HostPort, Protocol};
 use routes::upstream;
 use service::subnets::Ranges;
@@ -31,7 +31,7 @@ pub struct Part {
     pub standing: Vec<IpAddr>,
     /// The ports of local containers that clients may connect to. A port is listed for as long as
     /// its container runs, because other nodes may briefly keep routing connections to it.
-    pub published: Vec<(IpAddr, Protocol, u16)>,
+    pub published: Vec<(IpAddr, Protocol, u16, Audience)>,
     /// Each virtual address, with the addresses of the instances behind it.
     pub virtual_addresses: Vec<(IpAddr, BTreeSet<IpAddr>)>,
     /// Only the fields that list addresses and containers are set.
@@ -325,7 +325,9 @@ impl Planner {
         let published = local.flat_map(|row| {
             let service = core.service(&row.service).map(|(own, _)| own).filter(|own| own.id == row.service_id);
             let ports = service.into_iter().flat_map(|service| open_ports(service, routed));
-            ports.flat_map(|(protocol, port)| row.addresses.iter().map(move |address| (*address, protocol, port)))
+            ports.flat_map(|(protocol, port, to)| {
+                row.addresses.iter().map(move |address| (*address, protocol, port, to))
+            })
         });
         let standing: BTreeSet<IpAddr> =
             table::standing(instances.iter().copied(), nodes).chain(routes.addresses()).collect();
@@ -346,11 +348,11 @@ impl Planner {
 fn open_ports<'a>(
     service: &'a ServiceRow,
     routed: &'a BTreeSet<upstream::Endpoint>,
-) -> impl Iterator<Item = (Protocol, u16)> + 'a {
+) -> impl Iterator<Item = (Protocol, u16, Audience)> + 'a {
     let at = |port| upstream::Endpoint { service: service.spec.name.clone(), port };
     let published = service.spec.ports.iter().filter(|port| port.mode == PortMode::Ingress);
-    let routed = routed.range(at(0)..=at(u16::MAX)).map(|endpoint| (Protocol::Tcp, endpoint.port));
-    published.map(|port| (port.protocol, port.target)).chain(routed)
+    let routed = routed.range(at(0)..=at(u16::MAX)).map(|endpoint| (Protocol::Tcp, endpoint.port, Audience::Members));
+    published.map(|port| (port.protocol, port.target, Audience::Anyone)).chain(routed)
 }
 
 /// Hashes the stack and the networks of a service.

@@ -4,8 +4,9 @@ use super::{Container, INBOX_PORT, Inbox, create_network, ip, parse, refused, se
 use crate::mesh::rig::{Mesh, PATIENCE, at};
 use integration::{Host, eventually};
 use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
 use std::path::Path;
+use std::time::Duration;
 
 fn member_and_worker() -> Mesh {
     let mut mesh = Mesh::with(&[&[]]);
@@ -36,6 +37,14 @@ fn an_unknown_source_is_on_no_network() {
     }
     inbox.await_open(&far, &near.addresses());
     assert!(!inbox.texts().contains("marker"), "an unused address of the worker reached the replica");
+
+    shoal(member, "route add / -s db:8000").ok();
+    let connects = |host: &Host, replica: &Container| {
+        let to = SocketAddr::new(*replica.addresses().first().expect("an address"), 8000);
+        at(&host.netns_path(), move || TcpStream::connect_timeout(&to, Duration::from_secs(1))).is_ok()
+    };
+    eventually("the member reaches the route's port", PATIENCE, || connects(&member.host, &far).then_some(()));
+    assert!(!connects(&worker.host, &near), "the worker reached the route's port");
 
     let outside = Inbox::open(&mesh.client.netns_path());
     let client = IpAddr::V4(mesh.client_address);

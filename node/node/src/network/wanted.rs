@@ -147,7 +147,6 @@ impl Inputs {
         let isolation = memory.planner.is_separated().then(|| Isolation {
             is_needed: true,
             subnets: rows.overlays.iter().flat_map(|overlay| &overlay.subnets).map(|own| own.subnet).collect(),
-            trusted: of_members.flat_map(|own| [IpNet::V4(own), IpNet::V6(subnet6(cluster, own))]).collect(),
             egress: self.egress(core, &hosts),
             ..Isolation::default()
         });
@@ -159,7 +158,10 @@ impl Inputs {
             members: hosts,
             held: BTreeSet::new(),
             virtual_subnets: (virtual_range(*range), endpoint::network6(ranges.v6)),
-            isolation: isolation.unwrap_or_default(),
+            isolation: Isolation {
+                trusted: of_members.flat_map(|own| [IpNet::V4(own), IpNet::V6(subnet6(cluster, own))]).collect(),
+                ..isolation.unwrap_or_default()
+            },
         };
         Traffic { frame, parts }
     }

@@ -215,7 +215,11 @@ fn a_local_replica_changes_one_part_and_has_its_ports_open_until_it_ends() {
         world.core.handle(0, Event::Instance(Box::new(row)));
         let after = world.with_inputs(|inputs| planner.update(&world.core, inputs).clone());
         let changed = Vec::from_iter(after.without(&before).iter().map(|(_, part)| part.published.clone()));
-        assert_eq!(changed, [Vec::from_iter(is_open.then_some((address, Protocol::Tcp, 80)))], "{phase:?}");
+        assert_eq!(
+            changed,
+            [Vec::from_iter(is_open.then_some((address, Protocol::Tcp, 80, Audience::Anyone)))],
+            "{phase:?}"
+        );
         before = after;
     }
 }

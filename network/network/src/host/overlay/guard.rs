@@ -6,7 +6,8 @@
 //! - `wrapped` checks incoming VXLAN packets. It accepts them from the WireGuard device and from
 //!   the peers with plain traffic, and never from a container bridge.
 //! - `unwrapped` checks the packets after decapsulation. Containers of the sending node may reach
-//!   every container on this node. All other sources may reach only published ports.
+//!   every container on this node. All other sources may reach only published ports, and the
+//!   hosts of members also the ports that routes lead to.
 //! - `between` drops forwarded connections to cluster containers, unless they come from the overlay
 //!   device, from the cluster network's bridge or through a published port.
 //! - `shadow` drops packets to members if their source port after NAT is the VXLAN port. Otherwise
@@ -15,7 +16,7 @@
 
 use crate::overlay::{Carrier, DEVICE, Local, MARK, OpenPort, Wanted, device_address};
 use crate::plan::BRIDGE_PREFIX;
-use container::overlay::{PORT, TUNNEL_RANGE, WIREGUARD_DEVICE, mac, range_of};
+use container::overlay::{Audience, PORT, TUNNEL_RANGE, WIREGUARD_DEVICE, mac, range_of};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use kernel::nftables::{Batch, Element, Hook, IPV4, IPV6, Kind, R1, R32, Rule, Type, Verdict, ct, meta, octets, part};
 use std::collections::BTreeSet;
@@ -28,6 +29,8 @@ const MEMBERS: &str = "members";
 const SENDERS: &str = "senders";
 /// Name of the nftables set of the TCP ports on which this host's proxy listens.
 const PROXY_PORTS: &str = "proxy-ports";
+/// Name of the nftables set of the overlay MAC addresses of the peers that are no workers.
+const PROXY_HOSTS: &str = "proxy-hosts";
 
 /// Packet priority that tags locally generated packets as they enter the overlay device. The tag
 /// lets the firewall tell real VXLAN packets from ones that a local program has forged.
@@ -61,6 +64,8 @@ pub(super) struct Version {
     origins: &'static str,
     /// Set of (container address, protocol, port) for the service ports published on this node.
     published: &'static str,
+    /// Set of (container address, protocol, port) for the ports that routes lead to.
+    proxied: &'static str,
     /// Set of the addresses that local containers have in the networks' own subnets.
     pub(super) hosted: &'static str,
     /// Set that pairs each peer's MAC address with its containers' addresses in those subnets.
@@ -75,6 +80,7 @@ pub(super) const V4: Version = Version {
     length: 4,
     origins: "origins4",
     published: "published4",
+    proxied: "proxied4",
     hosted: "hosted4",
     owners: "owners4",
 };
@@ -86,6 +92,7 @@ pub(super) const V6: Version = Version {
     length: 16,
     origins: "origins6",
     published: "published6",
+    proxied: "proxied6",
     hosted: "hosted6",
     owners: "owners6",
 };
@@ -102,10 +109,14 @@ impl Version {
 
     /// Starts a rule that matches packets to a published port of a local container.
     pub(super) fn to_published(&self) -> Rule {
+        self.to_port_in(self.published)
+    }
+
+    fn to_port_in(&self, set: &str) -> Rule {
         // The key is (address, protocol, port) in consecutive 4-byte registers.
         let next = R32 + self.length / 4;
         let address = self.rule().network_header(self.destination, self.length, R1);
-        address.meta(meta::L4PROTO, next).transport_header(2, 2, next + 1).in_set(self.published, R1)
+        address.meta(meta::L4PROTO, next).transport_header(2, 2, next + 1).in_set(set, R1)
     }
 
     /// Starts a rule that matches packets from a peer's container in a network's own subnet.
@@ -137,6 +148,9 @@ pub(super) fn frame(batch: &mut Batch<'_>, local: &Local) {
         .set(V6.origins, Type::concat(&[Type::ETHER_ADDR, Type::IPV6_ADDR]), Kind::Set)
         .set(V4.published, port(Type::IPV4_ADDR), Kind::Set)
         .set(V6.published, port(Type::IPV6_ADDR), Kind::Set)
+        .set(V4.proxied, port(Type::IPV4_ADDR), Kind::Set)
+        .set(V6.proxied, port(Type::IPV6_ADDR), Kind::Set)
+        .set(PROXY_HOSTS, Type::ETHER_ADDR, Kind::Set)
         .chain("wrapped", hook(1, -300))
         // Priority -140 makes this chain run after connection tracking (-200) but before DNAT
         // (-101), so it sees a packet's connection state and its original destination.
@@ -313,11 +327,13 @@ fn unwrapped(batch: &mut Batch<'_>, local: &Local) {
         for sender in [origin(container.clone(), version, subnet).in_set(version.origins, R1), version.of_owner()] {
             batch.rule("host", &to_proxy(sender.within(version.destination, gateway)).verdict(Verdict::Accept));
         }
+        let of_proxy = version.to_port_in(version.proxied).link_header(LINK_SOURCE, 6, R1).in_set(PROXY_HOSTS, R1);
         let forged = origin(of_family().within(version.source, range_of(subnet.addr())), version, subnet);
         batch
             .rule("container", &origin(container, version, subnet).in_set(version.origins, R1).verdict(Verdict::Accept))
             .rule("container", &forged.not_in_set(version.origins, R1).verdict(Verdict::Drop))
             .rule("container", &version.of_owner().verdict(Verdict::Accept))
+            .rule("container", &of_proxy.verdict(Verdict::Accept))
             .rule("container", &version.to_published().verdict(Verdict::Accept));
     }
     // Allow the pings with which nodes check connectivity. A node pings a peer's overlay device,
@@ -370,7 +386,7 @@ pub(super) fn fill(batch: &mut Batch<'_>, before: Option<&Wanted>, wanted: &Want
 
 /// Returns the name of each nftables set of the overlay filter, with the entries that it should
 /// contain.
-fn elements(wanted: &Wanted) -> [(&'static str, BTreeSet<Element>); 11] {
+fn elements(wanted: &Wanted) -> [(&'static str, BTreeSet<Element>); 14] {
     let padded = |subnet: Ipv4Net| part(&mac(subnet));
     let members = || wanted.members.iter().filter(|(address, _)| address.is_ipv4());
     let plain = wanted.peers.iter().filter(|peer| matches!(peer.carrier, Carrier::Plain { .. }));
@@ -391,6 +407,8 @@ fn elements(wanted: &Wanted) -> [(&'static str, BTreeSet<Element>); 11] {
     let origins6 = wanted.peers.iter().filter_map(|peer| {
         peer.subnet6.map(|subnet6| [padded(peer.subnet), octets(subnet6.network().into())].concat())
     });
+    let [published4, published6, proxied4, proxied6] = opened(&wanted.published);
+    let proxies = wanted.peers.iter().filter(|peer| wanted.isolation.trusted.contains(&IpNet::V4(peer.subnet)));
     let proxy_ports = wanted.isolation.egress.proxy_ports.iter();
     [
         (PROXY_PORTS, proxy_ports.map(|port| Element::key(port.to_be_bytes().to_vec())).collect()),
@@ -398,8 +416,11 @@ fn elements(wanted: &Wanted) -> [(&'static str, BTreeSet<Element>); 11] {
         (SENDERS, senders.map(Element::key).collect()),
         (V4.origins, origins4.map(Element::key).collect()),
         (V6.origins, origins6.map(Element::key).collect()),
-        (V4.published, opened(&wanted.published, true)),
-        (V6.published, opened(&wanted.published, false)),
+        published4,
+        published6,
+        proxied4,
+        proxied6,
+        (PROXY_HOSTS, proxies.map(|peer| Element::key(mac(peer.subnet).to_vec())).collect()),
         (V4.hosted, owned(true, true)),
         (V6.hosted, owned(false, true)),
         (V4.owners, owned(true, false)),
@@ -410,19 +431,23 @@ fn elements(wanted: &Wanted) -> [(&'static str, BTreeSet<Element>); 11] {
 /// Adds ports of local containers to the nftables sets of published ports, without removing
 /// existing entries.
 pub(super) fn open(batch: &mut Batch<'_>, ports: &BTreeSet<OpenPort>) {
-    for (set, ipv4) in [(V4.published, true), (V6.published, false)] {
-        let elements = Vec::from_iter(opened(ports, ipv4));
+    for (set, elements) in opened(ports) {
+        let elements = Vec::from_iter(elements);
         if !elements.is_empty() {
             batch.add(set, &elements, false);
         }
     }
 }
 
-/// Returns the set elements for the ports of one address family.
-fn opened(ports: &BTreeSet<OpenPort>, ipv4: bool) -> BTreeSet<Element> {
-    let of_family = ports.iter().filter(|(address, ..)| address.is_ipv4() == ipv4);
-    let key = |(address, protocol, port): &OpenPort| {
+/// Returns each set of open ports with its elements.
+fn opened(ports: &BTreeSet<OpenPort>) -> [(&'static str, BTreeSet<Element>); 4] {
+    let set_of = |(address, .., audience): &OpenPort| match audience {
+        Audience::Anyone => Version::of(*address).published,
+        Audience::Members => Version::of(*address).proxied,
+    };
+    let key = |(address, protocol, port, _): &OpenPort| {
         [octets(*address), part(&[protocol.number()]), part(&port.to_be_bytes())].concat()
     };
-    of_family.map(|port| Element::key(key(port))).collect()
+    [V4.published, V6.published, V4.proxied, V6.proxied]
+        .map(|set| (set, ports.iter().filter(|port| set_of(port) == set).map(|port| Element::key(key(port))).collect()))
 }

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::overlay::{Backend, Services};
-use container::overlay::{Isolated, Isolation, NETWORK};
+use container::overlay::{Audience, Isolated, Isolation, NETWORK};
 use container::{HostPort, Protocol};
 use nix::sched::{CloneFlags, unshare};
 use std::process::Command;
@@ -49,7 +49,7 @@ fn state(services: &BTreeMap<u8, u64>) -> Wanted {
             for (&address, own) in addresses.iter().zip(virtual_addresses) {
                 wanted.ports.entry(port).or_default().insert(Backend { address, port: 80 });
                 wanted.services.addresses.entry(own).or_default().insert(address);
-                wanted.published.insert((address, Protocol::Tcp, 80));
+                wanted.published.insert((address, Protocol::Tcp, 80, [Audience::Anyone, Audience::Members][on % 2]));
                 wanted.isolation.networks.entry(network.clone()).or_default().insert(address);
             }
             wanted.isolation.containers.extend((network != NETWORK && last % 2 == 0).then(|| Isolated {
