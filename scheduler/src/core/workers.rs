@@ -15,6 +15,7 @@ use service::{
     Assignment, Enrolment, InstanceRow, Ms, Node, NodeFacts, NodeId, NodeLiveness, Reserve, ServiceSpec, WorkerRow,
 };
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 /// The workers of the mesh.
 #[derive(Debug, Default)]
@@ -49,6 +50,12 @@ impl Core {
     #[must_use]
     pub fn is_trusted(&self, node: &NodeId) -> bool {
         !self.is_worker(node)
+    }
+
+    /// Returns the addresses that a worker lists for its host. They may only close a filter.
+    pub fn claimed_addresses<'a>(&'a self, node: &NodeId) -> impl Iterator<Item = IpAddr> + use<'a> {
+        let facts = self.workers.by_id.get(node).and_then(|worker| worker.claimed_facts.as_ref());
+        facts.into_iter().flat_map(|facts| facts.host_addresses.iter().copied())
     }
 
     /// Returns the nodes that may decide, vote and keep data for the mesh.
@@ -129,6 +136,9 @@ impl Core {
     /// Takes the facts that a node has published.
     pub(super) fn facts_claimed(&mut self, node: NodeId, facts: NodeFacts) {
         let Some(worker) = self.workers.by_id.get_mut(&node) else { return self.facts_arrived(node, facts) };
+        if worker.claimed_facts.as_ref().is_none_or(|old| old.host_addresses != facts.host_addresses) {
+            self.version += 1;
+        }
         worker.claimed_facts = Some(facts);
         self.workers.has_news = true;
         self.check_facts(&node);

@@ -102,6 +102,7 @@ impl Inputs {
             let facts = &node.facts;
             egress.lans.extend(&facts.lans);
             egress.hosts.extend(facts.host_addresses.iter().chain(&facts.floating));
+            egress.hosts.extend(core.claimed_addresses(&node.id).take(ADDRESSES_MAX));
             egress.hosts.extend(facts.overlay.map(|claim| IpAddr::V4(claim.underlay)));
             let Some(way) = self.ways.peers.get(&node.id).filter(|_| !node.is_worker) else { continue };
             let own = reached.iter().filter(|(_, subnet)| **subnet == way.subnet).map(|(address, _)| address);

@@ -94,6 +94,7 @@ fn false_facts_attract_no_work_and_take_no_subnet() {
     lie.site = "bank".to_owned();
     lie.labels.insert("vault".to_owned(), "1".to_owned());
     lie.volumes = Some([("data".to_owned(), Default::default())].into());
+    lie.host_addresses.insert([203, 0, 113, 7].into());
     lie.name = "absent".to_owned();
     sim.broadcast(|_| Event::Facts(id(WORKER), lie.clone()));
     let constraints = ["node.labels.vault==1", "node.site==bank", "node.hostname==absent"];
@@ -106,6 +107,8 @@ fn false_facts_attract_no_work_and_take_no_subnet() {
     assert_eq!(believed.overlay.unwrap().subnet.to_string(), "10.64.2.0/24");
     assert_eq!(believed.tunnel.as_ref().unwrap().key, "b".repeat(64));
     assert!(believed.volumes.as_ref().unwrap().is_empty());
+    assert!(believed.host_addresses.is_empty());
+    assert!(member(&sim).claimed_addresses(&id(WORKER)).eq(lie.host_addresses));
     assert!(member(&sim).refused_claim(&member(&sim).nodes[&id(WORKER)]).is_some());
 }
 
