@@ -36,6 +36,8 @@ struct Entry {
     /// Its aliases and addresses on each of these.
     memberships: Memberships,
     project: Option<Project>,
+    /// The project of the mesh to which it is confined.
+    confined_to: Option<String>,
     addresses: Vec<IpAddr>,
     /// The container's DNS domain. When the container looks up `NAME`, `NAME.DOMAIN` is tried
     /// first.
@@ -119,6 +121,7 @@ impl Names {
                 overlays: member.attachment.memberships().into_keys().collect(),
                 memberships: member.attachment.memberships(),
                 project: member.attachment.project.clone(),
+                confined_to: member.attachment.confined_to.clone(),
                 addresses,
                 domain: member.attachment.domain.to_ascii_lowercase(),
                 outward: !member.attachment.gateways.is_empty(),
@@ -287,7 +290,7 @@ impl Names {
         let entry = zone.entries.get(container)?;
         // The node's list also follows the changes of a running service's networks.
         let networks = directory.client(container).map_or(&entry.overlays, |client| &client.networks);
-        Some(View::of_container(directory, networks, &entry.domain))
+        Some(View::of_container(directory, networks, &entry.domain).confined_to(entry.confined_to.as_deref()))
     }
 
     /// Looks up `name` on the client's networks that exist on this host only.

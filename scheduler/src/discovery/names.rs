@@ -103,7 +103,8 @@ impl Builder {
             None => (format!("{}.{network}", container.name), String::new()),
         };
         let addresses = container.addresses_on(network);
-        self.targets.push(Target { name: name.to_ascii_lowercase(), addresses, ..Target::default() });
+        let project = container.instance.and_then(|(_, spec)| spec.project()).map(str::to_owned);
+        self.targets.push(Target { name: name.to_ascii_lowercase(), addresses, project, ..Target::default() });
         if container.instance.is_none() {
             let aliases = container.networks.get(network).into_iter().flat_map(|own| &own.aliases);
             aliases.chain([&container.name]).for_each(|name| self.chosen_name(name, Kind::Alias, "", ""));
@@ -255,7 +256,13 @@ impl Service<'_> {
                 chosen.flat_map(|replica| replica.addresses.clone()).collect()
             }
         };
-        Target { name: full_name(self.spec), addresses, replicas, ports: ports(self.spec) }
+        Target {
+            name: full_name(self.spec),
+            addresses,
+            replicas,
+            ports: ports(self.spec),
+            project: self.spec.project().map(str::to_owned),
+        }
     }
 }
 

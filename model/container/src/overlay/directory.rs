@@ -58,6 +58,9 @@ pub struct Target {
     /// The ports that SRV records can name.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ports: Vec<NamedPort>,
+    /// The project whose members choose its names.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub project: Option<String>,
 }
 
 /// A running replica of a service.

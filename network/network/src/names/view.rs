@@ -34,15 +34,28 @@ pub(super) struct View<'a> {
     networks: Option<&'a BTreeSet<String>>,
     /// The client's DNS domain.
     domain: &'a str,
+    /// The project to which the client is confined.
+    project: Option<&'a str>,
 }
 
 impl<'a> View<'a> {
     pub(super) fn of_host(directory: &'a Index) -> Self {
-        Self { directory, networks: None, domain: "" }
+        Self { directory, networks: None, domain: "", project: None }
     }
 
     pub(super) fn of_container(directory: &'a Index, networks: &'a BTreeSet<String>, domain: &'a str) -> Self {
-        Self { directory, networks: Some(networks), domain }
+        Self { directory, networks: Some(networks), domain, project: None }
+    }
+
+    pub(super) fn confined_to(self, project: Option<&'a str>) -> Self {
+        Self { project, ..self }
+    }
+
+    /// Returns true if `target` may answer to `name`. Outside its project, that takes a name that
+    /// spells out the project, or a short name within one of the project's stacks.
+    fn may_answer(&self, target: &Target, name: &str) -> bool {
+        let Some(project) = target.project.as_deref().filter(|own| Some(*own) != self.project) else { return true };
+        spells_out_project(name, project) || (!name.contains('.') && spells_out_project(self.domain, project))
     }
 
     /// Returns true if the client is on one of `networks`.
@@ -89,7 +102,9 @@ impl<'a> View<'a> {
                 }
                 Reach::OtherStacks => find(name).filter(|(own, _)| spells_out_stack(name, own)),
             }?;
-            Some(found.targets.iter().filter_map(|index| zone.targets.get(*index)).collect())
+            let all = found.targets.iter().filter_map(|index| zone.targets.get(*index));
+            let targets: Vec<&Target> = all.filter(|target| self.may_answer(target, name)).collect();
+            (!targets.is_empty()).then_some(targets)
         })
     }
 
@@ -158,6 +173,14 @@ impl<'a> View<'a> {
     }
 }
 
+/// Returns true if `name` ends in a label of `project`, and cannot mean a machine.
+fn spells_out_project(name: &str, project: &str) -> bool {
+    let inner = name.strip_suffix(MESH);
+    let last = inner.unwrap_or(name).rsplit('.').next().unwrap_or_default();
+    let is_owned = last.strip_prefix(project).is_some_and(|rest| rest.is_empty() || rest.starts_with(['_', '-']));
+    is_owned && (inner.is_some() || last.contains('_'))
+}
+
 fn spells_out_stack(name: &str, own: &Name) -> bool {
     let stack = own.stack.as_deref().and_then(|domain| domain.strip_suffix(MESH));
     stack.and_then(|stack| name.strip_prefix(stack)).is_some_and(|rest| rest.starts_with('_'))
@@ -194,6 +217,7 @@ mod tests {
             addresses: vec![address(99)],
             replicas: vec![replica(1, true, true), replica(2, true, false), replica(3, false, true)],
             ports: vec![NamedPort { name: "sql".to_owned(), protocol: Protocol::Tcp, port: 5432 }],
+            project: None,
         };
         let zone = |names: &[(&str, Option<&str>)]| {
             let name = |(name, stack): &(&str, Option<&str>)| {
@@ -280,5 +304,23 @@ mod tests {
             assert_eq!(view.servers(name), Some(vec![server(0, "1"), server(1, "2")]), "{name}");
         }
         assert_eq!((view.servers("_sql._udp.db"), view.servers("_sql._tcp.other")), (Some(Vec::new()), None));
+    }
+
+    #[test]
+    fn outside_its_project_a_service_answers_only_to_names_that_spell_it_out() {
+        let names = ["shop_db", "db.shop.mesh", "db", "example.com", "sso.mesh"];
+        let zone = Zone {
+            targets: vec![Target { project: Some("shop".to_owned()), ..Target::default() }],
+            names: names.map(|name| (name.to_owned(), Name { targets: vec![0], stack: None })).into(),
+        };
+        let mut index = Index::default();
+        index.set("db", Some(Directory { zones: [("back".to_owned(), zone)].into(), ..Directory::default() }));
+        let networks = ["back".to_owned()].into();
+        for (project, domain, count) in [(None, "", 2), (None, "shop.mesh", 3), (Some("shop"), "", 5)] {
+            let view = View::of_container(&index, &networks, domain).confined_to(project);
+            let found =
+                Vec::from_iter(names.into_iter().filter(|name| view.addresses(name, Reach::Networks).is_some()));
+            assert_eq!(found, names[..count], "{project:?} {domain}");
+        }
     }
 }
