@@ -320,7 +320,15 @@ impl Names {
         if !open.any(|zone| zone.entries.get(container).is_some_and(|entry| entry.outward)) {
             return None;
         }
-        Some(entries().find(|entry| !entry.dns.is_empty()).map(|entry| entry.dns.clone()).unwrap_or_default())
+        let Some(entry) = entries().find(|entry| !entry.dns.is_empty()) else { return Some(Vec::new()) };
+        let mut servers = entry.dns.clone();
+        // The host sends these queries, so the filter of the project's traffic does not see them.
+        if entry.confined_to.is_some() {
+            for directory in self.zones.values().filter_map(|zone| zone.directory.as_ref()) {
+                servers.retain(|server| !directory.is_near_hosts(*server));
+            }
+        }
+        (!servers.is_empty()).then_some(servers)
     }
 
     /// Returns the domain of the client's container.
@@ -586,5 +594,19 @@ mod tests {
             })
             .collect();
         assert!(firsts.len() >= 6, "{firsts:?}");
+    }
+
+    #[test]
+    fn a_project_has_no_dns_server_in_the_subnet_of_a_host() {
+        let mut names = Names::default();
+        let part = r#"{"zones":{},"clients":{},"stackless":[],"hosts":["203.0.113.0/24"]}"#;
+        names.directory("front").get_or_insert_default().set("hosts", serde_json::from_str(part).ok());
+        for (project, third, is_asked) in [(Some("shop"), 113, false), (Some("shop"), 114, true), (None, 113, true)] {
+            let mut own = member("front", "a", "web", &["10.0.0.2/24"], &[]);
+            own.attachment.confined_to = project.map(str::to_owned);
+            own.attachment.dns = vec![IpAddr::from([203_u8, 0, third, 9])];
+            names.put("front", &own);
+            assert_eq!(names.upstreams("front", [10, 0, 0, 2].into()), is_asked.then_some(own.attachment.dns));
+        }
     }
 }

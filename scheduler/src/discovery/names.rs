@@ -202,6 +202,7 @@ pub fn directory(topology: &Topology<'_>, table: &RouteTable, endpoints: &BTreeM
         is_internal: topology.is_internal(&own.networks),
     };
     Directory {
+        hosts: BTreeSet::new(),
         zones: zones.into_iter().map(|(network, zone)| (network, zone.finish())).collect(),
         clients: topology.separated().map(|own| (own.id.to_owned(), client(own))).collect(),
         stackless: specs()

@@ -10,8 +10,9 @@ use crate::discovery::endpoint::{self, Endpoint};
 use crate::discovery::topology::{Member, Sources, Stacks, Topology};
 use crate::discovery::{names, table};
 use container::overlay::directory::Directory;
-use container::overlay::{Audience, Isolation, Overlay};
+use container::overlay::{Audience, Egress, Isolation, Overlay, is_public};
 use container::{HostPort, Protocol};
+use ipnet::IpNet;
 use routes::upstream;
 use service::subnets::Ranges;
 use service::{InstanceRow, Node, NodeId, PortMode, STACK_LABEL, ServiceRow};
@@ -58,6 +59,16 @@ impl Parts {
     /// Returns all parts with their keys.
     pub fn iter(&self) -> impl Iterator<Item = (u64, &Part)> + Clone {
         self.0.iter().map(|(key, part)| (*key, &**part))
+    }
+
+    /// Adds a part that tells the resolvers the public addresses and subnets of the hosts. Its key
+    /// is 0, and those of all other parts are hashes.
+    pub fn add_hosts(&mut self, egress: &Egress) {
+        let all = egress.hosts.iter().copied().map(IpNet::from).chain(egress.lans.iter().copied());
+        let directory = Directory { hosts: all.filter(|range| is_public(*range)).collect(), ..Directory::default() };
+        if !directory.hosts.is_empty() {
+            self.0.insert(0, Arc::new(Part { directory, ..Part::default() }));
+        }
     }
 
     /// Returns the part with this key.

@@ -1,6 +1,7 @@
 //! The DNS names of the mesh. The node writes them to files, and resolvers serve them.
 
 use crate::Protocol;
+use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -17,6 +18,9 @@ pub struct Directory {
     /// The names that stacks declare, each with its stack's domain, as in `db.shop.mesh`.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub declared: BTreeSet<String>,
+    /// The public addresses and subnets of the hosts. No project may have a DNS server there.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub hosts: BTreeSet<IpNet>,
 }
 
 /// A container that sends queries.

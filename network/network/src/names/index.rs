@@ -3,6 +3,7 @@
 use container::overlay::directory::{Client, Directory, Name, Zone};
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
+use std::net::IpAddr;
 
 /// Something that a part can have.
 #[derive(Hash)]
@@ -11,6 +12,7 @@ enum Key<'a> {
     Client(&'a str),
     Stackless(&'a str),
     Declared(&'a str),
+    Hosts,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -66,6 +68,11 @@ impl Index {
         self.candidates(&Key::Declared(name)).any(|part| part.declared.contains(name))
     }
 
+    /// Returns true if `address` is a public one of a host, or of a host's subnet.
+    pub(super) fn is_near_hosts(&self, address: IpAddr) -> bool {
+        self.candidates(&Key::Hosts).flat_map(|part| &part.hosts).any(|range| range.contains(&address))
+    }
+
     pub(super) fn networks(&self) -> impl Iterator<Item = &String> {
         self.networks.keys()
     }
@@ -79,7 +86,8 @@ fn keys(part: &Directory) -> impl Iterator<Item = Key<'_>> {
     let names = part.zones.iter().flat_map(|(network, zone)| zone.names.keys().map(|name| Key::Name { network, name }));
     let clients = part.clients.keys().map(|container| Key::Client(container));
     let declared = part.declared.iter().map(|name| Key::Declared(name));
-    names.chain(clients).chain(declared).chain(part.stackless.iter().map(|domain| Key::Stackless(domain)))
+    let hosts = (!part.hosts.is_empty()).then_some(Key::Hosts);
+    names.chain(hosts).chain(clients).chain(declared).chain(part.stackless.iter().map(|domain| Key::Stackless(domain)))
 }
 
 fn hash(value: &impl Hash) -> u64 {

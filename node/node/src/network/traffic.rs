@@ -433,6 +433,7 @@ impl DataPath {
         if traffic.frame.isolation.is_needed {
             traffic.frame.isolation.egress.proxy_ports.clone_from(&basis.proxy_ports);
             traffic.frame.isolation.egress.lans.extend(&basis.lans);
+            traffic.parts.add_hosts(&traffic.frame.isolation.egress);
         }
         // A failed attempt may have left a part of its state behind.
         if self.apply_error.is_some() || self.applied.as_deref() != Some(&traffic) {
