@@ -27,6 +27,8 @@ pub(super) struct Members {
     pub(super) node: String,
     /// True if this node is a worker. It then only lets the proxies of members reach its replicas.
     pub(super) is_worker: bool,
+    /// The mesh's IPv4 range.
+    pub(super) range: ipnet::Ipv4Net,
     /// A Traefik that runs as a container on another node, described for the user.
     traefik: Option<String>,
     /// The service ports that the containers of other nodes have routes to.
@@ -199,6 +201,7 @@ impl Members {
         Self {
             node: core.nodes().find(|node| node.id == *me).map_or(me.as_str(), Node::name).to_owned(),
             is_worker: core.is_worker(me),
+            range: core.range(),
             traefik: announced()
                 .find_map(|(node, facts)| Some(format!("container {} on {node}", facts.traefik.as_ref()?))),
             foreign_endpoints: announced()

@@ -7,6 +7,7 @@ use crate::host::traits::{LocalContainer, is_one_off};
 use crate::instances::checks::Subject;
 use access::directory::{Project, covers_host};
 use container::HostPort;
+use ipnet::IpNet;
 use routes::Route;
 use routes::declared::{self, Declared};
 use routes::middleware::{ErrorPage, Middleware, Page};
@@ -114,6 +115,23 @@ pub(super) fn derive(stored: &[Route], names: &Names<'_>, entry_points: &[EntryP
         endpoints,
         traefik,
         notes,
+    }
+}
+
+/// Takes `mesh`, a range of containers, out of the wider ranges of all allow lists. A range of all
+/// addresses stays whole, because it admits outsiders too.
+pub(super) fn exclude_containers(routes: &mut [Route], mesh: IpNet) {
+    for middleware in routes.iter_mut().flat_map(|route| &mut route.middlewares) {
+        let Middleware::IpAllowList(list) = middleware else { continue };
+        let is_wider = |range: &IpNet| range.contains(&mesh) && (1..mesh.prefix_len()).contains(&range.prefix_len());
+        let Some(widest) = list.ranges.iter().copied().filter(is_wider).map(|range| range.prefix_len()).min() else {
+            continue;
+        };
+        list.ranges.retain(|range| !is_wider(range));
+        for length in widest..mesh.prefix_len() {
+            let halves = IpNet::new_assert(mesh.addr(), length).trunc().subnets(length + 1).into_iter().flatten();
+            list.ranges.extend(halves.filter(|half| !half.contains(&mesh)));
+        }
     }
 }
 

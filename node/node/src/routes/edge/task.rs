@@ -313,12 +313,19 @@ impl Task {
         let written = self.written.clone().unwrap_or_default();
         let before = &written.snapshot;
         let (certificates, challenges) = self.context.certificates.for_routes(&plan.routes);
+        let mut routes = plan.routes.clone();
+        if !self.directory.projects.is_empty() {
+            let range = self.follower.cluster.members.range;
+            let six = service::subnets::subnet6(&self.context.mesh.cluster().to_string(), range);
+            plan::exclude_containers(&mut routes, range.into());
+            plan::exclude_containers(&mut routes, container::overlay::range_of(six.addr().into()));
+        }
         let next = Snapshot {
             version: routes::snapshot::VERSION,
             generation: before.generation,
             node: plan.node.clone(),
             entry_points,
-            routes: plan.routes.clone(),
+            routes,
             projects: self.follower.cluster.services.values().filter_map(|service| service.project.clone()).collect(),
             pools: plan::pools(plan, &self.names(), &self.failing),
             certificates,

@@ -116,6 +116,18 @@ fn labels_lead_to_their_container_although_a_service_has_its_name() {
 }
 
 #[test]
+fn an_allow_list_admits_containers_only_if_it_names_their_range() {
+    let route = |ranges: &[&str]| Route {
+        middlewares: serde_json::from_value(json!([{"ip_allow_list": {"ranges": ranges}}])).unwrap(),
+        ..Route::from_address("shop.test").unwrap()
+    };
+    let kept = route(&["10.208.0.0/12", "0.0.0.0/0", "192.168.0.0/16", "fc00::/7"]);
+    let mut all = [route(&["10.0.0.0/8"]), kept.clone()];
+    plan::exclude_containers(&mut all, "10.208.0.0/12".parse().unwrap());
+    assert_eq!(all, [route(&["10.0.0.0/9", "10.128.0.0/10", "10.224.0.0/11", "10.192.0.0/12"]), kept]);
+}
+
+#[test]
 fn a_running_traefik_takes_the_labels() {
     let traefik = LocalContainer { image: "traefik:v3".to_owned(), ..container("front", "proxy", 9, &[]) };
     let (plan, _) = derive(&Cluster::default(), &[container("shop", "web", 1, &[RULE]), traefik]);
