@@ -49,6 +49,9 @@ impl Operation for request::HttpRoutePut {
         let key = rows::route_key(&route.name);
         let created = context.mesh.get(key.clone()).await?.is_none();
         check(context, &route, &self.name, created).await?;
+        if let Some(state) = context.edge.state().filter(|_| call.rights.mesh.is_some()) {
+            state.plan.pin_containers(&mut route);
+        }
         let must_create = self.create;
         if must_create && !created {
             let name = &route.name;

@@ -9,9 +9,10 @@ use routes::middleware::{ErrorPage, ForwardAuth, Middleware, Page};
 use routes::route::Source;
 use routes::upstream::Endpoint;
 use service::DOMAIN;
+use std::collections::BTreeSet;
 
-/// Marks the name of local containers if a service of the mesh has the same name.
-const LOCAL: &str = ".local";
+/// Marks the name of local containers if a service of the mesh has the same name, or may get it.
+pub(super) const LOCAL: &str = ".local";
 
 /// The target of the route to the mesh's registry. No service or container can have this name.
 pub(crate) const REGISTRY: &str = "registry@shoal";
@@ -54,7 +55,8 @@ impl<'a> Names<'a> {
     /// Returns the containers that `name` means. A service of the mesh with this name hides them.
     pub(super) fn containers<'b>(&'b self, name: &'b str) -> impl Iterator<Item = &'a LocalContainer> + 'b {
         let is_hidden = self.cluster.services.contains_key(name);
-        let bare = name.strip_suffix(LOCAL).filter(|bare| self.cluster.services.contains_key(*bare)).unwrap_or(name);
+        let bare =
+            name.strip_suffix(LOCAL).filter(|_| self.containers.iter().all(|own| own.name != name)).unwrap_or(name);
         let is_named = move |container: &LocalContainer| {
             let is_service = |(project, service): (&str, &str)| {
                 bare.strip_prefix(project).and_then(|rest| rest.strip_prefix(['_', '-'])) == Some(service)
@@ -62,6 +64,20 @@ impl<'a> Names<'a> {
             container.name == bare || compose_service(container).is_some_and(is_service)
         };
         self.containers.iter().copied().filter(move |container| !is_hidden && is_named(container))
+    }
+
+    /// Returns the names of containers that a project's member could still give to a service.
+    pub(super) fn claimable(&self) -> BTreeSet<String> {
+        let mut all = BTreeSet::new();
+        for container in &self.containers {
+            all.insert(container.name.clone());
+            if let Some((project, service)) = compose_service(container) {
+                all.extend([format!("{project}_{service}"), format!("{project}-{service}")]);
+            }
+        }
+        let is_owned = |name: &str| self.directory.is_some_and(|directory| directory.owner(name).is_some());
+        all.retain(|name| is_owned(name) && !self.cluster.services.contains_key(name));
+        all
     }
 
     /// Returns true if `name` means a service or a running container.

@@ -1,7 +1,7 @@
 //! Derives a node's routes and their backends. This module does no I/O.
 
 use super::cluster::{Cluster, Instance};
-use super::names::{Names, REGISTRY};
+use super::names::{LOCAL, Names, REGISTRY};
 use super::rows;
 use crate::host::traits::{LocalContainer, is_one_off};
 use crate::instances::checks::Subject;
@@ -39,9 +39,18 @@ pub(crate) struct Plan {
     pub(crate) entry_points: BTreeSet<String>,
     /// The facts that this node announces to the others.
     pub(super) facts: ProxyFacts,
+    /// The names of this host's containers that a project's member could give to a service.
+    pub(super) claimable: BTreeSet<String>,
 }
 
 impl Plan {
+    /// Marks the targets of `route` that are containers, so that no member's service hides them.
+    pub(crate) fn pin_containers(&self, route: &mut Route) {
+        for endpoint in endpoints_mut(route).filter(|endpoint| self.claimable.contains(&endpoint.service)) {
+            endpoint.service.push_str(LOCAL);
+        }
+    }
+
     /// Returns the routes that send requests to `service`.
     pub(crate) fn routes_to<'a>(&'a self, service: &'a str) -> impl Iterator<Item = &'a Route> {
         let leads_there = move |target: &Target| target.weight > 0 && target.endpoint.service == service;
@@ -107,6 +116,7 @@ pub(super) fn derive(stored: &[Route], names: &Names<'_>, entry_points: &[EntryP
     let of_containers = of_containers.filter(|endpoint| cluster.services.contains_key(&endpoint.service));
     Plan {
         node: cluster.members.node.clone(),
+        claimable: names.claimable(),
         unknown: used().filter(|endpoint| !names.exists(&endpoint.service)).cloned().collect(),
         open_endpoints: of_services().chain(cluster.members.foreign_endpoints.iter().cloned()).collect(),
         entry_points: entry_points.iter().flat_map(|entry_point| entry_point.names.clone()).collect(),

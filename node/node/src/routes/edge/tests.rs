@@ -128,6 +128,19 @@ fn an_allow_list_admits_containers_only_if_it_names_their_range() {
 }
 
 #[test]
+fn a_later_service_does_not_hide_the_container_of_a_stored_route() {
+    let mut route = Route::from_address("shop.test").unwrap();
+    let endpoint = routes::upstream::Endpoint { service: "shop_web".to_owned(), port: 80 };
+    route.targets = vec![routes::upstream::Target { endpoint, weight: 1 }];
+    Plan { claimable: ["shop_web".to_owned()].into(), ..Plan::default() }.pin_containers(&mut route);
+    let containers = [container("shop", "web", 1, &[])];
+    for services in [Cluster::default(), cluster("shop", "web")] {
+        let pool = plan::pool(&route.targets[0].endpoint, &Names::new(&services, &containers), &BTreeSet::new());
+        assert_eq!(Vec::from_iter(pool.backends.into_iter().map(|own| own.name)), ["shop-web-1"]);
+    }
+}
+
+#[test]
 fn a_running_traefik_takes_the_labels() {
     let traefik = LocalContainer { image: "traefik:v3".to_owned(), ..container("front", "proxy", 9, &[]) };
     let (plan, _) = derive(&Cluster::default(), &[container("shop", "web", 1, &[RULE]), traefik]);
