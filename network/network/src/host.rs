@@ -7,6 +7,7 @@
 
 mod addresses;
 pub(crate) mod attach;
+mod backends;
 mod firewall;
 mod interface;
 mod ipam;

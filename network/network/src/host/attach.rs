@@ -199,7 +199,7 @@ impl Networks {
             else {
                 continue;
             };
-            let reserved: Vec<IpAddr> = subnet.reserved.values().copied().chain([subnet.gateway]).collect();
+            let mut reserved: Vec<IpAddr> = subnet.reserved.values().copied().chain([subnet.gateway]).collect();
             if let Some(address) = wanted
                 && reserved.contains(&address)
             {
@@ -209,6 +209,7 @@ impl Networks {
                     holder: "the network itself".to_owned(),
                 });
             }
+            reserved.extend(self.unattended_backends());
             let address = leases
                 .take(&request.container, subnet.subnet, subnet.range, reserved, wanted)
                 .map_err(|refusal| refused(refusal, network, subnet, wanted))?;

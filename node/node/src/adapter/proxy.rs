@@ -51,6 +51,10 @@ impl traits::Proxy for Host {
         ports.iter().copied().filter(|port| ProxyPorts::is_requested(&self.engine.roots().run, *port)).collect()
     }
 
+    fn set_backends(&self, pid: u32, addresses: &BTreeSet<std::net::IpAddr>) -> Result<(), HostError> {
+        self.engine.networks().set_proxy_backends(pid, addresses).map_err(HostError::of)
+    }
+
     fn set_routed(&self, endpoints: &BTreeSet<Endpoint>) {
         self.routed.lock().expect("the lock is not poisoned").clone_from(endpoints);
     }

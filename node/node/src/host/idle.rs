@@ -63,6 +63,9 @@ impl Proxy for Idle {
     fn requested_ports(&self, _: &BTreeSet<u16>) -> BTreeSet<u16> {
         BTreeSet::new()
     }
+    fn set_backends(&self, _: u32, _: &BTreeSet<std::net::IpAddr>) -> Result<(), HostError> {
+        Ok(())
+    }
     fn set_routed(&self, _: &BTreeSet<routes::upstream::Endpoint>) {}
 }
 

@@ -393,6 +393,8 @@ pub trait Proxy: Send + Sync + 'static {
     fn offer_ports(&self, all: &BTreeSet<u16>, releasable: &BTreeSet<u16>) -> Result<(), HostError>;
     /// Returns those of `ports` that a starting container has asked for.
     fn requested_ports(&self, ports: &BTreeSet<u16>) -> BTreeSet<u16>;
+    /// Keeps `addresses` from new containers while the proxy `pid` outlives this process.
+    fn set_backends(&self, pid: u32, addresses: &BTreeSet<std::net::IpAddr>) -> Result<(), HostError>;
     /// Records the service ports that routes use. New instances must listen on them to be ready.
     fn set_routed(&self, endpoints: &BTreeSet<Endpoint>);
 }

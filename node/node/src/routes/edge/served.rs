@@ -7,6 +7,7 @@ use routes::upstream::Endpoint;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::net::IpAddr;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::Path;
 use std::sync::Arc;
@@ -75,6 +76,13 @@ impl Served {
     pub(crate) fn pool(&self, endpoint: &Endpoint) -> Option<&Pool> {
         let pools = &self.snapshot.pools;
         self.patch.get(endpoint).or_else(|| pools.get(pools.binary_search_by(|pool| pool.endpoint.cmp(endpoint)).ok()?))
+    }
+
+    /// Returns the addresses of the backends on this node.
+    pub(super) fn local_backends(&self) -> BTreeSet<IpAddr> {
+        let pools = self.snapshot.pools.iter().map(|pool| self.patch.get(&pool.endpoint).unwrap_or(pool));
+        let local = pools.flat_map(|pool| &pool.backends).filter(|backend| backend.node == self.snapshot.node);
+        local.map(|backend| backend.address.ip()).collect()
     }
 
     /// Returns the endpoints of `services` that routes use.

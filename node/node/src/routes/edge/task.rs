@@ -125,6 +125,8 @@ struct Task {
     /// The ports on which other programs listen.
     held: Vec<Held>,
     holders: Holders,
+    /// The proxy's process id and its local backends, as starting containers know them.
+    backends: (u32, BTreeSet<std::net::IpAddr>),
     announced: Option<ProxyFacts>,
     /// The problems that the journal has, so that each is recorded once.
     reported: BTreeSet<String>,
@@ -153,6 +155,7 @@ impl Task {
             offered: Default::default(),
             held: Vec::new(),
             holders: Holders::default(),
+            backends: Default::default(),
             announced: None,
             reported: BTreeSet::new(),
             context,
@@ -201,6 +204,12 @@ impl Task {
             self.context.certificates.confirm(&served.snapshot.challenges);
         }
         let pid = self.process.pid();
+        if let Some(next) = pid.map(|pid| (pid, served.local_backends()))
+            && next != self.backends
+            && self.context.engine.set_backends(next.0, &next.1).is_ok()
+        {
+            self.backends = next;
+        }
         let closed = choice.closed;
         self.publish(State { plan, served, pid, error, closed, invalidations });
         self.announce();
