@@ -114,7 +114,7 @@ impl Core {
             return;
         }
         if is_lost {
-            self.count_down();
+            self.count_down(id);
             let text =
                 format!("{name} stopped as announced, and its host no longer answers: its replicas are replaced");
             self.note("away", id, text);

@@ -1,8 +1,8 @@
 //! The mass-failure brake: rate-limits the replacement of lost instances when many nodes go down at
 //! once. Creating, scaling and updating services is never delayed.
 
-use service::Ms;
-use std::collections::VecDeque;
+use service::{Ms, NodeId};
+use std::collections::BTreeMap;
 
 /// Mass failures are detected only in meshes with at least this many nodes. In a smaller mesh, a
 /// few ordinary node failures would already exceed the threshold.
@@ -45,8 +45,8 @@ impl std::fmt::Display for MassFailure {
 /// Rate-limits the replacement of lost instances after many nodes went down at once.
 #[derive(Debug, Default)]
 pub(super) struct Brake {
-    /// Times of the failures within the last [`WINDOW_MS`].
-    downs: VecDeque<Ms>,
+    /// The time of each node's last failure within [`WINDOW_MS`]. A node that flaps counts once.
+    downs: BTreeMap<NodeId, Ms>,
     latest: Option<MassFailure>,
     /// Earliest time at which the next lost instance may be replaced.
     next: Ms,
@@ -55,11 +55,9 @@ pub(super) struct Brake {
 impl Brake {
     /// Records that one node went down in a mesh of `nodes` nodes. Returns a [`MassFailure`] only
     /// if this failure is the one that turns rate limiting on.
-    pub(super) fn count_down(&mut self, now: Ms, nodes: usize) -> Option<MassFailure> {
-        self.downs.push_back(now);
-        while self.downs.front().is_some_and(|&at| at + WINDOW_MS < now) {
-            self.downs.pop_front();
-        }
+    pub(super) fn count_down(&mut self, node: NodeId, now: Ms, nodes: usize) -> Option<MassFailure> {
+        self.downs.insert(node, now);
+        self.downs.retain(|_, at| *at + WINDOW_MS >= now);
         let downs = self.downs.len();
         if !is_mass_failure(downs, nodes) {
             return None;
@@ -105,7 +103,7 @@ mod tests {
     #[test]
     fn four_nodes_of_one_site_are_no_mass_failure_in_a_mesh_of_sixty() {
         let mut brake = Brake::default();
-        assert!((0..4).all(|at| brake.count_down(at, 60).is_none()));
+        assert!((0..4).all(|at| brake.count_down(NodeId::new(at), at, 60).is_none()));
         assert_eq!(brake.latest(), None);
         assert_eq!(brake.take_turn(4), Ok(()), "nothing is slowed");
     }
@@ -113,7 +111,7 @@ mod tests {
     #[test]
     fn a_fifth_of_the_mesh_turns_the_brake_on_once() {
         let mut brake = Brake::default();
-        let on: Vec<MassFailure> = (0..20).filter_map(|at| brake.count_down(at, 60)).collect();
+        let on: Vec<MassFailure> = (0..20).filter_map(|at| brake.count_down(NodeId::new(at), at, 60)).collect();
         assert_eq!(on, [MassFailure { since_ms: 12, until_ms: 60_012, downs: 13, nodes: 60 }]);
         assert_eq!(brake.take_turn(20), Err(30_012), "nothing moves in the first 30 s");
         assert_eq!(brake.take_turn(30_012), Ok(()));
@@ -125,7 +123,13 @@ mod tests {
     #[test]
     fn failures_far_apart_and_small_meshes_have_no_brake() {
         let mut brake = Brake::default();
-        assert!((0..20).all(|n| brake.count_down(n * 31_000, 60).is_none()));
-        assert!((0..5).all(|at| Brake::default().count_down(at, 9).is_none()));
+        assert!((0..20).all(|n| brake.count_down(NodeId::new(n), n * 31_000, 60).is_none()));
+        assert!((0..5).all(|at| Brake::default().count_down(NodeId::new(at), at, 9).is_none()));
+    }
+
+    #[test]
+    fn one_node_that_goes_down_repeatedly_is_no_mass_failure() {
+        let mut brake = Brake::default();
+        assert!((0..20).all(|at| brake.count_down(NodeId::new("worker"), at, 10).is_none()));
     }
 }

@@ -82,7 +82,7 @@ impl Core {
             // A remembered node did not fail just now, and must not slow down a cold start.
             let is_expected = self.nodes.get(&node).is_some_and(|known| known.away || known.is_remembered);
             if liveness == NodeLiveness::Down && before.is_some() && !is_expected {
-                self.count_down();
+                self.count_down(&node);
             }
             self.all_dirty();
         }
@@ -193,8 +193,8 @@ impl Core {
 
     /// Records that a node went down. Notifies operators if so many nodes have now failed that the
     /// replacement of instances becomes rate-limited.
-    pub(super) fn count_down(&mut self) {
-        if let Some(failure) = self.brake.count_down(self.now, self.nodes.len()) {
+    pub(super) fn count_down(&mut self, node: &NodeId) {
+        if let Some(failure) = self.brake.count_down(node.clone(), self.now, self.nodes.len()) {
             self.note("brake", "mesh", failure.to_string());
         }
     }
