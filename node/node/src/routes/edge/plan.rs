@@ -128,21 +128,33 @@ pub(super) fn derive(stored: &[Route], names: &Names<'_>, entry_points: &[EntryP
     }
 }
 
-/// Takes `mesh`, a range of containers, out of the wider ranges of all allow lists. A range of all
+/// Takes the ranges of `containers` out of the wider ranges of all allow lists. A range of all
 /// addresses stays whole, because it admits outsiders too.
-pub(super) fn exclude_containers(routes: &mut [Route], mesh: IpNet) {
+pub(super) fn exclude_containers(routes: &mut [Route], containers: &[IpNet]) {
+    let narrow = |range: &IpNet| {
+        let is_kept = range.prefix_len() == 0 || containers.iter().any(|own| own.contains(range));
+        if is_kept { vec![*range] } else { without(*range, containers) }
+    };
     for middleware in routes.iter_mut().flat_map(|route| &mut route.middlewares) {
-        let Middleware::IpAllowList(list) = middleware else { continue };
-        let is_wider = |range: &IpNet| range.contains(&mesh) && (1..mesh.prefix_len()).contains(&range.prefix_len());
-        let Some(widest) = list.ranges.iter().copied().filter(is_wider).map(|range| range.prefix_len()).min() else {
-            continue;
-        };
-        list.ranges.retain(|range| !is_wider(range));
-        for length in widest..mesh.prefix_len() {
-            let halves = IpNet::new_assert(mesh.addr(), length).trunc().subnets(length + 1).into_iter().flatten();
-            list.ranges.extend(halves.filter(|half| !half.contains(&mesh)));
+        if let Middleware::IpAllowList(list) = middleware {
+            let ranges: Vec<IpNet> = list.ranges.iter().flat_map(narrow).collect();
+            // A list that consists of such ranges alone can only mean their containers.
+            if !ranges.is_empty() {
+                list.ranges = ranges;
+            }
         }
     }
+}
+
+/// Returns the parts of `range` outside all `holes`.
+fn without(range: IpNet, holes: &[IpNet]) -> Vec<IpNet> {
+    if holes.iter().any(|hole| hole.contains(&range)) {
+        return Vec::new();
+    }
+    if !holes.iter().any(|hole| range.contains(hole)) {
+        return vec![range];
+    }
+    range.subnets(range.prefix_len() + 1).into_iter().flatten().flat_map(|half| without(half, holes)).collect()
 }
 
 /// Returns the local containers to which routes lead, for their active checks.

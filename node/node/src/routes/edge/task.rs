@@ -18,6 +18,7 @@ use crate::{Clock, Handle, blocking};
 use access::directory::Directory;
 use container::{HostPort, Protocol};
 use identity::Identity;
+use ipnet::IpNet;
 use p2p::Mesh;
 use p2p::table::Table;
 use routes::Snapshot;
@@ -99,6 +100,8 @@ struct Task {
     process: Process,
     stored: Stored,
     directory: Arc<Directory>,
+    /// The subnets that operators have given to the networks of projects.
+    project_subnets: Vec<IpNet>,
     /// The local containers, or `None` until the engine has listed them once.
     containers: Option<Vec<LocalContainer>>,
     /// The invalidation count at which `stored` was read.
@@ -140,6 +143,7 @@ impl Task {
             process: Process::new(context.edge.folder().map(Path::to_owned).unwrap_or_default()),
             stored: Stored::default(),
             directory: Arc::default(),
+            project_subnets: Vec::new(),
             containers: None,
             read: None,
             listed: None,
@@ -225,6 +229,14 @@ impl Task {
         }
         let before = std::mem::replace(&mut self.directory, self.context.identity.directory());
         self.is_outdated |= !Arc::ptr_eq(&before, &self.directory) && before.projects != self.directory.projects;
+        if !self.directory.projects.is_empty() {
+            let networks = self.context.mesh.rows_with(Table::NETWORK, "", true).await.ok()?;
+            let owned = networks.iter().filter(|row| self.directory.owner(&row.key.id).is_some());
+            let overlays = owned.filter_map(|row| row.body.parse::<container::overlay::Overlay>().ok());
+            let subnets: Vec<IpNet> = overlays.flat_map(|overlay| overlay.subnets).map(|own| own.subnet).collect();
+            self.is_outdated |= subnets != self.project_subnets;
+            self.project_subnets = subnets;
+        }
         let has_events = self.events.of_containers.swap(false, Ordering::SeqCst);
         self.listed = self.listed.filter(|at| !has_events && at.elapsed() < LIST_EVERY);
         if self.listed.is_some() {
@@ -326,8 +338,9 @@ impl Task {
         if !self.directory.projects.is_empty() {
             let range = self.follower.cluster.members.range;
             let six = service::subnets::subnet6(&self.context.mesh.cluster().to_string(), range);
-            plan::exclude_containers(&mut routes, range.into());
-            plan::exclude_containers(&mut routes, container::overlay::range_of(six.addr().into()));
+            let mut containers = vec![IpNet::V4(range), container::overlay::range_of(six.addr().into())];
+            containers.extend(&self.project_subnets);
+            plan::exclude_containers(&mut routes, &containers);
         }
         let next = Snapshot {
             version: routes::snapshot::VERSION,

@@ -123,8 +123,11 @@ fn an_allow_list_admits_containers_only_if_it_names_their_range() {
     };
     let kept = route(&["10.208.0.0/12", "0.0.0.0/0", "192.168.0.0/16", "fc00::/7"]);
     let mut all = [route(&["10.0.0.0/8"]), kept.clone()];
-    plan::exclude_containers(&mut all, "10.208.0.0/12".parse().unwrap());
-    assert_eq!(all, [route(&["10.0.0.0/9", "10.128.0.0/10", "10.224.0.0/11", "10.192.0.0/12"]), kept]);
+    plan::exclude_containers(
+        &mut all,
+        &["10.208.0.0/12", "10.224.0.0/11"].map(|text| text.parse::<ipnet::IpNet>().unwrap()),
+    );
+    assert_eq!(all, [route(&["10.0.0.0/9", "10.128.0.0/10", "10.192.0.0/12"]), kept]);
 }
 
 #[test]
