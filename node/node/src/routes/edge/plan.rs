@@ -1,7 +1,7 @@
 //! Derives a node's routes and their backends. This module does no I/O.
 
 use super::cluster::{Cluster, Instance};
-use super::names::{LOCAL, Names, REGISTRY};
+use super::names::{LOCAL, Names, REGISTRY, host_and_port};
 use super::rows;
 use crate::host::traits::{LocalContainer, is_one_off};
 use crate::instances::checks::Subject;
@@ -44,8 +44,17 @@ pub(crate) struct Plan {
 }
 
 impl Plan {
-    /// Marks the targets of `route` that are containers, so that no member's service hides them.
+    /// Marks the servers of `route` that are containers, so that no member's service hides them.
     pub(crate) fn pin_containers(&self, route: &mut Route) {
+        for middleware in &mut route.middlewares {
+            if let Middleware::ForwardAuth(auth) = middleware
+                && auth.endpoint.is_none()
+            {
+                let server = host_and_port(&auth.address)
+                    .filter(|(host, _)| !host.contains('.') && self.claimable.contains(host));
+                auth.endpoint = server.map(|(service, port)| Endpoint { service, port });
+            }
+        }
         for endpoint in endpoints_mut(route).filter(|endpoint| self.claimable.contains(&endpoint.service)) {
             endpoint.service.push_str(LOCAL);
         }

@@ -135,7 +135,15 @@ fn a_later_service_does_not_hide_the_container_of_a_stored_route() {
     let mut route = Route::from_address("shop.test").unwrap();
     let endpoint = routes::upstream::Endpoint { service: "shop_web".to_owned(), port: 80 };
     route.targets = vec![routes::upstream::Target { endpoint, weight: 1 }];
+    let auth = |endpoint: Value| {
+        serde_json::from_value::<routes::middleware::Middleware>(
+            json!({"forward_auth": {"address": "http://shop_web", "endpoint": endpoint}}),
+        )
+        .unwrap()
+    };
+    route.middlewares = vec![auth(Value::Null)];
     Plan { claimable: ["shop_web".to_owned()].into(), ..Plan::default() }.pin_containers(&mut route);
+    assert_eq!(route.middlewares, [auth(json!({"service": "shop_web.local", "port": 80}))]);
     let containers = [container("shop", "web", 1, &[])];
     for services in [Cluster::default(), cluster("shop", "web")] {
         let pool = plan::pool(&route.targets[0].endpoint, &Names::new(&services, &containers), &BTreeSet::new());
