@@ -34,6 +34,7 @@ pub mod runs;
 mod scale;
 mod sharing;
 mod sides;
+mod slots;
 mod sources;
 mod spare;
 mod spread;

@@ -95,6 +95,15 @@ pub fn wanted<'a>(service: &Service, nodes: impl Iterator<Item = &'a Node>) -> V
     }
 }
 
+/// Returns the length of [`wanted`], without listing numbered slots.
+#[must_use]
+pub fn wanted_count<'a>(service: &Service, nodes: impl Iterator<Item = &'a Node>) -> usize {
+    match service.spec.replicas() {
+        Some(replicas) if service.spec.schedule.is_none() => replicas as usize,
+        _ => wanted(service, nodes).len(),
+    }
+}
+
 /// Groups a service's instances by replica slot. The result has an entry for every slot that is in
 /// `wanted` or has an instance.
 ///

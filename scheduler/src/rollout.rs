@@ -36,6 +36,8 @@ pub struct Facts<'a> {
     pub slots: &'a BTreeMap<Slot, SlotView<'a>>,
     /// The replicas that the service should run.
     pub wanted: &'a [Slot],
+    /// Their number. `wanted` may leave out replicas that have never had an instance.
+    pub replicas: usize,
     /// Replicas for which a node has been asked to start an instance that has not appeared yet.
     pub pending: &'a BTreeSet<Slot>,
     /// Ids of new instances that have been healthy long enough for the update to move on to the
@@ -192,7 +194,7 @@ pub fn order(service: &Service, rollout: Option<&RolloutRow>) -> UpdateOrder {
 /// Returns the step that `failure_action` demands, if too many new instances have failed.
 pub(crate) fn failure(facts: &Facts<'_>, state: RolloutState) -> Option<Step> {
     let config = config(facts.service, facts.rollout);
-    let slots = facts.wanted.len().max(1);
+    let slots = facts.replicas.max(1);
     #[expect(clippy::cast_precision_loss, reason = "slots are at most 10,000")]
     let ratio = facts.failed.len() as f32 / slots as f32;
     if facts.failed.is_empty() || ratio <= config.max_failure_ratio || config.failure_action == FailureAction::Continue
@@ -301,6 +303,7 @@ mod tests {
                 rollout: Some(&rollout),
                 slots: &slots,
                 wanted: &wanted,
+                replicas: wanted.len(),
                 pending: &BTreeSet::new(),
                 hopeless: &self.hopeless,
                 settled: &self.rows.iter().filter(|row| row.works()).map(|row| row.id.clone()).collect(),

@@ -3,11 +3,12 @@
 //! Each distinct cause is reported once, with a count and whether a retry can help. Causes that no
 //! longer apply are omitted.
 
+use super::slots::BLANK_MAX;
 use super::{Core, HISTORY_MAX, Known};
 use crate::condition::{LAST_LOG, one_line};
 use crate::health::{FORGET_AFTER_MS, Next, after_end};
 use crate::place::{Used, allowed, check_resources, eligible, lacks_network};
-use crate::reconcile::{NodeEffect, wanted};
+use crate::reconcile::NodeEffect;
 use access::Message;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -117,17 +118,18 @@ impl Core {
     pub fn causes(&self, name: &str, now: Ms) -> Vec<Cause> {
         let Some(known) = self.services.get(name) else { return Vec::new() };
         let finished = self.finished(name);
-        let slots: Vec<Slot> =
-            wanted(&known.service, self.nodes()).into_iter().filter(|slot| !finished.contains(slot)).collect();
+        let slots: Vec<Slot> = self.examined_slots(known).into_iter().filter(|slot| !finished.contains(slot)).collect();
         let unplaced = self.no_fit(name).map(|text| {
             let is_current = |row: &InstanceRow| row.revision == known.service.revision && !row.phase.ended();
             let runs = |slot: &Slot| self.instances_of(&known.row.id).any(|row| row.slot == *slot && is_current(row));
             let open = self.open_slots(known);
             let empty: Vec<&Slot> = open.iter().filter(|slot| !finished.contains(slot) && !runs(slot)).collect();
+            let total = if open.len() < BLANK_MAX { 0 } else { self.replicas_at_once(&known.service) };
+            let unexamined = usize::try_from(total).unwrap_or_default().saturating_sub(open.len());
             let hopeless = empty.iter().any(|slot| !self.can_ever_fit(known, slot));
             Cause {
                 text,
-                count: empty.len().max(1),
+                count: (empty.len() + unexamined).max(1),
                 node: None,
                 age_ms: 0,
                 hopeless,

@@ -79,7 +79,7 @@ impl Core {
             let mounts = home::kept(&service.spec, service_id, &Slot::Number(slot));
             mounts.into_iter().filter_map(move |kept| self.home(&kept.volume, slot))
         };
-        (0..service.spec.replicas().unwrap_or(0)).flat_map(of_slot).collect()
+        self.numbers_with_homes(service).into_iter().flat_map(of_slot).collect()
     }
 
     /// Returns true if the volume's home is down, has left the mesh, lacks the data or has it on a

@@ -10,7 +10,7 @@
 use super::stewardship::Wake;
 use super::{Action, Core, Known};
 use crate::health::{Next, after_end};
-use crate::reconcile::{SlotView, wanted};
+use crate::reconcile::{SlotView, wanted, wanted_count};
 use crate::steward::PATIENCE_MS;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -63,24 +63,36 @@ impl Core {
         // A global job has one task per node. Also count the finished tasks of nodes that are no
         // longer eligible or have left the mesh.
         tasks.extend(completed.iter().chain(&failed).filter(|slot| matches!(slot, Slot::Node(_))).cloned());
+        let numbered = known.service.spec.replicas().map_or(0, |_| wanted_count(&known.service, self.nodes()));
         Some(JobStatus {
-            total: tasks.len(),
+            total: tasks.len().max(numbered),
             completed: tasks.intersection(&completed).count(),
             failed: tasks.intersection(&failed).count(),
         })
     }
 
-    /// Returns the slots that should have an instance now. For a job, these are the first
+    /// Returns the examined slots that should have an instance now. For a job, these are the first
     /// `max_concurrent` tasks without a result, so that all nodes choose the same ones.
     pub(super) fn open_slots(&self, known: &Known) -> Vec<Slot> {
         if known.service.spec.schedule.is_some() {
             return self.active_runs(known);
         }
         if !known.service.spec.mode.is_job() {
-            return wanted(&known.service, self.nodes());
+            return self.examined_slots(known);
         }
         let results = self.results(known);
-        self.job_slots(known).into_iter().filter(|slot| !results.has(slot)).take(concurrency(known)).collect()
+        let mut open = Vec::new();
+        let mut ended = 0;
+        for (index, slot) in self.job_slots(known).into_iter().enumerate() {
+            // The number of a slot also counts the earlier ones that are not examined.
+            let position = if let Slot::Number(number) = slot { number as usize } else { index };
+            if results.has(&slot) {
+                ended += 1;
+            } else if position - ended < concurrency(known) {
+                open.push(slot);
+            }
+        }
+        open
     }
 
     /// Returns the tasks of a job that exited with code 0.
@@ -186,8 +198,11 @@ impl Core {
         is_late.then(|| learned_at.max(self.settled_since().unwrap_or(self.now)).saturating_add(CATCH_UP_MS))
     }
 
-    /// Returns the slots of all tasks of a job. A global job does not wait for a paused node.
+    /// Returns the examined slots of a job. A global job does not wait for a paused node.
     fn job_slots(&self, known: &Known) -> Vec<Slot> {
+        if known.service.spec.replicas().is_some() {
+            return self.examined_slots(known);
+        }
         let is_active = |node: &&Node| node.policy.availability == Availability::Active;
         wanted(&known.service, self.nodes().filter(is_active))
     }

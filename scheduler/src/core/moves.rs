@@ -96,7 +96,7 @@ impl Core {
     pub fn slots_with_data(&self, node: &NodeId) -> Vec<SlotWithData<'_>> {
         let mut slots = Vec::new();
         for (row, service) in self.services().filter(|(row, _)| !row.spec.template.container.mounts.is_empty()) {
-            for number in 0..service.spec.replicas().unwrap_or(0) {
+            for number in self.numbers_with_homes(service) {
                 let is_here = |volume: &String| self.home(volume, number).is_some_and(|row| row.home() == Some(node));
                 let mounts = home::kept(&row.spec, &row.id, &Slot::Number(number));
                 let volumes: BTreeSet<String> = mounts.into_iter().map(|kept| kept.volume).filter(is_here).collect();

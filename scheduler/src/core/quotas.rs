@@ -106,7 +106,7 @@ impl Core {
     }
 
     /// Returns the number of replicas that may run at once if `service` is the stored spec.
-    fn replicas_at_once(&self, service: &Service) -> u64 {
+    pub(super) fn replicas_at_once(&self, service: &Service) -> u64 {
         if let Some(autoscale) = &service.spec.autoscale {
             // A change of an autoscaled service keeps its count, as far as the new limits allow.
             let stored = self.services.get(&service.spec.name).map_or(service, |known| &known.service);
@@ -119,7 +119,10 @@ impl Core {
         let mode = service.spec.mode;
         let same_run = self.services.get(&service.spec.name).filter(|known| known.service.revision == service.revision);
         let done = same_run.filter(|_| mode.is_job()).map(|known| self.ended_tasks(known)).unwrap_or_default();
-        let open = wanted(service, self.nodes()).iter().filter(|slot| !done.contains(slot)).count() as u64;
+        let open = match mode.replicas() {
+            Some(replicas) => u64::from(replicas) - done.iter().filter(|slot| slot.belongs_to(mode)).count() as u64,
+            None => wanted(service, self.nodes()).iter().filter(|slot| !done.contains(slot)).count() as u64,
+        };
         mode.max_concurrent().map_or(open, |limit| open.min(limit.into()))
     }
 

@@ -4,7 +4,7 @@ use super::homes::Affinity;
 use super::{Core, Known};
 use crate::health::FORGET_AFTER_MS;
 use crate::place::allowed;
-use crate::reconcile::{NodeEffect, wanted};
+use crate::reconcile::{NodeEffect, wanted_count};
 use container::HealthStatus;
 use service::history::{Revision, RevisionOutcome, RollbackError};
 use service::{
@@ -34,7 +34,7 @@ impl Core {
             self.is_stable(row) || (row.works() && row.changed_ms.saturating_add(FORGET_AFTER_MS) <= self.now)
         };
         let stable: BTreeSet<&Slot> = rows.iter().filter(|row| is_proven(row)).map(|row| &row.slot).collect();
-        let slots = wanted(&known.service, self.nodes());
+        let slots = self.examined_slots(known);
         let all_serve = !slots.is_empty() && slots.iter().all(|slot| stable.contains(slot));
         let was_ready = |row: &&InstanceRow| {
             let passed = row.container.is_some() && matches!(row.health, HealthStatus::None | HealthStatus::Healthy);
@@ -102,7 +102,7 @@ impl Core {
             _ => (&spec.update, "update"),
         };
         // Replicas that do not serve are replaced first, unless no node can run them.
-        let replicas = if self.no_fit(name).is_some() { serving.len() } else { wanted(next, self.nodes()).len() };
+        let replicas = if self.no_fit(name).is_some() { serving.len() } else { wanted_count(next, self.nodes()) };
         let is_one_batch = config.parallelism == 0 || replicas <= config.parallelism as usize;
         let stops_first = "until its new version is ready, because the old one stops first";
         let can_move = || {

@@ -1,7 +1,7 @@
 //! Observes the services of a stack for its release. [`crate::release`] makes the decisions.
 
 use super::{Core, Known};
-use crate::reconcile::{NodeEffect, wanted};
+use crate::reconcile::{NodeEffect, wanted_count};
 use crate::release::{Facts, Stage, Standing};
 use service::stack::StackRow;
 use service::{InstanceRow, Ms, NodeLiveness, Phase, RolloutState, Slot};
@@ -136,7 +136,8 @@ impl Core {
             };
             return standing(Stage::Failed, format!("its update was rolled back: {cause}"));
         }
-        let slots = wanted(&known.service, self.nodes());
+        let slots = self.examined_slots(known);
+        let total = wanted_count(&known.service, self.nodes());
         let finished = self.finished(&spec.name);
         let is_live = |row: &&InstanceRow| {
             row.phase == Phase::Running && self.standing_of(&known.service, row) != NodeEffect::Lost
@@ -152,7 +153,7 @@ impl Core {
             |have: BTreeSet<&Slot>| slots.iter().filter(|slot| have.contains(slot) || finished.contains(slot)).count();
         let started = count(current.iter().map(|row| &row.slot).collect());
         let ready = count(current.iter().filter(is_ready).map(|row| &row.slot).collect());
-        let progress = format!("{ready}/{} ready", slots.len());
+        let progress = format!("{ready}/{total} ready");
         // A load that exceeds the capacity of the mesh is no fault of the release.
         let is_saturated = || {
             spec.autoscale.as_ref().is_some_and(|autoscale| ready >= autoscale.min.max(1) as usize)
@@ -170,11 +171,11 @@ impl Core {
             Some(rollout) if rollout.state.is_running() && !self.waits_for_place(known) => {
                 standing(Stage::Pending, format!("updating, {progress}"))
             }
-            _ if ready == slots.len() => standing(Stage::Ready, progress),
+            _ if ready == total => standing(Stage::Ready, progress),
             Some(rollout) if rollout.state.is_paused() => standing(Stage::Failed, rollout.message.clone()),
             _ if is_saturated() => standing(Stage::Ready, progress),
             _ => {
-                let stage = if started == slots.len() { Stage::Started } else { Stage::Pending };
+                let stage = if started == total { Stage::Started } else { Stage::Pending };
                 self.troubled(known, stage, now).unwrap_or_else(|| unready(known, stage, progress))
             }
         }

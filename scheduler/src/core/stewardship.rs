@@ -18,7 +18,7 @@ use crate::place::{
     Placer, Used, admit,
     filter::{NoFit, Obstacle},
 };
-use crate::reconcile::{NodeEffect, SlotView, slots, wanted};
+use crate::reconcile::{NodeEffect, SlotView, slots};
 use crate::rollout;
 use crate::steward::PATIENCE_MS;
 use crate::trial::has_candidate;
@@ -57,7 +57,7 @@ struct Snapshot<'a> {
     known: &'a Known,
     /// This node's position in the service's failover order. The steward has rank 0.
     rank: u64,
-    /// The slots that should have an instance.
+    /// The examined slots that should have an instance.
     wanted: Vec<Slot>,
     slots: BTreeMap<Slot, SlotView<'a>>,
     /// The slots for which this node has requested an instance that is not in the table yet.
@@ -314,7 +314,7 @@ impl Core {
 
     /// Returns the replica slots that have exited and must not be restarted, as stored in the
     /// service's rollout record.
-    fn done(&self, known: &Known) -> Option<&BTreeSet<Slot>> {
+    pub(super) fn done(&self, known: &Known) -> Option<&BTreeSet<Slot>> {
         let row = self.rollouts.get(&known.row.spec.name)?;
         (row.service_id == known.row.id && row.revision == known.service.revision).then_some(&row.done)
     }
@@ -378,7 +378,7 @@ impl Core {
                 _ => drop(finished.remove(&row.slot)),
             }
         }
-        let wanted = wanted(&known.service, self.nodes());
+        let wanted = self.examined_slots(known);
         finished.retain(|slot| wanted.contains(slot));
         finished
     }

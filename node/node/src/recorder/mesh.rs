@@ -15,7 +15,7 @@ use observe::series::{Millis, Series};
 use scheduler::condition::Severity;
 use scheduler::core::Core;
 use scheduler::mirror::{Policy, State};
-use scheduler::reconcile::{NodeEffect, wanted};
+use scheduler::reconcile::{NodeEffect, wanted_count};
 use service::{InstanceRow, Ms, NodeLiveness, Run, RunLog, RunState, Service, ServiceRow};
 use std::collections::BTreeSet;
 
@@ -128,7 +128,7 @@ fn of_service(core: &Core, row: &ServiceRow, service: &Service) -> Vec<Gauge> {
     let is_ready =
         |instance: &&InstanceRow| instance.works() && core.standing_of(service, instance) != NodeEffect::Lost;
     vec![
-        Gauge::new("shoal_service_replicas_wanted", &labels, wanted(service, core.nodes()).len() as f64),
+        Gauge::new("shoal_service_replicas_wanted", &labels, wanted_count(service, core.nodes()) as f64),
         Gauge::new("shoal_service_replicas_ready", &labels, core.instances_of(&row.id).filter(is_ready).count() as f64),
     ]
 }

@@ -7,7 +7,7 @@ use crate::host::rendered::{self, RenderedFile};
 use crate::host::traits::Engine;
 use crate::{Clock, Handle, Input};
 use scheduler::core::Core;
-use scheduler::reconcile::{NodeEffect, wanted};
+use scheduler::reconcile::{NodeEffect, wanted_count};
 use service::{InstanceRow, Ms, OnChange, Phase, Release};
 use std::io;
 use std::sync::Arc;
@@ -252,7 +252,7 @@ fn working_replicas(core: &Core, instance: &str) -> Option<Vec<String>> {
     let working = core.instances_of(&row.id).filter(counts).map(|other| other.works().then(|| other.id.clone()));
     let mut ids: Vec<String> = working.collect::<Option<_>>()?;
     ids.sort();
-    (service.spec.mode.is_job() || ids.len() >= wanted(service, core.nodes()).len()).then_some(ids)
+    (service.spec.mode.is_job() || ids.len() >= wanted_count(service, core.nodes())).then_some(ids)
 }
 
 async fn on_thread<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {

@@ -11,7 +11,7 @@ use crate::core::leaving::DrainWait;
 use crate::place::allowed;
 use crate::place::filter::Obstacle;
 use crate::presence::Presence;
-use crate::reconcile::{NodeEffect, wanted};
+use crate::reconcile::{NodeEffect, wanted_count};
 use crate::trial::is_withheld;
 use crate::volume_wait::{VolumeCause, VolumeWait};
 use access::Message;
@@ -33,6 +33,8 @@ struct Replicas<'a> {
     lost: Vec<&'a InstanceRow>,
     /// The wanted replicas that have no serving instance.
     missing: BTreeSet<Slot>,
+    /// The number of further missing replicas, which have never had an instance.
+    unexamined: usize,
 }
 
 impl Diagnosis<'_> {
@@ -75,9 +77,11 @@ impl Diagnosis<'_> {
     }
 
     fn replicas<'a>(&'a self, known: &'a Known) -> Replicas<'a> {
-        let wanted: BTreeSet<Slot> = wanted(&known.service, self.core.nodes()).into_iter().collect();
+        let wanted: BTreeSet<Slot> = self.core.examined_slots(known).into_iter().collect();
+        let unexamined = wanted_count(&known.service, self.core.nodes()) - wanted.len();
         let missing = &wanted - &self.core.finished(&known.row.spec.name);
-        let mut replicas = Replicas { known, serving: Vec::new(), waiting: Vec::new(), lost: Vec::new(), missing };
+        let mut replicas =
+            Replicas { known, serving: Vec::new(), waiting: Vec::new(), lost: Vec::new(), missing, unexamined };
         for row in self.core.instances_of(&known.row.id).filter(|row| !row.phase.ended()) {
             match self.core.nodes.get(&row.node).map(Presence::of) {
                 Some(Presence::Ready | Presence::Away) if row.works() && is_withheld(&known.row, row) => {}
@@ -161,7 +165,7 @@ impl Diagnosis<'_> {
     /// Reports a global service that no node can run. It wants no replica, so none is missing.
     fn without_node(&self, known: &Known) -> Option<Condition> {
         let is_unplaced =
-            known.service.spec.replicas().is_none() && wanted(&known.service, self.core.nodes()).is_empty();
+            known.service.spec.replicas().is_none() && wanted_count(&known.service, self.core.nodes()) == 0;
         is_unplaced.then(|| {
             about(known, Kind::Unschedulable, "no live and active node meets its constraints")
                 .remedy("add or activate a node, or loosen the constraints")
@@ -254,7 +258,7 @@ impl Diagnosis<'_> {
                 (None, None) => format!("{task} waits for a node to accept a new instance"),
             };
         let more = if replicas.missing.len() > 1 {
-            format!(" ({} more too)", replicas.missing.len() - 1)
+            format!(" ({} more too)", replicas.missing.len() + replicas.unexamined - 1)
         } else {
             String::new()
         };

@@ -26,7 +26,7 @@ impl Diagnosis<'_> {
     pub(super) fn standbys(&self, known: &Known) -> Vec<Condition> {
         let mut found: Vec<Condition> = self.unconfirmed(known).into_iter().collect();
         let Some(policy) = known.service.spec.standby else { return found };
-        for slot in (0..known.service.spec.replicas().unwrap_or(0)).map(Slot::Number) {
+        for slot in self.core.numbers_with_homes(&known.service).into_iter().map(Slot::Number) {
             let homes = self.core.homes_of_slot(known, &slot);
             let mut homes = homes.into_iter().filter(|home| home.home().is_some());
             let condition = homes.find_map(|home| self.standby(known, policy, home));

@@ -91,11 +91,14 @@ impl Core {
                 && self.next_attempt(known, &slots[*slot], wake).is_none()
         };
         let resting: BTreeSet<Slot> = wanted.iter().filter(rests).cloned().collect();
+        let spec = &known.service.spec;
+        let replicas = spec.replicas().map(|all| if open_trial.is_some() { spec.trial_replicas(all) } else { all });
         let facts = rollout::Facts {
             service: &known.service,
             rollout,
             slots,
             wanted,
+            replicas: replicas.map_or(wanted.len(), |count| count as usize),
             pending,
             settled: &settled,
             hopeless: &hopeless,

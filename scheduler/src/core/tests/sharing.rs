@@ -293,3 +293,17 @@ fn many_replicas_that_fit_nowhere_let_the_scheduler_rest() {
     }
     assert!(wakes.len() <= 2, "{wakes:?}");
 }
+
+#[test]
+fn the_examined_slots_do_not_grow_with_the_replicas_that_fit_nowhere() {
+    let job = service::Mode::ReplicatedJob { completions: 10_000, max_concurrent: 5_000 };
+    for (mode, waiting) in [(service::Mode::Replicated { replicas: 10_000 }, 9_998), (job, 4_998)] {
+        let mut sim = mesh(&[(2, 8)], 0);
+        deploy(&mut sim, 0, ServiceSpec { mode, ..sized("huge", 50, 1, 1, 0) });
+        sim.run(10_000);
+        let core = first(&sim);
+        assert_eq!(core.watches["huge"].missing_since.len(), crate::core::slots::BLANK_MAX);
+        assert_eq!(core.causes("huge", core.now)[0].count, waiting);
+        assert_eq!(core.job_status("huge").map(|job| job.total), mode.is_job().then_some(10_000));
+    }
+}

@@ -11,7 +11,7 @@ use container::{Endpoint, NetworkRef};
 use scheduler::core::Core;
 use scheduler::discovery::topology::Member;
 use scheduler::place::lacks_network;
-use scheduler::reconcile::wanted;
+use scheduler::reconcile::wanted_count;
 use service::{EndpointMode, Node, STACK_LABEL, ServiceSpec};
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
@@ -272,7 +272,7 @@ impl<'a> Claims<'a> {
         }
         match spec.replicas() {
             Some(replicas) => replicas.min(spec.mode.max_concurrent().unwrap_or(replicas)) as usize,
-            None => spec.clone().accept().map_or(0, |service| wanted(&service, self.core.nodes()).len()),
+            None => spec.clone().accept().map_or(0, |service| wanted_count(&service, self.core.nodes())),
         }
     }
 

@@ -9,7 +9,7 @@ use scheduler::core::Core;
 use scheduler::core::runs::ScheduleStatus;
 use scheduler::discovery::endpoint::{self, Endpoint};
 use scheduler::discovery::table::{self, RouteTable};
-use scheduler::reconcile::{NodeEffect, wanted};
+use scheduler::reconcile::{NodeEffect, wanted_count};
 use service::PartitionClass;
 use service::random::is_id;
 use service::subnets::Ranges;
@@ -69,7 +69,7 @@ pub(super) fn all(core: &Core, cluster: &str, now: Ms) -> Vec<ServiceView> {
 }
 
 pub(super) fn view(core: &Core, row: &ServiceRow, service: &Service, now: Ms) -> ServiceView {
-    let wanted = wanted(service, core.nodes()).len();
+    let wanted = wanted_count(service, core.nodes());
     // If the service is scaled to 0, count instances that are still stopping as running. The user
     // may be waiting for them to exit before modifying the service's volumes.
     let lives = |instance: &InstanceRow| instance.works() || (wanted == 0 && !instance.phase.ended());
