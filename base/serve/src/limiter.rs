@@ -20,6 +20,34 @@ pub enum Party {
     Unknown,
 }
 
+impl Party {
+    /// Returns the party of the callers who are members of exactly these projects.
+    pub fn of_projects<'a>(names: impl Iterator<Item = &'a String>) -> Self {
+        let names: Vec<&str> = names.map(String::as_str).collect();
+        if names.is_empty() { Self::Unknown } else { Self::Project(names.join(",")) }
+    }
+
+    /// Returns the name by which one node tells another whose work it asks for.
+    pub fn name(&self) -> String {
+        match self {
+            Self::Operators => "operators".to_owned(),
+            Self::Readers => "readers".to_owned(),
+            Self::Project(project) => format!("project:{project}"),
+            Self::Unknown => "unknown".to_owned(),
+        }
+    }
+
+    /// Reverses [`Self::name`].
+    pub fn named(name: &str) -> Self {
+        match (name, name.strip_prefix("project:")) {
+            (_, Some(project)) => Self::Project(project.to_owned()),
+            ("operators", None) => Self::Operators,
+            ("readers", None) => Self::Readers,
+            (_, None) => Self::Unknown,
+        }
+    }
+}
+
 /// A set of slots. Clones share it.
 #[derive(Debug, Clone)]
 pub struct Limiter(Arc<Mutex<State>>);
@@ -156,5 +184,13 @@ mod tests {
         let [holder, granted, waiting] = ["a", "b", "c"].map(|name| limiter.request(&project(name)));
         drop((waiting, holder, granted));
         assert!(limiter.state().shares.is_empty());
+    }
+
+    #[test]
+    fn a_party_keeps_its_identity_between_nodes() {
+        for party in [Party::Operators, Party::Readers, project("operators"), Party::Unknown] {
+            assert_eq!(Party::named(&party.name()), party);
+        }
+        assert_eq!(Party::named(""), Party::Unknown);
     }
 }

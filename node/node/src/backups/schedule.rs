@@ -51,11 +51,15 @@ pub(crate) struct Context {
     pub(crate) store_state: StoreState,
 }
 
+/// The start of the last backup of each project, and of the operators.
+type Turns = BTreeMap<Option<String>, Instant>;
+
 /// A task that this node has started. Dropping it cancels the task.
 struct Started {
     task: Task,
     handle: AbortHandle,
     before: Option<Status>,
+    began: Instant,
     ended: Option<Instant>,
 }
 
@@ -92,11 +96,12 @@ pub(crate) async fn run(context: Context) {
     let Backups { mesh, handle, shared, .. } = &context.backups;
     let mut versions = handle.version.subscribe();
     let mut started = BTreeMap::new();
+    let mut turns = Turns::new();
     loop {
         let writing = shared.writing_status.lock().await;
         let Some(plan) = read(mesh, handle).await else { return };
         if plan.facts.knows_liveness {
-            round(&context, &plan, &mut started).await;
+            round(&context, &plan, &mut started, &mut turns).await;
         }
         drop(writing);
         if plan.facts.knows_liveness && plan.is_idle() {
@@ -106,20 +111,27 @@ pub(crate) async fn run(context: Context) {
     }
 }
 
-async fn round(context: &Arc<Context>, plan: &Plan, started: &mut BTreeMap<String, Started>) {
+async fn round(context: &Arc<Context>, plan: &Plan, started: &mut BTreeMap<String, Started>, turns: &mut Turns) {
     let backups = &context.backups;
     let steps = plan.steps(&backups.me);
     started.retain(|key, started| steps.own.contains(key) && !started.is_over(plan.statuses.get(key)));
     // An outdated table must neither choose the snapshots to delete, nor become the newest backup.
     let may_run = |task: &Task| plan.facts.is_current || !matches!(task, Task::Chore(Chore::State | Chore::Prune, _));
-    for task in steps.due.into_iter().filter(may_run) {
+    let mut due: Vec<Task> = steps.due.into_iter().filter(may_run).collect();
+    turns.retain(|project_id, _| plan.backups.iter().any(|backup| backup.replica.project_id == *project_id));
+    due.sort_by_key(|task| turns.get(&task.project_id()).copied());
+    for task in due {
         let key = task.key();
-        let running = started.values().filter(|started| started.ended.is_none()).map(|started| &started.task);
-        if !started.contains_key(&key) && task.fits(running) {
+        let running = started.values().filter(|started| started.ended.is_none());
+        let running: Vec<_> = running.map(|started| (&started.task, started.began.elapsed())).collect();
+        if !started.contains_key(&key) && task.may_start(&running) {
+            if matches!(task, Task::Backup(_)) {
+                turns.insert(task.project_id(), Instant::now());
+            }
             let before = plan.statuses.get(&key).cloned();
             let work = work::run(Arc::clone(context), task.clone(), before.clone().unwrap_or_default());
             let handle = backups.handle.tasks.spawn("backup", work);
-            started.insert(key, Started { task, handle, before, ended: None });
+            started.insert(key, Started { task, handle, before, began: Instant::now(), ended: None });
         }
     }
     // The next round repeats a write that fails.

@@ -6,6 +6,7 @@ use client::view::BackupJob;
 use client::{Problem, ProblemKind};
 use kernel::sync::locked;
 use serde::{Deserialize, Serialize};
+use serve::limiter::{Limiter, Party, Permit};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -13,8 +14,8 @@ use tokio::sync::watch;
 
 /// Maximum number of running jobs. Each one starts processes.
 const RUNNING_MAX: usize = 16;
-/// Maximum number of running jobs of one project. All projects get half of [`RUNNING_MAX`].
-const PROJECT_RUNNING_MAX: usize = 2;
+/// The part of [`RUNNING_MAX`] that only operators can use.
+const RUNNING_RESERVED: usize = 8;
 /// Maximum number of remembered jobs. The oldest result goes first.
 const JOBS_MAX: usize = 64;
 /// Time for which one poll waits for the end of a job.
@@ -44,12 +45,18 @@ impl Member {
 }
 
 /// The running and the recently ended jobs of this node, oldest first.
-#[derive(Debug, Default)]
-pub(super) struct Jobs(Mutex<VecDeque<Job>>);
+#[derive(Debug)]
+pub(super) struct Jobs(Mutex<VecDeque<Job>>, Limiter);
+
+impl Default for Jobs {
+    fn default() -> Self {
+        Self(Mutex::default(), Limiter::new(RUNNING_MAX, RUNNING_RESERVED))
+    }
+}
 
 /// The state of one job; clones share it.
 #[derive(Debug, Clone)]
-pub(super) struct Job(watch::Sender<BackupJob>, Cancel, Option<Member>);
+pub(super) struct Job(watch::Sender<BackupJob>, Cancel, Option<Member>, Arc<Mutex<Option<Permit>>>);
 
 impl Job {
     /// Returns `None` for the job of an operator.
@@ -69,6 +76,9 @@ impl Job {
 
     pub(super) fn change(&self, change: impl FnOnce(&mut BackupJob)) {
         self.0.send_modify(change);
+        if self.has_ended() {
+            *locked(&self.3) = None;
+        }
     }
 
     pub(super) fn note(&self, note: String) {
@@ -113,16 +123,11 @@ impl Job {
 impl Jobs {
     pub(super) fn add(&self, node: String, member: Option<Member>) -> Result<Job, Problem> {
         let mut jobs = locked(&self.0);
-        if jobs.iter().filter(|job| !job.has_ended()).count() >= RUNNING_MAX {
-            let detail = format!("{RUNNING_MAX} backups and restores are running on the node; try again later");
-            return Err(Problem::new(ProblemKind::Unavailable, "busy", detail));
-        }
-        let of_members = jobs.iter().filter(|job| !job.has_ended() && job.member().is_some()).count();
-        let of_project = jobs.iter().filter(|job| !job.has_ended() && job.shares_project(member.as_ref())).count();
-        if member.is_some() && (of_project >= PROJECT_RUNNING_MAX || of_members >= RUNNING_MAX / 2) {
-            let detail = "your project's share of the node's backups and restores is in use; try again later";
-            return Err(Problem::new(ProblemKind::Unavailable, "busy", detail));
-        }
+        let party = member.as_ref().map_or(Party::Operators, |member| Party::of_projects(member.projects.keys()));
+        let permit = self.1.try_acquire(&party).ok_or_else(|| {
+            let detail = "your share of the node's backups and restores is in use; try again later";
+            Problem::new(ProblemKind::Unavailable, "busy", detail)
+        })?;
         // A project displaces its own results first.
         let own = jobs.iter().position(|job| job.has_ended() && job.shares_project(member.as_ref()));
         let oldest = own.or_else(|| jobs.iter().position(Job::has_ended));
@@ -130,7 +135,8 @@ impl Jobs {
             jobs.remove(oldest);
         }
         let id = hex::encode(rand::random::<[u8; 12]>());
-        let job = Job(watch::Sender::new(BackupJob { node, id, ..BackupJob::default() }), Cancel::default(), member);
+        let state = watch::Sender::new(BackupJob { node, id, ..BackupJob::default() });
+        let job = Job(state, Cancel::default(), member, Arc::new(Mutex::new(Some(permit))));
         jobs.push_back(job.clone());
         Ok(job)
     }
@@ -176,9 +182,9 @@ mod tests {
         let callers = [member("ann", "test", "1"), member("bob", "test", "1"), member("ann", "test", "2")];
         let id = add(Some(callers[0].clone())).unwrap();
         assert_eq!(callers.each_ref().map(|caller| jobs.is_of(&id, caller)), [true, false, false]);
-        assert!(add(Some(callers[1].clone())).is_ok() && add(Some(callers[0].clone())).is_err());
+        assert_eq!([1, 0, 1, 0].map(|at: usize| add(Some(callers[at].clone())).is_ok()), [true, true, true, false]);
         let others = (0..RUNNING_MAX).filter(|at| add(Some(member("eve", &format!("p{at}"), "3"))).is_ok());
-        assert_eq!(others.count(), RUNNING_MAX / 2 - PROJECT_RUNNING_MAX);
+        assert_eq!(others.count(), 4);
         assert!(!jobs.is_of(&add(None).unwrap(), &callers[0]));
     }
 

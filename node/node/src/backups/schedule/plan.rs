@@ -6,6 +6,7 @@ use backup::SnapshotInfo;
 use service::random::mix;
 use service::{BackupTarget, Ms, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 const MINUTE_MS: Ms = 60_000;
 const HOUR_MS: Ms = 60 * MINUTE_MS;
@@ -22,6 +23,9 @@ const RETRY_MS_MAX: Ms = 6 * HOUR_MS;
 const SETTLE_MS: Ms = 10 * MINUTE_MS;
 /// The numbers of backups and of chores that a node runs at once. Each needs a process.
 const AT_ONCE: usize = 2;
+/// The time for which a project's backup counts towards [`AT_ONCE`]. It then goes on beside the
+/// others, which adds at most one process for each project.
+const PROJECT_TURN: Duration = Duration::from_secs(120);
 
 /// The backup of one replica to one target.
 #[derive(Debug, Clone)]
@@ -152,6 +156,20 @@ impl Task {
             Self::Backup(backup) => backup.key.clone(),
             Self::Chore(chore, used) => chore.key(&used.place.name),
         }
+    }
+
+    /// Returns the id of the project whose backup this is.
+    pub(super) fn project_id(&self) -> Option<String> {
+        match self {
+            Self::Backup(backup) => backup.replica.project_id.clone(),
+            Self::Chore(..) => None,
+        }
+    }
+
+    /// Like [`Self::fits`], with the age of each task. A backup whose turn is over takes no slot.
+    pub(super) fn may_start(&self, running: &[(&Self, Duration)]) -> bool {
+        let counted = running.iter().filter(|(task, age)| *age < PROJECT_TURN || task.project_id().is_none());
+        self.fits(counted.map(|(task, _)| *task)) && running.iter().all(|(task, _)| self.fits(std::iter::once(*task)))
     }
 
     /// Returns true if the task may start while `running` run. The hooks of one replica never

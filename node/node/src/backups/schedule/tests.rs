@@ -349,6 +349,12 @@ fn one_project_leaves_a_slot_for_the_backups_of_others() {
     let running = [task("slow", Some("a"))];
     let fits = [Some("a"), Some("b"), None].map(|project_id| task("next", project_id).fits(running.iter()));
     assert_eq!(fits, [false, true, true]);
+    let slow = [task("slow", Some("a")), task("slower", Some("b"))];
+    let after = |seconds: u64| {
+        let running = slow.each_ref().map(|task| (task, std::time::Duration::from_secs(seconds)));
+        [Some("a"), Some("c"), None].map(|project_id| task("next", project_id).may_start(&running))
+    };
+    assert_eq!([after(1), after(120)], [[false; 3], [false, true, true]]);
 }
 
 #[test]
