@@ -43,6 +43,9 @@ pub struct ExecRequest {
     /// Rows and columns of the terminal.
     #[serde(default)]
     pub size: Option<(u16, u16)>,
+    /// The party whose share the session uses. The node that admits a member sets it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub party: Option<String>,
 }
 
 /// One message on an exec stream.

@@ -23,8 +23,8 @@ pub(crate) mod scope;
 pub(crate) mod summaries;
 pub mod targets;
 
+pub use crate::party::party;
 pub(crate) use error::{ErrorKind, FleetError};
-pub use scope::party;
 
 use crate::Handle;
 use crate::cluster::naming::is_called;
@@ -45,7 +45,6 @@ use std::net::SocketAddr;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use tokio::sync::Semaphore;
 
 /// Maximum number of nodes that one question is sent to at a time.
 const NODES_AT_ONCE: usize = 64;
@@ -58,7 +57,7 @@ const FOLLOWERS_MAX: usize = 24;
 const GRAPHS_MAX: usize = 4;
 /// Maximum number of clients' log searches in progress. More would only wait for a thread.
 const SEARCHES_MAX: usize = 12;
-/// One in this many followers, graphs, searches and queries is reserved for operators.
+/// One in this many slots of each kind is reserved for operators.
 const RESERVED_ONE_IN: usize = 6;
 /// Maximum time that a peer may take for a read, because the other answers wait for it.
 const READ_WITHIN: Duration = Duration::from_secs(15);
@@ -127,20 +126,22 @@ pub(crate) enum Work {
 /// The maximum number of threads for each class of [`Work`].
 const THREADS: [usize; 9] = [3, 2, 2, 8, 1, 1, 2, 2, 2];
 
-/// This host and, if a node runs, the other members of its mesh.
+/// This host and, if a node runs, the other members of its mesh. Work that is done through this
+/// handle counts towards the share of its party, on every node.
 #[derive(Debug, Clone)]
-pub struct Fleet(Arc<Shared>);
+pub struct Fleet(Arc<Shared>, Party);
 
 #[derive(Debug)]
 struct Shared {
     host: Option<Arc<Host>>,
     process: Option<NodeProcess>,
     identity: Identity,
-    threads: [Arc<Semaphore>; THREADS.len()],
+    threads: [Limiter; THREADS.len()],
     graphs: Limiter,
     searches: Limiter,
     queries: Limiter,
-    questions: Semaphore,
+    questions: Limiter,
+    requests: Limiter,
     followers: Limiter,
     quota: std::sync::Mutex<summaries::Quota>,
     evaluations: Mutex<rules::Evaluations>,
@@ -234,10 +235,10 @@ impl Fleet {
 
     /// Creates a fleet. `host` is `None` if the node has no container engine, as in tests.
     pub(crate) fn new(host: Option<Host>, process: Option<NodeProcess>, identity: Identity) -> Self {
-        let threads = THREADS.map(|count| Arc::new(Semaphore::new(count)));
-        let questions = Semaphore::new(QUESTIONS_MAX);
+        // The small classes have no thread to reserve, but their parties take turns.
+        let threads = THREADS.map(|count| Limiter::new(count, count / RESERVED_ONE_IN));
         let limiter = |total: usize| Limiter::new(total, total.div_ceil(RESERVED_ONE_IN));
-        Self(Arc::new(Shared {
+        let shared = Shared {
             host: host.map(Arc::new),
             process,
             identity,
@@ -245,11 +246,18 @@ impl Fleet {
             graphs: limiter(GRAPHS_MAX),
             searches: limiter(SEARCHES_MAX),
             queries: limiter(promql::CLIENTS_MAX),
-            questions,
+            questions: limiter(QUESTIONS_MAX),
+            requests: limiter(requests::REQUESTS_MAX),
             followers: limiter(FOLLOWERS_MAX),
             quota: std::sync::Mutex::default(),
             evaluations: Mutex::default(),
-        }))
+        };
+        Self(Arc::new(shared), Party::Operators)
+    }
+
+    /// Returns a handle that works for `party`.
+    pub(crate) fn for_party(&self, party: Party) -> Self {
+        Self(Arc::clone(&self.0), party)
     }
 
     fn follower_permit(&self, party: &Party) -> Result<Permit, FleetError> {
@@ -288,8 +296,7 @@ impl Fleet {
         class: Work,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, FleetError> {
-        let permit =
-            in_time(Arc::clone(&self.0.threads[class as usize]).acquire_owned()).await?.map_err(FleetError::failed)?;
+        let permit = in_time(self.0.threads[class as usize].acquire(&self.1)).await?;
         // The thread holds the permit, because it goes on if the client disconnects.
         crate::spawn_blocking(move || (work(), permit).0).await.map_err(FleetError::failed)
     }
@@ -350,7 +357,7 @@ impl Fleet {
         &self,
         requests: Vec<(Node, R)>,
     ) -> Result<Answers<R::Answer>, FleetError> {
-        let _permit = in_time(self.0.questions.acquire()).await?.map_err(FleetError::failed)?;
+        let _permit = in_time(self.0.questions.acquire(&self.1)).await?;
         let budget = link::Budget::default();
         let mut calls = Vec::new();
         for (node, request) in requests {
@@ -378,9 +385,7 @@ impl Fleet {
         match node.peer.as_ref().zip(self.process()) {
             None => request.clone().answer(self, Caller::default()).await,
             Some(_) if node.is_down() => Err(FleetError::new(ErrorKind::Silent, "it is down")),
-            Some((peer, process)) => {
-                link::ask(&process.mesh, peer, R::KIND, R::IS_ESSENTIAL, request.deadline(), request, budget).await
-            }
+            Some((peer, process)) => link::ask(&process.mesh, peer, &self.1, request, budget).await,
         }
     }
 

@@ -34,6 +34,7 @@ pub mod network;
 mod notifications;
 pub mod operation;
 mod outbound;
+mod party;
 mod process;
 mod project_policies;
 mod recorder;

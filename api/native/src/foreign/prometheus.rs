@@ -15,10 +15,11 @@ use observe::series::{Millis, NAME};
 use parameters::{duration, label_name, limit, now, time};
 use promql::{LabelSet, Range, Value};
 use serde_json::{Map, json};
+use serve::limiter::{Limiter, Party, Permit};
 use std::collections::HashMap;
+use std::sync::LazyLock;
 use std::time::Duration;
 use text::prometheus::{Line, parse};
-use tokio::sync::{Semaphore, SemaphorePermit};
 
 /// The version of Prometheus whose answers the tests compare with ours. Grafana chooses its
 /// requests by it.
@@ -29,13 +30,17 @@ const METADATA_RANGE_MS: Millis = 3_600_000;
 const UNSENT_BYTES_MAX: usize = 192 << 20;
 /// An answer up to this size does not count, so that a stalled client blocks no usual panel.
 const SMALL_BYTES_MAX: usize = 512 << 10;
+/// The part that only operators can use. Half of the rest still holds the largest answer.
+const UNSENT_BYTES_RESERVED: usize = 16 << 20;
 
-static UNSENT_BYTES: Semaphore = Semaphore::const_new(UNSENT_BYTES_MAX);
+/// Each slot stands for [`SMALL_BYTES_MAX`].
+static UNSENT_BYTES: LazyLock<Limiter> =
+    LazyLock::new(|| Limiter::new(UNSENT_BYTES_MAX / SMALL_BYTES_MAX, UNSENT_BYTES_RESERVED / SMALL_BYTES_MAX));
 
 /// An answer that holds its share of [`UNSENT_BYTES`] until the connection has written it.
 struct Unsent {
     json: Vec<u8>,
-    _share: SemaphorePermit<'static>,
+    _share: Vec<Permit>,
 }
 
 impl AsRef<[u8]> for Unsent {
@@ -45,11 +50,12 @@ impl AsRef<[u8]> for Unsent {
 }
 
 /// Counts a large answer in `budget`, or refuses it.
-fn counted(json: Vec<u8>, budget: &'static Semaphore) -> Result<Bytes, Problem> {
+fn counted(json: Vec<u8>, budget: &Limiter, party: &Party) -> Result<Bytes, Problem> {
     if json.len() <= SMALL_BYTES_MAX {
         return Ok(json.into());
     }
-    let share = budget.try_acquire_many(u32::try_from(json.len()).unwrap_or(u32::MAX)).map_err(|_| {
+    let share: Option<Vec<Permit>> = json.chunks(SMALL_BYTES_MAX).map(|_| budget.try_acquire(party)).collect();
+    let share = share.ok_or_else(|| {
         let detail = "too many bytes of answers wait for their clients; ask for fewer points, or try again";
         Problem::new(ProblemKind::Unavailable, "busy", detail)
     })?;
@@ -76,7 +82,8 @@ async fn evaluate(backend: &Backend, call: &Call, form: &Form, range: Range) -> 
     let range = lookback.map_or(range, |lookback| range.with_lookback(lookback));
     let timeout = duration(form, "timeout")?.map(|timeout| Duration::from_millis(timeout.max(0).unsigned_abs()));
     let limit = limit(form)?;
-    let encode = move |answer| counted(json::answer(answer, range.end(), limit), &UNSENT_BYTES);
+    let party = node::fleet::party(&call.principal.rights);
+    let encode = move |answer| counted(json::answer(answer, range.end(), limit), &UNSENT_BYTES, &party);
     Ok(respond(200, backend.fleet().query(&call.principal, text, range, timeout, encode).await??))
 }
 
@@ -100,7 +107,8 @@ async fn find(backend: &Backend, call: &Call, form: &Form, want: Want) -> Answer
     let range = (time(form, "start")?.unwrap_or(0), time(form, "end")?.unwrap_or(Millis::MAX));
     let limit = limit(form)?;
     let are_words = want != Want::Series;
-    let encode = move |found, warnings| counted(json::list(found, are_words, warnings, limit), &UNSENT_BYTES);
+    let party = node::fleet::party(&call.principal.rights);
+    let encode = move |found, warnings| counted(json::list(found, are_words, warnings, limit), &UNSENT_BYTES, &party);
     Ok(respond(200, backend.fleet().find_series(&call.principal, selectors, range, want, encode).await??))
 }
 
@@ -191,10 +199,11 @@ mod tests {
 
     #[test]
     fn unread_answers_block_only_other_large_ones() {
-        static BUDGET: Semaphore = Semaphore::const_new(SMALL_BYTES_MAX + 1);
-        let answer = |bytes| counted(vec![0; bytes], &BUDGET);
+        let budget = Limiter::new(6, 0);
+        let answer = |bytes| counted(vec![0; bytes], &budget, &Party::Readers);
         let unread = answer(SMALL_BYTES_MAX + 1).unwrap();
         assert!(answer(SMALL_BYTES_MAX + 1).is_err() && answer(SMALL_BYTES_MAX).is_ok());
+        assert!(counted(vec![0; SMALL_BYTES_MAX + 1], &budget, &Party::Project("prod".to_owned())).is_ok());
         drop(unread);
         assert!(answer(SMALL_BYTES_MAX + 1).is_ok());
     }

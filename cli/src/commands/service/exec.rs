@@ -67,6 +67,7 @@ pub(crate) fn run(client: &Client, exec: Exec) -> Result<ExitCode, Error> {
         interactive,
         privileged: exec.privileged,
         size: if tty { terminal::size() } else { None },
+        party: None,
     };
     let (mut from, to) = client.upgrade(&request::Exec { id: instance.instance.id })?;
     let to = Arc::new(Mutex::new(to));

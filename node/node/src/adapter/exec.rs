@@ -28,7 +28,8 @@ const DETACH_KEYS: [u8; 2] = [0x10, 0x11];
 
 /// Spawns `shoal container exec-request` for a container.
 pub(super) fn begin(roots: &Roots, container: &str, ask: &ExecRequest) -> io::Result<Running> {
-    let ExecRequest { instance: _, args, env, workdir, user, tty, interactive, privileged, size: _ } = ask.clone();
+    let ExecRequest { instance: _, args, env, workdir, user, tty, interactive, privileged, size: _, party: _ } =
+        ask.clone();
     let detach_keys = DETACH_KEYS.to_vec();
     let options = ExecOptions { args, env, workdir, user, tty, interactive, detach: false, privileged, detach_keys };
     let (mut command, request) = command(roots, "exec-request", container, &options)?;

@@ -11,6 +11,7 @@ use p2p::Mesh;
 use p2p::membership::{Liveness, Member};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use serve::limiter::Party;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::time::timeout;
@@ -51,6 +52,9 @@ const DELAY_MAX_MS: Millis = 2_000;
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Head {
     pub(super) kind: String,
+    /// The name of the party for which the caller asks.
+    #[serde(default)]
+    pub(super) party: String,
     /// The caller's clock.
     sent_ms: Millis,
     /// The receiver's clock minus the caller's clock, as the caller's mesh measured it.
@@ -96,21 +100,25 @@ impl Budget {
 }
 
 /// Sends a request to a peer and waits for its answer.
-pub(super) async fn ask<T: DeserializeOwned + Send + 'static>(
+pub(super) async fn ask<R: super::Request>(
     mesh: &Mesh,
     peer: &Member,
-    kind: &str,
-    is_essential: bool,
-    deadline: Duration,
-    request: &(impl Serialize + Sync),
+    party: &Party,
+    request: &R,
     budget: &Budget,
-) -> Result<T, FleetError> {
+) -> Result<R::Answer, FleetError> {
+    let deadline = request.deadline();
     let round_trip = Duration::from_micros(peer.rtt_us.unwrap_or(0)).min(SILENCE);
     let of_reads = if peer.liveness == Liveness::Alive { SILENCE_OF_LIVE_NODES } else { SILENCE };
-    let silence = if is_essential { SILENCE_MAX } else { of_reads + 3 * round_trip };
+    let silence = if R::IS_ESSENTIAL { SILENCE_MAX } else { of_reads + 3 * round_trip };
     let opened = timeout(silence, mesh.open(peer.id, PROTOCOL)).await.map_err(|_| silent())?;
     let mut stream = opened.map_err(|_| silent())?;
-    let head = Head { kind: kind.to_owned(), sent_ms: super::now_ms(), offset_ms: peer.clock_offset_ms };
+    let head = Head {
+        kind: R::KIND.to_owned(),
+        party: party.name(),
+        sent_ms: super::now_ms(),
+        offset_ms: peer.clock_offset_ms,
+    };
     let exchange = async {
         write(&mut stream, HEAD, &encode(&head)).await?;
         write(&mut stream, BODY, &encode(request)).await?;
@@ -234,7 +242,9 @@ mod tests {
 
     #[test]
     fn the_offset_of_the_mesh_counts_only_if_the_request_confirms_it() {
-        let offset = |seen: Millis, offset_ms| Head { kind: String::new(), sent_ms: 0, offset_ms }.offset_ms(seen);
+        let offset = |seen: Millis, offset_ms| {
+            Head { kind: String::new(), party: String::new(), sent_ms: 0, offset_ms }.offset_ms(seen)
+        };
         assert_eq!(offset(60_030, Some(60_000)), 60_000);
         assert_eq!(offset(-59_970, Some(-60_000)), -60_000);
         assert_eq!((offset(900, Some(3)), offset(900, None)), (0, 0), "a delay is not an offset");

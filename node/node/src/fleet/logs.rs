@@ -179,6 +179,7 @@ impl Follower {
         wanted: Search,
         on: Option<&str>,
     ) -> Result<(Answer, Self), FleetError> {
+        let fleet = &fleet.for_party(party.clone());
         let permit = fleet.follower_permit(party)?;
         let _searching = fleet.search_permit(party).await?;
         let wanted = Search { follow: true, ..wanted };

@@ -80,7 +80,7 @@ impl Fleet {
         let selections = scope.selections(query.selections(range))?;
         let job = Job { selections, want: Want::Samples, is_for_rule: true, timeout: RULE_WITHIN };
         let query = query.clone();
-        self.with_series(job, move |data| evaluate(&query, range, data)).await
+        self.for_party(scope.party.clone()).with_series(job, move |data| evaluate(&query, range, data)).await
     }
 
     /// Evaluates a client's query. `encode` runs on the query's thread, because an answer may have
@@ -98,7 +98,9 @@ impl Fleet {
             self.admit(scope, timeout, move || text.parse::<Query>().map_err(problem)).await?;
         let selections = scope.selections(query.selections(range))?;
         let job = Job { selections, want: Want::Samples, is_for_rule: false, timeout };
-        self.with_series(job, move |data| Ok(encode(evaluate(&query, range, data)?.answer))).await
+        self.for_party(scope.party.clone())
+            .with_series(job, move |data| Ok(encode(evaluate(&query, range, data)?.answer)))
+            .await
     }
 
     /// Passes the sorted labels of the selected series, and the warnings, to `encode`.
@@ -118,7 +120,9 @@ impl Fleet {
         let parse = move || selections(&selectors).map_err(Problem::bad_request);
         let (selections, timeout, _permit) = self.admit(scope, CLIENT_WITHIN, parse).await?;
         let selections = scope.selections(selections)?;
-        self.with_series(Job { selections, want, is_for_rule: false, timeout }, finish).await
+        self.for_party(scope.party.clone())
+            .with_series(Job { selections, want, is_for_rule: false, timeout }, finish)
+            .await
     }
 
     /// Waits for a client's turn, and then runs `parse` on another thread. Regular expressions take
@@ -231,7 +235,7 @@ mod tests {
     async fn clients_that_take_all_their_threads_time_out_and_delay_no_rule() {
         let fleet = Fleet::new(None, None, identity::Identity::of_host("/nonexistent".as_ref()));
         let threads = &fleet.0.threads[Work::Queries as usize];
-        let _taken = threads.try_acquire_many(threads.available_permits().try_into().unwrap()).unwrap();
+        let _taken = Vec::from_iter(std::iter::from_fn(|| threads.try_acquire(&fleet.1)));
         let query: Query = "1+1".parse().unwrap();
         let range = Range::instant(0);
         assert_eq!(fleet.promql(&query, range).await.unwrap().answer.value, promql::Value::Scalar(2.0));

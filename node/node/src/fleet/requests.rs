@@ -1,18 +1,23 @@
 //! Serves the requests of other nodes.
 
-use super::error::FleetError;
+use super::error::{ErrorKind, FleetError};
 use super::{Caller, Fleet, Request, containers, exposition, history, images, link, logs, metrics, summaries, targets};
 use futures::{AsyncRead, AsyncWrite};
 use p2p::Mesh;
 use p2p::supervisor::Supervisor;
+use serve::limiter::Party;
 use std::sync::Arc;
 use tokio::sync::Semaphore;
 
 /// Maximum number of requests from members in progress.
-const REQUESTS_MAX: usize = 64;
+pub(super) const REQUESTS_MAX: usize = 64;
+/// Maximum number of streams, including those that have yet to name their party.
+const STREAMS_MAX: usize = 2 * REQUESTS_MAX;
 
 /// Answers the request of the given kind. Every [`Request`] needs a line here.
 async fn answer(fleet: &Fleet, caller: Caller, kind: &str, body: &[u8]) -> Result<Vec<u8>, FleetError> {
+    let busy = || FleetError::new(ErrorKind::Busy, "your share of its queries is in use; try again");
+    let _permit = fleet.0.requests.try_acquire(&fleet.1).ok_or_else(busy)?;
     match kind {
         containers::List::KIND => run::<containers::List>(fleet, caller, body).await,
         containers::Inspect::KIND => run::<containers::Inspect>(fleet, caller, body).await,
@@ -45,7 +50,7 @@ pub(crate) async fn serve(fleet: &Fleet, mesh: &Mesh, tasks: &mut Supervisor) ->
     let mut streams = mesh.accept(link::PROTOCOL).await?;
     let fleet = fleet.clone();
     let spawner = tasks.spawner();
-    let permits = Arc::new(Semaphore::new(REQUESTS_MAX));
+    let permits = Arc::new(Semaphore::new(STREAMS_MAX));
     tasks.spawn("query server", async move {
         while let Some((peer, stream)) = streams.recv().await {
             // Without a permit the stream is closed, and the caller names this node in a warning.
@@ -69,17 +74,30 @@ async fn handle(
 ) -> Result<(), FleetError> {
     let (head, body) = link::read_request(&mut stream).await?;
     let caller = Caller { peer: Some(peer), offset_ms: head.offset_ms(super::now_ms()) };
-    link::respond(&mut stream, answer(fleet, caller, &head.kind, &body)).await
+    let fleet = fleet.for_party(Party::named(&head.party));
+    link::respond(&mut stream, answer(&fleet, caller, &head.kind, &body)).await
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fleet::ErrorKind;
 
     #[tokio::test]
     async fn unknown_requests_are_named() {
         let fleet = Fleet::new(None, None, identity::Identity::of_host("/nonexistent".as_ref()));
         assert_eq!(answer(&fleet, Caller::default(), "tomorrow", b"{}").await.unwrap_err().kind, ErrorKind::Failed);
+    }
+
+    #[tokio::test]
+    async fn a_project_leaves_requests_and_threads_to_others() {
+        let fleet = Fleet::new(None, None, identity::Identity::of_host("/nonexistent".as_ref()));
+        let [test, prod] = ["test", "prod"].map(|name| fleet.for_party(Party::Project(name.to_owned())));
+        let class = crate::fleet::Work::Search;
+        let _taken = [&fleet.0.requests, &fleet.0.threads[class as usize]]
+            .map(|limiter| Vec::from_iter(std::iter::from_fn(|| limiter.try_acquire(&test.1))));
+        for (fleet, kind) in [(&test, ErrorKind::Busy), (&prod, ErrorKind::Failed)] {
+            assert_eq!(answer(fleet, Caller::default(), "tomorrow", b"{}").await.unwrap_err().kind, kind);
+        }
+        assert_eq!(prod.compute(class, || 1).await.unwrap(), 1);
     }
 }

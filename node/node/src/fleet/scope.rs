@@ -4,8 +4,8 @@
 //! aggregates are therefore computed from the caller's own data alone.
 
 use super::Fleet;
+use access::Rights;
 use access::rights::SEPARATORS;
-use access::{Rights, Role};
 use client::Problem;
 use observe::logs::Search;
 use observe::metrics::names::PROJECT_ID;
@@ -37,17 +37,6 @@ impl Fleet {
     }
 }
 
-/// Returns the party whose share a caller uses. Each set of projects is a party of its own, so a
-/// project cannot tie a stranger to its used-up share by adding the stranger as a member.
-pub fn party(rights: &Rights) -> Party {
-    match rights.mesh {
-        Some(Role::Operator) => Party::Operators,
-        Some(Role::Reader) => Party::Readers,
-        None if rights.projects.is_empty() => Party::Unknown,
-        None => Party::Project(rights.projects.keys().map(String::as_str).collect::<Vec<_>>().join(",")),
-    }
-}
-
 /// The services whose logs and metrics a caller may read.
 #[derive(Debug, Clone)]
 pub(crate) struct Scope {
@@ -69,7 +58,7 @@ impl Scope {
         Ok(Self {
             projects: rights.mesh.is_none().then(|| rights.projects.keys().cloned().collect()),
             ids,
-            party: party(rights),
+            party: super::party(rights),
         })
     }
 
@@ -142,7 +131,7 @@ mod tests {
 
     #[test]
     fn a_reader_sees_everything_and_a_caller_without_roles_nothing() {
-        let search = Scope::of(&Rights::of(Role::Reader), Vec::new()).unwrap().search(Search::default());
+        let search = Scope::of(&Rights::of(access::Role::Reader), Vec::new()).unwrap().search(Search::default());
         assert_eq!(search.unwrap(), Search::default());
         assert!(Scope::of(&Rights::default(), Vec::new()).is_err());
         let projects = [("removed".to_owned(), ProjectRole::Viewer)].into();

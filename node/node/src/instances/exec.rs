@@ -12,6 +12,7 @@ use crate::streams::{Peer, watched};
 use p2p::Mesh;
 use p2p::supervisor::Supervisor;
 use scheduler::exec::{ExecRequest, Frame, Frames, PROTOCOL};
+use serve::limiter::{Limiter, Party, Permit};
 use service::NodeId;
 use std::io::{self, Read, Write};
 use std::os::fd::OwnedFd;
@@ -24,6 +25,10 @@ use tokio::task::JoinSet;
 
 /// Maximum number of concurrent exec sessions from other nodes.
 const EXECS_MAX: usize = 64;
+/// The part of [`EXECS_MAX`] that only operators can use.
+const EXECS_RESERVED: usize = 8;
+/// Maximum number of streams from other nodes, including those that have yet to name their party.
+const STREAMS_MAX: usize = 2 * EXECS_MAX;
 /// Number of frames buffered for a slow reader before the writer blocks.
 const FRAMES_MAX: usize = 16;
 /// Size of one read, equal to the default pipe capacity.
@@ -78,15 +83,17 @@ impl Service {
 /// Starts accepting the streams of `service` from other nodes.
 pub(crate) async fn serve(mesh: &Mesh, service: Service, tasks: &mut Supervisor) -> Result<(), p2p::mesh::Error> {
     let mut streams = mesh.accept(service.protocol).await?;
-    let permits = Arc::new(Semaphore::new(EXECS_MAX));
+    let permits = Arc::new(Semaphore::new(STREAMS_MAX));
+    let sessions = Limiter::new(EXECS_MAX, EXECS_RESERVED);
     let spawner = tasks.spawner();
     tasks.spawn(&format!("{} server", service.protocol), async move {
         while let Some((_, stream)) = streams.recv().await {
-            // Close the stream without a reply if too many exec sessions are open.
+            // Close the stream without a reply if too many are open.
             if let Ok(permit) = Arc::clone(&permits).try_acquire_owned() {
                 let service = service.clone();
+                let sessions = sessions.clone();
                 spawner.spawn("exec", async move {
-                    carry(Peer(stream), &service).await;
+                    carry_within(Peer(stream), &service, Some(&sessions)).await;
                     drop(permit);
                 });
             }
@@ -120,12 +127,23 @@ pub(crate) async fn pass(
 
 /// Serves one exec session on this node.
 pub(crate) async fn carry(stream: impl AsyncRead + AsyncWrite + Send + 'static, service: &Service) {
+    carry_within(stream, service, None).await;
+}
+
+/// Like [`carry`], but the session needs a slot of `sessions`.
+async fn carry_within(
+    stream: impl AsyncRead + AsyncWrite + Send + 'static,
+    service: &Service,
+    sessions: Option<&Limiter>,
+) {
     let (reader, writer) = tokio::io::split(stream);
     let (sender, outgoing) = mpsc::channel::<Frame>(FRAMES_MAX);
     let mut writing = JoinSet::new();
     writing.spawn(speak(writer, outgoing));
     let mut incoming = Incoming::new(reader);
-    let ended = match begin(&mut incoming, service).await {
+    // The slot is held until the client has read the output.
+    let mut permit = None;
+    let ended = match begin(&mut incoming, service, sessions, &mut permit).await {
         Ok(running) => run(running, incoming, &sender).await,
         Err(error) => Frame::Failed(error.to_string()),
     };
@@ -155,6 +173,8 @@ enum ExecError {
     /// The first frame did not arrive in time or was not a request.
     #[error("no exec request was received")]
     NoRequest,
+    #[error("your share of the node's exec sessions is in use; close one, and try again")]
+    Busy,
     /// The instance has not started, or is gone.
     #[error("the instance has no container on its node")]
     NoContainer,
@@ -163,9 +183,16 @@ enum ExecError {
     Host(#[from] HostError),
 }
 
-async fn begin<T: AsyncRead>(incoming: &mut Incoming<T>, service: &Service) -> Result<Running, ExecError> {
+async fn begin<T: AsyncRead>(
+    incoming: &mut Incoming<T>,
+    service: &Service,
+    sessions: Option<&Limiter>,
+    permit: &mut Option<Permit>,
+) -> Result<Running, ExecError> {
     let first = tokio::time::timeout(ASK_WITHIN, incoming.next()).await;
     let Ok(Some(Frame::Request(ask))) = first else { return Err(ExecError::NoRequest) };
+    let party = ask.party.as_deref().map_or(Party::Operators, Party::named);
+    *permit = sessions.map(|sessions| sessions.try_acquire(&party).ok_or(ExecError::Busy)).transpose()?;
     let start = Arc::clone(&service.start);
     blocking(move || start(&ask)).await
 }

@@ -26,13 +26,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 use thiserror::Error;
-use tokio::sync::{Notify, Semaphore, mpsc};
+use tokio::sync::{Notify, mpsc};
 use tracing::{Instrument as _, Span, info, warn};
 
 /// Maximum number of concurrent starts and removals. More would not help, because the kernel is the
 /// bottleneck.
 const OPERATIONS_MAX: usize = 8;
-/// The part of [`OPERATIONS_MAX`] that the starts of projects cannot use.
+/// The part of [`OPERATIONS_MAX`] that projects cannot use.
 const OPERATIONS_RESERVED: usize = 1;
 /// Maximum number of concurrent image pulls. They have their own limit, so that slow pulls cannot
 /// block containers whose image is present.
@@ -42,6 +42,8 @@ const PULLS_RESERVED: usize = 2;
 /// Maximum number of containers being stopped at once. The limit is high, because each stop only
 /// occupies a thread that waits for the container to exit.
 const STOPS_MAX: usize = 128;
+/// The part of [`STOPS_MAX`] that projects cannot use.
+const STOPS_RESERVED: usize = 16;
 /// Capacity of an instance's operation queue. It needs only one start, one stop and one removal.
 const QUEUE_MAX: usize = 8;
 /// Interval at which all containers are read. This finds the changes whose event was lost, and
@@ -75,7 +77,7 @@ pub struct Worker {
     failovers: Limiter,
     pulls: Limiter,
     registry: MeshRegistry,
-    stops: Arc<Semaphore>,
+    stops: Limiter,
     /// Wakes [`Self::watch`] when a read has become due earlier.
     rescheduled: Arc<Notify>,
     /// Held from listing the engine's containers until the result has been sent to the scheduler,
@@ -111,6 +113,8 @@ struct State {
     missed_events: bool,
     /// The tracing span of each instance, kept until its container is removed.
     spans: HashMap<String, Span>,
+    /// The party of each instance that this process has started. It outlasts the service.
+    parties: HashMap<String, Party>,
     /// Maps an instance id to the number of the last container listing that began before the
     /// instance's latest start, stop or removal finished. That listing and earlier ones may show
     /// the instance's old state, so they are ignored for it.
@@ -208,7 +212,7 @@ impl Worker {
             permits: Limiter::new(OPERATIONS_MAX, OPERATIONS_RESERVED),
             failovers: Limiter::new(OPERATIONS_MAX, OPERATIONS_RESERVED),
             pulls: Limiter::new(PULLS_MAX, PULLS_RESERVED),
-            stops: Arc::new(Semaphore::new(STOPS_MAX)),
+            stops: Limiter::new(STOPS_MAX, STOPS_RESERVED),
             rescheduled: Arc::default(),
             listing: Arc::default(),
             leases: Arc::default(),
@@ -254,6 +258,7 @@ impl Worker {
     /// Queues a start, which fetches the image and then creates and starts the container.
     pub(crate) fn start(&self, row: InstanceRow, service: Service, is_failover: bool) {
         let id = row.id.clone();
+        self.state.lock().expect("the lock is not poisoned").parties.insert(id.clone(), party_of(&service.spec));
         let config = Box::new(InstanceConfig::new(row, service, NodeFacts::clone(&self.facts)));
         self.queue(&id, Operation::Start { config, is_failover });
     }
@@ -673,13 +678,25 @@ impl Worker {
         })
     }
 
+    /// Returns the party whose share the stop and the removal of an instance use.
+    async fn party_of_instance(&self, id: &str) -> Party {
+        let started = self.state.lock().expect("the lock is not poisoned").parties.get(id).cloned();
+        if let Some(party) = started {
+            return party;
+        }
+        let id = id.to_owned();
+        let found =
+            self.handle.query(move |core, _| Some(party_of(&core.service(&core.instance(&id)?.service)?.0.spec)));
+        found.await.flatten().unwrap_or(Party::Unknown)
+    }
+
     async fn do_stop(&self, id: &str, grace_ms: u64) {
         info!(grace_ms, "stopping");
         let Some(container) = self.container(id) else {
             self.send(id, Observed::Ended { code: None, message: String::new() }).await;
             return;
         };
-        let Ok(permit) = self.stops.acquire().await else { return };
+        let permit = self.stops.acquire(&self.party_of_instance(id).await).await;
         let engine = Arc::clone(&self.engine);
         let target = container.clone();
         let stopped = blocking(move || engine.stop(&target, grace_ms)).await;
@@ -696,15 +713,17 @@ impl Worker {
     }
 
     async fn do_remove(&self, id: &str) {
+        let party = self.party_of_instance(id).await;
         let container = {
             let mut state = self.state.lock().expect("the lock is not poisoned");
             state.seen.remove(id);
             state.spans.remove(id);
+            state.parties.remove(id);
             let Some(container) = state.containers.remove(id) else { return };
             state.removing.insert(id.to_owned());
             container
         };
-        let permit = self.permits.acquire(&Party::Operators).await;
+        let permit = self.permits.acquire(&party).await;
         let engine = Arc::clone(&self.engine);
         let target = container.clone();
         let removed = blocking(move || engine.stop(&target, 0).and_then(|()| engine.remove(&target))).await;

@@ -87,9 +87,10 @@ impl Context {
     ) -> Result<(Connection, ExecRequest), Problem> {
         let call = principal.authorize(&request)?;
         if !call.rights.is_operator() {
-            let replicas = Replicas::read(&self.fleet, &call).await?;
+            let fleet = self.fleet.for_party(crate::fleet::party(&call.rights));
+            let replicas = Replicas::read(&fleet, &call).await?;
             let wanted = (request.id.as_str(), given(&request.node));
-            let (node, found) = replicas.locate(&self.fleet, &call, ProjectRole::Developer, wanted).await?.certain()?;
+            let (node, found) = replicas.locate(&fleet, &call, ProjectRole::Developer, wanted).await?.certain()?;
             super::confine::check_exec(self, &call, &found.id).await?;
             (request.id, request.node) = (found.id, Some(node.id));
         }
@@ -105,9 +106,10 @@ impl Context {
     fn connect_exec(self: &Arc<Self>, call: Call, service: exec::Service, node: NodeId, target: String) -> Connection {
         let mesh = self.mesh.clone();
         let is_operator = call.rights.is_operator();
+        let party = crate::fleet::party(&call.rights).name();
         let serve = move |far: DuplexStream| async move {
             let (mut input, mut output) = tokio::io::split(far);
-            match if is_operator { Ok(Vec::new()) } else { first_frame(&mut input, &target).await } {
+            match if is_operator { Ok(Vec::new()) } else { first_frame(&mut input, &target, &party).await } {
                 Ok(first) => {
                     let stream = tokio::io::join(std::io::Cursor::new(first).chain(input), output);
                     exec::pass(stream, &mesh, &service, &node).await;

@@ -164,7 +164,8 @@ impl Fleet {
         request: R,
     ) -> Result<R::Response, Problem> {
         let call = principal.authorize(&request)?;
-        call.restrict::<R>(request.run(self, &call).await)
+        let fleet = self.for_party(crate::fleet::party(&call.rights));
+        call.restrict::<R>(request.run(&fleet, &call).await)
     }
 }
 

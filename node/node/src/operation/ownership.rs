@@ -130,7 +130,11 @@ pub(super) async fn service_of(fleet: &Fleet, container: &str) -> Option<String>
 
 /// Reads the first frame of an exec stream, and returns its bytes. The frame names an instance once
 /// more and can ask for all capabilities, so this fails unless it stays within the checked request.
-pub(super) async fn first_frame(stream: &mut (impl AsyncRead + Unpin), instance: &str) -> Result<Vec<u8>, Problem> {
+pub(super) async fn first_frame(
+    stream: &mut (impl AsyncRead + Unpin),
+    instance: &str,
+    party: &str,
+) -> Result<Vec<u8>, Problem> {
     let read = async {
         let kind = stream.read_u8().await.ok()?;
         let length = stream.read_u32().await.ok().filter(|length| *length as usize <= FRAME_BYTES_MAX)?;
@@ -142,7 +146,10 @@ pub(super) async fn first_frame(stream: &mut (impl AsyncRead + Unpin), instance:
     };
     match tokio::time::timeout(FIRST_FRAME_WITHIN, read).await.ok().flatten() {
         Some(Frame::Request(ask)) if ask.privileged => Err(Problem::forbidden("--privileged needs an operator")),
-        Some(Frame::Request(ask)) if ask.instance == instance => Ok(Frame::Request(ask).encode()),
+        Some(Frame::Request(mut ask)) if ask.instance == instance => {
+            ask.party = Some(party.to_owned());
+            Ok(Frame::Request(ask).encode())
+        }
         Some(Frame::Request(_)) => Err(Problem::forbidden("the request names another instance than its path")),
         _ => Err(Problem::bad_request("no exec request was received")),
     }
@@ -157,11 +164,12 @@ mod tests {
     async fn the_first_frame_names_the_checked_instance_without_privileges() {
         for (instance, privileged, is_allowed) in [("a", false, true), ("b", false, false), ("a", true, false)] {
             let ask = ExecRequest { instance: instance.to_owned(), privileged, ..ExecRequest::default() };
+            let passed = Frame::Request(ExecRequest { party: Some("project:test".to_owned()), ..ask.clone() });
             let bytes = [Frame::Request(ask).encode(), b"rest".to_vec()].concat();
             let mut stream = &bytes[..];
-            assert_eq!(first_frame(&mut stream, "a").await.is_ok(), is_allowed);
+            assert_eq!(first_frame(&mut stream, "a", "project:test").await.ok(), is_allowed.then(|| passed.encode()));
             assert_eq!(stream, b"rest");
         }
-        assert!(first_frame(&mut &[0, 255, 255, 255, 255][..], "a").await.is_err());
+        assert!(first_frame(&mut &[0, 255, 255, 255, 255][..], "a", "project:test").await.is_err());
     }
 }

@@ -453,9 +453,9 @@ impl ServiceWrite for request::ServiceRemove {
 
 /// Lists the versions of a service's spec that this node's history holds.
 impl Operation for request::ServiceDeployments {
-    async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<Deployment>, Problem> {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Vec<Deployment>, Problem> {
         let id = find_id(context, &self.name).await?;
-        Ok(crate::fleet::history::deployments(&context.fleet, id).await?)
+        Ok(crate::fleet::history::deployments(&context.fleet.for_party(crate::fleet::party(&call.rights)), id).await?)
     }
 }
 

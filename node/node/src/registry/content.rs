@@ -12,12 +12,12 @@ use kernel::sync::locked;
 use oci::manifest::{MANIFEST_BYTES_MAX, Manifest};
 use oci::{Descriptor, Digest};
 use p2p::NodeId;
+use p2p::table::Table;
+use serve::limiter::Party;
 use std::io;
 use std::os::unix::fs::FileExt as _;
 use tokio::sync::watch;
 
-/// Maximum number of downloads that run or wait.
-const DOWNLOADS_MAX: usize = 1_024;
 /// The number of times that a holder is looked for. A download continues where the last one broke.
 pub(super) const ATTEMPTS: usize = 3;
 
@@ -83,7 +83,7 @@ impl MeshRegistry {
         let mut outcome = Ok(());
         for _ in 0..ATTEMPTS {
             let (holder, size) = self.locate(repository, digest).await?.ok_or_else(|| unheld(&digest))?;
-            outcome = self.download(digest, size, vec![holder]).await;
+            outcome = self.download(Some(repository), digest, size, vec![holder]).await;
             if outcome.is_ok() {
                 break;
             }
@@ -93,16 +93,33 @@ impl MeshRegistry {
 
     /// Waits until the content is on this node's disk. All callers share one download, which goes
     /// on without them.
-    pub(super) async fn download(&self, digest: Digest, size: u64, holders: Vec<NodeId>) -> io::Result<()> {
-        let mut result = self.join_download(digest, size, holders)?;
+    pub(super) async fn download(
+        &self,
+        repository: Option<&str>,
+        digest: Digest,
+        size: u64,
+        holders: Vec<NodeId>,
+    ) -> io::Result<()> {
+        let party = self.party_of(repository).await?;
+        let mut result = self.join_download(party, digest, size, holders)?;
         if result.wait_for(Option::is_some).await.is_ok_and(|result| *result == Some(true)) {
             return Ok(());
         }
         Err(io::Error::other(format!("failed to copy {digest} between two nodes; `shoal mesh status` has the cause")))
     }
 
+    /// Returns the party whose share the downloads for a repository use.
+    async fn party_of(&self, repository: Option<&str>) -> io::Result<Party> {
+        let Some(repository) = repository else { return Ok(Party::Unknown) };
+        let rows = self.mesh.rows_with(Table::ACCOUNT, "project/", true).await.map_err(io::Error::other)?;
+        let mut projects = rows.iter().filter_map(|row| row.key.id.strip_prefix("project/"));
+        let owner = projects.find(|project| access::rights::owns(project, repository));
+        Ok(owner.map_or(Party::Operators, |project| Party::Project(project.to_owned())))
+    }
+
     fn join_download(
         &self,
+        party: Party,
         digest: Digest,
         size: u64,
         holders: Vec<NodeId>,
@@ -113,13 +130,14 @@ impl MeshRegistry {
         if let Some(running) = downloads.get(&digest) {
             return Ok(running.clone());
         }
-        if downloads.len() >= DOWNLOADS_MAX {
+        let Some(queued) = self.queued.try_acquire(&party) else {
             return Err(io::Error::other("too many blobs are being copied; try again"));
-        }
+        };
         let (done, result) = watch::channel(None);
         downloads.insert(digest, result.clone());
         let registry = self.clone();
         self.handle.tasks.spawn("registry download", async move {
+            let _permits = (queued, registry.transfers.acquire(&party).await);
             let outcome = registry.transfer(Descriptor::new("", digest, size), holders).await;
             if let Err(error) = &outcome {
                 tracing::warn!(%digest, "failed to copy a blob of the registry: {error}");
@@ -132,7 +150,6 @@ impl MeshRegistry {
     }
 
     async fn transfer(&self, blob: Descriptor, holders: Vec<NodeId>) -> io::Result<()> {
-        let _turn = self.transfers.acquire().await.map_err(io::Error::other)?;
         let disk = self.disk().await?.clone();
         let holders = Holders::new(&self.mesh, READS, holders);
         let transfer = move || {

@@ -144,12 +144,12 @@ impl MeshRegistry {
         size: u64,
         holders: Vec<NodeId>,
     ) -> io::Result<()> {
-        if let Some(repository) = repository {
-            let name = ::registry::route::name(&repository).map_err(io::Error::other)?;
+        if let Some(repository) = &repository {
+            let name = ::registry::route::name(repository).map_err(io::Error::other)?;
             // The link comes first, because it protects the content from garbage collection.
             self.on_disk(move |storage| storage.record_blob(&name, &digest)).await?;
         }
-        self.download(digest, size, holders).await
+        self.download(repository.as_deref(), digest, size, holders).await
     }
 
     async fn copy_to(&self, member: NodeId, repository: Option<&str>, digest: Digest, held: &Held) -> io::Result<()> {

@@ -11,17 +11,22 @@ use oci::{Digest, Reference};
 use p2p::membership::{Liveness, Member};
 use p2p::{Mesh, NodeId};
 use scheduler::condition::report::Symptom;
+use serve::limiter::Limiter;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
 use std::ops::Deref;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, OnceLock};
-use tokio::sync::{Notify, OnceCell, Semaphore, watch};
+use tokio::sync::{Notify, OnceCell, watch};
 
 /// The number of locks among which the repositories are divided.
 const STRIPES: usize = 32;
 /// Maximum number of blobs that are fetched at once. Each takes two threads.
 const TRANSFERS_MAX: usize = 16;
+/// Maximum number of downloads that run or wait.
+const DOWNLOADS_MAX: usize = 1_024;
+/// One in this many transfers and downloads is reserved for the repositories of operators.
+const RESERVED_ONE_IN: usize = 8;
 
 /// A handle to this node's part of the registry.
 #[derive(Debug, Clone)]
@@ -45,7 +50,9 @@ pub(crate) struct Shared {
     pub(super) has_outdated: Notify,
     /// The running and waiting downloads. Each publishes whether it has succeeded.
     pub(super) downloads: Mutex<HashMap<Digest, watch::Receiver<Option<bool>>>>,
-    pub(super) transfers: Semaphore,
+    pub(super) transfers: Limiter,
+    /// The downloads that run or wait.
+    pub(super) queued: Limiter,
     /// Held during a garbage collection.
     pub(super) collecting: tokio::sync::Mutex<()>,
     /// The current problem of each task.
@@ -81,7 +88,8 @@ impl MeshRegistry {
             outdated: Mutex::default(),
             has_outdated: Notify::new(),
             downloads: Mutex::default(),
-            transfers: Semaphore::new(TRANSFERS_MAX),
+            transfers: Limiter::new(TRANSFERS_MAX, TRANSFERS_MAX / RESERVED_ONE_IN),
+            queued: Limiter::new(DOWNLOADS_MAX, DOWNLOADS_MAX / RESERVED_ONE_IN),
             collecting: tokio::sync::Mutex::default(),
             symptoms: Mutex::default(),
         }))

@@ -142,7 +142,7 @@ impl Renderer {
             self.known = Some(snapshot.digest());
             let now_ms = kernel::time::now() / 1_000_000;
             let subject = Arc::clone(&self.subject);
-            let (outcome, reads) = self.sources.compute(move || subject.render(&snapshot, now_ms)).await?;
+            let (outcome, reads) = self.sources.compute(rights, move || subject.render(&snapshot, now_ms)).await?;
             self.reads = Arc::new(reads);
             if outcome != Outcome::Incomplete {
                 return Ok(Some((outcome, now_ms)));

@@ -12,12 +12,13 @@ use futures::stream::FuturesUnordered;
 use p2p::Mesh;
 use p2p::mesh::Change;
 use p2p::table::{Key, Row, Table};
+use serve::limiter::Limiter;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use templates::{Read, Snapshot, Source, keys_version};
-use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout_at};
 
 /// The pause between a change and the next snapshot, which joins a burst of changes.
@@ -34,7 +35,7 @@ pub(crate) struct Sources {
     locks: Locks,
     mesh: Mesh,
     handle: Handle,
-    permits: Arc<Semaphore>,
+    permits: Limiter,
     /// True once this node has had all rows.
     has_rows: Arc<AtomicBool>,
 }
@@ -48,7 +49,7 @@ struct Versions {
 
 impl Sources {
     pub(crate) fn new(catalogs: Catalogs, locks: Locks, mesh: Mesh, handle: Handle) -> Self {
-        let permits = Arc::new(Semaphore::new(COMPUTATIONS_MAX));
+        let permits = Limiter::new(COMPUTATIONS_MAX, 0);
         Self { catalogs, locks, mesh, handle, permits, has_rows: Arc::default() }
     }
 
@@ -112,12 +113,13 @@ impl Sources {
         }
     }
 
-    /// Runs `work` on a blocking thread, after a wait if too many others run.
+    /// Runs `work` on a blocking thread, when the caller with `rights` has its turn.
     pub(super) async fn compute<T: Send + 'static>(
         &self,
+        rights: &Rights,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Problem> {
-        let permit = Arc::clone(&self.permits).acquire_owned().await;
+        let permit = self.permits.acquire(&crate::party::party(rights)).await;
         crate::spawn_blocking(move || (work(), permit).0).await.map_err(|_| Problem::ending())
     }
 
@@ -150,7 +152,7 @@ impl Sources {
         versions.topics = topics.into_iter().map(|topic| (topic.clone(), catalog.index(topic).number())).collect();
         let reads = Arc::clone(reads);
         let catalog = crate::catalog::seen_by(catalog, rights);
-        let complete = self.compute(move || snapshot.add_catalog(&reads, &catalog).map(|()| snapshot)).await?;
+        let complete = self.compute(rights, move || snapshot.add_catalog(&reads, &catalog).map(|()| snapshot)).await?;
         Ok((complete.map_err(Problem::refused)?, versions))
     }
 
