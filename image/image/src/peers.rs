@@ -147,7 +147,7 @@ async fn fetch_blob<E>(store: &Store, blob: &Descriptor, read: ReadPart<'_, E>) 
     };
     // Make only one attempt to download the blob. If its digest does not match, we cannot tell
     // which peer sent the bad data, so the caller falls back to the registry instead of retrying.
-    obtain(store, blob, 1, &Silent, fill).await
+    obtain(store, blob, "other nodes", 1, &Silent, fill).await
 }
 
 #[cfg(test)]

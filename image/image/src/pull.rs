@@ -1,7 +1,7 @@
 //! Pulls images from a registry into the store.
 //!
-//! Blobs are fetched in parallel, large ones in ranges. Only one process downloads a given blob at
-//! a time. Interrupted downloads are resumed and then verified. The image is tagged last.
+//! Blobs are fetched in parallel, large ones in ranges. Only one process downloads a given blob
+//! from one registry. Interrupted downloads are resumed and verified. The image is tagged last.
 
 use crate::fetch;
 use crate::policy::{Policy, PolicyError};
@@ -35,6 +35,8 @@ const PARALLEL_FROM: u64 = 4 * fetch::RANGE_BYTES;
 /// Maximum time to wait while another process downloads the same blob. It is long enough for a
 /// large layer on a slow link. Without a limit, a suspended process could block this pull forever.
 const BUSY_MAX: Duration = Duration::from_secs(3600);
+/// Maximum time to wait for a download of the same blob from another registry, or from peers.
+const OTHER_ORIGIN_MAX: Duration = Duration::from_secs(2);
 /// Polling interval while another process downloads a blob.
 const BUSY_POLL: Duration = Duration::from_millis(100);
 /// Maximum number of layers unpacked in parallel. Kept low to leave CPU and disk for downloads.
@@ -406,6 +408,7 @@ async fn make_ready(store: Store, blob: Descriptor, diff_id: Digest, permits: Ar
 pub(crate) async fn obtain<E: From<StoreError>>(
     store: &Store,
     blob: &Descriptor,
+    origin: &str,
     rounds: usize,
     progress: &dyn Progress,
     fill: impl AsyncFn(&Arc<Partial>, usize) -> Result<(), E>,
@@ -413,7 +416,12 @@ pub(crate) async fn obtain<E: From<StoreError>>(
     let mut round = 0;
     let began = Instant::now();
     loop {
-        let partial = match store.claim(&blob.digest, blob.size)? {
+        let claim = if began.elapsed() < OTHER_ORIGIN_MAX {
+            store.claim(&blob.digest, blob.size)?
+        } else {
+            store.claim_beside(&blob.digest, blob.size, origin)?
+        };
+        let partial = match claim {
             Claim::Present(_) => {
                 progress.event(Event::Exists { digest: &blob.digest });
                 return Ok(());
@@ -429,6 +437,7 @@ pub(crate) async fn obtain<E: From<StoreError>>(
             }
             Claim::Mine(partial) => Arc::new(partial),
         };
+        partial.announce(origin)?;
         fill(&partial, round).await?;
         let partial = Arc::into_inner(partial).expect("the download's tasks have finished");
         match tokio::task::block_in_place(|| partial.commit()) {
@@ -473,7 +482,7 @@ pub(crate) async fn fetch_blob(
         .run()
         .await
     };
-    obtain(store, blob, rounds, progress, fill).await
+    obtain(store, blob, &repository.registry, rounds, progress, fill).await
 }
 
 /// The state of one blob download.

@@ -25,6 +25,8 @@ const RECORD_BYTES: u64 = 1024 * 1024;
 const READ_BYTES: usize = 256 * 1024;
 /// Maximum number of journal records read, enough for a 64 GiB layer.
 const RECORDS_MAX: usize = 65_536;
+/// The extension of the file that names the origin of a running download.
+const ORIGIN: &str = "origin";
 
 /// The result of [`Store::claim`].
 #[derive(Debug)]
@@ -66,11 +68,31 @@ impl Store {
     /// Tries to become the only downloader of a blob, and protects the blob from garbage
     /// collection. Returns [`Claim::Busy`] instead of waiting if another process is downloading it.
     pub fn claim(&self, digest: &Digest, size: u64) -> Result<Claim, StoreError> {
+        self.claim_file(digest, size, self.partial_path(digest, ""))
+    }
+
+    /// Like [`Self::claim`], but does not wait for a download from another origin, which may be
+    /// slow on purpose. The callers with this `origin` then share a file of their own.
+    pub(crate) fn claim_beside(&self, digest: &Digest, size: u64, origin: &str) -> Result<Claim, StoreError> {
+        let holder = std::fs::read_to_string(self.partial_path(digest, "").with_extension(ORIGIN));
+        match self.claim(digest, size)? {
+            Claim::Busy if holder.is_ok_and(|holder| !holder.is_empty() && holder != origin) => {
+                let suffix = format!("-{}", Digest::sha256(origin.as_bytes()).hex());
+                self.claim_file(digest, size, self.partial_path(digest, &suffix))
+            }
+            claim => Ok(claim),
+        }
+    }
+
+    fn partial_path(&self, digest: &Digest, suffix: &str) -> PathBuf {
+        self.path().join("partial").join(format!("{}-{}{suffix}", digest.algorithm().name(), digest.hex()))
+    }
+
+    fn claim_file(&self, digest: &Digest, size: u64, path: PathBuf) -> Result<Claim, StoreError> {
         self.hold(digest)?;
         if let Some(found) = self.present(digest, size)? {
             return Ok(found);
         }
-        let path = self.path().join("partial").join(format!("{}-{}", digest.algorithm().name(), digest.hex()));
         let file = loop {
             let file = crate::store::layout::open_lock(&path)?;
             match file.try_lock() {
@@ -101,6 +123,12 @@ impl Store {
 }
 
 impl Partial {
+    /// Names the origin of the bytes for [`Store::claim_beside`], until this value is dropped.
+    pub(crate) fn announce(&self, origin: &str) -> Result<(), StoreError> {
+        let path = self.path.with_extension(ORIGIN);
+        std::fs::write(&path, origin).map_err(StoreError::io("write", &path))
+    }
+
     fn open(store: Store, digest: Digest, size: u64, file: File, path: PathBuf) -> Result<Self, StoreError> {
         let journal_path = path.with_extension("journal");
         let header = format!("shoal-partial 1 {size}\n");
@@ -260,6 +288,7 @@ impl Partial {
 
 impl Drop for Partial {
     fn drop(&mut self) {
+        let _ = std::fs::remove_file(self.path.with_extension(ORIGIN));
         // Write the remaining received ranges to the resume journal. Ignore errors, because an
         // unrecorded range is simply downloaded again.
         let mut state = locked(&self.state);
@@ -340,6 +369,20 @@ mod tests {
             Claim::Mine(partial) => partial,
             other => panic!("{other:?}"),
         }
+    }
+
+    #[test]
+    fn a_download_holds_up_only_those_from_its_own_origin() {
+        let (_dir, store) = scratch();
+        let digest = Digest::sha256(b"hello");
+        let slow = mine(&store, &digest, 5);
+        slow.announce("slow.example").unwrap();
+        let claim = |origin: &str| store.claim_beside(&digest, 5, origin).unwrap();
+        let Claim::Mine(fast) = claim("fast.example") else { panic!("it waits for another registry") };
+        assert!(matches!(["slow.example", "fast.example"].map(claim), [Claim::Busy, Claim::Busy]));
+        fast.write_at(0, b"hello").unwrap();
+        fast.commit().unwrap();
+        assert!(matches!(claim("slow.example"), Claim::Present(5)));
     }
 
     #[test]

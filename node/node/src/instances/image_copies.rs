@@ -4,9 +4,11 @@ use super::worker::Worker;
 use crate::journal::{self, Subject};
 use crate::{Handle, blocking};
 use scheduler::core::Core;
+use serve::limiter::Party;
 use service::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
+use tokio::task::AbortHandle;
 use tracing::{debug, info};
 
 /// The interval between two checks.
@@ -40,33 +42,40 @@ impl<T: Send + 'static> Derived<T> {
     }
 }
 
-/// Fetches the images that only one other node has, one at a time, until the node stops.
+/// Fetches the images that only one other node has, until the node stops. Each party has one
+/// fetch at a time.
 pub(crate) async fn copy(handle: Handle, worker: Worker, me: NodeId) {
     let mut waiting_since: BTreeMap<String, Instant> = BTreeMap::new();
+    let mut running: BTreeMap<Party, (String, AbortHandle)> = BTreeMap::new();
     let mut ranks = Derived::default();
     while ranks.update(&handle, Core::images_to_copy).await.is_some() {
         let ranks = &ranks.value;
         let now = Instant::now();
         waiting_since.retain(|image, _| ranks.contains_key(image));
-        let mut due = None;
+        for (image, _) in running.values() {
+            waiting_since.insert(image.clone(), now + RETRY_AFTER);
+        }
+        running.retain(|_, (_, task)| !task.is_finished());
         for (image, rank) in ranks {
             let since = *waiting_since.entry(image.clone()).or_insert(now);
             if now >= since + FIRST_DELAY + PATIENCE * u32::try_from(*rank).unwrap_or(u32::MAX) {
-                due = Some(image.clone());
+                let party = worker.party_of_image(image).await;
+                running.entry(party).or_insert_with(|| {
+                    let work = copy_one(worker.clone(), image.clone(), me.clone());
+                    (image.clone(), handle.tasks.spawn("image copy", work))
+                });
             }
-        }
-        if let Some(image) = due {
-            match worker.ensure_image(&image).await {
-                Ok(()) => info!(image, "this node has a second copy of the image"),
-                Err(error) => journal::fault(
-                    "image",
-                    Subject::Node(&me),
-                    &format!("failed to make a second copy of {image}: {error}"),
-                ),
-            }
-            waiting_since.insert(image, Instant::now() + RETRY_AFTER);
         }
         tokio::time::sleep(CHECK_EVERY).await;
+    }
+}
+
+async fn copy_one(worker: Worker, image: String, me: NodeId) {
+    match worker.ensure_image(&image).await {
+        Ok(()) => info!(image, "this node has a second copy of the image"),
+        Err(error) => {
+            journal::fault("image", Subject::Node(&me), &format!("failed to make a second copy of {image}: {error}"))
+        }
     }
 }
 

@@ -25,10 +25,15 @@ impl Worker {
         self.fetch_while(&config.instance.image, &party_of(&config.service.spec), is_needed).await
     }
 
+    /// Returns the party whose share [`Self::ensure_image`] uses.
+    pub(crate) async fn party_of_image(&self, image: &str) -> Party {
+        let name = image.to_owned();
+        self.handle.query(move |core, _| user_of(core, &name)).await.flatten().unwrap_or(Party::Unknown)
+    }
+
     /// Fetches an image for later use unless this host has it. Gives up once its services are gone.
     pub(crate) async fn ensure_image(&self, image: &str) -> Result<(), ImageError> {
-        let name = image.to_owned();
-        let party = self.handle.query(move |core, _| user_of(core, &name)).await.flatten().unwrap_or(Party::Unknown);
+        let party = self.party_of_image(image).await;
         // The target of a move may not know the service yet.
         let is_unknown = party == Party::Unknown;
         let name = image.to_owned();
