@@ -128,7 +128,8 @@ impl Verb {
         self.content().is_some() || matches!(self, Self::Delete | Self::DeleteCas(_) | Self::DeleteTree)
     }
 
-    fn content(&self) -> Option<&Content> {
+    /// Returns the value that the operation stores.
+    pub fn content(&self) -> Option<&Content> {
         match self {
             Self::Set(content) | Self::Cas(content, _) | Self::Lock(content, _) | Self::Unlock(content, _) => {
                 Some(content)

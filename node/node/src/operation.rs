@@ -63,6 +63,7 @@ mod services;
 mod silences;
 mod sites;
 mod stacks;
+mod store_shares;
 mod stream;
 mod templates;
 pub mod tokens;

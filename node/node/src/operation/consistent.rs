@@ -90,6 +90,7 @@ impl Context {
             }
         };
         principal.check_keys(operations)?;
+        let _permit = super::store_shares::admit(self, &call, &command).await?;
         for KeyOperation { key, verb } in operations.iter().filter(|operation| operation.verb.writes()) {
             let call = call.about([key]);
             match verb {
@@ -159,6 +160,7 @@ impl Context {
         let conflict = if matches!(verb, Verb::Cas(_, 0)) { "already exists" } else { "has another version" };
         let command = Command::Key(KeyOperation { key: key.clone(), verb });
         command.validate().map_err(refused)?;
+        let _permit = super::store_shares::admit(self, call, &command).await?;
         self.audit(call, &format!("{action} the consistent key {}", key.escape_debug())).await?;
         if self.commit(command).await? != Outcome::Done(true) {
             return Err(Problem::conflict(format!("key {key} {conflict}")));

@@ -69,6 +69,7 @@ impl Operation for request::LockAcquire {
             held = context.locks.read(Consistency::Stale, other).await.map_err(problem)?;
         }
 
+        let _permit = super::store_shares::admit(context, call, &command).await?;
         context.audit_routine(call, "take lock", &name.name);
         let (acquired, claim, token) = match context.commit(command).await? {
             Outcome::Acquired { token } => (true, claim.clone(), token),

@@ -101,6 +101,7 @@ pub(super) async fn create(
     if store(context).get(kind, &name).await?.is_some() {
         return Err(SecretError::Exists { kind, name }.into());
     }
+    super::store_shares::check_new_files(context, call, kind, &name, 1).await?;
     super::confine::check_new_object(context, call, (kind, name.as_str()), &labels)?;
     let edit = Edit {
         kind,

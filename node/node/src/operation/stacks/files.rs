@@ -58,6 +58,14 @@ impl Files {
                 reference.templated = templated;
             }
             files.steps.push(StackStep { kind: Some(kind), ..StackStep::new(action, name.clone()) });
+            if stored.is_none() {
+                let new = files
+                    .steps
+                    .iter()
+                    .filter(|step| step.kind == Some(kind) && step.action == StackAction::Create)
+                    .count();
+                crate::operation::store_shares::check_new_files(context, call, kind, &name, new).await?;
+            }
             let Some(data) = given.data.as_ref().filter(|_| labels.get(STACK_LABEL) == Some(&stack.name)) else {
                 continue;
             };

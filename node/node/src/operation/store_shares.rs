@@ -1,0 +1,158 @@
+//! Bounds the keys, sessions, locks, secrets and configs that the members of a project can store.
+//!
+//! The node that takes a write checks it against its own copy, because voters know no projects.
+
+use super::context::{Call, Context};
+use crate::locks::{Consistency, problem};
+use ::locks::limits::{MAX_BYTES, MAX_KEYS, MAX_SESSIONS};
+use ::locks::{Command, KeyOperation, State};
+use access::Rights;
+use access::rights::owns;
+use client::Problem;
+use p2p::table::Table;
+use serve::limiter::{Limiter, Permit};
+use service::FileKind;
+use std::collections::BTreeMap;
+use std::sync::LazyLock;
+
+/// One project gets one of this many parts of the consistent store. Operators keep the last part.
+const PARTS: usize = 8;
+/// Maximum number and size of a project's keys in the table, which every member holds in memory.
+const TABLE_KEYS_MAX: usize = 2_000;
+const TABLE_BYTES_MAX: usize = 8 << 20;
+/// Maximum number of a project's secrets, and of its configs.
+const FILES_MAX: usize = 250;
+/// Maximum number of members' writes between their check and their commit. It bounds the amount by
+/// which simultaneous writes can exceed a share.
+const WRITES_MAX: usize = 16;
+
+static WRITES: LazyLock<Limiter> = LazyLock::new(|| Limiter::new(WRITES_MAX, 0));
+
+fn within(project: &str, kind: &str, amount: usize, limit: usize) -> Result<(), Problem> {
+    if amount > limit {
+        return Err(Problem::refused(format!("project {project} can have at most {limit} {kind}; remove some first")));
+    }
+    Ok(())
+}
+
+/// Checks that a project may add to a resource of which `used` of `total` are in use. `own` counts
+/// the project's part, which is needed only in a well-filled store.
+fn may_add(
+    project: &str,
+    kind: &str,
+    added: usize,
+    (used, total): (usize, usize),
+    own: impl FnOnce() -> usize,
+) -> Result<(), Problem> {
+    let share = total / PARTS;
+    if added == 0 || used + added <= share {
+        return Ok(());
+    }
+    within(project, kind, own() + added, share)?;
+    if used + added > total - share {
+        return Err(Problem::refused(format!("the mesh cannot store more {kind} of projects; remove some first")));
+    }
+    Ok(())
+}
+
+fn check_keys(state: &State, project: &str, operations: &[KeyOperation]) -> Result<(), Problem> {
+    let mut sizes: BTreeMap<&str, usize> = BTreeMap::new();
+    for KeyOperation { key, verb } in operations.iter().filter(|operation| owns(project, &operation.key)) {
+        sizes.extend(verb.content().map(|content| (key.as_str(), key.len() + content.value.len())));
+    }
+    let replaced = Vec::from_iter(sizes.keys().filter_map(|key| Some(key.len() + state.get(key)?.value.len())));
+    let own = || state.list(project).filter(|(key, _)| owns(project, key));
+    may_add(project, "consistent keys", sizes.len() - replaced.len(), (state.key_count(), MAX_KEYS), || own().count())?;
+    let added = sizes.values().sum::<usize>().saturating_sub(replaced.iter().sum());
+    let own_bytes = || own().map(|(key, entry)| key.len() + entry.value.len()).sum::<usize>();
+    may_add(project, "bytes of consistent keys", added, (state.bytes(), MAX_BYTES), own_bytes)
+}
+
+fn check_command(state: &State, project: &str, command: &Command) -> Result<(), Problem> {
+    match command {
+        Command::Key(operation) => check_keys(state, project, std::slice::from_ref(operation)),
+        Command::Transaction(operations) => check_keys(state, project, operations),
+        Command::CreateSession { id: _, config } => {
+            let added = usize::from(owns(project, &config.name));
+            let own = || state.sessions().filter(|session| owns(project, &session.config.name)).count();
+            may_add(project, "sessions", added, (state.sessions().len(), MAX_SESSIONS), own)
+        }
+        Command::Acquire { name, claim: _ } => {
+            let added = usize::from(owns(project, &name.name) && state.lock(name).is_none());
+            let alike = || state.locks().filter(|(other, _)| other.kind == name.kind);
+            let own = || alike().filter(|(other, _)| owns(project, &other.name)).count();
+            may_add(project, "locks", added, (alike().count(), MAX_SESSIONS), own)
+        }
+        Command::DestroySession(_) | Command::Release { .. } | Command::Break { .. } | Command::Expire { .. } => Ok(()),
+    }
+}
+
+/// Returns the project whose share a write of `name` uses. The writes of operators use none.
+fn charged<'a>(rights: &'a Rights, name: &str) -> Option<&'a str> {
+    rights.project_of(name).filter(|_| !rights.is_operator())
+}
+
+/// Fails if a member's command exceeds a share. Keep the permit until the command is committed.
+pub(super) async fn admit(context: &Context, call: &Call, command: &Command) -> Result<Option<Permit>, Problem> {
+    if call.rights.is_operator() {
+        return Ok(None);
+    }
+    let permit = WRITES.acquire(&crate::fleet::party(&call.rights)).await;
+    let check =
+        |state: &State| call.rights.projects.keys().try_for_each(|project| check_command(state, project, command));
+    // This node's copy may be missing, or may lack a recent removal.
+    let fits = context.locks.read(Consistency::Stale, check).await.is_ok_and(|checked| checked.is_ok());
+    if !fits {
+        context.locks.read(Consistency::Linearizable, check).await.map_err(problem)??;
+    }
+    Ok(Some(permit))
+}
+
+/// Fails if a member's value of this size would make a project's keys grow beyond their share.
+pub(super) async fn check_table_key(context: &Context, call: &Call, key: &str, bytes: usize) -> Result<(), Problem> {
+    let Some(project) = charged(&call.rights, key) else { return Ok(()) };
+    let mut rows = context.mesh.rows_with(Table::KV, project, true).await?;
+    if rows.iter().any(|row| row.key.id == key && row.body.0.len() >= bytes) {
+        return Ok(());
+    }
+    rows.retain(|row| row.key.id != key && owns(project, &row.key.id));
+    within(project, "keys", rows.len() + 1, TABLE_KEYS_MAX)?;
+    within(project, "bytes of keys", rows.iter().map(|row| row.body.0.len()).sum::<usize>() + bytes, TABLE_BYTES_MAX)
+}
+
+/// Fails unless a member may add `count` secrets or configs to the project that owns `name`.
+pub(super) async fn check_new_files(
+    context: &Context,
+    call: &Call,
+    kind: FileKind,
+    name: &str,
+    count: usize,
+) -> Result<(), Problem> {
+    let Some(project) = charged(&call.rights, name) else { return Ok(()) };
+    let records = context.worker.secrets().list(kind).await?;
+    let own = records.iter().filter(|record| owns(project, &record.name)).count();
+    within(project, &format!("{kind}s"), own + count, FILES_MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ::locks::{Content, Verb};
+
+    #[test]
+    fn a_project_fills_only_its_part_and_all_leave_the_reserve() {
+        let mut state = State::default();
+        let mut put = |project: &str, number: usize| {
+            let verb = Verb::Set(Content { value: vec![0; 500 << 10], flags: 0 });
+            let command = Command::Key(KeyOperation { key: format!("{project}/{number}"), verb });
+            let fits = check_command(&state, project, &command).is_ok();
+            if fits {
+                let _ = state.apply(state.index() + 1, command);
+            }
+            fits
+        };
+        let stored = ["aa", "a", "b", "c", "d", "e", "f", "g"].map(|name| (0..20).filter(|at| put(name, *at)).count());
+        assert_eq!(stored, [16, 16, 16, 16, 16, 16, 16, 2]);
+        assert!(put("a", 0), "a full project can replace a value");
+    }
+}
