@@ -11,7 +11,10 @@ use std::path::{Path, PathBuf};
 /// the other.
 pub fn limit(cgroup: &str, memory_bytes: Option<u64>, processes: u64) -> Result<(), EngineError> {
     let pids = create("pids", cgroup).and_then(|dir| write(&dir.join("pids.max"), &processes.to_string()));
-    limit_memory(cgroup, memory_bytes).and(pids)
+    // With this controller, busy siblings get equal CPU time, however many threads they have. On
+    // cgroup v1, the cgroups of the containers create the directory.
+    let cpu = if is_unified() { create("cpu", cgroup).map(drop) } else { Ok(()) };
+    limit_memory(cgroup, memory_bytes).and(pids).and(cpu)
 }
 
 fn limit_memory(cgroup: &str, bytes: Option<u64>) -> Result<(), EngineError> {
