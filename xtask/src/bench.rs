@@ -12,6 +12,7 @@ mod mirror;
 mod network;
 mod observe;
 mod processor;
+mod projects;
 mod proxy;
 mod runtime;
 mod services;
@@ -38,9 +39,10 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
         Some("wake") => services::wake::run(&args[1..]),
         Some("services") => services::run(&args[1..]),
         Some("volumes") => volumes::run(&args[1..]),
+        Some("projects") => projects::run(&args[1..]),
         Some("catalog") => catalog::run(&args[1..]),
         _ => Err("bench takes one of: runtime image engine compose api build mesh proxy observe network services \
-                  wake catalog volumes mirror"
+                  wake catalog volumes mirror projects"
             .into()),
     }
 }

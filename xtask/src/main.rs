@@ -31,7 +31,7 @@ const HELP: &str = "cargo xtask COMMAND
   ci [--quick | --changed [COMMIT]]  the steps of ./check after its set-up; see ./check --help
   demo [--keep]         run the demo
   bench NAME [--json F] runtime | image | engine | compose | api | build | mesh | proxy | observe | network |
-                        services | wake | catalog | volumes | mirror, against other tools
+                        services | wake | catalog | volumes | mirror | projects, against other tools
                         (volumes: --only move|backup, --megabytes N, --rounds N)
                         (runtime: --view v1|v2|vm, --vm adds a virtual machine, --build-youki)
                         (engine run|ps|data and image pull|mount|unpack|serve run one part;
@@ -44,7 +44,7 @@ const HELP: &str = "cargo xtask COMMAND
                         --services N, --minutes N, --rounds N and --settle SECONDS change the sizes)
                         (mirror --repositories N, --tags N, --kilobytes N, --delay MS and --rounds N change the
                         sizes; --push delays the link to the destination instead of the source)
-                        (wake --rounds N changes the number of starts)
+                        (wake and projects: --rounds N changes the number of repetitions)
                         (catalog --watchers N, --changes N and --rounds N change the sizes)
   clients               install the programs that the `clients` and `page` suites run, into target/clients
   dockerd               install dockerd 28.5, buildx and compose 5.5 for the soak tests, into target/clients

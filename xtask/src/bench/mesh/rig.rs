@@ -280,6 +280,8 @@ impl Node {
         let mut command = Command::new("nsenter");
         command.args(self.mount_holder.map(|pid| format!("--mount=/proc/{pid}/ns/mnt")));
         command.arg(format!("--net=/run/netns/{}", self.netns)).arg("--").arg(program);
+        // Contexts are stored outside the root, and must not replace those of the user.
+        command.env("XDG_CONFIG_HOME", self.root.join("user"));
         command.env("SHOAL_ROOT", &self.root).stdin(Stdio::null());
         command
     }
