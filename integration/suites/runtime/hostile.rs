@@ -34,9 +34,9 @@ cases! { "hostile":
     unread_terminal_input_does_not_block_exit,
     closed_terminal_does_not_cause_busy_waiting ["runc": "1.1 stops relaying the terminal", "crun": "1.8 stops relaying the terminal"],
     orphans_of_a_foreground_container_are_reaped,
-    a_user_namespace_clears_no_flag_of_a_submount ["runc": "has other messages", "crun": "has other messages"],
-    a_bind_source_in_the_rootfs_resolves_there ["runc": "has other rules", "crun": "has other rules"],
-    a_link_leads_no_mount_onto_kernel_files ["runc": "has other rules and messages", "crun": "has other rules and messages"],
+    a_user_namespace_clears_no_flag_of_a_submount ["crun": "1.8 does not bind the submount"],
+    a_bind_source_in_the_rootfs_resolves_there ["runc": "1.1 does not find the source", "crun": "1.8 does not find the source"],
+    a_link_leads_no_mount_onto_kernel_files ["runc": "1.1 allows mounts in /sys and /dev", "crun": "1.8 does not create the target of a link"],
 }
 
 /// An unrelated host process in its own cgroups. Both are removed on drop.
@@ -665,6 +665,6 @@ fn a_user_namespace_clears_no_flag_of_a_submount(subject: &Subject) {
     };
     let _ = run("rrw").expect_success();
     let error = run("rsuid").expect_failure().stderr;
-    assert!(error.contains("below the source is nosuid"), "{error}");
+    assert!(error.contains("/shared") && error.contains("operation not permitted"), "{error}");
     assert!(shared.is_reached(), "the host has lost its mount");
 }
