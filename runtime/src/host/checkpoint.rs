@@ -21,7 +21,7 @@ use super::sys::clone::{pidfd_open, unshare};
 use super::sys::mount::{self, Attr};
 use super::{console, delete, descriptors};
 use crate::error::{During, Error, Result};
-use crate::namespaces::{Kind as Namespace, Namespaces};
+use crate::namespaces::{Kind as Namespace, Namespaces, outside};
 use crate::plan::mounts::Source;
 use text::path::clean;
 
@@ -82,16 +82,20 @@ fn directory(path: &Path) -> Result<OwnedFd> {
 }
 
 /// Creates and opens a directory for CRIU's output. Fails if a symlink could redirect that output.
-fn output_directory(path: &Path) -> Result<OwnedFd> {
+///
+/// The container's root may own it: Podman gives that user the bundle, which is its work path.
+fn output_directory(path: &Path, container_root: Option<u32>) -> Result<OwnedFd> {
     let created = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(path);
     created.during(|| format!("create {}", path.display()))?;
     let open = directory(path)?;
     let operation = || format!("examine {}", path.display());
     let refuse = |cause: &str| {
-        Error::state(format!("cannot let CRIU write to {}: {cause}; use a new directory", path.display()))
+        let advice = "use a new directory, or for a restore a new --work-path";
+        Error::state(format!("cannot let CRIU write to {}: {cause}; {advice}", path.display()))
     };
     let found = super::root_dir::stat(open.as_fd()).during(operation)?;
-    if found.st_uid != nix::unistd::geteuid().as_raw() || found.st_mode & 0o022 != 0 {
+    let is_own = found.st_uid == nix::unistd::geteuid().as_raw() || Some(found.st_uid) == container_root;
+    if !is_own || found.st_mode & 0o022 != 0 {
         return Err(refuse("another user can change it"));
     }
     for entry in std::fs::read_dir(format!("/proc/self/fd/{}", open.as_raw_fd())).during(operation)? {
@@ -175,8 +179,9 @@ pub fn checkpoint(root: &Root, id: &ContainerId, options: &Options) -> Result<Ve
         }
     }
     let spec = lock.config()?;
-    let images = output_directory(&options.image_path)?;
-    let work = output_directory(options.work_path())?;
+    let namespaces = Namespaces::accept(&spec)?;
+    let images = output_directory(&options.image_path, None)?;
+    let work = output_directory(options.work_path(), outside(&namespaces.uid_mappings, 0))?;
     let mut message = options.message(DUMP_LOG, &images, &work);
     message
         .number(2, record.pid.into())
@@ -194,7 +199,7 @@ pub fn checkpoint(root: &Root, id: &ContainerId, options: &Options) -> Result<Ve
             external_mount(&mut message, path, "/dev/null");
         }
     }
-    for (kind, name, path) in external_namespaces(&Namespaces::accept(&spec)?) {
+    for (kind, name, path) in external_namespaces(&namespaces) {
         let found = std::fs::metadata(&path).during(|| format!("examine {path}"))?;
         let inode = std::os::unix::fs::MetadataExt::ino(&found);
         message.text(37, &format!("{}[{inode}]:{name}", kind.proc_name()));
@@ -256,7 +261,7 @@ pub fn restore(
     // descriptor was opened in another mount namespace.
     bind_rootfs(Path::new(&record.rootfs))?;
     let images = directory(&options.image_path)?;
-    let work = output_directory(options.work_path())?;
+    let work = output_directory(options.work_path(), outside(&prepared.container.namespaces.uid_mappings, 0))?;
     let directory = request.root.create(&request.id)?;
     let mut warnings = Vec::new();
     let made = rebuild(prepared, console, options, [&images, &work], &directory, &mut record, &mut warnings);
@@ -381,14 +386,21 @@ mod tests {
     #[test]
     fn output_goes_only_to_a_closed_directory_without_links() {
         let path = std::env::temp_dir().join(format!("shoal-criu-output-{}", std::process::id()));
-        output_directory(&path).expect("it is new");
+        output_directory(&path, None).expect("it is new");
         symlink("marker", path.join("parent")).expect("free");
         for (mode, is_accepted) in [(0o1777, false), (0o755, true)] {
             std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode)).expect("ours");
-            assert_eq!(output_directory(&path).is_ok(), is_accepted);
+            assert_eq!(output_directory(&path, None).is_ok(), is_accepted);
+        }
+        if nix::unistd::geteuid().is_root() {
+            let bundle = path.join("bundle");
+            output_directory(&bundle, None).expect("it is new");
+            std::os::unix::fs::chown(&bundle, Some(7), None).expect("root may");
+            let accepted = [None, Some(8), Some(7)].map(|root| output_directory(&bundle, root).is_ok());
+            assert_eq!(accepted, [false, false, true]);
         }
         symlink("marker", path.join("link")).expect("free");
-        assert!(output_directory(&path).is_err());
+        assert!(output_directory(&path, None).is_err());
         std::fs::remove_dir_all(&path).expect("ours");
     }
 }
