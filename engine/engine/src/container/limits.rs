@@ -63,8 +63,9 @@ pub(crate) fn resources(limits: &Limits, numbers: Numbers<'_>) -> Result<LinuxRe
         limit: memory_limit,
         reservation: *memory_reservation,
         // If no swap limit was given, allow as much swap as memory, as docker does. The `swap`
-        // field counts memory plus swap, so it is twice the memory limit.
-        swap: memory_swap.or_else(|| memory_limit.map(|memory| memory.saturating_mul(2))),
+        // field counts memory plus swap, so it is twice the memory limit. Zero is left out, because
+        // crun takes it for a limit.
+        swap: memory_swap.or_else(|| memory_limit.map(|memory| memory.saturating_mul(2))).filter(|bytes| *bytes != 0),
         swappiness: *memory_swappiness,
         disable_oom_killer: oom_kill_disable.then_some(true),
         ..LinuxMemory::default()
@@ -101,4 +102,18 @@ fn weight(rate: &DeviceRate, numbers: Numbers<'_>) -> Result<LinuxWeightDevice, 
         return Err(EngineError::Invalid(format!("--blkio-weight-device {}: must be from 10 to 1000", rate.path)));
     }
     Ok(LinuxWeightDevice { major, minor, weight, leaf_weight: None })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_swap_limit_of_zero_does_not_reach_the_runtime() {
+        let swap = |memory_swap| {
+            let limits = Limits { memory_bytes: 8, memory_swap, ..Limits::default() };
+            resources(&limits, &|_| Ok((0, 0))).unwrap().memory.unwrap().swap
+        };
+        assert_eq!([None, Some(0), Some(-1)].map(swap), [Some(16), None, Some(-1)]);
+    }
 }
