@@ -269,6 +269,9 @@ pub(super) async fn add(
                     && !crate::images::trusts_all_entries(&context.handle, &image).await
                 {
                     let checked = checked_platforms(context, &image, target.digest, &platforms).await;
+                    if checked.is_empty() {
+                        manifest.gaps.push(format!("image {image}: no member that has checked it has answered"));
+                    }
                     manifest.checked.insert(image.clone(), checked);
                 }
                 needed.retain(|arch| lacking.contains(arch) && platforms.iter().all(|it| it.architecture != *arch));
