@@ -30,7 +30,8 @@ const RETRY: Duration = Duration::from_secs(2);
 /// The most problems that are reported, because the number of a node's findings is limited.
 const PROBLEMS_MAX: usize = 8;
 /// An image must not get a share of the clients of another service.
-const NAME_TAKEN: &str = "SERVICE_NAME: the image has chosen the name of a service of the mesh; set a name yourself";
+const NAME_TAKEN: &str =
+    "SERVICE_NAME: the image has chosen the name of a service of the mesh or of a client; set a name yourself";
 
 /// The registrations of one round.
 #[derive(Debug, Default, PartialEq)]
