@@ -7,6 +7,7 @@
 //! The node that schedules the job saves these results in the rollout record, so that they survive
 //! when a node that ran tasks leaves the mesh.
 
+use super::slots::BLANK_MAX;
 use super::stewardship::Wake;
 use super::{Action, Core, Known};
 use crate::health::{Next, after_end};
@@ -59,7 +60,7 @@ impl Core {
     pub fn job_status(&self, name: &str) -> Option<JobStatus> {
         let known = self.services.get(name).filter(|known| known.service.spec.mode.is_job())?;
         let Results { completed, failed, .. } = self.results(known);
-        let mut tasks: BTreeSet<Slot> = self.job_slots(known).into_iter().collect();
+        let mut tasks: BTreeSet<Slot> = self.job_slots(known, BLANK_MAX).into_iter().collect();
         // A global job has one task per node. Also count the finished tasks of nodes that are no
         // longer eligible or have left the mesh.
         tasks.extend(completed.iter().chain(&failed).filter(|slot| matches!(slot, Slot::Node(_))).cloned());
@@ -74,16 +75,21 @@ impl Core {
     /// Returns the examined slots that should have an instance now. For a job, these are the first
     /// `max_concurrent` tasks without a result, so that all nodes choose the same ones.
     pub(super) fn open_slots(&self, known: &Known) -> Vec<Slot> {
+        self.open_slots_within(known, BLANK_MAX)
+    }
+
+    /// Like [`Self::open_slots`], with up to `blank_max` slots that never had an instance.
+    pub(super) fn open_slots_within(&self, known: &Known, blank_max: usize) -> Vec<Slot> {
         if known.service.spec.schedule.is_some() {
             return self.active_runs(known);
         }
         if !known.service.spec.mode.is_job() {
-            return self.examined_slots(known);
+            return self.wanted_slots(known, blank_max);
         }
         let results = self.results(known);
         let mut open = Vec::new();
         let mut ended = 0;
-        for (index, slot) in self.job_slots(known).into_iter().enumerate() {
+        for (index, slot) in self.job_slots(known, blank_max).into_iter().enumerate() {
             // The number of a slot also counts the earlier ones that are not examined.
             let position = if let Slot::Number(number) = slot { number as usize } else { index };
             if results.has(&slot) {
@@ -199,9 +205,9 @@ impl Core {
     }
 
     /// Returns the examined slots of a job. A global job does not wait for a paused node.
-    fn job_slots(&self, known: &Known) -> Vec<Slot> {
+    fn job_slots(&self, known: &Known, blank_max: usize) -> Vec<Slot> {
         if known.service.spec.replicas().is_some() {
-            return self.examined_slots(known);
+            return self.wanted_slots(known, blank_max);
         }
         let is_active = |node: &&Node| node.policy.availability == Availability::Active;
         wanted(&known.service, self.nodes().filter(is_active))

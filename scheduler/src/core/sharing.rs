@@ -126,7 +126,8 @@ impl Core {
                 row.state.is_running() && rollout::order(service, Some(row)) == UpdateOrder::StartFirst
             });
         filled.extend(outdated.into_iter().skip(keeps_surge.into()));
-        let mut slots = self.open_slots(known);
+        // A claim that ends within a round would leave its capacity to services that come later.
+        let mut slots = self.open_slots_within(known, TURNS_MAX + 1);
         slots.retain(|slot| !filled.contains(slot) && !self.is_done(known, slot));
         // A replica that no node could ever run does not make the capacity scarce.
         if slots.first().is_some_and(|slot| !matches!(slot, Slot::Node(_)) && !self.can_ever_fit(known, slot)) {

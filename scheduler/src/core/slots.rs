@@ -16,8 +16,13 @@ pub(super) const BLANK_MAX: usize = PENDING_MAX + 1;
 impl Core {
     /// Returns the wanted slots in order, with only the first [`BLANK_MAX`] blank ones.
     pub(super) fn examined_slots(&self, known: &Known) -> Vec<Slot> {
+        self.wanted_slots(known, BLANK_MAX)
+    }
+
+    /// Returns the wanted slots in order, with only the first `blank_max` blank ones.
+    pub(super) fn wanted_slots(&self, known: &Known, blank_max: usize) -> Vec<Slot> {
         let service = &known.service;
-        let is_large = wanted_count(service, self.nodes()) > BLANK_MAX;
+        let is_large = wanted_count(service, self.nodes()) > blank_max;
         let Some(replicas) = service.spec.replicas().filter(|_| is_large) else {
             return wanted(service, self.nodes());
         };
@@ -29,7 +34,7 @@ impl Core {
         slots.extend(self.numbers_with_homes(service).into_iter().map(Slot::Number));
         slots.retain(|slot| slot.belongs_to(service.spec.mode));
         let blank = (0..replicas).map(Slot::Number).filter(|slot| !slots.contains(slot));
-        let mut examined: Vec<Slot> = blank.take(BLANK_MAX).collect();
+        let mut examined: Vec<Slot> = blank.take(blank_max).collect();
         examined.extend(slots);
         examined.sort();
         examined

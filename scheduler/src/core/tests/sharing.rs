@@ -307,3 +307,17 @@ fn the_examined_slots_do_not_grow_with_the_replicas_that_fit_nowhere() {
         assert_eq!(core.job_status("huge").map(|job| job.total), mode.is_job().then_some(10_000));
     }
 }
+
+#[test]
+fn the_unexamined_replicas_of_a_service_go_before_a_lower_priority() {
+    let mut sim = mesh(&[(280, 8)], 0);
+    deploy(&mut sim, 0, sized("blocker", 90, 1, 280, 0));
+    sim.run(10_000);
+    deploy(&mut sim, 0, sized("batch", 10, 10, 1, 0));
+    deploy(&mut sim, 0, sized("web", 80, 280, 1, 0));
+    sim.run(1_000);
+    remove(&mut sim, "blocker");
+    sim.run(10_000);
+    assert_eq!(sim.count("web"), 280);
+    assert!(!victims(&sim).contains(&"batch"));
+}
