@@ -167,9 +167,12 @@ impl Diagnosis<'_> {
     fn out_of_memory(&self, known: &Known) -> Option<Condition> {
         let kills = self.current_instances(known).filter_map(|row| Some((row, row.oom?)));
         let (row, oom) = kills.filter(|(_, oom)| self.is_recent(oom.last_ms)).max_by_key(|(_, oom)| oom.last_ms)?;
-        let limit = match known.service.spec.template.container.resources.limits.memory_bytes {
-            0 => "it has no limit, so the host is short of memory".to_owned(),
-            bytes => format!("its limit is {}", show_memory(bytes)),
+        let quota = known.service.spec.project().and_then(|_| self.core.project_quota(&row.service)?.1.memory_bytes);
+        let own = known.service.spec.template.container.resources.limits.memory_bytes;
+        let limit = match (own, quota) {
+            (0, Some(quota)) => format!("all containers of its project share {} there", show_memory(quota)),
+            (0, None) => "it has no limit, so the host is short of memory".to_owned(),
+            (bytes, _) => format!("its limit is {}", show_memory(bytes)),
         };
         let cause = format!("{} ran out of memory, and the kernel killed a process; {limit}", self.located(row));
         let remedy = format!("set the limit: shoal service update --limit-memory SIZE {}", row.service);
