@@ -257,7 +257,15 @@ impl Fleet {
 
     /// Returns a handle that works for `party`.
     pub(crate) fn for_party(&self, party: Party) -> Self {
-        Self(Arc::clone(&self.0), party)
+        Self(Arc::clone(&self.0), self.charged(party))
+    }
+
+    /// Returns the party whose threads and buffers the work of `party` uses. Without projects,
+    /// readers can use all of them. Their number of queries and searches stays limited.
+    pub fn charged(&self, party: Party) -> Party {
+        let is_alone =
+            matches!(party, Party::Readers | Party::Unknown) && self.identity().directory().projects.is_empty();
+        if is_alone { Party::Operators } else { party }
     }
 
     fn follower_permit(&self, party: &Party) -> Result<Permit, FleetError> {

@@ -30,7 +30,7 @@ const METADATA_RANGE_MS: Millis = 3_600_000;
 const UNSENT_BYTES_MAX: usize = 192 << 20;
 /// An answer up to this size does not count, so that a stalled client blocks no usual panel.
 const SMALL_BYTES_MAX: usize = 512 << 10;
-/// The part that only operators can use. Half of the rest still holds the largest answer.
+/// The part that only operators can use. Half of the rest holds about two million points.
 const UNSENT_BYTES_RESERVED: usize = 16 << 20;
 
 /// Each slot stands for [`SMALL_BYTES_MAX`].
@@ -82,7 +82,7 @@ async fn evaluate(backend: &Backend, call: &Call, form: &Form, range: Range) -> 
     let range = lookback.map_or(range, |lookback| range.with_lookback(lookback));
     let timeout = duration(form, "timeout")?.map(|timeout| Duration::from_millis(timeout.max(0).unsigned_abs()));
     let limit = limit(form)?;
-    let party = node::fleet::party(&call.principal.rights);
+    let party = backend.fleet().charged(node::fleet::party(&call.principal.rights));
     let encode = move |answer| counted(json::answer(answer, range.end(), limit), &UNSENT_BYTES, &party);
     Ok(respond(200, backend.fleet().query(&call.principal, text, range, timeout, encode).await??))
 }
@@ -107,7 +107,7 @@ async fn find(backend: &Backend, call: &Call, form: &Form, want: Want) -> Answer
     let range = (time(form, "start")?.unwrap_or(0), time(form, "end")?.unwrap_or(Millis::MAX));
     let limit = limit(form)?;
     let are_words = want != Want::Series;
-    let party = node::fleet::party(&call.principal.rights);
+    let party = backend.fleet().charged(node::fleet::party(&call.principal.rights));
     let encode = move |found, warnings| counted(json::list(found, are_words, warnings, limit), &UNSENT_BYTES, &party);
     Ok(respond(200, backend.fleet().find_series(&call.principal, selectors, range, want, encode).await??))
 }

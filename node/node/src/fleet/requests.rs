@@ -100,4 +100,13 @@ mod tests {
         }
         assert_eq!(prod.compute(class, || 1).await.unwrap(), 1);
     }
+
+    #[tokio::test]
+    async fn without_projects_readers_get_all_threads() {
+        let fleet =
+            Fleet::new(None, None, identity::Identity::of_host("/nonexistent".as_ref())).for_party(Party::Readers);
+        let threads = &fleet.0.threads[crate::fleet::Work::Queries as usize];
+        let _taken = Vec::from_iter(std::iter::from_fn(|| threads.try_acquire(&fleet.1)));
+        assert!(threads.try_acquire(&Party::Operators).is_none());
+    }
 }

@@ -685,9 +685,15 @@ impl Worker {
             return party;
         }
         let id = id.to_owned();
-        let found =
-            self.handle.query(move |core, _| Some(party_of(&core.service(&core.instance(&id)?.service)?.0.spec)));
-        found.await.flatten().unwrap_or(Party::Unknown)
+        let found = self.handle.query(move |core, _| {
+            let name = &core.instance(&id)?.service;
+            Some((name.clone(), core.service(name).map(|(row, _)| party_of(&row.spec))))
+        });
+        let (name, party) = found.await.flatten().unzip();
+        match party.flatten() {
+            Some(party) => party,
+            None => crate::party::of_name(&self.mesh, name.as_deref()).await,
+        }
     }
 
     async fn do_stop(&self, id: &str, grace_ms: u64) {

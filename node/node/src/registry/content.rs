@@ -12,7 +12,6 @@ use kernel::sync::locked;
 use oci::manifest::{MANIFEST_BYTES_MAX, Manifest};
 use oci::{Descriptor, Digest};
 use p2p::NodeId;
-use p2p::table::Table;
 use serve::limiter::Party;
 use std::io;
 use std::os::unix::fs::FileExt as _;
@@ -100,21 +99,12 @@ impl MeshRegistry {
         size: u64,
         holders: Vec<NodeId>,
     ) -> io::Result<()> {
-        let party = self.party_of(repository).await?;
+        let party = crate::party::of_name(&self.mesh, repository).await;
         let mut result = self.join_download(party, digest, size, holders)?;
         if result.wait_for(Option::is_some).await.is_ok_and(|result| *result == Some(true)) {
             return Ok(());
         }
         Err(io::Error::other(format!("failed to copy {digest} between two nodes; `shoal mesh status` has the cause")))
-    }
-
-    /// Returns the party whose share the downloads for a repository use.
-    async fn party_of(&self, repository: Option<&str>) -> io::Result<Party> {
-        let Some(repository) = repository else { return Ok(Party::Unknown) };
-        let rows = self.mesh.rows_with(Table::ACCOUNT, "project/", true).await.map_err(io::Error::other)?;
-        let mut projects = rows.iter().filter_map(|row| row.key.id.strip_prefix("project/"));
-        let owner = projects.find(|project| access::rights::owns(project, repository));
-        Ok(owner.map_or(Party::Operators, |project| Party::Project(project.to_owned())))
     }
 
     fn join_download(

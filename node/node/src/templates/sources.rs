@@ -12,7 +12,7 @@ use futures::stream::FuturesUnordered;
 use p2p::Mesh;
 use p2p::mesh::Change;
 use p2p::table::{Key, Row, Table};
-use serve::limiter::Limiter;
+use serve::limiter::{Limiter, Party};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -119,7 +119,9 @@ impl Sources {
         rights: &Rights,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Problem> {
-        let permit = self.permits.acquire(&crate::party::party(rights)).await;
+        // The services of operators render with the rights of a reader.
+        let party = if rights.mesh.is_some() { Party::Operators } else { crate::party::party(rights) };
+        let permit = self.permits.acquire(&party).await;
         crate::spawn_blocking(move || (work(), permit).0).await.map_err(|_| Problem::ending())
     }
 
