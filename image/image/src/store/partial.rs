@@ -250,6 +250,7 @@ impl Partial {
         }
         self.file.set_len(self.size).map_err(StoreError::io("set the length of", &self.path))?;
         let digest = self.finish_hash()?;
+        let _ = std::fs::remove_file(self.path.with_extension(ORIGIN));
         if digest != self.digest {
             self.lock().open.clear();
             let _ = std::fs::remove_file(self.path.with_extension("journal"));
@@ -288,7 +289,10 @@ impl Partial {
 
 impl Drop for Partial {
     fn drop(&mut self) {
-        let _ = std::fs::remove_file(self.path.with_extension(ORIGIN));
+        // After a commit, the path and its origin may belong to the next download.
+        if crate::store::layout::same_file(&self.file, &self.path) {
+            let _ = std::fs::remove_file(self.path.with_extension(ORIGIN));
+        }
         // Write the remaining received ranges to the resume journal. Ignore errors, because an
         // unrecorded range is simply downloaded again.
         let mut state = locked(&self.state);
@@ -383,6 +387,18 @@ mod tests {
         fast.write_at(0, b"hello").unwrap();
         fast.commit().unwrap();
         assert!(matches!(claim("slow.example"), Claim::Present(5)));
+    }
+
+    #[test]
+    fn a_discarded_download_leaves_the_origin_of_its_successor() {
+        let (_dir, store) = scratch();
+        let digest = Digest::sha256(b"hello");
+        let discarded = mine(&store, &digest, 5);
+        std::fs::remove_file(&discarded.path).unwrap();
+        let slow = mine(&store, &digest, 5);
+        slow.announce("slow.example").unwrap();
+        drop(discarded);
+        assert!(matches!(store.claim_beside(&digest, 5, "fast.example").unwrap(), Claim::Mine(_)));
     }
 
     #[test]
