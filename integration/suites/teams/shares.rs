@@ -1,6 +1,6 @@
 //! Neither a project nor a client without a token can use up what all clients of a node share.
 
-use crate::mesh::rig::{Mesh, Node, PATIENCE, at};
+use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE, at};
 use crate::page::client::Client;
 use integration::eventually;
 use serde_json::{Value, json};
@@ -130,4 +130,30 @@ fn idle_connections_without_a_token_exclude_nobody() {
     let _later = [&operator, &test].map(|client| client.get("/v1/services").expect(200));
     earlier.write(b"GET /v1/services HTTP/1.1\r\nhost: localhost\r\n\r\n");
     earlier.read_to("401");
+}
+
+/// `cargo xtask bench projects` measures the delay that such replicas cause.
+#[test]
+fn replicas_that_fit_nowhere_preempt_no_operator_and_block_no_project() {
+    let (mesh, _) = start();
+    let node = &mesh.nodes[0];
+    let create = |flags: &str| {
+        shoal(node, &format!("service create -d --network none --stop-grace-period 0s {flags} {IMAGE} sleep 600"))
+    };
+    let list = || shoal(node, "service ls --format {{.Name}}={{.Replicas}}");
+    let await_line = |line: &str| eventually(line, PATIENCE, || list().contains(line).then_some(()));
+    create("--name batch --priority 40 --reserve-memory 1500m");
+    await_line("batch=1/1");
+    let large = "--container-label shoal.project=test --replicas 10000 --reserve-memory 1500m";
+    for number in 0..10 {
+        create(&format!("--name test_{number} {large}"));
+    }
+    create("--name prod_web --container-label shoal.project=prod --reserve-memory 16m");
+    await_line("prod_web=1/1");
+    let services = list();
+    assert!(services.contains("batch=1/1") && services.matches("=0/10000").count() == 10, "{services}");
+
+    // Only an operator can give a priority that preempts the services of operators.
+    shoal(node, "service update -d --priority 51 test_0");
+    await_line("test_0=1/10000");
 }

@@ -358,4 +358,21 @@ mod tests {
         let ended = tokio::time::timeout(Duration::from_secs(60), ended).await;
         assert_eq!(ended.expect("the process exits").unwrap(), Frame::End(143));
     }
+
+    #[tokio::test]
+    async fn a_project_leaves_sessions_to_others() {
+        let sessions = Limiter::new(2, 0);
+        let _taken = sessions.try_acquire(&Party::named("project:test"));
+        let service = Service { protocol: PROTOCOL, start: Arc::new(|_: &ExecRequest| Err(ExecError::NoContainer)) };
+        for (party, is_refused) in [(Some("project:test"), true), (Some("project:prod"), false), (None, false)] {
+            let (mut caller, node) = tokio::io::duplex(BLOCK_BYTES);
+            let ask = ExecRequest { party: party.map(str::to_owned), ..ExecRequest::default() };
+            caller.write_all(&Frame::Request(ask).encode()).await.unwrap();
+            carry_within(node, &service, Some(&sessions)).await;
+            let expected = if is_refused { ExecError::Busy } else { ExecError::NoContainer };
+            let mut answer = Vec::new();
+            caller.read_to_end(&mut answer).await.unwrap();
+            assert!(answer.ends_with(&Frame::Failed(expected.to_string()).encode()), "{party:?}");
+        }
+    }
 }

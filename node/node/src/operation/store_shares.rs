@@ -140,6 +140,38 @@ mod tests {
     use ::locks::{Content, Verb};
 
     #[test]
+    fn a_project_holds_only_its_part_of_the_locks_and_sessions() {
+        use ::locks::{Behavior, Claim, LockKind, LockName, SessionConfig, SessionId};
+        let commands = |project: &str, number: usize| {
+            let id = SessionId((number as u128).to_be_bytes());
+            let name = format!("{project}/{number}");
+            let ttl = std::time::Duration::from_secs(10);
+            let config = SessionConfig {
+                name: name.clone(),
+                node: "n1".to_owned(),
+                behavior: Behavior::Release,
+                ttl: None,
+                ttl_text: String::new(),
+                lock_delay: ttl,
+                node_checks: Vec::new(),
+                service_checks: Vec::new(),
+            };
+            let claim = Claim { id, node: "n1".to_owned(), holder: "ben".to_owned(), ttl };
+            let name = LockName { kind: LockKind::Command, name };
+            [Command::CreateSession { id, config }, Command::Acquire { name, claim }]
+        };
+        let mut state = State::default();
+        for command in (0..MAX_SESSIONS / PARTS).flat_map(|number| commands("aa", number)) {
+            check_command(&state, "aa", &command).unwrap();
+            let _ = state.apply(state.index() + 1, command);
+        }
+        let fit = |project: &str| {
+            commands(project, MAX_SESSIONS).map(|command| check_command(&state, project, &command).is_ok())
+        };
+        assert_eq!(["aa", "a"].map(fit), [[false; 2], [true; 2]]);
+    }
+
+    #[test]
     fn a_project_fills_only_its_part_and_all_leave_the_reserve() {
         let mut state = State::default();
         let mut put = |project: &str, number: usize| {

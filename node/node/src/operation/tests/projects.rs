@@ -1,7 +1,7 @@
 //! Tests of a developer's operations that reach the objects of another project.
 
 use super::*;
-use crate::operation::losses;
+use crate::operation::{losses, store_shares};
 use serde_json::{from_value, json};
 use service::{LossRow, Schedule};
 
@@ -38,6 +38,28 @@ async fn a_developer_cannot_end_the_backups_of_a_foreign_volume() {
     let refusal = bench.context.call(&developer(), remove()).await.unwrap_err();
     assert!(refusal.detail.contains("needs an operator"), "{refusal}");
     bench.call(remove()).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_developer_stores_only_the_share_of_its_project() {
+    let bench = Bench::start().await;
+    let put = |number: usize| request::KvPut {
+        key: format!("shop/{number}"),
+        over: None,
+        body: client::Binary(vec![0; 250 << 10]),
+    };
+    for number in (0..32).chain([0]) {
+        bench.context.call(&developer(), put(number)).await.unwrap();
+    }
+    let refusal = bench.context.call(&developer(), put(32)).await.unwrap_err();
+    assert!(refusal.detail.contains("bytes of keys"), "{refusal}");
+
+    for (caller, count, fits) in [(developer(), 250, true), (developer(), 251, false), (operator("me"), 251, true)] {
+        let call = caller.authorize(&put(0)).unwrap();
+        let checked =
+            store_shares::check_new_files(&bench.context, &call, service::FileKind::Config, "shop_new", count).await;
+        assert_eq!(checked.is_ok(), fits, "{count}");
+    }
 }
 
 #[tokio::test]
