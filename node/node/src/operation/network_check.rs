@@ -40,6 +40,7 @@ struct Sender {
     domain: String,
     /// The project to which the container is confined.
     project: Option<String>,
+    project_id: Option<String>,
     /// True if the report may name only the networks of that project.
     is_for_member: bool,
 }
@@ -101,6 +102,7 @@ fn find_sender(core: &Core, members: &[Member], name: &str, me: &NodeId, project
             owner,
             domain: domain(spec),
             project,
+            project_id: running.unwrap_or(spec).project_id().map(str::to_owned),
             is_for_member,
         })
     });
@@ -112,6 +114,7 @@ fn find_sender(core: &Core, members: &[Member], name: &str, me: &NodeId, project
         owner: Owner::Container(name.to_owned()),
         domain: String::new(),
         project: None,
+        project_id: None,
         is_for_member,
     });
     let is_alive =
@@ -207,8 +210,8 @@ impl Report {
             let target = SocketAddr::new(address, port.unwrap_or(DISCARD_PORT));
             let error = inside(&namespace, move || TcpStream::connect_timeout(&target, ANSWER_WITHIN)).await.err();
             let is_lost = !is_inside && error.as_ref().is_some_and(|error| error.kind() == io::ErrorKind::TimedOut);
-            match &sender.project {
-                Some(project) if is_lost && is_filtered(&traffic.frame.isolation.egress, project, target) => {
+            match sender.project.as_deref().zip(sender.project_id.as_deref()) {
+                Some((project, id)) if is_lost && is_filtered(&traffic.frame.isolation.egress, id, target) => {
                     let range = ipnet::IpNet::from(address);
                     let remedy = format!(
                         "unless it is on another overlay network, an operator can add {range} to the ranges of \
@@ -330,10 +333,10 @@ fn is_on_network(traffic: &Traffic, sender: &Sender, address: IpAddr) -> bool {
     zones.any(|(name, zone)| sender.shows(name) && zone.targets.iter().any(|it| it.addresses.contains(&address)))
 }
 
-/// Returns true if the limits on the outgoing traffic of `project` explain that `target` is silent.
-fn is_filtered(egress: &Egress, project: &str, target: SocketAddr) -> bool {
+/// Returns true if the limits on the outgoing traffic of a project explain that `target` is silent.
+fn is_filtered(egress: &Egress, project_id: &str, target: SocketAddr) -> bool {
     let address = target.ip();
-    let mut allowed = egress.allowed.get(project).into_iter().flatten();
+    let mut allowed = egress.allowed.get(project_id).into_iter().flatten();
     if egress.hosts.contains(&address) {
         let is_route = egress.proxies.contains_key(&address) && egress.proxy_ports.contains(&target.port());
         return !is_route && allowed.all(|range| *range != ipnet::IpNet::from(address));
