@@ -13,19 +13,21 @@ fn clashes_with_another_project_do_not_name_it() {
     let mesh = Mesh::with(&[&["--api", "127.0.0.1:8443"]]);
     let node = &mesh.nodes[0];
     let shoal = |line: &str| node.shoal(line.split(' ')).ok();
-    let create = |flags: &str| shoal(&format!("service create {flags} --stop-grace-period 0s {IMAGE} sleep 600"));
+    let common = "--stop-grace-period 0s --container-label=shoal.project=";
+    let create = |flags: &str| shoal(&format!("service create {flags} {common} {IMAGE} sleep 600"));
     let _ = shoal("project create test --ports 8080-8089");
     let _ = shoal("project create zebra");
     let token = shoal("robot create test/ci --role developer");
     let developer = Client::tls(&node.host, 8443, &node.host.root().join("data/api/certificate.pem"))
         .with(&[("authorization", &format!("Bearer {}", token.trim()))]);
 
-    let _ = shoal("network create -d overlay test_net");
+    let _ = shoal("network create -d overlay --label shoal.project=test test_net");
     let _ = node.shoal("secret create --label shoal.project=test test_key -".split(' ')).input("value").ok();
     let _ = create("--wait --name test_low --priority 10 --reserve-memory 1500m");
     let _ = create("-d --name zebra_urgent --priority 80 --reserve-memory 1500m");
     let _ = create("-d --name zebra_web --replicas 0 -p 8080:80 --network test_net --secret test_key");
-    let file = format!("services: {{web: {{image: '{IMAGE}', deploy: {{replicas: 0}}}}}}");
+    let file =
+        format!("services: {{web: {{image: '{IMAGE}', labels: {{shoal.project: ''}}, deploy: {{replicas: 0}}}}}}");
     let _ = node.shoal("stack deploy -c - test".split(' ')).input(file).ok();
     let _ = create("-d --name zebra_guest --replicas 0 --label com.docker.stack.namespace=test");
     assert!(shoal("stack history test").contains("zebra_guest"));
@@ -57,9 +59,12 @@ fn clashes_with_another_project_do_not_name_it() {
     let reply = developer.send("POST", "/v1/alert-silences", &silence.to_string());
     assert!(reply.status < 300, "{}", reply.body);
     let _ = shoal("volume create test_data");
+    let _ = shoal("project adopt test test_data");
     let _ = shoal(&format!("volume export -o {} n1:test_data", node.host.root().join("data.tar").display()));
     let audit = shoal("project audit test");
-    for expected in ["create project test", "service/test_low", "muting/silence/", "export volume test_data"] {
+    for expected in
+        ["create project test", "service/test_low", "muting/silence/", "give volume", "export volume test_data"]
+    {
         assert!(audit.contains(expected) && !audit.contains(MARKER), "{expected}: {audit}");
     }
 }

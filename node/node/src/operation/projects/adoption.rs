@@ -18,7 +18,8 @@ async fn admit(fleet: &Fleet, call: &Call, request: &ProjectAdopt, node: &str) -
             "{volume} is not a name of project {project}; copy it to {project}_NAME with `shoal volume copy`"
         )));
     }
-    fleet.audit(&call.actor, format!("give volume {volume} on {node} to project {project}")).await?;
+    let action = format!("give volume {volume} on {node} to project {project}");
+    fleet.audit_about(&call.actor, action, std::slice::from_ref(volume)).await?;
     Ok(id)
 }
 
