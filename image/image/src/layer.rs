@@ -12,18 +12,32 @@ pub use extract::ExtractError;
 pub use root::RootEntry;
 pub use tar::TarError;
 
+use rustix::fs::{FileType, Mode, OFlags};
+use std::os::fd::{AsRawFd as _, OwnedFd};
+
+/// Opens a file for reading through `open`, if it is a regular one. Images and volumes can hold
+/// device nodes, and merely opening a device has effects on the host.
+pub fn open_if_regular(open: impl Fn(OFlags) -> std::io::Result<OwnedFd>) -> std::io::Result<std::fs::File> {
+    let handle = open(OFlags::PATH | OFlags::CLOEXEC)?;
+    if FileType::from_raw_mode(rustix::fs::fstat(&handle)?.st_mode) != FileType::RegularFile {
+        return Err(std::io::Error::other("not a regular file"));
+    }
+    // Without NONBLOCK, the lease of a frozen process would block the call.
+    let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    match rustix::fs::open(format!("/proc/self/fd/{}", handle.as_raw_fd()), flags, Mode::empty()) {
+        // Without `/proc`, no container runs that could exchange the file.
+        Err(rustix::io::Errno::NOENT) => Ok(open(flags)?.into()),
+        opened => Ok(opened?.into()),
+    }
+}
+
 /// Opens the regular file `name` for reading, resolving symlinks as if `root` were `/`. Returns
 /// `None` if it does not exist.
-pub fn open_in(root: &std::path::Path, name: &str) -> std::io::Result<Option<std::os::fd::OwnedFd>> {
-    use rustix::fs::{FileType, OFlags};
+pub fn open_in(root: &std::path::Path, name: &str) -> std::io::Result<Option<OwnedFd>> {
     let dir = crate::sys::open_dir(root)?;
-    match crate::sys::open_in_root(&dir, name, OFlags::RDONLY | OFlags::NONBLOCK) {
-        Ok(fd) => {
-            let kind = FileType::from_raw_mode(rustix::fs::fstat(&fd)?.st_mode);
-            if kind == FileType::RegularFile { Ok(Some(fd)) } else { Err(std::io::Error::other("not a regular file")) }
-        }
-        Err(rustix::io::Errno::NOENT) => Ok(None),
-        Err(errno) => Err(errno.into()),
+    match open_if_regular(|flags| Ok(crate::sys::open_in_root(&dir, name, flags)?)) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
+        opened => Ok(Some(opened?.into())),
     }
 }
 
@@ -55,4 +69,20 @@ pub enum LayerError {
         /// The size of the compressed blob.
         packed: u64,
     },
+}
+
+#[cfg(test)]
+mod tests {
+    use super::open_in;
+
+    /// Opening a socket would fail with the kernel's own error.
+    #[test]
+    fn a_special_file_is_refused_before_it_is_opened() {
+        let root = tempfile::tempdir().unwrap();
+        let _socket = std::os::unix::net::UnixListener::bind(root.path().join("socket")).unwrap();
+        std::fs::write(root.path().join("file"), "text").unwrap();
+        assert_eq!(open_in(root.path(), "socket").unwrap_err().to_string(), "not a regular file");
+        let file = std::fs::File::from(open_in(root.path(), "file").unwrap().unwrap());
+        assert_eq!(std::io::read_to_string(file).unwrap(), "text");
+    }
 }

@@ -283,8 +283,8 @@ impl<'a> Copier<'a> {
     }
 
     fn file(&mut self, from: BorrowedFd<'_>, name: &OsStr, to: BorrowedFd<'_>, new: &OsStr) -> io::Result<()> {
-        let flags = OFlag::O_RDONLY | OFlag::O_NOFOLLOW | OFlag::O_NONBLOCK | OFlag::O_CLOEXEC;
-        let mut source = File::from(openat(from, name, flags, Mode::empty())?);
+        let mut source =
+            super::rootfs::open_if_regular(|flags| Ok(openat(from, name, flags | OFlag::O_NOFOLLOW, Mode::empty())?))?;
         let mut target = File::from(self.target(to, new)?);
         self.bytes += content(&mut source, &mut target)?;
         self.finish(source.as_fd(), target.as_fd(), &fstat(source.as_fd())?)?;

@@ -28,6 +28,11 @@ pub enum Program {
     Missing,
 }
 
+/// Calls [`image::layer::open_if_regular`] with the flags of `nix`.
+pub(super) fn open_if_regular(open: impl Fn(OFlag) -> io::Result<OwnedFd>) -> io::Result<File> {
+    image::layer::open_if_regular(|flags| open(OFlag::from_bits_retain(flags.bits().cast_signed())))
+}
+
 impl Rootfs {
     /// Opens the directory `path` as a root.
     pub fn open(path: &Path) -> io::Result<Self> {
@@ -45,14 +50,11 @@ impl Rootfs {
 
     /// Reads a text file inside the root. Returns an empty string if it does not exist.
     pub fn text(&self, path: &str) -> io::Result<String> {
-        let file = match self.file(Path::new(path), OFlag::O_RDONLY | OFlag::O_NONBLOCK) {
-            Ok(file) => File::from(file),
+        let file = match open_if_regular(|flags| self.file(Path::new(path), flags)) {
+            Ok(file) => file,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(String::new()),
             Err(error) => return Err(error),
         };
-        if !file.metadata()?.is_file() {
-            return Err(io::Error::other("not a regular file"));
-        }
         let mut bytes = Vec::new();
         file.take(ACCOUNTS_BYTES_MAX).read_to_end(&mut bytes)?;
         Ok(String::from_utf8_lossy(&bytes).into_owned())

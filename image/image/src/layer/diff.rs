@@ -137,9 +137,10 @@ impl<'a> Walk<'a> {
         }
         let mut entry = described(path, &stat);
         (entry.uid, entry.gid) = (entry.uid.saturating_sub(self.first), entry.gid.saturating_sub(self.first));
-        let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
-        let open = || rustix::fs::openat(folder, name, flags, Mode::empty()).map(File::from);
-        let file = (kind == FileType::RegularFile).then(open).transpose()?;
+        let open = |flags: OFlags| {
+            rustix::fs::openat(folder, name, flags | OFlags::NOFOLLOW, Mode::empty()).map_err(io::Error::from)
+        };
+        let file = (kind == FileType::RegularFile).then(|| super::open_if_regular(open)).transpose()?;
         // A running container may have replaced the file since it was examined.
         let stat = file.as_ref().map_or(Ok(stat), rustix::fs::fstat)?;
         // Most files have no xattrs, and asking the descriptor saves resolving a path.
