@@ -197,8 +197,20 @@ fn talk(stream: UnixStream) -> io::Result<Transfer<UnixStream>> {
 
 fn answer(engine: &Engine, talk: &mut Transfer<UnixStream>, stream: &UnixStream) -> Result<(), Failure> {
     let volumes = &engine.volumes();
-    match talk.word()? {
+    let (project_id, request) = match talk.word()? {
+        Control::Owner(id) => (Some(id), talk.word()?),
+        request => (None, request),
+    };
+    // A member can hold its stream open until the name means another volume.
+    let find_own = |name: &str| -> Result<Option<::engine::volume::Volume>, Failure> {
+        let Some(id) = &project_id else { return Ok(None) };
+        let found = volumes.find(name)?;
+        crate::volumes::check_owner(name, Some(owner_of(&found)), id).map_err(|error| error.to_string())?;
+        Ok(Some(found))
+    };
+    match request {
         Control::Export { volume } => {
+            find_own(&volume)?;
             let out = volumes.export(&volume, BufWriter::with_capacity(BLOCK_BYTES, talk.send()))?;
             Ok(out.into_inner().map_err(io::IntoInnerError::into_error)?.end()?)
         }
@@ -215,7 +227,14 @@ fn answer(engine: &Engine, talk: &mut Transfer<UnixStream>, stream: &UnixStream)
             let _ = io::copy(&mut talk.receive(), &mut archive)?;
             archive.rewind()?;
             refuse_running()?;
-            volumes.import_or_create(&volume, Unpacked { archive, talk, at: 0, punched: 0 })?;
+            let input = Unpacked { archive, talk, at: 0, punched: 0 };
+            if let Some(own) = find_own(&volume)? {
+                // The folder is missing only if its data was lost. The import reports a failure.
+                std::fs::create_dir(volumes.path(&own)).ok();
+                volumes.import(&volume, input)?;
+            } else {
+                volumes.import_or_create(&volume, input)?;
+            }
             Ok(talk.say(&Control::Done)?)
         }
         Control::Mirror(request) => mirrors::receive(volumes, talk, stream, request),
@@ -474,12 +493,14 @@ mod tests {
             id: MirrorId::new("a".into(), ["data".to_owned()].into()),
             pass: MirrorPass::Final([("data".to_owned(), "move/data".to_owned())].into()),
         };
+        give(&from, "data", "1").unwrap();
         let send = || served(&to, |stream| mirrors::send(&from, &job, stream, &|_, _| {}));
         from.volumes().set_leaving("data", Some("b")).unwrap();
         send().unwrap();
         let copied = to.volumes().find("data").unwrap();
         let rows = to.volumes().path(&copied).join("rows");
         assert!(std::fs::read(&rows).unwrap() == vec![7; 3 * BLOCK_BYTES] && copied.labels[SERVICE] == "db");
+        assert_eq!(owner_of(&copied), VolumeOwner::Project("1".to_owned()));
         let mut before = BTreeSet::new();
         assert!(with_data(&to, &mut before).unwrap().is_empty(), "the move may still be cancelled");
 
@@ -526,6 +547,34 @@ mod tests {
         assert!(mounts("data", "1") && !mounts("data", "2"));
         give(&engine, "data", "2").unwrap();
         assert!(mounts("data", "2") && !mounts("data", "1"));
+    }
+
+    #[test]
+    fn a_members_transfer_needs_a_volume_with_its_id() {
+        let folder = tempfile::tempdir().unwrap();
+        let [engine, _] = engines(folder.path());
+        give(&engine, "data", "1").unwrap();
+        let tar = engine.volumes().export("data", Vec::new()).unwrap();
+        for (volume, id, is_allowed) in [("data", "1", true), ("data", "2", false), ("absent", "1", false)] {
+            let begin = |stream: UnixStream, request: &Control| {
+                let mut talk = Transfer::new(stream);
+                talk.say(&Control::Owner(id.to_owned())).unwrap();
+                talk.say(request).unwrap();
+                talk
+            };
+            let exported = served(&engine, |stream| {
+                let mut talk = begin(stream, &Control::Export { volume: volume.to_owned() });
+                io::copy(&mut talk.receive(), &mut io::sink()).is_ok()
+            });
+            let imported = served(&engine, |stream| {
+                let mut talk = begin(stream, &Control::Import { volume: volume.to_owned(), force: false });
+                let mut out = talk.send();
+                out.write_all(&tar).unwrap();
+                out.end().unwrap();
+                talk.done().is_ok()
+            });
+            assert_eq!([exported, imported], [is_allowed; 2], "{volume} for {id}");
+        }
     }
 
     #[test]

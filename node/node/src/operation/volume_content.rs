@@ -113,6 +113,10 @@ pub(super) async fn pass(
 ) {
     let first = tokio::time::timeout(REQUEST_WITHIN, first_frame(&mut stream, volume)).await;
     let reason = if let Ok(Some((first, is_import))) = first {
+        let mut head = Cursor::new(Vec::<u8>::new());
+        let owner = Control::Owner(labels.get(PROJECT_ID_LABEL).cloned().unwrap_or_default());
+        Transfer::new(&mut head).say(&owner).expect("a vector takes any frame");
+        let first = [head.into_inner(), first].concat();
         let created = if is_import { volumes.create(node, volume, labels).await } else { Ok(()) };
         let Err(error) = created else {
             let (input, output) = tokio::io::split(stream);
@@ -152,6 +156,7 @@ mod tests {
             (Control::Export { volume: "test_a".to_owned() }, true),
             (Control::Export { volume: "prod_a".to_owned() }, false),
             (Control::Import { volume: "prod_a".to_owned(), force: false }, false),
+            (Control::Owner("1".to_owned()), false),
             (Control::Busy, false),
         ] {
             let mut sent = Cursor::new(Vec::<u8>::new());

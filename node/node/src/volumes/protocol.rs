@@ -36,6 +36,8 @@ pub enum Control {
         /// True to import even while a container runs with the volume.
         force: bool,
     },
+    /// Limits the export or import that follows to an existing volume of the project with this id.
+    Owner(String),
     /// Asks the other node to update a mirror. After the answer [`Control::Ready`], the stream
     /// carries the protocol of [`snapshot::mirror`]. [`Control::Done`] says that it is installed.
     Mirror(MirrorRequest),
