@@ -14,7 +14,7 @@ use backup::{Action, Error, ErrorKind, Outcome, SnapshotInfo};
 use client::view::{BackupStatus, VolumeRestoreAsk};
 use client::{Problem, request};
 use service::{LossRow, Ms, NodeId};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// One volume to restore.
@@ -22,6 +22,8 @@ use std::sync::Arc;
 struct Step {
     volume: String,
     name: String,
+    /// The labels for a new volume, which store its owner.
+    labels: Option<BTreeMap<String, String>>,
     /// The state of the volume before the job.
     found: Content,
     replace: bool,
@@ -174,6 +176,8 @@ async fn plan(
             replicas::check_standby(&held.volume, held.standby.as_ref(), snapshot.time_ms)
                 .map_err(|message| Error::new(ErrorKind::Invalid, message))?;
         }
+        // A volume that is named after its node stays the same volume under the new node's name.
+        let labels = snapshot.volumes.get(volume).filter(|_| name == volume).map(|saved| saved.labels.clone());
         let name = lost.map_or(name, |held| held.local.as_str());
         let found = content(context, name).await?;
         if found == Content::Filled && !ask.replace {
@@ -187,6 +191,7 @@ async fn plan(
         steps.push(Step {
             volume: volume.to_owned(),
             name: name.to_owned(),
+            labels,
             found,
             replace,
             is_written: false,
@@ -210,7 +215,7 @@ async fn restore(
             snapshot: Some(snapshot.id.clone()),
             volume: step.volume.clone(),
             name: step.name.clone(),
-            labels: None,
+            labels: step.labels.clone(),
             replace: step.replace || step.is_written,
         };
         let Outcome::Restored(restored) = context.backups.run(&repository, action, &job.on_event()).await? else {
@@ -486,8 +491,15 @@ mod tests {
         let me = NodeId::from("n1");
         let name = "data".to_owned();
         let previous = Some("data.replaced-1".to_owned());
-        let step =
-            Step { volume: name.clone(), name, found: Content::Filled, replace: true, is_written: true, previous };
+        let step = Step {
+            volume: name.clone(),
+            name,
+            labels: None,
+            found: Content::Filled,
+            replace: true,
+            is_written: true,
+            previous,
+        };
         let loss = |receivers: &[Replica]| replaced_data(&step, receivers, &me, 1, 2);
         let recorded = loss(&[replica(0, Some("n1"))]).unwrap();
         assert!(recorded.is_kept_in(&me, "data.replaced-1"));
