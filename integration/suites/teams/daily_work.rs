@@ -22,6 +22,7 @@ fn a_developer_needs_no_operator() {
     builds(&team);
     volumes_and_networks(&team);
     second_project(&team);
+    volume_owners(&team);
     expiry(&team);
     silences(&team);
     route_logs(&team);
@@ -226,6 +227,36 @@ fn second_project(team: &Team) {
     assert!(team.with_token(&token, "kv put prod/color red").run().expect_failure().stderr.contains(FOREIGN));
     team.operator("robot rm test/release");
     assert!(!reads(&team.operator("robot create test/release")));
+}
+
+fn volume_owners(team: &Team) {
+    let node = &team.mesh.nodes[0];
+    let _ = team.developer("volume create test_guessed").ok();
+    let file = node.host.root().join("compose.json");
+    let web =
+        serde_json::json!({"image": IMAGE, "command": ["true"], "network_mode": "none", "volumes": ["guessed:/a"]});
+    let compose = serde_json::json!({"services": {"web": web}, "volumes": {"guessed": {}}});
+    std::fs::write(&file, compose.to_string()).unwrap();
+    let error = node.shoal(["compose", "-p", "test", "-f"]).arg(&file).args(["up", "-d"]).run().expect_failure().stderr;
+    assert!(error.contains("belongs to a project of the mesh"), "{error}");
+
+    let _ = node.shoal("user create both --password-stdin".split(' ')).input("a long password").ok();
+    for project in ["test", "prod"] {
+        team.operator(&format!("project member add {project} both --role developer"));
+    }
+    let basic = format!("Basic {}", Cmd::new("base64").arg("-w0").input("both:a long password").ok());
+    let client = Client::tls(&node.host, 8443, &node.host.root().join("data/api/certificate.pem"));
+    let session = client.with(&[("authorization", &basic)]).send("POST", "/v1/account/session", "").expect(201).json();
+    let token = session["token"].as_str().unwrap();
+    team.operator("volume create --label shoal.project=prod prod_offered");
+    team.refused("volume copy n1:prod_offered n1:test_copied", FOREIGN);
+    let _ = team.with_token(token, "volume copy n1:prod_offered n1:test_copied").ok();
+    assert!(team.developer("volume ls -q").ok().contains("test_copied"));
+    // The operator's `prod_data` is empty, so only its owner protects it.
+    for line in ["volume copy n1:prod_data n1:test_taken", "volume copy n1:test_copied n1:prod_data"] {
+        let error = team.with_token(token, line).run().expect_failure().stderr;
+        assert!(error.contains("does not own"), "{line}: {error}");
+    }
 }
 
 fn expiry(team: &Team) {

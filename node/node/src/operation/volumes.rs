@@ -12,7 +12,7 @@ use client::{Problem, request};
 use container::MountKind;
 use p2p::membership::Liveness;
 use p2p::table::Table;
-use scheduler::workload::VolumeSeen;
+use scheduler::workload::{VolumeOwner, VolumeSeen};
 use service::{LossRow, NodeId, Placeholder, ServiceRow, ServiceSpec, VolumeHome, walk_placeholders};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
@@ -300,8 +300,10 @@ impl Operation for request::VolumeCopy {
         if is_new_copy(&context.state.copies, &call.actor.who, &action) {
             context.audit(call, &action).await?;
         }
-        if let Some(project) = call.rights.project_of(&name).filter(|_| !call.rights.is_operator()) {
-            check_users(context, context.project_id(project).unwrap_or_default(), name.clone()).await?;
+        if !call.rights.is_operator() {
+            for end in [&volume, &name] {
+                check_users(context, context.fleet.owner_id(end).unwrap_or_default(), end.clone()).await?;
+            }
         }
         for (parameter, value) in [("id", &id), ("name", &name), ("to", &to)] {
             if value.is_empty() {
@@ -314,6 +316,11 @@ impl Operation for request::VolumeCopy {
         // The copy arrives with the owner of its source.
         let source_id = context.fleet.owner_id(&volume).unwrap_or_default();
         if !call.rights.is_operator() {
+            // An offer holds only for the names of one project.
+            let source = context.volumes.owner(&from.id, &volume).await.map_err(|error| error.on(&from.name))?;
+            if source == Some(VolumeOwner::Offered) {
+                context.volumes.give(&from.id, &volume, &source_id).await.map_err(|error| error.on(&from.name))?;
+            }
             let owner = context.volumes.owner(&to.id, &name).await.map_err(|error| error.on(&to.name))?;
             if owner.is_some_and(|owner| !owner.admits(&source_id)) {
                 homes::check_mountable(context, call, (&to.id, to.name.as_str()), &name).await?;
