@@ -82,10 +82,11 @@ fn a_container_does_not_outlast_its_project() {
     let mesh = mesh();
     let node = &mesh.nodes[0];
     let [operator, developer] = clients(node);
-    let read_keys = |container: &str| {
+    let consul = |container: &str| {
         let namespace = node.host.root().join("run/containers").join(container).join("netns");
-        Api::in_namespace(namespace, Ipv4Addr::LOCALHOST).get("/v1/kv/test/absent").status
+        Api::in_namespace(namespace, Ipv4Addr::LOCALHOST)
     };
+    let read_keys = |container: &str| consul(container).get("/v1/kv/test/absent").status;
     let mut slow = spec();
     slow["template"]["annotations"] = json!({"shoal.consul": "read"});
     slow["template"]["networks"] = json!([]);
@@ -99,6 +100,13 @@ fn a_container_does_not_outlast_its_project() {
         node.shoal(["exec", container, "nslookup", "test_web.service.consul"]).run().stdout.contains("Name:")
     };
     eventually("the container finds its service", PATIENCE, || resolves(&container).then_some(()));
+
+    // This container is no replica, so its query can wait while the project is replaced.
+    let id = stored["template"]["labels"]["shoal.project-id"].as_str().unwrap();
+    let flags = format!("--annotation shoal.consul=read -l shoal.project=test -l shoal.project-id={id}");
+    let stray = consul(shoal(node, &format!("run -d --stop-timeout 0 {flags} {IMAGE} sleep 600")).trim());
+    let index = eventually("the API answers", PATIENCE, || stray.attempt("GET", "/v1/kv/test/later", "").ok()).index();
+    let waiting = stray.begin("GET", &format!("/v1/kv/test/later?index={index}"), "").unwrap();
 
     assert_reply(developer.send("DELETE", "/v1/services/test_web", ""), 200, "test_web");
     let remove = || operator.send("DELETE", "/v1/projects/test", "");
@@ -120,6 +128,16 @@ fn a_container_does_not_outlast_its_project() {
     assert!(!resolves(&running(&operator)));
     assert_reply(successor.get("/v1/services/test_web/logs"), 403, "earlier project");
     assert_reply(successor.send("PUT", "/v1/services/test_web", &spec().to_string()), 403, "earlier project");
+
+    shoal(node, "kv put --consistent test/later marker");
+    assert_eq!(Api::finish(waiting).unwrap().status, 403);
+    let _ = node.shoal("config create -l shoal.project=test test_peers -".split(' ')).input("{{services}}").ok();
+    stored["name"] = json!("test_reader");
+    stored["template"]["files"] = json!([{"kind": "config", "source": "test_peers", "rendering": {}}]);
+    assert_reply(create(&operator, &stored), 201, "test_reader");
+    eventually("the template gets no data of the successor", PATIENCE, || {
+        operator.get("/v1/conditions").body.contains("the service belongs to an earlier project test").then_some(())
+    });
 }
 
 #[test]
