@@ -139,7 +139,8 @@ impl Secrets {
     }
 
     async fn lacks_keys(&self) -> bool {
-        let mut lacks_older = false;
+        let kept = self.keyring.kept().await.unwrap_or_default();
+        let mut lacks_older = kept.iter().any(|id| self.keyring.get(id).is_none());
         for kind in FileKind::ALL {
             let records = self.records(kind).await.unwrap_or_default();
             lacks_older |= records.iter().flat_map(|record| &record.keys).any(|id| self.keyring.get(id).is_none());
@@ -151,7 +152,7 @@ impl Secrets {
             return false;
         }
         // A record also names the keys of deleted versions, which no member may have any more.
-        let needed = self.keyring.keys_of_values().await.unwrap_or_default();
+        let needed = self.keyring.needed().await.unwrap_or_default();
         needed.iter().flatten().any(|id| self.keyring.get(id).is_none())
     }
 
@@ -221,10 +222,18 @@ impl Secrets {
         self.keyring.rotate().await
     }
 
-    /// Deletes this node's keys that have long been unused. Its table must be current.
-    pub(crate) async fn sweep_keys(&self, now_ms: u64) -> Result<(), SecretError> {
-        // The losing row of a conflict can still be taken.
-        if self.mesh.conflicts().await?.is_empty() { self.keyring.sweep(now_ms).await } else { Ok(()) }
+    /// Ages this node's unused keys by `passed`, and deletes old ones. Its table must be current.
+    pub(crate) async fn sweep_keys(&self, passed: Duration) -> Result<(), SecretError> {
+        // The losing row of a conflict can still be taken, and lost rows can return.
+        if !self.mesh.conflicts().await?.is_empty() || self.mesh.store_status().await?.is_incomplete {
+            return Ok(());
+        }
+        self.keyring.sweep(passed.as_secs() * 1000).await
+    }
+
+    /// Protects the keys of all stored versions from sweeps, for a backup that lacks them.
+    pub(crate) async fn keep_keys(&self) -> Result<(), SecretError> {
+        self.keyring.keep().await
     }
 
     /// Returns true if the version that `file` refers to exists.

@@ -157,7 +157,10 @@ fn restore_from_file(client: &Client, file: &Path, flags: &Restore) -> Result<Ex
 /// key and the keys of certificates, although `secret ls` does not list them.
 fn has_encrypted_values(client: &Client) -> Result<bool, Error> {
     for table in [Table::SECRET, Table::CONFIG] {
-        if !client.call(&request::Rows { table: table.to_string(), prefix: None, watch: false })?.is_empty() {
+        if !client
+            .call(&request::Rows { table: table.to_string(), prefix: Some("data/".to_owned()), watch: false })?
+            .is_empty()
+        {
             return Ok(true);
         }
     }

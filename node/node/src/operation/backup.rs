@@ -130,6 +130,7 @@ impl Operation for request::Backup {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Binary, Problem> {
         context.audit(call, "download a backup").await?;
         let document = lock_group::add_to_backup(context, context.mesh.backup().await?).await?;
+        context.worker.secrets().keep_keys().await?;
         crate::spawn_blocking(move || Binary(seal(&document, None))).await.map_err(|_| Problem::ending())
     }
 }

@@ -14,7 +14,7 @@ use kernel::file::absent;
 use kernel::file::replace_private;
 use p2p::membership::{Liveness, Role};
 use p2p::mesh::{self, Refusal};
-use p2p::table::{Key, Table};
+use p2p::table::{Body, Key, Table};
 use p2p::{Mesh, NodeId};
 use rand::seq::SliceRandom;
 use serde::{Deserialize, Serialize};
@@ -32,7 +32,7 @@ const PROTOCOL: &str = "/shoal/secret-keys/1";
 const FILE: &str = "secret-keys.json";
 /// Format version of the key file. Version 1 lacks `unused`, and is written while that is empty.
 const FORMAT: u32 = 2;
-/// The time for which an unused key stays, so that a recent backup without keys can be restored.
+/// The time for which an unused key stays. Only sweeps count it, so no jump of a clock shortens it.
 pub(super) const UNUSED_MS: u64 = 30 * 24 * 60 * 60 * 1000;
 /// Maximum number of keys. A response with this many stays below 1 MB.
 pub(super) const KEYS_MAX: usize = 10_000;
@@ -60,7 +60,7 @@ pub(super) struct Keyring {
 struct Keys {
     by_id: BTreeMap<String, MeshKey>,
     own: Option<OwnKey>,
-    /// The time since which no stored value has needed a key, by its id.
+    /// The time in ms for which nothing has needed a key, by its id.
     unused: BTreeMap<String, u64>,
 }
 
@@ -141,7 +141,7 @@ impl Keyring {
     async fn shared(&self) -> Result<Vec<MeshKey>, SecretError> {
         let Keys { mut by_id, own: _, unused } = self.lock().clone();
         if !unused.is_empty()
-            && let Some(needed) = self.keys_of_values().await?
+            && let Some(needed) = self.needed().await?
         {
             by_id.retain(|id, _| needed.contains(id) || !unused.contains_key(id));
         }
@@ -149,7 +149,7 @@ impl Keyring {
     }
 
     /// Returns the ids of the keys of all stored versions, or `None` if one is unreadable.
-    pub(super) async fn keys_of_values(&self) -> Result<Option<BTreeSet<String>>, SecretError> {
+    async fn keys_of_values(&self) -> Result<Option<BTreeSet<String>>, SecretError> {
         let mut ids = BTreeSet::new();
         for kind in FileKind::ALL {
             let parts = self.mesh.rows_with(rows::table(kind), rows::PARTS, true).await?;
@@ -163,20 +163,46 @@ impl Keyring {
         Ok(Some(ids))
     }
 
-    /// Notes the keys that no value needs, and deletes them after [`UNUSED_MS`].
-    pub(super) async fn sweep(&self, now_ms: u64) -> Result<(), SecretError> {
-        let Some(needed) = self.keys_of_values().await? else { return Ok(()) };
-        let keyring = self.clone();
-        crate::spawn_blocking(move || keyring.expire(&needed, now_ms)).await.map_err(|_| mesh::Error::Stopped)?
+    /// Returns the ids of the keys that stored versions or backups need, or `None` if unknown.
+    pub(super) async fn needed(&self) -> Result<Option<BTreeSet<String>>, SecretError> {
+        let Some(mut ids) = self.keys_of_values().await? else { return Ok(None) };
+        ids.extend(self.kept().await?);
+        Ok(Some(ids))
     }
 
-    fn expire(&self, needed: &BTreeSet<String>, now_ms: u64) -> Result<(), SecretError> {
+    /// Returns the ids of the keys that a backup without keys needs.
+    pub(super) async fn kept(&self) -> Result<BTreeSet<String>, SecretError> {
+        let marks = self.mesh.rows_with(Table::SECRET, rows::KEPT, true).await?;
+        Ok(marks.iter().filter_map(|row| row.key.id.strip_prefix(rows::KEPT)).map(str::to_owned).collect())
+    }
+
+    /// Makes all members keep the keys of the stored versions for good.
+    pub(super) async fn keep(&self) -> Result<(), SecretError> {
+        let all = || -> BTreeSet<String> { self.lock().by_id.keys().cloned().collect() };
+        let ids = self.keys_of_values().await?.unwrap_or_else(all);
+        let kept = self.kept().await?;
+        for id in &ids - &kept {
+            let key = Key::global(Table::SECRET, format!("{}{id}", rows::KEPT));
+            // A node that was evicted or has a hung disk must still give a backup, so do not wait.
+            drop(self.mesh.begin(key, Some(Body(rows::KEPT_BODY.to_vec()))).await?);
+        }
+        Ok(())
+    }
+
+    /// Adds `passed_ms` to the age of each unused key, and deletes it at [`UNUSED_MS`].
+    pub(super) async fn sweep(&self, passed_ms: u64) -> Result<(), SecretError> {
+        let Some(needed) = self.needed().await? else { return Ok(()) };
+        let keyring = self.clone();
+        crate::spawn_blocking(move || keyring.expire(&needed, passed_ms)).await.map_err(|_| mesh::Error::Stopped)?
+    }
+
+    fn expire(&self, needed: &BTreeSet<String>, passed_ms: u64) -> Result<(), SecretError> {
         let _saving = self.saving.lock().expect("the lock is not poisoned");
         let Keys { mut by_id, own, unused: before } = self.lock().clone();
-        let since = |id: &String| before.get(id).copied().unwrap_or(now_ms);
-        by_id.retain(|id, _| needed.contains(id) || now_ms.saturating_sub(since(id)) < UNUSED_MS);
+        let age = |id: &String| before.get(id).map_or(0, |age| age.saturating_add(passed_ms));
+        by_id.retain(|id, _| needed.contains(id) || age(id) < UNUSED_MS);
         let unused: BTreeMap<String, u64> =
-            by_id.keys().filter(|id| !needed.contains(*id)).map(|id| (id.clone(), since(id))).collect();
+            by_id.keys().filter(|id| !needed.contains(*id)).map(|id| (id.clone(), age(id))).collect();
         if unused == before {
             return Ok(());
         }

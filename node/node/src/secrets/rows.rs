@@ -16,6 +16,9 @@ pub(super) const FORMAT: u8 = 1;
 pub(super) const RECORDS: &str = "name/";
 /// The common prefix of the keys of all parts.
 pub(super) const PARTS: &str = "data/";
+/// The common prefix of the rows `kept/ID`, each of which marks a key that a backup lacks.
+pub(super) const KEPT: &str = "kept/";
+pub(super) const KEPT_BODY: &[u8] = br#"{"v":1}"#;
 /// Maximum number of encrypted bytes in one row, well below the table's limit of 256 KiB.
 const PART_BYTES: usize = 192 * 1024;
 /// Number of hex digits at the start of a version id that hold its creation time.

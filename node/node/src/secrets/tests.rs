@@ -171,13 +171,20 @@ async fn a_record_whose_version_was_deleted_is_refused() {
 #[tokio::test]
 async fn a_key_is_deleted_once_no_value_has_needed_it_for_long() {
     let node = Node::start("n1", Intent::ResumeOrCreate).await;
+    let saved = node.create("saved", b"0").await;
+    node.secrets.keep_keys().await.unwrap();
+    node.secrets.remove(KIND, "saved", &Actor::default()).await.unwrap();
+    node.secrets.rotate_key().await.unwrap();
     let kept = node.create("a", b"1").await;
     node.secrets.rotate_key().await.unwrap();
     let removed = node.create("b", b"2").await;
     node.secrets.remove(KIND, "b", &Actor::default()).await.unwrap();
     let reopened = || Keyring::open(node.secrets.mesh.clone(), node.folder.path()).unwrap();
-    for (now_ms, stays) in [(1, true), (keyring::UNUSED_MS, true), (keyring::UNUSED_MS + 1, false)] {
-        reopened().sweep(now_ms).await.unwrap();
-        assert_eq!([&kept, &removed].map(|record| reopened().get(&record.keys[0]).is_some()), [true, stays]);
+    for (passed_ms, stays) in [(u64::MAX, true), (keyring::UNUSED_MS - 1, true), (1, false)] {
+        reopened().sweep(passed_ms).await.unwrap();
+        assert_eq!(
+            [&saved, &kept, &removed].map(|record| reopened().get(&record.keys[0]).is_some()),
+            [true, true, stays]
+        );
     }
 }

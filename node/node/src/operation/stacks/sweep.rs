@@ -26,7 +26,7 @@ pub(in crate::operation) async fn run(context: Arc<Context>) {
         let earlier = std::mem::take(&mut found);
         let is_whole = |core: &Core, _| core.is_current() && core.unreachable_node().is_none();
         if context.query(is_whole).await.unwrap_or(false)
-            && let Err(error) = context.worker.secrets().sweep_keys(context.clock.unix_ms()).await
+            && let Err(error) = context.worker.secrets().sweep_keys(SWEEP_EVERY).await
         {
             tracing::warn!("failed to delete the unused keys for secrets: {error}");
         }
