@@ -167,7 +167,7 @@ impl Template {
     /// Like [`Self::render_with`], but an error names its line.
     pub fn render_file(&self, root: &Value, functions: Functions<'_>) -> Result<String, LineError> {
         let line = Cell::new(1);
-        let rendered = render::run(self, root, functions, Some(&Cell::new(0)), &line);
+        let rendered = render::run(self, root, functions, Some(&render::Work::default()), &line);
         rendered.map_err(|TemplateError(reason)| LineError { line: line.get(), reason })
     }
 }

@@ -141,7 +141,7 @@ fn errors_give_the_line_and_the_reason() {
             "too large",
         ),
         (r#"{{regexMatch (indent 9000 "a") ""}}"#, "longer than 8192 bytes"),
-        (r#"{{regexMatch (indent 600 "a" | replaceAll " " "[a]" | print "(?i)") ""}}"#, "too much time"),
+        (r#"{{regexMatch (indent 600 "a" | replaceAll " " "[^a]" | print "(?i)") ""}}"#, "too much time"),
         (r#"{{regexReplaceAll "a+b" "" (indent 30000 "a" | replaceAll " " "ab")}}"#, "too much time"),
         (r#"{{$a := sprig_dict "" 1}}{{range 17}}{{$a = sprig_list $a $a}}{{end}}"#, "time or memory"),
         (r#"{{indent 200000 "a" | replaceAll " " "[" | parseJSON}}"#, "too large"),
@@ -152,6 +152,17 @@ fn errors_give_the_line_and_the_reason() {
     ] {
         let message = render(&format!("first\n{text}"));
         assert!(message.starts_with("line 2: ") && message.contains(reason), "{text}: {message}");
+    }
+}
+
+#[test]
+fn large_ordinary_templates_stay_within_the_limits() {
+    for text in [
+        r#"{{$a := sprig_dict "" 1}}{{range 10}}{{$a = sprig_list $a $a}}{{end}}{{range 300}}{{if $a}}{{end}}{{end}}"#,
+        r#"{{indent 9000 "\t" | replaceAll " " " ; a comment\n" | regexReplaceAll `(?m)^\s*;.*$` "" | trimSpace}}"#,
+        r#"{{range 600}}{{if regexMatch (print "(?i)^[a-z]" .) ""}}{{end}}{{end}}"#,
+    ] {
+        assert_eq!(render(&format!("{text}done")), "done", "{text}");
     }
 }
 

@@ -13,8 +13,8 @@ const WORK_MAX: usize = 32 << 20;
 const STEP_WORK: usize = 64;
 /// The work that each element of a value counts for, besides its text.
 const ELEMENT_WORK: usize = 8;
-/// The most bytes of memory that count for one unit of work.
-const MEMORY_PER_WORK: usize = 4;
+/// Maximum memory of the values that exist at one time.
+const MEMORY_MAX: usize = 128 << 20;
 /// The memory of one node of a map, which even a single entry needs.
 pub const MAP_BYTES: usize = 640;
 /// The usual number of entries in one node of a large map.
@@ -28,12 +28,22 @@ const EXECUTE_DEPTH: usize = 4;
 /// Maximum nesting depth of a computed value. Copying and printing one are recursive.
 const VALUE_DEPTH_MAX: usize = 128;
 
+/// The resources that a rendering has used.
+#[derive(Default)]
+pub(super) struct Work {
+    spent: Cell<usize>,
+    /// The memory of the values that end with an open block or action.
+    held: Cell<usize>,
+    /// The memory of the values that an assignment or a method may have stored for longer.
+    stored: Cell<usize>,
+}
+
 /// Renders a template. `work` counts the work if it is limited, and `line` follows the actions.
 pub(super) fn run(
     template: &Template,
     root: &Value,
     functions: Functions<'_>,
-    work: Option<&Cell<usize>>,
+    work: Option<&Work>,
     line: &Cell<usize>,
 ) -> Result<String, TemplateError> {
     let mut scope = Scope { template, root, variables: Vec::new(), depth: 0, functions, work, line };
@@ -50,7 +60,7 @@ struct Scope<'a> {
     depth: usize,
     functions: Functions<'a>,
     /// The work so far, if it is limited.
-    work: Option<&'a Cell<usize>>,
+    work: Option<&'a Work>,
     line: &'a Cell<usize>,
 }
 
@@ -59,16 +69,22 @@ impl Scope<'_> {
         self.count(STEP_WORK)?;
         self.variables.push(BTreeMap::new());
         let mut flow = Flow::Done;
+        let before_block = self.held();
         for node in nodes {
             if out.len() > OUTPUT_BYTES_MAX {
                 return error("the output is too long");
             }
+            let before_step = self.held();
             flow = self.step(node, dot, out)?;
+            if !matches!(node, Node::Declare(..)) {
+                self.release(before_step);
+            }
             if flow != Flow::Done {
                 break;
             }
         }
         self.variables.pop();
+        self.release(before_block);
         Ok(flow)
     }
 
@@ -84,6 +100,7 @@ impl Scope<'_> {
             Node::Set(name, pipeline) => {
                 let value = self.value(pipeline, dot)?;
                 let owner = self.variables.iter().rposition(|block| block.contains_key(name)).unwrap_or(0);
+                self.store(memory(&value).saturating_sub(self.variables[owner].get(name).map_or(0, memory)));
                 self.variables[owner].insert(name.clone(), value);
             }
             Node::If(block) | Node::With(block) => {
@@ -218,6 +235,7 @@ impl Scope<'_> {
         if let Some((name, path)) = first.fields().split_last()
             && self.template.methods.contains(&name.as_str())
         {
+            self.store(arguments.iter().map(memory).sum());
             arguments.insert(0, self.counted(self.select(first, path, dot)?.into_owned())?);
             return (self.functions)(&format!(".{name}"), arguments);
         }
@@ -282,17 +300,41 @@ impl Scope<'_> {
 
     /// Adds an intermediate value to the work.
     fn counted(&self, value: Value) -> Result<Value, TemplateError> {
-        if self.work.is_some() {
-            self.count(STEP_WORK + size(&value, 0)?.max(memory(&value) / MEMORY_PER_WORK))?;
+        if let Some(work) = self.work {
+            let amount = STEP_WORK + size(&value, 0)?;
+            work.held.set(work.held.get() + memory(&value));
+            self.count(amount)?;
         }
         Ok(value)
     }
 
-    /// Adds to the work, and fails above [`WORK_MAX`].
+    fn held(&self) -> usize {
+        self.work.map_or(0, |work| work.held.get())
+    }
+
+    /// Stops counting the memory of the values that arose since [`Self::held`] returned `before`.
+    fn release(&self, before: usize) {
+        if let Some(work) = self.work {
+            work.held.set(before);
+        }
+    }
+
+    /// Counts memory until the rendering ends.
+    fn store(&self, bytes: usize) {
+        if let Some(work) = self.work {
+            work.stored.set(work.stored.get() + bytes);
+        }
+    }
+
+    /// Adds to the work, and fails above [`WORK_MAX`] or [`MEMORY_MAX`].
     fn count(&self, amount: usize) -> Result<(), TemplateError> {
         let Some(work) = self.work else { return Ok(()) };
-        work.set(work.get() + amount);
-        if work.get() > WORK_MAX { error("rendering takes too much time or memory") } else { Ok(()) }
+        work.spent.set(work.spent.get() + amount);
+        if work.spent.get() > WORK_MAX || work.held.get() + work.stored.get() > MEMORY_MAX {
+            error("rendering takes too much time or memory")
+        } else {
+            Ok(())
+        }
     }
 }
 

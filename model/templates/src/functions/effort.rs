@@ -85,11 +85,14 @@ impl Arguments<'_> {
         }
         let has_flag = |rest: &str| rest.chars().take_while(char::is_ascii_alphabetic).any(|flag| flag == 'i');
         let ignores_case = pattern.split('?').skip(1).any(has_flag);
+        // A class of literal ASCII characters is small.
+        let from_class = pattern.split_once('[').map_or("", |(_, rest)| rest);
+        let is_wide = !pattern.is_ascii() || from_class.contains('^') || escapes(pattern).any(char::is_alphabetic);
         let classes: usize =
             ["[", "&&", "--", "~~", "\\p", "\\P"].into_iter().map(|sign| pattern.matches(sign).count()).sum();
         for bytes in REGEX_BYTES {
             self.spend(pattern.len(), PARSE_EFFORT)?;
-            self.spend(if ignores_case { classes } else { 0 }, FOLD_EFFORT)?;
+            self.spend(if ignores_case && is_wide { classes } else { 0 }, FOLD_EFFORT)?;
             self.spend(bytes, COMPILE_EFFORT)?;
             match RegexBuilder::new(pattern).size_limit(bytes).build() {
                 Ok(regex) if regex.captures_len() > GROUPS_MAX + 1 => {
@@ -102,4 +105,31 @@ impl Arguments<'_> {
         }
         Err(self.fail("the regular expression is too large"))
     }
+}
+
+/// Returns the character after each backslash.
+fn escapes(pattern: &str) -> impl Iterator<Item = char> {
+    pattern.split('\\').skip(1).filter_map(|rest| rest.chars().next())
+}
+
+/// Returns the most bytes of `text` that an attempt to match `pattern` reads from its start. Most
+/// patterns cross a line break only at a `\s` or a `\n`, and so cover a few lines.
+pub(super) fn reach(pattern: &str, text: &str) -> usize {
+    let breaks = |part: &str| escapes(part).filter(|letter| matches!(letter, 's' | 'n')).count();
+    let classes = pattern.split_once('[').and_then(|(_, rest)| rest.rsplit_once(']')).map_or("", |(inner, _)| inner);
+    let has_flag = |rest: &str| rest.chars().take_while(char::is_ascii_alphabetic).any(|flag| "sx".contains(flag));
+    let is_repeated = |rest: &str| rest.trim_start_matches('?').starts_with(['*', '+', '{']);
+    let is_unbounded = pattern.contains(char::is_control)
+        || escapes(pattern).any(|letter| letter.is_alphanumeric() && !"bBdnsSw".contains(letter))
+        || pattern.split("(?").skip(1).any(has_flag)
+        || classes.contains('^')
+        || classes.contains("[:")
+        || breaks(classes) > 0
+        || (breaks(pattern) > 0 && pattern.split(')').skip(1).any(is_repeated));
+    if is_unbounded {
+        return text.len();
+    }
+    let line = text.split('\n').map(str::len).max().unwrap_or(0);
+    let space = text.split(|letter: char| !letter.is_whitespace()).map(str::len).max().unwrap_or(0);
+    (breaks(pattern) + 1).saturating_mul(line + space)
 }

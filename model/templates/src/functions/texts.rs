@@ -46,11 +46,12 @@ pub(super) fn evaluate(name: &str, arguments: &Arguments<'_>) -> Result<Value, T
             let regex = arguments.regex(pattern, text)?;
             arguments.check_size(replacement.matches('$').count(), text.len())?;
             let reread = arguments.reread_effort(pattern);
+            let reach = super::effort::reach(pattern, text);
             for (count, found) in (1..).zip(regex.find_iter(text)) {
                 arguments.check_size(count, replacement.len())?;
                 // The search for each match may have read the text to its end, a word at a time.
                 arguments.spend((text.len() - found.start()) / size_of::<u64>(), 1)?;
-                arguments.spend(text.len() - found.end(), reread)?;
+                arguments.spend(reach.min(text.len() - found.end()), reread)?;
                 // Without a repetition, the search reads no further than the pattern is long.
                 arguments.spend(pattern.len().min(text.len() - found.end()), pattern.len())?;
             }
