@@ -202,6 +202,7 @@ struct Pass<'a> {
 impl<'a> Pass<'a> {
     fn call(&mut self, name: &str, values: Vec<Value>) -> Result<Value, TemplateError> {
         let arguments = Arguments { name, values, effort: self.effort };
+        arguments.check_escaped()?;
         match name {
             "service" | "services" | "nodes" | "node" | "datacenters" => self.of_catalog(&arguments),
             "key" | "keyOrDefault" | "keyExists" | "meshKey" | "meshKeyOrDefault" => self.key(&arguments),

@@ -145,6 +145,12 @@ fn errors_give_the_line_and_the_reason() {
         (r#"{{regexReplaceAll "a+b" "" (indent 30000 "a" | replaceAll " " "ab")}}"#, "too much time"),
         (r#"{{$a := sprig_dict "" 1}}{{range 17}}{{$a = sprig_list $a $a}}{{end}}"#, "time or memory"),
         (r#"{{indent 200000 "a" | replaceAll " " "[" | parseJSON}}"#, "too large"),
+        (r#"{{indent 200000 "a" | replaceAll " " "- a\n" | parseYAML}}"#, "parseYAML: the result is too large"),
+        (
+            r#"{{$n := indent 320 "0"}}{{print "[&a [" (replaceAll " " "{a: 1}," $n) "]," (replaceAll " " "*a ," $n) "]" | parseYAML}}"#,
+            "parseYAML: the result is too large",
+        ),
+        (r#"{{indent 300000 "a" | replaceAll " " "<<<<<<<<<<" | html}}"#, "html: the arguments are too large"),
         ("{{range 1000000}}{{end}}", "too much time"),
         (r#"{{range 8193}}{{keyExists (print .)}}{{end}}"#, "more than 8192 queries"),
         (r#"{{define "a"}}{{executeTemplate "a"}}{{end}}{{template "a"}}"#, "too deeply"),

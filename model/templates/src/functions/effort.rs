@@ -29,6 +29,10 @@ const GROUPS_MAX: usize = 32;
 const STEP_EFFORT: usize = 4;
 /// Maximum number of compiled regular expressions that are kept for the next round of a loop.
 const REGEXES_MAX: usize = 16;
+/// Maximum memory of the kept regular expressions, unless there is only one.
+const REGEXES_BYTES_MAX: usize = 48 << 20;
+/// Maximum size of each of the three automata that the searches of a regular expression build.
+const AUTOMATON_BYTES: usize = 512 << 10;
 
 /// The effort of one rendering so far.
 #[derive(Default)]
@@ -55,10 +59,12 @@ impl Arguments<'_> {
     pub(super) fn regex(&self, pattern: &str, text: &str) -> Result<Rc<Regex>, TemplateError> {
         let mut regexes = self.effort.regexes.borrow_mut();
         if !regexes.contains_key(pattern) {
-            if regexes.len() >= REGEXES_MAX {
+            let new = self.compile(pattern)?;
+            let memory: usize = regexes.values().chain([&new]).map(|(regex, bytes)| regex_memory(regex, *bytes)).sum();
+            if regexes.len() >= REGEXES_MAX || memory > REGEXES_BYTES_MAX {
                 regexes.clear();
             }
-            regexes.insert(pattern.to_owned(), self.compile(pattern)?);
+            regexes.insert(pattern.to_owned(), new);
         }
         let (regex, bytes) = &regexes[pattern];
         self.spend(text.len(), bytes / SEARCH_DIVISOR)?;
@@ -94,7 +100,7 @@ impl Arguments<'_> {
             self.spend(pattern.len(), PARSE_EFFORT)?;
             self.spend(if ignores_case && is_wide { classes } else { 0 }, FOLD_EFFORT)?;
             self.spend(bytes, COMPILE_EFFORT)?;
-            match RegexBuilder::new(pattern).size_limit(bytes).build() {
+            match RegexBuilder::new(pattern).size_limit(bytes).dfa_size_limit(AUTOMATON_BYTES).build() {
                 Ok(regex) if regex.captures_len() > GROUPS_MAX + 1 => {
                     return Err(self.fail(format!("more than {GROUPS_MAX} groups capture; write (?:…) for some")));
                 }
@@ -105,6 +111,12 @@ impl Arguments<'_> {
         }
         Err(self.fail("the regular expression is too large"))
     }
+}
+
+/// Estimates the memory of a regular expression of the size limit `bytes`, with its caches. A
+/// search stores the bounds of all groups for each state.
+fn regex_memory(regex: &Regex, bytes: usize) -> usize {
+    3 * AUTOMATON_BYTES + bytes * (4 + 2 * regex.captures_len())
 }
 
 /// Returns the character after each backslash.

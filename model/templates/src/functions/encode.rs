@@ -4,7 +4,7 @@ use super::Arguments;
 use super::texts::ELEMENT_BYTES;
 use crate::snapshot::struct_fields;
 use serde_json::{Map, Value};
-use text::template::TemplateError;
+use text::template::{MAP_BYTES, TemplateError};
 
 pub(super) const NAMES: &str =
     "parseJSON parseYAML toJSON toJSONPretty toTOML toUnescapedJSON toUnescapedJSONPretty toYAML";
@@ -12,7 +12,7 @@ pub(super) const NAMES: &str =
 pub(super) fn call(arguments: &Arguments<'_>) -> Result<Value, TemplateError> {
     let name = arguments.name;
     let [value] = arguments.exactly()?;
-    if matches!(name, "toJSONPretty" | "toUnescapedJSONPretty" | "toYAML") {
+    if matches!(name, "toJSONPretty" | "toUnescapedJSONPretty" | "toYAML" | "toTOML") {
         arguments.check_size(indentation(value, 0), 1)?;
     }
     Ok(match name {
@@ -23,7 +23,7 @@ pub(super) fn call(arguments: &Arguments<'_>) -> Result<Value, TemplateError> {
             arguments.check_maps(text.matches(['{', '[']).count())?;
             with_floats(serde_json::from_str(text).map_err(|error| arguments.fail(error))?)
         }
-        "parseYAML" => yaml::from_str(arguments.text(value)?).map_err(|error| arguments.fail(error))?,
+        "parseYAML" => parse_yaml(arguments, arguments.text(value)?)?,
         "toYAML" => yaml_block(value, 0).trim().into(),
         "toTOML" => {
             let mut out = String::new();
@@ -32,6 +32,23 @@ pub(super) fn call(arguments: &Arguments<'_>) -> Result<Value, TemplateError> {
         }
         _ => json(value, name.ends_with("Pretty").then_some(0), !name.contains("Unescaped")).into(),
     })
+}
+
+/// Checks the size before parsing, and again once the parser has expanded the aliases.
+fn parse_yaml(arguments: &Arguments<'_>, text: &str) -> Result<Value, TemplateError> {
+    let entries = text.split_whitespace().filter(|word| word.ends_with([':', '-', '?'])).count();
+    arguments.check_maps(entries + text.matches(['{', '[', ',']).count())?;
+    let root = yaml::parse("", text).map_err(|error| arguments.fail(error))?.into_iter().next().unwrap_or_default();
+    arguments.check_maps(yaml_maps(&root) + root.bytes() / MAP_BYTES)?;
+    serde_json::to_value(&root).map_err(|error| arguments.fail(error))
+}
+
+fn yaml_maps(node: &yaml::Node) -> usize {
+    match &node.value {
+        yaml::Value::List(items) => items.iter().map(yaml_maps).sum(),
+        yaml::Value::Map(entries) => 1 + entries.iter().map(|(_, item)| yaml_maps(item)).sum::<usize>(),
+        _ => 0,
+    }
 }
 
 /// Returns the sum of the depths of all lines, if each element and each line of a text gets one.
