@@ -10,8 +10,11 @@ use kernel::file::{DOCUMENT_BYTES_MAX, Draft, absent};
 use rustix::fs::{Mode, OFlags};
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsStr;
 use std::fs;
 use std::io::{self, Read as _, Write as _};
+use std::os::fd::{AsRawFd as _, OwnedFd};
+use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown};
 use std::path::{Component, Path, PathBuf};
 use std::str::FromStr;
@@ -25,6 +28,8 @@ const TARGET_VARIABLE: &str = "SHOAL_TEMPLATE_TARGET";
 const NEW_MODE: u32 = 0o644;
 /// The ending of the hidden file that marks a first file whose command has not succeeded.
 const OWED: &str = "shoal-owed";
+/// The ending of the hidden name of the old file.
+const OLD: &str = "shoal-old";
 /// Maximum number of symbolic links in a path, as in Linux.
 const LINKS_MAX: usize = 40;
 
@@ -96,9 +101,11 @@ impl Target {
 
     /// Undoes a replacement whose command has not succeeded.
     pub(super) fn recover(&self) -> Result<(), Error> {
+        let failed = Error::io("restore", &self.path);
+        let Some(output) = absent(self.pin(false)).map_err(failed)? else { return Ok(()) };
+        let backup = hidden(&output.path, OLD);
         // The rename does nothing if both names are links to one file.
-        let restored = absent(fs::rename(self.backup(), &self.path)).and_then(|_| kernel::file::remove(&self.backup()));
-        restored.map_err(Error::io("restore", &self.path))
+        absent(fs::rename(&backup, &output.path)).and_then(|_| kernel::file::remove(&backup)).map_err(failed)
     }
 
     /// Renders the template, and adds its queries to `reads`. Returns false if some lack answers.
@@ -169,17 +176,19 @@ impl Target {
     pub(super) fn replace(&self, check: Option<&str>, commands: Commands) -> Result<(), Error> {
         let State::Wanted { text, rendered_ms } = &self.state else { return Ok(()) };
         let failed = Error::io("write", &self.path);
-        let draft = self.draft(text, *rendered_ms).map_err(failed)?;
+        let output = self.pin(true).map_err(failed)?;
+        let draft = output.draft(text, *rendered_ms).map_err(failed)?;
         if let Some(check) = check {
-            let checked = commands.run(check, &[(FILE_VARIABLE, draft.path()), (TARGET_VARIABLE, &self.path)]);
+            let file = self.path.with_file_name(draft.path().file_name().unwrap_or_default());
+            let checked = commands.run(check, &[(FILE_VARIABLE, file.as_path()), (TARGET_VARIABLE, &self.path)]);
             checked.map_err(|error| Error::new(format!("the check {}; the file stays as it is", error.summary())))?;
         }
-        if self.pair.command.is_some() && self.path.exists() {
-            let backup = self.backup();
+        if self.pair.command.is_some() && output.path.exists() {
+            let backup = hidden(&output.path, OLD);
             kernel::file::remove(&backup).map_err(failed)?;
-            fs::hard_link(&self.path, &backup).or_else(|_| copy_whole(&self.path, &backup)).map_err(failed)?;
+            fs::hard_link(&output.path, &backup).or_else(|_| copy_whole(&output.path, &backup)).map_err(failed)?;
         } else if self.pair.command.is_some() {
-            kernel::file::replace(&hidden(&self.path, OWED), b"").map_err(failed)?;
+            kernel::file::replace(&hidden(&output.path, OWED), b"").map_err(failed)?;
         }
         // The rename may have happened despite an error, and no command would follow it.
         draft.place().map_err(failed).inspect_err(|_| drop(self.recover()))
@@ -188,13 +197,15 @@ impl Target {
     /// Takes the result of the command. After a failure, the old file comes back.
     pub(super) fn finish(&mut self, failure: Option<&Error>, now_ms: u64) {
         let Some(failure) = failure else {
-            kernel::file::remove(&self.backup()).ok();
-            kernel::file::remove(&hidden(&self.path, OWED)).ok();
+            if let Ok(output) = self.pin(false) {
+                kernel::file::remove(&hidden(&output.path, OLD)).ok();
+                kernel::file::remove(&hidden(&output.path, OWED)).ok();
+            }
             println!("rendered {}", self.pair.output.display());
             self.owes_command = false;
             return self.settle();
         };
-        let has_backup = self.backup().exists();
+        let has_backup = hidden(&self.path, OLD).exists();
         self.owes_command |= !has_backup;
         let consequence = match self.recover() {
             Ok(()) if has_backup => "the old file is back".to_owned(),
@@ -232,17 +243,45 @@ impl Target {
 
     /// Returns the content of the output file, and the time of its last change in ms.
     fn current(&self) -> io::Result<(Vec<u8>, u64)> {
-        let mut file = open_regular(&self.path)?;
+        let output = self.pin(false)?;
+        let mut file = open_regular(&output.path)?;
         let modified = file.metadata()?.modified()?.duration_since(UNIX_EPOCH).unwrap_or_default();
         let mut bytes = Vec::new();
         file.read_to_end(&mut bytes)?;
         Ok((bytes, u64::try_from(modified.as_millis()).unwrap_or(0)))
     }
 
+    fn pin(&self, creates_folders: bool) -> io::Result<Pinned> {
+        let folder = resolve(self.path.parent().unwrap_or(&self.path), &trusted_users())?;
+        Pinned::open(&folder, self.path.file_name().unwrap_or_default(), creates_folders)
+    }
+}
+
+/// A name in an open folder. No rename of a folder above it can redirect `path`.
+struct Pinned {
+    path: PathBuf,
+    _folder: OwnedFd,
+}
+
+impl Pinned {
+    /// Opens the absolute path `folder` name by name, and fails at a symbolic link.
+    fn open(folder: &Path, name: &OsStr, creates_folders: bool) -> io::Result<Self> {
+        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let inside =
+            |here: &OwnedFd, name: &OsStr| PathBuf::from(format!("/proc/self/fd/{}", here.as_raw_fd())).join(name);
+        let mut here = rustix::fs::open("/", flags, Mode::empty())?;
+        for part in folder.iter().skip(1) {
+            let next = inside(&here, part);
+            if creates_folders {
+                fs::create_dir_all(&next)?;
+            }
+            here = rustix::fs::open(next.as_path(), flags, Mode::empty())?;
+        }
+        Ok(Self { path: inside(&here, name), _folder: here })
+    }
+
     /// Writes a hidden file with the owner and the permissions of the output file.
     fn draft(&self, text: &str, rendered_ms: u64) -> io::Result<Draft> {
-        resolve(&self.path, &trusted_users())?;
-        self.path.parent().map(fs::create_dir_all).transpose()?;
         let mut draft = Draft::private(&self.path)?;
         draft.file.write_all(text.as_bytes())?;
         let old = absent(fs::symlink_metadata(&self.path))?.filter(fs::Metadata::is_file);
@@ -254,10 +293,6 @@ impl Target {
             .set_permissions(old.map_or_else(|| fs::Permissions::from_mode(NEW_MODE), |old| old.permissions()))?;
         draft.file.set_modified(UNIX_EPOCH + Duration::from_millis(rendered_ms))?;
         Ok(draft)
-    }
-
-    fn backup(&self) -> PathBuf {
-        hidden(&self.path, "shoal-old")
     }
 }
 
@@ -271,7 +306,7 @@ fn resolve(path: &Path, trusted: &[u32]) -> io::Result<PathBuf> {
     for _ in 0..LINKS_MAX {
         let mut resolved = PathBuf::new();
         let mut rest = path.components();
-        let owner = loop {
+        let (owner, target) = loop {
             match rest.next() {
                 None => return Ok(resolved),
                 Some(Component::ParentDir) => {
@@ -279,8 +314,8 @@ fn resolve(path: &Path, trusted: &[u32]) -> io::Result<PathBuf> {
                 }
                 Some(part) => resolved.push(part),
             }
-            if let Some(link) = absent(fs::symlink_metadata(&resolved))?.filter(fs::Metadata::is_symlink) {
-                break link.uid();
+            if let Some(link) = absent(read_link(&resolved))?.flatten() {
+                break link;
             }
         };
         if !trusted.contains(&owner) {
@@ -289,11 +324,24 @@ fn resolve(path: &Path, trusted: &[u32]) -> io::Result<PathBuf> {
                 "{link} is a symbolic link of user {owner}; name its target instead"
             )));
         }
-        let target = fs::read_link(&resolved)?;
         resolved.pop();
         path = resolved.join(target).join(rest.as_path());
     }
     Err(rustix::io::Errno::LOOP.into())
+}
+
+/// Returns the owner and the target of `path` if it is a symbolic link. Both are of the same link.
+fn read_link(path: &Path) -> io::Result<Option<(u32, PathBuf)>> {
+    let Some((folder, name)) = path.parent().zip(path.file_name()) else { return Ok(None) };
+    let pinned = Pinned::open(folder, name, false)?;
+    let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let link = fs::File::from(rustix::fs::open(pinned.path.as_path(), flags, Mode::empty())?);
+    let found = link.metadata()?;
+    if !found.is_symlink() {
+        return Ok(None);
+    }
+    let target = rustix::fs::readlinkat(&link, "", Vec::<u8>::new())?;
+    Ok(Some((found.uid(), PathBuf::from(OsStr::from_bytes(target.as_bytes())))))
 }
 
 /// Opens a file for reading, unless a link or a pipe has taken its place.
@@ -390,5 +438,16 @@ mod tests {
         assert!(resolve(&target.path, &[]).is_err() && target.current().is_err());
         target.replace(None, COMMANDS).unwrap();
         assert_eq!(fs::metadata(&target.path).unwrap().mode() & 0o777, NEW_MODE);
+    }
+
+    #[test]
+    fn a_folder_that_becomes_a_link_does_not_redirect_the_output() {
+        let top = tempfile::tempdir().unwrap();
+        let folder = top.path().join("own");
+        fs::create_dir(&folder).unwrap();
+        let swap = format!("cd {} && cp -r own other && mv own moved && ln -s other own", top.path().display());
+        rendered(&folder).replace(Some(swap.as_str()), COMMANDS).unwrap();
+        assert_eq!(["moved/out", "other/out"].map(|name| top.path().join(name).exists()), [true, false]);
+        assert!(Pinned::open(&folder, OsStr::new("out"), true).is_err());
     }
 }
