@@ -249,6 +249,9 @@ fn any_user_can_reopen_the_standard_streams() {
     assert_eq!(place.sh("--network none --userns auto", script), "output");
     let as_app = format!("echo app:x:77:77::/:/bin/sh >>/etc/passwd; busybox su app -c '{script}'");
     assert_eq!(place.sh("--network none", &as_app), "output");
+    let _ = place.ok("run -d --name box --stop-timeout 0 --network none --userns auto BB sleep 1000");
+    let one_way = format!("{script} && true </dev/stdin && ! (true >/dev/stdin)");
+    assert_eq!(place.cmd("exec -i box sh -c").arg(one_way).ok().trim(), "output");
 }
 
 #[test]

@@ -2,11 +2,11 @@
 //!
 //! A process in a container must not inherit a descriptor for a host terminal or file. It could
 //! keep the terminal open and read what the user types later, or reopen the file with more
-//! permissions. Streams that are already pipes are safe and are inherited directly.
+//! permissions. Streams that are already unnamed pipes are safe and are inherited directly.
 
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-use nix::sys::stat::{SFlag, fstat, major, minor};
+use nix::sys::stat::{Mode, SFlag, fchmod, fstat, major, minor};
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -17,6 +17,11 @@ const BLOCK_BYTES: usize = 64 * 1024;
 /// Maximum number of reads after the exit. They empty a pipe of 1 MiB, but do not go on for a
 /// background process that keeps writing.
 const LAST_READS_MAX: usize = 16;
+/// The permissions to open an inherited pipe again, only in the direction of its stream.
+const READ_BY_ALL: u32 = 0o444;
+const WRITE_BY_ALL: u32 = 0o222;
+/// The file system of unnamed pipes.
+const PIPEFS_MAGIC: rustix::fs::FsWord = 0x5049_5045;
 
 /// The streams to relay, as (source, destination) pairs.
 #[derive(Debug, Default)]
@@ -36,7 +41,7 @@ impl Pipes {
         let stderr = io::stderr();
         match interactive {
             false => drop(command.stdin(Stdio::null())),
-            true if is_harmless(stdin.as_fd()) => drop(command.stdin(Stdio::inherit())),
+            true if share(stdin.as_fd(), READ_BY_ALL) => drop(command.stdin(Stdio::inherit())),
             true => {
                 let (read, write) = pipe()?;
                 command.stdin(Stdio::from(read));
@@ -44,10 +49,10 @@ impl Pipes {
                 pipes.input = Some((own(stdin.as_fd())?, write));
             }
         }
-        if !is_harmless(stdout.as_fd()) {
+        if !share(stdout.as_fd(), WRITE_BY_ALL) {
             command.stdout(Stdio::from(pipes.output(stdout.as_fd())?));
         }
-        if !is_harmless(stderr.as_fd()) {
+        if !share(stderr.as_fd(), WRITE_BY_ALL) {
             command.stderr(Stdio::from(pipes.output(stderr.as_fd())?));
         }
         Ok(pipes)
@@ -192,11 +197,15 @@ fn nobody_reads(pipe: &File) -> bool {
         && polled[0].revents().is_some_and(|events| events.contains(PollFlags::POLLERR))
 }
 
-/// Returns true if `fd` is safe to pass into a container: a pipe or `/dev/null`.
-fn is_harmless(fd: BorrowedFd<'_>) -> bool {
+/// Returns true if a container can inherit `fd`, which must be `/dev/null` or an unnamed pipe. A
+/// pipe gets `permissions`, so that any user there can open it as `/dev/stderr` or the like.
+fn share(fd: BorrowedFd<'_>, permissions: u32) -> bool {
     let Ok(stat) = fstat(fd) else { return false };
+    if rustix::fs::fstatfs(fd).is_ok_and(|found| found.f_type == PIPEFS_MAGIC) {
+        return fchmod(fd, Mode::from_bits_truncate(stat.st_mode | permissions)).is_ok();
+    }
     let kind = SFlag::from_bits_truncate(stat.st_mode) & SFlag::S_IFMT;
-    kind == SFlag::S_IFIFO || kind == SFlag::S_IFCHR && (major(stat.st_rdev), minor(stat.st_rdev)) == (1, 3)
+    kind == SFlag::S_IFCHR && (major(stat.st_rdev), minor(stat.st_rdev)) == (1, 3)
 }
 
 fn own(fd: BorrowedFd<'_>) -> io::Result<File> {
