@@ -44,6 +44,10 @@ const ON_CLIENT: [&str; 12] = [
 /// client, so the image to push is on the client too.
 const BUILD_AND_PUSH: [&str; 8] =
     ["build", "builder build", "builder bake", "buildx build", "buildx bake", "compose build", "push", "compose push"];
+/// Commands that use the images of the node for an operator, and those of the client for other
+/// accounts. Each is listed by its full or its short name.
+const IMAGES_FOR_MEMBERS: [&str; 11] =
+    ["images", "pull", "tag", "rmi", "history", "save", "load", "import", "image ls", "image rm", "image inspect"];
 /// Commands that systemd units start. Only a flag sends them to another host.
 const STARTED_BY_PROGRAMS: [&str; 4] = ["boot", "mesh up", "system service", "image serve"];
 /// Commands outside of [`Scope::Mesh`], or below `mesh`, that need nothing but a node's API.
@@ -149,11 +153,14 @@ pub(crate) fn select(flag: Option<Selection>, matches: &clap::ArgMatches) -> Res
     if BUILD_AND_PUSH.contains(&parsed.short_name()) && account_target(&selection)?.is_some() {
         return Ok(None);
     }
-    if API_FOR_MEMBERS.contains(&parsed.name.as_str())
+    let uses_images = [parsed.name.as_str(), parsed.short_name()].iter().any(|name| IMAGES_FOR_MEMBERS.contains(name));
+    if (uses_images || API_FOR_MEMBERS.contains(&parsed.name.as_str()))
         && let Some(target) = account_target(&selection)?
         && !client::Client::remote(target.clone()).call(&client::request::Session)?.rights.is_operator()
     {
-        super::connection::call_directly(target);
+        if !uses_images {
+            super::connection::call_directly(target);
+        }
         return Ok(None);
     }
     // Only operators may run commands on a node, so the commands of users and robots run here.

@@ -140,6 +140,8 @@ fn builds(team: &Team) {
     std::fs::write(folder.join("Dockerfile"), "FROM scratch\nCOPY Dockerfile /\n").unwrap();
     let _ = team.developer("build -t localhost/test/built").arg(&folder).ok();
     assert!(team.mesh.client.shoal(["images"]).ok().contains("test/built"));
+    let _ = team.developer("tag localhost/test/built localhost/test/tagged").ok();
+    assert!(team.developer("images").ok().contains("test/tagged"));
     // The client's store answers, and the node's images stay out of reach.
     team.refused(&format!("push --all-tags {IMAGE}"), "is in the store");
 }
