@@ -205,6 +205,7 @@ pub enum Kind {
     ConsulApiFailing,
     OidcFailing,
     AccountsFailing,
+    RobotExpiring,
     RegistratorInvalid,
     AccessLogIncomplete,
     RuleFailing,

@@ -23,6 +23,8 @@ use tracing::{info, warn};
 
 /// The pause before the node tries again to write the accounts or its copy of them.
 const WRITE_AGAIN: Duration = Duration::from_secs(5);
+/// A robot is reported for at most this long before and after it expires.
+const ROBOT_NOTICE_MS: u64 = 14 * 86_400_000;
 /// The field of a session key's row that lists the members that were evicted before its creation.
 const EVICTED: &str = "evicted";
 
@@ -161,6 +163,19 @@ fn project_of_row(directory: &Directory, key: &Key, body: Option<&p2p::table::Bo
     let key = key.to_string();
     let name = OWNED_ROWS.iter().find_map(|prefix| key.strip_prefix(prefix))?;
     directory.owner(name).map(|(_, project)| project.id.clone())
+}
+
+/// Reports the robots near their expiry, except those that were made for a short task.
+pub(crate) fn expiring_robots(directory: &Directory, now_ms: u64) -> Option<Symptom> {
+    let due = directory.robots.values().filter(|robot| is_expiring(robot.created_ms, robot.expires_ms, now_ms));
+    let mut names: Vec<String> = due.map(|robot| format!("{}/{}", robot.project, robot.name)).collect();
+    names.sort();
+    (!names.is_empty()).then_some(Symptom::Robots { names })
+}
+
+fn is_expiring(created_ms: u64, expires_ms: u64, now_ms: u64) -> bool {
+    let lifetime_ms = expires_ms.saturating_sub(created_ms);
+    lifetime_ms >= ROBOT_NOTICE_MS && expires_ms.abs_diff(now_ms) < ROBOT_NOTICE_MS.min(lifetime_ms / 4)
 }
 
 /// Returns the nodes that have not left by themselves, and so have not deleted their keys.
@@ -447,5 +462,13 @@ mod tests {
         identity.change(|_| Ok(vec![Write::put("key/new", &key)])).await.unwrap();
         delete_exposed_keys(&mesh, &identity).await.unwrap();
         assert!(identity.directory().session_keys().keys().eq(["new"]));
+    }
+
+    #[test]
+    fn only_a_lasting_robot_is_reported_around_its_expiry() {
+        let cases = [(90, 75, false), (90, 77, true), (90, 91, true), (90, 105, false), (16, 11, false), (3, 3, false)];
+        for (days, today, is_reported) in cases {
+            assert_eq!(is_expiring(0, days * 86_400_000, today * 86_400_000), is_reported, "{today} of {days}");
+        }
     }
 }

@@ -155,6 +155,7 @@ impl Context {
         symptoms.extend(self.registrations.symptoms());
         symptoms.extend((self.consul_dns)());
         symptoms.extend(kernel::sync::locked(&self.accounts).clone());
+        symptoms.extend(crate::accounts::expiring_robots(&self.fleet.identity().directory(), now_ms().unsigned_abs()));
         let issuers = self.fleet.identity().oidc_failures().into_iter();
         symptoms.extend(issuers.map(|failure| Symptom::Oidc { issuer: failure.issuer, error: brief(&failure.cause) }));
         symptoms.extend(self.fleet.process().into_iter().flat_map(|process| process.forwarded.symptoms(now_ms())));

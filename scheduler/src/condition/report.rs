@@ -123,6 +123,8 @@ pub enum Symptom {
     /// This node cannot adopt or write its host's file of accounts. Without `error`, the host has
     /// accounts of its own or of an earlier mesh.
     Accounts { error: Option<String> },
+    /// Robot accounts expire soon, or have just expired. Each name is `PROJECT/NAME`.
+    Robots { names: Vec<String> },
     /// An NFS server does not answer. `volumes` lists its volumes that are mounted on this node.
     VolumeServer { server: std::net::SocketAddr, volumes: String },
     /// A container's `SERVICE_*` variables or labels cannot be applied. `subject` is the name of
@@ -154,6 +156,7 @@ impl Symptom {
             Self::Expelled { .. }
                 | Self::Conflicts { .. }
                 | Self::Mirror { .. }
+                | Self::Robots { .. }
                 | Self::Backup { .. }
                 | Self::Receiver { .. }
                 | Self::ClockSkew { .. }

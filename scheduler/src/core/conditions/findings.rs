@@ -203,6 +203,11 @@ impl Diagnosis<'_> {
                     .remedy("remove the folder data/accounts there, and restart the node; on a worker, or in a mesh without \
                          accounts, that opens the registry to all")
             }
+            Symptom::Robots { names } => {
+                let cause = format!("these robot accounts expire soon or have expired: {}", names.join(", "));
+                Condition::new(Kind::RobotExpiring, mesh, &cause)
+                    .remedy("replace them: shoal robot create, then shoal robot rm; shoal robot ls shows the dates")
+            }
             Symptom::Oidc { issuer, error } => {
                 Condition::new(Kind::OidcFailing, SubjectType::Mesh.named(issuer), &format!("{name}: {error}"))
                     .remedy("repair the issuer or correct its settings, then log in again; details: shoal oidc ls")
