@@ -4,6 +4,7 @@
 //! containers and hosts.
 
 mod holders;
+mod repair;
 
 use integration::host::Lan;
 use integration::image::Builder;
@@ -381,6 +382,10 @@ fn a_running_container_is_connected_and_disconnected() {
 #[test]
 fn reload_restores_a_flushed_ruleset() {
     let (_lan, host, client, address, _) = with_client("reload", 5);
+    // While the test holds this lock, no monitor repairs the filters.
+    std::fs::create_dir_all(host.root().join("run")).expect("the test has permission");
+    let lock = File::create(host.root().join("run/#filters")).expect("the test has permission");
+    lock.lock().expect("no monitor runs yet");
     let web = run(&host, &["-p", "8080:80"]);
     web.serve_tcp(80, "web");
     let flush_and_reload = || {

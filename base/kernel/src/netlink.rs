@@ -1,6 +1,7 @@
 //! A blocking netlink socket that sends a [`message::Buffer`] and reads acknowledgements, errors
 //! and dumps.
 
+pub mod changes;
 pub mod link;
 pub mod message;
 pub mod route;
@@ -63,13 +64,20 @@ impl Socket {
             Family::Generic => SockProtocol::NetlinkGeneric,
         };
         let fd = socket(AddressFamily::Netlink, SockType::Raw, SockFlag::SOCK_CLOEXEC, protocol)?;
-        bind(fd.as_raw_fd(), &NetlinkAddr::new(0, 0))?;
+        match family {
+            Family::Netfilter => changes::bind_as_own(&fd)?,
+            Family::Route | Family::Sockets | Family::Generic => bind(fd.as_raw_fd(), &NetlinkAddr::new(0, 0))?,
+        }
+        Ok(Self::with_buffers(fd))
+    }
+
+    fn with_buffers(fd: OwnedFd) -> Self {
         // Enlarge the socket buffers, so that they can hold a large transaction and an error reply
         // for each of its messages. Ignore a failure, because this needs CAP_NET_ADMIN and the
         // default size is usually enough.
         let _ = setsockopt(&fd, sockopt::RcvBufForce, &BUFFER_BYTES);
         let _ = setsockopt(&fd, sockopt::SndBufForce, &BUFFER_BYTES);
-        Ok(Self { fd, buffer: Vec::with_capacity(RECEIVE_BYTES) })
+        Self { fd, buffer: Vec::with_capacity(RECEIVE_BYTES) }
     }
 
     /// Opens a socket in another network namespace (`/proc/PID/ns/net` or a bind mount of one).

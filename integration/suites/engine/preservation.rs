@@ -142,7 +142,11 @@ fn stop_handles_created_paused_and_orphaned_containers() {
         eventually("the client connects to the monitor", PATIENCE, || {
             let fds = fs::read_dir(format!("/proc/{monitor}/fd")).ok()?;
             let sockets = fds.flatten().filter_map(|fd| fs::read_link(fd.path()).ok());
-            (sockets.filter(|link| link.to_string_lossy().starts_with("socket:")).count() > 1).then_some(())
+            // The monitor may also have a netlink socket, with which it watches the packet filters.
+            let table = fs::read_to_string(format!("/proc/{monitor}/net/unix")).ok()?;
+            let inodes = table.lines().filter_map(|line| line.split_whitespace().nth(6));
+            let unix: Vec<std::path::PathBuf> = inodes.map(|inode| format!("socket:[{inode}]").into()).collect();
+            (sockets.filter(|link| unix.contains(link)).count() > 1).then_some(())
         });
         nix::sys::signal::kill(nix::unistd::Pid::from_raw(monitor), nix::sys::signal::Signal::SIGKILL)
             .expect("the test has permission");

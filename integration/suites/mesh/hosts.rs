@@ -84,6 +84,10 @@ fn host_programs_keep_their_ports_and_port_53_can_be_published() {
     // The node restores the rules and the names that another program has deleted.
     let _ = second.host.cmd("nft").args(["flush", "table", "inet", "shoal-mesh"]).ok();
     eventually("the published port answers after a flush of its table", PATIENCE, || mesh.ask(second, 8087));
+    let _ = second.host.cmd("nft").arg("flush map inet shoal-mesh peers").ok();
+    eventually("the elements of a map are back", PATIENCE, || {
+        second.host.cmd("nft").arg("list map inet shoal-mesh peers").run().stdout.contains("elements").then_some(())
+    });
     let folders = format!("ls -d {}/run/networks/*/directory", second.host.root().display());
     let _ = second.host.cmd("sh").args(["-c", &format!("rm -r $({folders})")]).ok();
     eventually("the names are written again", PATIENCE, || {
@@ -164,8 +168,16 @@ fn a_service_keeps_its_port_from_a_later_host_program_when_the_node_restarts() {
     mesh.serve("web", 8080, 1);
     mesh.answers(node, 8080);
     let _program = at(&node.host.netns_path(), || TcpListener::bind("0.0.0.0:8080").expect("no socket has the port"));
+    eventually("the node has saved the service's map", PATIENCE, || {
+        let saved = std::fs::read(node.host.root().join("run/mesh-filters")).ok()?;
+        String::from_utf8_lossy(&saved).contains("balance-port4-of-1").then_some(())
+    });
     let _ = Cmd::new("kill").args(["-KILL", &node.agent().to_string()]).ok();
     eventually("the node has ended", PATIENCE, || (!node.shoal(["node", "ls"]).run().status.success()).then_some(()));
+    let _ = node.host.cmd("nft").arg("flush ruleset").ok();
+    eventually("the replica's monitor restores the mesh's table", PATIENCE, || {
+        node.host.cmd("nft").arg("list map inet shoal-mesh balance-port4-of-1").run().status.success().then_some(())
+    });
     node.up(None);
     // Once the second service answers, the new process has written its firewall rules.
     mesh.serve("other", 8081, 1);

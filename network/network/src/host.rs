@@ -16,6 +16,7 @@ mod overlay;
 mod overlays;
 mod proxy;
 mod record;
+mod repair;
 pub mod reserve;
 pub mod resolver;
 mod services;
@@ -29,6 +30,7 @@ pub use firewall::container_ports;
 pub use overlay::{Overlay, end_connections, forwarded_ports};
 pub use overlays::Reply;
 pub use proxy::ProxyPorts;
+pub use repair::FilterWatch;
 pub use resolver::main as resolver_main;
 pub use resolver::redirect::is_resolver;
 

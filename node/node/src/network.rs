@@ -5,6 +5,7 @@
 pub(crate) mod addresses;
 mod carriers;
 mod direct;
+mod filters;
 mod key;
 mod link;
 mod members;

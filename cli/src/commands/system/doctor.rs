@@ -3,18 +3,31 @@
 use crate::commands::volume::backup::host::checks;
 use crate::error::Error;
 use crate::output::conditions::print_checks;
+use client::doctor::Check;
 use engine::Engine;
 use std::process::ExitCode;
 
-/// Check this host's programs, disk and backups; exits with 1 if a check fails
+/// Check this host's programs, disk, packet filters and backups; exits with 1 if a check fails
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {}
 
 pub(crate) fn run(engine: &Engine, _args: &Args) -> Result<ExitCode, Error> {
     let mut all = client::doctor::one_host(engine.roots());
+    all.push(filters(engine));
     all.extend(checks(engine));
     print_checks(&all);
     let bad = all.iter().filter(|check| !check.ok).count();
     eprintln!("{} checks, {bad} bad", all.len());
     Ok(ExitCode::from(u8::from(bad > 0)))
+}
+
+fn filters(engine: &Engine) -> Check {
+    let bad = |what: String| Check { ok: false, what, hint: Some("restore them: shoal network reload".to_owned()) };
+    match engine.networks().missing_filters() {
+        Ok(missing) if missing.is_empty() => {
+            Check { ok: true, what: "no packet filter is missing".to_owned(), hint: None }
+        }
+        Ok(missing) => bad(format!("packet filters are missing: {}", missing.join(", "))),
+        Err(error) => bad(format!("packet filters may be missing: {error}")),
+    }
 }

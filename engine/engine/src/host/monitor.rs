@@ -13,6 +13,7 @@ mod backups;
 mod child;
 pub mod client;
 pub(crate) mod connection;
+mod filters;
 mod forward;
 pub mod freeze;
 pub mod guard;

@@ -5,8 +5,8 @@
 //! `inet shoal`. Every step is idempotent and is rolled back if a later step fails. If the process
 //! is killed midway, [`Networks::sweep`] removes what it left behind.
 
-mod bridge;
-mod ports;
+pub(super) mod bridge;
+pub(super) mod ports;
 
 pub(crate) use bridge::{dismantle, make_present};
 pub use ports::settle;
@@ -27,7 +27,6 @@ use ipnet::IpNet;
 use kernel::file::absent;
 use kernel::netlink::link::{self, PortMode, VethEnd};
 use kernel::netlink::{Family, Socket, in_namespace, route};
-use ports::elements;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
@@ -274,12 +273,14 @@ impl Networks {
         // The container's member file is written under a temporary name and then renamed. Remove
         // the temporary file too, in case that write was interrupted.
         let _ = fs::remove_file(members.join(format!(".{}", attachment.container)));
+        let paused = if attachment.ports.is_empty() { None } else { self.pause_port_repairs() };
         let unlinked = self.undo(|| {
             let unpublished = self.unpublish(attachment, &attachment.ports);
             let unlinked = self.unlink(attachment, cut);
             unpublished.and(unlinked)
         });
         let withdrawn = absent(fs::remove_file(&member)).map(|_| ()).step(|| format!("remove {}", member.display()));
+        drop(paused);
         let leases = self.leases(&attachment.network_id);
         let released = attachment.addresses.iter().try_for_each(|net| {
             leases.give_back(&attachment.container, net.addr()).step(|| format!("release address {}", net.addr()))
@@ -363,6 +364,7 @@ impl Networks {
         if addresses.is_empty() && !member.exists() {
             return Ok(());
         }
+        let _paused = self.pause_port_repairs();
         if network.driver == Driver::Bridge {
             self.undo(|| {
                 let mut firewall = Firewall::open().step(|| "open nf_tables".to_owned())?;
@@ -408,7 +410,13 @@ impl Networks {
     pub fn reload(&self, attachments: &[Attachment]) -> Result<Vec<String>, Error> {
         let networks = self.list()?;
         let on_one = |one: &Attachment| networks.iter().any(|network| network.id == one.network_id);
-        if attachments.iter().any(on_one) { self.make(|| self.reload_here(attachments)) } else { Ok(Vec::new()) }
+        let mut warnings = Vec::new();
+        if attachments.iter().any(on_one) {
+            let _paused = self.pause_port_repairs();
+            warnings = self.make(|| self.reload_here(attachments))?;
+        }
+        self.repair_filters(false)?;
+        Ok(warnings)
     }
 
     fn reload_here(&self, attachments: &[Attachment]) -> Result<Vec<String>, Error> {
@@ -427,19 +435,7 @@ impl Networks {
             resolver::redirect::restore(&self.run_folder(&network.id))?;
             let mut firewall = Firewall::open().step(|| "open nf_tables".to_owned())?;
             for attachment in of {
-                let missing: Vec<PublishedPort> = attachment
-                    .ports
-                    .iter()
-                    .filter(|port| {
-                        elements(attachment, port)
-                            .iter()
-                            .any(|element| !matches!(firewall.target(element), Ok(Some(true))))
-                    })
-                    .cloned()
-                    .collect();
-                if !missing.is_empty() {
-                    self.publish_fixed(&mut firewall, attachment, &missing)?;
-                }
+                self.publish_missing(&mut firewall, attachment)?;
             }
         }
         Ok(warnings)

@@ -8,7 +8,7 @@ pub(crate) mod table;
 
 use container::{HostPort, Protocol};
 use kernel::file::absent;
-use kernel::netlink::message::{Attributes, Buffer, DUMP, Message, be32, text};
+use kernel::netlink::message::{Attributes, Buffer, DUMP, Message, be32, split, text};
 use kernel::netlink::tolerate;
 use kernel::netlink::{Family, Socket};
 use kernel::nftables::{self, Batch, INET, SUBSYSTEM, encode_elements, octets};
@@ -17,6 +17,7 @@ use std::net::IpAddr;
 use table::{ForeignInterfaces, GENERATION, NetworkRules, PortElement, TABLE, apart_elements, network_elements};
 
 const GETCHAIN: u16 = SUBSYSTEM | 4;
+const NEWRULE: u16 = SUBSYSTEM | 6;
 pub(super) const GETRULE: u16 = SUBSYSTEM | 7;
 const GETSETELEM: u16 = SUBSYSTEM | 13;
 
@@ -103,6 +104,40 @@ impl Firewall {
         b.text(1, TABLE);
         b.text(3, GENERATION);
         Ok(absent(self.socket.query(&b))?.is_some())
+    }
+
+    /// Returns true if a chain has fewer rules than this build writes. The rules of a later
+    /// generation count as complete, because a monitor outlives an upgrade.
+    pub(crate) fn lacks_rules(&mut self) -> io::Result<bool> {
+        let number = |chain: &str| chain.strip_prefix("generation-")?.parse::<u32>().ok();
+        let chains = self.socket.dump(GETCHAIN, &[INET, 0, 0, 0])?;
+        if names(&chains, 3).iter().any(|chain| number(chain) > number(GENERATION)) {
+            return Ok(false);
+        }
+        let mut b = Buffer::message(GETRULE, DUMP, &[INET, 0, 0, 0]);
+        b.text(1, TABLE);
+        let found = names(&self.socket.query(&b)?, 2);
+        let mut written = split(table::create().finish().0.bytes());
+        written.retain(|message| message.kind == NEWRULE);
+        let wanted = names(&written, 2);
+        let count = |all: &[String], chain: &str| all.iter().filter(|other| *other == chain).count();
+        Ok(wanted.iter().any(|chain| count(&found, chain) < count(&wanted, chain)))
+    }
+
+    /// Returns true if the sets have all entries of a network.
+    pub(crate) fn has_network(&mut self, rules: &NetworkRules) -> io::Result<bool> {
+        for (set, elements) in network_elements(rules) {
+            // A second element is the end of a range.
+            if self.find(set, &elements[..1])?.is_none() {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Returns true if each of the ports is forwarded to its target.
+    pub(crate) fn forwards(&mut self, ports: &[PortElement]) -> bool {
+        ports.iter().all(|port| matches!(self.target(port), Ok(Some(true))))
     }
 
     /// Commits one transaction.
@@ -303,6 +338,13 @@ impl Firewall {
         });
         Ok(found)
     }
+}
+
+/// Returns the text attribute `kind` of each message about the table `shoal`.
+fn names(messages: &[Message], kind: u16) -> Vec<String> {
+    let all = messages.iter().filter_map(|message| message.payload.get(4..));
+    let own = all.filter(|bytes| Attributes::find(bytes, 1).is_some_and(|name| text(name) == TABLE));
+    own.filter_map(|bytes| Attributes::find(bytes, kind).map(text)).collect()
 }
 
 /// Returns the host ports that the firewall forwards to single containers.

@@ -53,8 +53,8 @@ pub struct Overlay {
     /// True if the kernel has rejected nftables rules that use conntrack zones, so that the rules
     /// are now built without them.
     unzoned: bool,
-    /// True if a change has found the table missing, and [`Overlay::maintain`] has not said so yet.
-    was_flushed: bool,
+    /// True if `applied` has changed since the last [`Overlay::save`].
+    is_unsaved: bool,
 }
 
 impl Overlay {
@@ -98,10 +98,10 @@ impl Overlay {
             is_kept
         });
         if firewall(Some(&old), &new, !self.unzoned).is_err() {
-            self.was_flushed |= is_present().is_ok_and(|is_present| !is_present);
             self.applied = None;
             return Ok(false);
         }
+        self.is_unsaved |= old != new;
         self.applied.iter_mut().for_each(|applied| applied.replace(&old, &new));
         self.forget_gone(Some(&old), &new).map(|()| true)
     }
@@ -117,6 +117,7 @@ impl Overlay {
             guard::open(&mut batch, &ports);
             commit(batch, "open ports of a container in table inet shoal-mesh")?;
             applied.published.extend(&ports);
+            self.is_unsaved = true;
         }
         self.opened.extend(ports.into_iter().map(|port| (port, Instant::now())));
         Ok(())
@@ -150,7 +151,7 @@ impl Overlay {
             self.sources.rewrite();
         }
         let changed = firewall(before.as_ref(), wanted, !self.unzoned);
-        self.was_flushed |= changed.is_err() && before.is_some() && is_present().is_ok_and(|is_present| !is_present);
+        self.is_unsaved |= before.as_ref() != Some(wanted);
         if changed.is_err() && before.is_none() && !self.unzoned {
             firewall(None, wanted, false)?;
             self.unzoned = true;
@@ -192,27 +193,32 @@ impl Overlay {
         flows.and(services)
     }
 
-    /// Performs periodic maintenance of the overlay's nftables table.
-    ///
-    /// If the table is missing or empty, for example after a firewall restart, this recreates
-    /// the table and returns true. Otherwise it refreshes the expiring map entries that select the
-    /// SNAT address for outgoing container traffic.
-    pub fn maintain(&mut self) -> Result<bool, Error> {
-        if self.applied.is_none() {
-            return Ok(false);
-        }
-        if is_present().step(|| format!("look up table inet {TABLE}"))? {
+    /// Refreshes the expiring map entries that select the SNAT address for outgoing traffic.
+    pub fn maintain(&mut self) {
+        if self.applied.is_some() {
             // Ignore a failure to refresh the SNAT addresses. Their map entries then expire, and
             // outgoing traffic falls back to `masquerade` until a later refresh succeeds.
             let _ = self.sources.maintain();
-            return Ok(std::mem::take(&mut self.was_flushed));
         }
-        let Some(wanted) = self.applied.take() else { return Ok(false) };
+    }
+
+    /// Passes `write` the transaction that replaces the tables, if they have changed.
+    pub(super) fn save(&mut self, write: impl FnOnce(&[u8]) -> io::Result<()>) -> io::Result<()> {
+        let Some(applied) = self.applied.as_ref().filter(|_| self.is_unsaved) else { return Ok(()) };
+        let (batch, _) = transaction(None, applied, !self.unzoned);
+        write(batch.finish().0.bytes())?;
+        self.is_unsaved = false;
+        Ok(())
+    }
+
+    /// Writes the tables anew, after another program has deleted a part of them.
+    pub fn restore(&mut self) -> Result<(), Error> {
+        let Some(wanted) = self.applied.take() else { return Ok(()) };
         let done = self.make(&wanted);
         // If `make` failed, `self.applied` is still `None`. Put the desired state back, so that the
         // next call of this function tries again to recreate the nftables table.
         self.applied.get_or_insert(wanted);
-        done.map(|()| true)
+        done
     }
 
     /// Removes the overlay's device, routes and table when the node leaves the mesh.
@@ -234,21 +240,16 @@ fn commit(batch: Batch<'_>, what: &str) -> Result<(), Error> {
 }
 
 /// Returns true if the table has its rules. `nft flush table` leaves it with empty chains.
-fn is_present() -> io::Result<bool> {
+pub(super) fn is_present() -> io::Result<bool> {
     let mut b = Buffer::message(GETRULE, DUMP, &[INET, 0, 0, 0]);
     b.text(1, TABLE);
     b.text(2, "postrouting");
     Ok(kernel::file::absent(Socket::open(Family::Netfilter)?.query(&b))?.is_some_and(|rules| !rules.is_empty()))
 }
 
-/// Updates the table from `before` to `wanted` in one transaction. Without `before`, replaces the
-/// whole table, using conntrack zones if `zones` is set.
-fn firewall(before: Option<&Wanted>, wanted: &Wanted, zones: bool) -> Result<(), Error> {
-    if before == Some(wanted) {
-        return Ok(());
-    }
+/// Builds the transaction of [`firewall`]. Also returns true if the bridge table exists after it.
+fn transaction(before: Option<&Wanted>, wanted: &Wanted, zones: bool) -> (Batch<'static>, bool) {
     let mut batch = Batch::new(TABLE);
-    let empty = batch.next_sequence();
     if before.is_none() {
         // Create the table so that deleting it cannot fail, then delete and recreate it. The
         // transaction is atomic, so packets never see a missing table.
@@ -282,7 +283,17 @@ fn firewall(before: Option<&Wanted>, wanted: &Wanted, zones: bool) -> Result<(),
     }
     tunnel::relay(wanted).write(&before.map(tunnel::relay).unwrap_or_default(), &mut batch);
     let has_bridge_table = isolation::change(&mut batch, before, wanted);
-    if batch.next_sequence() != empty {
+    (batch, has_bridge_table)
+}
+
+/// Updates the table from `before` to `wanted` in one transaction. Without `before`, replaces the
+/// whole table, using conntrack zones if `zones` is set.
+fn firewall(before: Option<&Wanted>, wanted: &Wanted, zones: bool) -> Result<(), Error> {
+    if before == Some(wanted) {
+        return Ok(());
+    }
+    let (batch, has_bridge_table) = transaction(before, wanted, zones);
+    if batch.next_sequence() != Batch::new(TABLE).next_sequence() {
         commit(batch, "change table inet shoal-mesh")?;
     }
     if before.is_none() {

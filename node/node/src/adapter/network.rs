@@ -5,7 +5,7 @@ use crate::error::HostError;
 use crate::host::traits;
 use container::overlay::{self, NETWORK};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
-use network::host::{Networks, Overlay};
+use network::host::{FilterWatch, Networks, Overlay};
 use network::overlay::{Backend, Carrier, Local, Peer, Services, Wanted, bridge_network};
 use network::{Member, Network, Overlays, ServicePorts};
 use scheduler::discovery::parts::Parts;
@@ -13,6 +13,7 @@ use scheduler::discovery::traffic::{Frame, PeerRoute, Traffic};
 use service::ServiceSpec;
 use service::subnets::{check_range, range};
 use std::collections::{BTreeMap, BTreeSet};
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixListener;
 use std::path::PathBuf;
 use std::time::{Duration, Instant, SystemTime};
@@ -36,9 +37,11 @@ pub(super) struct NetworkState {
     named_at: Option<SystemTime>,
     /// The parts whose ports standalone containers may not publish, and the ports that are exempt.
     reserved: Option<(Parts, BTreeSet<container::HostPort>)>,
-    /// True if another program flushed the firewall rules of this host's container networks and
-    /// they have not been restored yet.
-    flushed: bool,
+    watch: Option<FilterWatch>,
+    /// True if the mesh's tables must be written anew.
+    is_damaged: bool,
+    /// True if the table `inet shoal` was complete after the last deletion by another program.
+    is_host_table_checked: bool,
 }
 
 /// Returns true if IPv6 is enabled on this host.
@@ -112,6 +115,27 @@ impl NetworkState {
         }
         self.applied = Some(traffic.clone());
         Ok(())
+    }
+
+    fn start_watch(&mut self, networks: &Networks) -> Result<(), network::Error> {
+        if self.watch.is_none() {
+            self.watch = networks.watch_as_node()?;
+        }
+        Ok(())
+    }
+
+    fn keep_filters(&mut self, networks: &Networks) -> Result<(), network::Error> {
+        let Some(watch) = &mut self.watch else { return Ok(()) };
+        if watch.saw_deletion() {
+            self.is_damaged = true;
+            self.is_host_table_checked = false;
+        }
+        let restored = if self.is_damaged { self.overlay.restore() } else { Ok(()) };
+        self.is_damaged = restored.is_err();
+        if !self.is_host_table_checked {
+            self.is_host_table_checked = networks.repair_filters(false)?;
+        }
+        restored
     }
 
     /// Tells the engine which ports standalone containers may not publish.
@@ -225,11 +249,12 @@ impl traits::Network for Host {
         };
         let networks = self.engine.networks();
         // A failure of one step does not keep the others from running.
+        let watched = state.start_watch(&networks);
         let applied = state.apply(&networks, &network, &local, traffic);
         state.local = Some(local);
         let reserved = state.reserve(&networks, traffic);
         let named = state.name(&networks, &network, &traffic.parts);
-        applied.and(reserved).and(named).map_err(HostError::of)
+        applied.and(reserved).and(named).and(watched).map_err(HostError::of)
     }
 
     fn set_overlays(&self, overlays: Option<&[overlay::Overlay]>) -> Result<(), HostError> {
@@ -286,21 +311,24 @@ impl traits::Network for Host {
     fn tend(&self) -> Result<(), HostError> {
         let network = self.network_state().network.clone();
         let kept = network.map_or(Ok(()), |network| self.keep_resolver(&network).map_err(HostError::of));
-        let flushed = {
-            let mut network_state = self.network_state();
-            // If the overlay's nftables rules were flushed, assume that the rules of this host's
-            // other container networks were flushed too and need restoring.
-            network_state.flushed |= network_state.overlay.maintain().map_err(HostError::of)?;
-            network_state.flushed
-        };
-        if flushed {
-            self.engine.network_reload().map_err(HostError::of)?;
-            self.network_state().flushed = false;
-        }
+        let mut state = self.network_state();
+        state.overlay.maintain();
+        // On a full disk, the former copy stays until a later call succeeds.
+        let _ = self.engine.networks().save_mesh_filters(&mut state.overlay);
         kept
     }
 
+    fn keep_filters(&self) -> Result<(), HostError> {
+        self.network_state().keep_filters(&self.engine.networks()).map_err(HostError::of)
+    }
+
+    fn filter_changes(&self) -> Option<OwnedFd> {
+        self.network_state().watch.as_ref()?.as_fd().try_clone_to_owned().ok()
+    }
+
     fn rest(&self) {
+        // After a failure, the monitors use the copy that `tend` has saved.
+        let _ = self.engine.networks().save_mesh_filters(&mut self.network_state().overlay);
         if let Some(network) = &self.network_state().network {
             // Let the network's DNS resolver exit once no container uses it. Ignore errors; at
             // worst, an idle resolver process keeps running.
@@ -321,6 +349,8 @@ impl traits::Network for Host {
         // Clear the list of host ports that standalone containers may not publish. Ignore errors,
         // because the list is disregarded once this process exits.
         let _ = self.engine.networks().set_service_ports(&ServicePorts::new());
+        // The copy is disregarded too, once the overlay's device is gone.
+        let _ = self.engine.networks().forget_mesh_filters();
         match network_state.local.take() {
             Some(local) => network_state.overlay.remove(&local).map_err(HostError::of),
             None => Ok(()),

@@ -306,6 +306,12 @@ impl Network for Idle {
     fn tend(&self) -> Result<(), HostError> {
         Ok(())
     }
+    fn keep_filters(&self) -> Result<(), HostError> {
+        Ok(())
+    }
+    fn filter_changes(&self) -> Option<std::os::fd::OwnedFd> {
+        None
+    }
     fn rest(&self) {}
     fn unroute(&self) -> Result<(), HostError> {
         Ok(())

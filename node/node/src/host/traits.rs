@@ -370,6 +370,10 @@ pub trait Network: Send + Sync + 'static {
     /// Ensures that the network's DNS resolver is running, even if there are no containers yet.
     /// Must be cheap, because it is called every few seconds.
     fn tend(&self) -> Result<(), HostError>;
+    /// Restores the packet filters that another program has deleted. Cheap if there are none.
+    fn keep_filters(&self) -> Result<(), HostError>;
+    /// Returns a descriptor that is readable when [`Self::keep_filters`] may have work.
+    fn filter_changes(&self) -> Option<OwnedFd>;
     /// Allows the network's DNS resolver to exit once the last container has stopped. Called when
     /// the node process shuts down.
     fn rest(&self);

@@ -183,7 +183,7 @@ struct DataPath {
     applied: Option<Arc<Traffic>>,
     /// The reason why the desired configuration is not applied.
     apply_error: Option<String>,
-    /// The reason why the DNS resolver does not run.
+    /// The reason why the DNS resolver does not run, or packet filters are missing.
     resolver_error: Option<String>,
     /// The reason why the engine does not know the current networks.
     mirror_error: Option<String>,
@@ -668,8 +668,8 @@ struct HostState {
 /// images and addresses. This can take seconds on a busy host, so it runs concurrently with route
 /// updates instead of delaying them.
 async fn poll_host(engine: Arc<dyn Engine>, mesh: Mesh, options: Arc<Options>, range: Ipv4Net) -> HostState {
-    tokio::time::sleep(POLL_EVERY).await;
-    let unanswered = tend(&engine).await;
+    let unfiltered = super::filters::keep_for(&engine, POLL_EVERY).await;
+    let unanswered = tend(&engine).await.or(unfiltered);
     HostState {
         unanswered,
         inventory: inventory(&engine).await,

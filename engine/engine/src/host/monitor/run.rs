@@ -14,6 +14,7 @@ mod streams;
 
 use super::child::{self, Child, StartError};
 use super::connection::{Connection, Incoming};
+use super::filters::Filters;
 use super::forward::{self, FORWARDS_MAX, ProxyThread};
 use super::guard::Guard;
 use super::oom::Oom;
@@ -132,6 +133,7 @@ struct Monitor {
     ports: Option<(Reservation, Vec<ProxyThread>)>,
     names: Resolvers,
     ring: Ring,
+    filters: Filters,
     execs: Execs,
     sampler: Sampler,
     backups: super::backups::Backups,
@@ -168,6 +170,7 @@ impl Monitor {
             ports: None,
             names: Resolvers::default(),
             ring: Ring::default(),
+            filters: Filters::default(),
             execs: Execs::default(),
             sampler: Sampler::default(),
             backups: Default::default(),
@@ -182,12 +185,12 @@ impl Monitor {
         while !self.core.is_over() {
             self.wait();
         }
-        let Self { connections, listener, log, ports, plan, ring, sampler, .. } = self;
+        let Self { connections, filters, listener, log, ports, plan, ring, sampler, .. } = self;
         // Close the control socket, the log and the published ports before telling clients that the
         // container has exited. A client may start the container again at once, and the new monitor
         // needs the same ports.
         fs::remove_file(SOCKET).ok();
-        drop((listener, log, ports, sampler));
+        drop((filters, listener, log, ports, sampler));
         drop(lock);
         // Container monitors form a ring in which each one watches the next, to detect if it is
         // killed. This monitor cannot watch while it sends the remaining output to its clients, and
@@ -223,6 +226,7 @@ impl Monitor {
                 PollSource::Probe => self.probe_progress(),
                 PollSource::Oom => self.check_oom(true),
                 PollSource::Names => self.names.ended(),
+                PollSource::Filters => self.filters.notified(),
                 PollSource::Neighbours => self.ring.changed(),
                 PollSource::Answered => self.ring.answered(),
                 PollSource::Exec => self.execs_progress(false),
@@ -554,6 +558,10 @@ impl Monitor {
         }
         if is_due(self.ring.due) {
             self.ring.refresh(&self.plan);
+            self.filters.ring_changed(&self.plan);
+        }
+        if is_due(self.filters.due) {
+            self.filters.tick(&self.plan);
         }
         if is_due(self.probe_remains.as_ref().map(|remains| remains.due)) {
             self.end_remains();

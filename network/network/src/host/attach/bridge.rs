@@ -105,7 +105,7 @@ fn make_bridge(network: &Network, host: &mut Socket) -> Result<(link::Link, Opti
 
 /// Returns true if `link` is the bridge created for this network, rather than a host interface with
 /// the same name. The bridge is recognized by its MAC address.
-fn is_ours(network: &Network, link: &link::Link) -> bool {
+pub(crate) fn is_ours(network: &Network, link: &link::Link) -> bool {
     link.address == plan::bridge_mac(&network.id)
 }
 
@@ -145,7 +145,7 @@ pub(crate) fn dismantle(network: &Network) -> Result<(), Error> {
     }
 }
 
-fn rules(network: &Network) -> NetworkRules {
+pub(crate) fn rules(network: &Network) -> NetworkRules {
     NetworkRules {
         bridge: network.bridge.clone(),
         subnets: network.subnets.iter().map(|subnet| subnet.subnet).collect(),
@@ -211,16 +211,26 @@ fn keep_apart(run: &Path, host: &mut Socket, firewall: &mut Firewall, ipv6: bool
     firewall.keep_apart(&apart, ipv6)
 }
 
-/// Restores the firewall entries that block forwarding between the host's own interfaces, if the
-/// nftables table was deleted and recreated. Otherwise leaves the entries alone, so that an
-/// administrator can lift the block by deleting them.
-fn keep_apart_again(run: &Path, firewall: &mut Firewall) -> io::Result<()> {
+/// Returns the interfaces recorded in this boot, for IPv4 (false) and IPv6 (true).
+fn recorded(run: &Path) -> [(bool, ForeignInterfaces); 2] {
     let boot_id = kernel::boot::id().unwrap_or_default();
-    let known = [false, true].map(|ipv6| {
+    [false, true].map(|ipv6| {
         let text = fs::read(record(run, ipv6)).unwrap_or_default();
         let known: Option<(String, ForeignInterfaces)> = serde_json::from_slice(&text).ok();
         (ipv6, known.filter(|(boot, _)| boot == boot_id).map(|(_, apart)| apart).unwrap_or_default())
-    });
+    })
+}
+
+/// Returns true if shoal has enabled forwarding, and must block it between the host's interfaces.
+pub(crate) fn keeps_apart(run: &Path) -> bool {
+    recorded(run).iter().any(|(_, apart)| !apart.all.is_empty())
+}
+
+/// Restores the firewall entries that block forwarding between the host's own interfaces, if the
+/// nftables table was deleted and recreated. Otherwise leaves the entries alone, so that an
+/// administrator can lift the block by deleting them.
+pub(crate) fn keep_apart_again(run: &Path, firewall: &mut Firewall) -> io::Result<()> {
+    let known = recorded(run);
     match known.iter().find_map(|(_, apart)| apart.all.first()) {
         Some(first) if !firewall.knows_apart(first)? => {
             known.iter().try_for_each(|(ipv6, apart)| firewall.keep_apart(apart, *ipv6))

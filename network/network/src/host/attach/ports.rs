@@ -78,7 +78,14 @@ impl Networks {
         Ok(())
     }
 
-    pub(super) fn publish_fixed(
+    /// Publishes those ports of an attachment again that the firewall has lost.
+    pub(crate) fn publish_missing(&self, firewall: &mut Firewall, attachment: &Attachment) -> Result<(), Error> {
+        let missing = missing_ports(firewall, attachment);
+        missing.chunks(PORTS_A_TRANSACTION).try_for_each(|part| self.publish_fixed(firewall, attachment, part))?;
+        forget_udp(&missing)
+    }
+
+    fn publish_fixed(
         &self,
         firewall: &mut Firewall,
         attachment: &Attachment,
@@ -262,7 +269,7 @@ fn fixed(mapping: &PortMapping) -> Option<PublishedPort> {
 /// Returns the nftables map entries for a published port: one for the container's IPv4 address and
 /// one for its IPv6 address. If the port is published on a specific host address, only that
 /// address's family is included.
-pub(super) fn elements(attachment: &Attachment, port: &PublishedPort) -> Vec<PortElement> {
+fn elements(attachment: &Attachment, port: &PublishedPort) -> Vec<PortElement> {
     let targets = [attachment.ipv4().map(IpAddr::V4), attachment.ipv6().map(IpAddr::V6)];
     targets
         .into_iter()
@@ -279,6 +286,11 @@ pub(super) fn elements(attachment: &Attachment, port: &PublishedPort) -> Vec<Por
             target_port: port.container_port,
         })
         .collect()
+}
+
+/// Returns the published ports that the firewall does not forward to this attachment.
+pub(crate) fn missing_ports(firewall: &mut Firewall, attachment: &Attachment) -> Vec<PublishedPort> {
+    attachment.ports.iter().filter(|port| !firewall.forwards(&elements(attachment, port))).cloned().collect()
 }
 
 fn port_text(port: &PublishedPort) -> String {

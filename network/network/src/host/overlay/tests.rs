@@ -87,6 +87,7 @@ fn listed() -> Vec<String> {
 }
 
 fn patch_and_compare() {
+    let mut changes = kernel::netlink::changes::ForeignChanges::of_nftables().unwrap();
     let mut services = BTreeMap::new();
     let mut overlay = Overlay { applied: Some(state(&services)), ..Overlay::default() };
     firewall(None, &state(&services), false).unwrap();
@@ -109,9 +110,18 @@ fn patch_and_compare() {
         assert_eq!(patched, listed(), "step {step}");
     }
     assert!(patches > 40, "only {patches} changes were patches");
-    assert!(Command::new("nft").args(["flush", "ruleset"]).status().unwrap().success());
+    assert!(!changes.take(|_| true), "shoal's own writes must cause no repair");
+    let flush = || assert!(Command::new("nft").args(["flush", "ruleset"]).status().unwrap().success());
+    commit(transaction(None, &state(&services), false).0, "write the tables").unwrap();
+    let whole = listed();
+    flush();
+    assert!(changes.take(crate::host::repair::is_deletion));
+    overlay.unzoned = true;
+    overlay.save(crate::host::repair::replay).unwrap();
+    assert_eq!(listed(), whole, "the saved transaction restores the tables");
+    flush();
     let is_patched = overlay.patch(state(&BTreeMap::new()), state(&[(SERVICES, 0)].into())).unwrap();
-    assert!(!is_patched && overlay.was_flushed, "the caller must restore all tables");
+    assert!(!is_patched && overlay.applied.is_none(), "the caller must restore all tables");
 }
 
 #[test]

@@ -69,9 +69,16 @@ pub(super) fn install(folder: &Path, redirects: &[(IpAddr, u16)]) -> Result<(), 
 
 /// Restores the stored redirects, if any, after a firewall flush.
 pub(crate) fn restore(folder: &Path) -> Result<(), Error> {
-    let redirects: Option<Vec<(IpAddr, u16)>> =
-        fs::read(folder.join(REDIRECTS)).ok().and_then(|text| serde_json::from_slice(&text).ok());
-    redirects.map_or(Ok(()), |redirects| install(folder, &redirects))
+    stored(folder).map_or(Ok(()), |redirects| install(folder, &redirects))
+}
+
+/// Returns true if the firewall lacks one of the stored redirects.
+pub(crate) fn is_missing(firewall: &mut Firewall, folder: &Path) -> bool {
+    stored(folder).is_some_and(|redirects| !firewall.forwards(&elements(&redirects)))
+}
+
+fn stored(folder: &Path) -> Option<Vec<(IpAddr, u16)>> {
+    serde_json::from_slice(&fs::read(folder.join(REDIRECTS)).ok()?).ok()
 }
 
 /// Returns true if `folder` has stored redirects, whether or not the resolver is still running.
@@ -153,7 +160,7 @@ pub fn is_resolver(address: IpAddr, port: u16) -> bool {
         return false;
     }
     let Ok(Some(mut firewall)) = Firewall::present() else { return false };
-    elements(&[(address, PORT)]).iter().all(|element| matches!(firewall.target(element), Ok(Some(true))))
+    firewall.forwards(&elements(&[(address, PORT)]))
 }
 
 /// Parses `/proc/net/{udp,tcp,udp6,tcp6}` and returns the local addresses bound to `port`. Skips

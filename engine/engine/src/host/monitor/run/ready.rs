@@ -46,6 +46,7 @@ impl Monitor {
         if self.child.is_some() {
             list.extend(self.names.handles().map(|handle| (handle, PollFlags::POLLIN, PollSource::Names)));
         }
+        list.extend(self.filters.handle().map(|handle| (handle, PollFlags::POLLIN, PollSource::Filters)));
         list.extend(self.ring.handles().map(|handle| (handle, PollFlags::POLLIN, PollSource::Neighbours)));
         list.extend(self.ring.notified().map(|handle| (handle, PollFlags::POLLIN, PollSource::Answered)));
         let mut ready = kernel::poll::ready(&list, self.next_timer()).unwrap_or_default();
@@ -59,7 +60,7 @@ impl Monitor {
         let names = self.child.as_ref().and(self.names.due);
         let remains = self.probe_remains.as_ref().map(|remains| remains.due);
         let due = [self.core.poll_timeout(), remains, names, self.ring.due, self.sampler.due(), self.backups.due];
-        due.into_iter().flatten().min().map(|due| due.saturating_duration_since(Instant::now()))
+        due.into_iter().flatten().chain(self.filters.due).min().map(|due| due.saturating_duration_since(Instant::now()))
     }
 }
 
@@ -75,6 +76,7 @@ pub(super) enum PollSource {
     Probe,
     Oom,
     Names,
+    Filters,
     Neighbours,
     Answered,
     Exec,

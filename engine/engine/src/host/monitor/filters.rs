@@ -1,0 +1,71 @@
+//! Restores the host's packet filters when another program deletes them.
+//!
+//! One monitor holds a lock and watches for all. Each monitor tries to take that lock when its
+//! place in the [ring](super::ring) changes, so the holder's neighbour takes over when it exits.
+
+use crate::monitor::Plan;
+use network::host::{FilterWatch, Networks};
+use std::os::fd::{AsFd, BorrowedFd};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+/// Delay of a monitor's first attempt, which keeps this work out of a container's start.
+const AFTER_START: Duration = Duration::from_millis(500);
+/// The shortest time between two repairs. It bounds the cost of a program that keeps deleting.
+const PAUSE: Duration = Duration::from_millis(100);
+/// Delay of the check that follows a repair or a failure. A container that was starting during the
+/// repair is listed by then.
+const AGAIN: Duration = Duration::from_secs(2);
+
+#[derive(Debug, Default)]
+pub(super) struct Filters {
+    watch: Option<FilterWatch>,
+    /// The time of the next [`Self::tick`].
+    pub(super) due: Option<Instant>,
+    not_before: Option<Instant>,
+    saw_deletion: bool,
+}
+
+impl Filters {
+    pub(super) fn handle(&self) -> Option<BorrowedFd<'_>> {
+        self.watch.as_ref().map(AsFd::as_fd)
+    }
+
+    /// Schedules an attempt to take over. No firewall of the host reaches rootless bridges.
+    pub(super) fn ring_changed(&mut self, plan: &Plan) {
+        if self.watch.is_none() && !plan.is_rootless {
+            self.due = Some(*self.not_before.get_or_insert_with(|| Instant::now() + AFTER_START));
+        }
+    }
+
+    pub(super) fn notified(&mut self) {
+        if self.watch.as_mut().is_some_and(FilterWatch::saw_deletion) {
+            self.saw_deletion = true;
+            self.due = self.not_before;
+        }
+    }
+
+    pub(super) fn tick(&mut self, plan: &Plan) {
+        // `system doctor` reports the filters that stay missing after a failure.
+        let delay = self.repair(plan).unwrap_or(Some(AGAIN));
+        self.due = delay.map(|delay| Instant::now() + delay);
+        self.not_before = Some(Instant::now() + PAUSE);
+    }
+
+    /// Returns the delay of the next check, if one is needed.
+    fn repair(&mut self, plan: &Plan) -> Result<Option<Duration>, network::Error> {
+        // The plan has `DATA/containers/ID` and `RUN/networks`.
+        let Some((data, run)) = plan.data.ancestors().nth(2).zip(plan.networks.parent()) else { return Ok(None) };
+        let networks = Networks::new(data, run, Path::exists);
+        if self.watch.is_none() {
+            self.watch = networks.watch_as_monitor()?;
+        }
+        if self.watch.is_none() {
+            return Ok(None);
+        }
+        if !networks.repair_filters(self.saw_deletion)? {
+            return Ok(Some(PAUSE));
+        }
+        Ok(std::mem::take(&mut self.saw_deletion).then_some(AGAIN))
+    }
+}

@@ -1,0 +1,39 @@
+//! Tests the repair of packet filters on a host without a node.
+
+use crate::network::{PATIENCE, ask, run, with_client};
+use integration::eventually;
+
+#[test]
+fn monitors_restore_deleted_filters_and_doctor_reports_missing_ones() {
+    let (_lan, host, client, address, _) = with_client("repair", 31);
+    let first = run(&host, &[]);
+    let web = run(&host, &["-p", "8080:80"]);
+    web.serve_tcp(80, "web");
+    let listed = || {
+        let text = host.cmd("nft").arg("list table inet shoal").run().stdout;
+        // The order of a set's elements depends on its history.
+        let mut words: Vec<String> = text.replace(',', " ").split_whitespace().map(str::to_owned).collect();
+        words.sort();
+        words
+    };
+    let whole = listed();
+    let delete = |command: &str| {
+        let _ = host.cmd("nft").arg(command).ok();
+        eventually(&format!("the table is whole after `{command}`"), PATIENCE, || (listed() == whole).then_some(()));
+    };
+    delete("flush ruleset");
+    delete("flush chain inet shoal forward");
+    // The other monitor takes over.
+    let _ = host.shoal(["rm", "-f", &first.id]).ok();
+    delete("flush set inet shoal bridges");
+    delete("delete element inet shoal port4 { tcp . 8080 }");
+    assert!(ask(&client.netns_path(), address, 8080).is_some());
+
+    let _ = host.shoal(["rm", "-f", &web.id]).ok();
+    let _ = host.cmd("nft").arg("flush chain inet shoal forward").ok();
+    let report = host.shoal(["system", "doctor"]).run().expect_code(1).stdout;
+    assert!(report.contains("missing: rules of table inet shoal"), "{report}");
+    let _ = host.shoal(["network", "reload"]).ok();
+    let report = host.shoal(["system", "doctor"]).run().stdout;
+    assert!(report.contains("no packet filter is missing"), "{report}");
+}
