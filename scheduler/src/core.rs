@@ -176,6 +176,8 @@ pub enum Event {
     ProjectQuotas(BTreeMap<String, service::Quota>),
     /// The safeguards that operators have turned off, by the id of the project.
     RelaxedSafeguards(BTreeMap<String, Vec<String>>),
+    /// The ports that operators have taken from projects, by the name of the project.
+    FormerPorts(BTreeMap<String, Vec<access::directory::PortRange>>),
     /// A request to run an instance on this node. The number is a call id for [`Action::Answer`].
     Reserve(u64, Box<Reserve>),
     /// A request to stop an instance on this node.
@@ -577,6 +579,7 @@ impl Core {
             Event::Quota(stack, quota) => self.quota_changed(stack, quota),
             Event::ProjectQuotas(quotas) => self.project_quotas_changed(quotas),
             Event::RelaxedSafeguards(relaxed) => self.quotas.relaxed = relaxed,
+            Event::FormerPorts(ports) => self.former_ports_changed(ports),
             Event::Reserve(call, reserve) => self.handle_reserve(call, *reserve),
             Event::Release(call, release) => self.handle_release(call, &release),
             Event::Reserved { id, answer } => self.reserve_answered(&id, answer),

@@ -283,6 +283,14 @@ fn a_project_keeps_no_port_or_lock_that_it_has_lost() {
     let refusal = node.shoal("project update test --ports none".split(' ')).run().expect_failure().stderr;
     assert!(refusal.contains("service test_web uses 8100"), "{refusal}");
     shoal(node, "project update test --ports 8100");
+    // This update stands for one from the other side of a partition.
+    shoal(node, "service update -d --publish-add 8101:81 test_web");
+    let is_closed = || operator.get("/v1/services/test_web").body.contains("port 8101 was taken from its project");
+    eventually("the lost port is closed", PATIENCE, || is_closed().then_some(()));
+    let table = operator.get("/v1/routes").expect(200).body;
+    assert!(table.contains("8100") && !table.contains("8101"), "{table}");
+    shoal(node, "project update test --ports 8100-8101");
+    eventually("the port is back", PATIENCE, || (!is_closed()).then_some(()));
     shoal(node, "service rm test_web");
 
     let claim = json!({"holder": "a", "id": "8f14e45f-ceea-467f-a0e6-1c2d3b4a5f60", "ttl_ms": 600_000}).to_string();

@@ -13,7 +13,7 @@ mod users;
 
 pub use projects::{Limits, ROBOT_LIFETIME_MS};
 pub use records::{
-    GROUP_PREFIX, Origin, PersonalToken, PortRange, Project, Quota, ROBOT_PREFIX, Robot, User, covers_host,
+    GROUP_PREFIX, Origin, PersonalToken, PortRange, Project, Quota, ROBOT_PREFIX, Robot, User, covers_host, covers_port,
 };
 pub use users::ProviderLogin;
 
@@ -215,12 +215,23 @@ impl Reader<'_> {
 
     fn projects(&mut self, is_account: impl Fn(&str, &str) -> bool) -> BTreeMap<String, Project> {
         let mut projects = BTreeMap::new();
-        for (name, ProjectRow { id, created_ms, hosts, former_hosts, ports, egress, relaxed, quota }) in
+        for (name, ProjectRow { id, created_ms, hosts, former_hosts, ports, former_ports, egress, relaxed, quota }) in
             self.read("project/")
         {
             projects.insert(
                 name,
-                Project { id, created_ms, hosts, former_hosts, ports, egress, relaxed, quota, ..Project::default() },
+                Project {
+                    id,
+                    created_ms,
+                    hosts,
+                    former_hosts,
+                    ports,
+                    former_ports,
+                    egress,
+                    relaxed,
+                    quota,
+                    ..Project::default()
+                },
             );
         }
         for (name, SettingsRow { project_id, is_public, registry }) in self.read("settings/") {

@@ -25,7 +25,7 @@ pub use names::{own_name, owns_check, owns_prefix, steers_proxy};
 pub use networks::{check_network, default_network};
 pub use numbers::STOP_GRACE_MS_MAX;
 pub use route::{backends, check_backends};
-pub use safeguards::{check_image_volumes, harden};
+pub use safeguards::{check_image_volumes, former_port, harden};
 pub use services::{adopt, check_owned, check_replica, check_service, may_return};
 
 /// A field that a member of a project may not set in this way.

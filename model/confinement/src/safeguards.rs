@@ -1,6 +1,7 @@
 //! Applies a project's safeguards to a container that a node is about to create.
 
 use crate::{Refusal, require};
+use access::directory::covers_port;
 use access::directory::policy::{ContainerPolicy, NO_NEW_PRIVILEGES, NO_RAW_SOCKETS};
 use container::{ContainerConfig, SecurityOption};
 
@@ -24,7 +25,15 @@ pub fn harden(project: &str, policy: &ContainerPolicy, container: &mut Container
         require(!opts_out, "cap_add", advice("NET_RAW", NO_RAW_SOCKETS))?;
         container.cap_drop.push("NET_RAW".to_owned());
     }
-    Ok(())
+    let Some(port) = former_port(policy, container) else { return Ok(()) };
+    let reason = format!("port {port} was taken from project {project}; publish another, or ask an operator for it");
+    Err(Refusal { field: "ports", reason })
+}
+
+/// Returns a port of the host that `container` publishes, although its project has lost it.
+pub fn former_port(policy: &ContainerPolicy, container: &ContainerConfig) -> Option<u16> {
+    let ranges = container.publish.iter().filter_map(|setting| setting.value()?.host_ports);
+    ranges.flat_map(|(first, last)| first..=last).find(|port| covers_port(&policy.former_ports, *port))
 }
 
 /// Applies the ban on mount targets to the volumes that a container's image declares.
@@ -46,6 +55,15 @@ mod tests {
         let mut container = ContainerConfig { cap_add: vec!["NET_RAW".to_owned()], ..ContainerConfig::default() };
         let refusal = harden("shop", &policy, &mut container).unwrap_err().to_string();
         assert!(refusal.contains("--relax no-new-privileges,no-raw-sockets,user-namespace`"), "{refusal}");
+    }
+
+    #[test]
+    fn a_container_publishes_no_former_port() {
+        let policy = ContainerPolicy { former_ports: vec!["8100".parse().unwrap()], ..ContainerPolicy::default() };
+        for (mapping, is_allowed) in [("8100:80/tcp", false), ("8101:8100/tcp", true)] {
+            let mut container = ContainerConfig { publish: vec![mapping.into()], ..ContainerConfig::default() };
+            assert_eq!(harden("shop", &policy, &mut container).is_ok(), is_allowed, "{mapping}");
+        }
     }
 
     #[test]

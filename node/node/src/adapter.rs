@@ -7,6 +7,7 @@ mod cgroups;
 mod cleanups;
 pub(crate) mod exec;
 mod files;
+mod former_ports;
 mod images;
 mod listing;
 mod network;
@@ -29,6 +30,7 @@ use cleanups::Cleanups;
 use container::overlay::{Audience, NETWORK};
 use container::{ContainerConfig, Mount};
 use files::Files;
+use former_ports::FormerPorts;
 use image::pull::PullOptions;
 use image::remote::Settings;
 use network::NetworkState;
@@ -59,6 +61,7 @@ pub struct Host {
     cgroups: ProjectCgroups,
     user_namespaces: UserNamespaces,
     cleanups: Cleanups,
+    former_ports: FormerPorts,
     files: Files,
     tracker: Arc<Tracker>,
     /// The service ports that HTTP routes use.
@@ -111,6 +114,7 @@ impl Host {
             cgroups: ProjectCgroups::new(roots),
             user_namespaces: UserNamespaces::default(),
             cleanups: Cleanups::new(roots),
+            former_ports: FormerPorts::default(),
             files: Files::new(&roots.run),
             tracker: Arc::new(Tracker::new().map_err(HostError::of)?),
             routed: Mutex::default(),
@@ -257,6 +261,7 @@ impl Containers for Host {
         }
         self.cgroups.prepare(&instance.service.spec, policy);
         let started = self.engine.start(&id);
+        self.former_ports.recheck();
         started.map_err(|error| StartError { kind: kind_of_start(&error), cause: without_holder(error) })?;
         // Ignore a failure to open the ports, because the next update of the forwarding rules opens
         // them too. The first connections may then be delayed by up to a second.
@@ -269,7 +274,8 @@ impl Containers for Host {
     }
 
     fn limit_projects(&self, policies: &Policies) -> Result<(), HostError> {
-        self.cgroups.update(&self.engine, policies).map_err(HostError::of)
+        let limited = self.cgroups.update(&self.engine, policies);
+        self.former_ports.enforce(&self.engine, policies).and(limited).map_err(HostError::of)
     }
 
     fn stop(&self, container: &str, grace_ms: u64) -> Result<(), HostError> {

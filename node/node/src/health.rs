@@ -94,7 +94,7 @@ pub(crate) async fn start(
     let volumes = node.engine.roots().map(|roots| engine::host::volume::Volumes::new(&roots));
     node.defer("NFS monitor", nfs::follow(volumes, servers));
     let (failures, project_limits) = watch::channel(Vec::new());
-    let limits = crate::project_policies::follow(node.mesh.clone(), node.engine.clone(), failures);
+    let limits = crate::project_policies::follow(node.mesh.clone(), node.handle.clone(), node.engine.clone(), failures);
     node.defer("project limits", limits);
     node.defer("OIDC issuers", fleet.identity().clone().retry_issuers());
     let context = Context {

@@ -1,14 +1,16 @@
 //! Brings the safeguards and limits of projects to this node's containers.
 
+use crate::Handle;
 use crate::error::brief;
 use crate::host::traits::Engine;
-use access::directory::Directory;
 use access::directory::policy::{ContainerPolicy, Policies};
+use access::directory::{Directory, PortRange};
 use ipnet::IpNet;
 use p2p::Mesh;
 use p2p::mesh::{Change, Error};
 use p2p::table::{Key, Row, Table};
 use scheduler::condition::report::Symptom;
+use scheduler::core::Event;
 use serde::{Deserialize, Serialize};
 use service::ServiceSpec;
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,6 +29,9 @@ pub(crate) struct PolicyRow {
     pub(crate) projects: Policies,
     /// The address ranges that operators have opened, by the id of the project.
     pub(crate) egress: BTreeMap<String, BTreeSet<IpNet>>,
+    /// The lost ports by the name of the project, because a worker has the labels of few services.
+    #[serde(default)]
+    former_ports: BTreeMap<String, Vec<PortRange>>,
 }
 
 /// Reads the policies from the projects, or on a worker from the row that a member has sent.
@@ -41,7 +46,9 @@ pub(crate) async fn read(mesh: &Mesh) -> Result<PolicyRow, Error> {
     let projects = directory.projects.values().map(|own| (own.id.clone(), ContainerPolicy::of(own))).collect();
     let opened = directory.projects.values().filter(|own| !own.egress.is_empty());
     let egress = opened.map(|own| (own.id.clone(), own.egress.iter().filter_map(|it| it.parse().ok()).collect()));
-    Ok(PolicyRow { v: 1, projects, egress: egress.collect() })
+    let reduced = directory.projects.iter().filter(|(_, own)| !own.former_ports.is_empty());
+    let former_ports = reduced.map(|(name, own)| (name.clone(), own.former_ports.clone())).collect();
+    Ok(PolicyRow { v: 1, projects, egress: egress.collect(), former_ports })
 }
 
 /// Returns true if the project `name` still has this id. Its containers can outlast it.
@@ -59,13 +66,14 @@ pub(crate) async fn of_service(mesh: &Mesh, spec: &ServiceSpec) -> Result<Contai
     Ok(read(mesh).await?.projects.remove(id).unwrap_or_default())
 }
 
-/// Keeps the parent cgroups up to date, and stores the current failures in `health`.
-pub(crate) async fn follow(mesh: Mesh, engine: Arc<dyn Engine>, health: watch::Sender<Vec<Symptom>>) {
+/// Keeps the parent cgroups and the lost ports up to date, and stores the failures in `health`.
+pub(crate) async fn follow(mesh: Mesh, handle: Handle, engine: Arc<dyn Engine>, health: watch::Sender<Vec<Symptom>>) {
     // Each round subscribes before it reads, so it misses no change. Only a stopped mesh fails.
     while let Ok(mut accounts) = mesh.watch(Table::ACCOUNT).await
         && let Ok(mut copies) = mesh.watch(Table::NETWORK).await
         && let Ok(row) = read(&mesh).await
     {
+        handle.event(Event::FormerPorts(row.former_ports.clone())).await;
         loop {
             health.send_replace(apply(Arc::clone(&engine), row.projects.clone()).await);
             tokio::select! {

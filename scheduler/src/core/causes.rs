@@ -103,7 +103,9 @@ impl Core {
         let mut lost = Vec::new();
         for port in row.spec.ports.iter().filter(|port| port.mode == PortMode::Ingress) {
             let same = |other: &&Port| other.mode == PortMode::Ingress && other.on_host().overlaps(&port.on_host());
-            let mut older = self.publishers(port.published).filter(|other| other.id != row.id).filter(is_older);
+            let is_rival =
+                |other: &&ServiceRow| other.id != row.id && !self.is_former_port(&other.spec.name, port.published);
+            let mut older = self.publishers(port.published).filter(is_rival).filter(is_older);
             if let Some(other) = older.find(|other| other.spec.ports.iter().any(|port| same(&port))) {
                 let holder = Message::object("service", &other.spec.name);
                 lost.push(Message::from(format!("port {} is taken by ", port.on_host())).and(holder));

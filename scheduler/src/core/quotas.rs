@@ -3,6 +3,7 @@
 use super::{Core, Known};
 use crate::quota::{self, Demand};
 use crate::reconcile::wanted;
+use access::directory::{PortRange, covers_port};
 use access::rights::owns;
 use service::{Overlap, Quota, Service, ServiceError, ServiceSpec};
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,6 +14,8 @@ pub(super) struct Quotas {
     pub(super) by_project: BTreeMap<String, Quota>,
     /// The safeguards that operators have turned off, by the id of the project.
     pub(super) relaxed: BTreeMap<String, Vec<String>>,
+    /// The ports that operators have taken from projects, by the name of the project.
+    former_ports: BTreeMap<String, Vec<PortRange>>,
     /// The stack and the name of each service that is in a stack.
     members: BTreeSet<(String, String)>,
 }
@@ -28,6 +31,24 @@ impl Quotas {
 }
 
 impl Core {
+    /// Returns true if an operator has taken `port` from the project that owns the name `service`.
+    #[must_use]
+    pub fn is_former_port(&self, service: &str, port: u16) -> bool {
+        self.quotas.former_ports.iter().any(|(project, lost)| owns(project, service) && covers_port(lost, port))
+    }
+
+    pub(super) fn former_ports_changed(&mut self, ports: BTreeMap<String, Vec<PortRange>>) {
+        if ports == self.quotas.former_ports {
+            return;
+        }
+        self.quotas.former_ports = ports;
+        self.version += 1;
+        for (name, _) in self.services.iter().filter(|(_, known)| !known.row.spec.ports.is_empty()) {
+            self.changes.record(name);
+            self.dirty.insert(name.clone());
+        }
+    }
+
     /// Returns the quotas, ordered by the name of their stack.
     #[must_use]
     pub fn quotas(&self) -> &BTreeMap<String, Quota> {

@@ -320,7 +320,8 @@ impl Planner {
         let topology =
             Topology::new(Sources { me, cluster, ranges, nodes, overlays, stacks, services, instances, members });
         let Sources { services, instances, .. } = &topology.sources;
-        let routes = table::build(services.iter().copied(), instances.iter().copied(), nodes);
+        let is_closed = |service: &str, port: u16| core.is_former_port(service, port);
+        let routes = table::build_without(services.iter().copied(), instances.iter().copied(), nodes, is_closed);
         let near = routes.near(site);
         let mut endpoints: BTreeMap<String, Endpoint> = endpoint::all(services.iter().copied(), &near, ranges);
         for (service, own) in topology.subnet_endpoints(&near) {

@@ -101,6 +101,17 @@ pub fn build<'a>(
     instances: impl Iterator<Item = &'a InstanceRow>,
     nodes: &BTreeMap<NodeId, &'a Node>,
 ) -> RouteTable {
+    build_without(services, instances, nodes, |_, _| false)
+}
+
+/// Like [`build`], without the ports for which `is_closed` holds. It gets the service's name.
+#[must_use]
+pub fn build_without<'a>(
+    services: impl Iterator<Item = &'a ServiceRow>,
+    instances: impl Iterator<Item = &'a InstanceRow>,
+    nodes: &BTreeMap<NodeId, &'a Node>,
+    is_closed: impl Fn(&str, u16) -> bool,
+) -> RouteTable {
     let mut table = RouteTable::default();
     let mut rows: Vec<&ServiceRow> = services.collect();
     rows.sort_by_key(|row| (row.created_ms, row.spec.name.clone()));
@@ -149,7 +160,7 @@ pub fn build<'a>(
     for row in rows {
         let ports: Vec<&Port> =
             row.spec.ports.iter().filter(|port| port.mode == PortMode::Ingress && port.published != 0).collect();
-        for port in ports {
+        for port in ports.into_iter().filter(|port| !is_closed(&row.spec.name, port.published)) {
             let key = port.on_host();
             let from_here = table.ingress.range(HostPort::any(key.port, key.protocol)..).map(|(other, _)| other);
             if from_here.take_while(|other| other.port == key.port).any(|other| other.overlaps(&key)) {

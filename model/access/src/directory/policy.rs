@@ -1,7 +1,7 @@
 //! The part of a project's settings that each node applies to the project's containers.
 
 use super::Refusal;
-use super::records::Project;
+use super::records::{PortRange, Project};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,6 +27,9 @@ pub struct ContainerPolicy {
     pub relaxed: Vec<String>,
     pub memory_bytes: Option<u64>,
     pub processes: u64,
+    /// The ports of the host that the containers may no longer publish.
+    #[serde(default)]
+    pub former_ports: Vec<PortRange>,
 }
 
 impl Default for ContainerPolicy {
@@ -42,6 +45,7 @@ impl ContainerPolicy {
             relaxed: project.relaxed.clone(),
             memory_bytes: project.quota.memory_bytes,
             processes: project.quota.processes.unwrap_or(PROCESSES_DEFAULT),
+            former_ports: project.former_ports.clone(),
         }
     }
 

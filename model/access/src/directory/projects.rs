@@ -2,13 +2,14 @@
 
 use super::records::{
     GROUP_PREFIX, MemberRow, PortRange, Project, ProjectRow, Quota, ROBOT_PREFIX, Removal, Robot, SettingsRow,
-    covers_host,
+    covers_host, covers_port,
 };
 use super::users::GROUP_BYTES_MAX;
 use super::{DAY_MS, Directory, Refusal, Write, check_name, expiry};
 use crate::ProjectRole;
 use crate::rights::owns;
 use crate::token::{self, AccountToken, Holder};
+use std::collections::BTreeSet;
 
 /// Number of removed members that a project remembers, so that it cannot fill the directory.
 const REMOVALS_MAX: u64 = 256;
@@ -38,6 +39,8 @@ const ROBOTS_MAX: usize = 100;
 const PATTERNS_MAX: usize = 100;
 /// Maximum number of host names that a project has lost, which keeps its row small.
 const FORMER_HOSTS_MAX: usize = 500;
+/// Maximum number of port ranges that a project has lost, which keeps its row small.
+const FORMER_PORTS_MAX: usize = 500;
 /// The default lifetime of a robot account.
 pub const ROBOT_LIFETIME_MS: u64 = 90 * DAY_MS;
 /// The maximum lifetime of a robot account.
@@ -84,6 +87,7 @@ impl Directory {
             hosts,
             former_hosts: Vec::new(),
             ports,
+            former_ports: Vec::new(),
             egress,
             relaxed,
             quota,
@@ -108,12 +112,20 @@ impl Directory {
                  them, and remove that again"
             )));
         }
+        let former_ports = former_ports(project, &ports);
+        if former_ports.len() > FORMER_PORTS_MAX {
+            return Err(Refusal::Conflict(format!(
+                "{name} would have over {FORMER_PORTS_MAX} former port ranges; give it a range that covers several of \
+                 them, and remove that again"
+            )));
+        }
         let row = ProjectRow {
             id: project.id.clone(),
             created_ms: project.created_ms,
             hosts,
             former_hosts,
             ports,
+            former_ports,
             egress,
             relaxed,
             quota,
@@ -292,6 +304,20 @@ impl Directory {
     }
 }
 
+/// Returns the ports that `project` has ever had and that `kept` lacks, in the fewest ranges.
+fn former_ports(project: &Project, kept: &[PortRange]) -> Vec<PortRange> {
+    let ranges = project.former_ports.iter().chain(&project.ports);
+    let all: BTreeSet<u16> = ranges.flat_map(|range| range.first..=range.last).collect();
+    let mut lost: Vec<PortRange> = Vec::new();
+    for port in all.into_iter().filter(|port| !covers_port(kept, *port)) {
+        match lost.last_mut() {
+            Some(range) if range.last + 1 == port => range.last = port,
+            _ => lost.push(PortRange { first: port, last: port }),
+        }
+    }
+    lost
+}
+
 /// A project's name must be valid for a stack, a repository and a DNS label.
 fn check_project_name(name: &str) -> Result<(), Refusal> {
     let is_word = |word: &str| !word.is_empty() && word.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9'));
@@ -311,4 +337,16 @@ fn is_host_pattern(pattern: &str) -> bool {
     let is_label =
         |label: &str| !label.is_empty() && label.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'));
     pattern.len() <= 253 && pattern.strip_prefix("*.").unwrap_or(pattern).split('.').all(is_label)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_port_is_lost_until_it_is_given_back() {
+        let ranges = |text: &str| -> Vec<PortRange> { text.split(',').map(|range| range.parse().unwrap()).collect() };
+        let project = Project { ports: ranges("10-19,65535"), former_ports: ranges("5-9"), ..Project::default() };
+        assert_eq!(former_ports(&project, &ranges("5,12-30")), ranges("6-11,65535"));
+    }
 }

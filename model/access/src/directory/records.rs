@@ -62,6 +62,8 @@ pub struct Project {
     pub former_hosts: Vec<String>,
     /// The ports that the project's services may publish.
     pub ports: Vec<PortRange>,
+    /// The ports that an operator has taken from the project, and has not given back.
+    pub former_ports: Vec<PortRange>,
     /// The address ranges that the project's containers may reach besides the internet.
     pub egress: Vec<String>,
     /// The safeguards that an operator has turned off.
@@ -110,6 +112,8 @@ pub(super) struct ProjectRow {
     #[serde(default)]
     pub(super) former_hosts: Vec<String>,
     pub(super) ports: Vec<PortRange>,
+    #[serde(default)]
+    pub(super) former_ports: Vec<PortRange>,
     #[serde(default)]
     pub(super) egress: Vec<String>,
     #[serde(default)]
@@ -185,6 +189,11 @@ pub(super) struct Ended {
 /// Returns true if `pattern` is `host`, or a wildcard such as `*.example.com` above it.
 pub fn covers_host(pattern: &str, host: &str) -> bool {
     pattern == host || pattern.strip_prefix('*').is_some_and(|end| end.starts_with('.') && host.ends_with(end))
+}
+
+/// Returns true if one of `ranges` has `port`.
+pub fn covers_port(ranges: &[PortRange], port: u16) -> bool {
+    ranges.iter().any(|range| (range.first..=range.last).contains(&port))
 }
 
 impl std::fmt::Display for PortRange {

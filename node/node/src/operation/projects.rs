@@ -30,6 +30,7 @@ fn view(name: &str, project: &Project) -> ProjectView {
         hosts,
         former_hosts: _,
         ports,
+        former_ports: _,
         egress,
         relaxed,
         quota,

@@ -93,6 +93,12 @@ impl Diagnosis<'_> {
                 .severity(Severity::Critical)
                 .remedy(&format!("publish another: shoal service update --publish-rm … --publish-add … {name}"))
         }));
+        let mut ingress = known.row.spec.ports.iter().filter(|port| port.mode == service::PortMode::Ingress);
+        if let Some(port) = ingress.find(|port| self.core.is_former_port(name, port.published)) {
+            let cause = format!("port {} was taken from its project, so no node forwards it", port.published);
+            let remedy = format!("ask an operator for the port, or: shoal service update --publish-rm … {name}");
+            found.push(about(known, Kind::PortConflict, &cause).severity(Severity::Critical).remedy(&remedy));
+        }
         if check_new_name(name).is_err() {
             let cause = format!("its name looks like a host on the internet, so only {name}.mesh resolves");
             let remedy = format!("create it under a name without a dot, then: shoal service rm {name}");

@@ -6,7 +6,7 @@ use crate::operation::context::Context;
 use crate::operation::users::{current, refused};
 use crate::routes::edge::rows;
 use ::locks::{Command, LockKind, State};
-use access::directory::PortRange;
+use access::directory::{PortRange, covers_port};
 use access::rights::owns;
 use client::Problem;
 use routes::Route;
@@ -53,8 +53,7 @@ pub(super) async fn check_ports(fleet: &Fleet, project: &str, kept: &[PortRange]
     for route in state.plan.routes.iter().filter(is_own).filter(|route| !route.entry_points.is_empty()) {
         used.extend(route.ports(&entry_points).into_iter().map(|port| (port, format!("route {}", route.name))));
     }
-    let has = |ranges: &[PortRange], port: u16| ranges.iter().any(|range| (range.first..=range.last).contains(&port));
-    used.retain(|(port, _)| has(&before, *port) && !has(kept, *port));
+    used.retain(|(port, _)| covers_port(&before, *port) && !covers_port(kept, *port));
     if used.is_empty() {
         return Ok(());
     }

@@ -125,6 +125,7 @@ fn settled_ports(
     let mut taken: Vec<(HostPort, &str)> = others
         .flat_map(|(row, _)| row.spec.ports.iter().map(|port| (port, row.spec.name.as_str())))
         .filter(|(port, _)| port.mode == PortMode::Ingress && port.published != 0)
+        .filter(|(port, name)| !core.is_former_port(name, port.published))
         .map(|(port, name)| (port.on_host(), name))
         .collect();
     let count: usize = ranges.iter().map(ExactSizeIterator::len).sum();

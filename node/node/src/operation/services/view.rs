@@ -143,7 +143,8 @@ fn endpoint_of(core: &Core, row: &ServiceRow, cluster: &str) -> Option<Endpoint>
 
 pub(super) fn route_table(core: &Core) -> RouteTable {
     let nodes = core.nodes().map(|node| (node.id.clone(), node)).collect();
-    table::build(core.services().map(|(row, _)| row), core.instances(), &nodes)
+    let is_closed = |service: &str, port: u16| core.is_former_port(service, port);
+    table::build_without(core.services().map(|(row, _)| row), core.instances(), &nodes, is_closed)
 }
 
 #[cfg(test)]

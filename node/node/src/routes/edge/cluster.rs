@@ -171,7 +171,9 @@ impl Follower {
         let was_holder = self.cluster.published.iter().any(|(_, holder)| names.contains(holder));
         if was_holder || names.iter().filter_map(|name| core.service(name)).any(|(row, _)| publishes(row)) {
             let rows = core.services().map(|(row, _)| row).filter(|row| publishes(row));
-            let ingress = table::build(rows, std::iter::empty(), &BTreeMap::new()).ingress.into_iter();
+            let is_closed = |service: &str, port: u16| core.is_former_port(service, port);
+            let ingress =
+                table::build_without(rows, std::iter::empty(), &BTreeMap::new(), is_closed).ingress.into_iter();
             let wanted = ingress.filter(|(own, _)| self.ports.contains(&own.port));
             let published: Vec<_> = wanted.map(|(port, ingress)| (port, ingress.service)).collect();
             changes.affects_plan |= published != self.cluster.published;

@@ -5,7 +5,7 @@ use super::names::{LOCAL, Names, REGISTRY, host_and_port};
 use super::rows;
 use crate::host::traits::{LocalContainer, is_one_off};
 use crate::instances::checks::Subject;
-use access::directory::{Project, covers_host};
+use access::directory::{Project, covers_host, covers_port};
 use container::HostPort;
 use ipnet::IpNet;
 use routes::Route;
@@ -118,7 +118,7 @@ pub(super) fn derive(stored: &[Route], names: &Names<'_>, entry_points: &[EntryP
         let fault = "Traefik runs, so shoal does not serve these labels, and they restrict access";
         routes.extend(traefik::guards(labelled, &routes, entry_points, fault));
     }
-    let endpoints = resolve(&mut routes, names);
+    let endpoints = resolve(&mut routes, names, entry_points);
     let used = || endpoints.values().flatten();
     let of_services = || used().filter(|endpoint| cluster.services.contains_key(&endpoint.service)).cloned();
     let of_containers = routes.iter().filter(|route| is_local(route, names)).flat_map(|route| &endpoints[&route.name]);
@@ -291,6 +291,19 @@ fn confine(route: &mut Route, cluster: &Cluster) {
     }
 }
 
+/// Stops a route if the port of one of its entry points was taken from the project `name`.
+fn stop_on_lost_ports(route: &mut Route, name: &str, project: &Project, entry_points: &[EntryPoint]) {
+    // A new route is on the entry points that all projects share.
+    let is_shared = |port: &u16| Route::new(String::new(), route.rule.clone()).ports(entry_points).contains(port);
+    let is_lost = |port: &u16| covers_port(&project.former_ports, *port) && !is_shared(port);
+    let Some(port) = route.ports(entry_points).into_iter().find(is_lost) else { return };
+    route.fault = Some(format!(
+        "port {port} was taken from project {name}; use another entry point, or ask an operator to give it back"
+    ));
+    route.targets.clear();
+    route.middlewares.clear();
+}
+
 /// Makes a route answer 503 if one of its hosts was taken from the project `name`. The route gives
 /// way to all others on that host.
 fn stop_on_lost_hosts(route: &mut Route, name: &str, project: &Project) {
@@ -326,13 +339,18 @@ fn stop_on_lost_hosts(route: &mut Route, name: &str, project: &Project) {
 }
 
 /// Makes the routes' names unique and resolves their hosts. Returns the endpoints of each route.
-fn resolve(routes: &mut [Route], names: &Names<'_>) -> BTreeMap<String, BTreeSet<Endpoint>> {
+fn resolve(
+    routes: &mut [Route],
+    names: &Names<'_>,
+    entry_points: &[EntryPoint],
+) -> BTreeMap<String, BTreeSet<Endpoint>> {
     let mut taken = BTreeSet::new();
     let each = |route: &mut Route| {
         route.name = unique(std::mem::take(&mut route.name), &mut taken);
         names.resolve(route);
         confine(route, names.cluster);
         if let Some((name, project)) = names.project_of(route) {
+            stop_on_lost_ports(route, name, project, entry_points);
             stop_on_lost_hosts(route, name, project);
         }
         (route.name.clone(), endpoints_mut(route).map(|endpoint| endpoint.clone()).collect())

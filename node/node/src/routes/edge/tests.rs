@@ -229,6 +229,30 @@ fn outside_its_project_a_service_answers_only_to_its_full_name() {
     assert_eq!(names.host("sso", &Source::Compose("test_web".to_owned())).as_deref(), Some("test-login"));
 }
 
+/// Returns a directory with the project `test`, which has lost the ports 80 to 8100.
+fn with_project() -> access::directory::Directory {
+    let mut directory = access::directory::Directory::default();
+    directory.projects.entry("test".to_owned()).or_default().former_ports.push("80-8100".parse().unwrap());
+    directory
+}
+
+#[test]
+fn a_route_stops_on_a_port_that_its_project_has_lost() {
+    let directory = with_project();
+    let cluster = Cluster::default();
+    let names = Names { directory: Some(&directory), ..Names::new(&cluster, &[]) };
+    let mut all = ProxySettings::default().entry_points();
+    let mut own = all[0].clone();
+    own.port = 8100;
+    own.names = ["own".to_owned()].into();
+    all.push(own);
+    for (name, entry_point, stops) in [("test-a", "own", true), ("test-a", "web", false), ("other", "own", false)] {
+        let mut route = Route { name: name.to_owned(), ..Route::from_address("a.test").unwrap() };
+        route.entry_points.push(entry_point.to_owned());
+        assert_eq!(plan::derive(&[route], &names, &all).routes[0].fault.is_some(), stops, "{name} {entry_point}");
+    }
+}
+
 #[test]
 fn a_declared_host_name_can_mean_an_outside_server() {
     let mut web = container("shop", "web", 1, &[]);
