@@ -3,6 +3,7 @@
 use super::Diagnosis;
 use crate::condition::{Condition, Kind, SubjectType};
 use crate::core::Core;
+use access::Message;
 use service::{LossRow, Ms};
 use text::time::rfc3339;
 
@@ -42,9 +43,16 @@ fn describe(core: &Core, loss: &LossRow) -> Condition {
         }
         None => format!("at {}, {cause}{}", time(*at_ms), moved_copies(core, loss)),
     };
-    Condition::new(Kind::DataLost, SubjectType::Loss.named(name), &cause)
-        .remedy(&format!("recover what you need, then: shoal mesh acknowledge {name}"))
-        .since(*at_ms)
+    let condition = Condition::new(Kind::DataLost, SubjectType::Loss.named(name), &cause);
+    // The volumes of one standby copy can belong to several projects.
+    let general =
+        format!("at {}, several volumes lost writes; `shoal mesh doctor` tells an operator more", time(*at_ms));
+    let condition = if loss.volumes.len() > 1 {
+        condition.naming(Message::about(&loss.volumes, cause, &general))
+    } else {
+        condition
+    };
+    condition.remedy(&format!("recover what you need, then: shoal mesh acknowledge {name}")).since(*at_ms)
 }
 
 impl Core {

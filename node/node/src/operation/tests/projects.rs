@@ -66,9 +66,14 @@ async fn a_developer_stores_only_the_share_of_its_project() {
 async fn a_developer_acknowledges_only_the_loss_of_its_own_volumes() {
     let bench = Bench::start().await;
     for (other, is_allowed) in [("shop_b", true), ("bank_b", false)] {
-        let loss = LossRow::new("shop_a", other, "a standby was promoted".to_owned(), 1);
+        let loss = LossRow::new("shop_a", other, format!("the standby of {other} was promoted"), 1);
         let loss = LossRow { volumes: ["shop_a".to_owned(), other.to_owned()].into(), ..loss };
         losses::record(&bench.context, &loss).await.unwrap();
+        let mut conditions =
+            bench.context.query(|core, now| Vec::from_iter(core.conditions(now).all().cloned())).await.unwrap();
+        client::permission::Visible::restrict(&mut conditions, &developer().rights);
+        let shown = conditions.iter().find(|condition| condition.subject.name == loss.name).unwrap();
+        assert_eq!(shown.cause.contains(other), is_allowed, "{shown:?}");
         let result = bench.context.call(&developer(), request::LossAcknowledge { name: loss.name }).await;
         assert_eq!(result.is_ok(), is_allowed, "{result:?}");
     }

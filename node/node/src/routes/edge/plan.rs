@@ -110,11 +110,11 @@ pub(super) fn derive(stored: &[Route], names: &Names<'_>, entry_points: &[EntryP
         routes.extend(declared_routes(name, container, names, &mut notes));
     }
     if traefik.is_none() {
-        let translation = label_routes(cluster, &owners, entry_points);
+        let translation = label_routes(names, &owners, entry_points);
         routes.extend(translation.routes);
         notes.extend(translation.notes);
     } else if !routes.is_empty() {
-        let labelled = label_routes(cluster, &owners, entry_points).routes;
+        let labelled = label_routes(names, &owners, entry_points).routes;
         let fault = "Traefik runs, so shoal does not serve these labels, and they restrict access";
         routes.extend(traefik::guards(labelled, &routes, entry_points, fault));
     }
@@ -246,7 +246,7 @@ fn declared_routes(owner: &str, container: &LocalContainer, names: &Names<'_>, n
     declared::owned(owner, &routes).collect()
 }
 
-fn label_routes(cluster: &Cluster, owners: &[(String, &LocalContainer)], entry_points: &[EntryPoint]) -> Translation {
+fn label_routes(names: &Names<'_>, owners: &[(String, &LocalContainer)], entry_points: &[EntryPoint]) -> Translation {
     let of_containers = owners.iter().map(|(name, own)| Workload {
         name: name.clone(),
         labels: own.labels.clone(),
@@ -254,7 +254,7 @@ fn label_routes(cluster: &Cluster, owners: &[(String, &LocalContainer)], entry_p
     });
     // Labels can use and contradict those of other workloads, so each project is translated alone.
     let mut groups = BTreeMap::from([(None, Vec::new())]);
-    for service in cluster.services.values() {
+    for service in names.cluster.services.values() {
         groups.entry(service.project.as_deref()).or_default().extend(service.workload.clone());
     }
     groups.entry(None).or_default().extend(of_containers);
@@ -268,11 +268,24 @@ fn label_routes(cluster: &Cluster, owners: &[(String, &LocalContainer)], entry_p
                 let hosts = route.rule.hosts();
                 route.tls.domains.retain(|domain| hosts.contains(domain));
             }
+        } else {
+            all.notes.extend(routes.iter_mut().filter_map(|route| withhold_fault(route, names)));
         }
         all.routes.extend(routes);
         all.notes.extend(notes);
     }
     all
+}
+
+/// Turns the fault of an operator's route into a note if members can read it, because it can quote
+/// the labels of any other workload. Members get no notes.
+fn withhold_fault(route: &mut Route, names: &Names<'_>) -> Option<String> {
+    let directory = names.directory?;
+    let Source::Traefik(owner) = &route.source else { return None };
+    let is_visible = directory.owner(owner).is_some() || directory.owner(&route.name).is_some();
+    let fault = route.fault.as_mut().filter(|_| is_visible)?;
+    let general = "its Traefik labels are invalid or contradict others; `shoal route ls` tells an operator why";
+    Some(format!("route {}: {}", route.name, std::mem::replace(fault, general.to_owned())))
 }
 
 /// Makes the route of a project's service answer 503 if it leads out of the project.

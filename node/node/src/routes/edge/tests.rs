@@ -254,6 +254,19 @@ fn a_route_stops_on_a_port_that_its_project_has_lost() {
 }
 
 #[test]
+fn a_fault_that_members_read_names_no_other_workload() {
+    let directory = with_project();
+    let cluster = Cluster::default();
+    let containers =
+        [container("test", "web", 1, &[RULE]), container("zebra", "web", 2, &[(RULE.0, "Host(`b.test`)")])];
+    let names = Names { directory: Some(&directory), ..Names::new(&cluster, &containers) };
+    let plan = plan::derive(&[], &names, &ProxySettings::default().entry_points());
+    let named = Vec::from_iter(plan.routes.iter().map(|route| route.fault.as_ref().unwrap().contains("zebra")));
+    assert_eq!(named, [false, true]);
+    assert!(plan.notes.concat().contains("zebra"), "{:?}", plan.notes);
+}
+
+#[test]
 fn a_declared_host_name_can_mean_an_outside_server() {
     let mut web = container("shop", "web", 1, &[]);
     web.declared_names.insert("auth.example.com".to_owned(), "auth.example.com".to_owned());
