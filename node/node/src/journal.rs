@@ -10,13 +10,14 @@
 pub mod spool;
 
 use super::Clock;
+use access::directory::Directory;
 use serde_json::{Map, Value};
 use spool::{BoundedFile, Spool};
 use std::collections::VecDeque;
 use std::fmt;
 use std::path::Path;
-use std::sync::{Arc, Mutex};
-use tokio::sync::Notify;
+use std::sync::{Arc, Mutex, OnceLock};
+use tokio::sync::{Notify, watch};
 use tracing::field::{Field, Visit};
 use tracing::level_filters::LevelFilter;
 use tracing::{Event, Metadata, Subscriber};
@@ -107,6 +108,8 @@ pub struct Entry {
     pub kind: String,
     /// The event as JSON.
     pub data: String,
+    /// The id of the project that owned the event's service or volumes at that time.
+    pub project_id: Option<String>,
 }
 
 /// The recent events of this node.
@@ -118,6 +121,7 @@ pub struct Journal {
     changed: Notify,
     /// The writer of the journal file, or `None` for an in-memory journal.
     file: Option<Spool>,
+    directory: OnceLock<watch::Receiver<Arc<Directory>>>,
 }
 
 #[derive(Debug)]
@@ -132,7 +136,14 @@ impl Journal {
     #[must_use]
     pub fn new(clock: Clock) -> Self {
         let state = State { next: 1, entries: VecDeque::new() };
-        Self { clock, boot: clock.now(), state: Mutex::new(state), changed: Notify::new(), file: None }
+        Self {
+            clock,
+            boot: clock.now(),
+            state: Mutex::new(state),
+            changed: Notify::new(),
+            file: None,
+            directory: OnceLock::new(),
+        }
     }
 
     /// Opens the journal in the node's directory and loads its recent entries. I/O errors are
@@ -167,8 +178,22 @@ impl Journal {
         Keeper(Arc::clone(self)).with_filter(filter_fn(is_event).with_max_level_hint(LevelFilter::INFO))
     }
 
+    /// Makes all later entries store the id of their project.
+    pub(crate) fn attribute_with(&self, directory: watch::Receiver<Arc<Directory>>) {
+        self.directory.get_or_init(|| directory);
+    }
+
+    /// Returns the id of the project that owns all `names`, which commas separate.
+    fn project_id(&self, names: &str) -> Option<String> {
+        let directory = Arc::clone(&self.directory.get()?.borrow());
+        let mut ids = names.split(',').map(|name| directory.owner(name.trim()).map(|(_, project)| &project.id));
+        let first = ids.next()??;
+        ids.all(|id| id == Some(first)).then(|| first.clone())
+    }
+
     /// Adds an entry.
     fn push(&self, Read { kind, subject, of_type, message }: &Read) {
+        let project_id = if matches!(of_type.as_str(), "service" | "volume") { self.project_id(subject) } else { None };
         let mut data = Map::new();
         data.insert("time_ms".to_owned(), self.clock.unix_ms().into());
         for (name, value) in [("kind", kind), ("subject", subject), ("type", of_type), ("message", message)] {
@@ -185,11 +210,12 @@ impl Journal {
         if let Some(file) = &self.file {
             data.insert("v".to_owned(), VERSION.into());
             data.insert("id".to_owned(), id.clone().into());
+            data.extend(project_id.clone().map(|id| ("project_id".to_owned(), Value::String(id))));
             // Queue the entry for the journal file while still holding the state lock, so that
             // entries reach the file in the order of their sequence numbers.
             file.line(Value::Object(data).to_string());
         }
-        state.entries.push_back(Entry { serial, id, kind: kind.to_owned(), data: text });
+        state.entries.push_back(Entry { serial, id, kind: kind.to_owned(), data: text, project_id });
         drop(state);
         self.changed.notify_waiters();
     }
@@ -273,7 +299,8 @@ fn parse(line: &str) -> Option<Entry> {
     }
     let id = data.remove("id")?.as_str()?.to_owned();
     let kind = data.get("kind")?.as_str()?.to_owned();
-    Some(Entry { serial: 0, id, kind, data: Value::Object(data).to_string() })
+    let project_id = data.remove("project_id").and_then(|id| id.as_str().map(str::to_owned));
+    Some(Entry { serial: 0, id, kind, data: Value::Object(data).to_string(), project_id })
 }
 
 struct Keeper(Arc<Journal>);
@@ -340,6 +367,23 @@ mod tests {
         assert_eq!(journal.oldest(), 11);
         assert_eq!(journal.after("1-20"), None);
         assert_eq!(journal.after("nonsense"), None);
+    }
+
+    #[tokio::test]
+    async fn an_entry_keeps_the_id_that_its_project_had() {
+        let folder = tempfile::tempdir().unwrap();
+        let journal = Arc::new(Journal::open(Clock::start(), folder.path()));
+        let mut directory = Directory::default();
+        directory.projects.entry("shop".to_owned()).or_default().id.push_str("old");
+        journal.attribute_with(watch::channel(Arc::new(directory)).1);
+        record(&journal, || {
+            note("volume", Subject::Volume("shop_a, shop_b"), "saved");
+            note("volume", Subject::Volume("shop_a, bank_b"), "saved");
+            note("member", Subject::Node("shop-1"), "alive");
+        });
+        drop(journal);
+        let entries = Journal::open(Clock::start(), folder.path()).read(1).await;
+        assert_eq!(Vec::from_iter(entries.iter().map(|entry| entry.project_id.as_deref())), [Some("old"), None, None]);
     }
 
     #[tokio::test]

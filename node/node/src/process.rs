@@ -73,6 +73,7 @@ impl Process {
         let key = network::prepare(&node, &mut facts).await;
         let secrets = secrets::start(&mut node).await?;
         let identity = crate::accounts::start(&mut node).await?;
+        journal.attribute_with(identity.watch());
         let routes = routes::start(&mut node, secrets.clone(), identity.clone()).await?;
         crate::workers::start(&mut node, secrets.clone(), routes.edge.clone()).await?;
         let registry = crate::registry::start(&mut node).await?;

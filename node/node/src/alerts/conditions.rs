@@ -133,6 +133,7 @@ fn problems(core: &Core, now: Ms) -> Vec<Problem> {
         Problem {
             condition: condition.clone(),
             stack: service.and_then(|(row, _)| row.spec.stack()).map(str::to_owned),
+            project_id: service.and_then(|(row, _)| row.spec.project_id()).map(str::to_owned),
             culprit: service.and_then(|(row, _)| culprit(core.instances_of(&row.id), condition.kind)),
         }
     };

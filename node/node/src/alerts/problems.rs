@@ -7,6 +7,7 @@ use super::members::{Members, Silence};
 use alerts::alert::{ALERTNAME, NODE, SEVERITY, annotation};
 use alerts::rule::lifecycle::Records;
 use alerts::{Alert, Fingerprint};
+use observe::metrics::names::PROJECT_ID;
 use promql::series::{Labels, Millis};
 use scheduler::condition::{Condition, Kind, Severity, SubjectType, one_line};
 use std::cmp::Reverse;
@@ -29,6 +30,8 @@ pub(super) struct Problem {
     pub(super) condition: Condition,
     /// The stack of the service that the condition is about.
     pub(super) stack: Option<String>,
+    /// The id of that service's project.
+    pub(super) project_id: Option<String>,
     pub(super) culprit: Option<Culprit>,
 }
 
@@ -62,6 +65,7 @@ impl Problem {
         };
         labels.extend(label.map(|label| (label, one_line(&subject.name, LABEL_CHARS_MAX))));
         labels.extend(self.stack.clone().map(|stack| ("stack".to_owned(), stack)));
+        labels.extend(self.project_id.clone().map(|id| (PROJECT_ID.to_owned(), id)));
         labels
     }
 

@@ -48,10 +48,9 @@ impl Operation for request::AlertList {
     }
 }
 
-/// Tells a project from an earlier one of its name: by the id, or else by the time.
+/// Tells a project from an earlier one of its name. An alert without an id is about neither.
 fn is_about(alert: &Alert, project: &Project) -> bool {
-    let is_later = u64::try_from(alert.active_ms).is_ok_and(|began_ms| began_ms >= project.created_ms);
-    alert.labels.get(PROJECT_ID).map_or(is_later, |id| *id == project.id)
+    alert.labels.get(PROJECT_ID) == Some(&project.id)
 }
 
 impl Operation for request::RuleFileList {
@@ -224,7 +223,7 @@ mod tests {
     fn an_alert_of_an_earlier_project_is_not_about_the_present_one() {
         let project = Project { id: "new".to_owned(), created_ms: 5, ..Project::default() };
         for (id, active_ms, expected) in
-            [(Some("new"), 1, true), (Some("old"), 9, false), (None, 1, false), (None, 9, true)]
+            [(Some("new"), 1, true), (Some("old"), 9, false), (None, 1, false), (None, 9, false)]
         {
             let labels = id.map(|id| (PROJECT_ID.to_owned(), id.to_owned())).into_iter().collect();
             let alert = Alert { labels, annotations: BTreeMap::new(), active_ms, fired_ms: None, value: String::new() };

@@ -11,7 +11,6 @@ use super::tokens;
 use crate::cluster::tables::KnownKeys;
 use crate::journal::Journal;
 use access::Rights;
-use access::directory::Directory;
 use client::visible::sees_row;
 use client::{Problem, Request as _, request};
 use futures::StreamExt as _;
@@ -55,47 +54,33 @@ impl Context {
         let first = std::iter::once(Event::Listening(journal.id(next - 1))).chain(reset);
         let rights = request::Events::ENDPOINT.permission.filter(&call.rights);
         let directory = self.fleet.identity().directory();
-        let batches = stream::unfold(next, move |next| {
-            read_journal(Arc::clone(&journal), next, rights.clone(), Arc::clone(&directory))
+        let own: Option<Vec<String>> = rights.map(|rights| {
+            let visible = directory.projects.iter().filter(|(name, _)| rights.sees(name));
+            visible.map(|(_, project)| project.id.clone()).collect()
         });
+        let batches = stream::unfold(next, move |next| read_journal(Arc::clone(&journal), next, own.clone()));
         let events = stream::iter(first).chain(batches.flat_map(stream::iter)).boxed();
         Ok(principal.stream::<request::Events>(tokens::while_valid(call.ended(self), events)))
     }
 }
 
 /// Waits for the entries from the number `next` on. Returns their events and the following number.
-async fn read_journal(
-    journal: Arc<Journal>,
-    mut next: u64,
-    rights: Option<Rights>,
-    directory: Arc<Directory>,
-) -> Option<(Vec<Event>, u64)> {
+/// `own` holds the ids of a member's projects.
+async fn read_journal(journal: Arc<Journal>, mut next: u64, own: Option<Vec<String>>) -> Option<(Vec<Event>, u64)> {
     let Ok(entries) = tokio::time::timeout(KEEP_ALIVE, journal.read(next)).await else {
         return Some((vec![Event::KeepAlive], next));
     };
     let mut events = Vec::from_iter(entries.first().is_some_and(|entry| entry.serial > next).then(Event::reset));
     for entry in &entries {
         let id = Some(journal.id(entry.serial));
-        let json = rights
-            .as_ref()
-            .map_or_else(|| Some(entry.data.clone()), |rights| own_entry(&entry.data, rights, &directory));
-        events.extend(json.map(|json| Event::Data { id, kind: entry.kind.to_string(), json }));
+        if own.as_ref().is_none_or(|own| entry.project_id.as_ref().is_some_and(|id| own.contains(id))) {
+            events.push(Event::Data { id, kind: entry.kind.to_string(), json: entry.data.clone() });
+        }
         next = entry.serial + 1;
     }
     // The entries of other projects must not keep the stream from showing that it is alive.
     events.extend(events.is_empty().then_some(Event::KeepAlive));
     Some((events, next))
-}
-
-/// Returns a journal entry for a project member, if it is about one of its services or volumes.
-/// An entry from before the creation of the project is about an earlier owner of the name.
-fn own_entry(json: &str, rights: &Rights, directory: &Directory) -> Option<String> {
-    let entry: Value = serde_json::from_str(json).ok()?;
-    let is_named = entry["type"] == "service" || entry["type"] == "volume";
-    let time_ms = entry["time_ms"].as_u64()?;
-    let is_current = |name: &str| directory.owner(name).is_some_and(|(_, project)| project.created_ms <= time_ms);
-    let is_own = entry["subject"].as_str()?.split(',').map(str::trim).all(|name| rights.sees(name) && is_current(name));
-    (is_named && is_own).then(|| json.to_owned())
 }
 
 /// Streams a replicated table as events. Sends a `row` event for each existing row and

@@ -48,7 +48,7 @@ fn problem(text: &str) -> Problem {
         "kind": words[0], "severity": words[1], "subject": {"type": words[2], "name": words[3]},
         "cause": "", "since_ms": 0, "remedy": "", "caused_by": root,
     });
-    Problem { condition: serde_json::from_value(condition).unwrap(), stack: None, culprit: None }
+    Problem { condition: serde_json::from_value(condition).unwrap(), stack: None, project_id: None, culprit: None }
 }
 
 #[test]
