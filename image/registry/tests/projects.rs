@@ -42,6 +42,8 @@ impl Accounts for World {
             name: name.to_owned(),
             rights: Rights { mesh: None, projects: [(project.name, ProjectRole::Developer)].into() },
         });
+        let operator = Account { name: name.to_owned(), rights: Rights::of(access::Role::Operator) };
+        let account = if name == "the-operator" { Some(operator) } else { account };
         Box::pin(async { account.ok_or_else(|| Refusal::new(Code::Unauthorized, "wrong")) })
     }
 
@@ -336,4 +338,14 @@ async fn retention_and_collection_break_no_concurrent_push() {
         fixture.registry.collect(false).await.unwrap();
     }
     pushes.await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_operator_gives_a_project_only_repositories_below_its_name() {
+    let fixture = Fixture::new(None, Settings::default());
+    assert_eq!(fixture.push("the-operator", "test-tools:1", &["{}"]).await, Err(403));
+    fixture.push("test", "test-tools:1", &["{}"]).await.unwrap();
+    for image in ["test-tools:2", "test/tools:1", "testing:1"] {
+        fixture.push("the-operator", image, &["{}"]).await.unwrap();
+    }
 }

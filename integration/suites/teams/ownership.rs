@@ -303,3 +303,31 @@ fn a_project_keeps_no_port_or_lock_that_it_has_lost() {
     let locks = operator.get("/v1/locks").body;
     assert!(locks.contains("other_lock") && !locks.contains("test_lock"), "{locks}");
 }
+
+#[test]
+fn an_operator_shares_nothing_silently_and_adopts_by_command() {
+    let mesh = mesh();
+    let node = &mesh.nodes[0];
+    let stderr = |line: &str| node.shoal(line.split(' ')).run().expect_success().stderr;
+    let service = |name: &str| {
+        let flags = "--replicas 0 --network none --mount src=test_data,dst=/data";
+        stderr(&format!("service create -d --name {name} {flags} {IMAGE} true"))
+    };
+    service("test_web");
+    assert!(stderr("project create --dry-run test").contains("shoal project adopt test --service test_web"));
+    let [operator, developer] = clients(node);
+    shoal(node, "volume create test_data");
+    let omits = || developer.get("/v1/observe/logs").body.contains("not confined");
+    let warns = || stderr(&format!("create -v test_data:/data {IMAGE} true")).contains("belongs to a project");
+    assert!(omits() && !warns());
+    shoal(node, "project adopt test --service test_web");
+    assert!(!omits() && warns());
+    assert!(service("other").contains("a name of project test"));
+
+    for store in ["kv", "consistent-kv"] {
+        let put = |client: &Client, key: &str| client.send("PUT", &format!("/v1/{store}/{key}"), "1");
+        assert!(put(&operator, "test/color").status < 300, "{store}");
+        assert!(put(&operator, "test-bench").body.contains("would belong to project test"), "{store}");
+        assert!(put(&developer, "test-bench").status < 300 && put(&operator, "test-bench").status < 300, "{store}");
+    }
+}

@@ -216,7 +216,7 @@ impl Trial<'_> {
         let targets = ["/v1/kv?watch=1", "/v1/rows/kv?watch=1", "/v1/events?past=1"];
         let mut streams = targets.map(|target| clients["viewer"].get(target).expect(200));
         let mut rows = clients["viewer"].get("/v1/rows/service?watch=1").expect(200);
-        for key in ["unowned", "test_last"] {
+        for key in ["unowned", "test/test_last"] {
             change(&clients["operator"], "PUT", &format!("/v1/kv/{key}"), &json!(1));
         }
         let _ = mesh.nodes[0]

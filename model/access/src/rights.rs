@@ -29,6 +29,11 @@ pub fn owns(project: &str, name: &str) -> bool {
     name.strip_prefix(project).is_some_and(|rest| rest.is_empty() || rest.starts_with(SEPARATORS))
 }
 
+/// Returns true if a key or a repository is below `PROJECT/`, and so names its project on purpose.
+pub fn is_below(project: &str, name: &str) -> bool {
+    name.strip_prefix(project).is_some_and(|rest| rest.starts_with('/'))
+}
+
 /// Everything that a caller may do.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Rights {

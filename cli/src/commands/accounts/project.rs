@@ -91,9 +91,10 @@ pub(crate) struct Inspect {
     name: String,
 }
 
-/// Give existing volumes to the project that owns their names
+/// Give existing volumes and services to the project that owns their names
 ///
-/// The project's members can then mount, back up and remove them.
+/// The project's members can then mount, back up and remove the volumes. A service is confined to
+/// the project, which replaces its replicas.
 ///
 /// Example: shoal project adopt shop n2:shop_data
 #[derive(Debug, Args)]
@@ -101,8 +102,11 @@ pub(crate) struct Adopt {
     /// Name of the project
     project: String,
     /// Volumes as NODE:VOLUME, or as VOLUME on the node that is asked
-    #[arg(required = true)]
+    #[arg(required_unless_present = "service")]
     volumes: Vec<String>,
+    /// Confine a service or a job, and adopt its volumes (repeatable)
+    #[arg(long, value_name = "NAME")]
+    service: Vec<String>,
 }
 
 /// Remove projects that own no objects, with their members and robot accounts
@@ -262,7 +266,46 @@ pub(crate) fn adopt(accounts: &Accounts, args: &Adopt) -> Result<(), Error> {
         let (node, volume) = name.split_once(':').unwrap_or(("self", name));
         let project = args.project.clone();
         Ok(accounts.call(request::ProjectAdopt { project, node: node.to_owned(), volume: volume.to_owned() })?.subject)
-    })
+    })?;
+    each(&args.service, |name| adopt_service(accounts, &args.project, name))
+}
+
+fn adopt_service(accounts: &Accounts, project: &str, name: &str) -> Result<String, Error> {
+    let Accounts::Node(client) = accounts else {
+        return Err(Error::new(format!("failed to adopt service {name}: this host is in no mesh")));
+    };
+    let row = client.call(&request::ServiceGet { name: name.to_owned() })?.service;
+    let mut spec = row.spec;
+    spec.template.container.labels.insert(service::PROJECT_LABEL.to_owned(), project.to_owned());
+    // The node replaces an empty id by that of the present project.
+    spec.template.container.labels.insert(service::PROJECT_ID_LABEL.to_owned(), String::new());
+    let generation = Some(row.generation);
+    let update = |dry_run: bool| request::ServiceUpdate {
+        name: spec.name.clone(),
+        generation,
+        dry_run,
+        resolve: Some(false),
+        body: spec.clone(),
+    };
+    // A service that breaks the project's rules must keep its volumes.
+    client.call(&update(true))?;
+    let listed = client.call(&request::VolumeList::default())?;
+    for (node, cause) in &listed.silent {
+        warn(&[format!("failed to list the volumes of {node}: {cause}; run this command again when it answers")]);
+    }
+    for view in listed.volumes {
+        let is_mounted = spec.template.container.mounts.iter().any(|mount| match mount.source.split_once("{{") {
+            Some((start, _)) => view.volume.service == spec.name && view.volume.name.starts_with(start),
+            None => mount.source == view.volume.name,
+        });
+        if is_mounted {
+            let adoption =
+                request::ProjectAdopt { project: project.to_owned(), node: view.node, volume: view.volume.name };
+            println!("{}", client.call(&adoption)?.subject);
+        }
+    }
+    warn(&client.call(&update(false))?.warnings);
+    Ok(spec.name)
 }
 
 pub(crate) fn rm(accounts: &Accounts, args: &Rm) -> Result<(), Error> {

@@ -122,7 +122,20 @@ impl Registry {
             false => self.may_pull(visitor, repository),
         };
         if is_allowed {
-            return Ok(Target { repository, project: self.project_of(repository), visitor });
+            let project = self.project_of(repository);
+            if let Some(Project { name, .. }) = &project
+                && writes
+                && visitor.rights.is_operator()
+                && !access::rights::is_below(name, repository)
+                && !self.storage.exists(repository)
+            {
+                let message = format!(
+                    "a new repository {repository} would belong to project {name}, whose members could change it; \
+                     choose another name, or give it to them with a name below {name}/"
+                );
+                return Err(Refusal::new(Code::Denied, message));
+            }
+            return Ok(Target { repository, project, visitor });
         }
         let Some(user) = &visitor.user else { return Err(unknown()) };
         let (action, role) = if writes { ("change", "developer") } else { ("pull", "viewer") };

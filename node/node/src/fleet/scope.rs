@@ -30,6 +30,20 @@ impl Fleet {
         Scope::of(rights, projects.map(|project| project.id.clone()).collect())
     }
 
+    /// Returns a warning if a member's queries omit some services of the member's projects.
+    /// Unless `patterns` is empty, only the services that it can select count.
+    pub(crate) async fn omission(&self, rights: &Rights, patterns: Vec<String>) -> Option<String> {
+        let process = self.process().filter(|_| rights.mesh.is_none())?;
+        let rights = rights.clone();
+        let query = move |core: &Core, _| {
+            let mut specs = core.services().map(|(row, _)| &row.spec);
+            let is_asked = |name: &str| patterns.is_empty() || patterns.iter().any(|pattern| may_select(pattern, name));
+            specs.any(|spec| spec.project_id().is_none() && rights.sees(&spec.name) && is_asked(&spec.name))
+        };
+        let warning = "the services that are not confined are omitted; ask an operator to run `shoal project adopt`";
+        process.handle.query(query).await?.then(|| warning.to_owned())
+    }
+
     /// Returns the owners of the services. A node that is stopping knows none.
     pub(crate) async fn project_ids(&self) -> ProjectIds {
         let Some(process) = self.process() else { return ProjectIds::new() };
@@ -91,6 +105,13 @@ impl Scope {
         }
         Ok(Search { only_mesh: true, project_ids: Some(self.ids.clone()), ..search })
     }
+}
+
+/// Returns true if a pattern of a log search can match `service` or one of its replicas.
+fn may_select(pattern: &str, service: &str) -> bool {
+    let start = pattern.split_once(['*', '?']).map(|(start, _)| start);
+    start.is_some_and(|start| service.starts_with(start))
+        || pattern.strip_prefix(service).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
 }
 
 /// Escapes the punctuation in a regular expression.

@@ -90,6 +90,7 @@ impl Context {
             }
         };
         principal.check_keys(operations)?;
+        self.check_new_keys(&call, operations).await?;
         let _permit = super::store_shares::admit(self, &call, &command).await?;
         for KeyOperation { key, verb } in operations.iter().filter(|operation| operation.verb.writes()) {
             let call = call.about([key]);
@@ -102,6 +103,18 @@ impl Context {
             }
         }
         self.locks.apply(command).await.map_err(problem)
+    }
+
+    /// Fails if an operator's `operations` would give a new key to a project by accident.
+    async fn check_new_keys(&self, call: &Call, operations: &[KeyOperation]) -> Result<(), Problem> {
+        for KeyOperation { key, verb } in operations {
+            let Err(refusal) = super::confine::check_new_key(self, call, key) else { continue };
+            let is_new = |state: &State| state.get(key).is_none();
+            if verb.content().is_some() && self.locks.read(Consistency::Linearizable, is_new).await.map_err(problem)? {
+                return Err(refusal);
+            }
+        }
+        Ok(())
     }
 
     /// Gives a session its full time again. Returns `None` if it has ended.
@@ -158,7 +171,9 @@ impl Context {
     /// The audit entry comes first, because a write can succeed after its caller has gone.
     async fn change_key(&self, call: &Call, action: &str, key: String, verb: Verb) -> Result<Done, Problem> {
         let conflict = if matches!(verb, Verb::Cas(_, 0)) { "already exists" } else { "has another version" };
-        let command = Command::Key(KeyOperation { key: key.clone(), verb });
+        let operation = KeyOperation { key: key.clone(), verb };
+        self.check_new_keys(call, std::slice::from_ref(&operation)).await?;
+        let command = Command::Key(operation);
         command.validate().map_err(refused)?;
         let _permit = super::store_shares::admit(self, call, &command).await?;
         self.audit(call, &format!("{action} the consistent key {}", key.escape_debug())).await?;

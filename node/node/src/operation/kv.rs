@@ -66,6 +66,11 @@ impl Operation for request::KvGet {
 impl Operation for request::KvPut {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<KvView, Problem> {
         let key = Key::global(Table::KV, &self.key);
+        if let Err(problem) = super::confine::check_new_key(context, call, &self.key)
+            && context.mesh.get(key.clone()).await?.is_none()
+        {
+            return Err(problem);
+        }
         super::store_shares::check_table_key(context, call, &self.key, self.body.0.len()).await?;
         let body = Body(self.body.0);
         let over = self.over;

@@ -39,7 +39,8 @@ impl FleetOperation for request::ObserveMetrics {
             aggregate: parsed("aggregate", given(&self.aggregate))?,
             by: list(given(&self.by)),
         };
-        let answer = fleet::metrics::query(fleet, &fleet::party(&call.rights), &query, given(&self.node)).await?;
+        let mut answer = fleet::metrics::query(fleet, &fleet::party(&call.rights), &query, given(&self.node)).await?;
+        answer.warnings.extend(fleet.omission(&call.rights, Vec::new()).await);
         Ok(MetricsView { answer, answered_by: fleet.me().await?.name })
     }
 }
@@ -53,7 +54,8 @@ impl FleetOperation for request::ObserveTasks {
 impl FleetOperation for request::ObserveLogs {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<LogsView, Problem> {
         let _permit = fleet.search_permit(&fleet::party(&call.rights)).await?;
-        let answer = fleet::logs::search(fleet, &search(fleet, &self, call)?, given(&self.node)).await?;
+        let mut answer = fleet::logs::search(fleet, &search(fleet, &self, call)?, given(&self.node)).await?;
+        answer.warnings.extend(fleet.omission(&call.rights, list(given(&self.service))).await);
         Ok(LogsView { answer, answered_by: fleet.me().await?.name })
     }
 }
@@ -118,10 +120,11 @@ impl Fleet {
         // Without a line, the stream resumes from the time at which it began.
         let began = present();
         let resumed = search.after;
-        let (answer, follower) =
+        let (mut answer, follower) =
             Follower::start(self, &fleet::party(&principal.rights), search, given(&request.node)).await?;
         let last = answer.lines.first().map(|line| line.id).or(resumed).unwrap_or(began).min(present());
         let stream = LogStream { follower, last, warnings: answer.warnings.clone() };
+        answer.warnings.extend(self.omission(&principal.rights, list(given(&request.service))).await);
         let first = event("answer", last, &LogsView { answer, answered_by });
         let events = futures::stream::iter([first]).chain(futures::stream::unfold(stream, LogStream::next));
         Ok(principal.stream::<request::ObserveLogs>(events.boxed()))

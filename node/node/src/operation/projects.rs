@@ -85,7 +85,12 @@ impl FleetOperation for request::ProjectGet {
 
 impl Operation for request::ProjectCreate {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<CreatedProject, Problem> {
-        let objects = Objects::of_mesh(context, call, &self.body.name).await?;
+        let mut objects = Objects::of_mesh(context, call, &self.body.name).await?;
+        let project = self.body.name.clone();
+        let query = move |core: &scheduler::core::Core, _| -> Vec<String> {
+            core.services().filter_map(|(row, _)| super::confine::unconfined_warning(&project, &row.spec)).collect()
+        };
+        objects.warnings.extend(context.query(query).await?);
         let adoptions = if self.dry_run { Vec::new() } else { objects.adoptions.clone() };
         let mut created = create(&context.fleet, call, self, objects).await?;
         for adoption in adoptions {

@@ -36,7 +36,9 @@ impl FleetOperation for request::ObserveQuery {
             Range::new(since + (until - since).max(0) % step.max(1), until, step).map_err(problem)?
         };
         let encode = move |answer: Answer| check_size(&answer.value).map(|()| view(answer, range));
-        fleet.promql_for_client(&fleet.scope(&call.rights)?, self.query, range, None, encode).await?
+        let mut found = fleet.promql_for_client(&fleet.scope(&call.rights)?, self.query, range, None, encode).await??;
+        found.warnings.extend(fleet.omission(&call.rights, Vec::new()).await);
+        Ok(found)
     }
 }
 

@@ -83,6 +83,7 @@ impl ServiceWrite for request::ServiceCreate {
         warnings.extend(held_ports(context, call, &spec, &[]).await?);
         warnings.extend(spec.order_warning());
         let service = spec.clone().accept_new().map_err(Problem::refused)?;
+        warnings.extend(confine::sharing_warnings(context, &spec, None));
         warnings.extend(admission::check_new_single(context, &spec).await?);
         admission::check_constraints(context, &service).await?;
         let _quota = super::quotas::admit(context, call, &service).await?;
@@ -320,6 +321,7 @@ async fn commit(
     warnings.extend(schedule::check(context, call, &row.spec, Some(before)).await?);
     warnings.extend(forecast::of_rollout(context, before, row, state).await?);
     warnings.extend(promotion::warning(before, row));
+    warnings.extend(confine::sharing_warnings(context, &row.spec, Some(&before.spec)));
     let effects = forecast::effects(context, service, state).await?;
     warnings.extend(disruption::warnings(&effects));
     if dry_run {

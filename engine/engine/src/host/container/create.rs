@@ -63,7 +63,8 @@ impl Engine {
     /// Like [`Self::create`], for a caller that starts the container at once. The start then fills
     /// the volumes and creates the working directory, which saves one mount of the image.
     pub fn create_to_start(&self, config: &ContainerConfig) -> Result<Created, EngineError> {
-        let warnings = check(config)?;
+        let mut warnings = check(config)?;
+        warnings.extend(self.project_volume_warnings(config));
         let mut config = self.with_networks_named(config)?;
         config.logging.limit();
         let config = &config;

@@ -33,6 +33,17 @@ const PINS: &str = "pins";
 const FILLED: &str = "filled";
 
 impl Engine {
+    /// Returns a warning for each volume of a project that a container outside it mounts.
+    pub(super) fn project_volume_warnings(&self, config: &container::ContainerConfig) -> Vec<String> {
+        let own = owner_id(config);
+        let named = config.mounts.iter().filter(|mount| mount.kind == MountKind::Volume && !mount.source.is_empty());
+        named
+            .filter_map(|mount| self.volumes().find(&mount.source).ok())
+            .filter(|found| found.labels.get(PROJECT_ID_LABEL).is_some_and(|id| Some(id) != own.as_ref()))
+            .map(|found| format!("volume {} belongs to a project, whose members can read and change it", found.name))
+            .collect()
+    }
+
     /// Creates the container's volumes, names anonymous ones and expands `--volumes-from`. Runs at
     /// `create`, so every start uses the same volumes.
     pub(super) fn anonymous_volumes(&self, record: &mut Record) -> Result<(), EngineError> {

@@ -147,6 +147,57 @@ pub(super) fn check_new_network(
     check_new_object(context, call, ("network", network.name.as_str()), &network.labels)
 }
 
+/// Fails if an operator would give a new key to a project without naming it as the key's folder.
+pub(in crate::operation) fn check_new_key(context: &Context, call: &Call, key: &str) -> Result<(), Problem> {
+    match context.fleet.identity().directory().owner(key) {
+        Some((project, _)) if call.rights.is_operator() && !access::rights::is_below(project, key) => {
+            Err(Problem::refused(format!(
+                "key {key:?} would belong to project {project}, whose members could read and change it; choose \
+                 another name, or give it to them with a name below {project}/"
+            )))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Returns a warning if `project` owns the name of a service that is not confined.
+pub(in crate::operation) fn unconfined_warning(project: &str, spec: &ServiceSpec) -> Option<String> {
+    let name = &spec.name;
+    (spec.project().is_none() && access::rights::owns(project, name)).then(|| {
+        format!(
+            "service {name} is not confined; the members of project {project} can see and remove it, but not search \
+             its logs and metrics; to confine it: shoal project adopt {project} --service {name}"
+        )
+    })
+}
+
+/// Returns warnings about the things that an unconfined `spec` newly shares with projects.
+pub(in crate::operation) fn sharing_warnings(
+    context: &Context,
+    spec: &ServiceSpec,
+    before: Option<&ServiceSpec>,
+) -> Vec<String> {
+    if spec.project().is_some() || spec.is_one_off() {
+        return Vec::new();
+    }
+    let directory = context.fleet.identity().directory();
+    let before = before.filter(|before| before.project().is_none());
+    let owner = directory.owner(&spec.name).filter(|_| before.is_none());
+    let mut warnings = Vec::from_iter(owner.and_then(|(project, _)| unconfined_warning(project, spec)));
+    for volume in sources(spec).filter(|name| before.is_none_or(|before| sources(before).all(|old| old != *name))) {
+        // A leading placeholder stands for the name of the service or of its task.
+        let name = if volume.starts_with("{{") { &spec.name } else { volume };
+        warnings.extend(directory.owner(name).map(|(project, _)| {
+            format!(
+                "service {} mounts {volume}, a name of project {project}; if its members have created that volume, \
+                 they can read and change the data; to keep it from them, choose another name",
+                spec.name
+            )
+        }));
+    }
+    warnings
+}
+
 /// Returns a warning for an operator's new route, which has no labels, if a project owns its name.
 pub(in crate::operation) fn new_route_warning(context: &Context, call: &Call, name: &str) -> Option<String> {
     let directory = context.fleet.identity().directory();

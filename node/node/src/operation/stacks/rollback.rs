@@ -42,9 +42,17 @@ impl Operation for StackRollback {
         for (network, step) in definition.networks.iter().zip(&networks) {
             if step.action == StackAction::Create {
                 confine::check_network(context, call, network).await?;
+                if call.rights.is_operator() && context.fleet.owner_id(&network.name).is_some() {
+                    warnings
+                        .push(format!("network {} returns, and the members of its project can use it", network.name));
+                }
             }
         }
         confine::check_rollback(context, call, (&name, &definition.services), &deployed).await?;
+        for spec in &definition.services {
+            let present = deployed.iter().map(|row| &row.spec).find(|own| own.name == spec.name);
+            warnings.extend(confine::sharing_warnings(context, spec, present));
+        }
         draft.check_specs(context).await?;
         draft.check_quota(context, None).await?;
         follow(context, &mut draft.row, Some(&history)).await?;
