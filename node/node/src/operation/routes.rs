@@ -49,9 +49,6 @@ impl Operation for request::HttpRoutePut {
         let key = rows::route_key(&route.name);
         let created = context.mesh.get(key.clone()).await?.is_none();
         check(context, &route, &self.name, created).await?;
-        if let Some(state) = context.edge.state().filter(|_| call.rights.mesh.is_some()) {
-            state.plan.pin_containers(&mut route);
-        }
         let must_create = self.create;
         if must_create && !created {
             let name = &route.name;
@@ -61,7 +58,8 @@ impl Operation for request::HttpRoutePut {
         if self.dry_run {
             return Ok(RouteChange { route, created, durability: None, warnings: Vec::from_iter(given) });
         }
-        let body = rows::route_body(&route);
+        let (unbound, foreign) = bind(context, &route).await?;
+        let body = rows::route_body_with(&route, unbound);
         let wanted = key.clone();
         let is_allowed = move |get: &dyn Fn(&Key) -> Option<Row>| !must_create || get(&wanted).is_none();
         let written = context.put_if(call, key, body, is_allowed).await?;
@@ -70,8 +68,26 @@ impl Operation for request::HttpRoutePut {
             None => vec!["the route is stored, but the proxy of this node has not confirmed it yet".to_owned()],
         };
         warnings.extend(given);
+        warnings.extend(foreign.into_iter().filter(|_| call.rights.is_operator()));
         Ok(RouteChange { route, created, durability: Some(durability_name(written.durability)), warnings })
     }
+}
+
+/// Returns the names in `route` that mean no service, and a warning for each service of a project
+/// that does not own the route.
+async fn bind(context: &Context, route: &Route) -> Result<(BTreeSet<String>, Vec<String>), Problem> {
+    let names = rows::server_names(route);
+    let route = route.name.clone();
+    let query = move |core: &Core, _| {
+        let warning = |name: &String| {
+            let project = core.service(name)?.0.spec.project().filter(|own| !access::rights::owns(own, &route))?;
+            Some(format!("{name} is a service of project {project}; the target {name}.local means a host's container"))
+        };
+        let warnings: Vec<String> = names.iter().filter_map(warning).collect();
+        let unbound: BTreeSet<String> = names.into_iter().filter(|name| core.service(name).is_none()).collect();
+        (unbound, warnings)
+    };
+    context.query(query).await
 }
 
 impl Operation for request::HttpRouteRemove {

@@ -9,7 +9,6 @@ use routes::middleware::{ErrorPage, ForwardAuth, Middleware, Page};
 use routes::route::Source;
 use routes::upstream::Endpoint;
 use service::DOMAIN;
-use std::collections::BTreeSet;
 
 /// Marks the name of local containers if a service of the mesh has the same name, or may get it.
 pub(super) const LOCAL: &str = ".local";
@@ -64,20 +63,6 @@ impl<'a> Names<'a> {
             container.name == bare || compose_service(container).is_some_and(is_service)
         };
         self.containers.iter().copied().filter(move |container| !is_hidden && is_named(container))
-    }
-
-    /// Returns the names of containers that a project's member could still give to a service.
-    pub(super) fn claimable(&self) -> BTreeSet<String> {
-        let mut all = BTreeSet::new();
-        for container in &self.containers {
-            all.insert(container.name.clone());
-            if let Some((project, service)) = compose_service(container) {
-                all.extend([format!("{project}_{service}"), format!("{project}-{service}")]);
-            }
-        }
-        let is_owned = |name: &str| self.directory.is_some_and(|directory| directory.owner(name).is_some());
-        all.retain(|name| is_owned(name) && !self.cluster.services.contains_key(name));
-        all
     }
 
     /// Returns true if `name` means a service or a running container.

@@ -39,27 +39,9 @@ pub(crate) struct Plan {
     pub(crate) entry_points: BTreeSet<String>,
     /// The facts that this node announces to the others.
     pub(super) facts: ProxyFacts,
-    /// The names of this host's containers that a project's member could give to a service.
-    pub(super) claimable: BTreeSet<String>,
 }
 
 impl Plan {
-    /// Marks the servers of `route` that are containers, so that no member's service hides them.
-    pub(crate) fn pin_containers(&self, route: &mut Route) {
-        for middleware in &mut route.middlewares {
-            if let Middleware::ForwardAuth(auth) = middleware
-                && auth.endpoint.is_none()
-            {
-                let server = host_and_port(&auth.address)
-                    .filter(|(host, _)| !host.contains('.') && self.claimable.contains(host));
-                auth.endpoint = server.map(|(service, port)| Endpoint { service, port });
-            }
-        }
-        for endpoint in endpoints_mut(route).filter(|endpoint| self.claimable.contains(&endpoint.service)) {
-            endpoint.service.push_str(LOCAL);
-        }
-    }
-
     /// Returns the routes that send requests to `service`.
     pub(crate) fn routes_to<'a>(&'a self, service: &'a str) -> impl Iterator<Item = &'a Route> {
         let leads_there = move |target: &Target| target.weight > 0 && target.endpoint.service == service;
@@ -87,6 +69,36 @@ impl Plan {
         });
         checked.chain(ports).filter(|route| !route.targets.is_empty()).collect()
     }
+}
+
+/// Keeps the services of other owners from answering to the `unbound` names of a stored route.
+/// Returns a note for each such service.
+pub(super) fn skip_later_services(route: &mut Route, unbound: &BTreeSet<String>, names: &Names<'_>) -> Vec<String> {
+    let owner = names.project_of(route).map(|(name, _)| name);
+    let mut notes = Vec::new();
+    for name in unbound {
+        let project = names.cluster.services.get(name).and_then(|service| service.project.as_deref());
+        let Some(project) = project.filter(|project| Some(*project) != owner) else { continue };
+        let local = format!("{name}{LOCAL}");
+        for middleware in &mut route.middlewares {
+            // Any other host means a machine, for which `Names::host` takes no project's service.
+            if let Middleware::ForwardAuth(auth) = middleware
+                && auth.endpoint.is_none()
+                && (name.contains('_') || names.exists(&local))
+            {
+                let server = host_and_port(&auth.address).filter(|(host, _)| host == name);
+                auth.endpoint = server.map(|(service, port)| Endpoint { service, port });
+            }
+        }
+        for endpoint in endpoints_mut(route).filter(|endpoint| endpoint.service == *name) {
+            endpoint.service.clone_from(&local);
+        }
+        notes.push(format!(
+            "route {} ignores the later service {name} of project {project}; to use it, add the route again",
+            route.name
+        ));
+    }
+    notes
 }
 
 /// Combines the `stored` routes with those that services and containers define.
@@ -125,7 +137,6 @@ pub(super) fn derive(stored: &[Route], names: &Names<'_>, entry_points: &[EntryP
     let of_containers = of_containers.filter(|endpoint| cluster.services.contains_key(&endpoint.service));
     Plan {
         node: cluster.members.node.clone(),
-        claimable: names.claimable(),
         unknown: used().filter(|endpoint| !names.exists(&endpoint.service)).cloned().collect(),
         open_endpoints: of_services().chain(cluster.members.foreign_endpoints.iter().cloned()).collect(),
         entry_points: entry_points.iter().flat_map(|entry_point| entry_point.names.clone()).collect(),

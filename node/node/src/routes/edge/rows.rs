@@ -9,9 +9,11 @@ use client::view::ProxySettings;
 use p2p::Mesh;
 use p2p::table::{Body, Key, Row, Table};
 use routes::Route;
+use routes::middleware::Middleware;
 use routes::route::Source;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use std::collections::{BTreeMap, BTreeSet};
 
 const VERSION: u32 = 1;
 pub(crate) const ROUTE_PREFIX: &str = "route/";
@@ -25,6 +27,9 @@ struct RouteRow {
     /// The hosts of the rule, for a node that cannot read the rule.
     hosts: Vec<String>,
     route: Route,
+    /// The [`server_names`] that meant no service when the route was stored.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    unbound: BTreeSet<String>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -38,13 +43,15 @@ struct SettingsRow {
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Stored {
     pub(crate) routes: Vec<Route>,
+    /// The names that meant no service when a route was stored, by the route's name.
+    pub(crate) unbound: BTreeMap<String, BTreeSet<String>>,
     /// The settings, or the reason why this build cannot read them.
     pub(crate) settings: Result<ProxySettings, String>,
 }
 
 impl Default for Stored {
     fn default() -> Self {
-        Self { routes: Vec::new(), settings: Ok(ProxySettings::default()) }
+        Self { routes: Vec::new(), unbound: BTreeMap::new(), settings: Ok(ProxySettings::default()) }
     }
 }
 
@@ -56,8 +63,23 @@ pub(crate) fn settings_key() -> Key {
     Key::global(Table::ROUTE, SETTINGS)
 }
 
+/// Returns the names in `route` that a new service could have.
+pub(crate) fn server_names(route: &Route) -> BTreeSet<String> {
+    let hosts = route.middlewares.iter().filter_map(|middleware| match middleware {
+        Middleware::ForwardAuth(auth) if auth.endpoint.is_none() => Some(super::host_and_port(&auth.address)?.0),
+        _ => None,
+    });
+    let names = confinement::backends(route).flatten().map(|endpoint| endpoint.service.clone());
+    names.chain(hosts).filter(|name| service::check_new_name(name).is_ok()).collect()
+}
+
 pub(crate) fn route_body(route: &Route) -> Body {
-    let row = RouteRow { v: VERSION, hosts: route.rule.hosts(), route: route.clone() };
+    route_body_with(route, BTreeSet::new())
+}
+
+/// Returns the row of a route whose `unbound` names mean no service at present.
+pub(crate) fn route_body_with(route: &Route, unbound: BTreeSet<String>) -> Body {
+    let row = RouteRow { v: VERSION, hosts: route.rule.hosts(), route: route.clone(), unbound };
     Body::json(&row).expect("the value serializes to JSON")
 }
 
@@ -71,7 +93,12 @@ pub(crate) async fn read(mesh: &Mesh) -> Result<Stored, p2p::mesh::Error> {
     for Row { key, body, deleted, .. } in mesh.rows_with(Table::ROUTE, "", true).await? {
         match key.id.strip_prefix(ROUTE_PREFIX) {
             _ if deleted => {}
-            Some(name) => stored.routes.extend(route(name, &body)),
+            Some(name) => {
+                if let Some((route, unbound)) = route(name, &body) {
+                    stored.routes.push(route);
+                    stored.unbound.insert(name.to_owned(), unbound);
+                }
+            }
             None if key.id == SETTINGS => stored.settings = settings(&body),
             None => {}
         }
@@ -100,11 +127,12 @@ fn check_version(version: u32) -> Result<(), String> {
 }
 
 /// Returns the route in a row, or a route with a fault that takes at least the same requests.
-pub(super) fn route(name: &str, body: &Body) -> Option<Route> {
+/// The second value holds its unbound names.
+pub(super) fn route(name: &str, body: &Body) -> Option<(Route, BTreeSet<String>)> {
     let read = body.parse::<RouteRow>().map_err(|error| error.to_string());
-    let read = read.and_then(|row| check_version(row.v).map(|()| row.route));
-    let route = read.map_or_else(|cause| blocking_route(body, &cause), Some)?;
-    Some(Route { name: name.to_owned(), source: Source::Command, ..route })
+    let read = read.and_then(|row| check_version(row.v).map(|()| (row.route, row.unbound)));
+    let (route, unbound) = read.map_or_else(|cause| Some((blocking_route(body, &cause)?, BTreeSet::new())), Some)?;
+    Some((Route { name: name.to_owned(), source: Source::Command, ..route }, unbound))
 }
 
 /// Builds a route that answers 503 from the parts of a row that are readable: its rule, or else its

@@ -278,7 +278,15 @@ impl Task {
     /// Derives the routes, and gives them to the checks.
     fn derive(&mut self, all: &[EntryPoint]) -> Arc<Plan> {
         let names = self.names();
-        let plan = plan::derive(&self.stored.routes, &names, all);
+        let mut stored = self.stored.routes.clone();
+        let mut notes = Vec::new();
+        for route in &mut stored {
+            if let Some(unbound) = self.stored.unbound.get(&route.name) {
+                notes.extend(plan::skip_later_services(route, unbound, &names));
+            }
+        }
+        let mut plan = plan::derive(&stored, &names, all);
+        plan.notes.extend(notes);
         let routes = if self.follower.cluster.members.is_worker { &self.stored.routes } else { &plan.routes };
         self.failing = self.context.checks.update(routes, &plan::checked_containers(&plan, &names));
         self.is_outdated = false;

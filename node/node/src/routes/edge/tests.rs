@@ -135,19 +135,21 @@ fn a_later_service_does_not_hide_the_container_of_a_stored_route() {
     let mut route = Route::from_address("shop.test").unwrap();
     let endpoint = routes::upstream::Endpoint { service: "shop_web".to_owned(), port: 80 };
     route.targets = vec![routes::upstream::Target { endpoint, weight: 1 }];
-    let auth = |endpoint: Value| {
-        serde_json::from_value::<routes::middleware::Middleware>(
-            json!({"forward_auth": {"address": "http://shop_web", "endpoint": endpoint}}),
-        )
-        .unwrap()
-    };
-    route.middlewares = vec![auth(Value::Null)];
-    Plan { claimable: ["shop_web".to_owned()].into(), ..Plan::default() }.pin_containers(&mut route);
-    assert_eq!(route.middlewares, [auth(json!({"service": "shop_web.local", "port": 80}))]);
+    route.middlewares = serde_json::from_value(json!([{"forward_auth": {"address": "http://shop_web"}}])).unwrap();
     let containers = [container("shop", "web", 1, &[])];
-    for services in [Cluster::default(), cluster("shop", "web")] {
-        let pool = plan::pool(&route.targets[0].endpoint, &Names::new(&services, &containers), &BTreeSet::new());
-        assert_eq!(Vec::from_iter(pool.backends.into_iter().map(|own| own.name)), ["shop-web-1"]);
+    let (_, later) = rows::route("r", &rows::route_body_with(&route, rows::server_names(&route))).unwrap();
+    let earlier = BTreeSet::new();
+    for (project, unbound, expected) in
+        [(Some("shop"), &later, "shop-web-1"), (None, &later, "shop_web.1"), (Some("shop"), &earlier, "shop_web.1")]
+    {
+        let mut services = cluster("shop", "web");
+        services.services.get_mut("shop_web").unwrap().project = project.map(str::to_owned);
+        let names = Names::new(&services, &containers);
+        let mut route = route.clone();
+        plan::skip_later_services(&mut route, unbound, &names);
+        let pools = plan::pools(&plan::derive(&[route], &names, &[]), &names, &BTreeSet::new());
+        let backends = pools.into_iter().flat_map(|pool| pool.backends);
+        assert_eq!(Vec::from_iter(backends.map(|own| own.name)), [expected]);
     }
 }
 
@@ -288,7 +290,7 @@ fn another_project_does_not_answer_for_a_stopped_container() {
 fn an_unreadable_row_blocks_at_least_its_own_requests() {
     let route = Route::from_address("shop.test/admin").unwrap();
     let mut row: Value = rows::route_body(&route).parse().unwrap();
-    let read = |row: &Value| rows::route(&route.name, &Body::json(row).unwrap()).unwrap();
+    let read = |row: &Value| rows::route(&route.name, &Body::json(row).unwrap()).unwrap().0;
     assert_eq!(read(&row), route);
     row["route"]["middlewares"] = json!([{"from_a_newer_release": {}}]);
     assert_eq!((read(&row).rule, read(&row).fault.is_some()), (route.rule.clone(), true));
