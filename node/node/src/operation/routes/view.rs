@@ -43,5 +43,7 @@ fn route_warnings(route: &Route, state: &State) -> impl Iterator<Item = String> 
     let unknown =
         unknown.map(|own| format!("{} is neither a service nor a running container of this node", own.service));
     let missing = route.entry_points.iter().filter(|name| !state.plan.entry_points.contains(*name));
-    unknown.chain(missing.map(|name| format!("there is no entry point {name}; see `shoal route settings`")))
+    unknown
+        .chain(state.plan.narrowing(route))
+        .chain(missing.map(|name| format!("there is no entry point {name}; see `shoal route settings`")))
 }

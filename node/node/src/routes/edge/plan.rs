@@ -39,9 +39,26 @@ pub(crate) struct Plan {
     pub(crate) entry_points: BTreeSet<String>,
     /// The facts that this node announces to the others.
     pub(super) facts: ProxyFacts,
+    /// The mesh's ranges, if wider allow lists leave them out.
+    pub(super) excluded: Vec<IpNet>,
 }
 
 impl Plan {
+    /// Returns a warning if an allow list of `route` admits fewer containers than it says.
+    pub(crate) fn narrowing(&self, route: &Route) -> Option<String> {
+        let range = route.middlewares.iter().find_map(|middleware| {
+            let Middleware::IpAllowList(list) = middleware else { return None };
+            self.excluded.iter().copied().find(|mesh| {
+                let is_meant = |own: &IpNet| mesh.contains(own) || (own.prefix_len() == 0 && own.contains(mesh));
+                list.ranges.iter().any(|own| own.contains(mesh)) && !list.ranges.iter().any(is_meant)
+            })
+        })?;
+        Some(format!(
+            "its allow list admits no container of the mesh, because the mesh has projects; to admit all \
+             containers, also those of projects, add {range} to the list"
+        ))
+    }
+
     /// Returns the routes that send requests to `service`.
     pub(crate) fn routes_to<'a>(&'a self, service: &'a str) -> impl Iterator<Item = &'a Route> {
         let leads_there = move |target: &Target| target.weight > 0 && target.endpoint.service == service;
@@ -137,6 +154,7 @@ pub(super) fn derive(stored: &[Route], names: &Names<'_>, entry_points: &[EntryP
     let of_containers = of_containers.filter(|endpoint| cluster.services.contains_key(&endpoint.service));
     Plan {
         node: cluster.members.node.clone(),
+        excluded: Vec::new(),
         unknown: used().filter(|endpoint| !names.exists(&endpoint.service)).cloned().collect(),
         open_endpoints: of_services().chain(cluster.members.foreign_endpoints.iter().cloned()).collect(),
         entry_points: entry_points.iter().flat_map(|entry_point| entry_point.names.clone()).collect(),

@@ -287,6 +287,11 @@ impl Task {
         }
         let mut plan = plan::derive(&stored, &names, all);
         plan.notes.extend(notes);
+        if !self.directory.projects.is_empty() {
+            let range = self.follower.cluster.members.range;
+            let six = service::subnets::subnet6(&self.context.mesh.cluster().to_string(), range);
+            plan.excluded = vec![IpNet::V4(range), container::overlay::range_of(six.addr().into())];
+        }
         let routes = if self.follower.cluster.members.is_worker { &self.stored.routes } else { &plan.routes };
         self.failing = self.context.checks.update(routes, &plan::checked_containers(&plan, &names));
         self.is_outdated = false;
@@ -343,12 +348,8 @@ impl Task {
         let before = &written.snapshot;
         let (certificates, challenges) = self.context.certificates.for_routes(&plan.routes);
         let mut routes = plan.routes.clone();
-        if !self.directory.projects.is_empty() {
-            let range = self.follower.cluster.members.range;
-            let six = service::subnets::subnet6(&self.context.mesh.cluster().to_string(), range);
-            let mut containers = vec![IpNet::V4(range), container::overlay::range_of(six.addr().into())];
-            containers.extend(&self.project_subnets);
-            plan::exclude_containers(&mut routes, &containers);
+        if !plan.excluded.is_empty() {
+            plan::exclude_containers(&mut routes, &[&plan.excluded[..], &self.project_subnets[..]].concat());
         }
         let next = Snapshot {
             version: routes::snapshot::VERSION,
@@ -441,11 +442,10 @@ impl Task {
 
     fn publish(&mut self, state: State) {
         let Context { edge, engine, traffic, .. } = &self.context;
-        let faults = state
-            .plan
-            .routes
-            .iter()
-            .filter_map(|route| Some(format!("route {}: {}", route.name, route.fault.as_ref()?)));
+        let faults = state.plan.routes.iter().filter_map(|route| {
+            let problem = route.fault.clone().or_else(|| state.plan.narrowing(route))?;
+            Some(format!("route {}: {problem}", route.name))
+        });
         let settings = self.stored.settings.as_ref().err().map(|cause| format!("failed to read the settings: {cause}"));
         let problems: BTreeSet<String> =
             state.error.iter().chain(state.closed.values()).cloned().chain(faults).chain(settings).collect();

@@ -123,6 +123,9 @@ fn an_allow_list_admits_containers_only_if_it_names_their_range() {
     };
     let kept = route(&["10.208.0.0/12", "0.0.0.0/0", "192.168.0.0/16", "fc00::/7"]);
     let mut all = [route(&["10.0.0.0/8"]), kept.clone()];
+    let plan = Plan { excluded: vec!["10.208.0.0/12".parse().unwrap()], ..Plan::default() };
+    assert!(plan.narrowing(&all[0]).unwrap().contains("add 10.208.0.0/12"));
+    assert_eq!(plan.narrowing(&kept), None);
     plan::exclude_containers(
         &mut all,
         &["10.208.0.0/12", "10.224.0.0/11"].map(|text| text.parse::<ipnet::IpNet>().unwrap()),
