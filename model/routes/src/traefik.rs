@@ -38,10 +38,11 @@ pub fn translate(workloads: &[Workload], entry_points: &[EntryPoint]) -> Transla
     all.sort_by_key(|labels| &labels.workload.name);
     let catalog = Catalog::new(&all);
     let mut by_name: BTreeMap<String, Vec<Router>> = BTreeMap::new();
-    for labels in &all {
-        for router in routers::translate(labels, &catalog, entry_points, &mut notes) {
-            by_name.entry(router.route.name.clone()).or_default().push(router);
-        }
+    let mut found: Vec<Router> =
+        all.iter().flat_map(|labels| routers::translate(labels, &catalog, entry_points, &mut notes)).collect();
+    routers::guard_unknown_ports(&mut found, entry_points);
+    for router in found {
+        by_name.entry(router.route.name.clone()).or_default().push(router);
     }
     // Labels are untrusted, and the notes reach terminals.
     let notes = notes.iter().map(|note| note.replace(char::is_control, " ")).collect();

@@ -20,6 +20,8 @@ pub(super) struct Router {
     pub(super) owner: String,
     /// The common prefix of the router's labels.
     pub(super) label: String,
+    /// True if it may restrict access on an entry point whose port is unknown.
+    is_misplaced: bool,
 }
 
 impl Router {
@@ -43,7 +45,13 @@ pub(super) fn translate(
     for kind in [Kind::Http, Kind::Tcp] {
         for (name, section) in &labels.of(kind).routers {
             match translator.route(kind, name, section.clone()) {
-                Ok(route) => routers.push(Router { route, owner: owner.clone(), label: section.prefix.clone() }),
+                Ok(route) => {
+                    let is_unknown = |name: &String| !entry_points.iter().any(|entry| is_named(entry, name));
+                    let is_misplaced = section.has("middlewares")
+                        && may_restrict(&route)
+                        && section.clone().list("entrypoints").iter().any(is_unknown);
+                    routers.push(Router { route, owner: owner.clone(), label: section.prefix.clone(), is_misplaced });
+                }
                 Err(problem) => {
                     // The workload's other routers would serve the pages that this one protects.
                     if section.has("middlewares") {
@@ -59,6 +67,39 @@ pub(super) fn translate(
     }
     notes.extend(translator.notes.iter().map(|note| format!("{owner}: {note}")));
     routers
+}
+
+/// Keeps other routers from serving openly what a router protects on an unknown entry point. In
+/// Traefik's configuration, that name may stand for any port.
+pub(super) fn guard_unknown_ports(routers: &mut [Router], entry_points: &[EntryPoint]) {
+    let http = routers.iter().filter(|router| router.route.kind == Kind::Http);
+    let used: BTreeSet<u16> = http.flat_map(|router| router.route.ports(entry_points)).collect();
+    let mut closed = Vec::new();
+    for Router { route, owner, label, .. } in routers.iter_mut().filter(|router| router.is_misplaced) {
+        if route.kind == Kind::Tcp {
+            // On other ports, its rule would take the connections of unrelated workloads.
+            let targets = route.targets.iter().map(|target| target.endpoint.service.clone());
+            let workloads: Vec<String> = targets.chain([owner.clone()]).collect();
+            let fault = format!("the labels {label}.* restrict access on an entry point that is not defined");
+            closed.push((workloads, route.tls.mode != TlsMode::Off, fault));
+            continue;
+        }
+        let own = route.ports(entry_points);
+        if used.iter().any(|port| !own.contains(port)) {
+            let all = entry_points.iter().filter(|entry| used.contains(&entry.port) || own.contains(&entry.port));
+            route.entry_points = all.filter_map(|entry| entry.names.first().cloned()).collect();
+        }
+    }
+    for (workloads, has_tls, fault) in closed {
+        for Router { route, .. } in routers.iter_mut() {
+            // Only with TLS does a TCP router share its port with HTTP routers.
+            let is_rival = route.kind == Kind::Tcp || (has_tls && route.tls.mode != TlsMode::Off);
+            let leads_there = route.targets.iter().any(|target| workloads.contains(&target.endpoint.service));
+            if is_rival && leads_there && !may_restrict(route) {
+                refuse(route, &fault);
+            }
+        }
+    }
 }
 
 /// Makes `route` answer 503. It keeps only the settings that select its requests.

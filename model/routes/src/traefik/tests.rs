@@ -212,6 +212,27 @@ fn a_protecting_router_with_one_unknown_entry_point_blocks_the_default_ports() {
 }
 
 #[test]
+fn an_unknown_entry_point_may_stand_for_the_port_of_any_other_router() {
+    let pair = |kind: &str, rule: &str, entry: &str| -> [Route; 2] {
+        let labels = [
+            format!("{kind}.routers.guard.rule={rule}"),
+            format!("{kind}.routers.guard.entrypoints={entry}"),
+            format!("{kind}.routers.guard.middlewares=m"),
+            format!("{kind}.middlewares.m.ipallowlist.sourcerange=10.0.0.0/8"),
+            format!("{kind}.routers.open.rule={rule}"),
+            format!("{kind}.routers.open.entrypoints=db"),
+        ];
+        run(&[workload("app", &labels.each_ref().map(String::as_str))]).routes.try_into().unwrap()
+    };
+    for (entry, is_blocked) in [("inner", true), ("web,inner", true), ("web", false)] {
+        let [guard, _] = pair("http", "Host(`a.test`)", entry);
+        assert_eq!(guard.entry_points.iter().any(|name| name == "db"), is_blocked, "{entry}");
+        let [_, open] = pair("tcp", "HostSNI(`*`)", entry);
+        assert_eq!(open.fault.is_some(), is_blocked, "{entry}");
+    }
+}
+
+#[test]
 fn chains_of_chains_are_bounded() {
     let chain = |level| format!("http.middlewares.m{level}.chain.middlewares=m{0},m{0}", level + 1);
     let chains: Vec<String> = (0..40).map(chain).collect();
