@@ -220,7 +220,9 @@ impl Core {
             volumes: home::kept(spec, &known.row.id, &reserve.slot).into_iter().map(|kept| kept.volume).collect(),
             created_ms: self.now,
         };
-        reserve.service.withhold(|revision| revision == assignment.revision);
+        let earlier = self.workers.by_id[node].assignments.values().filter(|own| own.service_id == known.row.id);
+        let given: BTreeSet<&str> = earlier.chain([&assignment]).map(|own| own.revision.as_str()).collect();
+        reserve.service.withhold(|revision| given.contains(revision));
         self.put_worker_row(format!("{node}/{}", reserve.id), Some(WorkerRow::Assignment(assignment)));
     }
 

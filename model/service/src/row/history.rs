@@ -167,6 +167,17 @@ impl Revision {
     }
 }
 
+/// A worker compares revisions only with its own, the current one and the stable one of a trial.
+fn alias(revision: &str, current: &str, trial: Option<&Trial>) -> &'static str {
+    if revision == current {
+        "current"
+    } else if trial.is_some_and(|trial| trial.stable == revision) {
+        "stable"
+    } else {
+        "other"
+    }
+}
+
 impl ServiceRow {
     /// Returns the current spec and all earlier ones that are kept, newest first.
     pub fn specs(&self) -> impl Iterator<Item = &ServiceSpec> {
@@ -174,12 +185,29 @@ impl ServiceRow {
         std::iter::once(&self.spec).chain(self.previous.as_deref()).chain(past)
     }
 
-    /// Replaces each spec whose revision is not `is_given` with a [`ServiceSpec::withheld`] one.
+    /// Returns the name of `revision` for a worker that does not run it. The hash would let the
+    /// worker test guesses of the template. `current` is the revision of the row's spec.
+    #[must_use]
+    pub fn alias_of(&self, revision: &str, current: &str) -> &'static str {
+        alias(revision, current, self.history.trial.as_ref())
+    }
+
+    /// Replaces each spec whose revision is not `is_given` with a [`ServiceSpec::withheld`] one,
+    /// and each such revision with its alias.
     pub fn withhold(&mut self, is_given: impl Fn(&str) -> bool) {
+        let current = self.spec.revision();
+        let trial = self.history.trial.clone();
         let past = Arc::make_mut(&mut self.history.past).iter_mut().map(|revision| &mut revision.spec);
         for spec in std::iter::once(&mut self.spec).chain(self.previous.as_deref_mut()).chain(past) {
-            if !is_given(&spec.revision()) {
-                *spec = spec.withheld();
+            let revision = spec.revision();
+            if !is_given(&revision) {
+                *spec = spec.withheld(alias(&revision, &current, trial.as_ref()));
+            }
+        }
+        let stable = self.history.trial.as_mut().map(|own| &mut own.stable);
+        for revision in stable.into_iter().chain([&mut self.history.template_hash]) {
+            if !revision.is_empty() && !is_given(revision.as_str()) {
+                *revision = alias(revision, &current, trial.as_ref()).to_owned();
             }
         }
         self.extra.clear();

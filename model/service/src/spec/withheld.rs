@@ -2,14 +2,15 @@
 
 use super::{STACK_LABEL, ServiceSpec};
 
-/// The unknown field of a template that holds the revision of the real spec. The API refuses it.
+/// The unknown field of a template that holds the alias of the revision. The API refuses it.
 const REVISION: &str = "withheld_revision";
 
 impl ServiceSpec {
     /// Returns only the parts that a node needs to resolve the service's names, to balance its
-    /// traffic, and to know when an instance of another revision must stop.
+    /// traffic, and to know when an instance of another revision must stop. Its revision is
+    /// `alias`.
     #[must_use]
-    pub fn withheld(&self) -> Self {
+    pub fn withheld(&self, alias: &str) -> Self {
         let mut spec = Self::new(&self.name, "withheld");
         spec.labels.extend(self.labels.get(STACK_LABEL).map(|stack| (STACK_LABEL.to_owned(), stack.clone())));
         spec.mode = self.mode;
@@ -28,11 +29,11 @@ impl ServiceSpec {
         spec.template.restart = self.template.restart;
         spec.template.container.hostname.clone_from(&self.template.container.hostname);
         spec.template.container.networks.clone_from(&self.template.container.networks);
-        spec.template.extra.insert(REVISION.to_owned(), self.revision().into());
+        spec.template.extra.insert(REVISION.to_owned(), alias.into());
         spec
     }
 
-    /// Returns the revision of the real spec if this is the result of [`Self::withheld`].
+    /// Returns the alias of the revision if this is the result of [`Self::withheld`].
     #[must_use]
     pub fn withheld_revision(&self) -> Option<&str> {
         self.template.extra.get(REVISION)?.as_str()

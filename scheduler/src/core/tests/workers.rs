@@ -60,11 +60,15 @@ fn a_worker_runs_what_it_is_given_and_sees_nothing_else() {
     assert_eq!(running(&sim, "web-id")[0].node, id(WORKER));
     assert_ne!(running(&sim, "db-id")[0].node, id(WORKER));
     assert_eq!(sim.cores[WORKER].as_ref().unwrap().rank_for("any"), None);
-    let handed: Vec<ServiceRow> = member(&sim).handout(&id(WORKER)).unwrap().services().collect();
-    let text = serde_json::to_string(&handed).unwrap();
+    let handout = member(&sim).handout(&id(WORKER)).unwrap();
+    let handed: Vec<ServiceRow> = handout.services().collect();
+    let text = serde_json::to_string(&(&handed, &handout.instances, &handout.rollouts)).unwrap();
     assert!(text.contains("of-web") && !text.contains("of-db"), "{text}");
+    let revision = |name: &str| member(&sim).service(name).unwrap().1.revision.clone();
+    assert!(!text.contains(&revision("db")), "{text}");
     for row in handed {
-        assert_eq!(row.accept().unwrap().revision, member(&sim).service(&row.spec.name).unwrap().1.revision);
+        let expected = if row.spec.name == "web" { revision("web") } else { handout.instances[0].revision.clone() };
+        assert_eq!(row.accept().unwrap().revision, expected);
     }
 }
 

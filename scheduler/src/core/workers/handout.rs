@@ -66,21 +66,34 @@ impl Core {
             present.filter_map(|(id, other)| Some((id.to_string(), WorkerRow::Enrolment(other.enrolment.clone()?))));
         let assignments =
             worker.assignments.iter().map(|(id, own)| (format!("{node}/{id}"), WorkerRow::Assignment(own.clone())));
-        let without_text =
-            |(name, row): (&String, &RolloutRow)| (name.clone(), RolloutRow { message: String::new(), ..row.clone() });
+        let revision_of = |name: &str, id: &str, revision: &str| -> String {
+            if revisions.get(id).is_some_and(|given| given.contains(revision)) {
+                return revision.to_owned();
+            }
+            let known = self.services.get(name).filter(|known| known.row.id == id);
+            known.map_or("", |known| known.row.alias_of(revision, &known.service.revision)).to_owned()
+        };
+        let rollouts = Vec::from_iter(self.rollouts.iter().map(|(name, row)| {
+            let revision = revision_of(name, &row.service_id, &row.revision);
+            (name.clone(), RolloutRow { revision, message: String::new(), ..row.clone() })
+        }));
+        let others = self.instances().filter(|row| row.node != *node && !row.phase.ended());
+        let instances =
+            Vec::from_iter(others.map(|row| shown(row, revision_of(&row.service, &row.service_id, &row.revision))));
         Some(Handout {
             services: self.services.values().cloned().collect(),
             revisions,
             names: self.open_assignments(node).map(|assignment| assignment.service.clone()).collect(),
-            instances: self.instances().filter(|row| row.node != *node && !row.phase.ended()).map(shown).collect(),
-            rollouts: self.rollouts.iter().map(without_text).collect(),
+            instances,
+            rollouts,
             worker_rows: enrolments.chain(assignments).collect(),
         })
     }
 }
 
-fn shown(row: &InstanceRow) -> InstanceRow {
+fn shown(row: &InstanceRow, revision: String) -> InstanceRow {
     InstanceRow {
+        revision,
         image: String::new(),
         ready: None,
         unready: row.unready.as_ref().map(|_| String::new()),
