@@ -1,6 +1,6 @@
 //! The stand-in that a worker gets for a spec that it does not run.
 
-use super::{STACK_LABEL, ServiceSpec};
+use super::{PROJECT_LABEL, STACK_LABEL, ServiceSpec};
 
 /// The unknown field of a template that holds the alias of the revision. The API refuses it.
 const REVISION: &str = "withheld_revision";
@@ -29,6 +29,7 @@ impl ServiceSpec {
         spec.template.restart = self.template.restart;
         spec.template.container.hostname.clone_from(&self.template.container.hostname);
         spec.template.container.networks.clone_from(&self.template.container.networks);
+        spec.template.container.labels.extend(self.project().map(|own| (PROJECT_LABEL.to_owned(), own.to_owned())));
         spec.template.extra.insert(REVISION.to_owned(), alias.into());
         spec
     }
@@ -37,5 +38,17 @@ impl ServiceSpec {
     #[must_use]
     pub fn withheld_revision(&self) -> Option<&str> {
         self.template.extra.get(REVISION)?.as_str()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stand_in_keeps_its_project() {
+        let mut spec = ServiceSpec::new("shop_db", "a");
+        spec.template.container.labels.insert(PROJECT_LABEL.to_owned(), "shop".to_owned());
+        assert_eq!(spec.withheld("current").accept().unwrap().spec.project(), Some("shop"));
     }
 }
