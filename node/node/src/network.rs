@@ -4,6 +4,7 @@
 
 pub(crate) mod addresses;
 mod carriers;
+pub(crate) mod confirmed;
 mod direct;
 mod filters;
 mod key;

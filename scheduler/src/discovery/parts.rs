@@ -273,7 +273,8 @@ impl Planner {
             return None;
         }
         let of_services = rows.iter().flat_map(|row| {
-            row.spec.virtual_addresses.iter().copied().chain([endpoint::address(&row.id, inputs.ranges.v4).into()])
+            let own = row.spec.virtual_addresses.iter().copied().chain(row.spec.fixed_addresses());
+            own.chain([endpoint::address(&row.id, inputs.ranges.v4).into()])
         });
         let of_members = members.iter().flat_map(|own| {
             own.row.networks.values().flat_map(|on| on.addresses()).chain(own.row.addresses.iter().copied())

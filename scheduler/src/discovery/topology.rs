@@ -9,6 +9,7 @@ use container::overlay::{Isolated, Isolation, Membership, Memberships, NETWORK, 
 use ipnet::IpNet;
 use service::subnets::{Ranges, subnet6};
 use service::{EndpointMode, InstanceRow, MemberRow, Node, NodeId, STACK_LABEL, ServiceRow, ServiceSpec};
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
@@ -23,6 +24,8 @@ pub struct Member {
     pub link: Option<(String, [u8; 6])>,
     /// The id of the project to which it is confined, if it is a local container.
     pub project: Option<String>,
+    /// The time at which a member found its addresses uncontested, if it runs on a worker.
+    pub confirmed_ms: Option<u64>,
 }
 
 impl Member {
@@ -95,6 +98,7 @@ pub struct Container<'a> {
     link: Option<&'a (String, [u8; 6])>,
     project: Option<&'a str>,
     since_ms: u64,
+    confirmed_ms: Option<u64>,
 }
 
 impl Container<'_> {
@@ -128,20 +132,21 @@ pub struct Topology<'a> {
 
 impl<'a> Topology<'a> {
     /// Lists the containers. If two claim an address in a network's subnet, the older keeps it.
-    /// A container on a worker counts as younger than all others.
+    /// A container on a worker counts as younger than all others. Among workers, the latest
+    /// confirmation wins, because it shows that the other claim had ended.
     pub fn new(sources: Sources<'a>) -> Self {
         let memberships = sources.memberships();
         let mut containers = sources.containers(&memberships);
-        containers.sort_by_key(|container| (container.node.is_worker, container.since_ms, container.id));
+        containers.sort_by_key(|own| (own.node.is_worker, Reverse(own.confirmed_ms), own.since_ms, own.id));
         let mut taken = BTreeSet::new();
         let mut displaced = Vec::new();
         for container in &mut containers {
+            let service = container.instance.map(|(row, _)| row.service_id.as_str());
             for (network, own) in &mut container.networks {
                 let mut may_keep = |address: IpAddr| {
                     let is_offered = sources.offers(network, address);
-                    let is_virtual =
-                        || sources.services.iter().any(|row| row.spec.virtual_addresses.contains(&address));
-                    let is_first = is_offered && !(container.node.is_worker && is_virtual()) && taken.insert(address);
+                    let is_reserved = container.node.is_worker && sources.reserves(address, service);
+                    let is_first = is_offered && !is_reserved && taken.insert(address);
                     if is_offered && !is_first && container.node.id == *sources.me {
                         displaced.push((container.name.clone(), address));
                     }
@@ -242,6 +247,14 @@ impl<'a> Sources<'a> {
         self.overlay(network).is_some_and(|overlay| overlay.subnets.iter().any(|subnet| subnet.offers(address)))
     }
 
+    /// Returns true if `address` is virtual, or fixed for another service than that with this id.
+    fn reserves(&self, address: IpAddr, service: Option<&str>) -> bool {
+        self.services.iter().any(|row| {
+            row.spec.virtual_addresses.contains(&address)
+                || (Some(row.id.as_str()) != service && row.spec.fixed_addresses().any(|own| own == address))
+        })
+    }
+
     fn owns(&self, node: &Node, address: &IpAddr) -> bool {
         subnets(self.cluster, node).any(|subnet| subnet.contains(address))
     }
@@ -271,7 +284,7 @@ impl<'a> Sources<'a> {
         let mut containers: Vec<Container<'a>> = replicas.collect();
         // A local replica stays on its networks while it outlives its service.
         let orphans = of_instances.into_values().filter(|own| own.node == *self.me);
-        for Member { node: id, container, row, link, project } in
+        for Member { node: id, container, row, link, project, confirmed_ms } in
             self.members.iter().copied().filter(|own| own.row.instance.is_none()).chain(orphans)
         {
             // A worker may give only its replicas a name and a place on a network.
@@ -287,6 +300,7 @@ impl<'a> Sources<'a> {
                 link: link.as_ref(),
                 project: project.as_deref(),
                 since_ms: row.since_ms,
+                confirmed_ms: *confirmed_ms,
             });
         }
         containers
@@ -310,6 +324,7 @@ fn replica<'a>(
     let id = member.map(|member| member.container.as_str()).or(row.container.as_deref())?;
     let link = member.and_then(|member| member.link.as_ref());
     let project = member.and_then(|member| member.project.as_deref());
+    let confirmed_ms = member.and_then(|member| member.confirmed_ms);
     let member = member.map(|member| &member.row);
     let name = row.container_name();
     let values = Values { instance: row, spec, node: &node.facts, task_name: &name };
@@ -333,6 +348,7 @@ fn replica<'a>(
         link,
         project,
         since_ms,
+        confirmed_ms,
     })
 }
 
@@ -397,6 +413,7 @@ pub(super) mod tests {
                 row,
                 link: Some((name.to_owned(), [0; 6])),
                 project: None,
+                confirmed_ms: None,
             });
         }
 
@@ -467,5 +484,7 @@ pub(super) mod tests {
         world.container("outside", "b", "10.208.2.3", at("192.0.2.7"));
         assert_eq!(world.isolation().networks["back"], ["10.208.1.2", "10.208.2.3", "172.30.0.5"].map(ip).into());
         assert_eq!(world.view(|topology, _| topology.displaced.clone()), [("second".to_owned(), ip("172.30.0.5"))]);
+        world.members[1].confirmed_ms = Some(1);
+        assert!(world.view(|topology, _| topology.displaced.is_empty()), "a confirmed claim beats an older one");
     }
 }

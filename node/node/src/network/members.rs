@@ -203,6 +203,7 @@ fn describe(me: &NodeId, member: &network::Member, instance: Option<String>, sin
         row,
         link,
         project: attachment.owner_id.clone().or_else(|| attachment.confined_to.clone()),
+        confirmed_ms: None,
     }
 }
 

@@ -1,5 +1,6 @@
 //! Reads the tables of networks, their members and floating addresses. Malformed rows are skipped.
 
+use super::confirmed::{self, Confirmed};
 use container::overlay::{NETWORK, Overlay, overlap};
 use ipnet::IpNet;
 use p2p::Mesh;
@@ -55,6 +56,7 @@ pub(crate) async fn members(mesh: &Mesh) -> Result<Vec<Member>, Error> {
             row: body,
             link: None,
             project: None,
+            confirmed_ms: None,
         })
     };
     let mut workers = mesh.members().await?;
@@ -78,6 +80,7 @@ pub(super) struct Rows {
     /// The networks that have lost a subnet to an older network, described for the user.
     pub(super) clashes: Vec<String>,
     pub(super) members: Vec<Arc<Member>>,
+    pub(super) confirmed: BTreeMap<NodeId, Confirmed>,
     pub(super) addresses: Vec<FloatingAddress>,
     /// The id of the last request for new keys, or an empty text.
     pub(super) rotation: String,
@@ -151,6 +154,7 @@ impl Watcher {
             clashes: settle_clashes(&mut overlays),
             overlays,
             members: members(mesh).await?.into_iter().map(Arc::new).collect(),
+            confirmed: confirmed::read(mesh).await?,
             addresses: addresses(mesh).await?,
             allowed: crate::project_policies::read(mesh).await?.egress,
             rotation: rotation.map(|rotation| rotation.id).unwrap_or_default(),

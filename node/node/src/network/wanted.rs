@@ -58,7 +58,13 @@ impl Inputs {
     /// Returns the containers of all nodes. Those of this host are more recent than their rows.
     pub(super) fn members(&self, core: &Core, memory: &mut Memory) -> Vec<Arc<Member>> {
         let others = self.rows.members.iter().filter(|member| member.node != self.me);
-        others.cloned().chain(memory.local.rows(core, &self.me)).collect()
+        let confirm = |mut member: Arc<Member>| {
+            if let Some(time) = self.rows.confirmed.get(&member.node).and_then(|own| own.time_of(&member.row)) {
+                Arc::make_mut(&mut member).confirmed_ms = Some(time);
+            }
+            member
+        };
+        others.cloned().chain(memory.local.rows(core, &self.me)).map(confirm).collect()
     }
 
     /// Returns the networks of a local container with its addresses, or `None` if it is gone.

@@ -15,6 +15,7 @@ use scheduler::core::{Core, Handout};
 use scheduler::home::{self, Claim};
 use service::{Assignment, FileRef, NodeId, VolumeHome};
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -148,6 +149,8 @@ impl Server {
         let (handout, state) = handout
             .zip(self.edge.state())
             .ok_or_else(|| Refusal::new("the member is still starting, or its table is old"))?;
+        let announced = self.handle.query(move |core, _| needed_host(core, &NodeId::new(peer))).await.flatten();
+        crate::network::confirmed::record(&self.mesh, peer, announced).await?;
         let mut copies = Vec::new();
         for table in UNFILTERED {
             let rows = self.mesh.rows_with(table, "", true).await?.into_iter();
@@ -166,6 +169,13 @@ impl Server {
         };
         Ok(crate::spawn_blocking(compare).await?)
     }
+}
+
+/// Returns the address that a worker announces, if it has a replica on the host's network.
+fn needed_host(core: &Core, worker: &NodeId) -> Option<IpAddr> {
+    let mut services = core.open_assignments(worker).filter_map(|own| core.service(&own.service));
+    services.find(|(row, _)| row.spec.template.container.networks.contains(&container::NetworkRef::Host))?;
+    Some(core.nodes().find(|node| node.id == *worker)?.facts.overlay?.underlay.into())
 }
 
 fn filtered(handout: &Handout) -> impl Iterator<Item = RowCopy> {

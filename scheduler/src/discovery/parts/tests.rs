@@ -111,7 +111,14 @@ impl World {
                 let link = Some((id.clone(), [slot; 6]));
                 self.members.insert(
                     id.clone(),
-                    Arc::new(Member { node: node.into(), container: format!("c-{id}"), row, link, project: None }),
+                    Arc::new(Member {
+                        node: node.into(),
+                        container: format!("c-{id}"),
+                        row,
+                        link,
+                        project: None,
+                        confirmed_ms: None,
+                    }),
                 );
                 return;
             }

@@ -39,6 +39,8 @@ pub(super) struct Members {
 #[derive(Debug, Default)]
 pub(super) struct Follower {
     pub(super) cluster: Cluster,
+    /// The addresses at which members have seen the hosts of workers.
+    pub(super) confirmed: BTreeMap<NodeId, IpAddr>,
     cursor: Cursor,
     hosts: Vec<Host>,
     /// The ports of all entry points.
@@ -53,6 +55,7 @@ struct Host {
     presence: Presence,
     path: Path,
     overlay: Option<OverlayFacts>,
+    confirmed: Option<IpAddr>,
 }
 
 /// The effect of one update of a [`Cluster`].
@@ -129,7 +132,7 @@ impl Follower {
         let members = Members::of(core, me);
         changes.affects_plan = members != self.cluster.members;
         self.cluster.members = members;
-        let hosts: Vec<Host> = core.nodes().map(Host::of).collect();
+        let hosts: Vec<Host> = core.nodes().map(|node| Host::of(node, self.confirmed.get(&node.id).copied())).collect();
         let changed = core.changed_services(&mut self.cursor).filter(|_| hosts == self.hosts && ports == self.ports);
         self.hosts = hosts;
         self.ports = ports;
@@ -149,11 +152,14 @@ impl Follower {
     /// Instances are chosen as for published ports.
     fn update_services(&mut self, core: &Core, me: &NodeId, names: &BTreeSet<String>, changes: &mut Changes) {
         let nodes: BTreeMap<NodeId, &Node> = core.nodes().map(|node| (node.id.clone(), node)).collect();
+        let confirmed = &self.confirmed;
         let service = |row: &ServiceRow| {
             let ServiceRow { id, spec, .. } = row;
             let table = table::build(std::iter::once(row), core.instances_named(&spec.name), &nodes);
             let rows = table.services.values().flatten().filter_map(|backend| core.instance(&backend.instance));
-            let instances = rows.filter_map(|row| instance(spec, row, nodes.get(&row.node)?, me)).collect();
+            let instances = rows
+                .filter_map(|row| instance(spec, row, nodes.get(&row.node)?, me, confirmed.get(&row.node).copied()))
+                .collect();
             let is_wanted = spec.replicas() != Some(0) || core.instances_of(id).any(|row| !row.phase.ended());
             Service {
                 is_traefik: is_wanted && spec.project().is_none() && is_traefik(&spec.template.container.image),
@@ -183,13 +189,14 @@ impl Follower {
 }
 
 impl Host {
-    fn of(node: &Node) -> Self {
+    fn of(node: &Node, confirmed: Option<IpAddr>) -> Self {
         Self {
             id: node.id.clone(),
             name: node.name().to_owned(),
             presence: Presence::of(node),
             path: node.path,
             overlay: node.facts.overlay,
+            confirmed,
         }
     }
 }
@@ -249,20 +256,32 @@ impl Service {
     }
 }
 
-/// Returns the address of another node's host. A worker must not lead the proxy to this host's
-/// loopback, to a cloud's metadata service or to a container.
-fn host_address(node: &Node) -> Option<Ipv4Addr> {
+/// Returns the address of another node's host. For a worker, that is the `confirmed` one, unless it
+/// leads to this host's loopback, to a cloud's metadata service or to a container.
+fn host_address(node: &Node, confirmed: Option<IpAddr>) -> Option<IpAddr> {
     let OverlayFacts { subnet, underlay, .. } = node.facts.overlay?;
-    let is_special = underlay.is_loopback() || underlay.is_link_local() || underlay.is_unspecified();
-    let is_forbidden = node.is_worker && (is_special || service::subnets::range(subnet).contains(&underlay));
-    (!is_forbidden).then_some(underlay)
+    if !node.is_worker {
+        return Some(underlay.into());
+    }
+    let address = confirmed?;
+    let is_near = match address {
+        IpAddr::V4(own) => own.is_link_local() || service::subnets::range(subnet).contains(&own),
+        IpAddr::V6(own) => own.is_unicast_link_local(),
+    };
+    (!(is_near || address.is_loopback() || address.is_unspecified())).then_some(address)
 }
 
 /// Returns an instance with the address at which this node reaches it, if there is one.
-fn instance(spec: &ServiceSpec, row: &InstanceRow, node: &Node, me: &NodeId) -> Option<Instance> {
+fn instance(
+    spec: &ServiceSpec,
+    row: &InstanceRow,
+    node: &Node,
+    me: &NodeId,
+    confirmed: Option<IpAddr>,
+) -> Option<Instance> {
     let is_local = node.id == *me;
     let address = if spec.template.container.networks.contains(&NetworkRef::Host) {
-        if is_local { Ipv4Addr::LOCALHOST } else { host_address(node)? }.into()
+        if is_local { IpAddr::V4(Ipv4Addr::LOCALHOST) } else { host_address(node, confirmed)? }
     } else if is_local {
         row.addresses.iter().copied().min()?
     } else {
@@ -288,7 +307,8 @@ mod tests {
             let mut node = Node { is_worker: true, ..Node::default() };
             let subnet = "10.208.1.0/24".parse().unwrap();
             node.facts.overlay = Some(OverlayFacts { subnet, underlay: address.parse().unwrap(), since_ms: 0 });
-            host_address(&node).is_some()
+            assert_eq!(host_address(&node, None), None, "the worker's word is not enough");
+            host_address(&node, address.parse().ok()).is_some()
         };
         assert!(is_used("192.0.2.1"));
         assert!(!["127.0.0.1", "0.0.0.0", "169.254.169.254", "10.208.2.5"].into_iter().any(is_used));

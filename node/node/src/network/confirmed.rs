@@ -1,0 +1,98 @@
+//! The addresses of workers that a member has confirmed.
+//!
+//! A worker can claim any address. The member that it asks for its rows therefore records its own
+//! observations in the table `network`, which no worker can write.
+
+use container::overlay::Membership;
+use p2p::Mesh;
+use p2p::mesh::Error;
+use p2p::table::{Body, Key, Row, Table};
+use serde::{Deserialize, Serialize};
+use service::{MemberRow, Ms, NodeId};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+const VERSION: u32 = 1;
+/// The start of each key, before the worker's id. No network can have such a name.
+const PREFIX: &str = "/confirmed/";
+/// Bounds the size of a row. It allows two addresses for each container of a full subnet.
+const ADDRESSES_MAX: usize = 512;
+
+/// The confirmed addresses of one worker.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Confirmed {
+    v: u32,
+    /// The address of its connection to a member, if it has had replicas on the host's network.
+    pub(crate) host: Option<IpAddr>,
+    /// Its addresses in the subnets of networks, each with a time at which only it claimed them.
+    addresses: BTreeMap<IpAddr, Ms>,
+}
+
+impl Confirmed {
+    /// Returns the time of the oldest confirmation for a container, unless an address has none.
+    pub(super) fn time_of(&self, row: &MemberRow) -> Option<Ms> {
+        row.networks.values().flat_map(Membership::addresses).map(|ip| self.addresses.get(&ip).copied()).min()?
+    }
+
+    fn update(&mut self, own: &BTreeSet<IpAddr>, of_others: &BTreeSet<IpAddr>, now: Ms) {
+        self.addresses.retain(|address, _| own.contains(address));
+        for address in own.difference(of_others) {
+            if self.addresses.len() < ADDRESSES_MAX {
+                self.addresses.entry(*address).or_insert(now);
+            }
+        }
+    }
+}
+
+fn parse(row: &Row) -> Option<Confirmed> {
+    row.body.parse::<Confirmed>().ok().filter(|own| own.v == VERSION)
+}
+
+/// Returns the rows of all workers.
+pub(crate) async fn read(mesh: &Mesh) -> Result<BTreeMap<NodeId, Confirmed>, Error> {
+    let rows = mesh.rows_with(Table::NETWORK, PREFIX, true).await?;
+    Ok(rows.iter().filter_map(|row| Some((NodeId::new(row.key.id.strip_prefix(PREFIX)?), parse(row)?))).collect())
+}
+
+/// Updates the row of a worker that has called this member. `announced` is the address that it
+/// gives for its host, if one of its replicas needs that.
+pub(crate) async fn record(mesh: &Mesh, worker: p2p::NodeId, announced: Option<IpAddr>) -> Result<(), Error> {
+    let key = Key::global(Table::NETWORK, format!("{PREFIX}{worker}"));
+    let before = mesh.get(key.clone()).await?.as_ref().and_then(parse).unwrap_or_default();
+    let mut next = before.clone();
+    if announced.is_some() && announced != before.host {
+        next.host = mesh.remotes().await?.get(&worker).map(IpAddr::to_canonical).or(before.host);
+    }
+    let own = claimed(&mesh.rows_with(Table::NETWORK_MEMBER, &worker.to_string(), true).await?);
+    if !own.iter().eq(before.addresses.keys()) {
+        let mut others = mesh.rows_with(Table::NETWORK_MEMBER, "", true).await?;
+        others.retain(|row| row.key.owner() != Some(worker));
+        next.update(&own, &claimed(&others), kernel::time::now() / 1_000_000);
+    }
+    if next != before {
+        let body = Body::json(&Confirmed { v: VERSION, ..next }).expect("the value serializes to JSON");
+        // The worker's next call repeats a write that has failed.
+        drop(mesh.begin(key, Some(body)).await?);
+    }
+    Ok(())
+}
+
+fn claimed(rows: &[Row]) -> BTreeSet<IpAddr> {
+    let rows = rows.iter().filter_map(|row| row.body.parse::<MemberRow>().ok());
+    rows.flat_map(|row| row.networks.into_values()).flat_map(|own| own.addresses()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_uncontested_address_is_confirmed_and_then_stays_so() {
+        let [first, second] = [2_u8, 3].map(|last| IpAddr::from([172, 30, 0, last]));
+        let both = BTreeSet::from([first, second]);
+        let mut confirmed = Confirmed::default();
+        confirmed.update(&both, &[second].into(), 1);
+        confirmed.update(&both, &both, 2);
+        assert_eq!(confirmed.addresses, BTreeMap::from([(first, 1)]));
+    }
+}
