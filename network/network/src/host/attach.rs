@@ -209,9 +209,15 @@ impl Networks {
                 });
             }
             reserved.extend(self.unattended_backends());
-            let address = leases
-                .take(&request.container, subnet.subnet, subnet.range, reserved, wanted)
-                .map_err(|refusal| refused(refusal, network, subnet, wanted))?;
+            let take = |avoided| leases.take(&request.container, subnet.subnet, subnet.range, avoided, wanted);
+            let mut avoided = if network.name == NETWORK { self.held_backends() } else { Vec::new() };
+            avoided.extend(&reserved);
+            // An absent member may be dead, so it must not keep containers from starting.
+            let taken = match take(avoided) {
+                Err(Refusal::Exhausted) => take(reserved),
+                taken => taken,
+            };
+            let address = taken.map_err(|refusal| refused(refusal, network, subnet, wanted))?;
             out.addresses
                 .push(IpNet::new(address, subnet.subnet.prefix_len()).expect("the prefix fits its own family"));
             if !network.internal {

@@ -55,6 +55,10 @@ impl traits::Proxy for Host {
         self.engine.networks().set_proxy_backends(pid, addresses).map_err(HostError::of)
     }
 
+    fn hold_backends(&self, absent: &BTreeSet<String>, recent: &BTreeSet<std::net::IpAddr>) -> Result<(), HostError> {
+        self.engine.networks().hold_backends(absent, recent).map_err(HostError::of)
+    }
+
     fn set_routed(&self, endpoints: &BTreeSet<Endpoint>) {
         self.routed.lock().expect("the lock is not poisoned").clone_from(endpoints);
     }

@@ -66,6 +66,9 @@ impl Proxy for Idle {
     fn set_backends(&self, _: u32, _: &BTreeSet<std::net::IpAddr>) -> Result<(), HostError> {
         Ok(())
     }
+    fn hold_backends(&self, _: &BTreeSet<String>, _: &BTreeSet<std::net::IpAddr>) -> Result<(), HostError> {
+        Ok(())
+    }
     fn set_routed(&self, _: &BTreeSet<routes::upstream::Endpoint>) {}
 }
 

@@ -399,6 +399,8 @@ pub trait Proxy: Send + Sync + 'static {
     fn requested_ports(&self, ports: &BTreeSet<u16>) -> BTreeSet<u16>;
     /// Keeps `addresses` from new containers while the proxy `pid` outlives this process.
     fn set_backends(&self, pid: u32, addresses: &BTreeSet<std::net::IpAddr>) -> Result<(), HostError>;
+    /// Keeps the `recent` backends from new containers until the newly `absent` members return.
+    fn hold_backends(&self, absent: &BTreeSet<String>, recent: &BTreeSet<std::net::IpAddr>) -> Result<(), HostError>;
     /// Records the service ports that routes use. New instances must listen on them to be ready.
     fn set_routed(&self, endpoints: &BTreeSet<Endpoint>);
 }

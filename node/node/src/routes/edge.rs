@@ -5,6 +5,7 @@
 //! [`entry_points`]) and applies it ([`served`], [`proxy`]). Other tasks meet it through an
 //! [`Edge`].
 
+mod absent;
 pub(crate) mod access_log;
 #[cfg(test)]
 pub(crate) mod churn;

@@ -41,6 +41,8 @@ pub(super) struct Follower {
     pub(super) cluster: Cluster,
     /// The addresses at which members have seen the hosts of workers.
     pub(super) confirmed: BTreeMap<NodeId, IpAddr>,
+    /// The ids of the members whose proxies may run with outdated backends.
+    pub(super) absent: BTreeSet<String>,
     cursor: Cursor,
     hosts: Vec<Host>,
     /// The ports of all entry points.
@@ -132,6 +134,9 @@ impl Follower {
         let members = Members::of(core, me);
         changes.affects_plan = members != self.cluster.members;
         self.cluster.members = members;
+        let others = core.trusted().filter(|node| node.id != *me && node.liveness != NodeLiveness::Left);
+        let absent = others.filter(|node| Presence::of(node) != Presence::Ready);
+        self.absent = absent.map(|node| node.id.as_str().to_owned()).collect();
         let hosts: Vec<Host> = core.nodes().map(|node| Host::of(node, self.confirmed.get(&node.id).copied())).collect();
         let changed = core.changed_services(&mut self.cursor).filter(|_| hosts == self.hosts && ports == self.ports);
         self.hosts = hosts;

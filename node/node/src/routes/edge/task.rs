@@ -1,5 +1,6 @@
 //! The task that keeps the proxy's snapshot current and the proxy running.
 
+use super::absent::Reservations;
 use super::cluster::{Changes, Follower};
 use super::entry_points::{self, Choice, Holders, Users};
 use super::handle::{Edge, State};
@@ -130,6 +131,7 @@ struct Task {
     holders: Holders,
     /// The proxy's process id and its local backends, as starting containers know them.
     backends: (u32, BTreeSet<std::net::IpAddr>),
+    reservations: Reservations,
     announced: Option<ProxyFacts>,
     /// The problems that the journal has, so that each is recorded once.
     reported: BTreeSet<String>,
@@ -160,6 +162,7 @@ impl Task {
             held: Vec::new(),
             holders: Holders::default(),
             backends: Default::default(),
+            reservations: Reservations::default(),
             announced: None,
             reported: BTreeSet::new(),
             context,
@@ -190,6 +193,9 @@ impl Task {
             self.due = Instant::now() + ROUND_EVERY;
             return Some(());
         };
+        if let Some(state) = self.context.edge.state() {
+            self.reservations.update(&self.follower, &state.plan, &self.context.engine);
+        }
         self.is_outdated |= changes.affects_plan || self.context.checks.failing() != self.failing;
         let before = self.context.edge.state().filter(|_| !self.is_outdated);
         if !is_due && before.as_ref().is_some_and(|state| state.served.endpoints(&changes.backends).next().is_none()) {
