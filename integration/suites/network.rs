@@ -454,6 +454,13 @@ fn containers_do_not_turn_the_host_into_a_router() {
     let nat = "table ip nat { chain post { type nat hook postrouting priority 100; oifname eth1 masquerade; }; }";
     let _ = host.cmd("nft").arg(nat).ok();
     assert!(reaches(&client.netns_path(), outer), "traffic with foreign NAT must be forwarded");
+    let doctor = || host.shoal(["system", "doctor"]).run().stdout;
+    let report = doctor();
+    let (_, remedy) = report.lines().find_map(|line| line.split_once("sysctl.d and run: ")).expect("a way out");
+    let _ = host.cmd("nft").arg("delete table ip nat").ok();
+    let _ = host.cmd("sh").args(["-c", remedy]).ok();
+    let _ = host.shoal(["network", "reload"]).ok();
+    assert!(reaches(&client.netns_path(), outer) && !doctor().contains("sysctl.d"), "the block must be lifted");
 }
 
 #[test]

@@ -48,3 +48,8 @@ pub(crate) fn print_checks(checks: &[Check]) {
         }
     }
 }
+
+/// Reports that the host does not route. That is the default, so the check passes.
+pub(crate) fn routing_block(engine: &engine::Engine) -> Option<Check> {
+    engine.networks().routing_block().map(|what| Check { ok: true, what, hint: None })
+}

@@ -15,6 +15,7 @@ pub(crate) fn run(engine: &Engine, _args: &Args) -> Result<ExitCode, Error> {
     let mut all = client::doctor::one_host(engine.roots());
     all.push(filters(engine));
     all.extend(checks(engine));
+    all.extend(crate::output::conditions::routing_block(engine));
     print_checks(&all);
     let bad = all.iter().filter(|check| !check.ok).count();
     eprintln!("{} checks, {bad} bad", all.len());

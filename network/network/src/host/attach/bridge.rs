@@ -194,6 +194,22 @@ fn record(run: &Path, ipv6: bool) -> PathBuf {
     run.with_file_name(if ipv6 { "apart6.json" } else { "apart4.json" })
 }
 
+impl crate::host::Networks {
+    /// Describes the block of routing between the host's interfaces, if it is in force.
+    pub fn routing_block(&self) -> Option<String> {
+        let families = Firewall::present().ok()??.keys("apart-families").ok()?;
+        let records = [false, true].map(|ipv6| record(&self.run, ipv6).display().to_string()).join(" ");
+        let flushes =
+            ["apart4", "apart6", "apart-families"].map(|set| format!("flush set inet shoal {set}")).join("; ");
+        (!families.is_empty()).then(|| {
+            format!(
+                "shoal enabled IP forwarding, and blocks routing without NAT between other interfaces; for a VPN or \
+                 a router, enable forwarding in /etc/sysctl.d and run: rm -f {records}; nft '{flushes}'"
+            )
+        })
+    }
+}
+
 fn keep_apart(run: &Path, host: &mut Socket, firewall: &mut Firewall, ipv6: bool) -> io::Result<()> {
     let bridges: Vec<Vec<u8>> = firewall.keys("bridges")?;
     let ours = |name: &str| name.starts_with(plan::BRIDGE_PREFIX) || bridges.contains(&ifname(name));
