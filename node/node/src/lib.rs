@@ -49,6 +49,7 @@ mod startup;
 mod streams;
 mod templates;
 pub mod volumes;
+mod worker_addresses;
 mod worker_calls;
 mod workers;
 

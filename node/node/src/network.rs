@@ -4,7 +4,6 @@
 
 pub(crate) mod addresses;
 mod carriers;
-pub(crate) mod confirmed;
 mod direct;
 mod filters;
 mod key;

@@ -1,6 +1,6 @@
 //! Reads the tables of networks, their members and floating addresses. Malformed rows are skipped.
 
-use super::confirmed::{self, Confirmed};
+use crate::worker_addresses::{self, Confirmed};
 use container::overlay::{NETWORK, Overlay, overlap};
 use ipnet::IpNet;
 use p2p::Mesh;
@@ -154,7 +154,7 @@ impl Watcher {
             clashes: settle_clashes(&mut overlays),
             overlays,
             members: members(mesh).await?.into_iter().map(Arc::new).collect(),
-            confirmed: confirmed::read(mesh).await?,
+            confirmed: worker_addresses::read(mesh).await?,
             addresses: addresses(mesh).await?,
             allowed: crate::project_policies::read(mesh).await?.egress,
             rotation: rotation.map(|rotation| rotation.id).unwrap_or_default(),

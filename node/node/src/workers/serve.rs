@@ -150,7 +150,7 @@ impl Server {
             .zip(self.edge.state())
             .ok_or_else(|| Refusal::new("the member is still starting, or its table is old"))?;
         let announced = self.handle.query(move |core, _| needed_host(core, &NodeId::new(peer))).await.flatten();
-        crate::network::confirmed::record(&self.mesh, peer, announced).await?;
+        crate::worker_addresses::record(&self.mesh, peer, announced).await?;
         let mut copies = Vec::new();
         for table in UNFILTERED {
             let rows = self.mesh.rows_with(table, "", true).await?.into_iter();

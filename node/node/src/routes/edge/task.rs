@@ -263,7 +263,7 @@ impl Task {
     async fn follow_cluster(&mut self, all: &[EntryPoint]) -> Option<Option<Changes>> {
         let me = self.me.clone();
         let ports = ports(all).collect();
-        let confirmed = crate::network::confirmed::read(&self.context.mesh).await.ok()?;
+        let confirmed = crate::worker_addresses::read(&self.context.mesh).await.ok()?;
         self.follower.confirmed = confirmed.into_iter().filter_map(|(node, own)| Some((node, own.host?))).collect();
         let mut follower = std::mem::take(&mut self.follower);
         let query = self

@@ -30,7 +30,7 @@ pub(crate) struct Confirmed {
 
 impl Confirmed {
     /// Returns the time of the oldest confirmation for a container, unless an address has none.
-    pub(super) fn time_of(&self, row: &MemberRow) -> Option<Ms> {
+    pub(crate) fn time_of(&self, row: &MemberRow) -> Option<Ms> {
         row.networks.values().flat_map(Membership::addresses).map(|ip| self.addresses.get(&ip).copied()).min()?
     }
 
