@@ -1,9 +1,11 @@
-//! Maps callers to the parties of [`serve::limiter`].
+//! Maps callers to the parties of [`serve::limiter`], and names a party to another node.
 
 use access::{Rights, Role};
 use p2p::Mesh;
 use p2p::table::Table;
 use serve::limiter::Party;
+use std::io;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
 /// Returns the party whose share a caller uses. Each set of projects is a party of its own, so a
 /// project cannot tie a stranger to its used-up share by adding the stranger as a member.
@@ -22,4 +24,37 @@ pub(crate) async fn of_name(mesh: &Mesh, name: Option<&str>) -> Party {
     let mut projects = rows.iter().filter_map(|row| row.key.id.strip_prefix("project/"));
     let owner = projects.find(|project| access::rights::owns(project, name));
     owner.map_or(Party::Operators, |project| Party::Project(project.to_owned()))
+}
+
+/// Tells another node whose work a stream carries: a length of two bytes, and the party's name.
+pub(crate) async fn send(stream: &mut (impl AsyncWrite + Unpin), party: &Party) -> io::Result<()> {
+    let name = party.name();
+    let length = u16::try_from(name.len()).map_err(io::Error::other)?;
+    let bytes = [&length.to_be_bytes()[..], name.as_bytes()].concat();
+    stream.write_all(&bytes).await?;
+    stream.flush().await
+}
+
+/// Reverses [`send`].
+pub(crate) async fn receive(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Party> {
+    let length = stream.read_u16().await?;
+    let mut name = vec![0_u8; usize::from(length)];
+    stream.read_exact(&mut name).await?;
+    Ok(Party::named(&String::from_utf8_lossy(&name)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_stream_names_its_party_before_its_content() {
+        let shop = Party::Project("shop".to_owned());
+        let mut bytes = Vec::<u8>::new();
+        send(&mut bytes, &shop).await.unwrap();
+        bytes.push(7);
+        let mut rest = bytes.as_slice();
+        assert_eq!(receive(&mut rest).await.unwrap(), shop);
+        assert_eq!(rest, [7]);
+    }
 }

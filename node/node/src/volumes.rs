@@ -30,23 +30,27 @@ use scheduler::workload::{VolumeOwner, VolumeSeen};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serve::Stream;
+use serve::limiter::{Limiter, Party, Permit};
 use service::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::net::UnixStream;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
-use tokio::sync::Semaphore;
 
 /// Protocol name for volume requests between nodes. Each request is a JSON-encoded [`Ask`], and
 /// each response is JSON too.
 pub const CALLS: &str = "/shoal/volumes/1";
 /// Maximum number of volume transfers that this node serves at once. The limit is low, because each
 /// transfer needs a thread and heavy disk I/O.
-const TALKS_MAX: usize = 8;
+const TALKS_MAX: usize = 12;
+/// The part of [`TALKS_MAX`] that only moves and the transfers of operators can use.
+const TALKS_RESERVED: usize = 4;
 /// Maximum number of running or recently finished copy operations that this node tracks. At the
 /// limit, a new copy evicts the oldest finished entry. If all are still running, the new copy is
 /// refused.
 const COPIES_MAX: usize = 64;
+/// The part of [`COPIES_MAX`] that only operators can use. Each copy has a thread.
+const COPIES_RESERVED: usize = 48;
 /// Time for which the result of a finished volume copy is kept, so that a client that lost its
 /// connection can still retrieve it.
 const OUTCOME_KEPT: Duration = Duration::from_secs(600);
@@ -113,6 +117,9 @@ pub(crate) struct Copy {
     pub(crate) to: NodeId,
     /// Name of the volume to create on the destination node.
     pub(crate) new: String,
+    /// The name of the party whose share the copy uses on both nodes.
+    #[serde(default)]
+    pub(crate) party: String,
 }
 
 struct Entry {
@@ -140,6 +147,7 @@ impl Copies {
         if let Some(entry) = copies.get(&copy.id) {
             return Ok(entry.state.clone());
         }
+        let permit = volumes.sending.try_acquire(&Party::named(&copy.party)).ok_or(VolumeError::Busy)?;
         copies.retain(|_, entry| !entry.state.ended || entry.since.elapsed() < OUTCOME_KEPT);
         if copies.len() >= COPIES_MAX
             && let Some(id) = copies
@@ -165,6 +173,7 @@ impl Copies {
             let progress =
                 move |done, total| shared.change(&id, begun, |state| (state.done, state.total) = (done, total));
             let problem = copies.send_held(&sender, &copy, progress).await.err().map(|error| error.to_string());
+            drop(permit);
             copies.change(&copy.id, begun, |state| (state.ended, state.problem) = (true, problem));
         });
         Ok(state)
@@ -273,7 +282,7 @@ async fn send(
 ) -> Result<(), VolumeError> {
     let id = MirrorId { copy_as: Some(copy.new.clone()), ..volumes.mirror_id(&[copy.volume.clone()].into()) };
     let pass = MirrorPass::Final([(copy.volume.clone(), copy.id.clone())].into());
-    volumes.send_mirror(MirrorJob { id, pass }, &copy.to, None, progress).await.map(drop)
+    volumes.send_mirror(MirrorJob { id, pass }, &copy.to, &Party::named(&copy.party), None, progress).await.map(drop)
 }
 
 /// Prefix of the destination text that is stored with a volume while it is locked for a copy:
@@ -346,39 +355,30 @@ pub(crate) async fn with_thread<T: Send + 'static>(
 
 /// Starts serving volume requests and transfers from other nodes.
 async fn serve(volumes: &Volumes, tasks: &mut Supervisor) -> Result<(), p2p::mesh::Error> {
-    let permits = Arc::new(Semaphore::new(TALKS_MAX));
     let mut streams = volumes.mesh.accept(PROTOCOL).await?;
     let served = volumes.clone();
-    let places = Arc::clone(&permits);
     tasks.spawn("volume server", async move {
         while let Some((peer, stream)) = streams.recv().await {
             if served.mesh.role(peer).await.is_ok_and(|role| role >= Role::Member) {
-                let taken = take(Arc::clone(&served.engine), Arc::clone(&places), Peer(stream));
+                let taken = take(served.clone(), Peer(stream));
                 served.tasks.spawn("volume", served.clone().until_cut_off(peer, taken));
             }
         }
     });
     let served = volumes.clone();
-    let handler: Handler =
-        Arc::new(move |peer, bytes| Box::pin(answer(served.clone(), Arc::clone(&permits), peer, bytes)));
+    let handler: Handler = Arc::new(move |peer, bytes| Box::pin(answer(served.clone(), peer, bytes)));
     volumes.mesh.serve(CALLS, handler).await
 }
 
 /// Handles one volume request from another node.
-async fn answer(
-    volumes: Volumes,
-    permits: Arc<Semaphore>,
-    peer: p2p::NodeId,
-    bytes: Vec<u8>,
-) -> Result<Vec<u8>, Refusal> {
+async fn answer(volumes: Volumes, peer: p2p::NodeId, bytes: Vec<u8>) -> Result<Vec<u8>, Refusal> {
     if volumes.mesh.role(peer).await? < Role::Member {
         return Err(Refusal::new(format!("node {peer} is a worker")));
     }
     let answer = match calls::read::<Ask>(&bytes)? {
         Ask::Listen => {
-            let engine = Arc::clone(&volumes.engine);
             let served = volumes.clone();
-            let serve = move |stream| served.until_cut_off(peer, take(engine, permits, stream));
+            let serve = move |stream| served.clone().until_cut_off(peer, take(served, stream));
             serde_json::to_vec(&link::listen(&volumes.tasks, serve).await?)
         }
         ask => volumes.do_here(ask).await?,
@@ -388,11 +388,33 @@ async fn answer(
 
 type Json = Result<Vec<u8>, serde_json::Error>;
 
-/// Serves one transfer of a volume's content.
-async fn take(engine: Arc<dyn traits::Volumes>, permits: Arc<Semaphore>, stream: impl Stream + 'static) {
-    // If too many transfers are running, close the stream. The client can try again later.
-    let Ok(_permit) = permits.try_acquire_owned() else { return };
+/// Serves one transfer of a volume's content for another node, which first names the party.
+async fn take(volumes: Volumes, mut stream: impl Stream + 'static) {
+    let named = tokio::time::timeout(protocol::SILENCE_MAX, crate::party::receive(&mut stream)).await;
+    let Ok(Ok(party)) = named else { return };
+    let Some(_permit) = admit(&volumes.serving, &party, &mut stream).await else { return };
+    let engine = Arc::clone(&volumes.engine);
     let _ = with_thread(stream, move |stream| engine.serve_volume(stream)).await;
+}
+
+/// Serves one transfer that begins on this node. An operator's needs no slot.
+async fn take_local(volumes: &Volumes, party: &Party, mut stream: impl Stream + 'static) {
+    let is_counted = *party != Party::Operators;
+    let permit = if is_counted { admit(&volumes.serving, party, &mut stream).await } else { None };
+    if permit.is_some() || !is_counted {
+        let engine = Arc::clone(&volumes.engine);
+        let _ = with_thread(stream, move |stream| engine.serve_volume(stream)).await;
+    }
+}
+
+/// Returns a slot for a transfer, or tells the other side that its party has none left.
+async fn admit(slots: &Limiter, party: &Party, stream: &mut impl Stream) -> Option<Permit> {
+    let permit = slots.try_acquire(party);
+    if permit.is_none() {
+        let reason = VolumeError::Busy.to_string();
+        let _ = protocol::refuse(stream, reason).await;
+    }
+    permit
 }
 
 /// A handle to the volumes of this node and of other nodes.
@@ -403,6 +425,10 @@ pub(crate) struct Volumes {
     pub(crate) copies: Arc<Copies>,
     pub(crate) fetches: Fetches,
     turns: Arc<mirrors::Turns>,
+    /// The slots of the transfers that this node serves.
+    serving: Limiter,
+    /// The slots of the copies that this node sends.
+    sending: Limiter,
     /// Names the nodes whose incoming transfers must end.
     cuts: tokio::sync::broadcast::Sender<NodeId>,
     pub(crate) tasks: Spawner,
@@ -472,11 +498,11 @@ impl Volumes {
     }
 
     /// Connects an API client's stream to the node that has the volume.
-    pub(crate) async fn pass(&self, mut client: impl Stream + 'static, node: &NodeId) {
+    pub(crate) async fn pass(&self, mut client: impl Stream + 'static, node: &NodeId, party: &Party) {
         if *node == NodeId::new(self.mesh.id()) {
-            return take(Arc::clone(&self.engine), Arc::new(Semaphore::new(1)), client).await;
+            return take_local(self, party, client).await;
         }
-        match self.link(node).await {
+        match self.link(node, party).await {
             Ok(mut stream) => drop(tokio::io::copy_bidirectional(&mut client, &mut stream).await),
             Err(reason) => {
                 let reason = format!("failed to reach the volume's node: {reason}");
@@ -572,6 +598,8 @@ pub(crate) async fn start(node: &mut Startup, fetches: Fetches) -> Result<Volume
         copies: Arc::default(),
         fetches,
         turns: Arc::default(),
+        serving: Limiter::new(TALKS_MAX, TALKS_RESERVED),
+        sending: Limiter::new(COPIES_MAX, COPIES_RESERVED),
         cuts: tokio::sync::broadcast::Sender::new(TALKS_MAX),
         tasks: node.tasks.spawner(),
     };
@@ -587,4 +615,23 @@ pub(crate) async fn start(node: &mut Startup, fetches: Fetches) -> Result<Volume
     node.defer("arrival sweeper", moves::sweep_arrivals(context.clone()));
     node.defer("volume mover", moves::follow(context));
     Ok(volumes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::io::AsyncWriteExt as _;
+
+    #[tokio::test]
+    async fn a_project_with_its_share_of_transfers_is_told_so_and_delays_no_move() {
+        let slots = Limiter::new(TALKS_MAX, TALKS_RESERVED);
+        let shop = Party::Project("shop".to_owned());
+        let _held = Vec::from_iter(std::iter::from_fn(|| slots.try_acquire(&shop)));
+        let (mut near, mut far) = tokio::io::duplex(BETWEEN_BYTES);
+        near.shutdown().await.unwrap();
+        assert!(admit(&slots, &Party::Operators, &mut far).await.is_some());
+        assert!(admit(&slots, &shop, &mut far).await.is_none());
+        let (_, answer) = protocol::first_control(&mut near).await.unwrap();
+        assert_eq!(answer, Some(protocol::Control::Failed(VolumeError::Busy.to_string())));
+    }
 }

@@ -134,8 +134,9 @@ impl Context {
             let labels = volume_content::admit(self, &call, (&node.id, node.name.as_str()), &volume).await?;
             self.audit(&call, &format!("export or import volume {volume} on {}", node.name)).await?;
             let volumes = self.volumes.clone();
+            let party = super::transfer_slots::party(&self.fleet, &call.rights, &volume);
             let connection = Connection::new(|far| async move {
-                volume_content::pass(&volumes, far, &node.id, &volume, labels).await;
+                volume_content::pass(&volumes, far, &node.id, &party, &volume, labels).await;
                 drop(permit);
             });
             return Ok(connection.while_valid(self, call));
@@ -161,7 +162,7 @@ impl Context {
                 }
             }
             let stream = tokio::io::join(std::io::Cursor::new(first).chain(input), output);
-            context.volumes.pass(stream, &node.id).await;
+            context.volumes.pass(stream, &node.id, &serve::limiter::Party::Operators).await;
         };
         Ok(Connection::new(serve).while_valid(self, call))
     }

@@ -2,9 +2,9 @@
 
 use access::Rights;
 use client::Problem;
-use serve::limiter::{Limiter, Permit};
+use serve::limiter::{Limiter, Party, Permit};
 
-/// The exports and imports of members that one node relays: half of the transfers that it serves.
+/// The exports and imports of members that one node relays. The volume's node counts them too.
 const TRANSFERS_MAX: usize = 4;
 
 /// The slots for the exports and imports of members.
@@ -22,4 +22,9 @@ impl Transfers {
         let busy = || Problem::conflict("your share of this node's exports and imports is taken; try again later");
         self.0.try_acquire(&crate::fleet::party(rights)).ok_or_else(busy)
     }
+}
+
+/// Returns the party whose share a caller's transfer of the volume `name` uses: its project, by id.
+pub(super) fn party(fleet: &crate::fleet::Fleet, rights: &Rights, name: &str) -> Party {
+    if rights.is_operator() { Party::Operators } else { fleet.owner_id(name).map_or(Party::Unknown, Party::Project) }
 }

@@ -8,6 +8,7 @@ use crate::volumes::{Volumes, with_thread};
 use access::rights::owns;
 use client::view::{Done, VolumeDetails};
 use client::{Problem, request};
+use serve::limiter::Party;
 use service::{NodeId, PROJECT_ID_LABEL};
 use std::collections::BTreeMap;
 use std::io::Cursor;
@@ -108,6 +109,7 @@ pub(super) async fn pass(
     volumes: &Volumes,
     mut stream: DuplexStream,
     node: &NodeId,
+    party: &Party,
     volume: &str,
     labels: BTreeMap<String, String>,
 ) {
@@ -120,7 +122,7 @@ pub(super) async fn pass(
         let created = if is_import { volumes.create(node, volume, labels).await } else { Ok(()) };
         let Err(error) = created else {
             let (input, output) = tokio::io::split(stream);
-            return volumes.pass(tokio::io::join(Cursor::new(first).chain(input), output), node).await;
+            return volumes.pass(tokio::io::join(Cursor::new(first).chain(input), output), node, party).await;
         };
         error.to_string()
     } else {

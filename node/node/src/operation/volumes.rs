@@ -326,7 +326,8 @@ impl Operation for request::VolumeCopy {
                 homes::check_mountable(context, call, (&to.id, to.name.as_str()), &name).await?;
             }
         }
-        let copy = Copy { id: format!("{id}/{}", call.actor.who), volume, to: to.id.clone(), new: name.clone() };
+        let party = super::transfer_slots::party(&context.fleet, &call.rights, &volume).name();
+        let copy = Copy { id: format!("{id}/{}", call.actor.who), volume, to: to.id.clone(), new: name.clone(), party };
         let state = context.volumes.copy(&from.id, copy).await.map_err(|error| error.on(&from.name))?;
         // A developer of two projects may copy from one to the other.
         let target_id = context.fleet.owner_id(&name).filter(|id| *id != source_id);

@@ -12,6 +12,9 @@ pub(crate) enum VolumeError {
     /// The node has reached its limit of concurrent copies.
     #[error("this node has {max} copies under way: try again later", max = COPIES_MAX)]
     Full,
+    /// The party has no slot left for a transfer.
+    #[error("your share of the node's transfers of volumes is in use: try again later")]
+    Busy,
     /// The volume is being moved to another node.
     #[error("volume {volume} is on its way to {to}: copy it there")]
     Leaving { volume: String, to: String },

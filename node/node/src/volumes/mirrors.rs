@@ -3,9 +3,11 @@
 //! A mirror is stored apart from the node's volumes, and no container can use it. Moves, copies
 //! and standbys all fill a mirror, and then install it as volumes.
 
-use super::{Ask, BETWEEN_BYTES, VolumeError, Volumes, link, take, with_thread};
+use super::{Ask, BETWEEN_BYTES, VolumeError, Volumes, link, take_local, with_thread};
+use crate::error::HostError;
 use crate::host::traits::{MirrorId, MirrorJob, MirrorPass, MirrorSeen};
 use serve::Stream;
+use serve::limiter::Party;
 use service::{Ms, NodeId};
 use snapshot::mirror::Sent;
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,9 +41,14 @@ impl Volumes {
     /// freeze. The mirror becomes a standby, which stays until it is installed or dropped.
     ///
     /// After a failure, or if the future is dropped, the mirror keeps its previous moment.
-    pub(crate) async fn update_mirror(&self, volumes: &BTreeSet<String>, to: &NodeId) -> Result<Ms, VolumeError> {
+    pub(crate) async fn update_mirror(
+        &self,
+        volumes: &BTreeSet<String>,
+        to: &NodeId,
+        party: &Party,
+    ) -> Result<Ms, VolumeError> {
         let job = MirrorJob { id: self.mirror_id(volumes), pass: MirrorPass::Standby };
-        Ok(self.send_mirror(job, to, None, |_, _| {}).await?.as_of_ms.unwrap_or_default())
+        Ok(self.send_mirror(job, to, party, None, |_, _| {}).await?.as_of_ms.unwrap_or_default())
     }
 
     /// Returns the mirrors that `node` stores.
@@ -89,6 +96,7 @@ impl Volumes {
         &self,
         job: MirrorJob,
         to: &NodeId,
+        party: &Party,
         link: Option<Box<dyn Stream>>,
         progress: impl Fn(u64, u64) + Send + Sync + 'static,
     ) -> Result<Sent, VolumeError> {
@@ -98,20 +106,22 @@ impl Volumes {
         let work = move |stream: UnixStream| engine.send_mirror(&job, stream, &progress);
         if *to == NodeId::new(self.mesh.id()) {
             let (near, far) = tokio::io::duplex(BETWEEN_BYTES);
-            let taken = take(Arc::clone(&self.engine), Arc::new(tokio::sync::Semaphore::new(1)), far);
+            let taken = take_local(self, party, far);
             return Ok(tokio::join!(taken, with_thread(near, work)).1??);
         }
         let link = match link {
             Some(link) => link,
-            None => self.link(to).await?,
+            None => self.link(to, party).await?,
         };
         Ok(with_thread(link, work).await??)
     }
 
-    /// Opens a connection for a transfer to another node.
-    pub(super) async fn link(&self, to: &NodeId) -> Result<Box<dyn Stream>, VolumeError> {
+    /// Opens a connection for a transfer to another node, where it takes a slot of `party`.
+    pub(super) async fn link(&self, to: &NodeId, party: &Party) -> Result<Box<dyn Stream>, VolumeError> {
         let peer = self.peer(to).await?;
-        link::open(&self.mesh, peer).await
+        let mut stream = link::open(&self.mesh, peer).await?;
+        crate::party::send(&mut stream, party).await.map_err(HostError::of)?;
+        Ok(stream)
     }
 }
 

@@ -146,6 +146,20 @@ pub(crate) async fn first_control(
     }
 }
 
+/// Like [`Transfer::refuse`], without a thread.
+pub(super) async fn refuse(stream: &mut impl serve::Stream, reason: String) -> io::Result<()> {
+    use tokio::io::AsyncWriteExt as _;
+    let mut talk = Transfer::new(io::Cursor::new(Vec::<u8>::new()));
+    talk.say(&Control::Failed(reason))?;
+    let frame = talk.stream.into_inner();
+    let drain = async {
+        stream.write_all(&frame).await?;
+        stream.flush().await?;
+        tokio::io::copy(&mut *stream, &mut tokio::io::sink()).await.map(drop)
+    };
+    tokio::time::timeout(REFUSE_MAX, drain).await?
+}
+
 impl<S: Read + Write> Transfer<S> {
     /// Starts the protocol on a stream.
     pub fn new(stream: S) -> Self {

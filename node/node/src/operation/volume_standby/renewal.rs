@@ -10,12 +10,15 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use scheduler::core::Core;
 use scheduler::core::volume_standby::{Refusals, Renewal};
+use serve::limiter::{Limiter, Party, Permit};
 use service::{Ms, NodeId, Slot, StandbyCopy, StandbyOrigins, StandbyRow};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// Maximum number of renewals at a time. Each takes a thread, and one of its holder's transfers.
 const RENEWALS_MAX: usize = 4;
+/// The part of [`RENEWALS_MAX`] that the volumes of projects cannot use.
+const RENEWALS_RESERVED: usize = 1;
 /// A failed renewal is repeated after this time, unless the interval is shorter.
 const RETRY_MS: Ms = 10_000;
 /// Maximum number of nodes that may refuse a copy in one attempt.
@@ -51,6 +54,7 @@ pub(super) async fn run(context: Arc<Context>) {
     let mut changes = context.handle.version.subscribe();
     let mut attempts: BTreeMap<String, Attempt> = BTreeMap::new();
     let mut running = FuturesUnordered::new();
+    let slots = Limiter::new(RENEWALS_MAX, RENEWALS_RESERVED);
     let wanted = |core: &Core, _| {
         let is_ready = |renewal: &Renewal| core.settled() && !core.is_in_transit(&renewal.row);
         core.renewals().into_iter().map(|renewal| (is_ready(&renewal), renewal)).collect::<Vec<_>>()
@@ -66,10 +70,13 @@ pub(super) async fn run(context: Arc<Context>) {
         };
         let mut due: Vec<(Ms, Renewal)> = renewals.into_iter().filter_map(with_time).collect();
         due.sort_by_key(|(at, _)| *at);
-        for (_, renewal) in due.into_iter().take(RENEWALS_MAX - running.len()) {
+        for (_, renewal) in due {
+            let project_id = renewal.row.volumes.keys().find_map(|volume| context.fleet.owner_id(volume));
+            let party = project_id.map_or(Party::Operators, Party::Project);
+            let Some(slot) = slots.try_acquire(&party) else { continue };
             let volumes = renewal.row.volumes.keys().cloned().collect();
             attempts.insert(renewal.row.key(), Attempt::Running { volumes });
-            running.push(attempt(&context, renewal));
+            running.push(attempt(&context, renewal, party, slot));
         }
         tokio::select! {
             Some((key, ended)) = running.next() => drop(attempts.insert(key, ended)),
@@ -79,9 +86,9 @@ pub(super) async fn run(context: Arc<Context>) {
 }
 
 /// Renews one copy, and publishes the result in this node's row.
-async fn attempt(context: &Arc<Context>, mut renewal: Renewal) -> (String, Attempt) {
+async fn attempt(context: &Arc<Context>, mut renewal: Renewal, party: Party, _slot: Permit) -> (String, Attempt) {
     let began_ms = context.clock.now();
-    renewal.row.problem = match renew(context, &mut renewal).await {
+    renewal.row.problem = match renew(context, &mut renewal, &party).await {
         Ok(()) => None,
         Err(Declined::Early(_)) => return (renewal.row.key(), Attempt::Failed { ended_ms: context.clock.now() }),
         Err(error) => Some(brief(&error.to_string())),
@@ -94,7 +101,7 @@ async fn attempt(context: &Arc<Context>, mut renewal: Renewal) -> (String, Attem
     (renewal.row.key(), ended)
 }
 
-async fn renew(context: &Arc<Context>, renewal: &mut Renewal) -> Result<(), Declined> {
+async fn renew(context: &Arc<Context>, renewal: &mut Renewal, party: &Party) -> Result<(), Declined> {
     let deadline_ms = context.clock.now().saturating_add(renewal.every_ms);
     let own = renewal.row.clone();
     let confined = query(context, move |core, _| volumes_of_projects(core, &own)).await?;
@@ -122,7 +129,7 @@ async fn renew(context: &Arc<Context>, renewal: &mut Renewal) -> Result<(), Decl
         .await
         .map_err(Declined::of)?;
     let volumes = renewal.row.volumes.keys().cloned().collect();
-    context.volumes.update_mirror(&volumes, &target).await.map_err(|error| on_target(&error))?;
+    context.volumes.update_mirror(&volumes, &target, party).await.map_err(|error| on_target(&error))?;
     ask::<()>(context, &target, Ask::Commit { row: renewal.row.clone(), copy })
         .await
         .map_err(|error| on_target(&error))?;

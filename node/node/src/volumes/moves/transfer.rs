@@ -8,6 +8,7 @@ use crate::volumes::{Ask, VolumeError};
 use client::view::CopyState;
 use scheduler::core::Core;
 use serve::Stream;
+use serve::limiter::Party;
 use service::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -165,14 +166,17 @@ async fn copy(context: &Context, route: &Route) -> Result<Link, VolumeError> {
             break;
         }
     }
-    Ok(Some((context.volumes.link(&route.to).await?, Instant::now())))
+    Ok(Some((context.volumes.link(&route.to, &Party::Operators).await?, Instant::now())))
 }
 
 /// Runs one pass while the replicas run, and returns its duration.
 async fn pass(context: &Context, route: &Route, number: u32) -> Result<Duration, VolumeError> {
     let began = Instant::now();
     let job = MirrorJob { id: context.volumes.mirror_id(&route.volumes), pass: MirrorPass::Live };
-    let sent = context.volumes.send_mirror(job, &route.to, None, show(context, route, number, None)).await?;
+    let sent = context
+        .volumes
+        .send_mirror(job, &route.to, &Party::Operators, None, show(context, route, number, None))
+        .await?;
     log_pass(route, number, sent, began);
     Ok(began.elapsed())
 }
@@ -203,7 +207,7 @@ async fn finish(context: &Context, route: &Route, link: Link) -> Result<(), Volu
     let ids = route.volumes.iter().map(|volume| (volume.clone(), copy_id(volume, &context.me)));
     let link = link.filter(|(_, opened)| opened.elapsed() < LINK_KEPT).map(|(stream, _)| stream);
     let job = MirrorJob { id: volumes.mirror_id(&route.volumes), pass: MirrorPass::Final(ids.collect()) };
-    let sent = volumes.send_mirror(job, &route.to, link, show(context, route, 0, None)).await?;
+    let sent = volumes.send_mirror(job, &route.to, &Party::Operators, link, show(context, route, 0, None)).await?;
     log_pass(route, 0, sent, began);
     Ok(())
 }
