@@ -6,6 +6,7 @@ use super::{Backups, failed};
 use backup::{Action, Cancel, Credentials, Error, ErrorKind, Event, Identity, Key, Outcome, Request, Target};
 use kernel::sync::locked;
 use serde::{Deserialize, Serialize};
+use serve::limiter::Party;
 use service::{BackupTarget, FileKind, NodeId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -35,6 +36,9 @@ pub(crate) struct Destination {
     /// Ends the requests of a job. Unlike a dropped future, they return after their cleanup.
     #[serde(skip)]
     pub(crate) cancel: Option<Cancel>,
+    /// The party whose share of a store the requests use, unless it is that of the operators.
+    #[serde(skip)]
+    pub(crate) party: Option<Party>,
 }
 
 /// One repository: the store of a node, a folder of this node, or a bucket.
@@ -67,7 +71,8 @@ pub(crate) struct Found {
 impl Backups {
     /// Reads the credentials for a bucket from the secret `secret`.
     pub(crate) async fn destination(&self, target: &BackupTarget, secret: Option<&str>) -> Result<Destination, Error> {
-        let mut destination = Destination { target: target.clone(), credentials: None, key: None, cancel: None };
+        let mut destination =
+            Destination { target: target.clone(), credentials: None, key: None, cancel: None, party: None };
         if let (BackupTarget::S3(_), Some(name)) = (target, secret) {
             let unreadable = |error| failed(format!("read the credentials for {target}"), error);
             let record = self.secrets.find(FileKind::Secret, name).await.map_err(unreadable)?;
@@ -198,7 +203,7 @@ impl Backups {
     }
 
     fn request(&self, repository: &Repository, key: &Key, action: Action) -> Result<Request, Error> {
-        let Destination { target, credentials, key: _, cancel: _ } = &repository.destination;
+        let Destination { target, credentials, key: _, cancel: _, party: _ } = &repository.destination;
         let target = match repository.store {
             Some(_) => Target::Directory(self.folder()?),
             None => target.to_string().parse()?,
@@ -214,7 +219,8 @@ impl Backups {
 
     async fn spawn(&self, repository: &Repository, mut request: Request, on_event: &OnEvent) -> Result<Outcome, Error> {
         let peer = repository.store.as_ref().filter(|node| **node != self.me);
-        let relay = peer.map(|node| self.relay(node, repository.loan.unwrap_or(NO_LOAN))).transpose()?;
+        let party = repository.destination.party.clone().unwrap_or(Party::Operators);
+        let relay = peer.map(|node| self.relay(node, repository.loan.unwrap_or(NO_LOAN), party)).transpose()?;
         if let Some(relay) = &relay {
             request.target = Target::Socket { path: relay.path.clone(), name: repository.name.clone() };
             // The node that has the folder checks it.

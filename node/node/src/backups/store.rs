@@ -18,6 +18,7 @@ use p2p::mesh::{Handler, Refusal};
 use p2p::supervisor::Supervisor;
 use serde::{Deserialize, Serialize};
 use serve::Stream;
+use serve::limiter::{Limiter, Party, Permit};
 use service::NodeId;
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
@@ -38,9 +39,11 @@ const FOLDER: &str = "backup-store";
 /// The sockets of running requests, in the run directory.
 const SOCKETS: &str = "stores";
 /// Maximum number of streams that are served at once. Each has a thread and holds one file.
-const SERVED_MAX: usize = 32;
+const SERVED_MAX: usize = 48;
 /// Maximum number of streams that are served or wait, as when all nodes back up at midnight.
 const ADMITTED_MAX: usize = 512;
+/// Only operators can use one of this many streams.
+const RESERVED_ONE_IN: usize = 8;
 /// A silent stream is closed after this time and frees its place. Its client opens a new one.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 /// Maximum time for a store to describe itself.
@@ -68,13 +71,24 @@ pub(super) struct Status {
 /// The bounds on the streams of other nodes.
 #[derive(Debug)]
 pub(super) struct Limits {
-    admitted: Arc<Semaphore>,
-    served: Semaphore,
+    /// The streams that have yet to name their party, which a node does at once.
+    unnamed: Arc<Semaphore>,
+    admitted: Limiter,
+    served: Limiter,
+}
+
+impl Limits {
+    /// Waits until a stream may be served. Returns `None` if too many of the party's streams wait.
+    async fn enter(&self, party: &Party) -> Option<[Permit; 2]> {
+        let admitted = self.admitted.try_acquire(party)?;
+        Some([admitted, self.served.acquire(party).await])
+    }
 }
 
 impl Default for Limits {
     fn default() -> Self {
-        Self { admitted: Arc::new(Semaphore::new(ADMITTED_MAX)), served: Semaphore::new(SERVED_MAX) }
+        let [admitted, served] = [ADMITTED_MAX, SERVED_MAX].map(|total| Limiter::new(total, total / RESERVED_ONE_IN));
+        Self { unnamed: Arc::new(Semaphore::new(ADMITTED_MAX)), admitted, served }
     }
 }
 
@@ -160,7 +174,7 @@ impl Backups {
         tasks.spawn("backup store", async move {
             while let Some((peer, stream)) = streams.recv().await {
                 if backups.admit(peer).await.is_ok()
-                    && let Ok(place) = Arc::clone(&backups.shared.limits.admitted).try_acquire_owned()
+                    && let Ok(place) = Arc::clone(&backups.shared.limits.unnamed).try_acquire_owned()
                 {
                     backups.handle.tasks.spawn("backup stream", backups.clone().take(Peer(stream), place));
                 }
@@ -184,7 +198,7 @@ impl Backups {
         Ok(match calls::read(&bytes)? {
             Ask::Status => serde_json::to_vec(&self.own_status().await?)?,
             Ask::Listen => {
-                let place = Arc::clone(&self.shared.limits.admitted).try_acquire_owned();
+                let place = Arc::clone(&self.shared.limits.unnamed).try_acquire_owned();
                 let place = place.map_err(|_| Refusal::new("the store has too many streams".to_owned()))?;
                 let tasks = self.handle.tasks.clone();
                 serde_json::to_vec(&link::listen(&tasks, move |stream| self.take(stream, place)).await?)?
@@ -192,10 +206,12 @@ impl Backups {
         })
     }
 
-    async fn take(self, mut stream: impl Stream + 'static, _admitted: tokio::sync::OwnedSemaphorePermit) {
+    async fn take(self, mut stream: impl Stream + 'static, unnamed: tokio::sync::OwnedSemaphorePermit) {
         let mut loan = NO_LOAN;
         let Ok(Ok(_)) = tokio::time::timeout(SILENCE_MAX, stream.read_exact(&mut loan)).await else { return };
-        let (Ok(_served), Some(folder)) = (self.shared.limits.served.acquire().await, self.folder_for(loan)) else {
+        let Ok(Ok(party)) = tokio::time::timeout(SILENCE_MAX, crate::party::receive(&mut stream)).await else { return };
+        drop(unnamed);
+        let (Some(_served), Some(folder)) = (self.shared.limits.enter(&party).await, self.folder_for(loan)) else {
             return;
         };
         let serve = move |stream: std::os::unix::net::UnixStream| {
@@ -235,7 +251,7 @@ impl Backups {
     }
 
     /// Opens a socket that leads to the repository of `node`.
-    pub(super) fn relay(&self, node: &NodeId, loan: LoanId) -> Result<Relay, Error> {
+    pub(super) fn relay(&self, node: &NodeId, loan: LoanId, party: Party) -> Result<Relay, Error> {
         let peer = node.parse().map_err(|error| failed("reach the store", error))?;
         let folder = self.roots()?.run.join(SOCKETS);
         let path = folder.join(self.shared.relays.fetch_add(1, Ordering::Relaxed).to_string());
@@ -246,14 +262,14 @@ impl Backups {
         let task = self.handle.tasks.spawn("backup relay", async move {
             // A connection over a cut link would stay open for minutes.
             tokio::select! {
-                () = backups.carry_all(listener, peer, loan) => {}
+                () = backups.carry_all(listener, peer, loan, &party) => {}
                 () = backups.until_down(peer) => {}
             }
         });
         Ok(Relay { path, task })
     }
 
-    async fn carry_all(&self, listener: UnixListener, peer: p2p::NodeId, loan: LoanId) {
+    async fn carry_all(&self, listener: UnixListener, peer: p2p::NodeId, loan: LoanId, party: &Party) {
         let is_port_blocked = AtomicBool::new(false);
         let mut carried = FuturesUnordered::new();
         loop {
@@ -261,7 +277,7 @@ impl Backups {
                 // A connection that was replaced may still be closing.
                 accepted = listener.accept(), if carried.len() < 2 * CONNECTIONS_MAX => {
                     let Ok((client, _)) = accepted else { return };
-                    carried.push(self.carry(client, peer, loan, &is_port_blocked));
+                    carried.push(self.carry(client, peer, loan, party, &is_port_blocked));
                 }
                 Some(result) = carried.next() => {
                     if let Err(error) = result {
@@ -278,6 +294,7 @@ impl Backups {
         mut client: UnixStream,
         peer: p2p::NodeId,
         loan: LoanId,
+        party: &Party,
         is_port_blocked: &AtomicBool,
     ) -> io::Result<()> {
         let mut stream = None;
@@ -292,6 +309,7 @@ impl Backups {
             None => Box::new(Peer(self.mesh.open(peer, PROTOCOL).await.map_err(io::Error::other)?)),
         };
         stream.write_all(&loan).await?;
+        crate::party::send(&mut stream, party).await?;
         tokio::io::copy_bidirectional_with_sizes(&mut client, &mut stream, BUFFER_BYTES, BUFFER_BYTES).await.map(drop)
     }
 
@@ -324,5 +342,14 @@ mod tests {
         set_store_aside(&roots).unwrap();
         let kept = |name: &str| std::fs::read_to_string(roots.data.join(name).join("config")).unwrap();
         assert_eq!([kept("backup-store.old-1"), kept("backup-store.old-2")], ["first", "second"]);
+    }
+
+    #[test]
+    fn a_project_leaves_streams_to_others() {
+        use futures::FutureExt as _;
+        let limits = Limits::default();
+        let enter = |name: &str| limits.enter(&Party::Project(name.to_owned())).now_or_never().flatten();
+        let held = Vec::from_iter(std::iter::from_fn(|| enter("a")));
+        assert_eq!((held.len(), enter("b").is_some()), (21, true));
     }
 }

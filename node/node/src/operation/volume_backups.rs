@@ -190,6 +190,7 @@ async fn destination(
     if let (BackupTarget::S3(_), Some(lines)) = (target, &selection.credentials) {
         destination.credentials = Some(Credentials::parse(&lines.0)?);
     }
+    destination.party = job.member().map(|member| serve::limiter::Party::of_projects(member.projects.values()));
     let cancel = Some(job.cancellation().clone());
     Ok(Destination { cancel, key: selection.key.as_ref().map(|key| Key::new(&key.0)), ..destination })
 }

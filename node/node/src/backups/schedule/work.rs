@@ -83,7 +83,8 @@ async fn save(context: &Context, Backup { replica, target, key: _ }: &Backup) ->
         before: hook(&replica.policy.before),
         after: hook(&replica.policy.after),
     };
-    let destination = backups.destination(target, replica.policy.credentials.as_deref()).await?;
+    let mut destination = backups.destination(target, replica.policy.credentials.as_deref()).await?;
+    destination.party = replica.project_id.clone().map(serve::limiter::Party::Project);
     backups.back_up(&destination, action, &quiet()).await
 }
 
