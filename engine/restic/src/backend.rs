@@ -38,6 +38,8 @@ pub(crate) struct Backend {
     pub(crate) vanished: Mutex<usize>,
     /// The packs that `rustic_core` must not remove.
     pub(crate) spared: Mutex<BTreeSet<Id>>,
+    /// The indexes that `rustic_core` sees in place of the stored ones.
+    pub(crate) substitute_indexes: Mutex<Option<HashMap<Id, Bytes>>>,
     /// The time since boot until which other processes respect our lock.
     pub(crate) locked_until: Mutex<Duration>,
 }
@@ -67,6 +69,7 @@ impl Backend {
             corrupt: Mutex::default(),
             vanished: Mutex::default(),
             spared: Mutex::default(),
+            substitute_indexes: Mutex::default(),
             locked_until: Mutex::default(),
         })
     }
@@ -215,6 +218,12 @@ impl ReadBackend for Backend {
     }
 
     fn list_with_size(&self, kind: FileType) -> RusticResult<Vec<(rustic_core::Id, u32)>> {
+        if kind == FileType::Index
+            && let Some(files) = &*locked(&self.substitute_indexes)
+        {
+            let size = |bytes: &Bytes| u32::try_from(bytes.len()).unwrap_or(u32::MAX);
+            return Ok(files.iter().map(|(id, bytes)| (rustic_core::Id::new(id.0), size(bytes))).collect());
+        }
         let files = match kind_of(kind) {
             kind @ (Kind::Index | Kind::Snapshot) => self.sound_files(kind),
             kind => self.files(kind),
@@ -224,6 +233,9 @@ impl ReadBackend for Backend {
 
     fn read_full(&self, kind: FileType, id: &rustic_core::Id) -> RusticResult<Bytes> {
         let name = name_of(kind, id);
+        if let Some(bytes) = locked(&self.substitute_indexes).as_ref().and_then(|files| files.get(&name.1)) {
+            return Ok(bytes.clone());
+        }
         found(
             name,
             if matches!(name.0, Kind::Index | Kind::Snapshot) { self.cached(name) } else { self.fetch(name, None) },

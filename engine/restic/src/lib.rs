@@ -12,6 +12,7 @@ mod node;
 mod repository;
 mod restore;
 mod retention;
+mod reuse;
 mod s3;
 mod save;
 mod snapshots;

@@ -6,6 +6,7 @@
 use crate::job::Job;
 use crate::lock::{Lock, Mode, PATIENCE};
 use crate::repository::{Indexed, Repository};
+use crate::reuse::Reusable;
 use crate::snapshots::{self, MESH, Snapshot, VOLUMES};
 use crate::source::{Archived, Item, Parent, archive};
 use crate::{twins, verify};
@@ -163,6 +164,8 @@ struct Draft<'a> {
     /// The path of each root in the snapshot.
     paths: Vec<PathBuf>,
     parent: Arc<Parent>,
+    /// Set for a project's backup. It has all data of `parent`.
+    reusable: Option<Reusable>,
     /// The id of the previous snapshot in the repository.
     previous: Option<String>,
     read_bytes: u64,
@@ -184,11 +187,22 @@ impl<'a> Draft<'a> {
             |other: &&Snapshot| info.volumes.keys().filter(|name| other.info.volumes.contains_key(*name)).count();
         let related = earlier.iter().filter(|other| shared(other) > 0);
         let previous = related.clone().max_by_key(shared).map(|other| other.info.id.clone());
+        let is_own = |other: &&Snapshot| project_id(&info).is_none_or(|id| project_id(&other.info) == Some(id));
         // After a power failure, a file can have new content and its old times.
-        let best = related.filter(|other| other.info.boot == info.boot).max_by_key(shared);
+        let best = related.filter(is_own).filter(|other| other.info.boot == info.boot).max_by_key(shared);
         // Without a whole parent, all files are read.
         let parent = best.and_then(|best| Parent::load(&indexed, best).ok()).unwrap_or_default();
-        Ok(Self { repository, lock, indexed, info, paths, parent: Arc::new(parent), previous, read_bytes: 0 })
+        let mut reusable = project_id(&info).map(|_| Reusable::default());
+        if let Some(reusable) = &mut reusable {
+            let all = snapshots::list(repository, &Filter::default())?;
+            let newest =
+                |name: &String| all.iter().rfind(|other| is_own(other) && other.info.volumes.contains_key(name));
+            for base in info.volumes.keys().filter_map(newest).chain(best) {
+                // The data of a damaged snapshot is stored again.
+                let _ = reusable.add(&indexed, base.tree);
+            }
+        }
+        Ok(Self { repository, lock, indexed, info, paths, parent: Arc::new(parent), reusable, previous, read_bytes: 0 })
     }
 
     /// Stores `items`, and checks that the repository has all of them.
@@ -200,6 +214,9 @@ impl<'a> Draft<'a> {
     ) -> Result<Archived, Error> {
         let job = &self.repository.job;
         job.begin(phase, total);
+        if let Some(reusable) = &self.reusable {
+            self.indexed = reusable.indexed(self.repository)?;
+        }
         let archived = archive(&self.indexed, job, &self.paths, &self.parent, items)?;
         self.read_bytes += job.bytes();
         self.info.added_bytes += archived.file.summary.as_ref().map_or(0, |summary| summary.data_added_packed);
@@ -234,6 +251,9 @@ impl<'a> Draft<'a> {
             }
         });
         let Archived { file, .. } = self.archive(Phase::Copying, total, items)?;
+        if let Some(reusable) = &mut self.reusable {
+            reusable.add(&self.indexed, file.tree)?;
+        }
         self.parent =
             Arc::new(Parent::load(&self.indexed, &Snapshot { info: snapshots::info(&file), tree: file.tree })?);
         Ok(())
@@ -296,6 +316,10 @@ impl<'a> Draft<'a> {
             frozen_ms: frozen_for.as_millis().try_into().unwrap_or(u64::MAX),
         })
     }
+}
+
+fn project_id(info: &SnapshotInfo) -> Option<&str> {
+    info.owner.as_ref()?.project_id.as_deref()
 }
 
 fn size<'a>(files: impl Iterator<Item = &'a Entry>) -> u64 {

@@ -231,6 +231,26 @@ fn a_repository_that_has_vanished_is_not_created_again() {
 }
 
 #[test]
+fn a_project_reuses_only_its_own_data() {
+    let bench = Bench::new();
+    let rows = bench.write("rows", 2 << 20);
+    let added_mib = |project: &str| {
+        let mut action = bench.backup_action();
+        if let Action::BackUp { owner, .. } = &mut action {
+            let project_id = Some(project.to_owned());
+            *owner = Some(backup::Owner { service: "db".into(), slot: Some(1), is_manual: false, project_id });
+        }
+        let Ok(Outcome::Saved(saved)) = bench.run(action) else { panic!("the backup of {project} failed") };
+        saved.snapshot.added_bytes >> 20
+    };
+    bench.settle();
+    assert_eq!([added_mib("a"), added_mib("b")], [2, 2]);
+    fs::write(bench.file("data", "copy"), rows).unwrap();
+    assert_eq!(added_mib("a"), 0);
+    bench.run(VERIFY).unwrap();
+}
+
+#[test]
 fn the_first_backup_after_a_boot_reads_every_file() {
     let bench = Bench::new();
     bench.write("rows", 100);
