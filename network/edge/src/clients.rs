@@ -2,12 +2,13 @@
 //! so that one address cannot take all of them.
 
 use crate::activity::{Activity, Idle};
-use crate::config::Config;
 use kernel::sync::locked;
+use routes::Snapshot;
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::task::AbortHandle;
@@ -56,12 +57,59 @@ impl Drop for Admitted {
     }
 }
 
+/// The open requests of HTTP/2 and HTTP/3. Each can need a descriptor for its backend.
+#[derive(Debug, Default)]
+pub(crate) struct Streams {
+    connections_max: usize,
+    open: AtomicUsize,
+    /// Counts only the requests that began in a crowded proxy, so that the others take no lock.
+    crowded: Addresses,
+}
+
+/// Counts one request until it is dropped.
+#[derive(Debug)]
+pub(crate) struct OpenStream {
+    streams: Arc<Streams>,
+    _admitted: Option<Admitted>,
+}
+
+impl Streams {
+    pub(crate) fn new(connections_max: usize) -> Arc<Self> {
+        Arc::new(Self { connections_max, ..Self::default() })
+    }
+
+    /// Adds the requests to a number of connections, each of which stands for two descriptors.
+    pub(crate) fn with_connections(&self, connections: usize) -> usize {
+        connections.saturating_add(self.open.load(Relaxed) / 2)
+    }
+
+    /// Counts a new request, unless the proxy is crowded and `client` has its share.
+    pub(crate) fn admit(
+        self: &Arc<Self>,
+        snapshot: &Snapshot,
+        client: IpAddr,
+        connections: usize,
+    ) -> Option<OpenStream> {
+        let peer = SocketAddr::new(client, 0);
+        let is_crowded = is_limited(snapshot, peer, self.with_connections(connections), self.connections_max);
+        let admitted = if is_crowded { Some(self.crowded.admit(peer, true)?) } else { None };
+        self.open.fetch_add(1, Relaxed);
+        Some(OpenStream { streams: Arc::clone(self), _admitted: admitted })
+    }
+}
+
+impl Drop for OpenStream {
+    fn drop(&mut self) {
+        self.streams.open.fetch_sub(1, Relaxed);
+    }
+}
+
 /// Returns true if `peer` gets only its share while `open` of `max` connections are in use. Other
 /// proxies and local tunnels stand for many clients, and have no such limit.
-pub(crate) fn is_limited(config: &Config, peer: SocketAddr, open: usize, max: usize) -> bool {
+pub(crate) fn is_limited(snapshot: &Snapshot, peer: SocketAddr, open: usize, max: usize) -> bool {
     let ip = peer.ip().to_canonical();
-    let senders = config.snapshot.entry_points.iter().flat_map(|entry_point| &entry_point.proxy_protocol);
-    let mut proxies = senders.chain(&config.snapshot.settings.trusted_proxies);
+    let senders = snapshot.entry_points.iter().flat_map(|entry_point| &entry_point.proxy_protocol);
+    let mut proxies = senders.chain(&snapshot.settings.trusted_proxies);
     open >= max / 3 * 2 && !ip.is_loopback() && !proxies.any(|network| network.contains(&ip))
 }
 
@@ -153,5 +201,16 @@ mod tests {
         assert!(admit(1, true).is_none() && admit(1, false).is_some() && admit(2, true).is_some());
         drop(held);
         assert!(locked(&addresses.0).is_empty());
+    }
+
+    #[test]
+    fn the_requests_of_one_address_leave_descriptors_to_others() {
+        let snapshot = Snapshot::default();
+        let streams = Streams::new(600);
+        let admit = |last: u8| streams.admit(&snapshot, IpAddr::from([10, 0, 0, last]), 100);
+        let held: Vec<_> = (0..2000).map_while(|_| admit(1)).collect();
+        assert_eq!((held.len(), admit(2).is_some()), (600 + CROWDED_ADDRESS_MAX, true));
+        drop(held);
+        assert_eq!(streams.with_connections(0), 0);
     }
 }

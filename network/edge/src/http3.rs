@@ -120,7 +120,7 @@ impl Listener {
         }
         let peer = incoming.remote_address();
         let is_limited =
-            clients::is_limited(&self.proxy.config(), peer, self.endpoint.open_connections(), CONNECTIONS_MAX);
+            clients::is_limited(&self.proxy.config().snapshot, peer, self.endpoint.open_connections(), CONNECTIONS_MAX);
         let Some(admitted) = self.addresses.admit(peer, is_limited) else { return incoming.refuse() };
         let Ok(crypto) = handshake::settings(self.proxy.config()) else { return };
         let mut settings = self.base.clone();

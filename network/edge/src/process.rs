@@ -129,7 +129,8 @@ impl Process {
         let config = config.unwrap_or_else(|| Arc::new(Config::new(Snapshot::default(), None)));
         let cpus = std::thread::available_parallelism().map_or(1, |cpus| cpus.get().min(WORKERS_DEFAULT_MAX));
         let log = AccessLog::open(dir);
-        let workers = Rc::new(Workers::start(options.workers.map_or(cpus, NonZeroUsize::get), &config, &log)?);
+        let workers =
+            Rc::new(Workers::start(options.workers.map_or(cpus, NonZeroUsize::get), connections_max, &config, &log)?);
         let mut listeners = Listeners::new(workers.clone(), dir.to_owned(), connections_max);
         let inherited = control::take_sockets(dir).map_err(Error::TakeOver)?;
         listeners.apply(&config.snapshot.entry_points, inherited).await;

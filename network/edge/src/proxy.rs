@@ -11,13 +11,14 @@ use crate::middleware::{Context, Pending};
 use crate::record::{Record, Recorder};
 use crate::stats::Totals;
 use crate::upstream::Connections;
-use http::StatusCode;
 use http::header::HOST;
+use http::{StatusCode, Version};
 use routes::upstream::Protocol;
 use routing::Verdict;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 /// The state of one worker thread.
 #[derive(Debug)]
@@ -89,6 +90,15 @@ impl Proxy {
         }
         if let Verdict::Pass(active) | Verdict::Answer(Some(active), _) = &verdict {
             record.route(&active.stats);
+        }
+        if matches!(verdict, Verdict::Pass(_)) && matches!(request.head.version, Version::HTTP_2 | Version::HTTP_3) {
+            let connections = usize::try_from(self.totals.connections_open.load(Relaxed)).unwrap_or(usize::MAX);
+            record.stream = self.totals.streams.admit(&config.snapshot, origin.address, connections);
+            if record.stream.is_none() {
+                record.attempts.error = Some("the client has too many open requests");
+                let refusal = Box::new(Response::status(StatusCode::TOO_MANY_REQUESTS));
+                return (origin, record, Verdict::Answer(None, refusal));
+            }
         }
         (origin, record, verdict)
     }

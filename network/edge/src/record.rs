@@ -6,6 +6,7 @@
 
 use crate::access_log::line::{self, Arrival, Clock, Ending, Line};
 use crate::access_log::{AccessLog, Buffer};
+use crate::clients::OpenStream;
 use crate::message::{Client, OnEnd, Request, Response, Transfer};
 use crate::stats::{RouteStats, Sample, Totals};
 use crate::upstream::Attempts;
@@ -34,6 +35,8 @@ pub(crate) struct Recorder {
 #[derive(Debug)]
 pub(crate) struct Record {
     pub(crate) attempts: Attempts,
+    /// Counts a request of HTTP/2 or HTTP/3 until its response has ended.
+    pub(crate) stream: Option<OpenStream>,
     recorder: Rc<Recorder>,
     route: Option<RouteStats>,
     line: Line,
@@ -84,7 +87,16 @@ impl Recorder {
         let line = Line::begin(format, &mut self.clock.borrow_mut(), began, arrival);
         let attempts = Attempts::default();
         let transfer = Transfer::default();
-        Box::new(Record { attempts, recorder: self.clone(), route: None, line, began, answer: None, transfer })
+        Box::new(Record {
+            attempts,
+            stream: None,
+            recorder: self.clone(),
+            route: None,
+            line,
+            began,
+            answer: None,
+            transfer,
+        })
     }
 }
 

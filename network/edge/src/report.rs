@@ -14,7 +14,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 /// Reads the counters of the process and of the `wanted` routes.
 pub(crate) fn stats(config: &Config, totals: &Totals, log: &AccessLog, wanted: impl Fn(&str) -> bool) -> Stats {
-    let Totals { connections_open, connections_accepted, handshakes_failed, unrouted } = totals;
+    let Totals { connections_open, connections_accepted, handshakes_failed, unrouted, streams: _ } = totals;
     let routes = config.routes.iter().filter(|active| wanted(&active.route.name));
     Stats {
         node: config.snapshot.node.clone(),

@@ -1,6 +1,7 @@
 //! Counts requests, bytes and errors. `record` feeds the counters, and `report` reads them.
 
 use crate::access_log::line::Names;
+use crate::clients::Streams;
 use crate::message::Transfer;
 use routes::snapshot::Backend;
 use routes::stats::{Counts, LATENCY_BOUNDS_US};
@@ -18,6 +19,7 @@ pub(crate) struct Totals {
     pub(crate) handshakes_failed: AtomicU64,
     /// Requests that were malformed or matched no route.
     pub(crate) unrouted: Counters,
+    pub(crate) streams: Arc<Streams>,
 }
 
 /// Counts one connection as open until it is dropped. A replaced process exits when none is open.

@@ -3,7 +3,7 @@
 use super::Error;
 use crate::accept;
 use crate::access_log::AccessLog;
-use crate::clients::{self, Addresses, Admitted};
+use crate::clients::{self, Addresses, Admitted, Streams};
 use crate::config::Config;
 use crate::proxy::Proxy;
 use crate::stats::{OpenConnection, Totals};
@@ -50,8 +50,13 @@ pub(super) struct Workers {
 
 impl Workers {
     /// Starts `count - 1` threads. The caller is inside the main thread's runtime.
-    pub(super) fn start(count: usize, config: &Arc<Config>, log: &Arc<AccessLog>) -> Result<Self, Error> {
-        let totals = Arc::new(Totals::default());
+    pub(super) fn start(
+        count: usize,
+        connections_max: usize,
+        config: &Arc<Config>,
+        log: &Arc<AccessLog>,
+    ) -> Result<Self, Error> {
+        let totals = Arc::new(Totals { streams: Streams::new(connections_max), ..Totals::default() });
         let mut others = Vec::new();
         for number in 1..count {
             let (sender, receiver) = mpsc::channel(QUEUE_MAX);
@@ -109,7 +114,8 @@ impl Workers {
 
     /// Gives a new connection to the worker that has the fewest, unless its address has too many.
     pub(super) async fn dispatch(&self, tcp: TcpStream, peer: SocketAddr, port: u16, connections_max: usize) {
-        let is_limited = clients::is_limited(&self.first.config(), peer, self.tcp_connections(), connections_max);
+        let used = self.first.totals.streams.with_connections(self.tcp_connections());
+        let is_limited = clients::is_limited(&self.first.config().snapshot, peer, used, connections_max);
         let Some(admitted) = self.addresses.admit(peer, is_limited) else { return };
         let least = (0..self.loads.len()).min_by_key(|at| self.loads[*at].load(Ordering::Relaxed)).unwrap_or(0);
         let open = Open {
