@@ -64,6 +64,8 @@ pub struct Permit {
 struct State {
     total: usize,
     reserved: usize,
+    /// The most slots of any party but the operators.
+    share_max: usize,
     /// Counts requests and grants, to order them.
     sequence: u64,
     /// Has only the parties that hold or await a slot.
@@ -83,7 +85,14 @@ impl Limiter {
     /// Creates `total` slots, of which only operators can use `reserved`.
     pub fn new(total: usize, reserved: usize) -> Self {
         assert!(reserved < total, "projects need a slot too");
-        Self(Arc::new(Mutex::new(State { total, reserved, sequence: 0, shares: BTreeMap::new() })))
+        Self(Arc::new(Mutex::new(State { total, reserved, share_max: total, sequence: 0, shares: BTreeMap::new() })))
+    }
+
+    /// Also keeps each party but the operators to `share_max` slots, and at least one.
+    #[must_use]
+    pub fn with_share_max(self, share_max: usize) -> Self {
+        self.state().share_max = share_max.max(1);
+        self
     }
 
     /// Waits for a slot. Dropping the future leaves the queue.
@@ -121,7 +130,7 @@ impl State {
         let taken: usize = self.shares.values().map(|share| share.held).sum();
         for held in taken..self.total {
             let of_operators = self.shares.get(&Party::Operators).map_or(0, |share| share.held);
-            let remaining = self.total - self.reserved - (held - of_operators);
+            let remaining = (self.total - self.reserved - (held - of_operators)).min(self.share_max);
             let allowed =
                 self.shares.iter_mut().filter(|(party, share)| **party == Party::Operators || share.held < remaining);
             let waiting = allowed.map(|(_, share)| share).filter(|share| !share.waiting.is_empty());

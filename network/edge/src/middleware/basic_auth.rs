@@ -22,7 +22,13 @@ const CHECKS_MAX: usize = 256;
 const THREADS_MAX: usize = 4;
 
 /// No thread is reserved, because anybody can send passwords to an operator's route.
-static HASHING: LazyLock<Limiter> = LazyLock::new(|| Limiter::new(THREADS_MAX, 0));
+static HASHING: LazyLock<Limiter> =
+    LazyLock::new(|| threads(std::thread::available_parallelism().map_or(1, usize::from)));
+
+/// Returns slots of which one party gets at most one for every two cores.
+fn threads(cores: usize) -> Limiter {
+    Limiter::new(THREADS_MAX, 0).with_share_max(cores / 2)
+}
 
 /// Returns the party whose share the password checks of a route use. Outside `projects`, the first
 /// word of the name decides, which is the same for all routes of a project without services.
@@ -145,6 +151,16 @@ mod tests {
         for (name, expected) in [("team-a_x", "team-a"), ("team-b", "team-b"), ("new-x", "new"), ("new.y", "new")] {
             let route = Route { name: name.to_owned(), ..Route::from_address("example.com").unwrap() };
             assert_eq!(party(&route, &projects), Party::Project(expected.to_owned()));
+        }
+    }
+
+    #[test]
+    fn a_project_hashes_on_at_most_half_of_the_cores() {
+        for (cores, expected) in [(1, 1), (2, 1), (3, 1), (4, 2), (64, 2)] {
+            let limiter = threads(cores);
+            let take = |name: &str| limiter.try_acquire(&Party::Project(name.to_owned()));
+            let held = Vec::from_iter(std::iter::from_fn(|| take("a")));
+            assert_eq!((held.len(), take("b").is_some()), (expected, true));
         }
     }
 }
