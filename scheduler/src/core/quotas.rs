@@ -134,8 +134,9 @@ impl Core {
             return autoscale.limit(stored.spec.replicas().unwrap_or(1)).into();
         }
         if service.spec.schedule.is_some() {
-            let active = self.services.get(&service.spec.name).map_or(0, |known| self.active_runs(known).len());
-            return active.max(1) as u64;
+            let known = self.services.get(&service.spec.name);
+            let runs = known.map_or(0, |known| self.active_runs(known).len().max(self.occupied_runs(known)));
+            return runs.max(1) as u64;
         }
         let mode = service.spec.mode;
         let same_run = self.services.get(&service.spec.name).filter(|known| known.service.revision == service.revision);

@@ -218,6 +218,12 @@ impl Core {
         log.into_iter().flat_map(|log| log.in_state(RunState::Active)).map(Slot::Run).collect()
     }
 
+    /// Returns the number of a job's runs that have an instance, which may still be stopping.
+    pub(super) fn occupied_runs(&self, known: &Known) -> usize {
+        let holders = self.instances_of(&known.row.id).filter(|row| self.holds_run_until(known, row).is_some());
+        holders.map(|row| &row.slot).collect::<BTreeSet<_>>().len()
+    }
+
     /// Returns the active runs that need an instance now, each with its number of failures.
     pub(super) fn vacant_runs(&self, known: &Known, wake: &mut Wake) -> BTreeMap<Slot, u32> {
         let mut vacant = BTreeMap::new();

@@ -248,3 +248,18 @@ fn a_drained_one_off_task_is_not_repeated_and_leaves_no_rollout_row() {
     assert_eq!((sim.starts, sim.job()), (1, (0, 1, 1)));
     assert!(sim.core().rollouts.is_empty());
 }
+
+#[test]
+fn runs_that_timed_out_count_towards_quotas_until_they_have_stopped() {
+    use service::{Overlap, Schedule};
+    let mut sim = Sim::new(1, 1);
+    let schedule = Schedule { cron: vec!["@every 5s".to_owned()], overlap: Overlap::Allow, ..Schedule::default() };
+    sim.put_service(ServiceSpec { mode: Schedule::MODE, schedule: Some(schedule), ..spec("a:1", 0) }, 1, None);
+    sim.run(31_000);
+    sim.hung = Some(0);
+    sim.change(|spec| spec.schedule.as_mut().unwrap().deadline_ms = 5_000);
+    sim.run(2_000);
+    let known = &sim.core().services["web"];
+    assert!(sim.core().active_runs(known).len() <= 1 && sim.running.len() > 1);
+    assert_eq!(sim.core().replicas_at_once(&known.service), sim.running.len() as u64);
+}
