@@ -27,6 +27,7 @@ use super::cluster::Cluster;
 use super::contents::Reader;
 use super::error::{Code, Refusal};
 use super::ledger::Ledger;
+use super::party::{self, PARTY, RESERVED_ONE_IN};
 use super::route::{self, Route};
 use super::stats::Stats;
 use super::upload::Uploads;
@@ -40,14 +41,14 @@ use hyper::body::Body;
 use image::repositories::Storage;
 use oci::digest::Digest;
 use reply::{Reply, accepted, full, json, refuse};
+use serve::limiter::{Limiter, Party};
 use std::collections::BTreeMap;
 use std::fmt;
-use std::io;
 use std::net::IpAddr;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
-use tokio::sync::{Notify, Semaphore, mpsc};
+use tokio::sync::{Notify, mpsc};
 use tracing::{debug, warn};
 
 /// Maximum number of registry requests that may block at the same time on disk I/O or on the
@@ -84,7 +85,7 @@ pub struct Registry {
     log: Log,
     pushes: Option<mpsc::Sender<Push>>,
     silence_max: Duration,
-    waiting: Semaphore,
+    waiting: Limiter,
     stats: Arc<Stats>,
 }
 
@@ -158,7 +159,7 @@ impl Registry {
             log: Log::default(),
             pushes: None,
             silence_max: body::SILENCE_MAX,
-            waiting: Semaphore::new(WAITING_MAX),
+            waiting: Limiter::new(WAITING_MAX, WAITING_MAX / RESERVED_ONE_IN),
             stats: Arc::default(),
         }
     }
@@ -290,7 +291,7 @@ impl Registry {
 
     /// Runs `work`, which may block on disk or garbage collection, without stalling other tasks.
     async fn off<T>(&self, work: impl FnOnce() -> Result<T, Refusal>) -> Result<T, Refusal> {
-        let _turn = self.waiting.acquire().await.map_err(io::Error::other)?;
+        let _turn = self.waiting.acquire(&party::current()).await;
         tokio::task::block_in_place(work)
     }
 
@@ -305,6 +306,15 @@ impl Registry {
             return self.token(parts, visitor, &form).await;
         }
         self.identify(parts, visitor).await?;
+        let party = if self.guard().is_some() { party::of(&visitor.rights) } else { Party::Operators };
+        PARTY.scope(party, self.dispatch_identified(route, parts, visitor, body)).await
+    }
+
+    async fn dispatch_identified<B>(&self, route: Route, parts: &Parts, visitor: &Visitor, body: B) -> Reply
+    where
+        B: Body<Data = Bytes> + Unpin,
+        B::Error: std::fmt::Display,
+    {
         let query = route::query(parts.uri.query());
         if let Some(reply) = self.cached(&route, parts, visitor, &query).await {
             return reply;

@@ -9,6 +9,7 @@ mod files;
 
 pub use download::Blob;
 
+use crate::party::{self, RESERVED_ONE_IN};
 use download::Download;
 use files::{Files, Key};
 use image::remote::client::Repository;
@@ -17,13 +18,14 @@ use image::remote::{self, Limits, Settings};
 use kernel::sync::locked;
 use oci::manifest::{ImageIndex, Manifest};
 use oci::{Descriptor, Digest};
+use serve::limiter::Limiter;
 use std::collections::{BTreeMap, HashMap};
 use std::hash::{BuildHasher as _, RandomState};
 use std::io;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
-use tokio::sync::{MutexGuard, Semaphore};
+use tokio::sync::MutexGuard;
 use tracing::warn;
 
 /// The size of a cache whose operator has not chosen one.
@@ -87,7 +89,7 @@ pub struct Cache {
     locks: Vec<tokio::sync::Mutex<()>>,
     hasher: RandomState,
     downloads: Arc<Mutex<HashMap<Key, Blob>>>,
-    permits: Arc<Semaphore>,
+    permits: Limiter,
 }
 
 impl Cache {
@@ -107,7 +109,7 @@ impl Cache {
             locks: (0..LOCKS).map(|_| tokio::sync::Mutex::new(())).collect(),
             hasher: RandomState::new(),
             downloads: Arc::default(),
-            permits: Arc::new(Semaphore::new(DOWNLOADS_MAX)),
+            permits: Limiter::new(DOWNLOADS_MAX, DOWNLOADS_MAX / RESERVED_ONE_IN),
         })
     }
 
@@ -273,7 +275,7 @@ impl Cached<'_> {
     }
 
     async fn download(&self, key: Key, descriptor: Descriptor) -> io::Result<Blob> {
-        let permit = Arc::clone(&self.cache.permits).acquire_owned().await.map_err(io::Error::other)?;
+        let permit = self.cache.permits.acquire(&party::current()).await;
         let _turn = self.cache.lock(&key).await;
         if let Some(blob) = self.find(&key)? {
             return Ok(blob);

@@ -10,6 +10,7 @@ mod cluster;
 mod contents;
 pub mod error;
 mod ledger;
+mod party;
 mod retention;
 pub mod route;
 pub mod serve;
