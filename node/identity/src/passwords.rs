@@ -4,16 +4,16 @@ use access::Throttle;
 use access::password::{self, Hash};
 use access::session::Key;
 use kernel::sync::locked;
+use serve::limiter::{Limiter, Party, Permit};
 use std::collections::VecDeque;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Number of hashes that are computed at once, so that log-ins cannot occupy all cores.
 const THREADS: usize = 2;
-/// Maximum number of checks that run or wait. They take about two seconds together.
-const WAITING_MAX: usize = 64;
+/// Maximum number of checks that wait. They take about four seconds. One address gets half.
+const WAITING_MAX: usize = 128;
 /// Number of correct passwords that are remembered, because some clients send one each time.
 const REMEMBERED_MAX: usize = 256;
 
@@ -30,8 +30,8 @@ pub enum AuthError {
 
 #[derive(Debug)]
 pub(crate) struct Passwords {
-    threads: Arc<Semaphore>,
-    waiting: Semaphore,
+    threads: Limiter,
+    waiting: Limiter,
     state: Arc<Mutex<State>>,
     /// Hashes the remembered passwords.
     key: Key,
@@ -47,8 +47,8 @@ struct State {
 impl Default for Passwords {
     fn default() -> Self {
         Self {
-            threads: Arc::new(Semaphore::new(THREADS)),
-            waiting: Semaphore::new(WAITING_MAX),
+            threads: Limiter::new(THREADS, 0),
+            waiting: Limiter::new(WAITING_MAX, 0),
             state: Arc::default(),
             key: Key::generate(),
             began: Instant::now(),
@@ -70,7 +70,7 @@ impl Passwords {
         let (hash, stamp) = stored.unzip();
         let proof = self.key.hash(format!("{} {password}", stamp.unwrap_or_default()).as_bytes());
         self.admit(name, client)?;
-        let thread = self.thread().await?;
+        let thread = self.thread(client).await?;
         // The checks ahead in the queue may have failed. The memory is consulted only now, so that
         // every wrong guess is counted.
         self.admit(name, client)?;
@@ -102,7 +102,7 @@ impl Passwords {
 
     /// Returns the hash of a new password.
     pub(crate) async fn hash(&self, password: String) -> Result<String, password::Unsuitable> {
-        let thread = Arc::clone(&self.threads).acquire_owned().await;
+        let thread = self.threads.acquire(&Party::Unknown).await;
         let hashed = tokio::task::spawn_blocking(move || (password::hash(&password), thread).0).await;
         hashed.unwrap_or(Err(password::Unsuitable))
     }
@@ -112,13 +112,29 @@ impl Passwords {
         wait_ms.map_or(Ok(()), |ms| Err(AuthError::Throttled { retry_after: Duration::from_secs(ms.div_ceil(1000)) }))
     }
 
-    async fn thread(&self) -> Result<OwnedSemaphorePermit, AuthError> {
+    /// Waits for a thread. The caller's project is not known yet, so each address counts as one.
+    async fn thread(&self, client: IpAddr) -> Result<Permit, AuthError> {
+        let address = <tokio::net::TcpListener as serve::Listener>::address(&SocketAddr::new(client, 0));
+        let party = Party::Project(address.unwrap_or(client).to_string());
         let busy = || AuthError::Throttled { retry_after: Duration::from_secs(2) };
-        let _waiting = self.waiting.try_acquire().map_err(|_| busy())?;
-        Arc::clone(&self.threads).acquire_owned().await.map_err(|_| busy())
+        let _waiting = self.waiting.try_acquire(&party).ok_or_else(busy)?;
+        Ok(self.threads.acquire(&party).await)
     }
 
     fn now_ms(&self) -> u64 {
         self.began.elapsed().as_millis().try_into().unwrap_or(u64::MAX)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures::FutureExt as _;
+
+    #[test]
+    fn one_address_leaves_a_thread_to_others() {
+        let passwords = Passwords::default();
+        let taken = [1_u8, 1, 2].map(|last| passwords.thread(IpAddr::from([10, 0, 0, last])).now_or_never());
+        assert!(matches!(taken, [Some(Ok(_)), None, Some(Ok(_))]));
     }
 }
