@@ -120,6 +120,7 @@ impl Context {
     /// Gives a session its full time again. Returns `None` if it has ended.
     pub async fn renew_session(&self, principal: &Principal, id: SessionId) -> Result<Option<Session>, Problem> {
         let call = principal.admit(request::ConsistentDelete::ENDPOINT)?;
+        let _turn = super::store_shares::renewal_turn(&call).await;
         if !self.may_change_session(&call, id).await?
             || !self.locks.renew(&Lease::Session(id)).await.map_err(problem)?
         {

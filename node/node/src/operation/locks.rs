@@ -81,16 +81,18 @@ impl Operation for request::LockAcquire {
 }
 
 impl Operation for request::LockRenew {
-    async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Done, Problem> {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
         let lease = Lease::Lock { name: of_command(self.name.clone()), id: self.body.id.parse().map_err(refused)? };
+        let _turn = super::store_shares::renewal_turn(call).await;
         done_if(context.locks.renew(&lease).await.map_err(problem)?, self.name)
     }
 }
 
 impl Operation for request::LockRelease {
-    async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Done, Problem> {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
         let command =
             Command::Release { name: of_command(self.name.clone()), id: self.body.id.parse().map_err(refused)? };
+        let _permit = super::store_shares::admit(context, call, &command).await?;
         done_if(context.commit(command).await? == Outcome::Done(true), self.name)
     }
 }

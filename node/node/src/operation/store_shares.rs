@@ -25,8 +25,19 @@ const FILES_MAX: usize = 250;
 /// Maximum number of members' writes between their check and their commit. It bounds the amount by
 /// which simultaneous writes can exceed a share.
 const WRITES_MAX: usize = 16;
+/// Maximum number of members' renewals at once. A node forwards 32, also for its services' leases.
+const RENEWALS_MAX: usize = 24;
 
 static WRITES: LazyLock<Limiter> = LazyLock::new(|| Limiter::new(WRITES_MAX, 0));
+static RENEWALS: LazyLock<Limiter> = LazyLock::new(|| Limiter::new(RENEWALS_MAX, 0));
+
+/// Waits until the caller may renew a lock or a session.
+pub(super) async fn renewal_turn(call: &Call) -> Option<Permit> {
+    if call.rights.is_operator() {
+        return None;
+    }
+    Some(RENEWALS.acquire(&crate::fleet::party(&call.rights)).await)
+}
 
 fn within(project: &str, kind: &str, amount: usize, limit: usize) -> Result<(), Problem> {
     if amount > limit {
