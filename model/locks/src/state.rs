@@ -131,6 +131,11 @@ impl State {
         self.keys.count()
     }
 
+    /// Returns the keys that were deleted, but whose lock delay still runs.
+    pub fn deleted_in_delay(&self) -> impl Iterator<Item = &String> {
+        self.delayed_keys.keys().filter(|key| self.keys.get(key).is_none())
+    }
+
     /// Returns the size of all keys and values.
     pub fn bytes(&self) -> usize {
         self.keys.bytes()

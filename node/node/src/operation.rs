@@ -20,6 +20,7 @@ mod connections;
 mod consistent;
 mod context;
 pub(crate) mod controllers;
+mod deleted_rows;
 pub(crate) mod disruption;
 mod drain;
 mod errors;

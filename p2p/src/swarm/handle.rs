@@ -212,6 +212,18 @@ impl Mesh {
         self.query(move |task| task.node.replica().rows().get(&key).is_some_and(|row| row.deleted)).await
     }
 
+    /// Returns the number of a table's tombstones whose id `is_counted`.
+    pub async fn count_deleted(
+        &self,
+        table: Table,
+        is_counted: impl Fn(&str) -> bool + Send + 'static,
+    ) -> Result<usize, Error> {
+        self.query(move |task| {
+            task.node.replica().rows().table(table).filter(|(_, head)| head.deleted && is_counted(head.id)).count()
+        })
+        .await
+    }
+
     /// Returns a table's rows in key order. Omits deleted rows and rows owned by nodes that are
     /// down.
     pub async fn rows(&self, table: Table) -> Result<Vec<Row>, Error> {

@@ -349,6 +349,7 @@ impl Context {
         body: Body,
         check: impl FnOnce(&dyn Fn(&Key) -> Option<Row>) -> bool + Send + 'static,
     ) -> Result<Written, Problem> {
+        Box::pin(super::deleted_rows::check_new_row(&self.mesh, &call.rights, &key)).await?;
         let mesh = self.mesh.clone();
         let actor = call.actor.clone();
         self.confirm(Box::pin(async move { mesh.put_if(Some(actor), key, body, check).await })).await

@@ -116,6 +116,13 @@ impl Context {
         if !call.rights.is_operator() {
             members::check(&call.rights, by, &change, &self.registrations.rows())?;
         }
+        if let AgentChange::Register { definition, .. } = &change {
+            let service = &definition.service;
+            let id = if service.id.is_empty() { &service.name } else { &service.id };
+            if self.registrations.service(id).is_none() {
+                super::deleted_rows::check_deleted(&self.mesh, &call.rights, Table::REGISTRATION, id).await?;
+            }
+        }
         if let (AgentChange::Register { definition, .. }, Owner::Container { id, netns }) = (&mut change, by) {
             self.check_service_name(id, &definition.service.name).await.map_err(|it| it.reveal(&call.rights))?;
             self.fill_address(id, netns, &mut definition.service).await?;

@@ -142,6 +142,7 @@ pub(super) async fn update(
     };
     if let Some(value) = value {
         super::confine::check_file_users(context, call, kind, &before.name).await?;
+        super::store_shares::check_new_value(context, call, kind, &before.name).await?;
         check_templates(context, kind, &before.name, value, deployed).await?;
     }
     let labels = labels.unwrap_or_else(|| before.labels.clone());

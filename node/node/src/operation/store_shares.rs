@@ -3,17 +3,17 @@
 //! The node that takes a write checks it against its own copy, because voters know no projects.
 
 use super::context::{Call, Context};
+use super::deleted_rows::{charged, check_deleted};
 use crate::locks::{Consistency, problem};
 use ::locks::limits::{MAX_BYTES, MAX_KEYS, MAX_SESSIONS};
 use ::locks::{Command, KeyOperation, State};
-use access::Rights;
 use access::rights::owns;
 use client::Problem;
 use p2p::table::Table;
-use serve::limiter::{Limiter, Permit};
+use serve::limiter::{Limiter, Party, Permit};
 use service::FileKind;
 use std::collections::BTreeMap;
-use std::sync::LazyLock;
+use std::sync::{LazyLock, Mutex};
 
 /// One project gets one of this many parts of the consistent store. Operators keep the last part.
 const PARTS: usize = 8;
@@ -22,6 +22,9 @@ const TABLE_KEYS_MAX: usize = 2_000;
 const TABLE_BYTES_MAX: usize = 8 << 20;
 /// Maximum number of a project's secrets, and of its configs.
 const FILES_MAX: usize = 250;
+/// Maximum number of tokens, robots, members and trust rules that a party adds at a node in a day.
+/// Their deleted rows name no owner.
+const GRANTS_A_DAY_MAX: usize = 2_000;
 /// Maximum number of members' writes between their check and their commit. It bounds the amount by
 /// which simultaneous writes can exceed a share.
 const WRITES_MAX: usize = 16;
@@ -73,7 +76,12 @@ fn check_keys(state: &State, project: &str, operations: &[KeyOperation]) -> Resu
     }
     let replaced = Vec::from_iter(sizes.keys().filter_map(|key| Some(key.len() + state.get(key)?.value.len())));
     let own = || state.list(project).filter(|(key, _)| owns(project, key));
-    may_add(project, "consistent keys", sizes.len() - replaced.len(), (state.key_count(), MAX_KEYS), || own().count())?;
+    if sizes.len() > replaced.len() {
+        // Too many lock delays would keep everybody from creating sessions.
+        let used = state.key_count() + state.deleted_in_delay().count();
+        let own_keys = || own().count() + state.deleted_in_delay().filter(|key| owns(project, key)).count();
+        may_add(project, "consistent keys", sizes.len() - replaced.len(), (used, MAX_KEYS), own_keys)?;
+    }
     let added = sizes.values().sum::<usize>().saturating_sub(replaced.iter().sum());
     let own_bytes = || own().map(|(key, entry)| key.len() + entry.value.len()).sum::<usize>();
     may_add(project, "bytes of consistent keys", added, (state.bytes(), MAX_BYTES), own_bytes)
@@ -96,11 +104,6 @@ fn check_command(state: &State, project: &str, command: &Command) -> Result<(), 
         }
         Command::DestroySession(_) | Command::Release { .. } | Command::Break { .. } | Command::Expire { .. } => Ok(()),
     }
-}
-
-/// Returns the project whose share a write of `name` uses. The writes of operators use none.
-fn charged<'a>(rights: &'a Rights, name: &str) -> Option<&'a str> {
-    rights.project_of(name).filter(|_| !rights.is_operator())
 }
 
 /// Fails if a member's command exceeds a share. Keep the permit until the command is committed.
@@ -131,6 +134,31 @@ pub(super) async fn check_table_key(context: &Context, call: &Call, key: &str, b
     within(project, "bytes of keys", rows.iter().map(|row| row.body.0.len()).sum::<usize>() + bytes, TABLE_BYTES_MAX)
 }
 
+/// Counts a new token, robot, member or trust rule, and fails above the caller's share of the day.
+pub(super) fn count_grant(call: &Call) -> Result<(), Problem> {
+    static COUNTS: Mutex<BTreeMap<(u64, Party), usize>> = Mutex::new(BTreeMap::new());
+    let today = identity::now_ms() / 86_400_000;
+    let mut counts = kernel::sync::locked(&COUNTS);
+    counts.retain(|(day, _), _| *day == today);
+    let count = counts.entry((today, crate::fleet::party(&call.rights))).or_default();
+    *count += 1;
+    if *count > GRANTS_A_DAY_MAX && !call.rights.is_operator() {
+        return Err(Problem::refused(format!(
+            "a project can add {GRANTS_A_DAY_MAX} tokens, robots, members and trust rules a day; try again tomorrow"
+        )));
+    }
+    Ok(())
+}
+
+/// Applies [`check_deleted`] to a new value of a secret or config, which always adds rows.
+pub(super) async fn check_new_value(context: &Context, call: &Call, kind: FileKind, name: &str) -> Result<(), Problem> {
+    let table = match kind {
+        FileKind::Secret => Table::SECRET,
+        FileKind::Config => Table::CONFIG,
+    };
+    check_deleted(&context.mesh, &call.rights, table, name).await
+}
+
 /// Fails unless a member may add `count` secrets or configs to the project that owns `name`.
 pub(super) async fn check_new_files(
     context: &Context,
@@ -140,6 +168,7 @@ pub(super) async fn check_new_files(
     count: usize,
 ) -> Result<(), Problem> {
     let Some(project) = charged(&call.rights, name) else { return Ok(()) };
+    check_new_value(context, call, kind, name).await?;
     let records = context.worker.secrets().list(kind).await?;
     let own = records.iter().filter(|record| owns(project, &record.name)).count();
     within(project, &format!("{kind}s"), own + count, FILES_MAX)
@@ -148,7 +177,7 @@ pub(super) async fn check_new_files(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use ::locks::{Content, Verb};
+    use ::locks::{Behavior, Content, SessionConfig, SessionId, Verb};
 
     #[test]
     fn a_project_holds_only_its_part_of_the_locks_and_sessions() {
@@ -197,5 +226,30 @@ mod tests {
         let stored = ["aa", "a", "b", "c", "d", "e", "f", "g"].map(|name| (0..20).filter(|at| put(name, *at)).count());
         assert_eq!(stored, [16, 16, 16, 16, 16, 16, 16, 2]);
         assert!(put("a", 0), "a full project can replace a value");
+    }
+
+    #[test]
+    fn deleted_keys_count_during_their_lock_delay() {
+        let id = SessionId([1; 16]);
+        let config = SessionConfig {
+            name: "a".to_owned(),
+            node: "n1".to_owned(),
+            behavior: Behavior::Delete,
+            ttl: None,
+            ttl_text: String::new(),
+            lock_delay: ::locks::limits::MAX_LOCK_DELAY,
+            node_checks: Vec::new(),
+            service_checks: Vec::new(),
+        };
+        let lock = |key: String| Command::Key(KeyOperation { key, verb: Verb::Lock(Content::default(), id) });
+        let mut commands = vec![Command::CreateSession { id, config }];
+        commands.extend((0..MAX_KEYS / PARTS).map(|number| lock(format!("a/{number}"))));
+        commands.push(Command::DestroySession(id));
+        let mut state = State::default();
+        for (index, command) in (2..).zip(commands) {
+            let _ = state.apply(index, command);
+        }
+        let fits = ["a", "b"].map(|project| check_command(&state, project, &lock(format!("{project}/new"))).is_ok());
+        assert_eq!((state.key_count(), fits), (0, [false, true]));
     }
 }

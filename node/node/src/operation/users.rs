@@ -134,6 +134,7 @@ impl FleetOperation for request::PersonalTokenList {
 
 impl FleetOperation for request::PersonalTokenCreate {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<IssuedToken, Problem> {
+        super::store_shares::count_grant(call)?;
         let user = call.credential.as_ref().and_then(access::Credential::logged_in_user).ok_or_else(|| {
             Problem::forbidden("only a user who has logged in can create a personal token; use `shoal context login`")
         })?;

@@ -22,6 +22,8 @@ use std::time::{Duration, Instant};
 /// Maximum number of tags and manifests. Every member keeps their rows in memory, at 300 bytes
 /// each.
 const ROWS_MAX: usize = 200_000;
+/// Maximum number of a project's deleted tags and manifests. Their rows stay for a day or more.
+const DELETED_MAX: usize = ROWS_MAX;
 /// Maximum length of a media type, as in RFC 6838.
 const MEDIA_TYPE_BYTES_MAX: usize = 255;
 /// The interval at which a member looks for a row that is on its way.
@@ -66,6 +68,14 @@ impl MeshRegistry {
         });
         if pushed.is_some() {
             check_capacity(locked(&self.applied).iter().map(|(name, (_, count))| (name.as_str(), *count)), project)?;
+        }
+        if let Some(project) = project.filter(|_| pushed.is_some()) {
+            let owner = project.to_owned();
+            let is_own = move |id: &str| access::rights::owns(&owner, id.split(':').next().unwrap_or(id));
+            if self.mesh.count_deleted(Table::REGISTRY, is_own).await.map_err(io::Error::other)? >= DELETED_MAX {
+                let cause = format!("project {project} has lately deleted {DELETED_MAX} tags and manifests");
+                return Err(io::Error::other(format!("{cause}; try again in a day")));
+            }
         }
         let mut writes = Writes::default();
         for change in changes {

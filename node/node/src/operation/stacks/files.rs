@@ -78,6 +78,7 @@ impl Files {
                         file.name
                     )));
                 }
+                crate::operation::store_shares::check_new_value(context, call, kind, &file.name).await?;
                 files.values.push((file.clone(), secrets::decode(data)?));
                 files.replaced.extend(stored.map(|version| FileVersion { version, ..file.clone() }));
             }
