@@ -23,6 +23,9 @@ fn monitors_restore_deleted_filters_and_doctor_reports_missing_ones() {
     };
     delete("flush ruleset");
     delete("flush chain inet shoal forward");
+    let forward = host.cmd("nft").args(["-a", "list chain inet shoal forward"]).ok();
+    let (_, handle) = forward.lines().find_map(|line| line.split_once("iifname @internal drop # ")).expect("a rule");
+    delete(&format!("replace rule inet shoal forward {handle} iifname @internal accept"));
     // The other monitor takes over.
     let _ = host.shoal(["rm", "-f", &first.id]).ok();
     delete("flush set inet shoal bridges");

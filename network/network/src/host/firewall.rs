@@ -12,6 +12,7 @@ use kernel::netlink::message::{Attributes, Buffer, DUMP, Message, be32, split, t
 use kernel::netlink::tolerate;
 use kernel::netlink::{Family, Socket};
 use kernel::nftables::{self, Batch, INET, SUBSYSTEM, encode_elements, octets};
+use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
 use table::{ForeignInterfaces, GENERATION, NetworkRules, PortElement, TABLE, apart_elements, network_elements};
@@ -83,7 +84,8 @@ impl Firewall {
                 // generation.
                 Err(error) if error.raw_os_error() == Some(libc::EEXIST) => {
                     if !firewall.current()? {
-                        firewall.commit(table::replace_rules())?;
+                        let batch = if firewall.is_newer()? { table::mark() } else { table::replace_rules() };
+                        firewall.commit(batch)?;
                     }
                 }
                 other => other?,
@@ -106,22 +108,21 @@ impl Firewall {
         Ok(absent(self.socket.query(&b))?.is_some())
     }
 
-    /// Returns true if a chain has fewer rules than this build writes. The rules of a later
-    /// generation count as complete, because a monitor outlives an upgrade.
-    pub(crate) fn lacks_rules(&mut self) -> io::Result<bool> {
+    /// Returns true if a later build wrote the rules. They stay, because monitors outlive upgrades.
+    fn is_newer(&mut self) -> io::Result<bool> {
         let number = |chain: &str| chain.strip_prefix("generation-")?.parse::<u32>().ok();
         let chains = self.socket.dump(GETCHAIN, &[INET, 0, 0, 0])?;
-        if names(&chains, 3).iter().any(|chain| number(chain) > number(GENERATION)) {
-            return Ok(false);
-        }
+        Ok(of_table(&chains).any(|chain| number(&text(nested(chain, &[3]))) > number(GENERATION)))
+    }
+
+    /// Returns true if the rules are neither those of this build nor those of a later one.
+    pub(crate) fn has_wrong_rules(&mut self) -> io::Result<bool> {
         let mut b = Buffer::message(GETRULE, DUMP, &[INET, 0, 0, 0]);
         b.text(1, TABLE);
-        let found = names(&self.socket.query(&b)?, 2);
+        let found = self.socket.query(&b)?;
         let mut written = split(table::create().finish().0.bytes());
         written.retain(|message| message.kind == NEWRULE);
-        let wanted = names(&written, 2);
-        let count = |all: &[String], chain: &str| all.iter().filter(|other| *other == chain).count();
-        Ok(wanted.iter().any(|chain| count(&found, chain) < count(&wanted, chain)))
+        Ok(rules_by_chain(&found) != rules_by_chain(&written) && !self.is_newer()?)
     }
 
     /// Returns true if the sets have all entries of a network.
@@ -340,11 +341,46 @@ impl Firewall {
     }
 }
 
-/// Returns the text attribute `kind` of each message about the table `shoal`.
-fn names(messages: &[Message], kind: u16) -> Vec<String> {
+/// Returns the attributes of each message about the table `shoal`.
+fn of_table(messages: &[Message]) -> impl Iterator<Item = &[u8]> {
     let all = messages.iter().filter_map(|message| message.payload.get(4..));
-    let own = all.filter(|bytes| Attributes::find(bytes, 1).is_some_and(|name| text(name) == TABLE));
-    own.filter_map(|bytes| Attributes::find(bytes, kind).map(text)).collect()
+    all.filter(|bytes| text(nested(bytes, &[1])) == TABLE)
+}
+
+/// Returns a nested attribute without its trailing zeros, so that a missing one equals zero.
+fn nested<'a>(bytes: &'a [u8], path: &[u16]) -> &'a [u8] {
+    let value = path.iter().copied().try_fold(bytes, Attributes::find).unwrap_or_default();
+    &value[..value.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1)]
+}
+
+/// The names and operands of a rule's expressions.
+type RuleContent<'a> = Vec<&'a [u8]>;
+
+/// Returns the parts of rules that the kernel reports as they were written. It renumbers registers
+/// and adds defaults, so whole messages cannot be compared.
+fn rules_by_chain(messages: &[Message]) -> BTreeMap<&[u8], Vec<RuleContent<'_>>> {
+    let mut chains: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for rule in of_table(messages) {
+        let mut content = Vec::new();
+        for (_, expression) in Attributes(Attributes::find(rule, 4).unwrap_or_default()) {
+            let name = nested(expression, &[1]);
+            let operands: &[&[u16]] = match name {
+                b"meta" | b"ct" => &[&[2]],                // key
+                b"payload" => &[&[2], &[3], &[4]],         // header, offset, length
+                b"cmp" => &[&[2], &[3, 1]],                // operator, value
+                b"bitwise" => &[&[4, 1]],                  // mask
+                b"lookup" => &[&[1], &[5]],                // set, negation
+                b"fib" => &[&[2], &[3]],                   // result, flags
+                b"immediate" => &[&[2, 2, 1], &[2, 2, 2]], // verdict, chain
+                _ => &[],
+            };
+            let data = Attributes::find(expression, 2).unwrap_or_default();
+            content.push(name);
+            content.extend(operands.iter().map(|path| nested(data, path)));
+        }
+        chains.entry(nested(rule, &[2])).or_default().push(content);
+    }
+    chains
 }
 
 /// Returns the host ports that the firewall forwards to single containers.

@@ -27,7 +27,7 @@ const MONITOR_LOCK: &str = "#filters";
 /// A repair holds this lock alone, so that it restores no port of a container that is leaving.
 const PORTS_LOCK: &str = "#ports";
 
-/// A watch on shoal's tables. Its descriptor is readable when [`Self::saw_deletion`] has work.
+/// A watch on shoal's tables. Its descriptor is readable when [`Self::saw_damage`] has work.
 #[derive(Debug)]
 pub struct FilterWatch {
     changes: ForeignChanges,
@@ -35,9 +35,9 @@ pub struct FilterWatch {
 }
 
 impl FilterWatch {
-    /// Returns true if another program may have deleted a part of the tables since the last call.
-    pub fn saw_deletion(&mut self) -> bool {
-        self.changes.take(is_deletion)
+    /// Returns true if another program may have damaged the tables since the last call.
+    pub fn saw_damage(&mut self) -> bool {
+        self.changes.take(is_damage)
     }
 }
 
@@ -47,10 +47,11 @@ impl AsFd for FilterWatch {
     }
 }
 
-pub(super) fn is_deletion(message: &Message) -> bool {
+pub(super) fn is_damage(message: &Message) -> bool {
     let table = message.payload.get(4..).and_then(|bytes| Attributes::find(bytes, 1)).map(text);
-    // `NFT_MSG_DEL*` and `NFT_MSG_DESTROY*` for tables, chains, rules, sets and elements.
-    matches!(message.kind & 0xff, 2 | 5 | 8 | 11 | 14 | 26..=30)
+    // `NFT_MSG_DEL*` and `NFT_MSG_DESTROY*` for tables, chains, rules, sets and elements. A saved
+    // ruleset that is loaded without a flush deletes nothing, so `NFT_MSG_NEWRULE` counts too.
+    matches!(message.kind & 0xff, 2 | 5 | 6 | 8 | 11 | 14 | 26..=30)
         && table.is_some_and(|name| name == firewall::table::TABLE || name == crate::overlay::TABLE)
 }
 
@@ -151,7 +152,7 @@ impl Networks {
             missing.push("table inet shoal".to_owned());
             return Ok(());
         };
-        if firewall.lacks_rules().step(reading)? {
+        if firewall.has_wrong_rules().step(reading)? {
             missing.push("rules of table inet shoal".to_owned());
         }
         for network in networks {
@@ -170,24 +171,24 @@ impl Networks {
         Ok(())
     }
 
-    /// Restores the missing packet filters. With `saw_deletion`, writes the tables of a stopped
+    /// Restores the missing packet filters. With `saw_damage`, writes the tables of a stopped
     /// node process even if they exist. Returns false if the ports were locked: call it again soon.
-    pub fn repair_filters(&self, saw_deletion: bool) -> Result<bool, Error> {
+    pub fn repair_filters(&self, saw_damage: bool) -> Result<bool, Error> {
         let mut is_done = true;
         self.undo(|| {
-            let mesh = self.repair_mesh_tables(saw_deletion);
+            let mesh = self.repair_mesh_tables(saw_damage);
             is_done = self.repair_host_table()?;
             mesh
         })?;
         Ok(is_done)
     }
 
-    fn repair_mesh_tables(&self, saw_deletion: bool) -> Result<(), Error> {
+    fn repair_mesh_tables(&self, saw_damage: bool) -> Result<(), Error> {
         if !self.run.with_file_name(SAVED).exists() {
             return Ok(());
         }
         let Some(_no_node) = self.lock_filters(NODE_LOCK, FlockArg::LockExclusiveNonblock)? else { return Ok(()) };
-        if !saw_deletion && overlay::is_present().step(reading)? {
+        if !saw_damage && overlay::is_present().step(reading)? {
             return Ok(());
         }
         self.saved_mesh_filters().step(reading)?.map_or(Ok(()), |bytes| replay(&bytes).step(restoring))
@@ -197,7 +198,7 @@ impl Networks {
     fn repair_host_table(&self) -> Result<bool, Error> {
         let Some(networks) = self.filtered_networks()? else { return Ok(true) };
         let mut firewall = Firewall::open().step(restoring)?;
-        if firewall.lacks_rules().step(reading)? {
+        if firewall.has_wrong_rules().step(reading)? {
             firewall.commit(firewall::table::replace_rules()).step(restoring)?;
         }
         let mut first = bridge::keep_apart_again(&self.run, &mut firewall).step(restoring);

@@ -126,7 +126,7 @@ impl NetworkState {
 
     fn keep_filters(&mut self, networks: &Networks) -> Result<(), network::Error> {
         let Some(watch) = &mut self.watch else { return Ok(()) };
-        if watch.saw_deletion() {
+        if watch.saw_damage() {
             self.is_damaged = true;
             self.is_host_table_checked = false;
         }

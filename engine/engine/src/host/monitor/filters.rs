@@ -23,7 +23,8 @@ pub(super) struct Filters {
     /// The time of the next [`Self::tick`].
     pub(super) due: Option<Instant>,
     not_before: Option<Instant>,
-    saw_deletion: bool,
+    saw_damage: bool,
+    must_check_again: bool,
 }
 
 impl Filters {
@@ -39,8 +40,9 @@ impl Filters {
     }
 
     pub(super) fn notified(&mut self) {
-        if self.watch.as_mut().is_some_and(FilterWatch::saw_deletion) {
-            self.saw_deletion = true;
+        if self.watch.as_mut().is_some_and(FilterWatch::saw_damage) {
+            self.saw_damage = true;
+            self.must_check_again = true;
             self.due = self.not_before;
         }
     }
@@ -63,9 +65,10 @@ impl Filters {
         if self.watch.is_none() {
             return Ok(None);
         }
-        if !networks.repair_filters(self.saw_deletion)? {
+        // A retry for a port must not write the mesh's tables anew.
+        if !networks.repair_filters(std::mem::take(&mut self.saw_damage))? {
             return Ok(Some(PAUSE));
         }
-        Ok(std::mem::take(&mut self.saw_deletion).then_some(AGAIN))
+        Ok(std::mem::take(&mut self.must_check_again).then_some(AGAIN))
     }
 }

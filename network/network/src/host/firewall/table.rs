@@ -100,6 +100,13 @@ pub(crate) fn replace_rules() -> Batch<'static> {
     batch
 }
 
+/// Builds the transaction with which this build accepts the rules of a later generation.
+pub(crate) fn mark() -> Batch<'static> {
+    let mut batch = Batch::new(TABLE);
+    batch.chain(GENERATION, None);
+    batch
+}
+
 fn sets(batch: &mut Batch<'_>) {
     let port = [Type::PROTOCOL, Type::PORT];
     let port_of = |address: Type| Type::concat(&[address, Type::PROTOCOL, Type::PORT]);
