@@ -150,6 +150,7 @@ impl Networks {
         if network.has_names() || stands_in {
             out.nameservers = network.subnets.iter().map(|subnet| subnet.gateway).collect();
         }
+        let paused = if request.ports.is_empty() { None } else { self.pause_port_repairs() };
         if network.driver == Driver::Bridge && !network.internal {
             out.ports = self.publish_here(out, &request.ports)?;
             if self.uplink.is_none() {
@@ -162,6 +163,7 @@ impl Networks {
             out.warnings.push(format!("network {} publishes no ports; -p has no effect on it", network.name));
         }
         self.rename(out, &request.name)?;
+        drop(paused);
         if !network.has_names() && !stands_in {
             return Ok(());
         }

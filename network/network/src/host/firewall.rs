@@ -11,7 +11,7 @@ use kernel::file::absent;
 use kernel::netlink::message::{Attributes, Buffer, DUMP, Message, be32, split, text};
 use kernel::netlink::tolerate;
 use kernel::netlink::{Family, Socket};
-use kernel::nftables::{self, Batch, INET, SUBSYSTEM, encode_elements, octets};
+use kernel::nftables::{self, Batch, INET, SUBSYSTEM, encode_elements};
 use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
@@ -240,14 +240,18 @@ impl Firewall {
 
     /// Removes every published port that points to one of the addresses.
     pub(crate) fn unpublish_targets(&mut self, targets: &[IpAddr]) -> io::Result<()> {
+        self.unpublish_if(|target, _| targets.contains(&target))
+    }
+
+    /// Removes the published ports that `is_gone` selects by their target and their map entry.
+    pub(crate) fn unpublish_if(&mut self, is_gone: impl Fn(IpAddr, &nftables::Element) -> bool) -> io::Result<()> {
         for map in ["port4", "port6", "addrport4", "addrport6"] {
-            let length = if map.ends_with('4') { 4 } else { 16 };
-            let gone: Vec<nftables::Element> = self
-                .map(map)?
-                .into_iter()
-                .filter(|(_, data)| targets.iter().any(|target| data.get(..length) == Some(&octets(*target))))
-                .map(|(key, _)| nftables::Element::key(key))
-                .collect();
+            let gone = self.map(map)?.into_iter().filter_map(|(key, data)| {
+                let ipv4 = data.first_chunk::<4>().copied().map(IpAddr::from);
+                let target = data.first_chunk::<16>().copied().map(IpAddr::from).or(ipv4)?;
+                let element = nftables::Element::value(key, data);
+                is_gone(target, &element).then_some(element)
+            });
             // Delete each port mapping in its own transaction. If another process has already
             // deleted one of them, only that transaction fails.
             for element in gone {

@@ -24,7 +24,7 @@ const SAVED_VERSION: u32 = 1;
 const NODE_LOCK: &str = "#mesh-filters";
 /// The one monitor that watches holds this lock.
 const MONITOR_LOCK: &str = "#filters";
-/// A repair holds this lock alone, so that it restores no port of a container that is leaving.
+/// A repair holds this lock alone, so that it touches no port of a container that joins or leaves.
 const PORTS_LOCK: &str = "#ports";
 
 /// A watch on shoal's tables. Its descriptor is readable when [`Self::saw_damage`] has work.
@@ -77,8 +77,9 @@ impl Networks {
         }
     }
 
-    /// Keeps repairs away from the published ports. A failure must not stop a container's cleanup.
-    pub(super) fn pause_port_repairs(&self) -> Option<Flock<File>> {
+    /// Keeps repairs away from the published ports while they differ from the member's file. A
+    /// failure must not stop a container's start or cleanup.
+    pub fn pause_port_repairs(&self) -> Option<Flock<File>> {
         self.lock_filters(PORTS_LOCK, FlockArg::LockShared).ok().flatten()
     }
 
@@ -216,6 +217,11 @@ impl Networks {
         let Some(_alone) = self.lock_filters(PORTS_LOCK, FlockArg::LockExclusiveNonblock)? else {
             return first.map(|()| false);
         };
+        // A stale entry can occupy the port of a container in any network.
+        for network in &networks {
+            let removed = self.unpublish_stale(&mut firewall, network);
+            first = first.and(removed);
+        }
         for network in &networks {
             let published = self.repair_ports(&mut firewall, network);
             first = first.and(published);

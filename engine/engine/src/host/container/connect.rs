@@ -208,6 +208,7 @@ impl Engine {
         attachment: &mut Attachment,
     ) -> Result<(), EngineError> {
         let ports = networks.find(&attachment.network_id)?.bound(self.ports(container)?);
+        let _paused = networks.pause_port_repairs();
         attachment.ports = networks.publish(attachment, &ports)?;
         Ok(networks.rename(attachment, container.name())?)
     }

@@ -5,9 +5,10 @@ use super::super::firewall::table::PortElement;
 use super::super::firewall::{Firewall, PublishFailure};
 use crate::host::Networks;
 use crate::host::resolver::redirect::only_resolvers_have;
-use crate::{Attachment, Error, PortMapping, PublishedPort, Step, plan, services};
+use crate::{Attachment, Error, Member, Network, PortMapping, PublishedPort, Step, plan, services};
 use container::HostPort;
 use kernel::trace::timed;
+use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -83,6 +84,26 @@ impl Networks {
         let missing = missing_ports(firewall, attachment);
         missing.chunks(PORTS_A_TRANSACTION).try_for_each(|part| self.publish_fixed(firewall, attachment, part))?;
         forget_udp(&missing)
+    }
+
+    /// Removes the ports that lead into `network` although no container has published them, as
+    /// those of a saved ruleset do. Other targets may belong to another data root.
+    pub(crate) fn unpublish_stale(&self, firewall: &mut Firewall, network: &Network) -> Result<(), Error> {
+        let mut known = BTreeSet::new();
+        let mut wanted = BTreeSet::new();
+        for Member { attachment, .. } in self.members(network)? {
+            known.extend(attachment.addresses.iter().map(ipnet::IpNet::addr));
+            let all = attachment.ports.iter().flat_map(|port| elements(&attachment, port));
+            wanted.extend(all.map(|port| port.element()));
+        }
+        let leases = self.leases(&network.id);
+        let removed = firewall.unpublish_if(|target, element| {
+            // Entries for the gateway redirect DNS. A lease without a member has unknown ports.
+            network.subnets.iter().any(|own| own.subnet.contains(&target) && own.gateway != target)
+                && !wanted.contains(element)
+                && (known.contains(&target) || matches!(leases.holder(target), Ok(None)))
+        });
+        removed.step(|| format!("remove stale published ports of network {}", network.name))
     }
 
     fn publish_fixed(
