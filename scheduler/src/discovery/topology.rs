@@ -366,6 +366,7 @@ pub(super) mod tests {
         pub(crate) services: Vec<ServiceRow>,
         pub(crate) instances: Vec<InstanceRow>,
         pub(crate) members: Vec<Member>,
+        worker: Option<&'static str>,
     }
 
     pub(crate) fn ip(text: &str) -> IpAddr {
@@ -419,7 +420,7 @@ pub(super) mod tests {
 
         pub(crate) fn view<T>(&self, read: impl FnOnce(&Topology<'_>, &RouteTable) -> T) -> T {
             let all = [("a", 1), ("b", 2)].map(|(id, slot)| {
-                let mut node = Node { id: id.into(), ..Node::default() };
+                let mut node = Node { id: id.into(), is_worker: self.worker == Some(id), ..Node::default() };
                 let subnet = format!("10.208.{slot}.0/24").parse().unwrap();
                 node.facts.overlay = Some(OverlayFacts { subnet, underlay: [192, 0, 2, slot].into(), since_ms: 0 });
                 node
@@ -470,6 +471,22 @@ pub(super) mod tests {
         assert_eq!(isolation.networks["shop_default"], [ip("10.208.2.2")].into());
         assert_eq!(isolation.networks[NETWORK], ["10.208.2.3", "10.208.2.4"].map(ip).into());
         assert!(isolation.containers.first().unwrap().is_internal);
+    }
+
+    #[test]
+    fn a_worker_gets_a_fixed_address_only_for_the_service_that_has_it() {
+        let fixed = Membership { ip: "172.30.0.5".parse().ok(), ..Membership::default() };
+        let fixed = Memberships::from([("back".to_owned(), fixed)]);
+        for (worker, claimant, is_kept) in [(Some("b"), 0, true), (Some("b"), 1, false), (None, 1, true)] {
+            let mut world = World { worker, ..World::default() };
+            world.network("back", "172.30.0.0/24");
+            world.service("db", &[]).template.overlays.clone_from(&fixed);
+            world.service("web", &["back"]);
+            world.container("replica", "b", "10.208.2.9", fixed.clone());
+            world.members[0].row.instance = Some(world.instances[claimant].id.clone());
+            let has_address = world.isolation().networks["back"].contains(&ip("172.30.0.5"));
+            assert_eq!(has_address, is_kept, "{worker:?}, {claimant}");
+        }
     }
 
     #[test]
