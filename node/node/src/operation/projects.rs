@@ -91,6 +91,7 @@ impl Operation for request::ProjectCreate {
             core.services().filter_map(|(row, _)| super::confine::unconfined_warning(&project, &row.spec)).collect()
         };
         objects.warnings.extend(context.query(query).await?);
+        objects.warnings.extend(context.edge.state().iter().flat_map(|state| state.plan.narrowed_by_new_project()));
         let adoptions = if self.dry_run { Vec::new() } else { objects.adoptions.clone() };
         let mut created = create(&context.fleet, call, self, objects).await?;
         for adoption in adoptions {

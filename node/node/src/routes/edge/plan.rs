@@ -39,24 +39,44 @@ pub(crate) struct Plan {
     pub(crate) entry_points: BTreeSet<String>,
     /// The facts that this node announces to the others.
     pub(super) facts: ProxyFacts,
-    /// The mesh's ranges, if wider allow lists leave them out.
-    pub(super) excluded: Vec<IpNet>,
+    /// The ranges of the mesh's containers.
+    pub(super) ranges: Vec<IpNet>,
+    /// With projects, wider allow lists leave out `ranges`.
+    pub(super) has_projects: bool,
 }
 
 impl Plan {
     /// Returns a warning if an allow list of `route` admits fewer containers than it says.
     pub(crate) fn narrowing(&self, route: &Route) -> Option<String> {
-        let range = route.middlewares.iter().find_map(|middleware| {
-            let Middleware::IpAllowList(list) = middleware else { return None };
-            self.excluded.iter().copied().find(|mesh| {
-                let is_meant = |own: &IpNet| mesh.contains(own) || (own.prefix_len() == 0 && own.contains(mesh));
-                list.ranges.iter().any(|own| own.contains(mesh)) && !list.ranges.iter().any(is_meant)
-            })
-        })?;
+        let range = self.implied_range(route).filter(|_| self.has_projects)?;
         Some(format!(
             "its allow list admits no container of the mesh, because the mesh has projects; to admit all \
              containers, also those of projects, add {range} to the list"
         ))
+    }
+
+    /// Returns a warning for each route whose allow list a new project would narrow.
+    pub(crate) fn narrowed_by_new_project(&self) -> Vec<String> {
+        let warning = |route: &Route| {
+            let range = self.implied_range(route).filter(|_| !self.has_projects)?;
+            Some(format!(
+                "with the first project, the allow list of route {} stops admitting the mesh's containers; to admit \
+                 all containers, also those of projects, add {range} to the list",
+                route.name
+            ))
+        };
+        self.routes.iter().filter_map(warning).collect()
+    }
+
+    /// Returns a range of the mesh that an allow list of `route` has only as part of a wider one.
+    fn implied_range(&self, route: &Route) -> Option<IpNet> {
+        route.middlewares.iter().find_map(|middleware| {
+            let Middleware::IpAllowList(list) = middleware else { return None };
+            self.ranges.iter().copied().find(|mesh| {
+                let is_meant = |own: &IpNet| mesh.contains(own) || (own.prefix_len() == 0 && own.contains(mesh));
+                list.ranges.iter().any(|own| own.contains(mesh)) && !list.ranges.iter().any(is_meant)
+            })
+        })
     }
 
     /// Returns the routes that send requests to `service`.
@@ -154,7 +174,8 @@ pub(super) fn derive(stored: &[Route], names: &Names<'_>, entry_points: &[EntryP
     let of_containers = of_containers.filter(|endpoint| cluster.services.contains_key(&endpoint.service));
     Plan {
         node: cluster.members.node.clone(),
-        excluded: Vec::new(),
+        ranges: Vec::new(),
+        has_projects: false,
         unknown: used().filter(|endpoint| !names.exists(&endpoint.service)).cloned().collect(),
         open_endpoints: of_services().chain(cluster.members.foreign_endpoints.iter().cloned()).collect(),
         entry_points: entry_points.iter().flat_map(|entry_point| entry_point.names.clone()).collect(),

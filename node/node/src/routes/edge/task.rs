@@ -295,11 +295,10 @@ impl Task {
         }
         let mut plan = plan::derive(&stored, &names, all);
         plan.notes.extend(notes);
-        if !self.directory.projects.is_empty() {
-            let range = self.follower.cluster.members.range;
-            let six = service::subnets::subnet6(&self.context.mesh.cluster().to_string(), range);
-            plan.excluded = vec![IpNet::V4(range), container::overlay::range_of(six.addr().into())];
-        }
+        plan.has_projects = !self.directory.projects.is_empty();
+        let range = self.follower.cluster.members.range;
+        let six = service::subnets::subnet6(&self.context.mesh.cluster().to_string(), range);
+        plan.ranges = vec![IpNet::V4(range), container::overlay::range_of(six.addr().into())];
         let routes = if self.follower.cluster.members.is_worker { &self.stored.routes } else { &plan.routes };
         self.failing = self.context.checks.update(routes, &plan::checked_containers(&plan, &names));
         self.is_outdated = false;
@@ -356,8 +355,8 @@ impl Task {
         let before = &written.snapshot;
         let (certificates, challenges) = self.context.certificates.for_routes(&plan.routes);
         let mut routes = plan.routes.clone();
-        if !plan.excluded.is_empty() {
-            plan::exclude_containers(&mut routes, &[&plan.excluded[..], &self.project_subnets[..]].concat());
+        if plan.has_projects {
+            plan::exclude_containers(&mut routes, &[&plan.ranges[..], &self.project_subnets[..]].concat());
         }
         let next = Snapshot {
             version: routes::snapshot::VERSION,

@@ -123,7 +123,10 @@ fn an_allow_list_admits_containers_only_if_it_names_their_range() {
     };
     let kept = route(&["10.208.0.0/12", "0.0.0.0/0", "192.168.0.0/16", "fc00::/7"]);
     let mut all = [route(&["10.0.0.0/8"]), kept.clone()];
-    let plan = Plan { excluded: vec!["10.208.0.0/12".parse().unwrap()], ..Plan::default() };
+    let mut plan = Plan { ranges: vec!["10.208.0.0/12".parse().unwrap()], routes: all.to_vec(), ..Plan::default() };
+    assert_eq!((plan.narrowed_by_new_project().len(), plan.narrowing(&all[0])), (1, None));
+    plan.has_projects = true;
+    assert!(plan.narrowed_by_new_project().is_empty());
     assert!(plan.narrowing(&all[0]).unwrap().contains("add 10.208.0.0/12"));
     assert_eq!(plan.narrowing(&kept), None);
     plan::exclude_containers(
