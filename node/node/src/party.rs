@@ -7,6 +7,9 @@ use serve::limiter::Party;
 use std::io;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
+/// The first byte of a stream. Version 1 had no header, and began with a frame of kind 0.
+const STREAM_VERSION: u8 = 2;
+
 /// Returns the party whose share a caller uses. Each set of projects is a party of its own, so a
 /// project cannot tie a stranger to its used-up share by adding the stranger as a member.
 pub fn party(rights: &Rights) -> Party {
@@ -26,17 +29,20 @@ pub(crate) async fn of_name(mesh: &Mesh, name: Option<&str>) -> Party {
     owner.map_or(Party::Operators, |project| Party::Project(project.to_owned()))
 }
 
-/// Tells another node whose work a stream carries: a length of two bytes, and the party's name.
+/// Tells another node whose work a stream carries: the version, two bytes of length, and a name.
 pub(crate) async fn send(stream: &mut (impl AsyncWrite + Unpin), party: &Party) -> io::Result<()> {
     let name = party.name();
     let length = u16::try_from(name.len()).map_err(io::Error::other)?;
-    let bytes = [&length.to_be_bytes()[..], name.as_bytes()].concat();
+    let bytes = [&[STREAM_VERSION][..], &length.to_be_bytes()[..], name.as_bytes()].concat();
     stream.write_all(&bytes).await?;
     stream.flush().await
 }
 
 /// Reverses [`send`].
 pub(crate) async fn receive(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Party> {
+    if stream.read_u8().await? != STREAM_VERSION {
+        return Err(io::Error::other("the nodes use different versions of this stream; run the same build on both"));
+    }
     let length = stream.read_u16().await?;
     let mut name = vec![0_u8; usize::from(length)];
     stream.read_exact(&mut name).await?;
@@ -56,5 +62,6 @@ mod tests {
         let mut rest = bytes.as_slice();
         assert_eq!(receive(&mut rest).await.unwrap(), shop);
         assert_eq!(rest, [7]);
+        assert!(receive(&mut [0_u8; 8].as_slice()).await.is_err(), "version 1 is refused");
     }
 }

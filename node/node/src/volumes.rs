@@ -391,7 +391,11 @@ type Json = Result<Vec<u8>, serde_json::Error>;
 /// Serves one transfer of a volume's content for another node, which first names the party.
 async fn take(volumes: Volumes, mut stream: impl Stream + 'static) {
     let named = tokio::time::timeout(protocol::SILENCE_MAX, crate::party::receive(&mut stream)).await;
-    let Ok(Ok(party)) = named else { return };
+    let party = match named {
+        Ok(Ok(party)) => party,
+        Ok(Err(error)) => return drop(protocol::refuse(&mut stream, error.to_string()).await),
+        Err(_) => return,
+    };
     let Some(_permit) = admit(&volumes.serving, &party, &mut stream).await else { return };
     let engine = Arc::clone(&volumes.engine);
     let _ = with_thread(stream, move |stream| engine.serve_volume(stream)).await;

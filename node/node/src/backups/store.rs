@@ -31,7 +31,7 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::Semaphore;
 
 /// The protocol of streams to a repository.
-const PROTOCOL: &str = "/shoal/backup/1";
+const PROTOCOL: &str = "/shoal/backup/2";
 /// The protocol of [`Ask`].
 const CALLS: &str = "/shoal/backup-store/1";
 /// The repository, in the data directory.
@@ -59,6 +59,8 @@ enum Ask {
     /// Returns a [`Status`].
     Status,
     /// Opens a port for one stream, and returns its [`TransferPort`].
+    /// Its name has the version of [`PROTOCOL`].
+    #[serde(rename = "listen2")]
     Listen,
 }
 
