@@ -245,9 +245,16 @@ fn a_project_reuses_only_its_own_data() {
     };
     bench.settle();
     assert_eq!([added_mib("a"), added_mib("b")], [2, 2]);
-    fs::write(bench.file("data", "copy"), rows).unwrap();
+    fs::write(bench.file("data", "copy"), &rows).unwrap();
     assert_eq!(added_mib("a"), 0);
     bench.run(VERIFY).unwrap();
+
+    bench.run(Action::Forget { filter: Filter::default(), keep: Retention::default(), prune: true }).unwrap();
+    let Outcome::Verified(found) = bench.run(VERIFY).unwrap() else { panic!("wrong outcome") };
+    assert_eq!((found.snapshots, found.stored_bytes >> 20), (2, 2), "one of the duplicates stays");
+    assert_eq!([added_mib("a"), added_mib("b")], [0, 0]);
+    bench.restore("restored", false).unwrap();
+    assert!(fs::read(bench.file("restored", "rows")).unwrap() == rows);
 }
 
 #[test]
