@@ -4,10 +4,13 @@ use crate::authentication::{Issued, now_ms};
 use crate::handle::Identity;
 use crate::oidc::settings::{self, Registration};
 use crate::oidc::{Failure, Flow, OidcError, printable, unverified_claims};
+use crate::passwords::party_of;
 use access::Limit;
 use access::directory::Refusal;
 use access::oidc::{Claims, Issuer};
 use kernel::sync::locked;
+use serve::limiter::Party;
+use std::net::IpAddr;
 use std::time::Duration;
 
 /// The lifetime of a user's session. A user keeps the groups of a log-in for that long.
@@ -28,9 +31,11 @@ impl Identity {
     }
 
     /// Redeems the provider's code, records the user's groups, and issues a session.
-    pub async fn finish_login(&self, flow: &Flow, code: &str) -> Result<Issued, OidcError> {
+    pub async fn finish_login(&self, flow: &Flow, code: &str, client: Option<IpAddr>) -> Result<Issued, OidcError> {
         let registration = self.registration()?;
+        let turn = self.0.issuers.login_turn(&client.map_or(Party::Unknown, party_of)).await?;
         let claims = self.redeem(&registration, flow, code).await?;
+        drop(turn);
         let edit = self.edit().await?;
         let login = settings::account(&edit.directory, &registration.provider, &claims).ok_or(OidcError::NoRole)?;
         let writes = edit.directory.record_login(&login, now_ms())?;
@@ -41,7 +46,6 @@ impl Identity {
     async fn redeem(&self, registration: &Registration, flow: &Flow, code: &str) -> Result<Claims, OidcError> {
         let issuers = &self.0.issuers;
         let Registration { provider, client_secret } = registration;
-        let _permit = issuers.logins.try_acquire().map_err(|_| OidcError::Busy)?;
         let discovery = issuers.get(&provider.issuer).await?;
         let claims = flow.redeem(issuers, &discovery, provider, client_secret.as_deref(), code).await;
         match &claims {

@@ -112,10 +112,9 @@ impl Passwords {
         wait_ms.map_or(Ok(()), |ms| Err(AuthError::Throttled { retry_after: Duration::from_secs(ms.div_ceil(1000)) }))
     }
 
-    /// Waits for a thread. The caller's project is not known yet, so each address counts as one.
+    /// Waits for a thread.
     async fn thread(&self, client: IpAddr) -> Result<Permit, AuthError> {
-        let address = <tokio::net::TcpListener as serve::Listener>::address(&SocketAddr::new(client, 0));
-        let party = Party::Project(address.unwrap_or(client).to_string());
+        let party = party_of(client);
         let busy = || AuthError::Throttled { retry_after: Duration::from_secs(2) };
         let _waiting = self.waiting.try_acquire(&party).ok_or_else(busy)?;
         Ok(self.threads.acquire(&party).await)
@@ -124,6 +123,12 @@ impl Passwords {
     fn now_ms(&self) -> u64 {
         self.began.elapsed().as_millis().try_into().unwrap_or(u64::MAX)
     }
+}
+
+/// Returns the party of a caller who has yet to log in: its IPv4 address or IPv6 /64.
+pub(crate) fn party_of(client: IpAddr) -> Party {
+    let address = <tokio::net::TcpListener as serve::Listener>::address(&SocketAddr::new(client, 0));
+    Party::Project(address.unwrap_or(client).to_string())
 }
 
 #[cfg(test)]
@@ -136,5 +141,13 @@ mod tests {
         let passwords = Passwords::default();
         let taken = [1_u8, 1, 2].map(|last| passwords.thread(IpAddr::from([10, 0, 0, last])).now_or_never());
         assert!(matches!(taken, [Some(Ok(_)), None, Some(Ok(_))]));
+    }
+
+    #[tokio::test]
+    async fn one_address_leaves_oidc_logins_to_others() {
+        let issuers = crate::oidc::Issuers::default();
+        let turn = |last: u8| issuers.login_turn(&party_of(IpAddr::from([10, 0, 0, last]))).now_or_never()?.ok();
+        let held = Vec::from_iter(std::iter::from_fn(|| turn(1)));
+        assert_eq!((held.len(), turn(2).is_some()), (8, true));
     }
 }

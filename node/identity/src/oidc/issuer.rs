@@ -9,10 +9,10 @@ use openidconnect::core::{CoreIdToken, CoreIdTokenVerifier, CoreJsonWebKeySet};
 use openidconnect::{ClaimsVerificationError, ClientId, HttpRequest, HttpResponse, IssuerUrl, Nonce};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use serve::limiter::{Limiter, Party, Permit};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
-use tokio::sync::Semaphore;
 use url::Url;
 
 /// Time for one request to an issuer, including its answer.
@@ -29,6 +29,8 @@ const FETCH_PAUSE: Duration = Duration::from_secs(2);
 const CACHED_MAX: usize = 2 * access::oidc::ISSUERS_MAX;
 /// Maximum number of codes that are redeemed at once. Anybody can send one.
 const LOGINS_MAX: usize = 16;
+/// Time for which a code waits for its turn.
+const TURN_WITHIN: Duration = Duration::from_secs(10);
 /// Time by which the clock of an issuer may be ahead, in seconds.
 const CLOCK_SKEW_S: u64 = 60;
 
@@ -199,18 +201,23 @@ impl Entry {
 pub(crate) struct Issuers {
     entries: Mutex<BTreeMap<Issuer, Arc<Entry>>>,
     /// Limits the codes that are being redeemed.
-    pub(crate) logins: Semaphore,
+    logins: Limiter,
     /// The hash of the provider's settings, and the cause for which the latest log-in failed.
     pub(crate) login_failure: Mutex<Option<(blake3::Hash, String)>>,
 }
 
 impl Default for Issuers {
     fn default() -> Self {
-        Self { entries: Mutex::default(), logins: Semaphore::new(LOGINS_MAX), login_failure: Mutex::default() }
+        Self { entries: Mutex::default(), logins: Limiter::new(LOGINS_MAX, 0), login_failure: Mutex::default() }
     }
 }
 
 impl Issuers {
+    /// Waits until `party` may redeem a code. A free slot goes to the party that has the fewest.
+    pub(crate) async fn login_turn(&self, party: &Party) -> Result<Permit, OidcError> {
+        tokio::time::timeout(TURN_WITHIN, self.logins.acquire(party)).await.map_err(|_| OidcError::Busy)
+    }
+
     fn entry(&self, issuer: &Issuer) -> Arc<Entry> {
         let mut entries = locked(&self.entries);
         if entries.len() >= CACHED_MAX && !entries.contains_key(issuer) {

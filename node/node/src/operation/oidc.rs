@@ -119,7 +119,9 @@ impl FleetOperation for request::OidcBegin {
 
 impl FleetOperation for request::OidcFinish {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<IssuedToken, Problem> {
-        let issued = fleet.identity().finish_login(&flow(self.body.flow)?, &self.body.code).await.map_err(problem)?;
+        let address = call.actor.from.parse::<std::net::SocketAddr>().ok().map(|from| from.ip());
+        let issued =
+            fleet.identity().finish_login(&flow(self.body.flow)?, &self.body.code, address).await.map_err(problem)?;
         hand_out(fleet, call, issued, "log in by OIDC".to_owned()).await
     }
 }
