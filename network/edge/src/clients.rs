@@ -113,6 +113,12 @@ pub(crate) fn is_limited(snapshot: &Snapshot, peer: SocketAddr, open: usize, max
     open >= max / 3 * 2 && !ip.is_loopback() && !proxies.any(|network| network.contains(&ip))
 }
 
+/// Returns true shortly before [`is_limited`] does. Unused connections should then be closed, so
+/// that they do not keep out an address with many clients.
+pub(crate) fn is_nearly_limited(snapshot: &Snapshot, peer: SocketAddr, open: usize, max: usize) -> bool {
+    is_limited(snapshot, peer, open, max - max / 10)
+}
+
 /// Connections that one thread serves and that count towards the same limit.
 #[derive(Debug, Default)]
 pub(crate) struct Clients {
@@ -149,13 +155,22 @@ impl Clients {
 
     /// Closes some of the connections that have been idle longest.
     pub(crate) fn close_idle(&self) {
+        self.close(true);
+    }
+
+    /// Like [`Self::close_idle`], but spares all open requests and tunnels.
+    pub(crate) fn close_unused(&self) {
+        self.close(false);
+    }
+
+    fn close(&self, silent_too: bool) {
         let now = Instant::now();
         if self.last_pass.get().is_some_and(|last| now < last + PASS_INTERVAL) {
             return;
         }
         self.last_pass.set(Some(now));
         let all = self.open.borrow().iter().map(|(id, (activity, _))| (activity.idle(), *id)).collect();
-        for id in select(all, now) {
+        for id in select(all, now, silent_too) {
             let removed = self.open.borrow_mut().remove(&id);
             if let Some((_, task)) = removed {
                 task.abort();
@@ -166,14 +181,14 @@ impl Clients {
 
 /// Returns the ids of the connections to close. Silent requests and tunnels are closed only if
 /// hardly any connection is unused.
-fn select(mut all: Vec<(Idle, u64)>, now: Instant) -> impl Iterator<Item = u64> {
+fn select(mut all: Vec<(Idle, u64)>, now: Instant, silent_too: bool) -> impl Iterator<Item = u64> {
     let batch = all.len().div_ceil(BATCH_DIVISOR);
     if batch < all.len() {
         all.select_nth_unstable(batch);
     }
     all.into_iter().take(batch).filter_map(move |(idle, id)| match idle {
         Idle::Unused(since) => (since + UNUSED_MIN <= now).then_some(id),
-        Idle::Silent(since) => (since + SILENT_MIN <= now).then_some(id),
+        Idle::Silent(since) => (silent_too && since + SILENT_MIN <= now).then_some(id),
     })
 }
 
@@ -186,7 +201,7 @@ mod tests {
         let now = Instant::now() + Duration::from_secs(100);
         let unused = |seconds| Idle::Unused(now - Duration::from_secs(seconds));
         let silent = |seconds| Idle::Silent(now - Duration::from_secs(seconds));
-        let closed = |all: &[Idle]| select(all.iter().copied().zip(0..).collect(), now).next();
+        let closed = |all: &[Idle]| select(all.iter().copied().zip(0..).collect(), now, true).next();
         assert_eq!(closed(&[silent(90), unused(2), unused(5)]), Some(2));
         assert_eq!(closed(&[silent(90), unused(0)]), None);
         assert_eq!(closed(&[silent(20), silent(90)]), Some(1));
@@ -212,5 +227,14 @@ mod tests {
         assert_eq!((held.len(), admit(2).is_some()), (600 + CROWDED_ADDRESS_MAX, true));
         drop(held);
         assert_eq!(streams.with_connections(0), 0);
+    }
+
+    #[test]
+    fn only_unused_connections_are_closed_before_an_address_is_limited() {
+        let (snapshot, peer) = (Snapshot::default(), SocketAddr::from(([10, 0, 0, 1], 1)));
+        assert!(is_nearly_limited(&snapshot, peer, 360, 600) && !is_limited(&snapshot, peer, 399, 600));
+        let since = Instant::now();
+        let closed = |idle: Idle| select(vec![(idle, 0)], since + SILENT_MIN, false).count();
+        assert_eq!([Idle::Unused(since), Idle::Silent(since)].map(closed), [1, 0]);
     }
 }

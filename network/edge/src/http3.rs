@@ -119,8 +119,11 @@ impl Listener {
             return drop(incoming.retry());
         }
         let peer = incoming.remote_address();
-        let is_limited =
-            clients::is_limited(&self.proxy.config().snapshot, peer, self.endpoint.open_connections(), CONNECTIONS_MAX);
+        let open = self.endpoint.open_connections();
+        if clients::is_nearly_limited(&self.proxy.config().snapshot, peer, open, CONNECTIONS_MAX) {
+            self.clients.close_unused();
+        }
+        let is_limited = clients::is_limited(&self.proxy.config().snapshot, peer, open, CONNECTIONS_MAX);
         let Some(admitted) = self.addresses.admit(peer, is_limited) else { return incoming.refuse() };
         let Ok(crypto) = handshake::settings(self.proxy.config()) else { return };
         let mut settings = self.base.clone();

@@ -22,6 +22,7 @@ enum Message {
     Configure(Arc<Config>),
     Ping(oneshot::Sender<()>),
     CloseIdle,
+    CloseUnused,
     Close,
 }
 
@@ -115,6 +116,12 @@ impl Workers {
     /// Gives a new connection to the worker that has the fewest, unless its address has too many.
     pub(super) async fn dispatch(&self, tcp: TcpStream, peer: SocketAddr, port: u16, connections_max: usize) {
         let used = self.first.totals.streams.with_connections(self.tcp_connections());
+        if clients::is_nearly_limited(&self.first.config().snapshot, peer, used, connections_max) {
+            self.first.clients.close_unused();
+            for worker in &self.others {
+                let _ = worker.try_send(Message::CloseUnused);
+            }
+        }
         let is_limited = clients::is_limited(&self.first.config().snapshot, peer, used, connections_max);
         let Some(admitted) = self.addresses.admit(peer, is_limited) else { return };
         let least = (0..self.loads.len()).min_by_key(|at| self.loads[*at].load(Ordering::Relaxed)).unwrap_or(0);
@@ -160,6 +167,7 @@ async fn work(proxy: Rc<Proxy>, mut messages: mpsc::Receiver<Message>) {
             Message::Configure(config) => proxy.reconfigure(config),
             Message::Ping(sender) => drop(sender),
             Message::CloseIdle => proxy.clients.close_idle(),
+            Message::CloseUnused => proxy.clients.close_unused(),
             Message::Close => proxy.closing.set(true),
         }
     }
