@@ -7,7 +7,7 @@ use p2p::Mesh;
 use p2p::table::{Key, Table};
 
 /// Maximum number of a project's deleted rows in one table. Each stays for a day or more.
-const DELETED_MAX: usize = 20_000;
+const DELETED_MAX: usize = if cfg!(test) { 200 } else { 20_000 };
 
 /// Returns the project whose share a write of `name` uses. The writes of operators use none.
 pub(super) fn charged<'a>(rights: &'a Rights, name: &str) -> Option<&'a str> {
@@ -63,5 +63,26 @@ mod tests {
             (Table::REGISTRATION, "n/service/a"),
         ];
         assert!(rows.into_iter().all(|(table, id)| owns("a", name_in(table, id))));
+    }
+
+    #[tokio::test]
+    async fn many_deleted_rows_stop_only_new_names_of_their_project() {
+        let folder = tempfile::tempdir().unwrap();
+        let mesh = Mesh::start(crate::process::tests::options(folder.path()).mesh).await.unwrap();
+        let mut writes = Vec::new();
+        for number in 0..DELETED_MAX {
+            for body in [Some(p2p::table::Body(vec![b'1'])), None] {
+                writes.push(mesh.begin(Key::global(Table::KV, format!("a/{number}")), body).await.unwrap());
+            }
+        }
+        futures::future::try_join_all(writes).await.unwrap();
+        let projects = ["a", "b"].map(|name| (name.to_owned(), access::ProjectRole::Developer)).into();
+        let member = Rights { mesh: None, projects };
+        let operator = Rights { mesh: Some(access::Role::Operator), ..member.clone() };
+        let cases =
+            [(&member, "a/new", false), (&member, "a/0", true), (&member, "b/new", true), (&operator, "a/new", true)];
+        for (rights, name, passes) in cases {
+            assert_eq!(check_new_row(&mesh, rights, &Key::global(Table::KV, name)).await.is_ok(), passes, "{name}");
+        }
     }
 }

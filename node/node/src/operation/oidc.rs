@@ -79,7 +79,7 @@ impl FleetOperation for request::TrustRuleList {
 
 impl FleetOperation for request::TrustRuleSet {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<Done, Problem> {
-        super::store_shares::count_grant(call)?;
+        super::store_shares::count_addition(call, "trust rules")?;
         call.check_may_issue()?;
         let Self { project, rule: name, body: rule } = self;
         let claims = serde_json::to_string(&rule.claims).unwrap_or_default();

@@ -250,7 +250,7 @@ impl FleetOperation for request::ProjectSettingsSet {
 
 impl FleetOperation for request::ProjectMemberSet {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<ProjectView, Problem> {
-        super::store_shares::count_grant(call)?;
+        super::store_shares::count_addition(call, "members")?;
         let Self { project, member, body } = self;
         if let Some(robot) = member.strip_prefix(ROBOT_PREFIX) {
             // Otherwise the answer would reveal the robots of other projects.
@@ -284,7 +284,7 @@ impl FleetOperation for request::RobotList {
 
 impl FleetOperation for request::RobotCreate {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<IssuedToken, Problem> {
-        super::store_shares::count_grant(call)?;
+        super::store_shares::count_addition(call, "robots")?;
         call.check_may_issue()?;
         let Self { project, body: NewRobot { name, role, ttl_ms } } = self;
         let ttl_ms = ttl_ms.unwrap_or(ROBOT_LIFETIME_MS);

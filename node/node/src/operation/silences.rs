@@ -14,8 +14,6 @@ use std::sync::Arc;
 const SILENCES_MAX: usize = 500;
 /// The most silences of one project. All projects together get half of [`SILENCES_MAX`].
 const PROJECT_SILENCES_MAX: usize = 20;
-/// The most expired silences of one project that are listed. Each later becomes a deleted row.
-const PROJECT_EXPIRED_MAX: usize = 100;
 /// A member's silence ends within this many days, because it also mutes the operators' receivers.
 const PROJECT_DAYS_MAX: Ms = 7;
 /// The time for which an expired silence is listed.
@@ -58,10 +56,8 @@ impl Operation for request::SilenceAdd {
         silence.check(now).map_err(Problem::refused)?;
         if silence.project_id.is_some() {
             check_share(&silence, &silences, now)?;
-            let expired = silences.iter().filter(|other| other.ends_ms <= now && !is_old(other, now));
-            if expired.filter(|other| other.project_id == silence.project_id).count() >= PROJECT_EXPIRED_MAX {
-                let detail = format!("{PROJECT_EXPIRED_MAX} of your project's silences ended within a day; try later");
-                return Err(Problem::refused(detail));
+            if before.is_none() {
+                super::store_shares::count_addition(call, "silences")?;
             }
         }
         if silences.iter().filter(|other| other.ends_ms > now && other.id != silence.id).count() >= SILENCES_MAX {

@@ -22,9 +22,9 @@ const TABLE_KEYS_MAX: usize = 2_000;
 const TABLE_BYTES_MAX: usize = 8 << 20;
 /// Maximum number of a project's secrets, and of its configs.
 const FILES_MAX: usize = 250;
-/// Maximum number of tokens, robots, members and trust rules that a party adds at a node in a day.
-/// Their deleted rows name no owner.
-const GRANTS_A_DAY_MAX: usize = 2_000;
+/// Maximum number of tokens, robots, members, trust rules or silences that a party adds at a node
+/// in a day. Their deleted rows name no owner.
+const ADDITIONS_A_DAY_MAX: usize = 2_000;
 /// Maximum number of members' writes between their check and their commit. It bounds the amount by
 /// which simultaneous writes can exceed a share.
 const WRITES_MAX: usize = 16;
@@ -134,17 +134,27 @@ pub(super) async fn check_table_key(context: &Context, call: &Call, key: &str, b
     within(project, "bytes of keys", rows.iter().map(|row| row.body.0.len()).sum::<usize>() + bytes, TABLE_BYTES_MAX)
 }
 
-/// Counts a new token, robot, member or trust rule, and fails above the caller's share of the day.
-pub(super) fn count_grant(call: &Call) -> Result<(), Problem> {
-    static COUNTS: Mutex<BTreeMap<(u64, Party), usize>> = Mutex::new(BTreeMap::new());
+/// The number of additions by day, party and kind of object.
+type Additions = BTreeMap<(u64, Party, &'static str), usize>;
+
+/// Counts a new object, and fails above the caller's share of the day. Each kind has its own count,
+/// so that a viewer's tokens cannot keep an administrator from changing members.
+pub(super) fn count_addition(call: &Call, kind: &'static str) -> Result<(), Problem> {
+    static COUNTS: Mutex<Additions> = Mutex::new(BTreeMap::new());
     let today = identity::now_ms() / 86_400_000;
-    let mut counts = kernel::sync::locked(&COUNTS);
-    counts.retain(|(day, _), _| *day == today);
-    let count = counts.entry((today, crate::fleet::party(&call.rights))).or_default();
+    count_in(&mut kernel::sync::locked(&COUNTS), today, crate::fleet::party(&call.rights), kind)
+}
+
+fn count_in(counts: &mut Additions, today: u64, party: Party, kind: &'static str) -> Result<(), Problem> {
+    if party == Party::Operators {
+        return Ok(());
+    }
+    counts.retain(|(day, _, _), _| *day == today);
+    let count = counts.entry((today, party, kind)).or_default();
     *count += 1;
-    if *count > GRANTS_A_DAY_MAX && !call.rights.is_operator() {
+    if *count > ADDITIONS_A_DAY_MAX {
         return Err(Problem::refused(format!(
-            "a project can add {GRANTS_A_DAY_MAX} tokens, robots, members and trust rules a day; try again tomorrow"
+            "a project can add {ADDITIONS_A_DAY_MAX} {kind} a day; try again tomorrow"
         )));
     }
     Ok(())
@@ -251,5 +261,16 @@ mod tests {
         }
         let fits = ["a", "b"].map(|project| check_command(&state, project, &lock(format!("{project}/new"))).is_ok());
         assert_eq!((state.key_count(), fits), (0, [false, true]));
+    }
+
+    #[test]
+    fn a_daily_limit_binds_one_party_and_kind_until_the_next_day() {
+        let mut counts = Additions::new();
+        let mut add =
+            |day: u64, party: &str, kind: &'static str| count_in(&mut counts, day, Party::named(party), kind).is_ok();
+        assert!((0..ADDITIONS_A_DAY_MAX).all(|_| add(1, "project:a", "tokens") && add(1, "operators", "tokens")));
+        assert!(!add(1, "project:a", "tokens"));
+        assert!(add(1, "project:a", "members") && add(1, "project:b", "tokens") && add(1, "operators", "tokens"));
+        assert!(add(2, "project:a", "tokens"));
     }
 }
