@@ -45,6 +45,8 @@ const REQUESTS_MAX: usize = 4;
 const EXCHANGE_WITHIN: Duration = Duration::from_secs(3);
 /// Maximum time to write the key file. A deploy that waits for it keeps its whole stack busy.
 const SAVE_WITHIN: Duration = Duration::from_secs(15);
+/// Maximum time for which a backup waits until the marks of its keys are stored and replicated.
+const MARK_WITHIN: Duration = Duration::from_secs(3);
 
 /// A handle to this node's keys; clones share them.
 #[derive(Debug, Clone)]
@@ -181,10 +183,15 @@ impl Keyring {
         let all = || -> BTreeSet<String> { self.lock().by_id.keys().cloned().collect() };
         let ids = self.keys_of_values().await?.unwrap_or_else(all);
         let kept = self.kept().await?;
+        let mut writes = Vec::new();
         for id in &ids - &kept {
             let key = Key::global(Table::SECRET, format!("{}{id}", rows::KEPT));
-            // A node that was evicted or has a hung disk must still give a backup, so do not wait.
-            drop(self.mesh.begin(key, Some(Body(rows::KEPT_BODY.to_vec()))).await?);
+            writes.push(self.mesh.begin(key, Some(Body(rows::KEPT_BODY.to_vec()))).await?);
+        }
+        let written = tokio::time::timeout(MARK_WITHIN, futures::future::try_join_all(writes)).await;
+        // A node that was evicted or has a hung disk must still give a backup.
+        if !matches!(written, Ok(Ok(_))) {
+            tracing::warn!("failed to mark the keys that a backup needs, so they may expire; back up with the keys");
         }
         Ok(())
     }
