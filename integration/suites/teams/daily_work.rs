@@ -203,6 +203,8 @@ fn archives(team: &Team) {
     let flags = "--replicas 0 --mount type=volume,source=test_idle,target=/data";
     team.operator(&format!("service create --detach --name idle {flags} {IMAGE} true"));
     team.refused("volume import test_idle", "not confined");
+    let templated = flags.replace("test_idle", "{{.Service.Name}}");
+    team.refused(&format!("service create --detach --name test_idle {templated} {IMAGE} true"), "is in use");
 }
 
 fn copies(team: &Team) {

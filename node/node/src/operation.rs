@@ -73,6 +73,7 @@ mod users;
 mod volume_backups;
 mod volume_content;
 mod volume_standby;
+mod volume_users;
 mod volumes;
 
 pub use answer::{Answer, AnswerStream, Event};

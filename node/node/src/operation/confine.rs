@@ -9,6 +9,7 @@ pub(super) use owner::{
 };
 
 use super::context::{Call, Context};
+use super::volume_users::check_new_mounts;
 use crate::network::rows::{ID_CHARS, overlays};
 use crate::routes::edge::rows;
 use access::ProjectRole;
@@ -69,7 +70,7 @@ pub(super) async fn admit_service(
     }
     owner::check_safeguards(context, spec, before)?;
     allowance(context, project).await?.check_service(spec, before).map_err(refused("service", &spec.name))?;
-    owner::check_new_mounts(context, spec, before).await?;
+    check_new_mounts(context, spec, before).await?;
     images::admit(context, call, project, std::slice::from_mut(spec)).await
 }
 
@@ -124,7 +125,7 @@ pub(super) async fn admit_stack(
         check_reach(project, spec, before)?;
         owner::check_safeguards(context, spec, before)?;
         allowance.check_service(spec, before).map_err(refused("service", &spec.name))?;
-        owner::check_new_mounts(context, spec, before).await?;
+        check_new_mounts(context, spec, before).await?;
     }
     images::admit(context, call, project, services).await
 }
@@ -152,13 +153,15 @@ pub(super) async fn check_rollback(
     }
     let Some(project) = project else { return Ok(()) };
     let allowance = allowance(context, project).await?;
-    earlier.iter().try_for_each(|spec| {
+    for spec in earlier {
         let before = spec_of(deployed, &spec.name);
         before.into_iter().chain([spec]).try_for_each(|spec| owner::check_current(context, spec))?;
         confinement::check_replica(project, spec).map_err(needs_operator(&spec.name))?;
         check_reach(project, spec, before)?;
-        allowance.check_service(spec, before).map_err(refused("service", &spec.name))
-    })
+        allowance.check_service(spec, before).map_err(refused("service", &spec.name))?;
+        check_new_mounts(context, spec, before).await?;
+    }
+    Ok(())
 }
 
 /// Gives each of the `earlier` specs the project that its service has now. A removed service

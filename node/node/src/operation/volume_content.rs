@@ -1,7 +1,7 @@
 //! Creates and describes volumes, and confines a developer's exports and imports.
 
 use super::context::{Call, Context, Operation};
-use super::volumes::check_users;
+use super::volume_users::check_users;
 use super::{confine, homes, nodes};
 use crate::volumes::protocol::{Control, SILENCE_MAX, Transfer};
 use crate::volumes::{Volumes, with_thread};
@@ -20,7 +20,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, DuplexStream};
 /// Every list of volumes measures each of them.
 const VOLUMES_MAX: usize = 256;
 /// The longest name of a file.
-const NAME_BYTES_MAX: usize = 255;
+pub(super) const NAME_BYTES_MAX: usize = 255;
 /// The total size of a member's labels. They travel with each copy of the volume.
 const LABEL_BYTES_MAX: usize = 4096;
 /// The size of a stream's first message, which holds little more than a name.
@@ -90,7 +90,7 @@ pub(super) async fn admit(
         return Ok(BTreeMap::new());
     };
     let project_id = context.project_id(project).ok_or_else(|| Problem::forbidden("your project was removed"))?;
-    check_users(context, project_id.clone(), volume.to_owned()).await?;
+    check_users(context, &project_id, volume).await?;
     for listed in context.volumes.list(vec![id.clone()]).await.into_values() {
         let mut own = listed.map_err(|error| error.on(name))?;
         own.retain(|seen| owns(project, &seen.name));

@@ -1,6 +1,7 @@
 //! Operations that list, remove and copy the volumes of any node.
 
 use super::context::{Call, Context, FleetOperation, Operation, given};
+use super::volume_users::check_users;
 use super::{homes, nodes};
 use crate::fleet::{ErrorKind, Fleet, FleetError, Work};
 use crate::host::traits::Content;
@@ -13,7 +14,7 @@ use container::MountKind;
 use p2p::membership::Liveness;
 use p2p::table::Table;
 use scheduler::workload::{VolumeOwner, VolumeSeen};
-use service::{LossRow, NodeId, Placeholder, ServiceRow, ServiceSpec, VolumeHome, walk_placeholders};
+use service::{LossRow, NodeId, ServiceRow, VolumeHome};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
 
@@ -153,53 +154,6 @@ fn unneeded(volume: &VolumeSeen, users: &[User], names: &BTreeMap<NodeId, String
     gone.then(|| format!("service {} no longer exists", volume.service))
 }
 
-/// Fails if a service of another owner names `volume`. It would start with the member's files.
-pub(super) async fn check_users(context: &Context, project_id: String, volume: String) -> Result<(), Problem> {
-    let query = move |core: &scheduler::core::Core, _| {
-        let nodes: Vec<String> = core.nodes().map(|node| node.name().to_owned()).collect();
-        core.services().any(|(row, _)| {
-            let spec = &row.spec;
-            let names = |source: &str| may_mount(spec, source, &nodes, &volume);
-            // The volumes of a confined service have names of its project.
-            spec.project().is_none_or(|project| access::rights::owns(project, &volume))
-                && spec.project_id() != Some(project_id.as_str())
-                && spec.template.container.mounts.iter().any(|mount| names(&mount.source))
-        })
-    };
-    if context.query(query).await? {
-        return Err(Problem::forbidden(
-            "this needs an operator, because a service that is not confined uses the volume",
-        ));
-    }
-    Ok(())
-}
-
-/// Like [`may_name`] for a project's `volume`, but with the values that `spec` and the names of the
-/// `nodes` determine. A source that begins with a variable would otherwise match in every project.
-fn may_mount(spec: &ServiceSpec, source: &str, nodes: &[String], volume: &str) -> bool {
-    let mut pattern = String::new();
-    let mut may_begin = true;
-    let walked = walk_placeholders(source, |literal, variable| {
-        pattern.push_str(literal);
-        let Some(variable) = variable else { return };
-        if pattern.is_empty() {
-            may_begin = match variable {
-                Placeholder::ServiceId | Placeholder::NodeId | Placeholder::TaskId => false,
-                Placeholder::NodeHostname => nodes.iter().any(|node| volume.starts_with(node.as_str())),
-                Placeholder::TaskName => volume.starts_with(spec.name.as_str()),
-                Placeholder::TaskSlot => volume.starts_with(|first: char| first.is_ascii_digit()),
-                _ => true,
-            };
-        }
-        pattern.push_str(match variable {
-            Placeholder::ServiceName => spec.name.as_str(),
-            Placeholder::ServiceLabel(key) => spec.labels.get(key).map_or("", String::as_str),
-            _ => "{{}}",
-        });
-    });
-    walked.is_err() || (may_begin && may_name(&pattern, volume))
-}
-
 /// Returns true if the mount source `source` could refer to `volume`. Template variables in the
 /// source, such as `{{.Task.Slot}}`, match any text.
 fn may_name(source: &str, volume: &str) -> bool {
@@ -302,7 +256,7 @@ impl Operation for request::VolumeCopy {
         }
         if !call.rights.is_operator() {
             for end in [&volume, &name] {
-                check_users(context, context.fleet.owner_id(end).unwrap_or_default(), end.clone()).await?;
+                check_users(context, &context.fleet.owner_id(end).unwrap_or_default(), end).await?;
             }
         }
         for (parameter, value) in [("id", &id), ("name", &name), ("to", &to)] {
@@ -361,18 +315,6 @@ mod tests {
     fn a_volume_copy_is_recorded_once() {
         let copies = Mutex::default();
         assert_eq!(["ann", "ann", "bob"].map(|who| is_new_copy(&copies, who, "copy")), [true, false, true]);
-    }
-
-    #[test]
-    fn a_leading_variable_does_not_claim_the_volumes_of_all_projects() {
-        let spec = ServiceSpec::new("db", "image");
-        let claims = |source: &str, node: &str| may_mount(&spec, source, &[node.to_owned()], "test_1");
-        for source in ["{{ .Service.Name }}_{{.Task.Slot}}", "{{.Task.Name}}", "{{.Task.ID}}", "{{.Node.Hostname}}"] {
-            assert!(!claims(source, "n1"), "{source}");
-        }
-        for source in ["test_1", "test_{{.Task.Slot}}", "{{.Node.Hostname}}_1", "{{.Service.Labels.unset}}test_1"] {
-            assert!(claims(source, "test"), "{source}");
-        }
     }
 
     #[test]

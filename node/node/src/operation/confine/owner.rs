@@ -208,30 +208,6 @@ pub(in crate::operation) fn new_route_warning(context: &Context, call: &Call, na
     ))
 }
 
-/// Fails if a member's spec adds a volume that a service of another owner mounts. On a node that
-/// lacks the volume, the member would otherwise be the first to create it.
-pub(super) async fn check_new_mounts(
-    context: &Context,
-    spec: &ServiceSpec,
-    before: Option<&ServiceSpec>,
-) -> Result<(), Problem> {
-    let is_new = |name: &&String| before.is_none_or(|before| sources(before).all(|old| old != *name));
-    let added: Vec<String> = sources(spec).filter(is_new).cloned().collect();
-    if added.is_empty() {
-        return Ok(());
-    }
-    let id = spec.project_id().map(str::to_owned);
-    let query = move |core: &Core, _| {
-        let others = core.services().map(|(row, _)| &row.spec).filter(|other| other.project_id() != id.as_deref());
-        others.flat_map(sources).find(|name| added.contains(*name)).cloned()
-    };
-    let Some(name) = context.query(query).await? else { return Ok(()) };
-    Err(Problem::forbidden(format!(
-        "service {}: mounts: {name} is in use by a service that is not confined to the project; choose another name",
-        spec.name
-    )))
-}
-
 fn sources(spec: &ServiceSpec) -> impl Iterator<Item = &String> {
     spec.template.container.mounts.iter().map(|mount| &mount.source).filter(|name| !name.is_empty())
 }

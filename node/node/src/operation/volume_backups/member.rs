@@ -5,14 +5,13 @@
 
 use super::{Call, Context, other, replicas};
 use crate::operation::backup_jobs::Member;
-use crate::operation::confine;
+use crate::operation::{confine, volume_users};
 use access::{ProjectRole, Rights};
 use backup::{Error, ErrorKind};
 use client::Problem;
 use client::view::Repositories;
 use scheduler::core::Core;
-use scheduler::placeholder::fill_for_slot;
-use service::{BackupTarget, InstanceRow, ServiceRow};
+use service::{BackupTarget, InstanceRow};
 
 /// Returns the caller with the projects in which it is a developer, or `None` for an operator.
 pub(super) fn of(context: &Context, call: &Call) -> Option<Member> {
@@ -61,33 +60,17 @@ pub(super) async fn check_services(context: &Context, member: &Member, volume: &
     if replicas.iter().all(|replica| replica.project_id.as_deref() == Some(id)) { Ok(()) } else { Err(shared()) }
 }
 
-/// Returns true if the service mounts `volume`. Unlike the homes, this covers global services.
-fn mounts(core: &Core, row: &ServiceRow, volume: &str) -> bool {
-    row.spec.template.container.mounts.iter().any(|mount| {
-        mount.source == volume
-            || core.instances_of(&row.id).any(|instance| {
-                fill_for_slot(&mount.source, &row.spec, &row.id, &instance.slot)
-                    .is_some_and(|name| core.volume_on(&name, &instance.node) == volume)
-            })
-    })
-}
-
 /// Fails unless the member may read and replace this node's `volume`.
 pub(super) async fn check_volume(context: &Context, member: &Member, volume: &str) -> Result<(), Error> {
     check_services(context, member, volume).await?;
     let id = member.id_for(volume).ok_or_else(shared)?.to_owned();
-    let name = volume.to_owned();
-    let is_shared = move |core: &Core, _| {
-        core.services().any(|(row, _)| row.spec.project_id() != Some(id.as_str()) && mounts(core, row, &name))
-    };
-    if context.query(is_shared).await.map_err(other)? {
+    if volume_users::is_shared(context, &id, volume).await.map_err(other)? {
         return Err(shared());
     }
     let projects = member.projects.keys().map(|name| (name.clone(), ProjectRole::Developer)).collect();
     let mut call = Call::of_controller(&member.who);
     call.rights = Rights { mesh: None, projects };
     confine::check_data(context, &call, volume).await.map_err(other)?;
-    let id = member.id_for(volume).ok_or_else(shared)?.to_owned();
     crate::volumes::refuse_foreign(context.worker.engine(), vec![volume.to_owned()], id).await.map_err(other)
 }
 
