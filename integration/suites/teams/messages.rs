@@ -67,4 +67,10 @@ fn clashes_with_another_project_do_not_name_it() {
     {
         assert!(audit.contains(expected) && !audit.contains(MARKER), "{expected}: {audit}");
     }
+
+    // The removal is the last event.
+    let removal = developer.send("DELETE", "/v1/volumes/n1/test_data", "");
+    assert!(removal.status < 300, "{}", removal.body);
+    let events = developer.get("/v1/events?past=1").expect(200).read_to("removed from n1");
+    assert!(events.contains("preempted by") && !events.contains(MARKER), "{events}");
 }
