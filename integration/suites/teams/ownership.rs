@@ -305,6 +305,24 @@ fn a_project_keeps_no_port_or_lock_that_it_has_lost() {
 }
 
 #[test]
+fn a_copy_counts_towards_the_limit_of_volumes() {
+    let mesh = mesh();
+    let node = &mesh.nodes[0];
+    let [_, developer] = clients(node);
+    shoal(node, "volume create --label shoal.project=test test_0");
+    let mounts = Vec::from_iter((1..256).map(|number| format!("-v test_{number}:/{number}"))).join(" ");
+    let copy =
+        |name: &str| developer.send("POST", &format!("/v1/volumes/n1/test_0/copy?id={name}&to=n1&name={name}"), "");
+    assert!(copy("test_early").status < 300);
+    shoal(node, &format!("create {mounts} {IMAGE} true"));
+    // The second request must not pass for a poll.
+    for _ in 0..2 {
+        let refusal = copy("test_late").body;
+        assert!(refusal.contains("has its 256 volumes"), "{refusal}");
+    }
+}
+
+#[test]
 fn an_operator_shares_nothing_silently_and_adopts_by_command() {
     let mesh = mesh();
     let node = &mesh.nodes[0];

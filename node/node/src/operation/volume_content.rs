@@ -91,6 +91,17 @@ pub(super) async fn admit(
     };
     let project_id = context.project_id(project).ok_or_else(|| Problem::forbidden("your project was removed"))?;
     check_users(context, &project_id, volume).await?;
+    check_count(context, project, (id, name), volume).await?;
+    Ok(BTreeMap::from([(PROJECT_ID_LABEL.to_owned(), project_id)]))
+}
+
+/// Fails if `volume` is new on the node with this id and name, and `project` is at its limit there.
+pub(super) async fn check_count(
+    context: &Context,
+    project: &str,
+    (id, name): (&NodeId, &str),
+    volume: &str,
+) -> Result<(), Problem> {
     for listed in context.volumes.list(vec![id.clone()]).await.into_values() {
         let mut own = listed.map_err(|error| error.on(name))?;
         own.retain(|seen| owns(project, &seen.name));
@@ -100,7 +111,7 @@ pub(super) async fn admit(
             )));
         }
     }
-    Ok(BTreeMap::from([(PROJECT_ID_LABEL.to_owned(), project_id)]))
+    Ok(())
 }
 
 /// Connects a member's stream to `node`, if it asks for an export or an import of `volume`. A node

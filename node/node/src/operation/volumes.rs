@@ -251,6 +251,13 @@ impl Operation for request::VolumeCopy {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<CopyState, Problem> {
         let Self { node, volume, id, to, name } = self;
         let action = format!("copy volume {volume} on {node} to {name} on {to} ({id})");
+        // Counting measures all volumes, so a poll skips it. A refused copy must not be remembered.
+        if let Some(project) = call.rights.project_of(&name).filter(|_| !call.rights.is_operator() && !to.is_empty())
+            && !is_known_copy(&context.state.copies, &call.actor.who, &action)
+        {
+            let target = nodes::find(context, &to).await?;
+            super::volume_content::check_count(context, project, (&target.id, target.name.as_str()), &name).await?;
+        }
         if is_new_copy(&context.state.copies, &call.actor.who, &action) {
             context.audit(call, &action).await?;
         }
@@ -293,6 +300,10 @@ impl Operation for request::VolumeCopy {
         }
         Ok(state)
     }
+}
+
+fn is_known_copy(copies: &Mutex<VecDeque<(String, String)>>, who: &str, action: &str) -> bool {
+    copies.lock().expect("the lock is not poisoned").contains(&(who.to_owned(), action.to_owned()))
 }
 
 /// Remembers a copy, and returns false if the caller only polls its progress.
