@@ -298,7 +298,8 @@ fn adopt_service(accounts: &Accounts, project: &str, name: &str) -> Result<Strin
             Some((start, _)) => view.volume.service == spec.name && view.volume.name.starts_with(start),
             None => mount.source == view.volume.name,
         });
-        if is_mounted {
+        // A leading variable also matches the anonymous and the former volumes of the service.
+        if is_mounted && access::rights::owns(project, &view.volume.name) {
             let adoption =
                 request::ProjectAdopt { project: project.to_owned(), node: view.node, volume: view.volume.name };
             println!("{}", client.call(&adoption)?.subject);
