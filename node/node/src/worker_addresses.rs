@@ -77,6 +77,18 @@ pub(crate) async fn record(mesh: &Mesh, worker: p2p::NodeId, announced: Option<I
     Ok(())
 }
 
+/// Deletes the rows of workers that were removed, or that a backup of another mesh has brought.
+pub(crate) async fn sweep(mesh: &Mesh) -> Result<(), Error> {
+    for row in mesh.rows_with(Table::NETWORK, PREFIX, true).await? {
+        let Ok(worker) = row.key.id.trim_start_matches(PREFIX).parse::<p2p::NodeId>() else { continue };
+        let is_removed = mesh.get(Key::global(Table::REVOKED, worker.to_string())).await?.is_some();
+        if is_removed || !mesh.is_worker(worker).await? {
+            mesh.delete(row.key, None).await?;
+        }
+    }
+    Ok(())
+}
+
 fn claimed(rows: &[Row]) -> BTreeSet<IpAddr> {
     let rows = rows.iter().filter_map(|row| row.body.parse::<MemberRow>().ok());
     rows.flat_map(|row| row.networks.into_values()).flat_map(|own| own.addresses()).collect()
@@ -94,5 +106,16 @@ mod tests {
         confirmed.update(&both, &[second].into(), 1);
         confirmed.update(&both, &both, 2);
         assert_eq!(confirmed.addresses, BTreeMap::from([(first, 1)]));
+    }
+
+    #[tokio::test]
+    async fn the_row_of_a_node_that_is_no_worker_is_deleted() {
+        let folder = tempfile::tempdir().unwrap();
+        let mesh = Mesh::start(crate::process::tests::options(folder.path()).mesh).await.unwrap();
+        let body = Body::json(&Confirmed { v: VERSION, ..Confirmed::default() }).unwrap();
+        mesh.put(Key::global(Table::NETWORK, format!("{PREFIX}{}", mesh.id())), body).await.unwrap();
+        assert_eq!(read(&mesh).await.unwrap().len(), 1);
+        sweep(&mesh).await.unwrap();
+        assert!(read(&mesh).await.unwrap().is_empty());
     }
 }

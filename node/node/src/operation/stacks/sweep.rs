@@ -34,6 +34,9 @@ pub(in crate::operation) async fn run(context: Arc<Context>) {
             core.is_current() && core.unreachable_node().is_none() && core.rank_for("sweep") == Some(0)
         };
         if context.query(is_due).await.unwrap_or(false) {
+            if let Err(error) = crate::worker_addresses::sweep(&context.mesh).await {
+                debug!(%error, "failed to delete the addresses of removed workers");
+            }
             match sweep(&context, &earlier).await {
                 Ok(unused) => found = unused,
                 Err(problem) => debug!(%problem, "failed to find the unused versions of secrets"),
