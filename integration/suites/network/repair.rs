@@ -27,6 +27,7 @@ fn monitors_restore_deleted_filters_and_doctor_reports_missing_ones() {
         eventually(&format!("the table is whole after `{command}`"), PATIENCE, || (listed() == whole).then_some(()));
     };
     delete("flush ruleset");
+    delete("add table inet shoal { flags dormant; }");
     delete("flush chain inet shoal forward");
     let forward = host.cmd("nft").args(["-a", "list chain inet shoal forward"]).ok();
     let (_, handle) = forward.lines().find_map(|line| line.split_once("iifname @internal drop # ")).expect("a rule");

@@ -17,6 +17,7 @@ use std::io;
 use std::net::IpAddr;
 use table::{ForeignInterfaces, GENERATION, NetworkRules, PortElement, TABLE, apart_elements, network_elements};
 
+const GETTABLE: u16 = SUBSYSTEM | 1;
 const GETCHAIN: u16 = SUBSYSTEM | 4;
 const NEWRULE: u16 = SUBSYSTEM | 6;
 pub(super) const GETRULE: u16 = SUBSYSTEM | 7;
@@ -343,6 +344,16 @@ impl Firewall {
         });
         Ok(found)
     }
+}
+
+/// Returns true if a table of this name has the flag `dormant`, which turns off all its rules.
+pub(super) fn is_dormant(table: &str) -> io::Result<bool> {
+    const DORMANT: u32 = 1;
+    let tables = Socket::open(Family::Netfilter)?.dump(GETTABLE, &[0, 0, 0, 0])?;
+    Ok(tables.iter().filter_map(|message| message.payload.get(4..)).any(|bytes| {
+        let flags = be32(Attributes::find(bytes, 2).unwrap_or_default(), 0);
+        text(nested(bytes, &[1])) == table && flags & DORMANT != 0
+    }))
 }
 
 /// Returns the attributes of each message about the table `shoal`.

@@ -241,6 +241,9 @@ fn commit(batch: Batch<'_>, what: &str) -> Result<(), Error> {
 
 /// Returns true if the table has its rules. `nft flush table` leaves it with empty chains.
 pub(super) fn is_present() -> io::Result<bool> {
+    if super::firewall::is_dormant(TABLE)? {
+        return Ok(false);
+    }
     let mut b = Buffer::message(GETRULE, DUMP, &[INET, 0, 0, 0]);
     b.text(1, TABLE);
     b.text(2, "postrouting");

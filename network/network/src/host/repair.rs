@@ -51,7 +51,8 @@ pub(super) fn is_damage(message: &Message) -> bool {
     let table = message.payload.get(4..).and_then(|bytes| Attributes::find(bytes, 1)).map(text);
     // `NFT_MSG_DEL*` and `NFT_MSG_DESTROY*` for tables, chains, rules, sets and elements. A saved
     // ruleset that is loaded without a flush deletes nothing, so `NFT_MSG_NEWRULE` counts too.
-    matches!(message.kind & 0xff, 2 | 5 | 6 | 8 | 11 | 14 | 26..=30)
+    // `NFT_MSG_NEWTABLE` reports the flag `dormant`.
+    matches!(message.kind & 0xff, 0 | 2 | 5 | 6 | 8 | 11 | 14 | 26..=30)
         && table.is_some_and(|name| name == firewall::table::TABLE || name == crate::overlay::TABLE)
 }
 
@@ -153,7 +154,7 @@ impl Networks {
             missing.push("table inet shoal".to_owned());
             return Ok(());
         };
-        if firewall.has_wrong_rules().step(reading)? {
+        if firewall.has_wrong_rules().step(reading)? || firewall::is_dormant(firewall::table::TABLE).step(reading)? {
             missing.push("rules of table inet shoal".to_owned());
         }
         for network in networks {
@@ -199,6 +200,9 @@ impl Networks {
     fn repair_host_table(&self) -> Result<bool, Error> {
         let Some(networks) = self.filtered_networks()? else { return Ok(true) };
         let mut firewall = Firewall::open().step(restoring)?;
+        if firewall::is_dormant(firewall::table::TABLE).step(reading)? {
+            firewall.commit(firewall::table::wake()).step(restoring)?;
+        }
         if firewall.has_wrong_rules().step(reading)? {
             firewall.commit(firewall::table::replace_rules()).step(restoring)?;
         }

@@ -100,6 +100,13 @@ pub(crate) fn replace_rules() -> Batch<'static> {
     batch
 }
 
+/// Builds the transaction that clears the flag `dormant`. The kernel adds no base chain in it.
+pub(crate) fn wake() -> Batch<'static> {
+    let mut batch = Batch::new(TABLE);
+    batch.table(false);
+    batch
+}
+
 /// Builds the transaction with which this build accepts the rules of a later generation.
 pub(crate) fn mark() -> Batch<'static> {
     let mut batch = Batch::new(TABLE);
