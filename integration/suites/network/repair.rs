@@ -18,10 +18,13 @@ fn monitors_restore_deleted_filters_and_doctor_reports_missing_ones() {
     };
     let whole = listed();
     let removed = run(&host, &["-p", "8081:80"]);
+    let _ = host.shoal(["network", "create", "gone"]).ok();
+    let apart = run(&host, &["--network", "gone", "-p", "8082:80"]);
     let saved = host.cmd("nft").arg("list table inet shoal").ok();
-    let _ = host.shoal(["rm", "-f", &removed.id]).ok();
+    let _ = host.shoal(["rm", "-f", &removed.id, &apart.id]).ok();
+    let _ = host.shoal(["network", "rm", "gone"]).ok();
     let _ = host.cmd("nft").args(["-f", "-"]).input(format!("flush ruleset\n{saved}\n")).ok();
-    eventually("the saved port of a removed container is gone", PATIENCE, || (listed() == whole).then_some(()));
+    eventually("the saved ports and the saved network are gone", PATIENCE, || (listed() == whole).then_some(()));
     let delete = |command: &str| {
         let _ = host.cmd("nft").arg(command).ok();
         eventually(&format!("the table is whole after `{command}`"), PATIENCE, || (listed() == whole).then_some(()));

@@ -10,8 +10,8 @@ use container::{HostPort, Protocol};
 use kernel::file::absent;
 use kernel::netlink::message::{Attributes, Buffer, DUMP, Message, be32, split, text};
 use kernel::netlink::tolerate;
-use kernel::netlink::{Family, Socket};
-use kernel::nftables::{self, Batch, INET, SUBSYSTEM, encode_elements};
+use kernel::netlink::{Family, Socket, link, route};
+use kernel::nftables::{self, Batch, INET, SUBSYSTEM, encode_elements, octets};
 use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
@@ -175,6 +175,47 @@ impl Firewall {
         for (set, elements) in network_elements(rules) {
             let mut batch = Batch::new(TABLE);
             batch.remove(set, &elements);
+            tolerate(self.commit(batch), &[libc::ENOENT])?;
+        }
+        Ok(())
+    }
+
+    /// Removes the entries and ports of networks whose bridge is gone. Only the kernel is asked,
+    /// because other data roots share the table. A bridge has its addresses before its entries.
+    pub(crate) fn remove_orphans(&mut self) -> io::Result<()> {
+        let mut ranges = Vec::new();
+        for set in ["nets4", "nets6", "masq4", "masq6"] {
+            let mut bounds = self.keys(set)?;
+            // `nft` adds an end at address zero.
+            bounds.retain(|key| key.iter().any(|byte| *byte != 0));
+            bounds.sort();
+            let pairs = bounds.iter().zip(bounds.iter().skip(1)).step_by(2);
+            ranges.extend(pairs.map(|(start, end)| (set, start.clone()..end.clone())));
+        }
+        let mut host = Socket::open(Family::Route)?;
+        let mut live: Vec<ipnet::IpNet> = Vec::new();
+        for key in self.keys("bridges")? {
+            let bridge = text(&key);
+            if let Some(found) = link::find(&mut host, &bridge)? {
+                live.extend(route::addresses(&mut host, found.index)?);
+            } else {
+                let subnets = Vec::new();
+                self.network_remove(&NetworkRules { bridge, subnets, internal: true, masquerade: true, routed: true })?;
+            }
+        }
+        for net in &live {
+            let used = octets(net.network())..table::after(net.broadcast()).unwrap_or_default();
+            ranges.retain(|(_, range)| *range != used);
+        }
+        for (set, range) in ranges {
+            self.unpublish_if(|target, _| {
+                let bytes = octets(target);
+                bytes.len() == range.start.len()
+                    && range.contains(&bytes)
+                    && !live.iter().any(|net| net.contains(&target))
+            })?;
+            let mut batch = Batch::new(TABLE);
+            batch.remove(set, &nftables::Element::range(range.start, Some(range.end)));
             tolerate(self.commit(batch), &[libc::ENOENT])?;
         }
         Ok(())

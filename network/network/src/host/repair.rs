@@ -198,7 +198,9 @@ impl Networks {
 
     /// Restores isolation first, and then ports. A failure in one network does not stop the others.
     fn repair_host_table(&self) -> Result<bool, Error> {
-        let Some(networks) = self.filtered_networks()? else { return Ok(true) };
+        if self.filtered_networks()?.is_none() {
+            return Ok(true);
+        }
         let mut firewall = Firewall::open().step(restoring)?;
         if firewall::is_dormant(firewall::table::TABLE).step(reading)? {
             firewall.commit(firewall::table::wake()).step(restoring)?;
@@ -207,6 +209,10 @@ impl Networks {
             firewall.commit(firewall::table::replace_rules()).step(restoring)?;
         }
         let mut first = bridge::keep_apart_again(&self.run, &mut firewall).step(restoring);
+        let removed = firewall.remove_orphans().step(restoring);
+        first = first.and(removed);
+        // List them only now, so that a bridge that has just returned gets its entries back.
+        let networks = self.filtered_networks()?.unwrap_or_default();
         for network in &networks {
             let rules = bridge::rules(network);
             if !firewall.has_network(&rules).unwrap_or(false) {

@@ -350,7 +350,7 @@ pub(crate) fn network_elements(rules: &NetworkRules) -> Vec<(&'static str, Vec<E
 
 /// Returns the bytes of `address + 1`, for use as the exclusive end of an nftables range. Returns
 /// `None` on overflow.
-fn after(address: IpAddr) -> Option<Vec<u8>> {
+pub(super) fn after(address: IpAddr) -> Option<Vec<u8>> {
     match address {
         IpAddr::V4(address) => u32::from(address).checked_add(1).map(|next| next.to_be_bytes().to_vec()),
         IpAddr::V6(address) => u128::from(address).checked_add(1).map(|next| next.to_be_bytes().to_vec()),
