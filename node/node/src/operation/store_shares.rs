@@ -135,22 +135,22 @@ pub(super) async fn check_table_key(context: &Context, call: &Call, key: &str, b
 }
 
 /// The number of additions by day, party and kind of object.
-type Additions = BTreeMap<(u64, Party, &'static str), usize>;
+type Additions = BTreeMap<(u64, Party, String), usize>;
 
 /// Counts a new object, and fails above the caller's share of the day. Each kind has its own count,
-/// so that a viewer's tokens cannot keep an administrator from changing members.
-pub(super) fn count_addition(call: &Call, kind: &'static str) -> Result<(), Problem> {
+/// so that a viewer cannot use up that of others. The tokens of each user are a kind.
+pub(super) fn count_addition(call: &Call, kind: &str) -> Result<(), Problem> {
     static COUNTS: Mutex<Additions> = Mutex::new(BTreeMap::new());
     let today = identity::now_ms() / 86_400_000;
     count_in(&mut kernel::sync::locked(&COUNTS), today, crate::fleet::party(&call.rights), kind)
 }
 
-fn count_in(counts: &mut Additions, today: u64, party: Party, kind: &'static str) -> Result<(), Problem> {
+fn count_in(counts: &mut Additions, today: u64, party: Party, kind: &str) -> Result<(), Problem> {
     if party == Party::Operators {
         return Ok(());
     }
     counts.retain(|(day, _, _), _| *day == today);
-    let count = counts.entry((today, party, kind)).or_default();
+    let count = counts.entry((today, party, kind.to_owned())).or_default();
     *count += 1;
     if *count > ADDITIONS_A_DAY_MAX {
         return Err(Problem::refused(format!(

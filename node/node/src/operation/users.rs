@@ -137,7 +137,7 @@ impl FleetOperation for request::PersonalTokenCreate {
         let user = call.credential.as_ref().and_then(access::Credential::logged_in_user).ok_or_else(|| {
             Problem::forbidden("only a user who has logged in can create a personal token; use `shoal context login`")
         })?;
-        super::store_shares::count_addition(call, "tokens")?;
+        super::store_shares::count_addition(call, &format!("tokens of user {user}"))?;
         let name = &self.body.name;
         let plan = |directory: &Directory| directory.create_token(user, name, self.body.ttl_ms, now_ms());
         let (token, directory) = change(fleet, call, format!("create token {name} of user {user}"), plan).await?;
