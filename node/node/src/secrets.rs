@@ -232,7 +232,8 @@ impl Secrets {
     }
 
     /// Protects the keys of all stored versions from sweeps, for a backup that lacks them.
-    pub(crate) async fn keep_keys(&self) -> Result<(), SecretError> {
+    /// Returns false if no disk has confirmed that.
+    pub(crate) async fn keep_keys(&self) -> Result<bool, SecretError> {
         self.keyring.keep().await
     }
 

@@ -105,6 +105,12 @@ fn backup_to_file(client: &Client, file: &Path, args: &FileKeys) -> Result<(), E
     if let Some(reason) = document.get(client::view::BACKUP_LACKS_CONSISTENT_KEYS).and_then(Value::as_str) {
         eprintln!("WARNING: the backup lacks the consistent keys: {}", builder::excerpt::printable(reason));
     }
+    if document.contains_key(client::view::BACKUP_KEYS_MAY_EXPIRE) {
+        eprintln!(
+            "WARNING: the node failed to record that this backup needs the keys of its secrets and configs, so the \
+             mesh may delete them; back up again with a passphrase, or on another member"
+        );
+    }
     let left_out = document.get(BACKUP_LEFT_OUT).and_then(Value::as_array).into_iter().flatten();
     for text in left_out.filter_map(Value::as_str).chain([NOT_IN_A_FILE]) {
         eprintln!("left out: {}", builder::excerpt::printable(text));

@@ -9,6 +9,8 @@ use std::collections::BTreeMap;
 pub const BACKUP_KEYS: &str = "secret_keys";
 /// The field of a backup's JSON document with one line for each kind of rows that it lacks.
 pub const BACKUP_LEFT_OUT: &str = "left_out";
+/// The field that a backup without keys has if the mesh may delete the keys that it needs.
+pub const BACKUP_KEYS_MAY_EXPIRE: &str = "keys_may_expire";
 
 /// A secret or config, without its value.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]

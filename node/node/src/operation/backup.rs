@@ -15,7 +15,7 @@ use super::{lock_group, services, stacks};
 use crate::journal::{self, Subject};
 use crate::secrets::{LockedKeys, Record};
 use access::directory::Directory;
-use client::view::{BACKUP_KEYS, BackupAsk, Done, Restored};
+use client::view::{BACKUP_KEYS, BACKUP_KEYS_MAY_EXPIRE, BackupAsk, Done, Restored};
 use client::{Binary, Problem, request};
 use newer::Present;
 use p2p::backup::Tables;
@@ -97,8 +97,11 @@ fn checksum(document: &Map<String, Value>) -> Value {
 }
 
 /// Adds the keys and the checksum to a document.
-fn seal(document: &[u8], keys: Option<LockedKeys>) -> Vec<u8> {
+fn seal(document: &[u8], keys: Option<LockedKeys>, keys_may_expire: bool) -> Vec<u8> {
     let mut document: Map<String, Value> = serde_json::from_slice(document).expect("a backup is JSON");
+    if keys_may_expire {
+        document.insert(BACKUP_KEYS_MAY_EXPIRE.to_owned(), Value::Bool(true));
+    }
     let sum = checksum(&document);
     document.insert(CHECKSUM.to_owned(), sum);
     document.extend(keys.map(|keys| (BACKUP_KEYS.to_owned(), serde_json::json!(keys))));
@@ -130,8 +133,8 @@ impl Operation for request::Backup {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Binary, Problem> {
         context.audit(call, "download a backup").await?;
         let document = lock_group::add_to_backup(context, context.mesh.backup().await?).await?;
-        context.worker.secrets().keep_keys().await?;
-        crate::spawn_blocking(move || Binary(seal(&document, None))).await.map_err(|_| Problem::ending())
+        let are_kept = context.worker.secrets().keep_keys().await?;
+        crate::spawn_blocking(move || Binary(seal(&document, None, !are_kept))).await.map_err(|_| Problem::ending())
     }
 }
 
@@ -143,7 +146,7 @@ impl Operation for request::BackupWithKeys {
         // written in between could be in the backup without its key.
         let document = lock_group::add_to_backup(context, context.mesh.backup().await?).await?;
         let keys = context.worker.secrets().export_keys(passphrase).await?;
-        let sealed = crate::spawn_blocking(move || seal(&document, Some(keys)));
+        let sealed = crate::spawn_blocking(move || seal(&document, Some(keys), false));
         let document = sealed.await.map_err(|_| Problem::ending())?;
         let text = format!("{} made a backup that includes the keys for secrets", call.actor.who);
         journal::note("backup", Subject::Node(&context.mesh.id().to_string()), &text);
@@ -542,7 +545,10 @@ mod tests {
             "consistent_keys": [{"key": "colour", "value": "Ymx1ZQ==", "flags": 0}],
         });
         let plain = plain.to_string();
-        let sealed = String::from_utf8(seal(plain.as_bytes(), None)).unwrap();
+        let sealed = String::from_utf8(seal(plain.as_bytes(), None, false)).unwrap();
+        let warned = String::from_utf8(seal(plain.as_bytes(), None, true)).unwrap();
+        assert!(warned.contains(BACKUP_KEYS_MAY_EXPIRE) && !sealed.contains(BACKUP_KEYS_MAY_EXPIRE));
+        assert!(Saved::parse(warned.as_bytes()).is_ok());
         let refusal = |text: &str| Saved::parse(text.as_bytes()).err().map(|problem| problem.detail);
         let with_passphrase = sealed.replacen('{', r#"{"passphrase": "words","#, 1);
         assert_eq!([&plain, &sealed, &with_passphrase].map(|text| refusal(text)), [None, None, None]);

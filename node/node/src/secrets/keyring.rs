@@ -56,6 +56,8 @@ pub(super) struct Keyring {
     keys: Arc<Mutex<Keys>>,
     /// Held while the file is replaced, so that concurrent additions do not overwrite each other.
     saving: Arc<Mutex<()>>,
+    /// The keys whose marks are in the table, but perhaps on no disk.
+    unconfirmed: Arc<Mutex<BTreeSet<String>>>,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -103,7 +105,7 @@ impl Keyring {
     pub(super) fn open(mesh: Mesh, folder: &Path) -> Result<Self, SecretError> {
         let path = folder.join(FILE);
         let keys = read(&path).map_err(|cause| SecretError::ReadKeys { path: path.clone(), cause })?;
-        Ok(Self { mesh, path, keys: Arc::new(Mutex::new(keys)), saving: Arc::default() })
+        Ok(Self { mesh, path, keys: Arc::new(Mutex::new(keys)), saving: Arc::default(), unconfirmed: Arc::default() })
     }
 
     /// Registers the handler for key exchanges. It refuses workers.
@@ -178,22 +180,29 @@ impl Keyring {
         Ok(marks.iter().filter_map(|row| row.key.id.strip_prefix(rows::KEPT)).map(str::to_owned).collect())
     }
 
-    /// Makes all members keep the keys of the stored versions for good.
-    pub(super) async fn keep(&self) -> Result<(), SecretError> {
+    /// Makes all members keep the keys of the stored versions for good. Returns false if no disk
+    /// has confirmed that.
+    pub(super) async fn keep(&self) -> Result<bool, SecretError> {
         let all = || -> BTreeSet<String> { self.lock().by_id.keys().cloned().collect() };
         let ids = self.keys_of_values().await?.unwrap_or_else(all);
         let kept = self.kept().await?;
         let mut writes = Vec::new();
-        for id in &ids - &kept {
+        let pending = {
+            let mut unconfirmed = kernel::sync::locked(&self.unconfirmed);
+            unconfirmed.extend(&ids - &kept);
+            unconfirmed.clone()
+        };
+        for id in &pending {
             let key = Key::global(Table::SECRET, format!("{}{id}", rows::KEPT));
             writes.push(self.mesh.begin(key, Some(Body(rows::KEPT_BODY.to_vec()))).await?);
         }
         let written = tokio::time::timeout(MARK_WITHIN, futures::future::try_join_all(writes)).await;
         // A node that was evicted or has a hung disk must still give a backup.
-        if !matches!(written, Ok(Ok(_))) {
-            tracing::warn!("failed to mark the keys that a backup needs, so they may expire; back up with the keys");
+        let is_stored = matches!(written, Ok(Ok(_)));
+        if is_stored {
+            kernel::sync::locked(&self.unconfirmed).retain(|id| !pending.contains(id));
         }
-        Ok(())
+        Ok(is_stored)
     }
 
     /// Adds `passed_ms` to the age of each unused key, and deletes it at [`UNUSED_MS`].

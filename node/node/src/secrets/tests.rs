@@ -172,7 +172,8 @@ async fn a_record_whose_version_was_deleted_is_refused() {
 async fn a_key_is_deleted_once_no_value_has_needed_it_for_long() {
     let node = Node::start("n1", Intent::ResumeOrCreate).await;
     let saved = node.create("saved", b"0").await;
-    node.secrets.keep_keys().await.unwrap();
+    // A slow disk can miss the deadline once.
+    assert!(node.secrets.keep_keys().await.unwrap() || node.secrets.keep_keys().await.unwrap());
     node.secrets.remove(KIND, "saved", &Actor::default()).await.unwrap();
     node.secrets.rotate_key().await.unwrap();
     let kept = node.create("a", b"1").await;
