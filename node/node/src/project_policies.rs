@@ -31,7 +31,7 @@ pub(crate) struct PolicyRow {
     pub(crate) egress: BTreeMap<String, BTreeSet<IpNet>>,
     /// The lost ports by the name of the project, because a worker has the labels of few services.
     #[serde(default)]
-    former_ports: BTreeMap<String, Vec<PortRange>>,
+    pub(crate) former_ports: BTreeMap<String, Vec<PortRange>>,
 }
 
 /// Reads the policies from the projects, or on a worker from the row that a member has sent.

@@ -44,8 +44,12 @@ pub(crate) async fn start(
 ) -> Result<(), p2p::mesh::Error> {
     let (ready_tx, mut ready) = tokio::sync::watch::channel(false);
     let seed = service::random::mix(&node.me, &node.clock.now().to_string());
+    let mut core = Core::new(Config { me: node.me.clone(), seed }, node.clock.now());
+    // The scheduler must know the lost ports before the services, or it would forward them.
+    let policies = crate::project_policies::read(&node.mesh).await?;
+    core.handle(node.clock.now(), Event::FormerPorts(policies.former_ports));
     let driver = Driver {
-        core: Core::new(Config { me: node.me.clone(), seed }, node.clock.now()),
+        core,
         clock: node.clock,
         me: node.me.clone(),
         handle: node.handle.clone(),
