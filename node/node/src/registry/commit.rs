@@ -24,6 +24,8 @@ use std::time::{Duration, Instant};
 const ROWS_MAX: usize = 200_000;
 /// Maximum number of a project's deleted tags and manifests. Their rows stay for a day or more.
 const DELETED_MAX: usize = ROWS_MAX;
+/// The time for which a count of those is reused. Counting reads the whole table in the mesh task.
+const RECOUNT_AFTER: Duration = Duration::from_secs(60);
 /// Maximum length of a media type, as in RFC 6838.
 const MEDIA_TYPE_BYTES_MAX: usize = 255;
 /// The interval at which a member looks for a row that is on its way.
@@ -69,13 +71,11 @@ impl MeshRegistry {
         if pushed.is_some() {
             check_capacity(locked(&self.applied).iter().map(|(name, (_, count))| (name.as_str(), *count)), project)?;
         }
-        if let Some(project) = project.filter(|_| pushed.is_some()) {
-            let owner = project.to_owned();
-            let is_own = move |id: &str| access::rights::owns(&owner, id.split(':').next().unwrap_or(id));
-            if self.mesh.count_deleted(Table::REGISTRY, is_own).await.map_err(io::Error::other)? >= DELETED_MAX {
-                let cause = format!("project {project} has lately deleted {DELETED_MAX} tags and manifests");
-                return Err(io::Error::other(format!("{cause}; try again in a day")));
-            }
+        if let Some(project) = project.filter(|_| pushed.is_some())
+            && self.deleted_by(project).await? >= DELETED_MAX
+        {
+            let cause = format!("project {project} has lately deleted {DELETED_MAX} tags and manifests");
+            return Err(io::Error::other(format!("{cause}; try again in a day")));
         }
         let mut writes = Writes::default();
         for change in changes {
@@ -94,6 +94,20 @@ impl MeshRegistry {
         let Some(pushed) = pushed else { return Ok(()) };
         let name = repository.to_owned();
         self.on_disk(move |storage| check_whole(storage, &name, &pushed)).await
+    }
+
+    /// Returns a recent count of a project's deleted tags and manifests.
+    async fn deleted_by(&self, project: &str) -> io::Result<usize> {
+        let mut counts = self.deleted.lock().await;
+        counts.retain(|_, (at, _)| at.elapsed() < RECOUNT_AFTER);
+        if let Some((_, count)) = counts.get(project) {
+            return Ok(*count);
+        }
+        let owner = project.to_owned();
+        let is_own = move |id: &str| access::rights::owns(&owner, id.split(':').next().unwrap_or(id));
+        let count = self.mesh.count_deleted(Table::REGISTRY, is_own).await.map_err(io::Error::other)?;
+        counts.insert(project.to_owned(), (Instant::now(), count));
+        Ok(count)
     }
 
     /// Copies the content that a change needs, and adds its rows to `writes`.

@@ -45,6 +45,8 @@ pub(crate) struct Shared {
     turns: [tokio::sync::Mutex<()>; STRIPES],
     /// The hash and the number of the rows that each repository's files reflect.
     pub(super) applied: Mutex<HashMap<String, (Option<blake3::Hash>, usize)>>,
+    /// The recent counts of deleted rows by project, each with its time.
+    pub(super) deleted: tokio::sync::Mutex<HashMap<String, (std::time::Instant, usize)>>,
     /// The repositories whose files may differ from their rows.
     pub(super) outdated: Mutex<BTreeSet<String>>,
     pub(super) has_outdated: Notify,
@@ -85,6 +87,7 @@ impl MeshRegistry {
             settings: watch::Sender::new(settings),
             turns: Default::default(),
             applied: Mutex::default(),
+            deleted: tokio::sync::Mutex::default(),
             outdated: Mutex::default(),
             has_outdated: Notify::new(),
             downloads: Mutex::default(),
