@@ -7,6 +7,7 @@ use crate::host::traits::Listing;
 use ::engine::container::lease;
 use ::engine::container::record::{State, Status};
 use ::engine::{Container, EngineError};
+use container::overlay::PROJECT_LABEL;
 use container::{HealthStatus, Protocol};
 use scheduler::workload::{LABEL_INSTANCE, LABEL_LISTEN, LABEL_NODE, Observed, RunDetails};
 use std::collections::BTreeSet;
@@ -113,6 +114,8 @@ impl Host {
             Status::Dead => Observed::Ended { code: None, message: "its monitor or its host went away".to_owned() },
             Status::Removing => return listing.gone.push(id),
         };
+        let project = container.record.label(PROJECT_LABEL).filter(|name| !name.is_empty());
+        listing.projects.extend(project.map(|name| (instance.clone(), name.to_owned())));
         listing.replicas.push((instance.clone(), id, observed));
     }
 

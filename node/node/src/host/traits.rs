@@ -169,6 +169,8 @@ pub type ContainersChanged = Box<dyn Fn(Option<Vec<String>>) -> bool + Send>;
 pub struct Listing {
     /// The instance id, container id and state of each replica.
     pub replicas: Vec<(String, String, Observed)>,
+    /// The project of each confined replica, by its instance id.
+    pub projects: BTreeMap<String, String>,
     /// The requested containers that no longer exist or are being removed.
     pub gone: Vec<String>,
     /// The containers that may change without an event, each with the pause before its next read.

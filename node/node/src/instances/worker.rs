@@ -113,7 +113,7 @@ struct State {
     missed_events: bool,
     /// The tracing span of each instance, kept until its container is removed.
     spans: HashMap<String, Span>,
-    /// The party of each instance that this process has started. It outlasts the service.
+    /// The party of each started instance and each confined container. It outlasts the service.
     parties: HashMap<String, Party>,
     /// Maps an instance id to the number of the last container listing that began before the
     /// instance's latest start, stop or removal finished. That listing and earlier ones may show
@@ -143,7 +143,7 @@ impl State {
 
     /// Applies a listing of all containers or of some, and returns the changes.
     fn take(&mut self, listing: u64, listed: Listing, is_full: bool) -> Vec<(String, Observed)> {
-        let Listing { replicas, gone, again } = listed;
+        let Listing { replicas, mut projects, gone, again } = listed;
         again.into_iter().for_each(|(container, pause)| self.read_within(container, pause));
         let mut events = Vec::new();
         let mut present = BTreeSet::new();
@@ -151,6 +151,7 @@ impl State {
         for (id, container, seen) in replicas {
             if !is_old(&self.acted, &id) && !self.removing.contains(&id) {
                 self.containers.insert(id.clone(), container);
+                self.parties.extend(projects.remove(&id).map(|name| (id.clone(), Party::Project(name))));
                 if self.seen.get(&id) != Some(&seen) {
                     self.seen.insert(id.clone(), seen.clone());
                     events.push((id.clone(), seen));
@@ -176,6 +177,7 @@ impl State {
             }
             self.seen.remove(&id);
             self.containers.remove(&id);
+            self.parties.remove(&id);
             events.push((id, Observed::Ended { code: None, message: "its container is gone".to_owned() }));
         }
         self.acted.retain(|_, at| *at >= listing);
@@ -679,21 +681,8 @@ impl Worker {
     }
 
     /// Returns the party whose share the stop and the removal of an instance use.
-    async fn party_of_instance(&self, id: &str) -> Party {
-        let started = self.state.lock().expect("the lock is not poisoned").parties.get(id).cloned();
-        if let Some(party) = started {
-            return party;
-        }
-        let id = id.to_owned();
-        let found = self.handle.query(move |core, _| {
-            let name = &core.instance(&id)?.service;
-            Some((name.clone(), core.service(name).map(|(row, _)| party_of(&row.spec))))
-        });
-        let (name, party) = found.await.flatten().unzip();
-        match party.flatten() {
-            Some(party) => party,
-            None => crate::party::of_name(&self.mesh, name.as_deref()).await,
-        }
+    fn party_of_instance(&self, id: &str) -> Party {
+        self.state.lock().expect("the lock is not poisoned").parties.get(id).cloned().unwrap_or(Party::Operators)
     }
 
     async fn do_stop(&self, id: &str, grace_ms: u64) {
@@ -702,7 +691,7 @@ impl Worker {
             self.send(id, Observed::Ended { code: None, message: String::new() }).await;
             return;
         };
-        let permit = self.stops.acquire(&self.party_of_instance(id).await).await;
+        let permit = self.stops.acquire(&self.party_of_instance(id)).await;
         let engine = Arc::clone(&self.engine);
         let target = container.clone();
         let stopped = blocking(move || engine.stop(&target, grace_ms)).await;
@@ -719,7 +708,7 @@ impl Worker {
     }
 
     async fn do_remove(&self, id: &str) {
-        let party = self.party_of_instance(id).await;
+        let party = self.party_of_instance(id);
         let container = {
             let mut state = self.state.lock().expect("the lock is not poisoned");
             state.seen.remove(id);
@@ -848,5 +837,13 @@ mod tests {
         let third = state.begin_listing();
         let events = state.take(third, listing(vec![running("b")]), true);
         assert!(matches!(events.as_slice(), [(id, Observed::Ended { .. })] if id == "a"), "{events:?}");
+    }
+
+    #[test]
+    fn a_found_container_counts_for_its_project() {
+        let mut state = State::default();
+        let projects = [("a".to_owned(), "shop".to_owned())].into();
+        state.take(1, Listing { projects, ..listing(vec![running("a"), running("b")]) }, true);
+        assert_eq!(Vec::from_iter(state.parties), [("a".to_owned(), Party::named("project:shop"))]);
     }
 }
