@@ -41,6 +41,8 @@ pub(super) struct Follower {
     pub(super) cluster: Cluster,
     /// The addresses at which members have seen the hosts of workers.
     pub(super) confirmed: BTreeMap<NodeId, IpAddr>,
+    /// The remote addresses of this node's own connections to those workers.
+    pub(super) direct: BTreeMap<NodeId, IpAddr>,
     /// The ids of the members whose proxies may run with outdated backends.
     pub(super) absent: BTreeSet<String>,
     cursor: Cursor,
@@ -128,6 +130,14 @@ impl Cluster {
 }
 
 impl Follower {
+    /// Prefers the address that a worker announces, if this node is connected to it there. The
+    /// confirming member may be beyond a NAT, and see only the gateway.
+    fn confirm_directly(&mut self, node: &Node) {
+        let announced = node.facts.overlay.map(|facts| IpAddr::V4(facts.underlay));
+        let direct = self.direct.get(&node.id).copied().filter(|address| Some(*address) == announced);
+        self.confirmed.extend(direct.map(|address| (node.id.clone(), address)));
+    }
+
     /// Copies the changed facts out of the scheduler. `ports` are those of all entry points.
     pub(super) fn update(&mut self, core: &Core, me: &NodeId, ports: BTreeSet<u16>) -> Changes {
         let mut changes = Changes::default();
@@ -137,6 +147,7 @@ impl Follower {
         let others = core.trusted().filter(|node| node.id != *me && node.liveness != NodeLiveness::Left);
         let absent = others.filter(|node| Presence::of(node) != Presence::Ready);
         self.absent = absent.map(|node| node.id.as_str().to_owned()).collect();
+        core.nodes().for_each(|node| self.confirm_directly(node));
         let hosts: Vec<Host> = core.nodes().map(|node| Host::of(node, self.confirmed.get(&node.id).copied())).collect();
         let changed = core.changed_services(&mut self.cursor).filter(|_| hosts == self.hosts && ports == self.ports);
         self.hosts = hosts;
@@ -317,5 +328,18 @@ mod tests {
         };
         assert!(is_used("192.0.2.1"));
         assert!(!["127.0.0.1", "0.0.0.0", "169.254.169.254", "10.208.2.5"].into_iter().any(is_used));
+    }
+
+    #[test]
+    fn a_direct_connection_confirms_only_the_announced_address() {
+        let mut node = Node { is_worker: true, ..Node::default() };
+        let subnet = "10.208.1.0/24".parse().unwrap();
+        node.facts.overlay = Some(OverlayFacts { subnet, underlay: Ipv4Addr::new(192, 0, 2, 2), since_ms: 0 });
+        let at = |last: u8| BTreeMap::from([(node.id.clone(), IpAddr::from([192, 0, 2, last]))]);
+        for (direct, used) in [(2, 2), (3, 1)] {
+            let mut follower = Follower { confirmed: at(1), direct: at(direct), ..Follower::default() };
+            follower.confirm_directly(&node);
+            assert_eq!(follower.confirmed, at(used));
+        }
     }
 }

@@ -265,6 +265,12 @@ impl Task {
         let ports = ports(all).collect();
         let confirmed = crate::worker_addresses::read(&self.context.mesh).await.ok()?;
         self.follower.confirmed = confirmed.into_iter().filter_map(|(node, own)| Some((node, own.host?))).collect();
+        self.follower.direct.clear();
+        if !self.follower.confirmed.is_empty() {
+            let remotes = self.context.mesh.remotes().await.ok()?;
+            let all = remotes.into_iter().map(|(node, address)| (NodeId::new(node), address.to_canonical()));
+            self.follower.direct = all.filter(|(node, _)| self.follower.confirmed.contains_key(node)).collect();
+        }
         let mut follower = std::mem::take(&mut self.follower);
         let query = self
             .context
