@@ -55,6 +55,8 @@ pub enum HostError {
          PROJECT NODE:{name}`"
     )]
     ForeignVolume { name: String },
+    #[error("the project has its {max} volumes on this node; remove one with `shoal volume rm`")]
+    TooManyVolumes { max: usize },
     /// Every candidate subnet for this node's containers is already in use on this host.
     #[error("no subnet is free")]
     NoSubnet,

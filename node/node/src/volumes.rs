@@ -40,6 +40,9 @@ use std::time::{Duration, Instant};
 /// Protocol name for volume requests between nodes. Each request is a JSON-encoded [`Ask`], and
 /// each response is JSON too.
 pub const CALLS: &str = "/shoal/volumes/1";
+/// The number of a project's volumes on one node from which its members create no more by hand.
+/// Every list of volumes measures each of them.
+pub(crate) const VOLUMES_MAX: usize = 256;
 /// Maximum number of volume transfers that this node serves at once. The limit is low, because each
 /// transfer needs a thread and heavy disk I/O.
 const TALKS_MAX: usize = 12;
@@ -120,6 +123,9 @@ pub(crate) struct Copy {
     /// The name of the party whose share the copy uses on both nodes.
     #[serde(default)]
     pub(crate) party: String,
+    /// See [`MirrorId::owners`].
+    #[serde(default)]
+    pub(crate) owners: Option<Box<[String; 2]>>,
 }
 
 struct Entry {
@@ -280,7 +286,11 @@ async fn send(
     copy: &Copy,
     progress: impl Fn(u64, u64) + Send + Sync + 'static,
 ) -> Result<(), VolumeError> {
-    let id = MirrorId { copy_as: Some(copy.new.clone()), ..volumes.mirror_id(&[copy.volume.clone()].into()) };
+    let id = MirrorId {
+        copy_as: Some(copy.new.clone()),
+        owners: copy.owners.clone(),
+        ..volumes.mirror_id(&[copy.volume.clone()].into())
+    };
     let pass = MirrorPass::Final([(copy.volume.clone(), copy.id.clone())].into());
     volumes.send_mirror(MirrorJob { id, pass }, &copy.to, &Party::named(&copy.party), None, progress).await.map(drop)
 }

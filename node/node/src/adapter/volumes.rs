@@ -8,6 +8,7 @@ use crate::error::HostError;
 use crate::host::traits::{
     self, ContentAdoption, Integrity, MirrorId, MirrorJob, MirrorSeen, StandbyVolumes as _, VolumeStatus,
 };
+use crate::volumes::VOLUMES_MAX;
 use crate::volumes::moves::MOVE;
 use crate::volumes::protocol::{Arrival, Control, SILENCE_MAX, Transfer};
 use ::engine::host::volume::Volumes;
@@ -24,6 +25,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, BufWriter, Read, Seek};
 use std::os::unix::net::UnixStream;
+use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 /// Maximum total time spent measuring the sizes of volumes for one request.
@@ -70,6 +72,19 @@ pub(crate) fn give(engine: &Engine, name: &str, project_id: &str) -> Result<(), 
         return Err(HostError::HostVolume { name: name.to_owned() });
     }
     volumes.label(name, PROJECT_ID_LABEL, project_id).map_err(HostError::of)
+}
+
+/// Fails if the project with this id has no room for the volume `name`. Hold the result until the
+/// volume exists, so that simultaneous requests count each other.
+fn reserve(volumes: &Volumes, name: &str, project_id: &str) -> Result<MutexGuard<'static, ()>, HostError> {
+    static ADDING: Mutex<()> = Mutex::new(());
+    let turn = locked(&ADDING);
+    let mut own = volumes.list().map_err(HostError::of)?;
+    own.retain(|volume| volume.labels.get(PROJECT_ID_LABEL).is_some_and(|id| id == project_id));
+    if own.len() >= VOLUMES_MAX && own.iter().all(|volume| volume.name != name) {
+        return Err(HostError::TooManyVolumes { max: VOLUMES_MAX });
+    }
+    Ok(turn)
 }
 
 fn find_owner(engine: &Engine, name: &str) -> Result<Option<VolumeOwner>, HostError> {
@@ -182,6 +197,10 @@ fn labels_to_send(
     labels.retain(|key, _| {
         ![MOVED, MOVED_AT, ANONYMOUS, HOST_DATA, ::engine::volume::SUPERSEDED].contains(&key.as_str())
     });
+    if let Some([source, target]) = id.owners.as_deref() {
+        crate::volumes::check_owner(&volume.name, Some(owner_of(volume)), source)?;
+        labels.insert(PROJECT_ID_LABEL.to_owned(), target.clone());
+    }
     // With `volume copy`, an operator makes a plain volume on purpose.
     if id.copy_as.is_none() && is_host_data(volume) {
         labels.insert(HOST_DATA.to_owned(), "true".to_owned());
@@ -389,6 +408,7 @@ impl traits::Volumes for Host {
     }
 
     fn create_volume(&self, volume: &str, labels: &BTreeMap<String, String>) -> Result<(), HostError> {
+        let _turn = labels.get(PROJECT_ID_LABEL).map(|id| reserve(&self.engine.volumes(), volume, id)).transpose()?;
         self.engine.create_volume(volume, &BTreeMap::new(), labels).map(drop).map_err(HostError::of)
     }
 
@@ -599,5 +619,27 @@ mod tests {
         import(true);
         let rows = to.volumes().path(&to.volumes().find("data").unwrap()).join("rows");
         assert!(std::fs::read(rows).unwrap() == vec![7; 3 * BLOCK_BYTES]);
+    }
+
+    #[test]
+    fn a_members_copy_arrives_with_its_new_owner_and_within_the_limit() {
+        let folder = tempfile::tempdir().unwrap();
+        let [from, to] = engines(folder.path());
+        give(&from, "data", "1").unwrap();
+        from.volumes().set_leaving("data", Some("b")).unwrap();
+        let copies = |name: &str, owners: [&str; 2]| {
+            let mut id = MirrorId::new("a".into(), ["data".to_owned()].into());
+            id.copy_as = Some(name.to_owned());
+            id.owners = Some(Box::new(owners.map(str::to_owned)));
+            let job = MirrorJob { id, pass: MirrorPass::Final([("data".to_owned(), name.to_owned())].into()) };
+            served(&to, |stream| mirrors::send(&from, &job, stream, &|_, _| {})).is_ok()
+        };
+        assert!(!copies("stolen", ["2", "2"]) && copies("first", ["1", "2"]));
+        let labels = to.volumes().find("first").unwrap().labels;
+        assert_eq!(labels[PROJECT_ID_LABEL], "2");
+        for number in 1..VOLUMES_MAX {
+            to.volumes().create(&format!("v{number}"), &BTreeMap::new(), &labels).unwrap();
+        }
+        assert!(!copies("late", ["1", "2"]) && copies("other", ["1", "1"]));
     }
 }

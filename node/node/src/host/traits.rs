@@ -277,13 +277,16 @@ pub struct MirrorId {
     /// For `volume copy`, the name of the new volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub copy_as: Option<String>,
+    /// For a member's `volume copy`, the ids of the projects of the source and of the new volume.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub owners: Option<Box<[String; 2]>>,
 }
 
 impl MirrorId {
     /// Returns the id of the mirror that standbys and moves of `volumes` share.
     #[must_use]
     pub fn new(source: service::NodeId, volumes: BTreeSet<String>) -> Self {
-        Self { source, volumes, copy_as: None }
+        Self { source, volumes, copy_as: None, owners: None }
     }
 }
 

@@ -4,7 +4,7 @@ use super::context::{Call, Context, Operation};
 use super::volume_users::check_users;
 use super::{confine, homes, nodes};
 use crate::volumes::protocol::{Control, SILENCE_MAX, Transfer};
-use crate::volumes::{Volumes, with_thread};
+use crate::volumes::{VOLUMES_MAX, Volumes, with_thread};
 use access::rights::owns;
 use client::view::{Done, VolumeDetails};
 use client::{Problem, request};
@@ -16,9 +16,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt as _, DuplexStream};
 
-/// The number of a project's volumes on one node from which its members create no more by hand.
-/// Every list of volumes measures each of them.
-const VOLUMES_MAX: usize = 256;
 /// The longest name of a file.
 pub(super) const NAME_BYTES_MAX: usize = 255;
 /// The total size of a member's labels. They travel with each copy of the volume.

@@ -13,7 +13,7 @@ use client::{Problem, request};
 use container::MountKind;
 use p2p::membership::Liveness;
 use p2p::table::Table;
-use scheduler::workload::{VolumeOwner, VolumeSeen};
+use scheduler::workload::VolumeSeen;
 use service::{LossRow, NodeId, ServiceRow, VolumeHome};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
@@ -274,31 +274,13 @@ impl Operation for request::VolumeCopy {
         let from = nodes::find(context, &node).await?;
         let to = nodes::find(context, &to).await?;
         homes::check_mountable(context, call, (&from.id, from.name.as_str()), &volume).await?;
-        // The copy arrives with the owner of its source.
-        let source_id = context.fleet.owner_id(&volume).unwrap_or_default();
-        if !call.rights.is_operator() {
-            // An offer holds only for the names of one project.
-            let source = context.volumes.owner(&from.id, &volume).await.map_err(|error| error.on(&from.name))?;
-            if source == Some(VolumeOwner::Offered) {
-                context.volumes.give(&from.id, &volume, &source_id).await.map_err(|error| error.on(&from.name))?;
-            }
-            let owner = context.volumes.owner(&to.id, &name).await.map_err(|error| error.on(&to.name))?;
-            if owner.is_some_and(|owner| !owner.admits(&source_id)) {
-                homes::check_mountable(context, call, (&to.id, to.name.as_str()), &name).await?;
-            }
-        }
-        let party = super::transfer_slots::party(&context.fleet, &call.rights, &volume).name();
-        let copy = Copy { id: format!("{id}/{}", call.actor.who), volume, to: to.id.clone(), new: name.clone(), party };
-        let state = context.volumes.copy(&from.id, copy).await.map_err(|error| error.on(&from.name))?;
+        homes::check_mountable(context, call, (&to.id, to.name.as_str()), &name).await?;
         // A developer of two projects may copy from one to the other.
-        let target_id = context.fleet.owner_id(&name).filter(|id| *id != source_id);
-        if let Some(target_id) = target_id.filter(|_| state.ended && !call.rights.is_operator()) {
-            let owner = context.volumes.owner(&to.id, &name).await.map_err(|error| error.on(&to.name))?;
-            if owner.is_some_and(|owner| owner.admits(&source_id)) {
-                context.volumes.give(&to.id, &name, &target_id).await.map_err(|error| error.on(&to.name))?;
-            }
-        }
-        Ok(state)
+        let ids = [&volume, &name].map(|end| context.fleet.owner_id(end).unwrap_or_default());
+        let owners = (!call.rights.is_operator()).then(|| Box::new(ids));
+        let party = super::transfer_slots::party(&context.fleet, &call.rights, &volume).name();
+        let copy = Copy { id: format!("{id}/{}", call.actor.who), volume, to: to.id.clone(), new: name, party, owners };
+        context.volumes.copy(&from.id, copy).await.map_err(|error| error.on(&from.name))
     }
 }
 

@@ -1,6 +1,6 @@
 //! Sends, stores and installs the [mirrors](snapshot::mirror) of volumes.
 
-use super::{Failure, INSPECT_WITHIN, arrival, labels_to_send, talk};
+use super::{Failure, INSPECT_WITHIN, arrival, labels_to_send, reserve, talk};
 use crate::host::traits::{MirrorId, MirrorJob, MirrorPass, MirrorSeen};
 use crate::journal::{self, Subject};
 use crate::volumes::moves::MOVE;
@@ -112,6 +112,9 @@ pub(super) fn receive(
         Mirror::discard(&path)?;
         return Ok(talk.say(&Control::Done)?);
     }
+    if let Some((name, [_, target])) = id.copy_as.as_ref().zip(id.owners.as_deref()) {
+        drop(reserve(volumes, name, target)?);
+    }
     let mirror = Mirror::create(&path, count, serde_json::to_value(About { id: id.clone(), labels })?)?;
     let free = mirror::receivable_bytes(&rustix::fs::statvfs(&path)?);
     if bytes > free && bytes - free > kernel::file::folder_bytes(&path) {
@@ -176,6 +179,7 @@ fn install(volumes: &Volumes, mirror: Mirror, marks: &[Arrival]) -> Result<(), F
     Ok(mirror.install(&missing(volumes, &id, marks)?, |index, tree| {
         let name = names[index];
         let mark = &marks[index];
+        let _turn = id.owners.as_deref().map(|[_, target]| reserve(volumes, name, target)).transpose()?;
         // A container may have used the volume while the trees were built.
         expect_replaceable(volumes, name, mark)?;
         if volumes.find(name).is_ok() {
