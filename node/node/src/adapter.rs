@@ -254,6 +254,7 @@ impl Containers for Host {
             }
         };
         drop(protected);
+        volumes::check_created(&self.engine, instance)?;
         if instance.service.spec.project().is_some() {
             let created = self.engine.find(&id).map_err(HostError::of)?;
             confinement::check_image_volumes(&created.record.defaults.volumes)

@@ -55,6 +55,11 @@ pub enum HostError {
          PROJECT NODE:{name}`"
     )]
     ForeignVolume { name: String },
+    #[error(
+        "volume {name} belongs to a project, whose members can read and change it; use another name, or accept that \
+         with the container label shoal.shares-volumes=true"
+    )]
+    ProjectVolume { name: String },
     #[error("the project has its {max} volumes on this node; remove one with `shoal volume rm`")]
     TooManyVolumes { max: usize },
     /// Every candidate subnet for this node's containers is already in use on this host.

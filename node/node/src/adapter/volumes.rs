@@ -28,6 +28,8 @@ use std::os::unix::net::UnixStream;
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+/// The container label that lets an unconfined service mount a project's volume of each node.
+const SHARES_LABEL: &str = "shoal.shares-volumes";
 /// Maximum total time spent measuring the sizes of volumes for one request.
 const INSPECT_WITHIN: Duration = Duration::from_secs(3);
 /// Maximum time spent measuring the size of one volume.
@@ -63,6 +65,31 @@ pub(super) fn check_confined(engine: &Engine, mount: &Mount, project_id: &str) -
         Some(VolumeOwner::Offered) => give(engine, &mount.source, project_id),
         owner => crate::volumes::check_owner(&mount.source, owner, project_id),
     }
+}
+
+/// Checks the owners of a created replica's volumes, which another may have been first to create.
+pub(super) fn check_created(engine: &Engine, instance: &InstanceConfig) -> Result<(), HostError> {
+    let config = &instance.service.spec.template.container;
+    let shares = config.labels.get(SHARES_LABEL).is_some_and(|value| value == "true");
+    for mount in config.mounts.iter().filter(|mount| mount.kind == MountKind::Volume) {
+        let filled = instance.filled_mount(mount)?;
+        match owner_id(config) {
+            Some(id) => check_confined(engine, &filled, &id)?,
+            None if shares => {}
+            None => check_unclaimed(engine, &mount.source, &filled.source)?,
+        }
+    }
+    Ok(())
+}
+
+/// Fails if a project owns the volume `name`, and its `source` depends on the node. No deploy can
+/// check that name before the node has joined.
+fn check_unclaimed(engine: &Engine, source: &str, name: &str) -> Result<(), HostError> {
+    let is_of_node = source.contains("{{") && source.contains(".Node.");
+    if is_of_node && matches!(find_owner(engine, name)?, Some(VolumeOwner::Project(_))) {
+        return Err(HostError::ProjectVolume { name: name.to_owned() });
+    }
+    Ok(())
 }
 
 /// See [`traits::Volumes::give_volume`].
@@ -641,5 +668,15 @@ mod tests {
             to.volumes().create(&format!("v{number}"), &BTreeMap::new(), &labels).unwrap();
         }
         assert!(!copies("late", ["1", "2"]) && copies("other", ["1", "1"]));
+    }
+
+    #[test]
+    fn a_name_after_a_node_leads_to_no_volume_of_a_project() {
+        let folder = tempfile::tempdir().unwrap();
+        let [engine, _] = engines(folder.path());
+        let passes = || ["{{.Node.Hostname}}", "data"].map(|source| check_unclaimed(&engine, source, "data").is_ok());
+        assert_eq!(passes(), [true, true]);
+        give(&engine, "data", "1").unwrap();
+        assert_eq!(passes(), [false, true]);
     }
 }
