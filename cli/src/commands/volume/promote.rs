@@ -40,6 +40,8 @@ pub(crate) fn run(client: &Client, args: &Promote) -> Result<(), Error> {
                 answer => break answer?,
             }
         };
+        eprintln!("a loss is recorded; recover what you need, then: shoal mesh acknowledge LOSS");
+        eprintln!("to see the names of the open losses: shoal mesh acknowledge {}", args.volume);
     } else {
         let node = &promotion.node;
         eprintln!("nothing was changed: the standby was promoted on {node} before, and has its data");

@@ -59,12 +59,20 @@ pub(super) async fn follow_forgotten(context: Arc<Context>) {
     }
 }
 
+/// Returns the names of the losses that nobody has acknowledged, in all projects.
+pub(super) async fn open_names(context: &Context) -> Result<Vec<String>, Problem> {
+    context.query(|core, _| core.losses().map(|loss| loss.name.clone()).collect::<Vec<String>>()).await
+}
+
 impl Operation for request::LossAcknowledge {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
         let name = self.name;
         let key = Key::global(Table::LOSS, name.clone());
         let Some(row) = context.mesh.get(key.clone()).await?.filter(|row| !row.deleted) else {
-            return Err(Problem::not_found(format!("no such loss: {name}; `shoal mesh doctor` lists the open ones")));
+            let mut open = open_names(context).await?;
+            open.retain(|loss| call.rights.sees(loss));
+            let known = if open.is_empty() { "none".to_owned() } else { open.join(", ") };
+            return Err(Problem::not_found(format!("no such loss: {name}; open losses that you may see: {known}")));
         };
         // A loss is named after one volume, and keeps the earlier snapshots of all its volumes.
         if let Ok(loss) = row.body.parse::<LossRow>() {

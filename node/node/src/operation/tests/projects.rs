@@ -63,6 +63,17 @@ async fn a_developer_stores_only_the_share_of_its_project() {
 }
 
 #[tokio::test]
+async fn a_wrong_name_lists_the_losses_of_the_callers_projects() {
+    let bench = Bench::start().await;
+    for volume in ["shop_a", "bank_a"] {
+        losses::record(&bench.context, &LossRow::new(volume, "event", "cause".to_owned(), 1)).await.unwrap();
+    }
+    let acknowledge = request::LossAcknowledge { name: "shop_a".to_owned() };
+    let refusal = bench.context.call(&developer(), acknowledge).await.unwrap_err();
+    assert!(refusal.detail.contains("shop_a/") && !refusal.detail.contains("bank"), "{refusal}");
+}
+
+#[tokio::test]
 async fn a_developer_acknowledges_only_the_loss_of_its_own_volumes() {
     let bench = Bench::start().await;
     for (other, is_allowed) in [("shop_b", true), ("bank_b", false)] {

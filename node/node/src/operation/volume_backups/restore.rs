@@ -348,6 +348,12 @@ pub(super) async fn run(context: &Arc<Context>, who: &str, ask: VolumeRestoreAsk
     for replica in &receivers {
         hand_over(context, who, replica, &steps, snapshot.time_ms, job).await?;
     }
+    // The data is restored, even if the node is ending and cannot give this advice.
+    for loss in losses::open_names(context).await.unwrap_or_default() {
+        if loss.rsplit_once('/').is_some_and(|(volume, _)| steps.iter().any(|step| step.name == volume)) {
+            job.note(format!("a loss is recorded; recover what you need, then: shoal mesh acknowledge {loss}"));
+        }
+    }
     // With `--as`, the data is that of another volume.
     let snapshot_ms = (name == ask.volume).then_some(snapshot.time_ms);
     for step in &steps {
