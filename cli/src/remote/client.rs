@@ -198,6 +198,9 @@ fn refusal(name: &str, url: &str, detail: String) -> Error {
     let error = Error::new(detail).context(format!("you may not run `shoal {name}` on {url}"));
     let local = format!("to run the command on this machine instead: shoal --context default {name}");
     match name.split(' ').next().unwrap_or_default() {
+        "network" if matches!(name, "network connect" | "network disconnect") => {
+            error.hint("for a service, use `shoal service update` with --network-add or --network-rm")
+        }
         "volume" | "network" | "mesh" => error.hint("ask an operator to run it; `shoal whoami` shows your roles"),
         "compose" => error.hint("a project deploys a compose file with `shoal stack deploy`").hint(local),
         "container" | "ps" | "logs" | "exec" | "inspect" | "top" | "stats" => error

@@ -212,8 +212,11 @@ impl Backups {
     async fn stores(&self) -> Result<(Vec<choice::Candidate>, usize), Error> {
         let nodes = self.candidates().await?;
         let cause = match nodes.len() {
-            0 | 1 => "this mesh has no other member; add one with `shoal mesh token create`".to_owned(),
-            _ => format!("the other members are drained, or excluded by the label {}; change that", choice::LABEL),
+            0 | 1 => "this mesh has no other member; an operator can add one with `shoal mesh token create`".to_owned(),
+            _ => format!(
+                "the other members are drained, or excluded by the label {}; an operator can change that",
+                choice::LABEL
+            ),
         };
         match choice::choose(nodes, &self.me) {
             (_, 0) => {

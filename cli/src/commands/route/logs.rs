@@ -92,7 +92,8 @@ fn show_to_member(
         return source.follow(&search, limit, &mut printer);
     }
     if source.show(&search, limit, &mut printer)?.lines.is_empty() {
-        eprintln!("shoal: found no request; members see only those to confined services, in the log format json");
+        eprintln!("shoal: found no request; a new one can take some seconds to appear");
+        eprintln!("shoal: members see only requests to confined services, in the log format json");
     }
     Ok(())
 }

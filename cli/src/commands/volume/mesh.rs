@@ -81,7 +81,9 @@ pub(super) fn node_of(client: &Client, Place { node, volume }: &Place) -> Result
     let mut view = client.call(&request::VolumeList::default())?;
     view.volumes.retain(|it| it.volume.name == *volume);
     if let Some(node) = view.silent.keys().next() {
-        return Err(not_found(volume, &format!("{node} does not answer, and may have a volume of this name")));
+        let reason = format!("{node} does not answer, and may have a volume of this name");
+        return Err(Error::new(format!("failed to choose the node for volume {volume}: {reason}"))
+            .hint(format!("name a node that answers, as NODE:{volume}")));
     }
     match view.volumes.as_slice() {
         [] => Ok(None),

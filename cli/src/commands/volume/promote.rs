@@ -45,7 +45,7 @@ pub(crate) fn run(client: &Client, args: &Promote) -> Result<(), Error> {
     } else {
         let node = &promotion.node;
         eprintln!("nothing was changed: the standby was promoted on {node} before, and has its data");
-        eprintln!("to move the volume without a loss: shoal node drain --move-volumes {node}");
+        eprintln!("an operator can move the volume without a loss: shoal node drain --move-volumes {node}");
     }
     promotion.volumes.iter().for_each(|volume| println!("{}:{volume}", promotion.node));
     Ok(())

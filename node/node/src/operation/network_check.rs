@@ -145,11 +145,12 @@ impl Operation for request::NetworkCheck {
         let mut report = Report::default();
         let Some(sender) = sender else {
             let finding = format!("no running replica or container on an overlay network is called {}", self.from);
-            report.fail(
-                "sender",
-                finding,
-                "`shoal service ls`, `shoal service ps SERVICE` and `shoal ps` list the names",
-            );
+            let remedy = if call.rights.is_operator() {
+                "`shoal service ls`, `shoal service ps SERVICE` and `shoal ps` list the names"
+            } else {
+                "`shoal service ls` and `shoal service ps SERVICE` list the names"
+            };
+            report.fail("sender", finding, remedy);
             return Ok(report.0);
         };
         if sender.node == NodeId::new(context.id()) {
@@ -205,7 +206,11 @@ impl Report {
             parts(&traffic).flat_map(|part| &part.virtual_addresses).find(|(own, _)| !is_hidden && *own == address);
         let backends = endpoint.map_or_else(|| [address].into(), |(_, backends)| backends.clone());
         if backends.is_empty() {
-            self.fail("replicas", format!("{to} has no ready replica"), "`shoal mesh doctor` names the cause");
+            self.fail(
+                "replicas",
+                format!("{to} has no ready replica"),
+                "`shoal service explain SERVICE` names the cause",
+            );
         } else if is_hidden || self.paths(context, &traffic, &backends).await? {
             let target = SocketAddr::new(address, port.unwrap_or(DISCARD_PORT));
             let error = inside(&namespace, move || TcpStream::connect_timeout(&target, ANSWER_WITHIN)).await.err();
@@ -312,7 +317,7 @@ impl Report {
                 self.fail(
                     "connection",
                     format!("failed to connect to {target}: {error}"),
-                    "look for a firewall on the way, or an internal network: shoal mesh doctor",
+                    "look for a firewall on the way, or an internal network; an operator can run `shoal mesh doctor`",
                 );
             }
             _ if has_port => {

@@ -216,6 +216,10 @@ impl Operation for request::VolumePromote {
                 Err(PromotionError::AlreadyPromoted { home }) => {
                     return Ok(VolumePromotion { volumes: vec![volume], node: home, gives_up: None });
                 }
+                Err(PromotionError::HomeIntact { home, .. }) if !call.rights.is_operator() => {
+                    let advice = "nothing needs to be given up; an operator can move it without a loss";
+                    return Err(Problem::conflict(format!("volume {volume} is intact on {home}, so {advice}")));
+                }
                 Err(error @ PromotionError::NoCopy { .. }) => return Err(Problem::not_found(error)),
                 Err(error) => return Err(Problem::conflict(error)),
             }

@@ -49,7 +49,7 @@ async fn check_image(context: &Context, call: &Call, image: &str) -> Result<Opti
     let reference = reference.ok_or_else(|| refused("expected the name of an image, and not its id"))?;
     let directory = context.fleet.identity().directory();
     let may_pull = |repository: &str| call.rights.sees(repository) || is_public(&directory, repository) == Some(true);
-    let foreign = || refused("it is not in a repository of your projects; `shoal search` lists those");
+    let foreign = || refused("it is not in a repository of your projects; `shoal registry ls` lists those");
     if let Some(repository) = context.registry.repository_of(&reference) {
         return if may_pull(&repository) { Ok(None) } else { Err(foreign()) };
     }
