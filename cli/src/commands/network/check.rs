@@ -5,6 +5,7 @@ use crate::output::Template;
 use clap::Args;
 use client::view::CheckStep;
 use client::{Client, request};
+use std::net::Ipv6Addr;
 use std::num::NonZeroU16;
 use std::process::ExitCode;
 
@@ -26,9 +27,14 @@ pub(crate) struct Check {
 }
 
 fn receiver(text: &str) -> Result<(String, Option<NonZeroU16>), &'static str> {
-    let (name, port) = text.split_once(':').map_or((text, None), |(name, port)| (name, Some(port)));
+    if let Ok(address) = text.trim_matches(['[', ']']).parse::<Ipv6Addr>() {
+        return Ok((address.to_string(), None));
+    }
+    let bracketed = text.strip_prefix('[').and_then(|rest| rest.split_once("]:"));
+    let parts = bracketed.or_else(|| text.split_once(':'));
+    let (name, port) = parts.map_or((text, None), |(name, port)| (name, Some(port)));
     let port = port.map(str::parse).transpose().ok().filter(|_| !name.is_empty());
-    Ok((name.to_owned(), port.ok_or("expected NAME or NAME:PORT, with a port from 1 to 65535")?))
+    Ok((name.to_owned(), port.ok_or("expected NAME, NAME:PORT or [IPv6]:PORT, with a port from 1 to 65535")?))
 }
 
 pub(crate) fn run(client: &Client, Check { format, from, to: (to, port) }: &Check) -> Result<ExitCode, Error> {
@@ -52,5 +58,18 @@ fn print(CheckStep { step, finding, remedy }: &CheckStep) {
     match remedy {
         None => println!("ok   {step:<10}  {finding}"),
         Some(remedy) => println!("BAD  {step:<10}  {finding}\n     hint: {remedy}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_receiver_can_be_an_ipv6_address() {
+        for (text, name, port) in [("[fd00::1]:80", "fd00::1", 80), ("fd00::1", "fd00::1", 0), ("db:80", "db", 80)] {
+            assert_eq!(receiver(text), Ok((name.to_owned(), NonZeroU16::new(port))));
+        }
+        assert!(receiver("[fd00::1]:0").is_err());
     }
 }
