@@ -293,12 +293,22 @@ pub(super) async fn check_network(context: &Context, call: &Call, network: &Over
     check_new_networks(context, project, std::slice::from_ref(network)).await
 }
 
+/// Fails if the label of a network of `project` names another project.
+pub(super) fn check_network_label(project: &str, network: &Overlay) -> Result<(), Problem> {
+    let label = service::PROJECT_LABEL;
+    if network.labels.get(label).is_none_or(|given| given.is_empty() || given == project) {
+        return Ok(());
+    }
+    Err(Problem::forbidden(format!("network {} belongs to project {project}; remove its label {label}", network.name)))
+}
+
 /// Checks those of `networks` that do not exist. An operator may have given the others a subnet.
 async fn check_new_networks(context: &Context, project: &str, networks: &[Overlay]) -> Result<(), Problem> {
     let existing = overlays(&context.mesh).await?;
     let mut count = existing.iter().filter(|network| owns(project, &network.name)).count();
     for network in networks.iter().filter(|network| existing.iter().all(|other| other.name != network.name)) {
         confinement::check_network(project, network).map_err(refused("network", &network.name))?;
+        check_network_label(project, network)?;
         count += 1;
         if count > NETWORKS_MAX {
             let text = format!("a project can have {NETWORKS_MAX} networks; remove one with `shoal network rm`");

@@ -26,6 +26,15 @@ async fn a_developer_cannot_give_up_a_foreign_volume_through_a_service_of_its_pr
     bench.call(give_up).await.unwrap();
 }
 
+#[test]
+fn the_label_of_a_network_names_no_other_project() {
+    let mut network = container::overlay::Overlay::mesh("id", 0);
+    for (given, is_allowed) in [("shop", true), ("bank", false)] {
+        network.labels.insert(service::PROJECT_LABEL.to_owned(), given.to_owned());
+        assert_eq!(crate::operation::confine::check_network_label("shop", &network).is_ok(), is_allowed);
+    }
+}
+
 #[tokio::test]
 async fn a_developer_cannot_end_the_backups_of_a_foreign_volume() {
     let bench = Bench::start().await;
