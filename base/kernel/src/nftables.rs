@@ -134,6 +134,8 @@ pub enum Kind {
     Leased(Type, Duration),
     /// A map from keys to verdicts.
     VerdictMap,
+    /// A set that rules fill, with at most this many keys.
+    Dynamic(u32),
 }
 
 /// The value of an element.
@@ -280,6 +282,8 @@ pub mod ct {
     pub const RELATED: u32 = 4;
     /// State bits of established and related connections.
     pub const ESTABLISHED_RELATED: u32 = 2 | 4;
+    /// Status bit that is set once a connection's first packet has passed (`IPS_CONFIRMED`).
+    pub const CONFIRMED: u32 = 8;
     /// Status bits for source and destination NAT (`IPS_SRC_NAT | IPS_DST_NAT`).
     pub const NAT: u32 = 16 | 32;
     /// Status bit for destination NAT (`IPS_DST_NAT`).
@@ -593,12 +597,37 @@ impl Rule {
         })
     }
 
+    /// Counts the connection under the register's value in a [`Kind::Dynamic`] set. Matches if that
+    /// key then has more than `limit` open connections.
+    pub fn connections_over(self, set: &str, register: u32, limit: u32) -> Self {
+        const ADD: u32 = 0;
+        const OVER: u32 = 1;
+        self.push("dynset", |b| {
+            b.text(1, set);
+            b.be32(3, ADD);
+            b.be32(4, register);
+            b.nest(7, |b| {
+                b.text(1, "connlimit");
+                b.nest(2, |b| {
+                    b.be32(1, limit);
+                    b.be32(2, OVER);
+                });
+            });
+        })
+    }
+
     /// Loads a random number from 0 to `modulus - 1` into `register`.
     pub fn random(self, modulus: u32, register: u32) -> Self {
+        self.random_from(0, modulus, register)
+    }
+
+    /// Loads a random number from `first` to `first + modulus - 1` into `register`.
+    pub fn random_from(self, first: u32, modulus: u32, register: u32) -> Self {
         self.push("numgen", |b| {
             b.be32(1, register);
             b.be32(2, modulus);
             b.be32(3, 1);
+            b.be32(4, first);
         })
     }
 
@@ -809,6 +838,7 @@ impl<'a> Batch<'a> {
         const INTERVAL: u32 = 4;
         const MAP: u32 = 8;
         const TIMEOUT: u32 = 16;
+        const EVAL: u32 = 32;
         const VERDICT_TYPE: u32 = 0xffff_ff00;
         self.begin(NEWSET, CREATE);
         let id = self.next_set;
@@ -823,6 +853,7 @@ impl<'a> Batch<'a> {
                 Kind::Ranges => INTERVAL,
                 Kind::Map(_) | Kind::VerdictMap => MAP,
                 Kind::Leased(..) => MAP | TIMEOUT,
+                Kind::Dynamic(_) => EVAL,
             },
         );
         b.be32(4, key.number);
@@ -836,6 +867,7 @@ impl<'a> Batch<'a> {
                 b.be32(6, VERDICT_TYPE);
                 b.be32(7, 0);
             }
+            Kind::Dynamic(size) => b.nest(9, |b| b.be32(1, size)),
             Kind::Set | Kind::Ranges => {}
         }
         b.be32(10, id);

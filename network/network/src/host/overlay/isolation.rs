@@ -6,6 +6,7 @@
 //! between local containers, and ties each address to its port. A local container that neither
 //! table lists is on `mesh` alone.
 
+mod connections;
 mod egress;
 mod frames;
 
@@ -62,7 +63,7 @@ pub(super) fn neighbours(applied: &Isolation, old: &Isolation, new: &Isolation) 
     }
     let mut groups = BTreeSet::new();
     let staying = applied.containers.difference(&old.containers);
-    Some(staying.filter(|own| groups.insert(&own.networks)).cloned().collect())
+    Some(staying.filter(|own| groups.insert((&own.networks, &own.project))).cloned().collect())
 }
 
 /// Removes the bridge table of an earlier process. It is no error if the kernel lacks the family.
@@ -111,6 +112,7 @@ fn packets(wanted: &Wanted) -> Ruleset {
         let family = Family { wanted, subnet, version: Version::of(subnet.addr()) };
         family.add(&mut rules);
         family.add_egress(&mut rules, &replies);
+        family.add_connection_shares(&mut rules);
         let rule = || family.version.rule();
         first.extend([
             rule().interface(meta::IIFNAME, &local.bridge).verdict(Verdict::Jump(&family.name("departure"))),

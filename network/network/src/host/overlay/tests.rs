@@ -106,6 +106,9 @@ fn patch_and_compare() {
             firewall(overlay.applied.replace(whole.clone()).as_ref(), &whole, false).unwrap();
         }
         let patched = listed();
+        let projects: BTreeSet<_> = whole.isolation.containers.iter().filter_map(|own| own.project.as_ref()).collect();
+        let shares = patched.iter().filter(|line| line.contains("@connections") && line.contains("drop"));
+        assert_eq!(shares.count(), projects.len(), "step {step}: each project has a share of the connections");
         firewall(None, &whole, false).unwrap();
         assert_eq!(patched, listed(), "step {step}");
     }
