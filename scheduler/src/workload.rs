@@ -126,6 +126,7 @@ pub struct Inventory {
 /// The owner that a volume stores. Its name alone gives it to no project.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
+#[schemars(extend("x-public" = true))]
 pub enum VolumeOwner {
     /// No project owns the volume.
     #[default]

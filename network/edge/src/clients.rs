@@ -231,7 +231,8 @@ mod tests {
 
     #[test]
     fn only_unused_connections_are_closed_before_an_address_is_limited() {
-        let (snapshot, peer) = (Snapshot::default(), SocketAddr::from(([10, 0, 0, 1], 1)));
+        let snapshot = Snapshot::default();
+        let peer = SocketAddr::from(([10, 0, 0, 1], 1));
         assert!(is_nearly_limited(&snapshot, peer, 360, 600) && !is_limited(&snapshot, peer, 399, 600));
         let since = Instant::now();
         let closed = |idle: Idle| select(vec![(idle, 0)], since + SILENT_MIN, false).count();

@@ -101,7 +101,7 @@ pub(crate) fn give(engine: &Engine, name: &str, project_id: &str) -> Result<(), 
     volumes.label(name, PROJECT_ID_LABEL, project_id).map_err(HostError::of)
 }
 
-/// Fails if the project with this id has no room for the volume `name`. Hold the result until the
+/// Fails if the project with this id may not create the volume `name`. Hold the result until the
 /// volume exists, so that simultaneous requests count each other.
 fn reserve(volumes: &Volumes, name: &str, project_id: &str) -> Result<MutexGuard<'static, ()>, HostError> {
     static ADDING: Mutex<()> = Mutex::new(());

@@ -1,7 +1,7 @@
 //! Creates and describes volumes, and confines a developer's exports and imports.
 
 use super::context::{Call, Context, Operation};
-use super::volume_users::check_users;
+use super::volume_users::{NAME_BYTES_MAX, check_users};
 use super::{confine, homes, nodes};
 use crate::volumes::protocol::{Control, SILENCE_MAX, Transfer};
 use crate::volumes::{VOLUMES_MAX, Volumes, with_thread};
@@ -16,8 +16,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt as _, DuplexStream};
 
-/// The longest name of a file.
-pub(super) const NAME_BYTES_MAX: usize = 255;
 /// The total size of a member's labels. They travel with each copy of the volume.
 const LABEL_BYTES_MAX: usize = 4096;
 /// The size of a stream's first message, which holds little more than a name.

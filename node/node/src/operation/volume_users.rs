@@ -4,7 +4,6 @@
 //! first to create it, and the service would start with the member's files.
 
 use super::context::Context;
-use super::volume_content::NAME_BYTES_MAX;
 use access::rights::owns;
 use client::Problem;
 use container::MountKind;
@@ -12,6 +11,8 @@ use scheduler::core::Core;
 use service::{Placeholder, ServiceSpec, walk_placeholders};
 use std::collections::BTreeSet;
 
+/// The longest name of a file.
+pub(super) const NAME_BYTES_MAX: usize = 255;
 /// Stands for the number of any replica. No volume's name has this character.
 const ANY_NUMBER: &str = "#";
 
