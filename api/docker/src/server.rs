@@ -65,6 +65,7 @@ impl Server {
     /// Fails if the async runtime cannot be set up.
     pub fn run(self, idle: Option<Duration>, stop: impl Future<Output = ()>) -> io::Result<()> {
         let mut builder = tokio::runtime::Builder::new_current_thread();
+        builder.thread_stack_size(::engine::WALK_STACK_BYTES);
         let runtime = builder.enable_all().max_blocking_threads(HANDLERS_MAX).thread_name("docker-api").build()?;
         let outcome = runtime.block_on(async {
             tokio::select! {

@@ -23,3 +23,8 @@ pub use self::container::{ExecOptions, Filter};
 pub use error::EngineError;
 pub use host::container::*;
 pub use roots::Roots;
+
+/// The stack size of a thread that walks the files of a container, a volume or an image. Each
+/// recursive walk limits its depth, but the deepest trees need more than the default of 2 MiB. Only
+/// the part of a stack that is used takes memory.
+pub const WALK_STACK_BYTES: usize = 16 << 20;

@@ -64,6 +64,7 @@ fn a_developer_restores_only_the_backups_of_the_project() {
     }
     paths(&team);
     archives(&team);
+    deep_trees(&team);
     copies(&team);
     let global = "--mode global-job --mount type=volume,source=test_global,target=/data";
     team.operator(&format!("service create --detach --name chore {global} {IMAGE} true"));
@@ -205,6 +206,17 @@ fn archives(team: &Team) {
     team.refused("volume import test_idle", "not confined");
     let templated = flags.replace("test_idle", "{{.Service.Name}}");
     team.refused(&format!("service create --detach --name test_idle {templated} {IMAGE} true"), "is in use");
+}
+
+fn deep_trees(team: &Team) {
+    let _ = team.developer("volume create n2:test_deep").ok();
+    let content = team.mesh.nodes[1].host.root().join("data/volumes/test_deep/_data");
+    std::fs::create_dir_all(content.join("d/".repeat(490))).unwrap();
+    let archive = team.mesh.client.root().join("deep.tar");
+    let _ = team.developer("volume export n2:test_deep -o").arg(&archive).ok();
+    std::fs::create_dir_all(content.join("d/".repeat(510))).unwrap();
+    let _ = team.developer("volume export n2:test_deep -o").arg(&archive).run().expect_failure();
+    let _ = team.developer("volume rm n2:test_deep").ok();
 }
 
 fn copies(team: &Team) {

@@ -229,7 +229,11 @@ pub(crate) async fn blocking<T: Send + 'static, E: From<HostError> + Send + 'sta
 /// Runs a transfer on a runtime of its own. The node's runtime may shut down first, and its timers
 /// would then panic.
 pub(crate) fn block_on<T>(transfer: impl Future<Output = T>) -> Result<T, HostError> {
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(1)
+        .thread_stack_size(::engine::WALK_STACK_BYTES)
+        .enable_all()
+        .build();
     let runtime = runtime.map_err(HostError::of)?;
     let result = runtime.block_on(transfer);
     // Do not wait for a name lookup that has timed out.

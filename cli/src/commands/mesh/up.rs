@@ -126,7 +126,11 @@ pub(crate) fn run(global: &Global, up: Up) -> Result<(), Error> {
     // Dropping the guard flushes the log, so the node's last log lines appear before any error that
     // the caller prints.
     let _log = global.log.begin_node(&journal, file.as_deref())?;
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .thread_stack_size(engine::WALK_STACK_BYTES)
+        .enable_all()
+        .build()?;
     let done = runtime.block_on(async {
         let stop = stop_signal()?;
         let socket = options.socket.clone();

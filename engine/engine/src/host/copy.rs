@@ -269,7 +269,7 @@ impl<'a> Copier<'a> {
                 // Try `rmdir` first. It fails with EBUSY for a mount point, whose files must stay.
                 match unlinkat(to, name, UnlinkatFlags::RemoveDir) {
                     Err(Errno::ENOTEMPTY) => {
-                        fs::remove_dir_all(Path::new(&format!("/proc/self/fd/{}", to.as_raw_fd())).join(name))
+                        image::store::remove_tree(&Path::new(&format!("/proc/self/fd/{}", to.as_raw_fd())).join(name))
                     }
                     removed => Ok(removed?),
                 }

@@ -387,8 +387,7 @@ impl Engine {
             let _until_written = writes.then_some(locked);
             Ok(work(&root))
         };
-        let done = std::thread::scope(|scope| scope.spawn(in_thread).join());
-        done.unwrap_or_else(|_| Err(io::Error::other("a worker thread panicked"))).map_err(failed)
+        on_own_thread(in_thread).map_err(failed)
     }
 
     /// Returns the container's bind and volume mounts.
@@ -427,8 +426,13 @@ fn as_owner<T: Send>(owner: u32, work: impl FnOnce() -> T + Send) -> io::Result<
     if owner == 0 {
         return Ok(work());
     }
+    on_own_thread(|| kernel::user::make_files_as(owner, owner).map(|()| work()))
+}
+
+/// Runs `work` on a new thread whose stack has room for a deep tree.
+fn on_own_thread<T: Send>(work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
     std::thread::scope(|scope| {
-        let thread = scope.spawn(|| kernel::user::make_files_as(owner, owner).map(|()| work()));
+        let thread = std::thread::Builder::new().stack_size(crate::WALK_STACK_BYTES).spawn_scoped(scope, work)?;
         thread.join().unwrap_or_else(|_| Err(io::Error::other("a worker thread panicked")))
     })
 }
