@@ -116,6 +116,13 @@ fn each_project_has_its_own_ids_and_volumes_keep_their_owners() {
     let [own, same, foreign] = [&first, &second, &other].map(|container| root_id(node, container));
     assert!(own > 0 && own == same && foreign > 0 && own.abs_diff(foreign) >= 65_536, "{own} {same} {foreign}");
 
+    // The kernel charges inotify instances to the namespace's owner (`NS_GET_OWNER_UID`).
+    let script =
+        "import fcntl, struct, sys; print(*struct.unpack('I', fcntl.ioctl(open(sys.argv[1]), 0xb704, bytes(4))))";
+    let pid = node.shoal(["inspect", "--format", "{{.State.Pid}}", first.as_str()]).ok();
+    let owner = Cmd::new("python3").args(["-c", script]).arg(format!("/proc/{}/ns/user", pid.trim())).ok();
+    assert_eq!(owner.trim().parse::<u32>().unwrap(), own);
+
     as_host_root("echo marker >/data/old; chmod 600 /data/old; chown -R 70:70 /data");
     shoal(node, &format!("exec -u 70:70 {first} cp /data/old /data/new"));
     assert_eq!(as_host_root("stat -c %u:%g /data/old /data/new; cat /data/new").trim(), "70:70\n70:70\nmarker");

@@ -30,8 +30,17 @@ impl Holder {
     /// Spawns a child process in a new user namespace that has no id maps yet. If `mounts` is true,
     /// the child also gets a new mount namespace.
     pub fn start(monitor: &Path, mounts: bool) -> io::Result<Self> {
+        Self::spawn(monitor, mounts.then_some("mounts"))
+    }
+
+    /// Like [`Self::start`] without mounts, but the user `owner` owns the namespace. Requires root.
+    pub fn start_as(monitor: &Path, owner: u32) -> io::Result<Self> {
+        Self::spawn(monitor, Some(owner.to_string().as_str()))
+    }
+
+    fn spawn(monitor: &Path, argument: Option<&str>) -> io::Result<Self> {
         let mut command = Command::new(monitor);
-        command.arg(VERB).args(mounts.then_some("mounts"));
+        command.arg(VERB).args(argument);
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
         let to = child.stdin.take();
         let mut holder = Self { child, to };
@@ -96,10 +105,15 @@ impl Drop for Holder {
     }
 }
 
-/// Entry point of `shoal-monitor hold-namespaces [mounts]`, the process that creates a user
+/// Entry point of `shoal-monitor hold-namespaces [mounts|OWNER]`, the process that creates a user
 /// namespace and keeps it alive.
 pub fn main(arguments: &[std::ffi::OsString]) -> io::Result<()> {
     let mounts = arguments.first().is_some_and(|word| word == "mounts");
+    if let Some(owner) = arguments.first().and_then(|word| word.to_str()?.parse::<u32>().ok()) {
+        nix::unistd::seteuid(nix::unistd::Uid::from_raw(owner))?;
+        // This restores the capabilities, without which some hosts refuse a user namespace.
+        kernel::user::make_files_as(0, 0)?;
+    }
     unshare(if mounts { CloneFlags::CLONE_NEWUSER | CloneFlags::CLONE_NEWNS } else { CloneFlags::CLONE_NEWUSER })?;
     io::stdout().write_all(&[READY])?;
     io::stdout().flush()?;

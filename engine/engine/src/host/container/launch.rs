@@ -210,6 +210,7 @@ impl Engine {
             super::user_namespace::check_ids(&container.record.config, &process.user)?;
         }
         self.apply_network_settings(container, &prepared, &mut spec)?;
+        self.apply_namespace_owner(container, &mut spec)?;
         if let (Some(process), Some(size)) = (spec.process.as_mut(), self.initial_size(container, streams)) {
             // Set the terminal size up front so that the program sees it from the start.
             process.console_size = process.terminal.then(|| console_size(size));

@@ -320,7 +320,7 @@ pub(super) fn new_pin(run: &Path) -> io::Result<PathBuf> {
     Ok(place)
 }
 
-/// Unmounts everything mounted by [`pin`]. Removes only empty directories, so volume data is never
+/// Unmounts everything mounted by [`pin`]. Removes only the mount points, so volume data is never
 /// deleted.
 pub(super) fn unpin(run: &Path) -> io::Result<()> {
     let pins = run.join(PINS);
@@ -334,7 +334,11 @@ pub(super) fn unpin(run: &Path) -> io::Result<()> {
                 Err(errno) => return Err(errno.into()),
             }
         }
-        fs::remove_dir(&place)?;
+        if place.is_file() {
+            fs::remove_file(&place)?;
+        } else {
+            fs::remove_dir(&place)?;
+        }
     }
     fs::remove_dir(&pins)
 }

@@ -11,7 +11,7 @@ use kernel::netlink::in_namespace;
 use nix::mount::{MsFlags, mount};
 use oci::spec::{LinuxIdMapping, Spec, User};
 use rustix::mount::{OpenTreeFlags, open_tree};
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, AsRawFd};
 use std::path::Path;
 use std::{fs, io};
 
@@ -35,7 +35,7 @@ impl Engine {
             return Ok(Some("SHOAL_RUNTIME names another runtime".to_owned()));
         }
         let step = || EngineError::io("try an id-mapped mount");
-        let holder = match Holder::start(&self.monitor()?, false) {
+        let holder = match Holder::start_as(&self.monitor()?, IDS_FIRST) {
             Err(error) if error.raw_os_error().is_none() => return Ok(Some(error.to_string())),
             started => started.map_err(step())?,
         };
@@ -53,6 +53,29 @@ impl Engine {
             }
         }
         Ok(None)
+    }
+
+    /// Gives a project's container a user namespace that the project's root owns. The kernel
+    /// charges inotify instances, pending signals and the like to the owner too, which for a
+    /// namespace that the runtime creates is the host's root.
+    pub(super) fn apply_namespace_owner(&self, container: &Container, spec: &mut Spec) -> Result<(), EngineError> {
+        if !container.record.config.annotations.contains_key(ID_GROUP_ANNOTATION) || is_in_user_namespace() {
+            return Ok(());
+        }
+        let Some(linux) = spec.linux.as_mut() else { return Ok(()) };
+        let Some(user) = linux.namespaces.iter_mut().find(|own| own.kind == "user") else { return Ok(()) };
+        let step = || EngineError::io(format!("create a user namespace for {}", container.name()));
+        let holder = Holder::start_as(&self.monitor()?, self.first_id(container)).map_err(step())?;
+        holder.map(&linux.uid_mappings, &linux.gid_mappings).map_err(step())?;
+        let userns = holder.user_namespace().map_err(step())?;
+        let place = new_pin(&container.run).map_err(step())?;
+        // A namespace can be mounted only on a file.
+        fs::remove_dir(&place).and_then(|()| fs::write(&place, "")).map_err(step())?;
+        let source = format!("/proc/self/fd/{}", userns.as_raw_fd());
+        let mounted = mount(Some(source.as_str()), &place, None::<&str>, MsFlags::MS_BIND, None::<&str>);
+        mounted.map_err(io::Error::from).map_err(step())?;
+        user.path = Some(place.to_string_lossy().into_owned());
+        Ok(())
     }
 
     /// Sets the network sysctls of a container with `--userns auto`, and mounts its `/sys`. Its
