@@ -66,6 +66,7 @@ fn a_developer_restores_only_the_backups_of_the_project() {
     archives(&team);
     deep_trees(&team);
     copies(&team);
+    privileged_entries(&team);
     let global = "--mode global-job --mount type=volume,source=test_global,target=/data";
     team.operator(&format!("service create --detach --name chore {global} {IMAGE} true"));
     team.refused("volume restore test_data --as n1:test_global --replace", "needs an operator");
@@ -221,13 +222,32 @@ fn deep_trees(team: &Team) {
 
 fn copies(team: &Team) {
     let file = team.mesh.client.root().join("copied");
+    let _ = team.developer("service exec test_db chmod 6755 /data/marker").ok();
     let _ = team.developer("cp test_db:/data/marker").arg(&file).ok();
+    assert_eq!(Cmd::new("stat").args(["-c", "%a"]).arg(&file).ok().trim(), "755");
     assert_eq!(std::fs::read_to_string(&file).unwrap(), "later");
     std::os::unix::fs::chown(&file, Some(1234), None).unwrap();
     let _ = team.developer("cp").arg(&file).arg("test_db.1:/renamed").ok();
     let _ = team.developer("cp -a").arg(&file).arg("test_db:/data").ok();
     assert_eq!(team.developer("service exec test_db stat -c %u /renamed /data/copied").ok().trim(), "0\n1234");
     team.refused("cp prod_db:/data -", FOREIGN);
+}
+
+fn privileged_entries(team: &Team) {
+    let pack = "import sys, tarfile
+with tarfile.open(sys.argv[1], 'w') as archive:
+    archive.add('/dev/null', 'null')
+    file = tarfile.TarInfo('file')
+    file.pax_headers = {'SCHILY.xattr.user.a': 'a', 'SCHILY.xattr.trusted.a': 'a'}
+    archive.addfile(file)";
+    let archive = team.mesh.client.root().join("privileged.tar");
+    let _ = Cmd::new("python3").args(["-c", pack]).arg(&archive).ok();
+    let _ = team.developer("volume import test_made").arg(&archive).ok();
+    let content = team.mesh.nodes[1].host.root().join("data/volumes/test_made/_data");
+    let list = "import os, sys; print(os.listxattr(sys.argv[1]))";
+    let names = Cmd::new("python3").args(["-c", list]).arg(content.join("file")).ok();
+    assert!(names.contains("user.a") && !names.contains("trusted.a"), "{names}");
+    assert!(!content.join("null").exists());
 }
 
 fn second_project(team: &Team) {

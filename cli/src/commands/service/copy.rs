@@ -80,7 +80,8 @@ impl<'a> Replica<'a> {
         let folder = tempfile::Builder::new().prefix("shoal-cp-").permissions(private).tempdir()?;
         let staging = folder.path().join("copy");
         let unpacked = staging.join(name);
-        let copied = StagedCopy::unpack(io::BufReader::new(archive), &self.path, staging, options).and_then(|staged| {
+        let staged = StagedCopy::unpack_confined(io::BufReader::new(archive), &self.path, staging, options);
+        let copied = staged.and_then(|staged| {
             // The target of a link takes the link's name.
             if unpacked != staged.path() {
                 fs::rename(&unpacked, staged.path())?;

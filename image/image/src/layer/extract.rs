@@ -62,6 +62,9 @@ impl Whiteouts {
     }
 }
 
+/// Changes the metadata of an entry, or skips the entry. `Some` keeps everything.
+pub type Filter = fn(Entry) -> Option<Entry>;
+
 /// Options for an [`Extractor`].
 #[derive(Debug, Clone, Copy)]
 pub struct Options {
@@ -148,12 +151,19 @@ impl Extractor {
 
     /// Unpacks one layer. Call it once for each, base first.
     pub fn layer<R: Read>(&mut self, reader: &mut Reader<R>) -> Result<(), ExtractError> {
+        self.filtered_layer(reader, Some)
+    }
+
+    /// Like [`Self::layer`], but passes each entry through `filter`.
+    pub fn filtered_layer<R: Read>(&mut self, reader: &mut Reader<R>, filter: Filter) -> Result<(), ExtractError> {
         self.made.clear();
         self.steps = 0;
         self.opaque.clear();
         self.implied.clear();
         while let Some(entry) = reader.next_entry()? {
-            self.entry(&entry, reader)?;
+            if let Some(entry) = filter(entry) {
+                self.entry(&entry, reader)?;
+            }
         }
         self.finish_directories()
     }

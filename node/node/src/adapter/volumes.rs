@@ -277,7 +277,7 @@ fn answer(engine: &Engine, talk: &mut Transfer<UnixStream>, stream: &UnixStream)
             if let Some(own) = find_own(&volume)? {
                 // The folder is missing only if its data was lost. The import reports a failure.
                 std::fs::create_dir(volumes.path(&own)).ok();
-                volumes.import(&volume, input)?;
+                volumes.import_confined(&volume, input)?;
             } else {
                 volumes.import_or_create(&volume, input)?;
             }

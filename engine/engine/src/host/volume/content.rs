@@ -10,6 +10,7 @@ use super::{Volumes, unpack};
 use crate::volume::options::{self, Source};
 use crate::volume::{Error, MOVED, MOVED_AT, RETIRED, Step, Volume, check_name, is_name};
 use image::layer::diff;
+use image::layer::extract::Filter;
 use kernel::file::absent;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -74,7 +75,16 @@ impl Volumes {
     /// Unpacks a tar archive, optionally compressed, into a volume. Files in the archive replace
     /// existing ones, and all other files are kept. Fails if the volume is being moved to another
     /// node, because the imported files would not be transferred.
-    pub fn import(&self, name: &str, mut input: impl Read + Send) -> Result<(), Error> {
+    pub fn import(&self, name: &str, input: impl Read + Send) -> Result<(), Error> {
+        self.import_filtered(name, input, Some)
+    }
+
+    /// Like [`Self::import`], but skips device nodes and privileged extended attributes.
+    pub fn import_confined(&self, name: &str, input: impl Read + Send) -> Result<(), Error> {
+        self.import_filtered(name, input, unpack::confined)
+    }
+
+    fn import_filtered(&self, name: &str, mut input: impl Read + Send, filter: Filter) -> Result<(), Error> {
         let volume = self.find(name)?;
         let path = self.data.join(name).join(IMPORTING);
         let mark = File::create(&path).step(|| format!("create {}", path.display()))?;
@@ -88,7 +98,7 @@ impl Volumes {
             kernel::file::replace(&self.data.join(name).join(PARTIAL), b"")
                 .step(|| format!("record the import into volume {name}"))?;
         }
-        let unpacked = unpack::import(&path, &self.data.join(name), &mut input)
+        let unpacked = unpack::import(&path, &self.data.join(name), &mut input, filter)
             .step(|| format!("unpack the archive into volume {name}"));
         self.unmount_unused(&volume)?;
         unpacked?;
@@ -168,7 +178,7 @@ impl Volumes {
         check_name(name)?;
         let volume = self.described(name, labels, &BTreeMap::new(), "");
         self.write_new(&volume, |draft| {
-            unpack::unpack(File::open(draft.join("_data"))?.into(), &mut input)?;
+            unpack::unpack(File::open(draft.join("_data"))?.into(), &mut input, Some)?;
             fs::write(draft.join(ARRIVED), mark)?;
             File::open(draft.join(ARRIVED))?.sync_all()?;
             // Flush the unpacked files to disk with one `syncfs`, because that is faster than an

@@ -7,7 +7,7 @@
 
 use crate::host::copy::{self, DIRECTORY, Merge};
 use crate::host::rootfs::Rootfs;
-use image::layer::extract::{Extractor, Options, Whiteouts};
+use image::layer::extract::{Extractor, Filter, Options, Whiteouts};
 use image::layer::{compression, tar};
 use image::store::remove_tree;
 use nix::errno::Errno;
@@ -30,8 +30,17 @@ pub(super) const MIXED: &str = "mixed";
 /// Maximum depth to which directories are merged. Each level holds two descriptors.
 const DEPTH_MAX: usize = 500;
 
+/// Drops the device nodes and the extended attributes that only the host's root can create.
+pub(super) fn confined(mut entry: tar::Entry) -> Option<tar::Entry> {
+    let allowed = ["user.", "system.posix_acl_"];
+    entry.xattrs.retain(|(name, _)| {
+        name.as_slice() == b"security.capability" || allowed.iter().any(|prefix| name.starts_with(prefix.as_bytes()))
+    });
+    (!matches!(entry.kind, tar::Kind::Char | tar::Kind::Block)).then_some(entry)
+}
+
 /// Merges an archive into the directory `content`. `folder` holds the volume's record.
-pub(super) fn import(content: &Path, folder: &Path, input: &mut (dyn Read + Send)) -> io::Result<()> {
+pub(super) fn import(content: &Path, folder: &Path, input: &mut (dyn Read + Send), filter: Filter) -> io::Result<()> {
     let inside = content.join(STAGING);
     let outside = folder.join(STAGING);
     remove_tree(&inside)?;
@@ -40,15 +49,21 @@ pub(super) fn import(content: &Path, folder: &Path, input: &mut (dyn Read + Send
     // containers' sight, unless the volume is on another mount.
     mkdir(&inside, Mode::S_IRWXU)?;
     let staging = if fs::rename(&inside, &outside).is_ok() { outside } else { inside };
-    let imported = import_through(&staging, content, &folder.join(MIXED), input);
+    let imported = import_through(&staging, content, &folder.join(MIXED), input, filter);
     let removed = remove_tree(&staging);
     imported.and(removed)?;
     Ok(syncfs(fs::File::open(content)?)?)
 }
 
-fn import_through(staging: &Path, content: &Path, marker: &Path, input: &mut (dyn Read + Send)) -> io::Result<()> {
+fn import_through(
+    staging: &Path,
+    content: &Path,
+    marker: &Path,
+    input: &mut (dyn Read + Send),
+    filter: Filter,
+) -> io::Result<()> {
     let from = open(staging, DIRECTORY, Mode::empty())?;
-    let extractor = unpack(from.try_clone()?, input)?;
+    let extractor = unpack(from.try_clone()?, input, filter)?;
     // A power failure must not replace old files with empty ones.
     syncfs(&from)?;
     let mut implied = extractor.implied_inodes();
@@ -129,12 +144,12 @@ fn proc_path(directory: &OwnedFd) -> PathBuf {
 
 /// Unpacks a tar archive into `folder`. The kernel confines path resolution to that directory, so
 /// entries cannot escape it.
-pub(super) fn unpack(folder: OwnedFd, input: &mut (dyn Read + Send)) -> io::Result<Extractor> {
+pub(super) fn unpack(folder: OwnedFd, input: &mut (dyn Read + Send), filter: Filter) -> io::Result<Extractor> {
     let options = Options { whiteouts: Whiteouts::Keep, owners: nix::unistd::geteuid().is_root() };
     let (plain, _) = compression::plain(input)?;
     let mut reader = tar::Reader::new(Tail { inner: plain, zeros: 0 });
     let mut extractor = Extractor::new(folder, options);
-    extractor.layer(&mut reader).map_err(|error| io::Error::other(text::error::chain(&error)))?;
+    extractor.filtered_layer(&mut reader, filter).map_err(|error| io::Error::other(text::error::chain(&error)))?;
     // Read to the end of the stream even though the tar archive is complete. `input` may verify a
     // checksum, and can report corrupt data only at its end.
     let mut tail = reader.into_inner();

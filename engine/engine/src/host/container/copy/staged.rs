@@ -5,7 +5,7 @@ use super::{CopyOptions, End, ResolvedPath, absolute, copy};
 use crate::container::copy::{Place, TargetKind, place};
 use crate::host::copy::{Merge, Owners, SAME};
 use crate::host::rootfs::Rootfs;
-use image::layer::extract::{Extractor, Options, Whiteouts};
+use image::layer::extract::{Extractor, Filter, Options, Whiteouts};
 use image::layer::{diff, tar};
 use nix::errno::Errno;
 use nix::sys::stat::SFlag;
@@ -51,10 +51,32 @@ impl StagedCopy {
     /// Creates the directory `folder` and unpacks the archive of `source` into it. No entry can
     /// reach a file outside. Owners and device nodes are kept only with `-a`, and only for root.
     pub fn unpack(input: impl Read, source: &Path, folder: PathBuf, options: CopyOptions) -> io::Result<Self> {
+        Self::unpack_filtered(input, source, folder, options, Some)
+    }
+
+    /// Like [`Self::unpack`], but drops all that could grant privileges on this host: setuid and
+    /// setgid bits, extended attributes and device nodes.
+    pub fn unpack_confined(input: impl Read, source: &Path, folder: PathBuf, options: CopyOptions) -> io::Result<Self> {
+        Self::unpack_filtered(input, source, folder, options, |mut entry: tar::Entry| {
+            entry.mode &= !(libc::S_ISUID | libc::S_ISGID);
+            entry.xattrs.clear();
+            (!matches!(entry.kind, tar::Kind::Char | tar::Kind::Block)).then_some(entry)
+        })
+    }
+
+    fn unpack_filtered(
+        input: impl Read,
+        source: &Path,
+        folder: PathBuf,
+        options: CopyOptions,
+        filter: Filter,
+    ) -> io::Result<Self> {
         fs::create_dir(&folder)?;
         let owners = options.archive && nix::unistd::geteuid().is_root();
         let mut extractor = Extractor::new(File::open(&folder)?.into(), Options { whiteouts: Whiteouts::Keep, owners });
-        extractor.layer(&mut tar::Reader::new(input)).map_err(|error| io::Error::other(chain(&error)))?;
+        extractor
+            .filtered_layer(&mut tar::Reader::new(input), filter)
+            .map_err(|error| io::Error::other(chain(&error)))?;
         Ok(Self { folder, name: name_in_archive(source).into() })
     }
 
