@@ -19,7 +19,7 @@ use std::collections::{HashMap, HashSet};
 use std::io::{self, Read};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 
-/// Maximum recursion depth when removing the lower layers' files from a directory that a layer
+/// Maximum depth when removing the lower layers' files from a directory that a layer
 /// marks as opaque. A path within PATH_MAX has at most 2048 components.
 const REMOVE_DEPTH_MAX: usize = 4096;
 /// Size of the copy buffer.
@@ -381,7 +381,7 @@ impl Extractor {
                     if self.made.contains(&place) && FileType::from_raw_mode(stat.st_mode) == FileType::Directory =>
                 {
                     let fd = open_directory(parent, target).map_err(io("open"))?;
-                    self.clear_lower(&fd, 0).map_err(failed("clear", &entry.path))?;
+                    self.clear_lower(&fd).map_err(failed("clear", &entry.path))?;
                 }
                 Some(_) if self.made.contains(&place) => {}
                 Some(_) => {
@@ -409,7 +409,7 @@ impl Extractor {
     fn make_opaque(&mut self, parent: &OwnedFd, directory: &[u8], entry: &Entry) -> Result<(), ExtractError> {
         if self.options.whiteouts.apply() {
             let _ = directory;
-            return self.clear_lower(parent, 0).map_err(failed("clear the directory of", &entry.path));
+            return self.clear_lower(parent).map_err(failed("clear the directory of", &entry.path));
         }
         self.set_opaque(parent.as_fd(), entry)
     }
@@ -427,10 +427,24 @@ impl Extractor {
 
     /// Removes all lower-layer files from a directory. Each directory is scanned at most once per
     /// layer, so repeated opaque markers are cheap.
-    fn clear_lower(&mut self, directory: &OwnedFd, depth: usize) -> io::Result<()> {
+    fn clear_lower(&mut self, directory: &OwnedFd) -> io::Result<()> {
+        let mut open = vec![(directory.try_clone()?, self.clear_level(directory, 0)?)];
+        while let Some((parent, mut names)) = open.pop() {
+            let Some(name) = names.pop() else { continue };
+            let child = open_directory(&parent, &name)?;
+            open.push((parent, names));
+            let below = self.clear_level(&child, open.len())?;
+            open.push((child, below));
+        }
+        Ok(())
+    }
+
+    /// Removes the lower layers' entries of one directory. Returns the subdirectories that stay.
+    fn clear_level(&mut self, directory: &OwnedFd, depth: usize) -> io::Result<Vec<Vec<u8>>> {
+        let mut kept = Vec::new();
         let inode = rustix::fs::fstat(directory)?.st_ino;
         if depth > REMOVE_DEPTH_MAX || !self.opaque.insert(inode) {
-            return Ok(());
+            return Ok(kept);
         }
         self.parent = None;
         #[cfg(test)]
@@ -441,11 +455,10 @@ impl Extractor {
             if !self.made.contains(&(inode, name.clone())) {
                 remove_at(directory, &name)?;
             } else if kind == FileType::Directory {
-                let child = open_directory(directory, &name)?;
-                self.clear_lower(&child, depth + 1)?;
+                kept.push(name);
             }
         }
-        Ok(())
+        Ok(kept)
     }
 
     /// Sets the owner, mode, xattrs and times of an open file. The owner comes first because chown
