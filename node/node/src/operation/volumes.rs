@@ -177,7 +177,8 @@ impl Operation for request::VolumeRemove {
         context.volumes.remove(&node.id, volume).await.map_err(|error| {
             let problem = error.on(&node.name);
             if error.is_silence() {
-                return problem;
+                let advice = "if the request arrived, the removal goes on, which takes longer for many files";
+                return Problem::unreachable(format!("{}; {advice}: check with `shoal volume ls`", problem.detail));
             }
             // The engine's error lists the containers that use the volume.
             let advice = "if it is in use, remove those containers first; otherwise ask an operator";
