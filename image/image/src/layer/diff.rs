@@ -112,6 +112,10 @@ impl<'a> Walk<'a> {
             path.extend_from_slice(name.as_bytes());
             let written = self.entry(folder, name, path, depth);
             if let Err(error) = written {
+                // A deeper level has already named the path.
+                if error.to_string().starts_with('/') {
+                    return Err(error);
+                }
                 let text = String::from_utf8_lossy(path).into_owned();
                 return Err(io::Error::new(error.kind(), format!("/{text}: {error}")));
             }
