@@ -79,7 +79,7 @@ fn only_an_explicit_label_ends_the_confinement_of_a_service() {
 
 #[test]
 fn a_container_does_not_outlast_its_project() {
-    let mesh = mesh();
+    let mesh = Mesh::with(&[&["--api", &format!("127.0.0.1:{PORT}"), "--consul", "127.0.0.1:8500"]]);
     let node = &mesh.nodes[0];
     let [operator, developer] = clients(node);
     let consul = |container: &str| {
